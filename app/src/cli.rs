@@ -20,6 +20,7 @@ use crate::commands::down::{self, DownFlags};
 use crate::commands::gateway::{self, GatewayRoleFlags};
 use crate::commands::hollow::{self, HollowFlags};
 use crate::commands::images::{self, ImagesFlags};
+use crate::commands::kube_apiserver::{self, ApiServerFlags};
 use crate::commands::kube_controller_manager::{self, ControllerManagerFlags};
 use crate::commands::kube_proxy::{self, ProxyFlags};
 use crate::commands::kube_scheduler::{self, SchedulerRoleFlags};
@@ -36,7 +37,7 @@ use crate::commands::token::{self, TokenFlags};
 use crate::commands::trace::{self, TraceFlags};
 use crate::commands::version::{self, VersionFlags};
 use crate::commands::why::{self, WhyFlags};
-use crate::commands::{etcd, kube_apiserver, server, up};
+use crate::commands::{etcd, server, up};
 use crate::config::etcd::EtcdFlags;
 use crate::config::etcd::sources::CommandLine;
 use crate::config::local::UpFlags;
@@ -59,9 +60,9 @@ pub(crate) struct Cli {
     pub(crate) log_format: LogFormat,
     /// Path to the configuration file [default: /etc/knarr/config.yaml].
     ///
-    /// Its keys are flag names (`secure-port: 7443`); a KubeletConfiguration is also accepted. It
-    /// is overridden by FILE.d/*.yaml, then by environment variables (KNARR_SECURE_PORT), then by
-    /// the command line.
+    /// Its keys are flag names (`secure-port: 7443`); a KubeletConfiguration or
+    /// KubeSchedulerConfiguration is also accepted. It is overridden by FILE.d/*.yaml, then by
+    /// environment variables (KNARR_SECURE_PORT), then by the command line.
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
 }
@@ -84,10 +85,13 @@ pub(crate) enum Command {
     #[command(alias = "kubelet")]
     Agent(AgentFlags),
     /// Run only the API server and its store.
-    KubeApiserver(ServerFlags),
+    #[command(args_override_self = true)]
+    KubeApiserver(ApiServerFlags),
     /// Run only the controller manager.
+    #[command(args_override_self = true)]
     KubeControllerManager(ControllerManagerFlags),
     /// Run only the scheduler.
+    #[command(args_override_self = true)]
     KubeScheduler(SchedulerRoleFlags),
     /// Run only kube-proxy. Needs root.
     KubeProxy(ProxyFlags),

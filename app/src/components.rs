@@ -1,5 +1,6 @@
 //! Wires the library crates into running Kubernetes components. Commands choose which to start.
 
+pub(crate) mod bootstrap;
 pub(crate) mod certificates;
 pub(crate) mod cgroups;
 pub(crate) mod cluster_info;
@@ -7,6 +8,7 @@ pub(crate) mod connection;
 pub(crate) mod container_runtime;
 pub(crate) mod control_plane;
 pub(crate) mod controller_manager;
+pub(crate) mod credentials;
 pub(crate) mod dns;
 pub(crate) mod etcd;
 pub(crate) mod gateway;

@@ -1,18 +1,32 @@
-//! `knarr kube-apiserver`: runs the store and the API server without controllers or scheduler.
+//! `knarr kube-apiserver`: runs the store and the API server without controller manager or
+//! scheduler.
+
+use clap::Args;
 
 use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;
 use crate::components::certificates::LocalNodes;
 use crate::components::control_plane::{ControlPlane, report_ready};
+use crate::config::pki::ExistingPkiFlags;
 use crate::config::server::ServerFlags;
 
-/// Runs store and API server alone.
-pub(crate) async fn run(flags: ServerFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
-    let config = flags.control_plane()?;
-    let mut plane = ControlPlane::start(&config, &LocalNodes::default(), shutdown).await?;
-    if let Some(file) = &flags.kubeconfig {
+/// Flags of `knarr kube-apiserver`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct ApiServerFlags {
+    #[command(flatten)]
+    server: ServerFlags,
+    #[command(flatten)]
+    existing: ExistingPkiFlags,
+}
+
+/// Runs the store, the API server, and the controllers that are part of upstream's API server.
+pub(crate) async fn run(flags: ApiServerFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
+    let config = flags.server.control_plane_with(flags.existing)?;
+    let mut plane = ControlPlane::start(&config, &LocalNodes::default(), shutdown.clone()).await?;
+    if let Some(file) = &flags.server.kubeconfig {
         plane.install_kubeconfig(Some(file));
     }
+    plane.start_api_controllers(flags.server.controllers.config(), shutdown);
     report_ready(&plane);
     plane.finish().await;
     Ok(())

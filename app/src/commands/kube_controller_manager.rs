@@ -2,18 +2,16 @@
 //! ServiceAccount token.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap::Args;
 use jiff::Timestamp;
-use knarr_api_core::ip::Cidr;
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_client::Client;
 use knarr_clock::{now, sleep_until};
-use knarr_controller_manager::{ControllerManager, Gauges, Lease};
+use knarr_controller_manager::{ControllerManager, Gauges};
 use knarr_kubeconfig::Kubeconfig;
-use knarr_pki::Authority;
 use serde_json::json;
 use tracing::warn;
 
@@ -23,25 +21,21 @@ use crate::components::connection::{connect, lease_holder, load};
 use crate::components::controller_manager::{LEASE, config, run_leading};
 use crate::components::health::{self, Subject};
 use crate::config::component::ComponentFlags;
-use crate::config::controller_manager::ControllerFlags;
+use crate::config::controller_manager::{ClusterFlags, ControllerFlags};
 use crate::config::monitoring::CONTROLLER_MANAGER_PORT;
-use crate::config::ranges;
 
 const ACCOUNTS: Resource = Resource::new("v1", "serviceaccounts");
 /// The lifetime of the controllers' tokens, as upstream.
 const TOKEN_SECONDS: u64 = 3600;
+const TOKEN_RETRY: Duration = Duration::from_secs(2);
 
 /// Flags of `knarr kube-controller-manager`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ControllerManagerFlags {
     #[command(flatten)]
     pub(crate) component: ComponentFlags,
-    /// Directory with the CA that signs node certificates (ca.crt, ca.key).
-    #[arg(long, default_value = "/var/lib/knarr/pki", value_name = "DIR")]
-    pub(crate) pki_dir: PathBuf,
-    /// Pod CIDR ranges, one per IP family.
-    #[arg(long, default_value = "10.42.0.0/16", value_name = "CIDR", value_delimiter = ',')]
-    pub(crate) cluster_cidr: Vec<Cidr>,
+    #[command(flatten)]
+    pub(crate) cluster: ClusterFlags,
     #[command(flatten)]
     pub(crate) controllers: ControllerFlags,
 }
@@ -51,18 +45,13 @@ pub(crate) async fn run(
     flags: ControllerManagerFlags,
     shutdown: ShutdownSignal,
 ) -> Result<(), Fatal> {
-    let kubeconfig = load(flags.component.kubeconfig.as_deref())?;
-    let client = connect(flags.component.kubeconfig.as_deref())?.named(LEASE);
+    let component = &flags.component;
+    let kubeconfig = load(component.kubeconfig.as_deref())?;
+    let client = connect(component.kubeconfig.as_deref())?.named(LEASE);
     let gauges = Arc::<Gauges>::default();
-    let subject = Subject {
-        lease: LEASE,
-        gauges: gauges.clone(),
-        client: client.clone(),
-        ca: kubeconfig.ca.clone(),
-        allows_plain_http: true,
-    };
-    let address = flags.component.health.address(CONTROLLER_MANAGER_PORT);
-    let health = health::bind(address, subject).await?;
+    let access = component.health.access(kubeconfig.ca.clone())?;
+    let subject = Subject { lease: LEASE, gauges: gauges.clone(), client: client.clone(), access };
+    let health = health::bind(component.health.address(CONTROLLER_MANAGER_PORT), subject).await?;
     tokio::select! {
         result = manage(flags, (client, kubeconfig), shutdown, gauges) => result,
         () = health => Ok(()),
@@ -72,26 +61,29 @@ pub(crate) async fn run(
 async fn manage(
     flags: ControllerManagerFlags,
     (client, kubeconfig): (Client, Kubeconfig),
-    shutdown: ShutdownSignal,
+    mut shutdown: ShutdownSignal,
     gauges: Arc<Gauges>,
 ) -> Result<(), Fatal> {
-    let authority = Arc::new(Authority::load_or_create(&flags.pki_dir)?);
-    let config =
-        config(&authority, &ranges::pods(&flags.cluster_cidr)?, flags.controllers.config());
-    let names: BTreeSet<&str> =
-        knarr_controllers_core::all(&config).iter().map(|row| row.user).collect();
+    let lease = flags.component.leader_election.lease(LEASE, lease_holder())?;
+    let cluster = flags.cluster.read(&kubeconfig.ca)?;
+    let config = config(&cluster.root_ca, &cluster.pod_cidrs, flags.controllers.config());
+    let mut controllers = knarr_controllers_core::all(&config);
+    controllers.retain(|row| cluster.runs(row.name));
+    let users: BTreeSet<&str> = controllers.iter().map(|row| row.user).collect();
     let mut clients = std::collections::BTreeMap::new();
-    for name in names {
-        clients.insert(name.to_owned(), account_client(&client, &kubeconfig, name).await?);
+    for user in users {
+        tokio::select! {
+            own = account_client(&client, &kubeconfig, user) => clients.insert(user, own?),
+            _ = shutdown.wait_for(|shutdown| *shutdown) => return Ok(()),
+        };
     }
-    let lease = Lease { name: LEASE, holder: lease_holder() };
     let build = || {
         let (clients, fallback) = (clients.clone(), client.clone());
         ControllerManager {
-            controllers: knarr_controllers_core::all(&config),
+            controllers: controllers.clone(),
             watcher: client.clone(),
             config: config.clone(),
-            authority: Some(authority.clone()),
+            signer: cluster.signer.clone(),
             client_of: Box::new(move |name| clients.get(name).unwrap_or(&fallback).clone()),
             gauges: gauges.clone(),
         }
@@ -110,7 +102,16 @@ async fn account_client(
     let Some((namespace, name)) = account else { return Ok(client.clone()) };
     let (manager, kubeconfig) = (client.clone(), kubeconfig.clone());
     let account = ObjectKey::new(namespace, name);
-    let (config, mut renew_at) = token(&manager, &kubeconfig, &account).await?;
+    // As a static Pod, it starts before the API server, which then has yet to create its roles.
+    let (config, mut renew_at) = loop {
+        match token(&manager, &kubeconfig, &account).await {
+            Ok(first) => break first,
+            Err(error) => {
+                warn!(%account, %error, "failed to get a service account token; will retry")
+            }
+        }
+        tokio::time::sleep(TOKEN_RETRY).await;
+    };
     let client = manager.with_credentials(&config)?;
     let own = client.clone();
     tokio::spawn(async move {
@@ -120,7 +121,8 @@ async fn account_client(
             match new.and_then(|(config, at)| Ok(own.set_credentials(&config).map(|()| at)?)) {
                 Ok(at) => renew_at = at,
                 Err(error) => {
-                    warn!(%account, %error, "failed to renew a service account token; will retry")
+                    warn!(%account, %error, "failed to renew a service account token; will retry");
+                    tokio::time::sleep(TOKEN_RETRY).await;
                 }
             }
         }

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use clap::Args;
-use knarr_controller_manager::{Gauges, Lease};
+use knarr_controller_manager::Gauges;
 
 use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;
 use crate::components::connection::{connect, lease_holder, load};
 use crate::components::health::{self, Subject};
-use crate::components::scheduler::run_leading;
+use crate::components::scheduler::{LEASE, run_leading};
 use crate::config::component::ComponentFlags;
 use crate::config::monitoring::SCHEDULER_PORT;
 use crate::config::scheduler::SchedulerFlags;
@@ -25,20 +25,17 @@ pub(crate) struct SchedulerRoleFlags {
 
 /// Runs the scheduler against an API server.
 pub(crate) async fn run(flags: SchedulerRoleFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
-    let client = connect(flags.component.kubeconfig.as_deref())?.named("kube-scheduler");
-    let lease = Lease { name: "kube-scheduler", holder: lease_holder() };
+    let SchedulerRoleFlags { mut component, scheduler } = flags;
+    scheduler.complete(&mut component)?;
+    let kubeconfig = component.kubeconfig.as_deref();
+    let client = connect(kubeconfig)?.named(LEASE);
+    let lease = component.leader_election.lease(LEASE, lease_holder())?;
     let gauges = Arc::<Gauges>::default();
-    let subject = Subject {
-        lease: lease.name,
-        gauges: gauges.clone(),
-        client: client.clone(),
-        ca: load(flags.component.kubeconfig.as_deref())?.ca,
-        allows_plain_http: true,
-    };
-    let health = health::bind(flags.component.health.address(SCHEDULER_PORT), subject).await?;
-    let configuration = flags.scheduler.configuration();
+    let access = component.health.access(load(kubeconfig)?.ca)?;
+    let subject = Subject { lease: LEASE, gauges: gauges.clone(), client: client.clone(), access };
+    let health = health::bind(component.health.address(SCHEDULER_PORT), subject).await?;
     tokio::select! {
-        () = run_leading(client, configuration, lease, shutdown, gauges) => {}
+        () = run_leading(client, scheduler.configuration(), lease, shutdown, gauges) => {}
         () = health => {}
     }
     Ok(())

@@ -1,25 +1,30 @@
-//! Issues the control plane's certificates and kubeconfigs at startup, and rotates them after two
-//! thirds of their lifetime.
+//! Issues the control plane's certificates and kubeconfigs from the cluster's own CA. They are due
+//! for renewal after two thirds of their lifetime.
 
 use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
-use knarr_apiserver::Server;
-use knarr_clock::until_next_check;
+use knarr_apiserver::Credentials;
 use knarr_kubeconfig::Kubeconfig;
-use knarr_pki::{Authority, Clients, Identity, Signed, Usage};
-use rustls::ServerConfig;
-use tokio::sync::watch;
-use tracing::{info, warn};
+use knarr_pki::{Authority, Identity, Signed, Usage};
 
 use crate::base::fatal::Fatal;
 use crate::base::kubeconfig;
 use crate::components::{controller_manager, scheduler};
 use crate::config::control_plane::ControlPlaneConfig;
+use crate::config::pki::Issued;
 use crate::config::ranges::Ranges;
+
+/// The API server's names for clients that trust the cluster's CA.
+const INTERNAL_NAMES: [&str; 5] = [
+    "kubernetes",
+    "kubernetes.default",
+    "kubernetes.default.svc",
+    "kubernetes.default.svc.cluster.local",
+    "localhost",
+];
 
 /// The inputs from which the control plane's certificates are issued.
 pub(crate) struct Certificates {
@@ -57,9 +62,20 @@ impl Certificates {
         }
     }
 
-    /// The API server's client certificate for kubelets.
-    pub(crate) fn node_client(&self) -> Result<Signed, Fatal> {
-        self.client("kube-apiserver-kubelet-client")
+    /// The API server's certificates. Those that are missing or due are issued.
+    pub(crate) fn for_api_server(&self) -> Result<Issued, Fatal> {
+        let dir = knarr_paths::pki(&self.data_dir);
+        let mut serving =
+            self.authority.issue_to(&dir, "apiserver", &self.serving, Usage::Server)?;
+        // Send the CA too, so that a joining node can verify it against its token's hash.
+        serving.certificate.push_str(self.authority.certificate());
+        let kubelet_client = Some(self.client("kube-apiserver-kubelet-client")?);
+        let credentials = Credentials { kubelet_client, ..Credentials::issue(&self.authority)? };
+        Ok(Issued {
+            credentials,
+            serving,
+            internal_names: INTERNAL_NAMES.map(str::to_owned).into(),
+        })
     }
 
     fn client(&self, user: &str) -> Result<Signed, Fatal> {
@@ -67,20 +83,6 @@ impl Certificates {
         let file = user.rsplit(':').next().unwrap_or(user);
         let dir = knarr_paths::pki(&self.data_dir);
         Ok(self.authority.issue_to(&dir, file, &identity, Usage::Client)?)
-    }
-
-    fn serving(&self) -> Result<Signed, Fatal> {
-        let dir = knarr_paths::pki(&self.data_dir);
-        Ok(self.authority.issue_to(&dir, "apiserver", &self.serving, Usage::Server)?)
-    }
-
-    /// The API server's TLS configuration.
-    pub(crate) fn tls(&self) -> Result<Arc<ServerConfig>, Fatal> {
-        let mut signed = self.serving()?;
-        // Send the CA too, so that a joining node can verify it against its token's hash.
-        signed.certificate.push_str(self.authority.certificate());
-        let clients = Clients::MayShow(self.authority.certificate());
-        Ok(knarr_pki::server_config(&signed, clients)?)
     }
 
     /// Writes the kubeconfigs of the admin, the controller manager and the scheduler.
@@ -107,37 +109,21 @@ impl Certificates {
         Ok(write(&path, &self.urls.endpoint, &self.name, client)?)
     }
 
-    /// Checks for expiring certificates at an interval, renews them, and reloads them. Never
-    /// returns.
-    pub(crate) async fn run_rotation(
-        self,
-        server: Arc<Server>,
-        tls: watch::Sender<Arc<ServerConfig>>,
-        every: Duration,
-    ) {
-        loop {
-            until_next_check(every).await;
-            if let Err(why) = self.renew(&server, &tls) {
-                warn!("failed to renew the control plane's certificates; will retry: {why}");
-            }
-        }
-    }
-
-    fn renew(&self, server: &Server, tls: &watch::Sender<Arc<ServerConfig>>) -> Result<(), Fatal> {
-        let files = fs::read_dir(knarr_paths::pki(&self.data_dir))?;
+    /// Whether a certificate has to be renewed.
+    pub(crate) fn are_due(&self) -> bool {
+        let files = fs::read_dir(knarr_paths::pki(&self.data_dir)).into_iter().flatten();
         let files = files.flatten().map(|entry| entry.path());
         let mut old = files.filter(|path| path.extension().is_some_and(|end| end == "crt"));
         let is_fresh = |path: &PathBuf| {
             fs::read_to_string(path).is_ok_and(|certificate| knarr_pki::is_fresh(&certificate))
         };
-        if old.all(|path| path.ends_with("ca.crt") || is_fresh(&path)) {
-            return Ok(());
-        }
-        tls.send_replace(self.tls()?);
-        server.renew_node_client(&self.authority, &self.node_client()?)?;
+        !old.all(|path| path.ends_with("ca.crt") || is_fresh(&path))
+    }
+
+    /// Renews the kubeconfigs, and the copies of the admin's.
+    pub(crate) fn renew_kubeconfigs(&self) -> Result<(), Fatal> {
         self.write_kubeconfigs()?;
         kubeconfig::reinstall(&self.data_dir);
-        info!("renewed the control plane's certificates");
         Ok(())
     }
 }
@@ -147,10 +133,7 @@ fn serving_identity(
     local_nodes: &LocalNodes,
     ranges: &Ranges,
 ) -> Identity {
-    let mut dns: Vec<String> =
-        ["kubernetes", "kubernetes.default", "kubernetes.default.svc"].map(str::to_owned).to_vec();
-    dns.push("kubernetes.default.svc.cluster.local".to_owned());
-    dns.push("localhost".to_owned());
+    let mut dns = INTERNAL_NAMES.map(str::to_owned).to_vec();
     let mut addresses = vec![IpAddr::from([127, 0, 0, 1]), config.advertise];
     addresses.extend(local_nodes.addresses.iter().chain(&config.virtual_ip));
     addresses.extend(ranges.services.iter().filter_map(|range| range.nth(1)));

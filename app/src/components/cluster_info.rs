@@ -1,6 +1,7 @@
 //! The settings that servers publish for nodes: address ranges, cluster domain and reserved ports.
 //! A joining node therefore needs no flags for them.
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use knarr_api_core::ip::Cidr;
 use knarr_api_core::reserved_ports::{self, ReservedPorts};
 use knarr_api_core::{Method, ObjectKey, Reason, Resource};
@@ -97,6 +98,26 @@ impl ClusterInfo {
             }
             Err(error) => Err(error.into()),
         }
+    }
+}
+
+/// Writes `kube-public/cluster-info`, from which `kubeadm join` learns the server and its CA. One
+/// that an administrator wrote stays.
+pub(crate) async fn publish_discovery(
+    client: &Client,
+    url: &str,
+    ca: &str,
+) -> Result<(), ClientError> {
+    let cluster = json!({"server": url, "certificate-authority-data": BASE64_STANDARD.encode(ca)});
+    let kubeconfig = json!({"apiVersion": "v1", "kind": "Config",
+        "clusters": [{"name": "", "cluster": cluster}]});
+    let object = json!({"apiVersion": "v1", "kind": "ConfigMap",
+        "metadata": {"name": "cluster-info"}, "data": {"kubeconfig": kubeconfig.to_string()}});
+    let path = CONFIG_MAPS.object_path(&ObjectKey::new("kube-public", "cluster-info"), "");
+    let (target, body) = (format!("{path}?fieldManager=knarr"), object.to_string().into());
+    match client.send(Method::Patch, &target, "application/apply-patch+yaml", body).await {
+        Err(error) if error.is(Reason::Conflict) => Ok(()),
+        result => result.map(drop),
     }
 }
 

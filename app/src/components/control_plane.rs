@@ -2,20 +2,17 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
-use knarr_api_core::Reason;
 use knarr_api_core::ip::Cidr;
-use knarr_api_core::ip_pool::AddressRange;
-use knarr_api_core::reserved_ports::ReservedPorts;
 use knarr_apiserver::{Server, ServerConfig};
 use knarr_apiserver_core::User;
 use knarr_backup::in_place::RestoreTarget;
 use knarr_client::Client;
 use knarr_controller_manager::{Gauges, Lease};
-use knarr_membership::token::{self, TokenDetails};
-use knarr_membership::{server_token, socket};
+use knarr_membership::socket;
 use knarr_pki::Authority;
+use knarr_reconcile_core::Config;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::IpFreebind;
 use tokio::net::{TcpListener, TcpSocket};
@@ -23,21 +20,22 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
-use crate::base::address;
 use crate::base::fatal::Fatal;
 use crate::base::kubeconfig::{self, KubeconfigOwner};
 use crate::base::output::print_line;
 use crate::base::process::{self, ShutdownSignal};
 use crate::base::{pid_file, sd_notify, state_format, version_skew};
+use crate::components::bootstrap::{self, NodeSettings};
 use crate::components::certificates::{Certificates, LocalNodes, Urls};
-use crate::components::cluster_info::{ClusterInfo, server_ports};
+use crate::components::cluster_info::{ClusterInfo, DOMAIN, server_ports};
+use crate::components::credentials::CredentialSources;
 use crate::components::virtual_ip::VirtualIpHolder;
 use crate::components::{
-    connection, controller_manager, etcd, gateway, health, ip_pool, scheduler, storage,
+    connection, controller_manager, etcd, gateway, health, scheduler, storage,
 };
 use crate::config::control_plane::{ControlPlaneConfig, ControllersConfig};
 use crate::config::gateway::GatewaySettings;
-use crate::config::monitoring::ListenAddress;
+use crate::config::monitoring::{ListenAddress, MetricsAccess};
 use crate::config::ranges::Ranges;
 
 /// The prefix of the line that a server prints once it serves. Scripts wait for it.
@@ -48,7 +46,8 @@ const BACKLOG: u32 = 1024;
 /// A running control plane.
 pub(crate) struct ControlPlane {
     pub(crate) server: Arc<Server>,
-    pub(crate) authority: Arc<Authority>,
+    /// `None` in an existing cluster.
+    authority: Option<Arc<Authority>>,
     pub(crate) kubeconfig: PathBuf,
     /// This server's own address.
     pub(crate) url: String,
@@ -105,41 +104,41 @@ impl ControlPlane {
         let store = joined.store.clone();
         pid_file::write_pid(data)?;
         state_format::write(data)?;
-        let dir = knarr_paths::pki(data);
-        let authority = Arc::new(Authority::load_or_create(&dir)?);
+        let is_own = !config.apiserver.pki.existing.is_set();
+        let authority = is_own.then(|| Authority::load_or_create(&knarr_paths::pki(data)));
+        let authority = authority.transpose()?.map(Arc::new);
         storage::wait_for_group(&store, data, shutdown.clone()).await?;
         *opened = Some(store.clone());
         let shared = config.virtual_ip.map(|ip| format!("https://{}", SocketAddr::new(ip, port)));
         let endpoint = shared.unwrap_or_else(|| url.clone());
         let urls = Urls { own: url.clone(), endpoint: endpoint.clone() };
-        let certificates = Certificates::new(authority.clone(), config, urls, local_nodes, &ranges);
-        let node_client = certificates.node_client()?;
-        let loaded =
-            config.apiserver.load(SocketAddr::new(advertise, port), &ranges, node_client)?;
+        let own =
+            authority.clone().map(|ca| Certificates::new(ca, config, urls, local_nodes, &ranges));
+        let sources = CredentialSources::new(config.apiserver.pki.clone(), own);
+        let (credentials, tls) = sources.load()?;
+        let loaded = config.apiserver.load(SocketAddr::new(advertise, port), &ranges)?;
         let sites = joined.local_store.clone().map(socket::page);
-        let server = Server::new(store, &authority, ServerConfig { sites, ..loaded }).await?;
+        let server = Server::new(store, credentials, ServerConfig { sites, ..loaded }).await?;
         target.attach(&server);
-        let (renewed, tls) = watch::channel(certificates.tls()?);
+        let (renewed, tls) = watch::channel(tls);
         let mut tasks = serve(&server, config, listeners, &tls, &shutdown).await?;
-        let reserved = server_ports(config, port, &joined.known_urls().concat());
-        let info = (cluster_info(&ranges, local_nodes), reserved);
-        ensure_bootstrap_objects(&server, &info).await?;
-        tokio::spawn(bootstrap_after_restores(Arc::downgrade(&server), info, restored.clone()));
+        let settings = authority.as_ref().map(|authority| NodeSettings {
+            info: cluster_info(&ranges, local_nodes),
+            reserved: server_ports(config, port, &joined.known_urls().concat()),
+            discovery: (endpoint.clone(), authority.certificate().to_owned()),
+        });
+        bootstrap::keep_objects(&server, settings, restored.clone()).await?;
         storage::record_etcd(&config.backend, data)?;
-        tokio::spawn(
-            ensure_pool(Arc::downgrade(&server), config.load_balancer_ranges.clone()).await?,
-        );
-        if server.store().is_shared() {
-            tasks.spawn(server.clone().stay_announced(shutdown.clone()));
+        let pool = config.load_balancer_ranges.clone();
+        tokio::spawn(bootstrap::ensure_pool(Arc::downgrade(&server), pool).await?);
+        start_reconcilers(&mut tasks, &server, &shutdown);
+        if let Some((authority, certificates)) = authority.as_ref().zip(sources.own.as_ref()) {
+            bootstrap::ensure_tokens(&server, data, authority.certificate(), joined.known_urls())
+                .await?;
+            kubeconfig::reinstall_if_changed(data, || certificates.write_kubeconfigs())?;
         }
-        tasks.spawn(server.clone().check_api_services(shutdown.clone()));
-        tasks.spawn(server.clone().register_api_services(shutdown.clone()));
-        tasks.spawn(server.clone().keep_flow_control(shutdown.clone()));
-        ensure_tokens(&server, data, authority.certificate(), joined.known_urls()).await?;
-        let kubeconfig = knarr_paths::kubeconfig(data);
-        kubeconfig::reinstall_if_changed(data, || certificates.write_kubeconfigs())?;
         let interval = config.certificate_check_interval;
-        tokio::spawn(certificates.run_rotation(server.clone(), renewed, interval));
+        tokio::spawn(sources.keep_current(server.clone(), renewed, interval));
         tokio::spawn(config.apiserver.follow(Arc::downgrade(&server)));
         version_skew::record_start(data, &ranges.services, &config.apiserver.files())?;
         info!(url, "API server ready");
@@ -148,7 +147,7 @@ impl ControlPlane {
             detected_address: detects_address(config, &server).then_some(advertise),
             server,
             authority,
-            kubeconfig,
+            kubeconfig: knarr_paths::kubeconfig(data),
             url,
             endpoint,
             cluster_cidrs: ranges.pods,
@@ -156,6 +155,17 @@ impl ControlPlane {
             restored,
             others: joined.served,
         })
+    }
+
+    /// The cluster's own CA.
+    pub(crate) fn authority(&self) -> &Authority {
+        self.authority.as_ref().expect("only `kube-apiserver` joins an existing cluster")
+    }
+
+    /// Starts the controllers that upstream's controller manager leaves to the API server.
+    pub(crate) fn start_api_controllers(&mut self, config: Config, shutdown: ShutdownSignal) {
+        let manager = controller_manager::of_api_server(client_of(self.server.clone()), config);
+        self.tasks.spawn(knarr_controller_manager::run(manager, shutdown));
     }
 
     /// Merges the admin credentials into `wanted`, or into the invoking user's kubeconfig. A
@@ -180,26 +190,31 @@ impl ControlPlane {
     ) -> Result<(), Fatal> {
         let identity = self.server.store().identity();
         let holder = format!("knarr_{:016x}_{:x}", identity.cluster, identity.member);
-        let config = controller_manager::config(&self.authority, &self.cluster_cidrs, controllers);
-        let (server, authority) = (self.server.clone(), self.authority.clone());
-        let lease = Lease { name: "kube-controller-manager", holder: holder.clone() };
+        let config = controller_manager::config(
+            self.authority().certificate(),
+            &self.cluster_cidrs,
+            controllers,
+        );
+        let (server, signer) = (self.server.clone(), self.authority().signer());
+        let lease = Some(Lease::new(controller_manager::LEASE, holder.clone()));
         let client = server.clone().client(connection::user(controller_manager::USER));
-        let client = client.named(lease.name);
+        let client = client.named(controller_manager::LEASE);
         let address = addresses.controller_manager;
-        let gauges = self.serve_metrics(address, &lease, &client, shutdown).await?;
+        let gauges =
+            self.serve_metrics(address, controller_manager::LEASE, &client, shutdown).await?;
         let manager = move || {
-            controller_manager::in_process(&server, authority.clone(), config.clone(), &gauges)
+            controller_manager::in_process(&server, signer.clone(), config.clone(), &gauges)
         };
         let (store, end) = (self.server.store().clone(), shutdown.clone());
         self.tasks.spawn(async move {
             storage::until_voter(&store, end.clone()).await;
             controller_manager::run_leading(client, lease, end, manager).await;
         });
-        let lease = Lease { name: "kube-scheduler", holder };
+        let lease = Some(Lease::new(scheduler::LEASE, holder));
         let client = self.server.clone().client(connection::user(scheduler::USER));
-        let client = client.named(lease.name);
+        let client = client.named(scheduler::LEASE);
         let address = addresses.scheduler;
-        let gauges = self.serve_metrics(address, &lease, &client, shutdown).await?;
+        let gauges = self.serve_metrics(address, scheduler::LEASE, &client, shutdown).await?;
         let shutdown = shutdown.clone();
         let store = self.server.store().clone();
         self.tasks.spawn(async move {
@@ -213,18 +228,15 @@ impl ControlPlane {
     async fn serve_metrics(
         &mut self,
         address: ListenAddress,
-        lease: &Lease,
+        lease: &'static str,
         client: &Client,
         shutdown: &ShutdownSignal,
     ) -> Result<Arc<Gauges>, Fatal> {
         let gauges = Arc::<Gauges>::default();
-        let subject = health::Subject {
-            lease: lease.name,
-            gauges: gauges.clone(),
-            client: client.clone(),
-            ca: self.authority.certificate().to_owned(),
-            allows_plain_http: false,
-        };
+        let access =
+            MetricsAccess { ca: self.authority().certificate().to_owned(), ..Default::default() };
+        let subject =
+            health::Subject { lease, gauges: gauges.clone(), client: client.clone(), access };
         let (serving, mut shutdown) = (health::bind(address, subject).await?, shutdown.clone());
         self.tasks.spawn(async move {
             tokio::select! {
@@ -267,26 +279,21 @@ impl ControlPlane {
     }
 }
 
-/// Creates the default join tokens where they are missing; the server token only in a group.
-async fn ensure_tokens(
-    server: &Arc<Server>,
-    data: &Path,
-    ca: &str,
-    members: Vec<Vec<String>>,
-) -> Result<(), Fatal> {
-    let client = client_of(server.clone());
-    let details = TokenDetails::of_default_token(&address::host_name());
-    token::ensure_default(&client, &knarr_paths::token(data), ca, &details).await?;
-    if server.store().group().is_some() {
-        match server_token::offer(&client, data, ca, &details, members).await {
-            // A webhook on Secrets may need a Pod that starts only after this server has.
-            Err(error) if knarr_paths::server_token(data).exists() => {
-                warn!(%error, "failed to update the server token; new servers may fail to join");
-            }
-            result => result?,
-        }
+fn start_reconcilers(tasks: &mut JoinSet<()>, server: &Arc<Server>, shutdown: &ShutdownSignal) {
+    if server.store().is_shared() {
+        tasks.spawn(server.clone().stay_announced(shutdown.clone()));
     }
-    Ok(())
+    tasks.spawn(server.clone().check_api_services(shutdown.clone()));
+    tasks.spawn(server.clone().register_api_services(shutdown.clone()));
+    tasks.spawn(server.clone().keep_flow_control(shutdown.clone()));
+}
+
+fn cluster_info(ranges: &Ranges, local_nodes: &LocalNodes) -> ClusterInfo {
+    ClusterInfo {
+        cluster_cidrs: ranges.pods.clone(),
+        service_cidrs: ranges.services.clone(),
+        domain: local_nodes.domain.as_deref().unwrap_or(DOMAIN).to_owned(),
+    }
 }
 
 fn local_url(bind: IpAddr, port: u16) -> Option<String> {
@@ -297,95 +304,10 @@ fn detects_address(config: &ControlPlaneConfig, server: &Server) -> bool {
     config.is_advertise_detected && server.store().group().is_none()
 }
 
-fn cluster_info(ranges: &Ranges, local_nodes: &LocalNodes) -> ClusterInfo {
-    ClusterInfo {
-        cluster_cidrs: ranges.pods.clone(),
-        service_cidrs: ranges.services.clone(),
-        domain: local_nodes
-            .domain
-            .clone()
-            .unwrap_or(crate::components::cluster_info::DOMAIN.to_owned()),
-    }
-}
-
-/// The pause before settings that admission has refused are written again.
-const PUBLISH_RETRY: std::time::Duration = std::time::Duration::from_secs(10);
-
 /// An in-process client with full privileges.
 pub(crate) fn client_of(server: Arc<Server>) -> Client {
     let user = User::new("system:apiserver", &["system:masters"]);
     server.client(user).named("kube-apiserver")
-}
-
-/// Creates the bootstrap objects that are missing, and retries in the background if needed.
-async fn ensure_bootstrap_objects(
-    server: &Arc<Server>,
-    info: &(ClusterInfo, ReservedPorts),
-) -> Result<(), Fatal> {
-    let mut is_complete = server.bootstrap().await?;
-    // These pass admission. A webhook may need a Pod that starts only after this server has.
-    if !publish(server, info).await || !is_complete {
-        let (server, info) = (Arc::downgrade(server), info.clone());
-        tokio::spawn(async move {
-            loop {
-                tokio::time::sleep(PUBLISH_RETRY).await;
-                let Some(server) = server.upgrade() else { return };
-                is_complete = is_complete || server.bootstrap().await.unwrap_or(false);
-                if publish(&server, &info).await && is_complete {
-                    return;
-                }
-            }
-        });
-    }
-    Ok(())
-}
-
-/// Writes the default IPPool. Returns the retries, which a webhook that is down makes necessary.
-async fn ensure_pool(
-    server: Weak<Server>,
-    ranges: Vec<AddressRange>,
-) -> Result<impl Future<Output = ()>, Fatal> {
-    let write = async move || match server.upgrade() {
-        Some(server) => ip_pool::write_default(&ranges, &client_of(server)).await,
-        None => Ok(()),
-    };
-    let mut result = match write().await {
-        Err(error) if error.is(Reason::Invalid) => return Err(error.into()),
-        result => result,
-    };
-    Ok(async move {
-        while let Err(error) = result {
-            warn!(%error, "failed to write the default IPPool; will retry");
-            tokio::time::sleep(PUBLISH_RETRY).await;
-            result = write().await;
-        }
-    })
-}
-
-/// Writes the cluster's ranges and reserved ports for nodes; whether both were accepted.
-async fn publish(server: &Arc<Server>, (info, reserved): &(ClusterInfo, ReservedPorts)) -> bool {
-    let client = client_of(server.clone());
-    let (info, reserved) = (
-        info.publish(&client).await,
-        crate::components::cluster_info::reserve(&client, reserved).await,
-    );
-    let failed = |error: &_| warn!(%error, "failed to publish settings in kube-system; will retry");
-    info.and(reserved).inspect_err(failed).is_ok()
-}
-
-/// Recreates the bootstrap objects after each in-place restore, which may have removed them.
-async fn bootstrap_after_restores(
-    server: Weak<Server>,
-    info: (ClusterInfo, ReservedPorts),
-    mut restored: watch::Receiver<()>,
-) {
-    while restored.changed().await.is_ok()
-        && let Some(server) = server.upgrade()
-    {
-        if let Err(Fatal(why)) = ensure_bootstrap_objects(&server, &info).await {
-            warn!("failed to recreate bootstrap objects; restart a server: {why}");
-        }
-    }
 }
 
 /// Serves the API on all listeners, manages the virtual IP, and serves the optional etcd API.
@@ -417,7 +339,9 @@ async fn serve(
 }
 
 pub(crate) fn report_ready(plane: &ControlPlane) {
-    print_line(format_args!("{READY}: {}\nkubeconfig: {}", plane.url, plane.kubeconfig.display()));
+    let kubeconfig = plane.authority.as_ref().map(|_| plane.kubeconfig.display());
+    let kubeconfig = kubeconfig.map(|path| format!("\nkubeconfig: {path}")).unwrap_or_default();
+    print_line(format_args!("{READY}: {}{kubeconfig}", plane.url));
     sd_notify::ready(&plane.url);
     tokio::spawn(sd_notify::watchdog(plane.server.clone()));
 }

@@ -8,7 +8,8 @@ use knarr_api_core::{Catalog, Resource};
 use knarr_apiserver::Server;
 use knarr_client::Client;
 use knarr_controller_manager::{ControllerManager, Gauges, Lease, lead};
-use knarr_pki::Authority;
+use knarr_controllers_core::selection::Origin;
+use knarr_pki::Signer;
 use knarr_reconcile_core::{Config, KindRow};
 
 use crate::base::process::ShutdownSignal;
@@ -18,9 +19,9 @@ pub(crate) const USER: &str = "system:kube-controller-manager";
 pub(crate) const LEASE: &str = "kube-controller-manager";
 
 /// Completes `base` with the cluster's CA, Pod ranges and kinds.
-pub(crate) fn config(authority: &Authority, cluster_cidrs: &[Cidr], base: Config) -> Config {
+pub(crate) fn config(root_ca: &str, cluster_cidrs: &[Cidr], base: Config) -> Config {
     Config {
-        root_ca: authority.certificate().to_owned(),
+        root_ca: root_ca.to_owned(),
         cluster_cidrs: cluster_cidrs.iter().map(ToString::to_string).collect(),
         kinds: kinds(),
         ..base
@@ -53,7 +54,7 @@ fn kinds() -> Vec<KindRow> {
 /// A controller manager that calls the API server in-process.
 pub(crate) fn in_process(
     server: &Arc<Server>,
-    authority: Arc<Authority>,
+    signer: Arc<Signer>,
     config: Config,
     gauges: &Arc<Gauges>,
 ) -> ControllerManager {
@@ -62,16 +63,32 @@ pub(crate) fn in_process(
         controllers: knarr_controllers_core::all(&config),
         watcher: server.clone().client(user(USER)).named(LEASE),
         config,
-        authority: Some(authority),
+        signer: Some(signer),
         client_of: Box::new(move |name| of.clone().client(user(name)).named(LEASE)),
         gauges: gauges.clone(),
+    }
+}
+
+/// The controllers that are part of upstream's API server. As there, each server runs them, with
+/// its own privileges.
+pub(crate) fn of_api_server(client: Client, config: Config) -> ControllerManager {
+    let config = self::config("", &[], config);
+    let mut controllers = knarr_controllers_core::all(&config);
+    controllers.retain(|row| Origin::of(row.name) == Origin::ApiServer);
+    ControllerManager {
+        controllers,
+        watcher: client.clone(),
+        config,
+        signer: None,
+        client_of: Box::new(move |_| client.clone()),
+        gauges: Arc::default(),
     }
 }
 
 /// Runs the controller manager while its lease is held.
 pub(crate) async fn run_leading(
     client: Client,
-    lease: Lease,
+    lease: Option<Lease>,
     shutdown: ShutdownSignal,
     manager: impl Fn() -> ControllerManager,
 ) {

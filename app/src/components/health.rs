@@ -1,8 +1,8 @@
 //! Health and metrics endpoints of the controller manager and the scheduler.
 //!
 //! As upstream, they use HTTPS with a self-signed certificate, and the API server decides who may
-//! read metrics. A standalone component also serves plain HTTP without authentication on the same
-//! port, which existing scrapers rely on.
+//! read metrics. Without `--authentication-kubeconfig`, a standalone component also serves plain HTTP
+//! without authentication on the same port, which existing scrapers rely on.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -25,7 +25,8 @@ use tokio_rustls::TlsAcceptor;
 use tracing::{debug, info, warn};
 
 use crate::base::fatal::Fatal;
-use crate::config::monitoring::{InUse, ListenAddress};
+use crate::components::connection::connect;
+use crate::config::monitoring::{InUse, ListenAddress, MetricsAccess};
 
 /// Connections served at the same time; more wait.
 const MAX_CONNECTIONS: usize = 64;
@@ -76,9 +77,7 @@ pub(crate) struct Subject {
     pub(crate) gauges: Arc<Gauges>,
     /// Reviews tokens and permissions.
     pub(crate) client: Client,
-    /// The CA of client certificates, PEM; empty if there is none.
-    pub(crate) ca: String,
-    pub(crate) allows_plain_http: bool,
+    pub(crate) access: MetricsAccess,
 }
 
 struct Server {
@@ -93,14 +92,18 @@ type Peer = Option<(String, Vec<String>)>;
 /// Binds the address, and returns the future that serves until it is dropped.
 pub(crate) async fn bind(
     address: ListenAddress,
-    subject: Subject,
+    mut subject: Subject,
 ) -> Result<impl Future<Output = ()> + use<>, Fatal> {
     let listener = listen(address).await?;
     let dns = vec!["localhost".to_owned()];
     let identity = Identity { name: subject.lease.to_owned(), dns, ..Identity::default() };
-    let clients =
-        if subject.ca.is_empty() { Clients::Anyone } else { Clients::MayShow(&subject.ca) };
-    let tls = knarr_pki::server_config(&knarr_pki::self_signed(&identity)?, clients)?.into();
+    let MetricsAccess { ca, serving, reviewer, .. } = &subject.access;
+    if let Some(file) = reviewer {
+        subject.client = connect(Some(file))?;
+    }
+    let clients = if ca.is_empty() { Clients::Anyone } else { Clients::MayShow(ca) };
+    let serving = serving.clone().map_or_else(|| knarr_pki::self_signed(&identity), Ok)?;
+    let tls = knarr_pki::server_config(&serving, clients)?.into();
     Ok(serve(listener, Arc::new(Server { subject, authorizer: Authorizer::default(), tls })))
 }
 
@@ -124,7 +127,7 @@ async fn serve(listener: Option<Listener>, server: Arc<Server>) {
 async fn connection(stream: TcpStream, server: Arc<Server>) -> Option<()> {
     let mut first = [0];
     timeout(HANDSHAKE, stream.peek(&mut first)).await.ok()?.ok()?;
-    if server.subject.allows_plain_http && first != [TLS_HANDSHAKE] {
+    if server.subject.access.allows_plain_http && first != [TLS_HANDSHAKE] {
         let handle = |request: Request<Incoming>| {
             std::future::ready(response(server.page(request.uri().path())))
         };

@@ -9,12 +9,13 @@ use knarr_scheduler_core::Configuration;
 use crate::base::process::ShutdownSignal;
 
 pub(crate) const USER: &str = "system:kube-scheduler";
+pub(crate) const LEASE: &str = "kube-scheduler";
 
 /// Runs the scheduler while its lease is held.
 pub(crate) async fn run_leading(
     client: Client,
     configuration: Configuration,
-    lease: Lease,
+    lease: Option<Lease>,
     shutdown: ShutdownSignal,
     gauges: Arc<Gauges>,
 ) {

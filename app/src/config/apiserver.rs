@@ -10,22 +10,21 @@ use std::sync::Weak;
 
 use knarr_api_core::ip::Cidr;
 use knarr_apiserver::{EncryptionConfig, Server, ServerConfig};
+use knarr_apiserver_core::bootstrap::Scope;
 use knarr_apiserver_core::{Config, ExternalIps, Plugins};
-use knarr_pki::Signed;
 
 use crate::base::fatal::Fatal;
 use crate::base::version::VERSION;
 use crate::config::admission;
 use crate::config::audit::AuditFlags;
 use crate::config::auth::AuthFlags;
+use crate::config::pki::{ExistingPkiFlags, PkiFiles};
 use crate::config::ranges::Ranges;
 use crate::config::server::ServerFlags;
 
-/// The issuer of ServiceAccount tokens.
-const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
-
 /// Builds the API server's configuration from its settings and the files that they name.
 pub(crate) struct ApiServerLoader {
+    pub(crate) pki: PkiFiles,
     access: AuthFlags,
     audit: AuditFlags,
     /// An error is reported by [`Self::load`].
@@ -40,9 +39,13 @@ pub(crate) struct ApiServerLoader {
 }
 
 impl ApiServerLoader {
-    pub(super) fn new(flags: &ServerFlags) -> Self {
+    pub(super) fn new(flags: &ServerFlags, existing: ExistingPkiFlags) -> Self {
+        let mut access = flags.access.clone();
+        access.has_bootstrap_tokens =
+            existing.enable_bootstrap_token_auth.unwrap_or(!existing.is_set());
         Self {
-            access: flags.access.clone(),
+            pki: PkiFiles { flags: flags.pki.clone(), existing },
+            access,
             audit: flags.audit.clone(),
             plugins: Plugins::choose(
                 &flags.enable_admission_plugins,
@@ -69,7 +72,12 @@ impl ApiServerLoader {
         let encryption = self.encryption.as_ref().map(|config| config.file.clone());
         let files = [&encryption, &self.admission_file].into_iter();
         let files = files.chain(self.access.files()).chain(self.audit.files()).flatten();
-        files.flat_map(std::path::absolute).collect()
+        let certificates = self.pki.certificates();
+        files
+            .chain(&certificates)
+            .chain(self.pki.token_keys())
+            .flat_map(std::path::absolute)
+            .collect()
     }
 
     /// Reads and validates the files.
@@ -77,12 +85,20 @@ impl ApiServerLoader {
         &self,
         advertise: SocketAddr,
         ranges: &Ranges,
-        node_client: Signed,
     ) -> Result<ServerConfig, Fatal> {
-        let (access, authentication) = self.access.read(ISSUER)?;
+        let tokens = self.pki.token_policy();
+        let (access, authentication) = self.access.read(&tokens.issuers[0])?;
+        let (bootstrap, kubelet_address_types) = match &self.pki.existing {
+            flags if flags.is_set() => {
+                (Scope::Upstream, flags.kubelet_preferred_address_types.clone())
+            }
+            _ => (Scope::All, Vec::new()),
+        };
         let pipeline = Config {
             version: VERSION.to_owned(),
-            issuer: ISSUER.to_owned(),
+            tokens,
+            bootstrap,
+            kubelet_address_types,
             advertise: advertise.to_string(),
             service_cidrs: ranges.services.clone(),
             node_ports: self.node_ports.clone(),
@@ -97,7 +113,6 @@ impl ApiServerLoader {
         };
         Ok(ServerConfig {
             pipeline,
-            node_client,
             audit: self.audit.read()?,
             encryption: self.encryption.clone(),
             authentication,
@@ -109,6 +124,6 @@ impl ApiServerLoader {
 
     /// Reloads the authentication and authorization files when they change.
     pub(crate) fn follow(&self, server: Weak<Server>) -> impl Future<Output = ()> + use<> {
-        self.access.clone().follow(ISSUER, server)
+        self.access.clone().follow(self.pki.token_policy().issuers.remove(0), server)
     }
 }

@@ -104,6 +104,8 @@ pub(crate) struct AuthFlags {
     #[arg(long, value_name = "DURATION", default_value = "30s")]
     #[arg(help_heading = "Authorization")]
     authorization_webhook_cache_unauthorized_ttl: String,
+    #[arg(skip = true)]
+    pub(super) has_bootstrap_tokens: bool,
 }
 
 /// An entry of `--authorization-mode`.
@@ -175,6 +177,7 @@ impl AuthFlags {
         let is_anonymous = self.anonymous_auth && !allows_all;
         let access = Access {
             anonymous: anonymous.unwrap_or(Anonymous::everywhere(is_anonymous)),
+            has_bootstrap_tokens: self.has_bootstrap_tokens,
             has_other_tokens: webhook.is_some() || !parsed.jwt.is_empty(),
             authorizers,
         };
@@ -182,7 +185,7 @@ impl AuthFlags {
     }
 
     /// Reloads the two configuration files when they change. An invalid file changes nothing.
-    pub(crate) async fn follow(self, own: &str, server: Weak<Server>) {
+    pub(crate) async fn follow(self, own: String, server: Weak<Server>) {
         let files = [&self.authentication_config, &self.authorization_config];
         let files: Vec<PathBuf> = files.into_iter().flatten().cloned().collect();
         let look = || files.iter().map(|file| read_file(file).ok()).collect::<Vec<_>>();
@@ -194,7 +197,7 @@ impl AuthFlags {
             if found == known {
                 continue;
             }
-            let read = self.read(own).map_err(|Fatal(why)| why);
+            let read = self.read(&own).map_err(|Fatal(why)| why);
             let replaced = match read {
                 Ok((access, authentication)) => {
                     let replaced = server.replace_access(access, authentication).await;

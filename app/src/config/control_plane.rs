@@ -12,6 +12,7 @@ use crate::base::fatal::Fatal;
 use crate::config::apiserver::ApiServerLoader;
 use crate::config::etcd::EtcdEndpoint;
 use crate::config::monitoring::ComponentAddresses;
+use crate::config::pki::ExistingPkiFlags;
 use crate::config::server::ServerFlags;
 use crate::config::storage::Backend;
 
@@ -29,7 +30,7 @@ pub(crate) struct ControlPlaneConfig {
     pub(crate) tls_sans: Vec<String>,
     /// Not yet validated: see [`Ranges::check`](crate::config::ranges::Ranges::check).
     pub(crate) service_cidrs: Vec<Cidr>,
-    /// Not yet validated, like `service_cidrs`.
+    /// Not yet validated, like `service_cidrs`. Unknown, and empty, in an existing cluster.
     pub(crate) cluster_cidrs: Vec<Cidr>,
     /// The addresses of the default IPPool; if empty, the pool is not written.
     pub(crate) load_balancer_ranges: Vec<AddressRange>,
@@ -52,7 +53,7 @@ impl ServerFlags {
     pub(crate) fn controllers(&self) -> ControllersConfig {
         ControllersConfig {
             controllers: self.controllers.config(),
-            scheduling: self.scheduler.configuration(),
+            scheduling: self.scheduler.in_process(),
             addresses: self.monitoring.addresses(),
         }
     }
@@ -64,6 +65,14 @@ impl ServerFlags {
 
     /// Fails for a witness, which has no control plane.
     pub(crate) fn control_plane(&self) -> Result<ControlPlaneConfig, Fatal> {
+        self.control_plane_with(ExistingPkiFlags::default())
+    }
+
+    /// As [`Self::control_plane`], for a server that may be part of an existing cluster.
+    pub(crate) fn control_plane_with(
+        &self,
+        existing: ExistingPkiFlags,
+    ) -> Result<ControlPlaneConfig, Fatal> {
         if self.backend.is_witness() {
             return Err(Fatal("--witness is only supported by `knarr server`".into()));
         }
@@ -80,12 +89,12 @@ impl ServerFlags {
             virtual_ip: self.virtual_ip,
             tls_sans: self.tls_san.clone(),
             service_cidrs: self.service_cluster_ip_range.clone(),
-            cluster_cidrs: self.cluster_cidr.clone(),
+            cluster_cidrs: if existing.is_set() { Vec::new() } else { self.cluster_cidr.clone() },
             load_balancer_ranges: self.service_addresses.load_balancer_ip_range.clone(),
             backend: self.backend.config(&self.retention),
             peer_urls: self.backend.peer_urls().collect(),
             etcd_endpoint: self.etcd.endpoint(),
-            apiserver: ApiServerLoader::new(self),
+            apiserver: ApiServerLoader::new(self, existing),
             certificate_check_interval: self.certificate_check_interval,
         })
     }

@@ -1,11 +1,20 @@
 //! Controller manager flags.
 
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use knarr_api_core::ip::Cidr;
+use knarr_controllers_core::selection::{self, Origin};
+use knarr_pki::{Authority, Signer};
 use knarr_reconcile_core::Config;
+use tracing::warn;
 
-use crate::base::parse::duration;
+use crate::base::fatal::Fatal;
+use crate::base::parse::{duration, parse_bool};
+use crate::config::pki::{read_ca, read_pair};
+use crate::config::ranges;
 
 /// Controller flags.
 #[derive(Clone, Debug, Args)]
@@ -20,6 +29,15 @@ pub(crate) struct ControllerFlags {
     /// Time without a heartbeat before a node becomes NotReady.
     #[arg(long, default_value = "50s", value_name = "DURATION", value_parser = duration)]
     pub(crate) node_monitor_grace_period: Duration,
+    /// Longest lifetime of the certificates that CertificateSigningRequests get.
+    #[arg(long, default_value = "8760h", value_name = "DURATION", value_parser = duration)]
+    cluster_signing_duration: Duration,
+    /// Time to keep an Event after its last occurrence.
+    #[arg(long, default_value = "1h", value_name = "DURATION", value_parser = duration)]
+    event_ttl: Duration,
+    /// Number of terminated Pods to keep; 0 keeps all.
+    #[arg(long, default_value_t = 12500, value_name = "COUNT", allow_negative_numbers = true)]
+    terminated_pod_gc_threshold: i32,
 }
 
 impl ControllerFlags {
@@ -28,6 +46,13 @@ impl ControllerFlags {
         Config {
             controllers: self.controllers.clone(),
             node_monitor_grace_period: Some(self.node_monitor_grace_period),
+            signing_duration: Some(self.cluster_signing_duration),
+            event_ttl: Some(self.event_ttl),
+            terminated_pod_threshold: self
+                .terminated_pod_gc_threshold
+                .try_into()
+                .ok()
+                .filter(|it| *it > 0),
             ..Config::default()
         }
     }
@@ -37,8 +62,92 @@ impl ControllerFlags {
 fn controller(word: &str) -> Result<String, String> {
     let name = word.strip_prefix('-').unwrap_or(word);
     let known = knarr_controllers_core::all(&Config::default());
-    match word == "*" || known.iter().any(|row| row.name == name) {
+    let is_known = known.iter().any(|row| selection::names(name, row.name));
+    match word == "*" || is_known || name != word && selection::is_absent(name) {
         true => Ok(word.to_owned()),
         false => Err(format!("{name:?} is not in the list of known controllers")),
+    }
+}
+
+/// What a standalone controller manager has to be told about its cluster.
+#[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Cluster")]
+pub(crate) struct ClusterFlags {
+    /// Directory with the CA that signs node certificates (ca.crt, ca.key).
+    #[arg(long, default_value = "/var/lib/knarr/pki", value_name = "DIR")]
+    pki_dir: PathBuf,
+    /// Pod CIDR ranges, one per IP family.
+    #[arg(long, default_value = "10.42.0.0/16", value_name = "CIDR", value_delimiter = ',')]
+    cluster_cidr: Vec<Cidr>,
+    /// Service CIDR ranges, which Pod CIDRs must not overlap.
+    #[arg(long, value_name = "CIDR", value_delimiter = ',')]
+    service_cluster_ip_range: Vec<Cidr>,
+    /// Assign Pod CIDRs to nodes [default: true; false in an existing cluster].
+    #[arg(long, value_name = "BOOL", value_parser = parse_bool)]
+    #[arg(num_args = 0..=1, default_missing_value = "true")]
+    allocate_node_cidrs: Option<bool>,
+    /// Path to the CA with which Pods verify the API server [default: that of --kubeconfig].
+    ///
+    /// This flag or --cluster-signing-cert-file selects an existing cluster: --pki-dir is not used,
+    /// and only the controllers of upstream's controller manager run.
+    #[arg(long, value_name = "FILE")]
+    root_ca_file: Option<String>,
+    /// Path to the CA that signs CertificateSigningRequests; empty disables signing.
+    #[arg(long, value_name = "FILE", requires = "cluster_signing_key_file")]
+    cluster_signing_cert_file: Option<String>,
+    /// Path to the key of --cluster-signing-cert-file.
+    #[arg(long, value_name = "FILE", requires = "cluster_signing_cert_file")]
+    cluster_signing_key_file: Option<String>,
+}
+
+/// The cluster of a standalone controller manager.
+pub(crate) struct Cluster {
+    pub(crate) root_ca: String,
+    pub(crate) signer: Option<Arc<Signer>>,
+    /// Empty if nodes get their Pod CIDRs elsewhere.
+    pub(crate) pod_cidrs: Vec<Cidr>,
+    is_existing: bool,
+}
+
+impl ClusterFlags {
+    /// Reads the files. `server_ca` is that of the kubeconfig.
+    pub(crate) fn read(&self, server_ca: &str) -> Result<Cluster, Fatal> {
+        let is_existing = self.root_ca_file.is_some() || self.cluster_signing_cert_file.is_some();
+        let mut pod_cidrs = Vec::new();
+        if self.allocate_node_cidrs.unwrap_or(!is_existing) {
+            pod_cidrs = ranges::pods(&self.cluster_cidr)?;
+            ranges::check_disjoint(&self.service_cluster_ip_range, &pod_cidrs)?;
+        }
+        let (root_ca, signer) = if is_existing {
+            let (certificate, key) =
+                (&self.cluster_signing_cert_file, &self.cluster_signing_key_file);
+            let ca = read_pair("cluster-signing-cert-file", path(certificate), path(key))?;
+            let signer = ca.as_ref().map(Signer::of_ca).transpose()?;
+            (read_ca("root-ca-file", path(&self.root_ca_file))?, signer.map(Arc::new))
+        } else if self.pki_dir.join("ca.crt").try_exists()? {
+            let authority = Authority::load_or_create(&self.pki_dir)?;
+            (Some(authority.certificate().to_owned()), Some(authority.signer()))
+        } else {
+            warn!(dir = %self.pki_dir.display(), "no CA in --pki-dir; certificates are not signed");
+            (None, None)
+        };
+        let root_ca = root_ca.unwrap_or_else(|| server_ca.to_owned());
+        Ok(Cluster { root_ca, signer, pod_cidrs, is_existing })
+    }
+}
+
+/// kubeadm passes empty values if the CA's key is elsewhere.
+fn path(flag: &Option<String>) -> Option<&Path> {
+    flag.as_deref().filter(|text| !text.is_empty()).map(Path::new)
+}
+
+impl Cluster {
+    /// Whether a controller has a job in this cluster.
+    pub(crate) fn runs(&self, controller: &str) -> bool {
+        match controller {
+            "node-ipam-controller" => !self.pod_cidrs.is_empty(),
+            "certificatesigningrequest-signing-controller" => self.signer.is_some(),
+            _ => !self.is_existing || Origin::of(controller) == Origin::ControllerManager,
+        }
     }
 }

@@ -69,3 +69,15 @@ pub(crate) enum InUse {
     /// Run, and bind the address once it is free: the process may be the one being replaced.
     Wait,
 }
+
+/// How a component's metrics endpoint is protected.
+#[derive(Default)]
+pub(crate) struct MetricsAccess {
+    /// The CA of client certificates, PEM; empty if there is none.
+    pub(crate) ca: String,
+    /// Self-signed by default.
+    pub(crate) serving: Option<knarr_pki::Signed>,
+    /// The kubeconfig for reviews, if it is not the component's own.
+    pub(crate) reviewer: Option<std::path::PathBuf>,
+    pub(crate) allows_plain_http: bool,
+}

@@ -24,15 +24,8 @@ impl Ranges {
         advertise: IpAddr,
     ) -> Result<Self, Fatal> {
         let services = services(service_cidrs)?;
-        let pods = pods(cluster_cidrs)?;
-        for (service, pod) in services.iter().flat_map(|s| pods.iter().map(move |p| (s, p))) {
-            if service.overlaps(pod) {
-                return Err(Fatal(format!(
-                    "--service-cluster-ip-range {service} and --cluster-cidr {pod} overlap: \
-                     choose disjoint ranges"
-                )));
-            }
-        }
+        let pods = if cluster_cidrs.is_empty() { Vec::new() } else { pods(cluster_cidrs)? };
+        check_disjoint(&services, &pods)?;
         for (flag, ranges) in [("service-cluster-ip-range", &services), ("cluster-cidr", &pods)] {
             if let Some(range) = ranges.iter().find(|range| range.contains(advertise)) {
                 return Err(Fatal(format!(
@@ -54,6 +47,18 @@ impl ServerFlags {
     /// The ranges of Pods and of Services, unchecked.
     pub(crate) fn ranges(&self) -> Vec<Cidr> {
         [&self.cluster_cidr[..], &self.service_cluster_ip_range].concat()
+    }
+}
+
+/// Rejects a Service range that overlaps a Pod range.
+pub(crate) fn check_disjoint(services: &[Cidr], pods: &[Cidr]) -> Result<(), Fatal> {
+    let mut pairs = services.iter().flat_map(|service| pods.iter().map(move |pod| (service, pod)));
+    match pairs.find(|(service, pod)| service.overlaps(pod)) {
+        None => Ok(()),
+        Some((service, pod)) => Err(Fatal(format!(
+            "--service-cluster-ip-range {service} and --cluster-cidr {pod} overlap: choose disjoint \
+             ranges"
+        ))),
     }
 }
 

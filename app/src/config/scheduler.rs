@@ -2,8 +2,24 @@
 
 use clap::Args;
 use knarr_scheduler_core::Configuration;
+use serde_json::Value;
+use tracing::warn;
 
-use crate::base::parse::yaml_file;
+use crate::base::fatal::Fatal;
+use crate::base::parse::{duration, yaml_file};
+use crate::config::component::ComponentFlags;
+
+/// The fields of a `KubeSchedulerConfiguration` that tune upstream's process.
+const WITHOUT_EFFECT: [&str; 8] = [
+    "/clientConnection/acceptContentTypes",
+    "/clientConnection/burst",
+    "/clientConnection/contentType",
+    "/clientConnection/qps",
+    "/delayCacheUntilActive",
+    "/enableContentionProfiling",
+    "/enableProfiling",
+    "/parallelism",
+];
 
 /// Scheduler flags.
 #[derive(Clone, Debug, Args)]
@@ -11,18 +27,67 @@ use crate::base::parse::yaml_file;
 pub(crate) struct SchedulerFlags {
     /// Path to a `KubeSchedulerConfiguration` with profiles, plugins and extenders.
     #[arg(long, value_name = "FILE", value_parser = configuration)]
-    scheduler_config: Option<Configuration>,
+    scheduler_config: Option<(Configuration, Value)>,
 }
 
 impl SchedulerFlags {
     pub(crate) fn configuration(&self) -> Configuration {
-        self.scheduler_config.clone().unwrap_or_default()
+        self.warn_about(&WITHOUT_EFFECT);
+        self.scheduler_config.as_ref().map(|(config, _)| config.clone()).unwrap_or_default()
+    }
+
+    /// The configuration of a scheduler in a server's process.
+    pub(crate) fn in_process(&self) -> Configuration {
+        self.warn_about(&["/clientConnection/kubeconfig", "/leaderElection"]);
+        self.configuration()
+    }
+
+    fn field(&self, pointer: &str) -> Option<&Value> {
+        self.scheduler_config.as_ref()?.1.pointer(pointer)
+    }
+
+    fn warn_about(&self, pointers: &[&str]) {
+        let given = pointers.iter().filter(|pointer| self.field(pointer).is_some());
+        let given: Vec<_> = given.map(|pointer| pointer[1..].replace('/', ".")).collect();
+        if !given.is_empty() {
+            warn!("these KubeSchedulerConfiguration fields have no effect: {}", given.join(", "));
+        }
+    }
+
+    /// Takes the kubeconfig and the leader election settings that no flag sets from the file.
+    pub(crate) fn complete(&self, flags: &mut ComponentFlags) -> Result<(), Fatal> {
+        let text = |pointer: &str| self.field(pointer)?.as_str().filter(|text| !text.is_empty());
+        let setting = |name: &str| text(&format!("/leaderElection/{name}"));
+        let time = |name: &str| {
+            let time = setting(name).filter(|text| *text != "0s").map(duration).transpose();
+            time.map_err(|why| Fatal(format!("leaderElection.{name}: {why}")))
+        };
+        if setting("resourceLock").is_some_and(|lock| lock != "leases") {
+            return Err(Fatal("leaderElection.resourceLock must be leases".into()));
+        }
+        fill(&mut flags.kubeconfig, text("/clientConnection/kubeconfig"));
+        let flags = &mut flags.leader_election;
+        let is_on = self.field("/leaderElection/leaderElect").and_then(Value::as_bool);
+        fill(&mut flags.leader_elect, is_on);
+        fill(&mut flags.leader_elect_lease_duration, time("leaseDuration")?);
+        fill(&mut flags.leader_elect_renew_deadline, time("renewDeadline")?);
+        fill(&mut flags.leader_elect_retry_period, time("retryPeriod")?);
+        fill(&mut flags.leader_elect_resource_name, setting("resourceName"));
+        fill(&mut flags.leader_elect_resource_namespace, setting("resourceNamespace"));
+        Ok(())
     }
 }
 
+fn fill<T>(flag: &mut Option<T>, field: Option<impl Into<T>>) {
+    *flag = flag.take().or(field.map(Into::into));
+}
+
 /// Reads a KubeSchedulerConfiguration.
-fn configuration(file: &str) -> Result<Configuration, String> {
-    yaml_file(file)?.decode_with(|tree| Configuration::read(tree))
+fn configuration(file: &str) -> Result<(Configuration, Value), String> {
+    yaml_file(file)?.decode_with(|tree| {
+        let value = serde::Deserialize::deserialize(tree).map_err(|error| format!("{error}"))?;
+        Ok((Configuration::read(tree)?, value))
+    })
 }
 
 #[cfg(test)]

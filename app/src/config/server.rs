@@ -15,6 +15,7 @@ use crate::config::controller_manager::ControllerFlags;
 use crate::config::etcd::EtcdEndpointFlags;
 use crate::config::gateway::GatewayFlags;
 use crate::config::monitoring::MonitoringFlags;
+use crate::config::pki::PkiFlags;
 use crate::config::retention::RetentionFlags;
 use crate::config::scheduler::SchedulerFlags;
 use crate::config::service_addresses::ServiceAddressFlags;
@@ -121,6 +122,8 @@ pub(crate) struct ServerFlags {
     pub(crate) certificate_check_interval: Duration,
     #[command(flatten)]
     pub(crate) access: AuthFlags,
+    #[command(flatten)]
+    pub(crate) pki: PkiFlags,
     #[command(flatten)]
     pub(crate) audit: AuditFlags,
     #[command(flatten)]

@@ -414,7 +414,7 @@ mod tests {
             ),
             ("c.d/1.yaml", b"token: hunter2\n# B\xfcro"),
             ("c.d/2.yaml", b"K10::hunter2"),
-            ("c.d/3.yaml", b"apiVersion: v1\nkind: KubeSchedulerConfiguration"),
+            ("c.d/3.yaml", b"apiVersion: v1\nkind: EncryptionConfiguration"),
             ("c.d/4.yaml", b"{token:hunter2}"),
         ];
         let expected = [
@@ -425,7 +425,7 @@ mod tests {
             "c.d/1.yaml: line 2, column 4: invalid UTF-8; save the file as UTF-8",
             "c.d/2.yaml: line 1, column 1: expected lines of the form `flag: value`",
             "c.d/3.yaml: line 2, column 7: --config does not take the kind \
-             KubeSchedulerConfiguration; use --scheduler-config",
+             EncryptionConfiguration; use --encryption-provider-config",
             "c.d/4.yaml: line 1, column 2: unknown field `token...`; did you mean `token`?",
         ];
         assert_eq!(merge("up", &files, &[]).unwrap_err().lines().collect::<Vec<_>>(), expected);

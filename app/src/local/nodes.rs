@@ -354,6 +354,6 @@ pub(crate) fn local_identity(
     state: PathBuf,
 ) -> Identity {
     let token = TokenSource { text: None, file: Some(knarr_paths::token(&flags.server.data_dir)) };
-    let (server, ca) = (plane.local_url.clone(), plane.authority.certificate().to_owned());
+    let (server, ca) = (plane.local_url.clone(), plane.authority().certificate().to_owned());
     Identity { name, state, server, ca, token }
 }

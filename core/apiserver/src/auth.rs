@@ -11,6 +11,7 @@ use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::{GroupResource, ObjectKey, Reason, Status};
 use knarr_auth_core::Authorizer;
 use serde_json::Value;
+use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq;
 
 use crate::authz_webhook::Verdict;
@@ -45,6 +46,8 @@ pub enum Credential {
     /// A user that the shell authenticated: an in-process component, or the bearer of an externally
     /// verified token.
     Component(User),
+    /// The user that an authenticated front proxy names in request headers.
+    Proxied(User),
 }
 
 /// The private claims of a service account token (`kubernetes.io`).
@@ -62,6 +65,8 @@ pub struct Claims {
     pub secret: Option<(String, String)>,
     /// Name and uid of the node that the Pod runs on, or that the token is bound to.
     pub node: Option<(String, String)>,
+    /// For a legacy token, the name of the Secret that must hold it, and the token's SHA-256.
+    pub legacy: Option<(String, [u8; 32])>,
     /// The token's own id.
     pub id: String,
 }
@@ -84,7 +89,7 @@ pub(crate) async fn identify(exchange: &Exchange, request: &Request) -> Result<U
 pub(crate) fn authenticate(world: &World, credential: &Credential) -> Result<User, Status> {
     match credential {
         Credential::None => Ok(User::anonymous()),
-        Credential::Component(user) => Ok(user.clone()),
+        Credential::Component(user) | Credential::Proxied(user) => Ok(user.clone()),
         Credential::Certificate { name, groups } => {
             let groups: Vec<&str> = groups.iter().map(String::as_str).collect();
             Ok(User::new(name, &groups))
@@ -121,6 +126,9 @@ fn service_account(world: &World, claims: &Claims) -> Result<User, Status> {
             lives(resource, namespace, name, uid).ok_or_else(unauthorized)?;
         }
     }
+    if claims.legacy.as_ref().is_some_and(|legacy| !holds_token(world, space, legacy)) {
+        return Err(unauthorized());
+    }
     let namespace = &claims.namespace;
     let groups = ["system:serviceaccounts", &format!("system:serviceaccounts:{namespace}")];
     let mut user = User::new(format!("system:serviceaccount:{namespace}:{}", claims.name), &groups);
@@ -129,7 +137,9 @@ fn service_account(world: &World, claims: &Claims) -> Result<User, Status> {
         let key = format!("authentication.kubernetes.io/{key}");
         user.extra.insert(key, [value.to_owned()].into());
     };
-    extra("credential-id", &format!("JTI={}", claims.id));
+    if !claims.id.is_empty() {
+        extra("credential-id", &format!("JTI={}", claims.id));
+    }
     for (what, bound) in [("pod", &claims.pod), ("node", &claims.node)] {
         if let Some((name, uid)) = bound {
             extra(&format!("{what}-name"), name);
@@ -139,13 +149,25 @@ fn service_account(world: &World, claims: &Claims) -> Result<User, Status> {
     Ok(user)
 }
 
+/// Whether a Secret still holds a legacy token, and has not been invalidated for lack of use.
+fn holds_token(world: &World, namespace: &str, (name, digest): &(String, [u8; 32])) -> bool {
+    let kind = world.catalog().preferred(GroupResource { group: "", resource: "secrets" });
+    let secret = kind.and_then(|kind| world.snapshot.tree(kind, &ObjectKey::new(namespace, name)));
+    secret.is_some_and(|secret| {
+        text(&secret, "/metadata/deletionTimestamp").is_empty()
+            && text(&secret, "/metadata/labels/kubernetes.io~1legacy-token-invalid-since")
+                .is_empty()
+            && secret_data(&secret, "token").is_some_and(|it| Sha256::digest(it)[..] == *digest)
+    })
+}
+
 /// A bootstrap token: a Secret `bootstrap-token-ID` in kube-system that is not expired.
 fn bootstrap_token(world: &World, token: &str) -> Result<User, Status> {
     let (id, secret) = token.split_once('.').ok_or_else(unauthorized)?;
     let plain = |word: &str, length: usize| {
         word.len() == length && word.bytes().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit())
     };
-    if !plain(id, 6) || !plain(secret, 16) {
+    if !world.config.access.has_bootstrap_tokens || !plain(id, 6) || !plain(secret, 16) {
         return Err(unauthorized());
     }
     let secrets = GroupResource { group: "", resource: "secrets" };
@@ -265,18 +287,7 @@ mod tests {
         let snapshot = Snapshot::new(Arc::new(keyspace), revision);
         let mut views = Views::new(Schema::builtin());
         views.advance(&snapshot);
-        let word = || "x".to_owned();
-        let config = Config {
-            version: word(),
-            issuer: word(),
-            advertise: word(),
-            service_cidrs: Vec::new(),
-            node_ports: 30_000..=32_767,
-            plugins: crate::Plugins::default(),
-            external_ips: Default::default(),
-            pod_security: crate::PodSecurity::default(),
-            access: Access::default(),
-        };
+        let config = Config::new("x", Vec::new());
         let now = "2026-01-01T00:00:00Z".parse().expect("a time");
         let (views, config) = (Arc::new(views), Arc::new(config));
         check(&World {

@@ -31,6 +31,29 @@ const NETWORKS: &str = include_str!("../data/network-attachments.json");
 const CLUSTER_NETWORK_POLICIES: &str = include_str!("../data/cluster-network-policies.json");
 const API: &str = "rbac.authorization.k8s.io";
 
+/// The roles of controllers that upstream does not have, after `system:controller:`.
+const ADD_ON_ROLES: [&str; 10] = [
+    "cluster-network-policy-controller",
+    "csi-attacher-controller",
+    "csi-provisioner-controller",
+    "csi-resizer-controller",
+    "gateway",
+    "ingress-annotations-controller",
+    "local-path-provisioner",
+    "network-policy-controller",
+    "node-load-balancer",
+    "service-ip-repair",
+];
+
+/// The set of bootstrap objects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// With those of knarr's nodes, DNS, storage, gateway and load balancer.
+    All,
+    /// Only those that upstream's kube-apiserver creates.
+    Upstream,
+}
+
 /// Every bootstrap object, with `apiVersion` and `kind`, in the order of creation.
 pub fn objects(config: &Config) -> Vec<Value> {
     let mut objects = Vec::new();
@@ -59,7 +82,20 @@ pub fn objects(config: &Config) -> Vec<Value> {
     objects.extend(rbac());
     objects.extend(services(config));
     objects.extend(knarr_flowcontrol_core::defaults());
+    objects.retain(|object| config.bootstrap == Scope::All || !is_add_on(object));
     objects
+}
+
+fn is_add_on(object: &Value) -> bool {
+    let name = object["metadata"]["name"].as_str().unwrap_or_default();
+    match object["kind"].as_str().unwrap_or_default() {
+        "StorageClass" | "IngressClass" | "CustomResourceDefinition" => true,
+        "Service" => name == "kube-dns",
+        _ => {
+            let controller = name.strip_prefix("system:controller:");
+            name.starts_with("knarr:") || controller.is_some_and(|it| ADD_ON_ROLES.contains(&it))
+        }
+    }
 }
 
 /// The default class, by the name that people know from k3s: folders on the node of a claim's first

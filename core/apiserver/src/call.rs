@@ -28,6 +28,7 @@ use crate::read::Rendering;
 use crate::request::{Request, RequestInfo, User};
 use crate::request_labels::RequestLabels;
 use crate::response::Response;
+use crate::token_request::TokenPolicy;
 use crate::views::Views;
 use crate::{
     aggregation, audit, auth, bindings, custom, discovery, flow, impersonation, past, projection,
@@ -39,8 +40,14 @@ use crate::{
 pub struct Config {
     /// `gitVersion` of `/version`.
     pub version: String,
-    /// Issuer of service account tokens.
-    pub issuer: String,
+    /// The claims of service account tokens.
+    pub tokens: TokenPolicy,
+    /// The objects that the server creates.
+    pub bootstrap: crate::bootstrap::Scope,
+    /// The types of node addresses at which to reach kubelets, the preferred one first; a kubelet's
+    /// certificate must have that address. If empty, it is the `InternalIP`, and the certificate
+    /// must have the node's name.
+    pub kubelet_address_types: Vec<String>,
     /// The address that `/api` names for clients.
     pub advertise: String,
     /// The Service CIDRs, one per family, the primary first.
@@ -57,9 +64,30 @@ pub struct Config {
     pub access: Access,
 }
 
+impl Config {
+    /// The defaults, for a server at `advertise`.
+    pub fn new(advertise: &str, service_cidrs: Vec<Cidr>) -> Self {
+        Self {
+            version: "v1.36.0-knarr".into(),
+            tokens: TokenPolicy::new(["https://kubernetes.default.svc".into()].into()),
+            bootstrap: crate::bootstrap::Scope::All,
+            kubelet_address_types: Vec::new(),
+            advertise: advertise.into(),
+            service_cidrs,
+            node_ports: 30_000..=32_767,
+            external_ips: ExternalIps::default(),
+            plugins: Plugins::default(),
+            pod_security: PodSecurity::default(),
+            access: Access::default(),
+        }
+    }
+}
+
 /// Authentication and authorization settings.
 #[derive(Clone, Debug)]
 pub struct Access {
+    /// Whether bootstrap tokens authenticate.
+    pub has_bootstrap_tokens: bool,
     /// Where anonymous requests are allowed.
     pub anonymous: Anonymous,
     /// Whether an external token authenticator is configured.
@@ -73,6 +101,7 @@ impl Default for Access {
     fn default() -> Self {
         Self {
             anonymous: Anonymous::everywhere(true),
+            has_bootstrap_tokens: true,
             has_other_tokens: false,
             authorizers: [Authorizer::Node, Authorizer::Rbac].into(),
         }

@@ -90,6 +90,7 @@ pub use resource_metrics::{ResourceMetrics, Usage};
 pub use response::{Body, ProxyMode, ProxyTarget, Response, Transport};
 pub use stored::{Stored, Unreadable, canonical, note_of_a_server};
 pub use takeover::{Report, Takeover, Tally, everything};
+pub use token_request::TokenPolicy;
 pub use views::Views;
 pub use watch::{Seen, Selectable, WatchSpec, WatchStart};
 pub use webhook::{WebhookRequest, WebhookResponse};

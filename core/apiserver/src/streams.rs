@@ -171,7 +171,7 @@ pub(crate) fn proxy(
     let (host, transport) = match info.resource.as_str() {
         "nodes" if wanted.port.is_empty() => server_of(world, wanted.name)?,
         "nodes" => {
-            let address = internal_address(&object, wanted.name);
+            let address = address(&object, "InternalIP").unwrap_or(wanted.name).to_owned();
             (joined(proxyable(&address)?, wanted.port), transport)
         }
         "pods" => (pod_host(&object, wanted.port)?, transport),
@@ -344,8 +344,8 @@ fn node_of(world: &World, pod: &Value) -> Result<(String, Transport), Status> {
     }
 }
 
-/// Where the node's own server listens, `host:port`, and how to know it: by the node's name, since
-/// a node reports its addresses itself.
+/// A kubelet's `host:port`, and the name to verify. By default that is the node's name, because a
+/// node reports its addresses itself.
 pub(crate) fn server_of(world: &World, node: &str) -> Result<(String, Transport), Status> {
     let nodes = GroupResource { group: "", resource: "nodes" };
     let kind = world.catalog().preferred(nodes).ok_or_else(Status::no_such_path)?;
@@ -353,14 +353,20 @@ pub(crate) fn server_of(world: &World, node: &str) -> Result<(String, Transport)
     let object = world.snapshot.tree(kind, &ObjectKey::new("", node)).ok_or_else(missing)?;
     let port = object.pointer("/status/daemonEndpoints/kubeletEndpoint/Port");
     let port = port.map_or(KUBELET_PORT.to_owned(), ToString::to_string);
-    let host = joined(&internal_address(&object, node), &port);
-    Ok((host, Transport::Node(node_server_name(node))))
+    let types = &world.config.kubelet_address_types;
+    if types.is_empty() {
+        let host = joined(address(&object, "InternalIP").unwrap_or(node), &port);
+        return Ok((host, Transport::Node(node_server_name(node))));
+    }
+    let address = types.iter().find_map(|kind| address(&object, kind)).ok_or_else(|| {
+        Status::internal(format!("node {node} has no address of the types {}", types.join(", ")))
+    })?;
+    Ok((joined(address, &port), Transport::Node(address.to_owned())))
 }
 
-fn internal_address(node: &Value, name: &str) -> String {
-    let addresses = node.pointer("/status/addresses").and_then(Value::as_array);
-    let internal = addresses.into_iter().flatten().find(|a| text(a, "/type") == "InternalIP");
-    internal.map_or(name, |address| text(address, "/address")).to_owned()
+fn address<'a>(node: &'a Value, kind: &str) -> Option<&'a str> {
+    let mut addresses = node.pointer("/status/addresses")?.as_array()?.iter();
+    addresses.find(|address| address["type"] == kind).map(|address| text(address, "/address"))
 }
 
 /// The container that is meant: the named one, or the only one.

@@ -25,6 +25,26 @@ const USUAL: i64 = 3600;
 const MOUNTED: i64 = 3607;
 const EXTENDED: i64 = 365 * 24 * 3600;
 
+/// The claims of service account tokens.
+#[derive(Clone, Debug)]
+pub struct TokenPolicy {
+    /// The accepted issuers, at least one. New tokens have the first.
+    pub issuers: Vec<String>,
+    /// The audiences that stand for the API server.
+    pub audiences: Vec<String>,
+    /// The URL of the public keys, if it is not below the issuer's.
+    pub jwks_uri: Option<String>,
+    /// Whether the token that is mounted by default works for a year.
+    pub extends_expiration: bool,
+}
+
+impl TokenPolicy {
+    /// Upstream's defaults for these issuers.
+    pub fn new(issuers: Vec<String>) -> Self {
+        Self { audiences: issuers.clone(), issuers, jwks_uri: None, extends_expiration: true }
+    }
+}
+
 fn find(world: &World, resource: &str, namespace: &str, name: &str) -> Result<Value, Status> {
     let resource = GroupResource { group: "", resource };
     let kind = world.catalog().preferred(resource).ok_or_else(Status::no_such_path)?;
@@ -88,11 +108,12 @@ fn wanted(
     };
     bind(world, &request["spec"]["boundObjectRef"], &mut claims)?;
     let mut audiences = strings(request, "/spec/audiences");
+    let policy = &world.config.tokens;
     if audiences.is_empty() {
-        audiences.push(world.config.issuer.clone());
+        audiences.clone_from(&policy.audiences);
     }
-    let own = audiences.iter().all(|audience| *audience == world.config.issuer);
-    let lasting = own && claims.pod.is_some() && wanted == MOUNTED;
+    let own = audiences.iter().all(|audience| policy.audiences.contains(audience));
+    let lasting = policy.extends_expiration && own && claims.pod.is_some() && wanted == MOUNTED;
     let ends = jiff::Timestamp::from_second(world.now.as_second() + wanted).unwrap_or(world.now);
     let metadata = json!({"name": name, "namespace": namespace, "uid": found,
         "creationTimestamp": seconds(world.now)});

@@ -25,41 +25,65 @@ const CSRS: Resource = Resource::new("certificates.k8s.io/v1", "certificatesigni
 const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
 const KUBELET_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 const KUBELET_SERVING: &str = "kubernetes.io/kubelet-serving";
-/// A year, unless less is asked for; never less than ten minutes.
-const LONGEST: i64 = 365 * 24 * 3600;
-const SHORTEST: i64 = 600;
+/// The default of `--cluster-signing-duration`, and the least that can be asked for, in seconds.
+const LONGEST: u64 = 365 * 24 * 3600;
+const SHORTEST: u64 = 600;
 /// When to ask again whether somebody may have a certificate.
 const DENIED: Duration = Duration::from_secs(60);
 
-/// The controller's definition.
-pub fn controller() -> Controller {
-    Controller {
-        name: "certificate-controller",
-        user: "system:serviceaccount:kube-system:certificate-controller",
-        watches: Vec::from([Watch::new(CSRS, Wake::Itself)]),
-        reconcile,
-    }
+fn controller(
+    name: &'static str,
+    reconcile: fn(&InformerCache, &Key, &Ctx<'_>) -> Plan,
+) -> Controller {
+    let user = "system:serviceaccount:kube-system:certificate-controller";
+    Controller { name, user, watches: Vec::from([Watch::new(CSRS, Wake::Itself)]), reconcile }
 }
 
-fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(CSRS, &key.object) else { return Plan::none() };
+/// Approves kubelet client certificates.
+pub fn client_approver() -> Controller {
+    controller("certificatesigningrequest-approving-controller", |view, key, ctx| {
+        approve_for(KUBELET_CLIENT, view, key, ctx).unwrap_or_else(Plan::none)
+    })
+}
+
+/// Approves kubelet serving certificates. That is safe only with the cluster's own CA, which signs
+/// them under a name that Pods and users do not trust.
+pub fn serving_approver() -> Controller {
+    controller("kubelet-serving-approver", |view, key, ctx| {
+        approve_for(KUBELET_SERVING, view, key, ctx).unwrap_or_else(Plan::none)
+    })
+}
+
+/// Signs approved requests.
+pub fn signer() -> Controller {
+    controller("certificatesigningrequest-signing-controller", |view, key, ctx| {
+        let approved = pending(view, key).filter(|(_, tree, _)| has(tree, "Approved"));
+        let Some((row, tree, pem)) = approved else { return Plan::none() };
+        let request = Request::from_pem(&pem);
+        sign(row, &tree, pem, request, ctx)
+    })
+}
+
+fn has(tree: &Value, condition: &str) -> bool {
+    items(tree, "/status/conditions").any(|c| c["type"] == condition && c["status"] != "False")
+}
+
+/// A request that may still get a certificate: its row, its tree and its PEM text.
+fn pending<'a>(view: &'a InformerCache, key: &Key) -> Option<(&'a CachedObject, Value, String)> {
+    let row = view.get(CSRS, &key.object).filter(|row| !row.meta.deleting())?;
     let tree = row.tree();
-    let has = |kind: &str| {
-        items(&tree, "/status/conditions").any(|c| c["type"] == kind && c["status"] != "False")
-    };
     let issued = !text(&tree, "/status/certificate").is_empty();
-    if issued || has("Denied") || has("Failed") || row.meta.deleting() {
-        return Plan::none();
+    let pem = pem(&tree).filter(|_| !issued && !has(&tree, "Denied") && !has(&tree, "Failed"))?;
+    Some((row, tree, pem))
+}
+
+fn approve_for(signer: &str, view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Option<Plan> {
+    let (row, tree, pem) = pending(view, key)?;
+    if has(&tree, "Approved") || tree["spec"]["signerName"] != signer {
+        return None;
     }
-    let Some(pem) = pem(&tree) else { return Plan::none() };
-    let request = Request::from_pem(&pem);
-    if has("Approved") {
-        return sign(row, &tree, pem, request, ctx);
-    }
-    match request.and_then(|request| approval(&tree, &request)) {
-        Some(approval) => approve(row, tree, &approval, ctx),
-        None => Plan::none(),
-    }
+    let approval = approval(&tree, &Request::from_pem(&pem)?)?;
+    Some(approve(row, tree, &approval, ctx))
 }
 
 fn pem(tree: &Value) -> Option<String> {
@@ -210,8 +234,9 @@ fn sign(
         let write = Write::status(CSRS, row, &json!({"conditions": conditions}));
         return Plan::writes(write.into_iter().collect());
     }
-    let asked = int(tree, "/spec/expirationSeconds").unwrap_or(LONGEST);
-    let seconds = asked.clamp(SHORTEST, LONGEST).unsigned_abs();
+    let longest = ctx.config.signing_duration.map_or(LONGEST, |longest| longest.as_secs());
+    let asked = int(tree, "/spec/expirationSeconds").map(i64::unsigned_abs);
+    let seconds = asked.map_or(longest, |asked| asked.max(SHORTEST).min(longest));
     let ask = Ask::Certificate { request_pem, usage, seconds };
     let Some(pem) = ctx.answer(&ask) else { return Plan::ask([ask].into()) };
     let certificate = STANDARD.encode(pem.as_str().unwrap_or_default());

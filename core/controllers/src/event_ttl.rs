@@ -1,4 +1,4 @@
-//! Deletes Events an hour after their last occurrence (upstream's `--event-ttl`).
+//! Deletes Events `--event-ttl` after their last occurrence.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -29,7 +29,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(EVENTS, &key.object) else { return Plan::none() };
     let age = last_observed(row).map(|at| ctx.now.duration_since(at)).unwrap_or_default();
     let age = Duration::try_from(age).unwrap_or_default();
-    match TTL.checked_sub(age) {
+    match ctx.config.event_ttl.unwrap_or(TTL).checked_sub(age) {
         Some(left) if !left.is_zero() => Plan::none().again_after(left),
         _ => Plan::writes([Write::delete(EVENTS, row)].into()),
     }

@@ -5,6 +5,7 @@
 extern crate alloc;
 
 pub mod attach_detach;
+pub mod bootstrap_tokens;
 pub mod certificate_cleaner;
 pub mod certificates;
 pub mod cluster_network_policy;
@@ -45,6 +46,7 @@ pub mod replica_set;
 pub mod resource_claim;
 pub mod resource_quota;
 pub mod root_ca;
+pub mod selection;
 pub mod service_account;
 pub mod service_account_tokens;
 pub mod service_ip;
@@ -60,8 +62,6 @@ pub mod validating_admission_policy_status;
 pub mod volume_expand;
 pub mod volume_protection;
 
-use alloc::format;
-use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_reconcile_core::{Config, Controller};
@@ -74,8 +74,12 @@ pub fn all(config: &Config) -> Vec<Controller> {
     let namespaced: Vec<_> = namespaced.map(|kind| kind.resource).collect();
     let mut all = Vec::from([
         attach_detach::controller(),
+        bootstrap_tokens::cleaner(),
+        bootstrap_tokens::signer(),
         certificate_cleaner::controller(),
-        certificates::controller(),
+        certificates::client_approver(),
+        certificates::serving_approver(),
+        certificates::signer(),
         cluster_network_policy::controller(),
         cluster_role_aggregation::controller(),
         cron_job::controller(),
@@ -126,12 +130,6 @@ pub fn all(config: &Config) -> Vec<Controller> {
         volume_protection::claims(),
         volume_protection::volumes(),
     ]);
-    all.retain(|row| is_enabled(row.name, &config.controllers));
+    all.retain(|row| selection::is_enabled(row.name, &config.controllers));
     all
-}
-
-/// What is named counts more than `*`.
-fn is_enabled(name: &str, chosen: &[String]) -> bool {
-    let is = |word: &str| chosen.iter().any(|one| one == word);
-    chosen.is_empty() || is(name) || (is("*") && !is(&format!("-{name}")))
 }

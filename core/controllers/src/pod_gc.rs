@@ -1,10 +1,12 @@
-//! The Pod garbage collector: force-deletes Pods whose node is gone, as no kubelet can stop them.
+//! The Pod garbage collector: force-deletes Pods whose node is gone, as no kubelet can stop them,
+//! and terminated Pods beyond `--terminated-pod-gc-threshold`.
 
+use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
 use knarr_reconcile_core::{
-    Ask, CachedObject, Controller, Ctx, Delta, InformerCache, Key, Plan, Wake, Watch, Write,
+    Ask, CachedObject, Controller, Ctx, Delta, Index, InformerCache, Key, Plan, Wake, Watch, Write,
 };
 use serde_json::{Value, json};
 
@@ -12,13 +14,18 @@ use crate::facts::{BY_NODE, Pod};
 use crate::fields::{NODES, PODS};
 use crate::taint_eviction::disruption;
 
+const TERMINATED: Index = Index {
+    name: "terminated",
+    values: |pod| is_terminated(pod).then(String::new).into_iter().collect(),
+};
+
 /// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "pod-garbage-collector-controller",
         user: "system:serviceaccount:kube-system:pod-garbage-collector",
         watches: Vec::from([
-            Watch::new(PODS, Wake::With(stranded)).with_indexes(&[BY_NODE]),
+            Watch::new(PODS, Wake::With(of_pod)).with_indexes(&[BY_NODE, TERMINATED]),
             Watch::new(NODES, Wake::With(of_gone_node)),
         ]),
         reconcile,
@@ -34,9 +41,31 @@ fn is_stranded(view: &InformerCache, pod: &CachedObject) -> bool {
     !node.name.is_empty() && view.get(NODES, &node).is_none()
 }
 
-fn stranded(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    let pod = delta.new.filter(|pod| is_stranded(view, pod));
-    pod.map(|pod| Key::new(PODS, pod.key.clone())).into_iter().collect()
+fn is_terminated(pod: &CachedObject) -> bool {
+    Pod::of(pod).finished() && !pod.meta.deleting()
+}
+
+/// All terminated Pods share the key without a name.
+fn of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let stranded = delta.new.filter(|pod| is_stranded(view, pod));
+    let stranded = stranded.map(|pod| Key::new(PODS, pod.key.clone()));
+    let is_terminated = |pod: Option<&CachedObject>| pod.is_some_and(is_terminated);
+    let counts = is_terminated(delta.old) != is_terminated(delta.new);
+    stranded.into_iter().chain(counts.then(|| Key::new(PODS, ObjectKey::default()))).collect()
+}
+
+/// Deletes evicted Pods first, then the oldest. It waits for some more Pods than the threshold, so
+/// that they are not sorted for each one.
+fn collect_terminated(view: &InformerCache, threshold: usize) -> Plan {
+    let excess = view.count(PODS, &TERMINATED, "").saturating_sub(threshold);
+    if excess <= threshold / 100 {
+        return Plan::none();
+    }
+    let mut pods: Vec<_> = view.by_index(PODS, &TERMINATED, "").collect();
+    pods.sort_by_cached_key(|pod| {
+        (pod.field(&["status", "reason"]) != "Evicted", pod.meta.creation_timestamp)
+    });
+    Plan::writes(pods.iter().take(excess).map(|pod| Write::delete(PODS, pod)).collect())
 }
 
 fn of_gone_node(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
@@ -48,6 +77,11 @@ fn of_gone_node(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    if let Some(threshold) =
+        ctx.config.terminated_pod_threshold.filter(|_| key.object.name.is_empty())
+    {
+        return collect_terminated(view, threshold);
+    }
     let pod = view.get(PODS, &key.object).filter(|pod| is_stranded(view, pod));
     let Some(row) = pod else { return Plan::none() };
     // The watch of nodes may lag behind that of Pods.

@@ -1,5 +1,4 @@
-//! The aggregation layer: APIService availability checks, discovery of aggregated API servers, and
-//! the authentication configuration published for them.
+//! The aggregation layer: APIService availability checks, and discovery of aggregated API servers.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,8 +12,6 @@ use knarr_apiserver_core::{
 };
 use knarr_metrics::{apiserver, count, remove, set};
 use knarr_mvcc_core::KeyRange;
-use knarr_pki::Authority;
-use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
@@ -38,22 +35,6 @@ const DESCRIBES: Duration = Duration::from_secs(60);
 pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
 /// How long whoever is to do something may take: as long as clients wait for an answer.
 const POSTED: Duration = Duration::from_secs(65);
-
-/// The ConfigMap by which other servers know certificates of users, and the front-proxy
-/// certificate that vouches for the headers of a request.
-pub(crate) fn authentication(authority: &Authority) -> Value {
-    json!({"apiVersion": "v1", "kind": "ConfigMap",
-    "metadata": {"namespace": "kube-system", "name": "extension-apiserver-authentication"},
-    "data": {
-        "client-ca-file": authority.certificate(),
-        "requestheader-allowed-names": r#"["front-proxy-client"]"#,
-        "requestheader-client-ca-file": authority.front_proxy(),
-        "requestheader-extra-headers-prefix": r#"["X-Remote-Extra-"]"#,
-        "requestheader-group-headers": r#"["X-Remote-Group"]"#,
-        "requestheader-uid-headers": r#"["X-Remote-Uid"]"#,
-        "requestheader-username-headers": r#"["X-Remote-User"]"#,
-    }})
-}
 
 impl Server {
     /// Keeps APIService conditions and the cached data of aggregated servers current until

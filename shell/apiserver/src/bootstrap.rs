@@ -34,7 +34,7 @@ impl Server {
             Some(refusal) => warn!(refusal, "failed to create a bootstrap object; will retry"),
             None => {}
         }
-        let mut is_complete = self.put(&self.authentication).await.code < 300;
+        let mut is_complete = self.publish_authentication().await;
         let own = self.pipeline().advertise.parse::<SocketAddr>().map(|at| at.ip());
         if !self.store().is_shared() {
             is_complete &= self.lead_to(&own.into_iter().collect()).await;
@@ -44,6 +44,11 @@ impl Server {
         }
         self.ready.store(true, Ordering::Release);
         Ok(is_complete && refusals.is_empty())
+    }
+
+    /// Writes the CAs that aggregated API servers trust; whether that succeeded.
+    pub(crate) async fn publish_authentication(self: &Arc<Self>) -> bool {
+        self.put(&self.peer_tls.load_full().config_map).await.code < 300
     }
 
     /// Makes the Service `kubernetes` lead to these servers; whether that succeeded.

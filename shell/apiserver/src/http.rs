@@ -25,6 +25,7 @@ use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 use tracing::{debug, warn};
 
+use crate::credentials::ClientIdentity;
 use crate::encoding::{Encoding, cbor_as_json, is_cbor};
 use crate::nodes::{self, Arrived};
 use crate::pretty;
@@ -60,7 +61,7 @@ pub(crate) type OutBody = BoxBody<Bytes, Infallible>;
 /// Whoever has sent something on this connection, as TLS knows them.
 #[derive(Clone)]
 struct Peer {
-    certificate: Option<(String, Vec<String>)>,
+    identity: ClientIdentity,
     /// When the certificate expires, in seconds since 1970.
     expires: Option<i64>,
     address: SocketAddr,
@@ -116,7 +117,7 @@ async fn connection(
     let chain = stream.get_ref().1.peer_certificates();
     let validity = chain.and_then(|chain| knarr_pki::Validity::of_der(chain.first()?));
     let expires = validity.map(|validity| validity.not_after);
-    let peer = Peer { certificate: knarr_pki::peer_identity(chain), expires, address };
+    let peer = Peer { identity: server.peer_tls.load().identify(chain), expires, address };
     let closing = drain.clone();
     let handle = move |request| handle(server.clone(), peer.clone(), request, closing.clone());
     let result = knarr_http::serve_connection(stream, handle, drained(&mut drain)).await;
@@ -210,12 +211,7 @@ fn head(
         content_type: word(CONTENT_TYPE),
         user_agent: word(USER_AGENT),
         body: None,
-        credential: credential(
-            server,
-            peer,
-            header(&parts.headers, AUTHORIZATION),
-            websocket_token,
-        ),
+        credential: credential(server, peer, &parts.headers, websocket_token),
         at: word(AT),
         impersonate: impersonate(&parts.headers),
         audit: audit(server, peer, parts),
@@ -284,13 +280,13 @@ fn impersonate(headers: &HeaderMap) -> Vec<(String, String)> {
 fn credential(
     server: &Server,
     peer: &Peer,
-    authorization: &str,
+    headers: &HeaderMap,
     websocket_token: Option<String>,
 ) -> Credential {
-    if let Some((name, groups)) = &peer.certificate {
-        return Credential::Certificate { name: name.clone(), groups: groups.clone() };
+    if let Some(credential) = peer.identity.credential(headers) {
+        return credential;
     }
-    match authorization.split_once(' ') {
+    match header(headers, AUTHORIZATION).split_once(' ') {
         Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
             server.credential(token.trim())
         }

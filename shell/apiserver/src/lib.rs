@@ -11,6 +11,7 @@ mod audit_file;
 mod authentication;
 mod authorization;
 mod bootstrap;
+mod credentials;
 mod encoding;
 mod encryption;
 mod event_cache;
@@ -34,6 +35,7 @@ mod server;
 mod snapshot;
 #[cfg(test)]
 mod test_server;
+mod token_keys;
 mod tokens;
 mod ttl_cache;
 mod watch_stream;
@@ -44,8 +46,10 @@ mod yaml;
 
 pub use audit::{AuditConfig, AuditLog, AuditWebhook, Format as AuditFormat};
 pub use authentication::AuthenticationConfig;
+pub use credentials::Credentials;
 pub use encryption::EncryptionConfig;
 pub use http::serve;
 pub use metrics::Metrics;
 pub use server::{Page, Server, ServerConfig, StartError};
+pub use token_keys::TokenKeys;
 pub use watcher::{Next, Watcher, WatcherEnd};

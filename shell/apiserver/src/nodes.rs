@@ -329,7 +329,7 @@ async fn send(
     let host = target.host.rsplit_once(':').map_or(target.host.as_str(), |(host, _)| host);
     let (tls, name) = match &target.transport {
         Transport::Http => return over(tcp, request).await,
-        Transport::Node(name) => (server.node_tls.load_full(), name.as_str()),
+        Transport::Node(name) => (server.peer_tls.load().kubelets.clone(), name.as_str()),
         Transport::Https => (server.pod_tls.clone(), host.trim_matches(['[', ']'])),
         Transport::Aggregated { name, ca_bundle, insecure } => {
             let trust = match (&ca_bundle[..], insecure) {
@@ -337,7 +337,8 @@ async fn send(
                 ([], _) => Trust::System,
                 (bundle, _) => Trust::Bundle(std::str::from_utf8(bundle)?),
             };
-            (knarr_pki::client_config(trust, Some(&server.front_proxy.load()))?, name.as_str())
+            let own = server.peer_tls.load();
+            (knarr_pki::client_config(trust, own.front_proxy_client.as_ref())?, name.as_str())
         }
     };
     let name = ServerName::try_from(name.to_owned())?;

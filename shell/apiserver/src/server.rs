@@ -19,17 +19,17 @@ use knarr_apiserver_core::{
 };
 use knarr_audit_core::Trail;
 use knarr_mvcc_core::{Event, KeyValue, Txn, TxnResponse};
-use knarr_pki::{Authority, PkiError, Signed, Trust};
+use knarr_pki::{PkiError, Trust};
 use knarr_schema_core::Schema;
 use knarr_store::{Store, StoreError};
 use rustls::ClientConfig;
 use tokio::sync::watch;
 use tracing::warn;
 
-use crate::aggregation::authentication;
 use crate::audit::{Audit, AuditConfig};
 use crate::authentication::{Authentication, AuthenticationConfig};
 use crate::authorization::Authorization;
+use crate::credentials::{Credentials, PeerTls};
 use crate::encryption::{Encryption, EncryptionConfig};
 use crate::event_cache::EventCache;
 use crate::flow_control::FlowControl;
@@ -41,7 +41,7 @@ use crate::quota_queues::QuotaQueues;
 use crate::resource_metrics::Meter;
 use crate::run_queues::{Level, RunQueues, await_without_slot};
 use crate::snapshot::snapshot;
-use crate::tokens::Tokens;
+use crate::tokens::{Tokens, record_legacy_use};
 use crate::watcher::Watcher;
 use crate::webhooks::Webhooks;
 use crate::yaml;
@@ -62,8 +62,6 @@ pub type Page = Box<dyn Fn() -> BoxFuture<'static, serde_json::Value> + Send + S
 pub struct ServerConfig {
     /// The request pipeline's configuration.
     pub pipeline: Config,
-    /// The client certificate for talking to nodes.
-    pub node_client: Signed,
     /// Audit logging, if enabled.
     pub audit: Option<AuditConfig>,
     /// Encryption at rest, if enabled.
@@ -80,10 +78,9 @@ pub struct ServerConfig {
 
 impl ServerConfig {
     /// A configuration without auditing or encryption.
-    pub fn new(pipeline: Config, node_client: Signed) -> Self {
+    pub fn new(pipeline: Config) -> Self {
         Self {
             pipeline,
-            node_client,
             audit: None,
             encryption: None,
             authentication: AuthenticationConfig::default(),
@@ -136,12 +133,8 @@ pub struct Server {
     pub(crate) cbor: bool,
     access: ArcSwap<AccessControl>,
     pub(crate) metrics: Metrics,
-    pub(crate) node_tls: ArcSwap<ClientConfig>,
+    pub(crate) peer_tls: ArcSwap<PeerTls>,
     pub(crate) pod_tls: Arc<ClientConfig>,
-    /// The certificate by which aggregated API servers believe who asks.
-    pub(crate) front_proxy: ArcSwap<Signed>,
-    /// What such servers have to know.
-    pub(crate) authentication: serde_json::Value,
     pub(crate) dispatchers: Dispatchers,
     pub(crate) event_cache: EventCache,
     quota_queues: QuotaQueues,
@@ -170,15 +163,6 @@ impl AccessControl {
     }
 }
 
-fn node_tls(authority: &Authority, client: &Signed) -> Result<Arc<ClientConfig>, StartError> {
-    let trust = Trust::Authority(&authority.for_nodes());
-    knarr_pki::client_config(trust, Some(client)).map_err(StartError::Pki)
-}
-
-fn front_proxy(authority: &Authority) -> Result<ArcSwap<Signed>, StartError> {
-    Ok(ArcSwap::from_pointee(authority.issue_front_proxy().map_err(StartError::Pki)?))
-}
-
 impl Server {
     /// Creates a server on a store. It serves requests at once; [`Server::bootstrap`] makes it
     /// ready.
@@ -187,12 +171,12 @@ impl Server {
     /// The key material is invalid.
     pub async fn new(
         store: Store,
-        authority: &Authority,
+        credentials: Credentials,
         config: ServerConfig,
     ) -> Result<Arc<Self>, StartError> {
-        let node_tls = node_tls(authority, &config.node_client)?;
+        let peer_tls = PeerTls::new(&credentials).map_err(StartError::Pki)?;
         let pod_tls = knarr_pki::client_config(Trust::Anyone, None).map_err(StartError::Pki)?;
-        let tokens = Tokens::new(&config.pipeline.issuer, authority).map_err(StartError::Pki)?;
+        let (tokens, used) = Tokens::new(config.pipeline.tokens.clone(), credentials.token_keys);
         let encryption = match config.encryption {
             Some(config) => Some(Encryption::start(config).await?),
             None => None,
@@ -219,15 +203,14 @@ impl Server {
             cbor: config.cbor,
             access: ArcSwap::from_pointee(access),
             metrics,
-            node_tls: node_tls.into(),
+            peer_tls: ArcSwap::from_pointee(peer_tls),
             pod_tls,
-            front_proxy: front_proxy(authority)?,
-            authentication: authentication(authority),
             dispatchers: Dispatchers::default(),
             event_cache: EventCache::default(),
             quota_queues: QuotaQueues::default(),
             run_queues: RunQueues::new(),
         });
+        tokio::spawn(record_legacy_use(Arc::downgrade(&server), used));
         if server.store.group().is_some() {
             tokio::spawn(crate::quorum::probe(Arc::downgrade(&server)));
         }
@@ -267,18 +250,18 @@ impl Server {
         Ok(())
     }
 
-    /// Replaces the client certificate used for kubelets.
+    /// Replaces the CAs and client certificates. The keys of tokens stay.
     ///
     /// # Errors
-    /// The certificate is invalid.
-    pub fn renew_node_client(
-        &self,
-        authority: &Authority,
-        client: &Signed,
+    /// A certificate is invalid, or the CAs cannot be published.
+    pub async fn replace_credentials(
+        self: &Arc<Self>,
+        credentials: &Credentials,
     ) -> Result<(), StartError> {
-        self.node_tls.store(node_tls(authority, client)?);
-        self.front_proxy.store(front_proxy(authority)?.into_inner());
-        Ok(())
+        self.peer_tls.store(PeerTls::new(credentials).map_err(StartError::Pki)?.into());
+        let refused =
+            || StartError::Bootstrap("extension-apiserver-authentication was refused".into());
+        self.publish_authentication().await.then_some(()).ok_or_else(refused)
     }
 
     /// What the pipeline has to know.
@@ -352,8 +335,8 @@ impl Server {
 
     /// Reads a bearer token into what the pipeline knows of it.
     pub(crate) fn credential(&self, token: &str) -> Credential {
-        match self.tokens.verify(token, &[]) {
-            Some((claims, _)) => Credential::ServiceAccount(claims),
+        match self.tokens.authenticate(token) {
+            Some(claims) => Credential::ServiceAccount(claims),
             None => Credential::Token(token.to_owned()),
         }
     }
@@ -543,15 +526,14 @@ impl Server {
 
     /// Whose a token is, by its signature or somebody else's word.
     async fn verify(&self, token: &str, audiences: &[String]) -> Option<(Credential, Vec<String>)> {
-        if let Some((claims, audiences)) = self.tokens.verify(token, audiences) {
+        if let Some((claims, audiences)) = self.tokens.review(token, audiences) {
             return Some((Credential::ServiceAccount(claims), audiences));
         }
         // What others vouch for is meant for this server, and proves nothing to anybody else.
-        let own = &self.config.issuer;
-        let is_own = audiences.is_empty() || audiences.contains(own);
+        let own = self.tokens.own_audiences(audiences);
         let others = &self.access.load_full().authentication;
-        let user = if is_own { others.user(token).await } else { None };
-        Some((Credential::Component(user?), vec![own.clone()]))
+        let user = if own.is_empty() { None } else { others.user(token).await };
+        Some((Credential::Component(user?), own))
     }
 
     async fn commit(&self, mut txn: Txn) -> Result<TxnResponse, StoreError> {

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use knarr_apiserver_core::{Access, Config, Plugins, PodSecurity};
-use knarr_pki::{Authority, Usage};
+use knarr_apiserver_core::Config;
+use knarr_pki::Authority;
 use knarr_store::Store;
 use serde_json::{Value, json};
 
-use crate::{Server, ServerConfig};
+use crate::{Credentials, Server, ServerConfig};
 
 pub(crate) const NAMESPACES: &str = "/api/v1/namespaces";
 
@@ -15,20 +15,11 @@ pub(crate) const NAMESPACES: &str = "/api/v1/namespaces";
 pub(crate) async fn start(namespaces: &[&str]) -> Arc<Server> {
     let pki = tempfile::tempdir().unwrap();
     let authority = Authority::load_or_create(pki.path()).unwrap();
-    let node_client = authority.issue(&Default::default(), Usage::Client).unwrap();
-    let pipeline = Config {
-        version: "v1".to_owned(),
-        issuer: "https://issuer".to_owned(),
-        advertise: "127.0.0.1:6443".to_owned(),
-        service_cidrs: vec!["10.43.0.0/16".parse().unwrap()],
-        node_ports: 30_000..=32_767,
-        plugins: Plugins::default(),
-        external_ips: Default::default(),
-        pod_security: PodSecurity::default(),
-        access: Access::default(),
-    };
-    let config = ServerConfig::new(pipeline, node_client);
-    let server = Server::new(Store::in_memory(), &authority, config).await.unwrap();
+    let pipeline = Config::new("127.0.0.1:6443", vec!["10.43.0.0/16".parse().unwrap()]);
+    let config = ServerConfig::new(pipeline);
+    let server = Server::new(Store::in_memory(), Credentials::issue(&authority).unwrap(), config)
+        .await
+        .unwrap();
     server.bootstrap().await.unwrap();
     for name in namespaces {
         let namespace =

@@ -1,47 +1,47 @@
-//! Service account tokens: JWTs signed with the cluster's ECDSA P-256 key (KEP-1205).
+//! Service account tokens: bound tokens (KEP-1205), and the legacy tokens that upstream's
+//! controller manager writes into Secrets.
 
+use std::collections::BTreeSet;
+use std::sync::Weak;
 use std::time::Duration;
 
-use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
-use knarr_apiserver_core::Claims;
-use knarr_pki::{Authority, PkiError};
+use aws_lc_rs::digest::{SHA256, digest};
+use jsonwebtoken::Validation;
+use knarr_apiserver_core::{Claims, Method, TokenPolicy};
 use serde_json::{Value, json};
+use tokio::sync::mpsc;
 
+use crate::server::{Server, now};
+use crate::token_keys::TokenKeys;
 use crate::ttl_cache::Remembered;
 
 /// How long a signature check is cached, in seconds. The objects that a token is bound to are
 /// still checked on each request.
 const CACHE_SECONDS: i64 = 60;
+const LEGACY_ISSUER: &str = "kubernetes/serviceaccount";
+/// Uses of legacy tokens that wait to be recorded. One that is dropped is queued again later.
+const MAX_USES: usize = 256;
 
 /// Signs and checks tokens.
 pub(crate) struct Tokens {
-    issuer: String,
-    signing: EncodingKey,
-    checking: DecodingKey,
-    key: Value,
+    policy: TokenPolicy,
+    keys: TokenKeys,
     /// Tokens for this server whose signature was checked.
     verified: Remembered<Claims>,
+    /// The paths of the Secrets of legacy tokens that were used.
+    used: mpsc::Sender<String>,
 }
 
 impl Tokens {
-    pub(crate) fn new(issuer: &str, authority: &Authority) -> Result<Self, PkiError> {
-        let (private, public) = authority.token_keys();
-        let material = |error: jsonwebtoken::errors::Error| PkiError::Material(error.to_string());
-        let signing = EncodingKey::from_ec_pem(private.as_bytes()).map_err(material)?;
-        let checking = DecodingKey::from_ec_pem(public.as_bytes()).map_err(material)?;
-        let key = public_key(authority.token_public_point());
-        Ok(Self {
-            issuer: issuer.to_owned(),
-            signing,
-            checking,
-            key,
-            verified: Remembered::default(),
-        })
+    /// The receiver is for [`record_legacy_use`].
+    pub(crate) fn new(policy: TokenPolicy, keys: TokenKeys) -> (Self, mpsc::Receiver<String>) {
+        let (used, uses) = mpsc::channel(MAX_USES);
+        (Self { policy, keys, verified: Remembered::default(), used }, uses)
     }
 
     /// A token for `claims`, good for `seconds`.
     pub(crate) fn sign(&self, claims: &Claims, audiences: &[String], seconds: i64) -> String {
-        let now = crate::server::now().as_second();
+        let now = now().as_second();
         let reference = |bound: &Option<(String, String)>| {
             bound.as_ref().map(|(name, uid)| json!({"name": name, "uid": uid}))
         };
@@ -53,129 +53,191 @@ impl Tokens {
                 private[key] = reference;
             }
         }
-        let own = [self.issuer.clone()];
-        let audiences = if audiences.is_empty() { &own[..] } else { audiences };
-        let body = json!({
-            "iss": self.issuer, "aud": audiences, "jti": claims.id,
+        let audiences = if audiences.is_empty() { &self.policy.audiences } else { audiences };
+        self.keys.sign(&json!({
+            "iss": self.policy.issuers[0], "aud": audiences, "jti": claims.id,
             "sub": format!("system:serviceaccount:{}:{}", claims.namespace, claims.name),
             "iat": now, "nbf": now, "exp": now + seconds, "kubernetes.io": private,
-        });
-        let mut header = Header::new(Algorithm::ES256);
-        header.kid = self.key["kid"].as_str().map(str::to_owned);
-        jsonwebtoken::encode(&header, &body, &self.signing).expect("a P-256 key signs")
+        }))
     }
 
-    /// The claims of a token that is ours, alive, and meant for some of `audiences` (empty: us),
-    /// and for which.
-    pub(crate) fn verify(
+    /// The API server's audiences among `wanted`; all of them if that is empty.
+    pub(crate) fn own_audiences(&self, wanted: &[String]) -> Vec<String> {
+        let own = self.policy.audiences.iter();
+        own.filter(|own| wanted.is_empty() || wanted.contains(own)).cloned().collect()
+    }
+
+    /// The claims of a valid token for this server.
+    pub(crate) fn authenticate(&self, token: &str) -> Option<Claims> {
+        if let Some(claims) = self.verified.get(token) {
+            return Some(claims);
+        }
+        let body = self.decode(token)?;
+        let (claims, _) = self.read(token, &body, &self.policy.audiences)?;
+        let left = body["exp"].as_i64().unwrap_or(i64::MAX).saturating_sub(now().as_second());
+        if let Ok(seconds) = u64::try_from(left.min(CACHE_SECONDS)) {
+            self.verified.put(token, claims.clone(), Duration::from_secs(seconds));
+        }
+        Some(claims)
+    }
+
+    /// The claims of a valid token for some of `audiences` (empty: this server's), and for which.
+    pub(crate) fn review(
         &self,
         token: &str,
         audiences: &[String],
     ) -> Option<(Claims, Vec<String>)> {
-        if token.split('.').count() != 3 {
-            return None;
-        }
-        let own = [self.issuer.clone()];
-        let is_default_audience = audiences.is_empty();
-        if is_default_audience && let Some(claims) = self.verified.get(token) {
-            return Some((claims, own.into()));
-        }
-        let audiences = if is_default_audience { &own } else { audiences };
-        let mut rules = Validation::new(Algorithm::ES256);
-        rules.set_audience(audiences);
-        rules.set_issuer(&[&self.issuer]);
-        rules.validate_nbf = true;
-        let body = jsonwebtoken::decode::<Value>(token, &self.checking, &rules).ok()?.claims;
-        let private = body.get("kubernetes.io")?;
-        let word = |pointer: &str| Some(private.pointer(pointer)?.as_str()?.to_owned());
-        let bound = |what: &str| word(&format!("/{what}/name")).zip(word(&format!("/{what}/uid")));
-        let is_for = |audience: &&String| match &body["aud"] {
-            Value::Array(list) => list.iter().any(|one| one == *audience),
-            one => one == *audience,
-        };
-        let claims = Claims {
-            namespace: word("/namespace")?,
-            name: word("/serviceaccount/name")?,
-            uid: word("/serviceaccount/uid")?,
-            pod: bound("pod"),
-            secret: bound("secret"),
-            node: bound("node"),
-            id: body.get("jti").and_then(Value::as_str).unwrap_or_default().to_owned(),
-        };
-        let left =
-            body["exp"].as_i64().unwrap_or(0).saturating_sub(crate::server::now().as_second());
-        if is_default_audience && let Ok(seconds) = u64::try_from(left.min(CACHE_SECONDS)) {
-            self.verified.put(token, claims.clone(), Duration::from_secs(seconds));
-        }
-        Some((claims, audiences.iter().filter(is_for).cloned().collect()))
+        let audiences = if audiences.is_empty() { &self.policy.audiences } else { audiences };
+        self.read(token, &self.decode(token)?, audiences)
     }
 
-    /// OpenID discovery, for whoever checks our tokens elsewhere.
-    pub(crate) fn discovery(&self) -> Value {
-        json!({
-            "issuer": self.issuer, "jwks_uri": format!("{}/openid/v1/jwks", self.issuer),
-            "response_types_supported": ["id_token"], "subject_types_supported": ["public"],
-            "id_token_signing_alg_values_supported": ["ES256"],
+    /// Checks the signature, and the lifetime if there is one.
+    fn decode(&self, token: &str) -> Option<Value> {
+        self.keys.verifying.iter().find_map(|key| {
+            let mut rules = Validation::new(key.algorithm);
+            rules.required_spec_claims.clear();
+            (rules.validate_nbf, rules.validate_aud) = (true, false);
+            Some(jsonwebtoken::decode(token, &key.key, &rules).ok()?.claims)
         })
     }
 
-    /// The public key, as a JSON Web Key Set.
+    fn read(&self, token: &str, body: &Value, wanted: &[String]) -> Option<(Claims, Vec<String>)> {
+        let (claims, audiences) = if body["iss"] == LEGACY_ISSUER {
+            (legacy_claims(token, body)?, self.own_audiences(wanted))
+        } else if self.policy.issuers.iter().any(|issuer| body["iss"] == **issuer) {
+            let is_for = |audience: &&String| match &body["aud"] {
+                Value::Array(list) => list.iter().any(|one| one == *audience),
+                one => one == *audience,
+            };
+            (bound_claims(body)?, wanted.iter().filter(is_for).cloned().collect())
+        } else {
+            return None;
+        };
+        if let Some((secret, _)) = &claims.legacy {
+            let path = format!("/api/v1/namespaces/{}/secrets/{secret}", claims.namespace);
+            self.used.try_send(path).ok();
+        }
+        (!audiences.is_empty()).then_some((claims, audiences))
+    }
+
+    /// The OpenID discovery document, for verifiers outside the cluster.
+    pub(crate) fn discovery(&self) -> Value {
+        let TokenPolicy { issuers, jwks_uri, .. } = &self.policy;
+        let own_uri = || format!("{}/openid/v1/jwks", issuers[0].trim_end_matches('/'));
+        let algorithms = self.keys.verifying.iter().filter_map(|key| key.jwk["alg"].as_str());
+        json!({
+            "issuer": issuers[0], "jwks_uri": jwks_uri.clone().unwrap_or_else(own_uri),
+            "response_types_supported": ["id_token"], "subject_types_supported": ["public"],
+            "id_token_signing_alg_values_supported": algorithms.collect::<BTreeSet<_>>(),
+        })
+    }
+
+    /// The public keys, as a JSON Web Key Set.
     pub(crate) fn keys(&self) -> Value {
-        json!({"keys": [self.key]})
+        json!({"keys": self.keys.verifying.iter().map(|key| &key.jwk).collect::<Vec<_>>()})
     }
 }
 
-/// An uncompressed point (0x04, x, y) as a JSON Web Key.
-fn public_key(point: &[u8]) -> Value {
-    use base64::Engine;
-    let encode = |bytes: &[u8]| base64::engine::general_purpose::URL_SAFE_NO_PAD.encode(bytes);
-    let (x, y) = point.get(1..).unwrap_or_default().split_at(point.len().saturating_sub(1) / 2);
-    let kid = encode(&x[..x.len().min(16)]);
-    json!({"use": "sig", "kty": "EC", "kid": kid, "crv": "P-256", "alg": "ES256",
-        "x": encode(x), "y": encode(y)})
+fn bound_claims(body: &Value) -> Option<Claims> {
+    let private = body.get("kubernetes.io").filter(|_| body["exp"].is_u64())?;
+    let word = |pointer: &str| Some(private.pointer(pointer)?.as_str()?.to_owned());
+    let bound = |what: &str| word(&format!("/{what}/name")).zip(word(&format!("/{what}/uid")));
+    Some(Claims {
+        namespace: word("/namespace")?,
+        name: word("/serviceaccount/name")?,
+        uid: word("/serviceaccount/uid")?,
+        pod: bound("pod"),
+        secret: bound("secret"),
+        node: bound("node"),
+        legacy: None,
+        id: body["jti"].as_str().unwrap_or_default().to_owned(),
+    })
+}
+
+fn legacy_claims(token: &str, body: &Value) -> Option<Claims> {
+    let word = |key| Some(body[format!("kubernetes.io/serviceaccount/{key}")].as_str()?.to_owned());
+    let digest = digest(&SHA256, token.as_bytes()).as_ref().try_into().ok()?;
+    Some(Claims {
+        namespace: word("namespace")?,
+        name: word("service-account.name")?,
+        uid: word("service-account.uid")?,
+        legacy: Some((word("secret.name")?, digest)),
+        ..Claims::default()
+    })
+}
+
+/// Labels the Secrets of legacy tokens with the date of their use. The legacy token cleaner
+/// invalidates those that seem unused.
+pub(crate) async fn record_legacy_use(server: Weak<Server>, mut uses: mpsc::Receiver<String>) {
+    while let Some(path) = uses.recv().await
+        && let Some(server) = server.upgrade()
+    {
+        let today = now().strftime("%F").to_string();
+        let labels = json!({"kubernetes.io/legacy-token-last-used": today});
+        server.send(Method::Patch, path, &json!({"metadata": {"labels": labels}})).await;
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn only_our_living_tokens_for_the_right_audience_pass() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let authority = Authority::load_or_create(dir.path()).expect("a CA");
-        let tokens = Tokens::new("https://a", &authority).expect("keys");
-        let claims = Claims {
-            namespace: "ns".into(),
-            name: "sa".into(),
-            uid: "u".into(),
+    fn keys() -> TokenKeys {
+        TokenKeys::new(&knarr_pki::new_key().unwrap()).unwrap()
+    }
+
+    fn tokens(issuers: &[&str], keys: &TokenKeys) -> Tokens {
+        let issuers = issuers.iter().map(ToString::to_string).collect();
+        Tokens::new(TokenPolicy::new(issuers), keys.clone()).0
+    }
+
+    fn claims() -> Claims {
+        let (namespace, name, uid, id) = ("ns".into(), "sa".into(), "u".into(), "1".into());
+        Claims {
+            namespace,
+            name,
+            uid,
+            id,
             pod: Some(("p".into(), "v".into())),
-            id: "1".into(),
             ..Claims::default()
-        };
-        let token = tokens.sign(&claims, &[], 600);
-        let own = vec!["https://a".to_owned()];
-        let other = "other".to_owned();
-        assert_eq!(tokens.verify(&token, &[]), Some((claims.clone(), own.clone())));
-        assert_eq!(tokens.verified.get(&token), Some(claims.clone()));
-        assert_eq!(tokens.verify(&token, std::slice::from_ref(&other)), None);
-        // Neither a review for another audience nor a token within the leeway is cached.
-        let foreign = tokens.sign(&claims, std::slice::from_ref(&other), 600);
-        assert!(tokens.verify(&foreign, std::slice::from_ref(&other)).is_some());
-        assert_eq!(tokens.verify(&foreign, &[]), None);
-        let expired = tokens.sign(&claims, &[], -5);
-        assert!(tokens.verify(&expired, &[]).is_some() && tokens.verified.get(&expired).is_none());
-        // It says of none that it is for them where it is not.
-        assert_eq!(tokens.verify(&token, &[other, own[0].clone()]), Some((claims.clone(), own)));
-        assert_eq!(tokens.verify(&tokens.sign(&claims, &[], -600), &[]), None);
-        assert_eq!(tokens.verify(&token.replace('.', ".x"), &[]), None);
-        let other_cluster = Tokens::new("https://b", &authority).expect("keys");
-        assert_eq!(
-            other_cluster.verify(&tokens.sign(&claims, &["https://b".into()], 600), &[]),
-            None
-        );
-        let elsewhere = tempfile::tempdir().expect("a directory");
-        let stranger = Authority::load_or_create(elsewhere.path()).expect("a CA");
-        let stranger = Tokens::new("https://a", &stranger).expect("keys");
-        assert_eq!(tokens.verify(&stranger.sign(&claims, &[], 600), &[]), None);
+        }
+    }
+
+    #[test]
+    fn a_token_needs_its_key_issuer_audience_and_lifetime() {
+        let (keys, claims) = (keys(), claims());
+        let own = tokens(&["https://a"], &keys);
+        let [a, b] = ["https://a", "https://b"].map(|name| vec![name.to_owned()]);
+        let token = own.sign(&claims, &[], 600);
+        assert_eq!(own.authenticate(&token), Some(claims.clone()));
+        assert_eq!(own.verified.get(&token), Some(claims.clone()));
+        assert_eq!(own.review(&token, &b), None);
+        assert_eq!(own.review(&token, &[&b[..], &a].concat()), Some((claims.clone(), a.clone())));
+        let foreign = own.sign(&claims, &b, 600);
+        assert!(own.review(&foreign, &b).is_some() && own.authenticate(&foreign).is_none());
+        // A token within the leeway is not cached.
+        let expired = own.sign(&claims, &[], -5);
+        assert!(own.authenticate(&expired).is_some() && own.verified.get(&expired).is_none());
+        let mut endless = own.decode(&token).unwrap();
+        endless.as_object_mut().unwrap().remove("exp");
+        for bad in [
+            own.sign(&claims, &[], -600),
+            token.replace('.', ".x"),
+            keys.sign(&endless),
+            tokens(&["https://b"], &keys).sign(&claims, &a, 600),
+            tokens(&["https://a"], &self::keys()).sign(&claims, &[], 600),
+        ] {
+            assert_eq!(own.authenticate(&bad), None, "{bad}");
+        }
+    }
+
+    #[test]
+    fn former_issuers_and_keys_still_verify() {
+        let (old, mut new) = (keys(), keys());
+        let token = tokens(&["https://a"], &old).sign(&claims(), &[], 600);
+        new.trust_keys(old);
+        let own = tokens(&["https://b", "https://a"], &new);
+        assert_eq!(own.review(&token, &[]), Some((claims(), vec!["https://a".to_owned()])));
+        assert_eq!(own.decode(&own.sign(&claims(), &[], 600)).unwrap()["iss"], "https://b");
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::{FutureExt, join_all};
 use knarr_api_core::{ObjectKey, Status};
 use knarr_client::{Client, ClientError};
-use knarr_pki::Authority;
+use knarr_pki::Signer;
 use knarr_reconcile_core::{
     Ask, EventSource, Execution, Finished, Outcome, Step, Usage, Verdict, WorkItem, Write, judge,
 };
@@ -20,7 +20,7 @@ use knarr_informer::Recorder;
 /// What carries out plans of one controller.
 pub(crate) struct PlanExecutor {
     pub(crate) client: Client,
-    pub(crate) authority: Option<Arc<Authority>>,
+    pub(crate) signer: Option<Arc<Signer>>,
     pub(crate) controller: &'static str,
     pub(crate) recorder: Recorder,
     pub(crate) callees: Callees,
@@ -78,13 +78,12 @@ impl PlanExecutor {
     }
 
     fn sign(&self, request: &str, usage: Usage, seconds: u64) -> Result<String, String> {
-        let authority = self.authority.as_ref().ok_or("no signing CA is configured")?;
+        let signer = self.signer.as_ref().ok_or("no signing CA is configured")?;
         let usage = match usage {
             Usage::Client => knarr_pki::Usage::Client,
             Usage::Server => knarr_pki::Usage::Server,
         };
-        let life = Some(Duration::from_secs(seconds));
-        authority.sign_request(request, usage, life).map_err(|error| error.to_string())
+        signer.sign(request, usage, Duration::from_secs(seconds)).map_err(|error| error.to_string())
     }
 
     async fn write(&self, key: &ObjectKey, write: &Write) -> Result<Value, ClientError> {

@@ -16,34 +16,53 @@ use tracing::{info, warn};
 use crate::{drained, now};
 
 const LEASES: Resource = Resource::new("coordination.k8s.io/v1", "leases");
-/// Upstream's defaults: lease duration, renew deadline, retry period.
-const DURATION: Duration = Duration::from_secs(15);
-const DEADLINE: Duration = Duration::from_secs(10);
-const RETRY: Duration = Duration::from_secs(2);
 
 /// A leader election lease.
 #[derive(Clone, Debug)]
 pub struct Lease {
-    /// Its name in kube-system, such as `kube-scheduler`.
-    pub name: &'static str,
+    /// Its namespace and name.
+    pub key: ObjectKey,
     /// The candidate's identity, unique among all processes.
     pub holder: String,
+    /// This candidate's timing.
+    pub timing: LeaseTiming,
+}
+
+/// The timing of leader election. Each is shorter than the one before.
+#[derive(Clone, Copy, Debug)]
+pub struct LeaseTiming {
+    /// How long others wait for a renewal.
+    pub duration: Duration,
+    /// How long the leader runs without one.
+    pub renew_deadline: Duration,
+    /// The interval of attempts.
+    pub retry_period: Duration,
+}
+
+impl Lease {
+    /// A lease in kube-system, with upstream's default timing.
+    pub fn new(name: &str, holder: String) -> Self {
+        let [duration, renew_deadline, retry_period] = [15, 10, 2].map(Duration::from_secs);
+        let timing = LeaseTiming { duration, renew_deadline, retry_period };
+        Self { key: ObjectKey::new("kube-system", name), holder, timing }
+    }
 }
 
 /// Runs `work` whenever the lease is held, until `drain` is signalled. `work` then gets its own
 /// stop signal, and the lease is released after it ends. If the lease is lost, `work` is dropped
-/// immediately, because another leader may have started.
+/// immediately, because another leader may have started. Without a lease, `work` just runs.
 pub async fn lead<F: Future<Output = ()>>(
     client: Client,
-    lease: Lease,
+    lease: Option<Lease>,
     mut drain: watch::Receiver<bool>,
     work: impl Fn(watch::Receiver<bool>) -> F,
 ) {
+    let Some(lease) = lease else { return work(drain).await };
     let mut observed: Option<(String, Instant)> = None;
     while !*drain.borrow() {
         match acquire(&client, &lease, &mut observed).await {
             Ok(true) => {
-                info!(lease = lease.name, holder = lease.holder, "acquired the leader lease");
+                info!(lease = lease.key.name, holder = lease.holder, "acquired the leader lease");
                 // A task of its own: no long pass of the work keeps it from renewing.
                 let mut keeper = JoinSet::new();
                 keeper.spawn(renew_loop(client.clone(), lease.clone()));
@@ -57,10 +76,12 @@ pub async fn lead<F: Future<Output = ()>>(
                 observed = None;
             }
             Ok(false) => {}
-            Err(error) => warn!(lease = lease.name, %error, "failed to acquire the leader lease"),
+            Err(error) => {
+                warn!(lease = lease.key.name, %error, "failed to acquire the leader lease")
+            }
         }
         tokio::select! {
-            () = tokio::time::sleep(RETRY) => {}
+            () = tokio::time::sleep(lease.timing.retry_period) => {}
             () = drained(&mut drain) => return,
         }
     }
@@ -70,18 +91,20 @@ pub async fn lead<F: Future<Output = ()>>(
 async fn renew_loop(client: Client, lease: Lease) {
     let mut renewed = Instant::now();
     loop {
-        tokio::time::sleep(RETRY).await;
-        let left = DEADLINE.saturating_sub(renewed.elapsed());
+        tokio::time::sleep(lease.timing.retry_period).await;
+        let left = lease.timing.renew_deadline.saturating_sub(renewed.elapsed());
         match tokio::time::timeout(left, acquire(&client, &lease, &mut None)).await {
             Ok(Ok(true)) => renewed = Instant::now(),
             Ok(Ok(false)) => {
-                return warn!(lease = lease.name, "lost the leader lease to another holder");
+                return warn!(lease = lease.key.name, "lost the leader lease to another holder");
             }
-            Ok(Err(error)) => warn!(lease = lease.name, %error, "failed to renew the leader lease"),
-            Err(_) => return warn!(lease = lease.name, "leader lease expired"),
+            Ok(Err(error)) => {
+                warn!(lease = lease.key.name, %error, "failed to renew the leader lease")
+            }
+            Err(_) => return warn!(lease = lease.key.name, "leader lease expired"),
         }
-        if renewed.elapsed() >= DEADLINE {
-            return warn!(lease = lease.name, "leader lease expired");
+        if renewed.elapsed() >= lease.timing.renew_deadline {
+            return warn!(lease = lease.key.name, "leader lease expired");
         }
     }
 }
@@ -93,15 +116,15 @@ async fn acquire(
     lease: &Lease,
     observed: &mut Option<(String, Instant)>,
 ) -> Result<bool, ClientError> {
-    let key = ObjectKey::new("kube-system", lease.name);
+    let key = &lease.key;
     let stamp = now().strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
-    let live = match client.get(LEASES, &key).await {
+    let live = match client.get(LEASES, key).await {
         Ok(live) => live,
         Err(error) if error.is(Reason::NotFound) => {
             let object = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
-                "metadata": {"name": lease.name, "namespace": "kube-system"},
+                "metadata": {"name": key.name, "namespace": key.namespace},
                 "spec": spec(lease, &stamp, &stamp, 0)});
-            return won(client.create(LEASES, "kube-system", &object).await);
+            return won(client.create(LEASES, &key.namespace, &object).await);
         }
         Err(error) => return Err(error),
     };
@@ -110,9 +133,12 @@ async fn acquire(
     let own = holder == lease.holder;
     if !own && !holder.is_empty() {
         let renewed = word("/spec/renewTime").to_owned();
+        // The holder may be configured to run for longer than this candidate would.
+        let seconds = live["spec"]["leaseDurationSeconds"].as_u64();
+        let duration = seconds.map_or(lease.timing.duration, Duration::from_secs);
         match observed {
             Some((seen, since)) if *seen == renewed => {
-                if since.elapsed() < DURATION {
+                if since.elapsed() < duration {
                     return Ok(false);
                 }
             }
@@ -126,11 +152,11 @@ async fn acquire(
     let since = if own { word("/spec/acquireTime") } else { &stamp };
     let mut object = live.clone();
     object["spec"] = spec(lease, since, &stamp, changes + i64::from(!own));
-    won(client.update(LEASES, &key, "", &object).await)
+    won(client.update(LEASES, key, "", &object).await)
 }
 
 fn spec(lease: &Lease, acquired: &str, renewed: &str, changes: i64) -> Value {
-    json!({"holderIdentity": lease.holder, "leaseDurationSeconds": DURATION.as_secs(),
+    json!({"holderIdentity": lease.holder, "leaseDurationSeconds": lease.timing.duration.as_secs(),
         "acquireTime": acquired, "renewTime": renewed, "leaseTransitions": changes})
 }
 
@@ -145,11 +171,11 @@ fn won(result: Result<Value, ClientError>) -> Result<bool, ClientError> {
 
 /// Gives the lease up, so that nobody has to wait for its end.
 async fn release(client: &Client, lease: &Lease) {
-    let key = ObjectKey::new("kube-system", lease.name);
-    let Ok(mut live) = client.get(LEASES, &key).await else { return };
+    let key = &lease.key;
+    let Ok(mut live) = client.get(LEASES, key).await else { return };
     if live["spec"]["holderIdentity"] == lease.holder.as_str() {
         live["spec"]["holderIdentity"] = "".into();
         live["spec"]["leaseDurationSeconds"] = 1.into();
-        let _ = client.update(LEASES, &key, "", &live).await;
+        let _ = client.update(LEASES, key, "", &live).await;
     }
 }

@@ -21,7 +21,7 @@ use jiff::Timestamp;
 use knarr_api_core::Resource;
 use knarr_client::Client;
 use knarr_informer::{Recorder, Restart, Scope, now, reflect};
-use knarr_pki::Authority;
+use knarr_pki::Signer;
 use knarr_reconcile_core::{
     Change, Config, Controller, DEFINITIONS, Engine, Guard, Outcome, WorkItem,
 };
@@ -32,7 +32,7 @@ use call_limits::Callees;
 use execute::PlanExecutor;
 use metrics::QueueTimer;
 
-pub use leader_election::{Lease, lead};
+pub use leader_election::{Lease, LeaseTiming, lead};
 pub use metrics::{Figures, Gauges};
 pub use scheduler::run_scheduler;
 
@@ -52,7 +52,7 @@ pub struct ControllerManager {
     /// The controllers' configuration.
     pub config: Config,
     /// The CA for controllers that sign certificates.
-    pub authority: Option<Arc<Authority>>,
+    pub signer: Option<Arc<Signer>>,
     /// A client for a controller's user.
     pub client_of: Box<dyn Fn(&str) -> Client + Send>,
     /// Receives its metrics while it runs.
@@ -100,7 +100,7 @@ pub async fn run(ring: ControllerManager, mut drain: watch::Receiver<bool>) {
         {
             let executor = PlanExecutor {
                 client: users[job.controller].clone(),
-                authority: ring.authority.clone(),
+                signer: ring.signer.clone(),
                 controller: engine.controllers()[job.controller].name,
                 recorder: recorder.clone(),
                 callees: callees.clone(),

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use jiff::SignedDuration;
 use knarr_api_core::{ObjectKey, Resource};
-use knarr_apiserver::{Server, ServerConfig};
-use knarr_apiserver_core::{Access, Config, Plugins, PodSecurity, User};
+use knarr_apiserver::{Credentials, Server, ServerConfig};
+use knarr_apiserver_core::{Config, User};
 use knarr_client::{Client, EventType, PatchType, StreamItem};
 use knarr_informer::Informers;
 use knarr_kubelet::{Cri, EvictionConfig, ImageConfig, LogRotationPolicy, NodeConfig};
@@ -181,20 +181,11 @@ impl World {
 async fn api_server(authority: &Authority) -> Client {
     let (disk, clock) = (Arc::new(SimDisk::default()), Arc::new(SimClock::default()));
     let store = Store::open(disk, clock, StoreConfig::default()).unwrap();
-    let node_client = authority.issue(&Default::default(), Usage::Client).unwrap();
-    let pipeline = Config {
-        version: "v1".to_owned(),
-        issuer: "https://issuer".to_owned(),
-        advertise: "127.0.0.1:6443".to_owned(),
-        service_cidrs: vec!["10.43.0.0/16".parse().unwrap()],
-        node_ports: 30_000..=32_767,
-        plugins: Plugins::default(),
-        external_ips: Default::default(),
-        pod_security: PodSecurity::default(),
-        access: Access::default(),
-    };
+    let pipeline = Config::new("127.0.0.1:6443", vec!["10.43.0.0/16".parse().unwrap()]);
     let server =
-        Server::new(store, authority, ServerConfig::new(pipeline, node_client)).await.unwrap();
+        Server::new(store, Credentials::issue(authority).unwrap(), ServerConfig::new(pipeline))
+            .await
+            .unwrap();
     server.bootstrap().await.unwrap();
     let client = server.client(User::new("system:apiserver", &["system:masters"]));
     let account = json!({"metadata": {"name": "default"}});

@@ -6,6 +6,7 @@
 use std::fmt;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use rcgen::{
@@ -15,6 +16,7 @@ use rcgen::{
 use x509_parser::extensions::GeneralName;
 
 use crate::authority_files::{self, read, set_aside};
+use crate::signer::Signer;
 use crate::validity::is_fresh;
 use crate::{write_private, write_public};
 
@@ -98,8 +100,9 @@ pub struct Signed {
 /// third name, [`FRONT_PROXY`], authenticates the front proxy to aggregated API servers.
 pub struct Authority {
     certificate: String,
-    issuer: Issuer<'static, KeyPair>,
-    nodes: (String, Issuer<'static, KeyPair>),
+    signer: Arc<Signer>,
+    /// A certificate with the name [`NODES`].
+    nodes: String,
     front_proxy: (String, Issuer<'static, KeyPair>),
     token_key: KeyPair,
 }
@@ -112,14 +115,14 @@ impl Authority {
     /// error names the file and the remedy.
     pub fn load_or_create(dir: &Path) -> Result<Self, PkiError> {
         let (certificate, key) = authority_files::ca(dir)?;
-        let key = || KeyPair::from_pem(&key);
-        let issuer = Issuer::from_ca_cert_pem(&certificate, key()?)?;
+        let ca = Signed { certificate, key };
+        let key = || KeyPair::from_pem(&ca.key);
         let nodes = ca_params(NODES).self_signed(&key()?)?.pem();
-        let nodes = (nodes.clone(), Issuer::from_ca_cert_pem(&nodes, key()?)?);
+        let signer = Arc::new(Signer::new(&ca, &nodes)?);
         let front_proxy = authority_files::front_proxy_ca(dir, &key()?)?;
         let front_proxy = (front_proxy.clone(), Issuer::from_ca_cert_pem(&front_proxy, key()?)?);
         let token_key = authority_files::token_key(dir)?;
-        Ok(Self { certificate, issuer, nodes, front_proxy, token_key })
+        Ok(Self { certificate: ca.certificate, signer, nodes, front_proxy, token_key })
     }
 
     /// The CA's certificate, PEM.
@@ -130,7 +133,7 @@ impl Authority {
     /// The CA bundle with which an API server verifies kubelets, PEM. It includes the CA itself,
     /// which signed the certificates of nodes that joined long ago.
     pub fn for_nodes(&self) -> String {
-        format!("{}{}", self.nodes.0, self.certificate)
+        format!("{}{}", self.nodes, self.certificate)
     }
 
     /// The front proxy (request header) CA, PEM.
@@ -147,14 +150,14 @@ impl Authority {
         self.issue_by(&self.front_proxy.1, &identity, Usage::Client)
     }
 
-    /// The key that signs service account tokens (ECDSA P-256): private and public, PEM.
-    pub fn token_keys(&self) -> (String, String) {
-        (self.token_key.serialize_pem(), self.token_key.public_key_pem())
+    /// The private key that signs service account tokens, PEM.
+    pub fn token_key(&self) -> String {
+        self.token_key.serialize_pem()
     }
 
-    /// The public half of that key, as an uncompressed point.
-    pub fn token_public_point(&self) -> &[u8] {
-        self.token_key.public_key_raw()
+    /// Signs certificate signing requests.
+    pub fn signer(&self) -> Arc<Signer> {
+        self.signer.clone()
     }
 
     /// A new key and a certificate for it.
@@ -162,7 +165,7 @@ impl Authority {
     /// # Errors
     /// When a name is not valid in a certificate.
     pub fn issue(&self, identity: &Identity, usage: Usage) -> Result<Signed, PkiError> {
-        self.issue_by(&self.issuer, identity, usage)
+        self.issue_by(&self.signer.clients, identity, usage)
     }
 
     fn issue_by(
@@ -201,27 +204,6 @@ impl Authority {
         write_public(&crt, signed.certificate.as_bytes())?;
         write_private(&key, signed.key.as_bytes())?;
         Ok(signed)
-    }
-
-    /// Signs a certificate signing request, PEM in and out. Subject and names are the request's;
-    /// [`Usage::Server`] is for the servers of nodes.
-    ///
-    /// # Errors
-    /// The request is malformed, or asks for something that this CA does not sign.
-    pub fn sign_request(
-        &self,
-        request: &str,
-        usage: Usage,
-        life: Option<Duration>,
-    ) -> Result<String, PkiError> {
-        let mut parsed = crate::request::parse(request)?;
-        set_life(&mut parsed.params, life.unwrap_or(LEAF_LIFE).min(LEAF_LIFE));
-        set_usage(&mut parsed.params, usage);
-        let issuer = match usage {
-            Usage::Server => &self.nodes.1,
-            Usage::Client => &self.issuer,
-        };
-        Ok(parsed.signed_by(issuer)?.pem())
     }
 }
 
@@ -315,7 +297,7 @@ fn leaf_params(
     Ok(params)
 }
 
-fn set_usage(params: &mut CertificateParams, usage: Usage) {
+pub(crate) fn set_usage(params: &mut CertificateParams, usage: Usage) {
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![match usage {
@@ -324,7 +306,7 @@ fn set_usage(params: &mut CertificateParams, usage: Usage) {
     }];
 }
 
-fn set_life(params: &mut CertificateParams, life: Duration) {
+pub(crate) fn set_life(params: &mut CertificateParams, life: Duration) {
     let now = SystemTime::now();
     params.not_before = (now - CLOCK_SKEW).into();
     params.not_after = (now + life).into();
@@ -412,7 +394,8 @@ mod tests {
         let name = "kubernetes.default.svc";
         let identity = Identity { dns: vec![name.into()], ..Identity::default() };
         let (key, request) = new_request(&identity).expect("a request");
-        let certificate = authority.sign_request(&request, Usage::Server, None).expect("signed");
+        let certificate =
+            authority.signer.sign(&request, Usage::Server, LEAF_LIFE).expect("signed");
         let node = Signed { certificate, key };
         let (ca, for_nodes) = (authority.certificate(), authority.for_nodes());
         for trust in [Trust::Authority(&for_nodes), Trust::Nodes(ca)] {
@@ -438,17 +421,17 @@ mod tests {
             ..Identity::default()
         };
         let (_, request) = new_request(&identity).expect("a request");
-        let signed = authority.sign_request(&request, Usage::Client, None).expect("signed");
+        let signed = authority.signer.sign(&request, Usage::Client, LEAF_LIFE).expect("signed");
         let (_, pem) = x509_parser::pem::parse_x509_pem(signed.as_bytes()).expect("PEM");
         let (name, groups) = crate::tls::subject(&pem.contents).expect("a subject");
         assert_eq!(
             (name.as_str(), &groups[..]),
             ("system:node:a", &["system:nodes".to_owned()][..])
         );
-        assert!(authority.sign_request("nonsense", Usage::Client, None).is_err());
+        assert!(authority.signer.sign("nonsense", Usage::Client, LEAF_LIFE).is_err());
 
         let admin = Identity { groups: vec!["system:masters".into()], ..identity };
         let hidden = new_request(&admin).expect("a request").1.replace("CERTIFICATE REQUEST", "X");
-        assert!(authority.sign_request(&(hidden + &request), Usage::Client, None).is_err());
+        assert!(authority.signer.sign(&(hidden + &request), Usage::Client, LEAF_LIFE).is_err());
     }
 }

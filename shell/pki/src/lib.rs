@@ -9,6 +9,8 @@ mod certificate;
 mod chain;
 mod pinned;
 mod request;
+mod signer;
+mod sni;
 mod tls;
 mod validity;
 mod verifier;
@@ -18,7 +20,12 @@ pub use authority::{
     request_for_key, self_signed,
 };
 pub use pinned::{ca_hash, pinned_config};
-pub use tls::{Clients, Trust, certified_key, client_config, peer_identity, server_config};
+pub use signer::Signer;
+pub use sni::NamedCertificate;
+pub use tls::{
+    Clients, Trust, certified_key, client_config, key_of, only_certificates, peer_identity,
+    server_config, server_config_with_sni,
+};
 pub use validity::{Validity, ends_at, is_fresh};
 pub use verifier::{Roots, verify_tls12_signature, verify_tls13_signature};
 

@@ -12,6 +12,7 @@ use rustls::{ClientConfig, ServerConfig};
 
 use crate::authority::{PkiError, Signed, named_for_nodes};
 use crate::certificate::Certificate;
+use crate::sni::{NamedCertificate, Resolver};
 use crate::verifier::{ClientAuth, ClientVerifier, Roots, ServerVerifier};
 
 pub(crate) fn material(error: impl std::fmt::Display) -> PkiError {
@@ -39,11 +40,23 @@ pub fn certified_key(
     Ok(CertifiedKey::new(chain, key))
 }
 
-fn resolver(signed: &Signed) -> Result<Arc<SingleCertAndKey>, PkiError> {
+/// The certificates of a PEM text, without keys or comments.
+pub fn only_certificates(pem: &str) -> String {
+    const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+    const END: &str = "-----END CERTIFICATE-----";
+    let bodies = pem.split(BEGIN).skip(1).filter_map(|rest| Some(rest.split_once(END)?.0));
+    bodies.map(|body| format!("{BEGIN}{body}{END}\n")).collect()
+}
+
+/// Parses a certificate chain and its key.
+///
+/// # Errors
+/// Either is malformed, or they do not match.
+pub fn key_of(signed: &Signed) -> Result<Arc<CertifiedKey>, PkiError> {
     let chain = certificates(&signed.certificate)?;
     let key = PrivateKeyDer::from_pem_slice(signed.key.as_bytes())
         .map_err(|_| material("no unencrypted private key found in the PEM data"))?;
-    Ok(Arc::new(certified_key(chain, key)?.into()))
+    Ok(Arc::new(certified_key(chain, key)?))
 }
 
 /// A server's client authentication policy; CAs are PEM.
@@ -73,11 +86,23 @@ impl Clients<'_> {
 /// # Errors
 /// When key material cannot be used.
 pub fn server_config(signed: &Signed, clients: Clients<'_>) -> Result<Arc<ServerConfig>, PkiError> {
+    server_config_with_sni(signed, Vec::new(), clients)
+}
+
+/// A server with a default certificate, and others for some names.
+///
+/// # Errors
+/// When key material cannot be used.
+pub fn server_config_with_sni(
+    default: &Signed,
+    named: Vec<NamedCertificate>,
+    clients: Clients<'_>,
+) -> Result<Arc<ServerConfig>, PkiError> {
     let mut config = ServerConfig::builder_with_provider(default_provider().into())
         .with_safe_default_protocol_versions()
         .map_err(material)?
         .with_client_cert_verifier(clients.verifier()?)
-        .with_cert_resolver(resolver(signed)?);
+        .with_cert_resolver(Arc::new(Resolver { default: key_of(default)?, named }));
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }
@@ -130,7 +155,9 @@ pub fn client_config(
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(trust.verifier()?));
     let config = match client {
-        Some(signed) => builder.with_client_cert_resolver(resolver(signed)?),
+        Some(signed) => {
+            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key_of(signed)?)))
+        }
         None => builder.with_no_client_auth(),
     };
     Ok(Arc::new(config))

@@ -17,14 +17,13 @@ const MAX_ERRORS: usize = 100;
 /// The flags that tell a command which cluster to act on.
 const SELECTING: [&str; 3] = ["name", "data-dir", "root-dir"];
 /// The kinds of other configuration files, and the flags that take them.
-const OTHER_KINDS: [(&str, &str); 8] = [
+const OTHER_KINDS: [(&str, &str); 7] = [
     ("AdmissionConfiguration", "admission-control-config-file"),
     ("AuthenticationConfiguration", "authentication-config"),
     ("AuthorizationConfiguration", "authorization-config"),
     ("Config", "kubeconfig"),
     ("CredentialProviderConfig", "image-credential-provider-config"),
     ("EncryptionConfiguration", "encryption-provider-config"),
-    ("KubeSchedulerConfiguration", "scheduler-config"),
     ("Policy", "audit-policy-file"),
 ];
 
@@ -80,6 +79,10 @@ impl Files {
             Err(why) => return self.refuse(file, &why),
         };
         let mut errors = match root.get("kind") {
+            Some(kind) if kind.text() == Some("KubeSchedulerConfiguration") => {
+                let path = Scalar::from(file.display().to_string());
+                return self.set("scheduler-config", vec![path], file, kind.position());
+            }
             Some(_) => self.add_kubelet_configuration(file, &root),
             None => self.add_flags(flags, file, &root),
         };

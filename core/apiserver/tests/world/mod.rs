@@ -173,17 +173,7 @@ impl Cluster {
         let mut cluster = Cluster {
             keyspace: Shared(Arc::new(Mutex::new(Keyspace::new())), Arc::default()),
             views: Arc::new(Views::new(Schema::builtin())),
-            config: Arc::new(Config {
-                version: "v1.36.0-knarr".into(),
-                issuer: "https://kubernetes.default.svc".into(),
-                advertise: "10.0.0.1:6443".into(),
-                service_cidrs: vec!["10.96.0.0/16".parse().unwrap()],
-                node_ports: 30000..=32767,
-                plugins: Plugins::default(),
-                external_ips: Default::default(),
-                pod_security: PodSecurity::default(),
-                access: Access::default(),
-            }),
+            config: Arc::new(Config::new("10.0.0.1:6443", vec!["10.96.0.0/16".parse().unwrap()])),
             now: "2026-01-01T00:00:00Z".parse().unwrap(),
             seed: 0,
             index: 0,

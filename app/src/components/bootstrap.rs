@@ -1,0 +1,129 @@
+//! Creates the objects that a server needs in the API, and retries those that admission refuses: a
+//! webhook may need a Pod that starts only after this server has.
+
+use std::path::Path;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use knarr_api_core::Reason;
+use knarr_api_core::ip_pool::AddressRange;
+use knarr_api_core::reserved_ports::ReservedPorts;
+use knarr_apiserver::Server;
+use knarr_membership::server_token;
+use knarr_membership::token::{self, TokenDetails};
+use tokio::sync::watch;
+use tracing::warn;
+
+use crate::base::address;
+use crate::base::fatal::Fatal;
+use crate::components::cluster_info::{self, ClusterInfo};
+use crate::components::control_plane::client_of;
+use crate::components::ip_pool;
+
+/// The pause before objects that admission has refused are written again.
+const PUBLISH_RETRY: Duration = Duration::from_secs(10);
+
+/// What a server publishes for joining nodes.
+#[derive(Clone)]
+pub(crate) struct NodeSettings {
+    pub(crate) info: ClusterInfo,
+    pub(crate) reserved: ReservedPorts,
+    /// The API server's URL and its CA, for `kubeadm join`.
+    pub(crate) discovery: (String, String),
+}
+
+/// Creates the bootstrap objects now, and again after each in-place restore, which may have removed
+/// them. `settings` is `None` in an existing cluster.
+pub(crate) async fn keep_objects(
+    server: &Arc<Server>,
+    settings: Option<NodeSettings>,
+    mut restored: watch::Receiver<()>,
+) -> Result<(), Fatal> {
+    ensure_objects(server, settings.clone()).await?;
+    let server = Arc::downgrade(server);
+    tokio::spawn(async move {
+        while restored.changed().await.is_ok()
+            && let Some(server) = server.upgrade()
+        {
+            if let Err(Fatal(why)) = ensure_objects(&server, settings.clone()).await {
+                warn!("failed to recreate bootstrap objects; restart a server: {why}");
+            }
+        }
+    });
+    Ok(())
+}
+
+async fn ensure_objects(server: &Arc<Server>, settings: Option<NodeSettings>) -> Result<(), Fatal> {
+    let mut is_complete = server.bootstrap().await?;
+    if !publish(server, settings.as_ref()).await || !is_complete {
+        let server = Arc::downgrade(server);
+        tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(PUBLISH_RETRY).await;
+                let Some(server) = server.upgrade() else { return };
+                is_complete = is_complete || server.bootstrap().await.unwrap_or(false);
+                if publish(&server, settings.as_ref()).await && is_complete {
+                    return;
+                }
+            }
+        });
+    }
+    Ok(())
+}
+
+/// Whether all writes were accepted.
+async fn publish(server: &Arc<Server>, settings: Option<&NodeSettings>) -> bool {
+    let Some(NodeSettings { info, reserved, discovery: (url, ca) }) = settings else { return true };
+    let client = client_of(server.clone());
+    let (info, reserved, discovery) = tokio::join!(
+        info.publish(&client),
+        cluster_info::reserve(&client, reserved),
+        cluster_info::publish_discovery(&client, url, ca),
+    );
+    let failed = |error: &_| warn!(%error, "failed to publish settings for nodes; will retry");
+    info.and(reserved).and(discovery).inspect_err(failed).is_ok()
+}
+
+/// Writes the default IPPool. Returns the retries, which a webhook that is down makes necessary.
+pub(crate) async fn ensure_pool(
+    server: Weak<Server>,
+    ranges: Vec<AddressRange>,
+) -> Result<impl Future<Output = ()>, Fatal> {
+    let write = async move || match server.upgrade() {
+        Some(server) => ip_pool::write_default(&ranges, &client_of(server)).await,
+        None => Ok(()),
+    };
+    let mut result = match write().await {
+        Err(error) if error.is(Reason::Invalid) => return Err(error.into()),
+        result => result,
+    };
+    Ok(async move {
+        while let Err(error) = result {
+            warn!(%error, "failed to write the default IPPool; will retry");
+            tokio::time::sleep(PUBLISH_RETRY).await;
+            result = write().await;
+        }
+    })
+}
+
+/// Creates the default join tokens where they are missing; the server token only in a group.
+pub(crate) async fn ensure_tokens(
+    server: &Arc<Server>,
+    data: &Path,
+    ca: &str,
+    members: Vec<Vec<String>>,
+) -> Result<(), Fatal> {
+    let client = client_of(server.clone());
+    let details = TokenDetails::of_default_token(&address::host_name());
+    token::ensure_default(&client, &knarr_paths::token(data), ca, &details).await?;
+    if server.store().group().is_some() {
+        match server_token::offer(&client, data, ca, &details, members).await {
+            // A webhook on Secrets may need a Pod that starts only after this server has.
+            Err(error) if knarr_paths::server_token(data).exists() => {
+                warn!(%error, "failed to update the server token; new servers may fail to join");
+            }
+            result => result?,
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,139 @@
+//! The bootstrap signer and the token cleaner.
+//!
+//! `kubeadm join` reads the ConfigMap `kube-public/cluster-info` anonymously, and trusts it if it
+//! carries a signature made with the join token.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use hmac::{Hmac, Mac as _};
+use jiff::Timestamp;
+use knarr_api_core::ObjectKey;
+use knarr_reconcile_core::{
+    CachedObject, Controller, Ctx, Delta, InformerCache, Key, Plan, Wake, Watch, Write,
+};
+use serde_json::Value;
+use sha2::Sha256;
+
+use crate::fields::CONFIG_MAPS;
+use crate::service_account_tokens::SECRETS;
+
+const SIGNATURE: &str = "jws-kubeconfig-";
+/// `knarr token delete` removes such a token together with the keys that it unlocks.
+const SERVER_GROUP: &str = "system:bootstrappers:knarr:servers";
+
+/// Signs `cluster-info` with each token that is for signing.
+pub fn signer() -> Controller {
+    Controller {
+        name: "bootstrap-signer-controller",
+        user: "system:serviceaccount:kube-system:bootstrap-signer",
+        watches: Vec::from([
+            Watch::new(CONFIG_MAPS, Wake::With(signed_by)),
+            Watch::new(SECRETS, Wake::With(signed_by)),
+        ]),
+        reconcile: sign,
+    }
+}
+
+/// Deletes expired tokens.
+pub fn cleaner() -> Controller {
+    let token = |_: &InformerCache, delta: &Delta<'_>| {
+        let token = delta.new.filter(|row| Token::of(row).is_some());
+        token.map(|row| Key::new(SECRETS, row.key.clone())).into_iter().collect()
+    };
+    Controller {
+        name: "token-cleaner-controller",
+        user: "system:serviceaccount:kube-system:token-cleaner",
+        watches: Vec::from([Watch::new(SECRETS, Wake::With(token))]),
+        reconcile: clean,
+    }
+}
+
+fn cluster_info() -> ObjectKey {
+    ObjectKey::new("kube-public", "cluster-info")
+}
+
+fn signed_by(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let matters = |row: &CachedObject| match delta.resource {
+        SECRETS => Token::of(row).is_some(),
+        _ => *row.key == cluster_info(),
+    };
+    delta.rows().any(matters).then(|| Key::new(CONFIG_MAPS, cluster_info())).into_iter().collect()
+}
+
+/// The data of a bootstrap token's Secret.
+struct Token(Value);
+
+impl Token {
+    fn of(row: &CachedObject) -> Option<Self> {
+        let is_token = row.key.namespace == "kube-system"
+            && row.field(&["type"]) == "bootstrap.kubernetes.io/token";
+        is_token.then(|| Self(row.field(&["data"])))
+    }
+
+    fn get(&self, key: &str) -> String {
+        let bytes = self.0[key].as_str().and_then(|text| STANDARD.decode(text).ok());
+        bytes.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default()
+    }
+
+    /// The time until it expires, if it ever does. As upstream, an invalid time is in the past.
+    fn time_left(&self, now: Timestamp) -> Option<Duration> {
+        let end = Some(self.get("expiration")).filter(|end| !end.is_empty())?;
+        let left = end.parse::<Timestamp>().ok().map(|end| end.duration_since(now));
+        Some(left.and_then(|left| left.try_into().ok()).unwrap_or_default())
+    }
+
+    fn signs(&self, name: &str, now: Timestamp) -> bool {
+        let id = self.get("token-id");
+        id.len() == 6
+            && id.bytes().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit())
+            && name.strip_prefix("bootstrap-token-") == Some(&id)
+            && !self.get("token-secret").is_empty()
+            && self.get("usage-bootstrap-signing") == "true"
+            && self.time_left(now) != Some(Duration::ZERO)
+    }
+}
+
+/// A detached JWS (RFC 7515, appendix F). kubeadm compares it with its own, byte for byte.
+fn signature(content: &str, id: &str, secret: &str) -> String {
+    let header = URL_SAFE_NO_PAD.encode(format!(r#"{{"alg":"HS256","kid":"{id}"}}"#));
+    let mac = Hmac::<Sha256>::new_from_slice(secret.as_bytes()).expect("any length will do");
+    let mac = mac.chain_update(format!("{header}.{}", URL_SAFE_NO_PAD.encode(content)));
+    format!("{header}..{}", URL_SAFE_NO_PAD.encode(mac.finalize().into_bytes()))
+}
+
+fn sign(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(row) = view.get(CONFIG_MAPS, &key.object) else { return Plan::none() };
+    let mut tree = row.tree();
+    let old = tree["data"].clone();
+    let Some(content) = old["kubeconfig"].as_str() else { return Plan::none() };
+    let data = tree["data"].as_object_mut().expect("it has a key");
+    data.retain(|key, _| !key.starts_with(SIGNATURE));
+    let mut next_expiry = None;
+    for secret in view.in_namespace(SECRETS, "kube-system") {
+        if let Some(token) = Token::of(secret).filter(|it| it.signs(&secret.key.name, ctx.now)) {
+            let id = token.get("token-id");
+            let jws = signature(content, &id, &token.get("token-secret"));
+            data.insert(format!("{SIGNATURE}{id}"), jws.into());
+            next_expiry = next_expiry.into_iter().chain(token.time_left(ctx.now)).min();
+        }
+    }
+    let write = (tree["data"] != old).then(|| Write::put_exact(CONFIG_MAPS, row, "", tree));
+    next_expiry.into_iter().fold(Plan::writes(write.into_iter().collect()), Plan::again_after)
+}
+
+fn clean(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(row) = view.get(SECRETS, &key.object).filter(|row| !row.meta.deleting()) else {
+        return Plan::none();
+    };
+    let token = Token::of(row).filter(|token| token.get("auth-extra-groups") != SERVER_GROUP);
+    match token.and_then(|token| token.time_left(ctx.now)) {
+        None => Plan::none(),
+        Some(Duration::ZERO) => Plan::writes([Write::delete(SECRETS, row)].into()),
+        Some(left) => Plan::none().again_after(left),
+    }
+}

@@ -1,0 +1,132 @@
+//! Chooses controllers by upstream's `--controllers`: `*`, `NAME` and `-NAME`.
+
+use alloc::string::String;
+
+/// The process that has a controller's job in an upstream cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// kube-controller-manager.
+    ControllerManager,
+    /// kube-apiserver.
+    ApiServer,
+    /// An add-on, or none.
+    AddOn,
+}
+
+const OF_API_SERVER: &str =
+    "custom-resource-definition-controller event-ttl-controller service-ip-repair";
+const ADD_ONS: &str = "cluster-network-policy-controller csi-attacher csi-capacity csi-modifier \
+    csi-provisioner csi-resizer ingress-annotations-controller kubelet-serving-approver \
+    local-path-provisioner network-policy-controller service-lb-controller";
+
+/// A line has a controller's name, and then its other names: upstream's, and former ones.
+const ALIASES: &str = "\
+bootstrap-signer-controller bootstrapsigner
+certificate-cleaner-controller certificatesigningrequest-cleaner-controller csrcleaner
+certificatesigningrequest-approving-controller csrapproving certificate-controller
+certificatesigningrequest-signing-controller csrsigning certificate-controller
+clusterrole-aggregation-controller clusterrole-aggregation
+cronjob-controller cronjob
+daemonset-controller daemonset
+deployment-controller deployment
+disruption-controller disruption
+endpoints-controller endpoint
+endpointslice-controller endpointslice
+endpointslice-mirroring-controller endpointslicemirroring
+ephemeral-volume-controller ephemeral-volume
+garbage-collector-controller garbagecollector
+horizontal-pod-autoscaler horizontal-pod-autoscaler-controller horizontalpodautoscaling
+job-controller job
+kubelet-serving-approver certificate-controller
+legacy-serviceaccount-token-cleaner-controller legacy-service-account-token-cleaner
+namespace-controller namespace
+node-ipam-controller nodeipam
+node-lifecycle-controller nodelifecycle
+persistentvolume-attach-detach-controller attachdetach
+persistentvolume-binder-controller persistentvolume-binder
+persistentvolume-expander-controller persistentvolume-expander
+persistentvolume-protection-controller pv-protection
+persistentvolumeclaim-protection-controller pvc-protection
+pod-garbage-collector-controller podgc
+replicaset-controller replicaset
+replication-controller replicationcontroller-controller replicationcontroller
+resourceclaim-controller resource-claim-controller
+resourcequota-controller resourcequota
+root-ca-certificate-publisher-controller root-ca-cert-publisher
+service-lb-controller service
+serviceaccount-controller serviceaccount
+serviceaccount-token-controller serviceaccount-token
+statefulset-controller statefulset
+token-cleaner-controller tokencleaner
+ttl-after-finished-controller ttl-after-finished
+ttl-controller ttl";
+
+/// Upstream's controllers that knarr does not have. They can only be disabled.
+const ABSENT: &str = "cloud-node-lifecycle cloud-node-lifecycle-controller node-route-controller \
+    podgroup-protection-controller resourcepoolstatusrequest-controller route \
+    selinux-warning-controller storage-version-gc storage-version-migrator-controller \
+    storageversion-garbage-collector-controller svm";
+
+fn lists(list: &str, word: &str) -> bool {
+    list.split(' ').any(|one| one == word)
+}
+
+impl Origin {
+    /// That of a controller.
+    pub fn of(name: &str) -> Self {
+        match (lists(OF_API_SERVER, name), lists(ADD_ONS, name)) {
+            (true, _) => Self::ApiServer,
+            (_, true) => Self::AddOn,
+            _ => Self::ControllerManager,
+        }
+    }
+}
+
+/// Whether `word` names a controller.
+pub fn names(word: &str, controller: &str) -> bool {
+    let is_its = |line: &&str| line.split(' ').next() == Some(controller);
+    word == controller || ALIASES.lines().find(is_its).is_some_and(|line| lists(line, word))
+}
+
+/// Whether only upstream has a controller of this name.
+pub fn is_absent(word: &str) -> bool {
+    lists(ABSENT, word)
+}
+
+/// A name counts more than `*`. An empty choice enables all.
+pub fn is_enabled(controller: &str, chosen: &[String]) -> bool {
+    let is_off = |word: &String| word.strip_prefix('-').is_some_and(|it| names(it, controller));
+    chosen.is_empty()
+        || chosen.iter().any(|word| names(word, controller))
+        || chosen.iter().any(|word| word == "*") && !chosen.iter().any(is_off)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_tables_name_existing_controllers() {
+        let all = crate::all(&Default::default());
+        let aliased = ALIASES.lines().filter_map(|line| line.split(' ').next());
+        for name in aliased.chain(OF_API_SERVER.split(' ')).chain(ADD_ONS.split(' ')) {
+            assert!(all.iter().any(|row| row.name == name), "{name}");
+        }
+    }
+
+    #[test]
+    fn controllers_are_chosen_by_any_name() {
+        let signer = "certificatesigningrequest-signing-controller";
+        for (chosen, expected) in [
+            ("*", true),
+            ("*,-csrsigning", false),
+            ("*,-csrapproving", true),
+            ("*,-certificate-controller", false),
+            ("csrsigning", true),
+            ("tokencleaner", false),
+        ] {
+            let words: alloc::vec::Vec<_> = chosen.split(',').map(String::from).collect();
+            assert_eq!(is_enabled(signer, &words), expected, "{chosen}");
+        }
+    }
+}

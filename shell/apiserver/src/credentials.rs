@@ -1,0 +1,161 @@
+//! The API server's keys and trusted CAs, and the identity of a TLS client.
+
+use std::sync::Arc;
+
+use http::HeaderMap;
+use knarr_apiserver_core::{Credential, User};
+use knarr_gostd_core::percent;
+use knarr_pki::{Authority, PkiError, Roots, Signed, Trust, Usage};
+use rustls::ClientConfig;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
+use serde_json::{Value, json};
+
+use crate::token_keys::TokenKeys;
+
+/// Keys, certificates and CA bundles, all PEM.
+#[derive(Clone)]
+pub struct Credentials {
+    /// Verifies client certificates.
+    pub client_ca: String,
+    /// Verifies kubelets. Without it they are not verified, as upstream.
+    pub kubelet_ca: Option<String>,
+    /// The client certificate for kubelets.
+    pub kubelet_client: Option<Signed>,
+    /// The client certificate for aggregated API servers.
+    pub front_proxy_client: Option<Signed>,
+    /// Verifies front proxies, which name the user in request headers. Empty trusts none.
+    pub front_proxy_ca: String,
+    /// The common names of front proxies. Empty allows any.
+    pub front_proxy_names: Vec<String>,
+    /// Sign and verify ServiceAccount tokens.
+    pub token_keys: TokenKeys,
+}
+
+impl Credentials {
+    /// Issues credentials from the cluster's own CA.
+    ///
+    /// # Errors
+    /// The CA's keys are unusable.
+    pub fn issue(authority: &Authority) -> Result<Self, PkiError> {
+        let name = "kube-apiserver-kubelet-client".to_owned();
+        let identity = knarr_pki::Identity { name, ..Default::default() };
+        Ok(Self {
+            client_ca: authority.certificate().to_owned(),
+            kubelet_ca: Some(authority.for_nodes()),
+            kubelet_client: Some(authority.issue(&identity, Usage::Client)?),
+            front_proxy_client: Some(authority.issue_front_proxy()?),
+            front_proxy_ca: authority.front_proxy().to_owned(),
+            front_proxy_names: vec!["front-proxy-client".to_owned()],
+            token_keys: TokenKeys::of_cluster(&authority.token_key())?,
+        })
+    }
+
+    /// The ConfigMap from which aggregated API servers learn whom to trust.
+    fn config_map(&self) -> Value {
+        let mut data = json!({"client-ca-file": self.client_ca});
+        if !self.front_proxy_ca.is_empty() {
+            data["requestheader-client-ca-file"] = self.front_proxy_ca.clone().into();
+            for (key, list) in [
+                ("requestheader-allowed-names", json!(self.front_proxy_names)),
+                ("requestheader-extra-headers-prefix", json!(["X-Remote-Extra-"])),
+                ("requestheader-group-headers", json!(["X-Remote-Group"])),
+                ("requestheader-uid-headers", json!(["X-Remote-Uid"])),
+                ("requestheader-username-headers", json!(["X-Remote-User"])),
+            ] {
+                data[key] = list.to_string().into();
+            }
+        }
+        json!({"apiVersion": "v1", "kind": "ConfigMap", "data": data, "metadata":
+            {"namespace": "kube-system", "name": "extension-apiserver-authentication"}})
+    }
+}
+
+/// The part of [`Credentials`] that can be replaced while the server runs, ready for use.
+pub(crate) struct PeerTls {
+    pub(crate) kubelets: Arc<ClientConfig>,
+    pub(crate) front_proxy_client: Option<Signed>,
+    pub(crate) config_map: Value,
+    clients: Option<Arc<dyn ClientCertVerifier>>,
+    front_proxies: Option<Arc<dyn ClientCertVerifier>>,
+    front_proxy_names: Vec<String>,
+}
+
+impl PeerTls {
+    pub(crate) fn new(credentials: &Credentials) -> Result<Self, PkiError> {
+        let verifier = |ca: &str| {
+            (!ca.is_empty()).then(|| Roots::from_readable(ca).client_verifier()).transpose()
+        };
+        let trust = credentials.kubelet_ca.as_deref().map_or(Trust::Anyone, Trust::Authority);
+        Ok(Self {
+            kubelets: knarr_pki::client_config(trust, credentials.kubelet_client.as_ref())?,
+            front_proxy_client: credentials.front_proxy_client.clone(),
+            config_map: credentials.config_map(),
+            clients: verifier(&credentials.client_ca)?,
+            front_proxies: verifier(&credentials.front_proxy_ca)?,
+            front_proxy_names: credentials.front_proxy_names.clone(),
+        })
+    }
+
+    /// The handshake accepts certificates of both CAs, so each is checked again here.
+    pub(crate) fn identify(&self, chain: Option<&[CertificateDer<'_>]>) -> ClientIdentity {
+        let Some((leaf, rest)) = chain.and_then(<[_]>::split_first) else {
+            return ClientIdentity::default();
+        };
+        let is_from = |ca: &Option<Arc<dyn ClientCertVerifier>>| {
+            ca.as_ref().is_some_and(|ca| ca.verify_client_cert(leaf, rest, UnixTime::now()).is_ok())
+        };
+        let subject = knarr_pki::peer_identity(chain);
+        let names = &self.front_proxy_names;
+        let is_named = subject.as_ref().is_some_and(|(name, _)| names.contains(name));
+        ClientIdentity {
+            is_front_proxy: (is_named || names.is_empty()) && is_from(&self.front_proxies),
+            user: subject.filter(|_| is_from(&self.clients)),
+        }
+    }
+}
+
+/// What a client certificate proves.
+#[derive(Clone, Default)]
+pub(crate) struct ClientIdentity {
+    /// Name and groups.
+    user: Option<(String, Vec<String>)>,
+    is_front_proxy: bool,
+}
+
+impl ClientIdentity {
+    /// As upstream, a front proxy's headers count before its certificate.
+    pub(crate) fn credential(&self, headers: &HeaderMap) -> Option<Credential> {
+        if self.is_front_proxy
+            && let Some(user) = proxied_user(headers)
+        {
+            return Some(Credential::Proxied(user));
+        }
+        let (name, groups) = self.user.clone()?;
+        Some(Credential::Certificate { name, groups })
+    }
+}
+
+fn proxied_user(headers: &HeaderMap) -> Option<User> {
+    let all = |name: &str| {
+        let values = headers.get_all(name).into_iter();
+        let values = values.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
+        values.filter(|value| !value.is_empty()).collect::<Vec<_>>()
+    };
+    let first = |name| all(name).into_iter().next();
+    let extra = headers.keys().filter_map(|name| {
+        let key = name.as_str().strip_prefix("x-remote-extra-")?;
+        Some((percent::decode(key).into_owned(), all(name.as_str())))
+    });
+    let mut user = User {
+        name: first("x-remote-user")?,
+        uid: first("x-remote-uid").unwrap_or_default(),
+        groups: all("x-remote-group"),
+        extra: extra.collect(),
+    };
+    let is_marked = |it: &String| it == "system:authenticated" || it == "system:unauthenticated";
+    if user.name != "system:anonymous" && !user.groups.iter().any(is_marked) {
+        user.groups.push("system:authenticated".to_owned());
+    }
+    Some(user)
+}
