@@ -25,7 +25,7 @@ pub use etcd::{Etcd, Members};
 pub use kubectl::Follow;
 pub use lan::Neighbour;
 pub use loop_device::LoopDevice;
-pub use machine::{Machine, UP};
+pub use machine::{Machine, UP, cached};
 pub use plugin::Plugin;
 pub use process::{Outcome, Running};
 pub use relay::relay;

@@ -259,6 +259,14 @@ impl Machine {
         fs::write(self.path(CLUSTERS), names).unwrap();
     }
 
+    /// The name for a top-level control group, which is removed after the test.
+    pub fn claim_cgroup(&self) -> String {
+        let name = self.dir.file_name().unwrap().to_string_lossy().into_owned();
+        let names: Vec<_> = self.clusters().into_iter().chain([name.clone()]).collect();
+        fs::write(self.path(CLUSTERS), names.join("\n")).unwrap();
+        name
+    }
+
     fn clusters(&self) -> BTreeSet<String> {
         noted_clusters(&self.dir)
     }
@@ -300,7 +308,7 @@ fn set(name: &str) -> Option<PathBuf> {
 }
 
 /// A program that `scripts/setup` has fetched.
-pub(crate) fn cached(name: &str) -> PathBuf {
+pub fn cached(name: &str) -> PathBuf {
     let home = || set("HOME").unwrap_or("/root".into()).join(".cache");
     set("XDG_CACHE_HOME").unwrap_or_else(home).join("knarr/bin").join(name)
 }

@@ -41,6 +41,7 @@ mod hostile_user;
 mod images;
 mod ingress_access;
 mod isolation;
+mod kubeadm;
 mod kubectl;
 mod laptop;
 mod life;

@@ -1,0 +1,70 @@
+//! Gives a test's machine private copies of the paths and settings that kubeadm and upstream's
+//! kubelet change, so that both run with their default paths and leave nothing behind.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use knarr_e2e::{Machine, Outcome};
+
+/// No namespace isolates these sysctls. The kubelet writes them unless they have these values.
+const SYSCTLS: [(&str, &str); 6] = [
+    ("vm/overcommit_memory", "1"),
+    ("vm/panic_on_oom", "0"),
+    ("kernel/panic", "10"),
+    ("kernel/panic_on_oops", "1"),
+    ("kernel/keys/root_maxkeys", "1000000"),
+    ("kernel/keys/root_maxbytes", "25000000"),
+];
+
+const MOUNTS: &str = r#"
+    for dir in /etc /usr/libexec; do
+        mkdir -p "upper$dir" "work$dir"
+        mount -t overlay -o "lowerdir=$dir,upperdir=$PWD/upper$dir,workdir=$PWD/work$dir" own $dir
+    done
+    for dir in /var/lib /var/log; do
+        mkdir -p "empty$dir"
+        mount --bind "empty$dir" $dir
+    done
+    mount --make-rshared /
+    rm -rf /etc/kubernetes /etc/knarr /etc/resolv.conf
+    echo 'nameserver 127.0.0.1' >/etc/resolv.conf
+    echo 1 >/proc/sys/net/ipv4/ip_forward"#;
+
+/// Call it before anything else runs on the machine.
+pub(super) fn isolate(machine: &Machine) {
+    let dir = machine.path("host");
+    fs::create_dir(&dir).unwrap();
+    Outcome::of(Command::new("sh").args(["-ec", MOUNTS]).current_dir(&dir)).success();
+    for (name, value) in SYSCTLS {
+        let file = dir.join(name.replace('/', "."));
+        fs::write(&file, value).unwrap();
+        let sysctl = Path::new("/proc/sys").join(name);
+        Outcome::of(Command::new("mount").arg("--bind").args([file, sysctl])).success();
+    }
+}
+
+/// Creates the machine's own cgroup in every hierarchy, and returns its path.
+pub(super) fn cgroup_root(machine: &Machine) -> String {
+    let name = machine.claim_cgroup();
+    let top = Path::new("/sys/fs/cgroup");
+    let below = fs::read_dir(top).unwrap().map(|entry| entry.unwrap().path());
+    let is_unified = top.join("cgroup.procs").exists();
+    let hierarchies = if is_unified { vec![top.to_owned()] } else { below.collect() };
+    for hierarchy in hierarchies {
+        let own = hierarchy.join(&name);
+        fs::create_dir_all(&own).unwrap();
+        for file in ["cpuset.cpus", "cpuset.mems"] {
+            if let Ok(all) = fs::read(hierarchy.join(file)) {
+                fs::write(own.join(file), all).unwrap();
+            }
+        }
+    }
+    format!("/{name}")
+}
+
+/// Writes a file and creates its directory.
+pub(super) fn write(path: &str, text: &str) {
+    fs::create_dir_all(Path::new(path).parent().unwrap()).unwrap();
+    fs::write(path, text).unwrap();
+}

@@ -1,0 +1,52 @@
+//! The replacement test, once for each component. Only `scripts/test --all` runs it.
+
+use knarr_e2e::{Machine, alone};
+
+use super::cluster::Implementation::{Knarr, Upstream};
+use super::cluster::{API_SERVER, CONTROLLER_MANAGER, Cluster, KUBELET, PROXY, SCHEDULER};
+use super::workload::Workload;
+
+/// Every component takes part in these checks, so the same ones serve for all.
+fn replace_and_restore(machine: &Machine, component: &'static str) {
+    let mut cluster = Cluster::start(machine);
+    let web = Workload::create(machine, "web");
+    let (containers, client) = (web.containers(), web.poll());
+    let mut previous = Workload::create(machine, "before");
+    for (implementation, name) in [(Knarr, "replaced"), (Upstream, "restored")] {
+        let inherited = previous.containers();
+        cluster.run(component, implementation);
+        let new = Workload::create(machine, name);
+        new.scale(2);
+        web.check_pod(name);
+        previous.check_pod(name);
+        assert_eq!(web.containers(), containers, "{component} of {implementation:?}");
+        assert_eq!(previous.containers(), inherited, "{component} of {implementation:?}");
+        std::mem::replace(&mut previous, new).delete();
+    }
+    client.assert_no_request_failed();
+}
+
+#[test]
+fn kube_apiserver_is_replaced() {
+    alone(|machine| replace_and_restore(machine, API_SERVER));
+}
+
+#[test]
+fn kube_controller_manager_is_replaced() {
+    alone(|machine| replace_and_restore(machine, CONTROLLER_MANAGER));
+}
+
+#[test]
+fn kube_scheduler_is_replaced() {
+    alone(|machine| replace_and_restore(machine, SCHEDULER));
+}
+
+#[test]
+fn kubelet_is_replaced() {
+    alone(|machine| replace_and_restore(machine, KUBELET));
+}
+
+#[test]
+fn kube_proxy_is_replaced() {
+    alone(|machine| replace_and_restore(machine, PROXY));
+}
