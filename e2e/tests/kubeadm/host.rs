@@ -2,7 +2,7 @@
 //! kubelet change, so that both run with their default paths and leave nothing behind.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use knarr_e2e::{Machine, Outcome};
@@ -49,9 +49,9 @@ pub(super) fn cgroup_root(machine: &Machine) -> String {
     let name = machine.claim_cgroup();
     let top = Path::new("/sys/fs/cgroup");
     let below = fs::read_dir(top).unwrap().map(|entry| entry.unwrap().path());
-    let is_unified = top.join("cgroup.procs").exists();
-    let hierarchies = if is_unified { vec![top.to_owned()] } else { below.collect() };
-    for hierarchy in hierarchies {
+    let is_cgroup = |dir: &PathBuf| dir.join("cgroup.procs").exists();
+    let top = top.to_owned();
+    for hierarchy in if is_cgroup(&top) { vec![top] } else { below.filter(is_cgroup).collect() } {
         let own = hierarchy.join(&name);
         fs::create_dir_all(&own).unwrap();
         for file in ["cpuset.cpus", "cpuset.mems"] {
