@@ -26,6 +26,7 @@ mod etcd;
 mod etcd_ops;
 mod etcdctl;
 mod eviction;
+mod existing_pki;
 mod external_etcd;
 mod gateway;
 mod groups;

@@ -155,3 +155,27 @@ fn jobs_come_to_their_end_and_quotas_hold() {
         machine.kubectl("create configmap two");
     });
 }
+
+#[test]
+fn terminated_pods_beyond_the_threshold_are_deleted_the_evicted_first() {
+    alone(|machine| {
+        let server = machine.start("server @data @kubeconfig --terminated-pod-gc-threshold 2");
+        server.line("Ready", |line| line.starts_with("Ready"));
+        machine.wait("serviceaccount/default", "create");
+        for (name, status) in [
+            ("pending", r#"{"phase":"Pending"}"#),
+            ("older", r#"{"phase":"Succeeded"}"#),
+            ("evicted", r#"{"phase":"Failed","reason":"Evicted"}"#),
+            ("newer", r#"{"phase":"Failed"}"#),
+        ] {
+            machine.kubectl(&format!("run {name} --image none"));
+            let patch = format!(r#"--subresource status -p {{"status":{status}}}"#);
+            machine.kubectl(&format!("patch pod {name} {patch}"));
+        }
+        machine.wait("pod/evicted", "delete");
+        assert_eq!(
+            machine.values("pods", ".items[*].metadata.name"),
+            ["newer", "older", "pending"]
+        );
+    });
+}

@@ -137,3 +137,14 @@ fn clean(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         Some(left) => Plan::none().again_after(left),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_signature_is_upstreams() {
+        assert_eq!(
+            super::signature("", "joshua", "my voice is my passcode"),
+            "eyJhbGciOiJIUzI1NiIsImtpZCI6Impvc2h1YSJ9..7Ui1ALizW4jXphVUB7xUqC9vLYLL9RZeOFfVLoB7Tgk"
+        );
+    }
+}

@@ -16,6 +16,7 @@ use crate::config::scalar::Scalar;
 const MAX_ERRORS: usize = 100;
 /// The flags that tell a command which cluster to act on.
 const SELECTING: [&str; 3] = ["name", "data-dir", "root-dir"];
+const SCHEDULER_KIND: &str = "KubeSchedulerConfiguration";
 /// The kinds of other configuration files, and the flags that take them.
 const OTHER_KINDS: [(&str, &str); 7] = [
     ("AdmissionConfiguration", "admission-control-config-file"),
@@ -79,7 +80,7 @@ impl Files {
             Err(why) => return self.refuse(file, &why),
         };
         let mut errors = match root.get("kind") {
-            Some(kind) if kind.text() == Some("KubeSchedulerConfiguration") => {
+            Some(kind) if kind.text() == Some(SCHEDULER_KIND) => {
                 let path = Scalar::from(file.display().to_string());
                 return self.set("scheduler-config", vec![path], file, kind.position());
             }
@@ -162,8 +163,8 @@ fn parse(bytes: &[u8]) -> Result<Node, String> {
     if root.entries().is_none() && !root.is_null() {
         return Err(Error::new(root.position(), "expected lines of the form `flag: value`").into());
     }
-    let Some(kind) = root.get("kind").filter(|kind| kind.text() != Some(kubelet_config::KIND))
-    else {
+    let is_own = |kind: &Node| matches!(kind.text(), Some(kubelet_config::KIND | SCHEDULER_KIND));
+    let Some(kind) = root.get("kind").filter(|kind| !is_own(kind)) else {
         return Ok(root);
     };
     let why = match OTHER_KINDS.iter().find(|(name, _)| kind.text() == Some(name)) {

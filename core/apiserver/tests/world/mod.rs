@@ -10,8 +10,8 @@ use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::ObjectKey;
 use knarr_apiserver_core::{
-    Access, Answer, Ask, Body, Call, Claims, Config, Credential, Method, Moment, PastRange,
-    PastRefusal, Plugins, PodSecurity, Question, Request, ResourceMetrics, Response, Snapshot,
+    Answer, Ask, Body, Call, Claims, Config, Credential, Method, Moment, PastRange,
+    PastRefusal, Plugins, Question, Request, ResourceMetrics, Response, Snapshot,
     Step, Storage, Usage, User, Verdict, Views, WatchSpec, WatchStart, WebhookRequest,
     WebhookResponse, World, bootstrap,
 };
