@@ -169,7 +169,9 @@ pub(crate) fn proxy(
     let object = world.snapshot.tree(kind, &key).ok_or_else(missing)?;
     let transport = if wanted.scheme == "https" { Transport::Https } else { Transport::Http };
     let (host, transport) = match info.resource.as_str() {
-        "nodes" if wanted.port.is_empty() => server_of(world, wanted.name)?,
+        "nodes" if wanted.port.is_empty() || wanted.port == kubelet_port(&object) => {
+            server_of(world, wanted.name)?
+        }
         "nodes" => {
             let address = internal_address(&object, wanted.name);
             (joined(proxyable(&address)?, wanted.port), transport)
@@ -351,10 +353,14 @@ pub(crate) fn server_of(world: &World, node: &str) -> Result<(String, Transport)
     let kind = world.catalog().preferred(nodes).ok_or_else(Status::no_such_path)?;
     let missing = || Status::not_found(nodes, node);
     let object = world.snapshot.tree(kind, &ObjectKey::new("", node)).ok_or_else(missing)?;
-    let port = object.pointer("/status/daemonEndpoints/kubeletEndpoint/Port");
-    let port = port.map_or(KUBELET_PORT.to_owned(), ToString::to_string);
-    let host = joined(&internal_address(&object, node), &port);
+    let host = joined(&internal_address(&object, node), &kubelet_port(&object));
     Ok((host, Transport::Node(node_server_name(node))))
+}
+
+/// The port that a Node reports, which is 0 or absent until its kubelet has posted a status.
+fn kubelet_port(node: &Value) -> String {
+    let port = node.pointer("/status/daemonEndpoints/kubeletEndpoint/Port").and_then(Value::as_i64);
+    port.filter(|port| *port > 0).map_or(KUBELET_PORT.to_owned(), |port| port.to_string())
 }
 
 fn internal_address(node: &Value, name: &str) -> String {
