@@ -299,8 +299,13 @@ fn openapi_index(world: &World) -> Value {
                 "" => format!("api/{version}"),
                 group => format!("apis/{group}/{version}"),
             };
-            let elsewhere = world.views.api_services.get(group, version).map(|own| &own.resources);
-            let text = format!("{:?}{elsewhere:?}", served(world.catalog(), group, version));
+            let kinds = served(world.catalog(), group, version);
+            let elsewhere = world.views.aggregated(&format!("/{path}")).map(|own| &own.resources);
+            // The built-in metrics API has no document, and clients fail on a dead link.
+            if kinds.is_empty() && elsewhere.is_none() {
+                continue;
+            }
+            let text = format!("{kinds:?}{elsewhere:?}");
             let hash = fingerprint(text.as_bytes(), world.config.version.as_bytes());
             paths.insert(
                 path.clone(),

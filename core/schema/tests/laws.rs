@@ -103,6 +103,7 @@ fn openapi_refers_to_nothing_it_lacks() {
         assert!(doc["components"]["schemas"].get(name).is_some(), "{name} is missing");
     }
     let path = "/apis/apps/v1/namespaces/{namespace}/deployments/{name}";
+    assert!(!text.contains(":[]"), "upstream omits empty lists");
     let patch = &doc["paths"][path]["patch"];
     let names = patch["parameters"].as_array().unwrap().iter().map(|p| &p["name"]);
     assert_eq!(names.collect::<Vec<_>>(), ["dryRun", "fieldManager", "fieldValidation", "force"]);

@@ -39,7 +39,9 @@ fn operation(newer: &Value) -> Value {
         all.push(json!({"name": "body", "in": "body", "required": true, "schema": schema}));
         out["consumes"] = consumes;
     }
-    out["parameters"] = all.into();
+    if !all.is_empty() {
+        out["parameters"] = all.into();
+    }
     out["schemes"] = json!(["https"]);
     let mut produces = Value::Null;
     for response in out["responses"].as_object_mut().into_iter().flat_map(Map::values_mut) {

@@ -288,11 +288,14 @@ impl<'a> Served<'a> {
         let mut out = json!({
             "operationId": self.operation_id(verb, target),
             "tags": [format!("{}_{}", self.group_word(), self.version)],
-            "parameters": parameters,
             "responses": responses,
             "x-kubernetes-action": verb.action,
             "x-kubernetes-group-version-kind": gvk(group, version, kind),
         });
+        // Go omits an empty list, so a document with one would not survive a round trip.
+        if !parameters.is_empty() {
+            out["parameters"] = parameters.into();
+        }
         let body = match verb.body {
             Body::None => return out,
             Body::Object => content(&["*/*"], &self.component(target.gvk, "")),
