@@ -13,7 +13,7 @@ use http::header::{
     LOCATION, ORIGIN, UPGRADE,
 };
 use http::uri::{Authority, PathAndQuery};
-use http::{HeaderMap, Method, Request, Response, StatusCode, Uri};
+use http::{HeaderMap, Method, Request, Response, StatusCode, Uri, Version};
 use http_body_util::{Either, Full};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
@@ -101,7 +101,17 @@ fn answer(code: StatusCode, text: &'static str) -> Response<ResponseBody> {
 
 impl Proxy {
     /// Answers a request.
-    pub(crate) async fn answer(&self, mut request: Request<Incoming>) -> Response<ResponseBody> {
+    pub(crate) async fn answer(&self, request: Request<Incoming>) -> Response<ResponseBody> {
+        let is_head = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
+        let mut response = self.respond(request).await;
+        // hyper drops the body in HTTP/1 only; in HTTP/2 it is a protocol error.
+        if is_head && let Either::Right(own) = response.body_mut() {
+            *own = Full::default();
+        }
+        response
+    }
+
+    async fn respond(&self, mut request: Request<Incoming>) -> Response<ResponseBody> {
         let verdict = match normalise(request.uri_mut()).and_then(|()| self.judge(&request)) {
             Ok(verdict) => verdict,
             Err((code, why)) => return answer(code, why),

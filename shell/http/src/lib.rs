@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{Request, Response};
-use http_body_util::BodyExt as _;
+use http::header::CONTENT_LENGTH;
+use http::{Method, Request, Response, Version};
+use http_body_util::{BodyExt as _, Either, Empty};
 use hyper::body::{Body, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -41,16 +42,21 @@ where
 {
     let requests = Requests::default();
     let quiet = requests.clone();
-    let service = service_fn(move |request| {
+    let service = service_fn(move |request: Request<Incoming>| {
+        let is_head = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
         // Boxed, or the task of a watch would keep the handler's size until it ends.
         let (open, response) = (requests.open(), Box::pin(handle(request)));
         async move {
+            let response = response.await;
+            if is_head {
+                return Ok(without_body(response).map(Either::Right));
+            }
             // It is open until all of its answer is sent, or nobody wants the rest.
             let until_sent = move |frame| {
                 let _open = &open;
                 frame
             };
-            Ok::<_, Infallible>(response.await.map(|body| body.map_frame(until_sent)))
+            Ok::<_, Infallible>(response.map(|body| Either::Left(body.map_frame(until_sent))))
         }
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
@@ -69,6 +75,15 @@ where
             connection.await
         }
     }
+}
+
+/// The response to HEAD. hyper drops its body in HTTP/1 only; in HTTP/2 it is a protocol error.
+fn without_body(response: Response<impl Body>) -> Response<Empty<Bytes>> {
+    let (mut head, body) = response.into_parts();
+    if let Some(length) = body.size_hint().exact().filter(|length| *length > 0) {
+        head.headers.entry(CONTENT_LENGTH).or_insert(length.into());
+    }
+    Response::from_parts(head, Empty::new())
 }
 
 /// How many requests of a connection are open.
@@ -107,7 +122,24 @@ impl Drop for Open {
 
 #[cfg(test)]
 mod tests {
+    use http_body_util::Full;
+
     use super::*;
+
+    #[tokio::test]
+    async fn a_response_to_head_has_no_body_in_http2() {
+        let (client, server) = tokio::io::duplex(1 << 16);
+        let handle = |_| async { Response::new(Full::new(Bytes::from("ok"))) };
+        tokio::spawn(serve_connection(server, handle, std::future::pending()));
+        let handshake =
+            hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(client));
+        let (mut sender, connection) = handshake.await.unwrap();
+        tokio::spawn(connection);
+        let request = Request::head("http://node/").body(Empty::<Bytes>::new()).unwrap();
+        let (head, body) = sender.send_request(request).await.unwrap().into_parts();
+        assert_eq!(body.collect().await.unwrap().to_bytes(), "");
+        assert_eq!(head.headers[CONTENT_LENGTH], "2");
+    }
 
     #[tokio::test]
     async fn a_connection_rests_when_nothing_is_open_on_it() {

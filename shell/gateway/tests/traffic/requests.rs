@@ -47,6 +47,13 @@ fn rules_and_endpoints_see_the_same_normalised_path() {
 }
 
 #[test]
+fn a_refusal_of_head_has_no_body_in_http2() {
+    let gateway = gateway(TO_ECHO, &[]);
+    assert_ne!(gateway.http2("GET", "/", "").0, "");
+    assert_eq!(gateway.http2("HEAD", "/", "").0, "");
+}
+
+#[test]
 fn only_websocket_is_upgraded_to() {
     let gateway = gateway(TO_ECHO, &[echo()]);
     let ask = |to| gateway.get("/", &format!("Connection: Upgrade\r\nUpgrade: {to}\r\n"));

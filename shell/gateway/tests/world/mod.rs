@@ -134,6 +134,11 @@ impl Gateway {
 
     /// A call of gRPC: the answer's body and its `grpc-status`.
     pub fn call(&self, path: &str, body: &str) -> (String, Option<String>) {
+        self.http2("POST", path, body)
+    }
+
+    /// The same with any method.
+    pub fn http2(&self, method: &str, path: &str, body: &str) -> (String, Option<String>) {
         let (port, path, body) = (self.port("http"), path.to_owned(), body.to_owned());
         self.runtime.block_on(async move {
             let stream = tokio::net::TcpStream::connect(("127.0.0.1", port)).await.unwrap();
@@ -141,7 +146,8 @@ impl Gateway {
             let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await;
             let (mut sender, connection) = handshake.unwrap();
             tokio::spawn(connection);
-            let request = Request::post(format!("http://h{path}")).header("te", "trailers");
+            let request = Request::builder().method(method).uri(format!("http://h{path}"));
+            let request = request.header("te", "trailers");
             let request = request.body(Full::new(Bytes::from(body))).unwrap();
             let answer = sender.send_request(request).await.unwrap();
             let all = answer.into_body().collect().await.unwrap();
