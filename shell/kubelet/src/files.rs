@@ -125,10 +125,11 @@ fn empty(own: &Path, memory: Option<i64>, group: Option<u32>) -> io::Result<()> 
         return Ok(());
     }
     dir(own, 0o777)?;
-    if let Some(limit) = memory {
-        in_memory(own, limit)?;
+    match memory {
+        // As upstream, it keeps the mode of a new tmpfs, 1777.
+        Some(limit) => in_memory(own, limit)?,
+        None => fs::set_permissions(own, fs::Permissions::from_mode(0o777))?,
     }
-    fs::set_permissions(own, fs::Permissions::from_mode(0o777))?;
     group.map_or(Ok(()), |group| give_all(own, group, 0o660))
 }
 
@@ -461,5 +462,28 @@ mod tests {
         let found = rustix::fs::statvfs(&own).expect("there");
         rustix::mount::unmount(&own, rustix::mount::UnmountFlags::empty()).expect("unmounted");
         assert_eq!(found.f_blocks * found.f_frsize, 1 << 20);
+    }
+
+    #[test]
+    fn an_empty_dir_and_its_sub_paths_have_upstream_s_modes() {
+        assert!(rustix::process::geteuid().is_root(), "this test needs root");
+        for (memory, group, expected) in [
+            (None, None, 0o777),
+            (None, Some(123), 0o2777),
+            (Some(0), None, 0o1777),
+            (Some(0), Some(123), 0o3777),
+        ] {
+            let dir = tempfile::tempdir().expect("a folder");
+            let own = dir.path().join("volume");
+            empty(&own, memory, group).expect("made");
+            beneath::make_dir(&own, "sub").expect("made");
+            let found = [&own, &own.join("sub")].map(|path| fs::metadata(path).expect("there"));
+            if memory.is_some() {
+                let flags = rustix::mount::UnmountFlags::empty();
+                rustix::mount::unmount(&own, flags).expect("unmounted");
+            }
+            let found = found.map(|found| (found.mode() & 0o7777, found.gid()));
+            assert_eq!(found, [(expected, group.unwrap_or(0)); 2], "{memory:?} {group:?}");
+        }
     }
 }
