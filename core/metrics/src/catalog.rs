@@ -294,6 +294,8 @@ catalog! {
         Counter kubelet_runtime_operations_total(OPERATION) "Calls to the container runtime.";
         Counter kubelet_server_expiration_renew_errors
             "Failed renewals of the serving certificate.";
+        Counter kubelet_terminated_containers_total(&["container_type", "exit_code", "reason"])
+            "Container terminations reported in the status of a Pod.";
         Gauge kubelet_volume_stats_available_bytes(CLAIM)
             "Available space of the volume's file system.";
         Gauge kubelet_volume_stats_capacity_bytes(CLAIM) "Size of the volume's file system.";

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use knarr_kubelet_core::stats::{self, NodeStats};
-use knarr_metrics::{Page, component_page, kubelet, observe};
-use knarr_typed_core::Pod;
+use knarr_metrics::{Page, component_page, count, kubelet, observe};
 use knarr_typed_core::k8s_openapi::api::core::v1::Volume;
+use knarr_typed_core::{Pod, Typed};
 use serde_json::Value;
 
 use crate::agent::Node;
@@ -62,6 +62,15 @@ fn plugin(volume: &Volume) -> &'static str {
 pub(crate) fn mounted(plugin: &str, began: Instant, is_ok: bool) {
     let labels = [plugin, "volume_mount", if is_ok { "success" } else { "fail-unknown" }];
     observe(kubelet::storage_operation_duration_seconds, &labels, began.elapsed().as_secs_f64());
+}
+
+/// Counts the container terminations in a status that was sent. `previous` is the one sent before,
+/// or null after a restart of the kubelet.
+pub(crate) fn count_terminations(pod: &Pod, previous: &Value, status: &Value) {
+    let stored = previous.is_null().then(|| pod.to_tree()["status"].take());
+    for labels in stats::new_terminations(stored.as_ref().unwrap_or(previous), status) {
+        count(kubelet::kubelet_terminated_containers_total, &labels.each_ref().map(String::as_str));
+    }
 }
 
 /// Measures the syncs of a Pod, and its start.

@@ -384,7 +384,10 @@ impl Worker {
         let key = key(pod);
         let sent = self.node.client.patch(PODS, &key, "status", PatchType::Merge, &patch).await;
         match sent {
-            Ok(_) => self.reported = patch,
+            Ok(_) => {
+                crate::metrics::count_terminations(pod, &self.reported["status"], &decision.status);
+                self.reported = patch;
+            }
             Err(error) => {
                 debug!(pod = %key, %error, "failed to update the Pod status");
                 self.report_pending = true;

@@ -3,6 +3,7 @@
 
 mod metrics;
 mod summary;
+mod terminations;
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
@@ -16,6 +17,7 @@ use knarr_typed_core::k8s_openapi::api::core::v1::Volume;
 
 pub use metrics::{ProbeCounts, cadvisor, kubelet, resource};
 pub use summary::summary;
+pub use terminations::new_terminations;
 
 use crate::volumes::claim_name;
 
