@@ -35,6 +35,7 @@ pub mod node_resources;
 pub mod node_shutdown;
 pub mod nvidia;
 mod oom;
+pub mod platform;
 mod pod_actions;
 pub mod probes;
 pub mod pulls;

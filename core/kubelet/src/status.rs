@@ -61,7 +61,9 @@ fn nanos(at: i64) -> String {
 pub(crate) fn status(view: &PodView<'_>, waiting: &Waiting) -> Value {
     if let Some(Rejection { reason, message }) = view.rejection() {
         let message = format!("Pod was rejected: {message}");
-        return json!({"phase": "Failed", "reason": reason, "message": message});
+        let mut status = json!({"phase": "Failed", "reason": reason, "message": message});
+        set_observed_generation(view, &mut status);
+        return status;
     }
     if view.was_rejected() {
         return json!({"phase": "Failed"});
@@ -86,9 +88,7 @@ pub(crate) fn status(view: &PodView<'_>, waiting: &Waiting) -> Value {
     if let Some(class) = view.pod.status.as_ref().and_then(|s| s.qos_class.clone()) {
         status["qosClass"] = class.into();
     }
-    if let Some(generation) = view.pod.metadata.generation {
-        status["observedGeneration"] = generation.into();
-    }
+    set_observed_generation(view, &mut status);
     if !inits.is_empty() {
         status["initContainerStatuses"] = inits.into();
     }
@@ -103,6 +103,12 @@ pub(crate) fn status(view: &PodView<'_>, waiting: &Waiting) -> Value {
     resources::of_pod(view, phase, &mut status);
     addresses(view.observed, &mut status);
     status
+}
+
+fn set_observed_generation(view: &PodView<'_>, status: &mut Value) {
+    if let Some(generation) = view.pod.metadata.generation {
+        status["observedGeneration"] = generation.into();
+    }
 }
 
 fn addresses(observed: &Observed, status: &mut Value) {
@@ -427,8 +433,6 @@ pub(crate) fn condition(
             made["message"] = message.into();
         }
     }
-    if let Some(generation) = view.pod.metadata.generation {
-        made["observedGeneration"] = generation.into();
-    }
+    set_observed_generation(view, &mut made);
     made
 }

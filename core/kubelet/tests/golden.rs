@@ -17,7 +17,7 @@ use knarr_kubelet_core::sysctls::Allowlist;
 use knarr_kubelet_core::volumes::image_volumes;
 use knarr_kubelet_core::{
     Action, Decision, DriverMounts, Failure, ImageState, Memory, Observed, PodEvent, Pull,
-    PullOutcome, containers, decide, target_id,
+    PullOutcome, Rejection, containers, decide, target_id,
 };
 use knarr_oci_core::cri::{
     ContainerConfig, ContainerState, ContainerStatus, PodSandboxMetadata, PodSandboxState,
@@ -496,4 +496,15 @@ fn termination_messages_of_a_pod_share_their_room() {
         ended["message"].as_str().unwrap().len()
     };
     assert_eq!([message(0), message(1)], [4096, 4095]);
+}
+
+#[test]
+fn a_rejected_pod_has_an_observed_generation() {
+    let pod = json!({"metadata": {"generation": 3}, "spec": {"containers": [{"name": "a"}]}});
+    let rejection = Rejection { reason: "OutOfcpu".into(), message: "no room".into() };
+    let observed = Observed { rejection: Some(rejection), ..Observed::default() };
+    let pod = serde_json::from_value(pod).unwrap();
+    let status = decide(&pod, &observed, &mut Memory::default(), time(0)).unwrap().status;
+    assert_eq!(status["reason"], "OutOfcpu");
+    assert_eq!(status["observedGeneration"], 3);
 }

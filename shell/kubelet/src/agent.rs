@@ -25,7 +25,7 @@ use knarr_kubelet_core::services::Services;
 use knarr_kubelet_core::sysctls::Allowlist as SysctlAllowlist;
 use knarr_kubelet_core::topology_manager::TopologyManagerConfig;
 use knarr_network_policy::SandboxEvent;
-use knarr_oci_core::cri::{ContainerState, SecurityProfile, VersionResponse};
+use knarr_oci_core::cri::{ContainerState, RuntimeFeatures, SecurityProfile, VersionResponse};
 use knarr_scheduler_core::NodeAdmission;
 use knarr_sync::lock;
 use knarr_typed_core::Pod;
@@ -217,6 +217,8 @@ pub(crate) struct Node {
     pub(crate) images: Arc<dyn ImageService>,
     /// What the runtime calls itself, and its version.
     pub(crate) runtime_version: VersionResponse,
+    /// What the runtime last reported, as in the Node's status.
+    pub(crate) runtime_features: Mutex<RuntimeFeatures>,
     /// Who may use which image.
     pub(crate) pull_records: PullRecords,
     /// Places for pulls that run at a time.
@@ -374,6 +376,7 @@ pub async fn run(
         mirrors_changed: Notify::new(),
         image_history: Default::default(),
         runtime_version: runtime.version().await.map_err(AgentError::Runtime)?,
+        runtime_features: Mutex::default(),
         runtime,
         images,
         pull_records,

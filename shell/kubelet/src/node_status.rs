@@ -117,6 +117,13 @@ fn features(runtime: &StatusResponse) -> [(&'static str, Value); 2] {
     ]
 }
 
+/// Upstream's scheduler and API server allow these only on a node that declares them. Sorted.
+const DECLARED_FEATURES: [&str; 3] = [
+    "InPlacePodLevelResourcesVerticalScaling",
+    "InPlacePodVerticalScalingInitContainers",
+    "RestartAllContainersOnContainerExits",
+];
+
 fn status(node: &Node, trouble: Option<&str>) -> Value {
     let (config, runtime) = (&node.config, &node.runtime_version);
     let runtime = format!("{}://{}", runtime.runtime_name, runtime.runtime_version);
@@ -130,7 +137,7 @@ fn status(node: &Node, trouble: Option<&str>) -> Value {
         "conditions": conditions(node, trouble),
         "addresses": addresses,
         "daemonEndpoints": {"kubeletEndpoint": {"Port": config.port}},
-        "declaredFeatures": ["RestartAllContainersOnContainerExits"],
+        "declaredFeatures": DECLARED_FEATURES,
         "nodeInfo": {
             "machineID": first_line("/etc/machine-id"),
             "systemUUID": first_line("/etc/machine-id"),
@@ -184,6 +191,9 @@ pub(crate) async fn register(node: &Arc<Node>) -> Result<(), ClientError> {
 async fn update_node_status(node: &Arc<Node>) -> Result<Value, ClientError> {
     let live = node.client.get(NODES, &own_key(node)).await?;
     let runtime = node.runtime.status().await;
+    if let Ok(runtime) = &runtime {
+        *knarr_sync::lock(&node.runtime_features) = runtime.features;
+    }
     let mut status = status(node, trouble(node, &runtime).as_deref());
     for (name, value) in runtime.iter().flat_map(features) {
         status[name] = value;

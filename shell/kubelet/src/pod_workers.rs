@@ -13,12 +13,13 @@ use knarr_api_core::{ClientError, ObjectKey, Reason, Resource};
 use knarr_kubelet_core::allocation::{Allocation, PendingReason, PendingResize};
 use knarr_kubelet_core::eviction::{self, CRITICAL_PRIORITY, Eviction};
 use knarr_kubelet_core::static_pods::{from_api, is_static, mirrored_uid, static_pod};
-use knarr_kubelet_core::{Rejection, node_shutdown};
+use knarr_kubelet_core::{Rejection, node_shutdown, platform};
 use knarr_oci_core::cri::{
     ContainerEventResponse, ContainerEventType, PodSandboxFilter, PodSandboxMetadata,
 };
 use knarr_reconcile_core::Change;
 use knarr_scheduler_core::AdmissionFailure;
+use knarr_sync::lock;
 use knarr_typed_core::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use knarr_typed_core::{Pod, PodSpec, Typed};
 use serde_json::{Value, json};
@@ -387,8 +388,9 @@ impl PodWorkers {
             return self.node.allocate(&promised, Admission::Begun).await.err();
         }
         let shuts_down = self.node.shuts_down.borrow().then(node_shutdown::rejection);
-        let refused =
-            shuts_down.or_else(|| eviction::admit(pod, &self.node.pressure.borrow()).err());
+        let refused = shuts_down
+            .or_else(|| eviction::admit(pod, &self.node.pressure.borrow()).err())
+            .or_else(|| platform::reject(pod, &lock(&self.node.runtime_features)));
         if refused.is_some() {
             return refused;
         }
