@@ -220,6 +220,16 @@ impl<'a> PodView<'a> {
         })
     }
 
+    /// Whether a run ended after such a container, and so does not end the Pod. A sidecar that is
+    /// stopped because the Pod is complete ends last, and restarts nothing.
+    fn ended_for_restart_of_all(&self, run: &ContainerStatus) -> bool {
+        let mut all = self.inits().iter().chain(&self.spec.containers);
+        all.any(|container| {
+            let trigger = self.newest(&container.name).filter(|own| triggers(container, own));
+            trigger.is_some_and(|trigger| trigger.finished_at < run.finished_at)
+        })
+    }
+
     /// What was reported of a container.
     pub(crate) fn reported(&self, name: &str) -> Option<&'a ApiContainerStatus> {
         let status = self.pod.status.as_ref()?;
@@ -299,7 +309,7 @@ impl<'a> PodView<'a> {
 
     /// Whether a run that ended is to be followed by another.
     pub(crate) fn restarts(&self, container: &Container, run: &ContainerStatus) -> bool {
-        if self.replaced.contains_key(&run.id) {
+        if self.replaced.contains_key(&run.id) || self.ended_for_restart_of_all(run) {
             return true;
         }
         let policy = match (is_init(self.spec, container), self.restart_policy()) {
