@@ -188,6 +188,7 @@ fn machine_stats(node: &Node) -> NodeStats {
         cpu: busy(&stat),
         memory: number(capacity),
         memory_available: number(available),
+        memory_rss: anonymous_memory().unwrap_or(0),
         interfaces: links("self"),
         image_fs: file_system(&node.config.state_dir),
         fs,
@@ -195,6 +196,13 @@ fn machine_stats(node: &Node) -> NodeStats {
             .map_or((0, 0), |own| (number(own.capacity), number(own.capacity - own.available))),
         ..NodeStats::default()
     }
+}
+
+/// In bytes.
+fn anonymous_memory() -> Option<u64> {
+    let text = fs::read_to_string("/proc/meminfo").ok()?;
+    let line = text.lines().find_map(|line| line.strip_prefix("AnonPages:"))?;
+    line.split_whitespace().next()?.parse::<u64>().ok().map(|kibibytes| kibibytes * 1024)
 }
 
 /// Nanoseconds that processors were busy, of `/proc/stat`.

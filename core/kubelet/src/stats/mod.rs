@@ -40,6 +40,8 @@ pub struct NodeStats {
     pub memory: u64,
     /// The available memory, in bytes.
     pub memory_available: u64,
+    /// Bytes of anonymous memory.
+    pub memory_rss: u64,
     /// The machine's links.
     pub interfaces: Vec<InterfaceStats>,
     /// The file system with Pods' folders.

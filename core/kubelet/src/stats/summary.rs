@@ -22,6 +22,7 @@ pub fn summary(node: &NodeStats, only_cpu_and_memory: bool) -> Value {
             "availableBytes": node.memory_available,
             "workingSetBytes": node.memory.saturating_sub(node.memory_available),
             "usageBytes": node.memory.saturating_sub(node.memory_available),
+            "rssBytes": node.memory_rss,
         },
     });
     if let Some(rate) = node.cpu_rate {
@@ -146,4 +147,19 @@ fn volume(pod: &PodStats, own: &VolumeStats, at: &str) -> Value {
         stats["pvcRef"] = json!({"name": claim, "namespace": pod.namespace});
     }
     stats
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Upstream's clients dereference these without a check.
+    #[test]
+    fn a_node_has_usage_working_set_and_rss() {
+        let (memory, memory_available, memory_rss) = (10, 4, 5);
+        let node = NodeStats { memory, memory_available, memory_rss, ..NodeStats::default() };
+        let memory = &summary(&node, true)["node"]["memory"];
+        let found = ["usageBytes", "workingSetBytes", "rssBytes"].map(|name| memory[name].as_u64());
+        assert_eq!(found, [Some(6), Some(6), Some(5)]);
+    }
 }
