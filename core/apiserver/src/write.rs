@@ -445,10 +445,6 @@ impl Write {
                 return Err(meta::name_exhausted(&self.kind, prefix));
             }
         }
-        if text(&tree, "/metadata/resourceVersion").parse::<u64>().is_ok_and(|given| given != 0) {
-            let why = "resourceVersion should not be set on objects to be created";
-            return Err(Status::bad_request(why));
-        }
         let namespace = &self.target.namespace;
         let given = managed_fields::take(&mut tree);
         meta::prepare_create(&self.kind, &mut tree, namespace, world.now, world.object_seed);
@@ -466,6 +462,7 @@ impl Write {
         taken: bool,
     ) -> Result<Decided, Status> {
         let name = text(&sent, "/metadata/name").to_owned();
+        let version = text(&sent, "/metadata/resourceVersion").parse::<u64>().unwrap_or_default();
         let again = self.kind.definition.has_webhook.then(|| sent.clone());
         let mut tree = self.new_object(&exchange.world(), sent, taken)?;
         while let Some(sent) = &again
@@ -497,6 +494,11 @@ impl Write {
         }
         self.authorize_create(world)?;
         admission::validate(exchange, &mut attributes, &tree).await?;
+        // Upstream checks this in storage, so validation and admission answer first.
+        if version != 0 {
+            let why = "resourceVersion should not be set on objects to be created";
+            return Err(Status::bad_request(why));
+        }
         claims.charges = resource_quota::charges(exchange, &attributes, &tree).await?;
         let world = &exchange.world();
         self.admission_warnings = attributes.into_warnings();
