@@ -60,7 +60,7 @@ impl Rendering {
     pub(crate) fn of(accept: &str) -> Self {
         for media in accept.split(',') {
             let has = |word: &str| media.split(';').any(|part| part.trim() == word);
-            let table = |api_version| TableOptions { api_version, row: RowObject::Metadata };
+            let table = TableOptions::new;
             let is_partial = has("as=PartialObjectMetadata") || has("as=PartialObjectMetadataList");
             match has("g=meta.k8s.io") {
                 true if has("as=Table") && has("v=v1") => {

@@ -25,6 +25,14 @@ const FALLBACK: &str = "Name=.metadata.name Created_At=.metadata.creationTimesta
 pub(crate) struct TableOptions {
     pub(crate) api_version: &'static str,
     pub(crate) row: RowObject,
+    /// False after the first event of a watch.
+    pub(crate) has_columns: bool,
+}
+
+impl TableOptions {
+    pub(crate) fn new(api_version: &'static str) -> Self {
+        Self { api_version, row: RowObject::Metadata, has_columns: true }
+    }
 }
 
 /// What a row has of its object (`includeObject`).
@@ -126,7 +134,7 @@ fn columns(kind: &Kind) -> Vec<Column<'static>> {
 pub(crate) fn table(
     kind: &Kind,
     objects: &[Value],
-    TableOptions { api_version, row }: TableOptions,
+    TableOptions { api_version, row, has_columns }: TableOptions,
     metadata: Value,
     now: Timestamp,
 ) -> Value {
@@ -140,7 +148,7 @@ pub(crate) fn table(
         .map(|(object, cells)| json!({"cells": cells, "object": row.of(object, api_version)}))
         .collect();
     json!({"kind": "Table", "apiVersion": api_version, "metadata": metadata,
-        "columnDefinitions": definitions, "rows": rows})
+        "columnDefinitions": has_columns.then_some(definitions), "rows": rows})
 }
 
 /// The definitions of columns, and the cells of each object.
@@ -237,7 +245,7 @@ mod tests {
             let table = table(
                 kind,
                 core::slice::from_ref(&empty),
-                TableOptions { api_version: "meta.k8s.io/v1", row: RowObject::Metadata },
+                TableOptions::new("meta.k8s.io/v1"),
                 json!({}),
                 Timestamp::UNIX_EPOCH,
             );
@@ -264,7 +272,7 @@ mod tests {
                 {"ready": false, "restartCount": 3,
                  "lastState": {"terminated": {"finishedAt": "2026-01-01T00:09:00Z"}},
                  "state": {"waiting": {"reason": "CrashLoopBackOff"}}}]}});
-        let options = TableOptions { api_version: "meta.k8s.io/v1", row: RowObject::Metadata };
+        let options = TableOptions::new("meta.k8s.io/v1");
         let table = table(kind, &[pod], options, json!({}), now);
         let cells = table["rows"][0]["cells"].as_array().expect("cells");
         assert_eq!(

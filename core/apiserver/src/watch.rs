@@ -3,7 +3,6 @@
 //! A watch is a cursor. The shell feeds store events through [`WatchSpec::encode`]; an object that
 //! stops matching the selector is reported as deleted.
 
-use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
@@ -20,6 +19,7 @@ use crate::convert::served_builtin;
 use crate::filter::{Filter, selectable_fields};
 use crate::object::{Snapshot, pieces};
 use crate::read::{Rendering, render};
+use crate::table::{RowObject, table};
 use crate::views::Views;
 
 /// The starting point of a watch.
@@ -193,20 +193,33 @@ impl WatchSpec {
         out.push(Bytes::from_static(b"}\n"));
     }
 
+    /// To be called after each encoded event: only the first Table has column definitions.
+    pub fn event_sent(&mut self) {
+        if let Rendering::Table(options) = &mut self.rendering {
+            options.has_columns = false;
+        }
+    }
+
     /// A bookmark: everything up to `at` has been sent.
     pub fn bookmark(&self, at: Revision, initial_end: bool, out: &mut Vec<Bytes>) {
         let mut metadata = json!({"resourceVersion": at.0.to_string(), "creationTimestamp": null});
         if initial_end {
             metadata["annotations"] = json!({"k8s.io/initial-events-end": "true"});
         }
-        let (kind, api_version) = match self.rendering {
-            Rendering::Object => (self.kind.kind.clone(), self.kind.api_version()),
-            Rendering::Table(options) => ("Table".to_owned(), options.api_version.to_owned()),
-            Rendering::Metadata => {
-                ("PartialObjectMetadata".to_owned(), "meta.k8s.io/v1".to_owned())
+        let object = json!({"kind": self.kind.kind, "apiVersion": self.kind.api_version(), "metadata": metadata});
+        let object = match self.rendering {
+            Rendering::Object => object,
+            Rendering::Table(mut options) => {
+                // A Table has no annotations, so the row carries them whatever was asked for.
+                if initial_end && options.row == RowObject::None {
+                    options.row = RowObject::Metadata;
+                }
+                let list = json!({"resourceVersion": metadata["resourceVersion"]});
+                table(&self.kind, &[object], options, list, Timestamp::UNIX_EPOCH)
             }
+            Rendering::Metadata => json!({"kind": "PartialObjectMetadata",
+                "apiVersion": "meta.k8s.io/v1", "metadata": metadata}),
         };
-        let object = json!({"kind": kind, "apiVersion": api_version, "metadata": metadata});
         out.push(event_line("BOOKMARK", &object));
     }
 

@@ -109,7 +109,7 @@ impl WatchStream {
     }
 
     /// Returns the event's size.
-    fn encode(&self, next: &Next, out: &mut Vec<Bytes>) -> usize {
+    fn encode(&mut self, next: &Next, out: &mut Vec<Bytes>) -> usize {
         let before = out.len();
         self.watcher.encode(next, (self.encoding, &self.schema), out);
         out[before..].iter().map(Bytes::len).sum()

@@ -281,7 +281,7 @@ impl Watcher {
 
     /// Encodes an item for the wire.
     pub(crate) fn encode(
-        &self,
+        &mut self,
         next: &Next,
         (encoding, schema): (Encoding, &Schema),
         out: &mut Vec<Bytes>,
@@ -302,6 +302,7 @@ impl Watcher {
             }
             _ => out.push(transcode()),
         }
+        self.spec.event_sent();
     }
 }
 

@@ -512,7 +512,7 @@ impl Cluster {
         }
     }
 
-    fn open(&mut self, spec: WatchSpec) -> String {
+    fn open(&mut self, mut spec: WatchSpec) -> String {
         let at = self.keyspace.get().revision();
         let mut out = vec![Bytes::from_static(b"200 watch\n")];
         let after = match spec.start {
@@ -521,6 +521,7 @@ impl Cluster {
                 let stored = spec.stored(&self.keyspace.snapshot(), &self.views);
                 for seen in spec.select(self.served(&spec, stored)) {
                     spec.encode(&seen, self.now, &mut out);
+                    spec.event_sent();
                 }
                 if spec.mark_initial {
                     spec.bookmark(at, true, &mut out);
