@@ -42,6 +42,7 @@ pub mod pulls;
 pub mod resize;
 mod resources;
 mod restart;
+pub mod running_pods;
 pub mod services;
 pub mod static_pods;
 pub mod stats;

@@ -181,6 +181,10 @@ impl Server {
                     json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": pods});
                 typed(JSON, answer(200, list.to_string()))
             }
+            "runningpods" => match running_pods(&self.node).await {
+                Ok(list) => typed(JSON, answer(200, list.to_string())),
+                Err(error) => answer(500, format!("failed to list the running Pods: {error}")),
+            },
             "configz" => {
                 let own = json!({"kubeletconfig": self.node.config.configuration});
                 typed(JSON, answer(200, own.to_string()))
@@ -202,6 +206,12 @@ impl Server {
             Err(error) => answer(500, error.to_string()),
         }
     }
+}
+
+async fn running_pods(node: &Node) -> Result<Value, knarr_cri::CriError> {
+    let sandboxes = node.runtime.list_pod_sandbox(&Default::default()).await?;
+    let containers = node.runtime.list_containers(&Default::default()).await?;
+    Ok(knarr_kubelet_core::running_pods::list(&sandboxes, &containers))
 }
 
 async fn session(node: &Arc<Node>, path: &str, mut request: http::Request<Incoming>) -> Answer {

@@ -1,0 +1,65 @@
+//! The kubelet's `/runningpods`: the Pods that the runtime runs, whatever the API server has.
+
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+
+use knarr_oci_core::cri::{
+    Container, ContainerState, PodSandbox, PodSandboxMetadata, PodSandboxState,
+};
+use serde_json::{Value, json};
+
+/// A PodList of the Pods with a ready sandbox or a running container. As upstream, a Pod has only
+/// its name, namespace and UID, and the names and images of its running containers.
+#[must_use]
+pub fn list(sandboxes: &[PodSandbox], containers: &[Container]) -> Value {
+    let mut pods = BTreeMap::<&str, (&PodSandboxMetadata, Vec<Value>)>::new();
+    for sandbox in sandboxes {
+        let running: Vec<Value> = containers
+            .iter()
+            .filter(|own| own.pod_sandbox_id == sandbox.id && own.state == ContainerState::Running)
+            .map(container)
+            .collect();
+        if sandbox.state == PodSandboxState::Ready || !running.is_empty() {
+            let metadata = &sandbox.metadata;
+            pods.entry(&metadata.uid).or_insert((metadata, Vec::new())).1.extend(running);
+        }
+    }
+    let items = pods.into_values().map(|(pod, containers)| {
+        json!({"metadata": {"name": pod.name, "namespace": pod.namespace, "uid": pod.uid},
+            "spec": {"containers": containers}, "status": {}})
+    });
+    let items: Value = items.collect();
+    json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items})
+}
+
+fn container(own: &Container) -> Value {
+    json!({"name": own.metadata.name, "image": own.image.image, "resources": {}})
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stopped_sandboxes_and_exited_containers_are_left_out() {
+        let sandbox = |name: &str, state| {
+            let (name, namespace, uid) = (name.into(), "d".into(), name.into());
+            let metadata = PodSandboxMetadata { name, namespace, uid, ..Default::default() };
+            PodSandbox { id: metadata.uid.clone(), metadata, state, ..PodSandbox::default() }
+        };
+        let container = |name: &str, state| {
+            let (pod_sandbox_id, image) = ("a".into(), "x".into());
+            let mut own = Container { pod_sandbox_id, state, image, ..Container::default() };
+            own.metadata.name = name.into();
+            own
+        };
+        let list = list(
+            &[sandbox("a", PodSandboxState::Ready), sandbox("b", PodSandboxState::NotReady)],
+            &[container("init", ContainerState::Exited), container("app", ContainerState::Running)],
+        );
+        let expected = json!([{"metadata": {"name": "a", "namespace": "d", "uid": "a"},
+            "spec": {"containers": [{"name": "app", "image": "x", "resources": {}}]},
+            "status": {}}]);
+        assert_eq!(list["items"], expected);
+    }
+}
