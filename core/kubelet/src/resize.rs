@@ -49,6 +49,9 @@ pub(crate) fn needed(pod: &Pod, container: &Container, run: &ContainerStatus) ->
         // It has CPUs of its own.
         wanted.cpu_quota = UNLIMITED;
     }
+    if inherited_limit_needs_restart(container, &run.resources, &wanted) {
+        return Some(Resize::Restart);
+    }
     (of_group(&run.resources) != wanted).then_some(Resize::Update(wanted))
 }
 
@@ -105,15 +108,39 @@ fn containers_lack(view: &PodView<'_>) -> bool {
 fn needs_restart(container: &Container, run: &ContainerStatus) -> bool {
     let Some(had) = resources::made_with(run) else { return false };
     let wants = container.resources.clone().unwrap_or_default();
-    let policies = container.resize_policy.iter().flatten();
-    let mut fixed = policies.filter(|policy| policy.restart_policy == "RestartContainer");
-    fixed.any(|policy| {
+    restarting_resources(container).any(|name| {
         let amounts = |own: &ResourceRequirements| {
             [&own.requests, &own.limits]
-                .map(|list| list.as_ref().and_then(|list| list.get(&policy.resource_name).cloned()))
+                .map(|list| list.as_ref().and_then(|list| list.get(name).cloned()))
         };
         amounts(&had) != amounts(&wants)
     })
+}
+
+/// The same for the Pod-level limit, which a container without its own inherits.
+fn inherited_limit_needs_restart(
+    container: &Container,
+    held: &LinuxContainerResources,
+    wanted: &LinuxContainerResources,
+) -> bool {
+    let limits = container.resources.as_ref().and_then(|own| own.limits.as_ref());
+    let is_inherited = |name: &&str| limits.is_none_or(|limits| !limits.contains_key(*name));
+    let changes = |name: &str| {
+        let (held, wanted) = match name {
+            "cpu" => (held.cpu_quota, wanted.cpu_quota),
+            _ => (held.memory_limit_in_bytes, wanted.memory_limit_in_bytes),
+        };
+        wanted > 0 && held != wanted
+    };
+    // With a runtime that reports no resources, the container would restart forever.
+    held.cpu_shares != 0 && restarting_resources(container).filter(is_inherited).any(changes)
+}
+
+/// The resources whose `resizePolicy` is `RestartContainer`.
+fn restarting_resources(container: &Container) -> impl Iterator<Item = &str> {
+    let policies = container.resize_policy.iter().flatten();
+    let policies = policies.filter(|policy| policy.restart_policy == "RestartContainer");
+    policies.map(|policy| policy.resource_name.as_str())
 }
 
 /// The name under which [`crate::Observed::failures`] has the failure to change the limits of a run
