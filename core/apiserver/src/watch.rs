@@ -206,7 +206,8 @@ impl WatchSpec {
         if initial_end {
             metadata["annotations"] = json!({"k8s.io/initial-events-end": "true"});
         }
-        let object = json!({"kind": self.kind.kind, "apiVersion": self.kind.api_version(), "metadata": metadata});
+        let object = json!({"kind": self.kind.kind, "apiVersion": self.kind.api_version(),
+            "metadata": metadata});
         let object = match self.rendering {
             Rendering::Object => object,
             Rendering::Table(mut options) => {

@@ -351,8 +351,7 @@ pub async fn run(
     informers: Informers,
     mut drain: watch::Receiver<bool>,
 ) -> Result<(), AgentError> {
-    let listener = TcpListener::bind((config.address, config.port)).await;
-    let listener = listener.map_err(|error| AgentError::Listen(config.port, error))?;
+    let listener = listen(&config).await?;
     let (Cri { runtime, images }, stop_pods) = (instrumented(cri), config.stop_pods.take());
     let pull_records = pull_records(&config, &*images).await?;
     let capacity = machine::capacity(&config).map_err(AgentError::State)?;
@@ -414,6 +413,11 @@ pub async fn run(
         _ = drain.wait_for(|drain| *drain) => {}
     }
     Ok(())
+}
+
+async fn listen(config: &NodeConfig) -> Result<TcpListener, AgentError> {
+    let listener = TcpListener::bind((config.address, config.port)).await;
+    listener.map_err(|error| AgentError::Listen(config.port, error))
 }
 
 /// Watches the Pods that are bound to the node.

@@ -42,8 +42,14 @@ mod tests {
 
     #[test]
     fn each_termination_is_counted_once() {
-        let ended = |id, code| json!({"terminated": {"containerID": id, "exitCode": code, "reason": "Error"}});
-        let status = |state: Value, last: Value| json!({"containerStatuses": [{"state": state, "lastState": last}]});
+        let ended = |id, code| {
+            json!({"terminated":
+                {"containerID": id, "exitCode": code, "reason": "Error"}})
+        };
+        let status = |state: Value, last: Value| {
+            json!({"containerStatuses":
+                [{"state": state, "lastState": last}]})
+        };
         let running = || json!({"running": {}});
         let first = status(running(), json!({}));
         let crashed = status(ended("a", 139), json!({}));
