@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_schema_core::{Field, JsonKind, ListKind, Schema, Shape, TypeDef};
+use knarr_schema_core::{Field, JsonKind, ListKind, Presence, Schema, Shape, TypeDef};
 use serde_json::{Map, Value};
 
 use crate::set::{go_json, key_element};
@@ -126,11 +126,18 @@ impl<'s> Type<'s> {
         Ok(key_element(found.into_iter()))
     }
 
-    /// The default of a field of this type.
+    /// The default of a field of this type. Upstream's OpenAPI gives a scalar that Go always writes
+    /// its zero value as the default.
     fn default_of(self, name: &str) -> Option<Value> {
         let Shape::Ref(id) = self.shape else { return None };
         let field = self.schema.get(*id).field(name)?;
-        serde_json::from_str(field.extra.as_ref()?.default.as_deref()?).ok()
+        let declared = field.extra.as_ref().and_then(|extra| extra.default.as_deref());
+        match (declared, field.presence, &field.shape) {
+            (Some(json), ..) => serde_json::from_str(json).ok(),
+            (None, Presence::Always, Shape::String) => Some("".into()),
+            (None, Presence::Always, Shape::Int32 | Shape::Int64) => Some(0.into()),
+            _ => None,
+        }
     }
 }
 
