@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use knarr_apiserver_core::PodSecurity;
+use knarr_yaml_core::Document;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -53,17 +54,16 @@ pub(crate) fn pod_security(file: Option<&Path>) -> Result<PodSecurity, Fatal> {
     }
     let Some(plugin) = plugins.into_iter().next() else { return Ok(PodSecurity::default()) };
     let beside = file.parent().unwrap_or(file).join(&plugin.path);
-    let Some(configuration) = plugin.configuration else {
-        if plugin.path.is_empty() {
-            return Ok(PodSecurity::default());
+    let read = |document: Document| document.decode_with(|tree| PodSecurity::read(tree));
+    let inline = document.root.get("plugins").and_then(|all| all.items()?[0].get("configuration"));
+    match inline.filter(|_| plugin.configuration.is_some()) {
+        Some(root) => read(Document { root: root.clone(), duplicates: Vec::new() }).map_err(bad),
+        None if plugin.path.is_empty() => Ok(PodSecurity::default()),
+        None => {
+            let read = yaml_file(&beside).and_then(read);
+            read.map_err(|why| bad(format!("{}: {why}", beside.display())))
         }
-        let read = yaml_file(&beside).and_then(|document| {
-            PodSecurity::read(&document.root.to_json()?).map_err(|why| document.root.locate(&why))
-        });
-        return read.map_err(|why| bad(format!("{}: {why}", beside.display())));
-    };
-    let at = |why| document.root.locate(&format!("plugins[0].configuration: {why}"));
-    PodSecurity::read(&configuration).map_err(|why| bad(at(why)))
+    }
 }
 
 #[cfg(test)]
@@ -100,12 +100,32 @@ exemptions: {namespaces: [kube-system]}
     }
 
     #[test]
+    fn errors_have_their_line_and_the_nearest_key() {
+        let errors = |fields: &str| {
+            let head = POD_SECURITY.lines().take(2).collect::<Vec<_>>().join(", ");
+            with(&format!("[{{name: PodSecurity, configuration: {{{head},\n{fields}}}}}]"))
+                .unwrap_err()
+        };
+        let unknown = errors(" defaults: {enfroce: baseline},\n exemption: {}");
+        for line in [
+            "line 4, column 13: unknown field `enfroce`; did you mean `enforce`?",
+            "line 5, column 2: unknown field `exemption`; did you mean `exemptions`?",
+        ] {
+            assert!(unknown.contains(line), "{unknown}");
+        }
+        let invalid = errors(" defaults: {warn: strict},\n exemptions: {namespaces: [A]}");
+        for line in ["line 4, column 13: defaults.warn: ", "line 5, column 28: exemptions.name"] {
+            assert!(invalid.contains(line), "{invalid}");
+        }
+    }
+
+    #[test]
     fn what_nobody_reads_is_refused() {
         let refused = |plugins| with(plugins).unwrap_err();
         let other = refused("[{name: EventRateLimit, path: limits.yaml}]");
         assert!(other.contains("plugin \"EventRateLimit\" takes no configuration"), "{other}");
         let inside = refused("[{name: PodSecurity, configuration: {}}]");
-        assert!(inside.contains("line 3, column 31: plugins[0].configuration: "), "{inside}");
+        assert!(inside.contains("line 3, column 46: missing field `kind`"), "{inside}");
         let lost = refused("[{name: PodSecurity, path: lost.yaml}]");
         assert!(lost.contains("lost.yaml: No such file"), "{lost}");
     }

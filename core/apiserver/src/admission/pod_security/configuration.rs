@@ -7,8 +7,8 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, names};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Deserializer};
+use serde_json::json;
 
 use super::{Level, LevelVersion, PodSecurity, Policy, Version};
 
@@ -53,13 +53,13 @@ impl PodSecurity {
     /// Reads a `PodSecurityConfiguration`.
     ///
     /// # Errors
-    /// Everything that is wrong with it: unknown fields, levels, versions, names, doubles.
-    pub fn read(configuration: &Value) -> Result<Self, String> {
+    /// The error of the deserializer, or a line for each invalid value that starts with its path.
+    pub fn read<'de>(configuration: impl Deserializer<'de>) -> Result<Self, String> {
         let Configuration { kind, api_version, defaults, exemptions } =
             Configuration::deserialize(configuration).map_err(|error| error.to_string())?;
         if kind != KIND || !API_VERSIONS.contains(&api_version.as_str()) {
             return Err(format!(
-                "{kind} of {api_version:?} is not a {KIND} of {:?}",
+                "kind: {kind} of {api_version:?} is not a {KIND} of {:?}",
                 API_VERSIONS[0]
             ));
         }
@@ -82,7 +82,7 @@ impl PodSecurity {
         }));
         if !causes.is_empty() {
             let causes = causes.iter().map(|cause| format!("{}: {}", cause.field, cause.message));
-            return Err(causes.collect::<Vec<_>>().join("; "));
+            return Err(causes.collect::<Vec<_>>().join("\n"));
         }
         Ok(Self {
             defaults,
@@ -124,6 +124,8 @@ fn judge(list: &str, names: &[String], rule: fn(&str) -> names::Verdict) -> Vec<
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
 
     fn with(part: &str, value: Value) -> Result<PodSecurity, String> {
