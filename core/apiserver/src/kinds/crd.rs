@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use knarr_api_core::{
     DefinitionVersion, Kind, PrinterColumn, ScalePaths, Scope, Subresource, compare_versions,
 };
+use knarr_mvcc_core::KeyRange;
 use knarr_schema_core::CustomType;
 use serde_json::{Value, json};
 
@@ -19,6 +20,7 @@ use crate::admission::Attributes;
 use crate::call::World;
 use crate::meta::seconds;
 use crate::object::{set, strings, text};
+use crate::references::items;
 
 const ALL: &str = "delete,deletecollection,get,list,patch,create,update,watch";
 /// Holds a definition until all of its objects are gone.
@@ -37,10 +39,28 @@ pub(super) fn prepare(world: &World, attributes: &Attributes<'_>, crd: &mut Valu
     let storage = versions(crd).find(|version| version["storage"] == true);
     let storage = storage.map(|version| text(version, "/name").to_owned());
     let mut stored = strings(crd, "/status/storedVersions");
+    if attributes.subresource.is_empty()
+        && attributes.old.is_some_and(|live| is_unused(world, live))
+    {
+        stored.clear();
+    }
     let storage = storage.filter(|storage| !stored.contains(storage));
     stored.extend(storage);
     set(crd, &["status", "storedVersions"], stored.into());
     definition_status::update(crd, &world.views.definitions, world.now);
+}
+
+/// Whether a CRD is preinstalled, has its original versions, and has no objects. Upstream would not
+/// have it, so its stored versions must not block the installation of another release.
+fn is_unused(world: &World, live: &Value) -> bool {
+    let mut owners = items(&live["metadata"], "managedFields")
+        .filter(|entry| entry["fieldsV1"]["f:spec"].get("f:versions").is_some())
+        .peekable();
+    let (group, plural) = (text(live, "/spec/group"), text(live, "/spec/names/plural"));
+    let objects = KeyRange::prefix(format!("/registry/{group}/{plural}/").into_bytes());
+    owners.peek().is_some()
+        && owners.all(|entry| entry["manager"] == "kube-apiserver")
+        && matches!(world.snapshot.count(&objects, world.snapshot.revision(), 1), Ok(0))
 }
 
 /// Marks a definition that is deleted: its objects go first.
