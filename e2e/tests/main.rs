@@ -54,6 +54,7 @@ mod nodes;
 mod on_containerd;
 mod package;
 mod past;
+mod pod_certificates;
 mod policies;
 mod prometheus;
 mod protection;

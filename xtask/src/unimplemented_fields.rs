@@ -67,7 +67,7 @@ fn readme(text: &str, rows: &[Vec<&str>]) -> Vec<String> {
     let words: Vec<&str> = words.filter(|word| seen.insert(*word)).collect();
     let wanted = format!("Not yet: {}.", words.join(", "));
     let flat = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    if flat.contains(&wanted) {
+    if flat.contains(&wanted) || words.is_empty() && !flat.contains("Not yet:") {
         return Vec::new();
     }
     vec![format!("README.md: has to say, as unimplemented_fields.txt does: {wanted}")]

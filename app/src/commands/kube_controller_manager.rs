@@ -20,7 +20,7 @@ use tracing::warn;
 use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;
 use crate::components::connection::{connect, lease_holder, load};
-use crate::components::controller_manager::{LEASE, config, run_leading};
+use crate::components::controller_manager::{LEASE, config, discover, run_leading};
 use crate::components::health::{self, Subject};
 use crate::config::component::ComponentFlags;
 use crate::config::controller_manager::ControllerFlags;
@@ -76,8 +76,9 @@ async fn manage(
     gauges: Arc<Gauges>,
 ) -> Result<(), Fatal> {
     let authority = Arc::new(Authority::load_or_create(&flags.pki_dir)?);
+    let features = discover(&client, flags.component.feature_gates.enabled).await?;
     let config =
-        config(&authority, &ranges::pods(&flags.cluster_cidr)?, flags.controllers.config());
+        config(&authority, &ranges::pods(&flags.cluster_cidr)?, flags.controllers.config(features));
     let names: BTreeSet<&str> =
         knarr_controllers_core::all(&config).iter().map(|row| row.user).collect();
     let mut clients = std::collections::BTreeMap::new();

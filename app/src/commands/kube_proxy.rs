@@ -14,6 +14,7 @@ use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;
 use crate::components::connection::connect;
 use crate::components::health;
+use crate::config::feature_gates::FeatureGates;
 use crate::config::monitoring::{InUse, ListenAddress, PROXY_HEALTH_PORT, PROXY_METRICS_PORT};
 
 const HEALTHZ: &str = "0.0.0.0:10256";
@@ -43,6 +44,9 @@ pub(crate) struct ProxyFlags {
     /// Root directory of the node; determines the name of the nftables table.
     #[arg(long, default_value = "/", value_name = "DIR")]
     pub(crate) root_dir: PathBuf,
+    /// Only validated: no switchable gate concerns the proxy.
+    #[command(flatten)]
+    _feature_gates: FeatureGates,
 }
 
 /// Binds a listen address. Empty means disabled, and a bare IP gets the default port.

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use knarr_api_core::ip::Cidr;
-use knarr_api_core::{Catalog, Resource};
+use knarr_api_core::{Catalog, Feature, Features, Method, Reason, Resource};
 use knarr_apiserver::Server;
-use knarr_client::Client;
+use knarr_client::{Client, ClientError};
 use knarr_controller_manager::{ControllerManager, Gauges, Lease, lead};
 use knarr_pki::Authority;
 use knarr_reconcile_core::{Config, KindRow};
@@ -22,14 +22,27 @@ pub(crate) fn config(authority: &Authority, cluster_cidrs: &[Cidr], base: Config
     Config {
         root_ca: authority.certificate().to_owned(),
         cluster_cidrs: cluster_cidrs.iter().map(ToString::to_string).collect(),
-        kinds: kinds(),
+        kinds: kinds(base.features),
         ..base
     }
 }
 
+/// Adds the optional resources that a remote API server serves to `gates`.
+pub(crate) async fn discover(client: &Client, gates: Features) -> Result<Features, ClientError> {
+    let path = format!("/apis/{}", Feature::API_VERSION);
+    let list = match client.send(Method::Get, &path, "application/json", Default::default()).await {
+        Err(error) if error.is(Reason::NotFound) => return Ok(gates),
+        answer => serde_json::from_slice::<serde_json::Value>(&answer?).unwrap_or_default(),
+    };
+    let is_served =
+        |plural| list["resources"].as_array().into_iter().flatten().any(|it| it["name"] == plural);
+    let all = Feature::RESOURCES.into_iter();
+    Ok(all.fold(gates, |features, (plural, _, api)| features.with(api, is_served(plural))))
+}
+
 /// Every built-in kind that can be watched and deleted, each at one version.
-fn kinds() -> Vec<KindRow> {
-    let catalog = Catalog::builtin();
+fn kinds(features: Features) -> Vec<KindRow> {
+    let catalog = Catalog::enabled(features);
     let mut seen = BTreeSet::new();
     let mut rows = Vec::new();
     for kind in catalog.kinds() {

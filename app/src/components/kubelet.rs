@@ -294,6 +294,7 @@ impl NodeBootstrap {
             sysctls: kubelet.sysctls,
             has_apparmor: knarr_sandbox::has_apparmor(),
             seccomp_default: kubelet.seccomp_default,
+            features: kubelet.features,
             instance: paths.instance,
             state_dir: paths.state,
             pods_dir: paths.pods,

@@ -247,7 +247,7 @@ fn outgoing(schema: Arc<Schema>) -> Canonical {
 
 /// Reads what upstream's API server writes, which is protobuf.
 fn canonical(schema: Arc<Schema>) -> Canonical {
-    let catalog = Catalog::builtin();
+    let catalog = Catalog::storable();
     Arc::new(move |key, value| {
         if !value.starts_with(b"k8s\0") {
             return value;

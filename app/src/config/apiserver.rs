@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::sync::Weak;
 
 use knarr_api_core::ip::Cidr;
+use knarr_api_core::{Feature, Features};
 use knarr_apiserver::{EncryptionConfig, Server, ServerConfig};
 use knarr_apiserver_core::{Config, ExternalIps, Plugins};
 use knarr_pki::Signed;
@@ -19,6 +20,7 @@ use crate::config::admission;
 use crate::config::audit::AuditFlags;
 use crate::config::auth::AuthFlags;
 use crate::config::ranges::Ranges;
+use crate::config::runtime_config;
 use crate::config::server::ServerFlags;
 
 /// The issuer of ServiceAccount tokens.
@@ -36,7 +38,7 @@ pub(crate) struct ApiServerLoader {
     allowed_external_ips: Vec<Cidr>,
     virtual_ip: Option<IpAddr>,
     max_requests_inflight: u32,
-    cbor: bool,
+    features: Features,
 }
 
 impl ApiServerLoader {
@@ -55,7 +57,7 @@ impl ApiServerLoader {
             virtual_ip: flags.virtual_ip,
             max_requests_inflight: flags.max_requests_inflight
                 + flags.max_mutating_requests_inflight,
-            cbor: flags.feature_gates.last().is_some_and(|gate| gate.enabled),
+            features: flags.features(),
         }
     }
 
@@ -79,6 +81,7 @@ impl ApiServerLoader {
         ranges: &Ranges,
         node_client: Signed,
     ) -> Result<ServerConfig, Fatal> {
+        runtime_config::warn_of_unserved(self.features);
         let (access, authentication) = self.access.read(ISSUER)?;
         let pipeline = Config {
             version: VERSION.to_owned(),
@@ -86,6 +89,8 @@ impl ApiServerLoader {
             advertise: advertise.to_string(),
             service_cidrs: ranges.services.clone(),
             node_ports: self.node_ports.clone(),
+            features: self.features,
+            verify_signature: knarr_apiserver::verify_signature,
             external_ips: ExternalIps {
                 allowed: self.allowed_external_ips.clone(),
                 cluster_cidrs: ranges.pods.clone(),
@@ -102,7 +107,7 @@ impl ApiServerLoader {
             encryption: self.encryption.clone(),
             authentication,
             max_requests_inflight: self.max_requests_inflight,
-            cbor: self.cbor,
+            cbor: self.features.has(Feature::CborServingAndStorage),
             sites: None,
         })
     }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
+use crate::config::feature_gates::FeatureGates;
 use crate::config::monitoring::{InUse, ListenAddress};
 
 /// Flags shared by the standalone controller manager and scheduler.
@@ -15,6 +16,8 @@ pub(crate) struct ComponentFlags {
     pub(crate) kubeconfig: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) health: HealthFlags,
+    #[command(flatten)]
+    pub(crate) feature_gates: FeatureGates,
 }
 
 /// The address of a component's health and metrics endpoints.

@@ -51,7 +51,7 @@ pub(crate) struct ControllersConfig {
 impl ServerFlags {
     pub(crate) fn controllers(&self) -> ControllersConfig {
         ControllersConfig {
-            controllers: self.controllers.config(),
+            controllers: self.controllers.config(self.features()),
             scheduling: self.scheduler.configuration(),
             addresses: self.monitoring.addresses(),
         }

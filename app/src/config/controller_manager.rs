@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use knarr_api_core::Features;
 use knarr_reconcile_core::Config;
 
 use crate::base::parse::duration;
@@ -24,10 +25,11 @@ pub(crate) struct ControllerFlags {
 
 impl ControllerFlags {
     /// The controllers' configuration, without the cluster's CA, ranges and kinds.
-    pub(crate) fn config(&self) -> Config {
+    pub(crate) fn config(&self, features: Features) -> Config {
         Config {
             controllers: self.controllers.clone(),
             node_monitor_grace_period: Some(self.node_monitor_grace_period),
+            features,
             ..Config::default()
         }
     }
@@ -36,7 +38,8 @@ impl ControllerFlags {
 /// Validates an entry of `--controllers`.
 fn controller(word: &str) -> Result<String, String> {
     let name = word.strip_prefix('-').unwrap_or(word);
-    let known = knarr_controllers_core::all(&Config::default());
+    let known =
+        knarr_controllers_core::all(&Config { features: Features::ALL, ..Config::default() });
     match word == "*" || known.iter().any(|row| row.name == name) {
         true => Ok(word.to_owned()),
         false => Err(format!("{name:?} is not in the list of known controllers")),

@@ -8,6 +8,7 @@ use knarr_api_core::quantity::Quantity;
 
 use crate::config::credential_providers::CredentialProviderFlags;
 use crate::config::dns::DnsFlags;
+use crate::config::feature_gates::FeatureGates;
 use crate::config::host_network::HostNetworkFlags;
 use crate::config::kubelet_config::KubeletConfiguration;
 use crate::config::node_resources::NodeResourceFlags;
@@ -152,4 +153,6 @@ pub(crate) struct NodeFlags {
     #[arg(long)]
     #[arg(help_heading = "Containers")]
     pub(crate) seccomp_default: bool,
+    #[command(flatten)]
+    pub(crate) feature_gates: FeatureGates,
 }

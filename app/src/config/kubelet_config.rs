@@ -12,6 +12,7 @@ use knarr_yaml_core::{Error, Node, Position};
 use serde_json::{Map, Value};
 
 use crate::base::parse::duration_or_zero;
+use crate::config::feature_gates;
 
 pub(crate) const KIND: &str = "KubeletConfiguration";
 const MAX_ERRORS: usize = 100;
@@ -35,6 +36,8 @@ enum Form {
     Texts,
     /// A map of strings; the flag joins each key and value with this separator.
     Pairs(char),
+    /// A map of booleans.
+    Gates,
     /// A duration; 0 means unset.
     Duration,
     /// Like `Duration`, but the flag takes seconds.
@@ -55,6 +58,7 @@ impl Form {
             Self::Switch => "true or false",
             Self::Texts => "a list of strings",
             Self::Pairs(_) => "a mapping to strings without commas; quote numbers",
+            Self::Gates => "a mapping to true or false",
             Self::Duration | Self::Seconds => "a duration such as 1m30s",
             Self::Taints => "a list of taints with key and effect",
             Self::ReservedMemory => "a list with numaNode and limits",
@@ -63,7 +67,7 @@ impl Form {
     }
 }
 
-const FIELDS: [(&str, &str, Form); 40] = [
+const FIELDS: [(&str, &str, Form); 41] = [
     ("allowedUnsafeSysctls", "allowed-unsafe-sysctls", Form::Texts),
     ("clusterDNS", "cluster-dns", Form::Texts),
     ("clusterDomain", "cluster-domain", Form::TextOr("")),
@@ -79,6 +83,7 @@ const FIELDS: [(&str, &str, Form); 40] = [
     ("evictionPressureTransitionPeriod", "eviction-pressure-transition-period", Form::Duration),
     ("evictionSoft", "eviction-soft", Form::Pairs('<')),
     ("evictionSoftGracePeriod", "eviction-soft-grace-period", Form::Pairs('=')),
+    ("featureGates", "feature-gates", Form::Gates),
     ("imageServiceEndpoint", "image-service-endpoint", Form::Text),
     ("imageGCHighThresholdPercent", "image-gc-high-threshold", Form::Number),
     ("imageGCLowThresholdPercent", "image-gc-low-threshold", Form::Number),
@@ -187,6 +192,10 @@ fn typed(form: Form, value: &Value) -> Option<Value> {
             let pairs = value.as_object()?.iter().map(pair);
             Some(pairs.collect::<Option<Vec<_>>>()?.join(",").into())
         }
+        Form::Gates => {
+            let gate = |(name, on): (&String, &Value)| Some(format!("{name}={}", on.as_bool()?));
+            value.as_object()?.iter().map(gate).collect::<Option<Vec<_>>>().map(Value::from)
+        }
         Form::ReservedMemory => {
             let node = |own: &Value| {
                 let limits = typed(Form::Pairs('='), &own["limits"])?;
@@ -262,6 +271,10 @@ fn untyped(form: Form, values: &[String]) -> Option<Value> {
                 .map(|(k, v)| (k, Value::from(v)))
                 .collect()
         }
+        Form::Gates => {
+            let gates = values.iter().filter_map(|entry| feature_gates::split(entry).ok());
+            gates.map(|(name, is_enabled)| (name, Value::from(is_enabled))).collect()
+        }
         Form::ReservedMemory => {
             let node = |value: &String| {
                 let (node, limits) = value.split_once(':')?;
@@ -317,6 +330,7 @@ mod tests {
         let own = "maxPods: 50\nport: 0\nimageMinimumGCAge: 3m0s\nclusterDNS: [10.0.0.10]\n\
             evictionHard: {memory.available: 200Mi, nodefs.available: 5%}\n\
             evictionPressureTransitionPeriod: 0s\nsystemReserved: {cpu: 500m}\n\
+            featureGates: {ClusterTrustBundle: true, KMSv1: false}\n\
             seccompDefault: true\ntopologyManagerPolicyOptions: {max-allowable-numa-nodes: '9'}\n\
             reservedMemory: [{numaNode: 1, limits: {hugepages-2Mi: 2Mi, memory: 1Gi}}]\n\
             registerWithTaints: [{key: a, value: b, effect: NoSchedule}, \
@@ -326,6 +340,7 @@ mod tests {
             "eviction-hard": "memory.available<200Mi,nodefs.available<5%",
             "eviction-pressure-transition-period": null, "system-reserved": "cpu=500m",
             "topology-manager-policy-options": "max-allowable-numa-nodes=9",
+            "feature-gates": "ClusterTrustBundle=true KMSv1=false",
             "reserved-memory": "1:hugepages-2Mi=2Mi,memory=1Gi",
             "seccomp-default": "true", "register-with-taints": "a=b:NoSchedule c:NoExecute"});
         assert_eq!(read(own), Ok(expected));
@@ -336,14 +351,14 @@ mod tests {
         let fields = "evictionHard:\nresolvConf: ''\nstaticPodPath: ''\nimageMinimumGCAge: 1.5m\n\
             failSwapOn: false\nsyncFrequency: 1m0s\nfeatureGates: {}\nmemorySwap:";
         let expected = json!({"eviction-hard": null, "resolv-conf": "/dev/null",
-            "pod-manifest-path": null, "minimum-image-ttl-seconds": "90"});
+            "pod-manifest-path": null, "minimum-image-ttl-seconds": "90", "feature-gates": null});
         assert_eq!(read(fields), Ok(expected));
     }
 
     #[test]
     fn all_refused_fields_are_listed() {
         let fields = "maxpods: 5\ncpuCFSQuota: false\nport: '5'\nauthentication:\n  \
-            anonymous: {enabled: true}\n  webhok: {}\nlogging: 1\nfeatureGates: {A: true}\n\
+            anonymous: {enabled: true}\n  webhok: {}\nlogging: 1\nfeatureGates: {A: 1234}\n\
             syncFrequency: 0\nlogging.verbosity: 0";
         let refused = "knarr does not support this value; remove the field";
         let expected = [
@@ -353,7 +368,7 @@ mod tests {
             format!("line 7, column 15: authentication.anonymous.enabled: {refused}"),
             "line 8, column 3: unknown field `webhok`; did you mean `webhook`?".to_owned(),
             "line 9, column 1: logging: expected a mapping".to_owned(),
-            format!("line 10, column 1: featureGates: {refused}"),
+            "line 10, column 15: featureGates: expected a mapping to true or false".to_owned(),
             format!("line 11, column 1: syncFrequency: {refused}"),
             "line 12, column 1: unknown field `logging.verbosity`; remove it".to_owned(),
         ];

@@ -13,9 +13,11 @@ use crate::config::audit::AuditFlags;
 use crate::config::auth::AuthFlags;
 use crate::config::controller_manager::ControllerFlags;
 use crate::config::etcd::EtcdEndpointFlags;
+use crate::config::feature_gates::FeatureGates;
 use crate::config::gateway::GatewayFlags;
 use crate::config::monitoring::MonitoringFlags;
 use crate::config::retention::RetentionFlags;
+use crate::config::runtime_config::ApiSetting;
 use crate::config::scheduler::SchedulerFlags;
 use crate::config::service_addresses::ServiceAddressFlags;
 use crate::config::storage::StorageFlags;
@@ -111,10 +113,14 @@ pub(crate) struct ServerFlags {
     #[arg(long, default_value_t = 200, value_name = "COUNT")]
     #[arg(help_heading = "Control plane")]
     pub(crate) max_mutating_requests_inflight: u32,
-    /// Feature gates; only CBORServingAndStorage can be set.
-    #[arg(long, value_name = "NAME=BOOL", value_delimiter = ',', value_parser = feature_gate)]
+    /// API versions and resources to serve, as GROUP/VERSION[/RESOURCE]=BOOL.
+    ///
+    /// Only certificates.k8s.io/v1beta1 can be switched; other entries must match what is served.
+    #[arg(long, value_name = "API=BOOL", value_delimiter = ',', value_parser = ApiSetting::parse)]
     #[arg(help_heading = "Control plane")]
-    pub(crate) feature_gates: Vec<FeatureGate>,
+    pub(crate) runtime_config: Vec<ApiSetting>,
+    #[command(flatten)]
+    pub(crate) feature_gates: FeatureGates,
     /// Interval of certificate expiry checks.
     #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "1h")]
     #[arg(hide = true)]
@@ -137,21 +143,6 @@ pub(crate) struct ServerFlags {
     pub(crate) scheduler: SchedulerFlags,
     #[command(flatten)]
     pub(crate) gateway: GatewayFlags,
-}
-
-/// An entry of `--feature-gates`. `CBORServingAndStorage` is the only gate.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct FeatureGate {
-    pub(crate) enabled: bool,
-}
-
-fn feature_gate(text: &str) -> Result<FeatureGate, String> {
-    let (name, value) = text.split_once('=').ok_or(format!("missing bool value for {text}"))?;
-    if name != "CBORServingAndStorage" {
-        return Err(format!("unrecognized feature gate: {name}"));
-    }
-    let enabled = value.parse().map_err(|_| format!("invalid value of {name}={value}"))?;
-    Ok(FeatureGate { enabled })
 }
 
 fn port_range(text: &str) -> Result<RangeInclusive<u16>, String> {

@@ -156,9 +156,7 @@ impl ChildConfig<'_> {
         for stub in &node.dns.stub_domains {
             command.arg("--stub-domain").arg(stub.to_string());
         }
-        for dir in &node.cni_bin_dir {
-            command.arg("--cni-bin-dir").arg(dir);
-        }
+        command.args(node.cni_bin_dir.iter().flat_map(|dir| [Path::new("--cni-bin-dir"), dir]));
         for (flag, value) in [
             ("--node-index", u64::from(number - 1)),
             ("--kubelet-port", u64::from(node.kubelet_port)),
@@ -174,6 +172,7 @@ impl ChildConfig<'_> {
         command.arg(format!("--container-log-max-size={}", node.container_log_max_size));
         self.flags.server.monitoring.add_to(&mut command);
         node.host_network.add_to(&mut command);
+        node.feature_gates.add_to(&mut command);
         node.resources.add_to(&mut command);
         node.credential_providers.add_to(&mut command);
         for name in &node.allowed_unsafe_sysctls {

@@ -12,8 +12,10 @@ use alloc::vec::Vec;
 use core::fmt;
 
 use crate::definition::{DefinitionVersion, compare_versions};
+use crate::features::{Feature, Features};
 
 const BUILTIN: &str = include_str!("../data/kinds.txt");
+const OPTIONAL: &str = include_str!("../data/optional_kinds.txt");
 const SELECTABLE: &str = include_str!("../data/selectable.txt");
 
 /// Whether objects of a kind live in namespaces.
@@ -210,12 +212,25 @@ pub struct Catalog {
 impl Catalog {
     /// The kinds that every server has.
     pub fn builtin() -> Self {
+        Self::enabled(Features::default())
+    }
+
+    /// The built-in kinds that a store can hold, whether or not they are served.
+    pub fn storable() -> Self {
+        Self::enabled(Features::ALL)
+    }
+
+    /// The built-in kinds of a server with these features.
+    pub fn enabled(features: Features) -> Self {
         let mut rows: Vec<Kind> = Vec::new();
-        for line in BUILTIN.lines().filter(|line| !line.starts_with('#')) {
+        for line in BUILTIN.lines().chain(OPTIONAL.lines()).filter(|line| !line.starts_with('#')) {
             match (line.strip_prefix("  /"), rows.last_mut()) {
                 (Some(line), Some(row)) => row.subresources.push(parse_subresource(line)),
                 _ => rows.push(parse_kind(line)),
             }
+        }
+        for (plural, _, api) in Feature::RESOURCES {
+            rows.retain(|row| row.plural != plural || features.has(api));
         }
         for row in &mut rows {
             row.selectable = selectable(row);

@@ -11,11 +11,8 @@ use core::net::IpAddr;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-const SEQUENCE: u8 = 0x30;
-const SET: u8 = 0x31;
-const BITS: u8 = 0x03;
-const OCTETS: u8 = 0x04;
-const OID: u8 = 0x06;
+use crate::der::{Der, OCTETS, OID, SEQUENCE, SET};
+
 const ATTRIBUTES: u8 = 0xA0;
 const COMMON_NAME: &[u8] = &[0x55, 0x04, 0x03];
 const ORGANIZATION: &[u8] = &[0x55, 0x04, 0x0A];
@@ -146,7 +143,7 @@ fn is_minimal(oid: &[u8]) -> bool {
 fn public_key(info: &[u8]) -> Option<&[u8]> {
     let mut info = Der(info);
     info.take(SEQUENCE)?;
-    info.take(BITS)?.strip_prefix(&[0])
+    info.bits()
 }
 
 /// Four or sixteen bytes.
@@ -159,37 +156,4 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
 fn text(tag: u8, value: &[u8]) -> Option<String> {
     let text = core::str::from_utf8(value).ok()?;
     matches!(tag, 0x0C | 0x13 | 0x16).then(|| text.to_owned())
-}
-
-/// What is left to read of a DER value.
-struct Der<'a>(&'a [u8]);
-
-impl<'a> Der<'a> {
-    /// The next element: its tag and its content.
-    fn next(&mut self) -> Option<(u8, &'a [u8])> {
-        let (tag, rest) = self.0.split_first()?;
-        let (first, rest) = rest.split_first()?;
-        let (length, rest) = match first {
-            0..=0x7F => (usize::from(*first), rest),
-            0x81..=0x84 => {
-                let (bytes, rest) = rest.split_at_checked(usize::from(first & 0x7F))?;
-                (bytes.iter().fold(0, |n, byte| n << 8 | usize::from(*byte)), rest)
-            }
-            _ => return None,
-        };
-        let (content, rest) = rest.split_at_checked(length)?;
-        self.0 = rest;
-        Some((*tag, content))
-    }
-
-    /// The content of the next element, which must have this tag.
-    fn take(&mut self, tag: u8) -> Option<&'a [u8]> {
-        let (found, content) = self.next()?;
-        (found == tag).then_some(content)
-    }
-
-    /// As [`Self::take`], if nothing follows that another parser could read.
-    fn take_last(&mut self, tag: u8) -> Option<&'a [u8]> {
-        self.take(tag).filter(|_| self.0.is_empty())
-    }
 }

@@ -272,6 +272,8 @@ mod tests {
             advertise: word(),
             service_cidrs: Vec::new(),
             node_ports: 30_000..=32_767,
+            features: Default::default(),
+            verify_signature: |_| false,
             plugins: crate::Plugins::default(),
             external_ips: Default::default(),
             pod_security: crate::PodSecurity::default(),

@@ -14,6 +14,7 @@ use core::net::{IpAddr, SocketAddr};
 use knarr_api_core::ip::{Class, Family};
 use knarr_api_core::names::GATEWAY_CONTROLLER;
 use knarr_api_core::storage::LOCAL_PATH_PROVISIONER;
+use knarr_api_core::{Feature, Features};
 use serde_json::{Value, json};
 
 use crate::bootstrap_update::AUTOUPDATE;
@@ -22,6 +23,11 @@ use crate::call::Config;
 use crate::rbac::Rule;
 
 const RBAC: &str = include_str!("../data/rbac.txt");
+/// The RBAC objects that feature gates add.
+const GATED_RBAC: [(Feature, &str); 2] = [
+    (Feature::ClusterTrustBundle, include_str!("../data/rbac_cluster_trust_bundle.txt")),
+    (Feature::PodCertificateRequest, include_str!("../data/rbac_pod_certificate_request.txt")),
+];
 /// The definitions of IPPools and BGPPeers, an array (`knarr_api_core::ip_pool`, `bgp_peer`).
 const ANNOUNCEMENTS: &str = include_str!("../data/announcements.json");
 /// The definition of NetworkAttachmentDefinitions, as Multus has it: networks that Pods ask for.
@@ -56,7 +62,7 @@ pub fn objects(config: &Config) -> Vec<Value> {
     for definition in [NETWORKS, CLUSTER_NETWORK_POLICIES] {
         objects.push(serde_json::from_str(definition).expect("it is an object"));
     }
-    objects.extend(rbac());
+    objects.extend(rbac(config.features));
     objects.extend(services(config));
     objects.extend(knarr_flowcontrol_core::defaults());
     objects
@@ -150,16 +156,22 @@ pub fn api_server_endpoints(config: &Config, servers: &BTreeSet<IpAddr>) -> Vec<
     .into()
 }
 
-/// The RBAC objects of the table.
-fn rbac() -> Vec<Value> {
-    let mut objects: Vec<Value> = Vec::new();
-    for line in RBAC.lines().filter(|line| !line.starts_with('#')) {
-        match line.strip_prefix("  ") {
-            Some(line) => {
-                let owner = objects.last_mut().expect("a rule follows its role");
-                owner["rules"].as_array_mut().expect("roles have rules").push(rule(line));
-            }
-            None => objects.push(object(line)),
+/// The RBAC objects of the tables. A role that is named again gets more rules.
+fn rbac(features: Features) -> Vec<Value> {
+    let (mut objects, mut current) = (Vec::<Value>::new(), 0);
+    let gated = GATED_RBAC.iter().filter(|(gate, _)| features.has(*gate));
+    let lines = RBAC.lines().chain(gated.flat_map(|(_, table)| table.lines()));
+    for line in lines.filter(|line| !line.starts_with('#')) {
+        if let Some(line) = line.strip_prefix("  ") {
+            objects[current]["rules"].as_array_mut().expect("roles have rules").push(rule(line));
+            continue;
+        }
+        let new = object(line);
+        let is_same =
+            |old: &Value| old["kind"] == new["kind"] && old["metadata"] == new["metadata"];
+        current = objects.iter().position(is_same).unwrap_or(objects.len());
+        if current == objects.len() {
+            objects.push(new);
         }
     }
     fill_aggregated(&mut objects);
@@ -168,11 +180,11 @@ fn rbac() -> Vec<Value> {
 
 /// What the Node authorizer lets every node do: the rules of `system:node`, whatever became of
 /// that role.
-pub(crate) fn node_rules() -> Vec<Rule> {
+pub(crate) fn node_rules(features: Features) -> Vec<Rule> {
     let role = |object: &&Value| {
         object["kind"] == "ClusterRole" && object["metadata"]["name"] == "system:node"
     };
-    let roles = rbac();
+    let roles = rbac(features);
     let rules = roles.iter().find(role).and_then(|role| role["rules"].as_array());
     rules.into_iter().flatten().map(Rule::of).collect()
 }
@@ -266,7 +278,7 @@ mod tests {
 
     #[test]
     fn aggregated_roles_hold_the_rules_of_their_parts() {
-        let objects = rbac();
+        let objects = rbac(Features::default());
         let find = |name: &str| {
             objects.iter().find(|o| o["metadata"]["name"] == name).expect("in the table")
         };

@@ -11,7 +11,8 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use jiff::Timestamp;
 use knarr_api_core::ip::Cidr;
-use knarr_api_core::{Catalog, Kind, Reason, Status};
+use knarr_api_core::x509::VerifySignature;
+use knarr_api_core::{Catalog, Features, Kind, Reason, Status};
 use knarr_audit_core::Trail;
 use knarr_auth_core::{Anonymous, Authorizer};
 use knarr_gostd_core::duration::parse_nanos;
@@ -49,6 +50,10 @@ pub struct Config {
     pub node_ports: RangeInclusive<u16>,
     /// Restrictions on the `externalIPs` of Services.
     pub external_ips: ExternalIps,
+    /// The optional features. [`Views`] must have the same.
+    pub features: Features,
+    /// Verifies the proof of possession in a PodCertificateRequest.
+    pub verify_signature: VerifySignature,
     /// The enabled admission plugins.
     pub plugins: Plugins,
     /// The defaults and exemptions of Pod Security admission.

@@ -11,7 +11,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::bgp_peer::PASSWORDS;
 use knarr_api_core::storage::volume_claim;
-use knarr_api_core::{GroupResource, ObjectKey, json};
+use knarr_api_core::{Feature, GroupResource, ObjectKey, json};
 use knarr_encryption_core::MARK;
 use serde_json::Value;
 
@@ -227,8 +227,7 @@ impl Question<'_> {
             ("resource.k8s.io", "resourceslices") => self.resource_slice(sub),
             ("", "nodes") => self.node(sub),
             ("", "pods") => self.pod(sub),
-            // Not on by default, and then nothing of it is.
-            ("certificates.k8s.io", "podcertificaterequests") => Err(Refusal::new()),
+            ("certificates.k8s.io", "podcertificaterequests") => self.pod_certificate_request(sub),
             _ => self.by_rules(),
         }
     }
@@ -309,9 +308,13 @@ impl Question<'_> {
 
     /// Whether the object that is asked for is of this node, as its spec says.
     fn names_node(&self) -> bool {
+        self.names_node_in("")
+    }
+
+    fn names_node_in(&self, namespace: &str) -> bool {
         let Attributes { group, resource, name, .. } = self.wanted;
         let resource = GroupResource { group, resource };
-        let object = self.find(resource, &ObjectKey::new("", name));
+        let object = self.find(resource, &ObjectKey::new(namespace, name));
         object.is_some_and(|object| text(&object, "/spec/nodeName") == self.node)
     }
 
@@ -350,6 +353,21 @@ impl Question<'_> {
                       create, update, patch, delete, deletecollection"
                     .into())
             }
+        }
+    }
+
+    fn pod_certificate_request(&self, sub: &str) -> Verdict {
+        allow_if(self.world.config.features.has(Feature::PodCertificateRequest), "")?;
+        let why = "nodes may not access the status subresource of PodCertificateRequests";
+        allow_if(sub.is_empty(), why)?;
+        match self.wanted.verb.as_str() {
+            "create" => Ok(()),
+            "get" => self.related(self.names_node_in(&self.wanted.namespace)),
+            "list" | "watch" => allow_if(
+                self.selects_node(),
+                "can only list/watch podcertificaterequests with nodeName field selector",
+            ),
+            verb => Err(format!("nodes may not {verb} podcertificaterequests")),
         }
     }
 

@@ -231,7 +231,7 @@ mod tests {
 
     #[test]
     fn every_column_has_a_source_that_exists() {
-        let catalog = Catalog::builtin();
+        let catalog = Catalog::storable();
         let empty = json!({"metadata": {"name": "x"}});
         for kind in catalog.kinds() {
             let table = table(

@@ -52,7 +52,7 @@ impl Takeover {
     /// Begins; `prefix` is upstream's `--etcd-prefix`.
     pub fn new(schema: Schema, prefix: &str) -> Self {
         Self {
-            catalog: Catalog::builtin(),
+            catalog: Catalog::storable(),
             schema,
             prefix: prefix.trim_end_matches('/').to_string() + "/",
             kept: BTreeMap::new(),

@@ -13,7 +13,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use bytes::Bytes;
-use knarr_api_core::{Catalog, GroupResource, Kind, ObjectKey};
+use knarr_api_core::{Catalog, Features, GroupResource, Kind, ObjectKey};
 use knarr_encryption_core::MARK;
 use knarr_flowcontrol_core::Classes;
 use knarr_mvcc_core::{Event, KeyRange, Revision};
@@ -163,9 +163,14 @@ pub struct Views {
 }
 
 impl Views {
-    /// Views of an empty keyspace.
+    /// Views of an empty keyspace, without optional features.
     pub fn new(schema: Schema) -> Self {
-        let catalog = Arc::new(Catalog::builtin());
+        Self::with_features(schema, Features::default())
+    }
+
+    /// Views of an empty keyspace.
+    pub fn with_features(schema: Schema, features: Features) -> Self {
+        let catalog = Arc::new(Catalog::enabled(features));
         let sources = SOURCES.iter();
         let sources = sources
             .filter_map(|(resource, put)| {
@@ -187,7 +192,7 @@ impl Views {
             schema,
             rbac: Arc::default(),
             placement: Arc::default(),
-            node_rules: bootstrap::node_rules().into(),
+            node_rules: bootstrap::node_rules(features).into(),
             mutating_webhooks: Arc::default(),
             validating_webhooks: Arc::default(),
             mutating_policies: Arc::default(),

@@ -487,7 +487,7 @@ impl Write {
         (self.strategy().authorize)(world, &attributes, &tree)?;
         prepare(world, &attributes, &mut tree);
         let mut claims = self.strategy().allocate(world, &self.kind, &mut tree, None)?;
-        let mut causes = kinds::validate(&attributes, &tree);
+        let mut causes = kinds::validate(world, &attributes, &tree);
         let id = self.object_type(world)?;
         let warnings = world.schema().validate(id, &tree, None, false, &mut causes);
         warnings.into_iter().for_each(|text| attributes.warn(text));
@@ -586,7 +586,7 @@ impl Write {
         }
         let mut claims = self.strategy().allocate(world, &self.kind, &mut tree, Some(&live))?;
         if !only_finalizes {
-            causes.extend(kinds::validate(&attributes, &tree));
+            causes.extend(kinds::validate(world, &attributes, &tree));
         }
         let id = self.object_type(world)?;
         let schema = world.schema();
@@ -711,6 +711,6 @@ impl Write {
 /// Fills in what the server decides, after admission and before validation.
 fn prepare(world: &World, attributes: &Attributes<'_>, tree: &mut Value) {
     meta::deduplicate_owners(tree).into_iter().for_each(|text| attributes.warn(text));
-    kinds::drop_disabled(attributes, tree);
+    kinds::drop_disabled(world.config.features, attributes, tree);
     (Strategy::of(attributes.kind).prepare)(world, attributes, tree);
 }

@@ -8,6 +8,7 @@
 //! since, `WAIT seconds` turns the clock, `WEBHOOK url` says what a webhook there
 //! answers, `AUDIT` has requests audited by a policy, `AUTHORIZERS` says who decides,
 //! `PLUGINS +NAME -NAME` which admission plugins are on besides the default ones, or off,
+//! `FEATURES` starts anew with all optional features,
 //! `EXTERNAL-IPS CIDR…` where Services may have such,
 //! `ENCRYPTED /key` makes what is stored there unreadable,
 //! `BASE /path` names a collection and the object that
@@ -100,6 +101,10 @@ impl Player {
             "AUTHORIZERS" => {
                 let tree = yaml(&rest.join("\n"));
                 self.cluster.ask(knarr_auth_core::Authorizer::read(&tree).unwrap());
+                String::new()
+            }
+            "FEATURES" => {
+                self.cluster = Cluster::with_features(knarr_api_core::Features::ALL);
                 String::new()
             }
             "PLUGINS" => {
@@ -288,6 +293,8 @@ golden! {
     plugins
     external_ips
     traffic_warnings
+    pod_certificates
+    preinstalled_crds
     pod_resources
     pod_security
     pod_updates
@@ -314,6 +321,7 @@ golden! {
     unreadable
     devices
     upstream
+    upstream_certificates
     upstream_devices
     upstream_device_updates
     upstream_fields

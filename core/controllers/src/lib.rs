@@ -9,6 +9,7 @@ pub mod certificate_cleaner;
 pub mod certificates;
 pub mod cluster_network_policy;
 pub mod cluster_role_aggregation;
+pub mod cluster_trust_bundle_publisher;
 mod conditions;
 mod controller_ref;
 pub mod crd_finalizer;
@@ -39,6 +40,7 @@ pub mod node_eviction;
 mod node_ipam;
 pub mod node_lifecycle;
 pub mod persistent_volume;
+pub mod pod_certificate_request_cleaner;
 pub mod pod_gc;
 mod pods;
 pub mod replica_set;
@@ -64,6 +66,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_api_core::{Feature, Features};
 use knarr_reconcile_core::{Config, Controller};
 
 /// All controllers. The garbage collector and the namespace controller watch one version of each
@@ -126,8 +129,26 @@ pub fn all(config: &Config) -> Vec<Controller> {
         volume_protection::claims(),
         volume_protection::volumes(),
     ]);
+    all.extend(gated(config.features));
     all.retain(|row| is_enabled(row.name, &config.controllers));
     all
+}
+
+/// The controllers whose feature gate is enabled and whose resource is served.
+fn gated(features: Features) -> impl Iterator<Item = Controller> {
+    let all = [
+        (
+            [Feature::ClusterTrustBundle, Feature::ClusterTrustBundleApi],
+            cluster_trust_bundle_publisher::controller(),
+        ),
+        (
+            [Feature::PodCertificateRequest, Feature::PodCertificateRequestApi],
+            pod_certificate_request_cleaner::controller(),
+        ),
+    ];
+    let enabled =
+        all.into_iter().filter(move |(needs, _)| needs.iter().all(|it| features.has(*it)));
+    enabled.map(|(_, controller)| controller)
 }
 
 /// What is named counts more than `*`.

@@ -9,6 +9,10 @@ fn named(name: &str) -> Vec<Controller> {
         kinds: sim::kinds(),
         ..Default::default()
     });
+    if name != "all" {
+        all.push(knarr_controllers_core::cluster_trust_bundle_publisher::controller());
+        all.push(knarr_controllers_core::pod_certificate_request_cleaner::controller());
+    }
     all.retain(|row| row.name == name || name == "all");
     assert!(!all.is_empty(), "no controller {name}");
     all

@@ -14,7 +14,7 @@ pub struct StorageKeys(Vec<(String, String, String)>);
 
 impl Default for StorageKeys {
     fn default() -> Self {
-        let catalog = Catalog::builtin();
+        let catalog = Catalog::storable();
         Self(
             catalog
                 .kinds()

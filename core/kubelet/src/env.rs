@@ -16,6 +16,8 @@ use knarr_typed_core::{Container, Pod};
 use serde_json::Value;
 
 use crate::env_file::{self, EnvFiles};
+use crate::pod_certificates::Credential;
+use crate::trust_bundles::TrustBundles;
 use crate::volumes::Need;
 
 /// The objects that a Pod refers to, as far as they exist.
@@ -29,6 +31,10 @@ pub struct Sources {
     pub tokens: BTreeMap<(String, i64), String>,
     /// PersistentVolumes by their claims' names.
     pub volumes: BTreeMap<String, Value>,
+    /// The cluster's ClusterTrustBundles.
+    pub trust_bundles: Option<TrustBundles>,
+    /// The credentials of `podCertificate` sources.
+    pub certificates: BTreeMap<Need, Credential>,
     /// The objects that could not be fetched, with the errors.
     pub unknown: BTreeMap<Need, String>,
 }

@@ -36,6 +36,7 @@ pub mod node_shutdown;
 pub mod nvidia;
 mod oom;
 mod pod_actions;
+pub mod pod_certificates;
 pub mod probes;
 pub mod pulls;
 pub mod resize;
@@ -49,6 +50,7 @@ pub mod sysctls;
 pub mod termination;
 pub mod tokens;
 pub mod topology_manager;
+pub mod trust_bundles;
 pub mod volumes;
 
 use alloc::borrow::Cow;

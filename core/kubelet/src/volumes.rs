@@ -6,6 +6,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_api_core::Feature;
 use knarr_api_core::quantity::Quantity;
 use knarr_api_core::storage::{
     LOCAL_PATH_PROVISIONER, LOCAL_VOLUME_UNUSED, PROVISIONED_BY, ephemeral_claim,
@@ -37,6 +38,21 @@ pub enum Need {
     Token(String, i64),
     /// The PersistentVolume of a claim by name.
     Volume(String),
+    /// The ClusterTrustBundles.
+    TrustBundles,
+    /// The credential of a `podCertificate` source: its volume's name and its index there.
+    Certificate(String, usize),
+}
+
+impl Need {
+    /// The feature gate that the kubelet needs for it.
+    pub fn gate(&self) -> Option<Feature> {
+        match self {
+            Self::TrustBundles => Some(Feature::ClusterTrustBundleProjection),
+            Self::Certificate(..) => Some(Feature::PodCertificateRequest),
+            _ => None,
+        }
+    }
 }
 
 /// When a volume's ownership is changed to the Pod's group (`fsGroupChangePolicy`).
@@ -135,7 +151,7 @@ pub fn needs(pod: &Pod) -> BTreeSet<Need> {
         }
         needs.extend(claim_name(pod, volume).map(Need::Volume));
         let sources = volume.projected.iter().flat_map(|p| p.sources.iter().flatten());
-        needs.extend(sources.filter_map(projection_need));
+        needs.extend(sources.enumerate().filter_map(|(at, it)| projection_need(volume, at, it)));
     }
     for container in containers(pod) {
         for from in container.env_from.iter().flatten() {
@@ -151,7 +167,13 @@ pub fn needs(pod: &Pod) -> BTreeSet<Need> {
     needs
 }
 
-fn projection_need(source: &VolumeProjection) -> Option<Need> {
+fn projection_need(volume: &Volume, at: usize, source: &VolumeProjection) -> Option<Need> {
+    if source.cluster_trust_bundle.is_some() {
+        return Some(Need::TrustBundles);
+    }
+    if source.pod_certificate.is_some() {
+        return Some(Need::Certificate(volume.name.clone(), at));
+    }
     if let Some(map) = &source.config_map {
         return Some(Need::ConfigMap(map.name.clone()));
     }
@@ -277,6 +299,16 @@ pub fn contents(
     downward: &DownwardContext,
 ) -> Result<Vec<(String, Content)>, String> {
     check_modes(pod, sources)?;
+    each_content(pod, sources, downward).into_iter().collect()
+}
+
+/// As [`contents`], with a result for each volume, so that one that fails does not keep the others
+/// from being refreshed.
+pub fn each_content(
+    pod: &Pod,
+    sources: &Sources,
+    downward: &DownwardContext,
+) -> Vec<Result<(String, Content), String>> {
     let context = VolumeContext { pod, sources, downward };
     let content = |volume: &Volume| {
         if let Some(kind) = unserved(volume) {
@@ -390,8 +422,8 @@ impl VolumeContext<'_> {
             self.downward(&mut files, downward.items.as_deref())?;
         } else if let Some(projected) = &volume.projected {
             files.mode = mode(projected.default_mode);
-            for source in projected.sources.iter().flatten() {
-                self.projection(&mut files, source)?;
+            for (at, source) in projected.sources.iter().flatten().enumerate() {
+                self.projection(&mut files, source, projection_need(volume, at, source))?;
             }
         }
         let medium = if volume.config_map.is_some() { Medium::Disk } else { Medium::Memory };
@@ -455,7 +487,12 @@ impl VolumeContext<'_> {
         }
     }
 
-    fn projection(self, files: &mut Files, source: &VolumeProjection) -> Result<(), String> {
+    fn projection(
+        self,
+        files: &mut Files,
+        source: &VolumeProjection,
+        need: Option<Need>,
+    ) -> Result<(), String> {
         if let Some(map) = &source.config_map {
             let need = Need::ConfigMap(map.name.clone());
             let keyed = Keyed { need, items: map.items.as_deref(), optional: map.optional };
@@ -469,20 +506,23 @@ impl VolumeContext<'_> {
         if let Some(downward) = &source.downward_api {
             return self.downward(files, downward.items.as_deref());
         }
-        let need = projection_need(source);
-        let (Some(token), Some(need)) = (&source.service_account_token, need) else {
-            let kind = if source.cluster_trust_bundle.is_some() {
-                "clusterTrustBundle"
-            } else {
-                "podCertificate"
-            };
-            return Err(format!("{kind} projections are not supported"));
-        };
+        // The API server leaves a source empty when it drops a disabled one.
+        let Some(need) = need else { return Ok(()) };
         let owner = only_user(self.pod);
         let known = owner.is_some() || fs_group(self.pod).is_some();
         let mode = if known { PRIVATE_MODE } else { files.mode };
-        let text = self.sources.token(&need)?;
-        files.put(&token.path, text.as_bytes().to_vec(), mode, owner)
+        let mut put = |path: &str, text: String| files.put(path, text.into_bytes(), mode, owner);
+        let missing = || self.sources.unknown.get(&need).cloned().unwrap_or_else(not_fetched);
+        if let Some(bundle) = &source.cluster_trust_bundle {
+            let all = self.sources.trust_bundles.as_ref().ok_or_else(missing)?;
+            return put(&bundle.path, all.project(bundle)?);
+        }
+        if let Some(certificate) = &source.pod_certificate {
+            let credential = self.sources.certificates.get(&need).ok_or_else(missing)?;
+            return credential.files(certificate).try_for_each(|(path, text)| put(path, text));
+        }
+        let Some(token) = &source.service_account_token else { return Ok(()) };
+        put(&token.path, self.sources.token(&need)?.to_owned())
     }
 
     fn keyed(self, files: &mut Files, keyed: &Keyed<'_>) -> Result<(), String> {
@@ -490,9 +530,8 @@ impl VolumeContext<'_> {
         let Some(object) = self.sources.object(&keyed.need)? else {
             let missing = match &keyed.need {
                 Need::Secret(name) => format!("secret {name:?} not found"),
-                Need::ConfigMap(name) | Need::Token(name, _) | Need::Volume(name) => {
-                    format!("configmap {name:?} not found")
-                }
+                Need::ConfigMap(name) => format!("configmap {name:?} not found"),
+                other => format!("{other:?} not found"),
             };
             return if optional { Ok(()) } else { Err(missing) };
         };
@@ -615,7 +654,7 @@ impl Sources {
             Need::ConfigMap(name) => self.config_maps.get(name),
             Need::Secret(name) => self.secrets.get(name),
             Need::Volume(claim) => self.volumes.get(claim),
-            Need::Token(..) => None,
+            Need::Token(..) | Need::TrustBundles | Need::Certificate(..) => None,
         };
         match self.unknown.get(need) {
             Some(why) if found.is_none() => Err(why.clone()),
@@ -628,7 +667,7 @@ impl Sources {
         match need {
             Need::ConfigMap(name) => self.config_map(name, key),
             Need::Secret(name) => self.secret(name, key),
-            Need::Token(..) | Need::Volume(_) => None,
+            _ => None,
         }
     }
 
@@ -642,4 +681,8 @@ impl Sources {
 
 fn not_granted() -> String {
     "the service account token is not available yet".to_owned()
+}
+
+fn not_fetched() -> String {
+    "the trust bundle or certificate is not available yet".to_owned()
 }

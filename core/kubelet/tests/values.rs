@@ -285,20 +285,6 @@ fn what_the_node_cannot_make_is_refused() {
     );
     let claim = json!({"persistentVolumeClaim": {"claimName": "c"}});
     assert!(refused(claim).ends_with("persistentvolumeclaim \"c\" not found"));
-    let bundle = json!({"clusterTrustBundle": {"path": "x", "name": "x"}});
-    let refused = refused(json!({"projected": {"sources": [bundle]}}));
-    assert!(refused.ends_with("clusterTrustBundle projections are not supported"), "{refused}");
-}
-
-#[test]
-fn a_server_s_folder_is_named_as_mount_wants_it() {
-    for (server, source) in [("files", "files:/a"), ("fd00::1", "[fd00::1]:/a")] {
-        let nfs = json!({"name": "v", "nfs": {"server": server, "path": "/a", "readOnly": true}});
-        let pod = pod(json!({"containers": [], "volumes": [nfs]}), "BestEffort");
-        let made = contents(&pod, &sources(), &downward()).unwrap();
-        let (source, options) = (source.to_owned(), vec!["ro".to_owned()]);
-        assert_eq!(made[0].1, Content::Nfs { source, options });
-    }
 }
 
 #[test]

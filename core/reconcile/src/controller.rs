@@ -5,7 +5,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use knarr_api_core::{ObjectKey, Resource};
+use knarr_api_core::{Features, ObjectKey, Resource};
 use serde_json::Value;
 
 use crate::plan::{Ask, Plan};
@@ -129,6 +129,8 @@ pub struct Config {
     pub controllers: Vec<String>,
     /// The time without a heartbeat before a node is NotReady; `None` for upstream's default.
     pub node_monitor_grace_period: Option<core::time::Duration>,
+    /// The optional features, which add controllers.
+    pub features: Features,
 }
 
 impl Config {

@@ -31,6 +31,7 @@ mod quota_queues;
 mod resource_metrics;
 mod run_queues;
 mod server;
+mod signature;
 mod snapshot;
 #[cfg(test)]
 mod test_server;
@@ -48,4 +49,5 @@ pub use encryption::EncryptionConfig;
 pub use http::serve;
 pub use metrics::Metrics;
 pub use server::{Page, Server, ServerConfig, StartError};
+pub use signature::verify_signature;
 pub use watcher::{Next, Watcher, WatcherEnd};

@@ -201,10 +201,11 @@ impl Server {
         let metrics = Metrics::new(&flow_control);
         let audit = config.audit.map(|config| Audit::new(config, metrics.audit.clone()));
         let access = AccessControl::new(config.pipeline, config.authentication, None)?;
+        let features = access.config.features;
         let may_be_unreadable = encryption.is_some();
         let server = Arc::new(Self {
             store,
-            views: RwLock::new(Arc::new(Views::new(Schema::builtin()))),
+            views: RwLock::new(Arc::new(Views::with_features(Schema::builtin(), features))),
             config: access.config.clone(),
             tokens,
             ready: AtomicBool::new(false),

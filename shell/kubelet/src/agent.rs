@@ -89,6 +89,8 @@ pub struct NodeConfig {
     pub has_apparmor: bool,
     /// The seccomp profile of containers that specify none.
     pub seccomp_default: SecurityProfile,
+    /// The enabled feature gates.
+    pub features: knarr_api_core::Features,
     /// Eviction thresholds.
     pub eviction: EvictionConfig,
     /// Resources reserved for system use, and so not allocatable to Pods.

@@ -37,6 +37,8 @@ mod metrics;
 mod networks;
 mod node_shutdown;
 mod node_status;
+mod pod_certificates;
+mod pod_key;
 mod pod_resources;
 mod pod_status;
 mod pod_workers;
@@ -55,6 +57,7 @@ mod static_pods;
 mod stats;
 mod streams;
 mod system_logs;
+mod trust_bundles;
 mod worker;
 
 pub use agent::{AgentError, Cri, ImageConfig, NodeConfig, run};

@@ -12,16 +12,19 @@ use std::time::Duration;
 
 use futures_util::future::select_all;
 use jiff::{SignedDuration, Timestamp};
-use knarr_api_core::{ObjectKey, Resource};
+use knarr_api_core::{Feature, ObjectKey, Resource};
 use knarr_client::{Backoff, Client, ClientError, EventType, StreamItem, WatchStream};
 use knarr_csi::CLAIMS_DIR;
 use knarr_csi_core::pod_volumes_dir;
 use knarr_kubelet_core::DriverMounts;
 use knarr_kubelet_core::config::Paths;
 use knarr_kubelet_core::env::{DownwardContext, Sources};
+use knarr_kubelet_core::pod_certificates::{self, Credential};
 use knarr_kubelet_core::tokens::Token;
+use knarr_kubelet_core::trust_bundles::TrustBundles;
 use knarr_kubelet_core::volumes::{
-    Need, contents, csi_volumes, ephemeral_claims, fs_group, needs, shown, single_pod_volumes,
+    Need, contents, csi_volumes, each_content, ephemeral_claims, fs_group, needs, shown,
+    single_pod_volumes,
 };
 use knarr_sync::lock;
 use knarr_typed_core::{Container, Pod};
@@ -32,6 +35,7 @@ use tracing::{debug, info, warn};
 use crate::agent::{Node, blocking};
 use crate::csi::{self, PodMounts};
 use crate::dra::PodClaims;
+use crate::trust_bundles::{self, BUNDLES};
 use crate::{files, node_status, now, single_pod_volumes as single_pod, worker};
 
 const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");
@@ -49,7 +53,7 @@ const TOKEN_RETRY: SignedDuration = SignedDuration::from_secs(10);
 
 /// What is known of an object.
 #[derive(Clone, Debug, PartialEq)]
-enum CachedObject {
+pub(crate) enum CachedObject {
     /// Nothing yet.
     Unknown,
     /// The API server does not let the node see it.
@@ -58,6 +62,10 @@ enum CachedObject {
     Absent,
     /// Its newest version.
     Here(Arc<Value>),
+    /// All ClusterTrustBundles.
+    TrustBundles(TrustBundles),
+    /// The newest credential of a `podCertificate` source.
+    Certificate(Credential),
 }
 
 /// The objects that the node's Pods refer to, by namespace and name.
@@ -106,13 +114,27 @@ async fn watch_one(
     (namespace, need): &(String, Need),
     send: &watch::Sender<CachedObject>,
 ) -> std::convert::Infallible {
-    let (resource, name) = match need {
-        Need::Secret(name) => (SECRETS, name),
-        Need::ConfigMap(name) | Need::Token(name, _) | Need::Volume(name) => (CONFIG_MAPS, name),
+    let (resource, fields) = match need {
+        Need::Secret(name) => (SECRETS, format!("metadata.name%3D{name}")),
+        Need::ConfigMap(name) => (CONFIG_MAPS, format!("metadata.name%3D{name}")),
+        Need::TrustBundles => (BUNDLES, String::new()),
+        Need::Token(..) | Need::Volume(_) | Need::Certificate(..) => {
+            return std::future::pending().await;
+        }
     };
+    watch_selected(client, (resource, namespace), &fields, send).await
+}
+
+/// Publishes the object that a percent-encoded field selector names, or all ClusterTrustBundles.
+pub(crate) async fn watch_selected(
+    client: &Client,
+    (resource, namespace): (Resource, &str),
+    fields: &str,
+    send: &watch::Sender<CachedObject>,
+) -> std::convert::Infallible {
     let query = format!(
         "sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true\
-         &fieldSelector=metadata.name%3D{name}"
+         &fieldSelector={fields}"
     );
     let first = Backoff::new(FIRST_RETRY, LAST_RETRY);
     let mut backoff = first.clone();
@@ -120,10 +142,13 @@ async fn watch_one(
         match client.watch(resource, namespace, &query).await {
             Ok(stream) => {
                 backoff = first.clone();
-                follow_one(stream, send).await;
+                match resource == BUNDLES {
+                    true => trust_bundles::follow(stream, send).await,
+                    false => follow_one(stream, send).await,
+                }
             }
             Err(error) => {
-                debug!(%resource, namespace, name, %error, "failed to start a watch");
+                debug!(%resource, namespace, fields, %error, "failed to start a watch");
                 publish(send, CachedObject::Refused(error.to_string()));
             }
         }
@@ -158,10 +183,11 @@ async fn follow_one(mut stream: WatchStream, send: &watch::Sender<CachedObject>)
 }
 
 /// What was seen stays while the API server is away.
-fn publish(send: &watch::Sender<CachedObject>, now: CachedObject) {
+pub(crate) fn publish(send: &watch::Sender<CachedObject>, now: CachedObject) {
     send.send_if_modified(|seen| {
         let news = match (&*seen, &now) {
-            (CachedObject::Here(_) | CachedObject::Absent, CachedObject::Refused(_)) => false,
+            (CachedObject::Unknown | CachedObject::Refused(_), now) => *seen != *now,
+            (_, CachedObject::Refused(_)) => false,
             (seen, now) => *seen != *now,
         };
         if news {
@@ -330,7 +356,7 @@ impl PodVolumes {
         Ok(is_done)
     }
 
-    /// Shows what is new. What cannot be shown leaves the volumes as they are, with an event.
+    /// Shows what is new. A volume whose source is missing stays as it is, with an event.
     pub(crate) async fn refresh(
         &mut self,
         node: &Arc<Node>,
@@ -338,18 +364,16 @@ impl PodVolumes {
         downward: &DownwardContext,
     ) {
         self.gather(node, pod).await;
-        let written = match contents(pod, &self.sources, downward) {
-            Ok(contents) => {
-                let (paths, group) = (node.paths(pod), fs_group(pod));
-                blocking(move || files::rewrite(&paths, &contents, group)).await
-            }
-            Err(error) => Err(error),
-        };
+        let mut failure = String::new();
+        let each = each_content(pod, &self.sources, downward).into_iter();
+        let contents: Vec<_> = each.filter_map(|it| it.map_err(|why| failure = why).ok()).collect();
+        let (paths, group) = (node.paths(pod), fs_group(pod));
+        let written = blocking(move || files::rewrite(&paths, &contents, group)).await;
         let why = match written {
-            Ok(changed) if changed.is_empty() => String::new(),
+            Ok(changed) if changed.is_empty() => failure,
             Ok(changed) => {
                 info!(pod = %worker::key(pod), ?changed, "updated volume contents");
-                String::new()
+                failure
             }
             Err(error) => error,
         };
@@ -364,9 +388,9 @@ impl PodVolumes {
         let namespace = pod.metadata.namespace.clone().unwrap_or_default();
         let needs = needs(pod);
         for need in needs.iter().filter(|need| !matches!(need, Need::Token(..) | Need::Volume(_))) {
-            self.followed.entry(need.clone()).or_insert_with(|| {
-                node.objects.follow(&node.client, (namespace.clone(), need.clone()))
-            });
+            if disabled_gate(node, need).is_none() && !self.followed.contains_key(need) {
+                self.followed.extend(follow(node, pod, need).map(|seen| (need.clone(), seen)));
+            }
         }
         let known = async {
             for seen in self.followed.values_mut() {
@@ -383,6 +407,11 @@ impl PodVolumes {
         }
         self.ask_again = None;
         for need in needs {
+            if let Some(gate) = disabled_gate(node, &need) {
+                let why = format!("the feature gate {gate:?} is disabled on this node");
+                sources.unknown.insert(need, why);
+                continue;
+            }
             if let Need::Volume(claim) = &need {
                 match self.volume(node, pod, ObjectKey::new(&*namespace, &**claim)).await {
                     Ok(volume) => drop(sources.volumes.insert(claim.clone(), volume)),
@@ -464,6 +493,23 @@ pub(crate) async fn let_go(node: &Node, pod_dir: &Path) -> Result<(), String> {
     blocking(move || single_pod::release(&dir)).await.map_err(|error| error.to_string())
 }
 
+fn disabled_gate(node: &Node, need: &Need) -> Option<Feature> {
+    need.gate().filter(|gate| !node.config.features.has(*gate))
+}
+
+/// Subscribes to something that a Pod refers to.
+fn follow(node: &Arc<Node>, pod: &Pod, need: &Need) -> Option<watch::Receiver<CachedObject>> {
+    let namespace = match need {
+        Need::Certificate(volume, at) => {
+            let source = pod_certificates::source(pod, volume, *at)?;
+            return Some(crate::pod_certificates::start(node, pod, source.clone()));
+        }
+        Need::TrustBundles => String::new(),
+        _ => pod.metadata.namespace.clone().unwrap_or_default(),
+    };
+    Some(node.objects.follow(&node.client, (namespace, need.clone())))
+}
+
 fn take(sources: &mut Sources, need: &Need, seen: CachedObject) {
     let why = match (need, seen) {
         (Need::ConfigMap(name), CachedObject::Here(object)) => {
@@ -474,11 +520,19 @@ fn take(sources: &mut Sources, need: &Need, seen: CachedObject) {
             sources.secrets.insert(name.clone(), Value::clone(&object));
             return;
         }
+        (_, CachedObject::TrustBundles(bundles)) => {
+            sources.trust_bundles = Some(bundles);
+            return;
+        }
+        (_, CachedObject::Certificate(credential)) => {
+            sources.certificates.insert(need.clone(), credential);
+            return;
+        }
         (_, CachedObject::Refused(why)) => why,
         (Need::ConfigMap(_), CachedObject::Unknown) => {
             "failed to sync configmap cache: timed out waiting for the condition".to_owned()
         }
-        (_, CachedObject::Unknown) => {
+        (Need::Secret(_), CachedObject::Unknown) => {
             "failed to sync secret cache: timed out waiting for the condition".to_owned()
         }
         _ => return,

@@ -93,6 +93,7 @@ impl World {
             sysctls: Default::default(),
             has_apparmor: false,
             seccomp_default: Default::default(),
+            features: Default::default(),
             eviction: EvictionConfig {
                 thresholds: thresholds.thresholds().unwrap(),
                 pressure_transition_period: SignedDuration::from_mins(5),
@@ -188,6 +189,8 @@ async fn api_server(authority: &Authority) -> Client {
         advertise: "127.0.0.1:6443".to_owned(),
         service_cidrs: vec!["10.43.0.0/16".parse().unwrap()],
         node_ports: 30_000..=32_767,
+        features: Default::default(),
+        verify_signature: |_| false,
         plugins: Plugins::default(),
         external_ips: Default::default(),
         pod_security: PodSecurity::default(),

@@ -1,5 +1,6 @@
-//! The CertificateApproval, CertificateSigning and CertificateSubjectRestriction admission plugins:
-//! authorize approval and signing per signer, and reject requests for `system:masters`.
+//! The CertificateApproval, CertificateSigning, ClusterTrustBundleAttest and
+//! CertificateSubjectRestriction admission plugins: authorize approval, signing and attestation per
+//! signer, and reject requests for `system:masters`.
 
 use alloc::format;
 use alloc::string::String;
@@ -12,8 +13,9 @@ use serde_json::Value;
 use super::{Attributes, Operation};
 use crate::auth;
 use crate::call::World;
-use crate::object::text;
+use crate::object::{remove, text};
 use crate::rbac;
+use crate::request::User;
 
 const GROUP: &str = "certificates.k8s.io";
 const REQUESTS: &str = "certificatesigningrequests";
@@ -60,15 +62,37 @@ pub(super) fn signing(
     }
 }
 
-/// Asks whether the user may `approve` or `sign` for the signer, or for all of its domain.
-fn signer_allows(
+pub(super) fn attest(
     world: &World,
     attributes: &Attributes<'_>,
     object: &Value,
-    verb: &str,
 ) -> Result<(), Status> {
-    // The old one counts: nobody talks themselves out of it by another name.
-    let signer = attributes.old.map_or("", |old| text(old, "/spec/signerName"));
+    let signer = text(object, "/spec/signerName");
+    if attributes.target() != (GROUP, "clustertrustbundles", "") || signer.is_empty() {
+        return Ok(());
+    }
+    let is_collection = attributes.old.is_some_and(|old| only_changes_gc_fields(object, old));
+    if is_collection || may_use_signer(world, attributes.user, "attest", signer) {
+        return Ok(());
+    }
+    let why = format!("user not permitted to attest for signerName {signer:?}");
+    Err(attributes.forbidden(object, &why))
+}
+
+/// Whether an update changes only what the garbage collector writes.
+fn only_changes_gc_fields(new: &Value, old: &Value) -> bool {
+    let rest = |object: &Value| {
+        let mut object = object.clone();
+        for key in ["ownerReferences", "finalizers", "managedFields", "resourceVersion"] {
+            remove(&mut object, &["metadata", key]);
+        }
+        object
+    };
+    rest(new) == rest(old)
+}
+
+/// Whether a user has a verb on a signer, or on all signers of its domain.
+pub(crate) fn may_use_signer(world: &World, user: &User, verb: &str, signer: &str) -> bool {
     let domain = signer.split('/').next().unwrap_or_default();
     let may = |name: String| {
         let wanted = rbac::Attributes {
@@ -78,9 +102,21 @@ fn signer_allows(
             name,
             ..rbac::Attributes::default()
         };
-        auth::allowed(world, attributes.user, &wanted)
+        auth::allowed(world, user, &wanted)
     };
-    if may(signer.into()) || may(format!("{domain}/*")) {
+    may(signer.into()) || may(format!("{domain}/*"))
+}
+
+/// Asks whether the user may `approve` or `sign` a request.
+fn signer_allows(
+    world: &World,
+    attributes: &Attributes<'_>,
+    object: &Value,
+    verb: &str,
+) -> Result<(), Status> {
+    // The old one counts: nobody talks themselves out of it by another name.
+    let signer = attributes.old.map_or("", |old| text(old, "/spec/signerName"));
+    if may_use_signer(world, attributes.user, verb, signer) {
         return Ok(());
     }
     let why = format!("user not permitted to {verb} requests with signerName {signer:?}");

@@ -51,7 +51,7 @@ use knarr_api_core::{GroupResource, Kind, ObjectKey, Status};
 use serde_json::Value;
 use spin::Mutex;
 
-pub(crate) use certificates::certificate_request;
+pub(crate) use certificates::{certificate_request, may_use_signer};
 pub(crate) use namespace_lifecycle::{namespace_key, namespace_missing};
 pub use plugins::Plugins;
 

@@ -9,7 +9,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::storage::volume_claim;
-use knarr_api_core::{GroupResource, Status, node_key};
+use knarr_api_core::{GroupResource, Reason, Status, node_key};
 use serde_json::Value;
 
 use super::service_account::{MIRROR, is_mirror};
@@ -138,6 +138,7 @@ impl Check<'_> {
             }
             ("resource.k8s.io", "resourceslices", _) => self.resource_slice(),
             ("certificates.k8s.io", "certificatesigningrequests", _) => self.certificate_request(),
+            ("certificates.k8s.io", "podcertificaterequests", _) => self.pod_certificate_request(),
             _ => Ok(()),
         }
     }
@@ -150,6 +151,55 @@ impl Check<'_> {
         let missing = || Status::not_found(GroupResource { group: "", resource: "pod" }, name);
         let pod = find(self.world, "pods", self.attributes.namespace, name);
         pod.ok_or_else(|| missing().into())
+    }
+
+    /// A node requests certificates only for its own Pods, with their true identity.
+    fn pod_certificate_request(&self) -> Verdict {
+        let (node, namespace) = (self.node, self.attributes.namespace);
+        let operation = format!("{:?}", self.attributes.operation).to_uppercase();
+        require!(operation == "CREATE", "unexpected operation {operation}");
+        let field = |name: &str| self.object["spec"][name].as_str().unwrap_or_default();
+        let (named, account) = (field("nodeName"), field("serviceAccountName"));
+        require!(
+            named == node,
+            "PodCertificateRequest.Spec.NodeName={named:?}, which is not the requesting node \
+             {node:?}"
+        );
+        self.named_object("node", ("nodes", "", node), field("nodeUID"))?;
+        let pod =
+            self.named_object("pod", ("pods", namespace, field("podName")), field("podUID"))?;
+        let key = format!("{namespace}/{}", field("podName"));
+        require!(
+            text(&pod, "/spec/nodeName") == node,
+            "pod {key:?} is not running on node {node:?} named in the PodCertificateRequest"
+        );
+        require!(!is_mirror(&pod), "pod {key:?} is a mirror pod");
+        let running = text(&pod, "/spec/serviceAccountName");
+        require!(
+            account == running,
+            "PodCertificateRequest for pod {key:?} contains serviceAccountName ({account:?}) that \
+             differs from running pod ({running:?})"
+        );
+        let account = ("serviceaccounts", namespace, account);
+        self.named_object("service account", account, field("serviceAccountUID")).map(drop)
+    }
+
+    /// An object that a PodCertificateRequest names. As upstream, a mismatch is a 500: clients
+    /// retry it, since the object may just have been created.
+    fn named_object(
+        &self,
+        what: &str,
+        (resource, namespace, name): (&str, &str, &str),
+        uid: &str,
+    ) -> Result<Value, Refusal> {
+        let found = find(self.world, resource, namespace, name);
+        found.filter(|object| text(object, "/metadata/uid") == uid).ok_or_else(|| {
+            let why = format!(
+                "the PodCertificateRequest names {what} {name:?} with UID {uid:?}, which does not \
+                 exist"
+            );
+            Status::new(Reason::InternalError, why).into()
+        })
     }
 
     /// Nodes make and end Pods; only controllers and people change them.

@@ -54,6 +54,7 @@ const PLUGINS: &[Plugin] = &[
     ("RuntimeClass", On, Some(runtime_class::admit), Some(runtime_class::validate)),
     ("CertificateApproval", On, None, Some(certificates::approval)),
     ("CertificateSigning", On, None, Some(certificates::signing)),
+    ("ClusterTrustBundleAttest", On, None, Some(certificates::attest)),
     ("CertificateSubjectRestriction", On, None, Some(certificates::subject)),
     ("DefaultIngressClass", On, Some(default_class::ingress), None),
     ("DenyServiceExternalIPs", Off, None, Some(deny_service_external_ips::validate)),

@@ -18,6 +18,8 @@ use crate::request::User;
 
 const ANSWERS: [&str; 2] = ["Approved", "Denied"];
 const LEGACY: &str = "kubernetes.io/legacy-unknown";
+const MAX_SIGNER_DOMAIN: usize = 253;
+const MAX_SIGNER: usize = 571;
 const USAGES: [&str; 23] = [
     "any",
     "cert sign",
@@ -106,7 +108,7 @@ fn spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn signer_name(signer: &Part<'_>, out: &mut Vec<Cause>) {
+pub(super) fn signer_name(signer: &Part<'_>, out: &mut Vec<Cause>) {
     if !signer.must_be(out) {
         return;
     }
@@ -116,6 +118,9 @@ fn signer_name(signer: &Part<'_>, out: &mut Vec<Cause>) {
         let why = "must be a fully qualified domain and path of the form 'example.com/signer-name'";
         return signer.invalid(why, out);
     };
+    if domain.len() > MAX_SIGNER_DOMAIN {
+        signer.too_long(MAX_SIGNER_DOMAIN, out);
+    }
     let mut labels = |part: &str, rule: fn(&str) -> names::Verdict| {
         let wrong = part.split('.').find_map(|label| Some((label, rule(label).err()?)));
         if let Some((label, why)) = wrong {
@@ -128,6 +133,7 @@ fn signer_name(signer: &Part<'_>, out: &mut Vec<Cause>) {
         let why = "should be a domain with at least two segments separated by dots";
         signer.invalid_as(&domain.into(), why, out);
     }
+    signer.at_most(MAX_SIGNER, out);
 }
 
 /// The conditions and the certificate, each changed by whom it is for and never taken back.

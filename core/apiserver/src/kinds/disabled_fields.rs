@@ -6,19 +6,26 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_api_core::{Feature, Features};
 use serde_json::Value;
 
 use super::Strategy;
 use crate::admission::Attributes;
-use crate::unimplemented_fields;
 
 /// Fields of Pods and Pod templates. `[]` is every element of a list.
-const POD: [&str; 5] = [
+const POD: [&str; 3] = [
     "spec.containers[].lifecycle.stopSignal",
     "spec.initContainers[].lifecycle.stopSignal",
     "spec.ephemeralContainers[].lifecycle.stopSignal",
-    "spec.volumes[].projected.sources[].clusterTrustBundle",
-    "spec.volumes[].projected.sources[].podCertificate",
+];
+
+/// Fields of Pods and Pod templates whose gates can be enabled. Dropping one causes a warning.
+const SWITCHABLE: [(&str, Feature); 2] = [
+    (
+        "spec.volumes[].projected.sources[].clusterTrustBundle",
+        Feature::ClusterTrustBundleProjection,
+    ),
+    ("spec.volumes[].projected.sources[].podCertificate", Feature::PodCertificateRequest),
 ];
 
 /// Other fields, by built-in resource.
@@ -31,14 +38,16 @@ const OTHERS: [(&str, &str); 6] = [
     ("endpointslices", "endpoints[].deprecatedTopology"),
 ];
 
-pub(crate) fn drop_disabled(attributes: &Attributes<'_>, tree: &mut Value) {
+pub(crate) fn drop_disabled(features: Features, attributes: &Attributes<'_>, tree: &mut Value) {
     if attributes.kind.custom {
         return;
     }
     let resource = attributes.resource.resource;
     let template = Strategy::of(attributes.kind).pod_template;
     let template = template.or((resource == "pods").then_some(""));
-    let of_pod = template.into_iter().flat_map(|template| POD.map(|path| (template, path)));
+    let disabled = SWITCHABLE.into_iter().filter(|(_, gate)| !features.has(*gate));
+    let paths = POD.into_iter().chain(disabled.map(|(path, _)| path));
+    let of_pod = paths.filter_map(|path| Some((template?, path)));
     let own = OTHERS.iter().filter(|(of, _)| *of == resource).map(|(_, path)| ("", *path));
     for (prefix, path) in of_pod.chain(own) {
         let steps = prefix.split_terminator('.').chain(path.split('.'));
@@ -47,7 +56,10 @@ pub(crate) fn drop_disabled(attributes: &Attributes<'_>, tree: &mut Value) {
         if found.is_empty() || attributes.old.is_some_and(is_used) {
             continue;
         }
-        unimplemented_fields::warn(attributes, tree);
+        if let Some((_, gate)) = SWITCHABLE.iter().find(|(switchable, _)| *switchable == path) {
+            let field = steps.collect::<Vec<_>>().join(".");
+            attributes.warn(format!("{field}: dropped, as the feature gate {gate:?} is disabled"));
+        }
         found.iter().for_each(|pointer| remove(tree, pointer, attributes.old));
     }
 }

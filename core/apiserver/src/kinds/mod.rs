@@ -24,7 +24,9 @@ mod api_service;
 mod autoscaler;
 mod batch;
 mod certificate;
+mod certificate_projection;
 mod cluster;
+mod cluster_trust_bundle;
 mod config;
 mod container;
 mod crd;
@@ -47,6 +49,8 @@ mod part;
 mod persistent_volume;
 mod placement;
 mod pod;
+mod pod_certificate_request;
+mod pod_certificate_status;
 mod pod_os;
 mod pod_resize;
 mod pod_resources;
@@ -114,7 +118,9 @@ pub(crate) struct Strategy {
     pub(crate) authorize: fn(&World, &Attributes<'_>, &Value) -> Result<(), Status>,
     /// What is wrong with the object, metadata aside.
     validate: fn(&Attributes<'_>, &Value, &mut Causes),
-    /// Whether that is asked, too, when only the status changes.
+    /// Validation that needs the clock or the server's configuration. It is not ratcheted.
+    validate_in_world: fn(&World, &Attributes<'_>, &Value, &mut Causes),
+    /// Whether `validate` is asked, too, when only the status changes.
     judges_status: bool,
     /// Validates the status that is written to the status subresource of a live object.
     validate_status: fn(&Part<'_>, &Value, &mut Causes),
@@ -166,6 +172,7 @@ const fn row(group: &'static str, resource: &'static str) -> Strategy {
         prepare: |_, _, _| {},
         authorize: |_, _, _| Ok(()),
         validate: |_, _, _| {},
+        validate_in_world: |_, _, _, _| {},
         judges_status: false,
         validate_status: |_, _, _| {},
         pool: None,
@@ -451,6 +458,17 @@ static STRATEGIES: &[Strategy] = &[
         validate: certificate::validate,
         judges_status: true,
         ..row("certificates.k8s.io", "certificatesigningrequests")
+    },
+    Strategy {
+        // The rule for its name depends on its signer.
+        name: names::path_segment,
+        validate: |attributes, tree, out| cluster_trust_bundle::validate(tree, attributes.old, out),
+        ..row("certificates.k8s.io", "clustertrustbundles")
+    },
+    Strategy {
+        prepare: |_, attributes, tree| pod_certificate_status::prepare(attributes, tree),
+        validate_in_world: pod_certificate_request::validate,
+        ..row("certificates.k8s.io", "podcertificaterequests")
     },
     Strategy {
         creates_on_update: true,

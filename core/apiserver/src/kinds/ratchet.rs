@@ -13,13 +13,20 @@ use serde_json::Value;
 
 use super::Strategy;
 use crate::admission::{Attributes, Operation};
+use crate::call::World;
 use crate::meta;
 
 /// An error without list indexes, so that adding or reordering elements does not make it new.
 type Identity = (String, String);
 
 /// The errors of a new object, or those of an update that the live object does not have.
-pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value) -> Vec<Cause> {
+pub(crate) fn validate(world: &World, attributes: &Attributes<'_>, tree: &Value) -> Vec<Cause> {
+    let mut causes = new_causes(attributes, tree);
+    (Strategy::of(attributes.kind).validate_in_world)(world, attributes, tree, &mut causes);
+    causes
+}
+
+fn new_causes(attributes: &Attributes<'_>, tree: &Value) -> Vec<Cause> {
     let mut causes = all_causes(attributes, tree);
     let Some(live) = attributes.old.filter(|_| !causes.is_empty()) else { return causes };
     let mut tolerated = existing(attributes, live);

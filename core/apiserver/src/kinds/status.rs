@@ -162,7 +162,7 @@ pub(super) fn attachment(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
 }
 
 /// A list of `metav1.Condition`.
-fn conditions(list: &Part<'_>, out: &mut Vec<Cause>) {
+pub(super) fn conditions(list: &Part<'_>, out: &mut Vec<Cause>) {
     let mut seen = BTreeSet::new();
     for condition in list.items() {
         let [kind, generation, reason, message] =

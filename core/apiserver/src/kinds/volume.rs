@@ -8,6 +8,7 @@ use knarr_api_core::quantity::Quantity;
 use knarr_api_core::{Cause, names};
 use serde_json::Value;
 
+use super::certificate_projection;
 use super::container;
 use super::formats;
 use super::part::Part;
@@ -95,7 +96,7 @@ fn key_to_path(item: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// A path inside a volume that is none of the volume's own.
-fn local_name(path: &Part<'_>, out: &mut Vec<Cause>) {
+pub(super) fn local_name(path: &Part<'_>, out: &mut Vec<Cause>) {
     formats::local_path(path, out);
     if path.text().starts_with("..") && !path.text().starts_with("../") {
         path.invalid("must not start with '..'", out);
@@ -174,6 +175,7 @@ fn projected(part: &Part<'_>, out: &mut Vec<Cause>) {
     let mut taken = BTreeSet::new();
     for source in part.get("sources").items() {
         projection(&source, part, &mut taken, out);
+        certificate_projection::validate(&source, part, &mut taken, out);
         let kinds = source
             .value
             .as_object()

@@ -346,9 +346,22 @@ fn overlapping_paths(volumes: &Part<'_>, out: &mut Vec<String>) {
             all.extend(paths(&source.get("downwardAPI"), "DownwardAPI"));
             let token = source.get("serviceAccountToken").get("path");
             all.extend(token.is_set().then(|| (token.text().into(), "ServiceAccountToken".into())));
+            all.extend(certificate_paths(&source));
         }
         report(name, "Projected", all, out);
     }
+}
+
+fn certificate_paths(source: &Part<'_>) -> [VolumePath; 4] {
+    let (bundle, certificate) = (source.get("clusterTrustBundle"), source.get("podCertificate"));
+    let name = bundle.get(if bundle.get("name").is_set() { "name" } else { "signerName" }).text();
+    [
+        (bundle.get("path"), &*format!("ClusterTrustBundle {name:?}")),
+        (certificate.get("certificateChainPath"), "PodCertificate chain"),
+        (certificate.get("keyPath"), "PodCertificate key"),
+        (certificate.get("credentialBundlePath"), "PodCertificate credential bundle"),
+    ]
+    .map(|(path, from)| (path.text().trim_end_matches('/').to_owned(), from.to_owned()))
 }
 
 fn paths(source: &Part<'_>, from: &str) -> Vec<VolumePath> {

@@ -32,6 +32,7 @@ pub(super) fn cell(function: &str, object: &Value, now: Timestamp) -> Value {
         }
         "job_images" => names(object, "/spec/jobTemplate/spec/template/spec/containers", "/image"),
         "template_labels" => pairs(&field(object, ".template.metadata.labels")),
+        "user_annotations" => pairs(&object["spec"]["unverifiedUserAnnotations"]),
         "selector" => selector(&object["spec"]["selector"]),
         "service_selector" => pairs(&object["spec"]["selector"]),
         "pod_selector" => selector(&object["spec"]["podSelector"]),

@@ -22,7 +22,7 @@ use knarr_test_runner::golden;
 use serde_json::{Value, json};
 
 /// Kinds that scripts may use: apiVersion, kind, plural, namespaced.
-const KINDS: [(&str, &str, &str, bool); 34] = [
+const KINDS: [(&str, &str, &str, bool); 36] = [
     ("v1", "Namespace", "namespaces", false),
     ("v1", "Node", "nodes", false),
     ("v1", "Pod", "pods", true),
@@ -45,6 +45,8 @@ const KINDS: [(&str, &str, &str, bool); 34] = [
     ("policy/v1", "PodDisruptionBudget", "poddisruptionbudgets", true),
     ("rbac.authorization.k8s.io/v1", "ClusterRole", "clusterroles", false),
     ("certificates.k8s.io/v1", "CertificateSigningRequest", "certificatesigningrequests", false),
+    ("certificates.k8s.io/v1beta1", "ClusterTrustBundle", "clustertrustbundles", false),
+    ("certificates.k8s.io/v1beta1", "PodCertificateRequest", "podcertificaterequests", true),
     ("coordination.k8s.io/v1", "Lease", "leases", true),
     ("scheduling.k8s.io/v1", "PriorityClass", "priorityclasses", false),
     ("storage.k8s.io/v1", "CSINode", "csinodes", false),

@@ -118,7 +118,7 @@ impl Encryption {
         let encryption = Arc::new(Self {
             keys: StorageKeys::default(),
             current: ArcSwap::from_pointee(providers),
-            builtin: (Catalog::builtin(), Schema::builtin()),
+            builtin: (Catalog::storable(), Schema::builtin()),
         });
         if config.reload {
             tokio::spawn(follow(Arc::downgrade(&encryption), config.file));

@@ -25,6 +25,8 @@ pub async fn cluster() -> Client {
         advertise: "127.0.0.1:6443".to_owned(),
         service_cidrs: vec!["10.43.0.0/16".parse().unwrap()],
         node_ports: 30_000..=32_767,
+        features: Default::default(),
+        verify_signature: |_| false,
         plugins: Plugins::default(),
         external_ips: Default::default(),
         pod_security: PodSecurity::default(),

@@ -122,7 +122,7 @@ impl PodSources {
             let (resource, name) = match &need {
                 Need::ConfigMap(name) => (CONFIG_MAPS, name),
                 Need::Secret(name) => (SECRETS, name),
-                Need::Token(..) | Need::Volume(_) => {
+                _ => {
                     requested.push(need);
                     continue;
                 }
@@ -213,6 +213,9 @@ async fn request(node: &Node, pod: &Pod, need: &Need) -> Result<Source, String> 
         }
         Need::Volume(claim) => get_volume(node, &ObjectKey::new(key(pod).namespace, claim)).await,
         Need::ConfigMap(_) | Need::Secret(_) => Err("it is watched, not requested".to_owned()),
+        Need::TrustBundles | Need::Certificate(..) => {
+            Err("hollow nodes project no trust bundles or certificates".to_owned())
+        }
     };
     fetched.inspect_err(|error| node.api.stats.fail(&format!("prepare Pod {}", key(pod)), error))
 }

@@ -1,0 +1,58 @@
+//! A reader of ASN.1 DER for untrusted input: all lengths are checked and nothing recurses.
+
+pub(crate) const SEQUENCE: u8 = 0x30;
+pub(crate) const SET: u8 = 0x31;
+pub(crate) const BITS: u8 = 0x03;
+pub(crate) const OCTETS: u8 = 0x04;
+pub(crate) const OID: u8 = 0x06;
+pub(crate) const BOOLEAN: u8 = 0x01;
+pub(crate) const INTEGER: u8 = 0x02;
+
+/// What is left to read of a DER value.
+pub(crate) struct Der<'a>(pub(crate) &'a [u8]);
+
+impl<'a> Der<'a> {
+    /// The next element: its tag and its content.
+    pub(crate) fn next(&mut self) -> Option<(u8, &'a [u8])> {
+        let (tag, rest) = self.0.split_first()?;
+        let (first, rest) = rest.split_first()?;
+        let (length, rest) = match first {
+            0..=0x7F => (usize::from(*first), rest),
+            0x81..=0x84 => {
+                let (bytes, rest) = rest.split_at_checked(usize::from(first & 0x7F))?;
+                (bytes.iter().fold(0, |n, byte| n << 8 | usize::from(*byte)), rest)
+            }
+            _ => return None,
+        };
+        let (content, rest) = rest.split_at_checked(length)?;
+        self.0 = rest;
+        Some((*tag, content))
+    }
+
+    /// The content of the next element, which must have this tag.
+    pub(crate) fn take(&mut self, tag: u8) -> Option<&'a [u8]> {
+        let (found, content) = self.next()?;
+        (found == tag).then_some(content)
+    }
+
+    /// As [`Self::take`], if nothing follows that another parser could read.
+    pub(crate) fn take_last(&mut self, tag: u8) -> Option<&'a [u8]> {
+        self.take(tag).filter(|_| self.0.is_empty())
+    }
+
+    /// As [`Self::take`], but consumes nothing if the next element has another tag.
+    pub(crate) fn optional(&mut self, tag: u8) -> Option<&'a [u8]> {
+        if self.0.first() == Some(&tag) { self.take(tag) } else { None }
+    }
+
+    /// As [`Self::take`], but with the element's tag and length.
+    pub(crate) fn element(&mut self, tag: u8) -> Option<&'a [u8]> {
+        let whole = self.0;
+        self.take(tag).map(|_| &whole[..whole.len() - self.0.len()])
+    }
+
+    /// The content of a BIT STRING without unused bits.
+    pub(crate) fn bits(&mut self) -> Option<&'a [u8]> {
+        self.take(BITS)?.strip_prefix(&[0])
+    }
+}

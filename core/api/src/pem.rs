@@ -1,0 +1,55 @@
+//! PEM blocks (RFC 7468), read as Go's `encoding/pem` does: text between blocks and malformed
+//! blocks are skipped.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+
+/// The label of a certificate.
+pub const CERTIFICATE: &str = "CERTIFICATE";
+const LINE_BYTES: usize = 48;
+
+/// A decoded block.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Block<'a> {
+    /// The words after `BEGIN`.
+    pub label: &'a str,
+    /// Whether `Name: value` lines precede the content.
+    pub has_headers: bool,
+    /// The content.
+    pub der: Vec<u8>,
+}
+
+/// The well-formed blocks of a text, in one pass.
+pub fn blocks(text: &str) -> Vec<Block<'_>> {
+    let (mut blocks, mut open) = (Vec::new(), None);
+    for line in text.lines().map(|line| line.trim_end_matches([' ', '\t'])) {
+        if let Some(rest) = line.strip_prefix("-----BEGIN ") {
+            open = rest.strip_suffix("-----").map(|label| (label, false, String::new()));
+        } else if let Some(rest) = line.strip_prefix("-----END ") {
+            let closed =
+                open.take().filter(|(label, ..)| rest.strip_suffix("-----") == Some(label));
+            blocks.extend(closed.and_then(|(label, has_headers, body)| {
+                Some(Block { label, has_headers, der: STANDARD.decode(body).ok()? })
+            }));
+        } else if let Some((_, has_headers, body)) = &mut open {
+            match body.is_empty() && line.contains(':') {
+                true => *has_headers = true,
+                false => body.extend(line.split_ascii_whitespace()),
+            }
+        }
+    }
+    blocks
+}
+
+/// Encodes one block.
+pub fn encode(label: &str, der: &[u8]) -> String {
+    let mut text = ["-----BEGIN ", label, "-----\n"].concat();
+    for line in der.chunks(LINE_BYTES) {
+        STANDARD.encode_string(line, &mut text);
+        text.push('\n');
+    }
+    text + "-----END " + label + "-----\n"
+}

@@ -1,0 +1,58 @@
+//! Publishes the cluster's CA as the only ClusterTrustBundle of the signer
+//! `kubernetes.io/kube-apiserver-serving`.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::{Feature, ObjectKey, Resource};
+use knarr_reconcile_core::{Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write};
+use serde_json::json;
+use sha2::{Digest as _, Sha256};
+
+use crate::fields::NAMESPACES;
+
+const BUNDLES: Resource = Resource::new(Feature::API_VERSION, "clustertrustbundles");
+const SIGNER: &str = "kubernetes.io/kube-apiserver-serving";
+/// Validation allows this prefix in the names of the signer's bundles, and in no others.
+const PREFIX: &str = "kubernetes.io:kube-apiserver-serving:";
+
+/// The controller's definition.
+pub fn controller() -> Controller {
+    Controller {
+        name: "kube-apiserver-serving-clustertrustbundle-publisher-controller",
+        user: "system:serviceaccount:kube-system:\
+               kube-apiserver-serving-clustertrustbundle-publisher",
+        watches: Vec::from([
+            Watch::new(BUNDLES, Wake::Everything(BUNDLES)),
+            // Namespaces always exist, so they start the controller while there is no bundle.
+            Watch::new(NAMESPACES, Wake::Everything(BUNDLES)),
+        ]),
+        reconcile,
+    }
+}
+
+fn reconcile(view: &InformerCache, _: &Key, ctx: &Ctx<'_>) -> Plan {
+    let ca = &ctx.config.root_ca;
+    if ca.is_empty() {
+        return Plan::none();
+    }
+    let hash: String = Sha256::digest(ca)[..12].iter().map(|byte| format!("{byte:02x}")).collect();
+    let name = format!("{PREFIX}{hash}");
+    let spec = json!({"signerName": SIGNER, "trustBundle": ca});
+    let Some(row) = view.get(BUNDLES, &ObjectKey::new("", &*name)) else {
+        let bundle = json!({"apiVersion": BUNDLES.api_version, "kind": "ClusterTrustBundle",
+            "metadata": {"name": name}, "spec": spec});
+        return Plan::writes([Write::create(BUNDLES, "", bundle)].into());
+    };
+    let mut bundle = row.tree();
+    if bundle["spec"] != spec {
+        bundle["spec"] = spec;
+        return Plan::writes([Write::put_exact(BUNDLES, row, "", bundle)].into());
+    }
+    let others = view.all(BUNDLES).filter(|row| {
+        let is_deleted = || row.tree()["metadata"]["deletionTimestamp"].is_string();
+        row.key.name.starts_with(PREFIX) && row.key.name != name && !is_deleted()
+    });
+    Plan::writes(others.map(|row| Write::delete(BUNDLES, row)).collect())
+}
