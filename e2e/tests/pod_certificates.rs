@@ -11,6 +11,7 @@ use knarr_e2e::{Machine, Outcome, Running, UP, alone, eventually};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, SubjectPublicKeyInfo,
 };
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 const FLAGS: &str = "--runtime-config certificates.k8s.io/v1beta1=true --feature-gates \
@@ -169,6 +170,46 @@ fn a_pod_reads_its_certificates_and_trust_bundles_and_they_are_refreshed() {
             check_bundle(machine, &read(machine, file));
             assert!(!up.output().contains(key), "a private key is in the log");
         }
+    });
+}
+
+#[test]
+fn a_pod_keeps_running_while_a_restarted_kubelet_waits_for_the_signer() {
+    alone(|machine| {
+        let (mut up, ca) = (start(machine), authority());
+        publish(machine, &ca);
+        create_pod(machine, "p", &["ED25519"]);
+        issue(machine, &ca, pending(machine, "p", 1).remove(0));
+        machine.wait("pod/p", "condition=Ready");
+        let container = || machine.value("pod/p", ".status.containerStatuses[0].containerID");
+        let (first, id) = (read(machine, "ED25519"), container());
+        up.end(Signal::TERM);
+        let _up = start(machine);
+        let request = pending(machine, "p", 1).remove(0);
+        eventually(LIMIT, "the Event of the wait", || {
+            machine.kubectl("get events").contains("waiting for the signer")
+        });
+        assert_eq!(read(machine, "ED25519"), first);
+        assert_eq!(machine.value("pod/p", ".status.containerStatuses[0].ready"), "true");
+        issue(machine, &ca, request);
+        eventually(LIMIT, "a new certificate", || read(machine, "ED25519") != first);
+        assert_eq!(container(), id);
+    });
+}
+
+#[test]
+fn a_node_without_the_gates_does_not_start_the_pod() {
+    alone(|machine| {
+        let server =
+            machine.start(&format!("server @data @kubeconfig --bind-address 127.0.0.1 {FLAGS}"));
+        server.line("Ready", |line| line.starts_with("Ready"));
+        let token = machine.path("data/token").display().to_string();
+        let _agent = machine
+            .start(&format!("agent @root --server https://127.0.0.1:6443 --token-file {token}"));
+        create_pod(machine, "p", &["ED25519"]);
+        eventually(LIMIT, "the Event of the refusal", || {
+            machine.kubectl("get events").contains("PodCertificateRequest is disabled on this node")
+        });
     });
 }
 
