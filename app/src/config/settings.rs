@@ -350,6 +350,17 @@ mod tests {
     }
 
     #[test]
+    fn a_kubelet_configuration_adds_to_the_feature_gates() {
+        let kubelet = b"apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n\
+            featureGates: {PodCertificateRequest: true}";
+        let own = b"feature-gates: ClusterTrustBundle=true";
+        let args = merge("up", &[("c", own), ("c.d/k.yaml", kubelet)], &[]).unwrap().args;
+        for gate in ["ClusterTrustBundle", "PodCertificateRequest"] {
+            assert!(args.contains(&format!("--feature-gates={gate}=true")), "{args:?}");
+        }
+    }
+
+    #[test]
     fn scalars_reach_their_flags_as_typed() {
         for text in ["01", "1.10", "1e3", "n", "0x10", "Yes"] {
             let args = with("up", &format!("node-name: {text}\ntls-san: [{text}]")).unwrap().args;

@@ -95,7 +95,10 @@ impl Files {
     fn add_kubelet_configuration(&mut self, file: &Path, root: &Node) -> Vec<Error> {
         let kubelet_config::Converted { flags, errors, unused } = kubelet_config::convert(root);
         for (name, at, values) in flags {
-            self.set(name, values.into_iter().map(Scalar::from).collect(), file, at);
+            // A node's gates must not remove those of the control plane in the same process.
+            let before = self.settings.get(name).filter(|_| name == "feature-gates");
+            let before = before.into_iter().flat_map(|setting| setting.values.clone());
+            self.set(name, before.chain(values.into_iter().map(Scalar::from)).collect(), file, at);
         }
         if !unused.is_empty() {
             let (file, fields) = (file.display(), unused.join(", "));
