@@ -26,7 +26,7 @@ pub(crate) async fn run(flags: ApiServerFlags, shutdown: ShutdownSignal) -> Resu
     if let Some(file) = &flags.server.kubeconfig {
         plane.install_kubeconfig(Some(file));
     }
-    plane.start_api_controllers(flags.server.controllers.config(), shutdown);
+    plane.start_api_controllers(flags.server.controllers.config(flags.server.features()), shutdown);
     report_ready(&plane);
     plane.finish().await;
     Ok(())

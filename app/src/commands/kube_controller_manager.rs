@@ -18,7 +18,7 @@ use tracing::warn;
 use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;
 use crate::components::connection::{connect, lease_holder, load};
-use crate::components::controller_manager::{LEASE, config, run_leading};
+use crate::components::controller_manager::{LEASE, config, discover, run_leading};
 use crate::components::health::{self, Subject};
 use crate::config::component::ComponentFlags;
 use crate::config::controller_manager::{ClusterFlags, ControllerFlags};
@@ -66,7 +66,8 @@ async fn manage(
 ) -> Result<(), Fatal> {
     let lease = flags.component.leader_election.lease(LEASE, lease_holder())?;
     let cluster = flags.cluster.read(&kubeconfig.ca)?;
-    let config = config(&cluster.root_ca, &cluster.pod_cidrs, flags.controllers.config());
+    let features = discover(&client, flags.component.feature_gates.enabled).await?;
+    let config = config(&cluster.root_ca, &cluster.pod_cidrs, flags.controllers.config(features));
     let mut controllers = knarr_controllers_core::all(&config);
     controllers.retain(|row| cluster.runs(row.name));
     let users: BTreeSet<&str> = controllers.iter().map(|row| row.user).collect();

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::sync::Weak;
 
 use knarr_api_core::ip::Cidr;
+use knarr_api_core::{Feature, Features};
 use knarr_apiserver::{EncryptionConfig, Server, ServerConfig};
 use knarr_apiserver_core::bootstrap::Scope;
 use knarr_apiserver_core::{Config, ExternalIps, Plugins};
@@ -20,6 +21,7 @@ use crate::config::audit::AuditFlags;
 use crate::config::auth::AuthFlags;
 use crate::config::pki::{ExistingPkiFlags, PkiFiles};
 use crate::config::ranges::Ranges;
+use crate::config::runtime_config;
 use crate::config::server::ServerFlags;
 
 /// Builds the API server's configuration from its settings and the files that they name.
@@ -35,7 +37,7 @@ pub(crate) struct ApiServerLoader {
     allowed_external_ips: Vec<Cidr>,
     virtual_ip: Option<IpAddr>,
     max_requests_inflight: u32,
-    cbor: bool,
+    features: Features,
 }
 
 impl ApiServerLoader {
@@ -58,7 +60,7 @@ impl ApiServerLoader {
             virtual_ip: flags.virtual_ip,
             max_requests_inflight: flags.max_requests_inflight
                 + flags.max_mutating_requests_inflight,
-            cbor: flags.feature_gates.last().is_some_and(|gate| gate.enabled),
+            features: flags.features(),
         }
     }
 
@@ -86,6 +88,7 @@ impl ApiServerLoader {
         advertise: SocketAddr,
         ranges: &Ranges,
     ) -> Result<ServerConfig, Fatal> {
+        runtime_config::warn_of_unserved(self.features);
         let tokens = self.pki.token_policy();
         let (access, authentication) = self.access.read(&tokens.issuers[0])?;
         let (bootstrap, kubelet_address_types) = match &self.pki.existing {
@@ -102,6 +105,8 @@ impl ApiServerLoader {
             advertise: advertise.to_string(),
             service_cidrs: ranges.services.clone(),
             node_ports: self.node_ports.clone(),
+            features: self.features,
+            verify_signature: knarr_apiserver::verify_signature,
             external_ips: ExternalIps {
                 allowed: self.allowed_external_ips.clone(),
                 cluster_cidrs: ranges.pods.clone(),
@@ -117,7 +122,7 @@ impl ApiServerLoader {
             encryption: self.encryption.clone(),
             authentication,
             max_requests_inflight: self.max_requests_inflight,
-            cbor: self.cbor,
+            cbor: self.features.has(Feature::CborServingAndStorage),
             sites: None,
         })
     }

@@ -9,6 +9,7 @@ use crate::base::fatal::Fatal;
 use crate::config::leader_election::LeaderElectionFlags;
 use crate::config::monitoring::{InUse, ListenAddress, MetricsAccess};
 use crate::config::pki::{read_ca, read_pair};
+use crate::config::feature_gates::FeatureGates;
 
 /// Flags shared by the standalone controller manager and scheduler.
 #[derive(Clone, Debug, Args)]
@@ -18,6 +19,8 @@ pub(crate) struct ComponentFlags {
     pub(crate) kubeconfig: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) health: HealthFlags,
+    #[command(flatten)]
+    pub(crate) feature_gates: FeatureGates,
     #[command(flatten)]
     pub(crate) leader_election: LeaderElectionFlags,
 }

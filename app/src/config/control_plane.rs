@@ -52,7 +52,7 @@ pub(crate) struct ControllersConfig {
 impl ServerFlags {
     pub(crate) fn controllers(&self) -> ControllersConfig {
         ControllersConfig {
-            controllers: self.controllers.config(),
+            controllers: self.controllers.config(self.features()),
             scheduling: self.scheduler.in_process(),
             addresses: self.monitoring.addresses(),
         }

@@ -8,6 +8,7 @@ use clap::Args;
 use knarr_api_core::ip::Cidr;
 use knarr_controllers_core::selection::{self, Origin};
 use knarr_pki::{Authority, Signer};
+use knarr_api_core::Features;
 use knarr_reconcile_core::Config;
 use tracing::warn;
 
@@ -42,7 +43,7 @@ pub(crate) struct ControllerFlags {
 
 impl ControllerFlags {
     /// The controllers' configuration, without the cluster's CA, ranges and kinds.
-    pub(crate) fn config(&self) -> Config {
+    pub(crate) fn config(&self, features: Features) -> Config {
         Config {
             controllers: self.controllers.clone(),
             node_monitor_grace_period: Some(self.node_monitor_grace_period),
@@ -53,6 +54,7 @@ impl ControllerFlags {
                 .try_into()
                 .ok()
                 .filter(|it| *it > 0),
+            features,
             ..Config::default()
         }
     }
@@ -61,7 +63,7 @@ impl ControllerFlags {
 /// Validates an entry of `--controllers`.
 fn controller(word: &str) -> Result<String, String> {
     let name = word.strip_prefix('-').unwrap_or(word);
-    let known = knarr_controllers_core::all(&Config::default());
+    let known = knarr_controllers_core::all(&Config { features: Features::ALL, ..Config::default() });
     let is_known = known.iter().any(|row| selection::names(name, row.name));
     match word == "*" || is_known || name != word && selection::is_absent(name) {
         true => Ok(word.to_owned()),

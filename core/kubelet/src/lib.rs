@@ -37,6 +37,7 @@ pub mod nvidia;
 mod oom;
 pub mod platform;
 mod pod_actions;
+pub mod pod_certificates;
 pub mod probes;
 pub mod pulls;
 pub mod resize;
@@ -51,6 +52,7 @@ pub mod sysctls;
 pub mod termination;
 pub mod tokens;
 pub mod topology_manager;
+pub mod trust_bundles;
 pub mod volumes;
 
 use alloc::borrow::Cow;

@@ -5,7 +5,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use knarr_api_core::{ObjectKey, Resource};
+use knarr_api_core::{Features, ObjectKey, Resource};
 use serde_json::Value;
 
 use crate::plan::{Ask, Plan};
@@ -135,6 +135,8 @@ pub struct Config {
     pub event_ttl: Option<core::time::Duration>,
     /// How many terminated Pods are kept; `None` for all.
     pub terminated_pod_threshold: Option<usize>,
+    /// The optional features, which add controllers.
+    pub features: Features,
 }
 
 impl Config {

@@ -32,6 +32,7 @@ mod quota_queues;
 mod resource_metrics;
 mod run_queues;
 mod server;
+mod signature;
 mod snapshot;
 #[cfg(test)]
 mod test_server;
@@ -52,4 +53,5 @@ pub use http::serve;
 pub use metrics::Metrics;
 pub use server::{Page, Server, ServerConfig, StartError};
 pub use token_keys::TokenKeys;
+pub use signature::verify_signature;
 pub use watcher::{Next, Watcher, WatcherEnd};

@@ -93,6 +93,7 @@ impl World {
             sysctls: Default::default(),
             has_apparmor: false,
             seccomp_default: Default::default(),
+            features: Default::default(),
             eviction: EvictionConfig {
                 thresholds: thresholds.thresholds().unwrap(),
                 pressure_transition_period: SignedDuration::from_mins(5),

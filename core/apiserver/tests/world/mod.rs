@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use base64::Engine as _;
 use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
-use knarr_api_core::ObjectKey;
+use knarr_api_core::{Features, ObjectKey};
 use knarr_apiserver_core::{
     Answer, Ask, Body, Call, Claims, Config, Credential, Method, Moment, PastRange,
     PastRefusal, Plugins, Question, Request, ResourceMetrics, Response, Snapshot,
@@ -170,10 +170,19 @@ impl Cluster {
 
     /// A cluster with its bootstrap objects and the account that Pods run as.
     pub fn new() -> Cluster {
+        Self::with_features(Features::default())
+    }
+
+    pub fn with_features(features: Features) -> Cluster {
         let mut cluster = Cluster {
             keyspace: Shared(Arc::new(Mutex::new(Keyspace::new())), Arc::default()),
-            views: Arc::new(Views::new(Schema::builtin())),
-            config: Arc::new(Config::new("10.0.0.1:6443", vec!["10.96.0.0/16".parse().unwrap()])),
+            views: Arc::new(Views::with_features(Schema::builtin(), features)),
+            config: Arc::new(Config {
+                features,
+                // The scripts forge a signature by zeroing its end.
+                verify_signature: |signed| !signed.signature.ends_with(&[0; 4]),
+                ..Config::new("10.0.0.1:6443", vec!["10.96.0.0/16".parse().unwrap()])
+            }),
             now: "2026-01-01T00:00:00Z".parse().unwrap(),
             seed: 0,
             index: 0,
