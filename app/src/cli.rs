@@ -36,13 +36,14 @@ use crate::commands::token::{self, TokenFlags};
 use crate::commands::trace::{self, TraceFlags};
 use crate::commands::version::{self, VersionFlags};
 use crate::commands::why::{self, WhyFlags};
-use crate::commands::{etcd, kube_apiserver, server, up};
+use crate::commands::{etcd, kube_apiserver, kubelet, server, up};
 use crate::config::etcd::EtcdFlags;
 use crate::config::etcd::sources::CommandLine;
+use crate::config::kubelet_standalone::KubeletFlags;
 use crate::config::local::UpFlags;
 use crate::config::server::ServerFlags;
 use crate::config::settings::{Completed, environment};
-use crate::config::upstream_flags;
+use crate::config::{node_components, upstream_flags};
 use crate::local::detach;
 
 /// Kubernetes v1.36 in one binary.
@@ -81,7 +82,6 @@ pub(crate) enum Command {
     /// Join this machine to a cluster as a node.
     ///
     /// Runs the kubelet, container runtime, kube-proxy and DNS. Needs root.
-    #[command(alias = "kubelet")]
     Agent(AgentFlags),
     /// Run only the API server and its store.
     KubeApiserver(ServerFlags),
@@ -89,7 +89,13 @@ pub(crate) enum Command {
     KubeControllerManager(ControllerManagerFlags),
     /// Run only the scheduler.
     KubeScheduler(SchedulerRoleFlags),
+    /// Run only the kubelet, with upstream's flags. Needs root.
+    ///
+    /// --config takes a KubeletConfiguration. Without --kubeconfig, this is `knarr agent`.
+    #[command(args_override_self = true)]
+    Kubelet(KubeletFlags),
     /// Run only kube-proxy. Needs root.
+    #[command(args_override_self = true)]
     KubeProxy(ProxyFlags),
     /// Run only a node's DNS server. Needs root.
     Dns(DnsRoleFlags),
@@ -160,13 +166,15 @@ pub(crate) enum Command {
 
 /// Parses the command line, sets up logging and runs the subcommand.
 pub(crate) fn run(args: Vec<String>) -> Result<ExitCode, Fatal> {
-    let args = upstream_flags::with_subcommand(args);
+    let mut args = upstream_flags::with_subcommand(args);
     if upstream_flags::asks_for_version(&args) {
         println!("Kubernetes {VERSION}");
         return Ok(ExitCode::SUCCESS);
     }
+    node_components::resolve_kubelet(Cli::command, &mut args);
     let mut line = CommandLine::read(Cli::command, args, environment())?;
     upstream_flags::remove(Cli::command, &mut line)?;
+    node_components::expand_config(Cli::command, &mut line)?;
     let completed = Completed::of(Cli::command(), line.args, environment())?;
     let cli = Cli::try_parse_from(&completed.args).unwrap_or_else(|error| {
         if let Some(origin) = completed.origin(&error) {
@@ -209,6 +217,7 @@ fn dispatch(command: Command) -> Result<(), Fatal> {
             process::run(|shutdown| kube_scheduler::run(flags, shutdown))
         }
         Command::Dns(flags) => process::run(|shutdown| dns::run(flags, shutdown)),
+        Command::Kubelet(flags) => process::run(|shutdown| kubelet::run(flags, shutdown)),
         Command::KubeProxy(flags) => process::run(|shutdown| kube_proxy::run(flags, shutdown)),
         Command::Gateway(flags) => process::run(|shutdown| gateway::run(flags, shutdown)),
         Command::Etcd(flags) => process::run(|shutdown| etcd::run(flags, shutdown)),

@@ -18,6 +18,7 @@ pub(crate) mod kube_proxy;
 pub(crate) mod kube_scheduler;
 pub(crate) mod kubeconfig;
 pub(crate) mod kubectl;
+pub(crate) mod kubelet;
 pub(crate) mod man;
 pub(crate) mod reset;
 pub(crate) mod restore;

@@ -13,6 +13,8 @@ pub(crate) mod gateway;
 pub(crate) mod health;
 pub(crate) mod ip_pool;
 pub(crate) mod kubelet;
+mod kubelet_credentials;
+pub(crate) mod kubelet_standalone;
 pub(crate) mod loopback_proxy;
 pub(crate) mod node_identity;
 pub(crate) mod node_shutdown;

@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use clap::Args;
 use knarr_api_core::ip::Cidr;
 use knarr_informer::Informers;
-use knarr_kube_proxy::{Listener, ProxyConfig, ProxyListeners};
+use knarr_kube_proxy::{Listener, ProxyConfig, ProxyListeners, replace_upstream};
+use knarr_kube_proxy_core::sets::TableKind;
 use knarr_paths::NodePaths;
 
 use crate::base::address::host_name;
@@ -40,6 +41,14 @@ pub(crate) struct ProxyFlags {
     /// Address of the HTTP metrics endpoint; empty disables it.
     #[arg(long, default_value = METRICS, value_name = "IP:PORT")]
     pub(crate) metrics_bind_address: String,
+    /// Mode of the upstream kube-proxy that this one replaces, whose rules are then removed.
+    ///
+    /// knarr's own rules are always in nftables.
+    #[arg(long, value_name = "MODE", value_parser = ["iptables", "nftables"])]
+    pub(crate) proxy_mode: Option<String>,
+    /// Remove this proxy's rules and exit.
+    #[arg(long)]
+    pub(crate) cleanup: bool,
     /// Root directory of the node; determines the name of the nftables table.
     #[arg(long, default_value = "/", value_name = "DIR")]
     pub(crate) root_dir: PathBuf,
@@ -62,10 +71,14 @@ async fn listen(
 }
 
 pub(crate) async fn run(flags: ProxyFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
+    let instance = NodePaths::new(&flags.root_dir).instance;
+    if flags.cleanup {
+        return Ok(knarr_net::Table::open(&instance, TableKind::Services)?.remove()?);
+    }
     let client = connect(flags.kubeconfig.as_deref())?;
     let config = ProxyConfig {
         node_name: flags.hostname_override.unwrap_or_else(host_name),
-        instance: NodePaths::new(&flags.root_dir).instance,
+        instance,
         cluster_cidrs: flags.cluster_cidr,
         node_port_addresses: flags.nodeport_addresses,
     };
@@ -75,7 +88,13 @@ pub(crate) async fn run(flags: ProxyFlags, shutdown: ShutdownSignal) -> Result<(
         metrics: listen("--metrics-bind-address", metrics, (METRICS, PROXY_METRICS_PORT)).await?,
     };
     let events = knarr_host_network::record_events(client.clone(), config.node_name.clone());
-    let proxy = knarr_kube_proxy::run(config, listeners, Informers::new(client), shutdown);
+    let informers = Informers::new(client);
+    let proxy = async {
+        match flags.proxy_mode {
+            Some(_) => replace_upstream(config, listeners, informers, shutdown).await,
+            None => knarr_kube_proxy::run(config, listeners, informers, shutdown).await,
+        }
+    };
     tokio::select! {
         ended = proxy => Ok(ended?),
         never = events => match never {},

@@ -18,6 +18,9 @@ use crate::base::process::ShutdownSignal;
 use crate::components::cgroups::NodeCgroups;
 use crate::config::container_runtime::{Endpoints, RuntimeConfig};
 
+/// The cgroup manager, and the cgroup of all Pods.
+type PodCgroups = (Arc<dyn CgroupManager>, String);
+
 /// A node's container runtime.
 pub(crate) enum ContainerRuntime {
     /// The embedded runtime, with the peers that it shares images with.
@@ -40,7 +43,7 @@ impl ContainerRuntime {
 
     pub(crate) async fn open(
         self,
-        cgroups: Arc<dyn CgroupManager>,
+        cgroups: PodCgroups,
         reserved: ReservedPorts,
         shutdown: ShutdownSignal,
     ) -> Result<Cri, Fatal> {
@@ -89,12 +92,13 @@ fn serve(socket: PathBuf, cri: &Cri, shutdown: ShutdownSignal) -> impl Future<Ou
 async fn connect(
     endpoints: Endpoints,
     paths: &NodePaths,
-    cgroups: Arc<dyn CgroupManager>,
+    (cgroups, cgroup_root): PodCgroups,
 ) -> Result<RemoteRuntime, Fatal> {
     let config = RemoteConfig {
         runtime_endpoint: endpoints.runtime.clone(),
         image_endpoint: endpoints.images,
         pods_dir: paths.pods.join("pods"),
+        cgroup_root,
         cgroups,
     };
     let connected = RemoteRuntime::connect(config).await;
@@ -118,7 +122,9 @@ fn note(paths: &NodePaths, endpoints: &Endpoints) -> Result<(), Fatal> {
 pub(crate) async fn remove_pods(paths: &NodePaths) -> Result<(), Fatal> {
     let Ok(runtime) = fs::read_to_string(noted(paths)) else { return Ok(()) };
     let cgroups = Arc::new(NodeCgroups(knarr_sandbox::Hierarchies::detect()?));
-    let remote = connect(Endpoints { runtime, images: None }, paths, cgroups).await?;
-    let removed = remote.remove_pods(&format!("/knarr-{}/", paths.instance)).await;
+    let root = format!("/knarr-{}/", paths.instance);
+    let remote =
+        connect(Endpoints { runtime, images: None }, paths, (cgroups, root.clone())).await?;
+    let removed = remote.remove_pods(&root).await;
     removed.map_err(|error| Fatal(format!("failed to remove containers: {error}")))
 }

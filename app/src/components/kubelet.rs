@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::net::{IpAddr, ToSocketAddrs as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,6 +37,7 @@ use crate::components::container_runtime::{ContainerRuntime, Nodes};
 use crate::components::node_identity::{self, Identity};
 use crate::components::node_shutdown::StopPods;
 use crate::components::{dns, health, loopback_proxy, preflight, service_route};
+use crate::config::container_runtime::RuntimeConfig;
 use crate::config::monitoring::ComponentAddresses;
 use crate::config::node::{KubeletSettings, NodeSettings};
 use crate::config::ranges;
@@ -157,7 +158,8 @@ impl PreparedNode {
             knarr_network_policy::run(policies, informers.clone(), sandboxes, shutdown.clone());
         let config = NodeConfig { sandbox_events: Some(sandbox_events), ..self.config };
         let cgroups = Arc::new(NodeCgroups(knarr_sandbox::Hierarchies::detect()?));
-        let cri = self.runtime.open(cgroups.clone(), self.reserved, shutdown.clone()).await?;
+        let of_pods = (cgroups.clone() as _, config.cgroup_root());
+        let cri = self.runtime.open(of_pods, self.reserved, shutdown.clone()).await?;
         let node = knarr_kubelet::run(config, cri, cgroups, informers.clone(), shutdown.clone());
         let proxy = async { proxy.await.map_err(Fatal::from) };
         let dns = async { dns.await.map_err(Fatal::from) };
@@ -215,7 +217,7 @@ pub(crate) fn node_name(
 
 /// The node's primary and secondary address. An IP family without a Pod range is omitted unless
 /// configured: no Pod could reach it, and no Service uses it.
-fn addresses(
+pub(super) fn addresses(
     given: &[IpAddr],
     pods: &[Cidr],
     server: &str,
@@ -283,44 +285,20 @@ impl NodeBootstrap {
         let JoinedNode { client, certificates, cluster, dns, .. } = node;
         let paths = settings.paths.clone();
         let peers = kubelet.images.are_shared.then(|| self.image_peers(&client, &certificates));
-        let runtime = ContainerRuntime::new(kubelet.runtime, paths.clone(), peers);
         let servers = dns.addresses.iter().map(ToString::to_string).collect();
-        let config = NodeConfig {
-            sandbox_events: None,
-            stop_pods: Some(self.stop_pods.subscribe()),
+        let facts = NodeFacts {
             name: identity.name.clone(),
-            labels: kubelet.labels,
-            taints: kubelet.taints,
-            sysctls: kubelet.sysctls,
-            has_apparmor: knarr_sandbox::has_apparmor(),
-            seccomp_default: kubelet.seccomp_default,
-            instance: paths.instance,
-            state_dir: paths.state,
-            pods_dir: paths.pods,
-            logs_dir: paths.logs,
-            system_logs_dir: kubelet.system_logs_dir,
-            configuration: kubelet.configuration,
-            images: kubelet.images,
-            eviction: kubelet.eviction,
-            reservations: kubelet.reservations,
-            cpu_manager: kubelet.cpu_manager,
-            memory_manager: kubelet.memory_manager,
-            topology_manager: kubelet.topology_manager,
-            max_pods: kubelet.max_pods,
-            static_pod_path: kubelet.static_pod_path,
-            pod_pids_limit: kubelet.pod_pids_limit,
-            shutdown_grace_periods: kubelet.shutdown_grace_periods,
-            log_rotation: kubelet.log_rotation,
-            cluster_dns: ClusterDns { servers, domain: cluster.domain },
-            resolv_conf: dns.resolv_conf.clone(),
             address: node.address,
             second_address: node.second_address,
-            port: kubelet.port,
+            cluster_dns: ClusterDns { servers, domain: cluster.domain },
+            resolv_conf: dns.resolv_conf.clone(),
             ca: identity.ca.clone(),
             certificates: certificates.subscribe(),
-            node_key: identity.public_key()?,
-            version: VERSION.to_owned(),
         };
+        let (mut config, runtime) = node_config(kubelet, paths.clone(), facts);
+        config.stop_pods = Some(self.stop_pods.subscribe());
+        config.node_key = Some(identity.public_key()?);
+        let runtime = ContainerRuntime::new(runtime, paths, peers);
         // All of the node's network components share this setting.
         HostNetwork::current().set_resync_period(settings.resync_period);
         Ok(PreparedNode {
@@ -364,8 +342,65 @@ impl NodeBootstrap {
     }
 }
 
+/// The parts of the kubelet's configuration that depend on the cluster or the machine.
+pub(super) struct NodeFacts {
+    pub(super) name: String,
+    pub(super) address: IpAddr,
+    pub(super) second_address: Option<IpAddr>,
+    pub(super) cluster_dns: ClusterDns,
+    pub(super) resolv_conf: PathBuf,
+    pub(super) ca: String,
+    pub(super) certificates: watch::Receiver<Certificates>,
+}
+
+pub(super) fn node_config(
+    kubelet: KubeletSettings,
+    paths: NodePaths,
+    facts: NodeFacts,
+) -> (NodeConfig, RuntimeConfig) {
+    let config = NodeConfig {
+        sandbox_events: None,
+        stop_pods: None,
+        name: facts.name,
+        labels: kubelet.labels,
+        taints: kubelet.taints,
+        sysctls: kubelet.sysctls,
+        has_apparmor: knarr_sandbox::has_apparmor(),
+        seccomp_default: kubelet.seccomp_default,
+        instance: paths.instance,
+        state_dir: paths.state,
+        pods_dir: paths.pods,
+        logs_dir: paths.logs,
+        system_logs_dir: kubelet.system_logs_dir,
+        configuration: kubelet.configuration,
+        images: kubelet.images,
+        eviction: kubelet.eviction,
+        reservations: kubelet.reservations,
+        cpu_manager: kubelet.cpu_manager,
+        memory_manager: kubelet.memory_manager,
+        topology_manager: kubelet.topology_manager,
+        max_pods: kubelet.max_pods,
+        static_pod_path: kubelet.static_pod_path,
+        pod_pids_limit: kubelet.pod_pids_limit,
+        shutdown_grace_periods: kubelet.shutdown_grace_periods,
+        log_rotation: kubelet.log_rotation,
+        cluster_dns: facts.cluster_dns,
+        resolv_conf: facts.resolv_conf,
+        address: facts.address,
+        second_address: facts.second_address,
+        port: kubelet.port,
+        ca: facts.ca,
+        certificates: facts.certificates,
+        node_key: None,
+        cloud: kubelet.cloud,
+        standalone: None,
+        version: VERSION.to_owned(),
+    };
+    (config, kubelet.runtime)
+}
+
 /// Creates the node's directories and locks its pid file.
-fn claim_dirs(paths: &NodePaths) -> Result<(), Fatal> {
+pub(super) fn claim_dirs(paths: &NodePaths) -> Result<(), Fatal> {
     state_format::create_node_state(&paths.state)?;
     let mut dirs = [&paths.image_archives, &paths.pods, &paths.logs].into_iter();
     dirs.try_for_each(|dir| {

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::Args;
+use clap::builder::{PossibleValue, PossibleValuesParser};
 use knarr_api_core::quantity::Quantity;
 
 use crate::config::credential_providers::CredentialProviderFlags;
@@ -18,6 +19,10 @@ use crate::config::registration::{Label, Taint};
 fn bytes(text: &str) -> Result<i64, String> {
     let size: Result<Quantity, _> = text.parse();
     size.map(|size| size.value()).map_err(|error| error.to_string())
+}
+
+fn providers() -> [PossibleValue; 2] {
+    [PossibleValue::new("external"), PossibleValue::new("").hide(true)]
 }
 
 /// Flags of a node, shared by `knarr up` and `knarr agent`.
@@ -61,6 +66,12 @@ pub(crate) struct NodeFlags {
     /// One per IP family; for dual-stack, list the primary address first.
     #[arg(long, value_name = "IP", value_delimiter = ',')]
     pub(crate) node_ip: Vec<IpAddr>,
+    /// With `external`, a cloud controller manager initializes the node and sets its addresses.
+    #[arg(long, value_name = "PROVIDER", value_parser = PossibleValuesParser::new(providers()))]
+    pub(crate) cloud_provider: Option<String>,
+    /// The cloud provider's ID of this machine, for a new Node's `spec.providerID`.
+    #[arg(long, value_name = "ID")]
+    pub(crate) provider_id: Option<String>,
     /// Port of the kubelet's HTTPS server.
     #[arg(long, alias = "node-port", default_value_t = 10250, value_name = "PORT")]
     pub(crate) kubelet_port: u16,

@@ -63,7 +63,7 @@ impl Form {
     }
 }
 
-const FIELDS: [(&str, &str, Form); 40] = [
+const FIELDS: [(&str, &str, Form); 41] = [
     ("allowedUnsafeSysctls", "allowed-unsafe-sysctls", Form::Texts),
     ("clusterDNS", "cluster-dns", Form::Texts),
     ("clusterDomain", "cluster-domain", Form::TextOr("")),
@@ -90,6 +90,7 @@ const FIELDS: [(&str, &str, Form); 40] = [
     ("memoryManagerPolicy", "memory-manager-policy", Form::Text),
     ("podPidsLimit", "pod-max-pids", Form::Number),
     ("port", "kubelet-port", Form::Count),
+    ("providerID", "provider-id", Form::Text),
     ("registerWithTaints", "register-with-taints", Form::Taints),
     ("reservedMemory", "reserved-memory", Form::ReservedMemory),
     ("reservedSystemCPUs", "reserved-cpus", Form::Text),
@@ -110,6 +111,23 @@ const FIELDS: [(&str, &str, Form); 40] = [
     ("topologyManagerScope", "topology-manager-scope", Form::Text),
 ];
 
+/// A field's path, its flag, and their mapping.
+type Field = (&'static str, &'static str, Form);
+
+/// The fields that only `knarr kubelet` has flags for.
+const KUBELET_FIELDS: [Field; 10] = [
+    ("address", "address", Form::Text),
+    ("authentication.x509.clientCAFile", "client-ca-file", Form::Text),
+    ("cgroupRoot", "cgroup-root", Form::Text),
+    ("healthzBindAddress", "healthz-bind-address", Form::Text),
+    ("healthzPort", "healthz-port", Form::Number),
+    ("podLogsDir", "pod-logs-dir", Form::Text),
+    ("rotateCertificates", "rotate-certificates", Form::Switch),
+    ("serverTLSBootstrap", "rotate-server-certificates", Form::Switch),
+    ("tlsCertFile", "tls-cert-file", Form::Text),
+    ("tlsPrivateKeyFile", "tls-private-key-file", Form::Text),
+];
+
 /// A KubeletConfiguration as flags.
 #[derive(Default)]
 pub(crate) struct Converted {
@@ -119,9 +137,20 @@ pub(crate) struct Converted {
     pub(crate) errors: Vec<Error>,
     /// The fields that are accepted although knarr does not follow them.
     pub(crate) unused: Vec<String>,
+    /// The fields that have a flag besides [`FIELDS`].
+    more_fields: &'static [Field],
 }
 
 impl Converted {
+    fn add(&mut self, &(name, flag, form): &Field, key: &Node, value: &Node) {
+        match value.to_json().ok().and_then(|it| typed(form, &it)) {
+            Some(typed) => self.flags.push((flag, key.position(), words(&typed))),
+            None => self.refuse(|| {
+                Error::new(value.position(), format!("{name}: expected {}", form.expected()))
+            }),
+        }
+    }
+
     fn refuse(&mut self, error: impl FnOnce() -> Error) {
         if self.errors.len() < MAX_ERRORS {
             self.errors.push(error());
@@ -131,7 +160,16 @@ impl Converted {
 
 /// Converts a mapping whose kind is [`KIND`].
 pub(crate) fn convert(root: &Node) -> Converted {
-    let mut out = Converted::default();
+    convert_with(root, &[])
+}
+
+/// The same for `knarr kubelet`.
+pub(crate) fn convert_for_kubelet(root: &Node) -> Converted {
+    convert_with(root, &KUBELET_FIELDS)
+}
+
+fn convert_with(root: &Node, more_fields: &'static [Field]) -> Converted {
+    let mut out = Converted { more_fields, ..Converted::default() };
     let version = root.get("apiVersion");
     if version.and_then(Node::text) != Some(VERSION) {
         let at = version.unwrap_or(root).position();
@@ -142,12 +180,7 @@ pub(crate) fn convert(root: &Node) -> Converted {
         match FIELDS.iter().find(|row| row.0 == name) {
             None if ["kind", "apiVersion"].contains(&name) => {}
             None => fixed_fields::check("", key, value, &mut out),
-            Some((_, flag, form)) => match value.to_json().ok().and_then(|it| typed(*form, &it)) {
-                Some(typed) => out.flags.push((flag, key.position(), words(&typed))),
-                None => out.refuse(|| {
-                    Error::new(value.position(), format!("{name}: expected {}", form.expected()))
-                }),
-            },
+            Some(field) => out.add(field, key, value),
         }
     }
     out

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use knarr_host_network::FirewallMode;
 use knarr_kubelet::{
-    CpuManagerConfig, CredentialProviderConfig, EvictionConfig, GracePeriod, ImageConfig,
-    ImageGcPolicy, LogRotationPolicy, MemoryManagerConfig, Reservations, SysctlAllowlist,
-    TopologyManagerConfig,
+    CloudConfig, CpuManagerConfig, CredentialProviderConfig, EvictionConfig, GracePeriod,
+    ImageConfig, ImageGcPolicy, LogRotationPolicy, MemoryManagerConfig, Reservations,
+    SysctlAllowlist, TopologyManagerConfig,
 };
 use knarr_oci_core::cri::SecurityProfile;
 use knarr_paths::NodePaths;
@@ -42,6 +42,7 @@ pub(crate) struct KubeletSettings {
     pub(crate) runtime: RuntimeConfig,
     pub(crate) labels: Vec<(String, String)>,
     pub(crate) taints: Vec<Value>,
+    pub(crate) cloud: CloudConfig,
     pub(crate) sysctls: SysctlAllowlist,
     pub(crate) seccomp_default: SecurityProfile,
     pub(crate) system_logs_dir: PathBuf,
@@ -88,6 +89,11 @@ impl NodeFlags {
             runtime: self.runtime(&paths),
             labels: self.node_labels.iter().cloned().map(|Label(k, v)| (k, v)).collect(),
             taints: taints(&self.register_with_taints)?,
+            cloud: CloudConfig {
+                is_external: self.cloud_provider.as_deref() == Some("external"),
+                provider_id: self.provider_id.clone(),
+                node_ips: self.node_ip.iter().map(ToString::to_string).collect(),
+            },
             sysctls: sysctls(self)?,
             seccomp_default: seccomp_default(self),
             system_logs_dir: self.root_dir.join("var/log"),

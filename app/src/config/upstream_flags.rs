@@ -20,6 +20,7 @@ use crate::config::etcd::sources::CommandLine;
 /// Logging and metrics, which all components share.
 const COMMON: &str = include_str!("upstream_flags/common.txt");
 const SERVING: &str = include_str!("upstream_flags/serving.txt");
+const NODE: &str = include_str!("upstream_flags/node.txt");
 const LEADER: &str = include_str!("upstream_flags/leader.txt");
 /// The tables of each subcommand. The binary also runs it when invoked under this name.
 const COMPONENTS: [(&str, &[&str]); 5] = [
@@ -32,8 +33,8 @@ const COMPONENTS: [(&str, &[&str]); 5] = [
         "kube-scheduler",
         &[include_str!("upstream_flags/kube-scheduler.txt"), LEADER, SERVING, COMMON],
     ),
-    ("kubelet", &[COMMON]),
-    ("kube-proxy", &[COMMON]),
+    ("kubelet", &[include_str!("upstream_flags/kubelet.txt"), NODE, COMMON]),
+    ("kube-proxy", &[include_str!("upstream_flags/kube-proxy.txt"), NODE, COMMON]),
 ];
 
 /// A word of a table.
@@ -164,8 +165,8 @@ mod tests {
         assert_eq!(check(line), Ok(("kube-apiserver --secure-port 1".to_owned(), Vec::new())));
         let renamed = check("knarr kube-scheduler --secure-port=1").unwrap().0;
         assert_eq!(renamed, "kube-scheduler --health-port 1");
-        let switches = check("knarr kubelet --end-with-stdin=false --end-with-stdin=True");
-        assert_eq!(switches.unwrap().0, "kubelet --end-with-stdin");
+        let switches = check("knarr kubelet --seccomp-default=false --seccomp-default=True");
+        assert_eq!(switches.unwrap().0, "kubelet --seccomp-default");
         assert_eq!(check("knarr up --profiling=0").unwrap().0, "up --profiling=0");
     }
 

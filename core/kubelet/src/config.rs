@@ -21,7 +21,7 @@ use crate::mounts::{devices, mounts};
 use crate::{apparmor, container_hash, huge_pages, oom, resources};
 
 /// A Pod's directories on the node.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Paths {
     /// `…/pods/UID`.
     pub pod: String,
@@ -29,6 +29,8 @@ pub struct Paths {
     pub logs: String,
     /// The parent cgroup of all this kubelet's Pods.
     pub cgroup: String,
+    /// The directories that volumes have between `volumes` and their name, by volume.
+    pub plugins: BTreeMap<String, &'static str>,
 }
 
 /// The CRI label that links sandboxes and containers to their Pod.
@@ -311,7 +313,7 @@ pub fn container(
             .collect(),
         annotations: resources::annotations(container)
             .into_iter()
-            .chain([container_hash::annotation(container)])
+            .chain(container_hash::annotations(container, attempt))
             .chain(plugins.annotations.clone())
             .collect(),
         linux: cri::LinuxContainerConfig {

@@ -151,7 +151,8 @@ fn inside(pod: &Pod, cluster: &ClusterDns, host: &Resolver) -> Resolver {
     let domain = &cluster.domain;
     let own = [format!("{namespace}.svc.{domain}"), format!("svc.{domain}"), domain.clone()];
     let mut search = Vec::new();
-    add_new(&mut search, own.into_iter().chain(host.search.iter().cloned()));
+    let own = own.into_iter().filter(|_| !domain.is_empty());
+    add_new(&mut search, own.chain(host.search.iter().cloned()));
     let options = [("ndots".to_owned(), Some("5".to_owned()))].into();
     Resolver { servers: cluster.servers.clone(), search, options }
 }

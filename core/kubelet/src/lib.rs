@@ -10,6 +10,7 @@ extern crate alloc;
 pub mod allocation;
 pub mod apparmor;
 mod backoff;
+pub mod cloud_provider;
 pub mod config;
 mod container_hash;
 pub mod cpu_manager;
@@ -49,6 +50,7 @@ pub mod sysctls;
 pub mod termination;
 pub mod tokens;
 pub mod topology_manager;
+pub mod volume_plugins;
 pub mod volumes;
 
 use alloc::borrow::Cow;

@@ -7,8 +7,10 @@
 use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::String;
+use alloc::vec::Vec;
 
 use jiff::Timestamp;
+use knarr_api_core::quantity::Quantity;
 use knarr_typed_core::Pod;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -121,4 +123,26 @@ pub fn static_pod(mut mirror: Pod) -> Pod {
         annotations.remove(MIRROR);
     }
     mirror
+}
+
+/// The QoS class of a defaulted Pod spec, for a static Pod that has no mirror Pod yet.
+#[must_use]
+pub fn qos_class(spec: &Value) -> &'static str {
+    let amounts = |owner: &Value, list: &str| {
+        let amount = |name| owner["resources"][list][name].as_str()?.parse::<Quantity>().ok();
+        ["cpu", "memory"].map(|name| amount(name).map(|it| it.milli_value()).filter(|it| *it > 0))
+    };
+    let both = |owner: &Value| (amounts(owner, "requests"), amounts(owner, "limits"));
+    let none = ([None; 2], [None; 2]);
+    let lists = ["initContainers", "containers"].into_iter();
+    let containers = lists.filter_map(|list| spec[list].as_array()).flatten();
+    let all: Vec<_> =
+        if both(spec) == none { containers.map(both).collect() } else { [both(spec)].into() };
+    if all.iter().all(|own| *own == none) {
+        "BestEffort"
+    } else if all.iter().all(|(requests, limits)| requests == limits && !limits.contains(&None)) {
+        "Guaranteed"
+    } else {
+        "Burstable"
+    }
 }

@@ -292,7 +292,7 @@ impl World {
     fn make_sandbox(&mut self, id: &str) {
         let attempt = id.strip_prefix('s').unwrap().parse().unwrap();
         let pod: Pod = serde_json::from_value(self.pod.clone()).unwrap();
-        let paths = Paths { pod: String::new(), logs: String::new(), cgroup: String::new() };
+        let paths = Paths::default();
         let metadata = PodSandboxMetadata { attempt, ..PodSandboxMetadata::default() };
         self.observed.sandboxes.push(PodSandboxStatus {
             id: id.to_owned(),

@@ -362,7 +362,7 @@ fn everything_referred_to_is_needed() {
 
 fn paths() -> Paths {
     let [pod, logs, cgroup] = ["/pods/u", "/logs/d_p_u", "/knarr"].map(str::to_owned);
-    Paths { pod, logs, cgroup }
+    Paths { pod, logs, cgroup, ..Paths::default() }
 }
 
 /// The configuration of the only container, and of its sandbox.

@@ -102,11 +102,6 @@ impl<'a> Cluster<'a> {
             process.end(signal);
         }
     }
-
-    /// The process that runs a component now.
-    pub(super) fn process(&self, component: &str) -> &Running {
-        &self.running[component]
-    }
 }
 
 fn upstream(program: &str) -> PathBuf {

@@ -1,8 +1,12 @@
 //! The replacement test, once for each component. Only `scripts/test --all` runs it.
 
-use knarr_e2e::{Machine, alone};
+mod kubelet;
 
-use super::cluster::Implementation::{Knarr, Upstream};
+use std::process::Command;
+
+use knarr_e2e::{Machine, Outcome, PATIENCE, alone, eventually};
+
+use super::cluster::Implementation::{self, Knarr, Upstream};
 use super::cluster::{API_SERVER, CONTROLLER_MANAGER, Cluster, KUBELET, PROXY, SCHEDULER};
 use super::workload::Workload;
 
@@ -17,13 +21,34 @@ fn replace_and_restore(machine: &Machine, component: &'static str) {
         cluster.run(component, implementation);
         let new = Workload::create(machine, name);
         new.scale(2);
+        if component == PROXY {
+            hand_over_rules(machine, implementation);
+        }
         web.check_pod(name);
         previous.check_pod(name);
         assert_eq!(web.containers(), containers, "{component} of {implementation:?}");
         assert_eq!(previous.containers(), inherited, "{component} of {implementation:?}");
+        if component == KUBELET {
+            previous.check_restart();
+        }
         std::mem::replace(&mut previous, new).delete();
     }
     client.assert_no_request_failed();
+}
+
+/// knarr removes upstream's rules, while upstream does not know of knarr's.
+fn hand_over_rules(machine: &Machine, new: Implementation) {
+    let output = |program: &str| Outcome::of(Command::new("sh").args(["-c", program])).success();
+    match new {
+        Knarr => eventually(PATIENCE, "upstream's rules are gone", || {
+            !output("iptables-save").contains("KUBE-SEP-")
+        }),
+        Upstream => {
+            assert!(output("nft list tables").contains("knarr"));
+            machine.knarr("kube-proxy --cleanup").success();
+            assert!(!output("nft list tables").contains("knarr"));
+        }
+    }
 }
 
 #[test]

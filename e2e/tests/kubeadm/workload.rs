@@ -51,7 +51,9 @@ impl<'a> Workload<'a> {
         let fields = ["containerID", "restartCount"];
         let paths = fields.map(|field| format!(".status.containerStatuses[*].{field}"));
         let paths = paths.iter().map(String::as_str).chain([".status.podIP"]);
-        paths.flat_map(|path| self.of_pods(path)).collect()
+        let mut values: Vec<_> = paths.flat_map(|path| self.of_pods(path)).collect();
+        values.sort();
+        values
     }
 
     fn of_pods(&self, path: &str) -> Vec<String> {
@@ -73,6 +75,27 @@ impl<'a> Workload<'a> {
             machine.kubectl(&format!("annotate pods -l app={name} --overwrite n={value}{change}"));
             cat("/config/value") == value
         });
+    }
+
+    /// Has a container end, and checks its successor's volumes and resolver.
+    pub(super) fn check_restart(&self) {
+        let (machine, pod) = (self.machine, &self.of_pods(".metadata.name")[0]);
+        let exec =
+            |command: &str| machine.try_kubectl(&format!("exec {pod} -c shell -- {command}"));
+        let resolver = || {
+            let mut lines: Vec<_> =
+                exec("cat /etc/resolv.conf").out.lines().map(String::from).collect();
+            lines.sort();
+            lines
+        };
+        let before = resolver();
+        assert!(before.contains(&"nameserver 10.96.0.10".to_owned()), "{before:?}");
+        exec("killall sleep");
+        let status = r#".status.containerStatuses[?(@.name=="shell")]"#;
+        machine.wait(&format!("pod/{pod}"), &format!("jsonpath={{{status}.restartCount}}=1"));
+        machine.wait(&format!("pod/{pod}"), "condition=Ready");
+        assert_eq!(exec("cat /disk/file /memory/file").success(), "disk\nmemory\n");
+        assert_eq!(resolver(), before);
     }
 
     pub(super) fn poll(&self) -> Client {

@@ -35,7 +35,7 @@ spec:
       - name: shell
         image: busybox:1
         imagePullPolicy: Never
-        command: [sh, -c, echo started; exec sleep 10000]
+        command: [sh, -c, echo started; sleep 10000; exit 1]
         resources: {requests: {cpu: 10m}, limits: {memory: 64Mi}}
         volumeMounts:
         - {name: config, mountPath: /config}

@@ -45,6 +45,8 @@ pub struct RemoteConfig {
     pub image_endpoint: Option<String>,
     /// Pods' directories, by uid (`/var/lib/kubelet/pods`).
     pub pods_dir: PathBuf,
+    /// The cgroup of all Pods.
+    pub cgroup_root: String,
     /// Creates the Pods' cgroups.
     pub cgroups: Arc<dyn CgroupManager>,
 }
@@ -122,9 +124,9 @@ impl RemoteRuntime {
         let (runtime, images) = (connect(&config.runtime_endpoint)?, connect(images)?);
         let runtime = RuntimeServiceClient::new(runtime).max_decoding_message_size(MAX_MESSAGE);
         let images = ImageServiceClient::new(images).max_decoding_message_size(MAX_MESSAGE);
-        let (cgroups, pods_dir) = (config.cgroups, config.pods_dir);
+        let RemoteConfig { cgroups, cgroup_root, pods_dir, .. } = config;
         let (limits, users) = Default::default();
-        let host = Arc::new(Host { cgroups, pods_dir, limits, users });
+        let host = Arc::new(Host { cgroups, cgroup_root, pods_dir, limits, users });
         let remote = Self { runtime, images, host };
         remote.check_cgroup_driver().await?;
         Ok(remote)
@@ -198,7 +200,10 @@ impl RemoteRuntime {
     /// The control group of a sandbox's Pod.
     async fn cgroup_parent(&self, id: &str) -> Result<String, CriError> {
         let mut status = self.pod_sandbox_status(id).await?;
-        Ok(status.annotations.remove(CGROUP_PARENT).unwrap_or_default())
+        match status.annotations.remove(CGROUP_PARENT) {
+            Some(group) => Ok(group),
+            None => Ok(self.on_host(move |host| host.find_cgroup(&status.metadata.uid)).await),
+        }
     }
 }
 
@@ -243,7 +248,9 @@ impl RuntimeService for RemoteRuntime {
         let own = config.clone();
         self.on_host(move |host| host.prepare_sandbox(&own)).await.map_err(unknown)?;
         let limits = config.linux.resources.clone();
+        let uid = config.metadata.uid.clone();
         let mut config: wire::PodSandboxConfig = config.encode();
+        config.dns_config = self.on_host(move |host| host.dns_config(&uid)).await;
         // What holds the sandbox has upstream's filter of system calls.
         let context = config.linux.as_mut().and_then(|linux| linux.security_context.as_mut());
         if let Some(own) = context {

@@ -17,6 +17,7 @@ use knarr_sync::lock;
 use rustix::fs::FileType;
 
 use crate::users::UserNamespaces;
+use crate::wire::DnsConfig;
 
 /// Manages cgroups by path, which is the same in each hierarchy.
 pub trait CgroupManager: Send + Sync {
@@ -48,6 +49,8 @@ pub trait CgroupManager: Send + Sync {
 /// The node's side of a Pod whose containers are another runtime's.
 pub(crate) struct Host {
     pub(crate) cgroups: Arc<dyn CgroupManager>,
+    /// The cgroup of all Pods.
+    pub(crate) cgroup_root: String,
     /// Pods' folders, by uid.
     pub(crate) pods_dir: PathBuf,
     /// The limits of Pods as a whole that were set since the node began, by sandbox.
@@ -58,6 +61,25 @@ pub(crate) struct Host {
 impl Host {
     pub(crate) fn limits(&self) -> MutexGuard<'_, BTreeMap<String, LinuxContainerResources>> {
         lock(&self.limits)
+    }
+
+    /// The cgroup of a Pod that upstream's kubelet started; empty if there is none.
+    pub(crate) fn find_cgroup(&self, uid: &str) -> String {
+        let classes = ["", "/burstable", "/besteffort"].into_iter().filter(|_| !uid.contains('/'));
+        let mut groups = classes.map(|class| format!("{}{class}/pod{uid}", self.cgroup_root));
+        groups.find(|group| self.cgroups.memory_usage(group).is_ok()).unwrap_or_default()
+    }
+
+    /// A Pod's `resolv.conf` for its sandbox. This kubelet mounts the file itself, but containers
+    /// that upstream's kubelet starts in the sandbox get the runtime's.
+    pub(crate) fn dns_config(&self, uid: &str) -> Option<DnsConfig> {
+        let text = fs::read_to_string(self.pods_dir.join(uid).join("resolv.conf")).ok()?;
+        let values = |keyword: &str| {
+            let lines = text.lines().filter_map(|line| line.strip_prefix(keyword));
+            lines.flat_map(str::split_whitespace).map(str::to_owned).collect()
+        };
+        let [servers, searches, options] = ["nameserver ", "search ", "options "].map(values);
+        Some(DnsConfig { servers, searches, options })
     }
 
     /// Makes what a sandbox needs.
@@ -74,6 +96,9 @@ impl Host {
         group: &str,
         limits: &LinuxContainerResources,
     ) -> io::Result<()> {
+        if group.is_empty() {
+            return Err(io::Error::other("the Pod's cgroup was not found"));
+        }
         let limit = limits.memory_limit_in_bytes;
         let usage = self.cgroups.memory_usage(group)?.usage_bytes;
         if limit > 0 && usage >= limit.unsigned_abs() {

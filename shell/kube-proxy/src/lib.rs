@@ -7,6 +7,7 @@
 mod health_server;
 mod latency;
 mod sync_loop;
+mod upstream_rules;
 
 use std::fmt;
 use std::pin::Pin;
@@ -82,9 +83,32 @@ async fn drained(drain: &mut watch::Receiver<bool>) {
 /// [`ProxyError`], only at startup.
 pub async fn run(
     config: ProxyConfig,
+    listeners: ProxyListeners,
+    informers: Informers,
+    drain: watch::Receiver<bool>,
+) -> Result<(), ProxyError> {
+    run_with(config, listeners, informers, drain, None).await
+}
+
+/// The same in the place of upstream's kube-proxy, whose rules go once these are in force.
+///
+/// # Errors
+/// As [`run`].
+pub async fn replace_upstream(
+    config: ProxyConfig,
+    listeners: ProxyListeners,
+    informers: Informers,
+    drain: watch::Receiver<bool>,
+) -> Result<(), ProxyError> {
+    run_with(config, listeners, informers, drain, Some(upstream_rules::remove)).await
+}
+
+async fn run_with(
+    config: ProxyConfig,
     ProxyListeners { healthz, metrics }: ProxyListeners,
     informers: Informers,
     mut drain: watch::Receiver<bool>,
+    mut once_loaded: Option<fn()>,
 ) -> Result<(), ProxyError> {
     let mut proxy = Proxy::open(&config).map_err(ProxyError::Netfilter)?;
     let table = proxy.watch().map_err(ProxyError::Netfilter)?;
@@ -102,6 +126,7 @@ pub async fn run(
         subscriptions.spawn(informers.subscribe(scope, send.clone()));
     }
     loop {
+        once_loaded.take_if(|_| proxy.is_loaded()).map(tokio::task::spawn_blocking);
         let again = proxy.retry_at();
         let retry = async {
             match again {

@@ -86,6 +86,11 @@ impl Proxy {
         })
     }
 
+    /// Whether the kernel has all rules.
+    pub(crate) fn is_loaded(&self) -> bool {
+        self.loaded
+    }
+
     /// Watches the table for changes by other programs.
     pub(crate) fn watch(&mut self) -> Result<TableWatch, NetfilterError> {
         self.table.watch()

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
@@ -12,6 +12,7 @@ use knarr_client::{Client, ClientError, is_transient};
 use knarr_cri::{CgroupManager, CriError, ImageService, RuntimeService};
 use knarr_informer::{Informers, Scope};
 use knarr_kubelet_core::PodEndpoints;
+use knarr_kubelet_core::cloud_provider::CloudConfig;
 use knarr_kubelet_core::config::Paths;
 use knarr_kubelet_core::cpu_manager::CpuManagerConfig;
 use knarr_kubelet_core::dns_config::ClusterDns;
@@ -24,6 +25,7 @@ use knarr_kubelet_core::node_shutdown::GracePeriod;
 use knarr_kubelet_core::services::Services;
 use knarr_kubelet_core::sysctls::Allowlist as SysctlAllowlist;
 use knarr_kubelet_core::topology_manager::TopologyManagerConfig;
+use knarr_kubelet_core::volume_plugins;
 use knarr_network_policy::SandboxEvent;
 use knarr_oci_core::cri::{ContainerState, SecurityProfile, VersionResponse};
 use knarr_scheduler_core::NodeAdmission;
@@ -47,6 +49,7 @@ use crate::pull_records::PullRecords;
 use crate::secret_configmap_manager::ObjectCache;
 use crate::serve::Server;
 use crate::single_pod_volumes::SinglePodVolumes;
+use crate::standalone::{self, StandaloneConfig};
 use crate::static_pods::{MirrorPod, StaticPods};
 use crate::stats::Usage;
 use crate::{Certificates, cpus, node_shutdown};
@@ -121,12 +124,16 @@ pub struct NodeConfig {
     pub second_address: Option<IpAddr>,
     /// Port of the node's server.
     pub port: u16,
-    /// The cluster's CA, PEM, which verifies clients of the kubelet's server.
+    /// The cluster's CA, PEM, which verifies clients of the kubelet's server; empty for none.
     pub ca: String,
     /// The node's current certificates; new connections use renewed ones.
     pub certificates: watch::Receiver<Certificates>,
     /// The public key that binds the Node to this machine, see [`knarr_api_core::node_key`].
-    pub node_key: String,
+    pub node_key: Option<String>,
+    /// Cloud provider settings.
+    pub cloud: CloudConfig,
+    /// Set if the kubelet runs in the place of upstream's.
+    pub standalone: Option<StandaloneConfig>,
     /// What the node reports as its version.
     pub version: String,
     /// Receives sandbox network events, and signals when a new Pod's containers may start.
@@ -149,6 +156,14 @@ pub struct ImageConfig {
 }
 
 impl NodeConfig {
+    /// The cgroup of all Pods.
+    pub fn cgroup_root(&self) -> String {
+        match &self.standalone {
+            Some(standalone) => format!("{}/kubepods", standalone.cgroup_root),
+            None => format!("/knarr-{}/kubepods", self.instance),
+        }
+    }
+
     /// The node's addresses, its own family's first, as texts.
     pub(crate) fn addresses(&self) -> impl Iterator<Item = String> {
         [self.address].into_iter().chain(self.second_address).map(|ip| ip.to_string())
@@ -265,6 +280,7 @@ pub(crate) struct Node {
     pub(crate) exits: watch::Sender<u64>,
     /// What is known of what Pods use.
     pub(crate) usage: Usage,
+    is_registered: watch::Sender<bool>,
 }
 
 impl Node {
@@ -311,7 +327,21 @@ impl Node {
 
     /// The control group of all Pods.
     pub(crate) fn cgroup_root(&self) -> String {
-        format!("/knarr-{}/kubepods", self.config.instance)
+        self.config.cgroup_root()
+    }
+
+    pub(crate) fn set_registered(&self) {
+        info!(node = self.config.name, "node registered");
+        self.is_registered.send_replace(true);
+    }
+
+    /// Delays a task until the Node exists.
+    fn once_registered<F: Future>(&self, task: F) -> impl Future<Output = F::Output> + use<F> {
+        let mut is_registered = self.is_registered.subscribe();
+        async move {
+            is_registered.wait_for(|it| *it).await.ok();
+            task.await
+        }
     }
 
     /// Where a Pod's things lie.
@@ -329,6 +359,10 @@ impl Node {
                 .display()
                 .to_string(),
             cgroup: self.cgroup_root(),
+            plugins: match self.config.standalone {
+                Some(_) => volume_plugins::directories(pod),
+                None => BTreeMap::new(),
+            },
         }
     }
 }
@@ -349,8 +383,8 @@ pub async fn run(
     informers: Informers,
     mut drain: watch::Receiver<bool>,
 ) -> Result<(), AgentError> {
-    let listener = TcpListener::bind((config.address, config.port)).await;
-    let listener = listener.map_err(|error| AgentError::Listen(config.port, error))?;
+    let mut tasks = JoinSet::new();
+    let listener = listen(&config, &mut tasks).await?;
     let (Cri { runtime, images }, stop_pods) = (instrumented(cri), config.stop_pods.take());
     let pull_records = pull_records(&config, &*images).await?;
     let capacity = machine::capacity(&config).map_err(AgentError::State)?;
@@ -362,6 +396,7 @@ pub async fn run(
         events: events_send,
         exits: watch::Sender::new(0),
         usage: Usage::default(),
+        is_registered: watch::Sender::default(),
         services: watch::Sender::new(Services::default()),
         endpoints: watch::Sender::new(PodEndpoints::default()),
         objects: Arc::default(),
@@ -393,12 +428,10 @@ pub async fn run(
         informers,
         config,
     });
-    let registered = knarr_client::retry(Duration::MAX, || register(node.clone()), is_transient);
     tokio::select! {
-        answer = registered => answer.map_err(AgentError::Api)?,
+        answer = start(&node, &mut tasks) => answer.map_err(AgentError::Api)?,
         _ = drain.wait_for(|drain| *drain) => return Ok(()),
     }
-    let mut tasks = JoinSet::new();
     tasks.spawn(node_status::record(node.client.clone(), events_queue));
     let (look, looks) = mpsc::channel(MAX_ITEMS);
     serve_containers(&mut tasks, &node, &look);
@@ -413,6 +446,37 @@ pub async fn run(
     Ok(())
 }
 
+/// Binds the HTTPS server's port, and serves `/healthz` if it has its own.
+async fn listen(config: &NodeConfig, tasks: &mut JoinSet<()>) -> Result<TcpListener, AgentError> {
+    let bind = |address: SocketAddr| async move {
+        TcpListener::bind(address).await.map_err(|error| AgentError::Listen(address.port(), error))
+    };
+    let Some(own) = &config.standalone else {
+        return bind((config.address, config.port).into()).await;
+    };
+    if let Some(address) = own.healthz {
+        tasks.spawn(standalone::serve_healthz(bind(address).await?));
+    }
+    // As in Go, the unspecified address is that of both families.
+    let has_ipv6 = config.address.is_ipv6() || config.second_address.is_some();
+    let is_dual = own.bind_address.is_unspecified() && has_ipv6;
+    let address = if is_dual { Ipv6Addr::UNSPECIFIED.into() } else { own.bind_address };
+    bind((address, config.port).into()).await
+}
+
+/// Registers the node. A standalone kubelet does so in the background, as its static Pods may be
+/// the control plane.
+async fn start(node: &Arc<Node>, tasks: &mut JoinSet<()>) -> Result<(), ClientError> {
+    if node.config.standalone.is_none() {
+        return knarr_client::retry(Duration::MAX, || register(node.clone()), is_transient).await;
+    }
+    if let Some(folder) = &node.config.static_pod_path {
+        static_pods::load(node, folder, String::new()).await;
+    }
+    tasks.spawn(standalone::register(node.clone()));
+    Ok(())
+}
+
 /// Watches the Pods that are bound to the node.
 fn watch_pods(
     tasks: &mut JoinSet<()>,
@@ -420,7 +484,7 @@ fn watch_pods(
 ) -> mpsc::Receiver<(knarr_api_core::Resource, knarr_reconcile_core::Change)> {
     let (send, items) = mpsc::channel(MAX_ITEMS);
     let scope = Scope::with_field(PODS, "spec.nodeName", &node.config.name);
-    tasks.spawn(node.informers.subscribe(scope, send));
+    tasks.spawn(node.once_registered(node.informers.subscribe(scope, send)));
     items
 }
 
@@ -442,15 +506,15 @@ fn serve_pods(
 fn serve_containers(tasks: &mut JoinSet<()>, node: &Arc<Node>, look: &mpsc::Sender<Look>) {
     let folder = node.config.static_pod_path.clone();
     folder.map(|folder| tasks.spawn(static_pods::run(node.clone(), folder)));
-    tasks.spawn(node_status::heartbeat(node.clone()));
+    tasks.spawn(node.once_registered(node_status::heartbeat(node.clone())));
     tasks.spawn(crate::resume::follow(look.clone()));
     tasks.spawn(service_links::follow(node.clone()));
     tasks.spawn(image_archives::run(node.clone()));
     tasks.spawn(image_gc::collect(node.clone()));
     tasks.spawn(crate::log_rotation::run(node.clone()));
     tasks.spawn(cpus::reconcile(node.clone()));
-    tasks.spawn(csi::serve(node.clone()));
-    tasks.spawn(dra::wipe_resource_slices(node.clone()));
+    tasks.spawn(node.once_registered(csi::serve(node.clone())));
+    tasks.spawn(node.once_registered(dra::wipe_resource_slices(node.clone())));
     tasks.spawn(dra_health::follow(node.clone(), look.clone()));
     tasks.spawn(devices::serve(node.clone(), look.clone()));
     tasks.spawn(follow_events(node.clone(), look.clone()));
@@ -462,7 +526,7 @@ async fn register(node: Arc<Node>) -> Result<(), ClientError> {
         // Which mirror Pods are out of date has to be known before the first is seen.
         static_pods::read_files(&node, folder).await?;
     }
-    info!(node = node.config.name, "node registered");
+    node.set_registered();
     Ok(())
 }
 

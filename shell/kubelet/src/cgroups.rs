@@ -60,8 +60,10 @@ async fn update(
     pods: &[Arc<Pod>],
     applied: &mut BTreeMap<String, LinuxContainerResources>,
 ) {
+    // The parent of a standalone kubelet's `kubepods` is the administrator's.
+    let foreign = node.config.standalone.as_ref().map(|own| &own.cgroup_root);
     for (group, limits) in wanted(node, pods.iter().map(|pod| &**pod)) {
-        if applied.get(&group) == Some(&limits) {
+        if applied.get(&group) == Some(&limits) || foreign == Some(&group) {
             continue;
         }
         let (cgroups, own) = (node.cgroups.clone(), (group.clone(), limits.clone()));

@@ -43,13 +43,13 @@ impl DiskUsage {
             return;
         }
         let paths = node.paths(pod);
-        let volumes = Path::new(&paths.pod).join("volumes");
         let spec = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         // What is in memory is bounded by the kernel.
         let on_disk = spec.filter(|v| {
             v.empty_dir.as_ref().is_some_and(|dir| dir.medium.as_deref() != Some("Memory"))
         });
-        let volumes: Vec<_> = on_disk.map(|v| (v.name.clone(), volumes.join(&v.name))).collect();
+        let volumes: Vec<_> =
+            on_disk.map(|v| (v.name.clone(), crate::files::volume_dir(&paths, &v.name))).collect();
         match usage(node, &paths, volumes, runs).await {
             Ok(usage) => {
                 self.eviction = exceeded(pod, &usage).map(|message| Eviction {

@@ -6,8 +6,8 @@ use knarr_kubelet_core::config;
 use knarr_kubelet_core::dns_config::{self, NodeResolvers};
 use knarr_typed_core::Pod;
 
-use crate::agent::NodeConfig;
-use crate::files::Names;
+use crate::agent::{Node, NodeConfig};
+use crate::files::{self, Names};
 
 /// The servers that systemd-resolved itself asks.
 const RESOLVED_UPLINK: &str = "/run/systemd/resolve/resolv.conf";
@@ -21,4 +21,19 @@ pub(crate) fn of(node: &NodeConfig, pod: &Pod, addresses: &[String]) -> Names {
         hosts: dns_config::hosts(pod, addresses, &node.cluster_dns, &read(Path::new("/etc/hosts"))),
         resolv_conf: dns_config::resolv_conf(pod, &node.cluster_dns, resolvers),
     }
+}
+
+/// Writes the files unless they exist: a sandbox that upstream's kubelet started has none.
+pub(crate) fn ensure(node: &Node, pod: &Pod, addresses: &[String]) -> std::io::Result<()> {
+    let paths = node.paths(pod);
+    if files::shared(&paths).iter().all(|(_, file)| Path::new(file).exists()) {
+        return Ok(());
+    }
+    files::write_names(&paths, &of(&node.config, pod, addresses))
+}
+
+/// Writes `resolv.conf` before the sandbox starts, which an external runtime is configured with.
+pub(crate) fn write_resolv_conf(node: &Node, pod: &Pod) -> std::io::Result<()> {
+    let file = Path::new(&node.paths(pod).pod).join("resolv.conf");
+    std::fs::write(file, of(&node.config, pod, &[]).resolv_conf)
 }

@@ -27,8 +27,9 @@ pub(crate) fn dir(path: &Path, mode: u32) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(mode).create(path)
 }
 
-fn volume_dir(paths: &Paths, name: &str) -> PathBuf {
-    Path::new(&paths.pod).join("volumes").join(name)
+pub(crate) fn volume_dir(paths: &Paths, name: &str) -> PathBuf {
+    let plugin = paths.plugins.get(name).copied().unwrap_or_default();
+    Path::new(&paths.pod).join("volumes").join(plugin).join(name)
 }
 
 fn failed(name: &str) -> impl Fn(String) -> String {
@@ -329,7 +330,7 @@ pub(crate) fn orphan_paths(config: &NodeConfig, uid: &str) -> Paths {
     Paths {
         pod: config.pods_dir.join("pods").join(uid).display().to_string(),
         logs: logs.map_or(nowhere, |logs| logs.path()).display().to_string(),
-        cgroup: String::new(),
+        ..Paths::default()
     }
 }
 
@@ -408,7 +409,7 @@ mod tests {
         let paths = Paths {
             pod: format!("{}/pod", dir.path().display()),
             logs: format!("{}/logs", dir.path().display()),
-            cgroup: String::new(),
+            ..Paths::default()
         };
         let volume = dir.path().join("volume");
         let group = fs::metadata(dir.path()).expect("there").gid();
@@ -430,7 +431,7 @@ mod tests {
     fn all_that_containers_may_write_is_measured() {
         let dir = tempfile::tempdir().expect("a folder");
         let pod = dir.path().display().to_string();
-        let paths = Paths { logs: format!("{pod}/logs"), cgroup: String::new(), pod };
+        let paths = Paths { logs: format!("{pod}/logs"), pod, ..Paths::default() };
         let size =
             || writable(&paths).iter().map(|path| disk_usage(path).expect("measured").bytes).sum();
         let names =

@@ -1,6 +1,7 @@
 //! Kubelet TLS bootstrap and certificate renewal, by bootstrap token and CertificateSigningRequest.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use base64::Engine;
@@ -19,6 +20,8 @@ const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 const SERVING_SIGNER: &str = "kubernetes.io/kubelet-serving";
 /// Somebody has to approve; in a cluster of ours a controller does, at once.
 const PATIENCE: Duration = Duration::from_secs(120);
+/// How long upstream's kubelet waits for a request that a person may have to approve.
+const APPROVAL: Duration = Duration::from_mins(15);
 
 /// Why a node could not obtain certificates.
 #[derive(Debug)]
@@ -73,18 +76,44 @@ pub async fn renew(current: &Kubeconfig, name: &str) -> Result<Certificates, Joi
     request_both(current, name, knarr_pki::new_key().map_err(JoinError::Pki)?).await
 }
 
+/// Gets a client certificate for a new key.
+///
+/// # Errors
+/// [`JoinError`].
+pub async fn request_client_certificate(client: &Client, name: &str) -> Result<Signed, JoinError> {
+    let key = knarr_pki::new_key().map_err(JoinError::Pki)?;
+    signed(client, &node_identity(name), key, CLIENT_SIGNER, "client auth", APPROVAL).await
+}
+
+/// Gets a serving certificate for the node's name and addresses.
+///
+/// # Errors
+/// [`JoinError`].
+pub async fn request_serving_certificate(
+    client: &Client,
+    name: &str,
+    addresses: &[IpAddr],
+) -> Result<Signed, JoinError> {
+    let (dns, addresses) = (vec![name.to_owned()], addresses.to_vec());
+    let identity = Identity { dns, addresses, ..node_identity(name) };
+    let key = knarr_pki::new_key().map_err(JoinError::Pki)?;
+    signed(client, &identity, key, SERVING_SIGNER, "server auth", APPROVAL).await
+}
+
+fn node_identity(name: &str) -> Identity {
+    let groups = vec!["system:nodes".to_owned()];
+    Identity { name: format!("system:node:{name}"), groups, ..Identity::default() }
+}
+
 async fn request_both(
     config: &Kubeconfig,
     name: &str,
     client_key: String,
 ) -> Result<Certificates, JoinError> {
-    let identity = Identity {
-        name: format!("system:node:{name}"),
-        groups: vec!["system:nodes".to_owned()],
-        ..Identity::default()
-    };
+    let identity = node_identity(name);
     let first = Client::connect(config).map_err(JoinError::Pki)?.named("kubelet");
-    let client = signed(&first, &identity, client_key, CLIENT_SIGNER, "client auth").await?;
+    let client =
+        signed(&first, &identity, client_key, CLIENT_SIGNER, "client auth", PATIENCE).await?;
     info!(node = name, "obtained the node's client certificate");
     let config = config.with_client(client.clone());
     let own = first.with_credentials(&config).map_err(JoinError::Pki)?;
@@ -94,7 +123,7 @@ async fn request_both(
         Err(_) => Identity { dns: vec![node_server_name(name)], ..identity },
     };
     let key = knarr_pki::new_key().map_err(JoinError::Pki)?;
-    let serving = signed(&own, &identity, key, SERVING_SIGNER, "server auth").await?;
+    let serving = signed(&own, &identity, key, SERVING_SIGNER, "server auth", PATIENCE).await?;
     Ok(Certificates { client, serving })
 }
 
@@ -126,6 +155,7 @@ async fn signed(
     key: String,
     signer: &str,
     usage: &str,
+    timeout: Duration,
 ) -> Result<Signed, JoinError> {
     let request = knarr_pki::request_for_key(identity, &key).map_err(JoinError::Pki)?;
     let name = format!("node-csr-{:x}", now().as_nanosecond());
@@ -136,7 +166,7 @@ async fn signed(
             "usages": ["digital signature", usage]},
     });
     client.create(REQUESTS, "", &object).await.map_err(JoinError::Api)?;
-    let waited = tokio::time::timeout(PATIENCE, certificate(client, &name)).await;
+    let waited = tokio::time::timeout(timeout, certificate(client, &name)).await;
     let certificate = waited.map_err(|_| {
         JoinError::NotSigned(format!(
             "timed out waiting for certificate request {name} to be signed"

@@ -51,6 +51,7 @@ mod secret_configmap_manager;
 mod serve;
 mod service_links;
 mod single_pod_volumes;
+mod standalone;
 mod static_pods;
 mod stats;
 mod streams;
@@ -61,7 +62,10 @@ pub use agent::{AgentError, Cri, ImageConfig, NodeConfig, run};
 pub use credential_providers::CredentialProviderConfig;
 pub use docker_config::node_credentials;
 pub use image_peers::ImagePeers;
-pub use join::{Certificates, JoinError, join, renew};
+pub use join::{
+    Certificates, JoinError, join, renew, request_client_certificate, request_serving_certificate,
+};
+pub use knarr_kubelet_core::cloud_provider::CloudConfig;
 pub use knarr_kubelet_core::cpu_manager::CpuManagerConfig;
 pub use knarr_kubelet_core::eviction::Config as EvictionConfig;
 pub use knarr_kubelet_core::image_gc::Policy as ImageGcPolicy;
@@ -71,6 +75,7 @@ pub use knarr_kubelet_core::node_resources::Reservations;
 pub use knarr_kubelet_core::node_shutdown::{GracePeriod, grace_periods};
 pub use knarr_kubelet_core::sysctls::Allowlist as SysctlAllowlist;
 pub use knarr_kubelet_core::topology_manager::TopologyManagerConfig;
+pub use standalone::StandaloneConfig;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -11,6 +11,7 @@ use knarr_client::{Client, ClientError, PatchType};
 use knarr_cri::CriError;
 use knarr_informer::Scope;
 use knarr_kubelet_core::PodEvent;
+use knarr_kubelet_core::cloud_provider::PROVIDED_NODE_IP;
 use knarr_kubelet_core::eviction::node_conditions;
 use knarr_kubelet_core::image_gc::reported;
 use knarr_kubelet_core::node_resources::{PIDS, ResourceList};
@@ -120,15 +121,11 @@ fn features(runtime: &StatusResponse) -> [(&'static str, Value); 2] {
 fn status(node: &Node, trouble: Option<&str>) -> Value {
     let (config, runtime) = (&node.config, &node.runtime_version);
     let runtime = format!("{}://{}", runtime.runtime_name, runtime.runtime_version);
-    let internal = config.addresses().map(|ip| json!({"type": "InternalIP", "address": ip}));
-    let mut addresses: Vec<Value> = internal.collect();
-    addresses.push(json!({"type": "Hostname", "address": config.name}));
     let devices = node.devices.counts.borrow();
     json!({
         "capacity": resources(&node.capacity, &devices.capacity),
         "allocatable": resources(&node.allocatable, &devices.allocatable),
         "conditions": conditions(node, trouble),
-        "addresses": addresses,
         "daemonEndpoints": {"kubeletEndpoint": {"Port": config.port}},
         "declaredFeatures": ["RestartAllContainersOnContainerExits"],
         "nodeInfo": {
@@ -159,18 +156,17 @@ pub(crate) async fn register(node: &Arc<Node>) -> Result<(), ClientError> {
     for (key, value) in &node.config.labels {
         labels[key] = value.as_str().into();
     }
-    let mut spec = json!({});
-    if !node.config.taints.is_empty() {
-        spec["taints"] = node.config.taints.clone().into();
-    }
-    let key = &node.config.node_key;
-    let annotations = json!({node_key::ANNOTATION: key});
+    let spec = node.config.cloud.node_spec(&node.config.taints);
+    let key = node.config.node_key.as_deref();
+    let annotations = key.map(|key| json!({node_key::ANNOTATION: key}));
     let object = json!({"apiVersion": "v1", "kind": "Node",
         "metadata": {"name": name, "labels": labels, "annotations": annotations}, "spec": spec});
     match node.client.create(NODES, "", &object).await {
         Ok(_) => {}
         Err(error) if error.is(Reason::AlreadyExists) => {
-            claim_name(&node.client, name, key).await?
+            if let Some(key) = key {
+                claim_name(&node.client, name, key).await?;
+            }
         }
         Err(error) => return Err(error),
     }
@@ -201,10 +197,13 @@ async fn update_node_status(node: &Arc<Node>) -> Result<Value, ClientError> {
             None => transition_event(node, condition),
         }
     }
-    let annotations = local_volumes::annotations(&node.config);
+    let config = &node.config;
+    let mut annotations = local_volumes::annotations(config);
+    annotations[PROVIDED_NODE_IP] = config.cloud.provided_node_ip().into();
     // Conditions merge by type, so that those of other components stay; addresses are replaced.
-    if let Some(addresses) = status["addresses"].as_array_mut() {
+    if let Some(mut addresses) = config.cloud.addresses(&live, &config.name, config.addresses()) {
         addresses.push(json!({"$patch": "replace"}));
+        status["addresses"] = addresses.into();
     }
     let patch = json!({"metadata": {"annotations": annotations}, "status": status});
     node.client.patch(NODES, &own_key(node), "status", PatchType::Strategic, &patch).await

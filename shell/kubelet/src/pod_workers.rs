@@ -215,9 +215,13 @@ impl PodWorkers {
         mut requests: mpsc::Receiver<PodsRequest>,
     ) {
         let mut static_pods = self.node.static_pods.subscribe();
+        self.start_static_pods().await;
         loop {
             tokio::select! {
-                Ok(()) = static_pods.changed() => self.end_static_pods(),
+                Ok(()) = static_pods.changed() => {
+                    self.end_static_pods();
+                    self.start_static_pods().await;
+                }
                 item = pods.recv() => match item {
                     Some((_, change)) => {
                         self.handle_change(change).await;
@@ -243,6 +247,7 @@ impl PodWorkers {
                 Some(Ok(uid)) = self.tasks.join_next(), if !self.tasks.is_empty() => {
                     let ended = self.running.remove(&uid);
                     self.begin_again(ended).await;
+                    self.start_static_pods().await;
                 }
             }
         }
@@ -347,6 +352,28 @@ impl PodWorkers {
         }
         self.node.mirrors().insert(uid, shown);
         pod
+    }
+
+    /// Starts a standalone kubelet's static Pods, each once its predecessor of that name has ended.
+    async fn start_static_pods(&mut self) {
+        if self.node.config.standalone.is_none() {
+            return;
+        }
+        let wanted = self.node.static_pods.borrow().clone();
+        for (uid, mirror) in wanted {
+            if self.running.contains_key(&uid) {
+                continue;
+            }
+            match crate::standalone::local_pod(&mirror) {
+                Ok(pod) if self.running.values().any(|own| key(&own.latest) == key(&pod)) => {}
+                Ok(pod) => {
+                    let rejection = self.admit(&pod, &accounted(&pod)).await;
+                    self.update(pod, rejection);
+                    self.node.pods_changed.notify_one();
+                }
+                Err(why) => warn!(pod = %mirror["metadata"]["name"], why, "invalid static Pod"),
+            }
+        }
     }
 
     /// Ends Pods whose files are gone.
@@ -625,6 +652,8 @@ pub(crate) async fn delete_pod(node: &Node, pod: &Pod) -> Result<(), ClientError
         Err(ClientError::Refused(status)) if !matches!(status.code, 401 | 429 | 500..) => {
             debug!(pod = %key, error = status.message, "the Pod is already deleted");
         }
+        // Its successor may be the API server. The mirror Pod is removed as an orphan later.
+        Err(_) if is_static(pod) && node.config.standalone.is_some() => {}
         Err(error) => return Err(error),
     }
     Ok(())

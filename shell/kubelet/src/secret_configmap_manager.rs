@@ -272,6 +272,10 @@ impl PodVolumes {
             claims.end().await;
         }
         let_go(node, Path::new(&node.paths(pod).pod)).await?;
+        // It has no attached volumes, and must be able to end without an API server.
+        if knarr_kubelet_core::static_pods::is_static(pod) {
+            return Ok(());
+        }
         csi::release(node, pod.metadata.uid.as_deref().unwrap_or_default()).await
     }
 

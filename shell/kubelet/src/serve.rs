@@ -16,6 +16,7 @@ use knarr_http::{Authorizer, Refusal};
 use knarr_kubelet_core::logs::{Run, log_of};
 use knarr_kubelet_core::stats::{self, NodeStats};
 use knarr_metrics::{CONTENT_TYPE as TEXT, health_checked, slis_page};
+use knarr_pki::Clients;
 use knarr_typed_core::{Pod, Typed};
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
@@ -35,7 +36,7 @@ use crate::{PODS, csi, image_peers, metrics, now, streams, system_logs};
 const API_SERVER: &str = "kube-apiserver-kubelet-client";
 const ADMINISTRATORS: &str = "system:masters";
 /// After a connection could not be accepted.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+pub(crate) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 const HANDSHAKE: Duration = Duration::from_secs(10);
 
 /// What goes out.
@@ -101,7 +102,8 @@ fn tls_acceptor(
     ca: &str,
 ) -> Result<TlsAcceptor, knarr_pki::PkiError> {
     let serving = certificates.borrow_and_update().serving.clone();
-    knarr_pki::server_config(&serving, knarr_pki::Clients::MayShow(ca)).map(TlsAcceptor::from)
+    let clients = if ca.is_empty() { Clients::Anyone } else { Clients::MayShow(ca) };
+    knarr_pki::server_config(&serving, clients).map(TlsAcceptor::from)
 }
 
 async fn connection(server: Server, stream: TcpStream, acceptor: TlsAcceptor) {

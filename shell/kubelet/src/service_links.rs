@@ -38,6 +38,12 @@ pub(crate) async fn follow(node: Arc<Node>) {
             }
         }
     };
+    // Upstream's Node authorizer does not let a kubelet read EndpointSlices.
+    let slices = async {
+        if node.config.standalone.is_none() {
+            slices.await;
+        }
+    };
     tokio::join!(services, slices, taking);
 }
 
@@ -80,6 +86,10 @@ pub(crate) async fn variables(
     pod: &Pod,
 ) -> Result<BTreeMap<String, String>, &'static str> {
     let mut services = node.services.subscribe();
+    // A static Pod may be the API server.
+    if knarr_kubelet_core::static_pods::is_static(pod) && node.config.standalone.is_some() {
+        return Ok(services.borrow().variables(pod));
+    }
     let known = tokio::time::timeout(PATIENCE, services.wait_for(Services::is_synced)).await;
     known.ok().and_then(Result::ok).map(|services| services.variables(pod)).ok_or(UNREAD)
 }

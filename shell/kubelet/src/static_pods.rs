@@ -1,5 +1,5 @@
 //! Static Pods: reads their manifests and creates a mirror Pod for each. The kubelet runs the Pod
-//! that the API server returns.
+//! that the API server returns; a standalone kubelet does not wait for it.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -89,8 +89,17 @@ async fn show_all(node: &Node, pods: &StaticPods) {
 
 /// Reads the files, and tells which Pods they have.
 pub(crate) async fn read_files(node: &Arc<Node>, folder: &Path) -> Result<StaticPods, ClientError> {
+    if node.config.standalone.is_some() {
+        // A changed manifest may be what repairs the API server.
+        load(node, folder, String::new()).await;
+    }
     let live = node.client.get(NODES, &own_key(node)).await?;
     let uid = live["metadata"]["uid"].as_str().unwrap_or_default().to_owned();
+    Ok(load(node, folder, uid).await)
+}
+
+/// The same for the Node of this `uid`, which only mirror Pods need.
+pub(crate) async fn load(node: &Node, folder: &Path, uid: String) -> StaticPods {
     let (folder, name) = (folder.to_owned(), node.config.name.clone());
     let cache = node.config.state_dir.join("node/static-pods.json");
     let found = blocking(move || read(&folder, &cache, Owner { name: &name, uid: &uid })).await;
@@ -100,7 +109,7 @@ pub(crate) async fn read_files(node: &Arc<Node>, folder: &Path) -> Result<Static
         old.clone_from(&found);
         is_news
     });
-    Ok(found)
+    found
 }
 
 /// The Pods of a directory's manifests. A manifest that cannot be read keeps its last valid Pod,

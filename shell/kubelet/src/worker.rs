@@ -41,7 +41,7 @@ use crate::pod_workers::{AdmittedPod, delete_pod, has_ended};
 use crate::pulls::{Pulls, may_use};
 use crate::runtime_class::runtime_handler;
 use crate::secret_configmap_manager::PodVolumes;
-use crate::{PODS, files, networks, node_status, now, prober, service_links};
+use crate::{PODS, etc_files, files, networks, node_status, now, prober, service_links};
 
 /// A step that failed: the container's waiting reason, and what went wrong.
 pub(crate) struct StepError {
@@ -631,12 +631,13 @@ impl Worker {
         let networks = networks::of(&self.node, pod).await;
         wanted.networks = networks.map_err(|error| failed(&error))?;
         let handler = runtime_handler(&self.node, pod).await.map_err(|error| failed(&error))?;
+        etc_files::write_resolv_conf(&self.node, pod).map_err(|error| failed(&error))?;
         let made = runtime.run_pod_sandbox(&wanted, &handler).await;
         let id = made.map_err(|error| failed(&error))?;
         let status = runtime.pod_sandbox_status(&id).await.map_err(|error| failed(&error))?;
         let addresses = pod_status::addresses(&status);
         self.isolate(pod, &addresses).await.map_err(|error| failed(&error))?;
-        let names = crate::etc_files::of(&self.node.config, pod, &addresses);
+        let names = etc_files::of(&self.node.config, pod, &addresses);
         let written = files::write_names(&self.node.paths(pod), &names);
         written.map_err(|error| failed(&error))
     }
@@ -763,6 +764,7 @@ impl Worker {
         let failed = step("CreateContainerConfigError");
         let own = &self.node.config;
         let envs = env::environment(pod, container, self.volumes.sources(), downward);
+        etc_files::ensure(&self.node, pod, &downward.addresses).map_err(|error| failed(&error))?;
         let mut shared = files::shared(&self.node.paths(pod));
         shared.extend(options.files);
         let options = RunContainerOptions {

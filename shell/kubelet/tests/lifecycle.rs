@@ -114,7 +114,9 @@ impl World {
             port: 0,
             ca: authority.certificate().to_owned(),
             certificates: certificates(&authority),
-            node_key: "key".to_owned(),
+            node_key: Some("key".to_owned()),
+            cloud: Default::default(),
+            standalone: None,
             version: "v1".to_owned(),
         };
         std::fs::create_dir(&config.pods_dir).unwrap();

@@ -24,6 +24,9 @@ pub(super) fn check(parent: &str, key: &Node, value: &Node, out: &mut Converted)
             .refuse(|| Error::unknown_key(key.position(), name, siblings().chain(with_flags)));
     }
     let path = format!("{parent}{name}");
+    if let Some(field) = out.more_fields.iter().find(|field| field.0 == path) {
+        return out.add(field, key, value);
+    }
     let why = match (rows().find(|row| row.0 == path), value.entries()) {
         (None, Some(entries)) => {
             return entries.for_each(|(key, value)| check(&format!("{path}."), key, value, out));

@@ -93,7 +93,7 @@ impl Files {
     }
 
     fn add_kubelet_configuration(&mut self, file: &Path, root: &Node) -> Vec<Error> {
-        let kubelet_config::Converted { flags, errors, unused } = kubelet_config::convert(root);
+        let kubelet_config::Converted { flags, errors, unused, .. } = kubelet_config::convert(root);
         for (name, at, values) in flags {
             self.set(name, values.into_iter().map(Scalar::from).collect(), file, at);
         }

@@ -31,7 +31,7 @@ impl Runtime {
     }
 
     pub(super) fn run_sandbox(&mut self, pod: &Pod, attempt: u32) {
-        let paths = Paths { pod: String::new(), logs: String::new(), cgroup: String::new() };
+        let paths = Paths::default();
         self.observed.sandboxes.reserve_exact(1);
         self.observed.sandboxes.push(PodSandboxStatus {
             id: id(pod, "", attempt),

@@ -1,0 +1,207 @@
+//! TLS bootstrap and certificate rotation of `knarr kubelet`, in upstream's files: either kubelet
+//! continues with what the other has stored.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use knarr_client::Client;
+use knarr_clock::now;
+use knarr_kubeconfig::Kubeconfig;
+use knarr_kubelet::{Certificates, request_client_certificate, request_serving_certificate};
+use knarr_pki::{Clients, Identity, Signed, Validity};
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tracing::{info, warn};
+
+use crate::base::fatal::Fatal;
+use crate::config::kubelet_standalone::CredentialSettings;
+
+/// The interval of expiry checks, and the pause after a failed request.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const CLIENT: &str = "kubelet-client";
+const SERVER: &str = "kubelet-server";
+
+/// A kubelet's client and certificates.
+pub(super) struct Credentials {
+    settings: CredentialSettings,
+    name: String,
+    config: Kubeconfig,
+    client: Client,
+    current: watch::Sender<Certificates>,
+}
+
+impl Credentials {
+    /// Needs an API server only for TLS bootstrap.
+    pub(super) async fn load(settings: CredentialSettings, name: &str) -> Result<Self, Fatal> {
+        let config = client_config(&settings, name).await?;
+        let client = Client::connect(&config)?.named("kubelet");
+        let none = Signed { certificate: String::new(), key: String::new() };
+        let current = watch::Sender::new(Certificates {
+            client: config.client.clone().unwrap_or(none),
+            serving: serving_certificate(&settings, name)?,
+        });
+        Ok(Self { settings, name: name.to_owned(), config, client, current })
+    }
+
+    pub(super) fn server(&self) -> &str {
+        &self.config.server
+    }
+
+    pub(super) fn client(&self) -> Client {
+        self.client.clone()
+    }
+
+    pub(super) fn certificates(&self) -> watch::Receiver<Certificates> {
+        self.current.subscribe()
+    }
+
+    /// Empty without `--client-ca-file`.
+    pub(super) fn client_ca(&self) -> Result<String, Fatal> {
+        let Some(file) = &self.settings.client_ca_file else { return Ok(String::new()) };
+        let ca = read(file)?;
+        knarr_pki::server_config(&self.current.borrow().serving, Clients::MayShow(&ca))
+            .map_err(|error| Fatal(format!("invalid CA in {}: {error}", file.display())))?;
+        Ok(ca)
+    }
+
+    /// Renews both certificates independently: a serving certificate may wait long for approval.
+    pub(super) async fn rotate(self, addresses: Vec<IpAddr>) {
+        let client = repeat(CLIENT, || self.renew_client());
+        tokio::join!(client, repeat(SERVER, || self.renew_serving(&addresses)));
+    }
+
+    async fn renew_client(&self) -> Result<(), Fatal> {
+        if !self.settings.rotates_client || !is_due(&self.current.borrow().client) {
+            return Ok(());
+        }
+        let renewed = request_client_certificate(&self.client, &self.name).await?;
+        store(&self.settings.cert_dir, CLIENT, &renewed)?;
+        self.client.set_credentials(&self.config.with_client(renewed.clone()))?;
+        self.current.send_modify(|current| current.client = renewed);
+        Ok(())
+    }
+
+    async fn renew_serving(&self, addresses: &[IpAddr]) -> Result<(), Fatal> {
+        let dir = &self.settings.cert_dir;
+        if !self.settings.rotates_serving || stored(dir, SERVER).is_some_and(|it| !is_due(&it)) {
+            return Ok(());
+        }
+        let renewed = request_serving_certificate(&self.client, &self.name, addresses).await?;
+        store(dir, SERVER, &renewed)?;
+        self.current.send_modify(|current| current.serving = renewed);
+        Ok(())
+    }
+}
+
+async fn repeat<F: Future<Output = Result<(), Fatal>>>(certificate: &str, renew: impl Fn() -> F) {
+    loop {
+        if let Err(error) = renew().await {
+            warn!(certificate, %error, "failed to renew a certificate; will retry");
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// The kubeconfig with the newest valid certificate, after TLS bootstrap if there is none.
+async fn client_config(settings: &CredentialSettings, name: &str) -> Result<Kubeconfig, Fatal> {
+    let CredentialSettings { kubeconfig, cert_dir, .. } = settings;
+    let rotated = stored(cert_dir, CLIENT).filter(|_| settings.rotates_client);
+    let why = match (Kubeconfig::read(kubeconfig), rotated) {
+        (Ok(config), Some(rotated)) => return Ok(config.with_client(rotated)),
+        (Ok(config), None) if config.client.as_ref().is_none_or(is_valid) => {
+            // kubeadm points kubelet.conf to the stored certificate once it exists.
+            if let Some(own) = config.client.as_ref().filter(|_| settings.rotates_client) {
+                store(cert_dir, CLIENT, own)?;
+            }
+            return Ok(config);
+        }
+        (Ok(_), None) => format!("the certificate in {} has expired", kubeconfig.display()),
+        (Err(error), _) => error.to_string(),
+    };
+    let Some(file) = &settings.bootstrap_kubeconfig else { return Err(Fatal(why)) };
+    let bootstrap = Kubeconfig::read(file)
+        .map_err(|error| Fatal(format!("{why}; TLS bootstrap failed too: {error}")))?;
+    let client = Client::connect(&bootstrap)?.named("kubelet");
+    let signed = loop {
+        match request_client_certificate(&client, name).await {
+            Ok(signed) => break signed,
+            Err(error) => warn!(%error, "TLS bootstrap failed; will retry"),
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    };
+    store(cert_dir, CLIENT, &signed)?;
+    let mut tree: Value = serde_json::from_str(&bootstrap.render("default"))?;
+    let pair = current(cert_dir, CLIENT);
+    tree["users"][0]["user"] = json!({"client-certificate": pair, "client-key": pair});
+    knarr_pki::write_private(kubeconfig, format!("{tree:#}\n").as_bytes())?;
+    Ok(bootstrap.with_client(signed))
+}
+
+/// The given certificate, the one that the cluster signed, or a self-signed one.
+fn serving_certificate(settings: &CredentialSettings, name: &str) -> Result<Signed, Fatal> {
+    let dir = &settings.cert_dir;
+    if let Some(signed) = stored(dir, SERVER).filter(|_| settings.rotates_serving) {
+        return Ok(signed);
+    }
+    let own = (dir.join("kubelet.crt"), dir.join("kubelet.key"));
+    let (certificate, key) = settings.serving_files.as_ref().unwrap_or(&own);
+    if settings.serving_files.is_none() && !certificate.exists() {
+        let names = Identity { name: name.into(), dns: vec![name.into()], ..Identity::default() };
+        let signed = knarr_pki::self_signed(&names)?;
+        knarr_pki::write_private(key, signed.key.as_bytes())?;
+        knarr_pki::write_public(certificate, signed.certificate.as_bytes())?;
+    }
+    let signed = Signed { certificate: read(certificate)?, key: read(key)? };
+    knarr_pki::server_config(&signed, Clients::Anyone).map_err(|error| {
+        Fatal(format!("invalid serving certificate {}: {error}", certificate.display()))
+    })?;
+    Ok(signed)
+}
+
+fn read(file: &Path) -> Result<String, Fatal> {
+    fs::read_to_string(file)
+        .map_err(|error| Fatal(format!("failed to read {}: {error}", file.display())))
+}
+
+fn current(dir: &Path, prefix: &str) -> PathBuf {
+    dir.join(format!("{prefix}-current.pem"))
+}
+
+/// The current pair, if it is valid. One file holds the certificate and the key.
+fn stored(dir: &Path, prefix: &str) -> Option<Signed> {
+    let text = fs::read_to_string(current(dir, prefix)).ok()?;
+    let key_at = text[..text.find("PRIVATE KEY-----")?].rfind("-----BEGIN")?;
+    let (certificate, key) = text.split_at(key_at);
+    Some(Signed { certificate: certificate.into(), key: key.into() }).filter(is_valid)
+}
+
+/// Writes a dated file, and points the link of the current pair to it.
+fn store(dir: &Path, prefix: &str, Signed { certificate, key }: &Signed) -> Result<(), Fatal> {
+    let file = dir.join(format!("{prefix}-{}.pem", now().strftime("%Y-%m-%d-%H-%M-%S")));
+    knarr_pki::write_private(&file, format!("{}\n{key}", certificate.trim_end()).as_bytes())?;
+    let link = dir.join(format!("{prefix}-updated.pem"));
+    let unlinked = match fs::remove_file(&link) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        result => result,
+    };
+    unlinked
+        .and_then(|()| std::os::unix::fs::symlink(&file, &link))
+        .and_then(|()| fs::rename(&link, current(dir, prefix)))
+        .map_err(|error| Fatal(format!("failed to link {}: {error}", file.display())))?;
+    info!(file = %file.display(), "stored a certificate");
+    Ok(())
+}
+
+fn is_valid(signed: &Signed) -> bool {
+    Validity::of(&signed.certificate).is_some_and(|it| now().as_second() < it.not_after)
+}
+
+/// Whether 80 % of its life is over; upstream renews between 70 and 90 %.
+fn is_due(signed: &Signed) -> bool {
+    Validity::of(&signed.certificate).is_none_or(|Validity { not_before, not_after }| {
+        now().as_second() >= not_after - (not_after - not_before) / 5
+    })
+}

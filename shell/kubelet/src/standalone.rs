@@ -1,0 +1,72 @@
+//! What the kubelet does only as a separate component, in the place of upstream's: it runs static
+//! Pods before an API server answers, and serves `/healthz` over HTTP.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::body::Incoming;
+use knarr_kubelet_core::static_pods::{qos_class, static_pod};
+use knarr_schema_core::Schema;
+use knarr_typed_core::{Pod, Typed};
+use serde_json::{Value, json};
+use tokio::net::TcpListener;
+use tracing::warn;
+
+use crate::agent::Node;
+use crate::serve::{ACCEPT_PAUSE, answer};
+use crate::{node_status, now, stamp};
+
+/// The pause after a failed registration; upstream's longest is 7 s.
+const REGISTER_AGAIN: Duration = Duration::from_secs(2);
+
+/// The settings of a kubelet that replaces upstream's. Its Pods have upstream's cgroups and volume
+/// directories, and its Node is not bound to a key.
+#[derive(Clone, Debug)]
+pub struct StandaloneConfig {
+    /// The parent of `kubepods`, without a final slash.
+    pub cgroup_root: String,
+    /// The address of the HTTPS server.
+    pub bind_address: IpAddr,
+    /// The address of `/healthz`.
+    pub healthz: Option<SocketAddr>,
+}
+
+/// Registers the node. Refusals are retried too: kubeadm creates permissions after the kubelet has
+/// started the API server.
+pub(crate) async fn register(node: Arc<Node>) {
+    while let Err(error) = node_status::register(&node).await {
+        warn!(%error, "failed to register the node; will retry");
+        tokio::time::sleep(REGISTER_AGAIN).await;
+    }
+    node.set_registered();
+    node.mirrors_changed.notify_one();
+}
+
+/// The static Pod of a mirror Pod that no API server has completed.
+pub(crate) fn local_pod(mirror: &Value) -> Result<Pod, String> {
+    let schema = Schema::builtin();
+    let id = schema.kind_type("", "v1", "Pod").expect("Pod is built in");
+    let mut tree = schema.decode_value(id, mirror).map_err(|error| error.to_string())?.tree;
+    schema.default(id, &mut tree);
+    // With a start time it is not admitted against a Node, which may not exist yet.
+    tree["status"] = json!({"qosClass": qos_class(&tree["spec"]), "startTime": stamp(now())});
+    Pod::decode(tree.to_string().as_bytes()).map(static_pod).map_err(|error| error.to_string())
+}
+
+pub(crate) async fn serve_healthz(listener: TcpListener) {
+    let handle = |request: http::Request<Incoming>| async move {
+        match request.uri().path() {
+            "/healthz" => answer(200, "ok"),
+            _ => answer(404, "404 page not found"),
+        }
+    };
+    loop {
+        match listener.accept().await {
+            Ok((stream, _)) => {
+                tokio::spawn(knarr_http::serve_connection(stream, handle, std::future::pending()));
+            }
+            Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
+        }
+    }
+}
