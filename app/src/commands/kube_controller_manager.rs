@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use jiff::Timestamp;
 use knarr_api_core::{ObjectKey, Resource};
-use knarr_client::Client;
+use knarr_client::{Client, retry};
 use knarr_clock::{now, sleep_until};
 use knarr_controller_manager::{ControllerManager, Gauges};
 use knarr_kubeconfig::Kubeconfig;
@@ -66,8 +66,13 @@ async fn manage(
 ) -> Result<(), Fatal> {
     let lease = flags.component.leader_election.lease(LEASE, lease_holder())?;
     let cluster = flags.cluster.read(&kubeconfig.ca)?;
-    let features = discover(&client, flags.component.feature_gates.enabled).await?;
-    let config = config(&cluster.root_ca, &cluster.pod_cidrs, flags.controllers.config(features));
+    let base = flags.controllers.config(flags.component.feature_gates.enabled);
+    let base = config(&cluster.root_ca, &cluster.pod_cidrs, base);
+    // As a static Pod, it starts before the API server, which then has yet to create its roles.
+    let config = tokio::select! {
+        config = retry(Duration::MAX, || discover(&client, base.clone()), |_| true) => config?,
+        _ = shutdown.wait_for(|shutdown| *shutdown) => return Ok(()),
+    };
     let mut controllers = knarr_controllers_core::all(&config);
     controllers.retain(|row| cluster.runs(row.name));
     let users: BTreeSet<&str> = controllers.iter().map(|row| row.user).collect();
@@ -103,16 +108,8 @@ async fn account_client(
     let Some((namespace, name)) = account else { return Ok(client.clone()) };
     let (manager, kubeconfig) = (client.clone(), kubeconfig.clone());
     let account = ObjectKey::new(namespace, name);
-    // As a static Pod, it starts before the API server, which then has yet to create its roles.
-    let (config, mut renew_at) = loop {
-        match token(&manager, &kubeconfig, &account).await {
-            Ok(first) => break first,
-            Err(error) => {
-                warn!(%account, %error, "failed to get a service account token; will retry")
-            }
-        }
-        tokio::time::sleep(TOKEN_RETRY).await;
-    };
+    let first = retry(Duration::MAX, || token(&manager, &kubeconfig, &account), |_| true);
+    let (config, mut renew_at) = first.await?;
     let client = manager.with_credentials(&config)?;
     let own = client.clone();
     tokio::spawn(async move {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use knarr_api_core::ip::Cidr;
+use knarr_api_core::json::items;
 use knarr_api_core::{Catalog, Feature, Features, Method, Reason, Resource};
 use knarr_apiserver::Server;
 use knarr_client::{Client, ClientError};
@@ -28,17 +29,28 @@ pub(crate) fn config(root_ca: &str, cluster_cidrs: &[Cidr], base: Config) -> Con
     }
 }
 
-/// Adds the optional resources that a remote API server serves to `gates`.
-pub(crate) async fn discover(client: &Client, gates: Features) -> Result<Features, ClientError> {
-    let path = format!("/apis/{}", Feature::API_VERSION);
-    let list = match client.send(Method::Get, &path, "application/json", Default::default()).await {
-        Err(error) if error.is(Reason::NotFound) => return Ok(gates),
-        answer => serde_json::from_slice::<serde_json::Value>(&answer?).unwrap_or_default(),
-    };
-    let is_served =
-        |plural| list["resources"].as_array().into_iter().flatten().any(|it| it["name"] == plural);
-    let all = Feature::RESOURCES.into_iter();
-    Ok(all.fold(gates, |features, (plural, _, api)| features.with(api, is_served(plural))))
+/// Completes `config` with what a remote API server serves: its optional resources are added, and
+/// the kinds that it lacks are removed, or the garbage collector would wait for them for ever.
+pub(crate) async fn discover(client: &Client, mut config: Config) -> Result<Config, ClientError> {
+    let mut served = BTreeSet::new();
+    let all = kinds(Features::ALL);
+    for version in all.iter().map(|row| row.resource.api_version).collect::<BTreeSet<_>>() {
+        let path = format!("/{}/{version}", if version == "v1" { "api" } else { "apis" });
+        let list =
+            match client.send(Method::Get, &path, "application/json", Default::default()).await {
+                Err(error) if error.is(Reason::NotFound) => continue,
+                answer => serde_json::from_slice::<serde_json::Value>(&answer?).unwrap_or_default(),
+            };
+        let names = items(&list, "/resources").filter_map(|resource| resource["name"].as_str());
+        served.extend(names.map(|name| (version, name.to_owned())));
+    }
+    let is_served = |version, plural: &str| served.contains(&(version, plural.to_owned()));
+    for (plural, _, api) in Feature::RESOURCES {
+        config.features = config.features.with(api, is_served(Feature::API_VERSION, plural));
+    }
+    config.kinds = kinds(config.features);
+    config.kinds.retain(|row| is_served(row.resource.api_version, row.resource.plural));
+    Ok(config)
 }
 
 /// Every built-in kind that can be watched and deleted, each at one version.

@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use clap::Args;
 
 use crate::base::fatal::Fatal;
+use crate::config::feature_gates::FeatureGates;
 use crate::config::leader_election::LeaderElectionFlags;
 use crate::config::monitoring::{InUse, ListenAddress, MetricsAccess};
 use crate::config::pki::{read_ca, read_pair};
-use crate::config::feature_gates::FeatureGates;
 
 /// Flags shared by the standalone controller manager and scheduler.
 #[derive(Clone, Debug, Args)]

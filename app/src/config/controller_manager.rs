@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use knarr_api_core::Features;
 use knarr_api_core::ip::Cidr;
 use knarr_controllers_core::selection::{self, Origin};
 use knarr_pki::{Authority, Signer};
-use knarr_api_core::Features;
 use knarr_reconcile_core::Config;
 use tracing::warn;
 
@@ -63,7 +63,8 @@ impl ControllerFlags {
 /// Validates an entry of `--controllers`.
 fn controller(word: &str) -> Result<String, String> {
     let name = word.strip_prefix('-').unwrap_or(word);
-    let known = knarr_controllers_core::all(&Config { features: Features::ALL, ..Config::default() });
+    let known =
+        knarr_controllers_core::all(&Config { features: Features::ALL, ..Config::default() });
     let is_known = known.iter().any(|row| selection::names(name, row.name));
     match word == "*" || is_known || name != word && selection::is_absent(name) {
         true => Ok(word.to_owned()),

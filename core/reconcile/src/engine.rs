@@ -21,6 +21,8 @@ const FIRST_RETRY: Duration = Duration::from_millis(5);
 const LAST_RETRY: Duration = Duration::from_secs(1000);
 /// The longest that a plan that came to nothing has a key wait: that of CSI's sidecars.
 const LONGEST_BACK_OFF: Duration = Duration::from_secs(300);
+/// The first pause after a write that changed nothing.
+const FUTILE_WRITE: Duration = Duration::from_secs(1);
 /// So many times in a row a key may ask before it has to wait for the next answers.
 const FREE_ROUNDS: u32 = 4;
 /// A key whose function panicked waits as if it had failed so often: ten seconds at first.
@@ -309,6 +311,9 @@ impl Engine {
             }
         }
         state.refused = refused;
+        // The same revisions again: the server drops or reverts what the plan writes.
+        let is_futile = !written.is_empty() && state.written == written;
+        state.written.clone_from(&written);
         state.gate = Gate::new(written);
         if failed {
             state.failures += 1;
@@ -319,6 +324,11 @@ impl Engine {
         if let Some(first) = job.plan.back_off {
             let at = later(now, set_back(state, first));
             return queue.retry(&job.key, at, &self.view);
+        }
+        if is_futile {
+            let wait =
+                set_back(state, FUTILE_WRITE).min(job.plan.retry_after.unwrap_or(LAST_RETRY));
+            return queue.retry(&job.key, later(now, wait), &self.view);
         }
         // A look at what came of it: plans are carried out in steps, each on a fresh view.
         queue.run_when_seen(job.key.clone(), &self.view);

@@ -9,7 +9,7 @@ use knarr_api_core::Resource;
 use serde_json::Value;
 
 use crate::controller::Key;
-use crate::gate::{Gate, Pending};
+use crate::gate::{Gate, Pending, Written};
 use crate::plan::Ask;
 use crate::view::InformerCache;
 
@@ -41,6 +41,8 @@ pub(crate) struct State {
     pub(crate) rounds: u32,
     /// How often its plans have come to nothing since it had nothing to do.
     pub(crate) setbacks: u32,
+    /// The writes of its last plan.
+    pub(crate) written: Vec<Written>,
     /// Something woke it while its plan was being carried out.
     is_awake: bool,
     timer: Option<Timestamp>,

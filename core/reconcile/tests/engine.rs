@@ -64,6 +64,19 @@ fn a_key_never_runs_on_a_view_older_than_its_writes() {
 }
 
 #[test]
+fn a_write_that_changes_nothing_is_not_repeated_at_once() {
+    let mut engine = started();
+    engine.handle(THINGS, &thing(1, 7));
+    for _ in 0..2 {
+        let job = next(&mut engine).unwrap();
+        engine.finish(&job, Outcome::Done(vec![Written::At(THINGS, 7)]), now());
+    }
+    assert!(next(&mut engine).is_none() && engine.deadline().is_some());
+    engine.handle(THINGS, &thing(2, 8));
+    assert!(next(&mut engine).is_some());
+}
+
+#[test]
 fn the_gate_holds_while_a_watch_begins_anew() {
     let mut engine = started();
     let job = next(&mut engine).unwrap();

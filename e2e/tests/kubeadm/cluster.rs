@@ -102,14 +102,9 @@ impl<'a> Cluster<'a> {
             process.end(signal);
         }
     }
-
-    /// The process that runs a component now.
-    pub(super) fn process(&self, component: &str) -> &Running {
-        &self.running[component]
-    }
 }
 
-fn upstream(program: &str) -> PathBuf {
+pub(super) fn upstream(program: &str) -> PathBuf {
     let path = cached("../upstream/bin").join(program);
     assert!(path.exists(), "{}: run scripts/fetch-upstream first", path.display());
     path

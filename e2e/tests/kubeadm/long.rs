@@ -1,14 +1,26 @@
 //! The replacement test, once for each component. Only `scripts/test --all` runs it.
 
-use knarr_e2e::{Machine, alone};
+mod kubelet;
 
-use super::cluster::Implementation::{Knarr, Upstream};
-use super::cluster::{API_SERVER, CONTROLLER_MANAGER, Cluster, KUBELET, PROXY, SCHEDULER};
+use std::process::Command;
+
+use knarr_e2e::{Machine, Outcome, PATIENCE, alone, eventually};
+
+use super::cluster::Implementation::{self, Knarr, Upstream};
+use super::cluster::{
+    API_SERVER, CONTROLLER_MANAGER, Cluster, KUBELET, PROXY, SCHEDULER, upstream,
+};
+use super::host;
 use super::workload::Workload;
 
 /// Every component takes part in these checks, so the same ones serve for all.
 fn replace_and_restore(machine: &Machine, component: &'static str) {
     let mut cluster = Cluster::start(machine);
+    // Upstream's exit when they lose their lease, and nothing here would restart them.
+    for elected in [CONTROLLER_MANAGER, SCHEDULER].into_iter().filter(|_| component == API_SERVER) {
+        cluster.arguments.get_mut(elected).unwrap().push("--leader-elect=false".to_owned());
+        cluster.run(elected, Upstream);
+    }
     let web = Workload::create(machine, "web");
     let (containers, client) = (web.containers(), web.poll());
     let mut previous = Workload::create(machine, "before");
@@ -17,13 +29,34 @@ fn replace_and_restore(machine: &Machine, component: &'static str) {
         cluster.run(component, implementation);
         let new = Workload::create(machine, name);
         new.scale(2);
+        if component == PROXY {
+            hand_over_rules(machine, implementation);
+        }
         web.check_pod(name);
         previous.check_pod(name);
         assert_eq!(web.containers(), containers, "{component} of {implementation:?}");
         assert_eq!(previous.containers(), inherited, "{component} of {implementation:?}");
+        if component == KUBELET {
+            previous.check_restart();
+        }
         std::mem::replace(&mut previous, new).delete();
     }
     client.assert_no_request_failed();
+}
+
+/// knarr removes upstream's rules, while upstream does not know of knarr's.
+fn hand_over_rules(machine: &Machine, new: Implementation) {
+    let output = |program: &str| Outcome::of(Command::new("sh").args(["-c", program])).success();
+    match new {
+        Knarr => eventually(PATIENCE, "upstream's rules are gone", || {
+            !output("iptables-save").contains("KUBE-SEP-")
+        }),
+        Upstream => {
+            assert!(output("nft list tables").contains("knarr"));
+            machine.knarr("kube-proxy --cleanup").success();
+            assert!(!output("nft list tables").contains("knarr"));
+        }
+    }
 }
 
 #[test]
@@ -49,4 +82,27 @@ fn kubelet_is_replaced() {
 #[test]
 fn kube_proxy_is_replaced() {
     alone(|machine| replace_and_restore(machine, PROXY));
+}
+
+#[test]
+fn kubeadm_join_discovers_a_cluster_of_knarr() {
+    alone(|machine| {
+        host::isolate(machine);
+        let server = machine.start("server @data @kubeconfig");
+        server.line("Ready", |line| line.starts_with("Ready"));
+        let kubeadm = |args: &str| {
+            let mut command = Command::new(upstream("kubeadm"));
+            Outcome::of(
+                command.args(args.split_whitespace()).env("KUBECONFIG", machine.kubeconfig()),
+            )
+        };
+        let join = kubeadm("token create --print-join-command").success();
+        let join = join.replace("kubeadm join", "join phase kubelet-start -v 1");
+        // It fails later, for lack of the ConfigMap kubeadm-config.
+        let log = kubeadm(&join).failure();
+        assert!(
+            log.contains("signature and contents are valid and TLS certificate validates"),
+            "{log}"
+        );
+    });
 }

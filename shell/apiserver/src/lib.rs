@@ -52,6 +52,6 @@ pub use encryption::EncryptionConfig;
 pub use http::serve;
 pub use metrics::Metrics;
 pub use server::{Page, Server, ServerConfig, StartError};
-pub use token_keys::TokenKeys;
 pub use signature::verify_signature;
+pub use token_keys::TokenKeys;
 pub use watcher::{Next, Watcher, WatcherEnd};

@@ -97,7 +97,7 @@ impl Files {
     }
 
     fn add_kubelet_configuration(&mut self, file: &Path, root: &Node) -> Vec<Error> {
-        let kubelet_config::Converted { flags, errors, unused } = kubelet_config::convert(root);
+        let kubelet_config::Converted { flags, errors, unused, .. } = kubelet_config::convert(root);
         for (name, at, values) in flags {
             // A node's gates must not remove those of the control plane in the same process.
             let before = self.settings.get(name).filter(|_| name == "feature-gates");

@@ -10,10 +10,9 @@ use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::{Features, ObjectKey};
 use knarr_apiserver_core::{
-    Answer, Ask, Body, Call, Claims, Config, Credential, Method, Moment, PastRange,
-    PastRefusal, Plugins, Question, Request, ResourceMetrics, Response, Snapshot,
-    Step, Storage, Usage, User, Verdict, Views, WatchSpec, WatchStart, WebhookRequest,
-    WebhookResponse, World, bootstrap,
+    Answer, Ask, Body, Call, Claims, Config, Credential, Method, Moment, PastRange, PastRefusal,
+    Plugins, Question, Request, ResourceMetrics, Response, Snapshot, Step, Storage, Usage, User,
+    Verdict, Views, WatchSpec, WatchStart, WebhookRequest, WebhookResponse, World, bootstrap,
 };
 use knarr_audit_core::{Origin, Trail};
 use knarr_mvcc_core::{
