@@ -179,7 +179,8 @@ pub(crate) fn run(args: Vec<String>) -> Result<ExitCode, Fatal> {
     let mut line = CommandLine::read(Cli::command, args, environment())?;
     upstream_flags::remove(Cli::command, &mut line)?;
     node_components::expand_config(Cli::command, &mut line)?;
-    let completed = Completed::of(Cli::command(), line.args, environment())?;
+    let mut completed = Completed::of(Cli::command(), line.args, environment())?;
+    upstream_flags::remove_switched_off(Cli::command, &mut completed.args);
     let cli = Cli::try_parse_from(&completed.args).unwrap_or_else(|error| {
         if let Some(origin) = completed.origin(&error) {
             eprintln!("knarr: invalid setting in {origin}:");

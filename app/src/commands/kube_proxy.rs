@@ -79,6 +79,14 @@ pub(crate) async fn run(flags: ProxyFlags, shutdown: ShutdownSignal) -> Result<(
     if flags.cleanup {
         return Ok(knarr_net::Table::open(&instance, TableKind::Services)?.remove()?);
     }
+    // In that mode, upstream serves node ports only on the Node's primary addresses.
+    if flags.proxy_mode.as_deref() == Some("nftables") && flags.nodeport_addresses.is_empty() {
+        return Err(Fatal(
+            "the mode nftables needs --nodeport-addresses (nodePortAddresses): list the CIDR of \
+             the node's primary addresses, or 0.0.0.0/0,::/0 for all"
+                .into(),
+        ));
+    }
     let client = connect(flags.kubeconfig.as_deref())?;
     let config = ProxyConfig {
         node_name: flags.hostname_override.unwrap_or_else(host_name),

@@ -50,10 +50,14 @@ impl CredentialSources {
         };
         let renew = async {
             let Some(own) = &self.own else { return };
+            // A failed attempt may have renewed the files without loading them.
+            let mut has_failed = false;
             loop {
                 until_next_check(every).await;
-                if own.are_due() {
-                    match apply().await.and(own.renew_kubeconfigs()) {
+                if has_failed || own.are_due() {
+                    let renewed = apply().await.and(own.renew_kubeconfigs());
+                    has_failed = renewed.is_err();
+                    match renewed {
                         Ok(()) => info!("renewed the control plane's certificates"),
                         Err(why) => {
                             warn!("failed to renew the control plane's certificates: {why}")

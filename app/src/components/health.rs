@@ -1,8 +1,8 @@
 //! Health and metrics endpoints of the controller manager and the scheduler.
 //!
 //! As upstream, they use HTTPS with a self-signed certificate, and the API server decides who may
-//! read metrics. Without `--authentication-kubeconfig`, a standalone component also serves plain HTTP
-//! without authentication on the same port, which existing scrapers rely on.
+//! read metrics. Without `--authentication-kubeconfig`, a standalone component also serves plain
+//! HTTP without authentication on the same port, which existing scrapers rely on.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

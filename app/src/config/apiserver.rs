@@ -90,7 +90,7 @@ impl ApiServerLoader {
     ) -> Result<ServerConfig, Fatal> {
         runtime_config::warn_of_unserved(self.features);
         let tokens = self.pki.token_policy();
-        let (access, authentication) = self.access.read(&tokens.issuers[0])?;
+        let (access, authentication) = self.access.read(&tokens.issuers)?;
         let (bootstrap, kubelet_address_types) = match &self.pki.existing {
             flags if flags.is_set() => {
                 (Scope::Upstream, flags.kubelet_preferred_address_types.clone())
@@ -129,6 +129,6 @@ impl ApiServerLoader {
 
     /// Reloads the authentication and authorization files when they change.
     pub(crate) fn follow(&self, server: Weak<Server>) -> impl Future<Output = ()> + use<> {
-        self.access.clone().follow(self.pki.token_policy().issuers.remove(0), server)
+        self.access.clone().follow(self.pki.token_policy().issuers, server)
     }
 }

@@ -149,8 +149,9 @@ impl AuthFlags {
         ]
     }
 
-    /// Reads the files and builds the configuration. `own` is the cluster's ServiceAccount issuer.
-    pub(crate) fn read(&self, own: &str) -> Result<(Access, AuthenticationConfig), Fatal> {
+    /// Reads the files and builds the configuration. `issuers` are those of ServiceAccount tokens.
+    pub(crate) fn read(&self, issuers: &[String]) -> Result<(Access, AuthenticationConfig), Fatal> {
+        let own = &issuers[0];
         let (parsed, algorithms) = match (&self.authentication_config, &self.oidc_issuer_url) {
             (Some(file), _) => {
                 let flag = "--authentication-config";
@@ -163,6 +164,10 @@ impl AuthFlags {
             }
             (None, None) => (Configuration::default(), Vec::new()),
         };
+        if let Some(jwt) = parsed.jwt.iter().find(|jwt| issuers.contains(&jwt.issuer.url)) {
+            let url = &jwt.issuer.url;
+            return Err(Fatal(format!("{url} cannot be both a JWT and a ServiceAccount issuer")));
+        }
         if algorithms.iter().any(|algorithm| !ALGORITHMS.contains(algorithm)) {
             return Err(Fatal(format!("--oidc-signing-algs must be among {ALGORITHMS:?}")));
         }
@@ -185,7 +190,7 @@ impl AuthFlags {
     }
 
     /// Reloads the two configuration files when they change. An invalid file changes nothing.
-    pub(crate) async fn follow(self, own: String, server: Weak<Server>) {
+    pub(crate) async fn follow(self, own: Vec<String>, server: Weak<Server>) {
         let files = [&self.authentication_config, &self.authorization_config];
         let files: Vec<PathBuf> = files.into_iter().flatten().cloned().collect();
         let look = || files.iter().map(|file| read_file(file).ok()).collect::<Vec<_>>();
@@ -297,7 +302,7 @@ mod tests {
     fn nobody_without_credentials_is_allowed_everything() {
         let takes_anybody = |flags: &[&str]| {
             let line = Line::parse_from([&["knarr"], flags].concat());
-            let (access, _) = line.access.read("https://own").expect("flags that fit");
+            let (access, _) = line.access.read(&["https://own".into()]).expect("flags that fit");
             access.anonymous.takes("/api")
         };
         assert!(takes_anybody(&[]));

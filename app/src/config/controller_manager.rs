@@ -33,7 +33,7 @@ pub(crate) struct ControllerFlags {
     /// Longest lifetime of the certificates that CertificateSigningRequests get.
     #[arg(long, default_value = "8760h", value_name = "DURATION", value_parser = duration)]
     cluster_signing_duration: Duration,
-    /// Time to keep an Event after its last occurrence.
+    /// Time to keep an Event after its last occurrence; set it on separate components too.
     #[arg(long, default_value = "1h", value_name = "DURATION", value_parser = duration)]
     event_ttl: Duration,
     /// Number of terminated Pods to keep; 0 keeps all.

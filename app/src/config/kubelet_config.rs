@@ -67,7 +67,7 @@ impl Form {
     }
 }
 
-const FIELDS: [(&str, &str, Form); 41] = [
+const FIELDS: [(&str, &str, Form); 42] = [
     ("allowedUnsafeSysctls", "allowed-unsafe-sysctls", Form::Texts),
     ("clusterDNS", "cluster-dns", Form::Texts),
     ("clusterDomain", "cluster-domain", Form::TextOr("")),

@@ -50,8 +50,8 @@ impl LeaderElectionFlags {
             || *renew_deadline >= Duration::from_secs(duration.as_secs())
         {
             return Err(Fatal(format!(
-                "the retry period ({retry_period:?}), renew deadline ({renew_deadline:?}) and lease \
-                 duration ({duration:?}) of leader election must increase in that order"
+                "the retry period ({retry_period:?}), renew deadline ({renew_deadline:?}) and \
+                 lease duration ({duration:?}) of leader election must increase in that order"
             )));
         }
         Ok((self.leader_elect != Some(false)).then_some(lease))

@@ -43,6 +43,11 @@ fn expand_kubelet(line: &mut CommandLine) -> Result<(), Fatal> {
     if root.get("kind").and_then(Node::text) != Some(kubelet_config::KIND) {
         return Err(Fatal(format!("{file}: expected the kind {}", kubelet_config::KIND)));
     }
+    // Runtimes that do not report their driver would fail only once the old Pods are stopped.
+    if root.get("cgroupDriver").and_then(Node::text) == Some("systemd") {
+        let remedy = "drain the node, and configure it and the container runtime for cgroupfs";
+        return Err(Fatal(format!("{file}: cgroupDriver systemd is not supported: {remedy}")));
+    }
     let converted = kubelet_config::convert_for_kubelet(&root);
     refuse(&file, &converted.errors)?;
     if !converted.unused.is_empty() {
@@ -50,8 +55,9 @@ fn expand_kubelet(line: &mut CommandLine) -> Result<(), Fatal> {
         line.notes.push(format!("{file}: these fields have no effect in knarr: {fields}"));
     }
     for (flag, _, values) in converted.flags {
-        if position(&line.args, &format!("--{flag}")).is_none() {
-            line.args.extend(values.iter().map(|value| format!("--{flag}={value}")));
+        // Feature gates are merged, and a later one wins.
+        if flag == "feature-gates" || position(&line.args, &format!("--{flag}")).is_none() {
+            line.args.splice(2..2, values.iter().map(|value| format!("--{flag}={value}")));
         }
     }
     Ok(())
@@ -119,6 +125,7 @@ mod tests {
         let args = format!("knarr {line} --config {path}").split(' ').map(Into::into).collect();
         let mut line = CommandLine { args, notes: Vec::new() };
         expand_config(Cli::command, &mut line).map_err(|why| why.0.replace(path, "FILE"))?;
+        upstream_flags::remove_switched_off(Cli::command, &mut line.args);
         Cli::try_parse_from(&line.args).map_err(|error| error.to_string())?;
         Ok(line.args[2..].join(" "))
     }
@@ -140,6 +147,11 @@ mod tests {
     #[test]
     fn flags_override_a_kubelet_configuration() {
         let config = include_str!("kubelet_config/kubeadm.yaml");
+        let refused = expand("kubelet --kubeconfig=k", config).unwrap_err();
+        assert!(refused.contains("cgroupDriver systemd is not supported"), "{refused}");
+        let config = &config.replace("cgroupDriver: systemd", "cgroupDriver: cgroupfs");
+        let args = expand("kubelet --kubeconfig=k --rotate-certificates=false", config).unwrap();
+        assert!(!args.contains("--rotate-certificates"), "{args}");
         let args = expand("kubelet --kubeconfig=k --healthz-port=1", config).unwrap();
         assert!(args.contains("--client-ca-file=/etc/kubernetes/pki/ca.crt"), "{args}");
         assert!(args.contains("--rotate-certificates") && !args.contains("10248"), "{args}");

@@ -38,7 +38,7 @@ pub(crate) struct PkiFlags {
     /// URL of the public keys in the discovery document [default: ISSUER/openid/v1/jwks].
     #[arg(long, value_name = "URL")]
     service_account_jwks_uri: Option<String>,
-    /// Path to the RSA or ECDSA key that signs ServiceAccount tokens [default: DATA_DIR/pki/sa.key].
+    /// Path to the RSA or ECDSA key that signs tokens [default: DATA_DIR/pki/sa.key].
     #[arg(long, value_name = "FILE")]
     service_account_signing_key_file: Option<PathBuf>,
     /// Path to further keys that verify ServiceAccount tokens [default: DATA_DIR/pki/sa.key].

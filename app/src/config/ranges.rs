@@ -56,8 +56,8 @@ pub(crate) fn check_disjoint(services: &[Cidr], pods: &[Cidr]) -> Result<(), Fat
     match pairs.find(|(service, pod)| service.overlaps(pod)) {
         None => Ok(()),
         Some((service, pod)) => Err(Fatal(format!(
-            "--service-cluster-ip-range {service} and --cluster-cidr {pod} overlap: choose disjoint \
-             ranges"
+            "--service-cluster-ip-range {service} and --cluster-cidr {pod} overlap: choose \
+             disjoint ranges"
         ))),
     }
 }

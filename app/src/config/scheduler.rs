@@ -21,6 +21,9 @@ const WITHOUT_EFFECT: [&str; 8] = [
     "/parallelism",
 ];
 
+/// Those that apply only to `kube-scheduler --config`.
+const OF_PROCESS: [&str; 2] = ["/clientConnection/kubeconfig", "/leaderElection"];
+
 /// Scheduler flags.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Controllers and scheduler")]
@@ -28,6 +31,9 @@ pub(crate) struct SchedulerFlags {
     /// Path to a `KubeSchedulerConfiguration` with profiles, plugins and extenders.
     #[arg(long, value_name = "FILE", value_parser = configuration)]
     scheduler_config: Option<(Configuration, Value)>,
+    /// The file was given as --config, so its kubeconfig and leader election apply too.
+    #[arg(long, hide = true)]
+    scheduler_config_is_main: bool,
 }
 
 impl SchedulerFlags {
@@ -38,7 +44,7 @@ impl SchedulerFlags {
 
     /// The configuration of a scheduler in a server's process.
     pub(crate) fn in_process(&self) -> Configuration {
-        self.warn_about(&["/clientConnection/kubeconfig", "/leaderElection"]);
+        self.warn_about(&OF_PROCESS);
         self.configuration()
     }
 
@@ -56,6 +62,10 @@ impl SchedulerFlags {
 
     /// Takes the kubeconfig and the leader election settings that no flag sets from the file.
     pub(crate) fn complete(&self, flags: &mut ComponentFlags) -> Result<(), Fatal> {
+        if !self.scheduler_config_is_main {
+            self.warn_about(&OF_PROCESS);
+            return Ok(());
+        }
         let text = |pointer: &str| self.field(pointer)?.as_str().filter(|text| !text.is_empty());
         let setting = |name: &str| text(&format!("/leaderElection/{name}"));
         let time = |name: &str| {

@@ -78,11 +78,18 @@ fn is_same(accepted: &str, value: &str) -> bool {
         || duration_or_zero(accepted).is_ok_and(|it| duration_or_zero(value) == Ok(it))
 }
 
-/// Adds the subcommand if the program is named after a component.
+/// Makes a component's name the first argument, be it the program's name or behind global flags.
 pub(crate) fn with_subcommand(mut args: Vec<String>) -> Vec<String> {
     let program = args.first().and_then(|path| path.rsplit('/').next());
     if let Some((name, _)) = COMPONENTS.iter().find(|(name, _)| program == Some(name)) {
         args.insert(1, (*name).to_owned());
+    }
+    let mut at = 1;
+    while let Some(flag) = args.get(at).filter(|word| word.starts_with('-')) {
+        at += if ["-v", "--v", "--log-format", "--config"].contains(&&**flag) { 2 } else { 1 };
+    }
+    if args.get(at).is_some_and(|word| tables(word).is_some()) {
+        args[1..=at].rotate_right(1);
     }
     args
 }
@@ -111,14 +118,14 @@ pub(crate) fn remove(root: fn() -> Command, line: &mut CommandLine) -> Result<()
         let (name, value) = flag.split_once('=').map_or((flag, None), |(a, b)| (a, Some(b)));
         let name = name.replace('_', "-");
         if let Some(own) = command.get_arguments().find(|own| is_named(own, &name)) {
-            line.args.extend(own_flag(own, &name, value));
+            line.args.push(own_flag(own, &name, value));
         } else if let Some(row) = tables.iter().flat_map(|it| rows(it)).find(|it| it.name == name) {
             if row.accepted.starts_with("--") {
                 line.args.extend([row.accepted].into_iter().chain(value).map(str::to_owned));
                 continue;
             }
             // Components have no positional arguments.
-            let next = || words.next_if(|next| !next.starts_with('-'));
+            let next = || words.next_if(|it| !it.starts_with('-') || it.parse::<f64>().is_ok());
             match row.check(&value.map(str::to_owned).or_else(next).unwrap_or("true".into())) {
                 Ok(note) => line.notes.extend(note),
                 Err(error) => errors.push(error),
@@ -134,13 +141,24 @@ fn is_named(flag: &Arg, name: &str) -> bool {
     flag.get_long() == Some(name) || flag.get_all_aliases().is_some_and(|all| all.contains(&name))
 }
 
-/// A flag as clap takes it; `None` for a switch that is off.
-fn own_flag(flag: &Arg, name: &str, value: Option<&str>) -> Option<String> {
+/// A flag as clap takes it. A switch that is off stays, so that it overrides files.
+fn own_flag(flag: &Arg, name: &str, value: Option<&str>) -> String {
     match (flag.get_action(), value.map(|value| (value, parse_bool(value)))) {
-        (ArgAction::SetTrue, Some((_, Ok(is_on)))) => is_on.then(|| format!("--{name}")),
-        (_, Some((value, _))) => Some(format!("--{name}={value}")),
-        (_, None) => Some(format!("--{name}")),
+        (_, None) | (ArgAction::SetTrue, Some((_, Ok(true)))) => format!("--{name}"),
+        (ArgAction::SetTrue, Some((_, Ok(false)))) => format!("--{name}=false"),
+        (_, Some((value, _))) => format!("--{name}={value}"),
     }
+}
+
+/// Removes a component's switches that are off, once files and variables are merged.
+pub(crate) fn remove_switched_off(root: fn() -> Command, args: &mut Vec<String>) {
+    let Some(name) = args.get(1).filter(|name| tables(name).is_some()) else { return };
+    let root = root();
+    let flags = root.find_subcommand(name).into_iter().flat_map(Command::get_arguments);
+    let switches = flags.filter(|flag| matches!(flag.get_action(), ArgAction::SetTrue));
+    let off: Vec<_> =
+        switches.filter_map(Arg::get_long).map(|it| format!("--{it}=false")).collect();
+    args.retain(|word| !off.contains(word));
 }
 
 #[cfg(test)]
@@ -155,6 +173,7 @@ mod tests {
         let args = with_subcommand(line.split(' ').map(Into::into).collect());
         let mut line = CommandLine { args, notes: Vec::new() };
         remove(Cli::command, &mut line).map_err(|Fatal(why)| why)?;
+        remove_switched_off(Cli::command, &mut line.args);
         Ok((line.args[1..].join(" "), line.notes))
     }
 
@@ -172,8 +191,8 @@ mod tests {
 
     #[test]
     fn tuning_is_warned_about() {
-        let (rest, notes) = check("knarr kube-scheduler --kube-api-qps 5 --colour").unwrap();
-        assert_eq!(rest, "kube-scheduler --colour");
+        let (rest, notes) = check("knarr -v 2 kube-scheduler --kube-api-qps -1 --colour").unwrap();
+        assert_eq!(rest, "kube-scheduler -v 2 --colour");
         assert!(notes[0].starts_with("--kube-api-qps has no effect: "), "{notes:?}");
     }
 

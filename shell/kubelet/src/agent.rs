@@ -545,5 +545,11 @@ async fn pull_records(
     };
     let here = images.list_images().await.map_err(AgentError::Runtime)?;
     let here: Vec<_> = here.into_iter().flat_map(named).collect();
-    PullRecords::open(config.state_dir.join("node/pulled.json"), &here).map_err(AgentError::State)
+    let own = PullRecords::open(config.state_dir.join("node/pulled.json"), &here);
+    let all = match config.standalone {
+        Some(_) => own
+            .and_then(|own| own.inherit(&config.state_dir.with_file_name("image_manager/pulled"))),
+        None => own,
+    };
+    all.map_err(AgentError::State)
 }

@@ -94,6 +94,34 @@ impl PullRecords {
         Ok(PullRecords { file, records: Mutex::new(records) })
     }
 
+    /// Adds the records that upstream's kubelet left in `dir`. Its hashes of credentials are not
+    /// comparable, so Pods authenticate again for images that were not open to all.
+    pub(crate) fn inherit(self, dir: &Path) -> io::Result<Self> {
+        let entries = match fs::read_dir(dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(self),
+            entries => entries.map_err(|error| unreadable(dir, &error))?,
+        };
+        for entry in entries {
+            let file = entry?.path();
+            if file.extension().is_some_and(|end| end == "tmp") {
+                continue;
+            }
+            let record = fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+            let record: serde_json::Value = record.map_err(|error| unreadable(&file, &error))?;
+            let id = record["imageRef"].as_str().unwrap_or_default().to_owned();
+            let mut records = lock(&self.records);
+            let grants = records.grants.entry(id).or_default();
+            for (repository, access) in
+                record["credentialMapping"].as_object().into_iter().flatten()
+            {
+                if access["nodePodsAccessible"] == true {
+                    grants.entry(repository.clone()).or_insert(Grant::All);
+                }
+            }
+        }
+        Ok(self)
+    }
+
     /// Whether it takes no credentials at all to use an image of a repository.
     pub(crate) fn is_for_all(&self, id: &str, repository: &str) -> bool {
         let records = lock(&self.records);
@@ -197,6 +225,21 @@ mod tests {
         let error = PullRecords::open(file.path().into(), &[]).err().unwrap().to_string();
         assert!(error.contains(file.path().to_str().unwrap()), "{error}");
         assert!(error.contains("if you delete it"), "{error}");
+    }
+
+    #[test]
+    fn images_that_upstreams_kubelet_pulled_with_credentials_stay_private() {
+        let dir = tempfile::tempdir().unwrap();
+        for (id, access) in
+            [("a", r#""nodePodsAccessible":true"#), ("b", r#""kubernetesSecrets":[]"#)]
+        {
+            let record =
+                format!(r#"{{"imageRef":"{id}","credentialMapping":{{"r":{{{access}}}}}}}"#);
+            fs::write(dir.path().join(id), record).unwrap();
+        }
+        let own = PullRecords::open(dir.path().join("own/none"), &[]).unwrap();
+        let own = own.inherit(dir.path()).unwrap();
+        assert_eq!(["a", "b", "preloaded"].map(|id| own.is_for_all(id, "r")), [true, false, true]);
     }
 
     #[test]

@@ -82,6 +82,8 @@ impl Files {
         let mut errors = match root.get("kind") {
             Some(kind) if kind.text() == Some(SCHEDULER_KIND) => {
                 let path = Scalar::from(file.display().to_string());
+                let is_main = vec![Scalar::from("true".to_owned())];
+                self.set("scheduler-config-is-main", is_main, file, kind.position());
                 return self.set("scheduler-config", vec![path], file, kind.position());
             }
             Some(_) => self.add_kubelet_configuration(file, &root),
