@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use knarr_e2e::{Machine, Outcome, alone};
 
 /// The pages, each with a test of its own below.
-const PAGES: [&str; 24] = [
+const PAGES: [&str; 25] = [
     "../README",
     "backup",
     "certificates",
@@ -17,6 +17,7 @@ const PAGES: [&str; 24] = [
     "compatibility",
     "devices",
     "differences",
+    "drop-in",
     "etcd",
     "glossary",
     "high-availability",
