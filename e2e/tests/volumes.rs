@@ -253,7 +253,7 @@ fn containers_share_a_folder_that_has_a_bound_in_memory() {
         let full = machine.try_kubectl(&format!("{fits}2000")).failure();
         assert!(full.contains("No space left on device"), "{full}");
         let shown = inside(machine, "stat -c %a:%g /disk /memory /disk/file");
-        assert_eq!(shown, "2777:3000\n2777:3000\n644:3000");
+        assert_eq!(shown, "2777:3000\n3777:3000\n644:3000");
         assert_eq!(inside(machine, "cat /memory/inner/file"), "mine");
         gone(machine);
     });
