@@ -23,7 +23,7 @@ use crate::components::ip_pool;
 /// The pause before objects that admission has refused are written again.
 const PUBLISH_RETRY: Duration = Duration::from_secs(10);
 
-/// What a server publishes for joining nodes.
+/// The cluster settings and discovery data for joining nodes.
 #[derive(Clone)]
 pub(crate) struct NodeSettings {
     pub(crate) info: ClusterInfo,

@@ -72,7 +72,7 @@ fn controller(word: &str) -> Result<String, String> {
     }
 }
 
-/// What a standalone controller manager has to be told about its cluster.
+/// The CA and CIDR flags of a standalone controller manager.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Cluster")]
 pub(crate) struct ClusterFlags {

@@ -178,7 +178,7 @@ impl ExistingPkiFlags {
     }
 }
 
-/// What the cluster's own CA has issued for the API server.
+/// The API server's certificates from the cluster's own CA.
 pub(crate) struct Issued {
     pub(crate) credentials: Credentials,
     pub(crate) serving: Signed,

@@ -8,7 +8,7 @@ pub(crate) const OID: u8 = 0x06;
 pub(crate) const BOOLEAN: u8 = 0x01;
 pub(crate) const INTEGER: u8 = 0x02;
 
-/// What is left to read of a DER value.
+/// The unread bytes of a DER value.
 pub(crate) struct Der<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Der<'a> {

@@ -1,4 +1,4 @@
-//! What a kubelet writes to its Node, and what it leaves to an external cloud controller manager.
+//! The Node fields that the kubelet leaves to an external cloud controller manager.
 
 use alloc::string::String;
 use alloc::vec::Vec;

@@ -131,7 +131,7 @@ pub struct Config {
     pub node_monitor_grace_period: Option<core::time::Duration>,
     /// The longest lifetime of a signed certificate; `None` for a year.
     pub signing_duration: Option<core::time::Duration>,
-    /// How long Events are kept; `None` for an hour.
+    /// The TTL of Events; `None` for an hour.
     pub event_ttl: Option<core::time::Duration>,
     /// How many terminated Pods are kept; `None` for all.
     pub terminated_pod_threshold: Option<usize>,

@@ -51,7 +51,7 @@ impl Credentials {
         })
     }
 
-    /// The ConfigMap from which aggregated API servers learn whom to trust.
+    /// The ConfigMap with the client and front proxy CAs, for aggregated API servers.
     fn config_map(&self) -> Value {
         let mut data = json!({"client-ca-file": self.client_ca});
         if !self.front_proxy_ca.is_empty() {
@@ -115,7 +115,7 @@ impl PeerTls {
     }
 }
 
-/// What a client certificate proves.
+/// The identity of a verified client certificate.
 #[derive(Clone, Default)]
 pub(crate) struct ClientIdentity {
     /// Name and groups.

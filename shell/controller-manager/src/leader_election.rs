@@ -33,7 +33,7 @@ pub struct Lease {
 pub struct LeaseTiming {
     /// How long others wait for a renewal.
     pub duration: Duration,
-    /// How long the leader runs without one.
+    /// The time without a renewal before the leader stops.
     pub renew_deadline: Duration,
     /// The interval of attempts.
     pub retry_period: Duration,

@@ -1,4 +1,4 @@
-//! What the kubelet does only as a separate component, in the place of upstream's: it runs static
+//! The standalone kubelet, which takes the place of upstream's: it registers late, runs static
 //! Pods before an API server answers, and serves `/healthz` over HTTP.
 
 use std::net::{IpAddr, SocketAddr};
