@@ -143,9 +143,7 @@ fn limits_of_a_pod_as_a_whole_are_in_force() {
         assert_eq!(memory_limit(machine, "main"), (64 << 20).to_string());
         assert_eq!(memory_limit(machine, "small"), (16 << 20).to_string());
         assert_eq!(inside(machine, "main", "echo $LIMIT"), "64");
-        // The embedded runtime's shim is among what counts.
-        let shim = if machine.is_on_containerd() { 0 } else { 16 };
-        assert_eq!(pod_limit(machine), 64 + shim);
+        assert_eq!(pod_limit(machine), 64);
         // Who keeps more in memory is ended by the kernel.
         let hold = "head -c 100000000 /dev/zero | tail > /dev/null; echo $?";
         assert_eq!(inside(machine, "main", hold), "137");
@@ -154,7 +152,7 @@ fn limits_of_a_pod_as_a_whole_are_in_force() {
         machine.kubectl(&format!("patch pod app --subresource=resize --patch={patch}"));
         machine.wait("pod/app", "jsonpath={.status.resources.limits.memory}=96Mi");
         assert_eq!(memory_limit(machine, "main"), (96 << 20).to_string());
-        assert_eq!(pod_limit(machine), 96 + shim);
+        assert_eq!(pod_limit(machine), 96);
         machine.kubectl("delete pod app --timeout=60s");
     });
 }

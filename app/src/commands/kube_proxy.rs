@@ -2,11 +2,16 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
-use knarr_api_core::ip::Cidr;
+use knarr_api_core::ObjectKey;
+use knarr_api_core::ip::{Cidr, NoCidr};
+use knarr_client::Client;
 use knarr_informer::Informers;
 use knarr_kube_proxy::{Listener, ProxyConfig, ProxyListeners, replace_upstream};
+use knarr_kube_proxy_core::NodeTable;
+use knarr_kube_proxy_core::primary::primary_addresses;
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_paths::NodePaths;
 
@@ -33,9 +38,10 @@ pub(crate) struct ProxyFlags {
     /// Pod CIDR ranges, one per IP family.
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     pub(crate) cluster_cidr: Vec<Cidr>,
-    /// CIDR ranges of the node addresses that serve node ports [default: all].
-    #[arg(long, value_name = "CIDR", value_delimiter = ',')]
-    pub(crate) nodeport_addresses: Vec<Cidr>,
+    /// CIDR ranges of the node addresses that serve node ports, or `primary` for the Node's primary
+    /// addresses [default: primary with --proxy-mode nftables, else all].
+    #[arg(long, value_name = "CIDR", value_delimiter = ',', value_parser = node_port_range)]
+    pub(crate) nodeport_addresses: Vec<NodePortRange>,
     /// Address of the HTTP health endpoint; empty disables it.
     #[arg(long, default_value = HEALTHZ, value_name = "IP:PORT")]
     pub(crate) healthz_bind_address: String,
@@ -56,6 +62,37 @@ pub(crate) struct ProxyFlags {
     /// Only validated: no switchable gate concerns the proxy.
     #[command(flatten)]
     _feature_gates: FeatureGates,
+}
+
+/// A value of `--nodeport-addresses`; `None` is `primary`.
+#[derive(Clone, Debug)]
+pub(crate) struct NodePortRange(Option<Cidr>);
+
+fn node_port_range(text: &str) -> Result<NodePortRange, NoCidr> {
+    (text != "primary").then(|| text.parse()).transpose().map(NodePortRange)
+}
+
+/// The ranges that serve node ports. For `primary`, waits until the Node has an address.
+async fn node_port_addresses(
+    flags: &ProxyFlags,
+    client: &Client,
+    node: &str,
+) -> Result<Vec<Cidr>, Fatal> {
+    match &flags.nodeport_addresses[..] {
+        [] if flags.proxy_mode.as_deref() == Some("nftables") => {}
+        [NodePortRange(None)] => {}
+        ranges => {
+            let mixed = || Fatal("--nodeport-addresses: give either primary or CIDRs".into());
+            return ranges.iter().map(|range| range.0.ok_or_else(mixed)).collect();
+        }
+    }
+    let key = ObjectKey::new("", node);
+    let primary = || async {
+        let live = client.get(NodeTable::NODES, &key).await.map_err(|error| error.to_string())?;
+        let addresses = Some(primary_addresses(&live)).filter(|found| !found.is_empty());
+        addresses.ok_or_else(|| format!("the Node {node} has no IP address"))
+    };
+    knarr_client::retry(Duration::MAX, primary, |_| true).await.map_err(Fatal)
 }
 
 /// Binds a listen address. Empty means disabled, and a bare IP gets the default port.
@@ -79,21 +116,15 @@ pub(crate) async fn run(flags: ProxyFlags, shutdown: ShutdownSignal) -> Result<(
     if flags.cleanup {
         return Ok(knarr_net::Table::open(&instance, TableKind::Services)?.remove()?);
     }
-    // In that mode, upstream serves node ports only on the Node's primary addresses.
-    if flags.proxy_mode.as_deref() == Some("nftables") && flags.nodeport_addresses.is_empty() {
-        return Err(Fatal(
-            "the mode nftables needs --nodeport-addresses (nodePortAddresses): list the CIDR of \
-             the node's primary addresses, or 0.0.0.0/0,::/0 for all"
-                .into(),
-        ));
-    }
     let client = connect(flags.kubeconfig.as_deref())?;
-    let config = ProxyConfig {
-        node_name: flags.hostname_override.unwrap_or_else(host_name),
-        instance,
-        cluster_cidrs: flags.cluster_cidr,
-        node_port_addresses: flags.nodeport_addresses,
+    let node_name = flags.hostname_override.clone().unwrap_or_else(host_name);
+    let mut stopped = shutdown.clone();
+    let node_port_addresses = tokio::select! {
+        addresses = node_port_addresses(&flags, &client, &node_name) => addresses?,
+        _ = stopped.wait_for(|shutdown| *shutdown) => return Ok(()),
     };
+    let cluster_cidrs = flags.cluster_cidr;
+    let config = ProxyConfig { node_name, instance, cluster_cidrs, node_port_addresses };
     let (healthz, metrics) = (&flags.healthz_bind_address, &flags.metrics_bind_address);
     let listeners = ProxyListeners {
         healthz: listen("--healthz-bind-address", healthz, (HEALTHZ, PROXY_HEALTH_PORT)).await?,

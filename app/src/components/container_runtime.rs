@@ -18,8 +18,13 @@ use crate::base::process::ShutdownSignal;
 use crate::components::cgroups::NodeCgroups;
 use crate::config::container_runtime::{Endpoints, RuntimeConfig};
 
-/// The cgroup manager, and the cgroup of all Pods.
-type PodCgroups = (Arc<dyn CgroupManager>, String);
+/// Where the Pods' cgroups are.
+pub(crate) struct PodCgroups {
+    /// The cgroup of all Pods.
+    pub(crate) root: String,
+    /// Whether an external runtime that does not report its cgroup driver uses systemd's.
+    pub(crate) assumes_systemd: bool,
+}
 
 /// A node's container runtime.
 pub(crate) enum ContainerRuntime {
@@ -41,12 +46,13 @@ impl ContainerRuntime {
         }
     }
 
+    /// Returns the runtime, and the cgroup manager for its cgroup driver.
     pub(crate) async fn open(
         self,
         cgroups: PodCgroups,
         reserved: ReservedPorts,
         shutdown: ShutdownSignal,
-    ) -> Result<Cri, Fatal> {
+    ) -> Result<(Cri, Arc<dyn CgroupManager>), Fatal> {
         match self {
             Self::Embedded(config, paths, peers) => {
                 // Forget any external runtime that this node used before.
@@ -55,12 +61,12 @@ impl ContainerRuntime {
                     Arc::new(knarr_runtime::Runtime::open(config, peers, reserved).await?);
                 let cri = Cri { runtime: runtime.clone(), images: runtime };
                 tokio::spawn(serve(paths.cri, &cri, shutdown));
-                Ok(cri)
+                Ok((cri, cgroupfs()?))
             }
             Self::Remote(endpoints, paths) => {
                 note(&paths, &endpoints)?;
                 let runtime = Arc::new(connect(endpoints, &paths, cgroups).await?);
-                Ok(Cri { runtime: runtime.clone(), images: runtime })
+                Ok((Cri { runtime: runtime.clone(), images: runtime.clone() }, runtime.cgroups()))
             }
         }
     }
@@ -89,17 +95,22 @@ fn serve(socket: PathBuf, cri: &Cri, shutdown: ShutdownSignal) -> impl Future<Ou
     }
 }
 
+fn cgroupfs() -> Result<Arc<dyn CgroupManager>, Fatal> {
+    Ok(Arc::new(NodeCgroups(knarr_sandbox::Hierarchies::detect()?)))
+}
+
 async fn connect(
     endpoints: Endpoints,
     paths: &NodePaths,
-    (cgroups, cgroup_root): PodCgroups,
+    cgroups: PodCgroups,
 ) -> Result<RemoteRuntime, Fatal> {
     let config = RemoteConfig {
         runtime_endpoint: endpoints.runtime.clone(),
         image_endpoint: endpoints.images,
         pods_dir: paths.pods.join("pods"),
-        cgroup_root,
-        cgroups,
+        cgroup_root: cgroups.root,
+        cgroups: cgroupfs()?,
+        assumes_systemd: cgroups.assumes_systemd,
     };
     let connected = RemoteRuntime::connect(config).await;
     connected.map_err(|error| {
@@ -121,10 +132,9 @@ fn note(paths: &NodePaths, endpoints: &Endpoints) -> Result<(), Fatal> {
 /// Removes a stopped node's Pods from its external runtime, if it had one.
 pub(crate) async fn remove_pods(paths: &NodePaths) -> Result<(), Fatal> {
     let Ok(runtime) = fs::read_to_string(noted(paths)) else { return Ok(()) };
-    let cgroups = Arc::new(NodeCgroups(knarr_sandbox::Hierarchies::detect()?));
-    let root = format!("/knarr-{}/", paths.instance);
-    let remote =
-        connect(Endpoints { runtime, images: None }, paths, (cgroups, root.clone())).await?;
+    let root = format!("/knarr-{}", paths.instance);
+    let cgroups = PodCgroups { root: root.clone(), assumes_systemd: false };
+    let remote = connect(Endpoints { runtime, images: None }, paths, cgroups).await?;
     let removed = remote.remove_pods(&root).await;
     removed.map_err(|error| Fatal(format!("failed to remove containers: {error}")))
 }

@@ -31,9 +31,8 @@ use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;
 use crate::base::version::VERSION;
 use crate::base::{pid_file, state_format};
-use crate::components::cgroups::NodeCgroups;
 use crate::components::cluster_info::{self, ClusterInfo};
-use crate::components::container_runtime::{ContainerRuntime, Nodes};
+use crate::components::container_runtime::{ContainerRuntime, Nodes, PodCgroups};
 use crate::components::node_identity::{self, Identity};
 use crate::components::node_shutdown::StopPods;
 use crate::components::{dns, health, loopback_proxy, preflight, service_route};
@@ -157,9 +156,8 @@ impl PreparedNode {
         let policies =
             knarr_network_policy::run(policies, informers.clone(), sandboxes, shutdown.clone());
         let config = NodeConfig { sandbox_events: Some(sandbox_events), ..self.config };
-        let cgroups = Arc::new(NodeCgroups(knarr_sandbox::Hierarchies::detect()?));
-        let of_pods = (cgroups.clone() as _, config.cgroup_root());
-        let cri = self.runtime.open(of_pods, self.reserved, shutdown.clone()).await?;
+        let of_pods = PodCgroups { root: config.cgroup_root(), assumes_systemd: false };
+        let (cri, cgroups) = self.runtime.open(of_pods, self.reserved, shutdown.clone()).await?;
         let node = knarr_kubelet::run(config, cri, cgroups, informers.clone(), shutdown.clone());
         let proxy = async { proxy.await.map_err(Fatal::from) };
         let dns = async { dns.await.map_err(Fatal::from) };

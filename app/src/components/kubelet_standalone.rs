@@ -1,7 +1,5 @@
 //! Starts the kubelet alone, on an external runtime and with the permissions of a node.
 
-use std::sync::Arc;
-
 use knarr_api_core::reserved_ports::ReservedPorts;
 use knarr_informer::Informers;
 use knarr_kubelet::NodeConfig;
@@ -10,8 +8,7 @@ use knarr_kubelet_core::dns_config::ClusterDns;
 use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;
 use crate::base::sd_notify;
-use crate::components::cgroups::NodeCgroups;
-use crate::components::container_runtime::ContainerRuntime;
+use crate::components::container_runtime::{ContainerRuntime, PodCgroups};
 use crate::components::kubelet::{NodeFacts, addresses, claim_dirs, node_config};
 use crate::components::kubelet_credentials::Credentials;
 use crate::config::kubelet_standalone::StandaloneSettings;
@@ -21,7 +18,8 @@ pub(crate) async fn run(
     settings: StandaloneSettings,
     shutdown: ShutdownSignal,
 ) -> Result<(), Fatal> {
-    let StandaloneSettings { name, credentials, standalone, node, kubelet } = settings;
+    let StandaloneSettings { name, credentials, standalone, assumes_systemd, node, kubelet } =
+        settings;
     ranges::node_ips(&node.addresses)?;
     claim_dirs(&node.paths)?;
     let mut stopped = shutdown.clone();
@@ -44,10 +42,9 @@ pub(crate) async fn run(
     };
     let (config, runtime) = node_config(kubelet, node.paths.clone(), facts);
     let config = NodeConfig { standalone: Some(standalone), ..config };
-    let cgroups = Arc::new(NodeCgroups(knarr_sandbox::Hierarchies::detect()?));
     let runtime = ContainerRuntime::new(runtime, node.paths, None);
-    let cgroups_of_pods = (cgroups.clone() as _, config.cgroup_root());
-    let cri = runtime.open(cgroups_of_pods, ReservedPorts::default(), shutdown.clone()).await?;
+    let of_pods = PodCgroups { root: config.cgroup_root(), assumes_systemd };
+    let (cri, cgroups) = runtime.open(of_pods, ReservedPorts::default(), shutdown.clone()).await?;
     sd_notify::ready("The kubelet is running");
     tokio::spawn(sd_notify::watchdog_of_process());
     let informers = Informers::new(credentials.client());

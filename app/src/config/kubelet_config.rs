@@ -120,9 +120,10 @@ const FIELDS: [(&str, &str, Form); 42] = [
 type Field = (&'static str, &'static str, Form);
 
 /// The fields that only `knarr kubelet` has flags for.
-const KUBELET_FIELDS: [Field; 10] = [
+const KUBELET_FIELDS: [Field; 11] = [
     ("address", "address", Form::Text),
     ("authentication.x509.clientCAFile", "client-ca-file", Form::Text),
+    ("cgroupDriver", "cgroup-driver", Form::Text),
     ("cgroupRoot", "cgroup-root", Form::Text),
     ("healthzBindAddress", "healthz-bind-address", Form::Text),
     ("healthzPort", "healthz-port", Form::Number),

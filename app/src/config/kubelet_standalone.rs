@@ -69,6 +69,10 @@ pub(crate) struct KubeletFlags {
     /// Port of the HTTP health endpoint; 0 disables it.
     #[arg(long, default_value_t = 10248, value_name = "PORT")]
     healthz_port: u16,
+    /// Cgroup driver of a container runtime that does not report its own.
+    #[arg(long, default_value = "cgroupfs", value_name = "DRIVER")]
+    #[arg(value_parser = ["cgroupfs", "systemd"])]
+    cgroup_driver: String,
     /// Parent of the `kubepods` cgroup.
     #[arg(long, default_value = "/", value_name = "CGROUP")]
     cgroup_root: String,
@@ -101,6 +105,7 @@ pub(crate) struct StandaloneSettings {
     pub(crate) name: String,
     pub(crate) credentials: CredentialSettings,
     pub(crate) standalone: StandaloneConfig,
+    pub(crate) assumes_systemd: bool,
     pub(crate) node: NodeSettings,
     pub(crate) kubelet: KubeletSettings,
 }
@@ -134,6 +139,7 @@ impl KubeletFlags {
                 bind_address: self.address,
                 healthz: (healthz.port() != 0).then_some(healthz),
             },
+            assumes_systemd: self.cgroup_driver == "systemd",
             node: NodeSettings { paths, ..self.node.settings() },
             kubelet: self.node.kubelet(self.node.credential_providers.read()?)?,
         })

@@ -43,11 +43,6 @@ fn expand_kubelet(line: &mut CommandLine) -> Result<(), Fatal> {
     if root.get("kind").and_then(Node::text) != Some(kubelet_config::KIND) {
         return Err(Fatal(format!("{file}: expected the kind {}", kubelet_config::KIND)));
     }
-    // Runtimes that do not report their driver would fail only once the old Pods are stopped.
-    if root.get("cgroupDriver").and_then(Node::text) == Some("systemd") {
-        let remedy = "drain the node, and configure it and the container runtime for cgroupfs";
-        return Err(Fatal(format!("{file}: cgroupDriver systemd is not supported: {remedy}")));
-    }
     let converted = kubelet_config::convert_for_kubelet(&root);
     refuse(&file, &converted.errors)?;
     if !converted.unused.is_empty() {
@@ -147,11 +142,9 @@ mod tests {
     #[test]
     fn flags_override_a_kubelet_configuration() {
         let config = include_str!("kubelet_config/kubeadm.yaml");
-        let refused = expand("kubelet --kubeconfig=k", config).unwrap_err();
-        assert!(refused.contains("cgroupDriver systemd is not supported"), "{refused}");
-        let config = &config.replace("cgroupDriver: systemd", "cgroupDriver: cgroupfs");
         let args = expand("kubelet --kubeconfig=k --rotate-certificates=false", config).unwrap();
         assert!(!args.contains("--rotate-certificates"), "{args}");
+        assert!(args.contains("--cgroup-driver=systemd"), "{args}");
         let args = expand("kubelet --kubeconfig=k --healthz-port=1", config).unwrap();
         assert!(args.contains("--client-ca-file=/etc/kubernetes/pki/ca.crt"), "{args}");
         assert!(args.contains("--rotate-certificates") && !args.contains("10248"), "{args}");

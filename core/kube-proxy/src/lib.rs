@@ -23,6 +23,7 @@ mod model;
 pub mod nft;
 mod nodes;
 mod policies;
+pub mod primary;
 mod routes;
 mod rules;
 pub mod sets;

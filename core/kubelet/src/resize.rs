@@ -11,6 +11,7 @@ use alloc::vec::Vec;
 use knarr_oci_core::cri::{
     ContainerState, ContainerStatus, LinuxContainerResources, PodSandboxStatus,
 };
+use knarr_oci_core::generate::updated;
 use knarr_typed_core::k8s_openapi::api::core::v1::ResourceRequirements;
 use knarr_typed_core::{Container, Pod};
 use serde_json::{Value, json};
@@ -36,7 +37,8 @@ pub(crate) fn needed(pod: &Pod, container: &Container, run: &ContainerStatus) ->
     if needs_restart(container, run) {
         return Some(Resize::Restart);
     }
-    let of_group = |all: &LinuxContainerResources| LinuxContainerResources {
+    let all = config::linux_resources(pod, container, 0);
+    let mut wanted = LinuxContainerResources {
         cpu_period: all.cpu_period,
         cpu_quota: all.cpu_quota,
         cpu_shares: all.cpu_shares,
@@ -44,7 +46,6 @@ pub(crate) fn needed(pod: &Pod, container: &Container, run: &ContainerStatus) ->
         memory_swap_limit_in_bytes: all.memory_swap_limit_in_bytes,
         ..LinuxContainerResources::default()
     };
-    let mut wanted = of_group(&config::linux_resources(pod, container, 0));
     if run.resources.cpu_quota == UNLIMITED {
         // It has CPUs of its own.
         wanted.cpu_quota = UNLIMITED;
@@ -52,7 +53,8 @@ pub(crate) fn needed(pod: &Pod, container: &Container, run: &ContainerStatus) ->
     if inherited_limit_needs_restart(container, &run.resources, &wanted) {
         return Some(Resize::Restart);
     }
-    (of_group(&run.resources) != wanted).then_some(Resize::Update(wanted))
+    // An update leaves unset values as they are, such as the CPU period that upstream always sets.
+    (updated(&run.resources, &wanted) != run.resources).then_some(Resize::Update(wanted))
 }
 
 /// What a sandbox has of what its Pod can ask for. The number of its processes is the node's own

@@ -11,6 +11,7 @@ use alloc::vec::Vec;
 
 use jiff::Timestamp;
 use knarr_api_core::quantity::Quantity;
+use knarr_oci_core::cri::PodSandbox;
 use knarr_typed_core::Pod;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -88,6 +89,27 @@ fn uid(pod: &Value, path: &str, node: &str) -> String {
     let mut digits: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
     digits.truncate(UID_DIGITS);
     digits
+}
+
+/// The uid under which a manifest's Pod already runs, if its latest sandbox is newer than the file.
+/// Upstream's kubelet derives the uid from a dump of Go values, which cannot be reproduced.
+#[must_use]
+pub fn running_uid<'a>(
+    mirror: &Value,
+    changed_at: i64,
+    sandboxes: &'a [PodSandbox],
+) -> Option<&'a str> {
+    let is_same_pod = |sandbox: &&PodSandbox| {
+        let annotation = |key| sandbox.annotations.get(key).map(String::as_str);
+        mirror["metadata"]["namespace"] == *sandbox.metadata.namespace
+            && mirror["metadata"]["name"] == *sandbox.metadata.name
+            && annotation(SOURCE) == Some("file")
+    };
+    let latest = sandboxes.iter().filter(is_same_pod).max_by_key(|sandbox| sandbox.created_at)?;
+    let uid = latest.metadata.uid.as_str();
+    // Paths are made of the uid.
+    let is_hash = uid.len() == UID_DIGITS && uid.bytes().all(|digit| digit.is_ascii_hexdigit());
+    (is_hash && latest.created_at > changed_at).then_some(uid)
 }
 
 /// The static Pod's uid, if this API Pod is a mirror Pod.

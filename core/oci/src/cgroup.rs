@@ -7,6 +7,9 @@ use alloc::vec::Vec;
 use crate::cri::{HugepageLimit, LinuxContainerResources};
 use crate::spec::{DeviceKind, DeviceRule};
 
+/// The kernel's CFS period, in microseconds.
+pub(crate) const DEFAULT_CPU_PERIOD: i64 = 100_000;
+
 /// A text to write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Setting {
@@ -72,7 +75,7 @@ pub fn huge_pages(resources: &LinuxContainerResources, is_v1: bool) -> Vec<Setti
 #[must_use]
 pub fn v2(resources: &LinuxContainerResources) -> Vec<Setting> {
     let r = resources;
-    let period = positive(r.cpu_period).unwrap_or(100_000);
+    let period = positive(r.cpu_period).unwrap_or(DEFAULT_CPU_PERIOD);
     let swap = limit(r.memory_swap_limit_in_bytes).map(|total| match total {
         -1 => -1,
         total => (total - r.memory_limit_in_bytes.max(0)).max(0),

@@ -23,5 +23,6 @@ pub mod seccomp;
 pub mod seccomp_default;
 pub mod selinux;
 pub mod signal;
+pub mod slice;
 pub mod spec;
 pub mod user;

@@ -37,6 +37,10 @@ fn replace_and_restore(machine: &Machine, component: &'static str) {
         assert_eq!(web.containers(), containers, "{component} of {implementation:?}");
         assert_eq!(previous.containers(), inherited, "{component} of {implementation:?}");
         if component == KUBELET {
+            assert_eq!(
+                machine.kubectl("get events -o name --field-selector reason=ResizeStarted"),
+                ""
+            );
             previous.check_restart();
         }
         std::mem::replace(&mut previous, new).delete();
@@ -104,5 +108,30 @@ fn kubeadm_join_discovers_a_cluster_of_knarr() {
             log.contains("signature and contents are valid and TLS certificate validates"),
             "{log}"
         );
+    });
+}
+
+#[test]
+fn the_nftables_mode_serves_node_ports_on_the_primary_address() {
+    alone(|machine| {
+        let mut cluster = Cluster::start(machine);
+        Workload::create(machine, "web");
+        machine.kubectl("expose deployment web --name outside --type NodePort --port 80");
+        let port = machine.value("service/outside", ".spec.ports[0].nodePort");
+        Outcome::of(Command::new("ip").args("address add 192.0.2.7/32 dev lo".split(' ')))
+            .success();
+        let answers = |address: &str| {
+            let url = format!("http://{address}:{port}");
+            Outcome::of(Command::new("curl").args(["--noproxy", "*", "-m", "5", &url]))
+                .status
+                .success()
+        };
+        eventually(PATIENCE, "upstream's iptables mode serves all", || answers("192.0.2.7"));
+        let file = "/var/lib/kube-proxy/config.conf";
+        let config = std::fs::read_to_string(file).unwrap();
+        host::write(file, &config.replace("mode: \"\"", "mode: nftables"));
+        cluster.run(PROXY, Knarr);
+        hand_over_rules(machine, Knarr);
+        assert!(answers("198.51.100.10") && !answers("192.0.2.7"));
     });
 }

@@ -1,5 +1,7 @@
 //! Administrative operations on a stock host. `scripts/test --all` runs these.
 
+mod cgroup_driver;
+
 use std::fs;
 
 use knarr_e2e::alone_within;

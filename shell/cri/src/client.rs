@@ -1,6 +1,6 @@
 //! The CRI client for an external container runtime (`--container-runtime-endpoint`).
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +19,7 @@ use tonic::{Request, Response, Status};
 
 use crate::host::Host;
 use crate::messages::{Field, credentials};
+use crate::systemd::Slices;
 use crate::users::{self, Reserved};
 use crate::wire::image_service_client::ImageServiceClient;
 use crate::wire::runtime_service_client::RuntimeServiceClient;
@@ -49,6 +50,8 @@ pub struct RemoteConfig {
     pub cgroup_root: String,
     /// Creates the Pods' cgroups.
     pub cgroups: Arc<dyn CgroupManager>,
+    /// Whether a runtime that does not report its cgroup driver uses systemd's.
+    pub assumes_systemd: bool,
 }
 
 /// A runtime that speaks CRI v1 at a socket.
@@ -114,54 +117,65 @@ fn seconds(time: Duration) -> i64 {
     i64::try_from(time.as_millis().div_ceil(1000)).unwrap_or(i64::MAX)
 }
 
+/// Whether the runtime's cgroup driver is systemd; `None` if it does not report one.
+async fn uses_systemd(
+    mut runtime: RuntimeServiceClient<Channel>,
+) -> Result<Option<bool>, CriError> {
+    let linux = match runtime.runtime_config(request(wire::RuntimeConfigRequest {}, WITHIN)).await {
+        Ok(config) => config.into_inner().linux,
+        Err(status) if status.code() == tonic::Code::Unimplemented => None,
+        Err(status) => return Err(failed(&status)),
+    };
+    Ok(linux.map(|linux| linux.cgroup_driver() == wire::CgroupDriver::Systemd))
+}
+
 impl RemoteRuntime {
     /// Connects to the runtime and waits for its first response.
     ///
     /// # Errors
-    /// It does not respond, or uses a different cgroup driver than the kubelet.
+    /// It does not respond, or uses the systemd cgroup driver and systemd does not respond.
     pub async fn connect(config: RemoteConfig) -> Result<Self, CriError> {
         let images = config.image_endpoint.as_ref().unwrap_or(&config.runtime_endpoint);
         let (runtime, images) = (connect(&config.runtime_endpoint)?, connect(images)?);
         let runtime = RuntimeServiceClient::new(runtime).max_decoding_message_size(MAX_MESSAGE);
         let images = ImageServiceClient::new(images).max_decoding_message_size(MAX_MESSAGE);
-        let RemoteConfig { cgroups, cgroup_root, pods_dir, .. } = config;
+        let RemoteConfig { mut cgroups, cgroup_root, pods_dir, assumes_systemd, .. } = config;
+        if uses_systemd(runtime.clone()).await?.unwrap_or(assumes_systemd) {
+            let unavailable = |error| unknown(format!("its cgroup driver is unavailable: {error}"));
+            cgroups = Arc::new(Slices::connect(cgroups).await.map_err(unavailable)?);
+        }
         let (limits, users) = Default::default();
         let host = Arc::new(Host { cgroups, cgroup_root, pods_dir, limits, users });
-        let remote = Self { runtime, images, host };
-        remote.check_cgroup_driver().await?;
-        Ok(remote)
+        Ok(Self { runtime, images, host })
     }
 
-    /// Removes the Pods whose cgroups are below `group`.
+    /// The cgroup manager for the runtime's cgroup driver.
+    #[must_use]
+    pub fn cgroups(&self) -> Arc<dyn CgroupManager> {
+        self.host.cgroups.clone()
+    }
+
+    /// Removes the Pods whose cgroups are below `group`, and that cgroup's slice if it has one.
     ///
     /// # Errors
     /// One of them cannot be removed.
     pub async fn remove_pods(&self, group: &str) -> Result<(), CriError> {
         for sandbox in self.list_pod_sandbox(&PodSandboxFilter::default()).await? {
             let own = sandbox.annotations.get(CGROUP_PARENT);
-            if own.is_some_and(|own| own.starts_with(group)) {
+            if own.is_some_and(|own| Path::new(own).starts_with(group)) {
                 self.stop_pod_sandbox(&sandbox.id).await?;
                 self.remove_pod_sandbox(&sandbox.id).await?;
             }
         }
+        let group = group.to_owned();
+        self.on_host(move |host| host.cgroups.remove_if_empty(&group)).await;
         Ok(())
     }
 
-    async fn check_cgroup_driver(&self) -> Result<(), CriError> {
-        let asked = request(wire::RuntimeConfigRequest {}, WITHIN);
-        let linux = match self.runtime.clone().runtime_config(asked).await {
-            Ok(config) => config.into_inner().linux,
-            // Older ones do not say.
-            Err(status) if status.code() == tonic::Code::Unimplemented => None,
-            Err(status) => return Err(failed(&status)),
-        };
-        match linux {
-            Some(linux) if linux.cgroup_driver() == wire::CgroupDriver::Systemd => Err(unknown(
-                "it uses the systemd cgroup driver, but this node uses cgroupfs: configure it \
-                 for cgroupfs (containerd: SystemdCgroup = false)",
-            )),
-            _ => Ok(()),
-        }
+    /// A sandbox's configuration with the cgroup path that the runtime expects.
+    fn encode_sandbox(&self, mut config: PodSandboxConfig) -> wire::PodSandboxConfig {
+        config.linux.cgroup_parent = self.host.cgroups.path(&config.linux.cgroup_parent);
+        config.encode()
     }
 
     /// Does something of the node's own that may block.
@@ -249,7 +263,7 @@ impl RuntimeService for RemoteRuntime {
         self.on_host(move |host| host.prepare_sandbox(&own)).await.map_err(unknown)?;
         let limits = config.linux.resources.clone();
         let uid = config.metadata.uid.clone();
-        let mut config: wire::PodSandboxConfig = config.encode();
+        let mut config = self.encode_sandbox(config);
         config.dns_config = self.on_host(move |host| host.dns_config(&uid)).await;
         // What holds the sandbox has upstream's filter of system calls.
         let context = config.linux.as_mut().and_then(|linux| linux.security_context.as_mut());
@@ -318,7 +332,7 @@ impl RuntimeService for RemoteRuntime {
             Ok::<_, std::io::Error>(own)
         });
         let mut config: wire::ContainerConfig = prepared.await.map_err(unknown)?.encode();
-        let mut sandbox: wire::PodSandboxConfig = sandbox_config.clone().encode();
+        let mut sandbox = self.encode_sandbox(sandbox_config.clone());
         if has_own_users(&sandbox_config.linux.security_context.namespace_options) {
             let status = self.pod_sandbox_status(pod_sandbox_id).await?;
             let range = there(users::range(&status.annotations))?;

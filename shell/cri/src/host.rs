@@ -19,8 +19,18 @@ use rustix::fs::FileType;
 use crate::users::UserNamespaces;
 use crate::wire::DnsConfig;
 
-/// Manages cgroups by path, which is the same in each hierarchy.
+/// Manages cgroups by the path that they have with the cgroupfs driver, in each hierarchy.
 pub trait CgroupManager: Send + Sync {
+    /// The path that a cgroup has with this driver.
+    fn path(&self, group: &str) -> String {
+        group.to_owned()
+    }
+
+    /// The path of a container's cgroup, given its Pod's.
+    fn container_path(&self, pod: &str, id: &str) -> String {
+        format!("{pod}/{id}")
+    }
+
     /// Creates a cgroup if needed and sets its limits; unset limits are unchanged.
     ///
     /// # Errors

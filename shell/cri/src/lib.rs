@@ -14,6 +14,7 @@ mod host;
 mod messages;
 mod relist;
 mod server;
+mod systemd;
 mod users;
 mod wire;
 

@@ -267,6 +267,8 @@ pub(crate) struct Node {
     pub(crate) reboot: OnceLock<Eviction>,
     /// Pods from files, and what shows them in the API.
     pub(crate) static_pods: watch::Sender<StaticPods>,
+    /// The uids of adopted static Pods, by the uid that their manifest would have.
+    pub(crate) adopted_uids: OnceLock<BTreeMap<String, String>>,
     pub(crate) mirrors: Mutex<BTreeMap<String, MirrorPod>>,
     /// Told when a mirror Pod is gone or about to be.
     pub(crate) mirrors_changed: Notify,
@@ -393,8 +395,7 @@ pub async fn run(
     let pull_records = pull_records(&config, &*images).await?;
     let capacity = machine::capacity(&config).map_err(AgentError::State)?;
     let allocatable = config.reservations.allocatable(&capacity, &config.eviction.thresholds);
-    cgroups::hold_reserved(&*cgroups, &config.reservations.enforcement)
-        .map_err(|(group, error)| AgentError::Reserved(group, error))?;
+    cgroups::hold_reserved(cgroups.clone(), &config.reservations.enforcement).await?;
     let (events_send, events_queue) = mpsc::channel(MAX_EVENTS);
     let node = Arc::new(Node {
         events: events_send,
@@ -409,6 +410,7 @@ pub async fn run(
         shuts_down: watch::Sender::default(),
         reboot: OnceLock::new(),
         static_pods: watch::Sender::default(),
+        adopted_uids: OnceLock::new(),
         mirrors: Mutex::default(),
         mirrors_changed: Notify::new(),
         image_history: Default::default(),
@@ -434,7 +436,7 @@ pub async fn run(
         config,
     });
     tokio::select! {
-        answer = start(&node, &mut tasks) => answer.map_err(AgentError::Api)?,
+        answer = start(&node, &mut tasks) => answer?,
         _ = drain.wait_for(|drain| *drain) => return Ok(()),
     }
     tasks.spawn(node_status::record(node.client.clone(), events_queue));
@@ -471,11 +473,14 @@ async fn listen(config: &NodeConfig, tasks: &mut JoinSet<()>) -> Result<TcpListe
 
 /// Registers the node. A standalone kubelet does so in the background, as its static Pods may be
 /// the control plane.
-async fn start(node: &Arc<Node>, tasks: &mut JoinSet<()>) -> Result<(), ClientError> {
+async fn start(node: &Arc<Node>, tasks: &mut JoinSet<()>) -> Result<(), AgentError> {
     if node.config.standalone.is_none() {
-        return knarr_client::retry(Duration::MAX, || register(node.clone()), is_transient).await;
+        let registered =
+            knarr_client::retry(Duration::MAX, || register(node.clone()), is_transient);
+        return registered.await.map_err(AgentError::Api);
     }
     if let Some(folder) = &node.config.static_pod_path {
+        static_pods::adopt(node, folder).await.map_err(AgentError::Runtime)?;
         static_pods::load(node, folder, String::new()).await;
     }
     tasks.spawn(standalone::register(node.clone()));

@@ -2,7 +2,6 @@
 //! QoS classes.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +15,7 @@ use knarr_typed_core::Pod;
 use tokio::sync::mpsc;
 use tracing::warn;
 
-use crate::agent::{Node, blocking};
+use crate::agent::{AgentError, Node, blocking};
 use crate::node_status;
 use crate::pod_workers::{LocalPod, PodsRequest, local_pods};
 
@@ -40,19 +39,17 @@ pub(crate) async fn enforce(node: Arc<Node>, requests: mpsc::Sender<PodsRequest>
     }
 }
 
-/// Holds those to what is reserved for them whom the configuration names. Their groups are others'.
-///
-/// # Errors
-/// There is no such group, or the kernel refuses its limits.
-pub(crate) fn hold_reserved(
-    cgroups: &dyn CgroupManager,
+/// Sets the limits of the reserved cgroups, which must exist.
+pub(crate) async fn hold_reserved(
+    cgroups: Arc<dyn CgroupManager>,
     enforcement: &Enforcement,
-) -> Result<(), (String, io::Error)> {
-    for (group, limits) in &enforcement.groups {
-        let held = cgroups.memory_usage(group).and_then(|_| cgroups.apply(group, limits));
-        held.map_err(|error| (group.clone(), error))?;
-    }
-    Ok(())
+) -> Result<(), AgentError> {
+    let hold = move |(group, limits): (String, LinuxContainerResources)| {
+        let held = cgroups.memory_usage(&group).and_then(|_| cgroups.apply(&group, &limits));
+        held.map_err(|error| AgentError::Reserved(group, error))
+    };
+    let groups = enforcement.groups.clone();
+    blocking(move || groups.into_iter().try_for_each(hold)).await
 }
 
 async fn update(

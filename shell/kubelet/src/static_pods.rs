@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +11,9 @@ use std::{fs, future};
 
 use knarr_api_core::{ObjectKey, Reason};
 use knarr_client::ClientError;
+use knarr_cri::CriError;
 use knarr_kubelet_core::static_pods::{self, MIRROR, Owner};
+use knarr_oci_core::cri::PodSandboxFilter;
 use knarr_typed_core::Pod;
 use knarr_yaml_core::{Document, Duplicate};
 use rustix::fs::inotify::WatchFlags;
@@ -102,7 +105,18 @@ pub(crate) async fn read_files(node: &Arc<Node>, folder: &Path) -> Result<Static
 pub(crate) async fn load(node: &Node, folder: &Path, uid: String) -> StaticPods {
     let (folder, name) = (folder.to_owned(), node.config.name.clone());
     let cache = node.config.state_dir.join("node/static-pods.json");
-    let found = blocking(move || read(&folder, &cache, Owner { name: &name, uid: &uid })).await;
+    let adopted = node.adopted_uids.get().cloned().unwrap_or_default();
+    let found = blocking(move || {
+        let owner = Owner { name: &name, uid: &uid };
+        let pod = |(path, mut pod): (String, Value)| {
+            if let Some(uid) = adopted.get(&mirror(&path, &pod, owner).ok()?.0) {
+                pod["metadata"]["uid"] = uid.as_str().into();
+            }
+            mirror(&path, &pod, owner).ok()
+        };
+        read(&folder, &cache, owner).into_iter().filter_map(pod).collect::<StaticPods>()
+    });
+    let found = found.await;
     let is_same = |old: &StaticPods| old.keys().eq(found.keys());
     node.static_pods.send_if_modified(|old| {
         let is_news = !is_same(old);
@@ -112,10 +126,38 @@ pub(crate) async fn load(node: &Node, folder: &Path, uid: String) -> StaticPods 
     found
 }
 
-/// The Pods of a directory's manifests. A manifest that cannot be read keeps its last valid Pod,
+/// Adopts the static Pods that upstream's kubelet started from unchanged manifests: maps the uid
+/// that each manifest has here to the one under which its Pod runs.
+pub(crate) async fn adopt(node: &Node, folder: &Path) -> Result<(), CriError> {
+    let sandboxes = node.runtime.list_pod_sandbox(&PodSandboxFilter::default()).await?;
+    let (folder, name) = (folder.to_owned(), node.config.name.clone());
+    let adopted = blocking(move || {
+        let uids = |path: &String| {
+            let manifest = read_manifest(path).ok()?;
+            let (own, pod) = mirror(path, &manifest, Owner { name: &name, uid: "" }).ok()?;
+            let running = static_pods::running_uid(&pod, changed_at(path).ok()?, &sandboxes)?;
+            Some((own, running.to_owned()))
+        };
+        manifest_paths(&folder).unwrap_or_default().iter().filter_map(uids).collect()
+    });
+    let adopted = adopted.await;
+    node.adopted_uids.get_or_init(|| adopted);
+    Ok(())
+}
+
+/// When a file was last written, moved or linked, in nanoseconds since the epoch.
+fn changed_at(path: &str) -> io::Result<i64> {
+    let time = |file: fs::Metadata| file.ctime().saturating_mul(1_000_000_000) + file.ctime_nsec();
+    Ok(time(fs::metadata(path)?).max(time(fs::symlink_metadata(path)?)))
+}
+
+fn mirror(path: &str, pod: &Value, owner: Owner<'_>) -> Result<(String, Value), String> {
+    static_pods::mirror_pod(pod.clone(), path, owner, now())
+}
+
+/// A directory's manifests, by path. A manifest that cannot be read keeps its last valid Pod,
 /// which `cache` holds across restarts: only removing or replacing a manifest stops a Pod.
-fn read(folder: &Path, cache: &Path, owner: Owner<'_>) -> StaticPods {
-    let mirror = |path: &str, pod: &Value| static_pods::mirror_pod(pod.clone(), path, owner, now());
+fn read(folder: &Path, cache: &Path, owner: Owner<'_>) -> BTreeMap<String, Value> {
     let cached: BTreeMap<String, Value> = read_rebuildable(cache).unwrap_or_default();
     let paths = manifest_paths(folder).unwrap_or_else(|error| {
         warn!(%error, "failed to list static Pod manifests; keeping the running Pods");
@@ -123,7 +165,7 @@ fn read(folder: &Path, cache: &Path, owner: Owner<'_>) -> StaticPods {
     });
     let load = |path: String| {
         let pod = read_manifest(&path);
-        let pod = pod.and_then(|pod| mirror(&path, &pod).map(|_| pod)).inspect_err(|why| {
+        let pod = pod.and_then(|pod| mirror(&path, &pod, owner).map(|_| pod)).inspect_err(|why| {
             warn!(file = path, why, "invalid static Pod manifest; keeping its last valid Pod");
         });
         pod.ok().or_else(|| cached.get(&path).cloned()).map(|pod| (path, pod))
@@ -134,7 +176,7 @@ fn read(folder: &Path, cache: &Path, owner: Owner<'_>) -> StaticPods {
     {
         warn!(%error, "failed to save the static Pod manifests");
     }
-    manifests.iter().filter_map(|(path, pod)| mirror(path, pod).ok()).collect()
+    manifests
 }
 
 fn manifest_paths(folder: &Path) -> io::Result<Vec<String>> {

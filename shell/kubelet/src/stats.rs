@@ -269,7 +269,7 @@ fn pod_stats(
             id: own.id.clone(),
             image: own.image.image.clone(),
             started_at: created(own.created_at),
-            group: group(cgroups, format!("{}/{}", target.group, own.id)),
+            group: group(cgroups, cgroups.container_path(&target.group, &own.id)),
             rootfs: written.get(&own.id).copied().unwrap_or_default(),
             logs: if detail == Detail::Disks { taken(&logs) } else { FsUsage::default() },
         }
@@ -280,7 +280,7 @@ fn pod_stats(
         name: metadata.name.clone().unwrap_or_default(),
         uid: target.uid.clone(),
         started_at: created(target.sandbox.created_at),
-        group: group(cgroups, target.group.clone()),
+        group: group(cgroups, cgroups.path(&target.group)),
         interfaces: if config::host_network(&target.pod) { Vec::new() } else { own_links() },
         volumes: volumes(target, detail),
         containers: target.containers.iter().map(container).collect(),

@@ -257,7 +257,7 @@ impl Runtime {
         fs::create_dir_all(dir.0.join("containers"))
             .map_err(io_error("create the sandbox directory"))?;
         state::write(&dir.record(), &record).map_err(io_error("write sandbox.json"))?;
-        let limits = pod_resources::with_shim(record.spec.resources.clone().unwrap_or_default());
+        let limits = record.spec.resources.clone().unwrap_or_default();
         self.inner
             .hierarchies
             .create(&record.spec.cgroup_parent, &limits, &[])

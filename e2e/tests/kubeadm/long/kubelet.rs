@@ -6,7 +6,7 @@ use std::process::Command;
 use knarr_e2e::{Machine, Outcome, PATIENCE, alone, eventually};
 
 use crate::kubeadm::cluster::Implementation::{Knarr, Upstream};
-use crate::kubeadm::cluster::{API_SERVER, CONTROLLER_MANAGER, Cluster, KUBELET, NODE};
+use crate::kubeadm::cluster::{API_SERVER, CONTROLLER_MANAGER, Cluster, KUBELET, NODE, SCHEDULER};
 use crate::kubeadm::host;
 use crate::manifests::busybox;
 
@@ -71,34 +71,53 @@ fn runs_static_pods_without_an_api_server() {
     alone(|machine| {
         let mut cluster = Cluster::without_node(machine);
         cluster.stop(API_SERVER);
-        let serve = |text: &str| {
+        let write = |text: &str| {
             let script = format!("echo {text} >/index.html; exec httpd -f -p 8080 -h /");
             let pod = busybox("static", &script).replace("spec:", "spec:\n  hostNetwork: true");
             host::write("/etc/kubernetes/manifests/static.yaml", &pod);
+        };
+        let serves = |text: &str| {
             eventually(PATIENCE, text, || curl("127.0.0.1:8080").out.trim() == text);
         };
         cluster.run(KUBELET, Knarr);
-        serve("first");
-        serve("second");
+        for text in ["first", "second"] {
+            write(text);
+            serves(text);
+        }
         assert_eq!(curl("127.0.0.1:10248/healthz").success(), "ok");
         let containers = cluster.containerd.ctr("tasks list --quiet");
 
-        cluster.run(API_SERVER, Upstream);
+        // Upstream's controller manager and scheduler exit when they lose their lease.
+        for component in [API_SERVER, CONTROLLER_MANAGER, SCHEDULER] {
+            cluster.run(component, Upstream);
+        }
         let mirror = format!("pod/static-{NODE}");
         machine.wait(&mirror, "condition=Ready");
         let id = machine.value(&mirror, ".status.containerStatuses[0].containerID");
         assert!(containers.contains(id.trim_start_matches("containerd://")), "{id}");
 
-        // Each kubelet derives another UID from the file, and so replaces the other's Pod.
-        for implementation in [Upstream, Knarr] {
-            let uid =
-                || machine.try_kubectl(&format!("get {mirror} -o jsonpath={{.metadata.uid}}"));
-            let old = uid().out;
+        // Upstream's kubelet derives another UID from the file, and so replaces the Pod.
+        let uid =
+            || machine.try_kubectl(&format!("get {mirror} -o jsonpath={{.metadata.uid}}")).out;
+        let old = uid();
+        cluster.run(KUBELET, Upstream);
+        eventually(PATIENCE, "it is replaced", || ![&*old, ""].contains(&&*uid()));
+        machine.wait(&mirror, "condition=Ready");
+
+        // knarr adopts upstream's Pod, and can hand it back.
+        let running = || machine.value(&mirror, ".status.containerStatuses[0].containerID");
+        let before = (uid(), running());
+        for (implementation, pod) in [(Knarr, "adopted"), (Upstream, "returned")] {
             cluster.run(KUBELET, implementation);
-            eventually(PATIENCE, "it is replaced", || ![&*old, ""].contains(&&*uid().out));
-            machine.wait(&mirror, "condition=Ready");
-            eventually(PATIENCE, "it serves", || curl("127.0.0.1:8080").out == "second\n");
+            run_pod(machine, pod);
+            assert_eq!((uid(), running()), before, "{implementation:?}");
         }
+
+        // A manifest that changed while no kubelet ran is not adopted.
+        cluster.stop(KUBELET);
+        write("third");
+        cluster.run(KUBELET, Knarr);
+        serves("third");
     });
 }
 

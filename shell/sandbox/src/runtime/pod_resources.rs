@@ -10,17 +10,9 @@ use knarr_oci_core::generate::updated;
 use super::{Inner, Runtime, io_error, not_found};
 use crate::{Error, state};
 
-/// What the shim takes, which is in the same group.
+/// What a derived limit adds for the shim, which is in the same cgroup.
 const SHIM: i64 = 16 << 20;
 const UNLIMITED: i64 = -1;
-
-/// Limits of a Pod as those of its group, where its shim is, too.
-pub(super) fn with_shim(mut resources: LinuxContainerResources) -> LinuxContainerResources {
-    for limit in [&mut resources.memory_limit_in_bytes, &mut resources.memory_swap_limit_in_bytes] {
-        *limit = if *limit > 0 { limit.saturating_add(SHIM) } else { *limit };
-    }
-    resources
-}
 
 impl Runtime {
     /// Updates the Pod-level limits; unset limits are unchanged. The memory limit is never lowered
@@ -39,9 +31,7 @@ impl Runtime {
         let spec = &mut sandbox.record.spec;
         let (group, hierarchies) = (&spec.cgroup_parent, &self.inner.hierarchies);
         let limit = resources.memory_limit_in_bytes;
-        if limit > 0
-            && hierarchies.memory_limit(group).is_none_or(|now| limit.saturating_add(SHIM) < now)
-        {
+        if limit > 0 && hierarchies.memory_limit(group).is_none_or(|now| limit < now) {
             let usage =
                 hierarchies.usage(group).map_err(io_error("read the Pod's resource usage"))?;
             let usage = usage.1.usage_bytes;
@@ -52,9 +42,7 @@ impl Runtime {
                 )));
             }
         }
-        hierarchies
-            .update(group, &with_shim(resources.clone()))
-            .map_err(io_error("change the Pod's limits"))?;
+        hierarchies.update(group, resources).map_err(io_error("change the Pod's limits"))?;
         spec.resources = Some(updated(&spec.resources.clone().unwrap_or_default(), resources));
         state::write(&dir.record(), &sandbox.record).map_err(io_error("write sandbox.json"))
     }
