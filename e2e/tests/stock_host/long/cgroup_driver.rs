@@ -24,13 +24,15 @@ cgroupDriver: systemd
 systemReserved: {memory: 100Mi}
 END"#;
 
-const RESOURCES: &str = "{requests: {cpu: 1}, limits: {cpu: 1500m, memory: 64Mi}}";
+const RESOURCES: &str = "{requests: {cpu: 300m}, limits: {cpu: 1500m, memory: 64Mi}}";
 
 fn run_kubelet(host: &mut Host<'_>, program: &str) {
     host.run(&format!(
         "systemctl stop knarr-kubelet || true
          systemd-run -G -u knarr-kubelet {program} --kubeconfig /kubeconfig --config /kubelet.yaml
-         until curl -sf 127.0.0.1:10248/healthz; do systemctl is-active knarr-kubelet; sleep 1; done"
+         until curl -sf 127.0.0.1:10248/healthz; do
+             systemctl is-active knarr-kubelet; sleep 1
+         done"
     ));
 }
 
@@ -44,7 +46,13 @@ fn run_pod(machine: &Machine, name: &str) -> String {
     let pod = crate::manifests::busybox(name, "trap exit TERM; sleep 100000 & wait");
     machine.apply(&pod.replace("spec:", &spec));
     let pod = format!("pod/{name}");
-    eventually(PATIENCE, &pod, || machine.value(&pod, ".status.phase") == "Running");
+    eventually(PATIENCE, &pod, || machine.value(&pod, ".status.phase") != "Pending");
+    assert_eq!(
+        machine.value(&pod, ".status.phase"),
+        "Running",
+        "{}",
+        machine.value(&pod, ".status")
+    );
     format!(
         "kubepods-burstable-pod{}.slice",
         machine.value(&pod, ".metadata.uid").replace('-', "_")
@@ -62,6 +70,23 @@ fn limits(host: &mut Host<'_>, slice: &str) -> String {
 fn delete_pod(host: &mut Host<'_>, name: &str, slice: &str) {
     host.machine.kubectl(&format!("delete pod {name} --timeout=300s"));
     eventually(PATIENCE, "the slice is gone", || !host.run("systemctl -t slice").contains(slice));
+}
+
+fn assert_containers_have_metrics(machine: &Machine, slices: [&str; 2]) {
+    let token = machine.kubectl("create token default");
+    let binding = "--clusterrole=cluster-admin --serviceaccount=default:default";
+    machine.kubectl(&format!("create clusterrolebinding monitor {binding}"));
+    let mut curl = Command::new("curl");
+    curl.args(["-sk", "--noproxy", "*", "--oauth2-bearer", token.trim()]);
+    let metrics = Outcome::of(curl.arg("https://10.0.2.15:10250/metrics/cadvisor")).success();
+    for slice in slices {
+        let is_usage = |line: &&str| {
+            line.starts_with("container_memory_usage_bytes")
+                && line.contains(&format!("{slice}/cri-containerd-"))
+        };
+        let usage = metrics.lines().find(is_usage).expect(&metrics);
+        assert!(usage.split(' ').nth(1).unwrap().parse::<f64>().unwrap() > 0.0, "{usage}");
+    }
 }
 
 #[test]
@@ -92,21 +117,7 @@ fn the_kubelet_is_replaced_with_the_systemd_cgroup_driver() {
         let second = run_pod(machine, "second");
         assert_eq!(limits(&mut host, &second), expected);
         assert!(containers().contains(&before));
-        let token = machine.kubectl("create token default");
-        machine.kubectl(
-            "create clusterrolebinding k --clusterrole=cluster-admin --serviceaccount=default:default",
-        );
-        let mut curl = Command::new("curl");
-        curl.args(["-sk", "--noproxy", "*", "--oauth2-bearer", token.trim()]);
-        let metrics = Outcome::of(curl.arg("https://10.0.2.15:10250/metrics/cadvisor")).success();
-        for slice in [&first, &second] {
-            let is_usage = |line: &&str| {
-                line.starts_with("container_memory_usage_bytes")
-                    && line.contains(&format!("{slice}/cri-containerd-"))
-            };
-            let usage = metrics.lines().find(is_usage).expect(&metrics);
-            assert!(usage.split(' ').nth(1).unwrap().parse::<f64>().unwrap() > 0.0, "{usage}");
-        }
+        assert_containers_have_metrics(machine, [&first, &second]);
 
         // Without a system bus, systemd's own socket is used.
         host.run("systemctl stop dbus.socket dbus");
