@@ -91,14 +91,14 @@ fn uid(pod: &Value, path: &str, node: &str) -> String {
     digits
 }
 
-/// The uid under which a manifest's Pod already runs, if its latest sandbox is newer than the file.
-/// Upstream's kubelet derives the uid from a dump of Go values, which cannot be reproduced.
+/// The latest sandbox of a manifest's Pod, if it is newer than the file. The Pod can keep its uid:
+/// upstream's kubelet derives that from a dump of Go values, which cannot be reproduced.
 #[must_use]
-pub fn running_uid<'a>(
+pub fn adoptable_sandbox<'a>(
     mirror: &Value,
     changed_at: i64,
     sandboxes: &'a [PodSandbox],
-) -> Option<&'a str> {
+) -> Option<&'a PodSandbox> {
     let is_same_pod = |sandbox: &&PodSandbox| {
         let annotation = |key| sandbox.annotations.get(key).map(String::as_str);
         mirror["metadata"]["namespace"] == *sandbox.metadata.namespace
@@ -109,7 +109,7 @@ pub fn running_uid<'a>(
     let uid = latest.metadata.uid.as_str();
     // Paths are made of the uid.
     let is_hash = uid.len() == UID_DIGITS && uid.bytes().all(|digit| digit.is_ascii_hexdigit());
-    (is_hash && latest.created_at > changed_at).then_some(uid)
+    (is_hash && latest.created_at > changed_at).then_some(latest)
 }
 
 /// The static Pod's uid, if this API Pod is a mirror Pod.

@@ -34,8 +34,8 @@ const WITHIN: Duration = Duration::from_secs(120);
 const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Upstream's bound of an answer, and what two full outputs of a command take.
 const MAX_MESSAGE: usize = 33 << 20;
-/// Where a sandbox keeps the name of its Pod's control group.
-const CGROUP_PARENT: &str = "knarr.io/cgroup-parent";
+/// The annotation with the Pod's cgroup, on every sandbox that this client creates.
+pub const CGROUP_PARENT: &str = "knarr.io/cgroup-parent";
 
 /// The endpoints of an external runtime, and the host resources that the kubelet manages for it.
 #[derive(Clone)]
@@ -141,7 +141,8 @@ impl RemoteRuntime {
         let images = ImageServiceClient::new(images).max_decoding_message_size(MAX_MESSAGE);
         let RemoteConfig { mut cgroups, cgroup_root, pods_dir, assumes_systemd, .. } = config;
         if uses_systemd(runtime.clone()).await?.unwrap_or(assumes_systemd) {
-            let unavailable = |error| unknown(format!("its cgroup driver is unavailable: {error}"));
+            let unavailable =
+                |error| unknown(format!("its cgroup driver needs the D-Bus system bus: {error}"));
             cgroups = Arc::new(Slices::connect(cgroups).await.map_err(unavailable)?);
         }
         let (limits, users) = Default::default();

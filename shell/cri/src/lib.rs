@@ -18,7 +18,7 @@ mod systemd;
 mod users;
 mod wire;
 
-pub use client::{RemoteConfig, RemoteRuntime};
+pub use client::{CGROUP_PARENT, RemoteConfig, RemoteRuntime};
 pub use extensions::{ImageExtensions, PullProgress};
 pub use host::CgroupManager;
 pub use server::serve;

@@ -13,7 +13,6 @@ use knarr_oci_core::slice;
 use tokio::runtime::Handle;
 use tokio_stream::StreamExt;
 use tracing::warn;
-use zbus::connection::Builder;
 use zbus::message::Type;
 use zbus::{Connection, MatchRule, Message, MessageStream, OwnedObjectPath, Variant};
 
@@ -24,8 +23,6 @@ const OBJECT: &str = "/org/freedesktop/systemd1";
 const MANAGER: &str = "org.freedesktop.systemd1.Manager";
 const UNIT_EXISTS: &str = "org.freedesktop.systemd1.UnitExists";
 const NO_SUCH_UNIT: &str = "org.freedesktop.systemd1.NoSuchUnit";
-/// Where root reaches systemd on a machine without a system bus.
-const PRIVATE_SOCKET: &str = "unix:path=/run/systemd/private";
 /// Upstream's limit for a job.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Signals of other jobs that may arrive before a reply; more would block it.
@@ -121,10 +118,7 @@ struct Systemd(Connection);
 
 impl Systemd {
     async fn connect() -> zbus::Result<Self> {
-        match Builder::system().build().await {
-            Ok(bus) => Ok(Self(bus)),
-            Err(_) => Builder::address(PRIVATE_SOCKET).p2p().build().await.map(Self),
-        }
+        Connection::system().await.map(Self)
     }
 
     /// Starts a slice with these properties, or sets them if it exists.

@@ -11,7 +11,7 @@ use std::{fs, future};
 
 use knarr_api_core::{ObjectKey, Reason};
 use knarr_client::ClientError;
-use knarr_cri::CriError;
+use knarr_cri::{CGROUP_PARENT, CriError};
 use knarr_kubelet_core::static_pods::{self, MIRROR, Owner};
 use knarr_oci_core::cri::PodSandboxFilter;
 use knarr_typed_core::Pod;
@@ -131,14 +131,25 @@ pub(crate) async fn load(node: &Node, folder: &Path, uid: String) -> StaticPods 
 pub(crate) async fn adopt(node: &Node, folder: &Path) -> Result<(), CriError> {
     let sandboxes = node.runtime.list_pod_sandbox(&PodSandboxFilter::default()).await?;
     let (folder, name) = (folder.to_owned(), node.config.name.clone());
+    let file = node.config.state_dir.join("node/adopted-static-pods.json");
     let adopted = blocking(move || {
+        let mut adopted: BTreeMap<String, String> = read_rebuildable(&file).unwrap_or_default();
+        adopted.retain(|_, uid| sandboxes.iter().any(|sandbox| sandbox.metadata.uid == *uid));
         let uids = |path: &String| {
             let manifest = read_manifest(path).ok()?;
             let (own, pod) = mirror(path, &manifest, Owner { name: &name, uid: "" }).ok()?;
-            let running = static_pods::running_uid(&pod, changed_at(path).ok()?, &sandboxes)?;
-            Some((own, running.to_owned()))
+            let sandbox = static_pods::adoptable_sandbox(&pod, changed_at(path).ok()?, &sandboxes)?;
+            let is_known = sandbox.annotations.contains_key(CGROUP_PARENT)
+                || adopted.values().any(|uid| *uid == sandbox.metadata.uid);
+            (!is_known).then(|| (own, sandbox.metadata.uid.clone()))
         };
-        manifest_paths(&folder).unwrap_or_default().iter().filter_map(uids).collect()
+        let new: Vec<_> =
+            manifest_paths(&folder).unwrap_or_default().iter().filter_map(uids).collect();
+        adopted.extend(new);
+        if let Err(error) = knarr_pki::write_private(&file, json!(adopted).to_string().as_bytes()) {
+            warn!(%error, "failed to save the uids of adopted static Pods");
+        }
+        adopted
     });
     let adopted = adopted.await;
     node.adopted_uids.get_or_init(|| adopted);

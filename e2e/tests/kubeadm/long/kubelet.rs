@@ -107,10 +107,12 @@ fn runs_static_pods_without_an_api_server() {
         // knarr adopts upstream's Pod, and can hand it back.
         let running = || machine.value(&mirror, ".status.containerStatuses[0].containerID");
         let before = (uid(), running());
-        for (implementation, pod) in [(Knarr, "adopted"), (Upstream, "returned")] {
+        for (implementation, pod) in [(Knarr, "adopted"), (Knarr, "kept"), (Upstream, "returned")] {
             cluster.run(KUBELET, implementation);
             run_pod(machine, pod);
             assert_eq!((uid(), running()), before, "{implementation:?}");
+            Outcome::of(Command::new("touch").arg("/etc/kubernetes/manifests/static.yaml"))
+                .success();
         }
 
         // A manifest that changed while no kubelet ran is not adopted.

@@ -119,8 +119,7 @@ fn the_kubelet_is_replaced_with_the_systemd_cgroup_driver() {
         assert!(containers().contains(&before));
         assert_containers_have_metrics(machine, [&first, &second]);
 
-        // Without a system bus, systemd's own socket is used.
-        host.run("systemctl stop dbus.socket dbus");
+        host.run("systemctl daemon-reexec");
         let patch = r#"{"spec":{"resources":{"limits":{"memory":"96Mi"}}}}"#;
         machine.kubectl(&format!("patch pod first --subresource=resize --patch={patch}"));
         let limit = format!("systemctl show -P MemoryMax {first}");
@@ -128,7 +127,6 @@ fn the_kubelet_is_replaced_with_the_systemd_cgroup_driver() {
         delete_pod(&mut host, "first", &first);
 
         let before = containers();
-        host.run("systemctl start dbus");
         run_kubelet(&mut host, "kubelet");
         run_pod(machine, "third");
         assert!(containers().contains(&before));
