@@ -3,8 +3,9 @@
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
-use knarr_e2e::{LoopDevice, Machine, Running, alone};
+use knarr_e2e::{LoopDevice, Machine, Running, alone, eventually};
 use rustix::process::Signal;
 use sha2::{Digest, Sha256};
 
@@ -101,10 +102,12 @@ fn assert_unmounted(machine: &Machine) {
     assert_eq!(fs::read_dir(staged).map_or(0, Iterator::count), 0);
 }
 
-/// And nothing is left of Pods.
+/// And nothing is left of Pods. An orphan's directory is removed after its volumes are released.
 fn assert_gone(machine: &Machine) {
+    let pods = machine.path("root/var/lib/kubelet/pods");
+    let is_empty = || fs::read_dir(&pods).unwrap().count() == 0;
+    eventually(Duration::from_secs(30), "no Pod directory is left", is_empty);
     assert_unmounted(machine);
-    assert_eq!(fs::read_dir(machine.path("root/var/lib/kubelet/pods")).unwrap().count(), 0);
 }
 
 /// What the driver's own controller does: it attaches the volume, and says so.

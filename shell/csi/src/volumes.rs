@@ -212,6 +212,8 @@ impl Volumes {
     async fn unstage(&self, driver: &mut Driver, record: &VolumeRecord) -> Result<(), String> {
         let dir = self.dir.join(staging_dir(&record.driver_name, &record.volume_handle));
         if read_record(&dir).await.map_err(io_failed(&dir))?.is_none() {
+            // An earlier process may have exited between removing the record and its directory.
+            fs::remove_dir(&dir).await.ok();
             return Ok(());
         }
         let target = dir.join("globalmount");
