@@ -48,7 +48,7 @@ impl MetricConstructor<Histogram> for Buckets {
 }
 
 /// The label values of a series, in one allocation.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Eq)]
 struct Labels {
     names: &'static [&'static str],
     values: String,
@@ -58,6 +58,13 @@ impl Labels {
     fn new(metric: &Metric, values: &[&str]) -> Self {
         debug_assert_eq!(metric.labels.len(), values.len(), "labels of {}", metric.name);
         Self { names: metric.labels, values: values.join("\n") }
+    }
+}
+
+// Within a family, the names are always the same.
+impl PartialEq for Labels {
+    fn eq(&self, other: &Self) -> bool {
+        self.values == other.values
     }
 }
 
