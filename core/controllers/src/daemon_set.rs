@@ -190,11 +190,11 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let set = Set { view, ctx, row, tree: &tree, owner, placement, by_node, update };
     let plan = set.manage();
     if plan.has_requests() {
-        return plan;
+        return plan.first_if_refused(ctx, || set.status());
     }
     let (roll, wait) = (set.roll(), plan.retry_after);
     if roll.has_requests() {
-        return roll;
+        return roll.first_if_refused(ctx, || set.status());
     }
     let mut writes: Vec<Write> = set.status().into_iter().collect();
     let hashes: Vec<&str> = set.pods().filter_map(set_hash).collect();

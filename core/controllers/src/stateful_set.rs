@@ -78,7 +78,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let set = Set { view, ctx, row, tree: &tree, owner, selector, pods, current, update };
     let plan = if row.meta.deleting() { Plan::none() } else { set.act() };
     if plan.has_requests() {
-        return set.say_first(plan);
+        return plan.first_if_refused(ctx, || set.status());
     }
     let is_live = |revision: &Revision<'_>| {
         let name = revision.name();
@@ -321,14 +321,6 @@ impl Set<'_> {
 
     fn event(&self, kind: EventKind, reason: &'static str, message: String) -> Event {
         Event::about(self.row, "apps/v1", "StatefulSet", kind, reason, message)
-    }
-
-    /// What a refused plan left to say is said before it is tried again.
-    fn say_first(&self, mut plan: Plan) -> Plan {
-        if let Some(status) = self.ctx.refused.and_then(|_| self.status()) {
-            plan.stages.insert(0, [status].into());
-        }
-        plan
     }
 
     /// The write that brings the status up to date, if it is not.

@@ -398,6 +398,20 @@ impl Plan {
         self
     }
 
+    /// Puts a write first if the previous plan was rejected. A controller that writes its status
+    /// last uses this to keep the status current while its other writes fail.
+    #[must_use]
+    pub fn first_if_refused(
+        mut self,
+        ctx: &crate::Ctx<'_>,
+        write: impl FnOnce() -> Option<Write>,
+    ) -> Self {
+        if let Some(write) = ctx.refused.and_then(|_| write()) {
+            self.stages.insert(0, [write].into());
+        }
+        self
+    }
+
     /// With an event.
     #[must_use]
     pub fn with_event(mut self, event: Event) -> Self {
