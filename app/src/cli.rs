@@ -1,5 +1,7 @@
 //! The top-level command line: global flags, the list of subcommands, and dispatch.
 
+mod other_tools;
+
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -15,11 +17,14 @@ use crate::commands::certificate::{self, CertificateFlags};
 use crate::commands::check::{self, CheckFlags};
 use crate::commands::cni::{self, CniFlags};
 use crate::commands::completion::{self, CompletionFlags};
+use crate::commands::dashboard::{self, DashboardFlags};
 use crate::commands::dns::{self, DnsRoleFlags};
 use crate::commands::down::{self, DownFlags};
+use crate::commands::encryption::{self, EncryptionFlags};
 use crate::commands::gateway::{self, GatewayRoleFlags};
 use crate::commands::hollow::{self, HollowFlags};
 use crate::commands::images::{self, ImagesFlags};
+use crate::commands::import::{self, ImportFlags};
 use crate::commands::kube_apiserver::{self, ApiServerFlags};
 use crate::commands::kube_controller_manager::{self, ControllerManagerFlags};
 use crate::commands::kube_proxy::{self, ProxyFlags};
@@ -27,6 +32,7 @@ use crate::commands::kube_scheduler::{self, SchedulerRoleFlags};
 use crate::commands::kubeconfig::{self, KubeconfigFlags};
 use crate::commands::kubectl::{self, KubectlFlags};
 use crate::commands::man::{self, ManFlags};
+use crate::commands::manifests::{self, ManifestsFlags};
 use crate::commands::reset::{self, ResetFlags};
 use crate::commands::restore::{self, RestoreFlags};
 use crate::commands::sites::{self, SitesFlags};
@@ -73,7 +79,8 @@ pub(crate) struct Cli {
 pub(crate) enum Command {
     /// Start a cluster on this machine.
     ///
-    /// Runs the control plane and a node in one process. Needs root.
+    /// Runs the control plane and a node in one process. Needs root. `knarr create cluster` is
+    /// `knarr up --detach`.
     #[command(visible_aliases = ["start", "create"])]
     Up(UpFlags),
     /// Run a control plane without a node.
@@ -130,6 +137,10 @@ pub(crate) enum Command {
     Why(WhyFlags),
     /// Trace a Pod's connection through DNS, Services, network policies and routes.
     Trace(TraceFlags),
+    /// Open a read-only web dashboard: causes of problems, objects, and past states.
+    ///
+    /// It listens on loopback, and reads with the credentials of the kubeconfig.
+    Dashboard(DashboardFlags),
     /// Stop knarr.
     ///
     /// Containers keep running, and the next start adopts them.
@@ -140,10 +151,18 @@ pub(crate) enum Command {
     Reset(ResetFlags),
     /// Check a host, the Pod network or an upgrade.
     Check(CheckFlags),
-    /// Inspect certificates.
+    /// Inspect certificates, or rotate the CA.
     ///
     /// Running servers and nodes rotate their own certificates.
     Certificate(CertificateFlags),
+    /// Rotate the keys of encryption at rest.
+    Encryption(EncryptionFlags),
+    /// Show the status of each file in the manifests directory.
+    ///
+    /// Fails if a file could not be applied.
+    Manifests(ManifestsFlags),
+    /// Take over a cluster of another distribution.
+    Import(ImportFlags),
     /// Manage join tokens for nodes and servers.
     Token(TokenFlags),
     /// Manage a node's container images.
@@ -156,7 +175,7 @@ pub(crate) enum Command {
     Backup(BackupFlags),
     /// Restore a backup, or roll back a running cluster.
     Restore(RestoreFlags),
-    /// Inspect the store's history, or create a store from an etcd snapshot.
+    /// Inspect the store's history (log, show, diff), or create a store from an etcd snapshot.
     Store(StoreFlags),
     /// Collect logs and diagnostics in an archive, without Secrets.
     SupportBundle(SupportFlags),
@@ -170,7 +189,7 @@ pub(crate) enum Command {
 
 /// Parses the command line, sets up logging and runs the subcommand.
 pub(crate) fn run(args: Vec<String>) -> Result<ExitCode, Fatal> {
-    let mut args = upstream_flags::with_subcommand(args);
+    let mut args = upstream_flags::with_subcommand(other_tools::translate(args));
     if upstream_flags::asks_for_version(&args) {
         println!("Kubernetes {VERSION}");
         return Ok(ExitCode::SUCCESS);
@@ -184,6 +203,10 @@ pub(crate) fn run(args: Vec<String>) -> Result<ExitCode, Fatal> {
     let cli = Cli::try_parse_from(&completed.args).unwrap_or_else(|error| {
         if let Some(origin) = completed.origin(&error) {
             eprintln!("knarr: invalid setting in {origin}:");
+        }
+        if let Some(advice) = other_tools::advice(&error, &completed.args) {
+            eprintln!("knarr: {advice}");
+            std::process::exit(error.exit_code());
         }
         error.exit()
     });
@@ -233,10 +256,14 @@ fn dispatch(command: Command) -> Result<(), Fatal> {
         Command::Sites(flags) => process::run(|_| sites::run(flags)),
         Command::Why(flags) => process::run(|_| why::run(flags)),
         Command::Trace(flags) => process::run(|_| trace::run(flags)),
+        Command::Dashboard(flags) => process::run(|shutdown| dashboard::run(flags, shutdown)),
         Command::Down(flags) => process::run(|_| down::run(flags)),
         Command::Reset(flags) => process::run(|_| reset::run(flags)),
         Command::Check(flags) => check::run(flags),
         Command::Certificate(flags) => certificate::run(&flags),
+        Command::Encryption(flags) => process::run(|_| encryption::run(flags)),
+        Command::Manifests(flags) => process::run(|_| manifests::run(flags)),
+        Command::Import(flags) => import::run(flags, Cli::command()),
         Command::Token(flags) => process::run(|_| token::run(flags)),
         Command::Images(flags) => images::run(flags),
         Command::Cni(flags) => cni::run(&flags),

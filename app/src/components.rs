@@ -1,5 +1,6 @@
 //! Wires the library crates into running Kubernetes components. Commands choose which to start.
 
+mod backup_schedule;
 pub(crate) mod bootstrap;
 pub(crate) mod certificates;
 pub(crate) mod cgroups;
@@ -9,6 +10,7 @@ pub(crate) mod container_runtime;
 pub(crate) mod control_plane;
 pub(crate) mod controller_manager;
 pub(crate) mod credentials;
+pub(crate) mod discovery;
 pub(crate) mod dns;
 pub(crate) mod etcd;
 pub(crate) mod gateway;
@@ -18,8 +20,10 @@ pub(crate) mod kubelet;
 mod kubelet_credentials;
 pub(crate) mod kubelet_standalone;
 pub(crate) mod loopback_proxy;
+mod manifests;
 pub(crate) mod node_identity;
 pub(crate) mod node_shutdown;
+pub(crate) mod node_trust;
 pub(crate) mod preflight;
 pub(crate) mod scheduler;
 pub(crate) mod service_route;

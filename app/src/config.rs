@@ -1,6 +1,7 @@
 //! Flag groups shared by several commands, their validation and conversion to typed configuration,
 //! and the merging of files and environment variables.
 
+pub(crate) mod add_ons;
 pub(crate) mod admission;
 pub(crate) mod apiserver;
 pub(crate) mod audit;
@@ -17,6 +18,7 @@ pub(crate) mod feature_gates;
 pub(crate) mod gateway;
 pub(crate) mod host_network;
 pub(crate) mod instance;
+pub(crate) mod k3s;
 pub(crate) mod kube_proxy_config;
 pub(crate) mod kubelet;
 pub(crate) mod kubelet_config;

@@ -7,6 +7,7 @@
 #![allow(clippy::unwrap_used)] // a test fails by panicking
 
 mod alone;
+mod browser;
 mod containerd;
 mod etcd;
 mod kubectl;
@@ -20,6 +21,7 @@ mod relay;
 mod snapshot;
 
 pub use alone::{alone, alone_within};
+pub use browser::Browser;
 pub use containerd::Containerd;
 pub use etcd::{Etcd, Members};
 pub use kubectl::Follow;

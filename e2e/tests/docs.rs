@@ -9,12 +9,14 @@ use std::process::{Command, Stdio};
 use knarr_e2e::{Machine, Outcome, alone};
 
 /// The pages, each with a test of its own below.
-const PAGES: [&str; 25] = [
+const PAGES: [&str; 28] = [
     "../README",
+    "add-ons",
     "backup",
     "certificates",
     "coming-from",
     "compatibility",
+    "dashboard",
     "devices",
     "differences",
     "drop-in",
@@ -22,6 +24,7 @@ const PAGES: [&str; 25] = [
     "glossary",
     "high-availability",
     "images",
+    "ingress-annotations",
     "install",
     "kubectl",
     "monitoring",

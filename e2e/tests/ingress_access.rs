@@ -66,8 +66,8 @@ fn annotations_and_network_policies_restrict_an_ingress() {
         until_status("one", "127.0.0.1", "403");
         until_status("one", "127.0.0.2", "200");
 
-        let auth = format!("{NGINX}/auth-type");
-        let warnings = machine.try_kubectl(&format!("annotate ingress two {auth}=basic")).err;
+        let auth = format!("{NGINX}/server-snippet");
+        let warnings = machine.try_kubectl(&format!("annotate ingress two {auth}=deny")).err;
         assert!(warnings.contains("not served") && warnings.contains(&auth), "{warnings}");
         until_status("two", "127.0.0.1", "503");
         let events = "get events --field-selector reason=NotServed";

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod access;
+mod add_ons;
 mod aggregation;
 mod announce;
 mod any_image;
@@ -16,6 +17,7 @@ mod cni;
 mod cri;
 mod csi;
 mod custom_kinds;
+mod dashboard;
 mod deploy;
 mod device_plugins;
 mod dns;
@@ -40,7 +42,9 @@ mod hostile_node;
 mod hostile_pod;
 mod hostile_user;
 mod images;
+mod import_k3s;
 mod ingress_access;
+mod ingress_annotations;
 mod isolation;
 mod kubeadm;
 mod kubectl;
@@ -64,6 +68,7 @@ mod recovery;
 mod reserved_ports;
 mod roles;
 mod rollout;
+mod rotation;
 mod scheduling;
 mod service;
 mod services;

@@ -49,6 +49,22 @@ fn as_it_was(machine: &Machine, first: &str) {
     assert!(shown.success().contains("k: one"));
 }
 
+/// `knarr store` takes kubectl's names, and says when it finds nothing. `m` changes in `range`.
+fn store_takes_kubectl_names(machine: &Machine, range: &str) {
+    let store = |args: &str| machine.knarr(&format!("store {args} @data"));
+    let diff = store(&format!("diff --at {range} cm/m")).success();
+    assert!(diff.contains("data.k") && !diff.contains("managedFields"), "{diff}");
+    let whole = store(&format!("diff --at {range} cm/m --show-managed-fields")).success();
+    assert!(whole.contains("managedFields"), "{whole}");
+    let services = store("log services/default/").success();
+    assert!(services.contains("/registry/services/specs/default/kubernetes"), "{services}");
+    let quiet = store("log cm/m -n kube-system");
+    assert!(quiet.err.contains("/registry/configmaps/kube-system/m"), "{quiet}");
+    assert_eq!(quiet.success(), "");
+    assert!(store("show deploy/shop").failure().contains("/registry/deployments/default/shop"));
+    assert!(store("log thing/x").failure().contains("resource type \"thing\""));
+}
+
 #[test]
 fn a_deleted_object_is_read_as_it_was() {
     alone(|machine| {
@@ -82,6 +98,13 @@ fn a_deleted_object_is_read_as_it_was() {
         let refused = machine.try_kubectl(&past).failure();
         assert!(refused.contains("a past state is read-only"), "{refused}");
 
+        assert!(kubectl_at(machine, "0s", "get namespaces").contains("default"));
+        let invalid = "--server https://127.0.0.1:6443/at/noon --cache-dir= get configmaps";
+        let invalid = machine.try_kubectl(invalid).failure();
+        assert!(invalid.contains("not a valid point in time"), "{invalid}");
+        assert_eq!(invalid.lines().count(), 1, "{invalid}");
+
+        store_takes_kubectl_names(machine, &format!("{first}..{second}"));
         let log = machine.knarr("store log configmaps/default/m @data").success();
         let verbs: Vec<&str> =
             log.lines().filter_map(|line| line.split_whitespace().nth(2)).collect();
@@ -111,7 +134,9 @@ fn a_deleted_object_is_read_as_it_was() {
 const STORAGE: &str = r#"
 import json, os, time
 os.environ.update(AWS_ACCESS_KEY_ID="a", AWS_SECRET_ACCESS_KEY="b", AWS_DEFAULT_REGION="us-east-1")
-import boto3
+import boto3, flask
+# Werkzeug decodes %2F in the query, so moto would check the signature of another request.
+flask.Request.url = property(lambda it: f"{it.base_url}?{it.query_string.decode()}".rstrip("?"))
 from moto import settings
 from moto.server import ThreadedMotoServer
 url = "http://127.0.0.1:5000"
@@ -187,4 +212,75 @@ fn a_control_plane_goes_on_from_its_backup() {
         assert!(found.contains("configmap/kept"), "{found}");
         assert!(!found.contains("configmap/later"), "{found}");
     });
+}
+
+/// Waits for three scheduled backups, and returns the server's metrics.
+fn three_scheduled(machine: &Machine, server: &Running) -> String {
+    server.until_output("made a scheduled backup", 3);
+    machine.kubectl("get --raw /metrics")
+}
+
+#[test]
+fn scheduled_backups_are_pruned_and_a_failure_does_not_stop_the_server() {
+    alone(|machine| {
+        let start = || {
+            let flags = "--bind-address 127.0.0.1 --backup-dir @backups --backup-retention 2";
+            let mut command = machine.command(&format!("server @data @kubeconfig {flags}"));
+            let server = Running::start("server", command.arg("--backup-schedule=@every 1s"));
+            server.line("Ready", |line| line.starts_with("Ready"));
+            server
+        };
+        let url = Outcome::of(
+            machine.command("server @data --backup-dir gs://a").arg("--backup-schedule=@daily"),
+        );
+        assert!(url.failure().contains("s3://BUCKET"));
+        fs::write(machine.path("backups"), "not a directory").unwrap();
+        let mut server = start();
+        server.until_output("failed to make a scheduled backup", 1);
+        let metrics = machine.kubectl("get --raw /metrics");
+        let failures = metrics.lines().find(|it| it.starts_with("knarr_backup_failures_total "));
+        assert!(failures.is_some_and(|line| !line.ends_with(" 0")), "{metrics}");
+        fs::remove_file(machine.path("backups")).unwrap();
+        let metrics = three_scheduled(machine, &server);
+        let name = "knarr_backup_last_success_timestamp_seconds ";
+        let last = metrics.lines().find_map(|line| line.strip_prefix(name)).unwrap();
+        let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
+        assert!((0.0..60.0).contains(&(now - last.parse::<f64>().unwrap())), "{last}");
+        let kept = || {
+            let files = fs::read_dir(machine.path("backups")).unwrap().map(|it| it.unwrap().path());
+            files.filter(|it| it.extension().is_some_and(|end| end == "knarr")).collect::<Vec<_>>()
+        };
+        knarr_e2e::eventually(knarr_e2e::PATIENCE, "two are kept", || kept().len() == 2);
+        server.end(rustix::process::Signal::TERM);
+        machine.knarr(&format!("restore --check {}", kept()[0].display())).success();
+    });
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn scheduled_backups_in_s3_are_pruned() {
+        alone(|machine| {
+            let (_storage, [id, secret]) = storage(machine);
+            let with_keys = |args: &str| {
+                let mut command = machine.command(args);
+                command.env("AWS_ACCESS_KEY_ID", &id).env("AWS_SECRET_ACCESS_KEY", &secret);
+                command.env("AWS_ENDPOINT_URL", "http://127.0.0.1:5000");
+                command
+            };
+            let flags = "--bind-address 127.0.0.1 --backup-dir s3://backups/a --backup-retention 1";
+            let mut command = with_keys(&format!("server @data @kubeconfig {flags}"));
+            let mut server = Running::start("server", command.arg("--backup-schedule=@every 1s"));
+            three_scheduled(machine, &server);
+            server.end(rustix::process::Signal::TERM);
+            let output = server.output();
+            assert!(!output.contains("failed to list") && !output.contains("failed to delete"));
+            let urls = output.split('"').filter(|word| word.starts_with("s3://backups/a/"));
+            let urls: Vec<_> = urls.collect();
+            let check = |url| Outcome::of(&mut with_keys(&format!("restore --check {url}")));
+            check(urls[0]).failure();
+            assert!(urls.iter().rev().take(1).all(|url| check(url).status.success()), "{urls:?}");
+        });
+    }
 }

@@ -1,8 +1,11 @@
 //! `knarr why` names the cause, and its suggested remedy works.
 
+mod long;
+
 use std::process::Command;
 
 use knarr_e2e::{Machine, Outcome, alone};
+use rustix::process::Signal;
 
 use crate::manifests::busybox;
 
@@ -19,7 +22,7 @@ fn take_the_advice(machine: &Machine, answer: &str) {
 #[test]
 fn what_is_in_the_way_is_named_and_the_advice_helps() {
     alone(|machine| {
-        let _up = machine.up();
+        let mut up = machine.up();
         machine.import("busybox");
         let why = |what: &str| {
             machine.knarr(&format!("why {what} --kubeconfig @admin.kubeconfig")).success()
@@ -31,6 +34,7 @@ fn what_is_in_the_way_is_named_and_the_advice_helps() {
         assert!(answer.starts_with(wanted), "{answer}");
         take_the_advice(machine, &answer);
         machine.wait("pod/app", "condition=Ready");
+        assert!(why("pod app -o json").contains(r#""healthy": true"#));
         assert_eq!(why("pod app"), "pod/app has no known problems\n");
 
         let refusal = machine.try_kubectl("get pods --as=jane").failure();
@@ -42,6 +46,21 @@ fn what_is_in_the_way_is_named_and_the_advice_helps() {
 
         let nobody = machine.knarr("why pod/nobody --kubeconfig @admin.kubeconfig").failure();
         assert!(nobody.contains("pod/nobody does not exist"), "{nobody}");
-        machine.kubectl("delete pod app --now");
+
+        machine.kubectl("create secret generic db --from-literal=password=hunter2");
+        let failing = busybox("login", "echo refused: $password; exit 3")
+            .replace("spec:", "spec:\n  restartPolicy: Never");
+        machine.apply(&format!("{failing}    envFrom: [{{secretRef: {{name: db}}}}]\n"));
+        machine.wait("pod/login", "jsonpath={.status.phase}=Failed");
+        let answer = why("pods.v1./login");
+        assert!(
+            answer.contains("refused: [redacted]\n") && !answer.contains("hunter2"),
+            "{answer}"
+        );
+        machine.kubectl("delete pod app login --now");
+
+        up.end(Signal::TERM);
+        let stopped = machine.knarr("why pod/app @kubeconfig").failure();
+        assert!(stopped.contains("127.0.0.1:6443") && stopped.contains("knarr up"), "{stopped}");
     });
 }

@@ -51,6 +51,15 @@ pub(crate) fn or_end_of_stdin(mut shutdown: ShutdownSignal) -> ShutdownSignal {
     both
 }
 
+/// Keeps this process's `KNARR_*` settings and its service manager from applying to a child.
+pub(crate) fn clear_own_variables(child: &mut Command) {
+    let names = std::env::vars_os().map(|(name, _)| name);
+    let own = names.filter(|name| name.as_encoded_bytes().starts_with(b"KNARR_"));
+    for name in own.chain(sd_notify::VARIABLES.map(Into::into)) {
+        child.env_remove(name);
+    }
+}
+
 /// Raises the open file limit to [`OPEN_FILES`], or as far as the hard limit allows.
 fn raise_open_files_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);

@@ -18,7 +18,7 @@ use crate::components::connection::KnownServers;
 use crate::components::kubelet::{NodeBootstrap, PreparedNode, node_name};
 use crate::components::node_identity::{self, Identity};
 use crate::components::node_shutdown::{self, StopPods};
-use crate::components::preflight;
+use crate::components::{node_trust, preflight};
 use crate::config::kubelet::NodeFlags;
 use crate::config::monitoring::MonitoringFlags;
 
@@ -28,7 +28,7 @@ pub(crate) struct AgentFlags {
     /// URL of the API server, https://HOST:PORT.
     ///
     /// Separate several servers of one cluster with commas.
-    #[arg(long, value_name = "URL")]
+    #[arg(long, value_name = "URL", value_parser = server_urls)]
     pub(crate) server: String,
     /// Join token.
     ///
@@ -85,7 +85,7 @@ async fn join(
     let state = flags.node.paths().state;
     let servers =
         KnownServers::new(&flags.server, Some(node_identity::file(&state, "servers"))).urls();
-    let ca = knarr_client::fetch_ca(&servers, &ca_hash(&token, &state)?).await?;
+    let ca = cluster_ca(&servers, &token, &state).await?;
     version_skew::check_node(&servers, &ca).await?;
     let name =
         node_name(flags.node.node_name.as_deref(), flags.node.former_node_name.as_deref(), &state)?;
@@ -95,6 +95,7 @@ async fn join(
         settings: flags.node.settings(),
         cluster_cidrs: flags.cluster_cidr,
         identity: Identity { name, state, server: flags.server, ca, token },
+        follows_cluster: true,
         check_interval: flags.certificate_check_interval,
         stop_pods,
         monitoring: flags.monitoring.addresses(),
@@ -104,17 +105,58 @@ async fn join(
     Ok((bootstrap, node))
 }
 
-/// The CA hash of the cluster to join: the token's, or without a token that of the stored CA.
-fn ca_hash(token: &TokenSource, state: &Path) -> Result<String, Fatal> {
-    match (token.read(), node_identity::stored_ca(state)) {
-        (Ok(Some(token)), _) => Ok(JoinToken::parse(&token)?.ca_hash),
-        (Ok(None), None) => Err(Fatal(node_identity::NO_TOKEN.to_owned())),
-        (Err(error), None) => Err(error.into()),
-        (token, Some(ca)) => {
-            if let Err(error) = token {
-                warn!(%error, "continuing with the existing node certificate");
-            }
-            Ok(knarr_pki::ca_hash(&ca)?)
+/// The CAs of the cluster to join: the stored ones, unless the token names another cluster.
+async fn cluster_ca(servers: &str, token: &TokenSource, state: &Path) -> Result<String, Fatal> {
+    let stored = node_identity::stored_ca(state);
+    let token = match (token.read(), &stored) {
+        (Err(error), Some(_)) => {
+            warn!(%error, "continuing with the existing node certificate");
+            None
         }
+        (text, _) => text?.map(|text| JoinToken::parse(&text)).transpose()?,
+    };
+    let is_own = |ca: &String| {
+        token.as_ref().is_none_or(|it| node_trust::is_own_cluster(&it.ca_hash, ca, state))
+    };
+    let stored = stored.filter(is_own);
+    let hashes = match (&stored, token) {
+        (Some(bundle), _) => node_trust::hashes(bundle),
+        (None, Some(token)) => vec![check_token(token)?.ca_hash],
+        (None, None) => Vec::new(),
+    };
+    let mut why = node_identity::NO_TOKEN.to_owned();
+    for hash in hashes {
+        match knarr_client::fetch_ca(servers, &hash).await {
+            Ok(ca) => return Ok(stored.unwrap_or(ca)),
+            Err(error) => {
+                why = format!(
+                    "failed to connect to {servers}: {error}; check --server, that the server \
+                     runs, and that the token is from its `knarr token create`"
+                );
+            }
+        }
+    }
+    Err(Fatal(why))
+}
+
+/// Refuses a token that no server could accept, without repeating it.
+fn check_token(token: JoinToken) -> Result<JoinToken, Fatal> {
+    let lengths = token.bootstrap.split_once('.').map(|(id, secret)| (id.len(), secret.len()));
+    let why = match () {
+        () if ["server:", "node:"].iter().any(|user| token.bootstrap.starts_with(user)) => {
+            "is one of k3s"
+        }
+        () if token.ca_hash.len() != 64 || lengths != Some((6, 16)) => {
+            "is cut off or damaged (it has 92 characters)"
+        }
+        () => return Ok(token),
+    };
+    Err(Fatal(format!("the join token {why}: copy the output of `knarr token create` on a server")))
+}
+
+fn server_urls(text: &str) -> Result<String, String> {
+    match text.split(',').map(str::trim).find(|url| !url.is_empty() && !url.contains("://")) {
+        Some(address) => Err(format!("expected a URL: use https://{address}")),
+        None => Ok(text.to_owned()),
     }
 }

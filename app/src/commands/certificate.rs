@@ -1,4 +1,6 @@
-//! `knarr certificate check`: reports certificate expiry.
+//! `knarr certificate`: reports certificate expiry, and rotates the CA.
+
+mod rotate;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,6 +14,8 @@ use serde_json::json;
 
 use crate::base::fatal::Fatal;
 use crate::base::output::Format;
+use crate::base::process;
+use crate::commands::certificate::rotate::RotateFlags;
 use crate::config::instance::InstanceFlags;
 
 const DAY: i64 = 24 * 3600;
@@ -31,6 +35,11 @@ pub(crate) enum CertificateCommand {
     ///
     /// Fails if a certificate expires within 30 days, is not yet valid, or cannot be parsed.
     Check(CertificateCheckFlags),
+    /// Replace the cluster's CA, in three steps.
+    ///
+    /// Run each step on every server before the next. Servers and nodes restart their processes,
+    /// and containers keep running. Each step revokes all server tokens.
+    RotateCa(RotateFlags),
 }
 
 #[derive(Clone, Debug, Args)]
@@ -43,8 +52,10 @@ pub(crate) struct CertificateCheckFlags {
 }
 
 pub(crate) fn run(flags: &CertificateFlags) -> Result<(), Fatal> {
-    let CertificateCommand::Check(flags) = &flags.command;
-    check(flags)
+    match &flags.command {
+        CertificateCommand::Check(flags) => check(flags),
+        CertificateCommand::RotateCa(flags) => process::run(|_| rotate::run(flags)),
+    }
 }
 
 /// Prints when each certificate on this machine expires. Fails if one expires soon, is not yet

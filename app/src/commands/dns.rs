@@ -39,10 +39,10 @@ pub(crate) struct DnsRoleFlags {
 pub(crate) async fn run(flags: DnsRoleFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
     let client = connect(flags.kubeconfig.as_deref())?;
     let dns = flags.dns.settings();
-    let addresses = addresses(&dns, &client).await?;
     let instance = NodePaths::new(&flags.root_dir).instance;
     let node = flags.node_name.unwrap_or_default();
     let mut cluster = ClusterInfo::fetch(&client).await?;
+    let addresses = addresses(&dns, &cluster, &client).await?;
     cluster.domain = dns.domain.clone().unwrap_or(cluster.domain);
     if !flags.ranges.is_empty() {
         cluster = ClusterInfo { cluster_cidrs: flags.ranges, service_cidrs: Vec::new(), ..cluster };

@@ -21,6 +21,10 @@ pub(crate) struct GatewayRoleFlags {
 
 pub(crate) async fn run(flags: GatewayRoleFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
     let client = connect(flags.kubeconfig.as_deref())?.named("knarr-gateway");
+    // Without the flag, the classes are left to the servers.
+    if !flags.gateway.ingress_classes.is_empty() {
+        knarr_gateway::serve_classes(&client, &flags.gateway.ingress_classes).await;
+    }
     let balancers = flags.gateway.gateway_proxy_protocol.clone();
     knarr_gateway::run(flags.gateway.config(&[]), balancers, client, shutdown).await;
     Ok(())

@@ -18,7 +18,9 @@ use knarr_paths::NodePaths;
 use crate::base::fatal::Fatal;
 use crate::base::{process, state_format};
 use crate::commands::images::progress::Display;
+use crate::config::container_runtime::default_registries_file;
 use crate::config::credential_providers;
+use crate::local::imported_images;
 
 /// Flags of `knarr images`.
 #[derive(Clone, Debug, clap::Args)]
@@ -43,11 +45,15 @@ pub(crate) struct PullFlags {
     /// Connect to the registry over HTTP instead of HTTPS.
     #[arg(long)]
     pub(crate) plain_http: bool,
+    /// Path to a registries.yaml in k3s's format [default: ROOT/etc/knarr/registries.yaml].
+    #[arg(long, value_name = "FILE")]
+    private_registry: Option<PathBuf>,
 }
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub(crate) enum ImagesCommand {
     /// Import an OCI or Docker archive.
+    #[command(visible_alias = "load")]
     Import {
         /// Archive, optionally compressed; `-` for standard input.
         file: PathBuf,
@@ -84,7 +90,10 @@ pub(crate) fn run(flags: ImagesFlags) -> Result<(), Fatal> {
             import(store, &paths, &file, image_name.as_deref())
         }
         ImagesCommand::Export { image, file } => export(&store, &image, &file),
-        ImagesCommand::Pull(flags) => pull(store, &paths, &flags),
+        ImagesCommand::Pull(mut own) => {
+            own.private_registry.get_or_insert(default_registries_file(&flags.root_dir));
+            pull(store, &paths, &own)
+        }
         ImagesCommand::Ls => list(&store),
         ImagesCommand::Rm { image } => {
             if store.status(&image)?.is_none() {
@@ -113,6 +122,7 @@ fn import(store: Store, paths: &NodePaths, file: &Path, name: Option<&str>) -> R
         Store::open(node.state.join("images"))?.import(&archive, name)?;
     }
     for image in images {
+        imported_images::mark(paths, &image)?;
         for tag in &image.repo_tags {
             println!("{tag} {}", image.id);
         }
@@ -166,7 +176,8 @@ fn pull(store: Store, paths: &NodePaths, flags: &PullFlags) -> Result<(), Fatal>
     };
     let display = Display::default();
     let options = options(&display)?;
-    let puller = Puller::open(Arc::new(store), Some(paths.certs.clone()))?;
+    let (certs, registries) = (Some(paths.certs.clone()), flags.private_registry.clone());
+    let puller = Puller::open_with(Arc::new(store), certs, registries)?;
     process::run(|mut shutdown| async move {
         let image = tokio::select! {
             image = puller.pull(&flags.image, &options) => image,

@@ -21,11 +21,15 @@ pub(crate) struct ApiServerFlags {
 
 /// Runs the store, the API server, and the controllers that are part of upstream's API server.
 pub(crate) async fn run(flags: ApiServerFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
+    let mut tasks = flags.server.host_tasks(None)?;
+    // The machine's manifests are not for a cluster that knarr did not create.
+    tasks.manifests.take_if(|_| flags.existing.is_set() && !flags.server.add_ons.names_manifests());
     let config = flags.server.control_plane_with(flags.existing)?;
     let mut plane = ControlPlane::start(&config, &LocalNodes::default(), shutdown.clone()).await?;
     if let Some(file) = &flags.server.kubeconfig {
         plane.install_kubeconfig(Some(file));
     }
+    plane.start_host_tasks(tasks, &shutdown);
     plane.start_api_controllers(flags.server.controllers.config(flags.server.features()), shutdown);
     report_ready(&plane);
     plane.finish().await;

@@ -16,13 +16,14 @@ pub(crate) async fn run(flags: ServerFlags, shutdown: ShutdownSignal) -> Result<
         let membership = flags.backend.membership();
         return witness::run(&membership, &flags.data_dir, flags.advertise(), shutdown).await;
     }
-    let config = flags.control_plane()?;
+    let (config, tasks) = (flags.control_plane()?, flags.host_tasks(None)?);
     let mut plane = ControlPlane::start(&config, &LocalNodes::default(), shutdown.clone()).await?;
     if let Some(file) = &flags.kubeconfig {
         plane.install_kubeconfig(Some(file));
     }
     plane.start_controllers(flags.controllers(), &shutdown).await?;
     plane.start_gateway(flags.gateway.settings(&[]), &shutdown);
+    plane.start_host_tasks(tasks, &shutdown);
     tokio::spawn(match plane.detected_address {
         Some(address) if address.is_loopback() => {
             RestartWhen::Online(vec![Family::of(flags.bind_address)], flags.ranges()).run()

@@ -11,7 +11,6 @@ use clap::{Args, Subcommand};
 use knarr_client::{Client, Method};
 use knarr_kubeconfig::Kubeconfig;
 use knarr_membership::socket::Request;
-use knarr_membership::status::report;
 use serde_json::Value;
 
 use crate::base::fatal::Fatal;
@@ -72,7 +71,7 @@ pub(crate) async fn run(flags: SitesFlags) -> Result<(), Fatal> {
         },
     };
     check_refusal(&tree)?;
-    flags.output.print(&tree, &report::text(&tree))
+    flags.output.print(&tree, &knarr_diagnosis_core::sites::text(&tree))
 }
 
 async fn ask_api(config: &Kubeconfig) -> Result<Value, Fatal> {

@@ -12,6 +12,7 @@ use knarr_membership::server_token::{ServerToken, revoke};
 use knarr_membership::token::{
     self, JoinToken, NAMESPACE, Role, SECRET_TYPE, SECRETS, TokenDetails, field, load,
 };
+use knarr_pki::rotation::{self, Phase};
 use serde_json::{Value, json};
 
 use crate::base::address;
@@ -73,20 +74,21 @@ enum TokenCommand {
 }
 
 #[derive(Clone, Debug, Args)]
-struct ClusterFlags {
+pub(crate) struct ClusterFlags {
     /// Name of the cluster, if it was started with --name.
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
     /// Data directory of a running server.
     #[arg(long, default_value = "/var/lib/knarr", value_name = "DIR")]
-    data_dir: PathBuf,
+    pub(crate) data_dir: PathBuf,
 }
 
 /// A server on this machine.
-struct Cluster {
-    client: Client,
-    data: PathBuf,
-    ca: String,
+pub(crate) struct Cluster {
+    pub(crate) client: Client,
+    pub(crate) data: PathBuf,
+    /// The admin kubeconfig. Its first CA is the one that signs.
+    pub(crate) config: Kubeconfig,
 }
 
 /// Runs a token command.
@@ -105,21 +107,40 @@ pub(crate) async fn run(flags: TokenFlags) -> Result<(), Fatal> {
 }
 
 impl ClusterFlags {
-    fn connect(self) -> Result<Cluster, Fatal> {
+    pub(crate) fn connect(&self) -> Result<Cluster, Fatal> {
         let config =
             Kubeconfig::read(&knarr_paths::kubeconfig(&self.data_dir)).map_err(|error| {
                 Fatal(format!("{error}; run this as root on a server, or set --data-dir"))
             })?;
-        Ok(Cluster { client: Client::connect(&config)?, data: self.data_dir, ca: config.ca })
+        Ok(Cluster { client: Client::connect(&config)?, data: self.data_dir.clone(), config })
     }
 }
 
 impl Cluster {
-    async fn list(&self, output: Format) -> Result<(), Fatal> {
+    async fn rows(&self) -> Result<Vec<Value>, Fatal> {
         let secrets = self.client.list(SECRETS, NAMESPACE, "").await?;
         let secrets = secrets["items"].as_array().into_iter().flatten();
-        let rows: Vec<Value> =
-            secrets.filter(|it| it["type"] == SECRET_TYPE).map(|it| row(it, now())).collect();
+        Ok(secrets.filter(|it| it["type"] == SECRET_TYPE).map(|it| row(it, now())).collect())
+    }
+
+    /// Each server token holds a copy of the keys, which a rotation makes stale.
+    pub(crate) async fn revoke_server_tokens(&self) -> Result<(), Fatal> {
+        for row in self.rows().await?.iter().filter(|row| row["role"] == Role::Server.name()) {
+            let id = row["id"].as_str().unwrap_or_default();
+            revoke(&self.client, id).await?;
+            println!("Revoked server token {id}, which holds the old keys.");
+        }
+        Ok(())
+    }
+
+    /// Revokes all server tokens, and replaces this server's default one.
+    pub(crate) async fn replace_server_tokens(&self) -> Result<(), Fatal> {
+        self.revoke_server_tokens().await?;
+        if self.file(Role::Server).exists() { self.rotate(Role::Server).await } else { Ok(()) }
+    }
+
+    async fn list(&self, output: Format) -> Result<(), Fatal> {
+        let rows = self.rows().await?;
         let line = |[id, role, expires, description]: [&str; 4]| {
             format!("{id:<8}{role:<8}{expires:<22}{description}").trim_end().to_owned()
         };
@@ -134,7 +155,15 @@ impl Cluster {
     }
 
     async fn create(&self, role: Role, details: &TokenDetails) -> Result<String, Fatal> {
-        let Self { client, data, ca } = self;
+        let Self { client, data, config: Kubeconfig { ca, .. } } = self;
+        let pki = knarr_paths::pki(data);
+        let signer = std::fs::read_to_string(pki.join("ca.crt")).unwrap_or(ca.clone());
+        if rotation::phase(&pki) == Phase::Switched
+            && (pki.join(rotation::NEXT).exists()
+                || knarr_pki::ca_hash(&signer)? != knarr_pki::ca_hash(ca)?)
+        {
+            return Err(Fatal("the server has not switched to its new CA yet: try again".into()));
+        }
         match role {
             Role::Node => Ok(JoinToken::create(client, ca, role, details).await?.to_string()),
             Role::Server if knarr_paths::server_token(data).exists() => {

@@ -118,10 +118,12 @@ async fn start_control_plane(
 ) -> Result<ControlPlane, Fatal> {
     let server = &flags.server;
     let config = server.control_plane()?;
+    let tasks = server.host_tasks(Some(&flags.node.root_dir))?;
     let mut plane = ControlPlane::start(&config, local_nodes, shutdown.clone()).await?;
     plane.install_kubeconfig(server.kubeconfig.as_deref());
     plane.start_controllers(server.controllers(), shutdown).await?;
     plane.start_gateway(server.gateway.settings(&flags.node.node_ip), shutdown);
+    plane.start_host_tasks(tasks, shutdown);
     Ok(plane)
 }
 
@@ -150,6 +152,7 @@ fn first_node(
         settings: flags.node.settings(),
         cluster_cidrs: Vec::new(),
         identity: local_identity(flags, plane, name, state),
+        follows_cluster: false,
         check_interval: flags.server.certificate_check_interval,
         stop_pods,
         monitoring: flags.server.monitoring.addresses(),

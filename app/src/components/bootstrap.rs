@@ -5,14 +5,16 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use knarr_api_core::Reason;
 use knarr_api_core::ip_pool::AddressRange;
 use knarr_api_core::reserved_ports::ReservedPorts;
+use knarr_api_core::{ObjectKey, Reason, Resource};
 use knarr_apiserver::Server;
-use knarr_membership::server_token;
-use knarr_membership::token::{self, TokenDetails};
+use knarr_apiserver_core::bootstrap::AddOn;
+use knarr_client::{Client, ClientError};
+use knarr_membership::server_token::{self, ServerToken};
+use knarr_membership::token::{self, JoinToken, TokenDetails};
 use tokio::sync::watch;
-use tracing::warn;
+use tracing::{info, warn};
 
 use crate::base::address;
 use crate::base::fatal::Fatal;
@@ -75,13 +77,51 @@ async fn ensure_objects(server: &Arc<Server>, settings: Option<NodeSettings>) ->
 async fn publish(server: &Arc<Server>, settings: Option<&NodeSettings>) -> bool {
     let Some(NodeSettings { info, reserved, discovery: (url, ca) }) = settings else { return true };
     let client = client_of(server.clone());
-    let (info, reserved, discovery) = tokio::join!(
+    let (removed, info, reserved, discovery) = tokio::join!(
+        remove_disabled(&client, &info.disabled),
         info.publish(&client),
         cluster_info::reserve(&client, reserved),
         cluster_info::publish_discovery(&client, url, ca),
     );
     let failed = |error: &_| warn!(%error, "failed to publish settings for nodes; will retry");
-    info.and(reserved).and(discovery).inspect_err(failed).is_ok()
+    info.and(reserved).and(discovery).and(removed).inspect_err(failed).is_ok()
+}
+
+/// Deletes what disabled add-ons have left, so that their replacements can be the default.
+async fn remove_disabled(client: &Client, disabled: &[AddOn]) -> Result<(), ClientError> {
+    const OBJECTS: [(AddOn, &str, &str, &str, &str); 4] = [
+        (AddOn::Gateway, "networking.k8s.io/v1", "ingressclasses", "", "knarr"),
+        // It keeps ports 80 and 443 from other LoadBalancer Services.
+        (AddOn::Gateway, "v1", "services", "kube-system", "gateway"),
+        (AddOn::LocalStorage, "storage.k8s.io/v1", "storageclasses", "", "local-path"),
+        (AddOn::Dns, "v1", "services", "kube-system", "kube-dns"),
+    ];
+    for (add_on, version, plural, namespace, name) in OBJECTS {
+        if !disabled.contains(&add_on) {
+            continue;
+        }
+        let (resource, key) = (Resource::new(version, plural), ObjectKey::new(namespace, name));
+        match client.get(resource, &key).await {
+            Ok(live) if add_on.owns(&live) => {
+                token::delete(client, resource, &key).await?;
+                info!(resource = plural, name, "deleted the object of a disabled add-on");
+            }
+            Err(error) if !error.is(Reason::NotFound) => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Revokes the default tokens that pin another CA, as after a rotation, so that they are replaced.
+async fn revoke_outdated_tokens(client: &Client, data: &Path, ca: &str) -> Result<(), Fatal> {
+    let node = token::load(&knarr_paths::token(data), JoinToken::parse)?;
+    let server = token::load(&knarr_paths::server_token(data), ServerToken::parse)?;
+    let hash = knarr_pki::ca_hash(ca)?;
+    for token in node.into_iter().chain(server.map(|it| it.join)).filter(|it| it.ca_hash != hash) {
+        server_token::revoke(client, token.id()).await?;
+    }
+    Ok(())
 }
 
 /// Writes the default IPPool. Returns the retries, which a webhook that is down makes necessary.
@@ -115,6 +155,9 @@ pub(crate) async fn ensure_tokens(
 ) -> Result<(), Fatal> {
     let client = client_of(server.clone());
     let details = TokenDetails::of_default_token(&address::host_name());
+    if let Err(error) = revoke_outdated_tokens(&client, data, ca).await {
+        warn!(%error, "failed to check the CA of the join tokens; run `knarr token rotate`");
+    }
     token::ensure_default(&client, &knarr_paths::token(data), ca, &details).await?;
     if server.store().group().is_some() {
         match server_token::offer(&client, data, ca, &details, members).await {

@@ -5,13 +5,15 @@ use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use knarr_apiserver::Credentials;
 use knarr_kubeconfig::Kubeconfig;
+use knarr_pki::rotation::{self, Phase};
 use knarr_pki::{Authority, Identity, Signed, Usage};
 
 use crate::base::fatal::Fatal;
-use crate::base::kubeconfig;
+use crate::base::{kubeconfig, process};
 use crate::components::{controller_manager, scheduler};
 use crate::config::control_plane::ControlPlaneConfig;
 use crate::config::pki::Issued;
@@ -25,6 +27,24 @@ const INTERNAL_NAMES: [&str; 5] = [
     "kubernetes.default.svc.cluster.local",
     "localhost",
 ];
+
+/// How often a server looks for the next step of a CA rotation.
+const ROTATION_POLL: Duration = Duration::from_secs(1);
+
+/// Restarts the process once the CA rotation in a `pki` directory has left the `loaded` phase.
+pub(super) async fn restart_after_rotation_step(dir: PathBuf, loaded: Phase) {
+    while !has_taken_step(&dir, loaded) {
+        tokio::time::sleep(ROTATION_POLL).await;
+    }
+    tracing::info!("the cluster's CAs have changed; restarting");
+    process::restart();
+}
+
+/// A new CA that is still being copied, or is damaged, would keep the server from starting again.
+fn has_taken_step(dir: &Path, loaded: Phase) -> bool {
+    let phase = rotation::phase(dir);
+    phase != loaded && (phase != Phase::Prepared || rotation::next(dir).is_ok())
+}
 
 /// The inputs from which the control plane's certificates are issued.
 pub(crate) struct Certificates {
@@ -88,7 +108,7 @@ impl Certificates {
     /// Writes the kubeconfigs of the admin, the controller manager and the scheduler.
     pub(crate) fn write_kubeconfigs(&self) -> Result<(), Fatal> {
         let write = |path: &Path, url: &str, name: &str, client: Signed| {
-            let config = Kubeconfig::new(url, self.authority.certificate()).with_client(client);
+            let config = Kubeconfig::new(url, self.authority.bundle()).with_client(client);
             knarr_pki::write_private(path, config.render(name).as_bytes())
         };
         let parts =
@@ -153,4 +173,20 @@ pub(crate) struct LocalNodes {
     pub(crate) addresses: Vec<IpAddr>,
     /// The cluster domain, if it is not the default.
     pub(crate) domain: Option<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_partial_copy_of_the_new_ca_restarts_no_server() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (dir, file) = (dir.path(), dir.path().join(rotation::NEXT));
+        Authority::load_or_create(dir).expect("a CA");
+        rotation::prepare(&[dir]).expect("prepared");
+        assert!(has_taken_step(dir, Phase::Idle) && !has_taken_step(dir, Phase::Prepared));
+        fs::write(&file, &fs::read(&file).expect("read")[..200]).expect("written");
+        assert!(!has_taken_step(dir, Phase::Idle));
+    }
 }

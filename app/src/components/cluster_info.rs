@@ -1,10 +1,11 @@
-//! The settings that servers publish for nodes: address ranges, cluster domain and reserved ports.
-//! A joining node therefore needs no flags for them.
+//! The settings that servers publish for nodes: address ranges, cluster domain, CA bundle, disabled
+//! add-ons and reserved ports. A joining node therefore needs no flags for them.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use knarr_api_core::ip::Cidr;
 use knarr_api_core::reserved_ports::{self, ReservedPorts};
 use knarr_api_core::{Method, ObjectKey, Reason, Resource};
+use knarr_apiserver_core::bootstrap::AddOn;
 use knarr_client::{Client, ClientError};
 use knarr_membership::url::ListenUrl;
 use serde_json::{Value, json};
@@ -26,7 +27,7 @@ const DEFAULT_KUBELET_PORT: u16 = 10_250;
 /// The default cluster domain.
 pub(crate) const DOMAIN: &str = "cluster.local";
 
-/// The cluster's address ranges and DNS domain.
+/// The cluster's settings that nodes follow.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ClusterInfo {
     /// Pod ranges, one per IP family.
@@ -35,14 +36,19 @@ pub(crate) struct ClusterInfo {
     pub(crate) service_cidrs: Vec<Cidr>,
     /// The cluster domain.
     pub(crate) domain: String,
+    /// The CAs of the API servers; empty from a server of an earlier release.
+    pub(crate) ca_bundle: String,
+    pub(crate) disabled: Vec<AddOn>,
 }
 
 impl ClusterInfo {
     fn data(&self) -> Value {
         let words =
             |ranges: &[Cidr]| ranges.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+        let disabled: Vec<_> = self.disabled.iter().map(|add_on| add_on.name()).collect();
         json!({"clusterCIDRs": words(&self.cluster_cidrs),
-            "serviceCIDRs": words(&self.service_cidrs), "clusterDomain": self.domain})
+            "serviceCIDRs": words(&self.service_cidrs), "clusterDomain": self.domain,
+            "caBundle": self.ca_bundle, "disabled": disabled.join(",")})
     }
 
     fn read(map: &Value) -> Self {
@@ -55,7 +61,14 @@ impl ClusterInfo {
             cluster_cidrs: ranges("clusterCIDRs"),
             service_cidrs: ranges("serviceCIDRs"),
             domain: domain.unwrap_or(DOMAIN).to_owned(),
+            ca_bundle: text("caBundle").to_owned(),
+            disabled: text("disabled").split(',').filter_map(AddOn::named).collect(),
         }
+    }
+
+    /// Reads the ConfigMap once.
+    pub(crate) async fn try_fetch(client: &Client) -> Option<Self> {
+        Some(Self::read(&client.get(CONFIG_MAPS, &ObjectKey::new(NAMESPACE, NAME)).await.ok()?))
     }
 
     /// Creates or replaces the ConfigMap, and the RBAC objects that let nodes read it.
@@ -189,6 +202,8 @@ mod tests {
             cluster_cidrs: ranges(&["10.42.0.0/16", "fd42::/48"]),
             service_cidrs: ranges(&["10.43.0.0/16"]),
             domain: "example.org".to_owned(),
+            ca_bundle: "two CAs".to_owned(),
+            disabled: vec![AddOn::Dns, AddOn::KubeProxy],
         };
         assert_eq!(ClusterInfo::read(&json!({"data": facts.data()})), facts);
         assert_eq!(ClusterInfo::read(&Value::Null).domain, DOMAIN);

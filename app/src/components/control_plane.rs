@@ -7,11 +7,13 @@ use std::sync::Arc;
 use knarr_api_core::ip::Cidr;
 use knarr_apiserver::{Server, ServerConfig};
 use knarr_apiserver_core::User;
+use knarr_apiserver_core::bootstrap::AddOn;
 use knarr_backup::in_place::RestoreTarget;
 use knarr_client::Client;
 use knarr_controller_manager::{Gauges, Lease};
 use knarr_membership::socket;
 use knarr_pki::Authority;
+use knarr_pki::rotation::{self, Phase};
 use knarr_reconcile_core::Config;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::IpFreebind;
@@ -26,14 +28,15 @@ use crate::base::output::print_line;
 use crate::base::process::{self, ShutdownSignal};
 use crate::base::{pid_file, sd_notify, state_format, version_skew};
 use crate::components::bootstrap::{self, NodeSettings};
-use crate::components::certificates::{Certificates, LocalNodes, Urls};
+use crate::components::certificates::{self, Certificates, LocalNodes, Urls};
 use crate::components::cluster_info::{ClusterInfo, DOMAIN, server_ports};
 use crate::components::credentials::CredentialSources;
 use crate::components::virtual_ip::VirtualIpHolder;
 use crate::components::{
-    connection, controller_manager, etcd, gateway, health, scheduler, storage,
+    backup_schedule, connection, controller_manager, etcd, gateway, health, manifests, scheduler,
+    storage,
 };
-use crate::config::control_plane::{ControlPlaneConfig, ControllersConfig};
+use crate::config::control_plane::{ControlPlaneConfig, ControllersConfig, HostTasks};
 use crate::config::gateway::GatewaySettings;
 use crate::config::monitoring::{ListenAddress, MetricsAccess};
 use crate::config::ranges::Ranges;
@@ -48,6 +51,9 @@ pub(crate) struct ControlPlane {
     pub(crate) server: Arc<Server>,
     /// `None` in an existing cluster.
     authority: Option<Arc<Authority>>,
+    /// The `pki` directory, and the phase of its CA rotation that `authority` has.
+    ca_rotation: (PathBuf, Phase),
+    disabled: Vec<AddOn>,
     pub(crate) kubeconfig: PathBuf,
     /// This server's own address.
     pub(crate) url: String,
@@ -104,9 +110,8 @@ impl ControlPlane {
         let store = joined.store.clone();
         pid_file::write_pid(data)?;
         state_format::write(data)?;
-        let is_own = !config.apiserver.pki.existing.is_set();
-        let authority = is_own.then(|| Authority::load_or_create(&knarr_paths::pki(data)));
-        let authority = authority.transpose()?.map(Arc::new);
+        let ca_rotation = (knarr_paths::pki(data), rotation::phase(&knarr_paths::pki(data)));
+        let authority = load_authority(config)?;
         storage::wait_for_group(&store, data, shutdown.clone()).await?;
         *opened = Some(store.clone());
         let shared = config.virtual_ip.map(|ip| format!("https://{}", SocketAddr::new(ip, port)));
@@ -116,16 +121,16 @@ impl ControlPlane {
             authority.clone().map(|ca| Certificates::new(ca, config, urls, local_nodes, &ranges));
         let sources = CredentialSources::new(config.apiserver.pki.clone(), own);
         let (credentials, tls) = sources.load()?;
-        let loaded = config.apiserver.load(SocketAddr::new(advertise, port), &ranges)?;
+        let loaded = load_api_server(config, &store, port, &ranges)?;
         let sites = joined.local_store.clone().map(socket::page);
         let server = Server::new(store, credentials, ServerConfig { sites, ..loaded }).await?;
         target.attach(&server);
         let (renewed, tls) = watch::channel(tls);
         let mut tasks = serve(&server, config, listeners, &tls, &shutdown).await?;
         let settings = authority.as_ref().map(|authority| NodeSettings {
-            info: cluster_info(&ranges, local_nodes),
+            info: cluster_info(config, &ranges, local_nodes, authority),
             reserved: server_ports(config, port, &joined.known_urls().concat()),
-            discovery: (endpoint.clone(), authority.certificate().to_owned()),
+            discovery: (endpoint.clone(), authority.bundle()),
         });
         bootstrap::keep_objects(&server, settings, restored.clone()).await?;
         storage::record_etcd(&config.backend, data)?;
@@ -147,6 +152,8 @@ impl ControlPlane {
             detected_address: detects_address(config, &server).then_some(advertise),
             server,
             authority,
+            ca_rotation,
+            disabled: config.disabled.clone(),
             kubeconfig: knarr_paths::kubeconfig(data),
             url,
             endpoint,
@@ -160,6 +167,25 @@ impl ControlPlane {
     /// The cluster's own CA.
     pub(crate) fn authority(&self) -> &Authority {
         self.authority.as_ref().expect("only `kube-apiserver` joins an existing cluster")
+    }
+
+    /// Applies the manifests, schedules backups, and restarts at each step of a CA rotation.
+    pub(crate) fn start_host_tasks(&mut self, tasks: HostTasks, shutdown: &ShutdownSignal) {
+        let (dir, phase) = self.ca_rotation.clone();
+        tokio::spawn(certificates::restart_after_rotation_step(dir, phase));
+        if let Some(backups) = tasks.backups {
+            backup_schedule::start(backups, self.server.store().identity().cluster);
+        }
+        let Some(dir) = tasks.manifests else { return };
+        // An administrator's `kubectl apply`, so unlike a controller it is not limited by RBAC.
+        let client = self.server.clone().client(User::new(manifests::USER, &["system:masters"]));
+        let (restored, mut shutdown) = (self.restored.clone(), shutdown.clone());
+        self.tasks.spawn(async move {
+            tokio::select! {
+                () = manifests::run(dir, client, restored) => {}
+                _ = shutdown.wait_for(|shutdown| *shutdown) => {}
+            }
+        });
     }
 
     /// Starts the controllers that upstream's controller manager leaves to the API server.
@@ -191,7 +217,7 @@ impl ControlPlane {
         let identity = self.server.store().identity();
         let holder = format!("knarr_{:016x}_{:x}", identity.cluster, identity.member);
         let config = controller_manager::config(
-            self.authority().certificate(),
+            &self.authority().bundle(),
             &self.cluster_cidrs,
             controllers,
         );
@@ -233,8 +259,7 @@ impl ControlPlane {
         shutdown: &ShutdownSignal,
     ) -> Result<Arc<Gauges>, Fatal> {
         let gauges = Arc::<Gauges>::default();
-        let access =
-            MetricsAccess { ca: self.authority().certificate().to_owned(), ..Default::default() };
+        let access = MetricsAccess { ca: self.authority().for_clients(), ..Default::default() };
         let subject =
             health::Subject { lease, gauges: gauges.clone(), client: client.clone(), access };
         let (serving, mut shutdown) = (health::bind(address, subject).await?, shutdown.clone());
@@ -247,11 +272,14 @@ impl ControlPlane {
         Ok(gauges)
     }
 
-    /// Starts the gateway in this process.
+    /// Starts the gateway in this process, unless it is disabled.
     pub(crate) fn start_gateway(&mut self, settings: GatewaySettings, shutdown: &ShutdownSignal) {
+        if self.disabled.contains(&AddOn::Gateway) {
+            return;
+        }
         let client = self.server.clone().client(connection::user(gateway::USER));
         let client = client.named("knarr-gateway");
-        let GatewaySettings { config, balancers, host_addresses } = settings;
+        let GatewaySettings { config, balancers, host_addresses, classes } = settings;
         let advertised =
             self.url.trim_start_matches("https://").parse().map(|at: SocketAddr| at.ip());
         let candidates: Vec<IpAddr> = host_addresses.into_iter().chain(advertised).collect();
@@ -262,6 +290,7 @@ impl ControlPlane {
         let (server, mut restored) = (Arc::downgrade(&self.server), self.restored.clone());
         tokio::spawn(async move {
             while let Some(server) = server.upgrade() {
+                knarr_gateway::serve_classes(&client_of(server.clone()), &classes).await;
                 knarr_gateway::install(client_of(server)).await;
                 if restored.changed().await.is_err() {
                     return;
@@ -288,8 +317,34 @@ fn start_reconcilers(tasks: &mut JoinSet<()>, server: &Arc<Server>, shutdown: &S
     tasks.spawn(server.clone().keep_flow_control(shutdown.clone()));
 }
 
-fn cluster_info(ranges: &Ranges, local_nodes: &LocalNodes) -> ClusterInfo {
+/// `None` in an existing cluster.
+fn load_authority(config: &ControlPlaneConfig) -> Result<Option<Arc<Authority>>, Fatal> {
+    let is_own = !config.apiserver.pki.existing.is_set();
+    let authority = is_own.then(|| Authority::load_or_create(&knarr_paths::pki(&config.data_dir)));
+    Ok(authority.transpose()?.map(Arc::new))
+}
+
+fn load_api_server(
+    config: &ControlPlaneConfig,
+    store: &knarr_store::Store,
+    port: u16,
+    ranges: &Ranges,
+) -> Result<ServerConfig, Fatal> {
+    if let Some(file) = config.apiserver.missing_encryption_file() {
+        storage::create_encryption_file(file, store)?;
+    }
+    config.apiserver.load(SocketAddr::new(config.advertise, port), ranges)
+}
+
+fn cluster_info(
+    config: &ControlPlaneConfig,
+    ranges: &Ranges,
+    local_nodes: &LocalNodes,
+    authority: &Authority,
+) -> ClusterInfo {
     ClusterInfo {
+        ca_bundle: authority.bundle(),
+        disabled: config.disabled.clone(),
         cluster_cidrs: ranges.pods.clone(),
         service_cidrs: ranges.services.clone(),
         domain: local_nodes.domain.as_deref().unwrap_or(DOMAIN).to_owned(),

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use knarr_api_core::{ObjectKey, Reason, Resource};
+use knarr_apiserver_core::bootstrap::AddOn;
 use knarr_client::Client;
 use knarr_dns::DnsConfig;
 use tracing::warn;
@@ -16,8 +17,10 @@ const SERVICES: Resource = Resource::new("v1", "services");
 pub(crate) const PORT: u16 = 53;
 
 /// The `--cluster-dns` addresses, else the cluster IPs of `kube-dns`; empty without that Service.
+/// A replacement for the built-in DNS is installed later, and gets the usual tenth address.
 pub(crate) async fn addresses(
     settings: &DnsSettings,
+    cluster: &ClusterInfo,
     client: &Client,
 ) -> Result<Vec<IpAddr>, Fatal> {
     if !settings.addresses.is_empty() {
@@ -28,6 +31,9 @@ pub(crate) async fn addresses(
             let list = service.pointer("/spec/clusterIPs").and_then(|list| list.as_array());
             let texts = list.into_iter().flatten().filter_map(|text| text.as_str());
             Ok(texts.filter_map(|text| text.parse().ok()).collect())
+        }
+        Err(error) if error.is(Reason::NotFound) && cluster.disabled.contains(&AddOn::Dns) => {
+            Ok(cluster.service_cidrs.iter().filter_map(|range| range.nth(10)).collect())
         }
         Err(error) if error.is(Reason::NotFound) => {
             warn!("the cluster has no Service kube-system/kube-dns: Pods get no cluster DNS");

@@ -8,23 +8,25 @@ use std::time::Duration;
 
 use knarr_api_core::ip::{Cidr, Family};
 use knarr_api_core::reserved_ports::ReservedPorts;
+use knarr_apiserver_core::bootstrap::AddOn;
 use knarr_client::Client;
 use knarr_dns::DnsConfig;
 use knarr_host_network::HostNetworkConfig;
 use knarr_images::Peers;
 use knarr_informer::Informers;
 use knarr_kube_proxy::{ProxyConfig, ProxyListeners};
+use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kubelet::{Certificates, ImagePeers, NodeConfig};
 use knarr_kubelet_core::dns_config::ClusterDns;
 use knarr_lb_speaker::{AnnounceConfig, PodRouters};
-use knarr_net::HostNetwork;
+use knarr_net::{HostNetwork, Network, Table};
 use knarr_network_policy::PoliciesConfig;
 use knarr_paths::NodePaths;
 use knarr_routes::{Encryption, RoutesConfig};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tracing::info;
+use tracing::{info, warn};
 
 use crate::base::address::{default_source, host_name, source_for};
 use crate::base::fatal::Fatal;
@@ -50,6 +52,9 @@ pub(crate) struct NodeBootstrap {
     /// Pod ranges; if empty, they are read from the cluster.
     pub(crate) cluster_cidrs: Vec<Cidr>,
     pub(crate) identity: Identity,
+    /// Whether the node restarts when the cluster's settings change. One in a server's process has
+    /// that server's.
+    pub(crate) follows_cluster: bool,
     /// Interval of certificate expiry checks.
     pub(crate) check_interval: Duration,
     pub(crate) stop_pods: StopPods,
@@ -71,8 +76,12 @@ impl NodeBootstrap {
         let (client, certificates) = (node.informers.client().clone(), node.certificates.clone());
         let mut tasks = JoinSet::new();
         tasks.spawn(self.identity.known_servers().follow_shared(node.informers.clone()));
+        let disabled = self.follows_cluster.then(|| node.disabled.clone());
         tasks.spawn(async move {
-            self.identity.renew(&client, certificates, self.check_interval).await;
+            tokio::select! {
+                () = self.identity.renew(&client, certificates, self.check_interval) => {}
+                () = self.identity.follow_cluster(&client, disabled, self.check_interval) => {}
+            }
         });
         node.run(shutdown).await
     }
@@ -102,7 +111,9 @@ pub(crate) struct PreparedNode {
     reserved: ReservedPorts,
     encryption: Encryption,
     host_network: HostNetworkConfig,
-    proxy_listeners: ProxyListeners,
+    /// `None` if kube-proxy is disabled.
+    proxy_listeners: Option<ProxyListeners>,
+    disabled: Vec<AddOn>,
 }
 
 impl PreparedNode {
@@ -110,9 +121,34 @@ impl PreparedNode {
         [self.config.address].into_iter().chain(self.config.second_address).collect()
     }
 
+    /// Removes the kernel state of disabled add-ons, which would shadow their replacements.
+    async fn remove_disabled(&self) -> Result<(), Fatal> {
+        let instance = &self.config.instance;
+        for add_on in &self.disabled {
+            match add_on {
+                AddOn::KubeProxy => Table::open(instance, TableKind::Services)?.remove()?,
+                AddOn::NetworkPolicy => {
+                    warn!("network policies are not enforced by knarr: --disable network-policy");
+                    Table::open(instance, TableKind::Policies)?.remove()?;
+                }
+                AddOn::Dns => {
+                    let network = Network::open()?;
+                    for link in network.links(&format!("kn{instance}dns")).await? {
+                        network.detach(&link).await?;
+                    }
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
     /// Runs the kubelet, kube-proxy, routes, network policies, DNS and the load balancer speaker,
     /// all with the node's credentials and the same informers.
     pub(crate) async fn run(self, shutdown: ShutdownSignal) -> Result<(), Fatal> {
+        self.remove_disabled().await?;
+        let runs = |add_on| !self.disabled.contains(&add_on);
+        let (runs_dns, runs_policies) = (runs(AddOn::Dns), runs(AddOn::NetworkPolicy));
         let (instance, services) = (self.config.instance.clone(), self.service_cidrs.clone());
         let informers = self.informers.clone();
         let mut tasks = JoinSet::new();
@@ -133,14 +169,11 @@ impl PreparedNode {
             cluster_cidrs: self.cluster_cidrs,
             node_port_addresses: Vec::new(),
         };
-        let proxy =
-            knarr_kube_proxy::run(proxy, self.proxy_listeners, informers.clone(), shutdown.clone());
-        let dns = async {
-            match self.dns.addresses.is_empty() {
-                true => Ok(()),
-                false => knarr_dns::run(self.dns, informers.clone(), shutdown.clone()).await,
-            }
-        };
+        let proxy = optional(self.proxy_listeners.map(|listeners| {
+            knarr_kube_proxy::run(proxy, listeners, informers.clone(), shutdown.clone())
+        }));
+        let dns = Some(self.dns).filter(|dns| runs_dns && !dns.addresses.is_empty());
+        let dns = optional(dns.map(|dns| knarr_dns::run(dns, informers.clone(), shutdown.clone())));
         let announce = AnnounceConfig { node_name: self.config.name.clone(), pod_routers };
         let announce = knarr_lb_speaker::run(announce, informers.clone(), shutdown.clone());
         let local = loopback_proxy::run(informers.clone(), self.published, shutdown.clone());
@@ -153,9 +186,11 @@ impl PreparedNode {
             instance: self.config.instance.clone(),
         };
         let (sandbox_events, sandboxes) = mpsc::channel(MAX_SANDBOX_EVENTS);
-        let policies =
-            knarr_network_policy::run(policies, informers.clone(), sandboxes, shutdown.clone());
-        let config = NodeConfig { sandbox_events: Some(sandbox_events), ..self.config };
+        let policies = optional(runs_policies.then(|| {
+            knarr_network_policy::run(policies, informers.clone(), sandboxes, shutdown.clone())
+        }));
+        let sandbox_events = runs_policies.then_some(sandbox_events);
+        let config = NodeConfig { sandbox_events, ..self.config };
         let of_pods = PodCgroups { root: config.cgroup_root(), assumes_systemd: false };
         let (cri, cgroups) = self.runtime.open(of_pods, self.reserved, shutdown.clone()).await?;
         let node = knarr_kubelet::run(config, cri, cgroups, informers.clone(), shutdown.clone());
@@ -176,6 +211,14 @@ impl PreparedNode {
         let host = async { host.await.map_err(Fatal::from) };
         tokio::try_join!(host, node, proxy, dns, routes, policies, announce, local)?;
         Ok(())
+    }
+}
+
+/// Runs a component, if there is one.
+async fn optional<E>(component: Option<impl Future<Output = Result<(), E>>>) -> Result<(), E> {
+    match component {
+        Some(component) => component.await,
+        None => Ok(()),
     }
 }
 
@@ -256,8 +299,8 @@ impl NodeBootstrap {
         let published = loopback_proxy::listen(&settings.published).await?;
         claim_dirs(paths)?;
         let (client, certificates) = identity.connect().await?;
-        let dns_servers = dns::addresses(&settings.dns, &client).await?;
         let cluster = self.cluster_info(&client).await?;
+        let dns_servers = dns::addresses(&settings.dns, &cluster, &client).await?;
         let (address, second_address) =
             addresses(&settings.addresses, &cluster.cluster_cidrs, &identity.server)?;
         preflight::warn_of_overlaps(paths, &cluster).await;
@@ -266,11 +309,14 @@ impl NodeBootstrap {
         Ok(JoinedNode { client, certificates, cluster, address, second_address, dns, published })
     }
 
-    async fn proxy_listeners(&self) -> Result<ProxyListeners, Fatal> {
-        Ok(ProxyListeners {
+    async fn proxy_listeners(&self, disabled: &[AddOn]) -> Result<Option<ProxyListeners>, Fatal> {
+        if disabled.contains(&AddOn::KubeProxy) {
+            return Ok(None);
+        }
+        Ok(Some(ProxyListeners {
             healthz: health::listen(self.monitoring.proxy_health).await?,
             metrics: health::listen(self.monitoring.proxy_metrics).await?,
-        })
+        }))
     }
 
     /// Builds the components' configuration.
@@ -293,7 +339,10 @@ impl NodeBootstrap {
             ca: identity.ca.clone(),
             certificates: certificates.subscribe(),
         };
-        let (mut config, runtime) = node_config(kubelet, paths.clone(), facts);
+        let (mut config, mut runtime) = node_config(kubelet, paths.clone(), facts);
+        if let RuntimeConfig::Embedded(runtime) = &mut runtime {
+            runtime.cni.wait_for_config |= cluster.disabled.contains(&AddOn::PodNetwork);
+        }
         config.stop_pods = Some(self.stop_pods.subscribe());
         config.node_key = Some(identity.public_key()?);
         let runtime = ContainerRuntime::new(runtime, paths, peers);
@@ -315,7 +364,8 @@ impl NodeBootstrap {
             dns,
             published: node.published,
             encryption: settings.encryption,
-            proxy_listeners: self.proxy_listeners().await?,
+            proxy_listeners: self.proxy_listeners(&cluster.disabled).await?,
+            disabled: cluster.disabled,
         })
     }
 

@@ -22,6 +22,7 @@ use tracing::{info, warn};
 
 use crate::base::fatal::Fatal;
 use crate::components::connection::{self, KnownServers, START_TIMEOUT};
+use crate::components::node_trust::INTERVAL;
 
 const NODES: Resource = Resource::new("v1", "nodes");
 /// The longest pause after a failed renewal.
@@ -55,6 +56,7 @@ pub(crate) struct Identity {
     pub(crate) state: PathBuf,
     /// The configured API server URLs, comma-separated.
     pub(crate) server: String,
+    /// The trusted CAs; the first signs.
     pub(crate) ca: String,
     pub(crate) token: TokenSource,
 }
@@ -73,7 +75,7 @@ impl Identity {
     }
 
     /// A kubeconfig for all known API servers.
-    fn kubeconfig(&self, client: Option<&Signed>) -> Kubeconfig {
+    pub(super) fn kubeconfig(&self, client: Option<&Signed>) -> Kubeconfig {
         let anonymous = Kubeconfig::new(self.known_servers().urls(), self.ca.clone());
         Kubeconfig { client: client.cloned(), ..anonymous }
     }
@@ -90,7 +92,10 @@ impl Identity {
         current: watch::Sender<Certificates>,
         interval: Duration,
     ) {
-        let is_due = || !self.stored().is_some_and(|it| is_usable(&it, knarr_pki::is_fresh));
+        let is_fresh = || self.stored().is_some_and(|it| is_usable(&it, knarr_pki::is_fresh));
+        let is_due = || !is_fresh() || self.has_retired_issuer();
+        // The server that signs may not have switched to the new CA yet.
+        let interval = if self.is_rotating() { interval.min(INTERVAL) } else { interval };
         RENEWAL_ERRORS.iter().for_each(|metric| add(metric, &[], 0));
         loop {
             while is_due() {
@@ -225,13 +230,15 @@ impl Identity {
     }
 
     /// The stored client certificate, if it is for this node and cluster. It may have expired.
-    fn stored_client(&self) -> Option<Signed> {
+    pub(super) fn stored_client(&self) -> Option<Signed> {
         let config = Kubeconfig::read(&file(&self.state, "kubeconfig")).ok()?;
-        let is_ours = config.ca == self.ca && stored_name(&self.state)? == self.name;
-        config.client.filter(|_| is_ours)
+        let client = config.client?;
+        let is_ours =
+            config.ca == self.ca || knarr_pki::is_signed_by(&client.certificate, &self.ca);
+        (is_ours && stored_name(&self.state)? == self.name).then_some(client)
     }
 
-    fn stored(&self) -> Option<Certificates> {
+    pub(super) fn stored(&self) -> Option<Certificates> {
         // A serving certificate of format 1 is for an address, and has to be renewed.
         self.read("for").filter(|name| *name == self.name)?;
         let serving =

@@ -77,6 +77,34 @@ fn refuse_emptied_etcd(store: &Store, data: &Path, prefix: &str) -> Result<(), F
     )))
 }
 
+/// Creates the configuration of `--secrets-encryption`. Servers with different keys could not read
+/// each other's Secrets, so only a single server does.
+pub(crate) fn create_encryption_file(file: &Path, store: &Store) -> Result<(), Fatal> {
+    let is_only = store.group().map_or(!store.is_shared(), |it| it.borrow().members.len() == 1);
+    if !is_only {
+        return Err(Fatal(format!(
+            "--secrets-encryption: {} is missing, and all servers need the same key: copy it from \
+             another server, or use --encryption-provider-config",
+            file.display()
+        )));
+    }
+    let secrets = knarr_store::mvcc::KeyRange::prefix(format!("{KEYS}secrets/"));
+    let is_encrypted = |value: &[u8]| value.starts_with(knarr_backup::in_place::ENCRYPTED);
+    let has_encrypted = store.read(|keys, now| {
+        keys.iter(&secrets, now).is_ok_and(|mut all| all.any(|kv| is_encrypted(&kv.value)))
+    });
+    if has_encrypted {
+        return Err(Fatal(format!(
+            "--secrets-encryption: {} is missing, but Secrets are encrypted: restore it from a \
+             backup, or start without the flag and delete those Secrets",
+            file.display()
+        )));
+    }
+    let now = knarr_clock::now().as_second();
+    let config = knarr_encryption_core::rotation::initial(now, &random_bytes()?);
+    Ok(knarr_pki::write_private(file, format!("{config:#}\n").as_bytes())?)
+}
+
 /// Waits until the group has quorum. Without it nothing can be read.
 pub(crate) async fn wait_for_group(
     store: &Store,
@@ -125,10 +153,14 @@ pub(crate) fn new_store() -> Result<StoreConfig, Fatal> {
 }
 
 fn random() -> Result<u64, Fatal> {
-    let mut bytes = [0; 8];
+    random_bytes().map(u64::from_le_bytes)
+}
+
+pub(crate) fn random_bytes<const N: usize>() -> Result<[u8; N], Fatal> {
+    let mut bytes = [0; N];
     getrandom::fill(&mut bytes)
         .map_err(|error| Fatal(format!("failed to get random bytes: {error}")))?;
-    Ok(u64::from_le_bytes(bytes))
+    Ok(bytes)
 }
 
 async fn open_log(

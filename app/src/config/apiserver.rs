@@ -11,7 +11,7 @@ use std::sync::Weak;
 use knarr_api_core::ip::Cidr;
 use knarr_api_core::{Feature, Features};
 use knarr_apiserver::{EncryptionConfig, Server, ServerConfig};
-use knarr_apiserver_core::bootstrap::Scope;
+use knarr_apiserver_core::bootstrap::{AddOn, Scope};
 use knarr_apiserver_core::{Config, ExternalIps, Plugins};
 
 use crate::base::fatal::Fatal;
@@ -23,6 +23,7 @@ use crate::config::pki::{ExistingPkiFlags, PkiFiles};
 use crate::config::ranges::Ranges;
 use crate::config::runtime_config;
 use crate::config::server::ServerFlags;
+use crate::config::storage::own_encryption_file;
 
 /// Builds the API server's configuration from its settings and the files that they name.
 pub(crate) struct ApiServerLoader {
@@ -33,6 +34,10 @@ pub(crate) struct ApiServerLoader {
     plugins: Result<Plugins, String>,
     admission_file: Option<PathBuf>,
     encryption: Option<EncryptionConfig>,
+    /// Used without `encryption`, if it exists.
+    own_encryption: PathBuf,
+    wants_own_encryption: bool,
+    disabled: Vec<AddOn>,
     node_ports: RangeInclusive<u16>,
     allowed_external_ips: Vec<Cidr>,
     virtual_ip: Option<IpAddr>,
@@ -55,6 +60,9 @@ impl ApiServerLoader {
             ),
             admission_file: flags.admission_control_config_file.clone(),
             encryption: flags.backend.encryption(),
+            own_encryption: own_encryption_file(&flags.data_dir),
+            wants_own_encryption: flags.backend.secrets_encryption,
+            disabled: flags.add_ons.disabled(),
             node_ports: flags.service_node_port_range.clone(),
             allowed_external_ips: flags.service_addresses.service_external_ip_range.clone(),
             virtual_ip: flags.virtual_ip,
@@ -66,7 +74,18 @@ impl ApiServerLoader {
 
     /// Whether encryption at rest is configured.
     pub(crate) fn encrypts(&self) -> bool {
-        self.encryption.is_some()
+        self.wants_own_encryption || self.encryption().is_some()
+    }
+
+    /// A file that cannot be examined counts as present, so that nothing is written unencrypted.
+    fn encryption(&self) -> Option<EncryptionConfig> {
+        let own = EncryptionConfig { file: self.own_encryption.clone(), reload: true };
+        self.encryption.clone().or(own.file.try_exists().unwrap_or(true).then_some(own))
+    }
+
+    /// The file that `--secrets-encryption` still has to create.
+    pub(crate) fn missing_encryption_file(&self) -> Option<&PathBuf> {
+        (self.wants_own_encryption && self.encryption().is_none()).then_some(&self.own_encryption)
     }
 
     /// The configuration files, which backups include.
@@ -101,6 +120,7 @@ impl ApiServerLoader {
             version: VERSION.to_owned(),
             tokens,
             bootstrap,
+            disabled: self.disabled.clone(),
             kubelet_address_types,
             advertise: advertise.to_string(),
             service_cidrs: ranges.services.clone(),
@@ -119,7 +139,7 @@ impl ApiServerLoader {
         Ok(ServerConfig {
             pipeline,
             audit: self.audit.read()?,
-            encryption: self.encryption.clone(),
+            encryption: self.encryption(),
             authentication,
             max_requests_inflight: self.max_requests_inflight,
             cbor: self.features.has(Feature::CborServingAndStorage),

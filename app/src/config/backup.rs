@@ -1,4 +1,4 @@
-//! Encryption and S3 flags of `knarr backup` and `knarr restore`.
+//! Encryption and S3 flags of `knarr backup` and `knarr restore`, and a server's backup schedule.
 
 use std::path::{Path, PathBuf};
 
@@ -6,6 +6,8 @@ use age::Encryptor;
 use clap::Args;
 use knarr_backup::encryption::{Keys, encryptor, read_keys};
 use knarr_backup::s3::Object;
+use knarr_backup::series::Series;
+use knarr_cron_core::Schedule;
 
 use crate::base::fatal::Fatal;
 
@@ -59,5 +61,66 @@ impl S3Flags {
     /// Returns `None` unless `file` is an `s3://` URL.
     pub(crate) fn object(&self, file: &Path) -> Result<Option<Object>, Fatal> {
         Ok(Object::named(&file.to_string_lossy(), self.endpoint_url.as_deref())?)
+    }
+}
+
+/// Flags of scheduled backups.
+#[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Scheduled backups")]
+pub(crate) struct ScheduleFlags {
+    /// Back up on this cron schedule in UTC, such as "0 */12 * * *" or "@every 6h".
+    #[arg(long, value_name = "CRON", value_parser = Schedule::parse)]
+    #[arg(conflicts_with = "etcd_servers")]
+    backup_schedule: Option<Schedule>,
+    /// Destination: a directory, or s3://BUCKET/FOLDER [default: DATA_DIR/backups].
+    #[arg(long, value_name = "DIR", requires = "backup_schedule")]
+    backup_dir: Option<String>,
+    /// Number of this server's scheduled backups to keep.
+    #[arg(long, default_value_t = 5, value_name = "COUNT", requires = "backup_schedule")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
+    backup_retention: u16,
+    /// Encrypt scheduled backups to this age public key. May be repeated.
+    #[arg(long, value_name = "KEY", requires = "backup_schedule")]
+    backup_recipient: Vec<String>,
+    /// URL of an S3-compatible server [default: AWS_ENDPOINT_URL, or AWS].
+    #[arg(long, value_name = "URL", requires = "backup_dir")]
+    backup_endpoint_url: Option<String>,
+}
+
+/// The configuration of scheduled backups.
+pub(crate) struct BackupSchedule {
+    pub(crate) schedule: Schedule,
+    pub(crate) series: Series,
+    pub(crate) retention: usize,
+    /// The flags of `knarr backup`.
+    pub(crate) arguments: Vec<String>,
+}
+
+impl ScheduleFlags {
+    /// `server` distinguishes this server's backups from others at the same destination.
+    pub(crate) fn config(
+        &self,
+        data_dir: &Path,
+        server: &str,
+    ) -> Result<Option<BackupSchedule>, Fatal> {
+        let Some(schedule) = self.backup_schedule.clone() else { return Ok(None) };
+        encryptor(&self.backup_recipient, None)?;
+        let default = || data_dir.join("backups").display().to_string();
+        let destination = self.backup_dir.clone().unwrap_or_else(default);
+        if destination.contains("://") && !destination.starts_with("s3://") {
+            return Err(Fatal("--backup-dir takes a directory, or s3://BUCKET/FOLDER".into()));
+        }
+        let endpoint = self.backup_endpoint_url.clone();
+        let endpoint = endpoint.or_else(|| std::env::var("AWS_ENDPOINT_URL").ok());
+        let mut arguments = vec![format!("--data-dir={}", data_dir.display())];
+        arguments.extend(self.backup_recipient.iter().map(|key| format!("--recipient={key}")));
+        arguments.extend(endpoint.iter().map(|url| format!("--endpoint-url={url}")));
+        let series = Series::new(&destination, server, endpoint);
+        Ok(Some(BackupSchedule {
+            schedule,
+            series,
+            retention: self.backup_retention.into(),
+            arguments,
+        }))
     }
 }

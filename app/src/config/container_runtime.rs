@@ -1,7 +1,10 @@
 //! Converts a node's flags to the configuration of its container runtime.
 
+use std::path::{Path, PathBuf};
+
 use knarr_paths::NodePaths;
 
+use crate::base::fatal::Fatal;
 use crate::base::process::POD_SHIM;
 use crate::config::kubelet::NodeFlags;
 
@@ -23,6 +26,18 @@ impl NodeFlags {
         self.container_runtime_endpoint.is_none()
     }
 
+    /// Fails if `registries.yaml` cannot be used, or is named and missing.
+    pub(super) fn check_registries(&self) -> Result<(), Fatal> {
+        if let Some(file) = self.private_registry.as_ref().filter(|file| !file.exists()) {
+            return Err(Fatal(format!("--private-registry {}: no such file", file.display())));
+        }
+        knarr_images::check_registries(&self.registries_file()).map_err(Fatal)
+    }
+
+    pub(crate) fn registries_file(&self) -> PathBuf {
+        self.private_registry.clone().unwrap_or_else(|| default_registries_file(&self.root_dir))
+    }
+
     pub(super) fn runtime(&self, paths: &NodePaths) -> RuntimeConfig {
         match self.container_runtime_endpoint.clone() {
             Some(runtime) => {
@@ -32,6 +47,11 @@ impl NodeFlags {
             None => RuntimeConfig::Embedded(embedded(self, paths)),
         }
     }
+}
+
+/// The default of `--private-registry`.
+pub(crate) fn default_registries_file(root: &Path) -> PathBuf {
+    root.join("etc/knarr/registries.yaml")
 }
 
 fn embedded(flags: &NodeFlags, paths: &NodePaths) -> knarr_runtime::Config {
@@ -47,6 +67,7 @@ fn embedded(flags: &NodeFlags, paths: &NodePaths) -> knarr_runtime::Config {
         index: flags.node_index,
         selinux: flags.selinux,
         certs_dir: paths.certs.clone(),
+        registries_file: flags.registries_file(),
         cdi_dirs: paths.cdi.clone(),
         cni,
         pod_mtu: flags.host_network.pod_mtu,

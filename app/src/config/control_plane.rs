@@ -1,15 +1,17 @@
 //! Converts a control plane's flags to typed configuration.
 
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use knarr_api_core::ip::Cidr;
 use knarr_api_core::ip_pool::AddressRange;
+use knarr_apiserver_core::bootstrap::AddOn;
 
-use crate::base::address::own_address;
+use crate::base::address::{host_name, own_address};
 use crate::base::fatal::Fatal;
 use crate::config::apiserver::ApiServerLoader;
+use crate::config::backup::BackupSchedule;
 use crate::config::etcd::EtcdEndpoint;
 use crate::config::monitoring::ComponentAddresses;
 use crate::config::pki::ExistingPkiFlags;
@@ -40,6 +42,13 @@ pub(crate) struct ControlPlaneConfig {
     pub(crate) etcd_endpoint: EtcdEndpoint,
     pub(crate) apiserver: ApiServerLoader,
     pub(crate) certificate_check_interval: Duration,
+    pub(crate) disabled: Vec<AddOn>,
+}
+
+/// What a server does with the files of its machine. A child server of `up --servers` does none.
+pub(crate) struct HostTasks {
+    pub(crate) manifests: Option<PathBuf>,
+    pub(crate) backups: Option<BackupSchedule>,
 }
 
 /// The configuration of the controller manager and the scheduler in a server's process.
@@ -51,11 +60,27 @@ pub(crate) struct ControllersConfig {
 
 impl ServerFlags {
     pub(crate) fn controllers(&self) -> ControllersConfig {
+        let mut controllers = self.controllers.config(self.features());
+        controllers.controllers.extend(self.add_ons.controllers());
         ControllersConfig {
-            controllers: self.controllers.config(self.features()),
+            controllers,
             scheduling: self.scheduler.in_process(),
             addresses: self.monitoring.addresses(),
         }
+    }
+
+    /// `root` is that of the node in the same process.
+    pub(crate) fn host_tasks(&self, root: Option<&Path>) -> Result<HostTasks, Fatal> {
+        let parts = [self.cluster_name(), host_name(), self.backend.group.site.clone()];
+        let server = parts.join("-");
+        Ok(HostTasks {
+            manifests: self.add_ons.manifests(root, &self.data_dir),
+            backups: self.backups.config(&self.data_dir, server.trim_end_matches('-'))?,
+        })
+    }
+
+    fn cluster_name(&self) -> String {
+        self.name.as_ref().map_or("knarr".to_owned(), |name| format!("knarr-{name}"))
     }
 
     /// `--advertise-address`, else the bind address, else that of the default route.
@@ -76,12 +101,10 @@ impl ServerFlags {
         if self.backend.is_witness() {
             return Err(Fatal("--witness is only supported by `knarr server`".into()));
         }
+        crate::config::k3s::refuse_data_dir(&self.data_dir)?;
         Ok(ControlPlaneConfig {
             data_dir: self.data_dir.clone(),
-            cluster_name: self
-                .name
-                .as_ref()
-                .map_or("knarr".to_owned(), |name| format!("knarr-{name}")),
+            cluster_name: self.cluster_name(),
             bind: SocketAddr::new(self.bind_address, self.secure_port),
             advertise: self.advertise(),
             is_advertise_detected: self.advertise_address.is_none()
@@ -96,6 +119,7 @@ impl ServerFlags {
             etcd_endpoint: self.etcd.endpoint(),
             apiserver: ApiServerLoader::new(self, existing),
             certificate_check_interval: self.certificate_check_interval,
+            disabled: self.add_ons.disabled(),
         })
     }
 }

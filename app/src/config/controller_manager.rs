@@ -129,7 +129,7 @@ impl ClusterFlags {
             (read_ca("root-ca-file", path(&self.root_ca_file))?, signer.map(Arc::new))
         } else if self.pki_dir.join("ca.crt").try_exists()? {
             let authority = Authority::load_or_create(&self.pki_dir)?;
-            (Some(authority.certificate().to_owned()), Some(authority.signer()))
+            (Some(authority.bundle()), Some(authority.signer()))
         } else {
             warn!(dir = %self.pki_dir.display(), "no CA in --pki-dir; certificates are not signed");
             (None, None)

@@ -31,6 +31,17 @@ pub(crate) struct GatewayFlags {
     /// CIDR ranges of load balancers that are trusted to send the PROXY protocol.
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     pub(crate) gateway_proxy_protocol: Vec<Cidr>,
+    /// CIDR ranges that Ingresses may reach through ExternalName Services and auth-url.
+    ///
+    /// Network policies of the Ingress's namespace do not apply to these connections.
+    #[arg(long, value_name = "CIDR", value_delimiter = ',')]
+    pub(crate) gateway_external_ranges: Vec<Cidr>,
+    /// Log each HTTP request through the gateway.
+    #[arg(long)]
+    pub(crate) gateway_access_log: bool,
+    /// IngressClasses of other controllers to serve too, such as nginx,traefik.
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    pub(crate) ingress_classes: Vec<String>,
 }
 
 /// The configuration of a gateway that runs in a control plane's process.
@@ -40,6 +51,8 @@ pub(crate) struct GatewaySettings {
     pub(crate) balancers: Vec<Cidr>,
     /// Known addresses of this machine.
     pub(crate) host_addresses: Vec<IpAddr>,
+    /// The IngressClasses to serve besides `knarr`.
+    pub(crate) classes: Vec<String>,
 }
 
 impl GatewayFlags {
@@ -49,6 +62,7 @@ impl GatewayFlags {
             config: self.config(own),
             balancers: self.gateway_proxy_protocol.clone(),
             host_addresses: own.to_vec(),
+            classes: self.ingress_classes.clone(),
         }
     }
 
@@ -67,6 +81,8 @@ impl GatewayFlags {
             https_port: self.gateway_https_port,
             addresses: shared,
             own_addresses: own,
+            external_ranges: self.gateway_external_ranges.as_slice().into(),
+            has_access_log: self.gateway_access_log,
             ..Config::default()
         }
     }

@@ -117,6 +117,10 @@ pub(crate) struct NodeFlags {
     #[arg(long)]
     #[arg(help_heading = "Containers")]
     pub(crate) selinux: bool,
+    /// Path to a registries.yaml in k3s's format [default: ROOT/etc/knarr/registries.yaml].
+    #[arg(long, value_name = "FILE", conflicts_with = "container_runtime_endpoint")]
+    #[arg(help_heading = "Images")]
+    pub(crate) private_registry: Option<PathBuf>,
     /// Maximum number of concurrent image pulls.
     #[arg(long, default_value_t = 5, value_name = "COUNT")]
     #[arg(help_heading = "Images")]

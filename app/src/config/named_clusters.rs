@@ -59,7 +59,7 @@ pub(crate) fn settings(
     let kubeconfig = ("kubeconfig", knarr_paths::kubeconfig(&dir(name)));
     let place = place
         .into_iter()
-        .chain(matches!(command, "network" | "why" | "trace").then_some(kubeconfig));
+        .chain(matches!(command, "network" | "why" | "trace" | "dashboard").then_some(kubeconfig));
     let mut settings: BTreeMap<String, String> =
         place.map(|(flag, path)| (flag.to_owned(), path.display().to_string())).collect();
     if command == "up" && rustix::process::geteuid().is_root() {

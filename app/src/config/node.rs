@@ -86,6 +86,9 @@ impl NodeFlags {
     ) -> Result<KubeletSettings, Fatal> {
         let (paths, resources) = (self.paths(), &self.resources);
         resources.warn_of_unused();
+        if self.has_embedded_runtime() {
+            self.check_registries()?;
+        }
         Ok(KubeletSettings {
             runtime: self.runtime(&paths),
             labels: self.node_labels.iter().cloned().map(|Label(k, v)| (k, v)).collect(),

@@ -9,8 +9,10 @@ use clap::Args;
 use knarr_api_core::ip::Cidr;
 
 use crate::base::parse::duration;
+use crate::config::add_ons::AddOnFlags;
 use crate::config::audit::AuditFlags;
 use crate::config::auth::AuthFlags;
+use crate::config::backup::ScheduleFlags;
 use crate::config::controller_manager::ControllerFlags;
 use crate::config::etcd::EtcdEndpointFlags;
 use crate::config::feature_gates::FeatureGates;
@@ -144,6 +146,10 @@ pub(crate) struct ServerFlags {
     pub(crate) controllers: ControllerFlags,
     #[command(flatten)]
     pub(crate) scheduler: SchedulerFlags,
+    #[command(flatten)]
+    pub(crate) add_ons: AddOnFlags,
+    #[command(flatten)]
+    pub(crate) backups: ScheduleFlags,
     #[command(flatten)]
     pub(crate) gateway: GatewayFlags,
 }

@@ -13,6 +13,7 @@ use clap::{Arg, ArgAction, Command};
 use knarr_gostd_core::spelling::nearest;
 
 use self::files::Files;
+pub(crate) use self::files::of_k3s;
 use crate::base::fatal::Fatal;
 use crate::config::named_clusters;
 use crate::config::scalar::Scalar;
@@ -28,8 +29,17 @@ const COMPONENTS: [&str; 5] =
     ["kube-controller-manager", "kube-scheduler", "kube-proxy", "dns", "gateway"];
 /// Commands that are needed to deal with a broken configuration. They only warn of its errors,
 /// unless those could send them to the wrong cluster.
-const TOLERANT: [&str; 8] =
-    ["down", "status", "why", "trace", "support-bundle", "version", "completion", "man"];
+const TOLERANT: [&str; 9] = [
+    "down",
+    "status",
+    "why",
+    "trace",
+    "dashboard",
+    "support-bundle",
+    "version",
+    "completion",
+    "man",
+];
 /// Renamed flags, as (old, new). Files and variables may use either name; where one source has
 /// both, the new name wins.
 pub(crate) const RENAMED: [(&str, &str); 4] = [
@@ -100,7 +110,7 @@ impl Completed {
             own.values.get(name).cloned().or_else(|| Some(set()?.text.clone()))
         };
         let config = first("config", &env).map(PathBuf::from);
-        let Files { settings: mut added, errors, is_cluster_uncertain, unused } =
+        let Files { settings: mut added, errors, is_cluster_uncertain, unused, implied, .. } =
             Files::read(&root, config, SERVING.contains(&top));
         let is_misled = is_cluster_uncertain && flag(command, "data-dir").is_some();
         if !errors.is_empty() && (is_misled || !TOLERANT.contains(&top)) {
@@ -126,6 +136,9 @@ impl Completed {
         }
         add_derived(command, &own, &mut added);
         added.retain(|name, _| !own.values.contains_key(name) && flag(command, name).is_some());
+        if flag(command, "disable").is_some() {
+            keep_disabled(implied, &mut added);
+        }
         let mut line = args[..at].to_vec();
         for (name, setting) in &added {
             let flag = flag(command, name).expect("others were left out");
@@ -152,6 +165,17 @@ fn keep_cluster_name(name: &mut Scalar, is_cluster: impl Fn(&str) -> bool) {
     if let Some(former) = name.former.take().filter(|it| is_cluster(it) && !is_cluster(&name.text))
     {
         name.text = former;
+    }
+}
+
+/// `--disable` overrides the key `disable`, but not k3s's other keys that switch an add-on off.
+fn keep_disabled(implied: Vec<(Scalar, String)>, added: &mut Settings) {
+    for (value, origin) in implied {
+        let empty = Setting { values: Vec::new(), origin };
+        let values = &mut added.entry("disable".to_owned()).or_insert(empty).values;
+        if !values.contains(&value) {
+            values.push(value);
+        }
     }
 }
 
@@ -401,6 +425,44 @@ mod tests {
     }
 
     #[test]
+    fn the_keys_of_k3s_become_flags() {
+        let config = "https-listen-port: 7443\nnode-label: [a=b]\ndisable: [traefik]\n\
+            disable-network-policy: true\ndisable-kube-proxy: false\nflannel-backend: none\n\
+            kubelet-arg: [max-pods=5, --max-pods=7]\netcd-s3: true\netcd-s3-bucket: b\n\
+            kube-scheduler-arg: bind-address=0.0.0.0\nwrite-kubeconfig-mode: '0644'";
+        let expected = "--backup-dir=s3://b/ --backup-schedule=0 */12 * * * \
+            --component-bind-address=0.0.0.0 --disable=traefik --disable=network-policy \
+            --disable=pod-network --max-pods=7 --node-labels=a=b --secure-port=7443";
+        assert_eq!(added("up", config), expected);
+        let [note] = &with("up", config).unwrap().notes[..] else { panic!("one warning") };
+        assert!(note.contains("`write-kubeconfig-mode` has no effect"), "{note}");
+        let files: [(&str, &[u8]); 2] =
+            [("c", b"kubelet-arg: [max-pods=5]"), ("c.d/a.yaml", b"kubelet-arg: [selinux]")];
+        assert!(!merge("up", &files, &[]).unwrap().added.contains_key("max-pods"));
+    }
+
+    #[test]
+    fn keys_of_k3s_are_neither_lost_nor_misapplied() {
+        let config = "disable: coredns\nflannel-backend: none\nflannel-ipv6-masq: false";
+        let Completed { args, notes, .. } = with("up --disable=traefik", config).unwrap();
+        assert_eq!(args[2..4], ["--disable=pod-network", "--disable=traefik"]);
+        assert!(notes.concat().contains("`flannel-ipv6-masq` has no effect"), "{notes:?}");
+        let error = with("up", "kubelet-arg: tls-cert-file=/a").unwrap_err();
+        assert!(error.contains("--tls-cert-file is not supported"), "{error}");
+    }
+
+    #[test]
+    fn all_unsupported_keys_of_k3s_are_listed_at_once_without_values() {
+        let config = "docker: true\ndatastore-endpoint: mysql://a:hunter2@b\n\
+            kubelet-arg: [root-dir=/hunter2, nonsense=hunter2]\netcd-s3-secret-key: hunter2";
+        let errors = with("up", config).unwrap_err();
+        for key in ["docker", "datastore-endpoint", "root-dir", "nonsense", "etcd-s3-secret-key"] {
+            assert_eq!(errors.lines().filter(|line| line.contains(key)).count(), 1, "{errors}");
+        }
+        assert!(!errors.contains("hunter2"), "{errors}");
+    }
+
+    #[test]
     fn aliases_are_keys() {
         let expected = "--service-cluster-ip-range=10.9.0.0/16";
         assert_eq!(added("server", "service-cidr: 10.9.0.0/16"), expected);
@@ -421,7 +483,7 @@ mod tests {
         let files: [(&str, &[u8]); 5] = [
             (
                 "c",
-                b"token: hunter2\nnode-label: a\nmax_pods: 1\ncolour+: red\nsite: {a: hunter2}\n",
+                b"token: hunter2\nnode-lables: a\nmax_pods: 1\ncolour+: red\nsite: {a: hunter2}\n",
             ),
             ("c.d/1.yaml", b"token: hunter2\n# B\xfcro"),
             ("c.d/2.yaml", b"K10::hunter2"),
@@ -429,7 +491,7 @@ mod tests {
             ("c.d/4.yaml", b"{token:hunter2}"),
         ];
         let expected = [
-            "c: line 2, column 1: unknown field `node-label`; did you mean `node-labels`?",
+            "c: line 2, column 1: unknown field `node-lables`; did you mean `node-labels`?",
             "c: line 3, column 1: unknown field `max_pods`; did you mean `max-pods`?",
             "c: line 4, column 1: unknown field `colour`; remove it",
             "c: line 5, column 7: expected a value or a list of values, as --site takes them",

@@ -42,6 +42,11 @@ pub(crate) struct StorageFlags {
     /// Interval of etcd compaction; 0 disables it.
     #[arg(long, default_value = "5m", value_name = "DURATION", value_parser = duration_or_never)]
     pub(crate) etcd_compaction_interval: Duration,
+    /// Encrypt Secrets at rest, with a key that knarr creates in DATA_DIR/pki/encryption.json.
+    ///
+    /// Once that file exists, it is used without this flag too.
+    #[arg(long, conflicts_with = "encryption_provider_config")]
+    pub(crate) secrets_encryption: bool,
     /// Path to an `EncryptionConfiguration` for encryption at rest.
     #[arg(long, value_name = "FILE")]
     encryption_provider_config: Option<PathBuf>,
@@ -121,6 +126,12 @@ impl StorageFlags {
         let reload = self.encryption_provider_config_automatic_reload;
         self.encryption_provider_config.clone().map(|file| EncryptionConfig { file, reload })
     }
+}
+
+/// The `EncryptionConfiguration` of `--secrets-encryption`. It is among the keys that backups hold
+/// and that joining servers receive.
+pub(crate) fn own_encryption_file(data_dir: &Path) -> PathBuf {
+    knarr_paths::pki(data_dir).join("encryption.json")
 }
 
 /// A control plane's storage backend.

@@ -103,6 +103,17 @@ fn tables(command: &str) -> Option<&'static [&'static str]> {
     COMPONENTS.iter().find(|(name, _)| *name == command).map(|(_, tables)| *tables)
 }
 
+/// Judges a flag that a component does not implement, as [`remove`] does. Returns the warning, if
+/// any; `None` if no table has the flag.
+pub(crate) fn check(
+    component: &str,
+    name: &str,
+    value: &str,
+) -> Option<Result<Option<String>, String>> {
+    let row = tables(component)?.iter().flat_map(|it| rows(it)).find(|it| it.name == name)?;
+    (!row.accepted.starts_with("--")).then(|| row.check(value))
+}
+
 /// Removes the flags of a component's tables from `line`, and converts Go's `--switch=BOOL`. Other
 /// subcommands are unchanged.
 ///

@@ -18,11 +18,12 @@ use tracing::{info, warn};
 
 use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;
-use crate::base::{pid_file, sd_notify};
+use crate::base::{pid_file, process};
 use crate::components::control_plane::{self, ControlPlane};
 use crate::components::node_identity::Identity;
 use crate::config::local::UpFlags;
 use crate::config::registration::Label;
+use crate::local::imported_images;
 
 /// The prefix length of a default IPv4 range; it fits the maximum of `--nodes`.
 const LARGEST_PREFIX: u8 = 24;
@@ -115,6 +116,8 @@ impl NodeNetwork {
         let own = NodePaths::new(&root);
         fs::create_dir_all(&own.state)?;
         pid_file::terminate_running(&own.state)?;
+        let (from, to) = (self.paths.clone(), own.clone());
+        tokio::task::spawn_blocking(move || imported_images::copy(&from, &to)).await?;
         let space = self.space(number, &root).await?;
         let addresses = self.addresses(number);
         let child = space.spawn(child_config.command(number, &name, &root, &addresses)?)?;
@@ -137,15 +140,8 @@ impl ChildConfig<'_> {
         let mut command = Command::new(std::env::current_exe()?);
         // The child exits when its standard input closes, that is, whenever this process ends.
         command.stdin(Stdio::piped()).stdout(Stdio::null());
-        for name in sd_notify::VARIABLES {
-            command.env_remove(name);
-        }
-        // All its flags are passed here; the cluster's variables must not apply to it.
-        for (name, _) in std::env::vars_os() {
-            if name.as_encoded_bytes().starts_with(b"KNARR_") {
-                command.env_remove(name);
-            }
-        }
+        // All its flags are passed here.
+        process::clear_own_variables(&mut command);
         command.args(["agent", "--config", "/dev/null", "--end-with-stdin"]);
         command.args(["--server", self.server, "--node-name", name]);
         command.arg("--token-file").arg(knarr_paths::token(&self.flags.server.data_dir));
@@ -153,6 +149,9 @@ impl ChildConfig<'_> {
         command.arg("--node-ip").arg(addresses.join(",")).arg("--root-dir").arg(root);
         command.arg("--resolv-conf").arg(&node.dns.resolv_conf);
         command.arg("--image-archives").arg(NodePaths::new(&node.root_dir).image_archives);
+        if node.has_embedded_runtime() && node.registries_file().exists() {
+            command.arg("--private-registry").arg(node.registries_file());
+        }
         for stub in &node.dns.stub_domains {
             command.arg("--stub-domain").arg(stub.to_string());
         }
@@ -353,6 +352,6 @@ pub(crate) fn local_identity(
     state: PathBuf,
 ) -> Identity {
     let token = TokenSource { text: None, file: Some(knarr_paths::token(&flags.server.data_dir)) };
-    let (server, ca) = (plane.local_url.clone(), plane.authority().certificate().to_owned());
+    let (server, ca) = (plane.local_url.clone(), plane.authority().bundle());
     Identity { name, state, server, ca, token }
 }

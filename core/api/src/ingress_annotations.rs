@@ -1,12 +1,16 @@
 //! How the gateway handles annotations written for other ingress controllers.
 //!
-//! Source allow and deny lists are enforced. Any other annotation under a well-known controller's
-//! domain may be what protects the backend, so the Ingress is refused unless [`table`] knows that
-//! the annotation does not restrict access. The gateway, admission warnings, Events and
-//! `knarr why` all use the same [`Review`].
+//! Source lists and the annotations of ingress-nginx in [`Settings`] are implemented. Any other
+//! annotation under a well-known controller's domain may be what protects the backend, so the
+//! Ingress is refused unless [`table`] knows that the annotation does not restrict access. The
+//! gateway, admission warnings, Events and `knarr why` all use the same [`Review`].
 
+mod settings;
 mod table;
+mod template;
+mod values;
 
+use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -16,17 +20,22 @@ use serde_json::Value;
 
 use crate::Resource;
 use crate::ip::{Cidr, Family};
+pub use settings::{BackendProtocol, NGINX, Settings, VerifyClient};
 use table::Meaning;
+pub use template::{Template, Variable};
+pub use values::{AuthUrl, Reference, RewriteTarget, is_plain_path, is_token};
 
 /// Ingresses.
 pub const INGRESSES: Resource = Resource::new("networking.k8s.io/v1", "ingresses");
 /// IngressClasses.
 pub const INGRESS_CLASSES: Resource = Resource::new("networking.k8s.io/v1", "ingressclasses");
-/// Lists the unimplemented annotations that an Ingress may be served without: their keys,
-/// separated by commas, or `*`. It has no effect on source lists.
+/// Lists the annotations that an Ingress is served without: their keys, separated by commas, or `*`
+/// for all that may restrict access. It has no effect on source lists.
 pub const IGNORE: &str = "network.knarr.io/ignore-annotations";
 /// The predecessor of `spec.ingressClassName`; it takes precedence.
 pub const CLASS: &str = "kubernetes.io/ingress.class";
+/// Marks an IngressClass that the gateway serves because of `--ingress-classes`.
+pub const SERVED_CLASS: &str = "network.knarr.io/served-class";
 
 /// The client addresses that an Ingress accepts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -59,14 +68,22 @@ impl SourceFilter {
 pub struct Review {
     /// The source lists.
     pub sources: SourceFilter,
-    /// Whether it is a refused canary. Its paths belong to the primary Ingress.
-    pub is_refused_canary: bool,
+    /// The implemented annotations of ingress-nginx.
+    pub settings: Settings,
+    /// The keys of those.
+    pub applied: Vec<String>,
+    /// Whether it is a canary. Its paths belong to the primary Ingress.
+    pub is_canary: bool,
+    /// Whether any annotation may restrict access.
+    pub may_restrict: bool,
     /// Keys of unimplemented annotations that may restrict access.
     unsupported: Vec<String>,
-    /// Keys of source lists that cannot be parsed.
-    malformed: Vec<String>,
+    /// Why annotations that restrict access are invalid, with the remedy.
+    errors: Vec<String>,
     /// Keys of unimplemented annotations that the Ingress is served without.
     ignored: Vec<String>,
+    /// Why implemented annotations have no effect.
+    skipped: Vec<String>,
 }
 
 impl Review {
@@ -74,27 +91,49 @@ impl Review {
     pub fn new<'a>(annotations: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
         let annotations: Vec<_> = annotations.into_iter().collect();
         let overrides = annotations.iter().filter(|(key, _)| *key == IGNORE);
-        let overrides: Vec<&str> =
+        let overrides: BTreeSet<&str> =
             overrides.flat_map(|(_, list)| list.split(',')).map(str::trim).collect();
         let mut review = Self::default();
         for (key, value) in annotations {
-            let Some(meaning) = table::meaning(key, value.trim()) else { continue };
-            let is_overridden = || overrides.contains(&key) || overrides.contains(&"*");
-            match meaning {
-                Meaning::Allow | Meaning::Deny => match ranges(value) {
-                    None => review.malformed.push(key.to_string()),
-                    Some(list) if meaning == Meaning::Allow => review.sources.allow.push(list),
-                    Some(list) => review.sources.deny.extend(list),
-                },
-                Meaning::Off => {}
-                Meaning::Restricts | Meaning::Canary if !is_overridden() => {
-                    review.is_refused_canary |= meaning == Meaning::Canary;
-                    review.unsupported.push(key.to_string());
-                }
-                _ => review.ignored.push(key.to_string()),
-            }
+            review.add(key, value.trim(), &overrides);
         }
+        review.errors.extend(review.settings.conflicts().collect::<Vec<_>>());
+        review.may_restrict |= !review.errors.is_empty() || !review.sources.is_open();
         review
+    }
+
+    fn add(&mut self, key: &str, value: &str, overrides: &BTreeSet<&str>) {
+        let Some(meaning) = table::meaning(key, value) else { return };
+        let restricts = matches!(meaning, Meaning::Restricts | Meaning::Canary);
+        let is_overridden = overrides.contains(key) || restricts && overrides.contains("*");
+        self.may_restrict |= restricts;
+        self.is_canary |= meaning == Meaning::Canary && !is_overridden;
+        let name = key.strip_prefix(NGINX).filter(|name| Settings::NAMES.contains(name));
+        match (meaning, name) {
+            (Meaning::Allow | Meaning::Deny, _) => match values::ranges(value) {
+                Err(_) => self.errors.push(format!(
+                    "{key} is not a comma-separated list of IP addresses and CIDRs: correct it"
+                )),
+                Ok(list) if meaning == Meaning::Allow => self.sources.allow.push(list),
+                Ok(list) => self.sources.deny.extend(list),
+            },
+            (_, Some(_)) if is_overridden => {
+                self.skipped.push(format!("knarr ignores {key} because of {IGNORE}"));
+            }
+            (_, Some(name)) => match self.settings.set(name, value) {
+                Ok(()) => self.applied.push(key.to_string()),
+                Err(why) if restricts => self.errors.push(format!("{key} is invalid: {why}")),
+                // Its default allows every origin.
+                Err(why) if name == "cors-allow-origin" => {
+                    self.settings.cors_allow_origin = Some(Vec::new());
+                    self.skipped.push(format!("{key} is invalid and allows no origin: {why}"));
+                }
+                Err(why) => self.skipped.push(format!("knarr ignores the invalid {key}: {why}")),
+            },
+            (Meaning::Off, None) => {}
+            _ if restricts && !is_overridden => self.unsupported.push(key.to_string()),
+            _ => self.ignored.push(key.to_string()),
+        }
     }
 
     /// Reviews the annotations of an Ingress.
@@ -105,13 +144,13 @@ impl Review {
 
     /// Whether the Ingress is not served.
     pub fn is_refused(&self) -> bool {
-        !self.unsupported.is_empty() || !self.malformed.is_empty()
+        !self.unsupported.is_empty() || !self.errors.is_empty()
     }
 
     /// Why the Ingress is not served, with the remedy.
     pub fn refusal(&self) -> Option<String> {
-        let malformed = self.malformed.iter().map(|key| {
-            format!("{key} is not a comma-separated list of IP addresses and CIDRs: correct it")
+        let snippet = self.unsupported.iter().any(|key| key.contains("snippet")).then(|| {
+            "a snippet is nginx configuration, and knarr's gateway is not nginx".to_string()
         });
         let unsupported = (!self.unsupported.is_empty()).then(|| {
             format!(
@@ -120,14 +159,18 @@ impl Review {
                 self.unsupported.join(", ")
             )
         });
-        let reasons: Vec<String> = malformed.chain(unsupported).collect();
+        let reasons: Vec<String> =
+            self.errors.iter().cloned().chain(snippet).chain(unsupported).collect();
         self.is_refused().then(|| reasons.join("; "))
     }
 
     /// Names the annotations that have no effect and do not cause a refusal.
     pub fn warning(&self) -> Option<String> {
         let keys = self.ignored.join(", ");
-        (!keys.is_empty()).then(|| format!("knarr does not implement and ignores {keys}"))
+        let ignored = format!("knarr does not implement and ignores {keys}");
+        let ignored = (!keys.is_empty()).then_some(ignored);
+        let all: Vec<String> = ignored.into_iter().chain(self.skipped.iter().cloned()).collect();
+        (!all.is_empty()).then(|| all.join("; "))
     }
 }
 
@@ -146,24 +189,25 @@ pub fn class(ingress: &Value) -> &str {
 pub fn missing_class(class: &str) -> String {
     match class {
         "" => "it has no class".to_string(),
+        "nginx" | "traefik" => format!(
+            "IngressClass {class:?} does not exist; to serve it, start the servers with \
+             --ingress-classes {class}"
+        ),
         _ => format!("IngressClass {class:?} does not exist"),
     }
 }
 
-/// Parses addresses and CIDRs. An empty list or entry is an error, as in ingress-nginx.
-fn ranges(list: &str) -> Option<Vec<Cidr>> {
-    let single = |entry| {
-        let address = crate::ip::parse(entry).ok()?;
-        Cidr::new(address, Family::of(address).bits())
-    };
-    list.split(',').map(str::trim).map(|entry| entry.parse().ok().or(single(entry))).collect()
+/// Whether the gateway serves the Ingresses of an IngressClass.
+pub fn is_served(class: &Value) -> bool {
+    class["spec"]["controller"] == crate::names::GATEWAY_CONTROLLER
+        || class["metadata"]["annotations"][SERVED_CLASS].is_string()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const AUTH: &str = "nginx.ingress.kubernetes.io/auth-url";
+    const AUTH: &str = "nginx.ingress.kubernetes.io/auth-snippet";
     const ALLOW: &str = "nginx.ingress.kubernetes.io/whitelist-source-range";
 
     fn verdict(annotations: &[(&str, &str)]) -> &'static str {
@@ -180,13 +224,19 @@ mod tests {
         for (key, value, expected) in [
             (AUTH, "http://auth", "refused"),
             ("nginx.ingress.kubernetes.io/added-next-year", "false", "refused"),
-            ("nginx.ingress.kubernetes.io/force-ssl-redirect", "true", "refused"),
+            ("nginx.ingress.kubernetes.io/force-ssl-redirect", "yes", "refused"),
+            ("nginx.ingress.kubernetes.io/auth-type", "basic", "refused"),
+            ("nginx.ingress.kubernetes.io/auth-url", "http://a/$request_uri", "refused"),
+            ("nginx.ingress.kubernetes.io/auth-url", "http://$http_x_auth/", "refused"),
+            ("nginx.ingress.kubernetes.io/auth-url", "https://$host/a?b=$uri", "served"),
+            ("nginx.ingress.kubernetes.io/limit-rps", "-1", "refused"),
+            ("nginx.ingress.kubernetes.io/permanent-redirect", "https://a/$1", "refused"),
             ("nginx.ingress.kubernetes.io/ssl-redirect", "false", "served"),
             ("nginx.ingress.kubernetes.io/canary", "false", "served"),
             ("nginx.ingress.kubernetes.io/auth-tls-verify-client", "on", "refused"),
-            ("nginx.ingress.kubernetes.io/proxy-read-timeout", "3600", "warned"),
-            ("nginx.ingress.kubernetes.io/rewrite-target", "/", "warned"),
-            ("nginx.ingress.kubernetes.io/session-cookie-name", "a", "warned"),
+            ("nginx.ingress.kubernetes.io/proxy-read-timeout", "an hour", "warned"),
+            ("nginx.ingress.kubernetes.io/rewrite-target", "/$http_secret", "warned"),
+            ("nginx.ingress.kubernetes.io/session-cookie-name", "a; Domain=b", "warned"),
             ("ingress.kubernetes.io/auth-type", "basic", "refused"),
             ("traefik.ingress.kubernetes.io/router.middlewares", "a@file", "refused"),
             ("traefik.ingress.kubernetes.io/router.entrypoints", "websecure", "refused"),
@@ -211,6 +261,19 @@ mod tests {
         assert_eq!(verdict(&[(AUTH, "x"), snippet, (IGNORE, "*")]), "warned");
         assert_eq!(verdict(&[(ALLOW, "office"), (IGNORE, "*")]), "refused");
         assert!(!Review::new([(ALLOW, "10.0.0.0/8"), (IGNORE, "*")]).sources.is_open());
+    }
+
+    #[test]
+    fn the_wildcard_override_keeps_ignoring_what_earlier_releases_refused() {
+        let [url, size] = ["auth-url", "proxy-body-size"].map(|name| format!("{NGINX}{name}"));
+        let review = Review::new([(&*url, "http://auth"), (&*size, "1k"), (IGNORE, "*")]);
+        assert_eq!((review.settings.auth_url, review.settings.proxy_body_size), (None, Some(1024)));
+    }
+
+    #[test]
+    fn an_invalid_origin_does_not_allow_all() {
+        let review = Review::new([(&*format!("{NGINX}cors-allow-origin"), "https://a.example/")]);
+        assert_eq!(review.settings.cors_allow_origin, Some(Vec::new()));
     }
 
     #[test]

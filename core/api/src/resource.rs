@@ -32,7 +32,7 @@ impl Resource {
     pub fn path(&self, namespace: &str) -> String {
         let root = if self.api_version.contains('/') { "apis" } else { "api" };
         let Self { api_version, plural } = self;
-        match namespace {
+        match escape(namespace).as_str() {
             "" => format!("/{root}/{api_version}/{plural}"),
             namespace => format!("/{root}/{api_version}/namespaces/{namespace}/{plural}"),
         }

@@ -114,6 +114,11 @@ impl ApiServices {
 }
 
 impl ApiService {
+    /// Whether the API server itself serves it.
+    pub(crate) fn is_built_in(&self) -> bool {
+        self.service.is_none()
+    }
+
     fn metrics() -> Self {
         Self {
             group: resource_metrics::GROUP.to_owned(),

@@ -45,6 +45,8 @@ pub struct Config {
     pub tokens: TokenPolicy,
     /// The objects that the server creates.
     pub bootstrap: crate::bootstrap::Scope,
+    /// The built-in add-ons that are switched off.
+    pub disabled: Vec<crate::bootstrap::AddOn>,
     /// The types of node addresses at which to reach kubelets, the preferred one first; a kubelet's
     /// certificate must have that address. If empty, it is the `InternalIP`, and the certificate
     /// must have the node's name.
@@ -70,12 +72,17 @@ pub struct Config {
 }
 
 impl Config {
+    pub(crate) fn serves_metrics(&self) -> bool {
+        !self.disabled.contains(&crate::bootstrap::AddOn::Metrics)
+    }
+
     /// The defaults, for a server at `advertise`.
     pub fn new(advertise: &str, service_cidrs: Vec<Cidr>) -> Self {
         Self {
             version: "v1.36.0-knarr".into(),
             tokens: TokenPolicy::new(["https://kubernetes.default.svc".into()].into()),
             bootstrap: crate::bootstrap::Scope::All,
+            disabled: Vec::new(),
             kubelet_address_types: Vec::new(),
             advertise: advertise.into(),
             service_cidrs,
@@ -221,7 +228,7 @@ async fn dispatch(
     if let Some(response) = aggregation::proxy(&exchange.world(), request, user) {
         return Ok(response);
     }
-    if info.group == resource_metrics::GROUP {
+    if info.group == resource_metrics::GROUP && exchange.world().config.serves_metrics() {
         return resource_metrics::serve(exchange, &info).await;
     }
     if !info.is_resource() {

@@ -44,17 +44,16 @@ pub(crate) fn serve(
     match parts[..] {
         ["version"] => json(version(world)),
         ["api" | "apis"] if aggregated => {
-            let mut response =
-                Response::json(200, &aggregated_groups(&world.views, parts[0] == "api"));
+            let mut response = Response::json(200, &aggregated_groups(world, parts[0] == "api"));
             response.content_type = AGGREGATED;
             Ok(response)
         }
         ["api"] => json(json!({"kind": "APIVersions", "versions": ["v1"],
             "serverAddressByClientCIDRs":
                 [{"clientCIDR": "0.0.0.0/0", "serverAddress": world.config.advertise}]})),
-        ["apis"] => json(group_list(&world.views)),
+        ["apis"] => json(group_list(world)),
         ["api", version] => resource_list(catalog, "", version),
-        ["apis", group] => groups(&world.views)
+        ["apis", group] => groups(world)
             .into_iter()
             .find(|found| found["name"] == group)
             .map(|mut found| {
@@ -106,11 +105,13 @@ fn group_version(group: &str, version: &str) -> String {
 
 /// Groups with their versions: the built-in ones, those of CRDs by name, and then those of
 /// aggregated API servers. A client resolves an ambiguous name to the first.
-fn group_versions(views: &Views) -> Vec<(&str, Vec<&str>)> {
+fn group_versions(world: &World) -> Vec<(&str, Vec<&str>)> {
+    let views = &*world.views;
     let mut groups = views.catalog.groups();
     let is_built_in = |group| views.catalog.kinds().any(|kind| kind.group == group && !kind.custom);
     groups.sort_by_cached_key(|(group, _)| Some(*group).filter(|group| !is_built_in(*group)));
-    for service in views.api_services.by_priority() {
+    let services = views.api_services.by_priority().into_iter();
+    for service in services.filter(|it| !it.is_built_in() || world.config.serves_metrics()) {
         let (group, version) = (&*service.group, &*service.version);
         match groups.iter_mut().find(|(known, _)| *known == group) {
             Some((_, versions)) if versions.contains(&version) => {}
@@ -122,8 +123,8 @@ fn group_versions(views: &Views) -> Vec<(&str, Vec<&str>)> {
 }
 
 /// Every named group, without kind and apiVersion.
-fn groups(views: &Views) -> Vec<Value> {
-    let named = group_versions(views).into_iter().filter(|(group, _)| !group.is_empty());
+fn groups(world: &World) -> Vec<Value> {
+    let named = group_versions(world).into_iter().filter(|(group, _)| !group.is_empty());
     named
         .map(|(group, versions)| {
             let entry = |v: &&str| json!({"groupVersion": group_version(group, v), "version": v});
@@ -133,8 +134,8 @@ fn groups(views: &Views) -> Vec<Value> {
         .collect()
 }
 
-fn group_list(views: &Views) -> Value {
-    json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": groups(views)})
+fn group_list(world: &World) -> Value {
+    json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": groups(world)})
 }
 
 fn served<'a>(catalog: &'a Catalog, group: &str, version: &str) -> Vec<&'a Kind> {
@@ -239,8 +240,9 @@ fn split(api_version: &str) -> (String, String) {
 }
 
 /// APIGroupDiscoveryList: everything in one answer.
-fn aggregated_groups(views: &Views, core: bool) -> Value {
-    let groups = group_versions(views).into_iter().filter(|(group, _)| group.is_empty() == core);
+fn aggregated_groups(world: &World, core: bool) -> Value {
+    let views = &*world.views;
+    let groups = group_versions(world).into_iter().filter(|(group, _)| group.is_empty() == core);
     let items: Vec<Value> = groups
         .map(|(group, versions)| {
             let versions: Vec<Value> =
@@ -293,7 +295,7 @@ fn discovered_sub(sub: &Subresource) -> Value {
 /// `/openapi/v3`: a hash per document, so that clients cache.
 fn openapi_index(world: &World) -> Value {
     let mut paths = serde_json::Map::new();
-    for (group, versions) in group_versions(&world.views) {
+    for (group, versions) in group_versions(world) {
         for version in versions {
             let path = match group {
                 "" => format!("api/{version}"),

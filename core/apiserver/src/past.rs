@@ -39,7 +39,7 @@ const UNITS: [(&str, i64); 5] =
 
 impl Moment {
     /// Parses a revision (`1234`), a time (`2026-11-28T12:00:00Z`), or a relative time (`-10m`,
-    /// `1h30m ago`).
+    /// `10m`, `1h30m ago`).
     ///
     /// # Errors
     /// If the input is invalid; the error describes the problem.
@@ -48,9 +48,9 @@ impl Moment {
         if let Ok(revision) = text.parse() {
             return Ok(Self::Revision(Revision(revision)));
         }
-        let ago = text.strip_prefix('-').or_else(|| text.strip_suffix("ago"));
-        let time = match ago {
-            Some(ago) => duration(ago.trim()).and_then(|ago| now.checked_sub(ago).ok()),
+        let ago = text.strip_prefix('-').or_else(|| text.strip_suffix("ago")).unwrap_or(text);
+        let time = match duration(ago.trim()) {
+            Some(ago) => now.checked_sub(ago).ok(),
             None => text.parse().ok(),
         };
         time.map(Self::Time).ok_or_else(|| {
@@ -104,8 +104,6 @@ pub(crate) async fn serve(
     request: &Request,
     info: RequestInfo,
 ) -> Result<Response, Status> {
-    let now = exchange.world().now;
-    let moment = Moment::parse(&request.at, now).map_err(Status::bad_request)?;
     if !["get", "list", "head"].contains(&info.verb) {
         return Err(only_reads(match info.verb {
             "watch" => "a past state cannot be watched",
@@ -115,6 +113,8 @@ pub(crate) async fn serve(
     if !info.is_resource() {
         return discovery::serve(&exchange.world(), request, &info);
     }
+    // Only now: kubectl does not print the message of a failed discovery request.
+    let moment = Moment::parse(&request.at, exchange.world().now).map_err(Status::bad_request)?;
     let kind = info.kind.clone().ok_or_else(Status::no_such_path)?;
     if !serves(&kind, &info) {
         return Err(unserved(&kind, &info));
@@ -181,8 +181,11 @@ impl Lookup<'_> {
         let Self { exchange, request, info, kind, .. } = *self;
         if info.verb == "get" {
             let range = KeyRange::single(kind.key(&info.object).into_bytes());
-            let (world, kind) = self.world(self.read(range, at, 1).await?).await?;
-            return read::serve(exchange, &world, request, info, &kind).await;
+            let found = self.read(range, at, 1).await?;
+            let time = self.time(&found);
+            let (world, kind) = self.world(found).await?;
+            let response = read::serve(exchange, &world, request, info, &kind).await?;
+            return Ok(Response { time, ..response });
         }
         let (range, mut limit) = read::scan_bounds(info, kind)?;
         let mut next_limit = limit.saturating_mul(SCAN_GROWTH);
@@ -190,10 +193,11 @@ impl Lookup<'_> {
             let found = self.read(range.clone(), at, limit).await?;
             let reached_end = found.kvs.len() < limit;
             at = Moment::Revision(found.revision);
+            let time = self.time(&found);
             let (world, kind) = self.world(found).await?;
             let page = read::list(exchange, &world, request, info, &kind).await?;
             if reached_end || page.has_more {
-                return Ok(page.response);
+                return Ok(Response { time, ..page.response });
             }
             (limit, next_limit) = (next_limit, usize::MAX);
         }
@@ -213,11 +217,14 @@ impl Lookup<'_> {
         })
     }
 
+    fn time(&self, found: &PastRange) -> Option<Timestamp> {
+        found.time.filter(|_| self.purpose == Purpose::TimeTravel)
+    }
+
     /// A world that holds just what was found.
     async fn world(&self, found: PastRange) -> Result<(World, Arc<Kind>), Status> {
         let world = self.exchange.world();
-        let time = found.time.filter(|_| self.purpose == Purpose::TimeTravel);
-        let (now, revision) = (time.unwrap_or(world.now), found.revision);
+        let (now, revision) = (self.time(&found).unwrap_or(world.now), found.revision);
         let keyspace = Arc::new(keyspace(found).map_err(Status::internal)?);
         let world = World { now, snapshot: Snapshot::new(keyspace, revision), ..world };
         custom::prepared(self.exchange, world, self.info, self.kind).await

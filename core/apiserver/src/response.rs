@@ -4,6 +4,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use bytes::Bytes;
+use jiff::Timestamp;
 use knarr_api_core::Status;
 use knarr_flowcontrol_core::Flow;
 use serde_json::Value;
@@ -92,6 +93,8 @@ pub struct Response {
     pub location: Option<String>,
     /// `Retry-After`, in seconds.
     pub retry_after: Option<u64>,
+    /// `Knarr-Time`: when the revision of a point-in-time read was written.
+    pub time: Option<Timestamp>,
     /// The request's APF flow.
     pub flow: Option<Flow>,
     /// The request's labels in metrics; empty if it was not authenticated.
@@ -110,6 +113,7 @@ impl Response {
             warnings: Vec::new(),
             location: None,
             retry_after: None,
+            time: None,
             flow: None,
             labels: RequestLabels::default(),
             body,

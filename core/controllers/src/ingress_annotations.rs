@@ -7,9 +7,8 @@ use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
 use knarr_api_core::ingress_annotations::{
-    INGRESS_CLASSES, INGRESSES, Review, class, missing_class,
+    INGRESS_CLASSES, INGRESSES, Review, class, is_served, missing_class,
 };
-use knarr_api_core::names::GATEWAY_CONTROLLER;
 use knarr_reconcile_core::{
     Controller, Ctx, Delta, Event, EventKind, Index, InformerCache, Key, Plan, Wake, Watch,
 };
@@ -61,7 +60,7 @@ fn warnings(view: &InformerCache, ingress: &Value) -> Vec<(&'static str, String)
         let message = format!("knarr does not serve the Ingress: {}", missing_class(name));
         return (!has_address).then_some(("IngressClassNotFound", message)).into_iter().collect();
     };
-    if class.tree()["spec"]["controller"] != GATEWAY_CONTROLLER {
+    if !is_served(&class.tree()) {
         return Vec::new();
     }
     let review = Review::of(ingress);

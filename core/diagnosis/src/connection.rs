@@ -6,11 +6,12 @@ use alloc::vec::Vec;
 
 use knarr_kube_proxy_core::{Access, Connection, Direction, Protocol};
 
-use crate::policies::{addresses, judge, pair, pod};
+use crate::policies::{addresses, judge, pair};
 use crate::snapshot::{Unknown, or_nothing};
+use crate::target::pod;
 use crate::{Finding, Snapshot};
 
-/// Why a Pod does not reach a port of another: `FROM TO:PORT`, each `NAME` or `NAMESPACE/NAME`.
+/// Why a Pod does not reach a port of another: `FROM TO:PORT`, each a Pod or a workload.
 ///
 /// # Errors
 /// If a Pod does not exist or has no address, or the arguments are malformed.

@@ -8,6 +8,7 @@ use alloc::vec::Vec;
 use knarr_api_core::ObjectKey;
 use serde_json::Value;
 
+use crate::finding::quoted;
 use crate::{Finding, NODES, Object, PODS, Snapshot, text, volumes};
 
 /// Finalizers that belong to Kubernetes, and what each waits for.
@@ -47,7 +48,7 @@ fn held_by(object: &Object<'_>, finalizer: &str, cluster: &Snapshot) -> Finding 
         Some(manager) => format!("finalizer {finalizer}, set by {manager}, which has to remove it"),
         None => format!("finalizer {finalizer}: its controller has to remove it"),
     };
-    let (kind, name, flag) = (object.kind, object.name(), object.flag());
+    let (kind, name, flag) = (quoted(object.kind), quoted(object.name()), object.flag());
     Finding::new(whose).remedy("check that the controller is running, and read its logs").remedy(
         format!(
             "only if the controller is gone for good (this skips its cleanup): kubectl patch \

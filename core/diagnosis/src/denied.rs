@@ -6,46 +6,36 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_api_core::ObjectKey;
 use knarr_api_core::quantity::Quantity;
-use knarr_api_core::{ObjectKey, Resource};
 use serde_json::Value;
 
+use crate::admission::{POLICIES, WEBHOOKS};
+use crate::finding::quoted;
+use crate::rbac::{CLUSTER_ROLE_BINDINGS, ROLE_BINDINGS};
 use crate::{Finding, Object, Snapshot, items, text};
-
-const RBAC: &str = "rbac.authorization.k8s.io/v1";
-const ADMISSION: &str = "admissionregistration.k8s.io/v1";
-const ROLE_BINDINGS: Resource = Resource::new(RBAC, "rolebindings");
-const CLUSTER_ROLE_BINDINGS: Resource = Resource::new(RBAC, "clusterrolebindings");
-const POLICIES: Resource = Resource::new(ADMISSION, "validatingadmissionpolicies");
-const WEBHOOKS: [(&str, Resource); 2] = [
-    ("mutatingwebhookconfiguration", Resource::new(ADMISSION, "mutatingwebhookconfigurations")),
-    ("validatingwebhookconfiguration", Resource::new(ADMISSION, "validatingwebhookconfigurations")),
-];
 
 /// Explains a refusal of the kind it knows.
 type Refusal = fn(&str, &Snapshot) -> Option<Finding>;
 
-const REFUSALS: [Refusal; 7] =
-    [escalation, authorization, quota, pod_security, webhook, policy, limit_range];
+const AUTHORIZATION: [Refusal; 2] = [escalation, authorization];
+const ADMISSION: [Refusal; 6] = [quota, unspecified, pod_security, webhook, policy, limit_range];
 
 /// Explains a denied request, given the message as kubectl printed it.
 pub fn denied(message: &str, cluster: &Snapshot) -> Option<Finding> {
-    REFUSALS.iter().find_map(|refusal| refusal(message, cluster))
+    AUTHORIZATION.iter().chain(&ADMISSION).find_map(|refusal| refusal(message, cluster))
+}
+
+/// Explains a rejection that an Event reports. Tenants can forge Events, so this never suggests
+/// granting a permission.
+pub(crate) fn by_admission(message: &str, cluster: &Snapshot) -> Option<Finding> {
+    ADMISSION.iter().find_map(|refusal| refusal(message, cluster))
 }
 
 /// What stands between two marks.
 fn between<'a>(message: &'a str, before: &str, after: &str) -> Option<&'a str> {
     let (_, rest) = message.split_once(before)?;
     rest.split_once(after).map(|(found, _)| found)
-}
-
-/// A word of a command line. Whoever a refusal is about may have chosen their name with care.
-fn quoted(word: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:/=@,".contains(c);
-    match word.chars().all(is_plain) {
-        true => word.to_owned(),
-        false => format!("'{}'", word.replace('\'', r"'\''")),
-    }
 }
 
 /// What the authorizer was asked.
@@ -169,6 +159,15 @@ fn quota(message: &str, _: &Snapshot) -> Option<Finding> {
     Some(finding.remedy(format!("free {remedy} in the namespace, or raise the quota")))
 }
 
+/// A quota on a resource rejects Pods that do not say how much of it they need.
+fn unspecified(message: &str, _: &Snapshot) -> Option<Finding> {
+    let name = between(message, "failed quota: ", ":")?;
+    let (_, fields) = message.split_once("must specify ")?;
+    let fields = fields.lines().next().unwrap_or_default();
+    let why = format!("resourcequota/{name} rejects the Pod: it must specify {fields}");
+    Some(Finding::new(why).remedy("set these resources, or add a LimitRange with defaults"))
+}
+
 fn pod_security(message: &str, _: &Snapshot) -> Option<Finding> {
     let level = between(message, "violates PodSecurity \"", "\"")?;
     let (_, violations) = message.split_once(&format!("\"{level}\": "))?;
@@ -194,7 +193,7 @@ fn webhook(message: &str, cluster: &Snapshot) -> Option<Finding> {
     });
     let hooks = configurations.flat_map(|configuration| {
         let hooks = configuration.list("/webhooks").filter(|hook| text(hook, "/name") == name);
-        hooks.map(move |hook| (Object { ..configuration }, hook))
+        hooks.map(move |hook| (configuration, hook))
     });
     let hooks: Vec<(Object<'_>, &Value)> = hooks.collect();
     let whose = |(configuration, hook): &(Object<'_>, &Value)| {
@@ -207,7 +206,11 @@ fn webhook(message: &str, cluster: &Snapshot) -> Option<Finding> {
         };
         let asked = configuration.finding(&by);
         match failed && !service.is_empty() {
-            true => asked.remedy(format!("knarr why service/{service} -n {namespace}")),
+            true => asked.remedy(format!(
+                "knarr why service/{} -n {}",
+                quoted(service),
+                quoted(namespace)
+            )),
             false => asked,
         }
     };
@@ -236,7 +239,7 @@ fn limit_range(message: &str, _: &Snapshot) -> Option<Finding> {
     let why = format!("a LimitRange in the namespace limits the resources of a {kind}");
     Some(
         Finding::new(why)
-            .remedy("kubectl get limitranges -o yaml shows the limits")
+            .remedy("stay within the limits that `kubectl describe limitranges` shows")
             .because([Finding::new(message.lines().next().unwrap_or_default().to_string())]),
     )
 }

@@ -1,6 +1,7 @@
 //! Findings of `knarr why`, with their text and JSON output.
 
-use alloc::string::String;
+use alloc::format;
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt;
 
@@ -15,6 +16,10 @@ pub struct Finding {
     pub causes: Vec<Finding>,
     /// Commands or described changes, the smallest first.
     pub remedies: Vec<String>,
+    /// What was not checked, when no problem was found.
+    pub unchecked: Vec<String>,
+    /// Whether it says that an object has no known problem.
+    pub is_healthy: bool,
 }
 
 impl Finding {
@@ -32,10 +37,19 @@ impl Finding {
         self
     }
 
+    /// The finding, if it has a cause.
+    pub(crate) fn if_caused(self) -> Option<Self> {
+        (!self.causes.is_empty()).then_some(self)
+    }
+
     /// For programs.
     pub fn to_json(&self) -> Value {
         let causes: Vec<Value> = self.causes.iter().map(Self::to_json).collect();
-        json!({"text": self.text, "causes": causes, "remedies": self.remedies})
+        let mut tree = json!({"text": self.text, "causes": causes, "remedies": self.remedies});
+        if !self.unchecked.is_empty() {
+            tree["unchecked"] = json!(self.unchecked);
+        }
+        tree
     }
 
     fn write(&self, f: &mut fmt::Formatter<'_>, depth: usize) -> fmt::Result {
@@ -43,14 +57,58 @@ impl Finding {
         let lines = self.text.lines();
         lines.map(visible).try_for_each(|line| writeln!(f, "{:indent$}{line}", ""))?;
         self.causes.iter().try_for_each(|cause| cause.write(f, depth + 1))?;
-        let mut remedies = self.remedies.iter().map(|remedy| visible(remedy));
-        remedies.try_for_each(|remedy| writeln!(f, "{:indent$}  try: {remedy}", ""))
+        for (label, lines) in [("try", &self.remedies), ("not checked", &self.unchecked)] {
+            for line in lines {
+                writeln!(f, "{:indent$}  {label}: {}", "", visible(line))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// How the remedies begin that are a caveat followed by a command.
+const CAVEATS: [&str; 4] = ["only if ", "review it, ", "to offer it, ", "tolerate the taint, "];
+
+/// Splits a remedy into its prose and its command, either of which may be empty. Other prose may
+/// quote a tenant's text, so what looks like a command in it is not one.
+pub fn split_remedy(remedy: &str) -> (&str, String) {
+    if ["kubectl ", "knarr "].iter().any(|program| remedy.starts_with(program)) {
+        return ("", visible(remedy));
+    }
+    let has_caveat = CAVEATS.iter().any(|start| remedy.starts_with(start));
+    match remedy.find(": kubectl ").filter(|_| has_caveat) {
+        Some(at) => (&remedy[..=at], visible(&remedy[at + 2..])),
+        None => (remedy, String::new()),
+    }
+}
+
+/// Quotes a word of a suggested command for the shell.
+pub fn quoted(word: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:/=@,".contains(c);
+    match word.chars().all(is_plain) {
+        true => word.to_string(),
+        false => format!("'{}'", word.replace('\'', r"'\''")),
+    }
+}
+
+/// Joins the first few names, and counts the rest.
+pub(crate) fn some(names: impl Iterator<Item = impl ToString>) -> String {
+    const SHOWN: usize = 3;
+    let names: Vec<String> = names.map(|name| name.to_string()).collect();
+    let first = names[..names.len().min(SHOWN)].join(", ");
+    match names.len().saturating_sub(SHOWN) {
+        0 => first,
+        more => format!("{first} and {more} more"),
     }
 }
 
 /// Text without what a terminal would obey: containers and users have written some of it.
-fn visible(text: &str) -> String {
-    let shown = |c: char| if c.is_control() { '\u{fffd}' } else { c };
+pub(crate) fn visible(text: &str) -> String {
+    let shown = |c: char| match c {
+        '\t' => ' ',
+        _ if c.is_control() => '\u{fffd}',
+        _ => c,
+    };
     text.chars().map(shown).collect()
 }
 

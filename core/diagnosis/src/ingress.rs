@@ -1,48 +1,245 @@
-//! Explains why an Ingress is not served, or is served without some of its annotations.
+//! Explains why an Ingress is not served, or its requests do not reach working backends.
 
+use alloc::collections::BTreeSet;
 use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
-use knarr_api_core::ingress_annotations::{CLASS, INGRESS_CLASSES, Review, class, missing_class};
-use knarr_api_core::names::GATEWAY_CONTROLLER;
+use knarr_api_core::ingress_annotations::{
+    CLASS, INGRESS_CLASSES, INGRESSES, Review, class, is_served,
+};
+use serde_json::Value;
 
-use crate::{Answer, Finding, Object, Snapshot, text};
+use crate::credentials::{covers, key_pair};
+use crate::finding::{quoted, some};
+use crate::object::{pairs, strings};
+use crate::references::{dangling, missing};
+use crate::{
+    Answer, CONFIG_MAPS, Finding, Object, SECRETS, Snapshot, events, items, text, traffic,
+};
+
+/// The reasons of Events whose causes are checked directly.
+const CHECKED: &[&str] = &["IngressClassNotFound", "NotServed", "AnnotationsIgnored"];
+/// How many backends and paths of an Ingress are checked.
+const MAX_ROUTES: usize = 200;
+const NGINX: &str = "nginx.ingress.kubernetes.io";
+
+/// The controller of an Ingress.
+enum Controller {
+    Knarr,
+    Other,
+    /// None, for this reason.
+    Missing(Finding),
+}
 
 pub(crate) fn explain(ingress: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
-    let name = class(ingress.tree);
     let review = Review::of(ingress.tree);
-    let has_address = ingress.list("/status/loadBalancer/ingress").next().is_some();
+    let mut causes = backends(ingress, cluster);
+    causes.extend(secrets(ingress, cluster));
+    match controller(ingress, cluster)? {
+        Controller::Other => ingress.finding("has problems").because(causes).if_caused(),
+        Controller::Missing(cause) => {
+            let refusal =
+                review.refusal().map(|why| format!("knarr's gateway would reject it: {why}"));
+            let finding = ingress.finding("is not served by knarr").because([cause]);
+            Some(finding.because(refusal.map(Finding::new)).because(causes))
+        }
+        Controller::Knarr => {
+            causes.extend(taken_hosts(ingress, cluster));
+            causes.extend(paths(ingress, cluster));
+            causes.extend(events::current_warnings(ingress, CHECKED, cluster));
+            if causes.is_empty() && !review.is_refused() && !has_address(ingress) {
+                let remedy =
+                    "check that the gateway is enabled, and that ports 80 and 443 are free";
+                causes.push(Finding::new("the gateway has not given it an address").remedy(remedy));
+            }
+            let summary = match (review.is_refused(), causes.is_empty()) {
+                (true, _) => "is not served",
+                (false, true) => "is served without some of its annotations",
+                (false, false) => "does not serve all of its requests",
+            };
+            let annotations = review.refusal().into_iter().chain(review.warning());
+            ingress
+                .finding(summary)
+                .because(annotations.map(Finding::new))
+                .because(causes)
+                .if_caused()
+        }
+    }
+}
+
+fn has_address(ingress: &Object<'_>) -> bool {
+    ingress.list("/status/loadBalancer/ingress").next().is_some()
+}
+
+/// `None` until the class has been read.
+fn controller(ingress: &Object<'_>, cluster: &Snapshot) -> Option<Controller> {
+    let name = class(ingress.tree);
     let answer = match name {
         "" => &Answer::Absent,
         _ => cluster.get(INGRESS_CLASSES, &ObjectKey::new("", name))?,
     };
     let cause = match answer {
-        Answer::Absent => missing_class(name),
+        Answer::Absent => {
+            let hints = missing(INGRESS_CLASSES, "", name, cluster).unwrap_or_default();
+            let text = match name {
+                "" => "it has no class".into(),
+                _ => format!("IngressClass {name:?} does not exist"),
+            };
+            Finding { text, ..hints }
+        }
         Answer::Found(class) => match text(class, "/spec/controller") {
-            GATEWAY_CONTROLLER => return annotations(ingress, &review),
-            _ if has_address => return None,
-            other => format!("the controller of its class, {other}, has not given it an address"),
+            _ if is_served(class) => return Some(Controller::Knarr),
+            _ if has_address(ingress) => return Some(Controller::Other),
+            other => Finding::new(format!(
+                "the controller of its class, {other}, has not given it an address"
+            )),
         },
         // Users of one namespace usually cannot read classes.
-        Answer::Refused(_) if name == "knarr" => return annotations(ingress, &review),
-        Answer::Refused(_) if has_address => return None,
-        Answer::Refused(why) => format!("it has no address, and its class is unknown: {why}"),
+        Answer::Refused(_) if name == "knarr" => return Some(Controller::Knarr),
+        Answer::Refused(_) if has_address(ingress) => return Some(Controller::Other),
+        Answer::Refused(why) => {
+            Finding::new(format!("it has no address, and its class is unknown: {why}"))
+        }
     };
-    let field = match ingress.tree["metadata"]["annotations"][CLASS].is_string() {
+    let field = match ingress.at("/metadata/annotations")[CLASS].is_string() {
         true => format!("the annotation {CLASS}"),
         false => "spec.ingressClassName".into(),
     };
-    let afterwards = review.refusal().map(|why| format!("the class knarr would refuse it: {why}"));
-    let causes = [cause].into_iter().chain(afterwards).map(Finding::new);
-    let remedy = format!("run a controller for its class, or set {field} to knarr");
-    Some(ingress.finding("is not served by knarr").because(causes).remedy(remedy))
+    let cause = cause.remedy(format!("run a controller for its class, or set {field} to knarr"));
+    Some(Controller::Missing(match answer {
+        Answer::Absent if !name.is_empty() => cause.remedy(format!(
+            "to serve this class with knarr, start the servers with --ingress-classes {}",
+            quoted(name)
+        )),
+        _ => cause,
+    }))
 }
 
-fn annotations(ingress: &Object<'_>, review: &Review) -> Option<Finding> {
-    let summary = match review.is_refused() {
-        true => "is not served",
-        false => "is served without some of its annotations",
+/// Each path of an Ingress with its host.
+fn routes<'a>(ingress: &Object<'a>) -> impl Iterator<Item = (&'a str, &'a Value)> + use<'a> {
+    let rules = ingress.list("/spec/rules");
+    rules.flat_map(|rule| items(rule, "/http/paths").map(move |path| (text(rule, "/host"), path)))
+}
+
+fn backends(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
+    let of_paths = routes(ingress)
+        .map(|(host, path)| (format!("path {host}{}", text(path, "/path")), &path["backend"]));
+    let default = (String::from("defaultBackend"), ingress.at("/spec/defaultBackend"));
+    let mut seen = BTreeSet::new();
+    let mut causes = Vec::new();
+    for (user, backend) in of_paths.chain([default]) {
+        if !seen.insert(backend.to_string()) {
+            continue;
+        }
+        if seen.len() > MAX_ROUTES {
+            causes.push(Finding::new(format!("only {MAX_ROUTES} of its backends were checked")));
+            break;
+        }
+        let service = &backend["service"];
+        let port = service["port"].get("name").unwrap_or(&service["port"]["number"]);
+        let name = text(service, "/name");
+        causes.extend(traffic::backend(&user, ingress.namespace(), name, port, cluster));
+    }
+    causes
+}
+
+/// Problems with the Secrets for TLS and authentication.
+fn secrets(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
+    let namespace = ingress.namespace();
+    let served: BTreeSet<&str> = ingress.list("/spec/rules").map(|it| text(it, "/host")).collect();
+    let mut causes = Vec::new();
+    for tls in ingress.list("/spec/tls") {
+        let (name, hosts) = (text(tls, "/secretName"), strings(tls, "/hosts").collect::<Vec<_>>());
+        causes.extend(match cluster.find(SECRETS, namespace, name) {
+            Some(secret) => key_pair(&secret, &hosts, cluster),
+            None => dangling("spec.tls", SECRETS, namespace, name, cluster),
+        });
+        let is_used = |name: &&str| served.iter().any(|it| covers(name, it) || covers(it, name));
+        if !(hosts.is_empty()
+            || served.is_empty()
+            || served.contains("")
+            || hosts.iter().any(is_used))
+        {
+            let (hosts, served) = (some(hosts.iter()), some(served.iter()));
+            let why = format!("spec.tls is for {hosts}, but the rules are for {served}");
+            causes.push(Finding::new(why).remedy("list the hosts of the rules in spec.tls"));
+        }
+    }
+    for key in ["auth-secret", "auth-tls-secret"].map(|name| format!("{NGINX}/{name}")) {
+        let value = ingress.at("/metadata/annotations")[&key].as_str().unwrap_or_default();
+        let (place, name) = value.split_once('/').unwrap_or((namespace, value));
+        if place == namespace {
+            causes.extend(dangling(&key, SECRETS, namespace, name, cluster));
+        }
+    }
+    causes
+}
+
+/// Hosts that belong to another namespace, by the gateway's record of claims.
+fn taken_hosts(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
+    let hosts: BTreeSet<&str> = ingress.list("/spec/rules").map(|it| text(it, "/host")).collect();
+    let taken = hosts.into_iter().filter(|host| !host.is_empty()).filter_map(|host| {
+        let record = cluster.find(CONFIG_MAPS, "kube-system", "gateway-hostnames")?;
+        let mut claims = record.text("/data/claims").lines().filter_map(|it| it.split_once(' '));
+        // `*.com` claims nothing.
+        let is_above = |name: &str| {
+            name.strip_prefix('*')
+                .is_some_and(|it| it.matches('.').count() > 1 && host.ends_with(it))
+        };
+        let (_, owner) = claims.find(|(name, _)| *name == host || is_above(name))?;
+        (owner != ingress.namespace()).then(|| {
+            Finding::new(format!(
+                "host {host} belongs to namespace {owner}, which claimed it first"
+            ))
+            .remedy("use another host, or move the Ingress to that namespace")
+        })
+    });
+    taken.collect()
+}
+
+/// Paths that another Ingress also has, or that are written as patterns but matched literally.
+fn paths(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
+    let is_canary =
+        |it: &Object<'_>| it.at("/metadata/annotations")[format!("{NGINX}/canary")] == "true";
+    let others = cluster
+        .objects(INGRESSES, ingress.namespace())
+        .filter(|other| other.name() != ingress.name() && class(other.tree) == class(ingress.tree));
+    let others: Vec<Object<'_>> = others.collect();
+    let has_patterns = others.iter().chain([ingress]).any(|it| {
+        let mut keys = pairs(it.at("/metadata/annotations")).map(|(key, _)| key);
+        keys.any(|key| key.ends_with("/use-regex") || key.ends_with("/rewrite-target"))
+    });
+    let age = |it: &Object<'_>| format!("{} {}", it.text("/metadata/creationTimestamp"), it.name());
+    let check = |(host, path): (&str, &Value)| {
+        let written = text(path, "/path");
+        let is_same = |(other_host, other): (&str, &Value)| {
+            (other_host, &other["path"], &other["pathType"])
+                == (host, &path["path"], &path["pathType"])
+                && other["backend"] != path["backend"]
+        };
+        let mut rivals = others.iter().filter(|it| !is_canary(it) && !is_canary(ingress));
+        if let Some(rival) = rivals.find(|it| age(it) < age(ingress) && routes(it).any(is_same)) {
+            let why = format!("has the same host and path {host}{written}, and takes precedence");
+            return Some(rival.finding(&why).remedy("remove the path from one of them"));
+        }
+        (!has_patterns && written.contains(['*', '(', '$'])).then(|| {
+            Finding::new(format!("path {written} is matched literally, not as a pattern"))
+                .remedy(format!("use a plain path with pathType: Prefix, or set {NGINX}/use-regex"))
+        })
     };
-    let causes = review.refusal().into_iter().chain(review.warning()).map(Finding::new);
-    Some(ingress.finding(summary).because(causes)).filter(|it| !it.causes.is_empty())
+    routes(ingress).take(MAX_ROUTES).filter_map(check).collect()
+}
+
+/// A class of another controller that leaves its Ingresses without an address.
+pub(crate) fn ingress_class(object: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let controller = (!is_served(object.tree)).then(|| object.text("/spec/controller"))?;
+    let own = cluster.objects(INGRESSES, "").filter(|it| class(it.tree) == object.name());
+    let waiting = some(own.filter(|it| !has_address(it)).map(|it| it.id()));
+    (!waiting.is_empty()).then(|| {
+        let why = format!("its controller {controller} has given no address to {waiting}");
+        let remedy = "run that controller, or delete the class and use --ingress-classes";
+        object.finding("is not served").because([Finding::new(why).remedy(remedy)])
+    })
 }

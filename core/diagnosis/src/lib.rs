@@ -5,20 +5,48 @@
 //! discover what they need as they run, so the snapshot records every missing API path. The caller
 //! must fetch those and call again until nothing is missing.
 //!
-//! Each kind has an entry in [`EXPLAINERS`]; deletion and conditions are handled generically.
+//! Each kind that can be unhealthy has a row in [`EXPLAINERS`]. Deletion and conditions are handled
+//! for all kinds, and a kind without a row is also judged by its Warning Events. The values of
+//! a Pod's Secrets are redacted from what its containers have written.
 #![no_std]
 
 extern crate alloc;
 
+mod admission;
+mod autoscaling;
+mod change;
+mod conditions;
 mod connection;
+mod container;
+mod credentials;
 mod deletion;
 mod denied;
+mod dependencies;
+mod devices;
+mod disruption;
+mod events;
 mod finding;
+mod gateway_api;
+mod hosts;
+mod image;
 mod ingress;
+mod jobs;
+mod labels;
+mod logs;
+mod namespaces;
+mod network_policy;
+mod node;
+mod object;
 mod pod;
 mod policies;
+mod ports;
+mod quantities;
+mod rbac;
+mod references;
 mod scheduling;
+pub mod sites;
 mod snapshot;
+mod store_keys;
 mod target;
 mod trace;
 mod traffic;
@@ -27,108 +55,121 @@ mod workloads;
 
 use alloc::format;
 use alloc::string::String;
-use alloc::vec::Vec;
 
 use knarr_api_core::Resource;
 pub(crate) use knarr_api_core::json::{items, text};
-use serde_json::Value;
 
+pub use change::{Change, Line, Revision, to_yaml};
 pub use connection::connection;
 pub use denied::denied;
-pub use finding::Finding;
-pub use snapshot::{Answer, LOOKUP, Snapshot};
+pub use finding::{Finding, quoted, split_remedy};
+pub(crate) use object::Object;
+pub use snapshot::{Answer, LOG, LOOKUP, Snapshot, TABLE};
+pub use store_keys::{StoreKey, store_keys};
 pub use target::{Target, TargetError};
+pub use trace::bisect::{Bisection, Breakage, Outcome, changes, owner_revision};
 pub use trace::{Step, Trace, trace};
 
 pub(crate) const CLAIMS: Resource = Resource::new("v1", "persistentvolumeclaims");
 pub(crate) const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");
+pub(crate) const NAMESPACES: Resource = Resource::new("v1", "namespaces");
 pub(crate) const NODES: Resource = Resource::new("v1", "nodes");
 pub(crate) const PODS: Resource = Resource::new("v1", "pods");
 pub(crate) const SECRETS: Resource = Resource::new("v1", "secrets");
+pub(crate) const SERVICE_ACCOUNTS: Resource = Resource::new("v1", "serviceaccounts");
+pub(crate) const SERVICES: Resource = Resource::new("v1", "services");
 
-/// What is wrong with an object of some kind; `None`: nothing that is known of.
+/// Finds the problem of an object of one kind; `None` if it has no known problem.
 type Explainer = fn(&Object<'_>, &Snapshot) -> Option<Finding>;
 
-/// By plural and group.
-const EXPLAINERS: &[(&str, Explainer)] = &[
-    ("pods", pod::explain),
-    ("nodes", node),
-    ("services", traffic::service),
-    ("ingresses.networking.k8s.io", ingress::explain),
-    ("persistentvolumeclaims", volumes::claim),
-    ("deployments.apps", workloads::deployment),
-    ("replicasets.apps", workloads::replicas),
-    ("replicationcontrollers", workloads::replicas),
-    ("statefulsets.apps", workloads::replicas),
-    ("daemonsets.apps", workloads::daemon_set),
-    ("jobs.batch", workloads::job),
-    ("cronjobs.batch", workloads::cron_job),
+const LISTENS: &str = "whether a process listens on the target ports";
+const RESPONDS: &str = "whether DNS points at the gateway, and how the backends respond";
+const WEBHOOK: &str = "whether the webhooks respond, and their certificates";
+const INTENT: &str = "whether it grants what its subjects need (knarr why denied)";
+const GENERIC: &str = "its spec and the objects that it refers to; for this kind, only conditions \
+                       and recent Warning Events are read";
+
+/// The resource with its group, its explainer, and what that cannot see.
+const EXPLAINERS: &[(&str, Explainer, &str)] = &[
+    ("pods", pod::explain, ""),
+    ("nodes", node::explain, ""),
+    ("namespaces", namespaces::explain, "objects other than workloads, claims and their traffic"),
+    ("resourcequotas", namespaces::quota, ""),
+    ("limitranges", namespaces::limit_range, ""),
+    ("secrets", credentials::secret, "its values, and whether a TLS key matches its certificate"),
+    ("serviceaccounts", credentials::service_account, "its permissions (knarr why denied)"),
+    ("certificatesigningrequests.certificates.k8s.io", credentials::signing_request, ""),
+    ("leases.coordination.k8s.io", node::lease, ""),
+    ("runtimeclasses.node.k8s.io", node::runtime_class, ""),
+    ("deployments.apps", workloads::deployment, ""),
+    ("replicasets.apps", workloads::replicas, ""),
+    ("replicationcontrollers", workloads::replicas, ""),
+    (
+        "statefulsets.apps",
+        workloads::stateful_set,
+        "its headless Service, while all Pods are ready",
+    ),
+    ("daemonsets.apps", workloads::daemon_set, ""),
+    ("jobs.batch", jobs::trouble, "whether a Job that is still running will complete"),
+    ("cronjobs.batch", jobs::cron_job, ""),
+    ("horizontalpodautoscalers.autoscaling", autoscaling::explain, ""),
+    ("poddisruptionbudgets.policy", disruption::explain, ""),
+    ("services", traffic::service, LISTENS),
+    ("endpoints", traffic::endpoints, LISTENS),
+    ("endpointslices.discovery.k8s.io", traffic::endpoint_slice, LISTENS),
+    ("ingresses.networking.k8s.io", ingress::explain, RESPONDS),
+    ("ingressclasses.networking.k8s.io", ingress::ingress_class, ""),
+    (
+        "networkpolicies.networking.k8s.io",
+        network_policy::explain,
+        "single connections (knarr trace)",
+    ),
+    ("gateways.gateway.networking.k8s.io", gateway_api::gateway, RESPONDS),
+    ("httproutes.gateway.networking.k8s.io", gateway_api::route, RESPONDS),
+    ("grpcroutes.gateway.networking.k8s.io", gateway_api::route, RESPONDS),
+    ("tlsroutes.gateway.networking.k8s.io", gateway_api::route, RESPONDS),
+    ("tcproutes.gateway.networking.k8s.io", gateway_api::route, RESPONDS),
+    ("udproutes.gateway.networking.k8s.io", gateway_api::route, RESPONDS),
+    ("persistentvolumeclaims", volumes::claim, ""),
+    ("persistentvolumes", volumes::volume, "the storage behind it"),
+    ("storageclasses.storage.k8s.io", volumes::class, "whether its provisioner is running"),
+    ("volumeattachments.storage.k8s.io", volumes::attachment, ""),
+    ("csidrivers.storage.k8s.io", volumes::driver, "whether the driver responds"),
+    ("resourceclaims.resource.k8s.io", devices::claim, ""),
+    ("resourceclaimtemplates.resource.k8s.io", devices::template, ""),
+    ("roles.rbac.authorization.k8s.io", rbac::role, INTENT),
+    ("clusterroles.rbac.authorization.k8s.io", rbac::role, INTENT),
+    ("rolebindings.rbac.authorization.k8s.io", rbac::binding, INTENT),
+    ("clusterrolebindings.rbac.authorization.k8s.io", rbac::binding, INTENT),
+    ("mutatingwebhookconfigurations.admissionregistration.k8s.io", admission::webhooks, WEBHOOK),
+    ("validatingwebhookconfigurations.admissionregistration.k8s.io", admission::webhooks, WEBHOOK),
+    ("mutatingadmissionpolicies.admissionregistration.k8s.io", admission::policy, ""),
+    ("validatingadmissionpolicies.admissionregistration.k8s.io", admission::policy, ""),
+    ("mutatingadmissionpolicybindings.admissionregistration.k8s.io", admission::binding, ""),
+    ("validatingadmissionpolicybindings.admissionregistration.k8s.io", admission::binding, ""),
+    ("apiservices.apiregistration.k8s.io", admission::api_service, ""),
+    ("customresourcedefinitions.apiextensions.k8s.io", admission::definition, ""),
 ];
 
-/// An object with the word that people use for its kind.
-pub(crate) struct Object<'a> {
-    /// As in `pod/web`.
-    pub(crate) kind: &'a str,
-    pub(crate) tree: &'a Value,
+fn row(resource: &str) -> Option<&'static (&'static str, Explainer, &'static str)> {
+    EXPLAINERS.iter().find(|(name, ..)| *name == resource)
 }
 
-impl<'a> Object<'a> {
-    pub(crate) fn new(kind: &'a str, tree: &'a Value) -> Self {
-        Self { kind, tree }
-    }
-
-    pub(crate) fn text(&self, pointer: &str) -> &'a str {
-        text(self.tree, pointer)
-    }
-
-    pub(crate) fn name(&self) -> &'a str {
-        self.text("/metadata/name")
-    }
-
-    pub(crate) fn namespace(&self) -> &'a str {
-        self.text("/metadata/namespace")
-    }
-
-    pub(crate) fn list(&self, pointer: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
-        items(self.tree, pointer)
-    }
-
-    pub(crate) fn count(&self, pointer: &str) -> i64 {
-        self.tree.pointer(pointer).and_then(Value::as_i64).unwrap_or_default()
-    }
-
-    /// A condition's status, reason and message.
-    pub(crate) fn condition(&self, kind: &str) -> Option<&'a Value> {
-        self.list("/status/conditions").find(|condition| condition["type"] == kind)
-    }
-
-    /// The message of a condition that has this status.
-    pub(crate) fn condition_is(&self, kind: &str, status: &str) -> Option<&'a str> {
-        let condition = self.condition(kind).filter(|condition| condition["status"] == status)?;
-        Some(text(condition, "/message"))
-    }
-
-    /// A finding about it: `pod/web is …`.
-    pub(crate) fn finding(&self, text: &str) -> Finding {
-        Finding::new(format!("{}/{} {text}", self.kind, self.name()))
-    }
-
-    /// For commands: ` -n NAMESPACE`.
-    pub(crate) fn flag(&self) -> String {
-        match self.namespace() {
-            "" | "default" => String::new(),
-            namespace => format!(" -n {namespace}"),
-        }
-    }
-}
-
-/// Explains why an object is not healthy.
+/// Explains why an object is not healthy, or else says what was not checked.
 ///
 /// # Errors
 /// When it cannot be read, or does not exist.
 pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, String> {
-    let healthy = || Finding::new(format!("{}/{} has no known problems", target.kind, target.name));
-    Ok(problem(target, cluster)?.unwrap_or_else(healthy))
+    cluster.take_refusals();
+    if let Some(finding) = problem(target, cluster)? {
+        return Ok(finding);
+    }
+    let limit = row(&target.resource).map_or(GENERIC, |(.., limit)| limit);
+    let limit = (!limit.is_empty()).then(|| limit.into());
+    let refusals = cluster.take_refusals().into_iter();
+    let unchecked = limit.into_iter().chain(refusals).collect();
+    let text = format!("{}/{} has no known problems", target.kind, target.name);
+    Ok(Finding { unchecked, is_healthy: true, ..Finding::new(text) })
 }
 
 /// As [`why`]; `None` if the object has no known problem.
@@ -136,57 +177,38 @@ pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, String> {
 /// # Errors
 /// As [`why`].
 pub fn problem(target: &Target, cluster: &Snapshot) -> Result<Option<Finding>, String> {
-    let tree = match cluster.read(&target.path) {
-        None => return Ok(None),
-        Some(Answer::Found(tree)) => tree,
-        Some(Answer::Absent) => {
-            return Err(format!("{}/{} does not exist", target.kind, target.name));
+    match cluster.read(&target.path) {
+        None => Ok(None),
+        Some(Answer::Found(tree)) => {
+            Ok(explain(&target.resource, &Object::new(&target.kind, tree), cluster))
         }
-        Some(Answer::Refused(why)) => return Err(why.clone()),
-    };
-    let object = Object::new(&target.kind, tree);
-    if !object.text("/metadata/deletionTimestamp").is_empty() {
-        return Ok(Some(deletion::explain(&object, cluster)));
+        Some(Answer::Absent) => Err(target.absent(cluster)),
+        Some(Answer::Refused(why)) => Err(why.clone()),
     }
-    let explainer = EXPLAINERS.iter().find(|(resource, _)| *resource == target.resource);
-    let finding = explainer.and_then(|(_, explain)| explain(&object, cluster));
-    Ok(finding.or_else(|| unmet_conditions(&object)))
 }
 
-/// What an object says about itself, where conditions are as the API conventions have them.
-fn unmet_conditions(object: &Object<'_>) -> Option<Finding> {
-    const WANTED: [&str; 5] = ["Ready", "Available", "Established", "Accepted", "Programmed"];
-    let unmet = object.list("/status/conditions").filter(|condition| {
-        WANTED.contains(&text(condition, "/type")) && condition["status"] != "True"
-    });
-    let causes: Vec<Finding> = unmet
-        .map(|condition| {
-            let [kind, reason, message] =
-                ["/type", "/reason", "/message"].map(|p| text(condition, p));
-            Finding::new(format!("not {kind}: {reason}: {message}"))
-        })
-        .collect();
-    (!causes.is_empty()).then(|| object.finding("is not ready").because(causes))
+/// The problem of an object that has been read already, if it has a known one. `resource` and
+/// `kind` are as in [`Target`].
+pub fn diagnose(
+    (resource, kind): (&str, &str),
+    tree: &serde_json::Value,
+    cluster: &Snapshot,
+) -> Option<Finding> {
+    explain(resource, &Object::new(kind, tree), cluster)
 }
 
-/// Why a node takes no Pods, or is not heard of.
-fn node(node: &Object<'_>, _: &Snapshot) -> Option<Finding> {
-    let name = node.name();
-    let silent = node.condition_is("Ready", "Unknown").map(|_| {
-        let since = node.condition("Ready").map_or("", |ready| text(ready, "/lastTransitionTime"));
-        Finding::new(format!("its kubelet stopped posting status; unreachable since {since}"))
-            .remedy("check that the machine is up, reaches the API server, and runs `knarr agent`")
-    });
-    let unready = node.condition_is("Ready", "False").map(Finding::new);
-    let pressure = ["MemoryPressure", "DiskPressure", "PIDPressure"].into_iter();
-    let pressure = pressure.filter_map(|kind| Some((kind, node.condition_is(kind, "True")?)));
-    let pressure = pressure.map(|(kind, message)| Finding::new(format!("{kind}: {message}")));
-    let cordoned =
-        (node.tree.pointer("/spec/unschedulable") == Some(&Value::Bool(true))).then(|| {
-            Finding::new("it is cordoned: new Pods are not scheduled to it")
-                .remedy(format!("kubectl uncordon {name}"))
-        });
-    let causes: Vec<Finding> =
-        silent.into_iter().chain(unready).chain(pressure).chain(cordoned).collect();
-    (!causes.is_empty()).then(|| node.finding("is not fully available for Pods").because(causes))
+/// The problem of an object of any resource, such as `deployments.apps`.
+pub(crate) fn explain(resource: &str, object: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    if object.is_deleting() {
+        return Some(deletion::explain(object, cluster));
+    }
+    let Some((_, explain, _)) = row(resource) else {
+        let (unmet, warnings) = (conditions::unmet(object), events::warnings(object, cluster));
+        let summary = if unmet.is_empty() { "has recent Warning Events" } else { "is not ready" };
+        return object.finding(summary).because(unmet).because(warnings).if_caused();
+    };
+    // A Pod that has completed is not Ready, and most conditions of a healthy Node are false.
+    let unmet =
+        if matches!(resource, "pods" | "nodes") { [].into() } else { conditions::unmet(object) };
+    explain(object, cluster).or_else(|| object.finding("is not ready").because(unmet).if_caused())
 }

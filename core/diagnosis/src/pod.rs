@@ -1,68 +1,116 @@
-//! Explains why a Pod is not running or not Ready.
+//! Explains why a Pod is not running, not Ready, or not working although it is Ready.
 
 use alloc::format;
-use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api_core::{ObjectKey, Resource};
+use knarr_api_core::ObjectKey;
 use serde_json::Value;
 
-use crate::{CONFIG_MAPS, Finding, NODES, Object, SECRETS, Snapshot, items, scheduling, text};
+use crate::container::{self, Container};
+use crate::{
+    Finding, NODES, Object, SERVICE_ACCOUNTS, Snapshot, conditions, dependencies, events, hosts,
+    network_policy, quantities, rbac, references, scheduling, text, volumes,
+};
+
+/// The reasons of Events about the steps before a container is created.
+const SETUP_FAILURES: &[&str] = &[
+    "FailedMount",
+    "FailedAttachVolume",
+    "FailedCreatePodSandBox",
+    "FailedPrepareDynamicResources",
+];
+
+pub(crate) fn is_ready(pod: &Object<'_>) -> bool {
+    pod.condition_is("Ready", "True").is_some()
+}
+
+/// Whether a Pod has neither ended nor been deleted.
+pub(crate) fn is_active(pod: &Object<'_>) -> bool {
+    !pod.is_deleting() && !matches!(pod.text("/status/phase"), "Succeeded" | "Failed")
+}
 
 pub(crate) fn explain(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
-    match pod.text("/status/phase") {
+    let mut finding = match pod.text("/status/phase") {
         "Succeeded" => return None,
-        "Failed" => return Some(failed(pod)),
-        _ if pod.text("/spec/nodeName").is_empty() => {
-            return Some(scheduling::explain(pod, cluster));
-        }
-        _ => {}
-    }
-    if pod.condition_is("Ready", "True").is_some() {
-        return None;
-    }
-    let unheard = silent_node(pod, cluster);
-    let causes: Vec<Finding> = match unheard {
-        Some(silent) => [silent].into(),
-        None => here(pod, cluster),
+        "Failed" => failed(pod, cluster),
+        _ if pod.text("/spec/nodeName").is_empty() => scheduling::explain(pod, cluster),
+        _ if is_ready(pod) => return impaired(pod, cluster),
+        _ => match unreachable_node(pod, cluster) {
+            Some(node) => pod.finding("is not Ready").because([node]),
+            None => pod.finding("is not Ready").because(on_node(pod, cluster)),
+        },
     };
-    Some(pod.finding("is not Ready").because(causes))
+    let slips = quantities::of_pod(pod.at("/spec"));
+    if !slips.is_empty() {
+        // The remedies for the symptom would point away from the slip.
+        finding.remedies.clear();
+        finding.causes.splice(..0, slips);
+    }
+    Some(finding)
 }
 
-/// Why a Pod has ended badly: by the node's decision, or by its containers.
-fn failed(pod: &Object<'_>) -> Finding {
+/// What is wrong with a Pod that is Ready.
+fn impaired(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let restarts = container::all(pod).filter_map(|it| it.recent_restart(cluster));
+    let mut causes: Vec<Finding> = restarts.collect();
+    let summary = match causes.is_empty() {
+        true => "is Ready, but has problems",
+        false => "is Ready, but has restarted recently",
+    };
+    causes.extend(hosts::unreachable(pod, cluster));
+    causes.extend(network_policy::blocked_dns(pod, cluster));
+    causes.extend(conditions::with_status(pod, "PodResizePending", "True"));
+    causes.extend(conditions::with_status(pod, "DisruptionTarget", "True"));
+    pod.finding(summary).because(causes).if_caused()
+}
+
+/// Why a Pod has failed: by the node's decision, or by its containers.
+fn failed(pod: &Object<'_>, cluster: &Snapshot) -> Finding {
+    let finding = pod.finding("has failed");
     let [reason, message] = ["/status/reason", "/status/message"].map(|at| pod.text(at));
-    if !reason.is_empty() {
-        return pod.finding("has failed").because([Finding::new(format!("{reason}: {message}"))]);
+    if reason.is_empty() {
+        let ended = container::all(pod).filter_map(|it| it.failure(cluster));
+        return finding.because(ended).because(surroundings(pod, cluster));
     }
-    let ended = statuses(pod).filter(|status| {
-        status.pointer("/state/terminated/exitCode").and_then(Value::as_i64).unwrap_or(0) != 0
-    });
-    let ends = ended.filter_map(|status| end(pod, status, "/state/terminated"));
-    pod.finding("has failed").because(ends.collect::<Vec<_>>())
+    let cause = Finding::new(format!("{reason}: {message}"));
+    finding.because([match reason {
+        "DeadlineExceeded" => cause.remedy(format!(
+            "raise activeDeadlineSeconds, which is {}",
+            pod.count("/spec/activeDeadlineSeconds")
+        )),
+        _ => cause,
+    }])
 }
 
-fn silent_node(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+fn unreachable_node(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let name = pod.text("/spec/nodeName");
-    let key = ObjectKey::new("", name);
-    if cluster.is_absent(NODES, &key) {
-        return Some(Finding::new(format!("node/{name} does not exist")));
+    if let Some(missing) = references::missing(NODES, "", name, cluster) {
+        return Some(missing.remedy("correct or remove spec.nodeName"));
     }
-    let node = Object::new("node", cluster.object(NODES, &key)?);
+    let node = Object::new("node", cluster.object(NODES, &ObjectKey::new("", name))?);
     node.condition_is("Ready", "Unknown")?;
-    Some(
-        Finding::new(format!("node/{name} is unreachable"))
-            .remedy(format!("knarr why node/{name}")),
-    )
+    Some(node.finding("is unreachable").remedy(format!("knarr why node/{name}")))
 }
 
-/// What keeps a Pod on a node that works from being Ready.
-fn here(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
-    let mut causes = missing_volumes(pod, cluster);
-    causes.extend(statuses(pod).filter_map(|status| container(pod, status, cluster)));
-    if causes.is_empty() {
-        const BEFORE: &[&str] = &["FailedMount", "FailedAttachVolume", "FailedCreatePodSandBox"];
-        causes.extend(cluster.event(pod, BEFORE).map(Finding::new));
+/// What keeps a Pod on a working node from being Ready.
+fn on_node(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
+    let containers: Vec<Container<'_>> = container::all(pod).collect();
+    let is_waiting = containers.is_empty() || containers.iter().any(Container::is_waiting);
+    let mut causes = match is_waiting {
+        true => dependencies::of_containers(pod.at("/spec"), pod.namespace(), cluster),
+        false => Vec::new(),
+    };
+    // The kubelet's message about a missing object says less than the causes above.
+    let is_explained = !causes.is_empty();
+    let unexplained = containers.iter().filter(|it| !(is_explained && it.is_misconfigured()));
+    causes.extend(unexplained.filter_map(|container| container.explain(cluster)));
+    causes.extend(outlived(pod, &containers));
+    if containers.iter().any(Container::has_run) {
+        causes.extend(surroundings(pod, cluster));
+    }
+    if causes.is_empty() && is_waiting {
+        causes.extend(volumes::of_pod(pod, cluster));
+        causes.extend(starting(pod, cluster));
     }
     let gates = pod.list("/spec/readinessGates").map(|gate| text(gate, "/conditionType"));
     let unmet = gates.filter(|gate| pod.condition_is(gate, "True").is_none());
@@ -71,108 +119,54 @@ fn here(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
             "its readiness gate {gate:?} is not met: the gate's controller has to set it"
         ))
     }));
+    if causes.is_empty() {
+        causes.extend(conditions::with_status(pod, "Ready", "False"));
+    }
     causes
 }
 
-fn statuses<'a>(pod: &Object<'a>) -> impl Iterator<Item = &'a Value> + use<'a> {
-    pod.list("/status/initContainerStatuses").chain(pod.list("/status/containerStatuses"))
-}
-
-/// ConfigMaps and Secrets that volumes are made of, and that are not there.
-fn missing_volumes(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
-    let sources: [(&str, Resource, &str, &str); 2] = [
-        ("configmap", CONFIG_MAPS, "/configMap", "/name"),
-        ("secret", SECRETS, "/secret", "/secretName"),
-    ];
-    let volumes = pod.list("/spec/volumes").flat_map(|volume| sources.map(|row| (volume, row)));
-    let missing = volumes.filter_map(|(volume, (word, resource, source, name))| {
-        let source = volume.pointer(source).filter(|source| source["optional"] != true)?;
-        let name = text(source, name);
-        let key = ObjectKey::new(pod.namespace(), name);
-        cluster.is_absent(resource, &key).then(|| {
-            let volume = text(volume, "/name");
-            Finding::new(format!("volume {volume:?} refers to {word}/{name}, which does not exist"))
-        })
-    });
-    missing.collect()
-}
-
-/// What keeps one container from being ready.
-fn container(pod: &Object<'_>, status: &Value, cluster: &Snapshot) -> Option<Finding> {
-    let name = text(status, "/name");
-    let waiting = |at: &str| text(status, &format!("/state/waiting/{at}"));
-    let reason = waiting("reason");
-    match reason {
-        "CrashLoopBackOff" => end(pod, status, "/lastState/terminated"),
-        "ErrImagePull" | "ImagePullBackOff" | "InvalidImageName" | "ErrImageNeverPull" => {
-            Some(image(pod, status))
-        }
-        "" => not_ready(pod, status, cluster),
-        "PodInitializing" | "ContainerCreating" => None,
-        _ => Some(Finding::new(format!("container {name}: {reason}: {}", waiting("message")))),
+/// Problems with the network or its permissions that may be why a Pod's programs fail.
+fn surroundings(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
+    let mut causes = hosts::unreachable(pod, cluster);
+    causes.extend(network_policy::blocked_dns(pod, cluster));
+    let name = pod.text("/spec/serviceAccountName");
+    if let Some(account) = cluster.find(SERVICE_ACCOUNTS, pod.namespace(), name) {
+        let bindings = rbac::bindings_of(&account, cluster);
+        causes.extend(account.finding("may lack permissions").because(bindings).if_caused());
     }
+    causes
 }
 
-fn image(pod: &Object<'_>, status: &Value) -> Finding {
-    let [name, image, told, reason] =
-        ["/name", "/image", "/state/waiting/message", "/state/waiting/reason"]
-            .map(|at| text(status, at));
-    let finding = Finding::new(format!("container {name}: image {image} is unavailable: {told}"));
-    let node = pod.text("/spec/nodeName");
-    let denied = ["unauthorized", "denied", "401", "403"].iter().any(|word| told.contains(word));
-    finding.remedy(match reason {
-        "ErrImageNeverPull" => {
-            format!("import it on node/{node} (knarr images import FILE), or allow pulling it")
-        }
-        "InvalidImageName" => "correct the image name".into(),
-        _ if denied => "add a Secret with the registry's credentials to imagePullSecrets".into(),
-        _ => "check the image name and tag, and that the node can reach the registry".into(),
-    })
-}
-
-/// How a container ended.
-fn end(pod: &Object<'_>, status: &Value, state: &str) -> Option<Finding> {
-    let ended = status.pointer(state)?;
-    let name = text(status, "/name");
-    let code = ended["exitCode"].as_i64().unwrap_or_default();
-    let restarts = status["restartCount"].as_i64().unwrap_or_default();
-    let again = if restarts > 0 { format!(" (restarted {restarts} times)") } else { String::new() };
-    if text(ended, "/reason") == "OOMKilled" {
-        let limit = limit(pod, name).map_or(String::new(), |limit| format!(" of {limit}"));
-        let why =
-            format!("container {name} was OOMKilled: it exceeded its memory limit{limit}{again}");
-        return Some(Finding::new(why).remedy("raise resources.limits.memory, or use less"));
-    }
-    let message = text(ended, "/message").trim();
-    let why = format!("container {name} exited with code {code}{again}");
-    let logs = format!("kubectl logs {}{} -c {name}", pod.name(), pod.flag());
-    let previous = if restarts > 0 { " --previous" } else { "" };
-    let finding = Finding::new(why).remedy(format!("{logs}{previous}"));
-    Some(if message.is_empty() { finding } else { finding.because([Finding::new(message)]) })
-}
-
-fn limit<'a>(pod: &Object<'a>, container: &str) -> Option<&'a str> {
-    let mut containers = pod.list("/spec/containers").chain(pod.list("/spec/initContainers"));
-    let container = containers.find(|row| text(row, "/name") == container)?;
-    container.pointer("/resources/limits/memory")?.as_str()
-}
-
-/// A container that runs, and whose probes have not succeeded.
-fn not_ready(pod: &Object<'_>, status: &Value, cluster: &Snapshot) -> Option<Finding> {
-    let name = text(status, "/name");
-    let runs = status.pointer("/state/running").is_some();
-    if !runs || status["ready"] == true {
-        return None;
-    }
-    let init = items(pod.tree, "/spec/initContainers").any(|row| text(row, "/name") == name);
-    let which = match (status["started"] == true, init) {
-        (true, _) => "readiness",
-        (false, false) => "startup",
-        (false, true) => {
-            return Some(Finding::new(format!("init container {name} is still running")));
-        }
+/// What a Pod whose containers have not been created is waiting for.
+fn starting(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
+    let is_step = |event: &&Value| {
+        let reason = text(event, "/reason");
+        SETUP_FAILURES.contains(&reason) || ["Pulling", "PullProgress", "Pulled"].contains(&reason)
     };
-    let why = format!("container {name}: its {which} probe has not succeeded");
-    let told = cluster.event(pod, &["Unhealthy"]);
-    Some(Finding::new(why).because(told.map(Finding::new)))
+    let last = events::about(pod, cluster).into_iter().find(is_step);
+    match last.map(|event| (text(event, "/reason"), text(event, "/message"))) {
+        Some(("Pulling" | "PullProgress", message)) => {
+            let pull =
+                Finding::new("an image is still being pulled").because([Finding::new(message)]);
+            [pull.remedy("wait, or check that the node can reach the registry")].into()
+        }
+        Some((reason, message)) if reason != "Pulled" => [Finding::new(message)].into(),
+        _ => {
+            let node = pod.text("/spec/nodeName");
+            let creating = Finding::new(format!("node/{node} has not started its containers yet"));
+            [creating.because(events::warnings(pod, cluster))].into()
+        }
+    }
+}
+
+/// A container that keeps a Pod from completing after another one has done its work.
+fn outlived(pod: &Object<'_>, containers: &[Container<'_>]) -> Option<Finding> {
+    let regular = || containers.iter().filter(|it| !it.is_init);
+    let is_batch = matches!(pod.text("/spec/restartPolicy"), "Never" | "OnFailure");
+    let done = regular().find(|it| is_batch && it.has_completed())?.name();
+    let running = regular().find(|it| it.is_running())?.name();
+    let why = format!("container {done} has completed, but container {running} is still running");
+    Some(Finding::new(why).remedy(format!(
+        "if {running} is a sidecar, move it to initContainers with restartPolicy: Always"
+    )))
 }

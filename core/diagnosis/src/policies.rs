@@ -6,34 +6,20 @@ use alloc::vec::Vec;
 use core::net::IpAddr;
 
 use bytes::Bytes;
+use knarr_api_core::Resource;
 use knarr_api_core::cluster_network_policy::{CLUSTER_NETWORK_POLICIES, SLICES_IN};
 use knarr_api_core::network_policy::{NETWORK_POLICIES, PEERS};
-use knarr_api_core::{ObjectKey, Resource};
 use knarr_kube_proxy_core::{Access, Connection, Direction, LocalPod, Policies, Services};
 use knarr_reconcile_core::Change;
 use knarr_typed_core::{Pod, Typed as _};
 use serde_json::Value;
 
 use crate::snapshot::Unknown;
-use crate::{Finding, Object, PODS, Snapshot, text};
+use crate::{Finding, Object, Snapshot, text};
 
 /// An object as those take it in who program the nodes.
 pub(crate) fn put(object: &Value) -> Change {
     Change::Put(Bytes::from(object.to_string()), 0)
-}
-
-/// A Pod by `NAME` or `NAMESPACE/NAME`, with or without `pod/` before it.
-pub(crate) fn pod<'a>(
-    word: &str,
-    namespace: &str,
-    cluster: &'a Snapshot,
-) -> Result<Object<'a>, Unknown> {
-    let word = word.strip_prefix("pod/").unwrap_or(word);
-    let (namespace, name) = word.split_once('/').unwrap_or((namespace, word));
-    match cluster.known(&PODS.object_path(&ObjectKey::new(namespace, name), ""))? {
-        Value::Null => Err(format!("pod/{name} does not exist in namespace {namespace}").into()),
-        tree => Ok(Object::new("pod", tree)),
-    }
 }
 
 pub(crate) fn typed(pod: &Object<'_>) -> Result<Pod, Unknown> {

@@ -10,8 +10,14 @@ use knarr_scheduler_core::{
 };
 use serde_json::Value;
 
-use crate::volumes;
-use crate::{Answer, Finding, Object, Snapshot, text};
+use crate::finding::{quoted, some};
+use crate::object::pairs;
+use crate::references::near_miss;
+use crate::{
+    Answer, Finding, NODES, Object, PODS, Snapshot, devices, labels, pod, ports, text, volumes,
+};
+
+const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 
 /// Why a Pod has no node yet.
 pub(crate) fn explain(pod: &Object<'_>, cluster: &Snapshot) -> Finding {
@@ -26,13 +32,20 @@ pub(crate) fn explain(pod: &Object<'_>, cluster: &Snapshot) -> Finding {
     if !matches!(scheduler, "" | DEFAULT_SCHEDULER) && pod.condition("PodScheduled").is_none() {
         let why =
             format!("it is waiting for the scheduler {scheduler:?}, which has not processed it");
-        return finding.because([Finding::new(why)]);
+        let remedy = "run that scheduler, or remove schedulerName";
+        return finding.because([Finding::new(why)]).remedy(remedy);
     }
-    let claims = volumes::unbound_claims(pod, cluster);
+    let mut claims = volumes::of_pod(pod, cluster);
+    claims.extend(devices::of_pod(pod, cluster));
     if !claims.is_empty() {
         return finding.because(claims);
     }
-    // Who may not see the nodes has what the scheduler said.
+    by_nodes(pod, finding, cluster)
+}
+
+/// Adds to a finding why a Pod fits no node.
+pub(crate) fn by_nodes(pod: &Object<'_>, finding: Finding, cluster: &Snapshot) -> Finding {
+    // Without access to all nodes and Pods, use the scheduler's message.
     let Some(mut model) = scheduler_of(cluster) else {
         let told =
             pod.condition_is("PodScheduled", "False").unwrap_or("no scheduler has processed it");
@@ -41,25 +54,30 @@ pub(crate) fn explain(pod: &Object<'_>, cluster: &Snapshot) -> Finding {
     match model.objections(pod.tree.to_string().as_bytes()) {
         Err(why) => finding.because([Finding::new(why)]),
         Ok(nodes) if nodes.is_empty() => finding.because([Finding::new("there are no nodes")]),
-        Ok(nodes) => by_nodes(pod, finding, &nodes),
+        Ok(nodes) => grouped(pod, finding, &nodes, cluster),
     }
 }
 
 /// A scheduler that knows the cluster; `None` when something of it may not be read, or is not yet.
 fn scheduler_of(cluster: &Snapshot) -> Option<Scheduler> {
+    let lists = Kind::ALL.map(|kind| cluster.read(&kind.resource().path("")));
+    lists.iter().all(|list| matches!(list, Some(Answer::Found(_)))).then_some(())?;
     let mut model = Scheduler::new(Configuration::default(), 0);
-    let mut complete = true;
     for kind in Kind::ALL {
         let path = kind.resource().path("");
-        complete &= matches!(cluster.read(&path), Some(Answer::Found(_)));
         cluster
             .items(&path)
             .for_each(|tree| model.handle_put(kind, tree.to_string().as_bytes(), 0));
     }
-    complete.then_some(model)
+    Some(model)
 }
 
-fn by_nodes(pod: &Object<'_>, finding: Finding, nodes: &[NodeObjections]) -> Finding {
+fn grouped(
+    pod: &Object<'_>,
+    finding: Finding,
+    nodes: &[NodeObjections],
+    cluster: &Snapshot,
+) -> Finding {
     if let Some(free) = nodes.iter().find(|node| node.objections.is_empty()) {
         let why = format!("it fits node/{} now and should be scheduled soon", free.node);
         return finding.because([Finding::new(why)]);
@@ -81,7 +99,102 @@ fn by_nodes(pod: &Object<'_>, finding: Finding, nodes: &[NodeObjections]) -> Fin
         let why: Vec<String> = objections.iter().map(|it| sentence(pod, it)).collect();
         Finding::new(format!("{who}: {}", why.join("; ")))
     });
-    remedies.into_iter().fold(finding.because(causes), Finding::remedy)
+    let (objections, nodes) = &groups[0];
+    let details = objections.iter().flat_map(|it| details(pod, it, nodes[0], cluster));
+    remedies.into_iter().fold(finding.because(causes).because(details), Finding::remedy)
+}
+
+/// The fields and objects behind an objection of `node`.
+fn details(
+    pod: &Object<'_>,
+    objection: &Objection,
+    node: &str,
+    cluster: &Snapshot,
+) -> Vec<Finding> {
+    let nodes: Vec<Object<'_>> = cluster.objects(NODES, "").collect();
+    let found = match objection {
+        Objection::Insufficient { resource, .. } => capacity(resource, &nodes),
+        Objection::UntoleratedTaint(taint) => near_toleration(pod, taint),
+        Objection::Rejection { plugin: "NodeAffinity", .. } => {
+            let wanted: Vec<_> = pairs(pod.at("/spec/nodeSelector")).collect();
+            let terms =
+                pod.list(&format!("/spec/affinity/nodeAffinity/{REQUIRED}/nodeSelectorTerms"));
+            let terms =
+                terms.filter_map(|it| labels::unmatched("nodeAffinity", it, "node", &nodes));
+            return labels::closest(&wanted, &nodes).into_iter().chain(terms).collect();
+        }
+        Objection::Rejection { plugin: "NodePorts", .. } => host_port(pod, node, cluster),
+        Objection::Rejection { plugin: "InterPodAffinity", .. } => {
+            return pod_affinity(pod, &nodes, cluster);
+        }
+        Objection::Rejection { plugin: "PodTopologySpread", .. } => {
+            let constraints = pod.list("/spec/topologySpreadConstraints");
+            return constraints.filter_map(|it| unknown_topology(it, &nodes)).collect();
+        }
+        Objection::Rejection { .. } => None,
+    };
+    found.into_iter().collect()
+}
+
+/// A resource that no node has at all.
+fn capacity(resource: &str, nodes: &[Object<'_>]) -> Option<Finding> {
+    let offers = nodes.iter().flat_map(|node| pairs(node.at("/status/allocatable")));
+    let names: Vec<&str> = offers.map(|(name, _)| name).collect();
+    (!names.contains(&resource)).then(|| {
+        let near = near_miss(resource, names.iter().copied());
+        Finding::new(format!("no node offers the resource {resource}"))
+            .because(near.map(|near| Finding::new(format!("did you mean {near}?"))))
+            .remedy("remove the request, or install the device plugin that provides it")
+    })
+}
+
+/// A toleration that was probably meant for a taint, given as `KEY=VALUE:EFFECT`.
+fn near_toleration(pod: &Object<'_>, taint: &str) -> Option<Finding> {
+    let key = taint.split(['=', ':']).next()?;
+    let is_near =
+        |own: &str| own == key || knarr_gostd_core::spelling::nearest(key, [own]).is_some();
+    let toleration = pod.list("/spec/tolerations").find(|it| is_near(text(it, "/key")))?;
+    let [key, value, effect] = ["/key", "/value", "/effect"].map(|at| text(toleration, at));
+    Some(Finding::new(format!("its toleration {key}={value}:{effect} does not match {taint}")))
+}
+
+/// The Pod on `node` that has one of this Pod's host ports.
+fn host_port(pod: &Object<'_>, node: &str, cluster: &Snapshot) -> Option<Finding> {
+    let of = |pod: &Object<'_>| -> Vec<u64> {
+        ports::declared(pod.at("/spec")).filter_map(|port| port["hostPort"].as_u64()).collect()
+    };
+    let others = cluster.objects(PODS, "").filter(|it| it.text("/spec/nodeName") == node);
+    others.filter(pod::is_active).find_map(|other| {
+        let port = of(&other).into_iter().find(|port| of(pod).contains(port))?;
+        let (id, namespace) = (other.id(), other.namespace());
+        Some(Finding::new(format!("hostPort {port} is in use by {id} in namespace {namespace}")))
+    })
+}
+
+fn pod_affinity(pod: &Object<'_>, nodes: &[Object<'_>], cluster: &Snapshot) -> Vec<Finding> {
+    let mut others: Vec<Object<'_>> = cluster.objects(PODS, "").filter(pod::is_active).collect();
+    others.retain(|it| it.namespace() == pod.namespace() && !it.text("/spec/nodeName").is_empty());
+    let terms = |field: &str| pod.list(&format!("/spec/affinity/{field}/{REQUIRED}"));
+    let wanted = terms("podAffinity").filter_map(|term| {
+        let is_local = term["namespaces"].is_null() && term["namespaceSelector"].is_null();
+        let unmatched = labels::unmatched("podAffinity", &term["labelSelector"], "Pod", &others);
+        unknown_topology(term, nodes).or(unmatched.filter(|_| is_local))
+    });
+    let avoided = terms("podAntiAffinity").filter_map(|term| {
+        let names = some(labels::selected(&term["labelSelector"], &others).iter().map(Object::id));
+        let key = text(term, "/topologyKey");
+        let why = format!("its required podAntiAffinity excludes the {key} of {names}");
+        let remedy = "add nodes, run fewer replicas, or make the rule preferred";
+        (!names.is_empty()).then(|| Finding::new(why).remedy(remedy))
+    });
+    wanted.chain(avoided).collect()
+}
+
+fn unknown_topology(term: &Value, nodes: &[Object<'_>]) -> Option<Finding> {
+    let key = text(term, "/topologyKey");
+    let is_unknown = nodes.iter().all(|node| node.labels()[key].is_null());
+    is_unknown
+        .then(|| Finding::new(format!("no node has the label {key}, which is its topologyKey")))
 }
 
 fn sentence(pod: &Object<'_>, objection: &Objection) -> String {
@@ -109,7 +222,8 @@ fn remedy(pod: &Object<'_>, objection: &Objection, node: &str) -> String {
             format!("request {missing} {resource} less, or free that much on node/{node}")
         }
         Objection::UntoleratedTaint(taint) => {
-            format!("tolerate the taint, or remove it: kubectl taint node {node} {taint}-")
+            let taint = quoted(&format!("{taint}-"));
+            format!("tolerate the taint, or remove it: kubectl taint node {node} {taint}")
         }
         Objection::Rejection { plugin: "NodeUnschedulable", .. } => {
             format!("kubectl uncordon {node}")
@@ -118,6 +232,9 @@ fn remedy(pod: &Object<'_>, objection: &Objection, node: &str) -> String {
             Some(labels) => format!("kubectl label node {node} {labels}"),
             None => format!("change the Pod's nodeAffinity, or the labels of node/{node}"),
         },
+        Objection::Rejection { plugin: "NodePorts", .. } => {
+            "use another hostPort, or a Service in its place".into()
+        }
         Objection::Rejection { plugin, .. } => {
             format!("change the fields that {plugin} checks, in this Pod or those on node/{node}")
         }
@@ -126,9 +243,8 @@ fn remedy(pod: &Object<'_>, objection: &Objection, node: &str) -> String {
 
 /// The labels that a Pod asks for, if that is all it asks for.
 fn selector(pod: &Object<'_>) -> Option<String> {
-    let selector = pod.tree.pointer("/spec/nodeSelector").and_then(Value::as_object)?;
+    let selector = pod.tree.pointer("/spec/nodeSelector")?;
     pod.tree.pointer("/spec/affinity/nodeAffinity").is_none().then_some(())?;
-    let labels =
-        selector.iter().map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or("")));
+    let labels = pairs(selector).map(|(key, value)| quoted(&format!("{key}={value}")));
     Some(labels.collect::<Vec<_>>().join(" "))
 }

@@ -1,15 +1,15 @@
 //! A cache of the API responses fetched for a diagnosis.
 
 use alloc::collections::{BTreeMap, BTreeSet};
-use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::cell::RefCell;
 
-use knarr_api_core::{ObjectKey, Resource, encoded};
+use jiff::{SignedDuration, Timestamp};
+use knarr_api_core::{ObjectKey, Resource};
 use serde_json::Value;
 
-use crate::{Object, items};
+use crate::{Object, items, text};
 
 /// The API server's response to a GET.
 #[derive(Clone, Debug, PartialEq)]
@@ -25,6 +25,24 @@ pub enum Answer {
 /// The prefix of a pseudo-path that requests an external DNS lookup. The answer is a list of
 /// addresses.
 pub const LOOKUP: &str = "dns:";
+
+/// The prefix of a pseudo-path that requests the container log at the API path after it. The
+/// answer is a string. Only a snapshot [`with_logs`](Snapshot::with_logs) asks for it.
+pub const LOG: &str = "log:";
+
+/// The prefix of a pseudo-path that requests the list after it as the server's Table.
+pub const TABLE: &str = "table:";
+
+/// Far above the longest path of a valid name, and below the limits of HTTP servers.
+const MAX_PATH: usize = 8 << 10;
+
+/// Whether a path can name an object. References are tenants' text, and upstream's server decodes
+/// `%2F` before it routes, so that a name could otherwise reach a subresource such as `proxy`.
+fn is_plain(target: &str) -> bool {
+    let path = target.split('?').next().unwrap_or_default();
+    let is_plain = |segment: &str| !matches!(segment, "." | "..") && !segment.contains("%2F");
+    target.len() <= MAX_PATH && path.split('/').all(is_plain)
+}
 
 /// Why nothing can be said.
 #[derive(Debug)]
@@ -51,13 +69,29 @@ pub(crate) fn or_nothing<T: Default>(told: Result<T, Unknown>) -> Result<T, Stri
 }
 
 /// API responses by path and query. It records lookups that it cannot answer.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Snapshot {
     answers: BTreeMap<String, Answer>,
     missing: RefCell<BTreeSet<String>>,
+    /// The messages of the refusals that were looked up.
+    refusals: RefCell<BTreeSet<String>>,
+    pub(crate) now: Timestamp,
+    pub(crate) has_logs: bool,
 }
 
 impl Snapshot {
+    /// An empty snapshot of the cluster at the time `now`.
+    pub fn new(now: Timestamp) -> Self {
+        let (missing, refusals) = Default::default();
+        Self { answers: BTreeMap::new(), missing, refusals, now, has_logs: false }
+    }
+
+    /// Lets findings quote the logs of failing containers; the caller must answer [`LOG`] paths.
+    #[must_use]
+    pub fn with_logs(self) -> Self {
+        Self { has_logs: true, ..self }
+    }
+
     /// Stores the response for a path.
     pub fn insert(&mut self, path: String, answer: Answer) {
         self.answers.insert(path, answer);
@@ -68,12 +102,44 @@ impl Snapshot {
         self.missing.take()
     }
 
-    pub(crate) fn read(&self, path: &str) -> Option<&Answer> {
-        let answer = self.answers.get(path);
-        if answer.is_none() {
-            self.missing.borrow_mut().insert(path.to_string());
+    /// The time that the snapshot shows.
+    pub fn now(&self) -> Timestamp {
+        self.now
+    }
+
+    /// Every response, by path.
+    pub(crate) fn answers(&self) -> &BTreeMap<String, Answer> {
+        &self.answers
+    }
+
+    /// The response for a path; `None` until it has been fetched.
+    pub fn read(&self, path: &str) -> Option<&Answer> {
+        if !is_plain(path) {
+            return Some(&Answer::Absent);
         }
+        let answer = self.answers.get(path);
+        match answer {
+            None => self.missing.borrow_mut().insert(path.to_string()),
+            Some(Answer::Refused(why)) => self.refusals.borrow_mut().insert(why.clone()),
+            Some(_) => false,
+        };
         answer
+    }
+
+    /// Whether a message is that of a refusal that was looked up.
+    pub fn is_refusal(&self, message: &str) -> bool {
+        self.refusals.borrow().contains(message)
+    }
+
+    /// Takes the messages of the refusals that were looked up since the last call.
+    pub(crate) fn take_refusals(&self) -> BTreeSet<String> {
+        self.refusals.take()
+    }
+
+    /// Whether an RFC 3339 time is at most `minutes` ago. An unreadable time counts as recent.
+    pub(crate) fn is_recent(&self, time: &str, minutes: i64) -> bool {
+        let age = time.parse().ok().map(|time| self.now.duration_since(time));
+        age.is_none_or(|age| age <= SignedDuration::from_mins(minutes))
     }
 
     pub(crate) fn get(&self, resource: Resource, key: &ObjectKey) -> Option<&Answer> {
@@ -124,20 +190,40 @@ impl Snapshot {
         items(found, "/items")
     }
 
-    /// The newest Event about an object with one of these reasons: its message.
-    pub(crate) fn event(&self, object: &Object<'_>, reasons: &[&str]) -> Option<&str> {
-        let uid = encoded(&format!("involvedObject.uid={}", object.text("/metadata/uid")));
-        let namespace = match object.namespace() {
-            "" => "default",
-            namespace => namespace,
+    /// One object, if it exists and may be read.
+    pub(crate) fn find(
+        &self,
+        resource: Resource,
+        namespace: &str,
+        name: &str,
+    ) -> Option<Object<'_>> {
+        // The path of an empty name is that of the collection.
+        let key = Some(ObjectKey::new(namespace, name)).filter(|_| !name.is_empty())?;
+        Some(Object::of(resource, self.object(resource, &key)?))
+    }
+
+    /// The objects of a collection; `None` if it is unknown. A finding that says that there is no
+    /// such object must use this, not [`Self::objects`].
+    pub(crate) fn listed(&self, resource: Resource, namespace: &str) -> Option<Vec<Object<'_>>> {
+        let all = self.all(resource, namespace).ok()?;
+        Some(all.into_iter().map(|tree| Object::of(resource, tree)).collect())
+    }
+
+    /// The objects of a collection; none if it is unknown.
+    pub(crate) fn objects(
+        &self,
+        resource: Resource,
+        namespace: &str,
+    ) -> impl Iterator<Item = Object<'_>> + use<'_> {
+        self.list(resource, namespace).map(move |tree| Object::of(resource, tree))
+    }
+
+    /// The objects of a resource that `owner` owns.
+    pub(crate) fn owned(&self, owner: &Object<'_>, resource: Resource) -> Vec<Object<'_>> {
+        let uid = owner.text("/metadata/uid");
+        let is_owned = |object: &Object<'_>| {
+            object.list("/metadata/ownerReferences").any(|row| text(row, "/uid") == uid)
         };
-        let path = format!("/api/v1/namespaces/{namespace}/events?fieldSelector={uid}");
-        let events = self.items(&path);
-        let events = events.filter(|event| reasons.contains(&crate::text(event, "/reason")));
-        let when = |event: &&Value| {
-            let times = ["/series/lastObservedTime", "/lastTimestamp", "/eventTime"];
-            times.map(|at| crate::text(event, at).to_string()).into_iter().max()
-        };
-        events.max_by_key(when).map(|event| crate::text(event, "/message"))
+        self.objects(resource, owner.namespace()).filter(is_owned).collect()
     }
 }

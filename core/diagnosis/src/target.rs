@@ -2,14 +2,28 @@
 
 use alloc::format;
 use alloc::string::{String, ToString};
+use alloc::vec::Vec;
 use core::fmt;
 
-use knarr_api_core::{Catalog, Resource, encoded};
-use serde_json::Value;
+use knarr_api_core::{Catalog, Kind, ObjectKey, Resource, encoded};
+use knarr_gostd_core::spelling::nearest;
+use serde_json::{Value, json};
 
-use crate::{Object, Snapshot};
+use crate::object::{singular, strings};
+use crate::snapshot::Unknown;
+use crate::workloads::{DAEMON_SETS, DEPLOYMENTS, JOBS, REPLICA_SETS, STATEFUL_SETS};
+use crate::{Object, PODS, SERVICES, Snapshot, items, labels, references, text};
 
-const DEFINITIONS: Resource = Resource::new("apiextensions.k8s.io/v1", "customresourcedefinitions");
+/// The resources that stand for one of their Pods, as in `kubectl exec`.
+const WITH_PODS: [Resource; 7] = [
+    DEPLOYMENTS,
+    REPLICA_SETS,
+    STATEFUL_SETS,
+    DAEMON_SETS,
+    JOBS,
+    Resource::new("v1", "replicationcontrollers"),
+    SERVICES,
+];
 
 /// The object to explain.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,16 +51,19 @@ impl core::error::Error for TargetError {}
 
 impl fmt::Display for TargetError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Form => f.write_str("expected KIND/NAME or KIND NAME, such as pod/web"),
-            Self::Kind(word) => write!(f, "the server doesn't have a resource type {word:?}"),
-        }
+        let Self::Kind(word) = self else {
+            return f.write_str("expected KIND/NAME or KIND NAME, such as pod/web");
+        };
+        write!(f, "the server doesn't have a resource type {word:?}")?;
+        let catalog = Catalog::builtin();
+        let near = nearest(word, catalog.kinds().map(|kind| kind.singular.as_str()));
+        near.map_or(Ok(()), |near| write!(f, "; did you mean {near}?"))
     }
 }
 
 impl Target {
-    /// Resolves the kind by any name that kubectl accepts: plural, singular, short or with its
-    /// group.
+    /// Resolves the kind by any name that kubectl prints or accepts: plural, singular or short,
+    /// with or without its version and group.
     ///
     /// # Errors
     /// [`TargetError`].
@@ -63,56 +80,167 @@ impl Target {
         if kind.is_empty() || name.is_empty() {
             return Err(TargetError::Form);
         }
-        let word = kind.to_lowercase();
-        built_in(&word, namespace, name)
-            .or_else(|| custom(&word, namespace, name, cluster))
+        let catalog = Catalog::builtin();
+        let found = built_in(&catalog, kind).map(|kind| Self::built_in(kind, namespace, name));
+        found
+            .or_else(|| discovered(kind, namespace, name, cluster))
             .ok_or_else(|| TargetError::Kind(kind.to_string()))
+    }
+
+    fn built_in(kind: &Kind, namespace: &str, name: &str) -> Self {
+        let namespace = if kind.namespaced() { namespace } else { "" };
+        Self {
+            kind: kind.singular.clone(),
+            resource: kind.group_resource().to_string(),
+            name: name.to_string(),
+            path: path(&kind.api_version(), &kind.plural, namespace, name),
+        }
+    }
+
+    /// The message for a target that does not exist.
+    pub(crate) fn absent(&self, cluster: &Snapshot) -> String {
+        let collection = self.path.rsplit_once('/').map_or("", |(collection, _)| collection);
+        let hints = references::hints(&self.kind, collection, &self.name, cluster);
+        with_hints(format!("{}/{} does not exist", self.kind, self.name), hints)
     }
 }
 
-fn built_in(word: &str, namespace: &str, name: &str) -> Option<Target> {
-    let catalog = Catalog::builtin();
-    let kind = catalog.kinds().find(|kind| {
-        let full = kind.group_resource().to_string();
-        let names = [&kind.plural, &kind.singular, &full];
-        names.into_iter().chain(&kind.short_names).any(|known| known == word)
-    })?;
-    let kind = catalog.preferred(kind.group_resource())?;
-    let namespace = if kind.namespaced() { namespace } else { "" };
-    Some(Target {
-        kind: kind.singular.clone(),
-        resource: kind.group_resource().to_string(),
-        name: name.to_string(),
-        path: path(&kind.api_version(), &kind.plural, namespace, name),
-    })
+fn with_hints(message: String, hints: Vec<String>) -> String {
+    [message].into_iter().chain(hints).collect::<Vec<_>>().join("; ")
 }
 
-fn custom(word: &str, namespace: &str, name: &str, cluster: &Snapshot) -> Option<Target> {
-    let definitions = cluster.list(DEFINITIONS, "").map(|tree| Object::new("", tree));
-    let mut named = definitions.filter(|definition| {
-        let names = ["/spec/names/plural", "/spec/names/singular", "/metadata/name"];
-        let short = definition.list("/spec/names/shortNames").filter_map(Value::as_str);
-        names.map(|at| definition.text(at)).into_iter().chain(short).any(|known| known == word)
-    });
-    let definition = named.next()?;
-    let served = definition.list("/spec/versions").find(|version| version["served"] == true)?;
-    let group = definition.text("/spec/group");
-    let api_version = format!("{group}/{}", crate::text(served, "/name"));
-    let namespaced = definition.text("/spec/scope") == "Namespaced";
-    let namespace = if namespaced { namespace } else { "" };
-    Some(Target {
-        kind: definition.text("/spec/names/singular").to_string(),
-        resource: definition.name().to_string(),
-        name: name.to_string(),
-        path: path(&api_version, definition.text("/spec/names/plural"), namespace, name),
+/// Whether `word` is `NAME[.VERSION][.GROUP]` for one of `names`, in any case. As in kubectl, the
+/// start of the group is enough.
+pub(crate) fn is_kind<'a>(
+    word: &str,
+    names: impl IntoIterator<Item = &'a str>,
+    version: &str,
+    group: &str,
+) -> bool {
+    let word = word.to_lowercase();
+    let (name, rest) = word.split_once('.').unwrap_or((&word, ""));
+    let has_version = match rest.split_once('.') {
+        Some(parts) => parts == (version, group),
+        None => (rest, "") == (version, group),
+    };
+    (has_version || group.starts_with(rest))
+        && names.into_iter().any(|known| known.eq_ignore_ascii_case(name))
+}
+
+/// The preferred version of the built-in kind that `word` names.
+pub(crate) fn built_in<'a>(catalog: &'a Catalog, word: &str) -> Option<&'a Kind> {
+    let kind = catalog.kinds().find(|kind| {
+        let names = [&kind.plural, &kind.singular].into_iter().chain(&kind.short_names);
+        is_kind(word, names.map(String::as_str), &kind.version, &kind.group)
+    })?;
+    // Version 1 of a HorizontalPodAutoscaler has no conditions.
+    let newest = catalog.resource(&kind.group, "v2", &kind.plural);
+    newest.or(catalog.preferred(kind.group_resource())).map(|kind| &**kind)
+}
+
+/// Finds a kind in the discovery documents, which every user may read.
+fn discovered(word: &str, namespace: &str, name: &str, cluster: &Snapshot) -> Option<Target> {
+    let groups = items(cluster.known("/apis").ok()?, "/groups");
+    let mut versions = groups.flat_map(|group| items(group, "/versions"));
+    versions.find_map(|version| {
+        let api_version = text(version, "/groupVersion");
+        let (group, version) = api_version.split_once('/')?;
+        let resources = items(cluster.known(&format!("/apis/{api_version}")).ok()?, "/resources");
+        let resource = resources.filter(|it| !text(it, "/name").contains('/')).find(|it| {
+            let names = ["/name", "/singularName", "/kind"].map(|at| text(it, at));
+            is_kind(word, names.into_iter().chain(strings(it, "/shortNames")), version, group)
+        })?;
+        let plural = text(resource, "/name");
+        let namespace = if resource["namespaced"] == true { namespace } else { "" };
+        let kind = references::field_or(resource, "/singularName", text(resource, "/kind"));
+        Some(Target {
+            kind: kind.to_lowercase(),
+            resource: format!("{plural}.{group}"),
+            name: name.to_string(),
+            path: path(api_version, plural, namespace, name),
+        })
     })
 }
 
 fn path(api_version: &str, plural: &str, namespace: &str, name: &str) -> String {
     let root = if api_version.contains('/') { "apis" } else { "api" };
     let name = encoded(name);
-    match namespace {
+    match encoded(namespace).as_str() {
         "" => format!("/{root}/{api_version}/{plural}/{name}"),
         namespace => format!("/{root}/{api_version}/namespaces/{namespace}/{plural}/{name}"),
     }
+}
+
+/// Which of some built-in resources `word` names.
+fn one_of(word: &str, resources: &[Resource]) -> Option<Resource> {
+    let catalog = Catalog::builtin();
+    let kind = built_in(&catalog, word)?;
+    resources.iter().copied().find(|it| it.plural == kind.plural && it.group() == kind.group)
+}
+
+pub(crate) fn is_service(word: &str) -> bool {
+    one_of(word, &[SERVICES]).is_some()
+}
+
+/// The message for a namespaced object that does not exist.
+pub(crate) fn absent(
+    resource: Resource,
+    namespace: &str,
+    name: &str,
+    cluster: &Snapshot,
+) -> String {
+    let kind = singular(resource);
+    let hints = references::hints(kind, &resource.path(namespace), name, cluster);
+    with_hints(format!("{kind}/{name} does not exist in namespace {namespace}"), hints)
+}
+
+/// A namespaced object that must exist.
+pub(crate) fn object<'a>(
+    resource: Resource,
+    namespace: &str,
+    name: &str,
+    cluster: &'a Snapshot,
+) -> Result<Object<'a>, Unknown> {
+    match cluster.known(&resource.object_path(&ObjectKey::new(namespace, name), ""))? {
+        tree if tree.is_null() || name.is_empty() => {
+            Err(absent(resource, namespace, name, cluster).into())
+        }
+        tree => Ok(Object::of(resource, tree)),
+    }
+}
+
+/// The Pod that `[KIND/][NAMESPACE/]NAME` stands for. Of a workload or Service, that is a Ready Pod
+/// if there is one.
+pub(crate) fn pod<'a>(
+    word: &str,
+    namespace: &str,
+    cluster: &'a Snapshot,
+) -> Result<Object<'a>, Unknown> {
+    let Some((first, rest)) = word.split_once('/') else {
+        return object(PODS, namespace, word, cluster);
+    };
+    let Some(resource) = one_of(first, &[&[PODS], &WITH_PODS[..]].concat()) else {
+        return object(PODS, first, rest, cluster);
+    };
+    // A namespace may be named like a kind: `jobs/cleanup`.
+    if first != "pod"
+        && !rest.contains('/')
+        && let Some(pod) = cluster.find(PODS, first, rest)
+    {
+        return Ok(pod);
+    }
+    let (namespace, name) = rest.split_once('/').unwrap_or((namespace, rest));
+    let owner = object(resource, namespace, name, cluster)?;
+    if resource == PODS {
+        return Ok(owner);
+    }
+    let selector: Value = match owner.at("/spec/selector") {
+        map if resource.group().is_empty() && map.is_object() => json!({"matchLabels": map}),
+        selector => selector.clone(),
+    };
+    let all = cluster.all(PODS, namespace)?.into_iter().map(|tree| Object::of(PODS, tree));
+    let pods = labels::selected(&selector, &all.collect::<Vec<_>>()).into_iter();
+    let best = pods.min_by_key(|pod| (pod.is_deleting(), !crate::pod::is_ready(pod)));
+    let id = owner.id();
+    best.ok_or_else(|| format!("{id} has no Pods; see knarr why {id}{}", owner.flag()).into())
 }

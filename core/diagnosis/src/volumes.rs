@@ -1,61 +1,184 @@
-//! Explains why a PersistentVolumeClaim is not bound.
+//! Explains storage: claims that are not bound, and the volumes, classes and drivers behind them.
 
 use alloc::format;
+use alloc::string::ToString;
 use alloc::vec::Vec;
 
-use knarr_api_core::storage::volume_claim;
-use knarr_api_core::{ObjectKey, Resource};
+use knarr_api_core::Resource;
+use knarr_api_core::placement::NodeSelectorTerm;
+use knarr_api_core::storage::{
+    LOCAL_PATH_PROVISIONER, NO_PROVISIONER, PersistentVolume, PersistentVolumeClaim, SELECTED_NODE,
+    volume_claim,
+};
 use serde_json::Value;
 
-use crate::{CLAIMS, Finding, Object, PODS, Snapshot, items, text};
+use crate::finding::some;
+use crate::object::strings;
+use crate::references::{dangling, missing};
+use crate::{
+    CLAIMS, Finding, NODES, Object, PODS, Snapshot, conditions, events, items, labels, quantities,
+    text,
+};
 
 const CLASSES: Resource = Resource::new("storage.k8s.io/v1", "storageclasses");
-/// Events of provisioners.
-const FAILURES: &[&str] = &["ProvisioningFailed", "FailedBinding"];
+const CSI_NODES: Resource = Resource::new("storage.k8s.io/v1", "csinodes");
+const VOLUMES: Resource = Resource::new("v1", "persistentvolumes");
+/// Events of provisioners and of the binder.
+const FAILURES: &[&str] = &["ProvisioningFailed", "FailedBinding", "VolumeMismatch"];
+const MAX_VOLUMES: usize = 3;
 
 pub(crate) fn claim(claim: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let slips = quantities::of_sizes("resources.requests", claim.at("/spec/resources/requests"));
+    let name = claim.text("/spec/volumeName");
     match claim.text("/status/phase") {
-        "Bound" => None,
-        "Lost" => {
-            let volume = claim.text("/spec/volumeName");
-            Some(claim.finding(&format!("has lost its volume: persistentvolume/{volume} is gone")))
+        "Bound" => {
+            let bound = cluster.find(VOLUMES, "", name).and_then(|it| volume(&it, cluster));
+            let finding = claim.finding("is bound, but has problems").because(slips);
+            let finding = finding.because(expansion(claim, cluster)).because(bound);
+            finding.because(not_shared(claim, cluster)).if_caused()
         }
-        _ => Some(claim.finding("is not bound").because([pending(claim, cluster)])),
+        "Lost" => {
+            Some(claim.finding(&format!("has lost its volume: persistentvolume/{name} is gone")))
+        }
+        _ => {
+            let cause = obstacle(claim, cluster).unwrap_or_else(|| consumer(claim, cluster));
+            Some(claim.finding("is not bound").because(slips).because([cause]))
+        }
     }
 }
 
-fn pending(claim: &Object<'_>, cluster: &Snapshot) -> Finding {
-    let name = claim.text("/spec/storageClassName");
+/// A claim for several nodes whose volume is a directory on one node.
+fn not_shared(claim: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let mode = strings(claim.tree, "/spec/accessModes").find(|mode| mode.ends_with("Many"))?;
+    let volume = cluster.find(VOLUMES, "", claim.text("/spec/volumeName"))?;
+    volume.at("/spec/local").is_object().then(|| {
+        let id = volume.id();
+        Finding::new(format!("it requests {mode}, but {id} is local: only one node can mount it"))
+            .remedy("use a StorageClass with shared storage, such as NFS, or ReadWriteOnce")
+    })
+}
+
+/// A bound claim that requests more than its volume has.
+fn expansion(claim: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let wanted = quantities::parse(claim.at("/spec/resources/requests/storage"))?;
+    let has = quantities::parse(claim.at("/status/capacity/storage")).filter(|it| *it < wanted)?;
+    let finding =
+        Finding::new(format!("it requests {wanted}, and has not been expanded from {has}"));
+    let conditions = claim.list("/status/conditions").map(conditions::describe);
+    Some(finding.because(conditions).because(events::warnings(claim, cluster)))
+}
+
+/// Why a pending claim is not bound; `None` if it only waits for a Pod to be scheduled.
+fn obstacle(claim: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let (name, named) = (claim.text("/spec/storageClassName"), claim.text("/spec/volumeName"));
+    if !named.is_empty() {
+        let Some(volume) = cluster.find(VOLUMES, "", named) else {
+            let failure = || events::newest(claim, FAILURES, cluster).map(Finding::new);
+            return dangling("volumeName", VOLUMES, "", named, cluster).or_else(failure);
+        };
+        return mismatch(claim, &volume);
+    }
     if name.is_empty() {
-        let size = claim.text("/spec/resources/requests/storage");
-        let why =
-            format!("it has no StorageClass, and no available PersistentVolume of {size} matches");
-        return Finding::new(why).remedy(
-            "create such a volume, or recreate the claim with a class: kubectl get storageclass",
-        );
+        let remedy =
+            "create such a volume, or recreate the claim with a class: kubectl get storageclass";
+        return no_volume(claim, "it has no StorageClass", cluster).map(|it| it.remedy(remedy));
     }
-    let key = ObjectKey::new("", name);
-    if cluster.is_absent(CLASSES, &key) {
-        return Finding::new(format!("storageclass/{name} does not exist")).remedy(
-            "kubectl get storageclass lists the classes; a claim's class cannot be changed",
-        );
+    if let Some(missing) = missing(CLASSES, "", name, cluster) {
+        // Static volumes can have a class that does not exist as an object.
+        let mut volumes = cluster.objects(VOLUMES, "");
+        let same = volumes.find(|it| it.text("/spec/storageClassName") == name);
+        return Some(missing.because(same.and_then(|it| mismatch(claim, &it))).remedy(
+            "create that class, or recreate the claim with another: its class cannot be changed",
+        ));
     }
-    if let Some(message) = cluster.event(claim, FAILURES) {
-        return Finding::new(message);
+    let class = cluster.find(CLASSES, "", name);
+    let provisioner = class.map_or("", |class| class.text("/provisioner"));
+    if provisioner == NO_PROVISIONER {
+        let why = format!("storageclass/{name} provisions no volumes");
+        return no_volume(claim, &why, cluster).map(|it| it.remedy("create such a volume"));
     }
-    let mut pods = cluster.list(PODS, claim.namespace());
-    if waits_for_consumer(claim, cluster) && !pods.any(|pod| uses(pod, claim.name())) {
-        return Finding::new("it is bound once a Pod uses it (WaitForFirstConsumer)");
+    if let Some(message) = events::newest(claim, FAILURES, cluster) {
+        return Some(Finding::new(message));
     }
-    let provisioner = cluster.object(CLASSES, &key).map_or("", |class| text(class, "/provisioner"));
-    Finding::new(format!("the provisioner {provisioner:?} has not created a volume yet"))
-        .remedy("check that the provisioner is running, and read its logs")
+    let waits = class.is_none_or(|it| it.text("/volumeBindingMode") == "WaitForFirstConsumer");
+    if waits && claim.at("/metadata/annotations")[SELECTED_NODE].is_null() {
+        return None;
+    }
+    let why =
+        format!("the provisioner {provisioner:?} of storageclass/{name} has created no volume");
+    Some(Finding::new(why).remedy(match provisioner {
+        LOCAL_PATH_PROVISIONER => "wait, or check that local storage is not disabled".into(),
+        _ => format!(
+            "check that it is installed and running; knarr's own is {LOCAL_PATH_PROVISIONER}"
+        ),
+    }))
 }
 
-fn waits_for_consumer(claim: &Object<'_>, cluster: &Snapshot) -> bool {
-    let name = claim.text("/spec/storageClassName");
-    let class = cluster.object(CLASSES, &ObjectKey::new("", name)).filter(|_| !name.is_empty());
-    class.is_some_and(|class| text(class, "/volumeBindingMode") == "WaitForFirstConsumer")
+/// The Pod that a claim waits for.
+fn consumer(claim: &Object<'_>, cluster: &Snapshot) -> Finding {
+    let mut pods = cluster.objects(PODS, claim.namespace());
+    let Some(pod) = pods.find(|pod| uses(pod.tree, claim.name())) else {
+        return Finding::new("it is bound once a Pod uses it (WaitForFirstConsumer)");
+    };
+    if pod.text("/spec/nodeName").is_empty() {
+        let why = format!("it is bound once {} is scheduled (WaitForFirstConsumer)", pod.id());
+        let message = pod.condition_is("PodScheduled", "False").map(Finding::new);
+        return Finding::new(why).because(message).remedy(format!(
+            "knarr why {}{}",
+            pod.id(),
+            pod.flag()
+        ));
+    }
+    pod.finding(
+        "has spec.nodeName, which bypasses the scheduler, so no node is selected for the claim",
+    )
+    .remedy("use a nodeSelector in place of nodeName")
+}
+
+/// Why no existing volume can be bound to a claim; `None` if one can.
+fn no_volume(claim: &Object<'_>, why: &str, cluster: &Snapshot) -> Option<Finding> {
+    let class = claim.text("/spec/storageClassName");
+    let Some(mut volumes) = cluster.listed(VOLUMES, "") else {
+        return Some(Finding::new(format!("{why}, and the PersistentVolumes cannot be read")));
+    };
+    let is_same = |volume: &Object<'_>| volume.text("/spec/storageClassName") == class;
+    volumes.retain(|volume| is_same(volume) || volume.text("/status/phase") == "Available");
+    if volumes.iter().any(is_same) {
+        volumes.retain(is_same);
+    }
+    let mismatches: Option<Vec<Finding>> = volumes.iter().map(|it| mismatch(claim, it)).collect();
+    let size = claim.text("/spec/resources/requests/storage");
+    let finding =
+        Finding::new(format!("{why}, and no available PersistentVolume of {size} matches"));
+    Some(finding.because(mismatches?.into_iter().take(MAX_VOLUMES)))
+}
+
+/// Why a volume cannot be bound to a claim.
+fn mismatch(claim: &Object<'_>, volume: &Object<'_>) -> Option<Finding> {
+    let wanted: PersistentVolumeClaim = serde_json::from_value(claim.tree.clone()).ok()?;
+    let offered: PersistentVolume = serde_json::from_value(volume.tree.clone()).ok()?;
+    let holder = offered.claim.as_ref().filter(|it| {
+        !it.means(&knarr_api_core::ObjectKey::new(claim.namespace(), claim.name()), &wanted.uid)
+    });
+    if let Some(holder) = holder {
+        let (phase, namespace, name) = (&offered.phase, &holder.namespace, &holder.name);
+        return Some(
+            volume.finding(&format!("is {phase}, and its claimRef is {namespace}/{name}")),
+        );
+    }
+    let Some(objection) = wanted.objection(&offered) else {
+        return labels::unmatched("the selector", claim.at("/spec/selector"), "volume", &[*volume]);
+    };
+    let terms = |object: &Object<'_>, size: &str| {
+        let modes = some(strings(object.tree, "/spec/accessModes"));
+        let (size, class) = (object.text(size), object.text("/spec/storageClassName"));
+        format!("{size}, accessModes {modes}, storageClassName {class:?}")
+    };
+    let details = [
+        format!("the claim requests {}", terms(claim, "/spec/resources/requests/storage")),
+        format!("the volume has {}", terms(volume, "/spec/capacity/storage")),
+    ];
+    Some(volume.finding(&format!("does not match: {objection}")).because(details.map(Finding::new)))
 }
 
 /// Whether a Pod has a claim among its volumes.
@@ -64,16 +187,106 @@ pub(crate) fn uses(pod: &Value, claim: &str) -> bool {
     claims.any(|name| name == claim)
 }
 
-/// What keeps a Pod's claims from being bound, but for those that wait for the Pod's node.
-pub(crate) fn unbound_claims(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
+/// The problems of a Pod's claims, except that they wait for the Pod's node.
+pub(crate) fn of_pod(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let names = pod.list("/spec/volumes").filter_map(|volume| volume_claim(pod.tree, volume));
     let findings = names.filter_map(|name| {
-        let key = ObjectKey::new(pod.namespace(), name.as_str());
-        if cluster.is_absent(CLAIMS, &key) {
-            return Some(Finding::new(format!("persistentvolumeclaim/{name} does not exist")));
+        let Some(found) = cluster.find(CLAIMS, pod.namespace(), &name) else {
+            let remedy = "correct claimName, or create the claim";
+            return missing(CLAIMS, pod.namespace(), &name, cluster).map(|it| it.remedy(remedy));
+        };
+        match found.text("/status/phase") {
+            "Bound" => volume(&cluster.find(VOLUMES, "", found.text("/spec/volumeName"))?, cluster),
+            "Pending" if pod.text("/spec/nodeName").is_empty() => {
+                obstacle(&found, cluster).and_then(|_| claim(&found, cluster))
+            }
+            _ => claim(&found, cluster),
         }
-        let object = Object::new("persistentvolumeclaim", cluster.object(CLAIMS, &key)?);
-        if waits_for_consumer(&object, cluster) { None } else { claim(&object, cluster) }
     });
     findings.collect()
+}
+
+pub(crate) fn volume(volume: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let [namespace, name] = ["/namespace", "/name"].map(|at| text(volume.at("/spec/claimRef"), at));
+    let phase = match volume.text("/status/phase") {
+        "Released" => {
+            let why =
+                format!("it is Released: claimRef names the deleted claim {namespace}/{name}");
+            let patch = volume.kubectl("patch") + r#" -p '{"spec":{"claimRef":null}}'"#;
+            let finding = Finding::new(why).because(events::warnings(volume, cluster));
+            Some(finding.remedy(format!("to offer it, with its data, to any new claim: {patch}")))
+        }
+        "Failed" => {
+            Some(Finding::new(format!("it has failed: {}", volume.text("/status/message"))))
+        }
+        _ => None,
+    };
+    let driver = unregistered(volume.text("/spec/csi/driver"), cluster);
+    let finding = volume.finding("is not usable").because(phase).because(driver);
+    finding.because(no_node(volume, cluster)).if_caused()
+}
+
+/// A volume whose node affinity matches no node.
+fn no_node(volume: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let terms: Vec<&Value> = volume.list("/spec/nodeAffinity/required/nodeSelectorTerms").collect();
+    let first = terms.first()?;
+    let nodes = cluster.listed(NODES, "")?;
+    let fits = |term: NodeSelectorTerm| {
+        nodes.iter().any(|node| term.matches(node.name(), |key| node.labels()[key].as_str()))
+    };
+    (!terms.iter().filter_map(|term| NodeSelectorTerm::read(term)).any(fits)).then(|| {
+        Finding::new(format!("its nodeAffinity {} matches no node", labels::of_selector(first)))
+            .because(labels::closest(&labels::required(first), &nodes))
+    })
+}
+
+/// A CSI driver that no node has registered.
+fn unregistered(driver: &str, cluster: &Snapshot) -> Option<Finding> {
+    let nodes = (!driver.is_empty()).then(|| cluster.listed(CSI_NODES, ""))??;
+    let mut drivers = nodes.iter().flat_map(|node| node.list("/spec/drivers"));
+    (!drivers.any(|it| it["name"] == driver)).then(|| {
+        Finding::new(format!("no node has registered the CSI driver {driver}"))
+            .remedy("install the driver, and check its node plugin")
+    })
+}
+
+pub(crate) fn driver(driver: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    driver.finding("is not running").because(unregistered(driver.name(), cluster)).if_caused()
+}
+
+pub(crate) fn class(class: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let provisioner = class.text("/provisioner");
+    let is_immediate = class.text("/volumeBindingMode") != "WaitForFirstConsumer";
+    let unusable = match provisioner {
+        LOCAL_PATH_PROVISIONER if is_immediate => {
+            Some("local volumes need volumeBindingMode: WaitForFirstConsumer".to_string())
+        }
+        NO_PROVISIONER => None,
+        _ if provisioner.starts_with("kubernetes.io/") => {
+            Some(format!("the in-tree provisioner {provisioner} is not supported"))
+        }
+        _ => None,
+    };
+    let claims = cluster.objects(CLAIMS, "").filter(|claim| {
+        claim.text("/spec/storageClassName") == class.name()
+            && claim.text("/status/phase") == "Pending"
+    });
+    let stuck = claims.filter_map(|claim| {
+        let summary = format!("in namespace {} is not bound", claim.namespace());
+        Some(claim.finding(&summary).because([obstacle(&claim, cluster)?]))
+    });
+    let finding = class.finding("does not provide volumes").because(unusable.map(Finding::new));
+    finding.because(stuck.take(MAX_VOLUMES)).if_caused()
+}
+
+pub(crate) fn attachment(attachment: &Object<'_>, _: &Snapshot) -> Option<Finding> {
+    let errors = ["/status/attachError/message", "/status/detachError/message"];
+    let error = errors.map(|at| attachment.text(at)).into_iter().find(|it| !it.is_empty());
+    if error.is_none() && attachment.is("/status/attached") {
+        return None;
+    }
+    let attacher = attachment.text("/spec/attacher");
+    let why =
+        error.map_or(format!("the CSI driver {attacher} has not attached it yet"), Into::into);
+    Some(attachment.finding("is not attached as requested").because([Finding::new(why)]))
 }

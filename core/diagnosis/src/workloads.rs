@@ -1,122 +1,206 @@
-//! Explains why a workload has fewer Pods than desired.
+//! Explains why a workload has fewer working Pods than desired, or is not up to date.
 
-use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::Resource;
-use serde_json::Value;
+use serde_json::json;
 
-use crate::{Finding, Object, PODS, Snapshot, denied, pod, text};
+use crate::references::dangling;
+use crate::{
+    Finding, Object, PODS, SERVICES, Snapshot, conditions, deletion, denied, dependencies, events,
+    namespaces, pod, quantities, scheduling,
+};
 
-const REPLICA_SETS: Resource = Resource::new("apps/v1", "replicasets");
-const JOBS: Resource = Resource::new("batch/v1", "jobs");
+pub(crate) const DAEMON_SETS: Resource = Resource::new("apps/v1", "daemonsets");
+pub(crate) const DEPLOYMENTS: Resource = Resource::new("apps/v1", "deployments");
+pub(crate) const JOBS: Resource = Resource::new("batch/v1", "jobs");
+pub(crate) const REPLICA_SETS: Resource = Resource::new("apps/v1", "replicasets");
+pub(crate) const STATEFUL_SETS: Resource = Resource::new("apps/v1", "statefulsets");
+
+/// Each Pod with a problem costs requests, so no more than this many are explained.
+const MAX_PODS: usize = 20;
 
 pub(crate) fn deployment(deployment: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let (wanted, updated) = (replicas_of(deployment), deployment.count("/status/updatedReplicas"));
+    if wanted == 0 {
+        return Some(scaled_to_zero(deployment));
+    }
     let available = deployment.count("/status/availableReplicas");
-    let paused = deployment.tree.pointer("/spec/paused").is_some_and(|paused| *paused == true);
-    if available >= wanted && updated >= wanted {
-        return None;
-    }
     let state = format!("has {available} of {wanted} replicas available, {updated} up to date");
-    let finding = deployment.finding(&state);
-    if paused {
-        let resume = format!("kubectl rollout resume deployment {}", deployment.name());
-        let why = Finding::new("its rollout is paused").remedy(resume + &deployment.flag());
-        return Some(finding.because([why]));
+    let paused = deployment.is("/spec/paused").then(|| {
+        Finding::new("its rollout is paused").remedy(deployment.kubectl("rollout resume"))
+    });
+    // Old Pods can make up the count while the new ones fail, so the ReplicaSets are always read.
+    let sets = cluster.owned(deployment, REPLICA_SETS);
+    let sets = sets.iter().filter(|set| replicas_of(set) > 0);
+    let mut finding = deployment
+        .finding(&state)
+        .because(paused)
+        .because(conditions::with_status(deployment, "Progressing", "False"))
+        .because(sets.filter_map(|set| replicas(set, cluster)))
+        .because(unobserved(deployment));
+    let is_short = available < wanted || updated < wanted;
+    let delay = deployment.count("/spec/minReadySeconds");
+    if is_short && finding.causes.is_empty() && delay > 0 {
+        let why = format!("a Ready Pod is available only after minReadySeconds, which is {delay}");
+        finding.causes.push(Finding::new(why));
     }
-    let sets = owned(deployment, REPLICA_SETS, cluster).map(|tree| Object::new("replicaset", tree));
-    let causes = sets.filter_map(|set| replicas(&set, cluster));
-    Some(finding.because(causes.collect::<Vec<_>>()))
+    if is_short { Some(finding) } else { finding.if_caused() }
 }
 
 fn replicas_of(object: &Object<'_>) -> i64 {
-    object.tree.pointer("/spec/replicas").and_then(Value::as_i64).unwrap_or(1)
+    object.at("/spec/replicas").as_i64().unwrap_or(1)
 }
 
-/// ReplicaSets, ReplicationControllers and StatefulSets.
+fn scaled_to_zero(workload: &Object<'_>) -> Finding {
+    let remedy = format!("{} --replicas=1", workload.kubectl("scale"));
+    workload.finding("is scaled to 0 replicas").remedy(remedy)
+}
+
+fn unobserved(workload: &Object<'_>) -> Option<Finding> {
+    (workload.count("/status/observedGeneration") < workload.count("/metadata/generation")).then(
+        || {
+            Finding::new("its controller has not processed the latest change")
+                .remedy("if this persists, check that the controller manager is running")
+        },
+    )
+}
+
+/// ReplicaSets and ReplicationControllers.
 pub(crate) fn replicas(set: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
-    let (wanted, ready) = (replicas_of(set), set.count("/status/readyReplicas"));
-    let state = format!("has {ready} of {wanted} Pods ready");
-    (ready < wanted).then(|| set.finding(&state).because(unready_pods(set, wanted, cluster)))
+    match replicas_of(set) {
+        // A Deployment keeps its old revisions like that.
+        0 if set.list("/metadata/ownerReferences").next().is_some() => None,
+        0 => Some(scaled_to_zero(set)),
+        wanted => counted(set, set.count("/status/readyReplicas"), wanted, Vec::new(), cluster),
+    }
+}
+
+/// A finding if too few Pods are ready, a Pod has a problem, or there are `other` causes.
+fn counted(
+    set: &Object<'_>,
+    ready: i64,
+    wanted: i64,
+    other: Vec<Finding>,
+    cluster: &Snapshot,
+) -> Option<Finding> {
+    let finding = set.finding(&format!("has {ready} of {wanted} Pods ready"));
+    let finding = finding.because(of_pods(set, wanted, cluster)).because(other);
+    let finding = finding.because(unobserved(set));
+    if ready < wanted { Some(finding) } else { finding.if_caused() }
+}
+
+pub(crate) fn stateful_set(set: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let wanted = replicas_of(set);
+    if wanted == 0 {
+        return Some(scaled_to_zero(set));
+    }
+    let (name, namespace) = (set.text("/spec/serviceName"), set.namespace());
+    let no_names = "its Pods get DNS names only from a headless Service (clusterIP: None)";
+    let missing = dangling("serviceName", SERVICES, namespace, name, cluster);
+    let service = cluster.find(SERVICES, namespace, name);
+    let service = service.filter(|service| service.text("/spec/clusterIP") != "None");
+    let service =
+        service.map(|it| Finding::new(format!("serviceName: {} is not headless", it.id())));
+    let service = missing.or(service).map(|it| it.because([Finding::new(no_names)]));
+    let ready = set.count("/status/readyReplicas");
+    // Charts often name a Service that they do not need. A near miss has a cause of its own.
+    let service = service.filter(|it| ready < wanted || it.causes.len() > 1);
+    let other = service.into_iter().chain(held_update(set, cluster)).collect();
+    counted(set, ready, wanted, other, cluster)
+}
+
+/// Why Pods of a StatefulSet stay at an old revision.
+fn held_update(set: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let revision = Some(set.text("/status/updateRevision")).filter(|it| !it.is_empty())?;
+    let mut old = cluster.owned(set, PODS);
+    old.retain(|pod| pod.labels()["controller-revision-hash"] != revision && !pod.is_deleting());
+    let first = old.iter().min_by_key(|pod| pod::is_ready(pod))?;
+    let partition = set.count("/spec/updateStrategy/rollingUpdate/partition");
+    let (why, remedy) = if set.text("/spec/updateStrategy/type") == "OnDelete" {
+        ("updateStrategy is OnDelete".into(), first.kubectl("delete"))
+    } else if partition > 0 {
+        (format!("updateStrategy has partition {partition}"), "lower the partition".into())
+    } else if !pod::is_ready(first) {
+        ("the rolling update waits for it to become Ready".into(), first.kubectl("delete"))
+    } else {
+        return Some(first.finding("has an old revision: the rolling update is not complete"));
+    };
+    Some(first.finding(&format!("has an old revision: {why}")).remedy(remedy))
 }
 
 pub(crate) fn daemon_set(set: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let wanted = set.count("/status/desiredNumberScheduled");
-    let ready = set.count("/status/numberReady");
-    let state = format!("has {ready} of {wanted} Pods ready");
-    (ready < wanted).then(|| set.finding(&state).because(unready_pods(set, wanted, cluster)))
+    if wanted == 0 {
+        let mut pod = set.at("/spec/template").clone();
+        pod["metadata"] =
+            json!({"name": set.name(), "namespace": set.namespace(), "uid": "template"});
+        let finding = set.finding("has no Pods: no node is eligible").because(unobserved(set));
+        return Some(scheduling::by_nodes(&Object::new("pod", &pod), finding, cluster));
+    }
+    let outdated = wanted - set.count("/status/updatedNumberScheduled");
+    let is_held = outdated > 0 && set.text("/spec/updateStrategy/type") == "OnDelete";
+    let held = is_held.then(|| {
+        Finding::new(format!("{outdated} Pods have an old revision: updateStrategy is OnDelete"))
+            .remedy("delete the Pods, or use RollingUpdate")
+    });
+    counted(set, set.count("/status/numberReady"), wanted, Vec::from_iter(held), cluster)
 }
 
-pub(crate) fn job(job: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
-    if job.condition_is("Complete", "True").is_some() {
-        return None;
-    }
-    if let Some(message) = job.condition_is("Failed", "True") {
-        let pods = owned(job, PODS, cluster).map(|tree| Object::new("pod", tree));
-        let last = pods.filter(|pod| pod.text("/status/phase") == "Failed").last();
-        let last = last.and_then(|pod| pod::explain(&pod, cluster));
-        return Some(job.finding("has failed").because([Finding::new(message)]).because(last));
-    }
-    if job.tree.pointer("/spec/suspend").is_some_and(|suspend| *suspend == true) {
-        let (name, flag) = (job.name(), job.flag());
-        let resume =
-            format!("kubectl patch job {name}{flag} -p '{{\"spec\":{{\"suspend\":false}}}}'");
-        return Some(job.finding("is suspended").remedy(resume));
-    }
-    let causes = unready_pods(job, 1, cluster);
-    Some(
-        job.finding(if causes.is_empty() { "is running" } else { "is not complete" })
-            .because(causes),
-    )
+/// Why Pods were not created, if there are fewer than wanted, and the problems of those that exist.
+pub(crate) fn of_pods(owner: &Object<'_>, wanted: i64, cluster: &Snapshot) -> Vec<Finding> {
+    let mut pods = cluster.owned(owner, PODS);
+    let active = pods.iter().filter(|pod| pod::is_active(pod)).count();
+    let lacks = i64::try_from(active).is_ok_and(|count| count < wanted);
+    // Failed and terminating Pods matter only until they are replaced. A Job's failures count.
+    pods.retain(|pod| lacks || owner.kind == "job" || pod::is_active(pod));
+    let mut causes = if lacks { not_created(owner, cluster) } else { Vec::new() };
+    causes.extend(grouped(&pods, cluster));
+    causes
 }
 
-pub(crate) fn cron_job(cron: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
-    if cron.tree.pointer("/spec/suspend").is_some_and(|suspend| *suspend == true) {
-        let (name, flag) = (cron.name(), cron.flag());
-        let resume =
-            format!("kubectl patch cronjob {name}{flag} -p '{{\"spec\":{{\"suspend\":false}}}}'");
-        return Some(cron.finding("is suspended").remedy(resume));
+/// Why the API server rejects the Pods of a workload.
+fn not_created(owner: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
+    let message = events::newest(owner, &["FailedCreate"], cluster);
+    let Some(message) = message.or(owner.condition_is("ReplicaFailure", "True")) else {
+        return Vec::new();
+    };
+    let spec = owner.at("/spec/template/spec");
+    let mut causes = dependencies::of_admission(spec, owner.namespace(), cluster);
+    causes.extend(namespaces::low_default_limits(spec, owner.namespace(), cluster));
+    if causes.is_empty() {
+        causes.push(denied::by_admission(message, cluster).unwrap_or(Finding::new(message)));
     }
-    let jobs = owned(cron, JOBS, cluster).map(|tree| Object::new("job", tree));
-    let last = jobs.max_by_key(|job| job.text("/metadata/creationTimestamp"))?;
-    let cause = job(&last, cluster)?;
-    Some(cron.finding("has not completed its last Job").because([cause]))
+    causes.splice(..0, quantities::of_pod(spec));
+    causes
 }
 
-fn owned<'a>(
-    owner: &Object<'_>,
-    resource: Resource,
-    cluster: &'a Snapshot,
-) -> impl Iterator<Item = &'a Value> {
-    let uid = owner.text("/metadata/uid");
-    cluster.list(resource, owner.namespace()).filter(move |tree| {
-        crate::items(tree, "/metadata/ownerReferences").any(|row| text(row, "/uid") == uid)
-    })
-}
-
-/// Why Pods were not created, if there are fewer than wanted, and why those there are do not work;
-/// what holds for several is said of one.
-fn unready_pods(owner: &Object<'_>, wanted: i64, cluster: &Snapshot) -> Vec<Finding> {
-    let pods: Vec<Object<'_>> =
-        owned(owner, PODS, cluster).map(|tree| Object::new("pod", tree)).collect();
-    let lacks = i64::try_from(pods.len()).is_ok_and(|count| count < wanted);
-    let refused = lacks.then(|| cluster.event(owner, &["FailedCreate"])).flatten();
-    let refused = refused.map(|message| denied(message, cluster).unwrap_or(Finding::new(message)));
-    let mut alike: BTreeMap<(Vec<Finding>, Vec<String>), Vec<Finding>> = BTreeMap::new();
-    for finding in pods.iter().filter_map(|pod| pod::explain(pod, cluster)) {
-        let key = (finding.causes.clone(), finding.remedies.clone());
-        alike.entry(key).or_default().push(finding);
+/// The problems of some Pods. Pods with the same causes share a finding.
+pub(crate) fn grouped(pods: &[Object<'_>], cluster: &Snapshot) -> Vec<Finding> {
+    let explain = |pod: &Object<'_>| match pod.is_deleting() {
+        true => Some(deletion::explain(pod, cluster)),
+        false => pod::explain(pod, cluster),
+    };
+    let mut groups: Vec<(Vec<String>, Finding, usize)> = Vec::new();
+    let mut rest = pods.iter();
+    for finding in rest.by_ref().filter_map(explain).take(MAX_PODS) {
+        let causes = finding.causes.iter().filter_map(|it| it.text.split(" (restarted ").next());
+        let key: Vec<String> = causes.map(String::from).collect();
+        match groups.iter_mut().find(|(other, ..)| *other == key) {
+            Some((.., others)) => *others += 1,
+            None => groups.push((key, finding, 0)),
+        }
     }
-    let pods = alike.into_values().map(|mut same| {
-        let others = same.len() - 1;
-        let mut first = same.swap_remove(0);
+    let findings = groups.into_iter().map(|(_, mut first, others)| {
         if others > 0 {
             first.text.push_str(&format!(", and {others} more like it"));
         }
         first
     });
-    refused.into_iter().chain(pods).collect()
+    let skipped = rest.len();
+    let skipped =
+        (skipped > 0).then(|| Finding::new(format!("{skipped} more Pods were not checked")));
+    findings.chain(skipped).collect()
 }

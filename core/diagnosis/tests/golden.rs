@@ -1,20 +1,34 @@
 //! Golden scripts: a cluster in YAML, then questions about it, each with what is answered.
 //!
 //! The objects end at a line of `===`. A question is a line `why KIND/NAME`, `denied MESSAGE`,
-//! `connection FROM TO:PORT` or `trace FROM TO:PORT`; the answer are the lines that open with
-//! `=> `. `KNARR_BLESS=1` rewrites the answers.
+//! `connection FROM TO:PORT`, `trace FROM TO:PORT` or `store KEY…`; the answer is the lines that
+//! open with `=> `. `KNARR_BLESS=1` rewrites the answers.
+//!
+//! After `tenant`, the question comes from a user who may read only the namespace `default`,
+//! without its Secrets. A Pod's log is its annotation `log`.
 
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
 use knarr_api_core::cluster_network_policy::{ClusterNetworkPolicy, Peer, SLICES_IN};
+use knarr_api_core::json::text;
 use knarr_api_core::network_policy::{NetworkPolicy, PEERS, PodPeers};
-use knarr_api_core::{Catalog, encoded};
-use knarr_diagnosis_core::{Answer, LOOKUP, Snapshot, Target, connection, denied, trace, why};
+use knarr_api_core::{Catalog, LabelSelector};
+use knarr_diagnosis_core::{
+    Answer, LOG, LOOKUP, Snapshot, Target, connection, denied, store_keys, trace, why,
+};
+use knarr_gostd_core::percent;
 use knarr_test_runner::{golden, test_path};
 use serde_json::{Value, json};
 
+const NOW: &str = "2027-01-01T00:00:00Z";
+
 /// An API server of these objects, by path.
-struct Server(BTreeMap<String, Value>);
+#[derive(Clone)]
+struct Server {
+    objects: BTreeMap<String, Value>,
+    is_tenant: bool,
+}
 
 impl Server {
     fn new(objects: &str) -> Self {
@@ -22,47 +36,70 @@ impl Server {
         let objects = documents.map(|text| serde_saphyr::from_str::<Value>(text).unwrap());
         let mut objects: Vec<Value> = objects.collect();
         objects.extend(peers(&objects));
-        Self(objects.into_iter().map(|object| (path(&object), object)).collect())
+        let objects = objects.into_iter().map(|object| (path(&object), object)).collect();
+        Self { objects, is_tenant: false }
     }
 
     fn answer(&self, path: &str) -> Answer {
-        if let Some(object) = self.0.get(path) {
+        let route = percent::decode(path.split('?').next().unwrap());
+        assert!(!route.contains("/proxy/") && !path.contains(' '), "requested {path}");
+        if let Some(document) = self.discovery(path) {
+            return Answer::Found(document);
+        }
+        if self.is_tenant && (!path.contains("/namespaces/default/") || path.contains("/secrets")) {
+            return Answer::Refused(format!("{path} is forbidden"));
+        }
+        if let Some(object) = self.objects.get(path) {
             return Answer::Found(object.clone());
         }
         if let Some(name) = path.strip_prefix(LOOKUP) {
             let known = if name == "example.com" { json!(["192.0.2.80"]) } else { json!([]) };
             return Answer::Found(known);
         }
+        if let Some((pod, _)) = path.strip_prefix(LOG).and_then(|it| it.split_once("/log?")) {
+            return Answer::Found(self.objects[pod]["metadata"]["annotations"]["log"].clone());
+        }
         let (path, query) = path.split_once('?').unwrap_or((path, ""));
-        let catalog = Catalog::builtin();
         let words: Vec<&str> = path.trim_start_matches('/').split('/').collect();
         let at = usize::from(words[0] == "apis") + 2;
-        let (namespace, plural) = match words[at..] {
+        let (namespace, wanted) = match words[at..] {
             [plural] => ("", plural),
             ["namespaces", namespace, plural] => (namespace, plural),
             _ => return Answer::Absent,
         };
-        let (group, version) = if at == 3 { (words[1], words[2]) } else { ("", words[1]) };
-        let kind = catalog.resource(group, version, plural);
-        let kind = kind.map_or("ClusterNetworkPolicy", |kind| &*kind.kind);
-        let at = |object: &Value| {
-            let address = object["status"]["podIP"].as_str().unwrap_or("none");
-            encoded(&format!("status.podIP={address}"))
+        let fits = |(path, object): &(&String, &Value)| {
+            path.rsplit('/').nth(1) == Some(wanted)
+                && (namespace.is_empty() || object["metadata"]["namespace"] == namespace)
+                && matches(object, query)
         };
-        let fits = |object: &&Value| {
-            let uid = object["involvedObject"]["uid"].as_str().unwrap_or_default();
-            let about = encoded(&format!("involvedObject.uid={uid}"));
-            let namespaces = [&json!(namespace), &Value::Null];
-            object["kind"] == kind
-                && (namespace.is_empty() || namespaces.contains(&&object["metadata"]["namespace"]))
-                && (query.is_empty() || query.ends_with(&about) || query.ends_with(&at(object)))
-        };
-        Answer::Found(json!({"items": self.0.values().filter(fits).collect::<Vec<_>>()}))
+        let items: Vec<_> = self.objects.iter().filter(fits).map(|(_, object)| object).collect();
+        Answer::Found(json!({"items": items}))
+    }
+
+    /// Discovery documents for the custom objects.
+    fn discovery(&self, path: &str) -> Option<Value> {
+        let custom = self.objects.values().filter(|it| {
+            let version = text(it, "/apiVersion");
+            version.starts_with("example.com/") || version.starts_with("gateway.")
+        });
+        if path == "/apis" {
+            let groups = custom.map(|it| json!({"versions": [{"groupVersion": it["apiVersion"]}]}));
+            return Some(json!({"groups": groups.collect::<Vec<_>>()}));
+        }
+        let own = custom.filter(|it| path.strip_prefix("/apis/") == it["apiVersion"].as_str());
+        let resources = own.map(|it| {
+            let short = text(it, "/kind")[..3].to_lowercase();
+            let namespaced = it["metadata"]["namespace"].is_string();
+            json!({"name": plural(it), "kind": it["kind"], "shortNames": [short],
+                "namespaced": namespaced})
+        });
+        let resources: Vec<Value> = resources.collect();
+        (!resources.is_empty()).then(|| json!({"resources": resources}))
     }
 
     /// Asks until nothing is missing.
     fn ask<T>(&self, question: impl Fn(&Snapshot) -> T) -> T {
-        let mut known = Snapshot::default();
+        let mut known = Snapshot::new(NOW.parse().unwrap()).with_logs();
         loop {
             let answer = question(&known);
             let missing = known.take_missing();
@@ -73,9 +110,21 @@ impl Server {
         }
     }
 
+    fn store(&self, arguments: &str) -> String {
+        let (keys, namespace) = arguments.split_once(" -n ").unwrap_or((arguments, ""));
+        let words: Vec<String> = keys.split(' ').map(str::to_owned).collect();
+        let all = || self.objects.values().filter(|it| it["kind"] == "CustomResourceDefinition");
+        let namespace = Some(namespace).filter(|it| !it.is_empty());
+        let keys = store_keys(&words, namespace, || all().cloned().collect()).into_iter();
+        let lines = keys.map(|it| it.key + it.unknown_kind.map_or("\n", |_| " (unknown kind)\n"));
+        lines.collect()
+    }
+
     fn reply(&self, question: &str) -> String {
         let (verb, rest) = question.split_once(' ').unwrap();
         match verb {
+            "tenant" => Self { is_tenant: true, ..self.clone() }.reply(rest),
+            "store" => self.store(rest),
             "denied" => {
                 let finding = self.ask(|known| denied(rest, known));
                 finding.map_or("not known".into(), |finding| finding.to_string())
@@ -139,16 +188,31 @@ fn peers(objects: &[Value]) -> Vec<Value> {
     slices
 }
 
-fn path(object: &Value) -> String {
-    let text = |at: &str| object.pointer(at).and_then(Value::as_str).unwrap_or_default();
-    let catalog = Catalog::builtin();
-    let api_version = text("/apiVersion");
-    let plural = match catalog.kind(api_version, text("/kind")) {
+/// Whether an object matches the selector of a query.
+fn matches(object: &Value, query: &str) -> bool {
+    let Some((name, value)) = query.split('&').next().unwrap().split_once('=') else { return true };
+    let selector = percent::decode(value);
+    if name == "labelSelector" {
+        return LabelSelector::parse(&selector).unwrap().matches(&object["metadata"]["labels"]);
+    }
+    let (field, value) = selector.split_once('=').unwrap();
+    text(object, &format!("/{}", field.replace('.', "/"))) == value
+}
+
+fn plural(object: &Value) -> String {
+    static CATALOG: LazyLock<Catalog> = LazyLock::new(Catalog::builtin);
+    let name = text(object, "/kind");
+    match CATALOG.kind(text(object, "/apiVersion"), name) {
         Some(kind) => kind.plural.clone(),
-        None => format!("{}s", text("/kind").to_lowercase()),
-    };
+        None => format!("{}s", name.to_lowercase()).replace("cys", "cies").replace("sss", "sses"),
+    }
+}
+
+fn path(object: &Value) -> String {
+    let text = |at: &str| text(object, at);
+    let (api_version, plural) = (text("/apiVersion"), plural(object));
     let root = if api_version.contains('/') { "apis" } else { "api" };
-    let name = encoded(text("/metadata/name"));
+    let name = knarr_api_core::encoded(text("/metadata/name"));
     match text("/metadata/namespace") {
         "" => format!("/{root}/{api_version}/{plural}/{name}"),
         namespace => format!("/{root}/{api_version}/namespaces/{namespace}/{plural}/{name}"),

@@ -8,6 +8,7 @@
 extern crate alloc;
 
 mod configuration;
+pub mod rotation;
 mod storage;
 
 pub use configuration::{Configuration, Key, Kms, Provider};

@@ -6,6 +6,10 @@ use core::net::IpAddr;
 
 use knarr_api_core::ingress_annotations::{Review, SourceFilter};
 
+/// The characters that make a path a regular expression. A dot is far more often meant literally,
+/// as in `/.well-known`.
+pub(crate) const OPERATORS: [char; 10] = ['(', '[', '{', '*', '+', '?', '|', '^', '$', '\\'];
+
 /// The clients that a rule serves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Access {
@@ -28,15 +32,19 @@ pub enum Denial {
 }
 
 impl Access {
-    pub(crate) fn of(review: Review) -> Self {
+    pub(crate) fn of(review: &Review) -> Self {
         match review.is_refused() {
             true => Self::Refused,
             false if review.sources.is_open() => Self::Open,
-            false => Self::Filtered(Arc::new(review.sources)),
+            false => Self::Filtered(Arc::new(review.sources.clone())),
         }
     }
 
-    pub(crate) fn check(&self, client: IpAddr) -> Result<(), Denial> {
+    /// Checks a client's address.
+    ///
+    /// # Errors
+    /// The client is not served.
+    pub fn check(&self, client: IpAddr) -> Result<(), Denial> {
         match self {
             Self::Refused => Err(Denial::Refused),
             Self::Filtered(sources) if !sources.allows(client) => Err(Denial::Source),
@@ -61,8 +69,7 @@ pub(crate) struct Guard {
 
 impl Guard {
     pub(crate) fn new(path: &str, path_type: &str) -> Self {
-        // A dot is far more often meant literally, as in `/.well-known`.
-        let operator = path.find(['(', '[', '{', '*', '+', '?', '|', '^', '$', '\\']);
+        let operator = path.find(OPERATORS);
         let needs_regex = matches!((path_type, operator), ("Exact", _) | ("Prefix", None));
         let mut stem = match operator {
             None => path.chars(),

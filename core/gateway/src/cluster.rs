@@ -4,9 +4,11 @@ use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use knarr_api_core::Resource;
+use knarr_api_core::ingress_annotations::{SERVED_CLASS, is_token};
 use knarr_api_core::names::GATEWAY_CONTROLLER;
 use knarr_kube_proxy_core::{Key, Services};
 use knarr_reconcile_core::{Change, or_default};
@@ -15,10 +17,12 @@ use serde::de::IgnoredAny;
 
 use crate::classes::Definition;
 use crate::facts::{Gateway, Grant, ListenerSet, NamespaceSelection, Policy, Route};
+use crate::filters::Headers;
 use crate::ingress::Ingress;
 use crate::listeners::Listener;
 use crate::objects::{Metadata, Objects};
-use crate::secret::{HasCertificate, ReadKeyPair, Secret};
+use crate::route_rules::is_framing;
+use crate::secret::{Credentials, HasCertificate, ReadKeyPair, Secret};
 use crate::sets::TakenSets;
 
 /// A watched kind. Each sorts after the kinds that it depends on.
@@ -30,7 +34,9 @@ pub enum Kind {
     EndpointSlice,
     /// Secrets with certificates.
     Secret,
-    /// ConfigMaps with authorities.
+    /// Secrets of any type, for annotations that name one.
+    Credentials,
+    /// ConfigMaps with authorities or headers.
     ConfigMap,
     /// Namespaces, for their labels.
     Namespace,
@@ -86,13 +92,7 @@ impl Kind {
     }
 
     fn all() -> impl Iterator<Item = &'static (Self, Resource)> {
-        Self::BUILT_IN.iter().chain(&Self::GATEWAY_API).chain([&Self::CONFIG_MAPS])
-    }
-
-    /// The kind of a resource.
-    pub fn of(resource: Resource) -> Option<Self> {
-        let mut all = Self::all();
-        all.find(|(_, of)| *of == resource).map(|(kind, _)| *kind)
+        Self::BUILT_IN.iter().chain(&Self::GATEWAY_API).chain(&Self::ON_DEMAND)
     }
 
     /// The resource to watch.
@@ -101,8 +101,11 @@ impl Kind {
         all.find(|(kind, _)| *kind == self).expect("every kind is in a table").1
     }
 
-    /// ConfigMaps, and where they are.
-    const CONFIG_MAPS: (Self, Resource) = (Self::ConfigMap, Resource::new("v1", "configmaps"));
+    /// The kinds that are watched only once an object refers to one.
+    const ON_DEMAND: [(Self, Resource); 2] = [
+        (Self::ConfigMap, Resource::new("v1", "configmaps")),
+        (Self::Credentials, Resource::new("v1", "secrets")),
+    ];
 
     /// The built-in kinds and their resources.
     pub const BUILT_IN: [(Self, Resource); 7] = [
@@ -154,7 +157,8 @@ pub(crate) struct Class {
 impl Class {
     fn new(RawClass { metadata, spec }: RawClass) -> Self {
         let names = [spec.controller, spec.controller_name];
-        let is_ours = names.iter().any(|name| name == GATEWAY_CONTROLLER);
+        let is_ours = names.iter().any(|name| name == GATEWAY_CONTROLLER)
+            || names[1].is_empty() && metadata.annotations.contains_key(SERVED_CLASS);
         Self {
             own_generation: is_ours.then_some(metadata.generation),
             has_parameters: spec.parameters_ref.is_some(),
@@ -192,6 +196,33 @@ struct ConfigMap {
     data: BTreeMap<String, String>,
 }
 
+/// The largest ConfigMap of headers, in bytes.
+pub(crate) const MAX_HEADERS: usize = 8 << 10;
+
+/// The parts of a ConfigMap that the gateway can use.
+#[derive(Debug, PartialEq)]
+pub(crate) struct ConfigData {
+    /// `ca.crt`, if it has a certificate.
+    authorities: Option<Box<str>>,
+    /// All entries, if they are valid headers.
+    pub(crate) headers: Option<Headers>,
+}
+
+impl ConfigData {
+    fn new(ConfigMap { data }: ConfigMap, has_certificate: HasCertificate) -> Self {
+        let text = data.get("ca.crt").filter(|text| has_certificate(text));
+        // Others may follow, in a line of their own.
+        let authorities = text.map(|text| format!("{}\n", text.trim_end()).into());
+        let size: usize = data.iter().map(|(name, value)| name.len() + value.len()).sum();
+        let headers = data.iter().map(|(name, value)| {
+            let is_valid =
+                is_token(name) && !is_framing(name) && !value.trim().contains(char::is_control);
+            is_valid.then(|| (name.as_str().into(), value.trim().into()))
+        });
+        Self { authorities, headers: (size <= MAX_HEADERS).then(|| headers.collect()).flatten() }
+    }
+}
+
 /// All that is known.
 #[derive(Debug)]
 pub(crate) struct Cluster<C> {
@@ -199,8 +230,8 @@ pub(crate) struct Cluster<C> {
     has_certificate: HasCertificate,
     pub(crate) services: Services,
     pub(crate) secrets: Objects<Secret<C>>,
-    /// Authorities (`ca.crt`); empty where none can be read.
-    authorities: Objects<Box<str>>,
+    pub(crate) credentials: Objects<Credentials>,
+    pub(crate) config_maps: Objects<ConfigData>,
     pub(crate) namespaces: Objects<BTreeMap<String, String>>,
     pub(crate) grants: Objects<Grant>,
     pub(crate) definitions: Objects<Definition>,
@@ -218,7 +249,7 @@ pub(crate) struct Cluster<C> {
 
 impl<C: Clone + PartialEq> Cluster<C> {
     pub(crate) fn new(read_key_pair: ReadKeyPair<C>, has_certificate: HasCertificate) -> Self {
-        let (services, secrets, authorities, namespaces, grants) = Default::default();
+        let (services, secrets, config_maps, namespaces, grants) = Default::default();
         let (classes, policies, ingresses, gateways) = Default::default();
         let (listener_sets, routes, listeners, sets) = Default::default();
         Self {
@@ -226,7 +257,8 @@ impl<C: Clone + PartialEq> Cluster<C> {
             has_certificate,
             services,
             secrets,
-            authorities,
+            credentials: Objects::default(),
+            config_maps,
             namespaces,
             grants,
             definitions: Objects::default(),
@@ -255,11 +287,12 @@ impl<C: Clone + PartialEq> Cluster<C> {
                 Ok(self.services.apply(resource, change)?.into_iter().collect())
             }
             Kind::Secret => self.secrets.apply(change, |raw| Secret::new(raw, read_key_pair)),
-            Kind::ConfigMap => self.authorities.apply(change, |map: ConfigMap| {
-                let text = map.data.get("ca.crt").filter(|text| has_certificate(text));
-                // Others may follow, in a line of their own.
-                text.map(|text| format!("{}\n", text.trim_end()).into()).unwrap_or_default()
-            }),
+            Kind::Credentials => {
+                self.credentials.apply(change, |raw| Credentials::new(&raw, has_certificate))
+            }
+            Kind::ConfigMap => {
+                self.config_maps.apply(change, |map| ConfigData::new(map, has_certificate))
+            }
             Kind::Namespace => {
                 self.namespaces.apply(change, |namespace: Labelled| namespace.metadata.labels)
             }
@@ -281,7 +314,8 @@ impl<C: Clone + PartialEq> Cluster<C> {
         match kind {
             Kind::Service | Kind::EndpointSlice => self.services.is_synced(),
             Kind::Secret => self.secrets.is_synced,
-            Kind::ConfigMap => self.authorities.is_synced,
+            Kind::Credentials => self.credentials.is_synced,
+            Kind::ConfigMap => self.config_maps.is_synced,
             Kind::Namespace => self.namespaces.is_synced,
             Kind::ReferenceGrant => self.grants.is_synced,
             Kind::Definition => self.definitions.is_synced,
@@ -299,11 +333,16 @@ impl<C: Clone + PartialEq> Cluster<C> {
     /// The authorities of a ConfigMap, PEM, or why there are none, as the condition `ResolvedRefs`
     /// has it.
     pub(crate) fn authority(&self, key: &Key) -> Result<&str, (&'static str, String)> {
-        let text = self.authorities.get(key).filter(|text| !text.is_empty());
-        text.map(|text| &**text).ok_or_else(|| {
+        let text = self.config_maps.get(key).and_then(|map| map.authorities.as_deref());
+        text.ok_or_else(|| {
             let message = format!("no certificate can be read in ca.crt of ConfigMap {key}");
             ("InvalidCACertificateRef", message)
         })
+    }
+
+    /// Why a certificate and its key cannot be used, if they cannot.
+    pub(crate) fn key_pair_error(&self, [chain, key]: &[Arc<str>; 2]) -> Option<String> {
+        (self.read_key_pair)(chain.as_bytes(), key.as_bytes()).err()
     }
 
     /// Whether a class is this gateway's.

@@ -33,6 +33,9 @@ use crate::steps::Steps;
 const MAX_ROUTE: usize = 8 << 20;
 /// What those of all routes of a namespace may take.
 const MAX_NAMESPACE: usize = 32 << 20;
+const MAX_INGRESS_LENGTH: usize = 1 << 10;
+const MAX_INGRESS_GROUPS: usize = 16;
+const MAX_INGRESS_WEIGHT: usize = 1 << 20;
 
 /// What finding out may take whether an expression is at one place at a time, in bytes.
 const MAX_ONE_PASS: usize = 1 << 20;
@@ -43,17 +46,41 @@ pub(crate) struct Expression {
     regex: Regex,
     /// What every text begins with that fits.
     prefix: Box<str>,
+    /// Whether case may not matter. The prefix is ASCII then.
+    folds: bool,
     /// At how many places of it a letter may be looked for at once.
     places: usize,
-    /// Of the text that it was made of.
-    pub(crate) length: usize,
+    /// Its source.
+    pub(crate) text: Box<str>,
+}
+
+impl PartialEq for Expression {
+    fn eq(&self, other: &Self) -> bool {
+        self.text == other.text
+    }
 }
 
 impl Expression {
     /// Whether a text fits, if there are enough steps to find out.
     pub(crate) fn fits(&self, text: &str, steps: &Steps) -> bool {
-        let begins = steps.take(1) && text.starts_with(&*self.prefix);
+        let begins = steps.take(1) && self.may_have_prefix(text);
         begins && steps.take(self.places.saturating_mul(text.len())) && self.regex.is_match(text)
+    }
+
+    fn may_have_prefix(&self, text: &str) -> bool {
+        let prefix = self.prefix.as_bytes();
+        text.as_bytes().get(..prefix.len()).is_some_and(|start| match self.folds {
+            // Some other letters, such as the Kelvin sign, fold to ASCII.
+            true => start.eq_ignore_ascii_case(prefix) || !start.is_ascii(),
+            false => start == prefix,
+        })
+    }
+
+    /// The text of each group in a text that [`Self::fits`].
+    pub(crate) fn groups<'a>(&self, text: &'a str) -> Vec<&'a str> {
+        let mut captures = self.regex.create_captures();
+        self.regex.captures(text, &mut captures);
+        captures.iter().map(|span| span.map_or("", |span| &text[span.range()])).collect()
     }
 
     fn new(text: &str) -> Result<Self, String> {
@@ -64,12 +91,13 @@ impl Expression {
         let config = config.hybrid(false).dfa(false).backtrack(false);
         let regex = Regex::builder().configure(config).build(&whole);
         let regex = regex.map_err(|error| format!("{text}: {error}"))?;
-        let mut prefix = String::new();
-        if !folds(&tree) {
-            add_prefix(&tree, &mut prefix);
+        let (mut prefix, folds) = (String::new(), folds(&tree));
+        add_prefix(&tree, &mut prefix);
+        if folds && !prefix.is_ascii() {
+            prefix.clear();
         }
         let places = if is_one_pass(&whole) { 1 } else { places(&tree) };
-        Ok(Self { regex, prefix: prefix.into(), places, length: text.len() })
+        Ok(Self { regex, prefix: prefix.into(), folds, places, text: text.into() })
     }
 }
 
@@ -85,6 +113,7 @@ fn is_one_pass(whole: &str) -> bool {
 fn add_prefix(tree: &Ast, prefix: &mut String) -> bool {
     match tree {
         Ast::Literal(literal) => prefix.push(literal.c),
+        Ast::Group(group) => return add_prefix(&group.ast, prefix),
         Ast::Concat(all) => return all.asts.iter().all(|one| add_prefix(one, prefix)),
         _ => return false,
     }
@@ -121,13 +150,12 @@ pub(crate) struct Expressions {
 }
 
 impl Expressions {
-    /// Takes in what a route is like now; `None` when it is gone.
-    pub(crate) fn set(&mut self, id: &Id, route: Option<&Route>) {
+    /// Takes in a route's creation time and expressions; `None` when it is gone.
+    pub(crate) fn set(&mut self, id: &Id, route: Option<(&str, BTreeSet<Cow<'_, str>>)>) {
         let namespace = &id.1.namespace;
         let mut weights = self.weights.remove(namespace).unwrap_or_default();
-        let weight = route.map_or(0, route_weight);
-        let new = route.filter(|_| weight > 0);
-        let new = new.map(|route| (route.metadata.creation_timestamp.as_str().into(), weight));
+        let new = route.map(|(created, texts)| (created.into(), total_weight(&texts)));
+        let new = new.filter(|(_, weight)| *weight > 0);
         let old = weights.remove(id);
         if old != new {
             self.changed.insert(namespace.clone());
@@ -193,10 +221,26 @@ fn beyond_limit(weights: &Weights) -> BTreeSet<Id> {
     oldest.into_iter().filter(|one| is_beyond(one.2)).map(|one| one.1.clone()).collect()
 }
 
-/// What the expressions of a route take; one that cannot be read takes nothing.
-fn route_weight(route: &Route) -> usize {
-    let matches = route.spec.rules.iter().flat_map(|rule| &rule.matches);
-    let texts: BTreeSet<Cow<'_, str>> = matches.flat_map(texts).collect();
+/// The expressions of a route.
+pub(crate) fn of_route(route: &Route) -> BTreeSet<Cow<'_, str>> {
+    route.spec.rules.iter().flat_map(|rule| &rule.matches).flat_map(texts).collect()
+}
+
+/// Checks an expression of an Ingress. Finding its groups takes memory for each group and state.
+pub(crate) fn check_for_ingress(text: &str) -> Result<(), String> {
+    if text.len() > MAX_INGRESS_LENGTH || text.matches('(').count() > MAX_INGRESS_GROUPS {
+        let limits = format!("{MAX_INGRESS_LENGTH} bytes or {MAX_INGRESS_GROUPS} groups");
+        return Err(format!("it has more than {limits}"));
+    }
+    let tree = Parser::new().parse(text).map_err(|error| error.kind().to_string())?;
+    match (Scale { folds: true }).weigh(&tree) <= MAX_INGRESS_WEIGHT {
+        true => Ok(()),
+        false => Err("it is too large when compiled".into()),
+    }
+}
+
+/// The memory for some expressions; an invalid one takes none.
+fn total_weight(texts: &BTreeSet<Cow<'_, str>>) -> usize {
     let weights = texts.iter().map(|text| parse(text).map_or(0, |tree| weight(&tree)));
     weights.fold(0, usize::saturating_add)
 }
@@ -276,6 +320,8 @@ impl Scale {
             weights.fold(LETTER, usize::saturating_add)
         };
         match tree {
+            // It becomes a class, with letters of several bytes for some.
+            Ast::Literal(_) if self.folds => 4 * LETTER,
             Ast::Empty(_) | Ast::Flags(_) | Ast::Literal(_) | Ast::Assertion(_) => LETTER,
             Ast::Dot(_) => FEW,
             Ast::ClassPerl(class) => perl(&class.kind),
@@ -370,6 +416,7 @@ mod tests {
             "[а-я]",
             "[^а-я]",
             "(?i)hello",
+            "(?i)(?:kiosks){20}",
             r"(?i)[\w&&[^a]]",
             "(?i:[а-я])",
             "a{1000}",
@@ -400,6 +447,7 @@ mod tests {
             ("/ab?", "/a", "/a", "/b"),
             ("/a|/b", "", "/b", "/c"),
             ("(?i)/a", "", "/A", "/b"),
+            ("(?i:/ab?)c", "/a", "/Ac", "/bc"),
             ("", "", "", "a"),
         ] {
             let expression = expression(text);

@@ -1,10 +1,13 @@
 //! Route filters: header modifiers, path rewrites, redirects and CORS.
 
-use alloc::borrow::ToOwned;
+use alloc::borrow::{Cow, ToOwned};
 use alloc::boxed::Box;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
+
+use knarr_api_core::ingress_annotations::{Template, Variable};
+use knarr_gostd_core::percent;
 
 /// Headers by name and value.
 pub type Headers = Vec<(Box<str>, Box<str>)>;
@@ -50,6 +53,8 @@ pub struct Redirect {
     pub(crate) hostname: Option<Box<str>>,
     pub(crate) path: Option<PathEdit>,
     pub(crate) port: Option<u16>,
+    /// The whole location, in place of the parts above.
+    pub(crate) url: Option<Template>,
     /// The answer's status.
     pub code: u16,
 }
@@ -61,6 +66,8 @@ pub struct Place<'a> {
     pub scheme: &'a str,
     /// The host, without a port.
     pub host: &'a str,
+    /// The `Host` header.
+    pub authority: &'a str,
     /// The listener's port.
     pub port: u16,
     /// The path.
@@ -71,9 +78,36 @@ pub struct Place<'a> {
     pub query: &'a str,
 }
 
+impl<'a> Place<'a> {
+    /// The value of a variable. Groups of a regular expression are empty.
+    pub fn value(&self, variable: Variable) -> Cow<'a, str> {
+        let mark = if self.query.is_empty() { "" } else { "?" };
+        let uri = || format!("{}{mark}{}", self.path, self.query);
+        match variable {
+            Variable::Scheme => self.scheme.into(),
+            Variable::Host => self.host.into(),
+            Variable::Authority => self.authority.into(),
+            Variable::RequestUri => uri().into(),
+            Variable::EscapedRequestUri => percent::encode(&uri(), "").into(),
+            Variable::Path => self.path.into(),
+            Variable::Query => self.query.into(),
+            Variable::QueryMark => mark.into(),
+            Variable::Capture(_) => "".into(),
+        }
+    }
+
+    /// A template with the values of this request.
+    pub fn expand(&self, template: &Template) -> String {
+        template.expand(|variable| self.value(variable))
+    }
+}
+
 impl Redirect {
     /// The value of `Location`.
     pub fn location(&self, from: &Place<'_>) -> String {
+        if let Some(url) = &self.url {
+            return from.expand(url);
+        }
         let scheme = self.scheme.as_deref().unwrap_or(from.scheme);
         let usual = |scheme: &str| if scheme == "https" { 443 } else { 80 };
         let port = match (self.port, &self.scheme) {
@@ -101,6 +135,9 @@ pub struct Cors {
     pub(crate) headers: Vec<Box<str>>,
     pub(crate) exposed: Vec<Box<str>>,
     pub(crate) max_age: i64,
+    /// Whether wildcards are ingress-nginx's: `*` is answered as such, so that browsers send no
+    /// credentials, and `*.example` matches one label.
+    pub(crate) has_narrow_wildcards: bool,
 }
 
 /// A CORS preflight request.
@@ -115,7 +152,7 @@ pub struct Preflight<'a> {
 impl Cors {
     /// The CORS response headers for `origin`; empty if it is not allowed.
     pub fn answer(&self, origin: &str) -> Vec<(&'static str, String)> {
-        if !self.origins.iter().any(|allowed| is_origin(allowed, origin)) {
+        if !self.allows(origin) {
             return Vec::new();
         }
         self.origin(origin)
@@ -123,7 +160,7 @@ impl Cors {
 
     /// The headers of the answer to a preflight.
     pub fn preflight(&self, origin: &str, asked: Preflight<'_>) -> Vec<(&'static str, String)> {
-        if !self.origins.iter().any(|allowed| is_origin(allowed, origin)) {
+        if !self.allows(origin) {
             return Vec::new();
         }
         let mut answer = self.origin(origin);
@@ -138,7 +175,17 @@ impl Cors {
         answer
     }
 
+    fn allows(&self, origin: &str) -> bool {
+        let labels = |text: &str| text.matches('.').count();
+        self.origins.iter().any(|allowed| {
+            let is_too_deep = allowed.contains("*.") && labels(allowed) != labels(origin);
+            is_origin(allowed, origin) && !(self.has_narrow_wildcards && is_too_deep)
+        })
+    }
+
     fn origin(&self, origin: &str) -> Vec<(&'static str, String)> {
+        let is_any = self.has_narrow_wildcards && self.origins.iter().any(|one| **one == *"*");
+        let origin = if is_any { "*" } else { origin };
         let mut headers = Vec::from([("access-control-allow-origin", origin.to_owned())]);
         if self.credentials {
             headers.push(("access-control-allow-credentials", "true".to_owned()));
@@ -203,8 +250,15 @@ mod tests {
 
     #[test]
     fn redirects_name_a_port_only_where_it_is_unusual() {
-        let from =
-            Place { scheme: "http", host: "a", port: 8080, path: "/b", prefix: 0, query: "c=d" };
+        let from = Place {
+            scheme: "http",
+            host: "a",
+            authority: "a",
+            port: 8080,
+            path: "/b",
+            prefix: 0,
+            query: "c=d",
+        };
         let to = |scheme: &str, port| {
             let scheme = Some(scheme).filter(|scheme| !scheme.is_empty()).map(Into::into);
             Redirect { scheme, port, ..Redirect::default() }.location(&from)

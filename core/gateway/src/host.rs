@@ -37,7 +37,8 @@ pub fn normalised(authority: &str) -> Option<String> {
     changed.then(|| host.to_owned().to_ascii_lowercase())
 }
 
-fn without_port(authority: &str) -> &str {
+/// The host of an authority.
+pub fn without_port(authority: &str) -> &str {
     match authority.rsplit_once(':') {
         Some((host, port)) if port.bytes().all(|b| b.is_ascii_digit()) => host,
         _ => authority,

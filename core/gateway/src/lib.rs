@@ -12,6 +12,8 @@
 extern crate alloc;
 
 mod access;
+mod canary;
+mod checks;
 mod classes;
 mod clients;
 mod cluster;
@@ -23,12 +25,14 @@ mod filters;
 mod host;
 mod ingress;
 mod listeners;
+mod merge;
 mod model;
 mod objects;
 mod owners;
 mod path;
 mod policies;
 mod proxy_protocol;
+mod rewrite;
 mod route_rules;
 mod router;
 mod routes;
@@ -41,17 +45,25 @@ mod steps;
 mod table;
 
 pub use access::{Access, Denial};
+pub use canary::Canary;
+pub use checks::{
+    BasicAuth, Check, ClientAuth, ExternalAuth, PasswordHash, Rate, RateLimit, Redacted,
+};
 pub use clients::ClientTls;
 pub use cluster::Kind;
 pub use filters::{Cors, HeaderEdit, Headers, PathEdit, Place, Preflight, Redirect};
-pub use host::normalised;
+pub use host::{normalised, without_port};
 pub use knarr_kube_proxy_core::GATEWAY_MARK;
 pub use model::{Config, Model};
 pub use owners::RECORD;
 pub use path::normalised_path;
 pub use policies::{AltName, BackendTls};
 pub use proxy_protocol::{ProxyHeader, proxy_header};
-pub use router::{Backend, Decision, LocalPort, NoRoute, Port, Protocol, Router};
-pub use rule::{Filters, Mirror, RequestHead, Retry, Rule, Session, WeightedBackend};
+pub use rewrite::Rewrite;
+pub use router::{Backend, Decision, ExternalName, LocalPort, NoRoute, Port, Protocol, Router};
+pub use rule::{
+    Filters, HttpsRedirect, Mirror, RequestHead, Retry, RouteName, Rule, Session, Transport,
+    WeightedBackend,
+};
 pub use secret::{HasCertificate, ReadKeyPair};
 pub use status::StatusUpdate;

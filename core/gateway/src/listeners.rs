@@ -75,7 +75,7 @@ impl<C> Listener<C> {
             certificate: self.certificate.clone(),
             clients: self.clients.clone(),
             is_passthrough: self.is_passthrough,
-            stream: None,
+            ..Terms::default()
         }
     }
 

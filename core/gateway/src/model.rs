@@ -3,7 +3,7 @@
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
-use alloc::string::ToString;
+use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::net::{IpAddr, SocketAddr};
@@ -25,8 +25,8 @@ use crate::routes::Context;
 use crate::rule::{Entry, Origin};
 use crate::secret::{HasCertificate, ReadKeyPair};
 use crate::status::{StatusUpdate, conditions};
-use crate::table::{HostTable, Terms};
-use crate::{classes, clients, listeners, policies};
+use crate::table::Terms;
+use crate::{classes, clients, expressions, ingress, listeners, merge, policies};
 
 /// The gateway's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -44,6 +44,10 @@ pub struct Config {
     /// The Pod CIDRs, each with the local address that connections to it use. Network policies
     /// identify the gateway by that address.
     pub sources: Arc<[(Cidr, IpAddr)]>,
+    /// The addresses that Ingresses may reach by a DNS name outside the cluster.
+    pub external_ranges: Arc<[Cidr]>,
+    /// Whether requests are logged.
+    pub has_access_log: bool,
 }
 
 impl Config {
@@ -60,10 +64,22 @@ impl Config {
 /// A hostname at a port.
 type Place = (Box<str>, LocalPort);
 
+/// How a claim takes part in a hostname's table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// It makes the hostname served.
+    Primary,
+    /// An Ingress without TLS at the HTTPS port: served if another Ingress has TLS for the host.
+    Follower,
+    /// It adds backends to the rules of other Ingresses.
+    Canary,
+}
+
 /// What an object asks for at a place.
 #[derive(Debug)]
 pub(crate) struct Claim<C> {
     pub(crate) claimant: Claimant,
+    pub(crate) role: Role,
     pub(crate) origin: Arc<Origin>,
     pub(crate) terms: Terms<C>,
     pub(crate) entries: Vec<Arc<Entry>>,
@@ -87,12 +103,17 @@ pub(crate) struct Offer<C> {
     /// The listeners that it belongs to, with whose they are.
     pub(crate) attached: BTreeSet<(Id, Box<str>)>,
     pub(crate) has_status: bool,
+    /// Whether an Ingress serves no client.
+    pub(crate) is_refused: bool,
+    /// An Ingress's problems that only the gateway can detect.
+    pub(crate) warnings: Vec<String>,
 }
 
 impl<C> Default for Offer<C> {
     fn default() -> Self {
         let (references, claims, names, backends, attached) = Default::default();
-        Self { references, claims, names, backends, attached, has_status: false }
+        let (has_status, is_refused, warnings) = Default::default();
+        Self { references, claims, names, backends, attached, has_status, is_refused, warnings }
     }
 }
 
@@ -115,6 +136,8 @@ pub struct Model<C> {
     changed: BTreeSet<Id>,
     /// Gateways whose ListenerSets are others now.
     regrouped: BTreeSet<Key>,
+    /// The kinds that annotations have referred to.
+    referenced: BTreeSet<Kind>,
     /// What is to be written.
     statuses: BTreeMap<Id, Value>,
     router: Router<C>,
@@ -131,7 +154,8 @@ impl<C: Clone + PartialEq> Model<C> {
         let (attached, assigned, changed, regrouped) = Default::default();
         let statuses = BTreeMap::new();
         let ingress_ports = (config.http_port, config.https_port);
-        let router = Router { ingress_ports, ..Router::default() };
+        let router =
+            Router { ingress_ports, has_access_log: config.has_access_log, ..Router::default() };
         let cluster = Cluster::new(read_key_pair, has_certificate);
         Self {
             config,
@@ -146,6 +170,7 @@ impl<C: Clone + PartialEq> Model<C> {
             assigned,
             changed,
             regrouped,
+            referenced: BTreeSet::new(),
             statuses,
             router,
         }
@@ -166,10 +191,7 @@ impl<C: Clone + PartialEq> Model<C> {
                 // Who asks for leave asks all grants of a namespace.
                 Kind::ReferenceGrant => self.touch(&(kind, Key::new(&key.namespace, ""))),
                 _ => {
-                    if matches!(kind, Kind::HttpRoute | Kind::GrpcRoute) {
-                        let route = self.cluster.routes.get(&kind).and_then(|all| all.get(&key));
-                        self.expressions.set(&(kind, key.clone()), route);
-                    }
+                    self.note_needs(&(kind, key.clone()));
                     self.touch(&(kind, key.clone()));
                     if kind.has_status() {
                         self.changed.insert((kind, key));
@@ -178,6 +200,24 @@ impl<C: Clone + PartialEq> Model<C> {
             }
         }
         Ok(())
+    }
+
+    /// Records the regular expressions of an object, and the kinds that it needs watched.
+    fn note_needs(&mut self, id: &Id) {
+        let (kind, key) = id;
+        let texts = match kind {
+            Kind::HttpRoute | Kind::GrpcRoute => {
+                let route = self.cluster.routes.get(kind).and_then(|all| all.get(key));
+                route.map(|route| (&route.metadata, expressions::of_route(route)))
+            }
+            Kind::Ingress => self.cluster.ingresses.get(key).map(|ingress| {
+                let settings = ingress.review().settings;
+                self.referenced.extend(ingress::referenced_kinds(&settings));
+                (&ingress.metadata, ingress.expressions(&settings))
+            }),
+            _ => return,
+        };
+        self.expressions.set(id, texts.map(|(metadata, all)| (&*metadata.creation_timestamp, all)));
     }
 
     /// Applies a watch event for [`crate::RECORD`].
@@ -204,6 +244,7 @@ impl<C: Clone + PartialEq> Model<C> {
         let served =
             custom.filter(|(kind, _)| classes::is_served(*kind, &self.cluster.definitions));
         let kinds = Kind::BUILT_IN.into_iter().chain(served).map(|(kind, _)| kind);
+        let kinds = kinds.chain(self.referenced.iter().copied());
         kinds.chain(self.needs_authorities().then_some(Kind::ConfigMap))
     }
 
@@ -284,17 +325,13 @@ impl<C: Clone + PartialEq> Model<C> {
             Kind::Ingress => {
                 let Some(ingress) = cluster.ingresses.get(key) else { return Default::default() };
                 let is_ours = cluster.is_own_class(Kind::IngressClass, ingress.class());
-                let review = ingress.review();
-                let is_served = !review.is_refused();
                 let mut offer = match is_ours {
-                    true => ingress.offer(config, cluster, review),
+                    true => ingress.offer(config, cluster, &mut self.expressions),
                     false => Offer::default(),
                 };
                 offer.references.insert((Kind::IngressClass, Key::new("", ingress.class())));
-                let addresses = config.addresses.iter().map(|ip| json!({"ip": ip.to_string()}));
-                let addresses = is_served.then(|| addresses.collect::<Value>());
-                let status = is_ours.then(|| json!({"loadBalancer": {"ingress": addresses}}));
-                (offer, status)
+                // It depends on other claims, which are still to come.
+                (offer, is_ours.then_some(Value::Null))
             }
             Kind::GatewayClass => {
                 let Some(class) = cluster.class(*kind, &key.name) else {
@@ -358,7 +395,8 @@ impl<C: Clone + PartialEq> Model<C> {
             if listener.is_served {
                 let port = (listener.address, (self.config.port(listener.port), protocol));
                 let (origin, terms) = (origin.clone(), listener.terms());
-                let claim = Claim { claimant, origin, terms, entries: Vec::new() };
+                let claim =
+                    Claim { claimant, role: Role::Primary, origin, terms, entries: Vec::new() };
                 offer.claims.insert((host.clone(), port), claim);
             }
         }
@@ -618,22 +656,14 @@ impl<C: Clone + PartialEq> Model<C> {
         claims.sort_by_cached_key(|&claim| {
             (!claim.has_rules(), self.owners.seniority(&claim.claimant), &claim.origin)
         });
-        let table = claims.first().map(|first| {
-            let namespace = &first.claimant.namespace;
-            let own = || claims.iter().filter(|claim| claim.claimant.namespace == *namespace);
-            let terms = Terms {
-                listener: own().find_map(|claim| claim.terms.listener.clone()),
-                certificate: own().find_map(|claim| claim.terms.certificate.clone()),
-                // Who lets everybody in does not do so for others. Of equals the first counts.
-                clients: own()
-                    .filter_map(|claim| claim.terms.clients.clone())
-                    .min_by_key(|clients| !clients.is_required),
-                ..first.terms.clone()
-            };
-            let entries = own().flat_map(|claim| claim.entries.iter().cloned());
-            HostTable::new(entries, terms, first.claimant.clone())
-        });
+        let table = merge::table(&claims);
         let hosts = self.router.ports.entry(port).or_default();
+        let old = hosts.get(host).map(|table| ingress::outcome(table));
+        if old != table.as_ref().map(ingress::outcome) {
+            let ids = self.claimants.get(&place).into_iter().flatten();
+            let ingresses = ids.filter(|(kind, _)| *kind == Kind::Ingress);
+            self.statuses.extend(ingresses.map(|id| (id.clone(), Value::Null)));
+        }
         hosts.set(host, table);
         if hosts.is_empty() {
             self.router.ports.remove(&port);
@@ -644,14 +674,19 @@ impl<C: Clone + PartialEq> Model<C> {
     pub fn statuses(&mut self) -> Vec<StatusUpdate> {
         let all = core::mem::take(&mut self.statuses).into_iter();
         let updates = all.filter_map(|((kind, key), status)| {
+            let mut warnings = Vec::new();
             let status = match kind {
+                Kind::Ingress => {
+                    let offer = self.offers.get(&(kind, key.clone())).filter(|it| it.has_status)?;
+                    ingress::status(offer, &self.router, &self.config, &mut warnings)
+                }
                 Kind::Gateway => self.gateway_status(&key)?,
                 Kind::ListenerSet => self.listener_set_status(&key)?,
                 Kind::BackendTlsPolicy => self.policy_status(&key)?,
                 _ => status,
             };
             let object = ObjectKey::new(&*key.namespace, &*key.name);
-            Some(StatusUpdate { resource: kind.resource(), object, status })
+            Some(StatusUpdate { resource: kind.resource(), object, status, warnings })
         });
         updates.collect()
     }

@@ -10,7 +10,7 @@ use knarr_reconcile_core::{Change, or_default};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use crate::rule::Origin;
+use crate::rule::{Origin, RouteName};
 
 /// What is read of every object's metadata.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -27,6 +27,11 @@ pub(crate) struct Metadata {
 impl Metadata {
     pub(crate) fn key(&self) -> Key {
         Key::new(&self.namespace, &self.name)
+    }
+
+    pub(crate) fn route_name(&self, kind: &'static str) -> RouteName {
+        let (namespace, name) = (self.namespace.as_str().into(), self.name.as_str().into());
+        RouteName { kind, namespace, name, is_logged: true }
     }
 
     pub(crate) fn origin(&self) -> Arc<Origin> {

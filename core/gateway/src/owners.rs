@@ -50,6 +50,17 @@ impl Claimant {
         };
         Self { name, namespace: namespace.into(), gateway }
     }
+
+    /// Whether it claims exactly this name, and not a wildcard or a port.
+    pub(crate) fn is_for(&self, host: &str) -> bool {
+        *self.name == *host && !host.starts_with(['.', ':'])
+    }
+
+    /// Whether both are one namespace's claims to one hostname, or to requests without one.
+    pub(crate) fn is_same_host(&self, other: &Self) -> bool {
+        let are_ports = self.name.starts_with(':') && other.name.starts_with(':');
+        self.namespace == other.namespace && (self.name == other.name || are_ports)
+    }
 }
 
 /// The owner of a hostname.

@@ -3,6 +3,7 @@
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::string::String;
+use alloc::sync::Arc;
 use alloc::vec;
 use alloc::vec::Vec;
 
@@ -10,6 +11,7 @@ use knarr_api_core::names::GATEWAY_CONTROLLER;
 use knarr_kube_proxy_core::{Key, ServicePort};
 use serde_json::{Value, json};
 
+use crate::checks::Redacted;
 use crate::cluster::{Cluster, Id, Kind};
 use crate::facts::{GROUP, Policy};
 use crate::status::{Condition, conditions};
@@ -23,6 +25,12 @@ pub struct BackendTls {
     pub authorities: Box<str>,
     /// Subject alternative names, of which the certificate must have one instead of the hostname.
     pub names: Vec<AltName>,
+    /// Whether any certificate is accepted.
+    pub skips_verification: bool,
+    /// Whether the hostname is not sent.
+    pub omits_sni: bool,
+    /// The client certificate and its key, in PEM.
+    pub identity: Option<Redacted<[Arc<str>; 2]>>,
 }
 
 /// A subjectAltName.
@@ -83,7 +91,7 @@ pub(crate) fn settings<C: Clone + PartialEq>(
         dns.or(name.uri.clone().map(AltName::Uri))
     });
     let (hostname, names) = (spec.hostname.clone(), names.collect());
-    Ok(BackendTls { hostname, authorities: authorities.into(), names })
+    Ok(BackendTls { hostname, authorities: authorities.into(), names, ..BackendTls::default() })
 }
 
 /// The status of a policy, for each Gateway whose routes lead to its Services.

@@ -9,7 +9,6 @@ use core::time::Duration;
 
 use knarr_kube_proxy_core::Key;
 
-use crate::access::Access;
 use crate::cluster::{Id, Kind};
 use crate::expressions::{self, Expression, Expressions};
 use crate::facts::{
@@ -145,9 +144,12 @@ impl Rules {
             if in_header {
                 check_header(&name)?;
             }
-            Ok(Session { name, in_header, is_permanent, timeout })
+            let attributes = "Path=/; HttpOnly; SameSite=Lax".into();
+            Ok(Session { name, in_header, is_permanent, timeout, attributes })
         });
+        let metadata = &context.route.metadata;
         Ok(Rule {
+            route: Some(Arc::new(metadata.route_name(context.kind.name()))),
             filters: self.filters(context, &spec.filters)?,
             backends,
             timeout: timeout(spec.timeouts.request.as_deref())?,
@@ -155,7 +157,7 @@ impl Rules {
             retry: retry.transpose()?,
             session: session.transpose()?,
             is_grpc: context.kind == Kind::GrpcRoute,
-            access: Access::Open,
+            ..Rule::default()
         })
     }
 
@@ -166,7 +168,7 @@ impl Rules {
     ) -> Result<WeightedBackend, Unsupported> {
         let name = self.backend(context, &reference.object);
         let filters = self.filters(context, &reference.filters)?;
-        Ok(WeightedBackend { name, weight: reference.weight.unwrap_or(1), filters })
+        Ok(WeightedBackend { name, weight: reference.weight.unwrap_or(1), filters, external: None })
     }
 
     /// The name of a backend; empty where it cannot be had.
@@ -213,7 +215,7 @@ impl Rules {
         &mut self,
         context: &Context<'_, C>,
         all: &[RouteFilter],
-    ) -> Result<Option<Box<Filters>>, Unsupported> {
+    ) -> Result<Option<Arc<Filters>>, Unsupported> {
         let mut filters = Filters::default();
         for filter in all {
             match filter {
@@ -242,7 +244,7 @@ impl Rules {
                 }
             }
         }
-        Ok((!all.is_empty()).then(|| Box::new(filters)))
+        Ok((!all.is_empty()).then(|| Arc::new(filters)))
     }
 }
 
@@ -324,8 +326,13 @@ fn regex(text: &str, expressions: &mut Expressions) -> Result<Arc<Expression>, U
     expressions.compile(text).map_err(unsupported)
 }
 
+/// Whether a header delimits messages, so that no rule may set it.
+pub(crate) fn is_framing(name: &str) -> bool {
+    FRAMING.iter().any(|framing| framing.eq_ignore_ascii_case(name))
+}
+
 fn check_header(name: &str) -> Result<(), Unsupported> {
-    match FRAMING.iter().any(|framing| framing.eq_ignore_ascii_case(name)) {
+    match is_framing(name) {
         true => Err(unsupported(format!("the header {name} cannot be set"))),
         false => Ok(()),
     }
@@ -363,6 +370,7 @@ fn redirect(spec: &RedirectFilter) -> Result<Redirect, Unsupported> {
         hostname: spec.hostname.clone(),
         path: spec.path.as_ref().map(path_edit).transpose()?,
         port: spec.port,
+        url: None,
         code: spec.status_code.unwrap_or(302),
     })
 }
@@ -375,6 +383,7 @@ fn cors(spec: &CorsFilter) -> Cors {
         headers: spec.allow_headers.clone(),
         exposed: spec.expose_headers.clone(),
         max_age: spec.max_age.unwrap_or(5),
+        has_narrow_wildcards: false,
     }
 }
 

@@ -1,19 +1,22 @@
 //! The routing table. It is cheap to clone, so each change produces a new one and requests never
 //! block.
 
+use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::net::{IpAddr, SocketAddr};
 
-use knarr_api_core::ip::Cidr;
+use knarr_api_core::ip::{Cidr, Class};
 
 use crate::access::Denial;
+use crate::checks::{Check, ExternalAuth};
 use crate::clients::ClientTls;
+use crate::filters::Redirect;
 use crate::host;
 use crate::owners::Owner;
 use crate::policies::BackendTls;
-use crate::rule::{RequestHead, Rule};
+use crate::rule::{Filters, HttpsRedirect, RequestHead, Rule};
 use crate::shards::Shards;
 use crate::steps::Steps;
 use crate::table::HostTable;
@@ -45,6 +48,8 @@ pub struct Router<C> {
     pub(crate) owners: Shards<Owner>,
     /// The HTTP and the HTTPS port of Ingresses.
     pub(crate) ingress_ports: (u16, u16),
+    /// Whether requests are logged.
+    pub has_access_log: bool,
 }
 
 impl<C> Clone for Router<C> {
@@ -54,6 +59,7 @@ impl<C> Clone for Router<C> {
             backends: self.backends.clone(),
             owners: self.owners.clone(),
             ingress_ports: self.ingress_ports,
+            has_access_log: self.has_access_log,
         }
     }
 }
@@ -61,7 +67,7 @@ impl<C> Clone for Router<C> {
 impl<C> Default for Router<C> {
     fn default() -> Self {
         let (ports, backends, owners, ingress_ports) = Default::default();
-        Self { ports, backends, owners, ingress_ports }
+        Self { ports, backends, owners, ingress_ports, has_access_log: false }
     }
 }
 
@@ -84,6 +90,35 @@ impl Backend {
     }
 }
 
+/// A host outside the cluster. The data plane resolves it.
+#[derive(Debug, PartialEq, Eq)]
+pub struct ExternalName {
+    /// Its DNS name or address.
+    pub host: Box<str>,
+    /// Its port.
+    pub port: u16,
+    pub(crate) allowed: Arc<[Cidr]>,
+}
+
+impl ExternalName {
+    /// Whether any address is allowed. Otherwise the name is not even looked up.
+    pub fn is_reachable(&self) -> bool {
+        !self.allowed.is_empty()
+    }
+
+    /// A backend with those of the host's addresses that [`crate::Config::external_ranges`] allows.
+    /// Loopback and link-local ones never count: no Pod could reach those of the server.
+    pub fn backend(&self, addresses: &[IpAddr]) -> Backend {
+        let addresses = addresses.iter().map(IpAddr::to_canonical);
+        let allowed = addresses.filter(|ip| self.allowed.iter().any(|range| range.contains(*ip)));
+        let endpoints = allowed.filter(|ip| Class::of(*ip).unusable().is_none());
+        Backend {
+            endpoints: endpoints.map(|ip| (ip, self.port).into()).collect(),
+            ..Backend::default()
+        }
+    }
+}
+
 /// The routing decision for a request.
 #[derive(Clone, Debug)]
 pub struct Decision {
@@ -91,6 +126,10 @@ pub struct Decision {
     pub rule: Arc<Rule>,
     /// The length of the matched path prefix.
     pub prefix: usize,
+    /// The checks that the request must pass, in order.
+    pub checks: Vec<Arc<Check>>,
+    /// The index of the backend, if the request selects one.
+    pub backend: Option<usize>,
 }
 
 /// Why a request cannot be routed.
@@ -140,21 +179,81 @@ impl<C> Router<C> {
     pub fn route(&self, port: LocalPort, head: &RequestHead<'_>) -> Result<Decision, NoRoute> {
         let steps = Steps::default();
         let table = self.host(port, head.host).ok_or(NoRoute::NotFound)?;
+        let mut checks = Vec::new();
         if let Some(plain) = self.restricted_http_table(port, head.host, table) {
-            plain.find(head, &steps).map_err(NoRoute::Denied)?;
+            plain.find(head, &steps, &mut checks).map_err(NoRoute::Denied)?;
         }
-        let found = table.find(head, &steps).map_err(NoRoute::Denied)?;
+        let found = table.find(head, &steps, &mut checks).map_err(NoRoute::Denied)?;
+        let backend = found.and_then(|(rule, _)| rule.canary.as_ref()?.choose(head, &steps));
         // What was not looked at to its end may have been the one that goes first.
         if !steps.are_left() {
             return Err(NoRoute::TooLong);
         }
         let (rule, prefix) = found.ok_or(NoRoute::NotFound)?;
-        Ok(Decision { rule: rule.clone(), prefix })
+        let is_plain = port.1.1 == Protocol::Http;
+        if is_plain && self.redirects_to_https(port.0, head.host, table, rule) {
+            let (rule, checks) = (to_https(rule), Vec::new());
+            return Ok(Decision { rule, prefix, checks, backend: None });
+        }
+        if is_plain && rule.https_redirect == HttpsRedirect::Exempt {
+            checks.retain(|check| !matches!(**check, Check::Certificate(_)));
+        }
+        checks.sort_by_key(|check| check.order());
+        Ok(Decision { rule: rule.clone(), prefix, checks, backend })
+    }
+
+    /// Whether a rule of an HTTP table redirects. The TLS of a wildcard or a default backend does
+    /// not count for a host: the rule would not be served there.
+    fn redirects_to_https(
+        &self,
+        address: Option<IpAddr>,
+        host: &str,
+        table: &HostTable<C>,
+        rule: &Rule,
+    ) -> bool {
+        let has_tls = || {
+            let secure = self.host((address, (self.ingress_ports.1, Protocol::Tls)), host);
+            secure
+                .is_some_and(|it| it.terms.expects_tls && it.claimant.is_same_host(&table.claimant))
+        };
+        let needs_certificate =
+            table.terms.check.as_deref().is_some_and(Check::requires_certificate);
+        match rule.https_redirect {
+            HttpsRedirect::Exempt => false,
+            HttpsRedirect::Always => true,
+            _ if needs_certificate && !rule.backends.is_empty() => true,
+            HttpsRedirect::WithTls => has_tls(),
+            HttpsRedirect::Never => false,
+        }
+    }
+
+    /// The port for an authentication request to `host`, if its own namespace serves that name.
+    /// `arrival` is the port of the client's request.
+    ///
+    /// Any status 2xx admits the client, so a wildcard, a default backend or another port must not
+    /// answer in place of the service that the URL names.
+    pub fn auth_port(
+        &self,
+        auth: &ExternalAuth,
+        arrival: LocalPort,
+        host: &str,
+    ) -> Option<LocalPort> {
+        let (usual, port) = match auth.url.is_https {
+            true => (443, (self.ingress_ports.1, Protocol::Tls)),
+            false => (80, (self.ingress_ports.0, Protocol::Http)),
+        };
+        let claimant = &self.host((None, port), host)?.claimant;
+        let is_meant = match auth.url.host {
+            Some(_) => claimant.is_for(host),
+            None => claimant.is_same_host(&self.host(arrival, host)?.claimant),
+        };
+        let is_at_port = [usual, port.0].contains(&auth.url.port);
+        (claimant.namespace == auth.namespace && is_meant && is_at_port).then_some((None, port))
     }
 
     /// The HTTP rules whose restrictions also apply to an HTTPS request that `table` would answer.
-    /// An Ingress without `spec.tls` has no HTTPS rules, so its paths would otherwise fall through
-    /// to an open Ingress of the same namespace.
+    /// A host without TLS has no HTTPS rules, so its paths would otherwise fall through to an open
+    /// wildcard or default backend of the same namespace.
     fn restricted_http_table(
         &self,
         (address, port): LocalPort,
@@ -167,13 +266,14 @@ impl<C> Router<C> {
         }
         let plain = self.host((address, (http, Protocol::Http)), host)?;
         let applies = plain.is_restricted && plain.claimant.namespace == table.claimant.namespace;
-        applies.then_some(plain)
+        (applies && plain.claimant != table.claimant).then_some(plain)
     }
 
-    /// Whether any listener serves this SNI name.
+    /// Whether any listener serves this SNI name. The port of Ingresses also accepts no name.
     pub fn has_host(&self, port: LocalPort, name: &str) -> bool {
         let terms = self.host(port, name).map(|table| &table.terms);
-        terms.is_some_and(|terms| !terms.is_passthrough || terms.stream.is_some())
+        let without = name.is_empty() && port.1.0 == self.ingress_ports.1;
+        terms.map_or(without, |terms| !terms.is_passthrough || terms.stream.is_some())
     }
 
     /// The server certificate for an SNI name, if there is one.
@@ -212,5 +312,26 @@ impl<C> Router<C> {
     /// Looks up a rule's backend; `None` if the Service or port does not exist.
     pub fn backend(&self, name: &str) -> Option<&Arc<Backend>> {
         self.backends.get(name)
+    }
+}
+
+fn to_https(rule: &Rule) -> Arc<Rule> {
+    let redirect = Redirect { scheme: Some("https".into()), code: 308, ..Redirect::default() };
+    let filters = Arc::new(Filters { redirect: Some(redirect), ..Filters::default() });
+    Arc::new(Rule { route: rule.route.clone(), filters: Some(filters), ..Rule::default() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_range_allows_the_addresses_that_are_local_to_the_server() {
+        let allowed: [Cidr; 2] = ["0.0.0.0/0", "::/0"].map(|range| range.parse().expect("a CIDR"));
+        let name = ExternalName { host: "h".into(), port: 80, allowed: Arc::from(allowed) };
+        let addresses: [IpAddr; 6] =
+            ["127.0.0.1", "::1", "::ffff:127.0.0.1", "169.254.0.1", "0.0.0.0", "192.0.2.1"]
+                .map(|address| address.parse().expect("an address"));
+        assert_eq!(name.backend(&addresses).endpoints, [SocketAddr::new(addresses[5], 80)]);
     }
 }

@@ -14,7 +14,7 @@ use crate::expressions::Expressions;
 use crate::facts::{GROUP, ObjectReference, Route};
 use crate::host::{covers, hostname, intersection};
 use crate::listeners::Listener;
-use crate::model::{Claim, Config, Offer};
+use crate::model::{Claim, Config, Offer, Role};
 use crate::owners::Claimant;
 use crate::route_rules::Rules;
 use crate::status::{Condition, conditions};
@@ -158,6 +158,7 @@ impl<C: Clone + PartialEq> Context<'_, C> {
             }
             let claim = Claim {
                 claimant,
+                role: Role::Primary,
                 origin: origin.clone(),
                 terms: Terms { stream: rules.stream.clone(), ..listener.terms() },
                 entries: rules.entries.clone(),

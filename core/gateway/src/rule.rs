@@ -12,9 +12,14 @@ use knarr_gostd_core::percent::decode_query;
 use knarr_kube_proxy_core::Key;
 
 use crate::access::{Access, Guard};
+use crate::canary::Canary;
+use crate::checks::Check;
 use crate::expressions::Expression;
 use crate::filters::{Cors, HeaderEdit, PathEdit, Redirect};
 use crate::path::normalised_path;
+use crate::policies::BackendTls;
+use crate::rewrite::Rewrite;
+use crate::router::ExternalName;
 use crate::steps::Steps;
 
 /// The parts of a request that rules match on.
@@ -56,7 +61,7 @@ impl PathMatch {
 }
 
 /// Which text.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) enum TextMatch {
     /// This one.
     Exact(Box<str>),
@@ -65,7 +70,7 @@ pub(crate) enum TextMatch {
 }
 
 impl TextMatch {
-    fn fits(&self, text: &str, steps: &Steps) -> bool {
+    pub(crate) fn fits(&self, text: &str, steps: &Steps) -> bool {
         match self {
             Self::Exact(wanted) => **wanted == *text,
             Self::Regex(regex) => regex.fits(text, steps),
@@ -124,13 +129,13 @@ pub(crate) struct Rank {
     any_method: bool,
     headers: Reverse<usize>,
     queries: Reverse<usize>,
-    origin: Arc<Origin>,
+    pub(crate) origin: Arc<Origin>,
     /// Which rule of the object, and which match of it.
     at: (usize, usize),
 }
 
 /// A match and its rule.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub(crate) path: PathMatch,
     pub(crate) rank: Rank,
@@ -140,6 +145,8 @@ pub(crate) struct Entry {
     pub(crate) guard: Option<Guard>,
     /// Whether its Ingress has an annotation that turns on regular expressions for its host.
     pub(crate) asks_for_regex: bool,
+    /// The path as its Ingress has it, and whether it is exact. It is empty for a default backend.
+    pub(crate) ingress_path: Option<(Box<str>, bool)>,
 }
 
 impl Entry {
@@ -157,15 +164,74 @@ impl Entry {
             origin: origin.clone(),
             at,
         };
-        Self { path, rank, conditions, rule, guard: None, asks_for_regex: false }
+        Self {
+            path,
+            rank,
+            conditions,
+            rule,
+            guard: None,
+            asks_for_regex: false,
+            ingress_path: None,
+        }
     }
+
+    /// The length of an Ingress's regular expression. As in ingress-nginx, it competes with
+    /// prefixes by that length; one of a route goes before them.
+    pub(crate) fn regex_length(&self) -> Option<usize> {
+        let (path, _) = self.ingress_path.as_ref()?;
+        matches!(self.path, PathMatch::Regex(_)).then(|| path.trim_end_matches('/').len())
+    }
+}
+
+/// The object that a rule is from.
+#[derive(Debug, PartialEq, Eq, Hash)]
+pub struct RouteName {
+    /// Its kind.
+    pub kind: &'static str,
+    /// Its namespace.
+    pub namespace: Box<str>,
+    /// Its name.
+    pub name: Box<str>,
+    /// Whether its requests appear in the access log.
+    pub is_logged: bool,
+}
+
+/// When plain HTTP is redirected to HTTPS.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum HttpsRedirect {
+    /// Only if the host requires a client certificate.
+    #[default]
+    Never,
+    /// Not even then, and no certificate is needed: the rule is for an ACME challenge.
+    Exempt,
+    /// If an Ingress lists the host under `spec.tls`.
+    WithTls,
+    /// Always.
+    Always,
+}
+
+/// Settings for the connections and bodies of a rule.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Transport {
+    /// TLS to endpoints that have no BackendTLSPolicy.
+    pub tls: Option<Arc<BackendTls>>,
+    /// The timeout for opening a connection.
+    pub connect_timeout: Option<Duration>,
+    /// The longest pause while an endpoint reads the request.
+    pub send_timeout: Option<Duration>,
+    /// The longest pause before and within the response.
+    pub read_timeout: Option<Duration>,
+    /// The largest request body, in bytes.
+    pub max_body: Option<u64>,
 }
 
 /// A routing rule.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Rule {
+    /// Its object.
+    pub route: Option<Arc<RouteName>>,
     /// The filters for requests and responses.
-    pub filters: Option<Box<Filters>>,
+    pub filters: Option<Arc<Filters>>,
     /// The backends to forward to.
     pub backends: Vec<WeightedBackend>,
     /// The timeout for the whole request.
@@ -180,6 +246,14 @@ pub struct Rule {
     pub is_grpc: bool,
     /// The clients that it serves. The router enforces this.
     pub access: Access,
+    /// Its checks. The data plane runs those of [`crate::Decision::checks`].
+    pub checks: Vec<Arc<Check>>,
+    /// When the router redirects to HTTPS instead.
+    pub https_redirect: HttpsRedirect,
+    /// Selects requests for the second backend.
+    pub canary: Option<Arc<Canary>>,
+    /// Settings for connections and bodies.
+    pub transport: Option<Arc<Transport>>,
 }
 
 /// The filters for requests and responses.
@@ -195,6 +269,8 @@ pub struct Filters {
     pub host: Option<Box<str>>,
     /// The rewritten path.
     pub path: Option<PathEdit>,
+    /// The rewritten path and query.
+    pub rewrite: Option<Rewrite>,
     /// Backends that get a copy of the request. Their responses are ignored.
     pub mirrors: Vec<Mirror>,
     /// The CORS policy.
@@ -232,6 +308,8 @@ pub struct Session {
     pub is_permanent: bool,
     /// How long it lasts.
     pub timeout: Option<Duration>,
+    /// The cookie's attributes other than `Max-Age`.
+    pub attributes: Box<str>,
 }
 
 /// One of a rule's backends.
@@ -242,7 +320,9 @@ pub struct WeightedBackend {
     /// Its relative weight.
     pub weight: u32,
     /// The filters for this backend only.
-    pub filters: Option<Box<Filters>>,
+    pub filters: Option<Arc<Filters>>,
+    /// A host outside the cluster, in place of `name`.
+    pub external: Option<Arc<ExternalName>>,
 }
 
 impl Rule {

@@ -1,11 +1,13 @@
 //! Status updates: Gateway API conditions, merged with the existing status.
 
 use alloc::borrow::ToOwned;
+use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::names::GATEWAY_CONTROLLER;
 use knarr_api_core::{ApiRequest, ObjectKey, PatchType, Resource};
+use knarr_gostd_core::fnv::fnv64a;
 use serde_json::{Map, Value, json};
 
 /// Says that clients are let in whose certificates are nobody's.
@@ -57,9 +59,29 @@ pub struct StatusUpdate {
     /// The object's namespace and name.
     pub object: ObjectKey,
     pub(crate) status: Value,
+    /// The messages of Warning Events about the object.
+    pub warnings: Vec<String>,
 }
 
 impl StatusUpdate {
+    /// The Events for the warnings. Their names are deterministic, so that gateways and restarts
+    /// do not repeat them.
+    pub fn events(&self, live: &Value, now: &str) -> Vec<Value> {
+        let (uid, ObjectKey { namespace, name }) = (&live["metadata"]["uid"], &self.object);
+        let event = |message: &String| {
+            let hash = fnv64a(format!("{uid}{message}").as_bytes());
+            let is_refusal = message.starts_with("Not served");
+            json!({"apiVersion": "v1", "kind": "Event",
+                "metadata": {"name": format!("gateway.{hash:016x}"), "namespace": namespace},
+                "involvedObject": {"apiVersion": live["apiVersion"], "kind": live["kind"],
+                    "namespace": namespace, "name": name, "uid": uid},
+                "type": "Warning", "reason": if is_refusal { "NotServed" } else { "PartlyServed" },
+                "message": format!("{message:.1000}"), "source": {"component": "gateway"},
+                "count": 1, "firstTimestamp": now, "lastTimestamp": now})
+        };
+        self.warnings.iter().map(event).collect()
+    }
+
     /// The request that applies it to the live object; `None` if nothing changes. Status written by
     /// others is kept.
     pub fn request(&self, live: &Value, now: &str) -> Option<ApiRequest> {
@@ -132,7 +154,7 @@ mod tests {
 
     fn update(live: &Value, status: Value) -> Option<Value> {
         let (resource, object) = (Resource::new("v1", "pods"), ObjectKey::new("a", "b"));
-        let update = StatusUpdate { resource, object, status };
+        let update = StatusUpdate { warnings: Vec::new(), resource, object, status };
         update.request(live, "now").map(|request| request.body.expect("a patch")["status"].clone())
     }
 

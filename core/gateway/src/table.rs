@@ -1,11 +1,14 @@
 //! The rules of one hostname, indexed by path.
 
 use alloc::boxed::Box;
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use knarr_kube_proxy_core::Key;
+
 use crate::access::{Access, Denial, Guard};
+use crate::checks::Check;
 use crate::clients::ClientTls;
 use crate::owners::Claimant;
 use crate::path::backend_readings;
@@ -26,6 +29,38 @@ pub(crate) struct Terms<C> {
     pub(crate) is_passthrough: bool,
     /// Where whole connections go.
     pub(crate) stream: Option<Arc<Rule>>,
+    /// An Ingress's client certificate validation, which applies to the whole host.
+    pub(crate) check: Option<Arc<Check>>,
+    /// Whether an Ingress lists the name under `spec.tls`, or passes TLS through.
+    pub(crate) expects_tls: bool,
+}
+
+impl<C> Default for Terms<C> {
+    fn default() -> Self {
+        let (listener, certificate, clients, is_passthrough) = Default::default();
+        let (stream, check, expects_tls) = Default::default();
+        Self { listener, certificate, clients, is_passthrough, stream, check, expects_tls }
+    }
+}
+
+/// The most checks of one request.
+const MAX_CHECKS: usize = 8;
+
+/// Denies a client that a rule does not serve, and collects the rule's checks.
+fn restrict(
+    rule: &Rule,
+    head: &RequestHead<'_>,
+    checks: &mut Vec<Arc<Check>>,
+) -> Result<(), Denial> {
+    rule.access.check(head.client)?;
+    rule.checks.iter().try_for_each(|check| add_check(check, checks))
+}
+
+fn add_check(check: &Arc<Check>, checks: &mut Vec<Arc<Check>>) -> Result<(), Denial> {
+    if !checks.iter().any(|known| Arc::ptr_eq(known, check)) {
+        checks.push(check.clone());
+    }
+    if checks.len() > MAX_CHECKS { Err(Denial::Refused) } else { Ok(()) }
 }
 
 /// The rules of a hostname.
@@ -44,6 +79,8 @@ pub(crate) struct HostTable<C> {
     guarded: Vec<Arc<Entry>>,
     /// Whether any rule denies some clients.
     pub(crate) is_restricted: bool,
+    /// The canary Ingresses that have a share of some rule.
+    pub(crate) canaries: BTreeSet<Key>,
 }
 
 impl<C> HostTable<C> {
@@ -53,12 +90,23 @@ impl<C> HostTable<C> {
         claimant: Claimant,
     ) -> Self {
         let (exact, prefixes, regexes, longest, guarded, is_restricted) = Default::default();
-        let mut table =
-            Self { terms, claimant, exact, prefixes, regexes, longest, guarded, is_restricted };
+        let canaries = BTreeSet::new();
+        let mut table = Self {
+            terms,
+            claimant,
+            exact,
+            prefixes,
+            regexes,
+            longest,
+            guarded,
+            is_restricted,
+            canaries,
+        };
         let mut uses_regex = false;
         for entry in entries {
             uses_regex |= entry.asks_for_regex;
-            table.is_restricted |= entry.rule.access != Access::Open;
+            table.is_restricted |=
+                entry.rule.access != Access::Open || !entry.rule.checks.is_empty();
             table.guarded.extend(entry.guard.is_some().then(|| entry.clone()));
             let bucket = match &entry.path {
                 PathMatch::Exact(path) => table.exact.entry(path.clone()).or_default(),
@@ -76,7 +124,7 @@ impl<C> HostTable<C> {
         buckets.for_each(|bucket| bucket.sort_by(|one, other| one.rank.cmp(&other.rank)));
         // The longest expression first, for want of a better measure.
         let length = |entry: &Entry| match &entry.path {
-            PathMatch::Regex(regex) => regex.length,
+            PathMatch::Regex(regex) => entry.regex_length().unwrap_or(regex.text.len()),
             PathMatch::Exact(path) | PathMatch::Prefix(path) => path.len(),
         };
         table.regexes.sort_by(|one, other| {
@@ -85,61 +133,63 @@ impl<C> HostTable<C> {
         table
     }
 
-    /// The rule that a request is for, and how much of its path the rule's prefix is. It counts
-    /// only where steps are left.
+    /// The rule for a request and the length of its matched prefix, valid only if steps are left.
+    /// `checks` gets those of every rule that another server could consider the request to be for.
     pub(crate) fn find(
         &self,
         head: &RequestHead<'_>,
         steps: &Steps,
+        checks: &mut Vec<Arc<Check>>,
     ) -> Result<Option<(&Arc<Rule>, usize)>, Denial> {
+        self.terms.check.iter().try_for_each(|check| add_check(check, checks))?;
         for path in self.is_restricted.then(|| backend_readings(head.path)).iter().flatten() {
             let header = &|name: &str| (head.header)(name);
             let RequestHead { client, host, query, method, .. } = *head;
-            self.allowed_match(&RequestHead { client, host, path, query, method, header }, steps)?;
+            let reading = RequestHead { client, host, path, query, method, header };
+            self.allowed_match(&reading, steps, checks)?;
         }
-        self.allowed_match(head, steps)
+        self.allowed_match(head, steps, checks)
     }
 
     fn allowed_match(
         &self,
         head: &RequestHead<'_>,
         steps: &Steps,
+        checks: &mut Vec<Arc<Check>>,
     ) -> Result<Option<(&Arc<Rule>, usize)>, Denial> {
         let found = self.best_match(head, steps);
+        let length = found.map(|(entry, prefix)| entry.regex_length().unwrap_or(prefix));
         for entry in &self.guarded {
             let Some(guard) = &entry.guard else { continue };
-            if found.is_none_or(|(_, length)| length < guard.length) && guard.covers(head.path) {
-                entry.rule.access.check(head.client)?;
+            if length.is_none_or(|length| length < guard.length) && guard.covers(head.path) {
+                restrict(&entry.rule, head, checks)?;
             }
         }
-        found.map_or(Ok(()), |(rule, _)| rule.access.check(head.client))?;
-        Ok(found)
+        found.map_or(Ok(()), |(entry, _)| restrict(&entry.rule, head, checks))?;
+        Ok(found.map(|(entry, prefix)| (&entry.rule, prefix)))
     }
 
-    fn best_match(&self, head: &RequestHead<'_>, steps: &Steps) -> Option<(&Arc<Rule>, usize)> {
-        let fits = |entries: &'_ [Arc<Entry>]| -> Option<usize> {
-            entries.iter().position(|entry| entry.conditions.fit(head, steps))
-        };
-        if let Some(entries) = self.exact.get(head.path)
-            && let Some(at) = fits(entries)
-        {
-            return Some((&entries[at].rule, head.path.len()));
+    fn best_match(&self, head: &RequestHead<'_>, steps: &Steps) -> Option<(&Entry, usize)> {
+        let fits = |entry: &&Arc<Entry>| entry.conditions.fit(head, steps);
+        if let Some(entry) = self.exact.get(head.path).and_then(|all| all.iter().find(fits)) {
+            return Some((entry, head.path.len()));
         }
         let regex = self.regexes.iter().find(|entry| {
             let PathMatch::Regex(regex) = &entry.path else { return false };
-            regex.fits(head.path, steps) && entry.conditions.fit(head, steps)
+            regex.fits(head.path, steps) && fits(entry)
         });
-        if let Some(entry) = regex {
-            return Some((&entry.rule, 0));
+        if let Some(entry) = regex.filter(|entry| entry.regex_length().is_none()) {
+            return Some((entry, 0));
         }
-        for end in boundaries(head.path).filter(|end| *end <= self.longest) {
-            if let Some(entries) = self.prefixes.get(&head.path[..end])
-                && let Some(at) = fits(entries)
-            {
-                return Some((&entries[at].rule, end));
-            }
-        }
-        None
+        let prefix = boundaries(head.path).filter(|end| *end <= self.longest).find_map(|end| {
+            Some((&**self.prefixes.get(&head.path[..end])?.iter().find(fits)?, end))
+        });
+        let goes_first = |regex: &&Arc<Entry>| {
+            prefix.is_none_or(|(entry, end)| {
+                (Some(end), &regex.rank) < (regex.regex_length(), &entry.rank)
+            })
+        };
+        regex.filter(goes_first).map(|entry| (&**entry, 0)).or(prefix)
     }
 }
 

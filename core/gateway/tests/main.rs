@@ -3,5 +3,6 @@
 
 mod expressions;
 mod golden;
+mod ingress_annotations;
 mod matcher;
 mod world;

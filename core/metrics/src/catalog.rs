@@ -63,6 +63,8 @@ const REQUEST_CODE: &[&str] = &[
 ];
 const TERMINATION: &[&str] =
     &["component", "verb", "group", "version", "resource", "subresource", "scope", "code"];
+const ROUTE: &[&str] = &["kind", "namespace", "name"];
+const ROUTE_CODE: &[&str] = &["kind", "namespace", "name", "code"];
 const OPERATION: &[&str] = &["operation_type"];
 const RPC: &[&str] = &["grpc_service", "grpc_method", "grpc_type"];
 const RPC_RESULT: &[&str] = &["grpc_service", "grpc_method", "grpc_type", "grpc_code"];
@@ -118,6 +120,8 @@ catalog! {
             "Times that an APIService became unavailable.";
         Counter apiserver_audit_error_total(&["plugin"]) "Audit events lost, by backend.";
         Counter apiserver_audit_event_total "Audit events generated.";
+        Gauge apiserver_encryption_config_controller_last_config_info(&["hash"])
+            "1 for the SHA-256 of the encryption configuration in use.";
         Histogram apiserver_client_certificate_expiration_seconds [EXPIRATION]
             "Remaining lifetime of the client certificates of requests.";
         Gauge apiserver_flowcontrol_current_executing_requests(FLOW)
@@ -140,6 +144,9 @@ catalog! {
             "Requests that the server ended because of overload or a timeout.";
         Counter apiserver_request_total(REQUEST_CODE)
             "Requests, by verb, resource and status code.";
+        Counter knarr_backup_failures_total "Scheduled backups that failed.";
+        Gauge knarr_backup_last_success_timestamp_seconds
+            "Time of the last good scheduled backup, in seconds since the Unix epoch; 0 if none.";
         Gauge knarr_store_archive_bytes "Disk space used by archived history.";
         Gauge knarr_store_budget_bytes "Memory budget for current versions and recent history.";
         Gauge knarr_store_history_bytes "Memory used by recent history.";
@@ -147,6 +154,15 @@ catalog! {
         Gauge knarr_store_refused_writes
             "Writes refused because they would exceed the memory budget.";
         Gauge knarr_store_revision "The newest durable revision.";
+    }
+
+    mod gateway "Gateway"
+        "`/metrics` of the API server in the same process. Requests that match no rule, or that a \
+         source list denies, have empty labels. Series of deleted routes stay until a restart."
+    {
+        Histogram knarr_gateway_request_duration_seconds(ROUTE) [DEFAULT]
+            "Time until the response headers, by Ingress, HTTPRoute or GRPCRoute.";
+        Counter knarr_gateway_requests_total(ROUTE_CODE) "Requests by route and status class.";
     }
 
     mod etcd "etcd API"

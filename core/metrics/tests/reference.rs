@@ -71,7 +71,8 @@ fn every_declared_metric_is_exported() {
     for section in SECTIONS {
         for metric in section.metrics {
             let path = format!("{}::{}", section.module, metric.name);
-            assert!(paths.contains(&&*path), "{path} is unused: remove it from the catalog");
+            let is_used = paths.iter().any(|it| it.trim_start_matches("knarr_metrics::") == path);
+            assert!(is_used, "{path} is unused: remove it from the catalog");
         }
     }
 }

@@ -41,7 +41,7 @@ impl Credentials {
         let name = "kube-apiserver-kubelet-client".to_owned();
         let identity = knarr_pki::Identity { name, ..Default::default() };
         Ok(Self {
-            client_ca: authority.certificate().to_owned(),
+            client_ca: authority.for_clients(),
             kubelet_ca: Some(authority.for_nodes()),
             kubelet_client: Some(authority.issue(&identity, Usage::Client)?),
             front_proxy_client: Some(authority.issue_front_proxy()?),

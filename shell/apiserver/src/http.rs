@@ -37,6 +37,7 @@ use crate::websocket_token;
 const MAX_BODY: usize = 3 << 20;
 /// When the cluster is to be looked at.
 const AT: HeaderName = HeaderName::from_static("knarr-at");
+const TIME: HeaderName = HeaderName::from_static("knarr-time");
 /// The id of a request in the audit log.
 const AUDIT_ID: HeaderName = HeaderName::from_static("audit-id");
 /// Why a request waited, or was refused.
@@ -300,7 +301,8 @@ async fn send(
     arrived: Arrived,
     (drain, encoding): (watch::Receiver<bool>, Encoding),
 ) -> http::Response<OutBody> {
-    let Response { code, content_type, warnings, location, retry_after, flow, body, .. } = response;
+    let Response { code, content_type, warnings, location, retry_after, time, flow, body, .. } =
+        response;
     let body = match body {
         Body::Chunks(chunks) => whole(chunks),
         Body::Watch(spec) => {
@@ -324,6 +326,8 @@ async fn send(
     }
     let headers = out.headers_mut();
     headers.extend(retry_after.map(|seconds| (RETRY_AFTER, HeaderValue::from(seconds))));
+    let time = time.and_then(|time| HeaderValue::try_from(time.to_string()).ok());
+    headers.extend(time.map(|time| (TIME, time)));
     for (name, uid) in flow
         .into_iter()
         .flat_map(|flow| [(FLOW_SCHEMA, flow.schema_uid), (PRIORITY_LEVEL, flow.level_uid)])

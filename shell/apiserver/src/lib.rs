@@ -48,7 +48,7 @@ mod yaml;
 pub use audit::{AuditConfig, AuditLog, AuditWebhook, Format as AuditFormat};
 pub use authentication::AuthenticationConfig;
 pub use credentials::Credentials;
-pub use encryption::EncryptionConfig;
+pub use encryption::{EncryptionConfig, encryption_config_hash};
 pub use http::serve;
 pub use metrics::Metrics;
 pub use server::{Page, Server, ServerConfig, StartError};

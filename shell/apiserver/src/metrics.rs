@@ -28,7 +28,8 @@ impl Metrics {
 
     /// The `/metrics` page.
     pub(crate) fn render(&self, store: &Store) -> String {
-        component_page(gauges(store).text() + &self.registry.text(), apiserver::ALL)
+        let gateway = knarr_metrics::recorded(knarr_metrics::gateway::ALL);
+        component_page(gauges(store).text() + &self.registry.text() + &gateway, apiserver::ALL)
     }
 }
 

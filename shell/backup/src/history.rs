@@ -95,8 +95,20 @@ fn ranges(keys: &[String]) -> Vec<KeyRange> {
     ranges.collect()
 }
 
+/// For each key argument, whether it produced output.
+pub type Matched = Vec<bool>;
+
+/// Notes the ranges that contain `key`, and returns whether any does.
+fn note(matched: &mut Matched, ranges: &[KeyRange], key: &[u8]) -> bool {
+    let containing = ranges.iter().zip(matched).filter(|(range, _)| range.contains(key));
+    containing.fold(false, |_, (_, matched)| {
+        *matched = true;
+        true
+    })
+}
+
 /// Writes one line per change in the range `at`: revision, time, verb and key.
-pub fn log(data: &Path, keys: &[String], at: &str, out: &mut impl Write) -> Result<(), Error> {
+pub fn log(data: &Path, keys: &[String], at: &str, out: &mut impl Write) -> Result<Matched, Error> {
     let past = past(data)?;
     let (from, to) = resolve_range(&past, at)?;
     let ranges = ranges(keys);
@@ -105,7 +117,7 @@ pub fn log(data: &Path, keys: &[String], at: &str, out: &mut impl Write) -> Resu
     let is_exact = !at.is_empty() && ranges.iter().any(is_of_leases);
     let has_leases = ranges.iter().any(|range| range.overlaps_prefix(LEASES.as_bytes()));
     let mut expired = if has_leases { ExpiredRenewals::Refuse } else { ExpiredRenewals::Skip };
-    let mut cursor = from;
+    let (mut cursor, mut matched) = (from, vec![false; ranges.len()]);
     while cursor < to {
         let batch = match past.events_with(&all, cursor, to, BATCH, expired) {
             Err(error @ PastError::RenewalsExpired { .. }) if !is_exact => {
@@ -115,15 +127,14 @@ pub fn log(data: &Path, keys: &[String], at: &str, out: &mut impl Write) -> Resu
             }
             batch => batch?,
         };
-        let wanted = |event: &&Event| ranges.iter().any(|range| range.contains(&event.key));
-        for event in batch.events.iter().filter(wanted) {
+        for event in batch.events.iter().filter(|event| note(&mut matched, &ranges, &event.key)) {
             let time = past.time_of(event.revision)?;
             let key = String::from_utf8_lossy(&event.key);
             writeln!(out, "{:<10} {:<20} {:<6} {key}", event.revision.0, wall(time), verb(event))?;
         }
         cursor = batch.next;
     }
-    Ok(())
+    Ok(matched)
 }
 
 /// Writes the [`log`] of all changes after a revision, and returns their number.
@@ -183,14 +194,13 @@ pub fn show(
     at: Option<&str>,
     form: Encoding,
     out: &mut impl Write,
-) -> Result<(), Error> {
+) -> Result<Matched, Error> {
     let past = past(data)?;
     let at = at.map_or(Ok(past.newest()), |at| resolve(&past, at))?;
-    let found = state(&past, &ranges(keys), at)?;
-    if found.is_empty() {
-        return Err(Error::History(format!("no matching objects at revision {}", at.0)));
-    }
+    let ranges = ranges(keys);
+    let (found, mut matched) = (state(&past, &ranges, at)?, vec![false; ranges.len()]);
     for kv in found.values().filter(|kv| kv.mod_revision <= at) {
+        note(&mut matched, &ranges, &kv.key);
         let text = match (object(kv), form) {
             (Some(tree), Encoding::Json) => tree.to_string() + "\n",
             (Some(tree), Encoding::Yaml) => format!("---\n{}", yaml(&tree)),
@@ -198,7 +208,7 @@ pub fn show(
         };
         out.write_all(text.as_bytes())?;
     }
-    Ok(())
+    Ok(matched)
 }
 
 fn yaml(tree: &Value) -> String {
@@ -217,35 +227,60 @@ fn object(kv: &KeyValue) -> Option<Value> {
 }
 
 /// Writes the field-level differences between the two ends of the range `at`.
-pub fn diff(data: &Path, keys: &[String], at: &str, out: &mut impl Write) -> Result<(), Error> {
+pub fn diff(
+    data: &Path,
+    keys: &[String],
+    at: &str,
+    managed: ManagedFields,
+    out: &mut impl Write,
+) -> Result<Matched, Error> {
     let past = past(data)?;
     let (from, to) = resolve_range(&past, at)?;
     let ranges = ranges(keys);
     let (mut before, after) = (state(&past, &ranges, from)?, state(&past, &ranges, to)?);
+    let mut matched = vec![false; ranges.len()];
     for (key, new) in &after {
         match before.remove(key) {
             None => writeln!(out, "+ {}", lossy(key))?,
-            Some(old) if old.mod_revision == new.mod_revision => {}
-            Some(old) if old.mod_revision > from || new.mod_revision > to => {}
+            Some(old) if old.mod_revision == new.mod_revision => continue,
+            Some(old) if old.mod_revision > from || new.mod_revision > to => continue,
             Some(old) => {
                 writeln!(out, "~ {}", lossy(key))?;
-                changes(&old, new, out)?;
+                changes(&old, new, managed, out)?;
             }
         }
+        note(&mut matched, &ranges, key);
     }
     for key in before.keys() {
         writeln!(out, "- {}", lossy(key))?;
+        note(&mut matched, &ranges, key);
     }
-    Ok(())
+    Ok(matched)
 }
 
-fn changes(old: &KeyValue, new: &KeyValue, out: &mut impl Write) -> io::Result<()> {
-    match (object(old), object(new)) {
-        (Some(old), Some(new)) => {
-            diff::fields(&old, &new).iter().try_for_each(|line| writeln!(out, "    {line}"))
-        }
-        _ => writeln!(out, "    {} bytes -> {} bytes", old.value.len(), new.value.len()),
-    }
+fn changes(
+    old: &KeyValue,
+    new: &KeyValue,
+    managed: ManagedFields,
+    out: &mut impl Write,
+) -> io::Result<()> {
+    let (Some(old_tree), Some(new_tree)) = (object(old), object(new)) else {
+        return writeln!(out, "    {} bytes -> {} bytes", old.value.len(), new.value.len());
+    };
+    let is_shown = |line: &&String| {
+        managed == ManagedFields::Show || !line.starts_with("metadata.managedFields")
+    };
+    let lines = diff::fields(&old_tree, &new_tree);
+    lines.iter().filter(is_shown).try_for_each(|line| writeln!(out, "    {line}"))
+}
+
+/// Whether [`diff`] includes `metadata.managedFields`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ManagedFields {
+    /// Its changes are listed.
+    Show,
+    /// Its changes are left out.
+    Hide,
 }
 
 /// The output format of [`show`].

@@ -49,6 +49,9 @@ pub struct Object {
     /// Scheme and authority.
     server: Uri,
     path: String,
+    /// The path of the bucket; empty if its name is in the authority.
+    bucket_path: String,
+    key: String,
     credentials: Credentials,
     client: Client<HttpsConnector<Connector>, Full<Bytes>>,
     runtime: Runtime,
@@ -67,8 +70,8 @@ impl Object {
         let (bucket, key) =
             named.ok_or_else(|| Error::S3(format!("{url} is not s3://BUCKET/KEY")))?;
         let credentials = Credentials::of_environment()?;
-        let (server, path) = locate(endpoint, &credentials.region, bucket);
-        let path = format!("{path}/{key}");
+        let (server, bucket_path) = locate(endpoint, &credentials.region, bucket);
+        let path = format!("{bucket_path}/{key}");
         let server: Uri =
             server.parse().map_err(|error| Error::S3(format!("{server}: {error}")))?;
         if server.scheme().is_none() || server.authority().is_none() || server.path() != "/" {
@@ -80,6 +83,8 @@ impl Object {
         Ok(Some(Self {
             server,
             path: percent::encode(&path, "/"),
+            bucket_path: percent::encode(&bucket_path, "/"),
+            key: key.to_owned(),
             credentials,
             client: client()?,
             runtime,
@@ -93,6 +98,30 @@ impl Object {
             Ok(_) => Ok(true),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(error) => Err(error),
+        }
+    }
+
+    /// Deletes the object.
+    pub fn delete(&self) -> io::Result<()> {
+        self.fetch_text(Method::DELETE, &[], Bytes::new()).map(drop)
+    }
+
+    /// Lists the keys that begin with this one (ListObjectsV2), and returns what follows it.
+    pub fn suffixes(mut self) -> io::Result<Vec<String>> {
+        self.path = if self.bucket_path.is_empty() { "/".into() } else { self.bucket_path.clone() };
+        let (mut suffixes, mut token) = (Vec::new(), None::<String>);
+        loop {
+            let mut query = vec![("list-type", "2"), ("max-keys", "200"), ("prefix", &*self.key)];
+            query.extend(token.as_deref().map(|token| ("continuation-token", token)));
+            let page = self.fetch_text(Method::GET, &query, Bytes::new())?;
+            let keys = page.split("<Contents>").skip(1).filter_map(|it| element(it, "Key"));
+            let keys = keys.map(unescape);
+            suffixes.extend(keys.filter_map(|key| Some(key.strip_prefix(&self.key)?.to_owned())));
+            let next = element(&page, "NextContinuationToken").map(unescape);
+            if next.is_none() || next == token {
+                return Ok(suffixes);
+            }
+            token = next;
         }
     }
 
@@ -390,6 +419,13 @@ fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
     rest.split_once("</").map(|(text, _)| text)
 }
 
+/// Replaces XML's predefined entities.
+fn unescape(text: &str) -> String {
+    let entities =
+        [("&lt;", "<"), ("&gt;", ">"), ("&quot;", "\""), ("&apos;", "'"), ("&amp;", "&")];
+    entities.iter().fold(text.to_owned(), |text, (entity, sign)| text.replace(entity, sign))
+}
+
 /// The canonical query string: sorted, with a value for each parameter.
 fn query_text(query: Query<'_>) -> String {
     let mut query: Vec<String> = query
@@ -475,6 +511,8 @@ mod tests {
         let object = Object {
             server: server.parse().expect("a URL"),
             path: "/b/k".to_owned(),
+            bucket_path: "/b".to_owned(),
+            key: "k".to_owned(),
             credentials: Credentials { id: word(), secret: word(), token: None, region: word() },
             client: client().expect("a client"),
             runtime: Builder::new_current_thread().enable_all().build().expect("a runtime"),

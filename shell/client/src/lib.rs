@@ -145,6 +145,21 @@ impl Client {
         if (200..300).contains(&code) { Ok(body) } else { Err(ClientError::of_answer(code, &body)) }
     }
 
+    /// Sends a GET with an `Accept` header to a remote server. The response may have any status,
+    /// and its body is streamed without a time limit.
+    pub fn open<'a>(
+        &'a self,
+        target: &'a str,
+        accept: &'a str,
+    ) -> BoxFuture<'a, http::Response<hyper::body::Incoming>> {
+        Box::pin(async move {
+            match &self.transport {
+                Transport::Tls(remote) => remote.open(target, accept).await,
+                Transport::InProcess(_) => Err(ClientError::Unknown("not a remote server".into())),
+            }
+        })
+    }
+
     /// Boxed, so that callers in other crates do not compile the HTTP client again.
     fn round_trip<'a>(&'a self, request: RawRequest<'a>) -> BoxFuture<'a, (u16, Bytes)> {
         match &self.transport {

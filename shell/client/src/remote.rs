@@ -39,6 +39,17 @@ const SEVERAL: Timeouts = Timeouts {
 /// An answer takes no longer than a server may work on a request, and its way.
 const ANSWER: Duration = Duration::from_secs(65);
 
+#[derive(Clone, Copy)]
+struct Headers<'a> {
+    accept: &'a str,
+    content_type: &'a str,
+    agent: &'a str,
+}
+
+impl Headers<'_> {
+    const DEFAULT: Self = Self { accept: JSON, content_type: JSON, agent: AGENT };
+}
+
 /// Servers somewhere that share their state. One of them is asked at a time, as long as it can be
 /// reached.
 pub(crate) struct Remote {
@@ -88,7 +99,7 @@ impl Remote {
         &self,
         method: Method,
         target: &str,
-        headers: (&str, &str),
+        headers: Headers<'_>,
         body: Bytes,
     ) -> Result<(http::Response<Incoming>, Current), ClientError> {
         let mut asked = 1;
@@ -116,7 +127,7 @@ impl Remote {
     }
 
     async fn is_ready(&self, server: &Current) -> bool {
-        let answer = self.ask(server, Method::Get, "/readyz", (JSON, AGENT), Bytes::new()).await;
+        let answer = self.ask(server, Method::Get, "/readyz", Headers::DEFAULT, Bytes::new()).await;
         answer.is_ok_and(|answer| answer.status().is_success())
     }
 
@@ -126,7 +137,7 @@ impl Remote {
         server: &Current,
         method: Method,
         target: &str,
-        (content_type, agent): (&str, &str),
+        Headers { accept, content_type, agent }: Headers<'_>,
         body: Bytes,
     ) -> Result<http::Response<Incoming>, (ClientError, bool)> {
         let unknown = |why: &dyn std::fmt::Display| (ClientError::Unknown(why.to_string()), false);
@@ -134,7 +145,7 @@ impl Remote {
         let mut request = http::Request::builder()
             .method(http_method(method))
             .uri(format!("{}{target}", server.url))
-            .header(ACCEPT, JSON)
+            .header(ACCEPT, accept)
             .header(USER_AGENT, agent)
             .header(CONTENT_TYPE, content_type)
             .body(Full::new(body))
@@ -162,15 +173,26 @@ impl Remote {
         &self,
         method: Method,
         target: &str,
-        headers: (&str, &str),
+        (content_type, agent): (&str, &str),
         body: Bytes,
     ) -> Result<(u16, Bytes), ClientError> {
+        let headers = Headers { content_type, agent, ..Headers::DEFAULT };
         let (response, _) = self.request(method, target, headers, body).await?;
         let code = response.status().as_u16();
         let unknown = |why: String| ClientError::Unknown(why);
         let body = tokio::time::timeout(ANSWER, response.into_body().collect()).await;
         let body = body.map_err(|_| unknown("incomplete response".to_owned()))?;
         Ok((code, body.map_err(|error| unknown(error.to_string()))?.to_bytes()))
+    }
+
+    /// Sends a GET, and leaves the body of the response unread.
+    pub(crate) async fn open(
+        &self,
+        target: &str,
+        accept: &str,
+    ) -> Result<http::Response<Incoming>, ClientError> {
+        let headers = Headers { accept, ..Headers::DEFAULT };
+        Ok(self.request(Method::Get, target, headers, Bytes::new()).await?.0)
     }
 
     /// Opens a watch.
@@ -180,7 +202,7 @@ impl Remote {
 
     async fn try_watch(&self, target: &str) -> Result<WatchStream, ClientError> {
         let (response, server) =
-            self.request(Method::Get, target, (JSON, AGENT), Bytes::new()).await?;
+            self.request(Method::Get, target, Headers::DEFAULT, Bytes::new()).await?;
         let code = response.status().as_u16();
         if code == 200 {
             return Ok(WatchStream::remote(response.into_body(), server));

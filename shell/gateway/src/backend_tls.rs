@@ -1,24 +1,27 @@
-//! TLS to backend endpoints, as configured by a BackendTLSPolicy.
+//! TLS to backend endpoints, as configured by a BackendTLSPolicy or by annotations.
 
 use std::collections::HashMap;
 use std::hash::{Hash, Hasher};
 use std::sync::{Arc, Mutex};
 
-use knarr_gateway_core::{AltName, BackendTls};
-use knarr_pki::Roots;
+use knarr_gateway_core::{AltName, BackendTls, Redacted};
+use knarr_pki::{Roots, verify_tls12_signature, verify_tls13_signature};
 use knarr_sync::lock;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
+use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::default_provider;
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
+use rustls::sign::SingleCertAndKey;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
+
+use crate::keys;
 
 /// What an endpoint is trusted by; the same while it is the same value of the router's.
 #[derive(Clone, Debug)]
@@ -50,7 +53,10 @@ impl Trusts {
         is_http2: bool,
         stream: TcpStream,
     ) -> std::io::Result<TlsStream<TcpStream>> {
-        let name = ServerName::try_from(trust.0.hostname.to_string());
+        let name = match &*trust.0.hostname {
+            "" => Ok(stream.peer_addr()?.ip().into()),
+            name => ServerName::try_from(name.to_owned()),
+        };
         let config = self.config(trust, is_http2).map_err(std::io::Error::other)?;
         TlsConnector::from(config).connect(name.map_err(std::io::Error::other)?, stream).await
     }
@@ -67,7 +73,14 @@ impl Trusts {
         let config =
             ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
         let config = config.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
-        let mut config = config.with_no_client_auth();
+        let mut config = match &trust.0.identity {
+            Some(Redacted([chain, key])) => {
+                let pair = keys::read(chain.as_bytes(), key.as_bytes()).map_err(Error::General)?;
+                config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(pair.0)))
+            }
+            None => config.with_no_client_auth(),
+        };
+        config.enable_sni = !trust.0.omits_sni;
         config.alpn_protocols = vec![if is_http2 { b"h2".to_vec() } else { b"http/1.1".to_vec() }];
         let config = Arc::new(config);
         known.insert((trust.clone(), is_http2), config.clone());
@@ -80,16 +93,22 @@ impl Trusts {
 struct Verifier {
     roots: Roots,
     names: Vec<AltName>,
+    accepts_any: bool,
     provider: Arc<CryptoProvider>,
 }
 
 impl Verifier {
     fn new(wanted: &BackendTls, provider: Arc<CryptoProvider>) -> Self {
         let mut roots = Roots::from_readable(&wanted.authorities);
-        if wanted.authorities.is_empty() {
+        if wanted.authorities.is_empty() && !wanted.skips_verification {
             roots = roots.with_system();
         }
-        Self { roots, names: wanted.names.clone(), provider }
+        Self {
+            roots,
+            names: wanted.names.clone(),
+            accepts_any: wanted.skips_verification,
+            provider,
+        }
     }
 
     fn has_name(
@@ -127,6 +146,9 @@ impl ServerCertVerifier for Verifier {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        if self.accepts_any {
+            return Ok(ServerCertVerified::assertion());
+        }
         let parsed = self.roots.verify_server_chain(certificate, intermediates, now)?;
         self.has_name(certificate, &parsed, asked)?;
         Ok(ServerCertVerified::assertion())
@@ -138,8 +160,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls12_signature(message, certificate, signed, algorithms)
+        verify_tls12_signature(message, certificate, signed)
     }
 
     fn verify_tls13_signature(
@@ -148,8 +169,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, certificate, signed, algorithms)
+        verify_tls13_signature(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

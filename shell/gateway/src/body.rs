@@ -1,6 +1,7 @@
 //! Request and response bodies, with timeouts.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -9,6 +10,8 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
+
+use crate::upload::{Phase, Upload};
 
 pub(crate) type Error = Box<dyn std::error::Error + Send + Sync>;
 
@@ -23,12 +26,16 @@ pub(crate) struct TimedBody {
     pub(crate) body: Incoming,
     /// When all of it has to be there.
     deadline: Option<Instant>,
+    /// The longest pause, if there is no deadline.
+    pub(crate) idle: Duration,
     silent_until: Option<Pin<Box<Sleep>>>,
+    /// Follows a request body.
+    pub(crate) upload: Option<Arc<Upload>>,
 }
 
 impl From<Incoming> for TimedBody {
     fn from(body: Incoming) -> Self {
-        Self { body, deadline: None, silent_until: None }
+        Self { body, deadline: None, idle: IDLE, silent_until: None, upload: None }
     }
 }
 
@@ -46,11 +53,26 @@ impl TimedBody {
         if self.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
             return Poll::Ready(timed_out());
         }
-        if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) {
+        let polled = Pin::new(&mut self.body).poll_frame(cx);
+        if let Some(upload) = &self.upload {
+            let (phase, bytes) = match &polled {
+                Poll::Pending => (Phase::Receiving, 0),
+                Poll::Ready(Some(Ok(frame))) => {
+                    let phase =
+                        if self.body.is_end_stream() { Phase::Sent } else { Phase::Sending };
+                    (phase, frame.data_ref().map_or(0, Bytes::len))
+                }
+                Poll::Ready(_) => (Phase::Sent, 0),
+            };
+            if !upload.advance(phase, bytes) {
+                return Poll::Ready(Some(Err("the request body is too large".into())));
+            }
+        }
+        if let Poll::Ready(frame) = polled {
             self.silent_until = None;
             return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
         }
-        let end = || self.deadline.unwrap_or_else(|| Instant::now() + IDLE);
+        let end = || self.deadline.unwrap_or_else(|| Instant::now() + self.idle);
         let wait =
             self.silent_until.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(end())));
         wait.as_mut().poll(cx).map(|()| timed_out())

@@ -6,6 +6,10 @@ use std::net::{SocketAddr, TcpStream as StdStream};
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::Request;
+use http::header::UPGRADE;
+use http_body::Body;
+use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -16,12 +20,13 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, watch};
 use tokio_rustls::TlsAcceptor;
 use tracing::debug;
 
-use crate::dial::Target;
+use crate::dial::{CONNECT, Target};
 use crate::headers::Forwarded;
 use crate::keys::Tls;
-use crate::pool::Pool;
+use crate::pool::{MAX_HEADER_COUNT, Pool};
 use crate::preread::{Opening, Replayed};
 use crate::proxy::{Handshake, Proxy};
+use crate::query_escaping::{Escaping, Position};
 use crate::{Current, drained};
 
 /// A client that does not finish the handshake in this time is let go.
@@ -110,7 +115,8 @@ impl Arrival {
             })
             .ok()?;
         let stream = TlsAcceptor::from(config).accept(opening.replay()).await.ok()?;
-        Some(Begun::Open(Handshake { name, clients }, Box::new(stream)))
+        let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default().into();
+        Some(Begun::Open(Handshake { name, clients, certificates }, Box::new(stream)))
     }
 
     async fn go_on(self, begun: Begun) {
@@ -130,7 +136,7 @@ impl Arrival {
     async fn join<S: AsyncRead + AsyncWrite + Unpin>(self, name: &str, stream: S) {
         let Some(endpoints) = self.endpoints(name) else { return };
         for target in endpoints {
-            let Ok(endpoint) = target.tcp().await else { continue };
+            let Ok(endpoint) = target.tcp(CONNECT).await else { continue };
             return self.open.join(stream, endpoint).await;
         }
     }
@@ -139,6 +145,7 @@ impl Arrival {
     fn endpoints(&self, name: &str) -> Option<Vec<Target>> {
         let router = self.current.load();
         let (rule, _) = router.stream(self.port, name)?;
+        rule.access.check(self.client.ip()).ok()?;
         let (share, turn) = self.pool.draw();
         let backend = router.backend(&rule.backends[rule.backend(share)?].name)?;
         let mut endpoints: Vec<_> =
@@ -160,13 +167,18 @@ impl Arrival {
         let client = client.ip();
         let proxy = Proxy { current, port, client, handshake, outdated, forwarded, pool, open };
         let proxy = Arc::new(proxy);
-        let service = service_fn(move |request| {
+        let position = Position::default();
+        let stream = Escaping::new(stream, position.clone());
+        let service = service_fn(move |request: Request<Incoming>| {
+            if request.body().is_end_stream() && !request.headers().contains_key(UPGRADE) {
+                position.request_ended();
+            }
             let proxy = proxy.clone();
             async move { Ok::<_, Infallible>(proxy.answer(request).await) }
         });
         let mut builder = auto::Builder::new(TokioExecutor::new());
         builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADERS);
-        builder.http1().max_buf_size(MAX_HEADERS);
+        builder.http1().max_buf_size(MAX_HEADERS).max_headers(MAX_HEADER_COUNT);
         builder.http2().timer(TokioTimer::new()).max_concurrent_streams(MAX_STREAMS);
         builder.http2().max_header_list_size(MAX_HEADERS as u32).keep_alive_interval(HEADERS);
         let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);

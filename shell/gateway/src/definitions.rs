@@ -57,8 +57,8 @@ async fn define(client: &Client) -> Result<(), ClientError> {
     Ok(())
 }
 
-/// Whoever was first made it.
-fn created(answer: Result<Value, ClientError>) -> Result<(), ClientError> {
+/// Treats an object that already exists as created.
+pub(crate) fn created(answer: Result<Value, ClientError>) -> Result<(), ClientError> {
     match answer {
         Err(error) if !error.is(Reason::AlreadyExists) => Err(error),
         _ => Ok(()),

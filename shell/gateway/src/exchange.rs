@@ -17,7 +17,7 @@ use tracing::debug;
 
 use crate::backend_tls::Trust;
 use crate::body::RequestBody;
-use crate::dial::Target;
+use crate::dial::{CONNECT, Target};
 use crate::pool::{Answer, Endpoint, Pool};
 use crate::proxy::Refusal;
 use crate::sessions;
@@ -26,6 +26,9 @@ use crate::sessions;
 const MAX_ENDPOINTS: usize = 5;
 /// Larger bodies are not kept for another try.
 const MAX_KEPT: u64 = 64 << 10;
+
+pub(crate) const TIMED_OUT: Refusal =
+    (StatusCode::GATEWAY_TIMEOUT, "timed out waiting for the endpoint\n");
 
 /// The endpoint that answered, and its answer.
 type Answered = Result<(SocketAddr, Response<Answer>), Refusal>;
@@ -88,7 +91,12 @@ impl Exchange<'_> {
         let is_http2 = self.rule.is_grpc || self.backend.is_http2;
         for at in 0..all.len().min(MAX_ENDPOINTS) {
             let address = all[(first + at) % all.len()];
-            let trust = self.backend.tls.clone().map(Trust);
+            let trust = self
+                .backend
+                .tls
+                .clone()
+                .or_else(|| self.rule.transport.as_ref()?.tls.clone())
+                .map(Trust);
             let endpoint = Endpoint { target: Target::new(self.backend, address), is_http2, trust };
             request = match self.send_to(endpoint, request).await {
                 Ok(response) => return Ok((address, response)),
@@ -107,18 +115,23 @@ impl Exchange<'_> {
         endpoint: Endpoint,
         mut request: Request<RequestBody>,
     ) -> Result<Response<Answer>, Option<Request<RequestBody>>> {
+        let timeout = self.rule.transport.as_ref().and_then(|transport| transport.connect_timeout);
         loop {
             let idle = self.pool.take(&endpoint);
             let was_idle = idle.is_some();
             let mut sender = match idle {
                 Some(sender) => sender,
-                None => match self.pool.connect(endpoint.clone()).await {
-                    Ok(sender) => sender,
-                    Err(error) => {
-                        debug!(?endpoint, %error, "failed to connect to an endpoint");
-                        return Err(Some(request));
+                None => {
+                    match Box::pin(self.pool.connect(endpoint.clone(), timeout.unwrap_or(CONNECT)))
+                        .await
+                    {
+                        Ok(sender) => sender,
+                        Err(error) => {
+                            debug!(?endpoint, %error, "failed to connect to an endpoint");
+                            return Err(Some(request));
+                        }
                     }
-                },
+                }
             };
             // An endpoint may close an idle connection just when it is asked again.
             let may_repeat = was_idle && request.method().is_idempotent();
@@ -145,9 +158,8 @@ impl Exchange<'_> {
 async fn within(timeout: Option<Duration>, answer: impl Future<Output = Answered>) -> Answered {
     let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
     let Some(deadline) = deadline else { return answer.await };
-    let late = Err((StatusCode::GATEWAY_TIMEOUT, "timed out waiting for the endpoint\n"));
     let (endpoint, mut response) =
-        tokio::time::timeout_at(deadline, answer).await.unwrap_or(late)?;
+        tokio::time::timeout_at(deadline, answer).await.unwrap_or(Err(TIMED_OUT))?;
     response.body_mut().timed.end_by(deadline);
     Ok((endpoint, response))
 }

@@ -6,13 +6,13 @@
 use std::net::SocketAddr;
 
 use http::header::{
-    CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, FORWARDED, HOST, HeaderMap, HeaderName,
-    HeaderValue, TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
+    CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue, TE,
+    TRAILER, TRANSFER_ENCODING, UPGRADE,
 };
 use knarr_gateway_core::HeaderEdit;
 
 /// Those that are about one connection only, beside the ones that `Connection` names.
-const HOP_BY_HOP: [HeaderName; 10] = [
+static HOP_BY_HOP: [HeaderName; 10] = [
     CONNECTION,
     EXPECT,
     HeaderName::from_static("keep-alive"),
@@ -29,6 +29,17 @@ const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
+/// Other headers that backends trust to be from the proxy.
+const PROXY_ONLY: [&str; 6] = [
+    "forwarded",
+    "x-forwarded-prefix",
+    "x-forwarded-protocol",
+    "x-forwarded-scheme",
+    "x-forwarded-server",
+    "x-forwarded-ssl",
+];
+static IDENTITY: [HeaderName; 5] =
+    [FORWARDED_FOR, FORWARDED_HOST, FORWARDED_PORT, FORWARDED_PROTO, REAL_IP];
 
 /// What an endpoint is told about the client. It comes from the connection: whatever the client
 /// says of itself is left out.
@@ -51,7 +62,10 @@ impl Forwarded {
 
     /// Tells an endpoint about the client and the host that it asked for.
     pub(crate) fn put(&self, headers: &mut HeaderMap, host: &HeaderValue) {
-        headers.remove(FORWARDED);
+        remove_where(headers, |name| {
+            let mut known = PROXY_ONLY.into_iter().chain(IDENTITY.iter().map(HeaderName::as_str));
+            name.as_str().starts_with(['x', 'f']) && known.any(|other| is_alias(name, other))
+        });
         headers.insert(FORWARDED_FOR, self.client.clone());
         headers.insert(REAL_IP, self.client.clone());
         headers.insert(FORWARDED_PORT, self.port.clone());
@@ -66,7 +80,7 @@ impl Forwarded {
 /// That is only ever WebSocket: after `h2c` a client would send requests that no rule has seen.
 pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) -> Option<HeaderValue> {
     let mut upgrades = false;
-    if headers.contains_key(CONNECTION) {
+    if headers.get_all(CONNECTION).iter().any(|value| value != "keep-alive") {
         let values = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
         let names: Vec<HeaderName> = values
             .flat_map(|value| value.split(','))
@@ -82,13 +96,40 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) -> Option<HeaderValue> 
     }
     let upgrade = headers.get(UPGRADE).cloned();
     let trailers = headers.get(TE).is_some_and(|value| value == "trailers");
-    for name in &HOP_BY_HOP {
-        headers.remove(name);
-    }
+    remove_where(headers, |name| HOP_BY_HOP.contains(name));
     if trailers {
         headers.insert(TE, HeaderValue::from_static("trailers"));
     }
     upgrade.filter(|protocol| upgrades && protocol.as_bytes().eq_ignore_ascii_case(b"websocket"))
+}
+
+/// One pass over the names costs less than a lookup for each name that is usually absent.
+fn remove_where(headers: &mut HeaderMap, is_unwanted: impl Fn(&HeaderName) -> bool) {
+    while let Some(name) = headers.keys().find(|name| is_unwanted(name)).cloned() {
+        headers.remove(name);
+    }
+}
+
+/// Whether CGI and WSGI servers take two names for the same: they turn `-` into `_`, and
+/// PHP also `.`.
+fn is_alias(name: &HeaderName, other: &str) -> bool {
+    let fold =
+        |byte: u8| if matches!(byte, b'_' | b'.') { b'-' } else { byte.to_ascii_lowercase() };
+    name.as_str().len() == other.len()
+        && name.as_str().bytes().map(fold).eq(other.bytes().map(fold))
+}
+
+/// Replaces a header and its aliases with these values, which may be none.
+pub(crate) fn replace(
+    headers: &mut HeaderMap,
+    name: &str,
+    values: impl IntoIterator<Item = HeaderValue>,
+) {
+    remove_where(headers, |known| is_alias(known, name));
+    let Ok(name) = HeaderName::try_from(name) else { return };
+    for value in values {
+        headers.append(&name, value);
+    }
 }
 
 /// HTTP/2 may have cookies in several headers, HTTP/1.1 has them in one.

@@ -18,7 +18,7 @@ use rustls::{DigitallySignedStruct, DistinguishedName, Error, ServerConfig, Sign
 
 /// A certificate with its key.
 #[derive(Clone, Debug)]
-pub struct KeyPair(Arc<CertifiedKey>);
+pub struct KeyPair(pub(crate) Arc<CertifiedKey>);
 
 impl PartialEq for KeyPair {
     fn eq(&self, other: &Self) -> bool {

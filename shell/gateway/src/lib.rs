@@ -4,31 +4,40 @@
 //! each with its own connections to endpoints. They always use the current router, so a change
 //! needs no reload and closes no connection.
 
+mod access_log;
 mod backend_tls;
 mod body;
+mod checks;
+mod classes;
+mod client_certificates;
 mod connection;
 mod crds;
 mod datagrams;
 mod definitions;
 mod dial;
 mod exchange;
+mod external_auth;
 mod headers;
 mod host_claims;
 mod host_ports;
 mod keys;
+mod limits;
+mod passwords;
 mod pool;
 mod preread;
 mod proxy;
+mod query_escaping;
+mod resolver;
 mod sessions;
 mod sockets;
 mod statuses;
+mod upload;
 mod workers;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use knarr_api_core::Resource;
 use knarr_api_core::ip::Cidr;
 use knarr_client::Client;
 use knarr_gateway_core::{Kind, Router};
@@ -38,6 +47,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tracing::warn;
 
+pub use classes::serve_classes;
 pub use definitions::install;
 pub use keys::{KeyPair, has_certificate, read as read_key_pair};
 pub use knarr_gateway_core::{Config, Model};
@@ -60,7 +70,7 @@ async fn drained(drain: &mut watch::Receiver<bool>) {
 /// What is watched.
 struct Watches {
     client: Client,
-    send: mpsc::Sender<(Resource, Change)>,
+    send: mpsc::Sender<(Kind, Change)>,
     kinds: BTreeSet<Kind>,
     reflectors: JoinSet<()>,
 }
@@ -72,10 +82,18 @@ impl Watches {
         }
         let scope = match kind {
             Kind::Secret => Scope::with_field(kind.resource(), "type", "kubernetes.io/tls"),
+            // Helm's releases are the largest Secrets, and no annotation can use one.
+            Kind::Credentials => Scope::with_field(kind.resource(), "type!", "helm.sh/release.v1"),
             _ => Scope::all(kind.resource()),
         };
-        let (client, send) = (self.client.clone(), self.send.clone());
-        self.reflectors.spawn(reflect(client, scope, Arc::default(), send));
+        // Two kinds can have one resource, so each gets a channel.
+        let ((own, mut changes), send) = (mpsc::channel(MAX_ITEMS), self.send.clone());
+        self.reflectors.spawn(reflect(self.client.clone(), scope, Arc::default(), own));
+        self.reflectors.spawn(async move {
+            while let Some((_, change)) = changes.recv().await
+                && send.send((kind, change)).await.is_ok()
+            {}
+        });
     }
 }
 
@@ -102,12 +120,11 @@ pub async fn run(
     loop {
         model.kinds().for_each(|kind| watches.add(kind));
         tokio::select! {
-            Some((resource, change)) = items.recv() => {
-                let mut next = Some((resource, change));
-                while let Some((resource, change)) = next {
-                    let applied = Kind::of(resource).map(|kind| model.apply(kind, &change));
-                    if let Some(Err(error)) = applied {
-                        warn!(%resource, %error, "failed to decode an object; ignoring it");
+            Some(first) = items.recv() => {
+                let mut next = Some(first);
+                while let Some((kind, change)) = next {
+                    if let Err(error) = model.apply(kind, &change) {
+                        warn!(?kind, %error, "failed to decode an object; ignoring it");
                     }
                     next = items.try_recv().ok();
                 }

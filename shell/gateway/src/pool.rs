@@ -18,12 +18,17 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::backend_tls::{Trust, Trusts};
 use crate::body::{Error, RequestBody, TimedBody};
-use crate::dial::{CONNECT, Target};
+use crate::client_certificates::Verifiers;
+use crate::dial::Target;
+use crate::limits::Permit;
+use crate::resolver::Resolver;
 
 /// Shorter than endpoints usually wait themselves, so that none closes while it is asked.
 const IDLE: Duration = Duration::from_secs(20);
 /// Idle connections to an endpoint.
 const MAX_IDLE: usize = 256;
+/// The most headers of an HTTP/1 message.
+pub(crate) const MAX_HEADER_COUNT: usize = 256;
 
 /// An endpoint, and what it speaks.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -71,12 +76,14 @@ struct Idle {
     since: Instant,
 }
 
-/// Idle connections by their endpoints.
+/// The state of a worker thread: idle connections by endpoint, and caches.
 #[derive(Default)]
 pub(crate) struct Pool {
     idle: Mutex<HashMap<Endpoint, Vec<Idle>>>,
     trusts: Trusts,
     turns: AtomicU32,
+    pub(crate) verifiers: Verifiers,
+    pub(crate) resolver: Resolver,
 }
 
 impl Pool {
@@ -121,13 +128,17 @@ impl Pool {
     }
 
     /// Opens a connection to an endpoint.
-    pub(crate) async fn connect(self: &Arc<Self>, endpoint: Endpoint) -> std::io::Result<Sender> {
-        let stream = endpoint.target.tcp().await?;
+    pub(crate) async fn connect(
+        self: &Arc<Self>,
+        endpoint: Endpoint,
+        timeout: Duration,
+    ) -> std::io::Result<Sender> {
+        let stream = endpoint.target.tcp(timeout).await?;
         match &endpoint.trust {
             None => self.begin(endpoint, stream).await,
             Some(trust) => {
                 let begun = self.trusts.connect(trust, endpoint.is_http2, stream);
-                let stream = tokio::time::timeout(CONNECT, begun).await??;
+                let stream = tokio::time::timeout(timeout, begun).await??;
                 self.begin(endpoint, stream).await
             }
         }
@@ -147,7 +158,8 @@ impl Pool {
             self.put(endpoint, Sender::Http2(sender.clone()));
             return Ok(Sender::Http2(sender));
         }
-        let handshake = http1::Builder::new().handshake(TokioIo::new(stream)).await;
+        let mut builder = http1::Builder::new();
+        let handshake = builder.max_headers(MAX_HEADER_COUNT).handshake(TokioIo::new(stream)).await;
         let (sender, connection) = handshake.map_err(failed)?;
         tokio::spawn(connection.with_upgrades());
         Ok(Sender::Http1(sender))
@@ -173,13 +185,15 @@ async fn sweep(pool: Arc<Pool>) {
 pub(crate) struct Answer {
     pub(crate) timed: TimedBody,
     lease: Option<(Arc<Pool>, Endpoint, Sender)>,
+    /// The connection limits that the request counts against.
+    pub(crate) permits: Vec<Permit>,
 }
 
 impl Answer {
     pub(crate) fn new(body: Incoming, pool: Arc<Pool>, endpoint: Endpoint, sender: Sender) -> Self {
         // One for many requests is in the pool all the time.
         let lease = matches!(sender, Sender::Http1(_)).then_some((pool, endpoint, sender));
-        let mut answer = Self { timed: body.into(), lease };
+        let mut answer = Self { timed: body.into(), lease, permits: Vec::new() };
         if answer.is_end_stream() {
             answer.release();
         }

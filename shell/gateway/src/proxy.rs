@@ -5,14 +5,16 @@
 
 use std::borrow::Cow;
 use std::net::IpAddr;
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use http::header::{
     ACCESS_CONTROL_REQUEST_HEADERS, ACCESS_CONTROL_REQUEST_METHOD, CONNECTION, HOST, HeaderValue,
-    LOCATION, ORIGIN, UPGRADE,
+    LOCATION, ORIGIN, SET_COOKIE, UPGRADE,
 };
-use http::uri::{Authority, PathAndQuery};
+use http::request::Parts;
+use http::uri::PathAndQuery;
 use http::{HeaderMap, Method, Request, Response, StatusCode, Uri, Version};
 use http_body_util::{Either, Full};
 use hyper::body::Incoming;
@@ -20,18 +22,22 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use knarr_gateway_core::{
     Backend, ClientTls, Decision, Denial, Filters, LocalPort, NoRoute, Place, Preflight,
-    RequestHead, Router, Rule, WeightedBackend, normalised, normalised_path,
+    RequestHead, Router, Rule, WeightedBackend, normalised, normalised_path, without_port,
 };
+use rustls::pki_types::CertificateDer;
 use tokio::sync::Notify;
 
 use crate::Current;
-use crate::body::RequestBody;
+use crate::access_log::Observation;
+use crate::body::{RequestBody, TimedBody};
+use crate::checks::Admission;
 use crate::connection::Open;
 use crate::exchange::Exchange;
 use crate::headers::{Forwarded, edit, put_all, remove_hop_by_hop};
 use crate::keys::KeyPair;
 use crate::pool::{Answer, Pool};
 use crate::sessions;
+use crate::upload::Upload;
 
 /// The answer to a client: an endpoint's, or the gateway's own.
 pub(crate) type ResponseBody = Either<Answer, Full<Bytes>>;
@@ -60,6 +66,8 @@ pub(crate) struct Handshake {
     pub(crate) name: String,
     /// Whose certificates clients had to have.
     pub(crate) clients: Option<Arc<ClientTls>>,
+    /// The client's chain, which the handshake has validated only if `clients` requires one.
+    pub(crate) certificates: Arc<[CertificateDer<'static>]>,
 }
 
 impl Handshake {
@@ -70,14 +78,14 @@ impl Handshake {
 }
 
 /// What was decided about a request.
-struct Verdict {
-    host: HeaderValue,
-    decision: Decision,
-    turn: u32,
+pub(crate) struct Verdict {
+    pub(crate) host: HeaderValue,
+    pub(crate) decision: Decision,
+    pub(crate) turn: u32,
     /// Which of the rule's backends; none where it has none, or redirects.
-    chosen: Option<usize>,
-    /// What is behind that.
-    backend: Result<Arc<Backend>, Refusal>,
+    pub(crate) chosen: Option<usize>,
+    /// Its endpoints, unless it is an external name.
+    pub(crate) backend: Result<Arc<Backend>, Refusal>,
 }
 
 impl Verdict {
@@ -85,42 +93,92 @@ impl Verdict {
         &self.decision.rule
     }
 
+    fn chosen(&self) -> Option<&WeightedBackend> {
+        self.chosen.map(|at| &self.rule().backends[at])
+    }
+
     /// The filters of the rule, then those of its backend.
     fn filters(&self) -> impl Iterator<Item = &Filters> {
-        let backend = self.chosen.map(|at| &self.rule().backends[at]);
-        let of_backend = backend.and_then(|backend| backend.filters.as_deref());
+        let of_backend = self.chosen().and_then(|backend| backend.filters.as_deref());
         self.rule().filters.as_deref().into_iter().chain(of_backend)
     }
 }
 
-fn answer(code: StatusCode, text: &'static str) -> Response<ResponseBody> {
+pub(crate) fn answer(code: StatusCode, text: &'static str) -> Response<ResponseBody> {
     let mut response = Response::new(Either::Right(Full::from(text)));
     *response.status_mut() = code;
     response
 }
 
+pub(crate) fn redirect(code: u16, location: String) -> Response<ResponseBody> {
+    let Ok(location) = HeaderValue::try_from(location) else {
+        return answer(StatusCode::BAD_REQUEST, "the request cannot be redirected\n");
+    };
+    let mut response = answer(StatusCode::from_u16(code).unwrap_or(StatusCode::FOUND), "");
+    response.headers_mut().insert(LOCATION, location);
+    response
+}
+
+/// The endpoints of a rule's backend.
+pub(crate) fn find_backend(
+    router: &Router<KeyPair>,
+    chosen: Option<&WeightedBackend>,
+) -> Result<Arc<Backend>, Refusal> {
+    let name = chosen.map(|backend| &backend.name).filter(|name| !name.is_empty());
+    match name.map(|name| router.backend(name)) {
+        None => Err((StatusCode::INTERNAL_SERVER_ERROR, "the rule has no usable backend\n")),
+        Some(Some(backend)) if !backend.endpoints.is_empty() => Ok(backend.clone()),
+        Some(Some(_)) => Err((StatusCode::SERVICE_UNAVAILABLE, "the Service has no endpoint\n")),
+        Some(None) => {
+            Err((StatusCode::SERVICE_UNAVAILABLE, "the Service or its port is unusable\n"))
+        }
+    }
+}
+
+fn refusal(why: NoRoute) -> Refusal {
+    match why {
+        NoRoute::NotFound => (StatusCode::NOT_FOUND, "no route matches this request\n"),
+        NoRoute::Denied(Denial::Source) => {
+            (StatusCode::FORBIDDEN, "the client's address is not allowed\n")
+        }
+        NoRoute::Denied(Denial::Refused) => {
+            (StatusCode::SERVICE_UNAVAILABLE, "the Ingress is not served; see its Events\n")
+        }
+        NoRoute::TooLong => {
+            (StatusCode::URI_TOO_LONG, "too long for the regular expressions of this host\n")
+        }
+    }
+}
+
 impl Proxy {
     /// Answers a request.
-    pub(crate) async fn answer(&self, request: Request<Incoming>) -> Response<ResponseBody> {
+    pub(crate) async fn answer(&self, mut request: Request<Incoming>) -> Response<ResponseBody> {
+        let observation = Observation::begin(&request, self.current.load().has_access_log);
         let is_head = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
-        let mut response = self.respond(request).await;
+        let verdict = normalise(request.uri_mut()).and_then(|()| self.judge(&request));
+        let mut response = match &verdict {
+            Ok(verdict) => self.respond(verdict, request).await,
+            Err((code, why)) => answer(*code, why),
+        };
         // hyper drops the body in HTTP/1 only; in HTTP/2 it is a protocol error.
         if is_head && let Either::Right(own) = response.body_mut() {
             *own = Full::default();
         }
+        let route = verdict.as_ref().ok().and_then(|verdict| verdict.rule().route.as_deref());
+        observation.finish(self.client, route, response.status());
         response
     }
 
-    async fn respond(&self, mut request: Request<Incoming>) -> Response<ResponseBody> {
-        let verdict = match normalise(request.uri_mut()).and_then(|()| self.judge(&request)) {
-            Ok(verdict) => verdict,
-            Err((code, why)) => return answer(code, why),
-        };
-        if let Some(response) = self.own_answer(&verdict, &request) {
+    async fn respond(
+        &self,
+        verdict: &Verdict,
+        request: Request<Incoming>,
+    ) -> Response<ResponseBody> {
+        if let Some(response) = self.own_answer(verdict, &request) {
             return response;
         }
         let origin = request.headers().get(ORIGIN).cloned();
-        let passed = self.pass(&verdict, request).await;
+        let passed = self.pass(verdict, request).await;
         let mut response = passed.unwrap_or_else(|(code, why)| answer(code, why));
         for filters in verdict.filters() {
             edit(response.headers_mut(), &filters.response);
@@ -131,55 +189,75 @@ impl Proxy {
         response
     }
 
-    /// Finds the rule for a request, and where it leads to.
     fn judge(&self, request: &Request<Incoming>) -> Result<Verdict, Refusal> {
         let host = host(request).filter(|_| request.method() != Method::CONNECT);
         let host = host.ok_or((StatusCode::BAD_REQUEST, "missing or ambiguous host\n"))?;
+        let router = self.current.load();
+        if self.handshake.is_some() {
+            let text = host.to_str().unwrap_or_default();
+            self.check_handshake(&router, normalised(text).as_deref().unwrap_or(text))?;
+        }
+        self.decide(&router, self.port, host, request)
+    }
+
+    /// Finds the rule and the backend for a request.
+    pub(crate) fn decide<B>(
+        &self,
+        router: &Router<KeyPair>,
+        port: LocalPort,
+        host: HeaderValue,
+        request: &Request<B>,
+    ) -> Result<Verdict, Refusal> {
         let text = host.to_str().unwrap_or_default();
         let lower = normalised(text);
-        let name = lower.as_deref().unwrap_or(text);
-        let router = self.current.load();
-        self.check_handshake(&router, name)?;
         let header = |name: &str| joined(request.headers(), name);
         let head = RequestHead {
             client: self.client,
-            host: name,
+            host: lower.as_deref().unwrap_or(text),
             path: request.uri().path(),
             query: request.uri().query().unwrap_or_default(),
             method: request.method().as_str(),
             header: &header,
         };
-        let decision = router.route(self.port, &head);
-        let decision = decision.map_err(|why| match why {
-            NoRoute::NotFound => (StatusCode::NOT_FOUND, "no route matches this request\n"),
-            NoRoute::Denied(Denial::Source) => {
-                (StatusCode::FORBIDDEN, "the client's address is not allowed\n")
-            }
-            NoRoute::Denied(Denial::Refused) => {
-                (StatusCode::SERVICE_UNAVAILABLE, "the Ingress is not served; see its Events\n")
-            }
-            NoRoute::TooLong => {
-                (StatusCode::URI_TOO_LONG, "too long for the regular expressions of this host\n")
-            }
-        })?;
+        let decision = router.route(port, &head).map_err(refusal)?;
         let (share, turn) = self.pool.draw();
         let rule = &decision.rule;
         let redirects = rule.filters.as_ref().is_some_and(|filters| filters.redirect.is_some());
-        let told =
+        let token =
             rule.session.as_ref().and_then(|one| sessions::read_token(one, request.headers()));
-        let has = |one: &WeightedBackend, told| {
+        let has = |one: &WeightedBackend, token| {
             let backend = router.backend(&one.name);
-            backend.is_some_and(|one| one.endpoints.iter().any(|at| sessions::is(*at, told)))
+            backend.is_some_and(|one| one.endpoints.iter().any(|at| sessions::is(*at, token)))
         };
-        let kept = told.and_then(|told| rule.backends.iter().position(|one| has(one, told)));
-        let chosen = kept.or_else(|| rule.backend(share)).filter(|_| !redirects);
-        let name = chosen.map(|at| &rule.backends[at].name).filter(|name| !name.is_empty());
-        let backend = match name.map(|name| router.backend(name)) {
-            None => Err((StatusCode::INTERNAL_SERVER_ERROR, "the rule has no usable backend\n")),
-            Some(Some(backend)) if !backend.endpoints.is_empty() => Ok(backend.clone()),
-            Some(_) => Err((StatusCode::SERVICE_UNAVAILABLE, "the Service has no endpoint\n")),
-        };
+        let kept = token.and_then(|token| rule.backends.iter().position(|one| has(one, token)));
+        let mut chosen =
+            kept.or(decision.backend).or_else(|| rule.backend(share)).filter(|_| !redirects);
+        let mut backend = find_backend(router, chosen.map(|at| &rule.backends[at]));
+        // As in ingress-nginx, the primary stands in for a canary without endpoints.
+        if rule.canary.is_some()
+            && chosen == Some(1)
+            && backend.is_err()
+            && rule.backends[1].external.is_none()
+        {
+            (chosen, backend) = (Some(0), find_backend(router, rule.backends.first()));
+        }
         Ok(Verdict { host, decision, turn, chosen, backend })
+    }
+
+    /// The request's URL, for redirects and rewrites.
+    pub(crate) fn place<'a>(&self, verdict: &'a Verdict, uri: &'a Uri) -> Place<'a> {
+        let is_safe = |byte: u8| byte.is_ascii_alphanumeric() || b"-._:[]".contains(&byte);
+        let authority = verdict.host.to_str().ok().filter(|text| text.bytes().all(is_safe));
+        let authority = authority.unwrap_or_default();
+        Place {
+            scheme: self.forwarded.scheme(),
+            host: without_port(authority),
+            authority,
+            port: self.port.1.0,
+            path: uri.path(),
+            prefix: verdict.decision.prefix,
+            query: uri.query().unwrap_or_default(),
+        }
     }
 
     /// Whether a request for a host belongs on this connection, as things are now.
@@ -217,62 +295,98 @@ impl Proxy {
             put_all(response.headers_mut(), cors.preflight(origin, asked));
             return Some(response);
         }
-        let redirect = verdict.filters().find_map(|filters| filters.redirect.as_ref())?;
-        let authority: Option<Authority> = verdict.host.as_bytes().try_into().ok();
-        let from = Place {
-            scheme: self.forwarded.scheme(),
-            host: authority.as_ref().map_or("", Authority::host),
-            port: self.port.1.0,
-            path: request.uri().path(),
-            prefix: verdict.decision.prefix,
-            query: request.uri().query().unwrap_or_default(),
-        };
-        let code = StatusCode::from_u16(redirect.code).unwrap_or(StatusCode::FOUND);
-        let mut response = answer(code, "");
-        let location = HeaderValue::try_from(redirect.location(&from)).ok()?;
-        response.headers_mut().insert(LOCATION, location);
+        let to = verdict.filters().find_map(|filters| filters.redirect.as_ref())?;
+        let mut response = redirect(to.code, to.location(&self.place(verdict, request.uri())));
         verdict.filters().for_each(|filters| edit(response.headers_mut(), &filters.response));
         Some(response)
     }
 
-    /// Sends a request on, as the rule changes it.
+    /// Checks a client's request and forwards it.
     async fn pass(
         &self,
         verdict: &Verdict,
         mut request: Request<Incoming>,
     ) -> Result<Response<ResponseBody>, Refusal> {
-        let backend = verdict.backend.as_ref().map_err(|refusal| *refusal)?;
-        let rule = verdict.rule();
-        let session = rule.session.as_ref();
-        let stays =
-            session.and_then(|one| Some(sessions::read_token(one, request.headers())?.to_owned()));
         let client = hyper::upgrade::on(&mut request);
         let (mut head, body) = request.into_parts();
+        let transport = verdict.rule().transport.as_deref();
+        let upload = transport.map(|transport| Upload::begin(transport, &body)).transpose()?;
         let protocol = remove_hop_by_hop(&mut head.headers);
         self.forwarded.put(&mut head.headers, &verdict.host);
+        head.uri = origin_form(&head.uri);
+        let mut admission = Admission::default();
+        // Boxed, so that requests without checks do not carry their state.
+        if !verdict.decision.checks.is_empty() {
+            admission = match Box::pin(self.check(verdict, &mut head)).await {
+                Ok(admission) => admission,
+                Err(rejection) => return Ok(*rejection),
+            };
+        }
         if let Some(protocol) = &protocol {
             head.headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
             head.headers.insert(UPGRADE, protocol.clone());
         }
-        head.uri = origin_form(&head.uri);
-        for filters in verdict.filters() {
-            edit(&mut head.headers, &filters.request);
-            if let Some(host) = filters.host.as_deref().and_then(|host| host.parse().ok()) {
-                head.headers.insert(HOST, host);
-            }
-            if let Some(path) = &filters.path {
-                let path = path.apply(head.uri.path(), verdict.decision.prefix);
-                head.uri = with_path(&head.uri, &path).unwrap_or(head.uri);
-            }
+        let mut body = TimedBody::from(body);
+        body.upload.clone_from(&upload);
+        let request = Request::from_parts(head, RequestBody::Stream(body));
+        let forwarded = pin!(self.forward(verdict, request));
+        let mut response = match transport.zip(upload) {
+            Some((transport, upload)) => Box::pin(upload.supervise(transport, forwarded)).await?,
+            None => forwarded.await?,
+        };
+        for cookie in admission.cookies {
+            response.headers_mut().append(SET_COOKIE, cookie);
         }
+        let answer = response.body_mut();
+        answer.permits = admission.permits;
+        answer.timed.idle = transport.and_then(|it| it.read_timeout).unwrap_or(answer.timed.idle);
+        self.finish(response, protocol.map(|_| client))
+    }
+
+    /// Sends a request to the chosen backend, as the filters change it.
+    pub(crate) async fn forward(
+        &self,
+        verdict: &Verdict,
+        request: Request<RequestBody>,
+    ) -> Result<Response<Answer>, Refusal> {
+        let backend = &*match verdict.chosen().and_then(|chosen| chosen.external.as_ref()) {
+            Some(name) => Box::pin(self.pool.resolver.backend(name)).await?,
+            None => verdict.backend.clone()?,
+        };
+        let rule = verdict.rule();
+        let session = rule.session.as_ref();
+        let stays =
+            session.and_then(|one| Some(sessions::read_token(one, request.headers())?.to_owned()));
+        let (mut head, body) = request.into_parts();
+        verdict.filters().try_for_each(|filters| self.apply(filters, verdict, &mut head))?;
         let exchange = Exchange { pool: &self.pool, backend, rule, turn: verdict.turn, stays };
-        let mut request = Request::from_parts(head, RequestBody::Stream(body.into()));
+        let mut request = Request::from_parts(head, body);
         self.mirror(verdict, &mut request);
         let (endpoint, mut response) = exchange.carry_out(request).await?;
         if let Some(session) = session.filter(|_| !exchange.stayed(endpoint)) {
             sessions::write_token(session, endpoint, response.headers_mut());
         }
-        self.finish(response, protocol.map(|_| client))
+        Ok(response)
+    }
+
+    fn apply(&self, filters: &Filters, verdict: &Verdict, head: &mut Parts) -> Result<(), Refusal> {
+        edit(&mut head.headers, &filters.request);
+        if let Some(host) = filters.host.as_deref().and_then(|host| host.parse().ok()) {
+            head.headers.insert(HOST, host);
+        }
+        if let Some(path) = &filters.path
+            && let Some(uri) =
+                with_path(&head.uri, &path.apply(head.uri.path(), verdict.decision.prefix))
+        {
+            head.uri = uri;
+        }
+        if let Some(rewrite) = &filters.rewrite {
+            let target = rewrite.apply(&self.place(verdict, &head.uri));
+            let target = target.and_then(|target| PathAndQuery::try_from(target).ok());
+            head.uri =
+                target.ok_or((StatusCode::BAD_REQUEST, "ambiguous rewritten path\n"))?.into();
+        }
+        Ok(())
     }
 
     /// An endpoint's answer as the client gets it. After an upgrade the two are joined.
@@ -292,7 +406,9 @@ impl Proxy {
             headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
             headers.insert(UPGRADE, protocol);
             let (open, outdated) = (self.open.clone(), self.outdated());
+            let permits = std::mem::take(&mut response.body_mut().permits);
             tokio::spawn(async move {
+                let _permits = permits;
                 if let (Ok(client), Ok(endpoint)) = tokio::join!(client, endpoint) {
                     tokio::select! {
                         () = open.join(TokioIo::new(client), TokioIo::new(endpoint)) => {}

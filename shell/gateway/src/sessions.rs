@@ -44,7 +44,7 @@ pub(crate) fn write_token(session: &Session, endpoint: SocketAddr, headers: &mut
     let name =
         if session.in_header { HeaderName::try_from(&*session.name) } else { Ok(SET_COOKIE) };
     if !session.in_header {
-        value = format!("{}={value}; Path=/; HttpOnly; SameSite=Lax", session.name);
+        value = format!("{}={value}; {}", session.name, session.attributes);
         if let Some(timeout) = session.timeout.filter(|_| session.is_permanent) {
             value.push_str(&format!("; Max-Age={}", timeout.as_secs()));
         }

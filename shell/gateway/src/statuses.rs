@@ -5,12 +5,15 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use jiff::Timestamp;
-use knarr_api_core::Reason;
+use knarr_api_core::{Reason, Resource};
 use knarr_client::{Client, ClientError};
 use knarr_gateway_core::StatusUpdate;
 use tokio::task::{Id, JoinSet};
 use tracing::debug;
 
+use crate::definitions::created;
+
+const EVENTS: Resource = Resource::new("v1", "events");
 /// Statuses written at the same time.
 const MAX_REQUESTS: usize = 8;
 /// After nobody answered.
@@ -83,10 +86,13 @@ impl Statuses {
 async fn write(client: Client, update: StatusUpdate) -> Option<StatusUpdate> {
     let written = async {
         let live = client.get(update.resource, &update.object).await?;
-        match update.request(&live, &now()) {
-            Some(request) => client.request(&request).await.map(drop),
-            None => Ok(()),
+        if let Some(request) = update.request(&live, &now()) {
+            client.request(&request).await?;
         }
+        for event in update.events(&live, &now()) {
+            created(client.create(EVENTS, &update.object.namespace, &event).await)?;
+        }
+        Ok::<_, ClientError>(())
     };
     match written.await {
         Ok(()) => None,

@@ -485,3 +485,56 @@ fn a_new_demand_for_certificates_counts_on_open_connections() {
     // Whoever knows no 421 gets a new connection all the same.
     assert_eq!(stream.fill_buf().unwrap(), b"");
 }
+
+#[test]
+fn forged_proxy_headers_and_their_aliases_are_removed() {
+    let gateway = Gateway::new();
+    gateway.service("echo", &[echo()]);
+    gateway.put(Kind::HttpRoute, "r", &route(TO_ECHO));
+    let forged = "X-Forwarded-Prefix: /evil\r\nX-Forwarded-Ssl: evil\r\nX_Forwarded_For: evil\r\n";
+    let asked = gateway.get("/", forged);
+    assert!(asked.starts_with("HTTP/1.1 200") && !asked.contains("evil"), "{asked}");
+}
+
+#[test]
+fn quotes_in_a_query_are_escaped_and_those_in_a_body_are_not() {
+    let gateway = Gateway::new();
+    gateway.service("echo", &[echo()]);
+    gateway.put(Kind::HttpRoute, "r", &route(TO_ECHO));
+    let mut client = BufReader::new(gateway.connect());
+    let mut ask = |request: &str| {
+        client.get_mut().write_all(request.as_bytes()).unwrap();
+        world::read_answer(&mut client)
+    };
+    for _ in 0..2 {
+        let asked = ask("GET /?a=\"<b>\" HTTP/1.1\r\nHost: h\r\n\r\n");
+        assert!(asked.contains("GET /?a=%22%3Cb%3E%22 HTTP/1.1"), "{asked}");
+    }
+    // The body is sent once the head has passed the gateway.
+    let (send, bodies) = std::sync::mpsc::channel();
+    let reader = endpoint(move |stream| {
+        world::read_head(stream);
+        send.send(String::new()).unwrap();
+        send.send(world::read_head(stream)).unwrap();
+    });
+    gateway.service("echo", &[reader]);
+    let body = "GET /?\" HTTP/1.1\r\n\r\n";
+    let head = format!("POST / HTTP/1.1\r\nHost: h\r\nContent-Length: {}\r\n\r\n", body.len());
+    client.get_mut().write_all(head.as_bytes()).unwrap();
+    bodies.recv().unwrap();
+    client.get_mut().write_all(body.as_bytes()).unwrap();
+    assert_eq!(bodies.recv().unwrap(), body);
+}
+
+#[test]
+fn a_response_may_have_more_than_a_hundred_headers() {
+    let gateway = Gateway::new();
+    let many = endpoint(|stream| {
+        world::read_head(stream);
+        let headers = "set-cookie: a=b\r\n".repeat(120);
+        write!(stream, "HTTP/1.1 200 OK\r\n{headers}content-length: 0\r\n\r\n").unwrap();
+    });
+    gateway.service("echo", &[many]);
+    gateway.put(Kind::HttpRoute, "r", &route(TO_ECHO));
+    assert_eq!(gateway.get("/", "").matches("set-cookie").count(), 120);
+}

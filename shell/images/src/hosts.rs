@@ -10,6 +10,7 @@
 //! registry may present any certificate, or use plain HTTP.
 
 mod file;
+mod registries;
 
 use std::ffi::OsStr;
 use std::fs;
@@ -17,9 +18,12 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use http::Uri;
+use knarr_oci_core::credentials::AuthConfig;
 use tracing::warn;
 
 use self::file::Settings;
+pub use self::registries::check_registries;
+pub(crate) use self::registries::hosts_of_registries;
 use crate::registry::RegistryError;
 use crate::tls::read_limited;
 
@@ -50,6 +54,10 @@ pub(crate) struct Host {
     pub(crate) skip_verify: bool,
     /// Sent with every request.
     pub(crate) headers: Vec<(String, String)>,
+    /// The host's own credentials, for pulls that have none for it.
+    pub(crate) credentials: Option<AuthConfig>,
+    /// The name of the repository there, if it is another.
+    pub(crate) repository: Option<String>,
 }
 
 /// The protocol for a registry without a `hosts.toml`.
@@ -140,6 +148,8 @@ fn host(base: String, settings: Settings, folder: &Path) -> Host {
         client: settings.client.map(|(cert, key)| (folder.join(cert), folder.join(key))),
         skip_verify: settings.skip_verify,
         headers: settings.headers,
+        credentials: None,
+        repository: None,
     }
 }
 
@@ -148,6 +158,12 @@ enum Found {
     /// The folder, and its `hosts.toml`.
     File(PathBuf, Vec<u8>),
     Certificates(Host),
+}
+
+/// Whether a registry has a folder of its own, which takes precedence over `registries.yaml`.
+pub(crate) fn has_folder(dir: &Path, registry: &str) -> bool {
+    let with_port = registry.rsplit_once(':').map(|(host, port)| format!("{host}_{port}_"));
+    with_port.into_iter().chain([registry.to_owned()]).any(|name| dir.join(name).is_dir())
 }
 
 fn find(dir: &Path, registry: &str) -> Result<Option<Found>, RegistryError> {

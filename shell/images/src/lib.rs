@@ -46,7 +46,7 @@ use knarr_oci_core::image::ImageError;
 use knarr_oci_core::reference::ReferenceError;
 
 pub use builtin_image::OWN_IMAGE;
-pub use hosts::Scheme;
+pub use hosts::{Scheme, check_registries};
 pub use proxied::Connector;
 pub use pull::{PeerBody, Peers, Progress, PullOptions, Puller, Stage, Watcher};
 pub use registry::RegistryError;

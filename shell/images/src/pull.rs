@@ -29,7 +29,7 @@ use tracing::warn;
 use crate::blobs::{MAX_DOCUMENT, decompressed};
 use crate::download::{begin, download};
 use crate::failures::Failures;
-use crate::hosts::{Scheme, hosts};
+use crate::hosts::{Scheme, has_folder, hosts, hosts_of_registries};
 use crate::keyed_lock::Keyed;
 use crate::registry::{Document, RegistryError, Repository};
 use crate::store::{Arrival, PullDir, Store, chains, folder_names, is_older, parse, retain_blob};
@@ -110,6 +110,7 @@ pub struct Puller(Arc<Inner>);
 struct Inner {
     store: Arc<Store>,
     certs_d: Option<PathBuf>,
+    registries: Option<PathBuf>,
     dir: PullDir,
     locks: Keyed,
     unpackers: Arc<Semaphore>,
@@ -183,10 +184,23 @@ impl Puller {
     /// # Errors
     /// The staging directory cannot be created.
     pub fn open(store: Arc<Store>, certs_d: Option<PathBuf>) -> Result<Puller, Error> {
+        Self::open_with(store, certs_d, None)
+    }
+
+    /// As [`Puller::open`], with the path of a k3s `registries.yaml`, which need not exist.
+    ///
+    /// # Errors
+    /// As [`Puller::open`].
+    pub fn open_with(
+        store: Arc<Store>,
+        certs_d: Option<PathBuf>,
+        registries: Option<PathBuf>,
+    ) -> Result<Puller, Error> {
         let dir = store.pull_dir()?;
         let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let unpackers = Arc::new(Semaphore::new(cpus));
-        Ok(Puller(Arc::new(Inner { store, certs_d, dir, locks: Keyed::default(), unpackers })))
+        let locks = Keyed::default();
+        Ok(Puller(Arc::new(Inner { store, certs_d, registries, dir, locks, unpackers })))
     }
 
     /// Pulls an image by name; the tag is resolved again even if the image is present.
@@ -256,7 +270,14 @@ impl Puller {
         options: &PullOptions,
     ) -> Result<Vec<Repository>, RegistryError> {
         let registry = &reference.registry;
-        let hosts = hosts(self.0.certs_d.as_deref(), registry, options.scheme)?;
+        let certs_d = self.0.certs_d.as_deref();
+        let has_own = certs_d.is_some_and(|dir| has_folder(dir, registry));
+        let file = self.0.registries.as_deref().filter(|_| !has_own);
+        let listed = file.map(|file| hosts_of_registries(file, reference, options.scheme));
+        let hosts = match listed.transpose()?.flatten() {
+            Some(hosts) => hosts,
+            None => hosts(certs_d, registry, options.scheme)?,
+        };
         let credentials = options.credentials.as_ref();
         let open = |host| Repository::new(host, registry, &reference.repository, credentials);
         hosts.into_iter().map(open).collect()

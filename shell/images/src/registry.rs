@@ -171,10 +171,12 @@ impl Repository {
         let is_trusted = host.own || host.forward_credentials;
         Ok(Repository {
             transport: Transport::new(&host)?,
-            name: name.to_owned(),
+            name: host.repository.clone().unwrap_or_else(|| name.to_owned()),
             query: if host.own { String::new() } else { format!("?ns={registry}") },
-            credentials: credentials.filter(|_| is_trusted).cloned(),
-            withholds_credentials: credentials.is_some() && !is_trusted,
+            credentials: credentials.filter(|_| is_trusted).or(host.credentials.as_ref()).cloned(),
+            withholds_credentials: credentials.is_some()
+                && !is_trusted
+                && host.credentials.is_none(),
             base: OnceCell::new(),
             foreign_url: None,
             authorization: Mutex::new(None),

@@ -463,6 +463,26 @@ async fn a_mirror_comes_first_and_never_sees_credentials() {
 }
 
 #[tokio::test]
+async fn a_mirror_of_registries_yaml_gets_its_own_credentials_and_the_rewritten_name() {
+    let world = world();
+    let image = Image::new(&[("one", b"1")]);
+    let mirror = Fake::serve(move |request| match request.header("authorization") {
+        // "own:pass"
+        "Basic b3duOnBhc3M=" if request.path.starts_with("/v2/cache/a/") => image.reply(request),
+        _ => Reply::of(401).with("WWW-Authenticate", "Basic"),
+    });
+    let (file, address) = (world.dir.path().join("registries.yaml"), &mirror.address);
+    let text = format!(
+        "mirrors:\n  '*':\n    endpoint: ['http://{address}']\n    rewrite: {{'^(.*)': cache/$1}}\n\
+         configs:\n  '{address}':\n    auth: {{username: own, password: pass}}"
+    );
+    fs::write(&file, text).unwrap();
+    let puller = Puller::open_with(world.store.clone(), None, Some(file)).unwrap();
+    let name = Fake::serve(|_| Reply::of(404)).name("a:1");
+    assert_eq!(puller.pull(&name, &as_user()).await.unwrap().repo_tags, [name]);
+}
+
+#[tokio::test]
 async fn an_exported_image_is_imported_as_it_was() {
     let world = world();
     let image = Image::new(&[("one", b"1"), ("two", b"2")]);

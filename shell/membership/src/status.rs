@@ -2,7 +2,7 @@
 
 pub(crate) mod promote;
 pub(crate) mod remove;
-pub mod report;
+mod report;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

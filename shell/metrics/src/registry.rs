@@ -28,6 +28,9 @@ impl Registry {
 fn encode(metric: &Metric, registry: &registry::Registry) -> String {
     let mut text = String::new();
     encode_registry(&mut text, registry).expect("writing to a string");
+    if metric.labels.is_empty() {
+        text = text.replace("{} ", " ");
+    }
     // The library writes OpenMetrics: `_total` after a counter's name, and `le="1.0"` for `le="1"`.
     match metric.kind {
         Kind::Counter => text.replace(&format!("{}_total", metric.name), metric.name),

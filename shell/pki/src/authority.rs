@@ -16,6 +16,7 @@ use rcgen::{
 use x509_parser::extensions::GeneralName;
 
 use crate::authority_files::{self, read, set_aside};
+use crate::rotation::OtherCas;
 use crate::signer::Signer;
 use crate::validity::is_fresh;
 use crate::{write_private, write_public};
@@ -31,7 +32,7 @@ const EARLIEST_CA_START: Duration = Duration::from_secs(1_767_225_600);
 
 /// What the CA is called, and what it is called where it signs for nodes' servers.
 pub(crate) const NAME: &str = "kubernetes";
-const NODES: &str = "kubernetes-kubelet-serving";
+pub(crate) const NODES: &str = "kubernetes-kubelet-serving";
 /// And where it vouches for headers that say who asks.
 pub(crate) const FRONT_PROXY: &str = "front-proxy-ca";
 
@@ -105,6 +106,7 @@ pub struct Authority {
     nodes: String,
     front_proxy: (String, Issuer<'static, KeyPair>),
     token_key: KeyPair,
+    others: OtherCas,
 }
 
 impl Authority {
@@ -119,10 +121,11 @@ impl Authority {
         let key = || KeyPair::from_pem(&ca.key);
         let nodes = ca_params(NODES).self_signed(&key()?)?.pem();
         let signer = Arc::new(Signer::new(&ca, &nodes)?);
-        let front_proxy = authority_files::front_proxy_ca(dir, &key()?)?;
+        let front_proxy = authority_files::front_proxy_ca(dir, &ca.certificate, &key()?)?;
         let front_proxy = (front_proxy.clone(), Issuer::from_ca_cert_pem(&front_proxy, key()?)?);
         let token_key = authority_files::token_key(dir)?;
-        Ok(Self { certificate: ca.certificate, signer, nodes, front_proxy, token_key })
+        let others = OtherCas::read(dir)?;
+        Ok(Self { certificate: ca.certificate, signer, nodes, front_proxy, token_key, others })
     }
 
     /// The CA's certificate, PEM.
@@ -130,10 +133,21 @@ impl Authority {
         &self.certificate
     }
 
+    /// The CA bundle with which clients verify API servers, PEM: this CA first, and during a
+    /// [rotation](crate::rotation) the other one.
+    pub fn bundle(&self) -> String {
+        join(&self.certificate, &self.others.rotating)
+    }
+
+    /// The CA bundle with which an API server verifies client certificates, PEM.
+    pub fn for_clients(&self) -> String {
+        join(&self.bundle(), &self.others.clients)
+    }
+
     /// The CA bundle with which an API server verifies kubelets, PEM. It includes the CA itself,
     /// which signed the certificates of nodes that joined long ago.
     pub fn for_nodes(&self) -> String {
-        format!("{}{}", self.nodes, self.certificate)
+        format!("{}{}{}", self.nodes, self.others.nodes, self.bundle())
     }
 
     /// The front proxy (request header) CA, PEM.
@@ -181,7 +195,7 @@ impl Authority {
     }
 
     /// Loads `dir/NAME.crt` and its key, reissuing them if they are missing, damaged, not yet
-    /// valid, about to expire, or for another identity.
+    /// valid, about to expire, for another identity, or from another CA.
     ///
     /// # Errors
     /// As [`Authority::issue`], and those of the file system.
@@ -195,6 +209,7 @@ impl Authority {
         let (crt, key) = (dir.join(format!("{name}.crt")), dir.join(format!("{name}.key")));
         if let (Ok(certificate), Ok(key)) = (read(&crt), read(&key))
             && still_good(&certificate, &key, identity)
+            && crate::is_signed_by(&certificate, &self.certificate)
         {
             return Ok(Signed { certificate, key });
         }
@@ -205,6 +220,11 @@ impl Authority {
         write_private(&key, signed.key.as_bytes())?;
         Ok(signed)
     }
+}
+
+/// Concatenates PEM texts; the first may lack its final line feed.
+fn join(first: &str, second: &str) -> String {
+    if second.is_empty() { first.to_owned() } else { format!("{}\n{second}", first.trim_end()) }
 }
 
 /// Some certificate with the name by which the CA signs for nodes' servers, PEM.
@@ -285,7 +305,7 @@ fn named_params(identity: &Identity) -> Result<CertificateParams, PkiError> {
     Ok(params)
 }
 
-fn leaf_params(
+pub(crate) fn leaf_params(
     identity: &Identity,
     usage: Usage,
     life: Duration,

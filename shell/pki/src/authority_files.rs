@@ -15,14 +15,14 @@ use crate::authority::{FRONT_PROXY, NAME, PkiError, ca_params};
 use crate::validity::{Validity, now};
 use crate::{write_private, write_public};
 
-const RESTORE: &str = "copy it from another server of the cluster or from a backup";
+pub(crate) const RESTORE: &str = "copy it from another server of the cluster or from a backup";
 
 pub(crate) fn read(path: &Path) -> Result<String, PkiError> {
     fs::read_to_string(path).map_err(|error| PkiError::Io(path.to_owned(), error))
 }
 
 /// A file's text; `None` only if there is certainly no such file.
-fn read_if_present(path: &Path) -> Result<Option<String>, PkiError> {
+pub(crate) fn read_if_present(path: &Path) -> Result<Option<String>, PkiError> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
         Err(error) if error.kind() == ErrorKind::NotFound && !path.is_symlink() => Ok(None),
@@ -30,12 +30,13 @@ fn read_if_present(path: &Path) -> Result<Option<String>, PkiError> {
     }
 }
 
-fn unusable(path: &Path, problem: &str, remedy: &str) -> PkiError {
+pub(crate) fn unusable(path: &Path, problem: &str, remedy: &str) -> PkiError {
     PkiError::Material(format!("{} {problem}: {remedy}", path.display()))
 }
 
 /// The CA's certificate and key, PEM; both are made at the first start.
 pub(crate) fn ca(dir: &Path) -> Result<(String, String), PkiError> {
+    crate::rotation::complete_switch(dir)?;
     let (crt_path, key_path) = (dir.join("ca.crt"), dir.join("ca.key"));
     // `sa.key` is written last. Without it, a lone certificate is from an interrupted first start.
     let was_used = dir.join("sa.key").exists();
@@ -74,10 +75,11 @@ fn check_valid_now(path: &Path, validity: Validity) -> Result<(), PkiError> {
 }
 
 /// The front proxy CA's certificate, PEM. It has the CA's key, so it can always be made again.
-pub(crate) fn front_proxy_ca(dir: &Path, key: &KeyPair) -> Result<String, PkiError> {
+pub(crate) fn front_proxy_ca(dir: &Path, ca: &str, key: &KeyPair) -> Result<String, PkiError> {
     let path = dir.join("front-proxy-ca.crt");
     let is_valid = |text: &String| {
         Validity::of(text).is_some_and(|own| (own.not_before..=own.not_after).contains(&now()))
+            && crate::is_signed_by(text, ca)
     };
     if let Some(certificate) = read_if_present(&path)?.filter(is_valid) {
         return Ok(certificate);

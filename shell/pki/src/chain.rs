@@ -33,6 +33,18 @@ impl Path {
     }
 }
 
+/// Whether the first certificate of `leaf` bears the signature of a key in `bundle`; both are PEM.
+/// This is no validation: names and dates are not checked.
+pub fn is_signed_by(leaf: &str, bundle: &str) -> bool {
+    let parse = |pem: &str| -> Vec<Certificate> {
+        let all = crate::tls::certificates(pem).unwrap_or_default();
+        all.iter().filter_map(|der| Certificate::parse(der).ok()).collect()
+    };
+    let (leaves, algorithms) = (parse(leaf), crate::verifier::ALGORITHMS.all);
+    let Some(leaf) = leaves.first() else { return false };
+    parse(bundle).iter().any(|issuer| leaf.check_signed_by(issuer, algorithms).is_ok())
+}
+
 /// What a peer's chain is validated against.
 pub(crate) struct Policy<'a> {
     pub(crate) roots: &'a [Certificate],

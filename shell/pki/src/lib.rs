@@ -9,6 +9,7 @@ mod certificate;
 mod chain;
 mod pinned;
 mod request;
+pub mod rotation;
 mod signer;
 mod sni;
 mod tls;
@@ -19,12 +20,13 @@ pub use authority::{
     Authority, Identity, PkiError, Signed, Usage, new_key, new_request, public_key,
     request_for_key, self_signed,
 };
+pub use chain::is_signed_by;
 pub use pinned::{ca_hash, pinned_config};
 pub use signer::Signer;
 pub use sni::NamedCertificate;
 pub use tls::{
     Clients, Trust, certified_key, client_config, key_of, only_certificates, peer_identity,
-    server_config, server_config_with_sni,
+    server_config, server_config_with_sni, split_certificates,
 };
 pub use validity::{Validity, ends_at, is_fresh};
 pub use verifier::{Roots, verify_tls12_signature, verify_tls13_signature};

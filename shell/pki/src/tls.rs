@@ -42,6 +42,11 @@ pub fn certified_key(
 
 /// The certificates of a PEM text, without keys or comments.
 pub fn only_certificates(pem: &str) -> String {
+    split_certificates(pem).concat()
+}
+
+/// Each certificate of a PEM text.
+pub fn split_certificates(pem: &str) -> Vec<String> {
     const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
     const END: &str = "-----END CERTIFICATE-----";
     let bodies = pem.split(BEGIN).skip(1).filter_map(|rest| Some(rest.split_once(END)?.0));

@@ -49,6 +49,8 @@ pub struct Config {
     pub selinux: bool,
     /// Registry configuration: directories with a `hosts.toml`, as in containerd.
     pub certs_dir: PathBuf,
+    /// Registry configuration in the format of k3s's `registries.yaml`; it need not exist.
+    pub registries_file: PathBuf,
     /// Directories of CDI specifications; later ones take precedence.
     pub cdi_dirs: Vec<PathBuf>,
     /// Networks other than the built-in one.
@@ -114,7 +116,8 @@ impl Runtime {
     ) -> Result<(Self, knarr_sandbox::Events), Box<dyn std::error::Error + Send + Sync>> {
         let images_dir = config.state_dir.join("images");
         let images = Arc::new(Store::open(images_dir.clone())?);
-        let puller = Puller::open(images.clone(), Some(config.certs_dir.clone()))?;
+        let (certs, registries) = (config.certs_dir.clone(), config.registries_file.clone());
+        let puller = Puller::open_with(images.clone(), Some(certs), Some(registries))?;
         let (sandboxes, happened) = knarr_sandbox::Runtime::open(knarr_sandbox::Config {
             state_dir: config.state_dir.join("runtime"),
             shim: config.shim.clone(),

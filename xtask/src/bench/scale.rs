@@ -6,6 +6,7 @@
 
 mod cluster;
 mod control_plane;
+mod dashboard;
 mod fill;
 mod histogram;
 mod hollow;

@@ -2,14 +2,35 @@
 
 mod objects;
 
+use std::path::Path;
+
 use crate::base::fatal::Fatal;
 use crate::base::state_format;
+use crate::base::version::VERSION;
 use crate::base::version_skew::{check, file};
 use crate::config::instance::InstanceFlags;
 use crate::local::instance;
 
 /// `knarr check upgrade`: whether this version can take over the state on this machine.
 pub(crate) fn run(place: &InstanceFlags) -> Result<(), Fatal> {
+    let (data, node) = (&place.data_dir, knarr_paths::NodePaths::new(&place.root_dir).state);
+    let mut found: Vec<_> = [data, &node].into_iter().filter(|dir| dir.exists()).collect();
+    found.dedup();
+    if found.is_empty() {
+        let none = format!("no state in {}", data.display());
+        // Installers run this on machines that have never had a cluster.
+        if [data, &node].iter().any(|dir| *dir != Path::new("/var/lib/knarr")) {
+            return Err(Fatal(format!(
+                "{none} or {}: check --data-dir and --root-dir",
+                node.display()
+            )));
+        }
+        println!("There is {none}, and nothing to upgrade.");
+        return Ok(());
+    }
+    if !data.exists() && data != Path::new("/var/lib/knarr") && place.root_dir == Path::new("/") {
+        return Err(Fatal(format!("{} does not exist: check --data-dir", data.display())));
+    }
     check(&place.data_dir, &[])?;
     if knarr_paths::store(&place.data_dir).exists() {
         let unchecked = |why| vec![format!("stored objects were not checked: {why}")];
@@ -24,5 +45,7 @@ pub(crate) fn run(place: &InstanceFlags) -> Result<(), Fatal> {
             println!("warning: {name}: a Pod will keep running unmanaged: {error}");
         }
     }
+    let found: Vec<_> = found.iter().map(|dir| dir.display().to_string()).collect();
+    println!("{VERSION} can use the state in {}.", found.join(" and "));
     Ok(())
 }

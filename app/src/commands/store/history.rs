@@ -1,10 +1,14 @@
 //! `knarr store log`, `show` and `diff`: query the history in a data directory.
 
+use std::cell::LazyCell;
 use std::io::{self, Write as _};
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
-use knarr_backup::history::{Encoding, diff, log, show};
+use knarr_backup::history::{Encoding, ManagedFields, diff, log, past, show};
+use knarr_diagnosis_core::{StoreKey, TargetError, store_keys};
+use knarr_store::mvcc::KeyRange;
+use serde_json::Value;
 
 use crate::base::fatal::Fatal;
 
@@ -37,6 +41,9 @@ pub(crate) enum HistoryCommand {
         /// Time range; the end defaults to now.
         #[arg(long, value_name = "MOMENT[..MOMENT]", allow_hyphen_values = true)]
         at: String,
+        /// Also show changes to metadata.managedFields.
+        #[arg(long)]
+        show_managed_fields: bool,
         #[command(flatten)]
         place: HistoryFlags,
     },
@@ -48,9 +55,33 @@ pub(crate) struct HistoryFlags {
     /// Data directory of the control plane.
     #[arg(long, default_value = "/var/lib/knarr", value_name = "DIR")]
     data_dir: PathBuf,
-    /// Keys such as pods/default/web, or prefixes such as pods/default/ [default: all].
+    /// Namespace of the objects [default: default for KIND/NAME, all for KIND].
+    #[arg(long, short, value_name = "NAMESPACE")]
+    namespace: Option<String>,
+    /// Objects as kubectl names them, such as deploy/web or nodes [default: all].
+    ///
+    /// Also KIND/NAMESPACE/NAME, KIND/NAMESPACE/, or a key under /registry/; a trailing / makes it
+    /// a prefix.
     #[arg(value_name = "KEY")]
     keys: Vec<String>,
+}
+
+impl HistoryFlags {
+    fn resolve(&self) -> Vec<StoreKey> {
+        // Not an error: the namespace may come from the environment or the configuration file.
+        if self.namespace.is_some() && self.keys.is_empty() {
+            eprintln!("--namespace has no effect without a kind, such as pods or deploy/web");
+        }
+        // An unreadable store is reported by the query that follows.
+        let definitions = LazyCell::new(|| self.definitions().unwrap_or_default());
+        store_keys(&self.keys, self.namespace.as_deref(), || Vec::clone(&definitions))
+    }
+
+    fn definitions(&self) -> Result<Vec<Value>, Fatal> {
+        let past = past(&self.data_dir)?;
+        let stored = past.state(&KeyRange::prefix(DEFINITIONS), past.newest())?.kvs;
+        Ok(stored.iter().filter_map(|kv| serde_json::from_slice(&kv.value).ok()).collect())
+    }
 }
 
 /// The value of `store show --output`.
@@ -65,25 +96,59 @@ pub(crate) enum Form {
 const MOMENTS: &str = "A MOMENT is a revision (1234), a timestamp (2026-11-28T12:00:00Z), or a \
                        relative time (-10m, \"1h30m ago\"). Times have a resolution of one second.";
 
+const DEFINITIONS: &str = "/registry/apiextensions.k8s.io/customresourcedefinitions/";
+
 pub(crate) fn run(command: HistoryCommand) -> Result<(), Fatal> {
-    let out = &mut io::BufWriter::new(io::stdout().lock());
-    let done = match command {
-        HistoryCommand::Log { at, place } => {
-            log(&place.data_dir, &place.keys, at.as_deref().unwrap_or_default(), out)
+    let (HistoryCommand::Log { place, .. }
+    | HistoryCommand::Show { place, .. }
+    | HistoryCommand::Diff { place, .. }) = &command;
+    let resolved = place.resolve();
+    let keys: Vec<String> = resolved.iter().map(|it| it.key.clone()).collect();
+    let (data, out) = (&place.data_dir, &mut io::BufWriter::new(io::stdout().lock()));
+    let matched = match &command {
+        HistoryCommand::Log { at, .. } => log(data, &keys, at.as_deref().unwrap_or_default(), out),
+        HistoryCommand::Show { at, output, .. } => {
+            show(data, &keys, at.as_deref(), (*output).into(), out)
         }
-        HistoryCommand::Show { at, output, place } => {
-            show(&place.data_dir, &place.keys, at.as_deref(), output.into(), out)
+        HistoryCommand::Diff { at, show_managed_fields, .. } => {
+            let fields =
+                if *show_managed_fields { ManagedFields::Show } else { ManagedFields::Hide };
+            diff(data, &keys, at, fields, out)
         }
-        HistoryCommand::Diff { at, place } => diff(&place.data_dir, &place.keys, &at, out),
     };
-    match done.and_then(|()| out.flush().map_err(knarr_backup::Error::Io)) {
+    match matched.and_then(|matched| out.flush().map(|()| matched).map_err(Into::into)) {
         // The reader has closed the pipe, as `head` does.
         Err(knarr_backup::Error::Io(error)) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         Err(knarr_backup::Error::Io(error)) => {
             Err(Fatal(format!("failed to write the output: {error}")))
         }
-        result => Ok(result?),
+        matched => report_unmatched(&command, &resolved, &matched?),
     }
+}
+
+/// Reports the keys that produced no output. `matched` has an entry for each key.
+fn report_unmatched(
+    command: &HistoryCommand,
+    keys: &[StoreKey],
+    matched: &[bool],
+) -> Result<(), Fatal> {
+    let is_show = matches!(command, HistoryCommand::Show { .. });
+    let mut problems = Vec::new();
+    for (StoreKey { key, unknown_kind }, _) in keys.iter().zip(matched).filter(|(_, it)| !**it) {
+        problems.push(match unknown_kind {
+            Some(word) => TargetError::Kind(word.clone()).to_string(),
+            None if is_show => format!("no matching objects at that time: {key}"),
+            None => format!("no changes in that time range: {key}"),
+        });
+    }
+    // That a known kind has no changes is an answer, not a failure.
+    let is_answered = !is_show && keys.iter().all(|it| it.unknown_kind.is_none());
+    if is_answered || matched.contains(&true) {
+        problems.iter().for_each(|problem| eprintln!("{problem}"));
+        return Ok(());
+    }
+    problems.extend(problems.is_empty().then(|| "no objects at that time".to_owned()));
+    Err(Fatal(problems.join("; ")))
 }
 
 impl From<Form> for Encoding {

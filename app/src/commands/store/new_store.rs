@@ -104,7 +104,8 @@ pub(crate) fn write(items: Vec<Item>, target: &NewStoreFlags) -> Result<Keyspace
 
 pub(crate) fn summary(state: &Keyspace, target: &NewStoreFlags) -> String {
     format!(
-        "{} keys at revision {} in {}: start it with `knarr server --data-dir {}`",
+        "{} keys at revision {} in {}: start it with `knarr up --data-dir {}`, or with `knarr \
+         server` for a control plane without a node",
         everything(state).count(),
         state.revision().0,
         knarr_paths::store(&target.data_dir).display(),

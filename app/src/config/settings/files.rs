@@ -3,14 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use clap::{Arg, Command};
+use clap::{Arg, ArgAction, Command};
 use knarr_gostd_core::spelling::nearest;
 use knarr_yaml_core::{Document, Error, Node, Position};
 
 use super::{FILE, RENAMED, Setting, Settings, all_flags};
 use crate::base::parse::read_file;
-use crate::config::kubelet_config;
 use crate::config::scalar::Scalar;
+use crate::config::{k3s, kubelet_config};
 
 /// The errors that are reported for one file.
 const MAX_ERRORS: usize = 100;
@@ -38,23 +38,77 @@ pub(super) struct Files {
     pub(super) is_cluster_uncertain: bool,
     /// Warnings about files and fields that have no effect.
     pub(super) unused: Vec<String>,
+    /// The values of `disable` that come from other keys, such as `disable-kube-proxy`.
+    pub(super) implied: Vec<(Scalar, String)>,
+    /// The keys that only k3s has. They are translated last, as drop-ins replace them whole.
+    k3s: Settings,
+}
+
+/// The settings of a k3s server for `knarr up`, and a line for each that does not carry over.
+/// `flags` are those of its last start, and override the files.
+pub(crate) fn of_k3s(
+    root: &Command,
+    file: &Path,
+    flags: &[(String, String)],
+) -> (Settings, Vec<String>) {
+    let mut files = Files::read_untranslated(root, file, false, true);
+    let mut given = Settings::new();
+    for (name, value) in flags.iter().filter(|(_, value)| value != "********") {
+        let origin = "k3s's command line".to_owned();
+        let name = RENAMED.iter().find(|(old, _)| old == name).map_or(&**name, |(_, new)| new);
+        let setting = given.entry(name.to_owned()).or_insert(Setting { values: vec![], origin });
+        setting.values.push(value.clone().into());
+    }
+    for (name, setting) in given {
+        let place = if k3s::is_key(&name) { &mut files.k3s } else { &mut files.settings };
+        place.insert(name, setting);
+    }
+    files.translate(root);
+    (files.settings, [files.errors, files.unused].concat())
 }
 
 impl Files {
     /// Reads the configuration file, then its drop-ins. Only a file named by `--config` must exist.
     pub(super) fn read(root: &Command, wanted: Option<PathBuf>, serves: bool) -> Self {
+        let file = wanted.as_deref().unwrap_or(Path::new(FILE));
+        let mut files = Self::read_untranslated(root, file, wanted.is_some(), serves);
+        files.translate(root);
+        files
+    }
+
+    fn translate(&mut self, root: &Command) {
+        let k3s::Translated { flags, errors, unused } = k3s::translate(root, &self.k3s);
+        self.errors.extend(errors);
+        self.unused.extend(unused);
+        let own: Vec<String> = self.settings.keys().cloned().collect();
+        for (flag, value, origin) in flags {
+            let name = flag.get_long().unwrap_or_default().to_owned();
+            let is_list = matches!(flag.get_action(), ArgAction::Append);
+            if !is_list && own.contains(&name) {
+                self.unused.push(format!("{origin}: overridden by the key `{name}`"));
+                continue;
+            }
+            if name == "disable" {
+                self.implied.push((value.clone(), origin.clone()));
+            }
+            let setting = self.settings.entry(name).or_insert(Setting { values: vec![], origin });
+            setting.values.retain(|_| is_list);
+            setting.values.push(value);
+        }
+    }
+
+    fn read_untranslated(root: &Command, file: &Path, is_required: bool, serves: bool) -> Self {
         // A user who may not read the file runs without it, as in `knarr status` without root.
         let is_away = |error: &io::Error| {
             error.kind() == io::ErrorKind::NotFound
                 || error.kind() == io::ErrorKind::PermissionDenied && !serves
         };
-        let file = wanted.clone().unwrap_or_else(|| FILE.into());
         let (mut files, flags) = (Self::default(), all_flags(root));
-        match read_file(&file) {
-            Err(error) if wanted.is_none() && is_away(&error) => {}
-            read => files.add(&flags, &file, read),
+        match read_file(file) {
+            Err(error) if !is_required && is_away(&error) => {}
+            read => files.add(&flags, file, read),
         }
-        let mut dir = file.into_os_string();
+        let mut dir = file.as_os_str().to_owned();
         dir.push(".d");
         match list(Path::new(&dir)) {
             Ok(paths) => paths.iter().for_each(|path| files.add_drop_in(&flags, path)),
@@ -126,13 +180,14 @@ impl Files {
             if errors.len() == MAX_ERRORS {
                 self.is_cluster_uncertain = true;
                 break;
-            } else if !flags.iter().any(|flag| flag.get_long() == Some(name)) {
+            } else if !k3s::is_key(name) && !flags.iter().any(|it| it.get_long() == Some(name)) {
                 let listed = flags.iter().filter(|flag| !flag.is_hide_set());
                 let error = Error::unknown_key(at, name, listed.filter_map(|flag| flag.get_long()));
                 self.is_cluster_uncertain |= name.len() < 20 && nearest(name, SELECTING).is_some();
                 errors.push(error);
             } else if let Some(mut values) = Scalar::all(value) {
-                if let Some(before) = self.settings.get(name).filter(|_| text.ends_with('+')) {
+                let before = self.settings.get(name).or(self.k3s.get(name));
+                if let Some(before) = before.filter(|_| text.ends_with('+')) {
                     values.splice(0..0, before.values.clone());
                 }
                 self.set(name, values, file, at);
@@ -147,7 +202,8 @@ impl Files {
 
     fn set(&mut self, name: &str, values: Vec<Scalar>, file: &Path, at: Position) {
         let origin = format!("{}, line {}", file.display(), at.line);
-        self.settings.insert(name.to_owned(), Setting { values, origin });
+        let place = if k3s::is_key(name) { &mut self.k3s } else { &mut self.settings };
+        place.insert(name.to_owned(), Setting { values, origin });
     }
 }
 

@@ -1,4 +1,6 @@
 //! Annotations of well-known ingress controllers. An unlisted one is assumed to restrict access.
+//!
+//! This decides what happens if an annotation is unimplemented or invalid.
 
 /// What an annotation means for access to the backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -9,9 +11,9 @@ pub(super) enum Meaning {
     Deny,
     /// The Ingress only takes a share of another one's traffic.
     Canary,
-    /// Not implemented, and may restrict access.
+    /// It may restrict access.
     Restricts,
-    /// Not implemented, and does not restrict access.
+    /// It does not restrict access.
     Harmless,
     /// It turns off a feature that the gateway does not have.
     Off,
@@ -92,7 +94,8 @@ const NAMES: &[(Rule, &str)] = &[
     // Parameters of an annotation that is judged itself.
     (
         Always(Meaning::Harmless),
-        "canary-* satisfy permanent-redirect-code temporal-redirect-code ssl-redirect-code",
+        "canary-* satisfy permanent-redirect-code temporal-redirect-code ssl-redirect-code \
+         auth-cache-* auth-keepalive* auth-always-set-cookie",
     ),
 ];
 

@@ -1,17 +1,17 @@
-//! Admission warnings for unsupported Ingress annotations and for reserved ports. The objects are
-//! still stored; the data plane enforces both restrictions.
+//! Admission warnings for unsupported Ingress annotations, reserved ports and k3s's CoreDNS
+//! configuration. The objects are still stored; the data plane enforces the restrictions.
 
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api_core::ingress_annotations::{Review, class, missing_class};
-use knarr_api_core::names::GATEWAY_CONTROLLER;
+use knarr_api_core::ingress_annotations::{Review, class, is_served, missing_class};
 use knarr_api_core::reserved_ports::{NAME, NAMESPACE, ReservedPorts};
 use knarr_api_core::{GroupResource, ObjectKey};
 use serde_json::Value;
 
 use super::{Attributes, Operation, find, pod_template};
+use crate::bootstrap::{AddOn, Scope};
 use crate::call::World;
 use crate::references::items;
 
@@ -24,6 +24,7 @@ pub(super) fn warn(world: &World, attributes: &Attributes<'_>, object: &Value) {
     let warnings = match (attributes.target(), pod_template(attributes, object)) {
         ((NETWORKING, "ingresses", ""), _) => ingress(world, object),
         (("", "services", ""), _) => service(world, object),
+        (("", "configmaps", ""), _) => coredns_custom(world, attributes),
         (("", "pods", ""), _) => host_ports(world, &object["spec"]),
         (_, Some((_, template))) => host_ports(world, &template["spec"]),
         _ => return,
@@ -44,8 +45,8 @@ fn ingress(world: &World, ingress: &Value) -> Vec<String> {
     let classes = GroupResource { group: NETWORKING, resource: "ingressclasses" };
     let kind = world.catalog().preferred(classes);
     match kind.and_then(|kind| world.snapshot.tree(kind, &ObjectKey::new("", name))) {
-        Some(class) if class["spec"]["controller"] == GATEWAY_CONTROLLER => warnings,
-        None if !warnings.is_empty() => {
+        Some(class) if is_served(&class) => warnings,
+        None if !warnings.is_empty() || !review.applied.is_empty() => {
             [format!("knarr does not serve the Ingress: {}", missing_class(name))].into()
         }
         _ => Vec::new(),
@@ -56,16 +57,22 @@ fn service(world: &World, service: &Value) -> Vec<String> {
     // Some controllers read their annotations from the backend Service too.
     let annotations = service["metadata"]["annotations"].as_object().into_iter().flatten();
     let annotations = annotations.map(|(key, value)| (&**key, value.as_str().unwrap_or_default()));
-    let restricts = |(key, value): &(&str, &str)| {
-        let review = Review::new([(*key, *value)]);
-        review.is_refused() || !review.sources.is_open()
-    };
+    let restricts = |annotation: &(&str, &str)| Review::new([*annotation]).may_restrict;
     let ignored = |(key, _)| format!("knarr's gateway does not enforce {key} on a Service");
     let mut warnings: Vec<String> = annotations.filter(restricts).map(ignored).collect();
     if !service["spec"]["externalIPs"][0].is_null() {
         warnings.extend(reserved_ports(world).service_problems(service, |_| false));
     }
     warnings
+}
+
+fn coredns_custom(world: &World, attributes: &Attributes<'_>) -> Vec<String> {
+    let is_ignored = (attributes.namespace, attributes.name) == ("kube-system", "coredns-custom")
+        && world.config.bootstrap == Scope::All
+        && !world.config.disabled.contains(&AddOn::Dns);
+    let warning = "knarr's DNS does not read coredns-custom: use --stub-domain, or --disable dns \
+                   and install CoreDNS";
+    is_ignored.then(|| String::from(warning)).into_iter().collect()
 }
 
 fn host_ports(world: &World, spec: &Value) -> Vec<String> {

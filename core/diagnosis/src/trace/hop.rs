@@ -14,8 +14,9 @@ use knarr_kube_proxy_core::{
 };
 use serde_json::Value;
 
-use super::service::{endpoint, some};
+use super::service::endpoint;
 use super::{Client, Step, names};
+use crate::finding::some;
 use crate::policies::{judge, pair};
 use crate::snapshot::Unknown;
 use crate::{Finding, Object, PODS, items, pod, text};

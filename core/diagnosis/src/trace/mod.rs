@@ -4,6 +4,7 @@
 //! rules, the network policy tables and the routes between nodes. Node-local facts, such as whether
 //! a process listens, are reported as unknown.
 
+pub(crate) mod bisect;
 mod hop;
 mod names;
 mod service;
@@ -21,7 +22,10 @@ use serde_json::{Value, json};
 
 use crate::policies::{addresses, put};
 use crate::snapshot::{Unknown, or_nothing};
-use crate::{CONFIG_MAPS, Finding, Object, Snapshot, pod, policies};
+use crate::{CONFIG_MAPS, Finding, Object, Snapshot, pod, policies, ports, target};
+
+const FORM: &str =
+    "expected service/NAME:PORT, pod/NAME:PORT or HOST:PORT, such as service/db:5432";
 
 /// A step of the way.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -99,24 +103,64 @@ struct Wanted {
 }
 
 impl Wanted {
-    /// `service/NAME:PORT`, `pod/NAME:PORT` or `HOST:PORT`, perhaps with `/udp` behind it; names of
-    /// objects with their namespace before them, if it is another.
-    fn parse(text: &str, namespace: &str) -> Option<Self> {
-        let (host, port) = text.rsplit_once(':')?;
-        let (port, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
-        let (port, protocol) = (port.parse().ok()?, Protocol::parse(&protocol.to_uppercase())?);
-        let destination = match host.split_once('/') {
-            None => {
-                let host = host.trim_start_matches('[').trim_end_matches(']').to_lowercase();
-                Destination::Host(Some(host).filter(|host| !host.is_empty())?)
+    /// `KIND/[NAMESPACE/]NAME[:PORT]` or `HOST:PORT`, with an optional `/udp` after the port. An
+    /// object's port may be a name, and may be left out if it is the only one.
+    fn parse(text: &str, namespace: &str, cluster: &Snapshot) -> Result<Self, Unknown> {
+        let malformed = || Unknown::Because(FORM.into());
+        let (host, port) = text.rsplit_once(':').unwrap_or((text, ""));
+        let (port, protocol) = match port.split_once('/') {
+            Some((port, name)) => {
+                (port, Some(Protocol::parse(&name.to_uppercase()).ok_or_else(malformed)?))
             }
-            Some(("service" | "services" | "svc", name)) => {
+            None => (port, None),
+        };
+        let destination = match host.split_once('/') {
+            None if host.is_empty() => return Err(malformed()),
+            None => {
+                Destination::Host(host.trim_start_matches('[').trim_end_matches(']').to_lowercase())
+            }
+            Some((kind, name)) if target::is_service(kind) => {
                 let (namespace, name) = name.split_once('/').unwrap_or((namespace, name));
                 Destination::Service(Key::new(namespace, name))
             }
             Some(_) => Destination::Pod(host.to_string()),
         };
-        Some(Self { destination, port, protocol })
+        if let Ok(port) = port.parse() {
+            return Ok(Self { destination, port, protocol: protocol.unwrap_or(Protocol::Tcp) });
+        }
+        let (object, ports): (_, Vec<&Value>) = match &destination {
+            Destination::Host(_) => return Err(malformed()),
+            Destination::Pod(word) => {
+                let pod = target::pod(word, namespace, cluster)?;
+                (pod, ports::declared(&pod.tree["spec"]).collect())
+            }
+            Destination::Service(Key { namespace, name }) => {
+                let service = target::object(Services::SERVICES, namespace, name, cluster)?;
+                (service, service.list("/spec/ports").collect())
+            }
+        };
+        let (port, protocol) = only_port(&object, &ports, port, protocol)?;
+        Ok(Self { destination, port, protocol })
+    }
+}
+
+/// The one port of a Service or Pod that has this name and protocol, where they are given.
+fn only_port(
+    object: &Object<'_>,
+    ports: &[&Value],
+    name: &str,
+    protocol: Option<Protocol>,
+) -> Result<(u16, Protocol), String> {
+    let parse = |port: &Value| {
+        let number = port.get("port").or(port.get("containerPort"))?.as_u64()?;
+        Some((u16::try_from(number).ok()?, Protocol::parse(ports::protocol(port))?))
+    };
+    let named = ports.iter().filter(|port| name.is_empty() || port["name"] == name);
+    let found = named.filter_map(|port| parse(port));
+    let found: Vec<_> = found.filter(|(_, own)| protocol.is_none_or(|it| it == *own)).collect();
+    match found[..] {
+        [only] => Ok(only),
+        _ => Err(format!("give a port of {}: {}", object.id(), ports::summary(ports))),
     }
 }
 
@@ -131,14 +175,14 @@ struct Client<'a> {
     zone: Zone,
 }
 
-/// Traces a connection from a Pod to `service/NAME:PORT`, `pod/NAME:PORT` or `HOST:PORT`.
+/// Traces a connection from a Pod to `service/NAME:PORT`, `pod/NAME:PORT` or `HOST:PORT`. A
+/// workload such as `deploy/web` stands for one of its Pods.
 ///
 /// # Errors
 /// If an object does not exist or may not be read, or `to` is malformed.
 pub fn trace(from: &str, to: &str, namespace: &str, cluster: &Snapshot) -> Result<Trace, String> {
-    let form = || "expected service/NAME:PORT, pod/NAME:PORT or HOST:PORT, such as service/db:5432";
-    let wanted = Wanted::parse(to, namespace).ok_or_else(form)?;
-    or_nothing(follow(from, &wanted, namespace, cluster))
+    let wanted = Wanted::parse(to, namespace, cluster);
+    or_nothing(wanted.and_then(|wanted| follow(from, &wanted, namespace, cluster)))
 }
 
 fn follow(
@@ -147,7 +191,7 @@ fn follow(
     namespace: &str,
     cluster: &Snapshot,
 ) -> Result<Trace, Unknown> {
-    let from = policies::pod(from, namespace, cluster)?;
+    let from = target::pod(from, namespace, cluster)?;
     let own = addresses(&from);
     if own.is_empty() {
         return Ok(Trace { steps: [not_running(&from, cluster)].into() });
@@ -166,7 +210,7 @@ fn follow(
     let mut steps = Vec::new();
     match &wanted.destination {
         Destination::Pod(word) => {
-            let to = policies::pod(word, namespace, cluster)?;
+            let to = target::pod(word, namespace, cluster)?;
             match client.pair(&addresses(&to)) {
                 Some(address) => client.go(&[(address, wanted.port)], Some(to), &mut steps)?,
                 None => steps.push(not_running(&to, cluster)),
@@ -175,8 +219,7 @@ fn follow(
         Destination::Service(key) => {
             if client.zone.services().get(key).is_none() {
                 let Key { namespace, name } = key;
-                let why = format!("service/{name} does not exist in namespace {namespace}");
-                return Err(why.into());
+                return Err(target::absent(Services::SERVICES, namespace, name, cluster).into());
             }
             let host = match key.namespace == client.pod.namespace() {
                 true => key.name.clone(),

@@ -86,7 +86,9 @@ impl Client<'_> {
         let key = Key::new(namespace, name);
         let headless = self.zone.services().get(&key).is_some_and(|service| service.headless);
         let why = match headless {
-            true => self.service_object(&key)?.and_then(|it| traffic::service(&it, self.cluster)),
+            true => {
+                self.service_object(&key)?.and_then(|it| traffic::no_endpoints(&it, self.cluster))
+            }
             false => None,
         };
         Ok(finding.because(why))

@@ -9,11 +9,9 @@ use knarr_api_core::ip::Family;
 use knarr_kube_proxy_core::{Endpoint, Key, Policy, Service, ServicePort, Services};
 
 use super::{Client, Step, names};
+use crate::finding::some;
 use crate::snapshot::Unknown;
 use crate::{Finding, Object, traffic};
-
-/// Of a long list, the names that are told.
-const TOLD: usize = 3;
 
 impl Client<'_> {
     /// Where the node sends a connection to a Service's address; nowhere when it ends there, `None`
@@ -73,7 +71,7 @@ impl Client<'_> {
     /// Why nobody answers for a Service.
     fn no_endpoints(&self, key: &Key, service: &Service) -> Result<Finding, Unknown> {
         let object = self.service_object(key)?;
-        let why = object.as_ref().and_then(|object| traffic::service(object, self.cluster));
+        let why = object.as_ref().and_then(|object| traffic::no_endpoints(object, self.cluster));
         Ok(why.unwrap_or_else(|| {
             let why = match (service.selects, service.internal_policy) {
                 (_, Policy::Local) => {
@@ -117,14 +115,4 @@ fn others(
 
 pub(super) fn endpoint(address: IpAddr, port: u16) -> String {
     core::net::SocketAddr::new(address, port).to_string()
-}
-
-/// The first of some names, and how many more there are.
-pub(super) fn some(names: impl Iterator<Item = String>) -> String {
-    let names: Vec<String> = names.collect();
-    let first = names.iter().take(TOLD).map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    match names.len().saturating_sub(TOLD) {
-        0 => first,
-        more => format!("{first} and {more} more"),
-    }
 }

@@ -7,12 +7,14 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 use knarr_gateway_core::{
-    Config, Denial, Kind, Model, NoRoute, Protocol, RequestHead, Router, StatusUpdate, normalised,
+    Check, Config, Denial, Kind, Model, NoRoute, Protocol, RequestHead, Router, StatusUpdate,
+    normalised,
 };
 use knarr_reconcile_core::Change;
 use serde_json::{Value, json};
 
-const KINDS: [(&str, Kind); 18] = [
+const KINDS: [(&str, Kind); 19] = [
+    ("credentials", Kind::Credentials),
     ("definition", Kind::Definition),
     ("service", Kind::Service),
     ("slice", Kind::EndpointSlice),
@@ -70,6 +72,7 @@ fn object(kind: Kind, name: &str, rest: &str) -> Value {
         }
         Kind::GatewayClass if !rest.starts_with('{') => json!({"spec": {"controllerName": rest}}),
         Kind::Secret => json!({"data": {"tls.crt": rest}}),
+        Kind::Credentials => json!({"data": yaml()}),
         Kind::ConfigMap => json!({"data": {"ca.crt": rest}}),
         Kind::Namespace => json!({"metadata": {"labels": yaml()}}),
         Kind::Service => json!({"spec": {"ports": yaml()}}),
@@ -147,6 +150,7 @@ fn status(update: &StatusUpdate) -> String {
     if told.is_empty() {
         writeln!(told, "=> {name} {status}").unwrap();
     }
+    update.warnings.iter().for_each(|warning| writeln!(told, "=>   event: {warning}").unwrap());
     told
 }
 
@@ -293,6 +297,17 @@ impl World {
         format!("{clients}{}", if is_misdirected { "; another connection" } else { "" })
     }
 
+    /// Whether the gateway's own rules get the `auth-url` request for a client of a host.
+    pub fn authenticates_itself(&self, port: (u16, Protocol), host: &str) -> bool {
+        let client = "203.0.113.1".parse().unwrap();
+        let head =
+            RequestHead { client, host, path: "/", query: "", method: "GET", header: &|_| None };
+        let decision = self.router.route((None, port), &head).unwrap();
+        let Check::External(auth) = &*decision.checks[0] else { panic!("{decision:?}") };
+        let target = auth.url.host.as_deref().unwrap_or(host);
+        self.router.auth_port(auth, (None, port), target).is_some()
+    }
+
     /// Where a connection goes, `tls 443 NAME` or `tcp 22`.
     fn connect(&self, line: &str) -> String {
         let words: Vec<&str> = line.split(' ').collect();
@@ -345,6 +360,13 @@ impl World {
             format!("{weight}{}", self.backend(&one.name))
         });
         let backends: Vec<_> = backends.collect();
-        if backends.is_empty() { "500".to_owned() } else { backends.join(", ") }
+        let redirect = decision.rule.filters.as_ref().and_then(|it| it.redirect.as_ref());
+        let target = match redirect {
+            Some(redirect) => redirect.code.to_string(),
+            None if backends.is_empty() => "500".to_owned(),
+            None => backends.join(", "),
+        };
+        let kind = |check| format!("{check:?}").split('(').next().unwrap().to_owned() + " check, ";
+        decision.checks.iter().map(kind).chain([target]).collect()
     }
 }

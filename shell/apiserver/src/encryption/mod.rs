@@ -13,9 +13,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use knarr_api_core::Catalog;
 use knarr_encryption_core::{Configuration, Key, Kms, MARK, Provider, StorageKeys};
+use knarr_metrics::apiserver::apiserver_encryption_config_controller_last_config_info as IN_USE;
 use knarr_mvcc_core::{Event, KeyValue, Op, OpResponse, Txn, TxnResponse};
 use knarr_schema_core::Schema;
 use tracing::{info, warn};
@@ -34,6 +36,12 @@ pub struct EncryptionConfig {
     pub file: PathBuf,
     /// Whether the file is reloaded when it changes.
     pub reload: bool,
+}
+
+/// The `hash` label under which a server reports the configuration file that it uses.
+pub fn encryption_config_hash(text: &[u8]) -> String {
+    let sum = digest(&SHA256, text);
+    sum.as_ref().iter().fold("sha256:".to_owned(), |hex, byte| format!("{hex}{byte:02x}"))
 }
 
 /// What encrypts and decrypts the values of one server.
@@ -115,6 +123,7 @@ impl Encryption {
             let file = config.file.display();
             StartError::Configuration(format!("--encryption-provider-config {file}: {why}"))
         })?;
+        knarr_metrics::set(IN_USE, &[&encryption_config_hash(&providers.text)], 1.0);
         let encryption = Arc::new(Self {
             keys: StorageKeys::default(),
             current: ArcSwap::from_pointee(providers),
@@ -245,7 +254,10 @@ async fn follow(encryption: std::sync::Weak<Encryption>, file: PathBuf) {
         });
         match usable {
             Ok(providers) => {
+                let hash = encryption_config_hash(&providers.text);
                 encryption.current.store(Arc::new(providers));
+                knarr_metrics::remove(IN_USE, &[&encryption_config_hash(&current.text)]);
+                knarr_metrics::set(IN_USE, &[&hash], 1.0);
                 info!(file = %file.display(), "reloaded the encryption configuration");
             }
             Err(why) if text != refused => {

@@ -40,7 +40,7 @@ struct Server {
 }
 
 pub(super) struct ControlPlane<'a> {
-    site: &'a Site,
+    pub(super) site: &'a Site,
     servers: Vec<Server>,
     etcd: Vec<Process>,
     /// The CPU seconds of servers that were killed.

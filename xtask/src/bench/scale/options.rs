@@ -8,7 +8,8 @@ use super::phases::Phase;
 use crate::bench::Outcome;
 
 const USAGE: &str = "usage: cargo xtask bench scale [--nodes 50,500] [--pods-per-node 30] \
-    [--mode light|full] [--services PERCENT] [--phases services,churn,restart,zone[=SECONDS]] \
+    [--mode light|full] [--services PERCENT] \
+    [--phases services,churn,restart,zone,dashboard[=SECONDS]] \
     [--etcd] [--time-limit SECONDS] [--knarr PATH] [--json FILE]";
 
 pub(super) struct Options {
@@ -98,6 +99,7 @@ fn phase(text: &str) -> Outcome<(Phase, Duration)> {
         "churn" => (Phase::Churn, 60),
         "restart" => (Phase::Restart, 90),
         "zone" => (Phase::Zone, 120),
+        "dashboard" => (Phase::Dashboard, 60),
         _ => return Err(format!("no phase {name:?}; {USAGE}").into()),
     };
     Ok((phase, Duration::from_secs(seconds.map_or(Ok(default), number)?)))

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 
 use super::cluster::{Cluster, Cpu};
+use super::dashboard::{Dashboard, PAGES};
 use super::histogram::Histogram;
 use super::hollow::{Hollow, Latencies, Report};
 use super::load::{Creator, Load};
@@ -42,6 +43,7 @@ pub(super) enum Phase {
     Churn,
     Restart,
     Zone,
+    Dashboard,
 }
 
 /// The result of a phase.
@@ -109,6 +111,7 @@ impl Phase {
             Self::Churn => run.churn(),
             Self::Restart => run.restart(),
             Self::Zone => run.zone(),
+            Self::Dashboard => run.dashboard(),
         };
         Table { result: verdict(result), ..run.table }
     }
@@ -165,6 +168,22 @@ impl Run<'_, '_> {
         let started = Instant::now();
         let result = self.cluster.observe("churn", self.duration);
         result.and(self.finish_churn(&pods, started))
+    }
+
+    /// Loads each page five times, after the phase's duration has let the fill settle.
+    fn dashboard(&mut self) -> Outcome<()> {
+        self.cluster.observe("dashboard", self.duration)?;
+        let dashboard = Dashboard::start(&self.cluster.control_plane)?;
+        for (name, path, query) in PAGES {
+            let mut loads =
+                (0..5).map(|_| dashboard.load(path, query)).collect::<Outcome<Vec<_>>>()?;
+            for (at, what) in ["main part", "all parts"].into_iter().enumerate() {
+                loads.sort_by_key(|times| times[at]);
+                self.table.seconds(&format!("{name}, median until {what}"), Some(loads[2][at]));
+            }
+            self.cluster.hollow.poll()?;
+        }
+        Ok(())
     }
 
     /// Stops churn, waits for the last replacements and adds the figures.

@@ -15,9 +15,10 @@ use crate::base::fatal::Fatal;
 type Check = fn(&Value, &ReservedPorts) -> Option<String>;
 
 /// Key prefix, kind and check.
-const CHECKS: [(&str, &str, Check); 7] = [
+const CHECKS: [(&str, &str, Check); 8] = [
     ("/registry/ingress/", "ingress", |it, _| ingress_annotations::refusal(it)),
     ("/registry/ingress/", "ingress", |it, _| source_list(it)),
+    ("/registry/ingress/", "ingress", |it, _| applied_annotations(it)),
     ("/registry/services/specs/", "service", reserved_port),
     ("/registry/services/specs/", "service", |it, _| knarr_api_core::source_ranges::problem(it)),
     ("/registry/gateway.networking.k8s.io/gateways/", "gateway", reserved_listener),
@@ -56,7 +57,7 @@ pub(crate) fn warnings(data: &Path) -> Result<Vec<String>, Fatal> {
     let is_foreign = |ingress: &Value| {
         classes.iter().any(|class| {
             class["metadata"]["name"] == ingress_annotations::class(ingress)
-                && class["spec"]["controller"] != knarr_api_core::names::GATEWAY_CONTROLLER
+                && !ingress_annotations::is_served(class)
         })
     };
     for (prefix, kind, check) in CHECKS {
@@ -95,6 +96,12 @@ fn source_list(ingress: &Value) -> Option<String> {
     let review = ingress_annotations::Review::of(ingress);
     let is_filtered = !review.is_refused() && !review.sources.is_open();
     is_filtered.then(|| "clients outside its source lists will get 403".to_owned())
+}
+
+fn applied_annotations(ingress: &Value) -> Option<String> {
+    let review = ingress_annotations::Review::of(ingress);
+    let applies = !review.is_refused() && !review.applied.is_empty();
+    applies.then(|| format!("these annotations will take effect: {}", review.applied.join(", ")))
 }
 
 fn lost_finalizer(namespace: &Value) -> Option<String> {

@@ -1,0 +1,181 @@
+//! `knarr certificate rotate-ca`: checks that a step of [`knarr_pki::rotation`] cuts nobody off,
+//! takes it in this server's files, and waits until the server has restarted with them.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use clap::{Args, ValueEnum};
+use knarr_api_core::json::{items, text};
+use knarr_client::Client;
+use knarr_kubeconfig::Kubeconfig;
+use knarr_pki::rotation::{self, Phase};
+
+use crate::base::fatal::Fatal;
+use crate::base::parse::duration;
+use crate::commands::token::{Cluster, ClusterFlags};
+use crate::components::cluster_info::ClusterInfo;
+use crate::components::discovery;
+use crate::components::node_trust::{ISSUER, TRUSTED, hashes};
+
+const POLL: Duration = Duration::from_millis(250);
+const RESTART_TIMEOUT: Duration = Duration::from_mins(2);
+
+/// Flags of `knarr certificate rotate-ca`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct RotateFlags {
+    /// The step to take.
+    #[arg(value_enum)]
+    step: Step,
+    /// Time to wait for the nodes and the other servers to complete the previous step.
+    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "2m")]
+    catch_up_timeout: Duration,
+    /// Do not wait for them. Those that are behind lose access to the cluster.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    cluster: ClusterFlags,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Step {
+    /// Create a new CA, and trust it beside the old one.
+    Prepare,
+    /// Sign with the new CA, and reissue all certificates.
+    Switch,
+    /// Stop trusting the old CA.
+    Finish,
+}
+
+pub(super) async fn run(flags: &RotateFlags) -> Result<(), Fatal> {
+    let cluster = flags.cluster.connect()?;
+    let pki = knarr_paths::pki(&cluster.data);
+    // The first server is last: it restarts the child servers of `up --servers`.
+    let children = knarr_paths::servers(&cluster.data);
+    let dirs: Vec<PathBuf> =
+        children.iter().map(|it| knarr_paths::pki(it)).chain([pki.clone()]).collect();
+    let (own, phase) = (std::fs::read_to_string(pki.join("ca.crt"))?, rotation::phase(&pki));
+    let has_next = pki.join(rotation::NEXT).exists();
+    let new = if has_next { rotation::next(&pki)?.certificate } else { own };
+    let is_interrupted = dirs.iter().any(|dir| rotation::phase(dir) == Phase::Prepared);
+    match (flags.step, phase) {
+        (Step::Prepare, Phase::Idle) if is_interrupted => {}
+        (Step::Prepare, Phase::Idle) => refuse_second_ca(&cluster).await?,
+        (Step::Prepare, Phase::Prepared) | (Step::Switch, Phase::Switched) => {}
+        (Step::Switch, Phase::Prepared) | (Step::Finish, Phase::Switched) => {
+            wait_for_others(flags, &cluster, &new).await?;
+        }
+        (_, Phase::Idle) => return Err(out_of_order("prepare")),
+        (_, Phase::Prepared) => return Err(out_of_order("switch")),
+        (_, Phase::Switched) => return Err(out_of_order("finish")),
+    }
+    // A repeated step restarts no server, so nothing would replace the default token.
+    if (flags.step, phase) != (Step::Switch, Phase::Switched)
+        && (flags.step, phase) != (Step::Prepare, Phase::Prepared)
+    {
+        cluster.revoke_server_tokens().await?;
+    }
+    match flags.step {
+        Step::Prepare => rotation::prepare(&dirs)?,
+        Step::Switch => dirs.iter().try_for_each(|dir| rotation::switch(dir))?,
+        Step::Finish => dirs.iter().try_for_each(|dir| rotation::finish(dir))?,
+    }
+    let new = if flags.step == Step::Prepare { rotation::next(&pki)?.certificate } else { new };
+    wait_for_restart(flags, &knarr_pki::ca_hash(&new)?).await?;
+    let next = pki.join(rotation::NEXT);
+    match flags.step {
+        Step::Prepare => println!(
+            "The new CA is trusted. Before `knarr certificate rotate-ca switch`:\n  \
+             - copy {} to the same place on every other server\n  \
+             - replace your copies of the kubeconfig\n  \
+             - restart the Pods that use the API, unless they reload their ca.crt",
+            next.display()
+        ),
+        Step::Switch => println!(
+            "The new CA signs. Before `knarr certificate rotate-ca finish`:\n  \
+             - run this step on every other server\n  \
+             - replace your copies of the kubeconfig, and other client certificates"
+        ),
+        Step::Finish => println!(
+            "This server no longer trusts the old CA. Run this step on every other server, and \
+             back up: earlier backups have the old CA."
+        ),
+    }
+    Ok(())
+}
+
+fn out_of_order(step: &str) -> Fatal {
+    Fatal(format!("the next step on this server is `knarr certificate rotate-ca {step}`"))
+}
+
+async fn refuse_second_ca(cluster: &Cluster) -> Result<(), Fatal> {
+    if hashes(&ClusterInfo::fetch(&cluster.client).await?.ca_bundle).len() > 1 {
+        return Err(Fatal(format!(
+            "another server has begun a rotation: copy its pki/{} to this one",
+            rotation::NEXT
+        )));
+    }
+    Ok(())
+}
+
+async fn wait_for_others(flags: &RotateFlags, cluster: &Cluster, new: &str) -> Result<(), Fatal> {
+    let deadline = Instant::now() + flags.catch_up_timeout;
+    let mut is_announced = false;
+    loop {
+        let behind =
+            if flags.force { Vec::new() } else { behind(flags.step, cluster, new).await? };
+        let behind = behind.join(", ");
+        if behind.is_empty() {
+            return Ok(());
+        } else if Instant::now() > deadline {
+            return Err(Fatal(format!(
+                "these have not completed the previous step, so nothing was changed: {behind}; \
+                 start or upgrade them, delete Nodes that are gone, or use --force"
+            )));
+        } else if !std::mem::replace(&mut is_announced, true) {
+            eprintln!("Waiting for {behind} …");
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
+
+/// The servers and nodes that do not trust the new CA yet or, for the last step, do not use it.
+async fn behind(step: Step, cluster: &Cluster, new: &str) -> Result<Vec<String>, Fatal> {
+    let (probe, annotation) = match step {
+        Step::Finish => (Kubeconfig { ca: new.to_owned(), ..cluster.config.clone() }, ISSUER),
+        _ => (
+            cluster.config.with_client(rotation::probe(&knarr_paths::pki(&cluster.data))?),
+            TRUSTED,
+        ),
+    };
+    let mut behind = Vec::new();
+    for server in discovery::servers(&cluster.client, &cluster.config.server).await? {
+        let client = Client::connect(&Kubeconfig { server: server.clone(), ..probe.clone() })?;
+        if discovery::get(&client, "/version").await.is_err() {
+            behind.push(format!("server {server}"));
+        }
+    }
+    let (nodes, hash) =
+        (discovery::get(&cluster.client, "/api/v1/nodes").await?, knarr_pki::ca_hash(new)?);
+    let nodes = items(&nodes, "/items").filter(|node| {
+        !node["metadata"]["annotations"][annotation].as_str().is_some_and(|it| it.contains(&hash))
+    });
+    behind.extend(nodes.map(|node| format!("node {}", text(node, "/metadata/name"))));
+    Ok(behind)
+}
+
+/// A server writes its admin kubeconfig at the end of its start.
+async fn wait_for_restart(flags: &RotateFlags, new: &str) -> Result<(), Fatal> {
+    let deadline = Instant::now() + RESTART_TIMEOUT;
+    while Instant::now() < deadline {
+        let cluster = flags.cluster.connect()?;
+        let is_loaded = match (flags.step, &hashes(&cluster.config.ca)[..]) {
+            (Step::Prepare, [_, ca]) | (Step::Switch, [ca, _]) | (Step::Finish, [ca]) => ca == new,
+            _ => false,
+        };
+        if is_loaded && discovery::get(&cluster.client, "/version").await.is_ok() {
+            return Ok(());
+        }
+        tokio::time::sleep(POLL).await;
+    }
+    Err(Fatal("the step is saved, but the server has not restarted with it: see its log".into()))
+}

@@ -1,0 +1,281 @@
+//! `knarr encryption`: rotates the keys of encryption at rest.
+//!
+//! A key encrypts only after every running server has loaded it, and is removed only after every
+//! object has been rewritten without it.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use knarr_api_core::json::{items, text};
+use knarr_api_core::{Method, Reason, encoded};
+use knarr_apiserver::encryption_config_hash;
+use knarr_client::{Client, PatchType};
+use knarr_encryption_core::{Configuration, rotation};
+use knarr_kubeconfig::Kubeconfig;
+use knarr_yaml_core::Document;
+use serde_json::{Value, json};
+
+use crate::base::confirm::{ConfirmFlags, Unattended};
+use crate::base::fatal::Fatal;
+use crate::base::parse::read_file;
+use crate::commands::token::{Cluster, ClusterFlags};
+use crate::components::discovery::{self, Served};
+use crate::components::storage::random_bytes;
+use crate::config::storage::own_encryption_file;
+
+/// A server looks at its file every five seconds.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL: Duration = Duration::from_millis(250);
+const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
+
+/// Flags of `knarr encryption`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct EncryptionFlags {
+    #[command(subcommand)]
+    command: EncryptionCommand,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+enum EncryptionCommand {
+    /// Show the names of the keys, and whether the servers have loaded them.
+    Status(KeyFlags),
+    /// Add a key, encrypt with it, and rewrite all encrypted objects.
+    ///
+    /// The old keys stay, to read history and backups.
+    Rotate(KeyFlags),
+    /// Rewrite all objects that are not encrypted with the current key.
+    Rewrite(KeyFlags),
+    /// Rewrite all objects, and delete the old keys.
+    Prune {
+        #[command(flatten)]
+        keys: KeyFlags,
+        #[command(flatten)]
+        confirm: ConfirmFlags,
+    },
+}
+
+#[derive(Clone, Debug, Args)]
+struct KeyFlags {
+    /// The server's `EncryptionConfiguration` [default: DATA_DIR/pki/encryption.json].
+    #[arg(long, value_name = "FILE")]
+    encryption_provider_config: Option<PathBuf>,
+    #[command(flatten)]
+    cluster: ClusterFlags,
+}
+
+/// A server's `EncryptionConfiguration`.
+struct Keys {
+    cluster: Cluster,
+    file: PathBuf,
+    text: Vec<u8>,
+    tree: Value,
+}
+
+pub(crate) async fn run(flags: EncryptionFlags) -> Result<(), Fatal> {
+    match flags.command {
+        EncryptionCommand::Status(keys) => {
+            let keys = keys.open()?;
+            for names in rotation::names(&keys.tree) {
+                println!(
+                    "Keys in {} (the first encrypts): {}",
+                    keys.file.display(),
+                    names.join(", ")
+                );
+            }
+            keys.wait_for_servers(Duration::ZERO, "status").await?;
+            println!("All running servers have loaded this configuration.");
+            Ok(())
+        }
+        EncryptionCommand::Rotate(keys) => keys.open()?.rotate().await,
+        EncryptionCommand::Rewrite(keys) => keys.open()?.rewrite("rewrite").await,
+        EncryptionCommand::Prune { keys, confirm } => keys.open()?.prune(confirm).await,
+    }
+}
+
+impl KeyFlags {
+    fn open(self) -> Result<Keys, Fatal> {
+        let cluster = self.cluster.connect()?;
+        let file = self.encryption_provider_config.unwrap_or(own_encryption_file(&cluster.data));
+        let text = read_file(&file).map_err(|error| {
+            Fatal(format!(
+                "failed to read {}: {error}; start the server with --secrets-encryption, or set \
+                 --encryption-provider-config",
+                file.display()
+            ))
+        })?;
+        let parse = || -> Result<Value, String> {
+            let document = Document::strict(&text)?;
+            document.decode_with(|tree| Configuration::read(tree))?;
+            Ok(document.root.to_json()?)
+        };
+        let tree = parse().map_err(|why| Fatal(format!("{}: {why}", file.display())))?;
+        Ok(Keys { cluster, file, text, tree })
+    }
+}
+
+impl Keys {
+    async fn rotate(mut self) -> Result<(), Fatal> {
+        if rotation::names(&self.tree).is_empty() {
+            return Err(Fatal(
+                "no rule begins with a provider that has keys; with KMS, rotate the key there and \
+                 run `knarr encryption rewrite`"
+                    .to_owned(),
+            ));
+        }
+        // Proves that this is the servers' file.
+        self.wait_for_servers(RELOAD_TIMEOUT, "rotate").await?;
+        let (now, secret) = (knarr_clock::now().as_second(), random_bytes()?);
+        self.edit(|tree| rotation::add(tree, now, &secret))?;
+        self.wait_for_servers(RELOAD_TIMEOUT, "rotate").await?;
+        self.edit(rotation::promote)?;
+        self.cluster.replace_server_tokens().await?;
+        self.rewrite("rewrite").await?;
+        println!(
+            "The old keys still read history and backups; `knarr encryption prune` deletes them."
+        );
+        Ok(())
+    }
+
+    async fn prune(mut self, confirm: ConfirmFlags) -> Result<(), Fatal> {
+        let old: Vec<_> =
+            rotation::names(&self.tree).into_iter().flat_map(|it| it.into_iter().skip(1)).collect();
+        if old.is_empty() {
+            println!("There are no old keys.");
+            return Ok(());
+        }
+        let effect = format!(
+            "This deletes the keys {} from {}.\nObjects that they encrypted in history and in \
+             earlier backups can then be read only with a backup's copy of the keys.",
+            old.join(", "),
+            self.file.display()
+        );
+        if confirm.confirm(&effect, Unattended::Refuse)? {
+            self.rewrite("prune").await?;
+            self.edit(rotation::prune)?;
+            self.cluster.replace_server_tokens().await?;
+            self.wait_for_servers(RELOAD_TIMEOUT, "status").await?;
+            println!("Deleted the keys {}.", old.join(", "));
+        }
+        Ok(())
+    }
+
+    /// Changes the file, and its copies in the child servers of `up --servers`.
+    fn edit(&mut self, change: impl FnOnce(&mut Value)) -> Result<(), Fatal> {
+        let before = self.tree.clone();
+        change(&mut self.tree);
+        if self.tree == before {
+            return Ok(());
+        }
+        if read_file(&self.file)? != self.text {
+            let file = self.file.display();
+            return Err(Fatal(format!("{file} was changed meanwhile: run the command again")));
+        }
+        self.text = match self.file.extension().is_some_and(|ending| ending == "json") {
+            true => format!("{:#}\n", self.tree).into(),
+            false => knarr_yaml_core::to_string(&self.tree).into(),
+        };
+        let is_own = self.file == own_encryption_file(&self.cluster.data);
+        let children = knarr_paths::servers(&self.cluster.data).into_iter().filter(|_| is_own);
+        for file in children.map(|data| own_encryption_file(&data)).chain([self.file.clone()]) {
+            let file = std::fs::canonicalize(file)?;
+            let owner = rustix::fs::stat(&file)?;
+            knarr_pki::write_private(&file, &self.text)?;
+            // The server need not run as root.
+            std::os::unix::fs::chown(&file, Some(owner.st_uid), Some(owner.st_gid))?;
+        }
+        Ok(())
+    }
+
+    /// Waits until each running server reports the file's hash. `command` resumes after a failure.
+    async fn wait_for_servers(&self, timeout: Duration, command: &str) -> Result<(), Fatal> {
+        let (Cluster { client, config, .. }, deadline) = (&self.cluster, Instant::now() + timeout);
+        let hash = encryption_config_hash(&self.text);
+        for server in discovery::servers(client, &config.server).await? {
+            let client = Client::connect(&Kubeconfig { server: server.clone(), ..config.clone() })?;
+            let metrics = || client.send(Method::Get, "/metrics", "text/plain", Default::default());
+            let failed = |error| Fatal(format!("failed to ask {server} for its keys: {error}"));
+            while !String::from_utf8_lossy(&metrics().await.map_err(failed)?).contains(&hash) {
+                if Instant::now() >= deadline {
+                    return Err(Fatal(format!(
+                        "{server} has not loaded {}: copy the file to every server, restart those \
+                         without automatic reload, and run `knarr encryption {command}`",
+                        self.file.display()
+                    )));
+                }
+                tokio::time::sleep(POLL).await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn rewrite(&self, command: &str) -> Result<(), Fatal> {
+        self.wait_for_servers(RELOAD_TIMEOUT, command).await?;
+        let (client, config) = (&self.cluster.client, Configuration::read(&self.tree));
+        let config = config.map_err(Fatal)?;
+        let groups = discovery::get(client, "/apis").await?;
+        let versions = items(&groups, "/groups").flat_map(|group| items(group, "/versions"));
+        let versions = ["v1"].into_iter().chain(versions.map(|it| text(it, "/groupVersion")));
+        let (services, mut done) = (discovery::get(client, API_SERVICES).await?, Vec::new());
+        // Any failure ends the command: `prune` would delete the key of what was passed over.
+        for version in versions.filter(|version| !is_aggregated(&services, version)) {
+            for resource in discovery::resources(client, version).await? {
+                let name = (resource.group.clone(), resource.plural.clone());
+                let has = |verb: &str| resource.verbs.iter().any(|own| own == verb);
+                let is_listed = !config.providers(&name.0, &name.1).is_empty();
+                if is_listed && has("list") && has("patch") && !done.contains(&name) {
+                    let count = rewrite(client, &resource).await.map_err(|why| {
+                        Fatal(format!("{why}; fix that, and run `knarr encryption {command}`"))
+                    })?;
+                    println!("{}: {count} objects use the current key", resource.plural);
+                    done.push(name);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether another server, which keeps its own objects, serves an API version.
+fn is_aggregated(services: &Value, version: &str) -> bool {
+    items(services, "/items").any(|it| {
+        let own = (text(it, "/spec/group"), text(it, "/spec/version"));
+        it["spec"]["service"].is_object() && version.split_once('/') == Some(own)
+    })
+}
+
+/// The API server stores an unchanged object again if it is not encrypted with the current key.
+async fn rewrite(client: &Client, resource: &Served) -> Result<usize, Fatal> {
+    let (mut count, mut token, empty) = (0, String::new(), json!({}));
+    loop {
+        let target = format!("{}?limit=200&continue={}", resource.collection(), encoded(&token));
+        let page = discovery::get(client, &target).await?;
+        for object in items(&page, "/items") {
+            let path = resource
+                .object(text(object, "/metadata/namespace"), text(object, "/metadata/name"));
+            let merge = PatchType::Merge.media_type();
+            match discovery::send(client, Method::Patch, &path, merge, &empty).await {
+                Err(error) if error.is(Reason::NotFound) => {}
+                Err(error) => return Err(Fatal(format!("failed to rewrite {path}: {error}"))),
+                Ok(_) => count += 1,
+            }
+        }
+        text(&page, "/metadata/continue").clone_into(&mut token);
+        if token.is_empty() {
+            return Ok(count);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_versions_behind_a_service_are_not_rewritten() {
+        let services = json!({"items": [{"spec": {"group": "apps", "version": "v1"}},
+            {"spec": {"group": "a.example", "version": "v1", "service": {"name": "a"}}}]});
+        let versions = ["v1", "apps/v1", "a.example/v1", "a.example/v2"];
+        assert_eq!(versions.map(|it| is_aggregated(&services, it)), [false, false, true, false]);
+    }
+}

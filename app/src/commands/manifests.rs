@@ -1,0 +1,41 @@
+//! `knarr manifests`: shows the status of each file in the manifests directory.
+
+use clap::Args;
+use knarr_api_core::json::items;
+use knarr_api_core::{Resource, encoded};
+use knarr_manifests_core::{LABEL, NAMESPACE, State, Status};
+use serde_json::json;
+
+use crate::base::fatal::Fatal;
+use crate::base::output::Format;
+use crate::commands::token::ClusterFlags;
+
+const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");
+
+/// Flags of `knarr manifests`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct ManifestsFlags {
+    /// Output format.
+    #[arg(long, short, value_enum, default_value_t = Format::Text)]
+    output: Format,
+    #[command(flatten)]
+    cluster: ClusterFlags,
+}
+
+pub(crate) async fn run(flags: ManifestsFlags) -> Result<(), Fatal> {
+    let (client, selector) = (flags.cluster.connect()?.client, encoded(LABEL));
+    let maps = client.list(CONFIG_MAPS, NAMESPACE, &format!("labelSelector={selector}")).await?;
+    let mut all: Vec<Status> = items(&maps, "/items").filter_map(Status::read).collect();
+    all.sort_by(|a, b| a.file.cmp(&b.file));
+    let width = all.iter().map(|status| status.file.len()).max().unwrap_or_default().max(4);
+    let mut text = format!("{:width$}  STATE    OBJECTS  MESSAGE", "FILE");
+    for Status { file, state, message, objects, .. } in &all {
+        let (state, count) = (format!("{state:?}"), objects.len());
+        text += format!("\n{file:width$}  {state:7}  {count:<7}  {message}").trim_end();
+    }
+    flags.output.print(&json!({"manifests": all}), &text)?;
+    match all.iter().filter(|status| status.state == State::Failed).count() {
+        0 => Ok(()),
+        count => Err(Fatal(format!("{count} of {} manifests failed", all.len()))),
+    }
+}

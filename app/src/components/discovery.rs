@@ -1,0 +1,90 @@
+//! Finds the resources and the API servers of a cluster at run time.
+
+use std::net::SocketAddr;
+
+use knarr_api_core::json::{items, text};
+use knarr_api_core::{Method, Reason, encoded};
+use knarr_client::{Client, ClientError};
+use serde_json::Value;
+
+/// A resource that the API server serves.
+#[derive(Clone, Debug)]
+pub(crate) struct Served {
+    pub(crate) group: String,
+    pub(crate) kind: String,
+    pub(crate) plural: String,
+    pub(crate) verbs: Vec<String>,
+    base: String,
+    is_namespaced: bool,
+}
+
+impl Served {
+    /// The path of the objects in all namespaces.
+    pub(crate) fn collection(&self) -> String {
+        format!("{}/{}", self.base, self.plural)
+    }
+
+    /// The path of an object. A cluster-scoped resource ignores the namespace.
+    pub(crate) fn object(&self, namespace: &str, name: &str) -> String {
+        let (Self { base, plural, .. }, name) = (self, encoded(name));
+        match self.is_namespaced {
+            true => format!("{base}/namespaces/{}/{plural}/{name}", encoded(namespace)),
+            false => format!("{base}/{plural}/{name}"),
+        }
+    }
+}
+
+/// Sends a request with a JSON body, or none for null, and parses the response.
+pub(crate) async fn send(
+    client: &Client,
+    method: Method,
+    target: &str,
+    content_type: &str,
+    body: &Value,
+) -> Result<Value, ClientError> {
+    let body = if body.is_null() { String::new() } else { body.to_string() };
+    let response = client.send(method, target, content_type, body.into()).await?;
+    serde_json::from_slice(&response).map_err(|error| ClientError::Unknown(error.to_string()))
+}
+
+pub(crate) async fn get(client: &Client, target: &str) -> Result<Value, ClientError> {
+    send(client, Method::Get, target, "application/json", &Value::Null).await
+}
+
+/// The resources of an API version; none if it is not served.
+pub(crate) async fn resources(client: &Client, version: &str) -> Result<Vec<Served>, ClientError> {
+    let (group, base) = match version.split_once('/') {
+        Some((group, own)) => (group, format!("/apis/{}/{}", encoded(group), encoded(own))),
+        None => ("", format!("/api/{}", encoded(version))),
+    };
+    let list = match get(client, &base).await {
+        Err(error) if error.is(Reason::NotFound) => return Ok(Vec::new()),
+        list => list?,
+    };
+    let served = items(&list, "/resources").map(|resource| Served {
+        group: group.to_owned(),
+        kind: text(resource, "/kind").to_owned(),
+        plural: text(resource, "/name").to_owned(),
+        verbs: items(resource, "/verbs").filter_map(Value::as_str).map(str::to_owned).collect(),
+        base: base.clone(),
+        is_namespaced: resource["namespaced"] == true,
+    });
+    Ok(served.filter(|resource| !resource.plural.contains('/')).collect())
+}
+
+/// The URLs of the running API servers. `own` is the one that the client uses.
+pub(crate) async fn servers(client: &Client, own: &str) -> Result<Vec<String>, ClientError> {
+    let path = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes";
+    let slice = match get(client, path).await {
+        // Servers on the loopback have no endpoints.
+        Err(error) if error.is(Reason::NotFound) => Value::Null,
+        slice => slice?,
+    };
+    let url = |endpoint: &Value| {
+        let port = slice["ports"][0]["port"].as_u64()?.try_into().ok()?;
+        let address = SocketAddr::new(text(endpoint, "/addresses/0").parse().ok()?, port);
+        Some(format!("https://{address}"))
+    };
+    let urls: Vec<String> = items(&slice, "/endpoints").filter_map(url).collect();
+    Ok(if urls.len() > 1 { urls } else { vec![own.to_owned()] })
+}

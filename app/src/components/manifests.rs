@@ -1,0 +1,293 @@
+//! Applies the manifests directory by server-side apply: at start, after an in-place restore, and
+//! when a file changes. `knarr_manifests_core` decides what is pruned.
+
+mod files;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use knarr_api_core::json::items;
+use knarr_api_core::{Method, ObjectKey, Reason, Resource, encoded};
+use knarr_client::{Client, ClientError};
+use knarr_manifests_core::{
+    FIELD_MANAGER, LABEL, NAMESPACE, Reference, State, Status, annotated, is_prunable, parse,
+};
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tracing::{info, warn};
+
+use self::files::{Listing, Stamp};
+use crate::base::address::host_name;
+use crate::base::parse::read_file;
+use crate::components::discovery::{self, Served};
+
+/// The user in audit logs.
+pub(super) const USER: &str = "system:knarr-manifests";
+const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");
+const APPLY: &str = "application/apply-patch+yaml";
+/// A change is applied once two listings agree, so that a file is not read while it is written.
+const POLL: Duration = Duration::from_secs(1);
+/// Pruning waits until the directory has been unchanged this long: a writer may stall between two
+/// documents, and an object may be on its way to another file.
+const SETTLE: Duration = Duration::from_secs(10);
+const MAX_RETRY: Duration = Duration::from_secs(60);
+/// The errors in a file's status.
+const MAX_ERRORS: usize = 10;
+/// The characters of one error. A ConfigMap has a size limit.
+const MAX_ERROR: usize = 1000;
+
+/// Follows a directory. Never returns.
+pub(super) async fn run(dir: PathBuf, client: Client, mut restored: watch::Receiver<()>) {
+    let (mut previous, mut handled) = (files::list(&dir), None);
+    let mut applier = Applier { dir, client, applied: BTreeMap::new(), served: BTreeMap::new() };
+    let (mut retry, mut pause, mut changed) = (None::<Instant>, POLL, Instant::now());
+    loop {
+        if restored.has_changed().unwrap_or(false) {
+            restored.mark_unchanged();
+            applier.applied.clear();
+            handled = None;
+        }
+        let listing = files::list(&applier.dir);
+        let is_new = handled.as_ref() != Some(&listing);
+        if listing != previous {
+            changed = Instant::now();
+        } else if is_new || retry.is_some_and(|at| at <= Instant::now()) {
+            let is_settled = changed.elapsed() >= SETTLE;
+            let is_done = applier.reconcile(&listing, is_settled).await.unwrap_or_else(|error| {
+                warn!(%error, "failed to record the status of manifests; will retry");
+                false
+            });
+            pause = if is_new { POLL } else { MAX_RETRY.min(pause * 2) };
+            retry = (!is_done).then(|| Instant::now() + pause);
+            handled = Some(listing.clone());
+        }
+        previous = listing;
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+struct Applier {
+    dir: PathBuf,
+    client: Client,
+    /// The files that need no more work.
+    applied: BTreeMap<String, Stamp>,
+    /// Discovery by API version, for one pass.
+    served: BTreeMap<String, Vec<Served>>,
+}
+
+/// The content of the whole directory.
+struct Manifests {
+    files: BTreeMap<String, Result<Vec<Value>, String>>,
+    /// Every object that a file names, in the order of the files.
+    named: Vec<(String, Reference)>,
+    /// The objects of files that only other servers have.
+    elsewhere: Vec<Reference>,
+    /// Whether the directory has been unchanged for [`SETTLE`].
+    is_settled: bool,
+}
+
+impl Manifests {
+    fn references(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<Reference> {
+        self.named.iter().filter(|(file, _)| is_wanted(file)).map(|it| it.1.clone()).collect()
+    }
+}
+
+impl Applier {
+    fn read(&self, listing: &Listing, known: &BTreeMap<String, Status>, server: &str) -> Manifests {
+        let read = |(file, stamp): (&String, &Result<Stamp, String>)| {
+            let read = |_| read_file(self.dir.join(file)).map_err(|error| error.to_string());
+            (file.clone(), stamp.clone().and_then(read).and_then(|bytes| parse(&bytes)))
+        };
+        let files: BTreeMap<_, _> = listing.iter().map(read).collect();
+        let named = files.iter().flat_map(|(file, objects)| {
+            objects.iter().flatten().map(move |object| (file.clone(), Reference::of(object)))
+        });
+        let others = known.values().filter(|status| {
+            status.server != server
+                && status.state != State::Missing
+                && !listing.contains_key(&status.file)
+        });
+        let elsewhere = others.flat_map(|status| status.objects.clone()).collect();
+        Manifests { named: named.collect(), files, elsewhere, is_settled: false }
+    }
+
+    /// Returns whether nothing is left to retry.
+    async fn reconcile(
+        &mut self,
+        listing: &Listing,
+        is_settled: bool,
+    ) -> Result<bool, ClientError> {
+        self.served.clear();
+        self.applied.retain(|file, stamp| listing.get(file) == Some(&Ok(*stamp)));
+        let selector = format!("labelSelector={}", encoded(LABEL));
+        let maps = self.client.list(CONFIG_MAPS, NAMESPACE, &selector).await?;
+        let known = items(&maps, "/items").filter_map(Status::read);
+        let known: BTreeMap<_, _> = known.map(|status| (status.file.clone(), status)).collect();
+        let server = host_name();
+        let manifests = Manifests { is_settled, ..self.read(listing, &known, &server) };
+        // A file changed while it was read.
+        if files::list(&self.dir) != *listing {
+            return Ok(false);
+        }
+        let mut stored: Result<(), ClientError> = Ok(());
+        // Another server's file need not be on this one.
+        let own = known.values().filter(|status| status.server == server).map(|it| &it.file);
+        for file in listing.keys().chain(own).collect::<BTreeSet<_>>() {
+            if self.applied.contains_key(file) {
+                continue;
+            }
+            let mut status = Status {
+                file: file.clone(),
+                server: server.clone(),
+                state: State::Applied,
+                message: String::new(),
+                objects: known.get(file).map(|it| it.objects.clone()).unwrap_or_default(),
+            };
+            self.reconcile_file(&manifests, &mut status).await;
+            // A later file may hold the backend of a webhook that refuses the status.
+            if known.get(file) != Some(&status)
+                && let Err(error) = self.store(&status).await
+            {
+                stored = Err(error);
+                continue;
+            }
+            if let (State::Applied, Some(Ok(stamp))) = (status.state, listing.get(file)) {
+                self.applied.insert(file.clone(), *stamp);
+            }
+        }
+        stored.map(|()| self.applied.len() == listing.len())
+    }
+
+    async fn reconcile_file(&mut self, manifests: &Manifests, status: &mut Status) {
+        let mut errors = match manifests.files.get(&status.file) {
+            Some(Ok(objects)) => self.apply_all(manifests, objects, status).await,
+            Some(Err(why)) => vec![why.clone()],
+            None => {
+                status.objects = status.removed(&manifests.references(|_| true));
+                status.state = State::Missing;
+                return status.message.push_str("the file is gone or skipped; its objects stay");
+            }
+        };
+        if errors.is_empty() {
+            errors = self.prune_all(manifests, status).await;
+        }
+        if !errors.is_empty() {
+            errors.truncate(MAX_ERRORS);
+            for error in &mut errors {
+                *error = error.chars().take(MAX_ERROR).collect();
+            }
+            (status.state, status.message) = (State::Failed, errors.join("; "));
+        }
+    }
+
+    async fn apply_all(
+        &mut self,
+        manifests: &Manifests,
+        objects: &[Value],
+        status: &mut Status,
+    ) -> Vec<String> {
+        let mut errors = Vec::new();
+        for object in objects {
+            let own = Reference::of(object);
+            let applied = match manifests.named.iter().find(|(_, other)| other.is_same(&own)) {
+                Some((file, _)) if *file != status.file => Err(format!("{file} has it too")),
+                _ => self.apply(&own, &annotated(object, &status.file)).await,
+            };
+            match applied {
+                Ok(live) => status.record(&live),
+                Err(why) => errors.push(format!("{own}: {why}")),
+            }
+        }
+        errors
+    }
+
+    async fn apply(&mut self, own: &Reference, object: &Value) -> Result<Value, String> {
+        let path = self.path(own).await.map_err(|error| error.to_string())?;
+        let path = path.ok_or_else(|| match &*own.api_version {
+            "helm.cattle.io/v1" => "there is no Helm controller; use `helm install`".to_owned(),
+            version => format!("{version} has no such kind"),
+        })?;
+        let target =
+            format!("{path}?fieldManager={FIELD_MANAGER}&force=true&fieldValidation=Strict");
+        let applied = discovery::send(&self.client, Method::Patch, &target, APPLY, object).await;
+        applied.map_err(|error| match error {
+            // The message may quote a value.
+            ClientError::Refused(status) if own.kind == "Secret" && status.code != 404 => {
+                format!("refused with status {}; `kubectl apply` shows why", status.code)
+            }
+            error => error.to_string(),
+        })
+    }
+
+    /// `None` if the kind is not served.
+    async fn path(&mut self, object: &Reference) -> Result<Option<String>, ClientError> {
+        let version = &object.api_version;
+        if !self.served.contains_key(version) {
+            self.served.insert(version.clone(), discovery::resources(&self.client, version).await?);
+        }
+        let resource = self.served[version].iter().find(|it| it.kind == object.kind);
+        Ok(resource.map(|it| it.object(object.namespace_or_default(), &object.name)))
+    }
+
+    async fn prune_all(&mut self, manifests: &Manifests, status: &mut Status) -> Vec<String> {
+        let removed = status.removed(&manifests.references(|file| file == status.file));
+        let wanted = [manifests.references(|_| true), manifests.elsewhere.clone()].concat();
+        let (unwanted, foreign) = status.removed_by_server(&wanted);
+        let broken = manifests.files.iter().find(|(_, objects)| objects.is_err());
+        if let Some((file, _)) = broken.filter(|_| !unwanted.is_empty()) {
+            return vec![format!("applied, but not pruned: objects may have moved to {file}")];
+        }
+        if !unwanted.is_empty() && !manifests.is_settled {
+            status.state = State::Pruning;
+            status.message = "waiting for the directory to stop changing".to_owned();
+            return Vec::new();
+        }
+        if let Some(object) = foreign.first() {
+            status.message = format!("{object} is left to {}, which applied it", object.server);
+        }
+        let mut errors = Vec::new();
+        for object in removed {
+            if foreign.contains(&object) {
+                continue;
+            }
+            if unwanted.contains(&object)
+                && let Err(error) = self.prune(&object).await
+                && !error.is(Reason::NotFound)
+            {
+                errors.push(format!("failed to prune {object}: {error}"));
+                continue;
+            }
+            status.objects.retain(|other| *other != object);
+        }
+        errors
+    }
+
+    async fn prune(&mut self, object: &Reference) -> Result<(), ClientError> {
+        let Some(path) = self.path(object).await? else { return Ok(()) };
+        if !is_prunable(object, &discovery::get(&self.client, &path).await?) {
+            warn!(%object, "an object was removed from its manifest, and is not pruned");
+            return Ok(());
+        }
+        let options =
+            json!({"preconditions": {"uid": object.uid}, "propagationPolicy": "Background"});
+        discovery::send(&self.client, Method::Delete, &path, "application/json", &options).await?;
+        info!(%object, "pruned an object that was removed from its manifest");
+        Ok(())
+    }
+
+    async fn store(&self, status: &Status) -> Result<(), ClientError> {
+        let (file, key) = (&status.file, ObjectKey::new(NAMESPACE, Status::name(&status.file)));
+        match status.state {
+            State::Missing if status.objects.is_empty() => {
+                return self.client.delete(CONFIG_MAPS, &key, &json!({})).await.map(drop);
+            }
+            State::Applied => info!(file, objects = status.objects.len(), "applied a manifest"),
+            State::Pruning => info!(file, "objects were removed from a manifest; pruning soon"),
+            _ => warn!(file, why = status.message, "failed to apply a manifest"),
+        }
+        let target = format!("{}?fieldManager=knarr&force=true", CONFIG_MAPS.object_path(&key, ""));
+        let map = status.to_config_map();
+        discovery::send(&self.client, Method::Patch, &target, APPLY, &map).await.map(drop)
+    }
+}

@@ -1,0 +1,85 @@
+//! Lists the manifests directory, and refuses what other users could have written: a manifest is
+//! applied with full privileges.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, Metadata};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+/// Also ends a cycle of symbolic links.
+const MAX_DEPTH: usize = 8;
+const STICKY: u32 = 0o1000;
+
+/// Changes with a file's content: inode, size and ctime. Some file systems fix the mtime.
+pub(super) type Stamp = (u64, u64, i64, i64);
+
+/// The manifests by their relative path, each with its stamp or why it is unusable. An unusable
+/// directory is listed too.
+pub(super) type Listing = BTreeMap<String, Result<Stamp, String>>;
+
+/// A missing directory is empty.
+pub(super) fn list(dir: &Path) -> Listing {
+    let mut listing = Listing::new();
+    if dir.try_exists().unwrap_or(true) {
+        add_dir(dir, "", &mut listing);
+    }
+    listing
+}
+
+fn add_dir(dir: &Path, prefix: &str, listing: &mut Listing) {
+    let names = || -> io::Result<BTreeSet<OsString>> {
+        if prefix.matches('/').count() > MAX_DEPTH {
+            return Err(io::Error::other("directories are nested too deeply"));
+        }
+        trusted(dir)?;
+        fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name())).collect()
+    };
+    let names = match names() {
+        Ok(names) => names,
+        Err(error) => return drop(listing.insert(format!("./{prefix}"), Err(error.to_string()))),
+    };
+    for name in &names {
+        let (path, name) = (dir.join(name), name.to_string_lossy());
+        let is_skipped = names.contains(OsStr::new(&format!("{name}.skip")));
+        if name.starts_with('.') || is_skipped {
+            continue;
+        }
+        if path.is_dir() {
+            add_dir(&path, &format!("{prefix}{name}/"), listing);
+        } else if [".yaml", ".yml", ".json"].iter().any(|ending| name.ends_with(ending)) {
+            listing.insert(format!("{prefix}{name}"), stamp(&path).map_err(|it| it.to_string()));
+        }
+    }
+}
+
+fn stamp(file: &Path) -> io::Result<Stamp> {
+    let found = trusted(file)?;
+    match found.is_file() {
+        true => Ok((found.ino(), found.len(), found.ctime(), found.ctime_nsec())),
+        false => Err(io::Error::other("it is not a regular file")),
+    }
+}
+
+/// The metadata of a path that only root and the server's user can change or replace.
+fn trusted(path: &Path) -> io::Result<Metadata> {
+    let (real, named) = (fs::canonicalize(path)?, std::path::absolute(path)?);
+    let user = rustix::process::geteuid().as_raw();
+    for place in real.ancestors().chain(named.ancestors().skip(1)) {
+        let found = fs::metadata(place)?;
+        let others = if found.gid() == 0 { 0o002 } else { 0o022 };
+        // In a sticky directory such as /tmp, nobody can replace another user's entry.
+        let is_sticky = place != real && found.mode() & STICKY != 0;
+        let remedy = match () {
+            () if ![0, user].contains(&found.uid()) => "chown root",
+            () if found.mode() & others != 0 && !is_sticky => "chmod go-w",
+            () => continue,
+        };
+        let place = place.display();
+        return Err(io::Error::other(format!(
+            "another user can write {place}, and would control the cluster: run `{remedy} {place}`"
+        )));
+    }
+    fs::metadata(real)
+}

@@ -1,0 +1,163 @@
+//! Follows the cluster's CA bundle on a node, and reports the node's progress in a CA rotation.
+//!
+//! Every component of a node holds the bundle, so a node adopts another by restarting its process.
+//! Its containers keep running.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use knarr_api_core::{Method, ObjectKey, Resource, pem};
+use knarr_apiserver_core::bootstrap::AddOn;
+use knarr_client::{Client, PatchType};
+use knarr_kubeconfig::Kubeconfig;
+use knarr_pki::{is_signed_by, rotation, split_certificates};
+use serde_json::json;
+use tracing::{debug, info, warn};
+
+use crate::base::fatal::Fatal;
+use crate::base::process;
+use crate::components::cluster_info::ClusterInfo;
+use crate::components::node_identity::{Identity, file};
+
+const NODES: Resource = Resource::new("v1", "nodes");
+/// A Node's annotation during a rotation: the hashes of the CAs that it trusts.
+pub(crate) const TRUSTED: &str = "knarr.io/trusted-cas";
+/// Likewise, the hash of the CA that signed its certificates.
+pub(crate) const ISSUER: &str = "knarr.io/issuing-ca";
+/// The longest interval between two checks.
+pub(super) const INTERVAL: Duration = Duration::from_secs(30);
+/// The hashes of the CAs that the node's cluster has had.
+const FORMER: &str = "former-cas";
+
+/// The hash of each CA in a bundle, as join tokens have it.
+pub(crate) fn hashes(bundle: &str) -> Vec<String> {
+    split_certificates(bundle).iter().filter_map(|ca| knarr_pki::ca_hash(ca).ok()).collect()
+}
+
+/// Whether a token's hash names the cluster that a node has joined, now or before a rotation.
+pub(crate) fn is_own_cluster(hash: &str, bundle: &str, state: &Path) -> bool {
+    let former = fs::read_to_string(file(state, FORMER)).unwrap_or_default();
+    let current = hashes(bundle);
+    current.iter().map(String::as_str).chain(former.lines()).any(|it| it.eq_ignore_ascii_case(hash))
+}
+
+/// The certificates of a published bundle, if each is trusted already or part of a rotation. A
+/// node's CAs also authenticate the clients of its kubelet, so the ConfigMap alone is no proof.
+fn verified(bundle: &str, trusted: &str, former: &str) -> Result<String, Fatal> {
+    let (known, mut accepted) = (hashes(trusted), String::new());
+    for block in pem::blocks(bundle).iter().filter(|block| block.label == pem::CERTIFICATE) {
+        let ca = pem::encode(block.label, &block.der);
+        let hash = knarr_pki::ca_hash(&ca)?;
+        let is_retired = former.lines().any(|line| line == hash);
+        let is_previous = !is_retired && rotation::precedes(&ca, trusted);
+        if !(known.contains(&hash) || is_previous || rotation::succeeds(&ca, trusted)) {
+            return Err(Fatal(format!("the CA {hash} is retired, or not from a rotation")));
+        }
+        accepted += &ca;
+    }
+    Ok(accepted)
+}
+
+impl Identity {
+    /// Returns once it has requested a restart. `disabled` are the add-ons that were off at the
+    /// start; `None` for a node in a server's process, which restarts with that.
+    pub(super) async fn follow_cluster(
+        &self,
+        client: &Client,
+        disabled: Option<Vec<AddOn>>,
+        interval: Duration,
+    ) {
+        let mut reported = None;
+        loop {
+            if let Some(disabled) = &disabled
+                && let Some(cluster) = ClusterInfo::try_fetch(client).await
+            {
+                let adopted = self.adopt(client, &cluster.ca_bundle).await;
+                let failed = |error: &_| warn!(%error, "failed to adopt the cluster's CA bundle");
+                if adopted.inspect_err(failed).unwrap_or(false) || cluster.disabled != *disabled {
+                    info!("the cluster's CA bundle or add-ons have changed; restarting");
+                    return process::restart();
+                }
+            }
+            let issuer = self.issuer();
+            if self.is_rotating() && issuer != reported {
+                let annotations = json!({TRUSTED: hashes(&self.ca).join(","), ISSUER: issuer});
+                let patch = json!({"metadata": {"annotations": annotations}});
+                let key = ObjectKey::new("", &self.name);
+                match client.patch(NODES, &key, "", PatchType::Merge, &patch).await {
+                    Ok(_) => reported = issuer,
+                    Err(error) => debug!(%error, "failed to report the trusted CAs; will retry"),
+                }
+            }
+            let is_behind = self.is_rotating() && reported.as_ref() != hashes(&self.ca).first();
+            let longest = if is_behind { Duration::from_secs(1) } else { INTERVAL };
+            tokio::time::sleep(interval.min(longest)).await;
+        }
+    }
+
+    pub(super) fn is_rotating(&self) -> bool {
+        split_certificates(&self.ca).len() > 1
+    }
+
+    /// Whether the stored certificates are from a CA that no longer signs.
+    pub(super) fn has_retired_issuer(&self) -> bool {
+        self.is_rotating() && self.issuer().as_ref() != hashes(&self.ca).first()
+    }
+
+    /// The hash of the trusted CA that signed both stored certificates.
+    fn issuer(&self) -> Option<String> {
+        let stored = self.stored()?;
+        let both = [&stored.client, &stored.serving];
+        let mut all = split_certificates(&self.ca).into_iter();
+        let ca = all.find(|ca| both.iter().all(|it| is_signed_by(&it.certificate, ca)))?;
+        knarr_pki::ca_hash(&ca).ok()
+    }
+
+    /// Stores another bundle for the next start, and returns whether it did. An outdated one, as
+    /// after a restore, would cut the node off, so it has to verify the API server first.
+    async fn adopt(&self, client: &Client, bundle: &str) -> Result<bool, Fatal> {
+        if bundle.is_empty() {
+            return Ok(false);
+        }
+        let path = file(&self.state, FORMER);
+        let mut former = fs::read_to_string(&path).unwrap_or_default();
+        let ca = verified(bundle, &self.ca, &former)?;
+        if hashes(&ca) == hashes(&self.ca) {
+            return Ok(false);
+        }
+        let own = self.stored_client().filter(|own| is_signed_by(&own.certificate, &ca));
+        let own = own.ok_or_else(|| Fatal("it lacks the CA of this node's certificate".into()))?;
+        let config = Kubeconfig { ca, ..self.kubeconfig(Some(&own)) };
+        let probe = client.with_credentials(&config)?;
+        probe.send(Method::Get, "/version", "application/json", Default::default()).await?;
+        former.extend(hashes(&self.ca).iter().map(|hash| format!("{hash}\n")));
+        knarr_pki::write_private(&path, former.as_bytes())?;
+        knarr_pki::write_private(
+            &file(&self.state, "kubeconfig"),
+            config.render("node").as_bytes(),
+        )?;
+        Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use knarr_pki::Authority;
+
+    use super::*;
+
+    #[test]
+    fn a_node_adds_only_the_cas_of_a_rotation() {
+        let [dir, other] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+        let ca = |dir: &Path| Authority::load_or_create(dir).expect("a CA").bundle();
+        let (old, foreign) = (ca(dir.path()), ca(other.path()));
+        rotation::prepare(&[dir.path()]).expect("prepared");
+        let new = rotation::next(dir.path()).expect("a new CA").certificate;
+        let both = format!("{old}{new}");
+        assert_eq!(hashes(&verified(&both, &old, "").expect("it is prepared")), hashes(&both));
+        assert!(verified(&both, &new, "").is_ok(), "the node joined after the switch");
+        assert!(verified(&both, &new, &hashes(&old)[0]).is_err(), "the old CA is retired");
+        assert!(verified(&format!("{old}{foreign}"), &old, "").is_err());
+    }
+}

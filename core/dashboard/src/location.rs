@@ -1,0 +1,188 @@
+//! The dashboard's URLs. Every view, filter and moment has one.
+
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::fmt;
+
+use knarr_api_core::encoded;
+use knarr_gostd_core::percent;
+
+/// The parameters that stay when the view changes.
+const SCOPE: [&str; 2] = ["namespace", "at"];
+
+/// An object as its URL names it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ObjectName {
+    /// The plural with its group: `deployments.apps`.
+    pub resource: String,
+    /// Empty for a cluster-scoped object.
+    pub namespace: String,
+    /// Its name.
+    pub name: String,
+}
+
+/// What a page shows.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum View {
+    /// `/`.
+    Overview,
+    /// `/objects`.
+    Kinds,
+    /// `/objects/RESOURCE`.
+    List(String),
+    /// `/objects/RESOURCE[/NAMESPACE]/NAME`.
+    Object(ObjectName),
+    /// `/trace`.
+    Trace,
+    /// `/sites`.
+    Sites,
+    /// Any other path.
+    Unknown,
+}
+
+/// A view with its query parameters.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Location {
+    /// What the path names.
+    pub view: View,
+    query: BTreeMap<String, String>,
+    /// What commands need to reach this cluster, such as ` --context staging`. Not in the URL.
+    pub flags: String,
+}
+
+/// Whether a word stays one segment of an API path, so that it cannot reach a subresource.
+fn is_segment(word: &str) -> bool {
+    !matches!(word, "" | "." | "..") && !word.contains(['/', '%'])
+}
+
+impl Location {
+    /// Parses the encoded path and query of a URL.
+    pub fn parse(path: &str, query: &str) -> Self {
+        let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
+        let pairs = pairs.map(|(key, value)| [key, value].map(percent::decode_query));
+        let pairs = pairs.map(|[key, value]| (key.to_string(), value.trim().to_string()));
+        let query: BTreeMap<_, _> = pairs.filter(|(_, value)| !value.is_empty()).collect();
+        let words: Vec<_> =
+            path.split('/').filter(|it| !it.is_empty()).map(percent::decode).collect();
+        let words: Vec<&str> = words.iter().map(AsRef::as_ref).collect();
+        let object = |resource: &str, namespace: &str, name: &str| {
+            let [resource, namespace, name] = [resource, namespace, name].map(String::from);
+            View::Object(ObjectName { resource, namespace, name })
+        };
+        let namespace = query.get("namespace").map(String::as_str);
+        let view = match words[..] {
+            _ if !words.iter().copied().chain(namespace).all(is_segment) => View::Unknown,
+            [] => View::Overview,
+            ["objects"] => View::Kinds,
+            ["objects", resource] => View::List(resource.into()),
+            ["objects", resource, name] => object(resource, "", name),
+            ["objects", resource, namespace, name] => object(resource, namespace, name),
+            ["trace"] => View::Trace,
+            ["sites"] => View::Sites,
+            _ => View::Unknown,
+        };
+        Self { view, query, flags: String::new() }
+    }
+
+    /// A parameter; empty if it is absent.
+    pub fn get(&self, key: &str) -> &str {
+        self.query.get(key).map_or("", String::as_str)
+    }
+
+    /// The selected namespace; empty for all.
+    pub fn namespace(&self) -> &str {
+        Some(self.get("namespace")).filter(|it| is_segment(it)).unwrap_or_default()
+    }
+
+    /// The namespace of the object that is shown, else the selected one, else `default`.
+    pub fn nearest_namespace(&self) -> &str {
+        let own = self.object().map_or("", |object| &object.namespace);
+        [own, self.namespace()].into_iter().find(|it| !it.is_empty()).unwrap_or("default")
+    }
+
+    /// The object that is shown.
+    pub fn object(&self) -> Option<&ObjectName> {
+        if let View::Object(object) = &self.view { Some(object) } else { None }
+    }
+
+    pub(crate) fn is_past(&self) -> bool {
+        !self.get("at").is_empty()
+    }
+
+    /// The same view with a parameter set, or removed if `value` is empty.
+    #[must_use]
+    pub fn with(&self, key: &str, value: impl ToString) -> Self {
+        let mut next = self.clone();
+        // A continue token belongs to one query at one revision.
+        next.query.remove("page");
+        next.query.insert(key.into(), value.to_string());
+        next.query.retain(|_, value| !value.is_empty());
+        next
+    }
+
+    /// Another view in the same namespace and at the same moment.
+    pub(crate) fn to(&self, view: View) -> Self {
+        let mut query = self.query.clone();
+        query.retain(|key, _| SCOPE.contains(&key.as_str()));
+        Self { view, query, flags: self.flags.clone() }
+    }
+
+    pub(crate) fn to_object(&self, resource: &str, namespace: &str, name: &str) -> Self {
+        let [resource, namespace, name] = [resource, namespace, name].map(String::from);
+        self.to(View::Object(ObjectName { resource, namespace, name }))
+    }
+}
+
+/// The path and query. They never begin with `//`, so a link cannot leave the dashboard.
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let words: Vec<&str> = match &self.view {
+            View::Overview | View::Unknown => Vec::new(),
+            View::Kinds => ["objects"].into(),
+            View::List(resource) => ["objects", resource].into(),
+            View::Object(it) => ["objects", &it.resource, &it.namespace, &it.name].into(),
+            View::Trace => ["trace"].into(),
+            View::Sites => ["sites"].into(),
+        };
+        let words: Vec<_> = words.into_iter().filter(|it| !it.is_empty()).map(encoded).collect();
+        let pairs = self.query.iter().map(|(key, it)| format!("{}={}", encoded(key), encoded(it)));
+        let query = pairs.collect::<Vec<_>>().join("&");
+        write!(f, "/{}{}{query}", words.join("/"), if query.is_empty() { "" } else { "?" })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    #[test]
+    fn a_name_cannot_reach_a_subresource() {
+        for path in ["/objects/pods/a/b%2Fproxy", "/objects/pods/a/b/proxy", "/objects/pods/../b"] {
+            assert_eq!(Location::parse(path, "").view, View::Unknown, "{path}");
+        }
+        assert_eq!(Location::parse("/", "namespace=a%2Fpods%2Fb%2Fproxy").view, View::Unknown);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
+
+        #[test]
+        fn a_location_survives_its_url(
+            path in "(/objects)?(/[a-z.:%2F<\" é\\\\]{0,6}){0,4}",
+            query in "([a-z%&=+#/ ]{1,8}&?){0,4}",
+        ) {
+            let location = Location::parse(&path, &query);
+            let url = location.to_string();
+            prop_assert!(!url.starts_with("//") && !url.contains(['"', '<', '\\', ' ', '#']));
+            let (path, query) = url.split_once('?').unwrap_or((&url, ""));
+            if location.view != View::Unknown {
+                prop_assert_eq!(Location::parse(path, query), location);
+            }
+        }
+    }
+}

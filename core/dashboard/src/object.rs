@@ -1,0 +1,225 @@
+//! The parts of an object's page: its diagnosis, details, Events, YAML, revisions and logs.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::json::{items, text};
+use knarr_api_core::{Resource, encoded};
+use knarr_diagnosis_core::{Answer, Revision, Snapshot, Target, to_yaml};
+use maud::{Markup, html};
+use serde_json::Value;
+
+use crate::discovery::Kind;
+use crate::problem::{Problem, read};
+use crate::widgets::{State, ago, diff, event, event_time, notice, reasons, timestamp};
+use crate::{Location, ObjectName, View};
+
+const MAX_EVENTS: usize = 20;
+/// Where to look for a deleted object, after the revisions of its Events.
+const EARLIER: [&str; 6] = ["-10s", "-1m", "-10m", "-1h", "-6h", "-23h"];
+
+/// The object at a location.
+pub(crate) struct Found<'a> {
+    pub(crate) kind: Kind,
+    pub(crate) path: String,
+    pub(crate) tree: &'a Value,
+}
+
+fn name_at(at: &Location) -> Result<&ObjectName, Problem> {
+    at.object().ok_or_else(|| Problem::Missing("This address names no object.".into()))
+}
+
+impl<'a> Found<'a> {
+    pub(crate) fn at(at: &Location, cluster: &'a Snapshot) -> Result<Self, Problem> {
+        let object = name_at(at)?;
+        let kind = Kind::of_resource(&object.resource, cluster)?;
+        let path = format!("{}/{}", kind.collection(&object.namespace), encoded(&object.name));
+        match read(cluster, &path) {
+            Err(Problem::Missing(_)) => Err(Problem::Explained(absent(at, &kind, &path, cluster))),
+            tree => Ok(Self { kind, path, tree: tree? }),
+        }
+    }
+
+    /// For the parts beside the diagnosis, which says why there is no object.
+    pub(crate) fn or_unavailable(at: &Location, cluster: &'a Snapshot) -> Result<Self, Problem> {
+        let nothing = |_| Problem::Explained(html! { p.muted { "Not available." } });
+        Self::at(at, cluster).map_err(nothing)
+    }
+}
+
+/// The Events about an object of this name, newest first.
+fn events_of<'a>(
+    at: &Location,
+    kind: &Kind,
+    cluster: &'a Snapshot,
+) -> Result<Vec<&'a Value>, Problem> {
+    let object = name_at(at)?;
+    let name = object.name.replace('\\', "\\\\").replace(',', "\\,").replace('=', "\\=");
+    let selector = format!("involvedObject.kind={},involvedObject.name={name}", kind.name);
+    let namespace = Some(&*object.namespace).filter(|it| !it.is_empty()).unwrap_or("default");
+    let path = Resource::new("v1", "events").path(namespace);
+    let list = read(cluster, &format!("{path}?limit=500&fieldSelector={}", encoded(&selector)))?;
+    let mut events: Vec<&Value> = items(list, "/items").collect();
+    let version = |it: &Value| text(it, "/metadata/resourceVersion").parse::<u64>().ok();
+    events.sort_by_key(|it| core::cmp::Reverse((event_time(it), version(it))));
+    Ok(events)
+}
+
+/// Says that an object does not exist, with a link to a moment at which it did.
+fn absent(at: &Location, kind: &Kind, path: &str, cluster: &Snapshot) -> Markup {
+    let events = events_of(at, kind, cluster).unwrap_or_default();
+    let revisions = events.iter().take(5).map(|it| text(it, "/metadata/resourceVersion"));
+    let found = revisions.chain(EARLIER).filter_map(|moment| {
+        match cluster.read(&format!("/at/{}{path}", encoded(moment)))? {
+            Answer::Found(tree) => Some((moment, tree)),
+            _ => None,
+        }
+    });
+    // A version from before the deletion began shows the problem instead of the termination.
+    let last = found.max_by_key(|(_, it)| {
+        let version = text(it, "/metadata/resourceVersion").parse::<u64>().ok();
+        (it["metadata"]["deletionTimestamp"].is_null(), version)
+    });
+    let body = html! {
+        p {
+            @if let Some((moment, _)) = last {
+                a href=(at.with("at", moment)) { "See it as it was" }
+            } @else {
+                "Check the name and the namespace, or choose another time."
+            }
+        }
+    };
+    let verb = if at.is_past() { "did not exist at that time" } else { "does not exist" };
+    notice(State::Unknown, &format!("This {} {verb}", kind.name), &body)
+}
+
+pub(crate) fn why(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
+    let Found { kind, path, tree } = Found::at(at, cluster)?;
+    let name = text(tree, "/metadata/name").into();
+    let target = Target { kind: kind.name.to_lowercase(), resource: kind.resource(), name, path };
+    let finding = knarr_diagnosis_core::why(&target, cluster).map_err(Problem::Failed)?;
+    let state = if finding.is_healthy { State::Good } else { State::Bad };
+    Ok(notice(state, &finding.text, &reasons(&finding, at)))
+}
+
+pub(crate) fn details(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
+    let Found { kind, tree, .. } = Found::or_unavailable(at, cluster)?;
+    let [namespace, name, node] =
+        ["/metadata/namespace", "/metadata/name", "/spec/nodeName"].map(|it| text(tree, it));
+    let labels = tree["metadata"]["labels"].as_object().into_iter().flatten();
+    let labels = labels.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default()));
+    let labels: Vec<String> = labels.collect();
+    let (list, trace) = (at.to(View::List(kind.resource())), at.to(View::Trace));
+    let trace = |end, kind| trace.with("namespace", namespace).with(end, format!("{kind}/{name}"));
+    let facts = [("Phase", "/status/phase"), ("IP", "/status/podIP"), ("IP", "/spec/clusterIP")];
+    Ok(html! {
+        dl {
+            dt { "Kind" } dd { (kind.name) " " span.muted { (text(tree, "/apiVersion")) } }
+            dt { "Created" } dd { (ago(text(tree, "/metadata/creationTimestamp"), cluster.now())) }
+            @for (title, pointer) in facts {
+                @if !text(tree, pointer).is_empty() { dt { (title) } dd { (text(tree, pointer)) } }
+            }
+            @if !node.is_empty() {
+                dt { "Node" } dd { a href=(at.to_object("nodes", "", node)) { (node) } }
+            }
+            @if !labels.is_empty() {
+                dt { "Labels" }
+                dd {
+                    @for it in &labels { a.tag href=(list.with("labels", it)) { (it) } " " }
+                }
+            }
+            @match &*kind.resource() {
+                "pods" => {
+                    dt { "Trace" } dd { a href=(trace("from", "pod")) { "From this Pod" } }
+                },
+                "services" => {
+                    dt { "Trace" } dd { a href=(trace("to", "service")) { "To this Service" } }
+                },
+                _ => {},
+            }
+        }
+    })
+}
+
+pub(crate) fn events(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
+    let events = events_of(at, &Kind::of_resource(&name_at(at)?.resource, cluster)?, cluster)?;
+    Ok(html! {
+        @if events.is_empty() {
+            p.muted { "No Events. They expire after an hour by default." }
+        } @else {
+            ul.rows.events {
+                @for it in events.iter().take(MAX_EVENTS) { (event(it, &html! {}, cluster.now())) }
+            }
+        }
+        @if events.len() > MAX_EVENTS { p.muted.footnote { (events.len() - MAX_EVENTS) " older." } }
+    })
+}
+
+pub(crate) fn yaml(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
+    let Found { kind, tree, .. } = Found::at(at, cluster)?;
+    Ok(html! {
+        div.line {
+            span.muted {
+                "Without managedFields." @if kind.name == "Secret" { " Values are masked." }
+            }
+            button.copy.end type="button" { "Copy" }
+        }
+        pre.yaml tabindex="0" { code { (to_yaml(&kind.name, tree)) } }
+    })
+}
+
+pub(crate) fn revisions(at: &Location, revisions: &[Revision], older: Option<u64>) -> Markup {
+    html! {
+        @for revision in revisions {
+            section.card.revision {
+                div.line {
+                    h2 { "Revision " (revision.number) }
+                    span.muted {
+                        @for change in &revision.changes {
+                            (change.verb)
+                            @if !change.manager.is_empty() { " by " (change.manager) }
+                        }
+                        @if let Some(time) = revision.time { " · " (timestamp(time)) }
+                    }
+                    @let then = at.with("tab", "").with("at", revision.number);
+                    a.end href=(then) { "View at this time" }
+                }
+                @for change in &revision.changes { (diff(change)) }
+                @if revision.changes.is_empty() {
+                    p.muted { "The version before it is no longer in the history." }
+                }
+            }
+        }
+        @if let Some(older) = older { p { a href=(at.with("at", older)) { "Older revisions" } } }
+    }
+}
+
+pub(crate) fn logs(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
+    if at.is_past() {
+        let body = html! { p { a href=(at.with("at", "")) { "Show the current logs" } } };
+        return Ok(notice(State::Unknown, "Logs are not part of the history", &body));
+    }
+    let Found { tree, .. } = Found::at(at, cluster)?;
+    let lists = ["/spec/containers", "/spec/initContainers", "/spec/ephemeralContainers"];
+    let names = lists.into_iter().flat_map(|list| items(tree, list)).map(|it| text(it, "/name"));
+    let names: Vec<&str> = names.collect();
+    let chosen = names.iter().find(|it| **it == at.get("container")).or(names.first());
+    let chosen = at.with("container", chosen.unwrap_or(&""));
+    let is_previous = !at.get("previous").is_empty();
+    Ok(html! {
+        div.line {
+            span.steps {
+                @for name in &names {
+                    @let current = (*name == chosen.get("container")).then_some("true");
+                    a href=(at.with("container", name)) aria-current=[current] { (name) }
+                }
+            }
+            @if is_previous { a href=(at.with("previous", "")) { "Current run" } }
+            @else { a href=(at.with("previous", "true")) { "Previous run" } }
+            span.muted.end data-log-state role="status" { "Connecting…" }
+            a href=(chosen) { "Reconnect" }
+        }
+        pre.log data-log=(chosen) tabindex="0" aria-label="Log" {}
+    })
+}

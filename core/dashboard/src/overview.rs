@@ -1,0 +1,147 @@
+//! The panels of the overview: nodes, capacity and use, and recent warnings.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::Resource;
+use knarr_api_core::json::{items, text};
+use knarr_api_core::quantity::Quantity;
+use knarr_api_core::resources::{Requirement, pod_total};
+use knarr_diagnosis_core::Snapshot;
+use maud::{Markup, html};
+use serde_json::Value;
+
+use crate::causes::is_ready;
+use crate::discovery::Kind;
+use crate::problem::{Problem, read};
+use crate::widgets::{State, counted, event, event_time, is_partial, notice};
+use crate::{Location, View};
+
+const MAX_NODES: usize = 5;
+const MAX_WARNINGS: usize = 6;
+const MAX_EVENTS: usize = 1000;
+const PLACED_PODS: &str = "/api/v1/pods?limit=1000";
+/// The resource, its title, its unit, and the size of that.
+const RESOURCES: [(&str, &str, &str, f64); 2] =
+    [("cpu", "CPU", "cores", 1.0), ("memory", "Memory", "GiB", (1u64 << 30) as f64)];
+
+fn sum<'a>(objects: impl Iterator<Item = &'a Value>, pointer: &str) -> f64 {
+    let amounts = objects.filter_map(|it| text(it, pointer).parse::<Quantity>().ok());
+    amounts.fold(0.0, |sum, amount| sum + amount.as_approximate_float())
+}
+
+fn requested(pods: &Value, resource: &str) -> f64 {
+    let placed = items(pods, "/items").filter(|pod| {
+        !text(pod, "/spec/nodeName").is_empty()
+            && !matches!(text(pod, "/status/phase"), "Succeeded" | "Failed")
+    });
+    let amounts =
+        placed.filter_map(|pod| pod_total(&pod["spec"], Requirement::Requests).remove(resource));
+    amounts.fold(0.0, |sum, amount| sum + amount.as_approximate_float())
+}
+
+fn gauge(title: &str, amount: Option<f64>, total: f64) -> Markup {
+    let share = amount.filter(|_| total > 0.0).map(|amount| 100.0 * amount / total);
+    html! {
+        @if let Some(share) = share {
+            label.gauge {
+                span { (title) }
+                progress max="100" value=(format!("{share:.0}")) {}
+                span { (format!("{share:.0}")) " %" }
+            }
+        }
+    }
+}
+
+pub(crate) fn capacity(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
+    let pods = read(cluster, PLACED_PODS).ok().filter(|pods| !is_partial(pods));
+    let usage = (!at.is_past()).then(|| read(cluster, "/apis/metrics.k8s.io/v1beta1/nodes"));
+    let usage = usage.and_then(Result::ok).filter(|list| items(list, "/items").len() > 0);
+    let mut nodes: Vec<&Value> = items(read(cluster, "/api/v1/nodes")?, "/items").collect();
+    if nodes.is_empty() {
+        let body = html! { p { "Join one with " code { "knarr agent" } "." } };
+        return Ok(notice(State::Warning, "No nodes", &body));
+    }
+    nodes.sort_by_key(|node| is_ready(node));
+    let ready = nodes.iter().filter(|node| is_ready(node)).count();
+    let unknown = [("use", usage.is_none()), ("requests", pods.is_none())];
+    let unknown: Vec<&str> = unknown.iter().filter(|it| it.1).map(|it| it.0).collect();
+    Ok(html! {
+        p.figure { strong { (ready) } " of " (counted(nodes.len(), "node")) " Ready" }
+        ul.nodes {
+            @for node in nodes.iter().take(MAX_NODES) {
+                @let name = text(node, "/metadata/name");
+                li.line {
+                    a href=(at.to_object("nodes", "", name)) { (name) }
+                    span.end {
+                        @if is_ready(node) { (State::Good.badge("Ready")) }
+                        @else { (State::Bad.badge("NotReady")) }
+                    }
+                }
+            }
+            @if nodes.len() > MAX_NODES {
+                li { a href=(at.to(View::List("nodes".into()))) { "All nodes" } }
+            }
+        }
+        @for (resource, title, unit, size) in RESOURCES {
+            @let total = sum(nodes.iter().copied(), &format!("/status/allocatable/{resource}"));
+            @let used = usage.map(|it| sum(items(it, "/items"), &format!("/usage/{resource}")));
+            div.resource {
+                p.line { strong { (title) } span.muted.end { (amount(total / size)) " " (unit) } }
+                (gauge("Used", used, total))
+                (gauge("Requested", pods.map(|pods| requested(pods, resource)), total))
+            }
+        }
+        @if !unknown.is_empty() {
+            p.muted.footnote {
+                "Not shown: " (unknown.join(" and ")) ". Use needs current metrics; requests need "
+                "a list of all Pods, up to 1,000."
+            }
+        }
+    })
+}
+
+fn amount(number: f64) -> String {
+    format!("{number:.1}").trim_end_matches(".0").into()
+}
+
+pub(crate) fn warnings(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
+    let path = Resource::new("v1", "events").path(at.namespace());
+    let list = read(cluster, &format!("{path}?limit={MAX_EVENTS}&fieldSelector=type%3DWarning"))?;
+    let mut events: Vec<&Value> = items(list, "/items").collect();
+    events.sort_by_key(|it| core::cmp::Reverse(event_time(it)));
+    let mut distinct: Vec<(&Value, usize)> = Vec::new();
+    for event in events {
+        let is_same = |other: &Value| ["reason", "message"].iter().all(|it| other[it] == event[it]);
+        match distinct.iter().position(|(other, _)| is_same(other)) {
+            Some(at) => distinct[at].1 += 1,
+            None if distinct.len() < MAX_WARNINGS => distinct.push((event, 0)),
+            None => {}
+        }
+    }
+    let subject = |event: &Value, more: usize| {
+        let [version, kind, namespace, name] = ["/apiVersion", "/kind", "/namespace", "/name"]
+            .map(|field| text(&event["involvedObject"], field));
+        let id = format!("{}/{name}", kind.to_lowercase());
+        html! {
+            p {
+                @match Kind::named(version, kind, cluster) {
+                    Some(kind) => a href=(kind.link(at, namespace, name)) { (id) },
+                    None => (id),
+                }
+                @if more > 0 { span.muted { " and " (more) " more" } }
+            }
+        }
+    };
+    Ok(html! {
+        @if distinct.is_empty() {
+            p.muted { "No Warning Events." }
+        } @else {
+            ul.rows.events {
+                @for (it, more) in distinct { (event(it, &subject(it, more), cluster.now())) }
+            }
+        }
+        @if is_partial(list) { p.muted.footnote { "Of the first " (MAX_EVENTS) " warnings." } }
+    })
+}

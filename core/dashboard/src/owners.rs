@@ -1,0 +1,160 @@
+//! The tree of an object's owners and dependents, each with its health.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::encoded;
+use knarr_api_core::json::{items, text};
+use knarr_diagnosis_core::{Snapshot, diagnose};
+use maud::{Markup, html};
+use serde_json::Value;
+
+use crate::Location;
+use crate::causes::is_ready;
+use crate::discovery::Kind;
+use crate::object::Found;
+use crate::problem::{Problem, read};
+use crate::widgets::State;
+
+const MAX_DEPTH: usize = 4;
+const MAX_CHILDREN: usize = 8;
+
+/// The resources that the objects of a resource own.
+const DEPENDENTS: [(&str, &[&str]); 8] = [
+    ("deployments.apps", &["replicasets.apps"]),
+    ("replicasets.apps", &["pods"]),
+    ("replicationcontrollers", &["pods"]),
+    ("statefulsets.apps", &["pods"]),
+    ("daemonsets.apps", &["pods"]),
+    ("cronjobs.batch", &["jobs.batch"]),
+    ("jobs.batch", &["pods"]),
+    ("services", &["endpointslices.discovery.k8s.io"]),
+];
+/// Where the dependents of a namespaced custom resource are looked for.
+const OF_CUSTOM: [&str; 7] = [
+    "deployments.apps",
+    "statefulsets.apps",
+    "daemonsets.apps",
+    "jobs.batch",
+    "pods",
+    "services",
+    "configmaps",
+];
+
+struct Tree<'a> {
+    at: &'a Location,
+    cluster: &'a Snapshot,
+    /// The UID of the page's object.
+    current: &'a str,
+}
+
+pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
+    let Found { mut kind, tree: mut object, .. } = Found::or_unavailable(at, cluster)?;
+    let tree = Tree { at, cluster, current: text(object, "/metadata/uid") };
+    let mut markup = tree.item(&kind, object, &tree.dependents(&kind, object, 1));
+    for _ in 0..MAX_DEPTH {
+        let owners = items(object, "/metadata/ownerReferences");
+        let Some(owner) = owners.min_by_key(|it| it["controller"] != true) else { break };
+        match tree.owner(owner, text(object, "/metadata/namespace")) {
+            Ok(found) => (kind, object) = found,
+            Err(word) => {
+                let id =
+                    format!("{}/{}", text(owner, "/kind").to_lowercase(), text(owner, "/name"));
+                let line = html! { div.line { (id) span.end { (State::Unknown.badge(word)) } } };
+                markup = html! { li { (line) ul { (markup) } } };
+                break;
+            }
+        }
+        markup = tree.item(&kind, object, &markup);
+    }
+    Ok(html! { ul.tree { (markup) } })
+}
+
+impl<'a> Tree<'a> {
+    /// The object of an owner reference, or a word for why it cannot be shown.
+    fn owner(&self, owner: &Value, namespace: &str) -> Result<(Kind, &'a Value), &'static str> {
+        let [version, kind, name] = ["/apiVersion", "/kind", "/name"].map(|it| text(owner, it));
+        let kind = Kind::named(version, kind, self.cluster).ok_or("Unknown kind")?;
+        // A selector, because the name in a reference is not validated as a path segment.
+        let selector = encoded(&format!("metadata.name={name}"));
+        let path = format!("{}?fieldSelector={selector}", kind.collection(namespace));
+        let list = read(self.cluster, &path).map_err(|problem| match problem {
+            Problem::Forbidden(_) => "Forbidden",
+            _ => "Unreadable",
+        })?;
+        let found = items(list, "/items").find(|it| it["metadata"]["uid"] == owner["uid"]);
+        Ok((kind, found.ok_or("Deleted")?))
+    }
+
+    fn item(&self, kind: &Kind, object: &Value, children: &Markup) -> Markup {
+        let [namespace, name, uid] =
+            ["/namespace", "/name", "/uid"].map(|it| text(&object["metadata"], it));
+        let singular = kind.name.to_lowercase();
+        let finding = diagnose((&kind.resource(), &singular), object, self.cluster);
+        let id = format!("{singular}/{name}");
+        html! {
+            li {
+                div.line {
+                    @if uid == self.current { strong { (id) } }
+                    @else { a href=(kind.link(self.at, namespace, name)) { (id) } }
+                    span.end {
+                        @match &finding {
+                            Some(it) => (State::Bad.badge(it.text.trim_start_matches(&id).trim())),
+                            None => (State::Good.badge("No known problems")),
+                        }
+                    }
+                }
+                @if !children.0.is_empty() { ul { (children) } }
+            }
+        }
+    }
+
+    fn dependents(&self, kind: &Kind, owner: &Value, depth: usize) -> Markup {
+        let resource = kind.resource();
+        let known = DEPENDENTS.iter().find(|(own, _)| *own == resource).map(|(_, it)| *it);
+        // The dependents of a cluster-scoped object could be in any namespace.
+        let is_custom = kind.is_namespaced
+            && resource.matches('.').count() > 1
+            && !resource.ends_with(".k8s.io");
+        let resources = known.or(is_custom.then_some(&OF_CUSTOM[..])).filter(|_| depth < MAX_DEPTH);
+        let kinds = resources.into_iter().flatten();
+        let kinds = kinds.filter_map(|it| Kind::of_resource(it, self.cluster).ok());
+        let selector = known.map(|_| selector(owner)).unwrap_or_default();
+        html! { @for kind in kinds { (self.owned(&kind, owner, &selector, depth)) } }
+    }
+
+    fn owned(&self, kind: &Kind, owner: &Value, selector: &str, depth: usize) -> Markup {
+        let path = kind.collection(text(owner, "/metadata/namespace"));
+        let query = if selector.is_empty() { "" } else { "?labelSelector=" };
+        let list = match read(self.cluster, &format!("{path}{query}{}", encoded(selector))) {
+            Ok(list) => list,
+            Err(problem) => {
+                return html! { li.muted { (kind.resource()) ": " (problem.message()) } };
+            }
+        };
+        let is_owned = |it: &&Value| {
+            let mut owners = items(it, "/metadata/ownerReferences");
+            // A Deployment keeps its old revisions without replicas.
+            let is_idle = kind.name == "ReplicaSet" && it["spec"]["replicas"] == 0;
+            !is_idle && owners.any(|it| it["uid"] == owner["metadata"]["uid"])
+        };
+        let mut owned: Vec<&Value> = items(list, "/items").filter(is_owned).collect();
+        owned.sort_by_key(|it| is_ready(it));
+        html! {
+            @for object in owned.iter().take(MAX_CHILDREN) {
+                (self.item(kind, object, &self.dependents(kind, object, depth + 1)))
+            }
+            @if owned.len() > MAX_CHILDREN {
+                li.muted { "and " (owned.len() - MAX_CHILDREN) " more" }
+            }
+        }
+    }
+}
+
+/// The `matchLabels` of a workload, which narrow the search for its dependents.
+fn selector(owner: &Value) -> String {
+    let labels = owner["spec"]["selector"]["matchLabels"].as_object().into_iter().flatten();
+    let pairs = labels.filter_map(|(key, value)| Some(format!("{key}={}", value.as_str()?)));
+    pairs.collect::<Vec<_>>().join(",")
+}

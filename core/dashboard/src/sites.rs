@@ -1,0 +1,90 @@
+//! The members of the Raft group, and what the loss of each site would cost.
+
+use alloc::format;
+use alloc::vec::Vec;
+
+use knarr_api_core::json::{items, text};
+use knarr_diagnosis_core::{Snapshot, sites};
+use maud::{Markup, html};
+use serde_json::Value;
+
+use crate::Location;
+use crate::problem::{Problem, read};
+use crate::widgets::{State, notice};
+
+pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
+    let card = |markup: Markup| Problem::Explained(html! { div.card { (markup) } });
+    if at.is_past() {
+        let body = html! { p { a href=(at.with("at", "")) { "Show the sites now" } } };
+        return Err(card(notice(State::Unknown, "Replication is not part of the history", &body)));
+    }
+    let report = read(cluster, "/sites").map_err(|problem| match problem {
+        Problem::Missing(_) => {
+            let body = html! {
+                p {
+                    "It is a single server, uses an external etcd, or is not knarr. Servers form "
+                    "a group with " code { "knarr server --site NAME" }
+                    " and " code { "--join" } "."
+                }
+            };
+            card(notice(State::Unknown, "This cluster has no Raft group", &body))
+        }
+        problem => card(problem.render(at)),
+    })?;
+    let mut names = Vec::from_iter(items(report, "/members").map(|it| text(it, "/site")));
+    names.sort_unstable();
+    names.dedup();
+    let notes = sites::notes(report);
+    let notes = html! { @for line in notes.lines() { p { (line) } } };
+    Ok(html! {
+        div.card {
+            @match report["leader"].as_str() {
+                Some(it) => (notice(overall(report), &format!("The leader is {it}"), &notes)),
+                None => (notice(State::Bad, "There is no leader", &notes)),
+            }
+        }
+        div.sites { @for name in names { (site(name, report)) } }
+    })
+}
+
+fn overall(report: &Value) -> State {
+    let is_sound = items(report, "/members").all(|member| health(member) == State::Good);
+    match is_sound && report["copies"] != 1 && items(report, "/outsiders").len() == 0 {
+        true => State::Good,
+        false => State::Warning,
+    }
+}
+
+fn health(member: &Value) -> State {
+    match member["late"].as_bool() {
+        _ if member["unreachable"] == true || member["alarm"].is_string() => State::Bad,
+        _ if member["leads"] == true => State::Good,
+        Some(false) => State::Good,
+        Some(true) => State::Warning,
+        None => State::Unknown,
+    }
+}
+
+fn site(name: &str, report: &Value) -> Markup {
+    let loss = items(report, "/sites").find(|site| site["site"] == name);
+    let (state, cost) = match loss {
+        Some(site) if site["loss"] == "None" => (State::Good, sites::cost(site)),
+        Some(site) if site["loss"] == "Availability" => (State::Warning, sites::cost(site)),
+        Some(site) => (State::Bad, sites::cost(site)),
+        None => (State::Unknown, "unknown without a leader".into()),
+    };
+    html! {
+        section.card.site {
+            h2 { (name) }
+            ul.rows {
+                @for member in items(report, "/members").filter(|member| member["site"] == name) {
+                    li.line {
+                        span { (text(member, "/name")) " " span.tag { (text(member, "/role")) } }
+                        span.end { (health(member).badge(&sites::state(member))) }
+                    }
+                }
+            }
+            div.footnote { p.muted { "If this site is lost now" } p { (state.badge(&cost)) } }
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! Widgets: badges, notices, findings, diffs and Events.
+
+use alloc::format;
+use alloc::string::String;
+
+use jiff::Timestamp;
+use knarr_api_core::json::text;
+use knarr_diagnosis_core::{Change, Finding, Line, split_remedy};
+use maud::{Markup, html};
+use serde_json::Value;
+
+use crate::Location;
+
+/// The health of something. It is shown by shape and word as well as by colour.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum State {
+    Good,
+    Warning,
+    Bad,
+    Unknown,
+}
+
+impl State {
+    pub(crate) fn class(self) -> &'static str {
+        match self {
+            Self::Good => "good",
+            Self::Warning => "warning",
+            Self::Bad => "bad",
+            Self::Unknown => "unknown",
+        }
+    }
+
+    pub(crate) fn icon(self) -> Markup {
+        let glyph = match self {
+            Self::Good => "✓",
+            Self::Warning => "!",
+            Self::Bad => "✕",
+            Self::Unknown => "–",
+        };
+        html! { span.icon.(self.class()) aria-hidden="true" { (glyph) } }
+    }
+
+    pub(crate) fn badge(self, word: &str) -> Markup {
+        html! { span.badge.(self.class()) { (self.icon()) (word) } }
+    }
+}
+
+/// An empty, error or success state.
+pub(crate) fn notice(state: State, title: &str, body: &Markup) -> Markup {
+    html! { div.notice { (state.icon()) div { p.title { (title) } (body) } } }
+}
+
+fn remedy(remedy: &str, at: &Location) -> Markup {
+    let (prose, command) = split_remedy(remedy);
+    html! {
+        @if !prose.is_empty() { p.remedy { strong { "Try: " } (prose) } }
+        @if !command.is_empty() {
+            div.command { code { (command) (at.flags) } button.copy type="button" { "Copy" } }
+        }
+    }
+}
+
+/// The causes and remedies of a finding, without its own text.
+pub(crate) fn reasons(finding: &Finding, at: &Location) -> Markup {
+    html! {
+        @if !finding.causes.is_empty() {
+            ul.causes {
+                @for cause in &finding.causes {
+                    li {
+                        @if finding.text.ends_with(':') {
+                            pre.quote { (cause.text) }
+                        } @else {
+                            p { (cause.text) }
+                        }
+                        (reasons(cause, at))
+                    }
+                }
+            }
+        }
+        @for text in &finding.remedies { (remedy(text, at)) }
+        @for text in &finding.unchecked { p.muted { "Not checked: " (text) } }
+    }
+}
+
+pub(crate) fn diff(change: &Change) -> Markup {
+    html! {
+        @if change.lines.is_empty() {
+            p.muted { "Only managedFields or the last applied configuration changed." }
+        } @else {
+            pre.diff tabindex="0" {
+                @for line in &change.lines {
+                    @match line {
+                        Line::Removed(_) => del { (line) "\n" },
+                        Line::Added(_) => ins { (line) "\n" },
+                        Line::Same(_) | Line::Gap => span { (line) "\n" },
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// `3 Pods`, `1 Pod`.
+pub(crate) fn counted(count: usize, noun: &str) -> String {
+    let ending = if noun.ends_with('s') { "es" } else { "s" };
+    format!("{count} {noun}{}", if count == 1 { "" } else { ending })
+}
+
+pub(crate) fn timestamp(time: Timestamp) -> Markup {
+    html! { time datetime=(time) { (time.strftime("%Y-%m-%d %H:%M:%S UTC")) } }
+}
+
+/// How long before `now` an RFC 3339 time is.
+pub(crate) fn ago(time: &str, now: Timestamp) -> Markup {
+    let seconds = time.parse().map(|time| now.duration_since(time).as_secs().max(0));
+    let words = match seconds {
+        Err(_) => String::new(),
+        Ok(0..60) => "just now".into(),
+        Ok(seconds @ ..7200) => format!("{} min ago", seconds / 60),
+        Ok(seconds @ ..172_800) => format!("{} h ago", seconds / 3600),
+        Ok(seconds) => format!("{} days ago", seconds / 86_400),
+    };
+    html! { time datetime=(time) title=(time) { (words) } }
+}
+
+/// When an Event last occurred. The fields are in UTC, so they sort as text.
+pub(crate) fn event_time(event: &Value) -> &str {
+    let fields =
+        ["/series/lastObservedTime", "/lastTimestamp", "/eventTime", "/metadata/creationTimestamp"];
+    fields.map(|at| text(event, at)).into_iter().max().unwrap_or_default()
+}
+
+/// An item of a list of Events. `subject` names its object.
+pub(crate) fn event(event: &Value, subject: &Markup, now: Timestamp) -> Markup {
+    let is_warning = event["type"] == "Warning";
+    let count = event["count"].as_u64().or(event["series"]["count"].as_u64()).unwrap_or(1);
+    html! {
+        li {
+            div.line {
+                @if is_warning {
+                    span.hidden { "Warning: " } (State::Warning.badge(text(event, "/reason")))
+                } @else {
+                    strong { (text(event, "/reason")) }
+                }
+                span.muted.end {
+                    @if count > 1 { (count) " times, " }
+                    (ago(event_time(event), now))
+                }
+            }
+            (subject)
+            p.message { (text(event, "/message")) }
+        }
+    }
+}
+
+/// Whether a list has more pages.
+pub(crate) fn is_partial(list: &Value) -> bool {
+    !text(list, "/metadata/continue").is_empty()
+}

@@ -1,0 +1,93 @@
+//! Explains the objects that extend the API server: webhooks, admission policies, APIServices and
+//! CustomResourceDefinitions.
+
+use alloc::format;
+
+use knarr_api_core::Resource;
+use serde_json::Value;
+
+use crate::references::dangling;
+use crate::{Finding, Object, Snapshot, conditions, text, traffic};
+
+const ADMISSION: &str = "admissionregistration.k8s.io/v1";
+pub(crate) const POLICIES: Resource = Resource::new(ADMISSION, "validatingadmissionpolicies");
+pub(crate) const WEBHOOKS: [(&str, Resource); 2] = [
+    ("mutatingwebhookconfiguration", Resource::new(ADMISSION, "mutatingwebhookconfigurations")),
+    ("validatingwebhookconfiguration", Resource::new(ADMISSION, "validatingwebhookconfigurations")),
+];
+
+/// The policies and bindings of the same sort as an object.
+fn resources(object: &Object<'_>) -> [Resource; 2] {
+    match object.kind.starts_with("mutating") {
+        true => ["mutatingadmissionpolicies", "mutatingadmissionpolicybindings"],
+        false => [POLICIES.plural, "validatingadmissionpolicybindings"],
+    }
+    .map(|plural| Resource::new(ADMISSION, plural))
+}
+
+/// Why the API server cannot reach a Service, given by `namespace`, `name` and `port`.
+fn service(user: &str, reference: &Value, cluster: &Snapshot) -> Option<Finding> {
+    let [namespace, name] = ["/namespace", "/name"].map(|at| text(reference, at));
+    let port = reference.get("port").cloned().unwrap_or(443.into());
+    traffic::backend(user, namespace, name, &port, cluster)
+}
+
+pub(crate) fn webhooks(configuration: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let causes = configuration.list("/webhooks").filter_map(|webhook| {
+        let effect = match text(webhook, "/failurePolicy") {
+            "Ignore" => "is skipped (failurePolicy: Ignore)",
+            _ => "rejects every matching request (failurePolicy: Fail)",
+        };
+        let client = &webhook["clientConfig"];
+        let unreachable = service("clientConfig", &client["service"], cluster);
+        let untrusted = (client["service"].is_object() && client["caBundle"].is_null())
+            .then(|| Finding::new("it has no caBundle to verify the Service's certificate"));
+        let finding = Finding::new(format!("webhook {} {effect}", text(webhook, "/name")));
+        finding.because(unreachable).because(untrusted).if_caused()
+    });
+    configuration.finding("has webhooks that cannot be called").because(causes).if_caused()
+}
+
+pub(crate) fn policy(policy: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let warnings = policy.list("/status/typeChecking/expressionWarnings");
+    let warnings = warnings.map(|it| {
+        Finding::new(format!("{} has a type error", text(it, "/fieldRef")))
+            .because([Finding::new(text(it, "/warning").trim())])
+    });
+    let [_, bindings] = resources(policy);
+    let is_unbound = cluster.listed(bindings, "").is_some_and(|bindings| {
+        !bindings.iter().any(|binding| binding.text("/spec/policyName") == policy.name())
+    });
+    let unbound = is_unbound.then(|| {
+        Finding::new("no binding refers to it, so it has no effect")
+            .remedy(format!("create a {}binding with this policyName", policy.kind))
+    });
+    policy.finding("does not work as written").because(warnings).because(unbound).if_caused()
+}
+
+pub(crate) fn binding(binding: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let [policies, _] = resources(binding);
+    let name = binding.text("/spec/policyName");
+    let cause = match cluster.find(policies, "", name) {
+        Some(found) => policy(&found, cluster),
+        None => dangling("policyName", policies, "", name, cluster),
+    };
+    binding.finding("does not work as written").because(cause).if_caused()
+}
+
+pub(crate) fn api_service(api: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let backend = service("spec.service", api.at("/spec/service"), cluster);
+    api.finding("is not available").because(backend).because(conditions::unmet(api)).if_caused()
+}
+
+pub(crate) fn definition(definition: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let is_served = definition.list("/spec/versions").any(|version| version["served"] == true);
+    let unserved = (!is_served).then(|| Finding::new("none of its versions has served: true"));
+    let converter = definition.at("/spec/conversion/webhook/clientConfig/service");
+    definition
+        .finding("is not fully served")
+        .because(conditions::unmet(definition))
+        .because(unserved)
+        .because(service("its conversion webhook", converter, cluster))
+        .if_caused()
+}

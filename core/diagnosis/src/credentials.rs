@@ -1,0 +1,109 @@
+//! Explains Secrets, ServiceAccounts and CertificateSigningRequests. It names keys, never values.
+
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use knarr_api_core::pem;
+use knarr_api_core::x509::Certificate;
+
+use crate::finding::{quoted, some};
+use crate::references::dangling;
+use crate::{Finding, Object, SECRETS, SERVICE_ACCOUNTS, Snapshot, conditions, rbac, text};
+
+/// A Secret's value as text.
+pub(crate) fn decoded(value: &str) -> String {
+    String::from_utf8_lossy(&STANDARD.decode(value).unwrap_or_default()).into_owned()
+}
+
+pub(crate) fn secret(secret: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let cause = match secret.text("/type") {
+        "kubernetes.io/tls" => key_pair(secret, &[], cluster),
+        "kubernetes.io/service-account-token" => {
+            let name = secret.text("/metadata/annotations/kubernetes.io~1service-account.name");
+            dangling("its annotation", SERVICE_ACCOUNTS, secret.namespace(), name, cluster)
+        }
+        _ => None,
+    };
+    secret.finding("is not usable").because(cause).if_caused()
+}
+
+/// What is wrong with a Secret as the TLS certificate for `hosts`.
+pub(crate) fn key_pair(secret: &Object<'_>, hosts: &[&str], cluster: &Snapshot) -> Option<Finding> {
+    let [chain, key] = ["/data/tls.crt", "/data/tls.key"].map(|at| decoded(secret.text(at)));
+    let invalid = |why: &str| {
+        let remedy = "replace it: kubectl create secret tls NAME --cert=FILE --key=FILE";
+        Some(secret.finding(why).remedy(remedy))
+    };
+    let blocks = pem::blocks(&chain);
+    let first = blocks.iter().find(|block| block.label == pem::CERTIFICATE);
+    let Some(certificate) = first.and_then(|block| Certificate::from_der(&block.der)) else {
+        return invalid("has no valid PEM certificate in the key tls.crt");
+    };
+    if !pem::blocks(&key).iter().any(|block| block.label.ends_with("PRIVATE KEY")) {
+        return invalid("has no valid PEM private key in the key tls.key");
+    }
+    let Certificate { not_before, not_after, dns_names, .. } = &certificate;
+    let now = cluster.now.to_string();
+    if now > *not_after {
+        return invalid(&format!("has a certificate that expired at {not_after}"));
+    }
+    if not_before.parse().is_ok_and(|start: jiff::Timestamp| cluster.now < start) {
+        return invalid(&format!("has a certificate that is not valid before {not_before}"));
+    }
+    let host = hosts.iter().find(|host| !dns_names.iter().any(|name| covers(name, host)))?;
+    let names = if dns_names.is_empty() { "no DNS name".into() } else { some(dns_names.iter()) };
+    invalid(&format!("has a certificate for {names}, which does not match the host {host}"))
+}
+
+/// Whether a DNS name, which may start with `*.`, matches a host.
+pub(crate) fn covers(name: &str, host: &str) -> bool {
+    let parent = host.split_once('.').map(|(_, parent)| parent);
+    name.eq_ignore_ascii_case(host)
+        || name.strip_prefix("*.").zip(parent).is_some_and(|(a, b)| a.eq_ignore_ascii_case(b))
+}
+
+/// The unusable `imagePullSecrets` at a JSON pointer of a Pod or ServiceAccount.
+pub(crate) fn pull_secrets(object: &Object<'_>, at: &str, cluster: &Snapshot) -> Vec<Finding> {
+    let names = object.list(&format!("{at}/imagePullSecrets")).map(|it| text(it, "/name"));
+    let check = |name: &str| match cluster.find(SECRETS, object.namespace(), name) {
+        None => dangling("imagePullSecrets", SECRETS, object.namespace(), name, cluster),
+        Some(secret) if secret.text("/type").starts_with("kubernetes.io/docker") => None,
+        Some(secret) => Some(
+            secret
+                .finding(
+                    "is in imagePullSecrets, but its type is not kubernetes.io/dockerconfigjson",
+                )
+                .remedy("recreate it with kubectl create secret docker-registry"),
+        ),
+    };
+    names.filter_map(check).collect()
+}
+
+pub(crate) fn service_account(account: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let finding = account.finding("is misconfigured").because(pull_secrets(account, "", cluster));
+    finding.because(rbac::bindings_of(account, cluster)).if_caused()
+}
+
+pub(crate) fn signing_request(request: &Object<'_>, _: &Snapshot) -> Option<Finding> {
+    if !request.text("/status/certificate").is_empty() {
+        return None;
+    }
+    let refused = ["Denied", "Failed"].map(|kind| conditions::with_status(request, kind, "True"));
+    let cause = refused.into_iter().flatten().next().unwrap_or_else(|| {
+        match request.condition_is("Approved", "True") {
+            None => Finding::new("it is pending: nobody has approved it").remedy(format!(
+                "review it, and then: kubectl certificate approve {}",
+                quoted(request.name())
+            )),
+            Some(_) => {
+                let signer = request.text("/spec/signerName");
+                Finding::new(format!("it is approved, but the signer {signer} has not issued it"))
+                    .remedy("check signerName, and that its controller is running")
+            }
+        }
+    });
+    Some(request.finding("has no certificate").because([cause]))
+}

@@ -1,0 +1,72 @@
+//! Explains why a ResourceClaim has no devices.
+
+use alloc::format;
+use alloc::vec::Vec;
+
+use knarr_api_core::Resource;
+use serde_json::Value;
+
+use crate::references::dangling;
+use crate::{Finding, Object, PODS, Snapshot, items, text};
+
+const DRA: &str = "resource.k8s.io/v1";
+const CLAIMS: Resource = Resource::new(DRA, "resourceclaims");
+const CLASSES: Resource = Resource::new(DRA, "deviceclasses");
+const SLICES: Resource = Resource::new(DRA, "resourceslices");
+const TEMPLATES: Resource = Resource::new(DRA, "resourceclaimtemplates");
+
+/// Why the requests of a claim's spec can never be met.
+fn requests(spec: &Value, cluster: &Snapshot) -> Vec<Finding> {
+    let classes = items(spec, "/devices/requests").flat_map(|request| {
+        let user = format!("request {}", text(request, "/name"));
+        let choices = items(request, "/firstAvailable").chain([&request["exactly"]]);
+        choices.filter_map(move |it| {
+            dangling(&user, CLASSES, "", text(it, "/deviceClassName"), cluster)
+        })
+    });
+    let no_driver = cluster.listed(SLICES, "").is_some_and(|slices| slices.is_empty()).then(|| {
+        Finding::new("no driver has published a ResourceSlice").remedy("install the DRA driver")
+    });
+    classes.chain(no_driver).collect()
+}
+
+pub(crate) fn claim(claim: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    if claim.at("/status/allocation").is_object() {
+        return None;
+    }
+    let finding = claim.finding("is not allocated").because(requests(claim.at("/spec"), cluster));
+    if !finding.causes.is_empty() {
+        return Some(finding);
+    }
+    let uses = |pod: &Object<'_>| {
+        let all = pod.list("/spec/resourceClaims").chain(pod.list("/status/resourceClaimStatuses"));
+        all.into_iter().any(|it| it["resourceClaimName"] == claim.name())
+    };
+    let waiting = cluster.objects(PODS, claim.namespace()).filter(uses).find_map(|pod| {
+        let message = pod.condition_is("PodScheduled", "False")?;
+        Some(pod.finding("is not scheduled").because([Finding::new(message)]))
+    });
+    Some(finding.because([waiting.unwrap_or(Finding::new("it is allocated once a Pod uses it"))]))
+}
+
+pub(crate) fn template(template: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let causes = requests(template.at("/spec/spec"), cluster);
+    template.finding("makes claims that cannot be allocated").because(causes).if_caused()
+}
+
+/// The claims and templates of a Pod that are missing or can never be allocated.
+pub(crate) fn of_pod(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
+    let kinds = [
+        ("/resourceClaimName", CLAIMS, "/spec"),
+        ("/resourceClaimTemplateName", TEMPLATES, "/spec/spec"),
+    ];
+    let all = pod.list("/spec/resourceClaims").flat_map(|claim| kinds.map(|kind| (claim, kind)));
+    let check = |(claim, (field, resource, spec)): (&Value, (&str, Resource, &str))| {
+        let name = text(claim, field);
+        let Some(found) = cluster.find(resource, pod.namespace(), name) else {
+            return dangling("resourceClaims", resource, pod.namespace(), name, cluster);
+        };
+        found.finding("cannot be allocated").because(requests(found.at(spec), cluster)).if_caused()
+    };
+    all.filter_map(check).collect()
+}

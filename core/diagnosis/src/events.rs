@@ -1,0 +1,86 @@
+//! Selects the Events that help to explain an object.
+
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::vec::Vec;
+
+use knarr_api_core::encoded;
+use serde_json::Value;
+
+use crate::{Finding, Object, Snapshot, text};
+
+/// The age up to which a Warning Event is reported: the default `--event-ttl`.
+const RECENT_MINUTES: i64 = 60;
+const MAX_WARNINGS: usize = 5;
+
+/// When an Event last occurred. The fields are in UTC, so they sort as text.
+fn time(event: &Value) -> &str {
+    let fields = ["/series/lastObservedTime", "/lastTimestamp", "/eventTime"];
+    fields.map(|at| text(event, at)).into_iter().max().unwrap_or_default()
+}
+
+/// The Events about an object, newest first.
+pub(crate) fn about<'a>(object: &Object<'_>, cluster: &'a Snapshot) -> Vec<&'a Value> {
+    let uid = encoded(&format!("involvedObject.uid={}", object.text("/metadata/uid")));
+    let namespace = match object.namespace() {
+        "" => "default",
+        namespace => namespace,
+    };
+    let path = format!("/api/v1/namespaces/{namespace}/events?fieldSelector={uid}");
+    let mut events: Vec<&Value> = cluster.items(&path).collect();
+    events.sort_by_key(|event| time(event));
+    events.reverse();
+    events
+}
+
+/// The message of the newest Event with one of these reasons.
+pub(crate) fn newest<'a>(
+    object: &Object<'_>,
+    reasons: &[&str],
+    cluster: &'a Snapshot,
+) -> Option<&'a str> {
+    let mut events = about(object, cluster).into_iter();
+    events.find(|it| reasons.contains(&text(it, "/reason"))).map(|it| text(it, "/message"))
+}
+
+/// The newest Warning Event of each reason in the last hour.
+pub(crate) fn warnings(object: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
+    warnings_where(object, cluster, |_| true)
+}
+
+/// As [`warnings`], without the reasons in `except`, and without those from before the last edit of
+/// the object, which may have fixed them.
+pub(crate) fn current_warnings(
+    object: &Object<'_>,
+    except: &[&str],
+    cluster: &Snapshot,
+) -> Vec<Finding> {
+    let edits = object.list("/metadata/managedFields").filter(|it| it["subresource"].is_null());
+    let edited = edits.map(|entry| text(entry, "/time")).max().unwrap_or_default();
+    // Without its `Z`, a time sorts before the fractions of the same second.
+    let edited = edited.trim_end_matches('Z');
+    let is_current = |it: &Value| time(it) >= edited && !except.contains(&text(it, "/reason"));
+    warnings_where(object, cluster, is_current)
+}
+
+fn warnings_where(
+    object: &Object<'_>,
+    cluster: &Snapshot,
+    is_wanted: impl Fn(&Value) -> bool,
+) -> Vec<Finding> {
+    let mut reasons = BTreeSet::new();
+    let events = about(object, cluster).into_iter().filter(|&event| {
+        event["type"] == "Warning"
+            && cluster.is_recent(time(event), RECENT_MINUTES)
+            && is_wanted(event)
+            && reasons.insert(text(event, "/reason"))
+    });
+    let describe = |event: &Value| {
+        Finding::new(format!(
+            "Warning Event {}: {}",
+            text(event, "/reason"),
+            text(event, "/message")
+        ))
+    };
+    events.take(MAX_WARNINGS).map(describe).collect()
+}

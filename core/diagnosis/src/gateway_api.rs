@@ -1,0 +1,76 @@
+//! Explains Gateways and routes. Their conditions say most; this adds what has no condition, such
+//! as a missing parent or a backend without endpoints.
+
+use alloc::format;
+use alloc::vec::Vec;
+
+use knarr_api_core::Resource;
+
+use crate::references::{alternatives, dangling, field_or};
+use crate::{Finding, Object, SECRETS, Snapshot, conditions, credentials, items, text, traffic};
+
+const API: &str = "gateway.networking.k8s.io/v1";
+const CLASSES: Resource = Resource::new(API, "gatewayclasses");
+const GATEWAYS: Resource = Resource::new(API, "gateways");
+
+pub(crate) fn gateway(gateway: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let class = gateway.text("/spec/gatewayClassName");
+    let class = dangling("gatewayClassName", CLASSES, "", class, cluster);
+    let certificates = gateway.list("/spec/listeners").flat_map(|listener| {
+        let references = items(listener, "/tls/certificateRefs");
+        let secrets = references.filter(|it| field_or(it, "/kind", "Secret") == "Secret");
+        secrets.filter_map(move |reference| {
+            let namespace = field_or(reference, "/namespace", gateway.namespace());
+            let (user, name) =
+                (format!("listener {}", text(listener, "/name")), text(reference, "/name"));
+            match cluster.find(SECRETS, namespace, name) {
+                Some(secret) => credentials::key_pair(&secret, &[], cluster),
+                None => dangling(&user, SECRETS, namespace, name, cluster),
+            }
+        })
+    });
+    let finding = gateway.finding("is not ready").because(class).because(certificates);
+    finding.because(conditions::unmet(gateway)).if_caused()
+}
+
+pub(crate) fn route(route: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let mut causes = parents(route, cluster);
+    let backends = route.list("/spec/rules").flat_map(|rule| items(rule, "/backendRefs"));
+    for backend in backends.filter(|it| field_or(it, "/kind", "Service") == "Service") {
+        let namespace = field_or(backend, "/namespace", route.namespace());
+        let name = text(backend, "/name");
+        let cause = traffic::backend("backendRefs", namespace, name, &backend["port"], cluster);
+        causes.extend(cause.filter(|cause| !causes.contains(cause)));
+    }
+    causes.extend(conditions::unmet(route));
+    if causes.is_empty() && route.list("/status/parents").next().is_none() {
+        let finding = Finding::new("no controller has accepted it");
+        causes.push(finding.remedy("set spec.parentRefs to a Gateway whose controller is running"));
+    }
+    route.finding("does not serve all of its requests").because(causes).if_caused()
+}
+
+/// Parent Gateways that are missing, not programmed, or lack the named listener.
+fn parents(route: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
+    let parents = route.list("/spec/parentRefs");
+    let gateways = parents.filter(|it| field_or(it, "/kind", "Gateway") == "Gateway");
+    let causes = gateways.filter_map(|parent| {
+        let (namespace, name) =
+            (field_or(parent, "/namespace", route.namespace()), text(parent, "/name"));
+        let Some(found) = cluster.find(GATEWAYS, namespace, name) else {
+            return dangling("parentRefs", GATEWAYS, namespace, name, cluster);
+        };
+        let listeners: Vec<&str> =
+            found.list("/spec/listeners").map(|it| text(it, "/name")).collect();
+        match text(parent, "/sectionName") {
+            section if !section.is_empty() && !listeners.contains(&section) => Some(
+                found
+                    .finding(&format!("has no listener for sectionName {section:?}"))
+                    .because(alternatives(section, &listeners, "its listeners are")),
+            ),
+            _ if found.condition_is("Programmed", "True").is_none() => gateway(&found, cluster),
+            _ => None,
+        }
+    });
+    causes.collect()
+}

@@ -1,0 +1,105 @@
+//! Explains why a Job does not complete, or a CronJob does not run.
+
+use alloc::format;
+use alloc::vec::Vec;
+
+use knarr_cron_core::{Schedule, time_zone};
+
+use crate::workloads::{JOBS, of_pods};
+use crate::{Finding, Object, PODS, Snapshot, dependencies, events, pod, quantities, text};
+
+fn suspended(object: &Object<'_>) -> Option<Finding> {
+    object.is("/spec/suspend").then(|| {
+        let resume = format!("{} -p '{{\"spec\":{{\"suspend\":false}}}}'", object.kubectl("patch"));
+        object.finding("is suspended").remedy(resume)
+    })
+}
+
+fn is_finished(job: &Object<'_>) -> bool {
+    ["Complete", "Failed"].iter().any(|kind| job.condition_is(kind, "True").is_some())
+}
+
+/// The problem of a Job; `None` if it is complete or runs normally.
+pub(crate) fn trouble(job: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    if job.condition_is("Complete", "True").is_some() {
+        return None;
+    }
+    if let Some(finding) = failed(job, cluster).or_else(|| suspended(job)) {
+        return Some(finding);
+    }
+    let stopped = (*job.at("/spec/parallelism") == 0)
+        .then(|| Finding::new("its parallelism is 0").remedy("raise spec.parallelism"));
+    job.finding("is not complete").because(stopped).because(of_pods(job, 1, cluster)).if_caused()
+}
+
+fn failed(job: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let mut conditions = ["Failed", "FailureTarget"].into_iter().filter_map(|it| job.condition(it));
+    let condition = conditions.find(|condition| condition["status"] == "True")?;
+    let mut cause = Finding::new(text(condition, "/message"));
+    let reason = text(condition, "/reason");
+    if reason == "DeadlineExceeded" {
+        let seconds = job.count("/spec/activeDeadlineSeconds");
+        cause = cause.remedy(format!("raise activeDeadlineSeconds, which is {seconds}"));
+    }
+    let pods = cluster.owned(job, PODS).into_iter();
+    let pods = pods.filter(|pod| pod.text("/status/phase") == "Failed");
+    let last = pods.max_by_key(|pod| pod.text("/metadata/creationTimestamp"));
+    let spec = job.at("/spec/template/spec");
+    let details = match last.and_then(|pod| pod::explain(&pod, cluster)) {
+        Some(pod) => [pod].into(),
+        None if reason == "BackoffLimitExceeded" && spec["restartPolicy"] == "OnFailure" => {
+            let why = "its container kept failing, and the Pod was deleted with its logs";
+            [Finding::new(why).remedy("use restartPolicy: Never to keep failed Pods")].into()
+        }
+        None => dependencies::of_template(spec, job.namespace(), cluster),
+    };
+    Some(job.finding("has failed").because([cause]).because(details))
+}
+
+pub(crate) fn cron_job(cron: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    if let Some(finding) = suspended(cron) {
+        return Some(finding);
+    }
+    let mut jobs = cluster.owned(cron, JOBS);
+    jobs.sort_by_key(|job| core::cmp::Reverse(job.text("/metadata/creationTimestamp")));
+    // A run that has only just begun does not clear the failure of the one before.
+    let finished = jobs.iter().position(is_finished).map_or(jobs.len(), |at| at + 1);
+    let last = jobs[..finished].iter().find_map(|job| trouble(job, cluster));
+    if let Some(last) = last {
+        return Some(cron.finding("has not completed its last Job").because([last]));
+    }
+    let spec = cron.at("/spec/jobTemplate/spec/template/spec");
+    let mut causes: Vec<Finding> = schedule(cron, &jobs, cluster).into_iter().collect();
+    let slips = quantities::of_pod(spec);
+    let mut template = dependencies::of_template(spec, cron.namespace(), cluster);
+    // An unusual quantity is no slip if the last Job completed with it.
+    template.retain(|it| !(jobs.iter().any(is_finished) && slips.contains(it)));
+    causes.extend(template);
+    causes.extend(events::current_warnings(cron, &["InvalidSchedule"], cluster));
+    cron.finding("does not run as scheduled").because(causes).if_caused()
+}
+
+/// A schedule that never fires, or a run that is overdue.
+fn schedule(cron: &Object<'_>, jobs: &[Object<'_>], cluster: &Snapshot) -> Option<Finding> {
+    let written = cron.text("/spec/schedule");
+    let (schedule, zone) =
+        (Schedule::parse(written).ok()?, time_zone(cron.text("/spec/timeZone"))?);
+    if schedule.next_after(cluster.now, &zone).is_none() {
+        let why = format!("its schedule {written:?} never occurs");
+        return Some(Finding::new(why).remedy("the fields are minute, hour, day, month, weekday"));
+    }
+    let times = ["/status/lastScheduleTime", "/metadata/creationTimestamp"];
+    let since = times.iter().find_map(|at| cron.text(at).parse().ok())?;
+    let due = schedule.next_after(since, &zone)?;
+    if cluster.now.duration_since(due).as_secs() < 10 {
+        return None;
+    }
+    let finding = Finding::new(format!("the run due at {due} has not started"));
+    let forbids = cron.text("/spec/concurrencyPolicy") == "Forbid";
+    let running = jobs.iter().find(|job| forbids && !is_finished(job));
+    let running =
+        running.map(|job| job.finding("is still running, and concurrencyPolicy is Forbid"));
+    let deadline = cron.at("/spec/startingDeadlineSeconds").as_i64();
+    let deadline = deadline.map(|it| Finding::new(format!("startingDeadlineSeconds is {it}")));
+    Some(finding.because(running.or(deadline)))
+}

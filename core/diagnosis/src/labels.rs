@@ -1,0 +1,89 @@
+//! Describes label selectors, and finds the labels that one nearly matches.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::LabelSelector;
+use serde_json::Value;
+
+use crate::object::{pairs, strings};
+use crate::references::near_miss;
+use crate::{Finding, Object, items, text};
+
+/// A label map as `a=b,c=d`.
+pub(crate) fn of_map(map: &Value) -> String {
+    pairs(map).map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
+}
+
+/// A selector with `matchLabels` and `matchExpressions`, in kubectl's notation.
+pub(crate) fn of_selector(selector: &Value) -> String {
+    let expressions = items(selector, "/matchExpressions").map(|expression| {
+        let [key, operator] = ["/key", "/operator"].map(|at| text(expression, at));
+        let values = strings(expression, "/values").collect::<Vec<_>>().join(",");
+        match operator {
+            "Exists" => key.into(),
+            "DoesNotExist" => format!("!{key}"),
+            _ => format!("{key} {} ({values})", operator.to_lowercase()),
+        }
+    });
+    let exact = Some(of_map(&selector["matchLabels"])).filter(|exact| !exact.is_empty());
+    exact.into_iter().chain(expressions).collect::<Vec<_>>().join(",")
+}
+
+/// The objects that a selector with `matchLabels` and `matchExpressions` matches.
+pub(crate) fn selected<'a>(selector: &Value, objects: &[Object<'a>]) -> Vec<Object<'a>> {
+    let Some(selector) = LabelSelector::from_object(selector) else { return Vec::new() };
+    objects.iter().copied().filter(|object| selector.matches(object.labels())).collect()
+}
+
+/// The labels that a selector requires, with each value of an `In` expression.
+pub(crate) fn required(selector: &Value) -> Vec<(&str, &str)> {
+    let sets = items(selector, "/matchExpressions").filter(|it| it["operator"] == "In");
+    let sets = sets.flat_map(|it| strings(it, "/values").map(|value| (text(it, "/key"), value)));
+    pairs(&selector["matchLabels"]).chain(sets).collect()
+}
+
+/// How the labels of the most similar object differ from the wanted ones. `None` if no object has
+/// anything in common with them.
+pub(crate) fn closest(wanted: &[(&str, &str)], objects: &[Object<'_>]) -> Option<Finding> {
+    let compared = objects.iter().map(|object| {
+        let each = wanted.iter().map(|(key, value)| compare(key, value, object.labels()));
+        let (scores, differences): (Vec<u32>, Vec<Option<String>>) = each.unzip();
+        (scores.iter().sum::<u32>(), object, differences.into_iter().flatten().collect::<Vec<_>>())
+    });
+    let similar = compared.filter(|(score, _, differences)| *score > 0 && !differences.is_empty());
+    let (_, object, differences) = similar.min_by_key(|(score, ..)| core::cmp::Reverse(*score))?;
+    Some(object.finding(&format!("has {}", differences.join("; "))))
+}
+
+/// How similar some labels are to a wanted one, and how they differ.
+fn compare(key: &str, value: &str, labels: &Value) -> (u32, Option<String>) {
+    let instead = |own_key: &str, own: &str| Some(format!("{own_key}={own}, not {key}={value}"));
+    match labels[key].as_str() {
+        Some(own) if own == value => (4, None),
+        Some(own) if near_miss(value, [own]).is_some() => (3, instead(key, own)),
+        Some(own) => (1, instead(key, own)),
+        None => {
+            let same_value = pairs(labels).find(|(_, own)| *own == value).map(|(key, _)| key);
+            match same_value.or_else(|| near_miss(key, pairs(labels).map(|(key, _)| key))) {
+                Some(own) => (2, instead(own, labels[own].as_str().unwrap_or_default())),
+                None => (0, Some(format!("no label {key}"))),
+            }
+        }
+    }
+}
+
+/// `FIELD SELECTOR matches no WHAT` with the closest object, if it matches none of `objects`.
+pub(crate) fn unmatched(
+    field: &str,
+    selector: &Value,
+    what: &str,
+    objects: &[Object<'_>],
+) -> Option<Finding> {
+    let shown = of_selector(selector);
+    (!shown.is_empty() && selected(selector, objects).is_empty()).then(|| {
+        Finding::new(format!("{field} {shown} matches no {what}"))
+            .because(closest(&required(selector), objects))
+    })
+}

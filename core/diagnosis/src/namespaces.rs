@@ -1,0 +1,113 @@
+//! Explains a Namespace by its contents, and the ResourceQuotas and LimitRanges in it.
+
+use alloc::format;
+use alloc::string::ToString;
+use alloc::vec::Vec;
+
+use knarr_api_core::Resource;
+use knarr_api_core::ingress_annotations::INGRESSES;
+use serde_json::Value;
+
+use crate::object::{containers, pairs};
+use crate::workloads::{DAEMON_SETS, DEPLOYMENTS, JOBS, REPLICA_SETS, STATEFUL_SETS};
+use crate::{CLAIMS, Finding, Object, PODS, SERVICES, Snapshot, jobs, quantities, text};
+
+const LIMIT_RANGES: Resource = Resource::new("v1", "limitranges");
+
+/// What is checked in a namespace. An object with an owner is left to that owner.
+const CONTENTS: [Resource; 10] = [
+    Resource::new("v1", "resourcequotas"),
+    DEPLOYMENTS,
+    STATEFUL_SETS,
+    DAEMON_SETS,
+    Resource::new("batch/v1", "cronjobs"),
+    JOBS,
+    PODS,
+    CLAIMS,
+    SERVICES,
+    INGRESSES,
+];
+const MAX_PROBLEMS: usize = 20;
+
+pub(crate) fn explain(namespace: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let contents = CONTENTS.into_iter().flat_map(|resource| {
+        let objects = cluster.objects(resource, namespace.name());
+        objects.filter(|it| !has_checked_owner(it)).filter_map(move |object| match resource {
+            JOBS => jobs::trouble(&object, cluster),
+            _ => crate::explain(&resource.to_string(), &object, cluster),
+        })
+    });
+    let mut causes: Vec<Finding> = contents.take(MAX_PROBLEMS + 1).collect();
+    if let Some(last) = causes.get_mut(MAX_PROBLEMS) {
+        *last = Finding::new("more objects have problems");
+    }
+    namespace.finding("has objects with problems").because(causes).if_caused()
+}
+
+fn has_checked_owner(object: &Object<'_>) -> bool {
+    let kinds = ["ReplicaSet", "StatefulSet", "DaemonSet", "Job", "CronJob"];
+    let mut owners = object.list("/metadata/ownerReferences");
+    owners.any(|owner| kinds.iter().any(|kind| owner["kind"] == *kind))
+}
+
+/// The ReplicaSets of a namespace whose Pods are rejected with a message that contains `part`.
+fn rejected(namespace: &str, part: &str, cluster: &Snapshot) -> Vec<Finding> {
+    let sets = cluster.objects(REPLICA_SETS, namespace).filter_map(|set| {
+        let message = set.condition_is("ReplicaFailure", "True").filter(|it| it.contains(part))?;
+        Some(set.finding("cannot create Pods").because([Finding::new(message)]))
+    });
+    sets.collect()
+}
+
+pub(crate) fn quota(quota: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let exhausted = pairs(quota.at("/status/hard")).filter_map(|(resource, hard)| {
+        let used = quantities::parse(&quota.at("/status/used")[resource])?;
+        // A quota of 0 forbids the resource on purpose.
+        (hard != "0" && used >= hard.parse().ok()?).then(|| {
+            Finding::new(format!("{resource} is exhausted: {used} of {hard} used"))
+                .remedy(format!("free {resource} in the namespace, or raise the quota"))
+        })
+    });
+    let parts = [',', ':'].map(|end| format!("quota: {}{end}", quota.name()));
+    quota
+        .finding("rejects new objects")
+        .because(quantities::of_sizes("hard", quota.at("/spec/hard")))
+        .because(exhausted)
+        .because(parts.iter().flat_map(|part| rejected(quota.namespace(), part, cluster)))
+        .if_caused()
+}
+
+pub(crate) fn limit_range(range: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let slips = range.list("/spec/limits").flat_map(|limit| {
+        ["default", "max"].into_iter().flat_map(|field| quantities::of_sizes(field, &limit[field]))
+    });
+    let finding = range.finding("keeps Pods from running").because(slips);
+    finding.because(rejected(range.namespace(), " usage per ", cluster)).if_caused()
+}
+
+/// Default limits of LimitRanges that are below the requests of containers without a limit.
+pub(crate) fn low_default_limits(
+    spec: &Value,
+    namespace: &str,
+    cluster: &Snapshot,
+) -> Vec<Finding> {
+    let mut causes = Vec::new();
+    for range in cluster.objects(LIMIT_RANGES, namespace) {
+        let limits = range.list("/spec/limits").filter(|limit| limit["type"] == "Container");
+        for (resource, default) in limits.flat_map(|limit| pairs(&limit["default"])) {
+            causes.extend(containers(spec).filter_map(|container| {
+                let (name, own) = (text(container, "/name"), &container["resources"]);
+                let request = quantities::parse(&own["requests"][resource])?;
+                (own["limits"][resource].is_null() && request > default.parse().ok()?).then(|| {
+                    let why = format!(
+                        "sets a default {resource} limit of {default}, but container {name} \
+                         requests {request}"
+                    );
+                    let remedy = format!("set resources.limits.{resource} of container {name}");
+                    range.finding(&why).remedy(remedy)
+                })
+            }));
+        }
+    }
+    causes
+}

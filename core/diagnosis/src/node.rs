@@ -1,0 +1,74 @@
+//! Explains Nodes, their RuntimeClasses, and Leases.
+
+use alloc::format;
+use alloc::vec::Vec;
+
+use jiff::{SignedDuration, Timestamp};
+use knarr_api_core::{LabelSelector, Resource};
+
+use crate::references::alternatives;
+use crate::{Finding, NODES, Object, Snapshot, labels, text};
+
+pub(crate) const RUNTIME_CLASSES: Resource = Resource::new("node.k8s.io/v1", "runtimeclasses");
+
+/// Why a node takes no Pods, or is unreachable.
+pub(crate) fn explain(node: &Object<'_>, _: &Snapshot) -> Option<Finding> {
+    let check = "check that the machine is up, reaches the API server, and runs `knarr agent`";
+    let ready = match node.condition("Ready") {
+        None => Some(Finding::new("no kubelet has posted its status").remedy(check)),
+        Some(ready) if ready["status"] == "Unknown" => {
+            let since = text(ready, "/lastTransitionTime");
+            let why = format!("its kubelet stopped posting status; unreachable since {since}");
+            Some(Finding::new(why).remedy(check))
+        }
+        Some(_) => node.condition_is("Ready", "False").map(Finding::new),
+    };
+    // Upstream's other conditions and those of node-problem-detector are problems when true.
+    let problems = node.list("/status/conditions").filter(|it| {
+        let kind = text(it, "/type");
+        it["status"] == "True" && !kind.ends_with("Ready") && kind != "EtcdIsVoter"
+    });
+    let pressure =
+        problems.map(|it| Finding::new(format!("{}: {}", text(it, "/type"), text(it, "/message"))));
+    let cordoned = node.is("/spec/unschedulable").then(|| {
+        Finding::new("it is cordoned: new Pods are not scheduled to it")
+            .remedy(format!("kubectl uncordon {}", node.name()))
+    });
+    let finding = node.finding("is not fully available for Pods");
+    finding.because(ready).because(pressure).because(cordoned).if_caused()
+}
+
+pub(crate) fn runtime_class(class: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let selector = class.at("/scheduling/nodeSelector");
+    let wanted = LabelSelector::from_map(selector);
+    let mut nodes = cluster.listed(NODES, "")?;
+    nodes.retain(|node| wanted.matches(node.labels()));
+    let handlers = nodes.iter().flat_map(|node| node.list("/status/runtimeHandlers"));
+    let mut handlers: Vec<&str> = handlers.map(|handler| text(handler, "/name")).collect();
+    let is_reported = !handlers.is_empty();
+    handlers.retain(|name| !name.is_empty());
+    handlers.sort_unstable();
+    handlers.dedup();
+    let handler = class.text("/handler");
+    let cause =
+        if nodes.is_empty() && !wanted.is_empty() {
+            Finding::new(format!("no node has the labels {}", labels::of_map(selector)))
+        } else if is_reported && !handlers.contains(&handler) {
+            Finding::new(format!("no node has the runtime handler {handler:?}"))
+                .because(alternatives(handler, &handlers, "the nodes have"))
+        } else {
+            return None;
+        };
+    Some(class.finding("cannot run Pods").because([cause]))
+}
+
+pub(crate) fn lease(lease: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let holder = Some(lease.text("/spec/holderIdentity")).filter(|holder| !holder.is_empty())?;
+    let renewed: Timestamp = lease.text("/spec/renewTime").parse().ok()?;
+    let duration = SignedDuration::from_secs(lease.at("/spec/leaseDurationSeconds").as_i64()?);
+    (cluster.now.duration_since(renewed) > duration).then(|| {
+        let why = format!("its holder {holder} last renewed it at {renewed}");
+        let cause = Finding::new(why).remedy("check that the holder is running, and its clock");
+        lease.finding("has expired").because([cause])
+    })
+}

@@ -1,0 +1,67 @@
+//! Recognizes resource quantities with a missing or wrong unit, such as `cpu: 500`.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::quantity::Quantity;
+use serde_json::Value;
+
+use crate::object::{containers, pairs};
+use crate::{Finding, text};
+
+/// Fewer cores than this may be meant.
+const MANY_CORES: i64 = 50;
+/// A size in bytes below this is too small to be meant.
+const FEW_BYTES: i64 = 100_000;
+
+pub(crate) fn parse(value: &Value) -> Option<Quantity> {
+    value.as_str()?.parse().ok()
+}
+
+/// The slips in the resources of a Pod spec. A large number of cores may be right, so call this
+/// only for a Pod that does not run.
+pub(crate) fn of_pod(spec: &Value) -> Vec<Finding> {
+    let named = containers(spec).map(|it| (format!("container {}: ", text(it, "/name")), it));
+    let owners = named.chain([(String::new(), spec)]);
+    let each = owners.flat_map(|(owner, tree)| {
+        let [limits, requests] = ["limits", "requests"].map(|field| &tree["resources"][field]);
+        // Requests default to limits.
+        let requests = pairs(requests).filter(move |(name, amount)| limits[*name] != *amount);
+        let limits = pairs(limits).map(|pair| ("limits", pair));
+        let all = limits.chain(requests.map(|pair| ("requests", pair)));
+        all.filter_map(move |(field, (name, amount))| {
+            slip(&format!("{owner}resources.{field}.{name}"), name, amount)
+        })
+    });
+    each.collect()
+}
+
+/// The slips in a map of sizes, such as a quota's `hard`.
+pub(crate) fn of_sizes(field: &str, list: &Value) -> Vec<Finding> {
+    let sizes = pairs(list).filter(|(name, _)| !name.ends_with("cpu"));
+    sizes.filter_map(|(name, amount)| slip(&format!("{field}.{name}"), name, amount)).collect()
+}
+
+fn slip(field: &str, resource: &str, amount: &str) -> Option<Finding> {
+    let quantity: Quantity = amount.parse().ok().filter(|it: &Quantity| it.signum() > 0)?;
+    let (whole, milli) = (quantity.value(), quantity.milli_value());
+    let unit = if resource.ends_with("memory") { "Mi" } else { "Gi" };
+    let is_size = resource.ends_with("memory") || resource.ends_with("storage");
+    let (meaning, meant) = match amount.strip_suffix(['M', 'G']).or(amount.strip_suffix("Mi")) {
+        Some(number) if resource == "cpu" => (format!("{whole} cores"), format!("{number}m")),
+        _ if resource == "cpu" && whole >= MANY_CORES => {
+            (format!("{whole} whole cores, not millicores"), format!("{whole}m"))
+        }
+        _ if !is_size || whole >= FEW_BYTES => return None,
+        // The server stores `2000m` as `2`.
+        _ if amount.ends_with('m') => {
+            let bytes = format!("{}.{:03}", milli / 1000, milli % 1000);
+            (format!("{bytes} bytes: the suffix m is milli, not mega"), format!("{milli}Mi"))
+        }
+        _ if whole >= 64 => (format!("{whole} bytes"), format!("{whole}Mi")),
+        _ => (format!("{whole} bytes"), format!("{whole}{}", if whole < 16 { "Gi" } else { unit })),
+    };
+    let finding = Finding::new(format!("{field} is {amount}, which means {meaning}"));
+    Some(finding.remedy(format!("write {meant}, if that is what was meant")))
+}

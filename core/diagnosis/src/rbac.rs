@@ -1,0 +1,125 @@
+//! Explains RBAC roles and bindings that grant less than they appear to.
+
+use alloc::format;
+use alloc::vec::Vec;
+
+use knarr_api_core::{Catalog, Resource};
+use serde_json::Value;
+
+use crate::object::strings;
+use crate::references::{dangling, field_or, near_miss};
+use crate::{Finding, Object, SERVICE_ACCOUNTS, Snapshot, target, text};
+
+const RBAC: &str = "rbac.authorization.k8s.io/v1";
+pub(crate) const ROLES: Resource = Resource::new(RBAC, "roles");
+pub(crate) const CLUSTER_ROLES: Resource = Resource::new(RBAC, "clusterroles");
+pub(crate) const ROLE_BINDINGS: Resource = Resource::new(RBAC, "rolebindings");
+pub(crate) const CLUSTER_ROLE_BINDINGS: Resource = Resource::new(RBAC, "clusterrolebindings");
+
+/// The verbs of ordinary requests. Authorizers and admission plugins may define others.
+const VERBS: [&str; 8] =
+    ["get", "list", "watch", "create", "update", "patch", "delete", "deletecollection"];
+/// Words of HTTP and kubectl that are not RBAC verbs.
+const NOT_VERBS: [&str; 7] = ["read", "write", "edit", "apply", "describe", "exec", "logs"];
+
+/// The default roles and bindings also name resources of other Kubernetes versions, and accounts
+/// that are created on first use.
+fn is_default(object: &Object<'_>) -> bool {
+    !object.labels()["kubernetes.io/bootstrapping"].is_null()
+}
+
+pub(crate) fn role(role: &Object<'_>, _: &Snapshot) -> Option<Finding> {
+    (!is_default(role)).then_some(())?;
+    let catalog = Catalog::storable();
+    let rules = role.list("/rules").filter(|rule| rule["nonResourceURLs"].is_null());
+    let causes = rules.flat_map(|rule| {
+        let verbs = strings(rule, "/verbs").filter_map(verb);
+        let resources = strings(rule, "/resources");
+        let resources = resources.filter_map(|it| resource(role, rule, it, &catalog));
+        verbs.chain(resources).collect::<Vec<_>>()
+    });
+    role.finding("has rules that match no request").because(causes).if_caused()
+}
+
+fn verb(verb: &str) -> Option<Finding> {
+    let near = near_miss(verb, VERBS);
+    (!VERBS.contains(&verb) && (near.is_some() || NOT_VERBS.contains(&verb))).then(|| {
+        let remedy = near.map_or_else(|| format!("one of {}", VERBS.join(", ")), Into::into);
+        Finding::new(format!("{verb:?} is not a verb of the API")).remedy(format!("use {remedy}"))
+    })
+}
+
+/// A built-in resource under a wrong name, in a wrong group, or out of a Role's reach.
+fn resource(role: &Object<'_>, rule: &Value, name: &str, catalog: &Catalog) -> Option<Finding> {
+    let (name, _) = name.split_once('/').unwrap_or((name, ""));
+    let groups: Vec<&str> = strings(rule, "/apiGroups").collect();
+    let is_listed = |group: &str| groups.contains(&group) || groups.contains(&"*");
+    if let Some(kind) = catalog.kinds().find(|it| it.plural == name && is_listed(&it.group)) {
+        // A Role may grant access to its own Namespace object, and ingress-nginx's repeats a rule
+        // of its ClusterRole.
+        let is_usual = matches!(name, "namespaces" | "ingressclasses");
+        let is_out_of_reach = role.kind == "role" && !kind.namespaced() && !is_usual;
+        return is_out_of_reach.then(|| {
+            Finding::new(format!("{name} are cluster-scoped, and a Role applies to one namespace"))
+                .remedy("use a ClusterRole with a ClusterRoleBinding")
+        });
+    }
+    // Custom groups have a dot, and may have resources of any name.
+    let is_built_in =
+        |group: &&str| !group.contains('.') || catalog.kinds().any(|it| it.group == *group);
+    let kind = target::built_in(catalog, name).filter(|_| groups.iter().all(is_built_in))?;
+    let (plural, group) = (&kind.plural, &kind.group);
+    // Charts keep a rule for the group that a resource had in old versions.
+    let has = |rule, list, word: &str| strings(rule, list).any(|it| it == word);
+    if role.list("/rules").any(|it| has(it, "/apiGroups", group) && has(it, "/resources", name))
+        && plural == name
+    {
+        return None;
+    }
+    Some(match plural == name {
+        true => Finding::new(format!("{name} are in the API group {group:?}, not in {groups:?}"))
+            .remedy(format!("add {group:?} to apiGroups")),
+        false => Finding::new(format!("{name:?} is not a resource name: rules need the plural"))
+            .remedy(format!("use {plural:?}")),
+    })
+}
+
+pub(crate) fn binding(binding: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    (!is_default(binding)).then_some(())?;
+    let name = binding.text("/roleRef/name");
+    let (resource, namespace) = match binding.text("/roleRef/kind") {
+        "Role" => (ROLES, binding.namespace()),
+        _ => (CLUSTER_ROLES, ""),
+    };
+    let granted = match cluster.find(resource, namespace, name) {
+        Some(found) => role(&found, cluster),
+        None => dangling("roleRef", resource, namespace, name, cluster).map(|missing| {
+            let local = cluster.find(ROLES, binding.namespace(), name);
+            missing.because(local.map(|it| Finding::new(format!("did you mean {}?", it.id()))))
+        }),
+    };
+    let accounts = binding.list("/subjects").filter(|it| it["kind"] == "ServiceAccount");
+    let accounts = accounts.filter_map(|subject| {
+        let namespace = field_or(subject, "/namespace", binding.namespace());
+        dangling("a subject", SERVICE_ACCOUNTS, namespace, text(subject, "/name"), cluster)
+    });
+    let nobody =
+        binding.list("/subjects").next().is_none().then(|| Finding::new("it has no subjects"));
+    let finding = binding.finding("has an invalid role or subject");
+    finding.because(granted).because(accounts).because(nobody).if_caused()
+}
+
+/// The problems of the bindings that name a ServiceAccount, or nearly do.
+pub(crate) fn bindings_of(account: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
+    let (name, namespace) = (account.name(), account.namespace());
+    let local = cluster.objects(ROLE_BINDINGS, namespace);
+    let all = local.chain(cluster.objects(CLUSTER_ROLE_BINDINGS, ""));
+    let meant = all.filter(|binding| {
+        binding.list("/subjects").filter(|it| it["kind"] == "ServiceAccount").any(|subject| {
+            let (own, place) = (text(subject, "/name"), field_or(subject, "/namespace", namespace));
+            let is_local = place == namespace || binding.namespace() == namespace;
+            is_local && (own == name || near_miss(own, [name]).is_some())
+        })
+    });
+    meant.filter_map(|it| binding(&it, cluster)).collect()
+}

@@ -1,0 +1,110 @@
+//! Explains a reference to an object that does not exist, and finds what may have been meant.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::{ObjectKey, Resource, encoded};
+use knarr_gostd_core::spelling;
+
+use crate::finding::some;
+use crate::object::singular;
+use crate::rbac::{CLUSTER_ROLES, ROLES};
+use crate::{CONFIG_MAPS, Finding, SECRETS, Snapshot, text};
+
+/// A resource, and another one that it is often confused with.
+const CONFUSED: [(Resource, Resource); 3] =
+    [(CONFIG_MAPS, SECRETS), (SECRETS, CONFIG_MAPS), (ROLES, CLUSTER_ROLES)];
+
+/// The known name that `name` is probably a slip for: a misspelling, swapped letters, or a name
+/// with or without a suffix.
+pub(crate) fn near_miss<'a>(
+    name: &str,
+    known: impl IntoIterator<Item = &'a str>,
+) -> Option<&'a str> {
+    let known: Vec<&str> = known.into_iter().filter(|known| *known != name).collect();
+    let sorted = |word: &str| {
+        let mut bytes = Vec::from(word);
+        bytes.sort_unstable();
+        bytes
+    };
+    let extends = |long: &str, short: &str| short.len() >= 2 && long.starts_with(short);
+    spelling::nearest(name, known.iter().copied())
+        .or_else(|| known.iter().copied().find(|known| sorted(known) == sorted(name)))
+        .or_else(|| known.iter().copied().find(|it| extends(it, name) || extends(name, it)))
+}
+
+/// `did you mean "x"?`, or else the names that there are, as `what`: `its keys are`.
+pub(crate) fn alternatives(name: &str, known: &[&str], what: &str) -> Option<Finding> {
+    match near_miss(name, known.iter().copied()) {
+        Some(near) => Some(Finding::new(format!("did you mean {near:?}?"))),
+        None => (!known.is_empty()).then(|| Finding::new(format!("{what} {}", some(known.iter())))),
+    }
+}
+
+/// Objects that may have been meant by a name that is not in the collection at `path`.
+pub(crate) fn hints(kind: &str, path: &str, name: &str, cluster: &Snapshot) -> Vec<String> {
+    let names = cluster.items(path).map(|tree| text(tree, "/metadata/name"));
+    let near = near_miss(name, names).map(|near| format!("did you mean {kind}/{near}?"));
+    let elsewhere = path.split_once("/namespaces/").and_then(|(root, rest)| {
+        let (_, plural) = rest.split_once('/')?;
+        let selector = encoded(&format!("metadata.name={name}"));
+        let found = cluster.items(&format!("{root}/{plural}?fieldSelector={selector}"));
+        let namespaces = some(found.map(|tree| text(tree, "/metadata/namespace")));
+        (!namespaces.is_empty()).then(|| format!("{kind}/{name} exists in namespace {namespaces}"))
+    });
+    near.into_iter().chain(elsewhere).collect()
+}
+
+/// `KIND/NAME does not exist` with hints, if that is known. `namespace` is empty for a
+/// cluster-scoped resource.
+pub(crate) fn missing(
+    resource: Resource,
+    namespace: &str,
+    name: &str,
+    cluster: &Snapshot,
+) -> Option<Finding> {
+    if name.is_empty() || !cluster.is_absent(resource, &ObjectKey::new(namespace, name)) {
+        return None;
+    }
+    let kind = singular(resource);
+    let mut found = hints(kind, &resource.path(namespace), name, cluster);
+    if let Some((_, other)) = CONFUSED.iter().find(|(own, _)| *own == resource) {
+        let namespace = if *other == CLUSTER_ROLES { "" } else { namespace };
+        let other = cluster.find(*other, namespace, name);
+        found.extend(other.map(|other| format!("did you mean {}?", other.id())));
+    }
+    if found.is_empty() && resource.plural.ends_with("classes") {
+        let classes = some(cluster.objects(resource, "").map(|class| class.name()));
+        found.extend((!classes.is_empty()).then(|| format!("the cluster has {classes}")));
+    }
+    let finding = Finding::new(format!("{kind}/{name} does not exist"));
+    Some(finding.because(found.into_iter().map(Finding::new)))
+}
+
+/// As [`missing`], for a reference in the field or part `from`, and with a remedy.
+pub(crate) fn dangling(
+    from: &str,
+    resource: Resource,
+    namespace: &str,
+    name: &str,
+    cluster: &Snapshot,
+) -> Option<Finding> {
+    let finding = missing(resource, namespace, name, cluster)?;
+    let kind = singular(resource);
+    let text = format!("{from} refers to {kind}/{name}, which does not exist");
+    let remedy = match namespace {
+        "" => "correct the name, or create it".into(),
+        _ => format!("correct the name, or create it in namespace {namespace}"),
+    };
+    Some(Finding { text, ..finding }.remedy(remedy))
+}
+
+/// The string at a pointer of a reference, or `default` if it is empty.
+pub(crate) fn field_or<'a>(
+    reference: &'a serde_json::Value,
+    at: &str,
+    default: &'a str,
+) -> &'a str {
+    Some(text(reference, at)).filter(|value| !value.is_empty()).unwrap_or(default)
+}

@@ -1,0 +1,178 @@
+//! Describes the status of a Raft group, as the API server's `/sites` reports it.
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use serde_json::Value;
+
+/// Renders the JSON report as the tables of `knarr sites`.
+pub fn text(tree: &Value) -> String {
+    let word = |tree: &Value, name: &str| tree[name].as_str().unwrap_or_default().to_owned();
+    let list = |name: &str| tree[name].as_array().cloned().unwrap_or_default();
+    let members = list("members").into_iter().map(|member| {
+        [word(&member, "site"), word(&member, "name"), word(&member, "role"), state(&member)]
+    });
+    let members = table(["SITE", "MEMBER", "ROLE", "STATE"], members);
+    if tree["leader"].is_null() {
+        return format!("{members}\n{}", notes(tree));
+    }
+    let sites = list("sites").into_iter().map(|site| [word(&site, "site"), cost(&site)]);
+    let sites = table(["SITE", "IMPACT IF LOST NOW"], sites);
+    format!("{members}\n{sites}\n{}", notes(tree))
+}
+
+/// The state of the whole group, a sentence or two per line.
+pub fn notes(tree: &Value) -> String {
+    if tree["leader"].is_null() {
+        return without_leader(&tree["here"]) + &warnings(tree);
+    }
+    let copies = match tree["copies"].as_u64().unwrap_or_default() {
+        1 => "WARNING: the latest acknowledged writes are on ONE disk only.".to_owned(),
+        copies => format!("Acknowledged writes are stored on {copies} disks."),
+    };
+    let notes = [last_check(tree), should_lead(tree), waits_with_version(tree), warnings(tree)];
+    copies + &notes.concat()
+}
+
+fn last_check(tree: &Value) -> String {
+    let check = &tree["lastCheck"];
+    match check["agreeing"].as_u64() {
+        Some(agreeing @ 2..) => {
+            format!("\nAt revision {}, {agreeing} members had the same state.", check["revision"])
+        }
+        _ => String::new(),
+    }
+}
+
+/// What needs an operator: corruption alarms, and callers that may be a second cluster.
+fn warnings(tree: &Value) -> String {
+    let list = |name: &str| tree[name].as_array().into_iter().flatten();
+    let alarms = list("members").filter_map(|member| {
+        let name = member["name"].as_str()?;
+        Some(match member["alarm"].as_str()? {
+            "corrupt" => format!(
+                "\nALARM: the state of {name} differs from the majority's, so it does not count \
+                 as a copy and serves no clients. Stop it, run `knarr sites remove {name}` on \
+                 another member, move its DATA_DIR/store away, and add it again."
+            ),
+            _ => format!(
+                "\nALARM: the state of {name} differs from another member's, and no majority says \
+                 which is right. Compare backups of both, and replace the wrong one."
+            ),
+        })
+    });
+    let outsiders = list("outsiders").map(|outsider| {
+        let urls = outsider["urls"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        let what = match outsider["otherCluster"].as_bool() {
+            Some(true) => "belongs to ANOTHER CLUSTER, such as the one from before a restore",
+            _ => "is not in this group, and may serve old data",
+        };
+        format!(
+            "\nWARNING: {} connects to this member but {what}. Stop it; to use it here, move its \
+             DATA_DIR/store away and add it.",
+            urls.collect::<Vec<_>>().join(",")
+        )
+    });
+    alarms.chain(outsiders).collect()
+}
+
+/// Names the members that hold back a newer group version.
+fn waits_with_version(tree: &Value) -> String {
+    let members: Vec<&Value> = tree["members"].as_array().into_iter().flatten().collect();
+    let known = |member: &Value| member["newestVersion"].as_u64();
+    let newest = members.iter().filter_map(|member| known(member)).max().unwrap_or(0);
+    let late = members.iter().filter(|member| known(member) != Some(newest));
+    let late: Vec<&str> = late.filter_map(|member| member["name"].as_str()).collect();
+    match tree["version"].as_u64() {
+        Some(version) if version < newest && !late.is_empty() => {
+            format!(
+                "\nThe group uses version {version}; version {newest} requires upgrading {}.",
+                late.join(", ")
+            )
+        }
+        _ => String::new(),
+    }
+}
+
+/// Names the preferred leaders, if any member has a priority.
+fn should_lead(tree: &Value) -> String {
+    let preferred = tree["preferred"].as_array().into_iter().flatten();
+    let preferred: Vec<&str> = preferred.filter_map(Value::as_str).collect();
+    let names = preferred.join(" or ");
+    match tree["leader"].as_str() {
+        _ if preferred.is_empty() => String::new(),
+        Some(leader) if preferred.contains(&leader) => format!("\nPreferred leader: {names}."),
+        _ => {
+            format!("\nPreferred leader: {names}; it takes over once it is reachable and in sync.")
+        }
+    }
+}
+
+fn without_leader(here: &Value) -> String {
+    let behind = match here["lagMilliseconds"].as_u64() {
+        Some(lag) => format!("last in sync {} ago", duration(lag)),
+        None => "never in sync since it started".to_owned(),
+    };
+    format!(
+        "NO LEADER (seen from {}, {behind}): writes are blocked.",
+        here["member"].as_str().unwrap_or_default()
+    )
+}
+
+/// The replication state of one of the `members`.
+pub fn state(member: &Value) -> String {
+    let lag = member["lagMilliseconds"].as_u64();
+    let is_late = member["late"].as_bool();
+    match (member["leads"].as_bool(), member["role"].as_str()) {
+        _ if member["alarm"] == "corrupt" => "CORRUPT".to_owned(),
+        _ if member["unreachable"] == true => match lag.filter(|_| member["role"] != "witness") {
+            Some(lag) => format!("UNREACHABLE, last in sync {} ago", duration(lag)),
+            None => "UNREACHABLE".to_owned(),
+        },
+        (None, _) => "unknown".to_owned(),
+        (Some(true), _) => "leader".to_owned(),
+        (_, Some("witness")) if is_late == Some(false) => "voting".to_owned(),
+        (_, Some("witness")) => "not responding".to_owned(),
+        _ => match (lag, is_late) {
+            (Some(0), _) => "in sync".to_owned(),
+            (Some(lag), Some(false)) => format!("{} behind", duration(lag)),
+            (Some(lag), _) => format!("LAGGING, {} behind", duration(lag)),
+            (None, _) => "catching up".to_owned(),
+        },
+    }
+}
+
+/// What the loss of one of the `sites` would cost.
+pub fn cost(site: &Value) -> String {
+    match site["loss"].as_str() {
+        Some("None") => "no data loss; writes continue".to_owned(),
+        Some("Availability") => "no data loss; writes stop until it returns".into(),
+        _ if site["after"] == 0 => {
+            "writes stop; its disk has the only copy, so keep backups".to_owned()
+        }
+        _ => format!("DATA LOSS: all writes after log entry {}", site["after"]),
+    }
+}
+
+fn duration(millis: u64) -> String {
+    let span = Duration::from_millis(millis);
+    match span.as_secs() {
+        0 => format!("{millis} ms"),
+        1..120 => format!("{} s", span.as_secs()),
+        secs => format!("{} min", secs / 60),
+    }
+}
+
+/// Renders rows as aligned columns.
+fn table<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+    let rows: Vec<[String; N]> = [head.map(str::to_owned)].into_iter().chain(rows).collect();
+    let width = |at: usize| rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0);
+    let line = |row: &[String; N]| {
+        let cells = row.iter().enumerate().map(|(at, cell)| format!("{cell:<0$}", width(at)));
+        cells.collect::<Vec<_>>().join("   ").trim_end().to_owned() + "\n"
+    };
+    rows.iter().map(line).collect()
+}

@@ -1,0 +1,81 @@
+//! Canary Ingresses: a second backend for the rules of another Ingress.
+
+use alloc::boxed::Box;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use knarr_kube_proxy_core::Key;
+
+use crate::access::Access;
+use crate::checks::Check;
+use crate::rule::{Entry, RequestHead, Rule, TextMatch, WeightedBackend};
+use crate::steps::Steps;
+
+/// Selects the requests for a rule's second backend.
+#[derive(Debug, PartialEq)]
+pub struct Canary {
+    /// A header name in lower case.
+    pub(crate) header: Option<Box<str>>,
+    /// Its value; without one, `always` and `never` decide.
+    pub(crate) value: Option<TextMatch>,
+    pub(crate) cookie: Option<Box<str>>,
+    /// The weights of the primary backend and the canary, for all other requests.
+    pub(crate) weights: [u32; 2],
+}
+
+impl Canary {
+    /// The index of the backend, if the request selects one.
+    pub(crate) fn choose(&self, head: &RequestHead<'_>, steps: &Steps) -> Option<usize> {
+        let keyword = |value: &str| ["never", "always"].iter().position(|word| *word == value);
+        let header = self.header.as_ref().and_then(|name| (head.header)(name));
+        let by_header = header.and_then(|value| match &self.value {
+            Some(wanted) => wanted.fits(&value, steps).then_some(1),
+            None => keyword(&value),
+        });
+        by_header.or_else(|| {
+            let (name, cookies) = (self.cookie.as_deref()?, (head.header)("cookie")?);
+            let mut pairs =
+                cookies.split([';', ',']).filter_map(|pair| pair.trim().split_once('='));
+            keyword(pairs.find(|(key, _)| *key == name)?.1)
+        })
+    }
+}
+
+/// Adds to each entry the first canary with its path. Returns the canary Ingresses that were used.
+pub(crate) fn attach<'a>(
+    entries: &mut [Arc<Entry>],
+    canaries: impl Iterator<Item = &'a Arc<Entry>>,
+) -> BTreeSet<Key> {
+    let mut by_path = BTreeMap::new();
+    for canary in canaries {
+        by_path.entry(&canary.ingress_path).or_insert(canary);
+    }
+    let mut used = BTreeSet::new();
+    for entry in entries.iter_mut().filter(|entry| entry.ingress_path.is_some()) {
+        let Some(canary) = by_path.get(&entry.ingress_path) else { continue };
+        if let Some(rule) = combine(&entry.rule, &canary.rule) {
+            used.insert(canary.rank.origin.object.clone());
+            *entry = Arc::new(Entry { rule: Arc::new(rule), ..Entry::clone(entry) });
+        }
+    }
+    used
+}
+
+/// The primary's settings apply to both backends, so a canary with other restrictions is not used.
+fn combine(primary: &Rule, canary: &Rule) -> Option<Rule> {
+    let is_shared =
+        |check: &Arc<Check>| matches!(**check, Check::Limit(_)) || primary.checks.contains(check);
+    let is_covered = (canary.access == Access::Open || canary.access == primary.access)
+        && canary.checks.iter().all(is_shared);
+    let selection = canary.canary.as_ref().filter(|_| is_covered)?;
+    let both = [primary.backends.first()?, canary.backends.first()?];
+    let filters = &both[0].filters;
+    let backends = both.iter().zip(selection.weights).map(|(backend, weight)| WeightedBackend {
+        weight,
+        filters: filters.clone(),
+        ..WeightedBackend::clone(backend)
+    });
+    let backends: Vec<_> = backends.collect();
+    Some(Rule { backends, canary: Some(selection.clone()), ..primary.clone() })
+}

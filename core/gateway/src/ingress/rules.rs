@@ -1,0 +1,274 @@
+//! Translates an Ingress's annotations into the filters and settings of its rules.
+//!
+//! The rules of one Ingress share whatever can be large, so that memory grows with the size of the
+//! object and not with the product of paths and annotations.
+
+use alloc::boxed::Box;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use knarr_api_core::ingress_annotations::{Review, Settings, is_plain_path};
+
+use super::references::Lookup;
+use super::{HttpPath, Ingress, IngressBackend, ServicePort, checks};
+use crate::access::Access;
+use crate::canary::Canary;
+use crate::checks::Check;
+use crate::expressions::Expression;
+use crate::filters::{Cors, Redirect};
+use crate::policies::BackendTls;
+use crate::rewrite::Rewrite;
+use crate::rule::{
+    Filters, HttpsRedirect, PathMatch, RouteName, Rule, Session, TextMatch, Transport,
+    WeightedBackend,
+};
+
+/// Paths for ACME's HTTP-01 challenge are neither redirected nor authenticated.
+const ACME: &str = "/.well-known/acme-challenge/";
+const CORS_METHODS: &str = "GET PUT POST DELETE PATCH OPTIONS";
+const CORS_HEADERS: &str = "DNT Keep-Alive User-Agent X-Requested-With If-Modified-Since \
+                            Cache-Control Content-Type Range Authorization";
+const CORS_MAX_AGE: u32 = 1_728_000;
+
+/// A path's expression matches the start of a request's path, in any case. The rest can have a
+/// line break once it is decoded.
+pub(super) fn path_pattern(path: &str) -> String {
+    format!("(?i:{path})(?s:.*)")
+}
+
+/// A header's expression matches anywhere in the value.
+pub(super) fn header_pattern(pattern: &str) -> String {
+    format!(".*(?:{pattern}).*")
+}
+
+/// Builds the rules of one Ingress.
+pub(super) struct Rules<'a> {
+    pub(super) settings: &'a Settings,
+    /// A rule without backends that has the settings for all paths.
+    pub(super) shared: Rule,
+}
+
+impl<'a> Rules<'a> {
+    pub(super) fn new<C: Clone + PartialEq>(
+        ingress: &Ingress,
+        review: &'a Review,
+        lookup: &mut Lookup<'_, C>,
+    ) -> Self {
+        let settings = &review.settings;
+        let is_logged = settings.enable_access_log != Some(false);
+        let route = Arc::new(RouteName { is_logged, ..ingress.metadata.route_name("Ingress") });
+        let (checks, mut errors) = checks::of(settings, &route, lookup);
+        let tls = backend_tls(settings, lookup).unwrap_or_else(|why| {
+            errors.push(format!("proxy-ssl-secret: {why}"));
+            None
+        });
+        let transport = Transport {
+            tls,
+            connect_timeout: settings.proxy_connect_timeout,
+            send_timeout: settings.proxy_send_timeout,
+            read_timeout: settings.proxy_read_timeout,
+            max_body: settings.proxy_body_size.filter(|size| *size > 0),
+        };
+        let access = if errors.is_empty() { Access::of(review) } else { Access::Refused };
+        errors.into_iter().for_each(|why| lookup.warn(format!("Not served: {why}")));
+        let shared = Rule {
+            route: Some(route),
+            filters: Some(filters(settings, lookup))
+                .filter(|it| *it != Filters::default())
+                .map(Arc::new),
+            is_grpc: settings.backend_protocol.is_some_and(|protocol| protocol.is_grpc),
+            access,
+            https_redirect: https_redirect(settings, ingress.class(), &checks),
+            checks,
+            canary: review.is_canary.then(|| Arc::new(canary(settings, lookup))),
+            transport: (transport != Transport::default()).then(|| Arc::new(transport)),
+            ..Rule::default()
+        };
+        Self { settings, shared }
+    }
+
+    pub(super) fn of_path<C: Clone + PartialEq>(
+        &self,
+        path: &HttpPath,
+        lookup: &mut Lookup<'_, C>,
+    ) -> (PathMatch, Arc<Rule>) {
+        let text = &path.path;
+        let compiled =
+            path.is_regex(self.settings).then(|| lookup.compile(text, &path_pattern(text)));
+        let expression = compiled.transpose().unwrap_or_else(|why| {
+            lookup.warn(format!("The path {text:.100} is matched literally: {why}"));
+            None
+        });
+        let matched = expression.clone().map_or_else(|| path.literal_match(), PathMatch::Regex);
+        (matched, self.of_backend(&path.backend, text, expression, lookup))
+    }
+
+    pub(super) fn of_backend<C: Clone + PartialEq>(
+        &self,
+        backend: &IngressBackend,
+        path: &str,
+        expression: Option<Arc<Expression>>,
+        lookup: &mut Lookup<'_, C>,
+    ) -> Arc<Rule> {
+        let mut rule = Rule { session: self.session(path), ..self.shared.clone() };
+        if path.starts_with(ACME) && is_plain_path(path) {
+            rule.https_redirect = HttpsRedirect::Exempt;
+            rule.checks.retain(|check| matches!(**check, Check::Limit(_)));
+        }
+        // As in ingress-nginx, a target that equals the path rewrites nothing.
+        let target = self.settings.rewrite_target.clone();
+        let target =
+            target.filter(|it| it.query.is_some() || it.path.expand(|_| "$".into()) != path);
+        let rewrite = target.map(|target| Rewrite { expression, target });
+        let filters =
+            rewrite.is_some().then(|| Arc::new(Filters { rewrite, ..Filters::default() }));
+        if let Some(service) = &backend.service {
+            let ServicePort { name, number } = &service.port;
+            let port = if name.is_empty() { number.to_string() } else { name.clone() };
+            match lookup.service(&service.name, &port) {
+                Ok(backend) => rule.backends.push(WeightedBackend { filters, ..backend }),
+                Err(why) => lookup.warn(format!("A backend is not used: {why}")),
+            }
+        }
+        Arc::new(rule)
+    }
+
+    /// A rule that only redirects.
+    pub(super) fn redirect(&self, redirect: Redirect) -> Arc<Rule> {
+        let filters = Some(Arc::new(Filters { redirect: Some(redirect), ..Filters::default() }));
+        let Rule { route, access, .. } = self.shared.clone();
+        Arc::new(Rule { route, filters, access, ..Rule::default() })
+    }
+
+    fn session(&self, path: &str) -> Option<Session> {
+        let settings = self.settings;
+        settings.affinity?;
+        let own = if is_plain_path(path) { path.trim_end_matches('/') } else { "" };
+        let path = settings.session_cookie_path.as_deref().unwrap_or(if own.is_empty() {
+            "/"
+        } else {
+            own
+        });
+        let attributes = [
+            Some(format!("Path={path}; HttpOnly")),
+            settings.session_cookie_domain.as_ref().map(|domain| format!("Domain={domain}")),
+            settings.session_cookie_samesite.map(|mode| format!("SameSite={mode}")),
+            (settings.session_cookie_secure == Some(true)
+                || settings.session_cookie_samesite == Some("None"))
+            .then(|| "Secure".into()),
+        ];
+        let timeout = settings.session_cookie_max_age.or(settings.session_cookie_expires);
+        Some(Session {
+            name: settings.session_cookie_name.clone().unwrap_or_else(|| "INGRESSCOOKIE".into()),
+            in_header: false,
+            is_permanent: timeout.is_some(),
+            timeout,
+            attributes: attributes.into_iter().flatten().collect::<Vec<_>>().join("; ").into(),
+        })
+    }
+}
+
+/// Only the class `nginx` redirects by default: Ingresses of other classes were served both ways.
+fn https_redirect(settings: &Settings, class: &str, checks: &[Arc<Check>]) -> HttpsRedirect {
+    let needs_certificate = checks.iter().any(|check| check.requires_certificate());
+    let by_default = class == "nginx" || settings.ssl_passthrough == Some(true);
+    match settings.ssl_redirect.unwrap_or(by_default) {
+        _ if needs_certificate || settings.force_ssl_redirect == Some(true) => {
+            HttpsRedirect::Always
+        }
+        true => HttpsRedirect::WithTls,
+        false => HttpsRedirect::Never,
+    }
+}
+
+fn filters<C: Clone + PartialEq>(settings: &Settings, lookup: &mut Lookup<'_, C>) -> Filters {
+    let redirects = [
+        (&settings.temporal_redirect, settings.temporal_redirect_code.unwrap_or(302)),
+        (&settings.permanent_redirect, settings.permanent_redirect_code.unwrap_or(301)),
+    ];
+    let redirect = redirects.into_iter().find(|(url, _)| url.is_some());
+    let mut filters = Filters {
+        redirect: redirect.map(|(url, code)| Redirect {
+            url: url.clone(),
+            code,
+            ..Redirect::default()
+        }),
+        host: settings.upstream_vhost.clone(),
+        cors: (settings.enable_cors == Some(true)).then(|| cors(settings)),
+        ..Filters::default()
+    };
+    let prefix = settings.x_forwarded_prefix.clone();
+    filters.request.set.extend(prefix.map(|prefix| ("x-forwarded-prefix".into(), prefix)));
+    match settings.custom_headers.as_ref().map(|map| lookup.headers(map)) {
+        Some(Ok(headers)) => filters.response.set = headers,
+        Some(Err(why)) => lookup.warn(format!("custom-headers is ignored: {why}")),
+        None => {}
+    }
+    filters
+}
+
+fn cors(settings: &Settings) -> Cors {
+    let or = |given: &Option<Vec<Box<str>>>, default: &str| {
+        given.clone().unwrap_or_else(|| default.split_whitespace().map(Box::from).collect())
+    };
+    Cors {
+        origins: or(&settings.cors_allow_origin, "*"),
+        credentials: settings.cors_allow_credentials != Some(false),
+        methods: or(&settings.cors_allow_methods, CORS_METHODS),
+        headers: or(&settings.cors_allow_headers, CORS_HEADERS),
+        exposed: or(&settings.cors_expose_headers, ""),
+        max_age: settings.cors_max_age.unwrap_or(CORS_MAX_AGE).into(),
+        has_narrow_wildcards: true,
+    }
+}
+
+fn backend_tls<C: Clone + PartialEq>(
+    settings: &Settings,
+    lookup: &mut Lookup<'_, C>,
+) -> Result<Option<Arc<BackendTls>>, String> {
+    let is_tls = settings.backend_protocol.is_some_and(|protocol| protocol.is_tls);
+    if !is_tls && settings.ssl_passthrough != Some(true) {
+        return Ok(None);
+    }
+    let mut tls = BackendTls {
+        hostname: settings.proxy_ssl_name.clone().unwrap_or_default(),
+        skips_verification: settings.proxy_ssl_verify != Some(true),
+        omits_sni: settings.proxy_ssl_server_name != Some(true),
+        ..BackendTls::default()
+    };
+    if let Some(reference) = &settings.proxy_ssl_secret {
+        let (key, secret) = lookup.secret(reference)?;
+        tls.identity.clone_from(&secret.identity);
+        if let Some(why) = tls.identity.as_ref().and_then(|it| lookup.cluster.key_pair_error(&it.0))
+        {
+            return Err(format!("Secret {key}: {why}"));
+        }
+        if !tls.skips_verification {
+            tls.authorities = (*lookup.authorities(reference)?).into();
+        }
+    }
+    Ok(Some(Arc::new(tls)))
+}
+
+fn canary<C: Clone + PartialEq>(settings: &Settings, lookup: &mut Lookup<'_, C>) -> Canary {
+    let mut header =
+        settings.canary_by_header.as_ref().map(|name| name.to_ascii_lowercase().into());
+    let value = match (&settings.canary_by_header_value, &settings.canary_by_header_pattern) {
+        (Some(value), _) => Some(TextMatch::Exact(value.clone())),
+        (None, Some(text)) => match lookup.compile(text, &header_pattern(text)) {
+            Ok(expression) => Some(TextMatch::Regex(expression)),
+            Err(why) => {
+                lookup.warn(format!("canary-by-header-pattern matches no request: {why}"));
+                header = None;
+                None
+            }
+        },
+        (None, None) => None,
+    };
+    let total = settings.canary_weight_total.unwrap_or(0).max(100);
+    let weight = settings.canary_weight.unwrap_or(0).min(total);
+    let cookie = settings.canary_by_cookie.clone();
+    Canary { header, value, cookie, weights: [total - weight, weight] }
+}

@@ -1,0 +1,64 @@
+//! The status of an Ingress, and warnings about claims that have no effect.
+
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use knarr_kube_proxy_core::Key;
+use serde_json::{Value, json};
+
+use crate::model::{Claim, Config, Offer, Role};
+use crate::router::Router;
+use crate::table::HostTable;
+
+/// The parts of a table that [`status`] depends on.
+pub(crate) fn outcome<C>(table: &HostTable<C>) -> (&str, &BTreeSet<Key>, bool) {
+    (&table.claimant.namespace, &table.canaries, table.terms.is_passthrough)
+}
+
+/// An Ingress has addresses unless it is refused or none of its hosts is served.
+pub(crate) fn status<C>(
+    offer: &Offer<C>,
+    router: &Router<C>,
+    config: &Config,
+    warnings: &mut Vec<String>,
+) -> Value {
+    let (mut is_served, mut problem) = (offer.claims.is_empty(), None);
+    for ((host, port), claim) in offer.claims.iter().filter(|it| it.1.role != Role::Follower) {
+        let table = router.ports.get(port).and_then(|hosts| hosts.get(host));
+        let own = table.filter(|table| table.claimant.namespace == claim.claimant.namespace);
+        let is_used = |table: &HostTable<C>| {
+            claim.role == Role::Primary || table.canaries.contains(&claim.origin.object)
+        };
+        is_served |= own.is_some_and(|table| is_used(table));
+        problem = problem.or_else(|| host_problem(host, claim, own.map(|table| &**table)));
+    }
+    let is_canary = offer.claims.values().any(|claim| claim.role == Role::Canary);
+    let unused = (!is_served).then_some(match is_canary {
+        true => {
+            "Not served: a canary needs an Ingress in its namespace with the same host and \
+                 path, and with every access restriction that the canary has"
+        }
+        false => "Not served: another namespace serves requests without a matching host",
+    });
+    warnings.extend(offer.warnings.iter().cloned().chain(problem.or(unused.map(String::from))));
+    let addresses = config.addresses.iter().map(|ip| json!({"ip": ip.to_string()}));
+    let addresses = (is_served && !offer.is_refused).then(|| addresses.collect::<Value>());
+    json!({"loadBalancer": {"ingress": addresses}})
+}
+
+fn host_problem<C>(host: &str, claim: &Claim<C>, own: Option<&HostTable<C>>) -> Option<String> {
+    let wildcard = if host.starts_with('.') { "*" } else { "" };
+    match own {
+        _ if claim.role == Role::Canary => None,
+        None if !host.is_empty() => {
+            Some(format!("The host {wildcard}{host} is not served: another namespace owns it"))
+        }
+        Some(table) if claim.terms.is_passthrough && !table.terms.is_passthrough => Some(format!(
+            "ssl-passthrough is ignored for {wildcard}{host}: it would bypass the rules or access \
+             restrictions of another object"
+        )),
+        _ => None,
+    }
+}

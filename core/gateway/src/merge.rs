@@ -1,0 +1,52 @@
+//! Merges the claims of one namespace to a hostname and port into a table.
+
+use alloc::vec::Vec;
+
+use crate::access::Access;
+use crate::canary;
+use crate::model::{Claim, Role};
+use crate::table::{HostTable, Terms};
+
+/// The table of the namespace of the first primary claim.
+pub(crate) fn table<C: Clone>(claims: &[&Claim<C>]) -> Option<HostTable<C>> {
+    let first = claims.iter().find(|claim| claim.role == Role::Primary)?;
+    let own = claims.iter().copied();
+    let own = own.filter(|claim| claim.claimant.namespace == first.claimant.namespace);
+    let is_ingress = |claim: &Claim<C>| claim.terms.listener.is_none();
+    let has_ingress = own.clone().any(|claim| claim.role == Role::Primary && is_ingress(claim));
+    let (canaries, own): (Vec<_>, Vec<_>) = own
+        .filter(|claim| claim.role == Role::Primary || has_ingress)
+        .partition(|claim| claim.role == Role::Canary);
+    let stream = match is_ingress(first) {
+        true => passthrough(&own).map(|claim| &claim.terms),
+        false => Some(&first.terms),
+    };
+    let terms = Terms {
+        listener: own.iter().find_map(|claim| claim.terms.listener.clone()),
+        certificate: own.iter().find_map(|claim| claim.terms.certificate.clone()),
+        // A claim that accepts every client does not do so for the others.
+        clients: (own.iter().filter_map(|claim| claim.terms.clients.clone()))
+            .min_by_key(|clients| !clients.is_required),
+        check: own.iter().find_map(|claim| claim.terms.check.clone()),
+        expects_tls: own.iter().any(|claim| claim.terms.expects_tls),
+        is_passthrough: stream.is_some_and(|terms| terms.is_passthrough),
+        stream: stream.and_then(|terms| terms.stream.clone()),
+    };
+    let mut entries: Vec<_> = own.iter().flat_map(|claim| &claim.entries).cloned().collect();
+    let canaries = canary::attach(&mut entries, canaries.iter().flat_map(|claim| &claim.entries));
+    let mut table = HostTable::new(entries.into_iter(), terms, first.claimant.clone());
+    table.canaries = canaries;
+    Some(table)
+}
+
+/// The Ingress that gets whole TLS connections, unless that would bypass another's restrictions.
+fn passthrough<'a, C>(claims: &[&'a Claim<C>]) -> Option<&'a Claim<C>> {
+    let wants = |claim: &&&Claim<C>| claim.terms.is_passthrough && claim.terms.listener.is_none();
+    let claim = *claims.iter().find(wants)?;
+    let access = &claim.terms.stream.as_ref()?.access;
+    let mut rules = claims.iter().flat_map(|claim| &claim.entries).map(|entry| &entry.rule);
+    let is_safe = rules.all(|rule| {
+        rule.checks.is_empty() && (rule.access == Access::Open || rule.access == *access)
+    });
+    (is_safe && claims.iter().all(|claim| claim.terms.clients.is_none())).then_some(claim)
+}

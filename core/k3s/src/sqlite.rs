@@ -1,0 +1,261 @@
+//! A read-only reader of the tables in an SQLite database and its write-ahead log (WAL), after
+//! <https://www.sqlite.org/fileformat2.html>.
+//!
+//! SQLite itself writes to the `-shm` and `-wal` files even to read. A scan visits each page at
+//! most once, so a damaged file ends in an error.
+
+use alloc::borrow::Cow;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec;
+use alloc::vec::Vec;
+use core::fmt;
+
+const MAGIC: &[u8] = b"SQLite format 3\0";
+const FILE_HEADER: usize = 100;
+/// The last bit says whether checksums read words as big-endian.
+const WAL_MAGIC: u32 = 0x377f_0682;
+const WAL_HEADER: usize = 32;
+const FRAME_HEADER: usize = 24;
+const INTERIOR_TABLE_PAGE: u8 = 5;
+const LEAF_TABLE_PAGE: u8 = 13;
+const UTF_8: u32 = 1;
+const TRUNCATED: Error = Error("a page or record is truncated");
+
+/// Why a database cannot be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Error(pub &'static str);
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.0)
+    }
+}
+
+impl core::error::Error for Error {}
+
+/// The value of a column.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Column<'a> {
+    /// NULL; also a column that is an alias of the row ID.
+    Null,
+    /// An integer.
+    Integer(i64),
+    /// A floating-point number, which is not decoded.
+    Real,
+    /// A text or a blob.
+    Bytes(&'a [u8]),
+}
+
+/// A database as of its last commit.
+pub struct Database<'a> {
+    file: &'a [u8],
+    /// The newest committed version of each page in the WAL.
+    logged: BTreeMap<u32, &'a [u8]>,
+    page_size: usize,
+    /// The page size without the reserved bytes at its end.
+    usable: usize,
+}
+
+impl<'a> Database<'a> {
+    /// `wal` is the content of the `-wal` file; empty if there is none.
+    ///
+    /// # Errors
+    /// A header is invalid, or the texts are not UTF-8.
+    pub fn open(file: &'a [u8], wal: &'a [u8]) -> Result<Self, Error> {
+        if !file.starts_with(MAGIC) || file.len() < FILE_HEADER {
+            return Err(Error("it is not an SQLite database"));
+        }
+        let page_size = match u16_at(file, 16)? {
+            1 => 1 << 16,
+            size if size >= 512 && size.is_power_of_two() => size,
+            _ => return Err(Error("its page size is invalid")),
+        };
+        let usable = page_size - usize::from(file[20]);
+        let this = Self { file, logged: committed_pages(wal, page_size)?, page_size, usable };
+        match u32_at(this.page(1)?, 56)? {
+            UTF_8 => Ok(this),
+            _ => Err(Error("its text encoding is not UTF-8")),
+        }
+    }
+
+    fn page(&self, number: u32) -> Result<&'a [u8], Error> {
+        let stored = || {
+            let index = usize::try_from(number.checked_sub(1)?).ok()?;
+            self.file.chunks_exact(self.page_size).nth(index)
+        };
+        let page = self.logged.get(&number).copied().or_else(stored);
+        page.map(|page| &page[..self.usable]).ok_or(Error("a page is missing"))
+    }
+
+    fn visit(&self, number: u32, visited: &mut BTreeSet<u32>) -> Result<&'a [u8], Error> {
+        if visited.insert(number) { self.page(number) } else { Err(Error("a page is used twice")) }
+    }
+
+    /// The root page of a table, and the statement that created it.
+    ///
+    /// # Errors
+    /// The schema is damaged.
+    pub fn table(&self, name: &str) -> Result<Option<(u32, Vec<u8>)>, Error> {
+        use Column::{Bytes, Integer};
+        let mut found = None;
+        self.scan(1, |_, row| {
+            if let [Bytes(b"table"), Bytes(own), _, Integer(root), Bytes(sql)] = row
+                && *own == name.as_bytes()
+            {
+                found = u32::try_from(*root).ok().map(|root| (root, sql.to_vec()));
+            }
+            Ok(())
+        })?;
+        Ok(found)
+    }
+
+    /// Calls `each` with the ID and the columns of a table's rows, in ascending order of ID.
+    ///
+    /// # Errors
+    /// The table is damaged, or `each` failed.
+    pub fn scan(
+        &self,
+        root: u32,
+        mut each: impl FnMut(i64, &[Column<'_>]) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let (mut pending, mut visited, mut last) = (vec![root], BTreeSet::new(), None);
+        while let Some(number) = pending.pop() {
+            let page = self.visit(number, &mut visited)?;
+            let header = if number == 1 { FILE_HEADER } else { 0 };
+            let count = u16_at(page, header + 3)?;
+            let cell = |pointers: usize, index: usize| {
+                page.get(u16_at(page, header + pointers + 2 * index)?..).ok_or(TRUNCATED)
+            };
+            match page[header] {
+                INTERIOR_TABLE_PAGE => {
+                    pending.push(u32_at(page, header + 8)?);
+                    for index in (0..count).rev() {
+                        pending.push(u32_at(cell(12, index)?, 0)?);
+                    }
+                }
+                LEAF_TABLE_PAGE => {
+                    for index in 0..count {
+                        let (id, payload) = self.row(cell(8, index)?, &mut visited)?;
+                        if last.replace(id) >= Some(id) {
+                            return Err(Error("the rows are out of order"));
+                        }
+                        each(id, &columns(&payload)?)?;
+                    }
+                }
+                _ => return Err(Error("a page does not belong to a table")),
+            }
+        }
+        Ok(())
+    }
+
+    /// The row ID and the payload of a leaf cell, with the rest from its overflow pages.
+    fn row(
+        &self,
+        mut cell: &'a [u8],
+        visited: &mut BTreeSet<u32>,
+    ) -> Result<(i64, Cow<'a, [u8]>), Error> {
+        let (size, id) = (length(&mut cell)?, varint(&mut cell)?.cast_signed());
+        let (most, least) = (self.usable - 35, (self.usable - 12) * 32 / 255 - 23);
+        if size <= most {
+            return Ok((id, take(&mut cell, size)?.into()));
+        }
+        let local = least + (size - least) % (self.usable - 4);
+        let mut payload = take(&mut cell, if local <= most { local } else { least })?.to_vec();
+        let mut next = u32_at(cell, 0)?;
+        while payload.len() < size {
+            let page = self.visit(next, visited)?;
+            next = u32_at(page, 0)?;
+            payload.extend_from_slice(&page[4..][..(size - payload.len()).min(self.usable - 4)]);
+        }
+        Ok((id, payload.into()))
+    }
+}
+
+/// The pages of the WAL's complete transactions. The log ends at the first frame that is left from
+/// before a checkpoint or has a wrong checksum.
+fn committed_pages(wal: &[u8], page_size: usize) -> Result<BTreeMap<u32, &[u8]>, Error> {
+    let (mut committed, mut open) = (BTreeMap::new(), Vec::new());
+    let Some((header, frames)) = wal.split_at_checked(WAL_HEADER) else { return Ok(committed) };
+    let magic = u32_at(header, 0)?;
+    let word = if magic & 1 == 1 { u32::from_be_bytes } else { u32::from_le_bytes };
+    let add = |sum: (u32, u32), bytes: &[u8]| {
+        bytes.as_chunks::<4>().0.as_chunks::<2>().0.iter().fold(sum, |(first, second), [a, b]| {
+            let first = first.wrapping_add(word(*a)).wrapping_add(second);
+            (first, second.wrapping_add(word(*b)).wrapping_add(first))
+        })
+    };
+    let mut sum = add((0, 0), &header[..24]);
+    if magic & !1 != WAL_MAGIC
+        || u32_at(header, 8)? as usize != page_size
+        || sum != (u32_at(header, 24)?, u32_at(header, 28)?)
+    {
+        return Err(Error("the header of its write-ahead log is damaged"));
+    }
+    for frame in frames.chunks_exact(FRAME_HEADER + page_size) {
+        let page = &frame[FRAME_HEADER..];
+        sum = add(add(sum, &frame[..8]), page);
+        if frame[8..16] != header[16..24] || sum != (u32_at(frame, 16)?, u32_at(frame, 20)?) {
+            break;
+        }
+        open.push((u32_at(frame, 0)?, page));
+        // Only the last frame of a transaction has the database's size.
+        if u32_at(frame, 4)? != 0 {
+            committed.extend(open.drain(..));
+        }
+    }
+    Ok(committed)
+}
+
+/// Decodes a record: a header with each column's serial type, and then the values.
+fn columns(record: &[u8]) -> Result<Vec<Column<'_>>, Error> {
+    let mut rest = record;
+    let header = length(&mut rest)?;
+    let mut types = record.get(record.len() - rest.len()..header).ok_or(TRUNCATED)?;
+    let (mut values, mut columns) = (&record[header..], Vec::new());
+    while !types.is_empty() {
+        columns.push(match length(&mut types)? {
+            0 => Column::Null,
+            serial @ 1..=6 => {
+                let bytes = take(&mut values, [1, 2, 3, 4, 6, 8][serial - 1])?;
+                let sign = i64::from(bytes[0].cast_signed()) >> 8;
+                Column::Integer(bytes.iter().fold(sign, |sum, byte| sum << 8 | i64::from(*byte)))
+            }
+            7 => take(&mut values, 8).map(|_| Column::Real)?,
+            serial @ (8 | 9) => Column::Integer((serial == 9).into()),
+            10 | 11 => return Err(Error("a record has a reserved type")),
+            serial => Column::Bytes(take(&mut values, (serial - 12) / 2)?),
+        });
+    }
+    Ok(columns)
+}
+
+fn take<'a>(bytes: &mut &'a [u8], count: usize) -> Result<&'a [u8], Error> {
+    bytes.split_off(..count).ok_or(TRUNCATED)
+}
+
+/// Up to eight bytes of seven bits, big-endian, and a ninth of eight.
+fn varint(bytes: &mut &[u8]) -> Result<u64, Error> {
+    let mut value = 0;
+    for _ in 0..8 {
+        let byte = take(bytes, 1)?[0];
+        value = value << 7 | u64::from(byte & 0x7f);
+        if byte < 0x80 {
+            return Ok(value);
+        }
+    }
+    Ok(value << 8 | u64::from(take(bytes, 1)?[0]))
+}
+
+fn length(bytes: &mut &[u8]) -> Result<usize, Error> {
+    varint(bytes)?.try_into().map_err(|_| TRUNCATED)
+}
+
+fn u16_at(bytes: &[u8], at: usize) -> Result<usize, Error> {
+    let word = bytes.get(at..).and_then(<[u8]>::first_chunk).ok_or(TRUNCATED)?;
+    Ok(u16::from_be_bytes(*word).into())
+}
+
+fn u32_at(bytes: &[u8], at: usize) -> Result<u32, Error> {
+    let word = bytes.get(at..).and_then(<[u8]>::first_chunk).ok_or(TRUNCATED)?;
+    Ok(u32::from_be_bytes(*word))
+}

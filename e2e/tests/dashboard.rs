@@ -1,0 +1,321 @@
+//! `knarr dashboard` in headless Chromium, against a real cluster.
+
+mod security;
+
+use knarr_e2e::{Browser, Machine, PATIENCE, Running, Snapshot, UP, alone, eventually};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
+
+use crate::manifests::busybox;
+
+const SHOP: &str = include_str!("dashboard/shop.yaml");
+
+/// A running dashboard.
+struct Dashboard {
+    _process: Running,
+    /// With the secret.
+    link: String,
+    /// `http://127.0.0.1:PORT`.
+    origin: String,
+}
+
+impl Dashboard {
+    fn start(machine: &Machine, flags: &str) -> Self {
+        let mut command = machine.command(format!("dashboard --no-open {flags}").trim());
+        let process = Running::start("dashboard", command.env("KUBECONFIG", machine.kubeconfig()));
+        let link = process.line("its link", |line| line.contains("#secret=")).trim().to_owned();
+        let origin = link[..link.rfind('/').unwrap()].to_owned();
+        Self { _process: process, link, origin }
+    }
+
+    fn browser(&self, machine: &Machine) -> Browser {
+        let mut browser = Browser::start(machine);
+        browser.open(&self.link);
+        browser
+    }
+
+    /// Opens a path, and returns the page's text.
+    fn visit(&self, browser: &mut Browser, path: &str) -> String {
+        browser.open(&format!("{}{path}", self.origin));
+        browser.text("main")
+    }
+}
+
+#[track_caller]
+fn assert_has(text: &str, parts: &[&str]) {
+    parts.iter().for_each(|part| assert!(text.contains(part), "no {part:?} in:\n{text}"));
+}
+
+/// Checks a view in both color schemes, and that a narrow window does not scroll sideways.
+#[track_caller]
+fn look(browser: &mut Browser, name: &str) {
+    let background = "getComputedStyle(document.body).backgroundColor";
+    browser.screenshot(name);
+    let light = browser.eval(background);
+    browser.prefer("dark");
+    assert_ne!(browser.eval(background), light);
+    browser.screenshot(&format!("{name}-dark"));
+    browser.prefer("light");
+    browser.resize(360, 800);
+    browser.screenshot(&format!("{name}-narrow"));
+    assert_eq!(browser.eval("document.documentElement.scrollWidth"), 360, "{name}");
+    browser.resize(1280, 800);
+    assert_eq!(browser.errors, [""; 0]);
+}
+
+fn shop(machine: &Machine) -> Running {
+    let up = machine.start("up @data @root @kubeconfig --node-name node-1");
+    up.line("Ready", |line| line.starts_with("Ready"));
+    machine.import("busybox");
+    machine.apply(SHOP);
+    machine.wait("deploy/web deploy/db -n shop", "condition=Available");
+    up
+}
+
+#[test]
+fn the_overview_shows_causes_and_leads_to_each_object() {
+    alone(|machine| {
+        let _up = shop(machine);
+        machine.apply(include_str!("dashboard/broken.yaml"));
+        let dashboard = Dashboard::start(machine, "");
+        let browser = &mut dashboard.browser(machine);
+        browser.wait_for(".cause", "40 Pods are not scheduled");
+        browser.wait_for(".cause", "DATABASE_URL is not set");
+        browser.wait_for("[data-part=warnings]", "FailedScheduling");
+        assert_has(&browser.wait_for("[data-part=capacity]", "Used"), &["1 of 1 node Ready"]);
+        eventually(PATIENCE, "each cause is one row", || {
+            let causes = browser.text(".cause h3");
+            causes.lines().count() == 3 && causes.contains("2 Pods are not Ready")
+        });
+        assert_has(&browser.text(".command"), &["kubectl label node node-1 disk=ssd"]);
+        look(browser, "overview");
+        let sizes = "performance.getEntries().filter(it => !/part=/.test(it.name) \
+                     || it.startTime < 2000).reduce((sum, it) => sum + (it.transferSize ?? 0), 0)";
+        assert!((10_000..100_000).contains(&browser.eval(sizes).as_u64().unwrap()));
+
+        browser.follow("deployment/indexer");
+        assert_has(&browser.text("[data-part=why]"), &["0 of 40", "do not match disk=ssd"]);
+        let tree = browser.text(".tree");
+        assert_has(&tree, &["replicaset/indexer-", "pod/indexer-", "is not scheduled", "32 more"]);
+        assert_has(&browser.text("[data-part=events]"), &["ScalingReplicaSet"]);
+        look(browser, "object");
+        browser.follow("YAML");
+        let yaml = browser.text(".yaml");
+        assert!(yaml.contains("replicas: 40") && !yaml.contains("managedFields"), "{yaml}");
+        look(browser, "yaml");
+
+        let pod = &machine.values("pods -n shop -l app=web", ".items[*].metadata.name")[0];
+        let page = dashboard.visit(browser, &format!("/objects/pods/shop/{pod}"));
+        assert_has(&page, &["deployment/web", "replicaset/web-", "has no known problems"]);
+        browser.follow("Logs");
+        browser.wait_for(".log", "listening on :8080");
+        machine.kubectl(&format!("exec -n shop {pod} -- cp /etc/group /proc/1/fd/1"));
+        browser.wait_for(".log", "nogroup:x:65534");
+        look(browser, "logs");
+    });
+}
+
+#[test]
+fn any_kind_is_listed_in_pages_filtered_and_live() {
+    alone(|machine| {
+        let _up = machine.up();
+        machine.apply(include_str!("dashboard/widgets.yaml"));
+        machine.wait("crd/widgets.example.com", "condition=Established");
+        let widget = |n: u32| {
+            let labels = json!({"odd": (n % 2).to_string()});
+            json!({"apiVersion": "example.com/v1", "kind": "Widget", "spec": {"size": n * 7},
+                "metadata": {"name": format!("w{n:03}"), "labels": labels}})
+        };
+        let widgets = Vec::from_iter((0..130).map(widget));
+        let list = json!({"apiVersion": "v1", "kind": "List", "items": widgets});
+        machine.kubectl_with("create -f -", &list.to_string());
+        let dashboard = Dashboard::start(machine, "@kubeconfig");
+        let browser = &mut dashboard.browser(machine);
+        let names = |browser: &mut Browser| browser.text("tbody th");
+
+        browser.follow("All kinds");
+        look(browser, "kinds");
+        browser.follow("Widget");
+        assert_has(&browser.text("thead"), &["Size"]);
+        assert_eq!(names(browser).lines().count(), 100);
+        browser.follow("Next page");
+        assert!(names(browser).starts_with("w100\n") && names(browser).ends_with("w129"));
+        browser.submit("q", "W12");
+        assert_eq!(names(browser).lines().count(), 10);
+        browser.submit("labels", "odd=1");
+        assert_eq!(names(browser), "w121\nw123\nw125\nw127\nw129");
+        machine.kubectl("delete widget w123");
+        browser.wait_for("tbody th", "w121\nw125");
+        let url = browser.url();
+        browser.open(&url);
+        assert_eq!(names(browser), "w121\nw125\nw127\nw129");
+        browser.submit("labels", "odd in");
+        assert_has(&browser.text("main"), &["Cannot be read"]);
+        browser.eval("history.back()");
+        browser.wait_for("tbody th", "w121");
+        browser.follow("w121");
+        assert_has(&browser.text("main"), &["widget/w121 has no known problems", "Not checked"]);
+        assert_has(&dashboard.visit(browser, "/objects/jobs.batch"), &["No Job objects"]);
+        assert_has(&dashboard.visit(browser, "/objects/gadgets"), &["no resource gadgets"]);
+        assert_eq!(browser.errors, [""; 0]);
+    });
+}
+
+#[test]
+fn a_broken_pod_is_looked_at_after_its_deletion() {
+    alone(|machine| {
+        let _up = machine.up();
+        machine.apply(&busybox("report", "true").replace("spec:", "spec:\n  nodeSelector: {a: b}"));
+        machine.wait("pod/report", "condition=PodScheduled=False");
+        let dashboard = Dashboard::start(machine, "@kubeconfig");
+        let browser = &mut dashboard.browser(machine);
+        browser.wait_for(".cause", "pod/report is not scheduled");
+        assert_has(&browser.text(".command"), &["kubectl label node node-1 a=b --kubeconfig /"]);
+        machine.kubectl("label pod report team=data");
+        browser.follow("pod/report");
+        browser.follow("Revisions");
+        let newest = browser.text(".revision:first-child");
+        assert_has(&newest, &["changed by kubectl-label", "UTC", "+     team: data"]);
+        assert_has(&browser.text(".revision:last-child"), &["created by kubectl"]);
+        assert!(!browser.text(".diff").contains("fieldsV1"));
+        look(browser, "revisions");
+        browser.follow("Summary");
+
+        let revision = machine.value("pod/report", ".metadata.resourceVersion");
+        machine.kubectl("delete pod report");
+        machine.kubectl("label node node-1 a=b");
+        browser.wait_for("[data-part=why]", "This Pod does not exist");
+        look(browser, "deleted");
+        browser.follow("See it as it was");
+        assert_has(&browser.text("[data-part=why]"), &["labels do not match a=b"]);
+        assert_has(&browser.text(".past"), &["The past", "UTC, revision"]);
+        look(browser, "past");
+        browser.follow("Overview");
+        assert_has(&browser.text(".cause"), &["pod/report is not scheduled"]);
+        browser.follow("Pods");
+        assert_has(&browser.text("tbody"), &["report", "Pending"]);
+        browser.follow("Back to now");
+        assert_has(&browser.text("main"), &["No Pod objects"]);
+        browser.submit("at", &revision);
+        assert_has(&browser.text("tbody"), &["report"]);
+        browser.submit("at", "0s");
+        assert!(browser.url().rsplit_once("at=").unwrap().1.parse::<u64>().is_ok());
+        browser.submit("at", "yesterday");
+        assert_has(&browser.text("main"), &["not a valid point in time", "Back to now"]);
+
+        let why = machine.knarr(&format!("why pod/report --at {revision} @kubeconfig")).success();
+        assert_has(&why, &["labels do not match a=b"]);
+        assert_has(&machine.knarr("why pod/report @kubeconfig").failure(), &["does not exist"]);
+    });
+}
+
+#[test]
+fn the_change_that_broke_a_connection_is_found() {
+    alone(|machine| {
+        let _up = shop(machine);
+        let trace = |flags: &str| {
+            machine.knarr(&format!("trace deploy/web service/db -n shop @kubeconfig {flags}"))
+        };
+        eventually(PATIENCE, "the Service has endpoints", || trace("").status.success());
+        let dashboard = Dashboard::start(machine, "@kubeconfig -n shop");
+        let browser = &mut dashboard.browser(machine);
+        browser.follow("Pods");
+        look(browser, "list");
+        browser.follow("Trace");
+        look(browser, "trace-empty");
+        browser.submit("from", "deploy/web");
+        browser.submit("to", "service/db");
+        assert_has(&browser.text("main"), &["Reached", "Nothing blocks this connection"]);
+
+        let port = r#"[{"op":"replace","path":"/spec/ingress/0/ports/0/port","value":5433}]"#;
+        machine.kubectl(&format!("patch networkpolicy db -n shop --type json -p {port}"));
+        let revision = machine.value("networkpolicy/db -n shop", ".metadata.resourceVersion");
+        machine.kubectl("label networkpolicy db -n shop later=change");
+        machine.kubectl("create configmap unrelated -n shop");
+        browser.submit("since", "");
+        let broke = format!("The connection broke at revision {revision} (");
+        let cause = "networkpolicy/db in shop was changed by kubectl-patch";
+        assert_has(&browser.text("main"), &["Ends here", "Not reached", &broke, cause]);
+        let changed = browser.text("del, ins");
+        assert_has(&changed, &["-     - port: 5432", "+     - port: 5433"]);
+        assert!(!changed.contains("later"), "{changed}");
+        look(browser, "trace");
+        browser.follow("Trace just before");
+        assert_has(&browser.text("main"), &["Nothing blocks this connection"]);
+
+        let found = trace("--since -1h");
+        assert!(!found.status.success());
+        assert_has(&found.out, &[&broke, cause, "+     - port: 5433"]);
+        trace(&format!("--at {}", revision.parse::<u64>().unwrap() - 1)).success();
+        let typo = machine.knarr("trace deploy/wep service/db -n shop --since 1 @kubeconfig");
+        assert_eq!(typo.out, "");
+        assert_has(&typo.failure(), &["deployment/wep does not exist"]);
+        assert_has(&trace(&format!("--since {revision}")).out, &["already failed"]);
+
+        // The trace fails only once the controller has emptied the EndpointSlice.
+        machine.kubectl("delete networkpolicy db -n shop");
+        machine.kubectl(r#"patch service db -n shop -p {"spec":{"selector":{"app":"bd"}}}"#);
+        eventually(PATIENCE, "the Service has no endpoints", || !trace("").status.success());
+        assert_has(&trace("--since 1").out, &["service/db in shop was changed", "+     app: bd"]);
+        machine.kubectl("delete service db -n shop");
+        assert_has(&trace("--since 1").out, &["service/db in shop was deleted"]);
+    });
+}
+
+#[test]
+fn sites_show_their_members_and_what_their_loss_would_cost() {
+    alone(|machine| {
+        let up = machine.start(&format!("{UP} --servers 3"));
+        up.line("Ready", |line| line.starts_with("Ready"));
+        // The first server's own address: without a leader, nobody holds the virtual IP.
+        let config = std::fs::read_to_string(machine.kubeconfig()).unwrap();
+        std::fs::write(machine.path("first"), config.replace(".101:6443", ".1:6443")).unwrap();
+        let dashboard = Dashboard::start(machine, "--kubeconfig @first");
+        let browser = &mut dashboard.browser(machine);
+        browser.follow("Sites");
+        eventually(PATIENCE, "every site may be lost", || {
+            let sites = browser.text(".site");
+            let counts = ["no data loss; writes continue", "leader", "in sync"];
+            counts.map(|words| sites.matches(words).count()) == [3, 1, 2]
+        });
+        assert_has(&browser.text("main"), &["The leader is server-"]);
+        look(browser, "sites");
+
+        for pid in Snapshot::pids() {
+            let arguments = std::fs::read_to_string(format!("/proc/{pid}/cmdline"));
+            if arguments.is_ok_and(|it| it.contains("--server-number")) {
+                kill_process(Pid::from_raw(pid).unwrap(), Signal::STOP).unwrap();
+            }
+        }
+        browser.wait_for("main", "There is no leader");
+        assert_has(
+            &dashboard.visit(browser, "/sites"),
+            &["There is no leader", "writes are blocked"],
+        );
+        look(browser, "sites-no-leader");
+    });
+}
+
+/// Answers like a server that has neither a history nor sites.
+#[test]
+fn without_a_history_the_present_is_shown() {
+    alone(|machine| {
+        let _up = machine.up();
+        let proxy = "proxy --port 8001 --reject-paths ^/(at/|sites)";
+        let proxy = Running::start("proxy", &mut machine.kubectl_command(proxy));
+        proxy.line("its address", |line| line.starts_with("Starting to serve"));
+        let config = json!({"current-context": "c",
+            "clusters": [{"name": "c", "cluster": {"server": "http://127.0.0.1:8001"}}],
+            "contexts": [{"name": "c", "context": {"cluster": "c"}}]});
+        std::fs::write(machine.path("plain"), config.to_string()).unwrap();
+        let dashboard = Dashboard::start(machine, "--kubeconfig @plain");
+        let browser = &mut dashboard.browser(machine);
+        assert_has(&browser.text("main"), &["1 of 1 node Ready"]);
+        assert_eq!(browser.eval("document.getElementById('at').disabled"), true);
+        for path in ["/objects/nodes?at=-1m", "/objects/nodes/node-1?tab=revisions"] {
+            assert_has(&dashboard.visit(browser, path), &["keeps no history"]);
+        }
+        let why = machine.knarr("why node/node-1 --at -1m --kubeconfig @plain").failure();
+        assert_has(&why, &["keeps no history"]);
+    });
+}

@@ -1,0 +1,215 @@
+//! The annotations of ingress-nginx, from curl to a backend. The cases are in
+//! `ingress_annotations.txt`.
+
+use std::process::Command;
+use std::time::Instant;
+
+use knarr_e2e::{Machine, Outcome, PATIENCE, UP, alone, eventually};
+use serde_json::{Value, json};
+
+const CASES: &str = include_str!("ingress_annotations.txt");
+const ADDRESS: &str = "192.0.2.10";
+
+/// Backends that echo the request. `/auth` is an authentication service, `/slow` never answers, and
+/// port 8082 accepts no connection.
+const BACKENDS: &str = r#"
+import http.server, socket, ssl, sys, threading, time
+class Handler(http.server.BaseHTTPRequestHandler):
+    def answer(self):
+        if self.path == "/slow": time.sleep(600)
+        self.rfile.read(int(self.headers.get("content-length", 0)))
+        is_auth, get = self.path == "/auth", self.headers.get
+        self.send_response({"good": 200, "bad": 403}.get(get("token"), 401) if is_auth else 200)
+        if is_auth:
+            self.send_header("x-user", "me")
+            self.send_header("set-cookie", "session=1")
+            asked = map(get, ["x-original-method", "x-original-url", "x-forwarded-uri"])
+            self.send_header("x-asked", " ".join([self.command, *asked]))
+        text = f"{self.server.name} {self.command} {self.path}\n{self.headers}"
+        if self.server.name == "secure":
+            text += f"sni: {self.request.sni}, client: {bool(self.request.getpeercert())}\n"
+        self.send_header("content-length", len(text.encode()))
+        self.end_headers()
+        self.wfile.write(text.encode())
+    do_GET = do_POST = do_PUT = answer
+tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+tls.load_cert_chain(sys.argv[1] + "/cert.pem", sys.argv[1] + "/key.pem")
+tls.load_verify_locations(sys.argv[1] + "/cert.pem")
+tls.verify_mode = ssl.CERT_OPTIONAL
+tls.sni_callback = lambda connection, name, _: setattr(connection, "sni", name)
+for name, port in [("web", 8080), ("next", 8081), ("secure", 8443)]:
+    server = http.server.ThreadingHTTPServer(("", port), Handler)
+    server.name = name
+    if name == "secure": server.socket = tls.wrap_socket(server.socket, server_side=True)
+    threading.Thread(target=server.serve_forever).start()
+full = socket.create_server(("", 8082), backlog=0)
+waiting = socket.create_connection(("127.0.0.1", 8082))
+print("serving", flush=True)
+threading.Event().wait()
+"#;
+
+fn shell(machine: &Machine, host: &str, script: &str) -> String {
+    let curl = "curl() { command curl -sik --max-time 10 --connect-to ::127.0.0.1: \"$@\"; }";
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &format!("{curl}; {script}")]).env("H", host).env("D", machine.path(""));
+    Outcome::of(&mut shell).out
+}
+
+fn services() -> Vec<Value> {
+    let service = |name: &str, spec: Value| {
+        json!({"apiVersion": "v1", "kind": "Service",
+            "metadata": {"name": name}, "spec": spec})
+    };
+    let slices = [
+        ("web", 8080),
+        ("next", 8081),
+        ("full", 8082),
+        ("secure", 8443),
+        ("both", 8080),
+        ("both", 8081),
+    ];
+    let mut objects = Vec::new();
+    for (name, port) in slices {
+        objects.push(service(name, json!({"ports": [{"port": 80}]})));
+        objects.push(json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
+            "metadata": {"name": format!("{name}-{port}"),
+                "labels": {"kubernetes.io/service-name": name}},
+            "addressType": "IPv4", "ports": [{"port": port}],
+            "endpoints": [{"addresses": [ADDRESS]}]}));
+    }
+    let alias = "next.default.svc.cluster.local";
+    for (name, host, port) in
+        [("outside", ADDRESS, 8081), ("loopback", "localhost", 8081), ("alias", alias, 80)]
+    {
+        let ports = json!([{"port": 80, "targetPort": port}]);
+        objects.push(service(
+            name,
+            json!({"type": "ExternalName", "externalName": host, "ports": ports}),
+        ));
+    }
+    objects
+}
+
+fn ingress(name: &str, host: &str, block: &str) -> Value {
+    let field = |name: &str| block.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+    let annotations = block.lines().filter(|line| line.starts_with(char::is_alphabetic));
+    let annotations = annotations.map(|line| line.split_once(": ").unwrap());
+    let annotations: Value = annotations
+        .map(|(name, value)| (format!("nginx.ingress.kubernetes.io/{name}"), value))
+        .collect();
+    let service = json!({"name": field("@service").unwrap_or("web"), "port": {"number": 80}});
+    let path = json!({"path": field("@path").unwrap_or("/"), "pathType": "ImplementationSpecific",
+        "backend": {"service": service}});
+    let tls = field("@tls").map(|_| json!([{"hosts": [host], "secretName": "tls"}]));
+    let host = field("@wildcard").map_or_else(|| host.to_owned(), |_| format!("*.{host}"));
+    json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
+        "metadata": {"name": name, "annotations": annotations},
+        "spec": {"ingressClassName": field("@class"), "tls": tls,
+            "rules": [{"host": host, "http": {"paths": [path]}}]}})
+}
+
+/// Runs a command until its output fits, because the gateway sees the objects one by one.
+fn check(machine: &Machine, host: &str, command: &str) {
+    let (script, expected) = command.split_once('\n').unwrap();
+    let (expected, began) = (expected.replace("$H", host), Instant::now());
+    loop {
+        let output = shell(machine, host, script);
+        let fits = |line: &str| output.contains(&line[2..]) == line.starts_with('=');
+        let Some(wrong) = expected.lines().find(|line| !fits(line)) else { return };
+        assert!(began.elapsed() < PATIENCE / 3, "{script}\n{wrong}\n{output}");
+    }
+}
+
+fn create_secrets(machine: &Machine) {
+    let [certificate, key] =
+        ["cert.pem", "key.pem"].map(|name| machine.path(name).display().to_string());
+    machine.kubectl(&format!(
+        "create secret generic tls --type=kubernetes.io/tls --from-file=tls.crt={certificate} \
+         --from-file=tls.key={key} --from-file=ca.crt={certificate}"
+    ));
+    let hash = "$apr1$r31.....$HqJZimcKQFAMYayBlzkrA/";
+    let users = format!("--from-literal=auth=me:{hash} --from-literal=you={hash}");
+    machine.kubectl(&format!("create secret generic users {users}"));
+    machine.kubectl("create configmap headers --from-literal=X-Frame-Options=DENY");
+    let stranger = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -days 1 \
+                    -subj /CN=backend -keyout - > $D/stranger.pem";
+    shell(machine, "", stranger);
+}
+
+#[test]
+fn annotations_work_as_in_ingress_nginx() {
+    alone(|machine| {
+        Outcome::of(Command::new("ip").args(["address", "add", ADDRESS, "dev", "lo"])).success();
+        let _backends = machine.serve("backend", BACKENDS, "DNS:backend.example");
+        let flags = format!("--gateway-external-ranges {ADDRESS}/32 --gateway-access-log");
+        let up = machine.start(&format!("{UP} --ingress-classes nginx {flags}"));
+        up.line("Ready", |line| line.starts_with("Ready"));
+        create_secrets(machine);
+        let (mut objects, mut commands, mut host) = (services(), Vec::new(), String::new());
+        for (at, block) in CASES.split("\n\n").enumerate().skip(1) {
+            if !block.lines().any(|line| line == "@host") {
+                host = format!("h{at}.example");
+            }
+            objects.push(ingress(&format!("i{at}"), &host, block));
+            commands.extend(block.split("\n$ ").skip(1).map(|command| (host.clone(), command)));
+        }
+        machine.apply(&json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string());
+        commands.iter().for_each(|(host, command)| check(machine, host, command));
+
+        let logged = r#"method=GET host="h1.example" path="/a" status=308"#;
+        assert!(up.output().contains(logged) && !up.output().contains("/unlogged\" status=200"));
+        let labels = r#"{kind="Ingress",namespace="default",name="i1",code="3xx"}"#;
+        let series = format!("knarr_gateway_requests_total{labels}");
+        assert!(machine.kubectl("get --raw /metrics").contains(&series));
+
+        machine.kubectl("delete secret users");
+        let events = "get events --field-selector reason=NotServed";
+        let is_reported =
+            || machine.kubectl(events).contains("Secret default/users does not exist");
+        eventually(PATIENCE, "an Event names the Secret", is_reported);
+    });
+}
+
+#[test]
+fn ingress_classes_are_served_while_the_flag_lists_them() {
+    alone(|machine| {
+        let start = |flags: &str| {
+            let up = machine.start(&format!("{UP} {flags}"));
+            up.line("Ready", |line| line.starts_with("Ready"));
+            up
+        };
+        let mut up = start("");
+        machine.apply(
+            "{apiVersion: networking.k8s.io/v1, kind: IngressClass, metadata: {name: traefik}, \
+             spec: {controller: traefik.io/ingress-controller}}",
+        );
+        for class in ["nginx", "traefik"] {
+            machine
+                .kubectl(&format!("create ingress {class} --class {class} --rule {class}/=web:80"));
+        }
+        let is_reported = || machine.kubectl("get events").contains("--ingress-classes nginx");
+        eventually(PATIENCE, "an Event names the flag", is_reported);
+        up.end(rustix::process::Signal::TERM);
+        up = start("--ingress-classes nginx,traefik");
+        machine.wait("ingress --all", "jsonpath={.status.loadBalancer.ingress}");
+        up.end(rustix::process::Signal::TERM);
+        let _up = start("");
+        eventually(PATIENCE, "the classes are as before", || {
+            let classes = machine.kubectl("get ingressclasses -o yaml");
+            classes.contains("name: traefik") && !classes.contains("served-class")
+        });
+    });
+}
+
+#[test]
+fn every_documented_annotation_has_a_case() {
+    let page = include_str!("../../docs/ingress-annotations.md");
+    let section = page.split("\n## ").find(|it| it.starts_with("Supported annotations")).unwrap();
+    let cells = section.lines().filter_map(|line| line.strip_prefix("| `")?.split(" |").next());
+    let names: Vec<_> =
+        cells.flat_map(|cell| cell.split(", ")).map(|it| it.trim_matches('`')).collect();
+    assert!(names.len() > 60, "{names:?}");
+    for name in names {
+        assert!(CASES.contains(&format!("\n{name}: ")), "{name}");
+    }
+}

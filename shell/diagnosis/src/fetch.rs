@@ -1,0 +1,104 @@
+//! Answers one path of a [`Snapshot`](knarr_diagnosis_core::Snapshot).
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Limited};
+use jiff::Timestamp;
+use knarr_api_core::json::text;
+use knarr_api_core::{Status, encoded};
+use knarr_diagnosis_core::{Answer, LOG, LOOKUP, TABLE};
+use serde_json::Value;
+
+use crate::{Cluster, Error};
+
+pub(crate) const JSON: &str = "application/json";
+const AS_TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
+/// How long to wait for the end of a container's log.
+const LOG_TIMEOUT: Duration = Duration::from_secs(3);
+/// A little more than the API server's own limit for a request.
+const BODY_TIMEOUT: Duration = Duration::from_secs(65);
+/// Above the list of all Pods in a cluster of 5,000 nodes.
+const MAX_BODY: usize = 2 << 30;
+const MAX_LOG: usize = 1 << 20;
+/// The size of the page that shows whether a list is too long.
+const FIRST_PAGE: usize = 250;
+
+/// A JSON response, with the time of its revision if that is a past one.
+pub(crate) type Fetched = Result<(Value, Option<Timestamp>), Status>;
+
+impl Cluster {
+    pub(crate) async fn fetch(&self, path: &str) -> Result<Answer, Error> {
+        if let Some(name) = path.strip_prefix(LOOKUP) {
+            return Ok(Answer::Found(look_up(name).await));
+        }
+        if let Some(path) = path.strip_prefix(LOG) {
+            // An unreachable node must not hold up the rest of the diagnosis.
+            let log = tokio::time::timeout(LOG_TIMEOUT, self.log(path)).await.ok().flatten();
+            let text = |log: Bytes| Answer::Found(String::from_utf8_lossy(&log).into());
+            return Ok(log.map_or(Answer::Absent, text));
+        }
+        let (path, accept) = path.strip_prefix(TABLE).map_or((path, JSON), |it| (it, AS_TABLE));
+        let moment = self.moment.as_ref().filter(|_| path.starts_with("/api"));
+        let target = moment.map_or(path.into(), |it| format!("/at/{}{path}", encoded(&it.at)));
+        Ok(match self.bounded(&target, accept).await? {
+            Ok((tree, _)) => Answer::Found(tree),
+            Err(status) if status.code == 404 => Answer::Absent,
+            Err(status) if status.code == 410 && moment.is_some() => {
+                return Err(Error::Gone(status.message));
+            }
+            Err(status) => Answer::Refused(status.message),
+        })
+    }
+
+    async fn log(&self, path: &str) -> Option<Bytes> {
+        let body = Limited::new(self.stream(path).await.ok()?, MAX_LOG);
+        Some(body.collect().await.ok()?.to_bytes())
+    }
+
+    /// Applies `max_items`. Servers ignore a limit on anything but a list.
+    async fn bounded(&self, target: &str, accept: &str) -> Result<Fetched, Error> {
+        let is_paged = target.contains("?limit=") || target.contains("&limit=");
+        let Some(max) = self.max_items.filter(|_| !is_paged) else {
+            return self.get(target, accept).await;
+        };
+        let separator = if target.contains('?') { '&' } else { '?' };
+        let mut resource = String::new();
+        for limit in [FIRST_PAGE, max] {
+            let list = match self.get(&format!("{target}{separator}limit={limit}"), accept).await? {
+                Ok((list, _)) if !text(&list, "/metadata/continue").is_empty() => list,
+                complete => return Ok(complete),
+            };
+            resource = text(&list, "/kind").trim_end_matches("List").into();
+            let remaining = list["metadata"]["remainingItemCount"].as_u64().unwrap_or_default();
+            if remaining + limit as u64 > max as u64 {
+                break;
+            }
+        }
+        Ok(Err(Status::bad_request(format!("more than {max} {resource} objects are not read"))))
+    }
+
+    pub(crate) async fn get(&self, target: &str, accept: &str) -> Result<Fetched, Error> {
+        let response = match self.open(target, accept).await? {
+            Ok(response) => response,
+            Err(status) => return Ok(Err(status)),
+        };
+        let time = response.headers().get("knarr-time").and_then(|it| it.to_str().ok());
+        let time = time.and_then(|time| time.parse().ok());
+        let body = Limited::new(response.into_body(), MAX_BODY).collect();
+        let body = tokio::time::timeout(BODY_TIMEOUT, body).await;
+        let body = body.map_err(|_| self.unreachable("incomplete response"))?;
+        let body = body.map_err(|error| self.unreachable(error))?.to_bytes();
+        let invalid = |error| Status::internal(format!("invalid JSON from {target}: {error}"));
+        Ok(serde_json::from_slice(&body).map(|tree| (tree, time)).map_err(invalid))
+    }
+}
+
+/// Resolves a name on this machine. A node's resolver may give another result.
+async fn look_up(name: &str) -> Value {
+    let found = tokio::net::lookup_host((name, 0)).await;
+    let addresses: BTreeSet<IpAddr> = found.into_iter().flatten().map(|it| it.ip()).collect();
+    addresses.into_iter().map(|address| address.to_string()).collect()
+}

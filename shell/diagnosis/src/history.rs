@@ -1,0 +1,213 @@
+//! Reads the past: a point in time, the revisions of an object, and what broke a connection.
+
+use knarr_api_core::json::text;
+use knarr_api_core::{Status, encoded};
+use knarr_diagnosis_core::{
+    Bisection, Breakage, Change, Outcome, Revision, Snapshot, Trace, changes, owner_revision, trace,
+};
+use serde_json::Value;
+
+use crate::fetch::JSON;
+use crate::{Cluster, Error, Moment};
+
+/// The arguments of [`trace`].
+#[derive(Clone, Copy, Debug)]
+pub struct Connection<'a> {
+    /// The source Pod or workload.
+    pub from: &'a str,
+    /// The destination.
+    pub to: &'a str,
+    /// The namespace of names that have none.
+    pub namespace: &'a str,
+}
+
+impl Connection<'_> {
+    /// Traces it in a snapshot.
+    ///
+    /// # Errors
+    /// As [`trace`].
+    pub fn trace(&self, known: &Snapshot) -> Result<Trace, String> {
+        trace(self.from, self.to, self.namespace, known)
+    }
+}
+
+/// The latest revisions of an object.
+#[derive(Clone, Debug, Default)]
+pub struct History {
+    /// Newest first. A revision has no change if the version before it has expired.
+    pub revisions: Vec<Revision>,
+    /// The revision at which older changes can be read, if there are any.
+    pub older: Option<u64>,
+}
+
+fn refused(status: Status) -> Error {
+    match status.code {
+        410 => Error::Gone(status.message),
+        _ => Error::Refused(status.message),
+    }
+}
+
+fn version(object: &Value) -> Option<u64> {
+    text(object, "/metadata/resourceVersion").parse().ok()
+}
+
+/// A list that is cheap to read, and that users of a namespace may usually read.
+fn probe(namespace: &str) -> String {
+    format!("/api/v1/namespaces/{}/pods?limit=1", encoded(namespace))
+}
+
+impl Cluster {
+    /// The cluster at a revision, a time or a relative time. That is resolved to one revision if
+    /// the user may list the Pods of `namespace`.
+    ///
+    /// # Errors
+    /// The server has no history, or refuses that point in time.
+    pub async fn at(&self, moment: &str, namespace: &str) -> Result<Self, Error> {
+        self.check_history().await?;
+        let target = format!("/at/{}{}", encoded(moment), probe(namespace));
+        let moment = match self.get(&target, JSON).await? {
+            Ok((list, time)) => {
+                Moment { at: text(&list, "/metadata/resourceVersion").into(), time }
+            }
+            Err(status) if status.code == 403 => {
+                Moment { at: moment.into(), time: moment.parse().ok() }
+            }
+            Err(status) => return Err(refused(status)),
+        };
+        Ok(Self { moment: Some(moment), ..self.clone() })
+    }
+
+    /// Checks that the server has a history. Other servers answer 404 under `/at/`, which would
+    /// look like missing objects.
+    ///
+    /// # Errors
+    /// [`Error::NoHistory`], or the server cannot be read.
+    pub async fn check_history(&self) -> Result<(), Error> {
+        match self.get("/at/0s/version", JSON).await? {
+            Err(status) if [403, 404].contains(&status.code) => Err(Error::NoHistory),
+            answer => answer.map(drop).map_err(refused),
+        }
+    }
+
+    /// The revision that is read.
+    async fn revision(&self, namespace: &str) -> Result<u64, Error> {
+        let prefix = self.moment.as_ref().map(|it| format!("/at/{}", encoded(&it.at)));
+        let target = prefix.unwrap_or_default() + &probe(namespace);
+        let (list, _) = self.get(&target, JSON).await?.map_err(refused)?;
+        version(&list).ok_or(Error::NoHistory)
+    }
+
+    /// Up to `count` revisions of the object at an API path, back from the moment that is read.
+    ///
+    /// # Errors
+    /// The server has no history, or the object cannot be read.
+    pub async fn history(&self, path: &str, count: usize) -> Result<History, Error> {
+        self.check_history().await?;
+        let prefix = self.moment.as_ref().map(|it| format!("/at/{}", encoded(&it.at)));
+        let start = self.get(&(prefix.unwrap_or_default() + path), JSON).await?;
+        let (mut object, mut history) = (start.map_err(refused)?.0, History::default());
+        while let Some(number) = version(&object) {
+            if history.revisions.len() == count {
+                history.older = Some(number);
+                break;
+            }
+            let own = self.get(&format!("/at/{number}{path}"), JSON).await?;
+            let time = own.ok().and_then(|(_, time)| time);
+            let previous = number.saturating_sub(1).max(1);
+            let old = match self.get(&format!("/at/{previous}{path}"), JSON).await? {
+                Ok((old, _)) => Some(old).filter(|old| version(old) < Some(number)),
+                Err(status) if status.code == 404 => Some(Value::Null),
+                Err(status) if status.code == 410 => None,
+                Err(status) => return Err(refused(status)),
+            };
+            let change = old.as_ref().map(|old| Change::new(text(&object, "/kind"), old, &object));
+            history.revisions.push(Revision { number, time, changes: Vec::from_iter(change) });
+            object = old.unwrap_or_default();
+        }
+        Ok(history)
+    }
+
+    /// Finds the revision at which a connection began to fail, going back no further than `since`.
+    /// `None` if the connection works.
+    ///
+    /// # Errors
+    /// The server has no history, or refuses `since`.
+    pub async fn bisect(
+        &self,
+        connection: Connection<'_>,
+        since: Option<&str>,
+    ) -> Result<Option<Breakage>, Error> {
+        let namespace = connection.namespace;
+        self.check_history().await?;
+        let floor = match since {
+            Some(since) => match self.at(since, namespace).await {
+                Err(Error::Gone(_)) => 1,
+                start => start?.revision(namespace).await?,
+            },
+            None => 1,
+        };
+        let newest = self.revision(namespace).await?;
+        if floor > newest {
+            return Err(Error::Refused("the start of the search is after its end".into()));
+        }
+        let failure = self.trace_at(newest, connection).await?.0;
+        if failure == Outcome::Works {
+            return Ok(None);
+        }
+        let mut search = Bisection::new(newest, failure.clone(), floor);
+        while let Some(revision) = search.next_revision() {
+            match self.trace_at(revision, connection).await {
+                Err(Error::Gone(_)) => search.record(revision, Outcome::Gone),
+                traced => search.record(revision, traced?.0),
+            }
+        }
+        let (first, before) = search.finish();
+        // What could never be traced is a mistake in the arguments.
+        if let (Outcome::Invalid(why), None | Some(Outcome::Gone | Outcome::Invalid(_))) =
+            (failure, &before)
+        {
+            return Err(Error::Refused(why));
+        }
+        let (mut revision, owner) = self.changes_at(first, connection).await?;
+        if before.is_none() {
+            revision.changes.clear();
+        }
+        let origin = match owner.filter(|owner| before.is_some() && *owner < first) {
+            Some(owner) => match self.changes_at(owner, connection).await {
+                Err(Error::Gone(_)) => None,
+                origin => Some(origin?.0),
+            },
+            None => None,
+        };
+        Ok(Some(Breakage { revision, before, origin }))
+    }
+
+    /// The outcome at a revision, with the responses that it rests on and the revision's time.
+    async fn trace_at(
+        &self,
+        revision: u64,
+        connection: Connection<'_>,
+    ) -> Result<(Outcome, Snapshot, Option<jiff::Timestamp>), Error> {
+        let past = self.at(&revision.to_string(), connection.namespace).await?;
+        let (trace, known) = past.ask_keeping(|known| connection.trace(known)).await?;
+        if let Some(why) = trace.as_ref().err().filter(|why| known.is_refusal(why)) {
+            return Err(Error::Refused(why.clone()));
+        }
+        Ok((Outcome::of(&trace), known, past.moment.and_then(|moment| moment.time)))
+    }
+
+    /// What a revision changed of the objects that the trace reads, and [`owner_revision`].
+    async fn changes_at(
+        &self,
+        number: u64,
+        connection: Connection<'_>,
+    ) -> Result<(Revision, Option<u64>), Error> {
+        let (_, new, time) = self.trace_at(number, connection).await?;
+        let (changes, owner) = match self.trace_at(number.max(2) - 1, connection).await {
+            Ok((_, old, _)) => (changes(&old, &new), owner_revision(&old, &new)),
+            Err(Error::Gone(_)) => (Vec::new(), None),
+            Err(error) => return Err(error),
+        };
+        Ok((Revision { number, time, changes }, owner))
+    }
+}

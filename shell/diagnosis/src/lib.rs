@@ -1,0 +1,164 @@
+//! Fetches the API responses that a diagnosis needs, from the present or from a past revision.
+
+mod fetch;
+mod history;
+
+use std::fmt;
+
+use futures_util::future::try_join_all;
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use jiff::Timestamp;
+use knarr_api_core::{ClientError, Status};
+use knarr_client::Client;
+use knarr_diagnosis_core::Snapshot;
+
+pub use history::{Connection, History};
+
+/// How many requests of one diagnosis are sent at once.
+const CONCURRENCY: usize = 8;
+/// The maximum size of an error response.
+const MAX_STATUS: usize = 64 << 10;
+
+/// Why a cluster cannot be read at all.
+#[derive(Debug)]
+pub enum Error {
+    /// The server at this URL did not answer.
+    Unreachable(String, String),
+    /// The server has no point-in-time reads.
+    NoHistory,
+    /// The point in time is before the beginning of the history.
+    Gone(String),
+    /// The server refused a required request.
+    Refused(String),
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unreachable(server, why) => write!(
+                f,
+                "no answer from the API server at {server}: {why}; check that the cluster is \
+                 running (`knarr status`; `knarr up` starts it), or select another with \
+                 --kubeconfig or --context"
+            ),
+            Self::NoHistory => {
+                f.write_str("this API server keeps no history: only knarr serves past states")
+            }
+            Self::Gone(why) | Self::Refused(why) => f.write_str(why),
+        }
+    }
+}
+
+impl std::error::Error for Error {}
+
+/// A past point in time.
+#[derive(Clone, Debug)]
+pub struct Moment {
+    /// The revision, or the user's words if they could not be resolved.
+    pub at: String,
+    /// When the revision was written, if the server says so.
+    pub time: Option<Timestamp>,
+}
+
+/// A cluster, now or at a past moment.
+#[derive(Clone)]
+pub struct Cluster {
+    client: Client,
+    server: String,
+    moment: Option<Moment>,
+    max_items: Option<usize>,
+}
+
+impl Cluster {
+    /// The present state of the cluster. `server` is its URL, for messages.
+    pub fn new(client: Client, server: String) -> Self {
+        Self { client, server, moment: None, max_items: None }
+    }
+
+    /// Treats an unpaged list of more than `count` objects as refused, instead of reading it.
+    #[must_use]
+    pub fn with_max_items(self, count: usize) -> Self {
+        Self { max_items: Some(count), ..self }
+    }
+
+    /// The API server's URL.
+    pub fn server(&self) -> &str {
+        &self.server
+    }
+
+    /// The moment that is read; `None` for the present.
+    pub fn moment(&self) -> Option<&Moment> {
+        self.moment.as_ref()
+    }
+
+    /// Repeats `question`, fetching the responses that it lacked, until it lacks none.
+    ///
+    /// # Errors
+    /// [`Error`]. A refusal of a single path is an answer, not an error.
+    pub async fn ask<T>(&self, question: impl Fn(&Snapshot) -> T) -> Result<T, Error> {
+        Ok(self.ask_keeping(question).await?.0)
+    }
+
+    /// As [`Self::ask`], with the responses that were read.
+    async fn ask_keeping<T>(
+        &self,
+        question: impl Fn(&Snapshot) -> T,
+    ) -> Result<(T, Snapshot), Error> {
+        let mut known = match &self.moment {
+            Some(moment) => Snapshot::new(moment.time.unwrap_or_else(knarr_clock::now)),
+            None => Snapshot::new(knarr_clock::now()).with_logs(),
+        };
+        loop {
+            let missing = {
+                let answer = question(&known);
+                let missing = Vec::from_iter(known.take_missing());
+                if missing.is_empty() {
+                    return Ok((answer, known));
+                }
+                missing
+            };
+            for paths in missing.chunks(CONCURRENCY) {
+                let requests: Vec<_> = paths.iter().map(|path| self.fetch(path)).collect();
+                for (path, answer) in paths.iter().zip(try_join_all(requests).await?) {
+                    known.insert(path.clone(), answer);
+                }
+            }
+        }
+    }
+
+    /// Opens a stream, such as a followed log.
+    ///
+    /// # Errors
+    /// [`Error::Unreachable`] or [`Error::Refused`].
+    pub async fn stream(&self, target: &str) -> Result<Incoming, Error> {
+        let response = self.open(target, "*/*").await?;
+        response.map(http::Response::into_body).map_err(|status| Error::Refused(status.message))
+    }
+
+    /// A successful response, or the server's refusal.
+    async fn open(
+        &self,
+        target: &str,
+        accept: &str,
+    ) -> Result<Result<http::Response<Incoming>, Status>, Error> {
+        let error = match self.client.open(target, accept).await {
+            Ok(response) if response.status().is_success() => return Ok(Ok(response)),
+            Ok(response) => {
+                let code = response.status().as_u16();
+                let body = http_body_util::Limited::new(response.into_body(), MAX_STATUS);
+                let body = body.collect().await.map(|it| it.to_bytes()).unwrap_or_default();
+                ClientError::of_answer(code, &body)
+            }
+            Err(error) => error,
+        };
+        match error {
+            ClientError::Refused(status) => Ok(Err(status)),
+            ClientError::Unknown(why) => Err(self.unreachable(why)),
+        }
+    }
+
+    fn unreachable(&self, why: impl ToString) -> Error {
+        Error::Unreachable(self.server.clone(), why.to_string())
+    }
+}

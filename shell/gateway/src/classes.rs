@@ -1,0 +1,54 @@
+//! Maintains the IngressClasses for `--ingress-classes`.
+//!
+//! A missing class is created. One of another controller is annotated, because `spec.controller` is
+//! immutable. Both changes are undone for a class that is no longer listed.
+
+use std::time::Duration;
+
+use knarr_api_core::ingress_annotations::{INGRESS_CLASSES, SERVED_CLASS, is_served};
+use knarr_api_core::names::GATEWAY_CONTROLLER;
+use knarr_api_core::{ApiRequest, ObjectKey, PatchType};
+use knarr_client::{Client, ClientError, is_transient, retry};
+use serde_json::{Value, json};
+use tracing::warn;
+
+use crate::definitions::created;
+
+/// How long an unavailable API server is retried.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Makes the gateway serve these classes besides its own.
+pub async fn serve_classes(client: &Client, names: &[String]) {
+    if let Err(error) = retry(PATIENCE, || sync(client, names), is_transient).await {
+        warn!(%error, "failed to update the IngressClasses for --ingress-classes");
+    }
+}
+
+async fn sync(client: &Client, names: &[String]) -> Result<(), ClientError> {
+    let list = client.list(INGRESS_CLASSES, "", "").await?;
+    for class in list["items"].as_array().into_iter().flatten() {
+        let name = class["metadata"]["name"].as_str().unwrap_or_default();
+        let key = ObjectKey::new("", name);
+        let is_listed = names.iter().any(|listed| listed == name);
+        let mark = match class["metadata"]["annotations"][SERVED_CLASS].as_str() {
+            Some("created") if !is_listed => {
+                client.delete(INGRESS_CLASSES, &key, &json!({})).await?;
+                continue;
+            }
+            Some(_) if !is_listed => Value::Null,
+            _ if is_listed && !is_served(class) => "adopted".into(),
+            _ => continue,
+        };
+        let patch = json!({"metadata": {"annotations": {SERVED_CLASS: mark}}});
+        client
+            .request(&ApiRequest::patch(INGRESS_CLASSES, &key, "", PatchType::Merge, patch))
+            .await?;
+    }
+    for name in names {
+        let class = json!({"apiVersion": INGRESS_CLASSES.api_version, "kind": "IngressClass",
+            "metadata": {"name": name, "annotations": {SERVED_CLASS: "created"}},
+            "spec": {"controller": GATEWAY_CONTROLLER}});
+        created(client.create(INGRESS_CLASSES, "", &class).await)?;
+    }
+    Ok(())
+}

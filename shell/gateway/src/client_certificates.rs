@@ -1,0 +1,119 @@
+//! Validates the client certificate of a request for an Ingress, and describes it to the backend.
+
+use std::fmt::Write as _;
+use std::sync::{Arc, Mutex, Weak};
+
+use http::request::Parts;
+use http::{HeaderValue, StatusCode};
+use knarr_api_core::ingress_annotations::VerifyClient;
+use knarr_gateway_core::ClientAuth;
+use knarr_gostd_core::percent;
+use knarr_pki::Roots;
+use knarr_sync::lock;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
+use x509_parser::objects::{oid_registry, oid2abbrev};
+use x509_parser::prelude::{FromDer, X509Certificate, X509Name};
+
+use crate::checks::{Rejection, reject};
+use crate::headers::replace;
+use crate::proxy::{Proxy, Verdict, redirect};
+
+type Verifier = Option<Arc<dyn ClientCertVerifier>>;
+
+/// The verifiers for the CA bundles that the router still has.
+#[derive(Default)]
+pub(crate) struct Verifiers(Mutex<Vec<(Weak<str>, Verifier)>>);
+
+impl Verifiers {
+    fn get(&self, authorities: &Arc<str>) -> Verifier {
+        let (mut known, key) = (lock(&self.0), Arc::downgrade(authorities));
+        if let Some((_, verifier)) = known.iter().find(|(other, _)| other.ptr_eq(&key)) {
+            return verifier.clone();
+        }
+        known.retain(|(bundle, _)| bundle.strong_count() > 0);
+        let verifier = Roots::from_readable(authorities).client_verifier().ok();
+        known.push((key, verifier.clone()));
+        verifier
+    }
+}
+
+impl Proxy {
+    pub(crate) fn check_certificate(
+        &self,
+        auth: &ClientAuth,
+        verdict: &Verdict,
+        head: &mut Parts,
+    ) -> Result<(), Rejection> {
+        let unusable = || reject(StatusCode::FORBIDDEN, "the host's client CA cannot be read\n");
+        let verifier = self.pool.verifiers.get(&auth.authorities).ok_or_else(unusable)?;
+        let chain =
+            self.handshake.as_ref().map_or(&[][..], |handshake| &handshake.certificates[..]);
+        let is_valid = chain.split_first().map(|(leaf, rest)| {
+            let intermediates = &rest[..rest.len().min(auth.depth)];
+            verifier.verify_client_cert(leaf, intermediates, UnixTime::now()).is_ok()
+        });
+        let refusal = match (is_valid, auth.mode) {
+            (None, VerifyClient::On) => Some("a client certificate is required\n"),
+            (Some(false), VerifyClient::On | VerifyClient::Optional) => {
+                Some("invalid client certificate\n")
+            }
+            _ => None,
+        };
+        if let Some(why) = refusal {
+            let page =
+                auth.error_page.as_ref().map(|page| self.place(verdict, &head.uri).expand(page));
+            let page = page.map(|page| Box::new(redirect(302, page)));
+            return Err(page.unwrap_or_else(|| reject(StatusCode::BAD_REQUEST, why)));
+        }
+        let result = is_valid
+            .map_or("NONE", |is_valid| if is_valid { "SUCCESS" } else { "FAILED:untrusted" });
+        describe(head, result, chain.first(), auth);
+        Ok(())
+    }
+}
+
+/// Sets ingress-nginx's `ssl-client-*` headers, and removes those that the client sent.
+fn describe(head: &mut Parts, result: &str, leaf: Option<&CertificateDer<'_>>, auth: &ClientAuth) {
+    let parsed = leaf.and_then(|leaf| Some(X509Certificate::from_der(leaf).ok()?.1));
+    let pem = leaf.filter(|_| auth.passes_certificate);
+    let pem =
+        pem.map(|leaf| percent::encode(&knarr_api_core::pem::encode("CERTIFICATE", leaf), ""));
+    for (name, value) in [
+        ("ssl-client-verify", Some(result.to_owned())),
+        ("ssl-client-subject-dn", parsed.as_ref().map(|it| distinguished_name(it.subject()))),
+        ("ssl-client-issuer-dn", parsed.as_ref().map(|it| distinguished_name(it.issuer()))),
+        ("ssl-client-cert", pem),
+    ] {
+        replace(&mut head.headers, name, value.and_then(|value| HeaderValue::try_from(value).ok()));
+    }
+}
+
+/// A name as RFC 2253 writes it, in ASCII.
+fn distinguished_name(name: &X509Name<'_>) -> String {
+    let parts = name.iter().map(|part| {
+        let attributes = part.iter().map(|attribute| {
+            let kind = attribute.attr_type();
+            let short =
+                oid2abbrev(kind, oid_registry()).map_or_else(|_| kind.to_id_string(), String::from);
+            format!("{short}={}", escape(attribute.as_slice()))
+        });
+        attributes.collect::<Vec<_>>().join("+")
+    });
+    let mut parts: Vec<String> = parts.collect();
+    parts.reverse();
+    parts.join(",")
+}
+
+fn escape(value: &[u8]) -> String {
+    let mut text = String::new();
+    for (at, byte) in value.iter().copied().enumerate() {
+        let is_edge = at == 0 && b"# ".contains(&byte) || at + 1 == value.len() && byte == b' ';
+        match byte {
+            _ if is_edge || b",+\"\\<>;".contains(&byte) => text.extend(['\\', byte.into()]),
+            b' '..=b'~' => text.push(byte.into()),
+            _ => _ = write!(text, "\\{byte:02X}"),
+        }
+    }
+    text
+}

@@ -1,0 +1,71 @@
+//! Rate and connection limits for each route and client address, shared by all worker threads.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::{Arc, LazyLock, Mutex};
+use std::time::{Duration, Instant};
+
+use knarr_gateway_core::{Rate, RateLimit, RouteName};
+use knarr_sync::lock;
+
+/// The buckets of one generation. When it is full, the previous generation is forgotten.
+const MAX_BUCKETS: usize = 1 << 16;
+
+type Client = (Arc<RouteName>, IpAddr);
+/// When each bucket is empty.
+type Buckets = HashMap<(Client, Rate), Duration>;
+
+#[derive(Default)]
+struct State {
+    buckets: Buckets,
+    previous: Buckets,
+    /// Requests in flight.
+    requests: HashMap<Client, u32>,
+}
+
+static STATE: LazyLock<Mutex<State>> = LazyLock::new(Mutex::default);
+static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
+
+/// A client has exceeded a limit.
+pub(crate) struct Exceeded;
+
+/// Counts a request in flight.
+pub(crate) struct Permit(Client);
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        let requests = &mut lock(&STATE).requests;
+        match requests.get_mut(&self.0) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => drop(requests.remove(&self.0)),
+        }
+    }
+}
+
+/// Counts a request. There is a permit if concurrent requests are limited.
+pub(crate) fn admit(limit: &RateLimit, address: IpAddr) -> Result<Option<Permit>, Exceeded> {
+    if !limit.applies_to(address) {
+        return Ok(None);
+    }
+    let (client, now) = ((limit.route.clone(), address), EPOCH.elapsed());
+    let mut state = lock(&STATE);
+    let in_flight = state.requests.get(&client).copied().unwrap_or(0);
+    if limit.connections.is_some_and(|most| in_flight >= most) {
+        return Err(Exceeded);
+    }
+    let filled = limit.rates.iter().map(|rate| {
+        let key = (client.clone(), *rate);
+        let empty_at = state.buckets.get(&key).or_else(|| state.previous.get(&key));
+        let next = rate.admit(empty_at.copied().unwrap_or_default(), now).ok_or(Exceeded)?;
+        Ok((key, next))
+    });
+    let filled: Vec<_> = filled.collect::<Result<_, _>>()?;
+    if state.buckets.len() >= MAX_BUCKETS {
+        state.previous = std::mem::take(&mut state.buckets);
+    }
+    state.buckets.extend(filled);
+    Ok(limit.connections.map(|_| {
+        state.requests.insert(client.clone(), in_flight + 1);
+        Permit(client)
+    }))
+}

@@ -1,0 +1,131 @@
+//! Percent-encodes `"`, `<` and `>` in the query of an HTTP/1 request line. nginx accepts them and
+//! some API clients send them, but hyper answers with status 400.
+//!
+//! Invariant: only bytes that are known to start a request are changed. That is known for the first
+//! request of a connection, and for one that follows a request that had no body and arrived alone.
+//! Later requests pass unchanged.
+
+use std::io;
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// The next byte starts a request.
+const AT_START: u8 = 0;
+/// Exactly one request head has been read since then.
+const AFTER_HEAD: u8 = 1;
+const UNKNOWN: u8 = 2;
+
+/// The position of a connection among its requests.
+#[derive(Clone, Default)]
+pub(crate) struct Position(Arc<AtomicU8>);
+
+impl Position {
+    /// Reports that the request that was just parsed has no body and no upgrade.
+    pub(crate) fn request_ended(&self) {
+        self.0.compare_exchange(AFTER_HEAD, AT_START, Relaxed, Relaxed).ok();
+    }
+}
+
+/// A client connection.
+pub(crate) struct Escaping<S> {
+    stream: S,
+    position: Position,
+    /// Bytes that did not fit into the caller's buffer.
+    rest: Bytes,
+}
+
+impl<S> Escaping<S> {
+    pub(crate) fn new(stream: S, position: Position) -> Self {
+        Self { stream, position, rest: Bytes::new() }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Escaping<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if !self.rest.is_empty() {
+            let count = self.rest.len().min(buffer.remaining());
+            buffer.put_slice(&self.rest.split_to(count));
+            return Poll::Ready(Ok(()));
+        }
+        if self.position.0.load(Relaxed) != AT_START {
+            ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+            self.position.0.store(UNKNOWN, Relaxed);
+            return Poll::Ready(Ok(()));
+        }
+        let mut space = [MaybeUninit::uninit(); 8 << 10];
+        let mut read = ReadBuf::uninit(&mut space);
+        ready!(Pin::new(&mut self.stream).poll_read(cx, &mut read))?;
+        self.position
+            .0
+            .store(if is_one_head(read.filled()) { AFTER_HEAD } else { UNKNOWN }, Relaxed);
+        let escaped = escape(read.filled());
+        let bytes = escaped.as_deref().unwrap_or(read.filled());
+        let (now, later) = bytes.split_at(bytes.len().min(buffer.remaining()));
+        buffer.put_slice(now);
+        self.rest = Bytes::copy_from_slice(later);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Escaping<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(cx, parts)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+/// Whether the first empty line is at the end. A line may end without a carriage return.
+fn is_one_head(bytes: &[u8]) -> bool {
+    let mut rests = memchr::memchr_iter(b'\n', bytes).map(|at| &bytes[at + 1..]);
+    let rest = rests.find(|rest| rest.starts_with(b"\n") || rest.starts_with(b"\r\n"));
+    rest == Some(b"\r\n")
+}
+
+/// The bytes with the query in their first line escaped, if that changes them.
+fn escape(bytes: &[u8]) -> Option<Vec<u8>> {
+    let line = &bytes[..memchr::memchr(b'\n', bytes).unwrap_or(bytes.len())];
+    let (start, query) = line.split_at(memchr::memchr(b'?', line)?);
+    memchr::memchr3(b'"', b'<', b'>', query)?;
+    let mut escaped = start.to_vec();
+    for byte in query {
+        match byte {
+            b'"' | b'<' | b'>' => escaped.extend(format!("%{byte:02X}").bytes()),
+            _ => escaped.push(*byte),
+        }
+    }
+    escaped.extend(&bytes[line.len()..]);
+    Some(escaped)
+}
