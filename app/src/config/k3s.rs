@@ -54,7 +54,7 @@ pub(crate) fn is_key(name: &str) -> bool {
     rows().any(|(key, ..)| key == name)
 }
 
-/// What to do instead of passing a flag of k3s on the command line.
+/// The remedy for a flag of k3s on the command line.
 pub(crate) fn instead_of_flag(name: &str) -> Option<String> {
     let (_, only, rule) = rows().find(|(key, ..)| *key == name)?;
     Some(match (only, rule.split_once(' ')) {

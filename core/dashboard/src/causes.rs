@@ -94,7 +94,7 @@ fn is_suspect_pod(pod: &Value, now: Timestamp) -> bool {
     }
 }
 
-/// What Pods of one template have in common.
+/// A key that the Pods of one template share.
 fn template(pod: &Value) -> String {
     if let Some(owner) = controller(pod) {
         let revision = text(pod, "/metadata/labels/controller-revision-hash");

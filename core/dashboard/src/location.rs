@@ -23,7 +23,7 @@ pub struct ObjectName {
     pub name: String,
 }
 
-/// What a page shows.
+/// The view of a page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum View {
     /// `/`.
@@ -45,10 +45,10 @@ pub enum View {
 /// A view with its query parameters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Location {
-    /// What the path names.
+    /// The view that the path selects.
     pub view: View,
     query: BTreeMap<String, String>,
-    /// What commands need to reach this cluster, such as ` --context staging`. Not in the URL.
+    /// The flags that select this cluster, such as ` --context staging`. Not in the URL.
     pub flags: String,
 }
 

@@ -117,7 +117,7 @@ impl<'a> Container<'a> {
         }
     }
 
-    /// What keeps it from being ready.
+    /// The reason that it is not ready.
     pub(crate) fn explain(&self, cluster: &Snapshot) -> Option<Finding> {
         if let Some(state) = self.state("terminated") {
             let is_done = self.has_completed() && !self.always_restarts();

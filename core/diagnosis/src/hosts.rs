@@ -93,7 +93,7 @@ fn check(address: &str, pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
     })
 }
 
-/// A Service port whose target container is told to listen on loopback only.
+/// A Service port whose target container binds only a loopback address.
 pub(crate) fn loopback_target(port: &Value, pod: &Object<'_>) -> Option<Finding> {
     let target = ports::target(port);
     let number = ports::number(pod, target)?;

@@ -49,7 +49,7 @@ pub(crate) fn explain(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     Some(finding)
 }
 
-/// What is wrong with a Pod that is Ready.
+/// The problems of a Ready Pod.
 fn impaired(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let restarts = container::all(pod).filter_map(|it| it.recent_restart(cluster));
     let mut causes: Vec<Finding> = restarts.collect();
@@ -92,7 +92,7 @@ fn unreachable_node(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     Some(node.finding("is unreachable").remedy(format!("knarr why node/{name}")))
 }
 
-/// What keeps a Pod on a working node from being Ready.
+/// The reasons that a Pod on a working node is not Ready.
 fn on_node(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let containers: Vec<Container<'_>> = container::all(pod).collect();
     let is_waiting = containers.is_empty() || containers.iter().any(Container::is_waiting);
@@ -137,7 +137,7 @@ fn surroundings(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     causes
 }
 
-/// What a Pod whose containers have not been created is waiting for.
+/// The pending setup step of a Pod whose containers have not been created.
 fn starting(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let is_step = |event: &&Value| {
         let reason = text(event, "/reason");

@@ -145,7 +145,7 @@ pub fn state(member: &Value) -> String {
     }
 }
 
-/// What the loss of one of the `sites` would cost.
+/// The impact of losing one of the `sites`.
 pub fn cost(site: &Value) -> String {
     match site["loss"].as_str() {
         Some("None") => "no data loss; writes continue".to_owned(),

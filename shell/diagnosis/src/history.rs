@@ -162,7 +162,7 @@ impl Cluster {
             }
         }
         let (first, before) = search.finish();
-        // What could never be traced is a mistake in the arguments.
+        // A connection that was never traceable has invalid arguments.
         if let (Outcome::Invalid(why), None | Some(Outcome::Gone | Outcome::Invalid(_))) =
             (failure, &before)
         {
@@ -196,7 +196,7 @@ impl Cluster {
         Ok((Outcome::of(&trace), known, past.moment.and_then(|moment| moment.time)))
     }
 
-    /// What a revision changed of the objects that the trace reads, and [`owner_revision`].
+    /// A revision's changes to the objects that the trace reads, and [`owner_revision`].
     async fn changes_at(
         &self,
         number: u64,

@@ -14,7 +14,7 @@ use tracing::warn;
 
 use crate::definitions::created;
 
-/// How long an unavailable API server is retried.
+/// The retry timeout for an unavailable API server.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Makes the gateway serve these classes besides its own.

@@ -1,4 +1,4 @@
-//! `knarr certificate rotate-ca`: checks that a step of [`knarr_pki::rotation`] cuts nobody off,
+//! `knarr certificate rotate-ca`: checks that a step of [`knarr_pki::rotation`] locks out no node,
 //! takes it in this server's files, and waits until the server has restarted with them.
 
 use std::path::PathBuf;

@@ -41,7 +41,7 @@ const REPLACED: [&str; 10] = [
 /// Flags that name something to write.
 const OUTPUTS: [&str; 3] = ["backup-dir", "kubeconfig", "log-file"];
 const MAX_DEPTH: usize = 8;
-/// What users put into k3s's `agent` directory, and the remedy.
+/// User files in k3s's `agent` directory, each with its remedy.
 const AGENT_FILES: [(&str, &str); 4] = [
     ("pod-manifests", "move its static Pods to a directory, and set `pod-manifest-path`"),
     ("images", "import its archives with `knarr images import`"),
