@@ -1,4 +1,4 @@
-//! Label and field selectors, in query parameters and in objects.
+//! Label selectors, in query parameters and in objects.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
@@ -257,100 +257,6 @@ fn parse_requirement(part: &str) -> Result<Requirement, SelectorError> {
     Ok(Requirement { key, operator, values })
 }
 
-/// A conjunction of `path=value` and `path!=value`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FieldSelector(Vec<FieldTerm>);
-
-/// One term of a field selector.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct FieldTerm {
-    path: String,
-    wanted: bool,
-    value: String,
-}
-
-impl FieldSelector {
-    /// Parses the query form.
-    ///
-    /// # Errors
-    /// When a term has no operator.
-    pub fn parse(text: &str) -> Result<Self, SelectorError> {
-        let mut terms = Vec::new();
-        for part in text.split(',').filter(|part| !part.is_empty()) {
-            let (path, value, wanted) = if let Some((path, value)) = part.split_once("!=") {
-                (path, value, false)
-            } else if let Some((path, value)) =
-                part.split_once("==").or_else(|| part.split_once('='))
-            {
-                (path, value, true)
-            } else {
-                let text = format!("invalid selector: '{text}'; can't understand '{part}'");
-                return Err(SelectorError(text));
-            };
-            terms.push(FieldTerm { path: path.to_owned(), wanted, value: value.to_owned() });
-        }
-        Ok(Self(terms))
-    }
-
-    /// Its terms in SubjectAccessReview form.
-    pub fn requirements(&self) -> Value {
-        let requirement = |FieldTerm { path, wanted, value }: &FieldTerm| {
-            let operator = if *wanted { "In" } else { "NotIn" };
-            json!({"key": path, "operator": operator, "values": [value]})
-        };
-        self.0.iter().map(requirement).collect()
-    }
-
-    /// The paths it names.
-    pub fn paths(&self) -> impl Iterator<Item = &str> {
-        self.0.iter().map(|term| term.path.as_str())
-    }
-
-    /// The fields that matching reads for a selector path.
-    pub fn places(path: &str) -> impl Iterator<Item = &str> {
-        let places: &[&str] = if path == SOURCE { &SOURCE_PLACES } else { &[] };
-        places.iter().copied().chain((path != SOURCE).then_some(path))
-    }
-
-    /// The value that `path` must have, when there is exactly one.
-    pub fn exact(&self, path: &str) -> Option<&str> {
-        self.0.iter().find(|term| term.wanted && term.path == path).map(|term| term.value.as_str())
-    }
-
-    /// Whether the selector has no term.
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    /// Whether an object is selected; absent fields compare as the empty string.
-    pub fn matches(&self, object: &Value) -> bool {
-        self.0.iter().all(|term| (field_text(object, &term.path) == term.value) == term.wanted)
-    }
-}
-
-/// Who told an Event; newer ones say it in another place.
-const SOURCE: &str = "source";
-const SOURCE_PLACES: [&str; 2] = ["source.component", "reportingComponent"];
-
-/// The value at a dotted path as text; absent is empty, false for booleans that are absent.
-fn field_text(object: &Value, path: &str) -> String {
-    let at = |path: &str| path.split('.').try_fold(object, |at, step| at.get(step));
-    if path == SOURCE {
-        let mut told = SOURCE_PLACES.iter().filter_map(|place| at(place)?.as_str());
-        return told.find(|who| !who.is_empty()).unwrap_or_default().to_owned();
-    }
-    let found = at(path);
-    match found {
-        Some(Value::String(text)) => text.clone(),
-        Some(Value::Null) | None => match path {
-            "spec.unschedulable" | "spec.hostNetwork" => "false".to_owned(),
-            "status.replicas" | "status.successful" => "0".to_owned(),
-            _ => String::new(),
-        },
-        Some(other) => other.to_string(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -391,20 +297,5 @@ mod tests {
         assert!(selector.matches(&json!({"app": "web", "tier": "x"})));
         assert!(!selector.matches(&json!({"app": "web"})));
         assert_eq!(LabelSelector::from_object(&Value::Null), None);
-    }
-
-    #[test]
-    fn field_selectors_select() {
-        let pod = json!({"spec": {"nodeName": "n1"}, "status": {"phase": "Running"}});
-        for (text, expected) in [
-            ("spec.nodeName=n1", true),
-            ("status.phase!=Running", false),
-            ("spec.hostNetwork=false", true),
-            ("status.podIP=", true),
-            ("", true),
-        ] {
-            assert_eq!(FieldSelector::parse(text).expect(text).matches(&pod), expected, "{text}");
-        }
-        assert!(FieldSelector::parse("foo").is_err());
     }
 }

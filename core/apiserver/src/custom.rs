@@ -22,8 +22,8 @@ use serde_json::Value;
 use crate::call::World;
 use crate::conversion_webhook::convert;
 use crate::exchange::Exchange;
-use crate::object::{Snapshot, text, tree, tree_at};
-use crate::past::{self, PastRange};
+use crate::object::{text, tree, tree_at};
+use crate::past::PastRange;
 use crate::read;
 use crate::request::RequestInfo;
 
@@ -138,9 +138,8 @@ pub(crate) async fn prepared(
     let pieces: Result<Vec<_>, _> = world.snapshot.pieces(&range, revision).collect();
     let found = pieces.map_err(|error| read::gone(&error, info))?.concat();
     let kvs = served(exchange, &world, kind, found).await?;
-    let keyspace = past::keyspace(PastRange { revision, time: None, kvs });
-    let keyspace = Arc::new(keyspace.map_err(Status::internal)?);
-    let world = World { snapshot: Snapshot::new(keyspace, revision), ..world };
+    let world =
+        World { snapshot: PastRange { revision, time: None, kvs }.into_snapshot(), ..world };
     // Whatever is there has the form that is wanted.
     let definition = DefinitionVersion { since: 0, ..(*kind.definition).clone() };
     Ok((world, Arc::new(Kind { definition: Arc::new(definition), ..(**kind).clone() })))

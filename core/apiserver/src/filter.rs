@@ -9,8 +9,9 @@ use alloc::vec::Vec;
 use core::fmt;
 
 use bytes::Bytes;
-use knarr_api_core::{FieldSelector, Kind, LabelSelector, ObjectKey, Status};
+use knarr_api_core::{FieldSelector, Kind, LabelSelector, ObjectKey, Status, json};
 use knarr_mvcc_core::{KeyRange, Revision};
+use memchr::memmem::Finder;
 use serde::de::{DeserializeSeed, Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::{Map, Value};
 
@@ -26,6 +27,7 @@ pub(crate) struct Filter {
     labels: LabelSelector,
     fields: FieldSelector,
     name: Option<String>,
+    is_custom: bool,
     /// The fields that all this is about.
     read: Fields,
 }
@@ -51,7 +53,7 @@ impl Filter {
         }
         let name = (!info.object.name.is_empty()).then(|| info.object.name.clone());
         let read = Fields::for_selectors(fields.paths());
-        Ok(Self { labels, fields, name, read })
+        Ok(Self { labels, fields, name, is_custom: kind.custom, read })
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -99,10 +101,32 @@ impl Filter {
         self.is_empty() || self.read.or_all(value).is_some_and(|object| self.selects(&object))
     }
 
+    /// [`Self::matches`] for a scan of many objects. It rejects most of them without parsing.
+    pub(crate) fn scanner(&self) -> impl Fn(&[u8]) -> bool {
+        let finder = |text| Finder::new(&format!("\"{text}\"")).into_owned();
+        let strings: Vec<Finder<'_>> = self.fields.required_strings().map(finder).collect();
+        move |object| {
+            (self.labels.is_empty() || self.has_labels(object))
+                && strings.iter().all(|string| string.find(object).is_some())
+                && self.matches(object)
+        }
+    }
+
+    /// Compares without unescaping: the keys and values of a selector have nothing to escape.
+    fn has_labels(&self, object: &[u8]) -> bool {
+        let labels = json::raw(object, &["metadata", "labels"]).unwrap_or_default();
+        self.labels.matches_with(|key| {
+            let value = str::from_utf8(json::raw(labels, &[key])?).ok()?;
+            value.strip_prefix('"')?.strip_suffix('"')
+        })
+    }
+
     /// Whether an object matches, given at least its [`selectable_fields`].
     pub(crate) fn selects(&self, object: &Value) -> bool {
         let named = self.name.as_ref().is_none_or(|name| object["metadata"]["name"] == **name);
-        named && self.labels.matches(&object["metadata"]["labels"]) && self.fields.matches(object)
+        let matches =
+            if self.is_custom { FieldSelector::matches_custom } else { FieldSelector::matches };
+        named && self.labels.matches(&object["metadata"]["labels"]) && matches(&self.fields, object)
     }
 }
 
@@ -212,9 +236,40 @@ impl<'de> DeserializeSeed<'de> for Reader<'_> {
 
 #[cfg(test)]
 mod tests {
+    use alloc::string::ToString;
+
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_scan_selects_what_parsing_selects() {
+        let values = [json!("a"), json!(""), json!("1"), json!(1), json!(true), json!("\"é\n")];
+        let objects = values.into_iter().chain([json!(["a"]), Value::Null]).map(|value| {
+            let metadata = json!({"annotations": {"labels": "a"}, "labels": {"k/v": value}});
+            json!({"metadata": metadata, "spec": {"field": value}})
+        });
+        let objects = objects.chain([json!({"metadata": {}})]).map(|it| it.to_string());
+        // As Go encodes it.
+        let objects = objects.chain([r#"{"spec":{"field":"a\u0026"}}"#.into()]);
+        let objects: Vec<String> = objects.collect();
+        let labels = ["k/v=a", "k/v=", "k/v!=a", "k/v", "!k/v", "k/v in (a,1)", "k/v>0"];
+        let fields = ["=a", "=a&", "=", "=1", "=true", "=\"é\n", "=[\"a\"]", "!=a"];
+        let labels = labels.map(|it| (it, String::new()));
+        let fields = fields.map(|it| ("", format!("spec.field{it}")));
+        for (labels, fields) in labels.into_iter().chain(fields) {
+            let filter = Filter {
+                labels: LabelSelector::parse(labels).unwrap(),
+                fields: FieldSelector::parse(&fields).unwrap(),
+                read: Fields::for_selectors(["spec.field"].into_iter()),
+                ..Filter::default()
+            };
+            let (all, scanner) = (objects.iter().map(String::as_bytes), filter.scanner());
+            let expected: Vec<bool> = all.clone().map(|it| filter.matches(it)).collect();
+            assert!(expected.contains(&true) && expected.contains(&false), "{labels}{fields}");
+            assert_eq!(Vec::from_iter(all.map(scanner)), expected, "{labels}{fields}");
+        }
+    }
 
     fn read(paths: &[&str], object: &str) -> Option<Value> {
         let mut fields = Fields::default();

@@ -4,21 +4,21 @@
 //! A request gives the time in a header or a path prefix (`/at/WHEN/api/v1/…`). Only plain reads of
 //! stored objects are supported. Authorization uses the current rules, so a past role neither
 //! grants nor withholds access. A list at an older revision takes the same path: the shell's result
-//! becomes a temporary keyspace for one response.
+//! becomes the storage of one response.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
-use alloc::string::{String, ToString};
+use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::{Kind, Reason, Status};
-use knarr_mvcc_core::{Item, KeyRange, KeyValue, Keyspace, Meta, Restore, Revision, Version};
+use knarr_mvcc_core::{Compacted, Event, KeyRange, KeyValue, ReadError, Revision};
 
 use crate::call::{World, serves, unserved};
 use crate::exchange::Exchange;
-use crate::object::Snapshot;
+use crate::object::{Snapshot, Storage};
 use crate::read;
 use crate::request::{Request, RequestInfo};
 use crate::response::Response;
@@ -224,23 +224,62 @@ impl Lookup<'_> {
     /// A world that holds just what was found.
     async fn world(&self, found: PastRange) -> Result<(World, Arc<Kind>), Status> {
         let world = self.exchange.world();
-        let (now, revision) = (self.time(&found).unwrap_or(world.now), found.revision);
-        let keyspace = Arc::new(keyspace(found).map_err(Status::internal)?);
-        let world = World { now, snapshot: Snapshot::new(keyspace, revision), ..world };
+        let now = self.time(&found).unwrap_or(world.now);
+        let world = World { now, snapshot: found.into_snapshot(), ..world };
         custom::prepared(self.exchange, world, self.info, self.kind).await
     }
 }
 
-/// A keyspace that holds just this.
-pub(crate) fn keyspace(found: PastRange) -> Result<Keyspace, String> {
-    let (revision, floor) = (found.revision, found.revision);
-    let meta = Item::Meta(Meta { revision, floor, ..Meta::default() });
-    let mut restore = Restore::new();
-    let base = found.kvs.iter().map(|kv| Item::Base(Version::of(kv)));
-    for item in core::iter::once(meta).chain(base) {
-        restore.push(item).map_err(|error| error.to_string())?;
+impl PastRange {
+    /// A snapshot with only these key-values.
+    pub(crate) fn into_snapshot(self) -> Snapshot {
+        let revision = self.revision;
+        Snapshot::new(Arc::new(self), revision)
     }
-    restore.finish().map_err(|error| error.to_string())
+
+    fn slice(
+        &self,
+        range: &KeyRange,
+        at: Revision,
+        limit: usize,
+    ) -> Result<&[KeyValue], ReadError> {
+        if at > self.revision {
+            return Err(ReadError::FutureRevision(self.revision));
+        }
+        if at < self.revision && at != Revision(0) {
+            return Err(ReadError::Compacted(self.revision));
+        }
+        let rest = &self.kvs[self.kvs.partition_point(|kv| kv.key < range.start)..];
+        let count = rest.partition_point(|kv| range.contains(&kv.key));
+        Ok(&rest[..if limit == 0 { count } else { count.min(limit) }])
+    }
+}
+
+impl Storage for PastRange {
+    fn range(
+        &self,
+        range: &KeyRange,
+        at: Revision,
+        limit: usize,
+    ) -> Result<Vec<KeyValue>, ReadError> {
+        self.slice(range, at, limit).map(<[KeyValue]>::to_vec)
+    }
+
+    fn count(&self, range: &KeyRange, at: Revision, limit: usize) -> Result<usize, ReadError> {
+        self.slice(range, at, limit).map(<[KeyValue]>::len)
+    }
+
+    fn events(&self, _: &KeyRange, after: Revision, _: Revision) -> Result<Vec<Event>, Compacted> {
+        if after < self.revision {
+            Err(Compacted { oldest: self.revision })
+        } else {
+            Ok(Vec::new())
+        }
+    }
+
+    fn oldest_readable(&self) -> Revision {
+        self.revision
+    }
 }
 
 fn only_reads(why: &str) -> Status {

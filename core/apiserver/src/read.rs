@@ -149,7 +149,7 @@ pub(crate) fn render(
     let shown = match rendering {
         Rendering::Table(options) => {
             let metadata = json!({"resourceVersion": revision.0.to_string()});
-            table::table(kind, &[object], options, metadata, now)
+            table::table(kind, [object].into(), options, metadata, now)
         }
         Rendering::Metadata => partial(object),
         Rendering::Object => object,
@@ -157,9 +157,8 @@ pub(crate) fn render(
     serde_json::to_vec(&shown).expect("a tree always has a JSON form")
 }
 
-fn partial(mut object: Value) -> Value {
-    let metadata = object["metadata"].take();
-    json!({"kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": metadata})
+fn partial(object: Value) -> Value {
+    RowObject::Metadata.of(object, "meta.k8s.io/v1")
 }
 
 /// What a list asks for.
@@ -397,12 +396,13 @@ pub(crate) async fn list(
     let limit = if page.limit == 0 { usize::MAX } else { page.limit };
     let (mut objects, mut has_more) = (Vec::<KeyValue>::new(), false);
     let indexed = filter.indexed_keys(&world.views, kind, page.at);
+    let matches = filter.scanner();
     let mut pieces = world.snapshot.pieces(&page.range, page.at).only(indexed);
     while !has_more && let Some(piece) = pieces.next() {
         for kv in piece.map_err(|error| gone(&error, info))? {
             readable(&kv)?;
             let value = served(world.schema(), kind, &kv);
-            if !filter.matches(&value) {
+            if !matches(&value) {
                 continue;
             }
             has_more = objects.len() == limit;
@@ -449,18 +449,18 @@ fn list_response(
             set_revision(&mut object, kv.mod_revision);
             object
         });
-        let trees: Vec<Value> = trees.collect();
-        return Response::json(
-            200,
-            &match rendering {
-                Rendering::Table(options) => table::table(kind, &trees, options, metadata, now),
-                _ => json!({
-                    "kind": "PartialObjectMetadataList", "apiVersion": "meta.k8s.io/v1",
-                    "metadata": metadata,
-                    "items": trees.into_iter().map(partial).collect::<Vec<_>>(),
-                }),
-            },
-        );
+        let list = match rendering {
+            Rendering::Table(options) => {
+                table::table(kind, trees.collect(), options, metadata, now)
+            }
+            _ => {
+                let mut list = json!({"kind": "PartialObjectMetadataList",
+                    "apiVersion": "meta.k8s.io/v1", "metadata": metadata});
+                list["items"] = trees.map(partial).collect();
+                list
+            }
+        };
+        return Response::json(200, &list);
     }
     let head = format!(
         "{{\"kind\":\"{}\",\"apiVersion\":\"{}\",\"metadata\":{metadata},\"items\":[",

@@ -9,7 +9,7 @@ use core::num::{IntErrorKind, ParseIntError};
 
 use bytes::Bytes;
 pub use knarr_api_core::User;
-use knarr_api_core::{Catalog, Kind, Method, ObjectKey, RequestAttributes, Status};
+use knarr_api_core::{Catalog, FieldSelector, Kind, Method, ObjectKey, RequestAttributes, Status};
 use knarr_audit_core::Trail;
 use knarr_gostd_core::percent;
 use knarr_mvcc_core::Revision;
@@ -245,7 +245,7 @@ impl RequestInfo {
         let selector = self.query.0.iter().find(|(key, _)| key == "fieldSelector");
         let name = match (&*self.object.name, selector) {
             ("", Some((_, terms))) if self.is_resource() => {
-                terms.split(',').find_map(|term| term.strip_prefix("metadata.name=")).unwrap_or("")
+                FieldSelector::exact_in(terms, "metadata.name").unwrap_or_default()
             }
             (name, _) => name,
         };
@@ -258,7 +258,7 @@ impl RequestInfo {
             resource: &self.resource,
             subresource: &self.subresource,
             namespace: self.authz_namespace(),
-            name: name.trim_start_matches('='),
+            name,
         }
     }
 

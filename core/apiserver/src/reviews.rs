@@ -144,7 +144,9 @@ fn fields(selector: &Value) -> FieldSelector {
             _ => return None,
         };
         match &strings(term, "/values")[..] {
-            [value] => Some(format!("{}{sign}{value}", text(term, "/key"))),
+            [value] => {
+                Some(format!("{}{sign}{}", text(term, "/key"), FieldSelector::escape(value)))
+            }
             _ => None,
         }
     });

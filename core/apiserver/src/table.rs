@@ -56,12 +56,16 @@ impl RowObject {
         }
     }
 
-    fn of(self, object: &Value, api_version: &str) -> Value {
+    pub(crate) fn of(self, mut object: Value, api_version: &str) -> Value {
         match self {
             Self::None => Value::Null,
-            Self::Metadata => json!({"kind": "PartialObjectMetadata",
-                "apiVersion": api_version, "metadata": object["metadata"]}),
-            Self::Object => object.clone(),
+            Self::Metadata => {
+                let mut partial =
+                    json!({"kind": "PartialObjectMetadata", "apiVersion": api_version});
+                partial["metadata"] = object["metadata"].take();
+                partial
+            }
+            Self::Object => object,
         }
     }
 }
@@ -115,12 +119,12 @@ impl<'a> Column<'a> {
 }
 
 fn field(object: &Value, path: &str) -> Value {
-    let step = |at: &Value, step: &str| match step.parse::<usize>() {
-        Ok(index) => at.get(index).cloned(),
-        Err(_) => at.get(step).cloned(),
-    };
     let mut steps = path.split('.').filter(|part| !part.is_empty());
-    steps.try_fold(object.clone(), |at, part| step(&at, part)).unwrap_or_default()
+    let found = steps.try_fold(object, |at, step| match step.parse::<usize>() {
+        Ok(index) => at.get(index),
+        Err(_) => at.get(step),
+    });
+    found.cloned().unwrap_or_default()
 }
 
 /// The columns of a built-in kind.
@@ -133,22 +137,23 @@ fn columns(kind: &Kind) -> Vec<Column<'static>> {
 /// Objects of one kind as a Table; `metadata` is the list's.
 pub(crate) fn table(
     kind: &Kind,
-    objects: &[Value],
+    objects: Vec<Value>,
     TableOptions { api_version, row, has_columns }: TableOptions,
     metadata: Value,
     now: Timestamp,
 ) -> Value {
     let (definitions, cells) = match kind.custom {
-        true => custom::columns_and_cells(kind, objects, now),
-        false => columns_and_cells(kind, objects, now),
+        true => custom::columns_and_cells(kind, &objects, now),
+        false => columns_and_cells(kind, &objects, now),
     };
-    let rows: Vec<Value> = objects
-        .iter()
-        .zip(cells)
-        .map(|(object, cells)| json!({"cells": cells, "object": row.of(object, api_version)}))
-        .collect();
-    json!({"kind": "Table", "apiVersion": api_version, "metadata": metadata,
-        "columnDefinitions": has_columns.then_some(definitions), "rows": rows})
+    let mut table = json!({"kind": "Table", "apiVersion": api_version, "metadata": metadata,
+        "columnDefinitions": has_columns.then_some(definitions)});
+    // `json!` would copy the objects.
+    let rows = objects.into_iter().zip(cells).map(|(object, cells)| {
+        Value::from_iter([("cells", cells.into()), ("object", row.of(object, api_version))])
+    });
+    table["rows"] = rows.collect();
+    table
 }
 
 /// The definitions of columns, and the cells of each object.
@@ -244,7 +249,7 @@ mod tests {
         for kind in catalog.kinds() {
             let table = table(
                 kind,
-                core::slice::from_ref(&empty),
+                [empty.clone()].into(),
                 TableOptions::new("meta.k8s.io/v1"),
                 json!({}),
                 Timestamp::UNIX_EPOCH,
@@ -273,7 +278,7 @@ mod tests {
                  "lastState": {"terminated": {"finishedAt": "2026-01-01T00:09:00Z"}},
                  "state": {"waiting": {"reason": "CrashLoopBackOff"}}}]}});
         let options = TableOptions::new("meta.k8s.io/v1");
-        let table = table(kind, &[pod], options, json!({}), now);
+        let table = table(kind, [pod].into(), options, json!({}), now);
         let cells = table["rows"][0]["cells"].as_array().expect("cells");
         assert_eq!(
             cells[..5],

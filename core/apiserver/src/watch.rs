@@ -216,7 +216,7 @@ impl WatchSpec {
                     options.row = RowObject::Metadata;
                 }
                 let list = json!({"resourceVersion": metadata["resourceVersion"]});
-                table(&self.kind, &[object], options, list, Timestamp::UNIX_EPOCH)
+                table(&self.kind, [object].into(), options, list, Timestamp::UNIX_EPOCH)
             }
             Rendering::Metadata => json!({"kind": "PartialObjectMetadata",
                 "apiVersion": "meta.k8s.io/v1", "metadata": metadata}),

@@ -6,7 +6,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api_core::ClientError;
+use knarr_api_core::{ClientError, FieldSelector};
 use knarr_gostd_core::percent;
 use serde_json::Value;
 
@@ -92,10 +92,8 @@ impl<'a> Collection<'a> {
 
     /// Each term is a field with its operator, and a value.
     pub(crate) fn with_fields(self, terms: &[(&str, &str)]) -> Request {
-        let terms = terms.iter().map(|(field, value)| {
-            let value = value.replace('\\', "\\\\").replace(',', "\\,").replace('=', "\\=");
-            format!("{field}{value}")
-        });
+        let terms =
+            terms.iter().map(|(field, value)| format!("{field}{}", FieldSelector::escape(value)));
         let field_selector = terms.collect::<Vec<_>>().join(",");
         Request::List { path: self.path(), label_selector: String::new(), field_selector }
     }

@@ -104,14 +104,10 @@ impl NodeTable {
         }
         let routers = self.pod_routers(own).unwrap_or_default();
         // Two nodes that claim one range are not both right: the first by name has it.
-        let mut taken: Vec<Cidr> = Vec::new();
+        let mut taken = BTreeSet::new();
         for (name, node) in self.iter() {
             for pods in &node.pod_cidrs {
-                if taken.contains(pods) {
-                    continue;
-                }
-                taken.push(*pods);
-                if name == own {
+                if !taken.insert(*pods) || name == own {
                     continue;
                 }
                 let way = match &mut plan.peers {

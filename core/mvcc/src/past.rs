@@ -47,7 +47,7 @@ impl Undo {
         }
     }
 
-    /// Given the key-values after all the changes, returns those before them, in key order.
+    /// Given the key-values after all the changes, returns those before them; both in key order.
     pub fn finish(self, after: impl IntoIterator<Item = KeyValue>) -> Vec<KeyValue> {
         overlay(after, self.before)
     }
@@ -59,12 +59,20 @@ impl Undo {
     }
 }
 
+/// Merges two sequences in key order.
 fn overlay(
     after: impl IntoIterator<Item = KeyValue>,
     before: impl IntoIterator<Item = (Bytes, Option<KeyValue>)>,
 ) -> Vec<KeyValue> {
-    let mut state: BTreeMap<Bytes, Option<KeyValue>> =
-        after.into_iter().map(|kv| (kv.key.clone(), Some(kv))).collect();
-    state.extend(before);
-    state.into_values().flatten().collect()
+    let (mut state, mut before) = (Vec::new(), before.into_iter().peekable());
+    for kv in after {
+        let mut is_changed = false;
+        while let Some((key, old)) = before.next_if(|(key, _)| *key <= kv.key) {
+            is_changed = key == kv.key;
+            state.extend(old);
+        }
+        state.extend((!is_changed).then_some(kv));
+    }
+    state.extend(before.filter_map(|(_, old)| old));
+    state
 }

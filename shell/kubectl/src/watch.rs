@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
+use knarr_api_core::FieldSelector;
 use knarr_api_core::json::text;
 use knarr_kubectl_core::resource::Target;
 use knarr_kubectl_core::{Error, Result, ServerError};
@@ -37,7 +38,7 @@ impl Watch {
 
 /// The request for a collection that holds only this object.
 pub(crate) fn only(target: &Target<'_>) -> Request {
-    let name = target.name.replace('\\', "\\\\").replace(',', "\\,").replace('=', "\\=");
+    let name = FieldSelector::escape(&target.name);
     let request = Request::get(target.resource.path(&target.namespace));
     request.param("fieldSelector", &format!("metadata.name={name}"))
 }

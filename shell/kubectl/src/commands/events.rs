@@ -1,5 +1,6 @@
 //! `kubectl events`.
 
+use knarr_api_core::FieldSelector;
 use knarr_api_core::json::text;
 use knarr_kubectl_core::report::events;
 use knarr_kubectl_core::{Error, Result};
@@ -74,7 +75,7 @@ fn request(cx: &Context<'_>) -> Result<Request> {
     Error::when(subject.matches('/').count() > 1, problem)?;
     let target = cx.target(subject)?;
     let (kind, version, name) =
-        (&target.resource.kind, target.resource.api_version(), &target.name);
+        (&target.resource.kind, target.resource.api_version(), FieldSelector::escape(&target.name));
     let selector = format!(
         "involvedObject.kind={kind},involvedObject.apiVersion={version},involvedObject.name={name}"
     );
