@@ -11,7 +11,7 @@ use crate::manifests::busybox;
 const SHOP: &str = include_str!("dashboard/shop.yaml");
 
 /// A running dashboard.
-struct Dashboard {
+pub(crate) struct Dashboard {
     _process: Running,
     /// With the secret.
     link: String,
@@ -20,7 +20,7 @@ struct Dashboard {
 }
 
 impl Dashboard {
-    fn start(machine: &Machine, flags: &str) -> Self {
+    pub(crate) fn start(machine: &Machine, flags: &str) -> Self {
         let mut command = machine.command(format!("dashboard --no-open {flags}").trim());
         let process = Running::start("dashboard", command.env("KUBECONFIG", machine.kubeconfig()));
         let link = process.line("its link", |line| line.contains("#secret=")).trim().to_owned();
@@ -28,21 +28,21 @@ impl Dashboard {
         Self { _process: process, link, origin }
     }
 
-    fn browser(&self, machine: &Machine) -> Browser {
+    pub(crate) fn browser(&self, machine: &Machine) -> Browser {
         let mut browser = Browser::start(machine);
         browser.open(&self.link);
         browser
     }
 
     /// Opens a path, and returns the page's text.
-    fn visit(&self, browser: &mut Browser, path: &str) -> String {
+    pub(crate) fn visit(&self, browser: &mut Browser, path: &str) -> String {
         browser.open(&format!("{}{path}", self.origin));
         browser.text("main")
     }
 }
 
 #[track_caller]
-fn assert_has(text: &str, parts: &[&str]) {
+pub(crate) fn assert_has(text: &str, parts: &[&str]) {
     parts.iter().for_each(|part| assert!(text.contains(part), "no {part:?} in:\n{text}"));
 }
 
@@ -116,6 +116,32 @@ fn the_overview_shows_causes_and_leads_to_each_object() {
 }
 
 #[test]
+fn beyond_its_first_page_the_overview_follows_warnings() {
+    alone(|machine| {
+        let _up = machine.up();
+        let idle = |n: u32| {
+            let labels = json!({"app": "idle"});
+            let pod = json!({"containers": [{"name": "c", "image": "none"}]});
+            json!({"apiVersion": "apps/v1", "kind": "Deployment",
+                "metadata": {"name": format!("idle-{n}")},
+                "spec": {"replicas": 0, "paused": true, "selector": {"matchLabels": labels},
+                    "template": {"metadata": {"labels": labels}, "spec": pod}}})
+        };
+        let items = Vec::from_iter((0..500).map(idle));
+        let list = json!({"apiVersion": "v1", "kind": "List", "items": items});
+        machine.kubectl_with("create --validate=false -f -", &list.to_string());
+        machine.kubectl("create namespace zoo");
+        machine.kubectl("label namespace zoo pod-security.kubernetes.io/enforce=restricted");
+        machine.kubectl("create deployment last -n zoo --image none");
+        let dashboard = Dashboard::start(machine, "@kubeconfig");
+        let browser = &mut dashboard.browser(machine);
+        browser.wait_for(".cause", "deployment/last has 0 of 1 replicas available");
+        let note = browser.text("[data-part=causes] .footnote");
+        assert_has(&note, &["deployments beyond the first 500", "recent warnings", "zoo"]);
+    });
+}
+
+#[test]
 fn any_kind_is_listed_in_pages_filtered_and_live() {
     alone(|machine| {
         let _up = machine.up();
@@ -144,6 +170,9 @@ fn any_kind_is_listed_in_pages_filtered_and_live() {
         assert_eq!(names(browser).lines().count(), 10);
         browser.submit("labels", "odd=1");
         assert_eq!(names(browser), "w121\nw123\nw125\nw127\nw129");
+        browser.submit("fields", "metadata.name!=w125");
+        assert_eq!(names(browser), "w121\nw123\nw127\nw129");
+        browser.submit("fields", "");
         machine.kubectl("delete widget w123");
         browser.wait_for("tbody th", "w121\nw125");
         let url = browser.url();

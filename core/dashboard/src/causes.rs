@@ -5,19 +5,17 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use jiff::Timestamp;
+use knarr_api_core::Resource;
 use knarr_api_core::json::{items, text};
-use knarr_api_core::{Resource, encoded};
-use knarr_diagnosis_core::{Finding, Snapshot, diagnose};
+use knarr_diagnosis_core::{Finding, RESTART_MINUTES, Snapshot, diagnose};
 use maud::{Markup, html};
 use serde_json::Value;
 
 use crate::Location;
-use crate::problem::{Problem, read};
-use crate::widgets::{State, counted, is_partial, notice, reasons};
+use crate::problem::Problem;
+use crate::sample::{self, MAX_READ};
+use crate::widgets::{State, counted, notice, reasons};
 
-/// How many objects are read of each kind, and of Pods in each phase.
-const MAX_READ: usize = 500;
 /// How many different symptoms of a kind are explained: each costs requests.
 const MAX_EXPLAINED: usize = 25;
 const MAX_LINKS: usize = 4;
@@ -73,24 +71,22 @@ fn is_unbound(claim: &Value) -> bool {
     claim["status"]["phase"] != "Bound"
 }
 
-/// Whether a container has restarted within the ten minutes that `knarr why` reports.
-fn has_restarted(pod: &Value, now: Timestamp) -> bool {
-    items(pod, "/status/containerStatuses").any(|container| {
-        let ended = text(container, "/lastState/terminated/finishedAt").parse();
-        ended.is_ok_and(|ended| now.duration_since(ended).as_mins() < 10)
-    })
+fn has_restarted(pod: &Value, cluster: &Snapshot) -> bool {
+    let containers = items(pod, "/status/containerStatuses");
+    let mut exits = containers.filter_map(|it| it["lastState"].get("terminated"));
+    exits.any(|exit| cluster.is_recent(text(exit, "/finishedAt"), RESTART_MINUTES))
 }
 
 fn controller(pod: &Value) -> Option<&Value> {
     items(pod, "/metadata/ownerReferences").find(|owner| owner["controller"] == true)
 }
 
-fn is_suspect_pod(pod: &Value, now: Timestamp) -> bool {
+fn is_suspect_pod(pod: &Value, cluster: &Snapshot) -> bool {
     let is_built_in = |owner: &Value| matches!(text(owner, "/apiVersion"), "apps/v1" | "batch/v1");
     match text(pod, "/status/phase") {
         // A built-in controller has replaced it, or is diagnosed itself.
         "Failed" => !controller(pod).is_some_and(is_built_in),
-        _ => !is_ready(pod) || has_restarted(pod, now),
+        _ => !is_ready(pod) || has_restarted(pod, cluster),
     }
 }
 
@@ -143,6 +139,8 @@ struct Scan<'a> {
     /// By namespace and the words of the cause.
     causes: BTreeMap<(&'a str, String), Cause<'a>>,
     unchecked: BTreeSet<String>,
+    /// The namespaces that were read because of their warnings.
+    warned: BTreeSet<&'a str>,
     pods: usize,
 }
 
@@ -204,20 +202,19 @@ impl<'a> Scan<'a> {
     /// Returns whether all Pods were read.
     fn add_pods(&mut self, namespace: &str, cluster: &'a Snapshot) -> Result<bool, Problem> {
         let lists = ["Pending", "Running", "Failed"].map(|phase| {
-            let selector = encoded(&format!("status.phase={phase}"));
-            let path =
-                format!("{}?limit={MAX_READ}&fieldSelector={selector}", PODS.path(namespace));
-            (phase, read(cluster, &path))
+            let query = format!("&fieldSelector=status.phase%3D{phase}");
+            (phase, sample::of(PODS, namespace, &query, cluster))
         });
         let (mut groups, mut is_complete) = (BTreeMap::<_, Vec<_>>::new(), true);
         for (phase, list) in lists {
             let list = list?;
-            if is_partial(list) {
+            self.warned.extend(list.warned);
+            if list.is_partial {
                 self.unchecked.insert(format!("{phase} Pods beyond the first {MAX_READ}"));
                 is_complete = false;
             }
-            self.pods += items(list, "/items").len();
-            for pod in items(list, "/items").filter(|pod| is_suspect_pod(pod, cluster.now())) {
+            self.pods += list.objects.len();
+            for pod in list.objects.into_iter().filter(|pod| is_suspect_pod(pod, cluster)) {
                 groups.entry(symptom(pod)).or_default().push(pod);
             }
         }
@@ -234,8 +231,8 @@ impl<'a> Scan<'a> {
                 self.unchecked.insert(plural.into());
                 continue;
             }
-            let path = resource.path(if kind == "Node" { "" } else { namespace });
-            let list = match read(cluster, &format!("{path}?limit={MAX_READ}")) {
+            let namespace = if kind == "Node" { "" } else { namespace };
+            let list = match sample::of(resource, namespace, "", cluster) {
                 Ok(list) => list,
                 Err(problem) => {
                     let is_forbidden = matches!(problem, Problem::Forbidden(_));
@@ -244,9 +241,11 @@ impl<'a> Scan<'a> {
                     continue;
                 }
             };
-            let beyond = is_partial(list).then(|| format!("{plural} beyond the first {MAX_READ}"));
+            self.warned.extend(list.warned);
+            let beyond = list.is_partial.then(|| format!("{plural} beyond the first {MAX_READ}"));
             self.unchecked.extend(beyond);
-            let suspects = items(list, "/items").filter(|it| suspect.is_none_or(|test| test(it)));
+            let suspects =
+                list.objects.into_iter().filter(|it| suspect.is_none_or(|test| test(it)));
             let groups: Vec<Vec<&Value>> = suspects.map(|it| [it].into()).collect();
             let max = if suspect.is_some() { MAX_EXPLAINED } else { 4 * MAX_EXPLAINED };
             self.add_all((resource, kind), &groups, max, cluster);
@@ -275,6 +274,10 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
         @if !scan.unchecked.is_empty() {
             p.muted.footnote {
                 "Not checked: " (Vec::from_iter(scan.unchecked.iter().cloned()).join(", ")) "."
+                @if !scan.warned.is_empty() {
+                    " Also checked namespaces with recent warnings: "
+                    (Vec::from_iter(scan.warned.iter().copied()).join(", ")) "."
+                }
                 @if at.namespace().is_empty() { " Select a namespace to check all of it." }
             }
         }

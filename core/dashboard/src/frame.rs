@@ -208,6 +208,7 @@ fn list(at: &Location) -> Markup {
         form.filters action=(at.with("page", "")) role="search" {
             (field(at, "q", "Text", "Name, status or node"))
             (field(at, "labels", "Labels", "app=web"))
+            (field(at, "fields", "Fields", "status.phase=Pending"))
             button { "Filter" }
         }
         div.card.flush { (part("table", !at.is_past() && at.get("page").is_empty())) }

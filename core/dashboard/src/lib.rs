@@ -19,6 +19,7 @@ mod object;
 mod overview;
 mod owners;
 mod problem;
+mod sample;
 mod sites;
 mod widgets;
 

@@ -17,7 +17,7 @@ use crate::{Location, View};
 
 const PAGE: usize = 100;
 /// The API has no text search, so a text filter reads up to this many pages of `SEARCH_PAGE` rows.
-const SEARCH_PAGES: usize = 10;
+const SEARCH_PAGES: usize = 4;
 const SEARCH_PAGE: usize = 500;
 
 const GOOD: [&str; 9] = [
@@ -54,11 +54,13 @@ fn cell(value: &Value) -> String {
 fn page<'a>(kind: &Kind, at: &'a Location, cluster: &'a Snapshot) -> Result<Page<'a>, Problem> {
     let wanted = at.get("q").to_lowercase();
     let (pages, limit) = if wanted.is_empty() { (1, PAGE) } else { (SEARCH_PAGES, SEARCH_PAGE) };
-    let (path, labels) = (kind.collection(at.namespace()), encoded(at.get("labels")));
+    let path = kind.collection(at.namespace());
+    let [labels, fields] = ["labels", "fields"].map(|name| encoded(at.get(name)));
     let mut page = Page { columns: Vec::new(), rows: Vec::new(), scanned: 0, next: at.get("page") };
     for _ in 0..pages {
         let next = encoded(page.next);
-        let query = format!("limit={limit}&labelSelector={labels}&continue={next}");
+        let query =
+            format!("limit={limit}&labelSelector={labels}&fieldSelector={fields}&continue={next}");
         let table = read(cluster, &format!("{TABLE}{path}?{query}"))?;
         page.columns = items(table, "/columnDefinitions").collect();
         let rows = items(table, "/rows")
@@ -100,7 +102,7 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
 }
 
 fn empty(kind: &Kind, at: &Location) -> Markup {
-    let is_filtered = !at.get("q").is_empty() || !at.get("labels").is_empty();
+    let is_filtered = ["q", "labels", "fields"].iter().any(|name| !at.get(name).is_empty());
     let body = html! {
         @if is_filtered {
             p { a href=(at.to(at.view.clone())) { "Clear the filters" } }

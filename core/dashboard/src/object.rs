@@ -5,14 +5,14 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::json::{items, text};
-use knarr_api_core::{Resource, encoded};
-use knarr_diagnosis_core::{Answer, Revision, Snapshot, Target, to_yaml};
+use knarr_api_core::{FieldSelector, Resource, encoded};
+use knarr_diagnosis_core::{Answer, Revision, Snapshot, Target, event_time, to_yaml};
 use maud::{Markup, html};
 use serde_json::Value;
 
 use crate::discovery::Kind;
 use crate::problem::{Problem, read};
-use crate::widgets::{State, ago, diff, event, event_time, notice, reasons, timestamp};
+use crate::widgets::{State, ago, diff, event, notice, reasons, timestamp};
 use crate::{Location, ObjectName, View};
 
 const MAX_EVENTS: usize = 20;
@@ -55,7 +55,7 @@ fn events_of<'a>(
     cluster: &'a Snapshot,
 ) -> Result<Vec<&'a Value>, Problem> {
     let object = name_at(at)?;
-    let name = object.name.replace('\\', "\\\\").replace(',', "\\,").replace('=', "\\=");
+    let name = FieldSelector::escape(&object.name);
     let selector = format!("involvedObject.kind={},involvedObject.name={name}", kind.name);
     let namespace = Some(&*object.namespace).filter(|it| !it.is_empty()).unwrap_or("default");
     let path = Resource::new("v1", "events").path(namespace);

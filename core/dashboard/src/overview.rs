@@ -4,24 +4,22 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api_core::Resource;
 use knarr_api_core::json::{items, text};
 use knarr_api_core::quantity::Quantity;
 use knarr_api_core::resources::{Requirement, pod_total};
-use knarr_diagnosis_core::Snapshot;
+use knarr_diagnosis_core::{BRIEF, NODE_SUMMARIES, Snapshot};
 use maud::{Markup, html};
 use serde_json::Value;
 
 use crate::causes::is_ready;
 use crate::discovery::Kind;
 use crate::problem::{Problem, read};
-use crate::widgets::{State, counted, event, event_time, is_partial, notice};
-use crate::{Location, View};
+use crate::widgets::{State, counted, event, is_partial, notice};
+use crate::{Location, View, sample};
 
 const MAX_NODES: usize = 5;
 const MAX_WARNINGS: usize = 6;
-const MAX_EVENTS: usize = 1000;
-const PLACED_PODS: &str = "/api/v1/pods?limit=1000";
+const MAX_PODS: usize = 1000;
 /// The resource, its title, its unit, and the size of that.
 const RESOURCES: [(&str, &str, &str, f64); 2] =
     [("cpu", "CPU", "cores", 1.0), ("memory", "Memory", "GiB", (1u64 << 30) as f64)];
@@ -54,16 +52,24 @@ fn gauge(title: &str, amount: Option<f64>, total: f64) -> Markup {
     }
 }
 
+/// The list of all Pods, unless it is too long.
+fn all_pods(cluster: &Snapshot) -> Option<&Value> {
+    let list = |limit| read(cluster, &format!("{BRIEF}/api/v1/pods?limit={limit}")).ok();
+    let others = list(1)?["metadata"]["remainingItemCount"].as_u64().unwrap_or_default();
+    (others < MAX_PODS as u64).then(|| list(MAX_PODS))?.filter(|pods| !is_partial(pods))
+}
+
 pub(crate) fn capacity(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
-    let pods = read(cluster, PLACED_PODS).ok().filter(|pods| !is_partial(pods));
+    let pods = all_pods(cluster);
     let usage = (!at.is_past()).then(|| read(cluster, "/apis/metrics.k8s.io/v1beta1/nodes"));
     let usage = usage.and_then(Result::ok).filter(|list| items(list, "/items").len() > 0);
-    let mut nodes: Vec<&Value> = items(read(cluster, "/api/v1/nodes")?, "/items").collect();
+    let list = read(cluster, NODE_SUMMARIES)?;
+    let mut nodes: Vec<&Value> = items(list, "/items").collect();
     if nodes.is_empty() {
         let body = html! { p { "Join one with " code { "knarr agent" } "." } };
         return Ok(notice(State::Warning, "No nodes", &body));
     }
-    nodes.sort_by_key(|node| is_ready(node));
+    nodes.sort_by_cached_key(|node| is_ready(node));
     let ready = nodes.iter().filter(|node| is_ready(node)).count();
     let unknown = [("use", usage.is_none()), ("requests", pods.is_none())];
     let unknown: Vec<&str> = unknown.iter().filter(|it| it.1).map(|it| it.0).collect();
@@ -93,6 +99,7 @@ pub(crate) fn capacity(at: &Location, cluster: &Snapshot) -> Result<Markup, Prob
                 (gauge("Requested", pods.map(|pods| requested(pods, resource)), total))
             }
         }
+        @if is_partial(list) { p.muted.footnote { "Of the first " (nodes.len()) " nodes." } }
         @if !unknown.is_empty() {
             p.muted.footnote {
                 "Not shown: " (unknown.join(" and ")) ". Use needs current metrics; requests need "
@@ -107,12 +114,9 @@ fn amount(number: f64) -> String {
 }
 
 pub(crate) fn warnings(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
-    let path = Resource::new("v1", "events").path(at.namespace());
-    let list = read(cluster, &format!("{path}?limit={MAX_EVENTS}&fieldSelector=type%3DWarning"))?;
-    let mut events: Vec<&Value> = items(list, "/items").collect();
-    events.sort_by_key(|it| core::cmp::Reverse(event_time(it)));
+    let events = sample::warnings(at.namespace(), cluster)?;
     let mut distinct: Vec<(&Value, usize)> = Vec::new();
-    for event in events {
+    for &event in &events.objects {
         let is_same = |other: &Value| ["reason", "message"].iter().all(|it| other[it] == event[it]);
         match distinct.iter().position(|(other, _)| is_same(other)) {
             Some(at) => distinct[at].1 += 1,
@@ -142,6 +146,8 @@ pub(crate) fn warnings(at: &Location, cluster: &Snapshot) -> Result<Markup, Prob
                 @for (it, more) in distinct { (event(it, &subject(it, more), cluster.now())) }
             }
         }
-        @if is_partial(list) { p.muted.footnote { "Of the first " (MAX_EVENTS) " warnings." } }
+        @if events.is_partial {
+            p.muted.footnote { "Of the first " (sample::MAX_WARNINGS) " warnings." }
+        }
     })
 }

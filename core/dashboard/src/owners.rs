@@ -4,8 +4,8 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api_core::encoded;
 use knarr_api_core::json::{items, text};
+use knarr_api_core::{FieldSelector, encoded};
 use knarr_diagnosis_core::{Snapshot, diagnose};
 use maud::{Markup, html};
 use serde_json::Value;
@@ -77,7 +77,7 @@ impl<'a> Tree<'a> {
         let [version, kind, name] = ["/apiVersion", "/kind", "/name"].map(|it| text(owner, it));
         let kind = Kind::named(version, kind, self.cluster).ok_or("Unknown kind")?;
         // A selector, because the name in a reference is not validated as a path segment.
-        let selector = encoded(&format!("metadata.name={name}"));
+        let selector = encoded(&format!("metadata.name={}", FieldSelector::escape(name)));
         let path = format!("{}?fieldSelector={selector}", kind.collection(namespace));
         let list = read(self.cluster, &path).map_err(|problem| match problem {
             Problem::Forbidden(_) => "Forbidden",

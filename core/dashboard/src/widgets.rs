@@ -5,7 +5,7 @@ use alloc::string::String;
 
 use jiff::Timestamp;
 use knarr_api_core::json::text;
-use knarr_diagnosis_core::{Change, Finding, Line, split_remedy};
+use knarr_diagnosis_core::{Change, Finding, Line, event_time, split_remedy};
 use maud::{Markup, html};
 use serde_json::Value;
 
@@ -121,13 +121,6 @@ pub(crate) fn ago(time: &str, now: Timestamp) -> Markup {
         Ok(seconds) => format!("{} days ago", seconds / 86_400),
     };
     html! { time datetime=(time) title=(time) { (words) } }
-}
-
-/// When an Event last occurred. The fields are in UTC, so they sort as text.
-pub(crate) fn event_time(event: &Value) -> &str {
-    let fields =
-        ["/series/lastObservedTime", "/lastTimestamp", "/eventTime", "/metadata/creationTimestamp"];
-    fields.map(|at| text(event, at)).into_iter().max().unwrap_or_default()
 }
 
 /// An item of a list of Events. `subject` names its object.

@@ -12,7 +12,7 @@ use crate::object::containers;
 use crate::{Finding, Object, Snapshot, events, image, items, ports, quantities, text};
 
 /// How long a restart counts against a running container. The kubelet resets its back-off then.
-const RESTART_MINUTES: i64 = 10;
+pub const RESTART_MINUTES: i64 = 10;
 
 const EXIT_CODES: [(i64, &str); 5] = [
     (126, "the command is not executable"),

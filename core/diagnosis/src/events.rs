@@ -14,9 +14,10 @@ const RECENT_MINUTES: i64 = 60;
 const MAX_WARNINGS: usize = 5;
 
 /// When an Event last occurred. The fields are in UTC, so they sort as text.
-fn time(event: &Value) -> &str {
+pub fn time(event: &Value) -> &str {
     let fields = ["/series/lastObservedTime", "/lastTimestamp", "/eventTime"];
-    fields.map(|at| text(event, at)).into_iter().max().unwrap_or_default()
+    let time = fields.map(|at| text(event, at)).into_iter().max().filter(|it| !it.is_empty());
+    time.unwrap_or(text(event, "/metadata/creationTimestamp"))
 }
 
 /// The Events about an object, newest first.

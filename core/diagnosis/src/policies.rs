@@ -17,7 +17,7 @@ use serde_json::Value;
 use crate::snapshot::Unknown;
 use crate::{Finding, Object, Snapshot, text};
 
-/// An object as those take it in who program the nodes.
+/// An object as a watch event, for the nodes' tables.
 pub(crate) fn put(object: &Value) -> Change {
     Change::Put(Bytes::from(object.to_string()), 0)
 }
@@ -52,7 +52,7 @@ struct End<'a> {
 }
 
 impl End<'_> {
-    /// What it makes of the connection, if there are just these policies.
+    /// The verdict on the connection under only these policies.
     fn access(&self, policies: &[(Resource, &Value)]) -> Access {
         let mut table = Policies::default();
         let namespaces = self.namespaces.iter().map(|it| (Policies::NAMESPACES, *it));
@@ -75,7 +75,7 @@ impl End<'_> {
     }
 }
 
-/// What the policies at one end make of a connection, and which they are.
+/// The verdict of the policies at one end of a connection, and a finding that names them.
 pub(crate) fn judge(
     own: &Object<'_>,
     direction: Direction,
@@ -83,7 +83,7 @@ pub(crate) fn judge(
     cluster: &Snapshot,
 ) -> Result<(Access, Finding), Unknown> {
     let (of_cluster, unread) = match cluster.all(CLUSTER_NETWORK_POLICIES, "") {
-        // Who may not read them still hears of others.
+        // A user who may not read them still gets the verdict of the others.
         Err(Unknown::Because(why)) => (Vec::new(), Some(why)),
         known => (known?, None),
     };

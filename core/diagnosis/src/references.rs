@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api_core::{ObjectKey, Resource, encoded};
+use knarr_api_core::{FieldSelector, ObjectKey, Resource, encoded};
 use knarr_gostd_core::spelling;
 
 use crate::finding::some;
@@ -48,7 +48,7 @@ pub(crate) fn hints(kind: &str, path: &str, name: &str, cluster: &Snapshot) -> V
     let near = near_miss(name, names).map(|near| format!("did you mean {kind}/{near}?"));
     let elsewhere = path.split_once("/namespaces/").and_then(|(root, rest)| {
         let (_, plural) = rest.split_once('/')?;
-        let selector = encoded(&format!("metadata.name={name}"));
+        let selector = encoded(&format!("metadata.name={}", FieldSelector::escape(name)));
         let found = cluster.items(&format!("{root}/{plural}?fieldSelector={selector}"));
         let namespaces = some(found.map(|tree| text(tree, "/metadata/namespace")));
         (!namespaces.is_empty()).then(|| format!("{kind}/{name} exists in namespace {namespaces}"))

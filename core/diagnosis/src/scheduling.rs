@@ -60,6 +60,8 @@ pub(crate) fn by_nodes(pod: &Object<'_>, finding: Finding, cluster: &Snapshot) -
 
 /// A scheduler that knows the cluster; `None` when something of it may not be read, or is not yet.
 fn scheduler_of(cluster: &Snapshot) -> Option<Scheduler> {
+    // The Pods are the most likely to be refused, and then the other lists are of no use.
+    cluster.known(&PODS.path("")).ok()?;
     let lists = Kind::ALL.map(|kind| cluster.read(&kind.resource().path("")));
     lists.iter().all(|list| matches!(list, Some(Answer::Found(_)))).then_some(())?;
     let mut model = Scheduler::new(Configuration::default(), 0);

@@ -30,9 +30,6 @@ pub const LOOKUP: &str = "dns:";
 /// answer is a string. Only a snapshot [`with_logs`](Snapshot::with_logs) asks for it.
 pub const LOG: &str = "log:";
 
-/// The prefix of a pseudo-path that requests the list after it as the server's Table.
-pub const TABLE: &str = "table:";
-
 /// Far above the longest path of a valid name, and below the limits of HTTP servers.
 const MAX_PATH: usize = 8 << 10;
 
@@ -44,12 +41,12 @@ fn is_plain(target: &str) -> bool {
     target.len() <= MAX_PATH && path.split('/').all(is_plain)
 }
 
-/// Why nothing can be said.
+/// Why a question has no answer.
 #[derive(Debug)]
 pub(crate) enum Unknown {
     /// Something has yet to be read.
     NotRead,
-    /// In words.
+    /// The reason.
     Because(String),
 }
 
@@ -137,7 +134,7 @@ impl Snapshot {
     }
 
     /// Whether an RFC 3339 time is at most `minutes` ago. An unreadable time counts as recent.
-    pub(crate) fn is_recent(&self, time: &str, minutes: i64) -> bool {
+    pub fn is_recent(&self, time: &str, minutes: i64) -> bool {
         let age = time.parse().ok().map(|time| self.now.duration_since(time));
         age.is_none_or(|age| age <= SignedDuration::from_mins(minutes))
     }
@@ -146,7 +143,7 @@ impl Snapshot {
         self.read(&resource.object_path(key, ""))
     }
 
-    /// What a path has, or nothing where nothing is.
+    /// The response at a path; null for 404.
     pub(crate) fn known(&self, path: &str) -> Result<&Value, Unknown> {
         match self.read(path) {
             None => Err(Unknown::NotRead),

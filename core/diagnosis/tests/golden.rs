@@ -5,7 +5,8 @@
 //! open with `=> `. `KNARR_BLESS=1` rewrites the answers.
 //!
 //! After `tenant`, the question comes from a user who may read only the namespace `default`,
-//! without its Secrets. A Pod's log is its annotation `log`.
+//! without its Secrets. After `large`, the cluster has too many objects to list them all. A Pod's
+//! log is its annotation `log`.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -15,7 +16,7 @@ use knarr_api_core::json::text;
 use knarr_api_core::network_policy::{NetworkPolicy, PEERS, PodPeers};
 use knarr_api_core::{Catalog, LabelSelector};
 use knarr_diagnosis_core::{
-    Answer, LOG, LOOKUP, Snapshot, Target, connection, denied, store_keys, trace, why,
+    Answer, LOG, LOOKUP, Projection, Snapshot, Target, connection, denied, store_keys, trace, why,
 };
 use knarr_gostd_core::percent;
 use knarr_test_runner::{golden, test_path};
@@ -28,6 +29,7 @@ const NOW: &str = "2027-01-01T00:00:00Z";
 struct Server {
     objects: BTreeMap<String, Value>,
     is_tenant: bool,
+    is_large: bool,
 }
 
 impl Server {
@@ -37,10 +39,20 @@ impl Server {
         let mut objects: Vec<Value> = objects.collect();
         objects.extend(peers(&objects));
         let objects = objects.into_iter().map(|object| (path(&object), object)).collect();
-        Self { objects, is_tenant: false }
+        Self { objects, is_tenant: false, is_large: false }
     }
 
     fn answer(&self, path: &str) -> Answer {
+        let (projection, path) = Projection::of(path);
+        match self.whole_answer(path) {
+            Answer::Found(tree) => {
+                Answer::Found(projection.decode(tree.to_string().as_bytes()).unwrap())
+            }
+            other => other,
+        }
+    }
+
+    fn whole_answer(&self, path: &str) -> Answer {
         let route = percent::decode(path.split('?').next().unwrap());
         assert!(!route.contains("/proxy/") && !path.contains(' '), "requested {path}");
         if let Some(document) = self.discovery(path) {
@@ -63,6 +75,9 @@ impl Server {
         let words: Vec<&str> = path.trim_start_matches('/').split('/').collect();
         let at = usize::from(words[0] == "apis") + 2;
         let (namespace, wanted) = match words[at..] {
+            ["nodes" | "pods" | "services" | "endpointslices"] if self.is_large => {
+                return Answer::Refused(format!("{path} is too long"));
+            }
             [plural] => ("", plural),
             ["namespaces", namespace, plural] => (namespace, plural),
             _ => return Answer::Absent,
@@ -124,6 +139,7 @@ impl Server {
         let (verb, rest) = question.split_once(' ').unwrap();
         match verb {
             "tenant" => Self { is_tenant: true, ..self.clone() }.reply(rest),
+            "large" => Self { is_large: true, ..self.clone() }.reply(rest),
             "store" => self.store(rest),
             "denied" => {
                 let finding = self.ask(|known| denied(rest, known));
@@ -195,7 +211,7 @@ fn matches(object: &Value, query: &str) -> bool {
     if name == "labelSelector" {
         return LabelSelector::parse(&selector).unwrap().matches(&object["metadata"]["labels"]);
     }
-    let (field, value) = selector.split_once('=').unwrap();
+    let Some((field, value)) = selector.split_once('=') else { return name == "limit" };
     text(object, &format!("/{}", field.replace('.', "/"))) == value
 }
 

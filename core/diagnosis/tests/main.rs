@@ -3,3 +3,4 @@
 
 mod bisect;
 mod golden;
+mod projection;

@@ -12,6 +12,7 @@ use super::cluster::{
 };
 use super::host;
 use super::workload::Workload;
+use crate::dashboard::{Dashboard, assert_has};
 
 /// Every component takes part in these checks, so the same ones serve for all.
 fn replace_and_restore(machine: &Machine, component: &'static str) {
@@ -86,6 +87,37 @@ fn kubelet_is_replaced() {
 #[test]
 fn kube_proxy_is_replaced() {
     alone(|machine| replace_and_restore(machine, PROXY));
+}
+
+#[test]
+fn the_dashboard_shows_a_cluster_of_upstream() {
+    alone(|machine| {
+        let _cluster = Cluster::start(machine);
+        Workload::create(machine, "web");
+        machine.kubectl("create deployment big --image none --replicas 0");
+        machine.kubectl("set resources deployment big --requests cpu=1000");
+        machine.kubectl("scale deployment big --replicas 3");
+        let dashboard = Dashboard::start(machine, "@kubeconfig");
+        let browser = &mut dashboard.browser(machine);
+        assert_has(&browser.wait_for(".cause", "3 Pods are not scheduled"), &["cpu short"]);
+        browser.wait_for("[data-part=warnings]", "FailedScheduling");
+        assert_has(&browser.text("[data-part=capacity]"), &["1 of 1 node Ready", "Requested"]);
+        assert_eq!(browser.eval("document.getElementById('at').disabled"), true);
+        let trace = "/trace?from=deploy/web&to=service/web";
+        assert_has(&dashboard.visit(browser, trace), &["has no service/kube-dns"]);
+        machine.kubectl("create service clusterip kube-dns -n kube-system --tcp 53");
+        for (path, expected) in [
+            ("/objects", "ResourceSlice"),
+            ("/objects/pods?fields=status.phase%3DPending", "3 rows"),
+            ("/objects/deployments.apps/default/web", "pod/web-"),
+            ("/objects/deployments.apps/default/web?tab=revisions", "keeps no history"),
+            ("/objects/pods?at=-1m", "keeps no history"),
+            (trace, "Reached"),
+        ] {
+            assert_has(&dashboard.visit(browser, path), &[expected]);
+        }
+        assert_eq!(browser.errors, [""; 0]);
+    });
 }
 
 #[test]

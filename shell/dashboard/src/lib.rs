@@ -49,7 +49,7 @@ const HEADERS: [(&str, &str); 6] = [
     ("cross-origin-opener-policy", "same-origin"),
     ("cross-origin-resource-policy", "same-origin"),
 ];
-/// The longest list that a page reads without paging: all nodes of the largest cluster.
+/// The longest list that a page reads without paging.
 const MAX_ITEMS: usize = 5000;
 /// The pause after a failed accept, which usually means that file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);

@@ -5,16 +5,16 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Limited};
+use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use jiff::Timestamp;
 use knarr_api_core::json::text;
 use knarr_api_core::{Status, encoded};
-use knarr_diagnosis_core::{Answer, LOG, LOOKUP, TABLE};
+use knarr_diagnosis_core::{Answer, LOG, LOOKUP, Projection, TABLE};
 use serde_json::Value;
 
 use crate::{Cluster, Error};
 
-pub(crate) const JSON: &str = "application/json";
+const JSON: &str = "application/json";
 const AS_TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
 /// How long to wait for the end of a container's log.
 const LOG_TIMEOUT: Duration = Duration::from_secs(3);
@@ -22,6 +22,8 @@ const LOG_TIMEOUT: Duration = Duration::from_secs(3);
 const BODY_TIMEOUT: Duration = Duration::from_secs(65);
 /// Above the list of all Pods in a cluster of 5,000 nodes.
 const MAX_BODY: usize = 2 << 30;
+/// With `max_items`: above a list of 10,000 Nodes with 50 images each.
+const MAX_BOUNDED_BODY: usize = 256 << 20;
 const MAX_LOG: usize = 1 << 20;
 /// The size of the page that shows whether a list is too long.
 const FIRST_PAGE: usize = 250;
@@ -40,10 +42,11 @@ impl Cluster {
             let text = |log: Bytes| Answer::Found(String::from_utf8_lossy(&log).into());
             return Ok(log.map_or(Answer::Absent, text));
         }
-        let (path, accept) = path.strip_prefix(TABLE).map_or((path, JSON), |it| (it, AS_TABLE));
+        let accept = if path.starts_with(TABLE) { AS_TABLE } else { JSON };
+        let (projection, path) = Projection::of(path);
         let moment = self.moment.as_ref().filter(|_| path.starts_with("/api"));
         let target = moment.map_or(path.into(), |it| format!("/at/{}{path}", encoded(&it.at)));
-        Ok(match self.bounded(&target, accept).await? {
+        Ok(match self.bounded(&target, accept, projection).await? {
             Ok((tree, _)) => Answer::Found(tree),
             Err(status) if status.code == 404 => Answer::Absent,
             Err(status) if status.code == 410 && moment.is_some() => {
@@ -59,15 +62,21 @@ impl Cluster {
     }
 
     /// Applies `max_items`. Servers ignore a limit on anything but a list.
-    async fn bounded(&self, target: &str, accept: &str) -> Result<Fetched, Error> {
+    async fn bounded(
+        &self,
+        target: &str,
+        accept: &str,
+        projection: Projection,
+    ) -> Result<Fetched, Error> {
         let is_paged = target.contains("?limit=") || target.contains("&limit=");
         let Some(max) = self.max_items.filter(|_| !is_paged) else {
-            return self.get(target, accept).await;
+            return self.read(target, accept, projection).await;
         };
         let separator = if target.contains('?') { '&' } else { '?' };
         let mut resource = String::new();
         for limit in [FIRST_PAGE, max] {
-            let list = match self.get(&format!("{target}{separator}limit={limit}"), accept).await? {
+            let page = format!("{target}{separator}limit={limit}");
+            let list = match self.read(&page, accept, projection).await? {
                 Ok((list, _)) if !text(&list, "/metadata/continue").is_empty() => list,
                 complete => return Ok(complete),
             };
@@ -80,19 +89,34 @@ impl Cluster {
         Ok(Err(Status::bad_request(format!("more than {max} {resource} objects are not read"))))
     }
 
-    pub(crate) async fn get(&self, target: &str, accept: &str) -> Result<Fetched, Error> {
+    pub(crate) async fn get(&self, target: &str) -> Result<Fetched, Error> {
+        self.read(target, JSON, Projection::All).await
+    }
+
+    async fn read(
+        &self,
+        target: &str,
+        accept: &str,
+        projection: Projection,
+    ) -> Result<Fetched, Error> {
         let response = match self.open(target, accept).await? {
             Ok(response) => response,
             Err(status) => return Ok(Err(status)),
         };
         let time = response.headers().get("knarr-time").and_then(|it| it.to_str().ok());
         let time = time.and_then(|time| time.parse().ok());
-        let body = Limited::new(response.into_body(), MAX_BODY).collect();
+        let max = self.max_items.map_or(MAX_BODY, |_| MAX_BOUNDED_BODY);
+        let body = Limited::new(response.into_body(), max).collect();
         let body = tokio::time::timeout(BODY_TIMEOUT, body).await;
-        let body = body.map_err(|_| self.unreachable("incomplete response"))?;
-        let body = body.map_err(|error| self.unreachable(error))?.to_bytes();
+        let body = match body.map_err(|_| self.unreachable("incomplete response"))? {
+            Err(error) if error.is::<LengthLimitError>() => {
+                let why = format!("a response of more than {} MiB is not read", max >> 20);
+                return Ok(Err(Status::bad_request(why)));
+            }
+            body => body.map_err(|error| self.unreachable(error))?.to_bytes(),
+        };
         let invalid = |error| Status::internal(format!("invalid JSON from {target}: {error}"));
-        Ok(serde_json::from_slice(&body).map(|tree| (tree, time)).map_err(invalid))
+        Ok(projection.decode(&body).map(|tree| (tree, time)).map_err(invalid))
     }
 }
 

@@ -7,7 +7,6 @@ use knarr_diagnosis_core::{
 };
 use serde_json::Value;
 
-use crate::fetch::JSON;
 use crate::{Cluster, Error, Moment};
 
 /// The arguments of [`trace`].
@@ -65,7 +64,7 @@ impl Cluster {
     pub async fn at(&self, moment: &str, namespace: &str) -> Result<Self, Error> {
         self.check_history().await?;
         let target = format!("/at/{}{}", encoded(moment), probe(namespace));
-        let moment = match self.get(&target, JSON).await? {
+        let moment = match self.get(&target).await? {
             Ok((list, time)) => {
                 Moment { at: text(&list, "/metadata/resourceVersion").into(), time }
             }
@@ -83,7 +82,7 @@ impl Cluster {
     /// # Errors
     /// [`Error::NoHistory`], or the server cannot be read.
     pub async fn check_history(&self) -> Result<(), Error> {
-        match self.get("/at/0s/version", JSON).await? {
+        match self.get("/at/0s/version").await? {
             Err(status) if [403, 404].contains(&status.code) => Err(Error::NoHistory),
             answer => answer.map(drop).map_err(refused),
         }
@@ -93,7 +92,7 @@ impl Cluster {
     async fn revision(&self, namespace: &str) -> Result<u64, Error> {
         let prefix = self.moment.as_ref().map(|it| format!("/at/{}", encoded(&it.at)));
         let target = prefix.unwrap_or_default() + &probe(namespace);
-        let (list, _) = self.get(&target, JSON).await?.map_err(refused)?;
+        let (list, _) = self.get(&target).await?.map_err(refused)?;
         version(&list).ok_or(Error::NoHistory)
     }
 
@@ -104,17 +103,17 @@ impl Cluster {
     pub async fn history(&self, path: &str, count: usize) -> Result<History, Error> {
         self.check_history().await?;
         let prefix = self.moment.as_ref().map(|it| format!("/at/{}", encoded(&it.at)));
-        let start = self.get(&(prefix.unwrap_or_default() + path), JSON).await?;
+        let start = self.get(&(prefix.unwrap_or_default() + path)).await?;
         let (mut object, mut history) = (start.map_err(refused)?.0, History::default());
         while let Some(number) = version(&object) {
             if history.revisions.len() == count {
                 history.older = Some(number);
                 break;
             }
-            let own = self.get(&format!("/at/{number}{path}"), JSON).await?;
+            let own = self.get(&format!("/at/{number}{path}")).await?;
             let time = own.ok().and_then(|(_, time)| time);
             let previous = number.saturating_sub(1).max(1);
-            let old = match self.get(&format!("/at/{previous}{path}"), JSON).await? {
+            let old = match self.get(&format!("/at/{previous}{path}")).await? {
                 Ok((old, _)) => Some(old).filter(|old| version(old) < Some(number)),
                 Err(status) if status.code == 404 => Some(Value::Null),
                 Err(status) if status.code == 410 => None,

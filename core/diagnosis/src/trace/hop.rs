@@ -10,45 +10,45 @@ use core::net::IpAddr;
 use knarr_api_core::ip::Cidr;
 use knarr_api_core::{ObjectKey, encoded};
 use knarr_kube_proxy_core::{
-    Access, Connection, Direction, LINKS, NodeTable, TUNNEL_PORT, WIREGUARD_PORT, Way,
+    Access, Connection, Direction, LINKS, TUNNEL_PORT, Target, WIREGUARD_PORT, Way,
 };
 use serde_json::Value;
 
 use super::service::endpoint;
 use super::{Client, Step, names};
 use crate::finding::some;
-use crate::policies::{judge, pair};
+use crate::policies::{addresses, judge, pair};
 use crate::snapshot::Unknown;
-use crate::{Finding, Object, PODS, items, pod, text};
+use crate::{Finding, NODE_SUMMARIES, Object, PODS, items, pod, text};
 
-/// How a connection gets to another node.
+/// The kind of route to another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
-    /// It does not get there.
+    /// There is no route.
     Nowhere,
-    /// Not by a route of ours.
+    /// It needs no route that knarr manages.
     Own,
     /// The other node is a neighbour.
     Gateway,
-    /// Routers know the way to its Pods.
+    /// Through a BGP router.
     Router,
-    /// Wrapped.
+    /// Encapsulated.
     Tunnel,
 }
 
-/// Whose an address is.
+/// The owner of an address.
 enum Place<'a> {
     /// A Pod with a network of its own.
     Pod(Object<'a>),
     /// A node, or a Pod in its network.
     Node(String),
-    /// Nobody's in the cluster.
+    /// Outside the cluster.
     Outside,
 }
 
 impl Client<'_> {
-    /// Follows connections to endpoints, of which `known` is the Pod if there is only one. Of those
-    /// that go alike, one is told.
+    /// Follows connections to endpoints, of which `known` is the Pod if there is only one.
+    /// Endpoints with the same outcome share their steps.
     pub(super) fn go(
         &self,
         endpoints: &[(IpAddr, u16)],
@@ -56,19 +56,24 @@ impl Client<'_> {
         steps: &mut Vec<Step>,
     ) -> Result<(), Unknown> {
         let mut alike: BTreeMap<_, (Vec<String>, Vec<Step>)> = BTreeMap::new();
-        let mut known = known;
-        for (address, port) in endpoints {
-            let place = match known.take().filter(|pod| !in_host_network(pod)) {
+        let targets = self.targets();
+        let follow = |&(address, port)| {
+            let place = match known.filter(|pod| !in_host_network(pod)) {
                 Some(pod) => Place::Pod(pod),
-                None => self.place(*address)?,
+                None => self.place(address, targets.get(&address).copied())?,
             };
+            self.hop(&place, address, port).map(|hop| (place, hop))
+        };
+        // Collected first, so that the objects of all endpoints are requested in one round.
+        let hops: Vec<Result<_, Unknown>> = endpoints.iter().map(follow).collect();
+        for ((address, port), hop) in endpoints.iter().zip(hops) {
+            let (place, (way, hop)) = hop?;
             let at = endpoint(*address, *port);
             let name = match &place {
                 Place::Pod(pod) => format!("pod/{} at {at}", pod.name()),
                 Place::Node(node) => format!("{at} on node/{node} itself"),
                 Place::Outside => format!("{at} outside the cluster"),
             };
-            let (way, hop) = self.hop(&place, *address, *port)?;
             let end = hop.iter().find(|step| step.ends).map(|step| step.layer);
             alike.entry((end, way)).or_insert_with(|| (Vec::new(), hop)).0.push(name);
         }
@@ -79,22 +84,44 @@ impl Client<'_> {
         Ok(())
     }
 
-    fn place(&self, address: IpAddr) -> Result<Place<'_>, Unknown> {
+    /// The objects that EndpointSlices name for their addresses.
+    fn targets(&self) -> BTreeMap<IpAddr, &Target> {
+        let services = self.zone.services();
+        let slices = services.iter().flat_map(|(key, _)| services.slices(key));
+        let endpoints = slices.flat_map(|(_, slice)| &slice.endpoints);
+        endpoints.filter_map(|it| Some((it.address, it.target.as_ref()?))).collect()
+    }
+
+    /// Finds the owner of an address. If that is `target`, all Nodes and Pods need not be searched.
+    fn place(&self, address: IpAddr, target: Option<&Target>) -> Result<Place<'_>, Unknown> {
         if names::servers(&self.zone).contains(&address) {
             return Ok(Place::Node(node_of(&self.pod).to_string()));
         }
-        let nodes = self.cluster.all(NodeTable::NODES, "")?;
-        let has = |node: &&&Value| {
+        let is_pod = |it: &&Target| it.kind == "Pod" && !it.name.is_empty();
+        if let Some(Target { namespace, name, .. }) = target.filter(is_pod) {
+            self.cluster.get(PODS, &ObjectKey::new(namespace, name)).ok_or(Unknown::NotRead)?;
+            let pod = self.cluster.find(PODS, namespace, name);
+            match pod.filter(|pod| addresses(pod).contains(&address)) {
+                Some(pod) if in_host_network(&pod) => return Ok(Place::Node(node_of(&pod).into())),
+                Some(pod) => return Ok(Place::Pod(pod)),
+                None => {}
+            }
+        }
+        let nodes = match &self.few_nodes {
+            Some((list, _)) => list,
+            None => self.cluster.known(NODE_SUMMARIES)?,
+        };
+        let has = |node: &&Value| {
             let mut all = items(node, "/status/addresses").map(|it| text(it, "/address"));
             all.any(|it| it.parse() == Ok(address))
         };
-        if let Some(node) = nodes.iter().find(has) {
+        if let Some(node) = items(nodes, "/items").find(has) {
             return Ok(Place::Node(text(node, "/metadata/name").to_string()));
         }
         let wanted = encoded(&format!("status.podIP={address}"));
         let path = format!("{}?fieldSelector={wanted}", PODS.path(""));
         let pods = items(self.cluster.known(&path)?, "/items").map(|tree| Object::new("pod", tree));
-        let mut pods = pods.filter(|pod| !crate::policies::addresses(pod).is_empty());
+        let mut pods = pods.filter(|pod| !addresses(pod).is_empty());
         Ok(pods.next().map_or(Place::Outside, Place::Pod))
     }
 
@@ -136,7 +163,7 @@ impl Client<'_> {
         Ok(Step { layer, finding, ends: access == Access::Denied })
     }
 
-    /// The way to a node.
+    /// The route to a node.
     fn route(&self, place: &Place<'_>, to: IpAddr) -> Result<(Kind, String), Unknown> {
         let own = node_of(&self.pod);
         let node = match place {
@@ -153,16 +180,17 @@ impl Client<'_> {
         if let Place::Node(_) = place {
             return Ok((Kind::Own, format!("{ends}, over the host network")));
         }
-        let encrypts = |node| self.nodes.wireguard_key(node).flatten().is_some();
+        let nodes = self.nodes([own, node])?;
+        let encrypts = |node| nodes.wireguard_key(node).flatten().is_some();
         if encrypts(own) != encrypts(node) {
             let (with, without) = if encrypts(own) { (own, node) } else { (node, own) };
             let why = format!("node/{with} requires WireGuard between nodes");
             return Ok((Kind::Nowhere, format!("{ends}: {why}, and node/{without} does not")));
         }
         let links = self.links(own)?;
-        let plan = self.nodes.routes(own, links.as_deref().unwrap_or_default());
+        let plan = nodes.routes(own, links.as_deref().unwrap_or_default());
         let route = plan.routes.iter().find(|route| route.pods.contains(to));
-        let routers = self.nodes.pod_routers(own).unwrap_or_default();
+        let routers = nodes.pod_routers(own).unwrap_or_default();
         Ok(match route.map(|route| route.way) {
             Some(Way::Gateway(at)) if routers.contains(&at) => {
                 (Kind::Router, format!("{ends}, via the BGP router {at}"))
@@ -188,14 +216,13 @@ impl Client<'_> {
         })
     }
 
-    /// The ranges that a node's links lead to, if it says so.
+    /// A node's local subnets, if it has reported them.
     fn links(&self, node: &str) -> Result<Option<Vec<Cidr>>, Unknown> {
-        let node = NodeTable::NODES.object_path(&ObjectKey::new("", node), "");
-        let links = self.cluster.known(&node)?["metadata"]["annotations"][LINKS].as_str();
+        let links = self.node(node)?["metadata"]["annotations"][LINKS].as_str();
         Ok(links.map(|links| links.split(',').filter_map(|link| link.parse().ok()).collect()))
     }
 
-    /// What is known of the Pod that is connected to.
+    /// The state of the destination Pod.
     fn arrive(&self, to: &Object<'_>, port: u16) -> Step {
         let mut statuses = to.list("/status/containerStatuses");
         let runs = statuses.any(|status| status["state"]["running"].is_object());

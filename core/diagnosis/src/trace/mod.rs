@@ -9,6 +9,8 @@ mod hop;
 mod names;
 mod service;
 
+use alloc::borrow::Cow;
+use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -22,12 +24,17 @@ use serde_json::{Value, json};
 
 use crate::policies::{addresses, put};
 use crate::snapshot::{Unknown, or_nothing};
-use crate::{CONFIG_MAPS, Finding, Object, Snapshot, pod, policies, ports, target};
+use crate::{
+    Answer, CONFIG_MAPS, Finding, Object, Snapshot, items, pod, policies, ports, target, text,
+};
+
+/// The page of Nodes that is read whole. In a larger cluster, only the Nodes on the path are read.
+const FEW_NODES: &str = "/api/v1/nodes?limit=200";
 
 const FORM: &str =
     "expected service/NAME:PORT, pod/NAME:PORT or HOST:PORT, such as service/db:5432";
 
-/// A step of the way.
+/// A step of a trace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
     /// The name of the layer, such as `service` or `route`.
@@ -61,7 +68,7 @@ impl Trace {
         self.steps.iter().find(|step| step.ends)
     }
 
-    /// For programs.
+    /// The JSON output.
     pub fn to_json(&self) -> Value {
         let steps = self.steps.iter().map(|step| {
             let mut tree = step.finding.to_json();
@@ -88,7 +95,7 @@ impl fmt::Display for Trace {
     }
 }
 
-/// Where a connection is to go.
+/// The destination of a connection.
 enum Destination {
     Pod(String),
     Service(Key),
@@ -164,14 +171,15 @@ fn only_port(
     }
 }
 
-/// Who connects, and what is known of the cluster.
+/// The source of a connection, and the cluster state that the trace needs.
 struct Client<'a> {
     cluster: &'a Snapshot,
     pod: Object<'a>,
     addresses: Vec<IpAddr>,
     protocol: Protocol,
-    nodes: NodeTable,
-    /// Empty where no name is asked for.
+    /// The list and the table of all Nodes, if they are few.
+    few_nodes: Option<(&'a Value, NodeTable)>,
+    /// Empty if the destination is a Pod.
     zone: Zone,
 }
 
@@ -196,17 +204,21 @@ fn follow(
     if own.is_empty() {
         return Ok(Trace { steps: [not_running(&from, cluster)].into() });
     }
-    let mut nodes = NodeTable::default();
-    for node in cluster.all(NodeTable::NODES, "")? {
-        // Nodes leave out what they cannot read, too.
-        let _ = nodes.apply(&put(node));
-    }
+    let few_nodes = match cluster.read(FEW_NODES).ok_or(Unknown::NotRead)? {
+        Answer::Found(list) if text(list, "/metadata/continue").is_empty() => {
+            Some((list, node_table(items(list, "/items"))))
+        }
+        _ => None,
+    };
     let zone = match &wanted.destination {
         Destination::Pod(_) => Zone::new("", Vec::new()),
-        _ => zone(cluster)?,
+        Destination::Service(key) if is_self_contained(key, &from, cluster)? => {
+            zone([&key.namespace, from.namespace(), "kube-system"].into(), cluster)?
+        }
+        _ => zone([""].into(), cluster)?,
     };
     let protocol = wanted.protocol;
-    let client = Client { cluster, pod: from, addresses: own, protocol, nodes, zone };
+    let client = Client { cluster, pod: from, addresses: own, protocol, few_nodes, zone };
     let mut steps = Vec::new();
     match &wanted.destination {
         Destination::Pod(word) => {
@@ -238,22 +250,58 @@ fn not_running(pod: &Object<'_>, cluster: &Snapshot) -> Step {
     Step::end("pod", why.unwrap_or_else(|| pod.finding("is not running")))
 }
 
-/// The names that the cluster's DNS has.
-fn zone(cluster: &Snapshot) -> Result<Zone, Unknown> {
+/// Whether a Service leads straight to its own Pods, so that other namespaces need not be read.
+fn is_self_contained(key: &Key, from: &Object<'_>, cluster: &Snapshot) -> Result<bool, Unknown> {
+    let services = cluster.all(Services::SERVICES, &key.namespace)?;
+    let service = services.into_iter().find(|it| it["metadata"]["name"] == *key.name);
+    let selects =
+        |it: &Value| it["spec"]["type"] != "ExternalName" && it["spec"]["selector"].is_object();
+    Ok(service.is_none_or(selects) && from.at("/spec/dnsConfig/searches").is_null())
+}
+
+/// The cluster's DNS zone for these namespaces; an empty one stands for all.
+fn zone(namespaces: BTreeSet<&str>, cluster: &Snapshot) -> Result<Zone, Unknown> {
     let config = ObjectKey::new("kube-system", "knarr-node-config");
     let config = cluster.known(&CONFIG_MAPS.object_path(&config, ""))?;
     let domain = config["data"]["clusterDomain"].as_str().filter(|domain| !domain.is_empty());
     let mut zone = Zone::new(domain.unwrap_or("cluster.local"), Vec::new());
-    for resource in [Services::SERVICES, Services::SLICES] {
-        for object in cluster.all(resource, "")? {
-            // It leaves out what it cannot read, too.
+    let resources = [Services::SERVICES, Services::SLICES].into_iter();
+    let lists = resources.flat_map(|it| namespaces.iter().map(move |at| (it, cluster.all(it, at))));
+    // Collected first, so that all lists are requested in one round.
+    for (resource, list) in lists.collect::<Vec<_>>() {
+        for object in list? {
+            // The DNS server skips what it cannot read, too.
             let _ = zone.apply(resource, &put(object));
         }
     }
     Ok(zone)
 }
 
+fn node_table<'a>(nodes: impl IntoIterator<Item = &'a Value>) -> NodeTable {
+    let mut table = NodeTable::default();
+    for node in nodes {
+        // Nodes skip what they cannot read, too.
+        let _ = table.apply(&put(node));
+    }
+    table
+}
+
 impl Client<'_> {
+    /// A Node; null if it does not exist.
+    fn node(&self, name: &str) -> Result<&Value, Unknown> {
+        let path = NodeTable::NODES.object_path(&ObjectKey::new("", name), "");
+        if name.is_empty() { Ok(&Value::Null) } else { self.cluster.known(&path) }
+    }
+
+    /// A table that has these nodes. If it has only them, it shows no conflict with a third one.
+    fn nodes<const N: usize>(&self, names: [&str; N]) -> Result<Cow<'_, NodeTable>, Unknown> {
+        if let Some((_, table)) = &self.few_nodes {
+            return Ok(Cow::Borrowed(table));
+        }
+        let nodes: Result<Vec<_>, _> = names.map(|name| self.node(name)).into_iter().collect();
+        Ok(Cow::Owned(node_table(nodes?)))
+    }
+
     /// The first of some addresses that the Pod can reach by one of its own.
     fn pair(&self, to: &[IpAddr]) -> Option<IpAddr> {
         policies::pair(&self.addresses, to).map(|(_, to)| to)

@@ -15,17 +15,17 @@ use crate::policies::{judge, pair, typed};
 use crate::snapshot::{LOOKUP, Unknown};
 use crate::{Finding, Snapshot, items, traffic};
 
-/// Names that may lead from one to the next.
+/// The longest chain of CNAME records.
 const MAX_ALIASES: usize = 8;
 
-/// Where the nodes themselves answer: a Service without a selector.
+/// The addresses of the nodes' built-in DNS, whose Service has no selector.
 pub(super) fn servers(zone: &Zone) -> Vec<IpAddr> {
     let service = zone.services().get(&Key::new("kube-system", "kube-dns"));
     let service = service.filter(|service| !service.selects);
     service.map(|service| service.cluster_ips.clone()).unwrap_or_default()
 }
 
-/// A name as somebody knows it, and its addresses.
+/// A resolved name and its addresses.
 type Known = (String, Vec<IpAddr>);
 
 impl Client<'_> {
@@ -61,7 +61,7 @@ impl Client<'_> {
         Ok(found)
     }
 
-    /// What keeps the Pod from asking the cluster's DNS.
+    /// The network policy that blocks queries to cluster DNS, if any.
     fn may_not_ask(&self) -> Result<Option<Finding>, Unknown> {
         let Some((from, to)) = pair(&self.addresses, &servers(&self.zone)) else { return Ok(None) };
         let question = Connection { from, to, protocol: Protocol::Udp, port: 53 };
@@ -73,6 +73,12 @@ impl Client<'_> {
     /// Why a name has no address.
     fn unknown(&self, host: &str, asks_cluster: bool) -> Result<Finding, Unknown> {
         let finding = Finding::new(format!("{host} does not resolve"));
+        if self.zone.services().get(&Key::new("kube-system", "kube-dns")).is_none() {
+            let why =
+                Finding::new("kube-system has no service/kube-dns, so no cluster DNS is known");
+            let remedy = "if cluster DNS has another Service, trace to a Pod or an IP address";
+            return Ok(finding.because([why.remedy(remedy)]));
+        }
         if !asks_cluster {
             let why = self.pod.finding("uses its node's name servers, not cluster DNS");
             let policy = match self.pod.tree["spec"]["hostNetwork"] == true {
@@ -109,7 +115,7 @@ fn first(
     Ok(None)
 }
 
-/// What a resolver asks for, in order.
+/// The names that a resolver tries, in order.
 fn candidates(host: &str, config: &str) -> Vec<String> {
     if let Some(whole) = host.strip_suffix('.') {
         return [whole.to_string()].into();
@@ -150,7 +156,7 @@ fn addresses(zone: &Zone, name: &str, cluster: &Snapshot) -> Result<Vec<IpAddr>,
     Ok(Vec::new())
 }
 
-/// What those say who know names outside the cluster.
+/// Resolves a name outside the cluster.
 fn outside(name: &str, cluster: &Snapshot) -> Result<Vec<IpAddr>, Unknown> {
     let found = cluster.known(&format!("{LOOKUP}{name}"))?;
     Ok(items(found, "").filter_map(Value::as_str).filter_map(|text| text.parse().ok()).collect())

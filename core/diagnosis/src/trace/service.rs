@@ -46,7 +46,8 @@ impl Client<'_> {
             steps.push(Step::end("service", self.no_port(key, service, port)));
             return Ok(Some(Vec::new()));
         };
-        let place = self.nodes.seen_from(self.pod.text("/spec/nodeName")).place;
+        let node = self.pod.text("/spec/nodeName");
+        let place = self.nodes([node])?.seen_from(node).place;
         let chosen = services.chosen(key, found, Family::of(to), &place);
         let others = others(services, key, found, Family::of(to), &chosen);
         steps.push(match chosen.is_empty() {
@@ -68,7 +69,7 @@ impl Client<'_> {
         Finding::new(format!("service/{name} has no {wanted} port {port}; its ports are {all}"))
     }
 
-    /// Why nobody answers for a Service.
+    /// Why a Service has no ready endpoints.
     fn no_endpoints(&self, key: &Key, service: &Service) -> Result<Finding, Unknown> {
         let object = self.service_object(key)?;
         let why = object.as_ref().and_then(|object| traffic::no_endpoints(object, self.cluster));
@@ -85,9 +86,9 @@ impl Client<'_> {
     }
 
     pub(super) fn service_object(&self, key: &Key) -> Result<Option<Object<'_>>, Unknown> {
-        let all = self.cluster.all(Services::SERVICES, "")?;
+        let all = self.cluster.all(Services::SERVICES, &key.namespace)?;
         let mut all = all.into_iter().map(|tree| Object::new("service", tree));
-        Ok(all.find(|it| it.name() == key.name && it.namespace() == key.namespace))
+        Ok(all.find(|it| it.name() == key.name))
     }
 }
 

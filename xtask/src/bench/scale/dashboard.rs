@@ -5,21 +5,53 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use serde_json::json;
+
 use super::control_plane::ControlPlane;
+use super::load::{deployment, service};
 use crate::bench::Outcome;
 use crate::bench::process::Process;
 
-/// The name and URL of each page that is measured.
-pub(super) const PAGES: [(&str, &str, &str); 8] = [
-    ("overview", "/", ""),
-    ("overview of a namespace", "/", "namespace=load-0"),
-    ("Pods", "/objects/pods", ""),
-    ("Pods by label", "/objects/pods", "labels=app%3Dapp-0"),
-    ("Pods a minute ago", "/objects/pods", "at=-1m"),
-    ("nodes", "/objects/nodes", ""),
-    ("a Deployment", "/objects/deployments.apps/load-0/app-0", ""),
-    ("its revisions", "/objects/deployments.apps/load-0/app-0", "tab=revisions"),
+const DEPLOYMENT: &str = "/objects/deployments.apps/load-0/app-0";
+const STUCK: &str = "40 Pods are not scheduled";
+
+/// The name, path and query of each page that is measured, and words that it must show.
+pub(super) const PAGES: [(&str, &str, &str, &str); 16] = [
+    ("overview", "/", "", STUCK),
+    ("overview of a namespace", "/", "namespace=load-0", STUCK),
+    ("overview 30 s ago", "/", "at=-30s", STUCK),
+    ("Pods", "/objects/pods", "", "Running"),
+    ("Pods by label", "/objects/pods", "labels=app%3Dapp-0", "app-0-"),
+    ("Pods by field", "/objects/pods", "fields=status.phase%3DPending", "stuck-"),
+    ("Pods by text", "/objects/pods", "q=pending", "stuck-"),
+    ("Pods 30 s ago", "/objects/pods", "at=-30s", "Running"),
+    ("nodes", "/objects/nodes", "", "hollow-0"),
+    ("a node", "/objects/nodes/hollow-0", "", "no known problems"),
+    ("a Deployment", DEPLOYMENT, "", "no known problems"),
+    ("a Deployment 30 s ago", DEPLOYMENT, "at=-30s", "no known problems"),
+    ("its revisions", DEPLOYMENT, "tab=revisions", "Revision"),
+    ("a broken Deployment", "/objects/deployments.apps/load-0/stuck", "", "is not scheduled"),
+    ("a trace", "/trace", "namespace=load-0&from=deploy/app-0&to=service/traced", "Reached"),
+    (
+        "a broken trace",
+        "/trace",
+        "namespace=load-0&from=deploy/app-0&to=service/stuck",
+        "Ends here",
+    ),
 ];
+
+/// Objects that give the pages something to show: Pods that fit no node, and two Services.
+pub(super) fn objects() -> Vec<(String, String)> {
+    let mut stuck = deployment("stuck", 40);
+    stuck["spec"]["template"]["spec"]["nodeSelector"] = json!({"disk": "none"});
+    let objects = [
+        ("api/v1", "services", service("traced", "app-0")),
+        ("api/v1", "services", service("stuck", "stuck")),
+        ("apis/apps/v1", "deployments", stuck),
+    ];
+    let at = |api, plural| format!("/{api}/namespaces/load-0/{plural}");
+    objects.map(|(api, plural, body)| (at(api, plural), body.to_string())).into()
+}
 
 pub(super) struct Dashboard {
     _process: Process,
@@ -32,7 +64,7 @@ fn curl(token: &str, arguments: &[&str]) -> Result<String, String> {
     curl.args(["-sSf", "-H", &format!("Authorization: Bearer {token}")]).args(arguments);
     let output = curl.output().map_err(|error| format!("failed to run curl: {error}"))?;
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    let is_error = ["Cannot be read", "Not found", "not exist"].iter().any(|it| text.contains(it));
+    let is_error = ["Cannot be read", "Not found"].iter().any(|it| text.contains(it));
     if output.status.success() && !is_error { Ok(text) } else { Err(text) }
 }
 
@@ -49,21 +81,25 @@ impl Dashboard {
         Ok(Self { _process: process, origin: origin.into(), session })
     }
 
-    /// The time until the page's main part is there, and until all are.
-    pub(super) fn load(&self, path: &str, query: &str) -> Outcome<[Duration; 2]> {
+    /// The time until the page's main part is there with the `expected` words, and until all are.
+    pub(super) fn load(&self, path: &str, query: &str, expected: &str) -> Outcome<[Duration; 2]> {
         let (started, url) = (Instant::now(), format!("{}/data{path}", self.origin));
         let frame = curl(&self.session, &[&format!("{url}?{query}")])?;
         let names = frame.split("data-part=\"").skip(1).filter_map(|it| it.split('"').next());
         let load = |name| {
-            curl(&self.session, &[&format!("{url}?part={name}&{query}")]).map(|_| started.elapsed())
+            curl(&self.session, &[&format!("{url}?part={name}&{query}")])
+                .map(|html| (started.elapsed(), html))
         };
-        let times = thread::scope(|scope| {
+        let parts = thread::scope(|scope| {
             let parts: Vec<_> = names.map(|name| scope.spawn(move || load(name))).collect();
-            let times = parts.into_iter().map(|part| part.join().expect("curl does not panic"));
-            times.collect::<Result<Vec<_>, _>>()
+            let parts = parts.into_iter().map(|part| part.join().expect("curl does not panic"));
+            parts.collect::<Result<Vec<_>, _>>()
         })?;
         // The first part is the list of namespaces.
-        let main = *times.get(1).ok_or("the page has no parts")?;
-        Ok([main, times.into_iter().fold(main, Duration::max)])
+        let (main, html) = parts.get(1).ok_or("the page has no parts")?;
+        if !html.contains(expected) {
+            return Err(format!("{path}?{query} does not show {expected:?}: {html}").into());
+        }
+        Ok([*main, parts.iter().map(|(time, _)| *time).fold(*main, Duration::max)])
     }
 }

@@ -79,10 +79,8 @@ impl Load {
         ((0..count).map(service).collect(), (0..count).map(slices).sum())
     }
 
-    fn service(&self, service: &str, deployment: usize) -> Object {
-        let service = json!({"metadata": {"name": service},
-            "spec": {"selector": {"app": name(deployment)}, "ports": [{"port": 80}]}});
-        self.object(deployment, "api/v1", "services", &service)
+    fn service(&self, own_name: &str, deployment: usize) -> Object {
+        self.object(deployment, "api/v1", "services", &service(own_name, &name(deployment)))
     }
 
     /// The names of at most `count` namespaces.
@@ -115,7 +113,11 @@ fn replicas(pods: usize) -> Vec<usize> {
     all.into_iter().map(|(_, size)| size).filter(|size| *size > 0).collect()
 }
 
-fn deployment(name: &str, replicas: usize) -> Value {
+pub(super) fn service(name: &str, app: &str) -> Value {
+    json!({"metadata": {"name": name}, "spec": {"selector": {"app": app}, "ports": [{"port": 80}]}})
+}
+
+pub(super) fn deployment(name: &str, replicas: usize) -> Value {
     let container = json!({
         "name": "app", "image": "registry.k8s.io/pause:3.10",
         "resources": {"requests": {"cpu": "10m", "memory": "10Mi"}},

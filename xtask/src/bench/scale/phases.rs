@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 
 use super::cluster::{Cluster, Cpu};
-use super::dashboard::{Dashboard, PAGES};
+use super::dashboard::{self, Dashboard, PAGES};
 use super::histogram::Histogram;
 use super::hollow::{Hollow, Latencies, Report};
 use super::load::{Creator, Load};
@@ -172,11 +172,14 @@ impl Run<'_, '_> {
 
     /// Loads each page five times, after the phase's duration has let the fill settle.
     fn dashboard(&mut self) -> Outcome<()> {
+        let deadline = Instant::now() + self.duration;
+        self.cluster.create("dashboard", dashboard::objects(), deadline, |_| true)?;
         self.cluster.observe("dashboard", self.duration)?;
         let dashboard = Dashboard::start(&self.cluster.control_plane)?;
-        for (name, path, query) in PAGES {
-            let mut loads =
-                (0..5).map(|_| dashboard.load(path, query)).collect::<Outcome<Vec<_>>>()?;
+        for (name, path, query, expected) in PAGES {
+            let mut loads = (0..5)
+                .map(|_| dashboard.load(path, query, expected))
+                .collect::<Outcome<Vec<_>>>()?;
             for (at, what) in ["main part", "all parts"].into_iter().enumerate() {
                 loads.sort_by_key(|times| times[at]);
                 self.table.seconds(&format!("{name}, median until {what}"), Some(loads[2][at]));

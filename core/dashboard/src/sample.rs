@@ -1,0 +1,77 @@
+//! Selects the objects that the overview checks: a large cluster has too many to read them all.
+
+use alloc::format;
+use alloc::vec::Vec;
+
+use knarr_api_core::Resource;
+use knarr_api_core::json::{items, text};
+use knarr_diagnosis_core::{BRIEF, Snapshot, event_time};
+use serde_json::Value;
+
+use crate::problem::{Problem, read};
+use crate::widgets::is_partial;
+
+/// How many objects are read of each kind, and of Pods in each phase.
+pub(crate) const MAX_READ: usize = 500;
+pub(crate) const MAX_WARNINGS: usize = 1000;
+const MAX_WARNED_NAMESPACES: usize = 5;
+
+/// Some objects of a list.
+pub(crate) struct Sample<'a> {
+    pub(crate) objects: Vec<&'a Value>,
+    /// Whether the list has more.
+    pub(crate) is_partial: bool,
+    /// The namespaces that were read in addition to the first page.
+    pub(crate) warned: Vec<&'a str>,
+}
+
+fn page<'a>(path: &str, query: &str, cluster: &'a Snapshot) -> Result<Sample<'a>, Problem> {
+    let list = read(cluster, &format!("{BRIEF}{path}?{query}"))?;
+    let objects = items(list, "/items").collect();
+    Ok(Sample { objects, is_partial: is_partial(list), warned: Vec::new() })
+}
+
+/// The Warning Events of a namespace or of all, newest first.
+pub(crate) fn warnings<'a>(namespace: &str, cluster: &'a Snapshot) -> Result<Sample<'a>, Problem> {
+    let query = format!("limit={MAX_WARNINGS}&fieldSelector=type%3DWarning");
+    let mut events = page(&Resource::new("v1", "events").path(namespace), &query, cluster)?;
+    events.objects.sort_by_key(|it| core::cmp::Reverse(event_time(it)));
+    Ok(events)
+}
+
+/// The first page of a list. If that is of all namespaces and incomplete, also the first page in
+/// each of the namespaces with the latest warnings. `query` is empty or begins with `&`.
+pub(crate) fn of<'a>(
+    resource: Resource,
+    namespace: &str,
+    query: &str,
+    cluster: &'a Snapshot,
+) -> Result<Sample<'a>, Problem> {
+    let query = format!("limit={MAX_READ}{query}");
+    let mut sample = page(&resource.path(namespace), &query, cluster)?;
+    let is_namespaced = sample.objects.first().is_some_and(|it| !namespace_of(it).is_empty());
+    if !(sample.is_partial && is_namespaced && namespace.is_empty()) {
+        return Ok(sample);
+    }
+    for namespace in warned_namespaces(cluster) {
+        let Ok(more) = page(&resource.path(namespace), &query, cluster) else { continue };
+        sample.objects.retain(|it| namespace_of(it) != namespace);
+        sample.objects.extend(more.objects);
+        sample.warned.push(namespace);
+    }
+    Ok(sample)
+}
+
+fn warned_namespaces(cluster: &Snapshot) -> Vec<&str> {
+    let mut namespaces = Vec::new();
+    for namespace in warnings("", cluster).into_iter().flat_map(|it| it.objects).map(namespace_of) {
+        if !namespaces.contains(&namespace) && namespaces.len() < MAX_WARNED_NAMESPACES {
+            namespaces.push(namespace);
+        }
+    }
+    namespaces
+}
+
+fn namespace_of(object: &Value) -> &str {
+    text(object, "/metadata/namespace")
+}
