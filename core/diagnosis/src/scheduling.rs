@@ -46,12 +46,14 @@ pub(crate) fn explain(pod: &Object<'_>, cluster: &Snapshot) -> Finding {
 /// Adds to a finding why a Pod fits no node.
 pub(crate) fn by_nodes(pod: &Object<'_>, finding: Finding, cluster: &Snapshot) -> Finding {
     // Without access to all nodes and Pods, use the scheduler's message.
-    let Some(mut model) = scheduler_of(cluster) else {
+    let Some(mut model) = cluster.scheduler.take().or_else(|| scheduler_of(cluster)) else {
         let told =
             pod.condition_is("PodScheduled", "False").unwrap_or("no scheduler has processed it");
         return finding.because([Finding::new(told)]);
     };
-    match model.objections(pod.tree.to_string().as_bytes()) {
+    let objections = model.objections(pod.tree.to_string().as_bytes());
+    cluster.scheduler.replace(Some(model));
+    match objections {
         Err(why) => finding.because([Finding::new(why)]),
         Ok(nodes) if nodes.is_empty() => finding.because([Finding::new("there are no nodes")]),
         Ok(nodes) => grouped(pod, finding, &nodes, cluster),

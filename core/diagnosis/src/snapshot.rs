@@ -7,6 +7,7 @@ use core::cell::RefCell;
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::{ObjectKey, Resource};
+use knarr_scheduler_core::Scheduler;
 use serde_json::Value;
 
 use crate::{Object, items, text};
@@ -66,12 +67,13 @@ pub(crate) fn or_nothing<T: Default>(told: Result<T, Unknown>) -> Result<T, Stri
 }
 
 /// API responses by path and query. It records lookups that it cannot answer.
-#[derive(Debug)]
 pub struct Snapshot {
     answers: BTreeMap<String, Answer>,
     missing: RefCell<BTreeSet<String>>,
     /// The messages of the refusals that were looked up.
     refusals: RefCell<BTreeSet<String>>,
+    /// Built once from all Nodes and Pods, and used for every unscheduled Pod.
+    pub(crate) scheduler: RefCell<Option<Scheduler>>,
     pub(crate) now: Timestamp,
     pub(crate) has_logs: bool,
 }
@@ -79,8 +81,8 @@ pub struct Snapshot {
 impl Snapshot {
     /// An empty snapshot of the cluster at the time `now`.
     pub fn new(now: Timestamp) -> Self {
-        let (missing, refusals) = Default::default();
-        Self { answers: BTreeMap::new(), missing, refusals, now, has_logs: false }
+        let (missing, refusals, scheduler) = Default::default();
+        Self { answers: BTreeMap::new(), missing, refusals, scheduler, now, has_logs: false }
     }
 
     /// Lets findings quote the logs of failing containers; the caller must answer [`LOG`] paths.
