@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::problem::{Problem, read};
 use crate::widgets::is_partial;
 
-/// How many objects are read of each kind, and of Pods in each phase.
+/// The list limit per kind, and per Pod phase.
 pub(crate) const MAX_READ: usize = 500;
 pub(crate) const MAX_WARNINGS: usize = 1000;
 const MAX_WARNED_NAMESPACES: usize = 5;
