@@ -47,7 +47,7 @@ fn etcdctl(words: &[&str], input: &str) -> Outcome {
     let stdin = tempfile::NamedTempFile::new().unwrap();
     fs::write(stdin.path(), input).unwrap();
     let mut command = Command::new("timeout");
-    command.args(["20", "etcdctl"]).args(words).env("ETCDCTL_API", "3");
+    command.arg(PATIENCE.as_secs().to_string()).arg("etcdctl").args(words).env("ETCDCTL_API", "3");
     command.stdin(fs::File::open(stdin.path()).unwrap());
     Outcome::of(&mut command)
 }

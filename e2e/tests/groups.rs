@@ -323,7 +323,7 @@ fn a_group_is_calm_over_long_distances() {
             relay(3000 + n, 2380 + 10 * n, Duration::from_millis(delay));
         }
         let all = "m0=http://127.0.0.1:3000,m1=http://127.0.0.1:3001,m2=http://127.0.0.1:3002";
-        let mut members = [0, 1, 2].map(|n| {
+        let members = [0, 1, 2].map(|n| {
             machine.start(&format!(
                 "etcd --name m{n} --data-dir @etcd-{n} --initial-cluster {all} \
                  --listen-client-urls http://127.0.0.1:{} --listen-peer-urls http://127.0.0.1:{} \
@@ -366,22 +366,35 @@ fn a_group_is_calm_over_long_distances() {
         eprintln!("a write takes {fastest} s");
         // One round trip to the other near site.
         assert!((0.04..0.08).contains(&fastest), "a write takes {fastest} s");
+    });
+}
 
-        let value = machine.path("value");
-        fs::write(&value, "v").unwrap();
-        let leaves = std::thread::scope(|scope| {
-            let end = scope.spawn(|| members[0].end(Signal::TERM));
-            let longest = (0..10).map(|n| {
-                let (written, took) = put(1, &format!("key-{n}"), &value);
-                written.success();
-                took
-            });
-            let longest = longest.max().unwrap();
-            end.join().unwrap();
-            longest
+/// Without a leadership transfer, writes would wait for the election timeout.
+#[test]
+fn a_leader_transfers_leadership_when_it_stops() {
+    alone(|machine| {
+        let timeout = Duration::from_secs(5);
+        let flags = format!("--election-timeout={}", timeout.as_millis());
+        let mut members = [0, 1, 2].map(|n| {
+            let (client, peer) = (2379 + 10 * n, 2380 + 10 * n);
+            machine.start(&format!(
+                "etcd --name m{n} --data-dir @etcd-{n} {flags} \
+                 --listen-client-urls http://127.0.0.1:{client} \
+                 --listen-peer-urls http://127.0.0.1:{peer} \
+                 --initial-advertise-peer-urls http://127.0.0.1:{peer} \
+                 --initial-cluster {FIRST},m2=http://127.0.0.1:2400"
+            ))
         });
-        eprintln!("a write took {leaves:?} while the leader left");
-        assert!(leaves < Duration::from_secs(1), "a write took {leaves:?}");
+        members.iter().for_each(ready);
+        etcdctl(0, "put before 1");
+        let name = sites(machine, 0)["leader"].clone();
+        let leader = (0..3).find(|n| name == format!("m{n}")).unwrap();
+
+        let stopped = Instant::now();
+        assert!(members[leader].end(Signal::TERM).success());
+        etcdctl((leader + 1) % 3, "put after 1");
+        // The followers' timers began with the last heartbeat, just before the signal.
+        assert!(stopped.elapsed() < timeout * 9 / 10, "writes paused for {:?}", stopped.elapsed());
     });
 }
 

@@ -27,9 +27,9 @@ fn inside(machine: &Machine, pod: &str, script: &str) -> String {
     Outcome::of(kubectl.arg(script)).success()
 }
 
-/// Whether a Pod gets an answer.
+/// Only connects: a new policy cuts open connections, and `-w` does not limit their reads.
 fn reaches(machine: &Machine, from: &str, address: &str, port: u16) -> bool {
-    let ask = format!("exec {from} -- nc -w 1 {address} {port}");
+    let ask = format!("exec {from} -- nc -w 1 {address} {port} -e true");
     machine.try_kubectl(&ask).status.success()
 }
 

@@ -76,8 +76,9 @@ impl Pod {
         Outcome::of(Command::new("nsenter").args(["-n", "-t", &self.pid, "sh", "-ec", script]))
     }
 
+    /// Only connects: a new policy cuts open connections, and `-w` does not limit their reads.
     fn reaches(&self, address: &str, port: u16) -> bool {
-        self.run(&format!("busybox nc -w 1 {address} {port} < /dev/null")).status.success()
+        self.run(&format!("busybox nc -w 1 {address} {port} -e true")).status.success()
     }
 
     /// The host end of its link.
