@@ -166,6 +166,13 @@ fn any_kind_is_listed_in_pages_filtered_and_live() {
         assert_eq!(names(browser).lines().count(), 100);
         browser.follow("Next page");
         assert!(names(browser).starts_with("w100\n") && names(browser).ends_with("w129"));
+        let revision = machine.value("widget/w129", ".metadata.resourceVersion");
+        machine.kubectl("delete widget w101");
+        browser.wait_for("tbody th", "w100\nw102");
+        dashboard.visit(browser, &format!("/objects/widgets.example.com?at={revision}"));
+        browser.follow("Next page");
+        assert!(names(browser).starts_with("w100\nw101\n"), "a later page stays in the past");
+        browser.follow("Back to now");
         browser.submit("q", "W12");
         assert_eq!(names(browser).lines().count(), 10);
         browser.submit("labels", "odd=1");

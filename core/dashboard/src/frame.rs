@@ -211,7 +211,7 @@ fn list(at: &Location) -> Markup {
             (field(at, "fields", "Fields", "status.phase=Pending"))
             button { "Filter" }
         }
-        div.card.flush { (part("table", !at.is_past() && at.get("page").is_empty())) }
+        div.card.flush { (part("table", crate::list::is_live(at))) }
     }
 }
 

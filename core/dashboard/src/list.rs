@@ -4,11 +4,13 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use knarr_api_core::encoded;
 use knarr_api_core::json::{items, text};
 use knarr_diagnosis_core::{Snapshot, TABLE};
 use maud::{Markup, html};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::discovery::Kind;
 use crate::problem::{Problem, read};
@@ -43,6 +45,20 @@ struct Page<'a> {
     next: &'a str,
 }
 
+/// A continue token that starts at the same key, but at the latest revision and without expiry.
+/// `None` unless the token has upstream's format; an aggregated API may use another one.
+fn unpinned(token: &str) -> Option<String> {
+    let token: Value = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token).ok()?).ok()?;
+    let latest = json!({"v": token["v"], "rv": -1, "start": token["start"].as_str()?});
+    (token["v"] == "meta.k8s.io/v1").then(|| URL_SAFE_NO_PAD.encode(latest.to_string()))
+}
+
+/// Whether reloading the page shows changes.
+pub(crate) fn is_live(at: &Location) -> bool {
+    let token = at.get("page");
+    !at.is_past() && (token.is_empty() || unpinned(token).is_some())
+}
+
 fn cell(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
@@ -58,7 +74,7 @@ fn page<'a>(kind: &Kind, at: &'a Location, cluster: &'a Snapshot) -> Result<Page
     let [labels, fields] = ["labels", "fields"].map(|name| encoded(at.get(name)));
     let mut page = Page { columns: Vec::new(), rows: Vec::new(), scanned: 0, next: at.get("page") };
     for _ in 0..pages {
-        let next = encoded(page.next);
+        let next = encoded(unpinned(page.next).as_deref().unwrap_or(page.next));
         let query =
             format!("limit={limit}&labelSelector={labels}&fieldSelector={fields}&continue={next}");
         let table = read(cluster, &format!("{TABLE}{path}?{query}"))?;
@@ -91,9 +107,7 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
             span.muted {
                 (counted(page.rows.len(), "row"))
                 @if page.scanned > page.rows.len() { " of " (page.scanned) " searched" }
-                @if !at.is_past() {
-                    @if is_first { " · live" } @else { " · as of the first page" }
-                }
+                @if is_live(at) { " · live" } @else if !at.is_past() { " · as of the first page" }
             }
             @if !is_first { a href=(at.with("page", "")) { "First page" } }
             @if !page.next.is_empty() { a href=(at.with("page", page.next)) { "Next page" } }
@@ -160,5 +174,39 @@ fn status(word: &str) -> Markup {
         _ if GOOD.contains(&word) => State::Good.badge(word),
         _ if BAD.iter().any(|part| word.contains(part)) => State::Bad.badge(word),
         _ => State::Warning.badge(word),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    #[test]
+    fn only_tokens_of_upstreams_format_are_unpinned() {
+        let unpin = |token: Value| {
+            let token = unpinned(&URL_SAFE_NO_PAD.encode(token.to_string()))?;
+            serde_json::from_slice::<Value>(&URL_SAFE_NO_PAD.decode(token).ok()?).ok()
+        };
+        let token = |version, revision| json!({"v": version, "rv": revision, "start": "a/b\0"});
+        assert_eq!(unpin(token("meta.k8s.io/v1", 7)), Some(token("meta.k8s.io/v1", -1)));
+        assert_eq!(unpin(token("meta.k8s.io/v2", 7)), None);
+        assert_eq!(unpin(json!({"v": "meta.k8s.io/v1", "rv": 7})), None);
+        assert_eq!(unpin(json!([])), None);
+        assert_eq!(unpinned("offset=100"), None);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
+
+        #[test]
+        fn unpinning_keeps_the_start_key(start: String, revision: u32) {
+            let token = json!({"v": "meta.k8s.io/v1", "rv": revision, "start": start});
+            let token = unpinned(&URL_SAFE_NO_PAD.encode(token.to_string())).unwrap();
+            let token = URL_SAFE_NO_PAD.decode(token).unwrap();
+            assert_eq!(serde_json::from_slice::<Value>(&token).unwrap()["start"], start);
+        }
     }
 }

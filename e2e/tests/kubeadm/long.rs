@@ -116,6 +116,15 @@ fn the_dashboard_shows_a_cluster_of_upstream() {
         ] {
             assert_has(&dashboard.visit(browser, path), &[expected]);
         }
+
+        // Later pages are live with upstream's continue tokens too.
+        let map = |n| format!("{{apiVersion: v1, kind: ConfigMap, metadata: {{name: m{n:03}}}}}");
+        machine.apply(&Vec::from_iter((0..110).map(map)).join("\n---\n"));
+        dashboard.visit(browser, "/objects/configmaps?namespace=default");
+        browser.follow("Next page");
+        browser.wait_for("tbody th", "m107\nm108\nm109");
+        machine.kubectl("delete configmap m108");
+        browser.wait_for("tbody th", "m107\nm109");
         assert_eq!(browser.errors, [""; 0]);
     });
 }
