@@ -26,12 +26,17 @@ fn try_etcdctl(n: usize, args: &str) -> Outcome {
     Outcome::of(command.args(args.split_whitespace()))
 }
 
-/// Starts member `n`.
+/// Starts member `n` with a short election timeout.
 fn member(machine: &Machine, n: usize, flags: &str) -> Running {
+    start_member(machine, n, &format!("{flags} --heartbeat-interval=20 --election-timeout=200"))
+}
+
+/// `flags` begins with the value of `--initial-cluster`.
+fn start_member(machine: &Machine, n: usize, flags: &str) -> Running {
     let (client, peer) = (2379 + 10 * n, 2380 + 10 * n);
     machine.start(&format!(
         "etcd --name m{n} --data-dir @etcd-{n} --listen-client-urls http://127.0.0.1:{client} \
-         --listen-peer-urls http://127.0.0.1:{peer} --heartbeat-interval=20 --election-timeout=200 \
+         --listen-peer-urls http://127.0.0.1:{peer} \
          --initial-advertise-peer-urls http://127.0.0.1:{peer} --initial-cluster {flags}"
     ))
 }
@@ -374,25 +379,22 @@ fn a_group_is_calm_over_long_distances() {
 fn a_leader_transfers_leadership_when_it_stops() {
     alone(|machine| {
         let timeout = Duration::from_secs(5);
-        let flags = format!("--election-timeout={}", timeout.as_millis());
-        let mut members = [0, 1, 2].map(|n| {
-            let (client, peer) = (2379 + 10 * n, 2380 + 10 * n);
-            machine.start(&format!(
-                "etcd --name m{n} --data-dir @etcd-{n} {flags} \
-                 --listen-client-urls http://127.0.0.1:{client} \
-                 --listen-peer-urls http://127.0.0.1:{peer} \
-                 --initial-advertise-peer-urls http://127.0.0.1:{peer} \
-                 --initial-cluster {FIRST},m2=http://127.0.0.1:2400"
-            ))
-        });
+        let all = format!("{FIRST},m2=http://127.0.0.1:2400");
+        let flags = format!("{all} --election-timeout={}", timeout.as_millis());
+        let mut members = [0, 1, 2].map(|n| start_member(machine, n, &flags));
         members.iter().for_each(ready);
         etcdctl(0, "put before 1");
         let name = sites(machine, 0)["leader"].clone();
         let leader = (0..3).find(|n| name == format!("m{n}")).unwrap();
 
-        let stopped = Instant::now();
-        assert!(members[leader].end(Signal::TERM).success());
-        etcdctl((leader + 1) % 3, "put after 1");
+        let (follower, stopped) = ((leader + 1) % 3, Instant::now());
+        std::thread::scope(|scope| {
+            let stopping = scope.spawn(|| assert!(members[leader].end(Signal::TERM).success()));
+            while !stopping.is_finished() {
+                etcdctl(follower, "put during 1");
+            }
+        });
+        etcdctl(follower, "put after 1");
         // The followers' timers began with the last heartbeat, just before the signal.
         assert!(stopped.elapsed() < timeout * 9 / 10, "writes paused for {:?}", stopped.elapsed());
     });
