@@ -42,6 +42,11 @@ fn bodies(machine: &Machine) {
     fs::write(&maker, format!("authorization: Bearer {token}\n")).unwrap();
     let maker = format!("-H @{}", maker.display());
     assert_eq!(post(machine, "application/yaml", bomb.as_bytes(), &maker), "400");
+    // Beyond the flow-control window, so it is rejected before its end.
+    let (unread, options) = (vec![b' '; 2 << 20], "--oauth2-bearer x -w %{http_code},%{exitcode}");
+    for _ in 0..10 {
+        assert_eq!(post(machine, "application/json", &unread, options), "401,0");
+    }
     // Who goes on sending may be cut off before the answer is read.
     let large = post(machine, "application/json", &vec![b' '; 100 << 20], &maker);
     assert!(["413", "000"].contains(&large.as_str()), "{large}");

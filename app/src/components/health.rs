@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http_body_util::Full;
-use hyper::body::{Bytes, Incoming};
+use hyper::body::Bytes;
 use hyper::{Request, Response};
 use knarr_client::Client;
 use knarr_controller_manager::Gauges;
-use knarr_http::{Authorizer, Refusal, serve_connection};
+use knarr_http::{Authorizer, LingeringBody, Refusal, serve_connection};
 use knarr_kube_proxy::Listener;
 use knarr_metrics::{CONTENT_TYPE, health_checked, slis_page};
 use knarr_pki::{Clients, Identity};
@@ -128,7 +128,7 @@ async fn connection(stream: TcpStream, server: Arc<Server>) -> Option<()> {
     let mut first = [0];
     timeout(HANDSHAKE, stream.peek(&mut first)).await.ok()?.ok()?;
     if server.subject.access.allows_plain_http && first != [TLS_HANDSHAKE] {
-        let handle = |request: Request<Incoming>| {
+        let handle = |request: Request<LingeringBody>| {
             std::future::ready(response(server.page(request.uri().path())))
         };
         return serve_connection(stream, handle, std::future::pending()).await.ok();
@@ -143,7 +143,7 @@ impl Server {
     async fn authorized_page(
         self: Arc<Self>,
         peer: Peer,
-        request: Request<Incoming>,
+        request: Request<LingeringBody>,
     ) -> Response<Full<Bytes>> {
         let (head, _) = request.into_parts();
         response(match self.check(peer, &head).await {

@@ -14,10 +14,11 @@ use http::header::{
 use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited, StreamBody};
-use hyper::body::{Frame, Incoming};
+use hyper::body::Frame;
 use knarr_api_core::{Reason, Status};
 use knarr_apiserver_core::{Body, Content, Credential, Method, Request, Response};
 use knarr_audit_core::Trail;
+use knarr_http::LingeringBody;
 use knarr_metrics::{apiserver, observe};
 use rustls::ServerConfig;
 use tokio::net::{TcpListener, TcpStream};
@@ -130,7 +131,7 @@ async fn connection(
 async fn handle(
     server: Arc<Server>,
     peer: Peer,
-    request: http::Request<Incoming>,
+    request: http::Request<LingeringBody>,
     drain: watch::Receiver<bool>,
 ) -> http::Response<OutBody> {
     if let Some(expires) = peer.expires {
@@ -179,8 +180,8 @@ fn method_of(method: &http::Method) -> Option<Method> {
 fn receive(
     server: &Server,
     peer: &Peer,
-    mut request: http::Request<Incoming>,
-) -> (Result<Request, Status>, Option<Incoming>, Arrived) {
+    mut request: http::Request<LingeringBody>,
+) -> (Result<Request, Status>, Option<LingeringBody>, Arrived) {
     let upgrade = request.headers().contains_key(http::header::UPGRADE);
     let upgrade = upgrade.then(|| hyper::upgrade::on(&mut request));
     let (mut parts, body) = request.into_parts();
@@ -244,7 +245,7 @@ fn source_ips(forwarded: &str, real: &str, peer: IpAddr) -> Vec<IpAddr> {
 async fn read_body(
     server: &Server,
     content_type: &str,
-    body: Option<Incoming>,
+    body: Option<LingeringBody>,
 ) -> Result<Content, Status> {
     let Some(body) = body else { return Ok(Content::default()) };
     let collected = tokio::time::timeout(BODY, Limited::new(body, MAX_BODY).collect()).await;

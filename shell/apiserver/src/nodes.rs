@@ -20,6 +20,7 @@ use hyper_util::rt::TokioIo;
 use knarr_api_core::{Reason, Status};
 use knarr_apiserver_core::{ProxyMode, ProxyTarget, Response, Transport};
 use knarr_audit_core::Trail;
+use knarr_http::LingeringBody;
 use knarr_pki::Trust;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, ReadBuf};
@@ -47,7 +48,7 @@ pub(crate) struct Arrived {
     pub(crate) method: Method,
     pub(crate) headers: HeaderMap,
     /// Not read by the API; `None` when it was.
-    pub(crate) body: Option<Incoming>,
+    pub(crate) body: Option<LingeringBody>,
     /// The client's connection, should it be upgraded.
     pub(crate) upgrade: Option<OnUpgrade>,
     /// What the audit log will be told.

@@ -22,6 +22,7 @@ use http_body_util::{BodyExt as _, BodyStream, Full, StreamBody};
 use hyper::body::Incoming;
 use knarr_dashboard_core::Location;
 use knarr_diagnosis::Cluster;
+use knarr_http::LingeringBody;
 use tokio::net::TcpListener;
 
 use crate::access::Access;
@@ -100,7 +101,7 @@ impl Dashboard {
         }
     }
 
-    async fn handle(self: Arc<Self>, request: Request<Incoming>) -> Response {
+    async fn handle(self: Arc<Self>, request: Request<LingeringBody>) -> Response {
         let mut response = self.route(request.into_parts().0).await;
         for (name, value) in HEADERS {
             response.headers_mut().insert(name, HeaderValue::from_static(value));

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
-use hyper::body::Incoming;
+use knarr_http::LingeringBody;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
 
@@ -23,7 +23,7 @@ const IDLE: Duration = Duration::from_secs(300);
 
 /// The body of a client or an endpoint, which fails when its time is over.
 pub(crate) struct TimedBody {
-    pub(crate) body: Incoming,
+    pub(crate) body: LingeringBody,
     /// When all of it has to be there.
     deadline: Option<Instant>,
     /// The longest pause, if there is no deadline.
@@ -33,8 +33,8 @@ pub(crate) struct TimedBody {
     pub(crate) upload: Option<Arc<Upload>>,
 }
 
-impl From<Incoming> for TimedBody {
-    fn from(body: Incoming) -> Self {
+impl From<LingeringBody> for TimedBody {
+    fn from(body: LingeringBody) -> Self {
         Self { body, deadline: None, idle: IDLE, silent_until: None, upload: None }
     }
 }

@@ -14,6 +14,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use knarr_gateway_core::{LocalPort, Protocol};
+use knarr_http::LingeringBody;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, OwnedSemaphorePermit, watch};
@@ -174,7 +175,12 @@ impl Arrival {
                 position.request_ended();
             }
             let proxy = proxy.clone();
-            async move { Ok::<_, Infallible>(proxy.answer(request).await) }
+            let (request, unread) = LingeringBody::wrap(request);
+            async move {
+                let response = proxy.answer(request).await;
+                unread.discard().await;
+                Ok::<_, Infallible>(response)
+            }
         });
         let mut builder = auto::Builder::new(TokioExecutor::new());
         builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADERS);

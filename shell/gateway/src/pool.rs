@@ -13,6 +13,7 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use knarr_http::LingeringBody;
 use knarr_sync::lock;
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -193,7 +194,8 @@ impl Answer {
     pub(crate) fn new(body: Incoming, pool: Arc<Pool>, endpoint: Endpoint, sender: Sender) -> Self {
         // One for many requests is in the pool all the time.
         let lease = matches!(sender, Sender::Http1(_)).then_some((pool, endpoint, sender));
-        let mut answer = Self { timed: body.into(), lease, permits: Vec::new() };
+        let timed = LingeringBody::disabled(body).into();
+        let mut answer = Self { timed, lease, permits: Vec::new() };
         if answer.is_end_stream() {
             answer.release();
         }

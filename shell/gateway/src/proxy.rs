@@ -17,13 +17,13 @@ use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, Method, Request, Response, StatusCode, Uri, Version};
 use http_body_util::{Either, Full};
-use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use knarr_gateway_core::{
     Backend, ClientTls, Decision, Denial, Filters, LocalPort, NoRoute, Place, Preflight,
     RequestHead, Router, Rule, WeightedBackend, normalised, normalised_path, without_port,
 };
+use knarr_http::LingeringBody;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::Notify;
 
@@ -152,7 +152,10 @@ fn refusal(why: NoRoute) -> Refusal {
 
 impl Proxy {
     /// Answers a request.
-    pub(crate) async fn answer(&self, mut request: Request<Incoming>) -> Response<ResponseBody> {
+    pub(crate) async fn answer(
+        &self,
+        mut request: Request<LingeringBody>,
+    ) -> Response<ResponseBody> {
         let observation = Observation::begin(&request, self.current.load().has_access_log);
         let is_head = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
         let verdict = normalise(request.uri_mut()).and_then(|()| self.judge(&request));
@@ -172,7 +175,7 @@ impl Proxy {
     async fn respond(
         &self,
         verdict: &Verdict,
-        request: Request<Incoming>,
+        request: Request<LingeringBody>,
     ) -> Response<ResponseBody> {
         if let Some(response) = self.own_answer(verdict, &request) {
             return response;
@@ -189,7 +192,7 @@ impl Proxy {
         response
     }
 
-    fn judge(&self, request: &Request<Incoming>) -> Result<Verdict, Refusal> {
+    fn judge(&self, request: &Request<LingeringBody>) -> Result<Verdict, Refusal> {
         let host = host(request).filter(|_| request.method() != Method::CONNECT);
         let host = host.ok_or((StatusCode::BAD_REQUEST, "missing or ambiguous host\n"))?;
         let router = self.current.load();
@@ -279,7 +282,7 @@ impl Proxy {
     fn own_answer(
         &self,
         verdict: &Verdict,
-        request: &Request<Incoming>,
+        request: &Request<LingeringBody>,
     ) -> Option<Response<ResponseBody>> {
         let cors = verdict.filters().filter_map(|filters| filters.cors.as_ref()).last();
         let headers = request.headers();
@@ -305,7 +308,7 @@ impl Proxy {
     async fn pass(
         &self,
         verdict: &Verdict,
-        mut request: Request<Incoming>,
+        mut request: Request<LingeringBody>,
     ) -> Result<Response<ResponseBody>, Refusal> {
         let client = hyper::upgrade::on(&mut request);
         let (mut head, body) = request.into_parts();
@@ -472,7 +475,7 @@ fn joined<'a>(headers: &'a HeaderMap, name: &str) -> Option<Cow<'a, str>> {
 }
 
 /// The one host that a request is for.
-fn host(request: &Request<Incoming>) -> Option<HeaderValue> {
+fn host(request: &Request<LingeringBody>) -> Option<HeaderValue> {
     let mut named = request.headers().get_all(HOST).iter();
     let first = named.next();
     if named.next().is_some() {

@@ -2,6 +2,7 @@
 //! hold it open. As upstream, the API server and the kubelet use the same timeouts.
 
 mod delegated_auth;
+mod lingering;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
 pub use delegated_auth::{Authorizer, Refusal};
+pub use lingering::{LingeringBody, Unread};
 
 /// Time for the first request, and for the headers of each; upstream's value.
 const HEADERS: Duration = Duration::from_secs(32);
@@ -33,7 +35,7 @@ const CLOSE: Duration = Duration::from_secs(10);
 /// The connection failed.
 pub async fn serve_connection<F, B>(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    handle: impl Fn(Request<Incoming>) -> F,
+    handle: impl Fn(Request<LingeringBody>) -> F,
     drain: impl Future<Output = ()>,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>>
 where
@@ -44,10 +46,12 @@ where
     let quiet = requests.clone();
     let service = service_fn(move |request: Request<Incoming>| {
         let is_head = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
+        let (request, unread) = LingeringBody::wrap(request);
         // Boxed, or the task of a watch would keep the handler's size until it ends.
         let (open, response) = (requests.open(), Box::pin(handle(request)));
         async move {
             let response = response.await;
+            unread.discard().await;
             if is_head {
                 return Ok(without_body(response).map(Either::Right));
             }

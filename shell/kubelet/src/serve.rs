@@ -9,10 +9,10 @@ use bytes::Bytes;
 use futures_util::stream::{self, Stream};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
-use hyper::body::{Frame, Incoming};
+use hyper::body::Frame;
 use knarr_api_core::ObjectKey;
 use knarr_gostd_core::percent::decode_query;
-use knarr_http::{Authorizer, Refusal};
+use knarr_http::{Authorizer, LingeringBody, Refusal};
 use knarr_kubelet_core::logs::{Run, log_of};
 use knarr_kubelet_core::stats::{self, NodeStats};
 use knarr_metrics::{CONTENT_TYPE as TEXT, health_checked, slis_page};
@@ -111,7 +111,7 @@ async fn connection(server: Server, stream: TcpStream, acceptor: TlsAcceptor) {
         return;
     };
     let peer = knarr_pki::peer_identity(stream.get_ref().1.peer_certificates());
-    let handle = move |request: http::Request<Incoming>| {
+    let handle = move |request: http::Request<LingeringBody>| {
         let (server, peer) = (server.clone(), peer.clone());
         async move {
             let path = request.uri().path().to_owned();
@@ -144,7 +144,7 @@ impl Server {
     async fn check(
         &self,
         peer: Option<&(String, Vec<String>)>,
-        request: &http::Request<Incoming>,
+        request: &http::Request<LingeringBody>,
     ) -> Result<(), Refusal> {
         let is_trusted = |(name, groups): &(String, Vec<String>)| {
             name == API_SERVER || groups.iter().any(|group| group == ADMINISTRATORS)
@@ -158,7 +158,7 @@ impl Server {
         wanted.check((&self.authorizer, client), &user, name).await
     }
 
-    async fn page(&self, path: &str, request: http::Request<Incoming>) -> Answer {
+    async fn page(&self, path: &str, request: http::Request<LingeringBody>) -> Answer {
         let query = Query::parse(request.uri().query().unwrap_or_default());
         match path.trim_matches('/') {
             "stats/summary" => {
@@ -216,7 +216,11 @@ async fn running_pods(node: &Node) -> Result<Value, knarr_cri::CriError> {
     Ok(knarr_kubelet_core::running_pods::list(&sandboxes, &containers))
 }
 
-async fn session(node: &Arc<Node>, path: &str, mut request: http::Request<Incoming>) -> Answer {
+async fn session(
+    node: &Arc<Node>,
+    path: &str,
+    mut request: http::Request<LingeringBody>,
+) -> Answer {
     let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
     match parts[..] {
         [verb @ ("exec" | "attach"), namespace, name, ref uid @ .., container] if uid.len() < 2 => {

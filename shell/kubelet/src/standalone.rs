@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::body::Incoming;
+use knarr_http::LingeringBody;
 use knarr_kubelet_core::static_pods::{qos_class, static_pod};
 use knarr_schema_core::Schema;
 use knarr_typed_core::{Pod, Typed};
@@ -55,7 +55,7 @@ pub(crate) fn local_pod(mirror: &Value) -> Result<Pod, String> {
 }
 
 pub(crate) async fn serve_healthz(listener: TcpListener) {
-    let handle = |request: http::Request<Incoming>| async move {
+    let handle = |request: http::Request<LingeringBody>| async move {
         match request.uri().path() {
             "/healthz" => answer(200, "ok"),
             _ => answer(404, "404 page not found"),

@@ -11,7 +11,6 @@ use http::header::{
     CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, UPGRADE,
 };
 use http::{HeaderValue, StatusCode};
-use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, DuplexStream};
@@ -61,8 +60,8 @@ pub async fn pair() -> (Socket, Socket) {
 /// Upgrades a request to a WebSocket with the client's first subprotocol that is in `known`;
 /// `serve` gets the associated value. Returns the response to send, with the reason if it is a
 /// refusal.
-pub fn upgrade<P, F>(
-    request: &mut http::Request<Incoming>,
+pub fn upgrade<B, P, F>(
+    request: &mut http::Request<B>,
     known: &[(&'static str, P)],
     serve: impl FnOnce(P, Socket) -> F + Send + 'static,
 ) -> http::Response<Bytes>

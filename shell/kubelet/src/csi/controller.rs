@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use http_body_util::{BodyExt, Limited};
-use hyper::body::Incoming;
 use knarr_csi::NotCalled;
+use knarr_http::LingeringBody;
 
 use crate::agent::Node;
 use crate::serve::{Answer, JSON, answer, typed};
@@ -20,7 +20,7 @@ pub(crate) async fn call(
     node: &Node,
     driver: &str,
     method: &str,
-    request: http::Request<Incoming>,
+    request: http::Request<LingeringBody>,
 ) -> Answer {
     let driver = match node.csi.drivers.get(driver) {
         Ok(driver) => driver,

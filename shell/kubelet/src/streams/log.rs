@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::SinkExt;
 use http_body_util::BodyExt;
 use http_body_util::Full;
-use hyper::body::Incoming;
+use knarr_http::LingeringBody;
 use knarr_wsstream::{Encoding, Socket, close, is_wanted, upgrade};
 use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
 
@@ -21,7 +21,7 @@ const PROTOCOLS: [(&str, Encoding); 3] = [
 ];
 
 /// Has the body of an answer sent over a WebSocket, if the request asks for one and it went well.
-pub(crate) fn over_socket(request: &mut http::Request<Incoming>, log: Answer) -> Answer {
+pub(crate) fn over_socket(request: &mut http::Request<LingeringBody>, log: Answer) -> Answer {
     if !is_wanted(request.headers()) || !log.status().is_success() {
         return log;
     }

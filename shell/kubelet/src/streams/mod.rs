@@ -6,8 +6,8 @@
 mod log;
 mod proxy;
 
-use hyper::body::Incoming;
 use knarr_cri::CriError;
+use knarr_http::LingeringBody;
 use knarr_oci_core::cri::{
     AttachRequest, Container, ContainerFilter, ContainerState, ExecRequest, PodSandbox,
     PodSandboxFilter, PodSandboxState, PortForwardRequest,
@@ -30,7 +30,7 @@ pub(crate) struct PodName<'a> {
 /// Serves `exec` or `attach` in a container.
 pub(crate) async fn remote_command(
     node: &Node,
-    request: http::Request<Incoming>,
+    request: http::Request<LingeringBody>,
     verb: &str,
     (pod, container): (PodName<'_>, &str),
 ) -> Answer {
@@ -56,7 +56,7 @@ pub(crate) async fn remote_command(
 /// Serves `port-forward` to a Pod.
 pub(crate) async fn port_forward(
     node: &Node,
-    request: http::Request<Incoming>,
+    request: http::Request<LingeringBody>,
     pod: PodName<'_>,
 ) -> Answer {
     let query = Query::parse(request.uri().query().unwrap_or_default());
@@ -74,7 +74,7 @@ pub(crate) async fn port_forward(
     pass_on(node.runtime.port_forward(&forward).await, request).await
 }
 
-async fn pass_on(url: Result<String, CriError>, request: http::Request<Incoming>) -> Answer {
+async fn pass_on(url: Result<String, CriError>, request: http::Request<LingeringBody>) -> Answer {
     let passed = match url {
         Ok(url) => proxy::pass_on(&url, request).await.map_err(|error| error.to_string()),
         Err(error) => Err(error.to_string()),

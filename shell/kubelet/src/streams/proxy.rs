@@ -3,9 +3,10 @@
 use http::Uri;
 use http::header::HOST;
 use http_body_util::{BodyExt, Empty};
-use hyper::body::{Bytes, Incoming};
+use hyper::body::Bytes;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use knarr_http::LingeringBody;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, copy, sink, split};
 use tokio::net::TcpStream;
 use tracing::debug;
@@ -17,7 +18,7 @@ type Why = Box<dyn std::error::Error + Send + Sync>;
 /// The answer of whoever serves a URL; both connections are joined when it is an upgrade.
 pub(super) async fn pass_on(
     url: &str,
-    mut request: http::Request<Incoming>,
+    mut request: http::Request<LingeringBody>,
 ) -> Result<Answer, Why> {
     let url: Uri = url.parse()?;
     let authority = url.authority().ok_or("a URL without a host")?.as_str();
