@@ -6,9 +6,10 @@ use std::net::{SocketAddr, TcpStream as StdStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::Request;
 use http::header::UPGRADE;
+use http::{Request, StatusCode};
 use http_body::Body;
+use http_body_util::Either;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -178,7 +179,11 @@ impl Arrival {
             let (request, unread) = LingeringBody::wrap(request);
             async move {
                 let response = proxy.answer(request).await;
-                unread.discard().await;
+                // A backend's response has its own deadline, and a timeout must be punctual.
+                let is_own = matches!(response.body(), Either::Right(_));
+                if is_own && response.status() != StatusCode::GATEWAY_TIMEOUT {
+                    unread.discard().await;
+                }
                 Ok::<_, Infallible>(response)
             }
         });

@@ -112,15 +112,18 @@ mod tests {
 
     #[tokio::test]
     async fn the_response_follows_the_end_of_the_body() {
-        let (mut response, mut upload) = post(&[("content-length", "3145728")]).await;
-        assert!(timeout(MAX_TIME / 50, &mut response).await.is_err());
-        upload.send_data(vec![0; 3 << 20].into(), true).unwrap();
+        let (mut response, mut upload) = post(&[("content-length", "2")]).await;
+        for is_last in [false, true] {
+            assert!(timeout(MAX_TIME / 50, &mut response).await.is_err());
+            upload.send_data("x".into(), is_last).unwrap();
+        }
         timeout(MAX_TIME / 2, response).await.unwrap().unwrap();
     }
 
     #[tokio::test]
     async fn a_stalled_body_delays_the_response_for_a_limited_time() {
-        let (response, _upload) = post(&[("content-length", "1")]).await;
+        let (mut response, _upload) = post(&[("content-length", "3145728")]).await;
+        assert!(timeout(MAX_TIME / 50, &mut response).await.is_err());
         timeout(MAX_TIME * 4, response).await.unwrap().unwrap();
     }
 

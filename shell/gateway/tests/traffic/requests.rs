@@ -3,6 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::mpsc;
+use std::time::Duration;
 
 use knarr_gateway_core::Kind;
 
@@ -44,6 +45,22 @@ fn rules_and_endpoints_see_the_same_normalised_path() {
         let answer = gateway.get(path, "");
         assert!(answer.contains(expected), "{path}: {answer}");
     }
+}
+
+#[test]
+fn a_refusal_follows_the_request_body_in_http2() {
+    let gateway = gateway(TO_ECHO, &[]);
+    let port = gateway.port("http");
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let stream = tokio::net::TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+        let (mut sender, connection) = h2::client::handshake(stream).await.unwrap();
+        tokio::spawn(connection);
+        let request = http::Request::post("http://h/").header("content-length", 1).body(());
+        let (mut response, mut upload) = sender.send_request(request.unwrap(), false).unwrap();
+        assert!(tokio::time::timeout(Duration::from_millis(200), &mut response).await.is_err());
+        upload.send_data("x".into(), true).unwrap();
+        assert_eq!(response.await.unwrap().status(), 503);
+    });
 }
 
 #[test]
