@@ -80,6 +80,12 @@ fn monitoring_reads_a_node_if_it_may() {
         has(&page, "container_spec_memory_limit_bytes", " 67108864");
         has(&page, "container_network_receive_bytes_total", "interface=\"eth0\"");
         assert_eq!(get(machine, "exec/default/busy/main?command=id", token).0, "403");
+        let (_, page) = get(machine, "metrics/resource", token);
+        let has_timestamp = |metric| {
+            page.lines().find(|line| line.starts_with(metric)).unwrap().split(' ').count() == 3
+        };
+        assert!(has_timestamp("container_cpu_usage_seconds_total"), "{page}");
+        assert!(!has_timestamp("container_start_time_seconds"), "{page}");
         let (_, page) = get(machine, "metrics/probes", token);
         has(&page, "prober_probe_total", "probe_type=\"Readiness\",result=\"successful\"");
         let (_, page) = get(machine, "metrics", token);

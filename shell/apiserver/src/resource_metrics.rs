@@ -49,6 +49,8 @@ struct Counters {
 struct Counter {
     /// Seconds of processors since it began.
     cpu: f64,
+    /// When the kubelet read `cpu`, in milliseconds of its clock.
+    cpu_at: Option<i64>,
     memory: f64,
 }
 
@@ -104,8 +106,8 @@ fn counters(page: &str) -> Counters {
             Some(both) => both,
             None => ("", rest),
         };
-        let value = rest.split_whitespace().next().and_then(|value| value.parse().ok());
-        let Some(value) = value else { continue };
+        let mut words = rest.split_whitespace();
+        let Some(value) = words.next().and_then(|value| value.parse().ok()) else { continue };
         let label = |wanted: &str| {
             let mut labels = labels.split(',').filter_map(|label| label.split_once('='));
             let found = labels.find(|(name, _)| *name == wanted);
@@ -121,6 +123,7 @@ fn counters(page: &str) -> Counters {
         match name {
             "container_cpu_usage_seconds_total" | "node_cpu_usage_seconds_total" => {
                 counter.cpu = value;
+                counter.cpu_at = words.next().and_then(|at| at.parse().ok());
             }
             "container_memory_working_set_bytes" | "node_memory_working_set_bytes" => {
                 counter.memory = value;
@@ -137,6 +140,10 @@ fn rates(before: &Reading, now: &Reading) -> ResourceMetrics {
     let mut metrics = ResourceMetrics { timestamp: now.time, window, ..<_>::default() };
     let usage = |before: Option<&Counter>, now: &Counter| {
         let before = before.filter(|before| before.cpu <= now.cpu)?;
+        // A scrape takes a varying time, so the kubelet's timestamps count where they advance.
+        let millis = now.cpu_at.zip(before.cpu_at).map(|(now, before)| now.saturating_sub(before));
+        let window =
+            millis.filter(|millis| *millis > 0).map_or(window, |millis| millis as f64 / 1e3);
         let cpu_nanocores = ((now.cpu - before.cpu) / window * 1e9) as u64;
         Some(Usage { cpu_nanocores, memory_bytes: now.memory as u64 })
     };
@@ -180,5 +187,9 @@ node_memory_working_set_bytes 1e9 1700000000000
         // The other container began anew in between.
         let containers = [("c".to_owned(), usage(500_000_000, 4096))].into();
         assert_eq!(metrics.pods, [(ObjectKey::new("a", "p"), containers)].into());
+
+        let read_late = later.replace("1700000000000", "1700000004000");
+        let metrics = rates(&reading(PAGE, 0), &reading(&read_late, 2));
+        assert_eq!(metrics.nodes["n"], usage(1_000_000_000, 1_000_000_000));
     }
 }

@@ -80,17 +80,25 @@ const POD_RESOURCES: [Row<CgroupStats>; 2] = [
 #[must_use]
 pub fn resource(node: &NodeStats) -> String {
     let mut page = Page::default();
+    let at = node.at.as_millisecond();
+    // As upstream, usage has a timestamp, from which scrapers compute rates.
+    let mut sample = |metric: &Metric, labels: &[&str], value: f64| match metric.name
+        == resource::container_start_time_seconds.name
+    {
+        true => page.sample(metric, labels, value),
+        false => page.sample(metric, labels, format_args!("{value} {at}")),
+    };
     for (metric, value) in CONTAINER_RESOURCES {
         for (pod, own) in containers(node) {
-            page.sample(metric, &[&own.name, &pod.namespace, &pod.name], value(own));
+            sample(metric, &[&own.name, &pod.namespace, &pod.name], value(own));
         }
     }
     let used = node.memory.saturating_sub(node.memory_available);
-    page.sample(resource::node_cpu_usage_seconds_total, &[], node.cpu as f64 / NANOS);
-    page.sample(resource::node_memory_working_set_bytes, &[], used);
+    sample(resource::node_cpu_usage_seconds_total, &[], node.cpu as f64 / NANOS);
+    sample(resource::node_memory_working_set_bytes, &[], used as f64);
     for (metric, value) in POD_RESOURCES {
         for pod in &node.pods {
-            page.sample(metric, &[&pod.namespace, &pod.name], value(&pod.group.usage));
+            sample(metric, &[&pod.namespace, &pod.name], value(&pod.group.usage));
         }
     }
     page.sample(resource::resource_scrape_error, &[], 0);
