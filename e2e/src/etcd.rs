@@ -101,8 +101,6 @@ impl<'a> Etcd<'a> {
         command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);
         command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
         command.args(["--initial-cluster", &peers]);
-        // An election is quick: it is not what is measured.
-        command.args(["--heartbeat-interval=20", "--election-timeout=200"]);
         command.args(self.flags.split_whitespace().map(|word| word.replace('@', &at)));
         self.members[n] = Some(Running::start(&format!("etcd {n}"), &mut command));
     }

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use crate::{Machine, Outcome, PATIENCE, Running};
+use crate::{Machine, Outcome, PATIENCE, Running, eventually};
 
 /// A kubectl that follows something (`--watch`, `logs -f`) and tells lines.
 pub type Follow = Running;
@@ -81,6 +81,17 @@ impl Machine {
             let events = self.try_kubectl("get events -A").out;
             panic!("kubectl {args}: {outcome}\n{state}\n{pods}\n{events}");
         }
+    }
+
+    /// `kubectl logs ARGS` once it has `lines` lines. A Pod can be Ready before it has written any.
+    #[track_caller]
+    pub fn logs(&self, args: &str, lines: usize) -> String {
+        let mut log = String::new();
+        eventually(PATIENCE, &format!("the log of {args} has {lines} lines"), || {
+            log = self.kubectl(&format!("logs {args}"));
+            log.matches('\n').count() >= lines
+        });
+        log
     }
 
     /// Starts a kubectl that follows something.

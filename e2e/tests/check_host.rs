@@ -45,8 +45,7 @@ fn ports_routes_and_firewalls_in_the_way_are_named_with_their_remedy() {
         assert!(passes);
         let overlap = "warning ranges 10.43.0.0/16 overlaps the route to 10.43.128.0/17 on uplink";
         assert_finds(&findings, overlap, "--service-cluster-ip-range");
-        let output = machine.up().output();
-        assert!(output.contains("overlaps the route to 10.43.128.0/17"), "{output}");
+        machine.up().until_output("overlaps the route to 10.43.128.0/17", 1);
 
         sh(
             machine,

@@ -46,6 +46,7 @@ spec:
     image: nginx:1
     imagePullPolicy: Never
     ports: [{containerPort: 80, hostPort: 8081}]
+    readinessProbe: {tcpSocket: {port: 80}, periodSeconds: 1}
 "
 }
 

@@ -1,11 +1,11 @@
 //! CSI volumes, with the test driver in `e2e/src/bin/csi-driver.rs`.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use knarr_e2e::{LoopDevice, Machine, Running, alone, eventually};
+use knarr_e2e::{LoopDevice, Machine, PATIENCE, Running, alone, eventually};
 use rustix::process::Signal;
 use sha2::{Digest, Sha256};
 
@@ -88,6 +88,13 @@ spec:
     command: [sh, -c, {script:?}]
 "
     )
+}
+
+/// Waits for a Pod's write to a file on the node. The Pod can be Ready before it has written.
+#[track_caller]
+fn until_written(file: &Path) {
+    let is_written = || fs::read_to_string(file).is_ok_and(|text| text == "well\n");
+    eventually(PATIENCE, "the Pod has written its file", is_written);
 }
 
 const CLAIM: &str = "persistentVolumeClaim: {claimName: data}";
@@ -244,8 +251,7 @@ fn an_agent_killed_between_staging_and_publishing_does_no_harm() {
         fs::remove_file(late).unwrap();
         let mut up = machine.up();
         machine.wait("pod/p", "condition=Ready");
-        let written = fs::read_to_string(machine.path("driver/volumes/one/file")).unwrap();
-        assert_eq!(written, "well\n");
+        until_written(&machine.path("driver/volumes/one/file"));
 
         machine.kubectl("delete pod p --timeout=60s");
         assert_gone(machine);
@@ -296,9 +302,9 @@ fn a_volume_becomes_larger_while_it_is_used() {
         let status = machine.json("get pvc data")["status"].clone();
         assert_eq!(status["conditions"], serde_json::Value::Null, "{status}");
         assert_eq!(status["allocatedResourceStatuses"], serde_json::Value::Null, "{status}");
-        let events = machine.kubectl("events --for pvc/data");
+        let events = machine.follow("events --for pvc/data --watch");
         let text = "MountVolume.NodeExpandVolume succeeded for volume \"one\" node-1";
-        assert!(events.contains(text), "{events}");
+        events.line("the expansion", |line| line.contains(text));
         machine.kubectl("delete pod p --timeout=60s");
         assert_gone(machine);
     });
@@ -363,8 +369,7 @@ fn a_driver_without_sidecars_makes_grows_and_deletes_volumes() {
         machine.wait("pod/p", "condition=Ready");
         let name = format!("pvc-{}", machine.value("pvc/data", ".metadata.uid"));
         assert_eq!(volumes(machine), [&*name]);
-        let written = machine.path("driver/volumes").join(&name).join("file");
-        assert_eq!(fs::read_to_string(written).unwrap(), "well\n");
+        until_written(&machine.path("driver/volumes").join(&name).join("file"));
 
         // A size that cannot be, and one that can.
         let ask = |size: &str| {
@@ -454,8 +459,8 @@ fn a_container_gets_the_block_device_of_a_driver() {
         assert_ne!(mounted, device);
         machine.apply(&device);
         machine.wait("pod/p", "condition=Ready");
+        eventually(PATIENCE, "the Pod has written to the device", || disk.head() == *b"word\n");
         assert_eq!(machine.kubectl("exec p -- head -c 5 /dev/disk"), "word\n");
-        assert_eq!(disk.head(), *b"word\n");
         machine.kubectl("delete pod p --timeout=60s");
         assert_gone(machine);
         // A folder is not to be had of it.
@@ -479,8 +484,7 @@ fn a_driver_in_a_pod_mounts_for_others() {
         machine.apply(&driver_pod(machine));
         machine.apply(&pod("echo well > /v/file; exec sleep 1000", CLAIM));
         machine.wait("pod/p", "condition=Ready");
-        let written = fs::read_to_string(machine.path("driver/volumes/one/file")).unwrap();
-        assert_eq!(written, "well\n");
+        until_written(&machine.path("driver/volumes/one/file"));
         machine.kubectl("delete pod p --timeout=60s");
         let drivers = machine
             .follow("get csinode node-1 --watch -o custom-columns=DRIVERS:.spec.drivers[*].name");

@@ -4,13 +4,13 @@ use knarr_e2e::{Machine, alone};
 use rustix::process::Signal;
 
 use crate::manifests;
-use crate::manifests::{READY_3, nginx};
+use crate::manifests::{READY_3, nginx, probed_nginx};
 
 /// A cluster with a Deployment `web` of that many replicas, all available.
 fn with_web(machine: &Machine, replicas: u32) -> knarr_e2e::Running {
     let up = machine.up();
     machine.import("nginx");
-    machine.apply(&nginx(replicas));
+    machine.apply(&probed_nginx(replicas));
     machine.wait("deployment/web", "condition=Available");
     machine.wait("deployment/web", &format!("jsonpath={{.status.readyReplicas}}={replicas}"));
     up
@@ -26,8 +26,8 @@ fn a_deployment_becomes_available_and_every_pod_answers() {
             let address = machine.value(&format!("pod/{pod}"), ".status.podIP");
             let page = machine.page(&address);
             assert!(page.contains(&format!("nginx on {pod}")), "{pod}: {page}");
-            let log = machine.kubectl(&format!("logs {pod}"));
-            assert!(log.contains("GET / HTTP/1.0"), "{pod} logs no request: {log}");
+            let log = machine.follow(&format!("logs -f {pod}"));
+            log.line("the request", |line| line.contains("GET / HTTP/1.0"));
         }
     });
 }

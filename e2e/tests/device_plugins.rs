@@ -94,14 +94,14 @@ fn containers_get_devices_of_a_plugin() {
         machine.apply(&(pod("a", 2) + &pod("b", 1)));
         machine.wait("pod/a", "condition=Ready");
         machine.wait("pod/b", "condition=Ready");
-        let log = machine.kubectl("logs a");
+        let log = machine.logs("a", 2);
         let own = log.lines().next().unwrap().to_owned();
         assert!(log.ends_with("\n1\n") && own.contains(','), "{log}");
         things.line("its start", |line| line == format!("PreStartContainer {own}"));
         let mut all: Vec<String> = ["a", "b"]
             .iter()
             .flat_map(|name| {
-                let log = machine.kubectl(&format!("logs {name}"));
+                let log = machine.logs(name, 2);
                 log.lines().next().unwrap().split(',').map(str::to_owned).collect::<Vec<_>>()
             })
             .collect();
@@ -145,7 +145,7 @@ fn containers_get_devices_of_a_plugin() {
         offered(machine, 4, 3);
         machine.kubectl("delete pod a --timeout=60s");
         machine.wait("pod/c", "condition=Ready");
-        let log = machine.kubectl("logs c");
+        let log = machine.logs("c", 2);
         assert!(own.split(',').any(|id| log.starts_with(id)), "{log} of {own}");
         things.end(Signal::KILL);
     });

@@ -120,8 +120,8 @@ fn a_pod_sees_the_device_that_it_was_given() {
         machine.apply(OBJECTS);
         machine.apply(&pod("a"));
         machine.wait("pod/a", "condition=Ready");
-        assert_eq!(machine.kubectl("logs a -c main"), "gpu-1\n");
-        assert_eq!(machine.kubectl("logs a -c other"), "none\n");
+        assert_eq!(machine.logs("a -c main", 1), "gpu-1\n");
+        assert_eq!(machine.logs("a -c other", 1), "none\n");
         let id =
             machine.value("pod/a", ".status.containerStatuses[?(@.name==\"main\")].containerID");
         let made_for = machine.kubectl("exec a -c main -- cat /made-for");
@@ -141,7 +141,7 @@ fn a_pod_sees_the_device_that_it_was_given() {
         machine.kubectl("delete pod a --timeout=60s");
         driver.line("that it is let go", |line| line.starts_with("NodeUnprepareResources a-gpu-"));
         machine.wait("pod/b", "condition=Ready");
-        assert_eq!(machine.kubectl("logs b -c main"), "gpu-1\n");
+        assert_eq!(machine.logs("b -c main", 1), "gpu-1\n");
         machine.kubectl("delete pod b --timeout=60s");
         machine.kubectl("wait --for=delete resourceclaims --all --timeout=60s");
         assert_let_go(machine);
@@ -174,8 +174,8 @@ spec:
 ",
         );
         machine.wait("pod/plain", "condition=Ready");
-        assert_eq!(machine.kubectl("logs plain -c main"), "gpu-0\n");
-        assert_eq!(machine.kubectl("logs plain -c other"), "none\n");
+        assert_eq!(machine.logs("plain -c main", 1), "gpu-0\n");
+        assert_eq!(machine.logs("plain -c other", 1), "none\n");
         machine.kubectl("delete pod plain --timeout=60s");
         machine.kubectl("wait --for=delete resourceclaims --all --timeout=60s");
         assert_let_go(machine);

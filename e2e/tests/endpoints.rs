@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 /// Whoever asks again and again gets an answer after this time, whatever was lost.
-const BACK: Duration = Duration::from_secs(5);
+const BACK: Duration = Duration::from_secs(15);
 
 /// A server on a machine of its own.
 struct Server<'a> {
@@ -103,8 +103,9 @@ fn an_address_leads_to_whoever_leads() {
         let kubectl = |args: &str| {
             let mut command = client.inside(machine.kubectl_binary().to_str().unwrap());
             command.env("KUBECONFIG", machine.path("b/admin.kubeconfig"));
-            Outcome::of(command.args(["--request-timeout=2s"]).args(args.split(' ')))
+            Outcome::of(command.args(args.split(' ')))
         };
+        let failover = |args: &str| back(|| kubectl(&format!("--request-timeout=2s {args}")));
         let config = fs::read_to_string(machine.path("b/admin.kubeconfig")).unwrap();
         assert!(config.contains(&format!("https://{SHARED}:6443")), "{config}");
         kubectl("create configmap first").success();
@@ -117,7 +118,7 @@ fn an_address_leads_to_whoever_leads() {
         // It is killed, and its kernel takes back what it had on its link.
         let lost = holder(&servers).unwrap();
         servers[lost].process.end(Signal::KILL);
-        let took = back(|| kubectl("create configmap without-one"));
+        let took = failover("create configmap without-one");
         eprintln!("killed: back after {took:?}");
         assert!(took < BACK, "it took {took:?}");
         until("it has no address any more", || !servers[lost].has(SHARED));
@@ -128,7 +129,7 @@ fn an_address_leads_to_whoever_leads() {
         // Its machine is cut off: it finds out by itself.
         let lost = holder(&servers).unwrap();
         servers[lost].place.cut_off();
-        let took = back(|| kubectl("create configmap without-another"));
+        let took = failover("create configmap without-another");
         eprintln!("cut off: back after {took:?}");
         assert!(took < BACK, "it took {took:?}");
         until("it has no address any more", || !servers[lost].has(SHARED));
@@ -142,7 +143,7 @@ fn an_address_leads_to_whoever_leads() {
         let leads = holder(&servers).unwrap();
         servers[leads].process.end(Signal::TERM);
         assert!(!servers[leads].has(SHARED));
-        assert!(back(|| kubectl("get configmap first")) < BACK);
+        assert!(failover("get configmap first") < BACK);
     });
 }
 

@@ -57,6 +57,8 @@ fn every_flag_of_etcd_is_taken() {
         command.args(known.iter().map(String::as_str).chain(newer));
         let running = Running::start("etcd", &mut command);
         running.line("that it serves", |line| line.starts_with("Ready"));
+        running.until_output("ignoring --", 61);
+        running.until_output("ignoring --max-snapshots", 1);
         let told = running.output();
         let told = |what: &str| told.lines().filter(|line| line.contains(what)).count();
         assert_eq!(
@@ -64,7 +66,6 @@ fn every_flag_of_etcd_is_taken() {
             1
         );
         assert_eq!(told("ignoring --max-snapshots=5: \""), 0);
-        assert!(told("ignoring --") > 60);
     });
 }
 

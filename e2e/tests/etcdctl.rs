@@ -258,16 +258,16 @@ fn watches_tell_everything_in_order() {
 fn a_lease_is_kept_alive_for_as_long_as_somebody_asks() {
     alone(|machine| {
         let _knarr = serve(machine, Which::Knarr, "ours", "");
-        let lease = must("lease grant 2");
+        let lease = must("lease grant 5");
         let lease = lease.split_whitespace().nth(1).unwrap();
         must(&format!("put a 1 --lease {lease}"));
         let mut kept = follow(&format!("lease keep-alive {lease}"));
         // A third of its life passes between two.
         for _ in 0..5 {
-            kept.line("that it is kept", |line| line.contains("keepalived with TTL(2)"));
+            kept.line("that it is kept", |line| line.contains("keepalived with TTL(5)"));
         }
         assert_eq!(must("get a --print-value-only"), "1\n");
-        let watch = follow("watch a");
+        let watch = follow("watch a --rev 1");
         kept.end(Signal::INT);
         watch.line("its end", |line| line == "DELETE");
         assert!(must("get a").is_empty());

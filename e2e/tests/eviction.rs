@@ -61,8 +61,10 @@ fn a_node_with_a_full_disk_evicts_who_fills_it() {
         assert!(message.starts_with(expected), "{message}");
         let target = r#".status.conditions[?(@.type=="DisruptionTarget")].reason"#;
         assert_eq!(machine.value("pod/greedy", target), "TerminationByKubelet");
-        let events = machine.kubectl("get events --field-selector reason=Evicted");
-        assert!(events.contains("pod/greedy") && !events.contains("pod/modest"), "{events}");
+        let evictions = "get events --field-selector reason=Evicted";
+        machine.follow(&format!("{evictions} --watch")).until_output("pod/greedy", 1);
+        let events = machine.kubectl(evictions);
+        assert!(!events.contains("pod/modest"), "{events}");
 
         // What it had taken is there again, and whoever waited for that gets in.
         machine.apply(&pod("patient", "", "true"));

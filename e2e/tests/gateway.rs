@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use knarr_e2e::{Machine, Outcome, alone};
 
-use crate::manifests::{READY_3, nginx};
+use crate::manifests::{READY_3, nginx, probed_nginx};
 
 const SERVICE: &str = "\
 apiVersion: v1
@@ -173,10 +173,7 @@ fn a_rolling_update_behind_an_ingress_loses_no_request() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("nginx");
-        let ready = "ports:\n        - containerPort: 80\n        readinessProbe: \
-                     {tcpSocket: {port: 80}, periodSeconds: 1}\n";
-        let ports = "ports:\n        - containerPort: 80\n";
-        machine.apply(&nginx(3).replace(ports, ready));
+        machine.apply(&probed_nginx(3));
         machine.apply(SERVICE);
         machine.apply(INGRESS);
         machine.wait("deployment/web", READY_3);

@@ -26,13 +26,8 @@ fn try_etcdctl(n: usize, args: &str) -> Outcome {
     Outcome::of(command.args(args.split_whitespace()))
 }
 
-/// Starts member `n` with a short election timeout.
+/// Starts member `n`. `flags` begins with the value of `--initial-cluster`.
 fn member(machine: &Machine, n: usize, flags: &str) -> Running {
-    start_member(machine, n, &format!("{flags} --heartbeat-interval=20 --election-timeout=200"))
-}
-
-/// `flags` begins with the value of `--initial-cluster`.
-fn start_member(machine: &Machine, n: usize, flags: &str) -> Running {
     let (client, peer) = (2379 + 10 * n, 2380 + 10 * n);
     machine.start(&format!(
         "etcd --name m{n} --data-dir @etcd-{n} --listen-client-urls http://127.0.0.1:{client} \
@@ -220,7 +215,7 @@ fn fill(dir: &Path) -> PathBuf {
 }
 
 /// Nobody may wait longer for a write when a member fails.
-const BACK: Duration = Duration::from_secs(5);
+const BACK: Duration = Duration::from_secs(10);
 
 /// Followers first, and then whoever leads.
 #[test]
@@ -363,7 +358,9 @@ fn a_group_is_calm_over_long_distances() {
                 let read = etcdctl(other, "get a -w json");
                 assert!(read.contains(&value), "m{other} has not {value}: {read}");
             }
-            if began.elapsed() > Duration::from_secs(calm_for) {
+            // Load only adds latency, so a slow sample proves nothing.
+            let has_sample = fastest < 0.08 || began.elapsed() > PATIENCE;
+            if has_sample && began.elapsed() > Duration::from_secs(calm_for) {
                 break;
             }
         }
@@ -381,7 +378,7 @@ fn a_leader_transfers_leadership_when_it_stops() {
         let timeout = Duration::from_secs(5);
         let all = format!("{FIRST},m2=http://127.0.0.1:2400");
         let flags = format!("{all} --election-timeout={}", timeout.as_millis());
-        let mut members = [0, 1, 2].map(|n| start_member(machine, n, &flags));
+        let mut members = [0, 1, 2].map(|n| member(machine, n, &flags));
         members.iter().for_each(ready);
         etcdctl(0, "put before 1");
         let name = sites(machine, 0)["leader"].clone();

@@ -7,7 +7,7 @@ use std::net::{TcpStream, UdpSocket};
 use std::process::Command;
 use std::time::Duration;
 
-use knarr_e2e::{Machine, Outcome, Running, alone};
+use knarr_e2e::{Machine, Outcome, PATIENCE, Running, alone, eventually};
 
 /// The machine's own address, on a link that leads nowhere.
 const OWN: &str = "192.0.2.1";
@@ -129,6 +129,12 @@ fn two_tiers_talk_over_services_and_dns() {
         machine.apply(MORE);
         machine.wait("deployment/redis deployment/web", "condition=Available");
         machine.wait("pod/shell", "condition=Ready");
+
+        // A Service's rules follow the readiness of its Pods.
+        for (service, port) in [("service/web", 80), ("service/redis", 6379)] {
+            let address = (machine.value(service, ".spec.clusterIP"), port);
+            eventually(PATIENCE, "the Service answers", || TcpStream::connect(&address).is_ok());
+        }
 
         // By cluster IP and by node port, from the node; by name, from a Pod.
         let ip = machine.value("service/web", ".spec.clusterIP");

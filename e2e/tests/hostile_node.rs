@@ -137,7 +137,7 @@ fn a_node_keeps_to_itself() {
             &busybox("own", "echo hello; sleep 3600").replace("spec:", "spec:\n  nodeName: node-1"),
         );
         machine.wait("pod/own", "condition=Ready");
-        assert_eq!(machine.kubectl("logs own"), "hello\n");
+        assert_eq!(machine.logs("own", 1), "hello\n");
         assert_eq!(machine.kubectl("exec own -- echo hi"), "hi\n");
     });
 }

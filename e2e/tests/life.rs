@@ -95,7 +95,7 @@ fn a_startup_probe_holds_the_liveness_probe_back() {
         let probes = "startupProbe: {tcpSocket: {port: 8080}, periodSeconds: 1, \
                       failureThreshold: 60}, \
                       livenessProbe: {exec: {command: [cat, /begun]}, periodSeconds: 1, \
-                      failureThreshold: 1, terminationGracePeriodSeconds: 1}";
+                      timeoutSeconds: 30, failureThreshold: 1, terminationGracePeriodSeconds: 1}";
         let serve = "while ! test -e /go; do sleep 0.1; done; touch /begun; \
                      httpd -f -p 8080 & wait";
         machine.apply(&pod("slow", "", &[container("main", serve, probes)]));

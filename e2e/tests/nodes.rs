@@ -1,8 +1,9 @@
 //! Several nodes on one machine: Pod connectivity, node failure and recovery, and cleanup.
 
+use std::net::TcpStream;
 use std::process::Command;
 
-use knarr_e2e::{Machine, Outcome, Running, UP, alone};
+use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone, eventually};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::manifests::nginx;
@@ -177,6 +178,8 @@ spec: {type: NodePort, selector: {app: web}, ports: [{port: 80}]}
         let port = machine.value("service/web", ".spec.ports[0].nodePort");
         for node in ["node-1", SECOND] {
             let address = machine.value(&format!("node/{node}"), ".status.addresses[0].address");
+            let is_open = || TcpStream::connect(format!("{address}:{port}")).is_ok();
+            eventually(PATIENCE, "the node port answers the host", is_open);
             machine.kubectl(&format!("exec client -- nc -w 5 {address} {port}"));
         }
     });

@@ -56,7 +56,7 @@ fn no_two_pods_share_users() {
         let ids = ["a", "b"].map(|name| {
             machine.apply(&OWN_USERS.replace("NAME", name));
             machine.wait(&format!("pod/{name}"), "condition=Ready");
-            let said = machine.kubectl(&format!("logs {name}"));
+            let said = machine.logs(name, 2);
             let words: Vec<u32> = said.split_whitespace().map(|own| own.parse().unwrap()).collect();
             // The file is root's in the Pod, whose users are others outside.
             let [0, 0, first, 65536] = words[..] else { panic!("{said}") };

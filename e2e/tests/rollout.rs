@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use knarr_e2e::{Machine, alone};
 
-use crate::manifests::{READY_3, nginx};
+use crate::manifests::{READY_3, probed_nginx};
 
 const CLIENTS: usize = 8;
 const SERVICE: &str = "\
@@ -104,11 +104,7 @@ fn a_rolling_update_under_load_loses_no_request() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("nginx");
-        // Without a probe a Pod counts as ready before its program listens.
-        let ready = "ports:\n        - containerPort: 80\n        readinessProbe: \
-                     {tcpSocket: {port: 80}, periodSeconds: 1}\n";
-        let ports = "ports:\n        - containerPort: 80\n";
-        machine.apply(&nginx(3).replace(ports, ready));
+        machine.apply(&probed_nginx(3));
         roll_under_load(machine, "/", 200);
     });
 }

@@ -107,7 +107,7 @@ fn what_a_set_has_written_is_there_after_its_pod() {
         machine.kubectl("exec db-0 -- touch /data/kept");
         let first = machine.value("pod/db-0", ".metadata.uid");
         machine.kubectl("delete pod db-0");
-        machine.kubectl("rollout status statefulset/db --timeout=60s");
+        machine.wait("pod/db-0", "condition=Ready");
         assert_ne!(machine.value("pod/db-0", ".metadata.uid"), first);
         assert_eq!(machine.kubectl("exec db-0 -- ls /data").trim(), "kept");
         assert_eq!(machine.value("pvc/data-db-0", ".spec.storageClassName"), "local-path");

@@ -408,10 +408,12 @@ fn logs_are_followed_to_the_last_line() {
         machine.import("busybox");
         machine.apply(&pod(
             "ticks",
-            "for i in 1 2 3 4 5; do echo tick $i; echo oh $i >&2; sleep 0.3; done; printf end",
+            "until test -e /go; do sleep 0.1; done; \
+             for i in 1 2 3 4 5; do echo tick $i; echo oh $i >&2; sleep 0.3; done; printf end",
             "",
         ));
         machine.wait("pod/ticks", "condition=Ready");
+        machine.kubectl("exec ticks -- touch /go");
         let followed = machine.kubectl("logs -f ticks");
         let ticks: Vec<&str> = followed.lines().filter(|line| line.starts_with("tick")).collect();
         assert_eq!(ticks, ["tick 1", "tick 2", "tick 3", "tick 4", "tick 5"]);

@@ -24,7 +24,11 @@ spec:
   containers:
   - name: main
     image: busybox:1
-    command: [sh, -c, "trap 'sleep 1; echo main ended >> /log/l; exit 0' TERM; sleep 1000 & wait"]
+    command:
+    - sh
+    - -c
+    - trap 'until grep -qs hook /log/l; do sleep 0.1; done; sleep 1; echo main ended >> /log/l;
+      exit 0' TERM; sleep 1000 & wait
     volumeMounts: *log
 ---
 apiVersion: v1
@@ -139,7 +143,9 @@ fn a_node_looks_after_its_disk_and_keeps_what_pods_ask_for() {
             assert!(began.elapsed() < PATIENCE, "the log is not rotated");
             std::thread::sleep(Duration::from_millis(200));
         }
-        assert!(machine.kubectl("logs talker --tail=1").trim().parse::<u32>().is_ok());
+        machine
+            .follow("logs talker -f --tail=1")
+            .line("a number", |line| line.parse::<u32>().is_ok());
         machine.kubectl("delete pods --all --grace-period=1 --timeout=60s");
     });
 }

@@ -1,7 +1,7 @@
 //! Admission webhooks: a Python server with an OpenSSL certificate, reached by URL and through a
 //! Service.
 
-use knarr_e2e::alone;
+use knarr_e2e::{PATIENCE, alone, eventually};
 
 const NODE: &str = "198.51.100.10";
 
@@ -83,6 +83,9 @@ fn webhooks_change_objects_and_refuse_them() {
         machine.import("busybox");
         machine.apply(BEHIND_A_SERVICE);
         machine.wait("pod/webhook", "condition=Ready");
+        let slices = "endpointslices -l kubernetes.io/service-name=webhook";
+        let is_ready = || machine.value(slices, "..conditions.ready") == "true";
+        eventually(PATIENCE, "the Service has a ready endpoint", is_ready);
 
         let service = "service: {name: webhook, namespace: default, path: /mutate}";
         let client = format!("{service}, caBundle: {ca}");

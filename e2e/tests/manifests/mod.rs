@@ -47,3 +47,8 @@ spec:
 "
     )
 }
+
+/// [`nginx`] with a readiness probe. Without one, a Pod is Ready before nginx listens.
+pub fn probed_nginx(replicas: u32) -> String {
+    nginx(replicas) + "        readinessProbe: {tcpSocket: {port: 80}, periodSeconds: 1}\n"
+}
