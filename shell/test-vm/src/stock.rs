@@ -65,7 +65,12 @@ impl Stock {
         qemu.current_dir(dir).args(machine.split_whitespace()).stdin(Stdio::null());
         qemu.arg("-kernel").arg(cache().join("debian/kernel"));
         qemu.arg("-initrd").arg(cache().join("debian/initrd"));
-        qemu.args(["-append", "root=/dev/vda rw console=ttyS0 mitigations=off panic=-1"]);
+        // On a busy host, udev can take longer than systemd's default of 90 seconds.
+        qemu.arg("-append").arg(format!(
+            "root=/dev/vda rw console=ttyS0 mitigations=off panic=-1 \
+             systemd.default_device_timeout_sec={}",
+            PATIENCE.as_secs()
+        ));
         let qemu = qemu.spawn().unwrap();
         let (commands, _) = listener.accept().unwrap();
         commands.set_read_timeout(Some(PATIENCE)).unwrap();
