@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 /// Whoever asks again and again gets an answer after this time, whatever was lost.
-const BACK: Duration = Duration::from_secs(15);
+const BACK: Duration = Duration::from_secs(5);
 
 /// A server on a machine of its own.
 struct Server<'a> {

@@ -215,7 +215,7 @@ fn fill(dir: &Path) -> PathBuf {
 }
 
 /// Nobody may wait longer for a write when a member fails.
-const BACK: Duration = Duration::from_secs(10);
+const BACK: Duration = Duration::from_secs(5);
 
 /// Followers first, and then whoever leads.
 #[test]

@@ -182,7 +182,7 @@ fn each_site_can_be_lost() {
         far.lose();
         for n in 0..20 {
             let took = north.put(&format!("far-{n}"));
-            assert!(took < BACK, "a write waited for the far site: {took:?}");
+            assert!(took < Duration::from_millis(900), "a write waited for the far site: {took:?}");
         }
         far.rebuild();
         north.says(&fine, 3);
@@ -336,11 +336,12 @@ fn the_far_site_goes_on_alone() {
         far.measures("knarr_group_lag_seconds", |lag| lag >= 2.0);
         [&mut north, &mut south, &mut room].into_iter().for_each(Site::lose);
         far.place.reconnect();
+        let began = Instant::now();
         let told = promote().success();
         assert!(told.contains("The last revision received is 2;"), "{told}");
         assert!(told.contains("The newest known revision is 2,"), "{told}");
-        let took = far.put("after");
-        assert!(took < BACK, "it took {took:?}");
+        far.put("after");
+        assert!(began.elapsed() < BACK, "it took {:?}", began.elapsed());
         let get = |site: &Site<'_>, key: &str| {
             site.etcdctl(&format!("get {key} --print-value-only")).success()
         };
