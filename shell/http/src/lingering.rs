@@ -2,7 +2,7 @@
 //!
 //! A server that responds before it has read the request body resets the stream (RFC 9113 §8.1).
 //! Some clients, such as curl 7.88, then drop the response and report a stream error instead of,
-//! say, status 401. Discarding the body after the response is no remedy: that curl then hangs.
+//! say, status 401. Discarding the body after the response is no remedy: that curl can hang.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};

@@ -64,10 +64,9 @@ impl ProbeCounts {
     }
 }
 
-const CONTAINER_RESOURCES: [Row<ContainerStats>; 4] = [
+const CONTAINER_RESOURCES: [Row<ContainerStats>; 3] = [
     (resource::container_cpu_usage_seconds_total, |own| own.group.usage.cpu as f64 / NANOS),
     (resource::container_memory_working_set_bytes, |own| own.group.usage.memory_working_set as f64),
-    (resource::container_start_time_seconds, |own| seconds(own.started_at)),
     (resource::container_swap_usage_bytes, |own| own.group.usage.swap as f64),
 ];
 
@@ -82,11 +81,8 @@ pub fn resource(node: &NodeStats) -> String {
     let mut page = Page::default();
     let at = node.at.as_millisecond();
     // As upstream, usage has a timestamp, from which scrapers compute rates.
-    let mut sample = |metric: &Metric, labels: &[&str], value: f64| match metric.name
-        == resource::container_start_time_seconds.name
-    {
-        true => page.sample(metric, labels, value),
-        false => page.sample(metric, labels, format_args!("{value} {at}")),
+    let mut sample = |metric: &Metric, labels: &[&str], value: f64| {
+        page.sample(metric, labels, format_args!("{value} {at}"));
     };
     for (metric, value) in CONTAINER_RESOURCES {
         for (pod, own) in containers(node) {
@@ -100,6 +96,10 @@ pub fn resource(node: &NodeStats) -> String {
         for pod in &node.pods {
             sample(metric, &[&pod.namespace, &pod.name], value(&pod.group.usage));
         }
+    }
+    for (pod, own) in containers(node) {
+        let labels = [&*own.name, &pod.namespace, &pod.name];
+        page.sample(resource::container_start_time_seconds, &labels, seconds(own.started_at));
     }
     page.sample(resource::resource_scrape_error, &[], 0);
     page.into_text()
