@@ -9,7 +9,8 @@ use std::path::Path;
 use crate::tidy::rust_files;
 
 /// From top to bottom.
-const LAYERS: [&str; 7] = ["main", "cli", "commands", "local", "components", "config", "base"];
+const LAYERS: [&str; 8] =
+    ["main", "lib", "cli", "commands", "local", "components", "config", "base"];
 
 /// Returns one message per violation.
 pub(crate) fn check(root: &Path) -> Vec<String> {

@@ -1,0 +1,71 @@
+//! The `knarr` program: dispatches on the program name, and sets the exit code.
+//!
+//! Modules form layers, and import only downward: `lib → cli → commands → local → components →
+//! config → base`. `cargo xtask tidy` checks this.
+#![allow(clippy::print_stdout, reason = "commands print their results")]
+
+mod base;
+mod cli;
+mod commands;
+mod components;
+mod config;
+mod local;
+
+use std::process::ExitCode;
+
+use crate::base::process::{ALLOCATOR, POD_SHIM};
+use crate::base::{init, logging, sd_notify};
+use crate::commands::{cni, kubectl};
+
+/// How the binary is linked to the C library.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Linkage {
+    /// It must not load the host's NSS modules.
+    Static,
+    /// It uses the host's C library.
+    Dynamic,
+}
+
+/// Runs the command line of this process. Must be called before any thread is started.
+pub fn run(linkage: Linkage) -> ExitCode {
+    // Before any thread exists: a shim is single-threaded and forks.
+    let raw: Vec<_> = std::env::args_os().collect();
+    if raw.get(1).is_some_and(|arg| arg == POD_SHIM) {
+        return knarr_sandbox::shim_main(&std::env::args().skip(2).collect::<Vec<_>>());
+    }
+    if linkage == Linkage::Static {
+        knarr_net::use_builtin_nss();
+    }
+    init::unblock_signals();
+    if let Some(arguments) = kubectl::arguments(&raw) {
+        return kubectl::main(arguments);
+    }
+    let args: Vec<String> = std::env::args().collect();
+    let args = cni::as_daemon(&args).unwrap_or(args);
+    // A CNI plugin needs no threads either.
+    if let Some(plugin) = args.first().and_then(|name| knarr_cni_plugins::find(name.as_ref())) {
+        return plugin.main();
+    }
+    exit_on_broken_pipe();
+    ALLOCATOR.give_back_soon();
+    match cli::run(args) {
+        Ok(code) => code,
+        Err(why) => {
+            sd_notify::failed(&why.to_string());
+            logging::report(&why);
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Makes `knarr status | head -1` exit silently on a broken pipe, as other commands do.
+fn exit_on_broken_pipe() {
+    let default_hook = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        let text = panic.payload().downcast_ref::<String>();
+        if text.is_some_and(|text| text.starts_with("failed printing to stdout: Broken pipe")) {
+            std::process::exit(128 + 13);
+        }
+        default_hook(panic);
+    }));
+}
