@@ -2,9 +2,9 @@
 //!
 //! Upstream sends the signal while the endpoint removal is still propagating, so connections made
 //! in between fail unless a `preStop` hook sleeps. Here the signal waits until the EndpointSlices
-//! show that the Pod takes no new connections, and a little longer, so that every node's rules
-//! catch up and the program accepts its backlog. The wait is short and bounded. It is skipped if no
-//! Service selects the Pod, or if its hooks handle draining.
+//! show that the Pod takes no new connections, and two seconds longer, so that every node's
+//! rules catch up and the program accepts its backlog. The wait takes at most half of the grace
+//! period. It is skipped if no Service selects the Pod, or if its hooks handle draining.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -14,10 +14,11 @@ use jiff::{SignedDuration, Timestamp};
 use knarr_typed_core::Pod;
 use serde::Deserialize;
 
-/// From the slices' word to the signal.
-const SETTLE: SignedDuration = SignedDuration::from_millis(250);
-/// No Pod waits longer for the slices to say something.
-const MAX_WAIT: SignedDuration = SignedDuration::from_secs(2);
+/// From the EndpointSlice update to the signal. Proxies do not acknowledge updates, so this is how
+/// far a proxy may lag behind this kubelet.
+const SETTLE: SignedDuration = SignedDuration::from_secs(2);
+/// The longest delay in all, also if the EndpointSlices are never updated.
+const MAX_WAIT: SignedDuration = SignedDuration::from_secs(5);
 
 #[derive(Deserialize)]
 struct Slice {
@@ -224,13 +225,13 @@ mod tests {
         let plain = pod(json!([{"name": "c"}]));
         let holds = |pod: &Pod, endpoint, grace, now| hold(pod, endpoint, grace, at(0), at(now));
         assert_eq!(holds(&plain, EndpointState::NeverServed, 30, 0), None);
-        assert_eq!(holds(&plain, EndpointState::Served, 30, 0), Some(at(2000)));
+        assert_eq!(holds(&plain, EndpointState::Served, 30, 0), Some(at(5000)));
         assert_eq!(holds(&plain, EndpointState::Served, 1, 0), Some(at(500)), "half of its time");
         assert_eq!(holds(&plain, EndpointState::Served, 0, 0), None);
-        assert_eq!(holds(&plain, EndpointState::Served, 30, 2000), None);
-        assert_eq!(holds(&plain, EndpointState::Drained(at(10)), 30, 20), Some(at(260)));
-        assert_eq!(holds(&plain, EndpointState::Drained(at(10)), 30, 260), None);
-        assert_eq!(holds(&plain, EndpointState::Drained(at(1900)), 30, 1900), Some(at(2000)));
+        assert_eq!(holds(&plain, EndpointState::Served, 30, 5000), None);
+        assert_eq!(holds(&plain, EndpointState::Drained(at(10)), 30, 20), Some(at(2010)));
+        assert_eq!(holds(&plain, EndpointState::Drained(at(10)), 30, 2010), None);
+        assert_eq!(holds(&plain, EndpointState::Drained(at(4900)), 30, 4900), Some(at(5000)));
         let hooked =
             pod(json!([{"name": "c", "lifecycle": {"preStop": {"sleep": {"seconds": 5}}}}]));
         assert_eq!(holds(&hooked, EndpointState::Served, 30, 0), None);
