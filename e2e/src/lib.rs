@@ -45,6 +45,6 @@ pub fn eventually(limit: std::time::Duration, what: &str, mut is_true: impl FnMu
     let began = std::time::Instant::now();
     while !is_true() {
         assert!(began.elapsed() < limit, "timed out waiting until {what}");
-        std::thread::sleep(limit / 300);
+        std::thread::sleep(limit / 600);
     }
 }

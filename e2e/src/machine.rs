@@ -121,7 +121,7 @@ impl Machine {
     /// Runs a command line of knarr's to its end, or ends it when it takes too long.
     pub fn knarr(&self, args: &str) -> Outcome {
         let mut command = Command::new("timeout");
-        command.args(["--kill-after=1", "30"]).arg(&self.knarr);
+        command.args(["--kill-after=1", &PATIENCE.as_secs().to_string()]).arg(&self.knarr);
         Outcome::of(self.at_home(&mut command).args(self.expand(args)))
     }
 

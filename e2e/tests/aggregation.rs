@@ -227,7 +227,7 @@ spec:
         machine.kubectl_with("create --validate=false -f -", FLUNDER);
         // What it says of its types is in the document for all groups.
         let name = "com.example.wardle.v1alpha1.Flunder";
-        let end = Instant::now() + Duration::from_secs(20);
+        let end = Instant::now() + PATIENCE;
         let document = loop {
             let document = machine.kubectl("get --raw /openapi/v2");
             let document: serde_json::Value = serde_json::from_str(&document).unwrap();

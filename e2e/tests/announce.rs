@@ -8,7 +8,7 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone};
+use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone, eventually};
 use rustix::process::Signal;
 use rustix::thread::move_into_link_name_space;
 
@@ -67,7 +67,7 @@ impl Neighbour {
         std::fs::write(&file, config).unwrap();
         let line = format!("bird -f -c {} -s {}", file.display(), socket.display());
         let bird = Running::start("bird", &mut self.command(&line));
-        until("BIRD listens", || self.run("ss -ltn").contains(":179"));
+        eventually(PATIENCE, "BIRD listens", || self.run("ss -ltn").contains(":179"));
         bird
     }
 
@@ -84,17 +84,6 @@ impl Neighbour {
         let mut words = told.split_whitespace().skip_while(|word| *word != "lladdr");
         words.nth(1).unwrap_or_default().to_owned()
     }
-}
-
-/// Waits until something is so; how long that took.
-#[track_caller]
-fn until(what: &str, mut is_so: impl FnMut() -> bool) -> Duration {
-    let began = Instant::now();
-    while !is_so() {
-        assert!(began.elapsed() < PATIENCE, "never: {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    began.elapsed()
 }
 
 fn pool(spec: &str) -> String {
@@ -187,7 +176,7 @@ fn neighbours_reach_a_service_and_again_when_its_node_dies() {
         }
         let first = run(&format!("ip -o link show {bridge}"));
         for address in &all {
-            until(address, || client.gets_page(address));
+            eventually(PATIENCE, address, || client.gets_page(address));
         }
         let on_second = |address: &&String| !first.contains(&client.neighbour(address));
         let moving: Vec<&String> = all.iter().filter(on_second).collect();
@@ -226,21 +215,23 @@ fn under_load(client: &Neighbour, addresses: &[String], fail: impl FnOnce()) {
                 }
             });
         }
-        until("all get pages", || all_since(began));
+        eventually(PATIENCE, "all get pages", || all_since(began));
         fail();
         let failed = Instant::now();
-        until("all get pages again", || all_since(failed));
+        eventually(PATIENCE, "all get pages again", || all_since(failed));
     });
     let answered: Vec<_> = answered.into_iter().map(|all| all.into_inner().unwrap()).collect();
     let gap = answered.iter().flat_map(|all| all.windows(2).map(|two| two[1] - two[0])).max();
-    let (pages, took) = (answered.concat().len(), began.elapsed());
-    eprintln!("{pages} pages in {took:?}; the longest gap at an address: {:?}", gap.unwrap());
+    let pages = answered.concat().len();
+    eprintln!("{pages} pages in {:?}; the longest gap: {:?}", began.elapsed(), gap.unwrap());
 }
 
 /// A lost packet is not waited for: the kernel would send it again only after a second.
 fn page(address: &str) -> std::io::Result<String> {
     let address = SocketAddr::new(address.parse().unwrap(), 80);
+    // Short timeout: the attempt is repeated.
     let mut stream = TcpStream::connect_timeout(&address, Duration::from_millis(50))?;
+    // Short timeout: the attempt is repeated.
     stream.set_read_timeout(Some(Duration::from_millis(500)))?;
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
     std::io::read_to_string(stream)
@@ -280,11 +271,11 @@ spec: {peerAddress: 198.51.100.1, peerASN: 64512, myASN: 64513}
             let question = ["show", "route", "all", "203.0.113.10/32"];
             Outcome::of(birdc.arg("-s").arg(&socket).args(question)).out
         };
-        until("the route", || route().contains("via 198.51.100.10"));
+        eventually(PATIENCE, "the route", || route().contains("via 198.51.100.10"));
         assert!(route().contains("BGP.community: (64513,7)"), "{}", route());
-        until("a page", || router.gets_page("203.0.113.10"));
+        eventually(PATIENCE, "a page", || router.gets_page("203.0.113.10"));
         machine.kubectl("scale deployment/web --replicas 0");
-        until("no route", || !route().contains("203.0.113.10"));
+        eventually(PATIENCE, "no route", || !route().contains("203.0.113.10"));
     });
 }
 
@@ -358,15 +349,17 @@ fn pods_need_no_tunnel_while_a_router_knows_them() {
         machine.kubectl("exec near -- ping -c 1 -W 20 198.51.100.1");
 
         machine.apply(&(pod_router("near", "198.51.100.1") + &pod_router("far", "203.0.113.1")));
-        until("both go by the router", || routes().matches(".1 dev").count() == 2);
-        until("it knows both", || router.run("ip route").matches("10.42.").count() == 2);
+        eventually(PATIENCE, "both go by the router", || routes().matches(".1 dev").count() == 2);
+        eventually(PATIENCE, "it knows both", || {
+            router.run("ip route").matches("10.42.").count() == 2
+        });
         assert_eq!(run("ip link show type vxlan") + &far.run("ip link show type vxlan"), "");
         assert_eq!(machine.kubectl(&get).trim(), "far");
         let trace = machine.knarr("trace pod/near pod/far:80 @kubeconfig").success();
         assert!(trace.contains("via the BGP router 198.51.100.1"), "{trace}");
 
         bird.end(Signal::TERM);
-        until("both go by the tunnel", || routes().matches("encap").count() == 2);
+        eventually(PATIENCE, "both go by the tunnel", || routes().matches("encap").count() == 2);
         assert_eq!(machine.kubectl(&get).trim(), "far");
     });
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use knarr_e2e::{Machine, PATIENCE, UP, alone};
+use knarr_e2e::{Machine, PATIENCE, UP, alone, eventually};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -155,14 +155,6 @@ fn plugin(machine: &Machine, name: &str, script: &str) {
     fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
 }
 
-fn until(what: &str, is_so: impl Fn() -> bool) {
-    let end = Instant::now() + PATIENCE;
-    while !is_so() {
-        assert!(Instant::now() < end, "never came true: {what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
-
 /// A Pod on the built-in network asks for another, whose plugins nobody installed.
 fn further_networks(machine: &Machine) {
     let config = r#"{"cniVersion": "1.0.0", "type": "bridge", "bridge": "cnitest",
@@ -207,7 +199,7 @@ fn a_broken_network_is_told_of_and_without_one_the_built_in_is_used() {
         machine.apply(&busybox("one", "sleep 3600"));
         let text = r#"plugin type=\"broken\" name=\"x\" failed (add): no room; try later"#;
         let events = || machine.kubectl("get events -o json");
-        until("the event", || events().contains(text));
+        eventually(PATIENCE, "the event", || events().contains(text));
         assert!(events().contains("FailedCreatePodSandBox"));
         let records = || fs::read_dir(machine.path("root/var/lib/knarr/cni")).unwrap().count();
         assert!(records() > 0, "what could not be undone is forgotten");
@@ -220,9 +212,9 @@ fn a_broken_network_is_told_of_and_without_one_the_built_in_is_used() {
         fs::remove_file(machine.path("stuck")).unwrap();
         machine.wait("node/node-1", "condition=Ready");
         machine.wait("pod/one", "condition=Ready");
-        until("what was not undone is", || records() == 0);
+        eventually(PATIENCE, "what was not undone is", || records() == 0);
         further_networks(machine);
-        until("further networks are undone", || records() == 0);
+        eventually(PATIENCE, "further networks are undone", || records() == 0);
         assert_eq!(machine.value("pod/before", ".status.podIP"), address);
         drop(up);
         machine.knarr("reset --yes @data @root").success();
@@ -254,7 +246,7 @@ fn a_pod_whose_connecting_was_broken_off_gets_another_sandbox() {
         let lines = |path: &str| -> Vec<String> {
             fs::read_to_string(path).unwrap_or_default().lines().map(str::to_owned).collect()
         };
-        until("a plugin is called", || lines(&begun).len() == 1);
+        eventually(PATIENCE, "a plugin is called", || lines(&begun).len() == 1);
         drop(up);
         fs::remove_file(&stuck).unwrap();
         let up = start();
@@ -289,7 +281,7 @@ fn installed_plugins_collect_garbage_and_say_their_status() {
                 "daemonSocketPath": machine.path("nobody.sock")}}]});
         configure(machine, "10-test.conflist", &network.to_string());
         let _up = machine.start(&format!("{UP} --cni-bin-dir @bin"));
-        until("a kubeconfig", || machine.kubeconfig().exists());
+        eventually(PATIENCE, "a kubeconfig", || machine.kubeconfig().exists());
         machine.wait("node/node-1", "create");
         machine.wait("node/node-1", "condition=Ready=False");
         let why = machine.value("node/node-1", ".status.conditions[?(@.type=='Ready')].message");

@@ -113,7 +113,7 @@ fn assert_unmounted(machine: &Machine) {
 fn assert_gone(machine: &Machine) {
     let pods = machine.path("root/var/lib/kubelet/pods");
     let is_empty = || fs::read_dir(&pods).unwrap().count() == 0;
-    eventually(Duration::from_secs(30), "no Pod directory is left", is_empty);
+    eventually(PATIENCE, "no Pod directory is left", is_empty);
     assert_unmounted(machine);
 }
 

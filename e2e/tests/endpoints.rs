@@ -1,16 +1,13 @@
 //! API server failover: through a virtual IP that follows the leader, and through a DNS name with
-//! all servers' addresses.
+//! all servers' addresses. `cargo xtask bench failover` checks how long it takes.
 
 use std::fs;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use knarr_e2e::{Machine, Neighbour, Outcome, PATIENCE, Running, UP, alone};
+use knarr_e2e::{Machine, Neighbour, Outcome, PATIENCE, Running, UP, alone, eventually};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-
-/// Whoever asks again and again gets an answer after this time, whatever was lost.
-const BACK: Duration = Duration::from_secs(5);
 
 /// A server on a machine of its own.
 struct Server<'a> {
@@ -56,7 +53,7 @@ fn three<'a>(machine: &'a Machine, flags: &str) -> [Server<'a>; 3] {
     let [second, third] =
         [("b", 2), ("c", 3)].map(|(name, n)| Server::start(machine, name, n, &joins));
     let servers = [first, second, third];
-    until("all vote", || {
+    eventually(PATIENCE, "all vote", || {
         let sites = sites(machine, "a");
         let members = sites["members"].as_array().unwrap();
         members.iter().filter(|member| member["role"] == "voter").count() == 3
@@ -71,23 +68,14 @@ fn sites(machine: &Machine, data: &str) -> Value {
     serde_json::from_str(&told).unwrap()
 }
 
+/// Repeats a request until it succeeds. An attempt that got no response may have created the object.
 #[track_caller]
-fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !is_so() {
-        assert!(began.elapsed() < PATIENCE, "never: {what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
-
-/// Asks until there is an answer; how long that took. What was created without an answer is there.
-#[track_caller]
-fn back(mut ask: impl FnMut() -> Outcome) -> Duration {
+fn retry(mut request: impl FnMut() -> Outcome) {
     let began = Instant::now();
     loop {
-        let outcome = ask();
+        let outcome = request();
         if outcome.status.success() || outcome.err.contains("already exists") {
-            return began.elapsed();
+            return;
         }
         assert!(began.elapsed() < PATIENCE, "{outcome}");
     }
@@ -105,7 +93,7 @@ fn an_address_leads_to_whoever_leads() {
             command.env("KUBECONFIG", machine.path("b/admin.kubeconfig"));
             Outcome::of(command.args(args.split(' ')))
         };
-        let failover = |args: &str| back(|| kubectl(&format!("--request-timeout=2s {args}")));
+        let failover = |args: &str| retry(|| kubectl(&format!("--request-timeout=2s {args}")));
         let config = fs::read_to_string(machine.path("b/admin.kubeconfig")).unwrap();
         assert!(config.contains(&format!("https://{SHARED}:6443")), "{config}");
         kubectl("create configmap first").success();
@@ -118,32 +106,28 @@ fn an_address_leads_to_whoever_leads() {
         // It is killed, and its kernel takes back what it had on its link.
         let lost = holder(&servers).unwrap();
         servers[lost].process.end(Signal::KILL);
-        let took = failover("create configmap without-one");
-        eprintln!("killed: back after {took:?}");
-        assert!(took < BACK, "it took {took:?}");
-        until("it has no address any more", || !servers[lost].has(SHARED));
+        failover("create configmap without-one");
+        eventually(PATIENCE, "it has no address any more", || !servers[lost].has(SHARED));
         assert!(holder(&servers).is_some());
         servers[lost].restart();
-        until("one has the address", || holder(&servers).is_some());
+        eventually(PATIENCE, "one has the address", || holder(&servers).is_some());
 
         // Its machine is cut off: it finds out by itself.
         let lost = holder(&servers).unwrap();
         servers[lost].place.cut_off();
-        let took = failover("create configmap without-another");
-        eprintln!("cut off: back after {took:?}");
-        assert!(took < BACK, "it took {took:?}");
-        until("it has no address any more", || !servers[lost].has(SHARED));
+        failover("create configmap without-another");
+        eventually(PATIENCE, "it has no address any more", || !servers[lost].has(SHARED));
         assert!(holder(&servers).is_some());
         servers[lost].place.reconnect();
         kubectl("get configmap first without-one without-another").success();
-        until("all are there", || sites(machine, "a")["copies"] == 3);
+        eventually(PATIENCE, "all are there", || sites(machine, "a")["copies"] == 3);
         holder(&servers).unwrap();
 
         // Who is stopped gives it up before the end.
         let leads = holder(&servers).unwrap();
         servers[leads].process.end(Signal::TERM);
         assert!(!servers[leads].has(SHARED));
-        assert!(failover("get configmap first") < BACK);
+        failover("get configmap first");
     });
 }
 
@@ -167,9 +151,7 @@ fn a_name_leads_to_the_servers_that_are_there() {
         kubectl("create configmap first").success();
         for (dies, server) in servers.iter_mut().enumerate() {
             server.process.end(Signal::KILL);
-            let took = back(|| kubectl(&format!("create configmap without-{dies}")));
-            eprintln!("back after {took:?}");
-            assert!(took < BACK, "it took {took:?}");
+            retry(|| kubectl(&format!("create configmap without-{dies}")));
             server.restart();
         }
     });
@@ -200,18 +182,14 @@ fn three_servers_of_a_machine_outlive_any_one() {
             let pid = fs::read_to_string(machine.path(&leader).join("pid")).unwrap();
             let pid = Pid::from_raw(pid.trim().parse().unwrap()).unwrap();
             let mut kept = Vec::new();
-            let mut longest = Duration::ZERO;
             for n in 0..20 {
                 if n == 10 {
                     kill_process(pid, Signal::KILL).unwrap();
                 }
                 let name = format!("kept-{round}-{n}");
-                longest =
-                    longest.max(back(|| machine.try_kubectl(&format!("create configmap {name}"))));
+                retry(|| machine.try_kubectl(&format!("create configmap {name}")));
                 kept.push(name);
             }
-            eprintln!("without {leader}: back after {longest:?}");
-            assert!(longest < BACK, "it took {longest:?}");
             machine.kubectl(&format!("get configmap {}", kept.join(" ")));
             assert_eq!(sites(machine, "data")["members"].as_array().unwrap().len(), 3);
             let told = machine.knarr("status @data @root").success();

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use knarr_e2e::{Machine, Outcome, alone};
+use knarr_e2e::{Machine, Outcome, PATIENCE, alone, eventually};
 
 use crate::manifests::{READY_3, nginx, probed_nginx};
 
@@ -35,17 +35,8 @@ spec:
 /// Asks as a browser would; what it says, or why there is nothing.
 fn curl(args: &str) -> Outcome {
     let mut command = Command::new("curl");
-    command.args(["--silent", "--show-error", "--fail", "--max-time", "5"]);
+    command.args(["--silent", "--show-error", "--fail", "--max-time", "20"]);
     Outcome::of(command.args(args.split_whitespace()))
-}
-
-#[track_caller]
-fn until(what: &str, is_so: impl Fn() -> bool) {
-    let end = Instant::now() + Duration::from_secs(20);
-    while !is_so() {
-        assert!(Instant::now() < end, "never: {what}");
-        thread::sleep(Duration::from_millis(20));
-    }
 }
 
 /// Makes a certificate for a name and puts it into the Secret `web`.
@@ -99,30 +90,32 @@ fn an_ingress_leads_to_pods() {
         let words: Vec<&str> = shown.split_whitespace().collect();
         assert_eq!(words[..5], ["web", "knarr", "web.example", "198.51.100.10", "80,"]);
         let page = "--resolve web.example:80:198.51.100.10 http://web.example/";
-        until("a page", || curl(page).status.success());
+        eventually(PATIENCE, "a page", || curl(page).status.success());
         assert!(curl("http://198.51.100.10/").err.contains("404"), "no rule is for this host");
 
         certificate(machine, "web.example");
         let ca = machine.path("cert.pem").display().to_string();
         let secure = "--resolve web.example:443:198.51.100.10 https://web.example/";
         let trusted = format!("--cacert {ca} {secure}");
-        until("a page over TLS", || curl(&trusted).status.success());
+        eventually(PATIENCE, "a page over TLS", || curl(&trusted).status.success());
         assert!(
             curl(&format!("--http2 --write-out %{{http_version}} {trusted}")).out.ends_with('2')
         );
         certificate(machine, "web.example");
-        until("the new certificate", || curl(&trusted).status.success());
+        eventually(PATIENCE, "the new certificate", || curl(&trusted).status.success());
         let shown = browse(machine);
         assert!(shown.contains(">nginx on web-"), "{shown:.2000}");
 
         // Nobody takes the gateway's traffic by a Service for its port, which is free after it.
         let ports = "get service gateway -n kube-system -o jsonpath={.spec.ports[*].port}";
-        until("the gateway's Service", || machine.try_kubectl(ports).out == "80 443");
+        eventually(PATIENCE, "the gateway's Service", || {
+            machine.try_kubectl(ports).out == "80 443"
+        });
         machine.kubectl("create namespace tenant");
         machine.kubectl("create service loadbalancer thief --tcp 80 -n tenant");
         let events = "get events -n tenant -o jsonpath={.items[*].message}";
         let refusal = "port TCP/80 on the nodes is used by another Service";
-        until("the refusal", || machine.kubectl(events).contains(refusal));
+        eventually(PATIENCE, "the refusal", || machine.kubectl(events).contains(refusal));
         assert!(curl(page).status.success());
         machine.kubectl("delete ingress web");
         machine.wait("service/thief -n tenant", "jsonpath={.status.loadBalancer.ingress[0].ip}");
@@ -137,7 +130,7 @@ fn an_ingress_leads_to_pods() {
 /// Asks again and again on one connection, which nobody may close.
 fn ask_on(method: &str, body: &str, stop: &AtomicBool) -> Result<usize, String> {
     let stream = TcpStream::connect("198.51.100.10:80").unwrap();
-    stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
     let mut reader = BufReader::new(stream.try_clone().unwrap());
     let told = |error: std::io::Error| error.to_string();
     let mut asked = 0;
@@ -178,7 +171,7 @@ fn a_rolling_update_behind_an_ingress_loses_no_request() {
         machine.apply(INGRESS);
         machine.wait("deployment/web", READY_3);
         let page = "--resolve web.example:80:198.51.100.10 http://web.example/";
-        until("a page", || curl(page).status.success());
+        eventually(PATIENCE, "a page", || curl(page).status.success());
         let stop = Arc::new(AtomicBool::new(false));
         let clients: Vec<_> = (0..8)
             .map(|at| {
@@ -191,7 +184,7 @@ fn a_rolling_update_behind_an_ingress_loses_no_request() {
             machine.kubectl(&format!("set env deployment/web COLOUR={colour}"));
             machine.kubectl("rollout status deployment/web --timeout=60s");
         }
-        until("only new Pods", || {
+        eventually(PATIENCE, "only new Pods", || {
             machine.values("pods -l app=web", ".items[*].metadata.name").len() == 3
         });
         stop.store(true, Ordering::Relaxed);
@@ -228,7 +221,9 @@ fn a_gateway_leads_to_pods() {
         machine.import("nginx");
         machine.apply(&nginx(1));
         machine.apply(SERVICE);
-        until("the definitions", || machine.try_kubectl("get gatewayclass knarr").status.success());
+        eventually(PATIENCE, "the definitions", || {
+            machine.try_kubectl("get gatewayclass knarr").status.success()
+        });
         machine.wait("gatewayclass/knarr", "condition=Accepted");
         machine.wait("gatewayclass/knarr", "condition=SupportedVersion");
         let features = machine.values("gatewayclass knarr", ".status.supportedFeatures[*].name");
@@ -247,7 +242,7 @@ fn a_gateway_leads_to_pods() {
             "jsonpath={.status.parents[0].conditions[?(@.type==\"Accepted\")].status}=True";
         machine.wait("httproute/web", accepted);
         let page = "--resolve web.example:80:198.51.100.10 http://web.example/";
-        until("a page", || curl(page).status.success());
+        eventually(PATIENCE, "a page", || curl(page).status.success());
         let ca = machine.path("cert.pem").display().to_string();
         let secure = "--resolve web.example:443:198.51.100.10 https://web.example/";
         assert!(curl(&format!("--cacert {ca} {secure}")).status.success());
@@ -258,7 +253,7 @@ fn a_gateway_leads_to_pods() {
         );
         let record = "get configmap gateway-hostnames -n kube-system -o jsonpath={.data.claims}";
         let claims = "web.example default\nweb.example a";
-        until("the record", || machine.try_kubectl(record).out.trim_end() == claims);
+        eventually(PATIENCE, "the record", || machine.try_kubectl(record).out.trim_end() == claims);
         assert!(curl(page).status.success());
 
         // Another release of the API that somebody installed stays as it is.
@@ -268,7 +263,7 @@ fn a_gateway_leads_to_pods() {
         machine.kubectl(&format!("annotate crd gateways.{name} {version}"));
         drop(up);
         let up = machine.up();
-        until("a page again", || curl(page).status.success());
+        eventually(PATIENCE, "a page again", || curl(page).status.success());
         machine.wait("gatewayclass/knarr", "condition=SupportedVersion=False");
         assert!(!machine.try_kubectl(&format!("get crd udproutes.{name}")).status.success());
 

@@ -79,6 +79,7 @@ fn inside(machine: &Machine, pod: &str, program: &[&str]) {
 /// A Pod whose link lets loopback addresses pass writes to what listens for the node only.
 fn loopback_stays_the_nodes(machine: &Machine, up: &Running) {
     let own = UdpSocket::bind((LOOPBACK, 0)).unwrap();
+    // Short timeout: nothing may arrive.
     own.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
     inside(machine, "one", &["ip", "address", "del", "127.0.0.1/8", "dev", "lo"]);
     let route = "ip route add 127.0.0.1 via 169.254.1.1 dev eth0 onlink";

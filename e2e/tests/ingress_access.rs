@@ -3,10 +3,9 @@
 use std::process::Command;
 use std::time::Duration;
 
-use knarr_e2e::{Machine, Outcome, UP, alone, eventually};
+use knarr_e2e::{Machine, Outcome, PATIENCE, UP, alone, eventually};
 use serde_json::json;
 
-const LIMIT: Duration = Duration::from_secs(30);
 const NGINX: &str = "nginx.ingress.kubernetes.io";
 
 /// Waits until a request for `host` from the address `client` gets a status.
@@ -17,7 +16,7 @@ fn until_status(host: &str, client: &str, expected: &str) {
     curl.args(["--interface", client, "--header", &format!("Host: {host}")]);
     curl.args(["--header", "X-Forwarded-For: 127.0.0.2", "http://127.0.0.1/"]);
     let what = format!("status {expected} from {host} for {client}");
-    eventually(LIMIT, &what, || Outcome::of(&mut curl).out == expected);
+    eventually(PATIENCE, &what, || Outcome::of(&mut curl).out == expected);
 }
 
 /// A Pod on a node, with a Service and an Ingress. The host and all objects are called `name`.
@@ -71,7 +70,7 @@ fn annotations_and_network_policies_restrict_an_ingress() {
         assert!(warnings.contains("not served") && warnings.contains(&auth), "{warnings}");
         until_status("two", "127.0.0.1", "503");
         let events = "get events --field-selector reason=NotServed";
-        eventually(LIMIT, "an Event", || machine.kubectl(events).contains(&auth));
+        eventually(PATIENCE, "an Event", || machine.kubectl(events).contains(&auth));
         let why = machine.knarr("why ingress/two @kubeconfig").out;
         assert!(why.contains("is not served") && why.contains(&auth), "{why}");
         machine

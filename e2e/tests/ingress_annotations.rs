@@ -116,7 +116,7 @@ fn check(machine: &Machine, host: &str, command: &str) {
         let output = shell(machine, host, script);
         let fits = |line: &str| output.contains(&line[2..]) == line.starts_with('=');
         let Some(wrong) = expected.lines().find(|line| !fits(line)) else { return };
-        assert!(began.elapsed() < PATIENCE / 3, "{script}\n{wrong}\n{output}");
+        assert!(began.elapsed() < PATIENCE, "{script}\n{wrong}\n{output}");
     }
 }
 

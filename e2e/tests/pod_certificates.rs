@@ -7,7 +7,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use k8s_openapi::jiff::Timestamp;
-use knarr_e2e::{Machine, Outcome, Running, UP, alone, eventually};
+use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone, eventually};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, SubjectPublicKeyInfo,
 };
@@ -18,7 +18,6 @@ const FLAGS: &str = "--runtime-config certificates.k8s.io/v1beta1=true --feature
     ClusterTrustBundle=true,ClusterTrustBundleProjection=true,PodCertificateRequest=true";
 const KEY_TYPES: [&str; 5] = ["ED25519", "ECDSAP256", "ECDSAP384", "ECDSAP521", "RSA3072"];
 const REQUESTS: &str = "podcertificaterequests";
-const LIMIT: Duration = Duration::from_secs(60);
 
 type Authority = CertifiedIssuer<'static, KeyPair>;
 
@@ -78,7 +77,7 @@ fn create_pod(machine: &Machine, name: &str, key_types: &[&str]) {
 /// Waits for a number of requests without an answer.
 fn pending(machine: &Machine, pod: &str, count: usize) -> Vec<Value> {
     let mut found = Vec::new();
-    eventually(LIMIT, "the kubelet's requests", || {
+    eventually(PATIENCE, "the kubelet's requests", || {
         let all = machine.json(&format!("get {REQUESTS} --field-selector spec.podName={pod}"));
         found = all["items"].as_array().unwrap().clone();
         found.retain(|request| request["status"]["conditions"].is_null());
@@ -143,22 +142,22 @@ fn a_pod_reads_its_certificates_and_trust_bundles_and_they_are_refreshed() {
 
         create_pod(machine, "denied", &["ED25519"]);
         answer(machine, pending(machine, "denied", 1).remove(0), "Denied", json!({}));
-        eventually(LIMIT, "the Event of the denial", || {
+        eventually(PATIENCE, "the Event of the denial", || {
             machine.kubectl("get events --field-selector reason=Denied").contains("by the test")
         });
 
         // A volume that lost its source stays as it is, and holds up no other.
         machine.kubectl("delete clustertrustbundle example.com:test:ca");
-        eventually(LIMIT, "the Event of the missing bundle", || {
+        eventually(PATIENCE, "the Event of the missing bundle", || {
             machine.kubectl("get events --field-selector involvedObject.name=p").contains("zero")
         });
         machine.kubectl("label pod p stage=next");
-        eventually(LIMIT, "the new label", || read(machine, "../w/labels").contains("next"));
+        eventually(PATIENCE, "the new label", || read(machine, "../w/labels").contains("next"));
         assert_eq!(read(machine, "ca"), ca.pem());
 
         let ca = authority();
         publish(machine, &ca);
-        eventually(LIMIT, "the new trust anchor", || read(machine, "ca") == ca.pem());
+        eventually(PATIENCE, "the new trust anchor", || read(machine, "ca") == ca.pem());
 
         set_clock(machine, 730);
         let requests = pending(machine, "p", KEY_TYPES.len());
@@ -166,7 +165,7 @@ fn a_pod_reads_its_certificates_and_trust_bundles_and_they_are_refreshed() {
         requests.into_iter().for_each(|request| issue(machine, &ca, request));
         for (file, old) in KEY_TYPES.iter().zip(&first) {
             let key = old.lines().nth(1).unwrap();
-            eventually(LIMIT, "a new key", || !read(machine, file).contains(key));
+            eventually(PATIENCE, "a new key", || !read(machine, file).contains(key));
             check_bundle(machine, &read(machine, file));
             assert!(!up.output().contains(key), "a private key is in the log");
         }
@@ -186,13 +185,13 @@ fn a_pod_keeps_running_while_a_restarted_kubelet_waits_for_the_signer() {
         up.end(Signal::TERM);
         let _up = start(machine);
         let request = pending(machine, "p", 1).remove(0);
-        eventually(LIMIT, "the Event of the wait", || {
+        eventually(PATIENCE, "the Event of the wait", || {
             machine.kubectl("get events").contains("waiting for the signer")
         });
         assert_eq!(read(machine, "ED25519"), first);
         assert_eq!(machine.value("pod/p", ".status.containerStatuses[0].ready"), "true");
         issue(machine, &ca, request);
-        eventually(LIMIT, "a new certificate", || read(machine, "ED25519") != first);
+        eventually(PATIENCE, "a new certificate", || read(machine, "ED25519") != first);
         assert_eq!(container(), id);
     });
 }
@@ -207,7 +206,7 @@ fn a_node_without_the_gates_does_not_start_the_pod() {
         let _agent = machine
             .start(&format!("agent @root --server https://127.0.0.1:6443 --token-file {token}"));
         create_pod(machine, "p", &["ED25519"]);
-        eventually(LIMIT, "the Event of the refusal", || {
+        eventually(PATIENCE, "the Event of the refusal", || {
             machine.kubectl("get events").contains("PodCertificateRequest is disabled on this node")
         });
     });
@@ -224,7 +223,7 @@ fn a_separate_controller_manager_publishes_the_cluster_s_ca() {
             "kube-controller-manager @kubeconfig --pki-dir {data}/pki \
              --feature-gates ClusterTrustBundle=true"
         ));
-        eventually(LIMIT, "the bundle", || {
+        eventually(PATIENCE, "the bundle", || {
             machine
                 .kubectl("get clustertrustbundles")
                 .contains("kubernetes.io/kube-apiserver-serving")

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
-use knarr_e2e::{Machine, Outcome, alone};
+use knarr_e2e::{Machine, Outcome, PATIENCE, alone, eventually};
 
 use crate::manifests::busybox;
 
@@ -33,16 +33,6 @@ fn reaches(machine: &Machine, from: &str, address: &str, port: u16) -> bool {
     machine.try_kubectl(&ask).status.success()
 }
 
-/// Rules follow the API without saying when they have.
-#[track_caller]
-fn until(what: &str, so: impl Fn() -> bool) {
-    let end = Instant::now() + Duration::from_secs(20);
-    while !so() {
-        assert!(Instant::now() < end, "never so: {what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
-
 fn policy(name: &str, spec: &str) -> String {
     format!(
         "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: {name}}}\n\
@@ -68,12 +58,14 @@ fn pods_are_reached_by_those_whom_policies_let_in() {
         let friends = "{podSelector: {matchLabels: {app: web}}, ingress: [{from: [{podSelector: \
                        {matchLabels: {app: friend}}}], ports: [{port: 80}]}]}";
         machine.apply(&policy("friends", friends));
-        until("the stranger is kept out", || !reaches(machine, "stranger", &web, 80));
-        until("the friend is let in", || reaches(machine, "friend", &web, 80));
+        eventually(PATIENCE, "the stranger is kept out", || {
+            !reaches(machine, "stranger", &web, 80)
+        });
+        eventually(PATIENCE, "the friend is let in", || reaches(machine, "friend", &web, 80));
         // Connections from before go on, or do not.
         let ask = "printf 'GET /index.html HTTP/1.0\\r\\n\\r\\n' > /tmp/in";
         ["friend", "stranger"].iter().for_each(|pod| drop(inside(machine, pod, ask)));
-        until("the friend is answered", || {
+        eventually(PATIENCE, "the friend is answered", || {
             inside(machine, "friend", "cat /tmp/out").contains("hello")
         });
         assert_eq!(inside(machine, "stranger", "cat /tmp/out"), "");
@@ -85,8 +77,10 @@ fn pods_are_reached_by_those_whom_policies_let_in() {
                    [{to: [{namespaceSelector: {}, podSelector: {matchLabels: \
                    {k8s-app: kube-dns}}}]}]}";
         machine.apply(&policy("dns", dns));
-        until("the friend goes nowhere", || !reaches(machine, "friend", &web, 80));
-        until("the friend asks DNS", || reaches(machine, "friend", "10.43.0.10", 53));
+        eventually(PATIENCE, "the friend goes nowhere", || !reaches(machine, "friend", &web, 80));
+        eventually(PATIENCE, "the friend asks DNS", || {
+            reaches(machine, "friend", "10.43.0.10", 53)
+        });
 
         // A new Pod is isolated from its first packet on.
         let deny = "{podSelector: {matchLabels: {app: new}}, policyTypes: [Egress]}";
@@ -94,14 +88,16 @@ fn pods_are_reached_by_those_whom_policies_let_in() {
         let first = "ping -c 1 -W 1 10.43.0.10 && echo reached; sleep 1000";
         machine.apply(&pod("free", first));
         machine.wait("pod/free", "condition=Ready");
-        until("who is free gets an answer", || machine.kubectl("logs free").contains("reached"));
+        eventually(PATIENCE, "who is free gets an answer", || {
+            machine.kubectl("logs free").contains("reached")
+        });
         machine.apply(&pod("new", first));
         machine.wait("pod/new", "condition=Ready");
         assert!(!reaches(machine, "new", "10.43.0.10", 53));
         assert!(!machine.kubectl("logs new").contains("reached"));
 
         machine.kubectl("delete networkpolicies --all");
-        until("everybody is let in", || reaches(machine, "stranger", &web, 80));
+        eventually(PATIENCE, "everybody is let in", || reaches(machine, "stranger", &web, 80));
         machine.kubectl("delete pods --all --now");
         drop(up);
         machine.knarr("reset --yes @data @root").success();
@@ -125,15 +121,19 @@ fn a_trace_says_where_a_connection_ends() {
         let trace = |from: &str, to: &str| {
             machine.knarr(&format!("trace pod/{from} {to} --kubeconfig @admin.kubeconfig"))
         };
-        until("the Service has its endpoint", || reaches(machine, "stranger", "web", 8080));
+        eventually(PATIENCE, "the Service has its endpoint", || {
+            reaches(machine, "stranger", "web", 8080)
+        });
         let told = trace("stranger", "service/web:8080").success();
         assert!(told.contains("egress    no network policy restricts"), "{told}");
 
         let friends = "{podSelector: {matchLabels: {app: web}}, ingress: [{from: [{podSelector: \
                        {matchLabels: {app: friend}}}], ports: [{port: 80}]}]}";
         machine.apply(&policy("friends", friends));
-        until("the stranger is kept out", || !reaches(machine, "stranger", "web", 8080));
-        until("the friend is let in", || reaches(machine, "friend", "web", 8080));
+        eventually(PATIENCE, "the stranger is kept out", || {
+            !reaches(machine, "stranger", "web", 8080)
+        });
+        eventually(PATIENCE, "the friend is let in", || reaches(machine, "friend", "web", 8080));
         let told = trace("friend", "service/web:8080").success();
         assert!(told.contains("ingress   networkpolicy/friends allows it"), "{told}");
         let refused = trace("stranger", "service/web:8080");
@@ -187,7 +187,9 @@ fn administrators_have_the_first_and_the_last_word() {
         );
         machine.apply(&policy("all", "{podSelector: {}, ingress: [{}]}"));
         machine.apply(&cluster_policy("no-strangers", &deny));
-        until("the stranger is kept out", || !reaches(machine, "stranger", &web, 80));
+        eventually(PATIENCE, "the stranger is kept out", || {
+            !reaches(machine, "stranger", &web, 80)
+        });
         assert!(reaches(machine, "friend", &web, 80));
         let trace = "trace pod/stranger pod/web:80 --kubeconfig @admin.kubeconfig";
         let told = machine.knarr(trace).out;
@@ -197,7 +199,7 @@ fn administrators_have_the_first_and_the_last_word() {
         let baseline = "{tier: Baseline, priority: 1, subject: {namespaces: {}}, \
                         egress: [{action: Deny, to: [{networks: [0.0.0.0/0]}]}]}";
         machine.apply(&cluster_policy("nowhere", baseline));
-        until("the friend goes nowhere", || !reaches(machine, "friend", &web, 80));
+        eventually(PATIENCE, "the friend goes nowhere", || !reaches(machine, "friend", &web, 80));
         machine.apply(&pod("new", "ping -c 1 -W 1 10.43.0.10 && echo reached; sleep 1000"));
         machine.wait("pod/new", "condition=Ready");
         assert!(!reaches(machine, "new", "10.43.0.10", 53));
@@ -205,12 +207,12 @@ fn administrators_have_the_first_and_the_last_word() {
         let allow =
             "{podSelector: {matchLabels: {app: friend}}, policyTypes: [Egress], egress: [{}]}";
         machine.apply(&policy("friend", allow));
-        until("the friend is let out", || reaches(machine, "friend", &web, 80));
+        eventually(PATIENCE, "the friend is let out", || reaches(machine, "friend", &web, 80));
 
         machine.kubectl("delete clusternetworkpolicies --all");
-        until("everybody is let in", || reaches(machine, "stranger", &web, 80));
+        eventually(PATIENCE, "everybody is let in", || reaches(machine, "stranger", &web, 80));
         let slices = "get endpointslices -n kube-system -l networkpolicy.knarr.io/peers -o name";
-        until("nothing is left of them", || machine.kubectl(slices).is_empty());
+        eventually(PATIENCE, "nothing is left of them", || machine.kubectl(slices).is_empty());
         machine.kubectl("delete networkpolicies --all");
         machine.kubectl("delete pods --all --now");
         drop(up);
@@ -242,14 +244,16 @@ fn a_policy_may_be_large_and_a_huge_one_allows_nothing() {
         let [web, friend] =
             ["web", "friend"].map(|pod| machine.value(&format!("pod/{pod}"), ".status.podIP"));
         machine.kubectl_with("create -f -", &among(1000, &friend));
-        until("the stranger is kept out", || !reaches(machine, "stranger", &web, 80));
+        eventually(PATIENCE, "the stranger is kept out", || {
+            !reaches(machine, "stranger", &web, 80)
+        });
         assert!(reaches(machine, "friend", &web, 80));
         machine.kubectl_with("replace -f -", &among(10_000, &friend));
-        until("the friend is kept out", || !reaches(machine, "friend", &web, 80));
+        eventually(PATIENCE, "the friend is kept out", || !reaches(machine, "friend", &web, 80));
         let events = "get events --field-selector reason=NetworkPolicyTooLarge -o name";
-        until("people are told", || !machine.kubectl(events).is_empty());
+        eventually(PATIENCE, "people are told", || !machine.kubectl(events).is_empty());
         machine.kubectl("delete networkpolicies --all");
-        until("everybody is let in", || reaches(machine, "stranger", &web, 80));
+        eventually(PATIENCE, "everybody is let in", || reaches(machine, "stranger", &web, 80));
         machine.kubectl("delete pods --all --now");
         drop(up);
         machine.knarr("reset --yes @data @root").success();

@@ -147,8 +147,8 @@ fn member(machine: &Machine, n: usize, ports: [u16; 2], flags: &str) -> Running 
     let [first, second] = ports.map(|port| format!("http://127.0.0.1:{port}"));
     machine.start(&format!(
         "etcd --name m{n} --data-dir @s{n} --listen-client-urls http://127.0.0.1:{} \
-         --listen-peer-urls {own} --initial-advertise-peer-urls {own} --heartbeat-interval=20 \
-         --election-timeout=200 --initial-cluster m0={first},m1={second} {flags}",
+         --listen-peer-urls {own} --initial-advertise-peer-urls {own} \
+         --initial-cluster m0={first},m1={second} {flags}",
         2379 + 10 * n,
         own = [&first, &second][n],
     ))

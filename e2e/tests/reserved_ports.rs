@@ -3,10 +3,9 @@
 use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
-use knarr_e2e::{Machine, UP, alone, eventually};
+use knarr_e2e::{Machine, PATIENCE, UP, alone, eventually};
 use rustix::process::Signal;
 
-const LIMIT: Duration = Duration::from_secs(30);
 const NODE: &str = "198.51.100.10";
 
 /// Everything asks for port 2390. The host port 8080 shows when the Pod's rules are in place.
@@ -39,7 +38,7 @@ fn accepts(port: u16) -> bool {
 #[track_caller]
 fn until_event(machine: &Machine, reason: &str) {
     let events = format!("get events --field-selector reason={reason}");
-    eventually(LIMIT, reason, || machine.kubectl(&events).contains("TCP/2390"));
+    eventually(PATIENCE, reason, || machine.kubectl(&events).contains("TCP/2390"));
 }
 
 #[test]
@@ -48,20 +47,20 @@ fn nothing_takes_a_port_of_the_cluster() {
         let mut up = machine.up();
         machine.import("nginx");
         let has_gateways = || machine.try_kubectl("get gatewayclass knarr").status.success();
-        eventually(LIMIT, "the Gateway API", has_gateways);
+        eventually(PATIENCE, "the Gateway API", has_gateways);
         machine.apply(CLAIMANTS);
         machine.wait("pod/web", "condition=Ready");
         machine.wait(
             "service/web",
             &format!("jsonpath={{.status.loadBalancer.ingress[0].ip}}={NODE}"),
         );
-        eventually(LIMIT, "the free port is forwarded", || accepts(2390));
+        eventually(PATIENCE, "the free port is forwarded", || accepts(2390));
 
         // The stored objects lose the port to an etcd listener that only loopback reaches.
         up.end(Signal::TERM);
         let up = machine.start(&format!("{UP} --etcd-listen-client-urls https://127.0.0.1:2390"));
         up.line("Ready", |line| line.starts_with("Ready"));
-        eventually(LIMIT, "the reserved port is released", || !accepts(2390) && accepts(8080));
+        eventually(PATIENCE, "the reserved port is released", || !accepts(2390) && accepts(8080));
         until_event(machine, "SyncLoadBalancerFailed");
         until_event(machine, "ReservedPort");
 
@@ -99,7 +98,7 @@ fn a_webhook_that_is_down_does_not_keep_the_server_from_starting() {
         let _second = start("--etcd-listen-client-urls https://127.0.0.1:2390");
         machine.kubectl("delete validatingwebhookconfiguration down");
         let ports = || machine.value("service/reserved-ports -n kube-system", ".spec.ports");
-        eventually(LIMIT, "the port is reserved", || ports().contains("2390"));
+        eventually(PATIENCE, "the port is reserved", || ports().contains("2390"));
         machine.wait("service/kubernetes", "create");
     });
 }

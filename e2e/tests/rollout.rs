@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use knarr_e2e::{Machine, alone};
+use knarr_e2e::{Machine, PATIENCE, alone, eventually};
 
 use crate::manifests::{READY_3, probed_nginx};
 
@@ -22,9 +22,8 @@ spec: {selector: {app: web}, ports: [{port: 80}]}
 fn ask(address: &str, path: &str) -> Result<(), String> {
     let told = |what: &str, error: std::io::Error| format!("{what}: {error}");
     let to = address.parse().unwrap();
-    let patience = Duration::from_secs(10);
-    let mut stream = TcpStream::connect_timeout(&to, patience).map_err(|e| told("connect", e))?;
-    stream.set_read_timeout(Some(patience)).unwrap();
+    let mut stream = TcpStream::connect_timeout(&to, PATIENCE).map_err(|e| told("connect", e))?;
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
     write!(stream, "GET {path} HTTP/1.0\r\n\r\n").map_err(|error| told("write", error))?;
     let mut page = String::new();
     stream.read_to_string(&mut page).map_err(|error| told("read", error))?;
@@ -82,18 +81,15 @@ fn roll_under_load(machine: &Machine, path: &'static str, rate: usize) {
     machine.apply(SERVICE);
     machine.wait("deployment/web", READY_3);
     let address = format!("{}:80", machine.value("service/web", ".spec.clusterIP"));
-    let began = Instant::now();
-    while ask(&address, path).is_err() {
-        assert!(began.elapsed() < Duration::from_secs(20), "the Service never answered");
-    }
+    eventually(PATIENCE, "the Service responds", || ask(&address, path).is_ok());
     let load = Load::new(&address, path, rate);
     roll(machine, "rollout restart deployment/web");
     roll(machine, "set env deployment/web COLOUR=red");
     roll(machine, "rollout undo deployment/web");
     // Those of the last rollout that are on their way out are part of it.
-    while machine.values("pods -l app=web", ".items[*].metadata.name").len() > 3 {
-        assert!(began.elapsed() < Duration::from_secs(120), "old Pods never went");
-    }
+    eventually(PATIENCE, "the old Pods are deleted", || {
+        machine.values("pods -l app=web", ".items[*].metadata.name").len() <= 3
+    });
     let (asked, lost) = load.end();
     assert!(asked > rate, "{asked} requests are no load");
     assert!(lost.is_empty(), "{} of {asked} lost: {lost:?}", lost.len());

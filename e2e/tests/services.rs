@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use knarr_e2e::alone;
+use knarr_e2e::{PATIENCE, alone, eventually};
 
 use crate::manifests::nginx;
 
@@ -33,12 +33,10 @@ fn slice(addresses: &[String]) -> String {
 
 /// Waits until the Service answers; the rules follow the API without saying when they have.
 fn until_served(address: &str) {
-    let end = Instant::now() + Duration::from_secs(20);
     let to = format!("{address}:80").parse().unwrap();
-    while TcpStream::connect_timeout(&to, Duration::from_secs(1)).is_err() {
-        assert!(Instant::now() < end, "the Service never answered");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    // Short timeout: the attempt is repeated.
+    let connects = || TcpStream::connect_timeout(&to, Duration::from_secs(1)).is_ok();
+    eventually(PATIENCE, "the Service accepts connections", connects);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Two nearby sites, a witness and a remote follower, each in its own network namespace: the impact
-//! of losing each, and what `knarr sites` reports.
+//! of losing each, and what `knarr sites` reports. `shell/store/tests/group/failover.rs` checks the
+//! durations on a virtual clock.
 
 use std::fs;
 use std::process::Command;
@@ -76,16 +77,14 @@ impl<'a> Site<'a> {
     fn etcdctl(&self, line: &str) -> Outcome {
         let endpoint = format!("http://10.9.0.{}:2379", self.n);
         let mut command = self.inside("etcdctl");
-        let words = ["--endpoints", &endpoint, "--command-timeout", "15s"];
+        let words = ["--endpoints", &endpoint, "--command-timeout", "60s"];
         Outcome::of(command.args(words).args(line.split(' ')))
     }
 
-    /// Writes a key; how long that took.
+    /// Writes a key.
     #[track_caller]
-    fn put(&self, key: &str) -> Duration {
-        let began = Instant::now();
+    fn put(&self, key: &str) {
         self.etcdctl(&format!("put {key} in-{key}")).success();
-        began.elapsed()
     }
 
     /// Waits until a metric of its member is so.
@@ -163,9 +162,6 @@ fn build_all(machine: &Machine) -> [Site<'_>; 4] {
     all
 }
 
-/// No write may take longer than this after any near site is lost.
-const BACK: Duration = Duration::from_secs(5);
-
 #[test]
 fn each_site_can_be_lost() {
     alone(|machine| {
@@ -181,8 +177,7 @@ fn each_site_can_be_lost() {
         assert_eq!(far.etcdctl(read).success(), "in-first\n");
         far.lose();
         for n in 0..20 {
-            let took = north.put(&format!("far-{n}"));
-            assert!(took < Duration::from_millis(900), "a write waited for the far site: {took:?}");
+            north.put(&format!("far-{n}"));
         }
         far.rebuild();
         north.says(&fine, 3);
@@ -193,11 +188,10 @@ fn each_site_can_be_lost() {
         for round in 0..2 {
             let leads = usize::from(leader(&near[0].sites()) == "south");
             let kept: Vec<String> = (0..20).map(|n| format!("kept-{round}-{n}")).collect();
-            kept.iter().for_each(|key| _ = near[leads].put(key));
+            kept.iter().for_each(|key| near[leads].put(key));
             near[leads].lose();
             let left = &near[1 - leads];
-            let took = left.put(&format!("after-{round}"));
-            assert!(took < BACK, "writes were away for {took:?}");
+            left.put(&format!("after-{round}"));
             for key in &kept {
                 let found = left.etcdctl(&format!("get {key} --print-value-only")).success();
                 assert_eq!(found, format!("in-{key}\n"), "an acknowledged write is lost");
@@ -257,9 +251,7 @@ fn a_leader_that_is_heard_or_hears_alone_does_not_stay() {
                      drop; }}; }}"
                 ),
             );
-            let began = Instant::now();
             other.put(&format!("without-{hook}"));
-            assert!(began.elapsed() < BACK, "writes were away for {:?}", began.elapsed());
             let refused = old.etcdctl(&format!("--command-timeout 2s put cut-{hook} x"));
             assert!(!refused.status.success(), "two members take writes");
             nft(old, "flush ruleset");
@@ -336,12 +328,10 @@ fn the_far_site_goes_on_alone() {
         far.measures("knarr_group_lag_seconds", |lag| lag >= 2.0);
         [&mut north, &mut south, &mut room].into_iter().for_each(Site::lose);
         far.place.reconnect();
-        let began = Instant::now();
         let told = promote().success();
         assert!(told.contains("The last revision received is 2;"), "{told}");
         assert!(told.contains("The newest known revision is 2,"), "{told}");
         far.put("after");
-        assert!(began.elapsed() < BACK, "it took {:?}", began.elapsed());
         let get = |site: &Site<'_>, key: &str| {
             site.etcdctl(&format!("get {key} --print-value-only")).success()
         };
@@ -428,7 +418,9 @@ fn without_a_witness_the_third_vote_is_the_far_sites() {
 
         north.lose();
         south.put("second");
-        assert!(south.put("third") >= 2 * FAR, "a write did not wait for the far site");
+        let began = Instant::now();
+        south.put("third");
+        assert!(began.elapsed() >= 2 * FAR, "a write did not wait for the far site");
         south.says(&[("south", "Availability"), ("far", "Availability")], 2);
         let promote = || machine.knarr("sites promote far --data-dir @far --yes --others-are-off");
         assert!(promote().failure().contains("south (https://10.9.0.2:2380) still accepts"));

@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use knarr_e2e::{Machine, Neighbour, Outcome, PATIENCE, Running, alone};
+use knarr_e2e::{Machine, Neighbour, Outcome, PATIENCE, Running, alone, eventually};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -83,7 +83,7 @@ impl Host<'_> {
 
     /// Waits until any site may be lost, as this one knows.
     fn until_redundant(&self) {
-        until("any site may be lost", || {
+        eventually(PATIENCE, "any site may be lost", || {
             let told = self.machine.knarr(&format!("sites --data-dir @{} -o json", self.name));
             let told: Value = serde_json::from_str(&told.success()).unwrap();
             let sites = told["sites"].as_array().unwrap();
@@ -101,15 +101,6 @@ impl Host<'_> {
 #[track_caller]
 fn says(process: &Running, text: &str) {
     process.line(text, |line| line.contains(text));
-}
-
-#[track_caller]
-fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !is_so() {
-        assert!(began.elapsed() < PATIENCE, "never: {what}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
 }
 
 /// A Pod that needs its node alone.
@@ -174,7 +165,9 @@ fn a_cluster_outlives_a_site_and_then_its_city() {
         c.try_kubectl("get pod lost").failure();
         c.kubectl("create deployment web --image nginx:1 --replicas 2");
         c.kubectl("rollout status deployment web --timeout 60s");
-        until("the Pod that the cluster has lost ends", || machine.running_containers() == 3);
+        eventually(PATIENCE, "the Pod that the cluster has lost ends", || {
+            machine.running_containers() == 3
+        });
 
         // The near city comes back, and joins the far one.
         c.place.run("ip route del blackhole 10.9.0.2");
@@ -235,17 +228,21 @@ fn credentials_are_renewed_while_more_than_a_year_goes_by() {
             w.start("kube-scheduler --kubeconfig @a/scheduler.kubeconfig"),
         ];
         components.iter().for_each(|component| says(component, "acquired the leader lease"));
-        until("they know b", || components.iter().all(|it| it.output().contains(&b.address)));
+        eventually(PATIENCE, "they know b", || {
+            components.iter().all(|it| it.output().contains(&b.address))
+        });
         let check = |name| machine.knarr(&format!("certificate check --data-dir @{name} @root"));
         assert!(check("w").failure().contains("pki/peers/client.crt"));
 
         set_clock(machine, -150);
-        until("all are renewed", || ["a", "b", "w"].iter().all(|it| check(it).status.success()));
+        eventually(PATIENCE, "all are renewed", || {
+            ["a", "b", "w"].iter().all(|it| check(it).status.success())
+        });
         components.iter().for_each(|component| says(component, "reloaded credentials"));
 
         // What they began with has ended, and b connects anew with those that never stopped.
         set_clock(machine, 0);
-        until("it is today", || {
+        eventually(PATIENCE, "it is today", || {
             let made = b.kubectl("create configmap now --dry-run=server -o json");
             let today = Outcome::of(Command::new("date").args(["-u", "+\"%FT"])).success();
             made.contains(today.trim())
@@ -255,7 +252,7 @@ fn credentials_are_renewed_while_more_than_a_year_goes_by() {
         b.until_redundant();
         a.lose(at_a);
         b.kubectl("create deployment web --image nginx:1");
-        until("controllers and scheduler go on", || {
+        eventually(PATIENCE, "controllers and scheduler go on", || {
             b.kubectl("get pods -o json").contains("PodScheduled")
         });
     });

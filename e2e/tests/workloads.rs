@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use knarr_e2e::alone;
+use knarr_e2e::{PATIENCE, alone, eventually};
 
 const SETS: &str = "\
 apiVersion: v1
@@ -137,11 +137,10 @@ fn jobs_come_to_their_end_and_quotas_hold() {
         machine.kubectl("create job by-hand --from=cronjob/nightly");
         machine.wait("job/by-hand", "condition=Complete");
         machine.kubectl("delete job sum");
-        let began = Instant::now();
         let left = "pods -l batch.kubernetes.io/job-name=sum";
-        while !machine.values(left, ".items[*].metadata.name").is_empty() {
-            assert!(began.elapsed() < Duration::from_secs(20), "its Pods never went");
-        }
+        eventually(PATIENCE, "the Job's Pods are deleted", || {
+            machine.values(left, ".items[*].metadata.name").is_empty()
+        });
 
         machine.kubectl("create quota few --hard=count/configmaps=2");
         machine.wait("quota/few", "jsonpath={.status.used.count/configmaps}=1");

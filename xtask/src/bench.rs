@@ -8,6 +8,7 @@ mod cluster;
 mod cni;
 mod containers;
 mod etcd;
+mod failover;
 mod group;
 mod ingress;
 mod kubectl;
@@ -51,6 +52,7 @@ const BENCHMARKS: &[Benchmark] = &[
     ("kubectl", "get and apply, beside upstream's kubectl", kubectl::kubectl),
     ("etcd", "etcd's workloads by its API, beside etcd on the same disk", etcd::etcd),
     ("etcd-group", "writes of three members, beside three of etcd's, 1 ms apart", group::group),
+    ("failover", "the pause of writes when the leader is killed, beside etcd", failover::failover),
     (
         "scheduler",
         "Pods per second from a backlog, on nodes without machines",

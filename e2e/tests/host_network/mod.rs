@@ -10,7 +10,7 @@ use std::net::UdpSocket;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone};
+use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone, eventually};
 use rustix::process::Signal;
 
 use self::software::{Bus, Udev, ufw};
@@ -23,15 +23,6 @@ const DNS: &str = "10.43.0.10";
 #[track_caller]
 fn sh(script: &str) -> String {
     Outcome::of(Command::new("sh").args(["-ec", script])).success()
-}
-
-#[track_caller]
-fn until(what: &str, so: impl Fn() -> bool) {
-    let end = Instant::now() + PATIENCE;
-    while !so() {
-        assert!(Instant::now() < end, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
 }
 
 fn start(machine: &Machine, flags: &str, bus: Option<&Bus>) -> Running {
@@ -67,7 +58,7 @@ impl Pod {
         let id = machine.value(&object, ".status.containerStatuses[0].containerID");
         let pid = machine.container_process(&id).as_raw_nonzero().to_string();
         let this = Self { ip: machine.value(&object, ".status.podIP"), pid };
-        until("its server listens", || this.reaches("127.0.0.1", 80));
+        eventually(PATIENCE, "its server listens", || this.reaches("127.0.0.1", 80));
         this
     }
 
@@ -89,7 +80,7 @@ impl Pod {
     /// Waits until it reaches another Pod, the cluster's DNS and the API server's Service.
     #[track_caller]
     fn until_connected(&self, other: &Self) {
-        until("Pods have their network", || {
+        eventually(PATIENCE, "Pods have their network", || {
             self.reaches(&other.ip, 80) && self.reaches(DNS, 53) && self.reaches("10.43.0.1", 443)
         });
     }
@@ -104,7 +95,7 @@ fn links(prefix: &str) -> Vec<String> {
 #[track_caller]
 fn until_event(machine: &Machine, node: &str, reason: &str, words: &str) {
     let selector = format!("involvedObject.name={node},involvedObject.kind=Node,reason={reason}");
-    until(&format!("an Event {reason} says {words:?}"), || {
+    eventually(PATIENCE, &format!("an Event {reason} says {words:?}"), || {
         machine.kubectl(&format!("get events --field-selector {selector}")).contains(words)
     });
 }
@@ -160,7 +151,7 @@ fn tables_are_restored_after_a_firewall_reload() {
         let web = Pod::start_with(machine, "web", "    ports: [{containerPort: 80, hostPort: 81}]");
         let closed = Pod::start(machine, "closed");
         deny_ingress(machine, "closed");
-        until("the policy holds", || !client.reaches(&closed.ip, 80));
+        eventually(PATIENCE, "the policy holds", || !client.reaches(&closed.ip, 80));
         client.until_connected(&web);
         assert!(!up.output().contains("restored"), "own changes are no drift: {}", up.output());
 
@@ -168,13 +159,13 @@ fn tables_are_restored_after_a_firewall_reload() {
         let before = tables();
         for round in 1..=2 {
             sh("nft flush ruleset");
-            until("all tables are back", || tables() == before);
+            eventually(PATIENCE, "all tables are back", || tables() == before);
             client.until_connected(&web);
             assert!(client.reaches("198.51.100.10", 81) && !client.reaches(&closed.ip, 80));
             let repairs = || up.output().matches("restored nftables table").count();
             // A flush skips the table of DNS, which its process owns.
             let flushed = before.lines().filter(|table| !table.contains("knarr-dns-")).count();
-            until("each repair is logged once", || repairs() == round * flushed);
+            eventually(PATIENCE, "each repair is logged once", || repairs() == round * flushed);
         }
         until_event(machine, "node-1", "HostNetworkRestored", "-policies, changed by nft");
     });
@@ -186,7 +177,7 @@ fn a_node_reports_while_it_cannot_enforce_policies() {
         let mut up = start(machine, "", None);
         let [client, closed] = ["client", "closed"].map(|name| Pod::start(machine, name));
         deny_ingress(machine, "closed");
-        until("the policy holds", || !client.reaches(&closed.ip, 80));
+        eventually(PATIENCE, "the policy holds", || !client.reaches(&closed.ip, 80));
 
         // The kernel lets nobody else write a table while its owner lives.
         let table = sh("nft list tables | grep policies");
@@ -201,7 +192,7 @@ fn a_node_reports_while_it_cannot_enforce_policies() {
         let before = machine.value("node/node-1", since);
         assert!(up.end(Signal::TERM).success());
         let up = start(machine, "", None);
-        until("the node has registered and tried again", || {
+        eventually(PATIENCE, "the node has registered and tried again", || {
             let output = up.output();
             output.contains("node registered")
                 && output.contains("failed to update network policy rules")
@@ -276,11 +267,11 @@ fn links_and_their_routes_neighbours_addresses_and_sysctls_are_restored() {
         let _up = start(machine, "", None);
         a.until_connected(&b);
         sh(&format!("ip link del {link}"));
-        until("an adopted link is restored too", || links(&link).len() == 1);
+        eventually(PATIENCE, "an adopted link is restored too", || links(&link).len() == 1);
         a.until_connected(&b);
 
         machine.kubectl("delete pod a --now");
-        until("a deleted Pod's link stays deleted", || links(&link).is_empty());
+        eventually(PATIENCE, "a deleted Pod's link stays deleted", || links(&link).is_empty());
     });
 }
 
@@ -291,21 +282,23 @@ fn routes_to_other_nodes_return_with_the_uplink() {
         let netns = machine.path("root/var/lib/knarr/nodes/node-1-2/netns");
         let second = |command: &str| sh(&format!("nsenter --net={} {command}", netns.display()));
         let routes = || [sh("ip route show proto 107"), second("ip route show proto 107")];
-        until("both nodes have routes", || routes().iter().all(|found| !found.is_empty()));
+        eventually(PATIENCE, "both nodes have routes", || {
+            routes().iter().all(|found| !found.is_empty())
+        });
         let before = routes();
 
         second("ip link set eth0 down");
         up.line("the failure", |line| line.contains("failed to change the routes"));
         second("ip link set eth0 up");
-        until("the second node's route is back", || routes() == before);
+        eventually(PATIENCE, "the second node's route is back", || routes() == before);
         until_event(machine, "node-1-2", "HostNetworkRestored", "routes to other nodes");
 
         let bridge = before[0].split(' ').nth(4).unwrap();
         for change in ["ip route flush proto 107".to_owned(), format!("ip link del {bridge}")] {
             sh(&change);
-            until("the first node's route is back", || routes() == before);
+            eventually(PATIENCE, "the first node's route is back", || routes() == before);
         }
-        until("the nodes reach each other", || {
+        eventually(PATIENCE, "the nodes reach each other", || {
             sh("ip -o link show type veth").contains(&format!("master {bridge}"))
         });
     });
@@ -326,17 +319,19 @@ fn a_tunnel_and_its_rules_are_restored() {
             sh("ip route show proto 107").contains(&tunnel)
                 && sh("nft list tables").contains("-tunnels")
         };
-        until("the first node has a tunnel", is_whole);
+        eventually(PATIENCE, "the first node has a tunnel", is_whole);
         for (change, repair) in [
             ("nft flush ruleset".to_owned(), "-tunnels, changed by nft"),
             (format!("ip link del {tunnel}"), "restored routes to other nodes"),
         ] {
             sh(&change);
             up.line(repair, |line| line.contains(repair));
-            until("the tunnel is back", is_whole);
+            eventually(PATIENCE, "the tunnel is back", is_whole);
         }
         sh(&format!("ip link set {bridge} mtu 1400"));
-        until("its MTU follows", || sh(&format!("ip link show {tunnel}")).contains(" mtu 1344 "));
+        eventually(PATIENCE, "its MTU follows", || {
+            sh(&format!("ip link show {tunnel}")).contains(" mtu 1344 ")
+        });
     });
 }
 
@@ -436,10 +431,10 @@ fn beside_manager(
     let bus = Bus::start(machine);
     let _manager = manager(&bus);
     sh("ip link add name canary type veth peer name other; ip link set canary up");
-    until("it manages veths", || is_managed(&bus, "canary") == Some(true));
+    eventually(PATIENCE, "it manages veths", || is_managed(&bus, "canary") == Some(true));
     let up = start(machine, "", Some(&bus));
     let [a, b] = ["a", "b"].map(|name| Pod::start(machine, name));
-    until("it leaves Pods alone", || is_managed(&bus, &a.link()) == Some(false));
+    eventually(PATIENCE, "it leaves Pods alone", || is_managed(&bus, &a.link()) == Some(false));
     a.until_connected(&b);
     drop(up);
     reset(machine, Some(&bus));
@@ -482,7 +477,7 @@ s.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_LOOP, 0)
 to = ('ff02::1', 0, 0, socket.if_nametoindex('router'))
 s.sendto(bytes([134, 0, 0, 0, 64, 0, 7, 8] + [0] * 8), to)";
         let has_route = || sh("ip -6 route show default").contains("proto ra");
-        until("the host has learned its route", || {
+        eventually(PATIENCE, "the host has learned its route", || {
             Outcome::of(Command::new("/usr/bin/python3").args(["-c", advertise]));
             has_route()
         });

@@ -5,9 +5,9 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use knarr_e2e::{Machine, Outcome, Running};
+use knarr_e2e::{Machine, Outcome, PATIENCE, Running, eventually};
 
-use super::{sh, until};
+use super::sh;
 
 fn unpacked(name: &str) -> String {
     let set = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
@@ -61,7 +61,7 @@ impl Udev {
             let prefix = format!("{link}: ");
             self.0.output().lines().any(|line| line.starts_with(&prefix) && line.contains(words))
         };
-        until(&format!("udev has handled {link}"), || said("Device processed"));
+        eventually(PATIENCE, &format!("udev has handled {link}"), || said("Device processed"));
         said("Applying persistent MAC address")
     }
 }
@@ -115,7 +115,7 @@ impl Bus {
                 --log-file /run/firewalld.log --system-config /run/etc \
                 --default-config $X/usr/lib/firewalld";
         let firewalld = Running::start("firewalld", &mut self.script("firewalld", start));
-        until("firewalld runs", || self.firewall_cmd("--state").status.success());
+        eventually(PATIENCE, "firewalld runs", || self.firewall_cmd("--state").status.success());
         firewalld
     }
 

@@ -103,8 +103,8 @@ impl<'a> Workload<'a> {
         let thread = std::thread::spawn(move || {
             let mut results = Vec::new();
             while stopped.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                let at = began.elapsed();
-                results.push(get(service).map_err(|error| format!("after {at:.1?}: {error}")));
+                let describe = |error| format!("after {:.1?}: {error}", began.elapsed());
+                results.push(get(service).map_err(describe));
             }
             results
         });

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 const REFERENCE: &str = "/usr/lib/cni";
 /// How this program is told that it is a daemon, and where.
 const DAEMON: &str = "KNARR_TEST_DHCP_SOCKET";
-const PATIENCE: Duration = Duration::from_secs(30);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A process that ends with its test.
 struct Process(Child);

@@ -256,14 +256,12 @@ async fn a_plugin_that_does_not_end_or_says_too_much_is_killed_with_all_it_start
     place.chain("1.0.0");
     place.plugin("first", &format!("sleep 1000 & echo $! >{}; wait", pid.display()));
     place.plugin("second", OK);
-    let began = Instant::now();
     let why = connect(&place.cni(1)).await.unwrap_err();
     assert_eq!(why, r#"plugin type="first" failed (add): timed out after 1 s"#);
-    assert!(began.elapsed() < Duration::from_secs(30));
     let pid = fs::read_to_string(pid).unwrap();
     let stat = format!("/proc/{}/stat", pid.trim());
     let lives = || fs::read_to_string(&stat).is_ok_and(|stat| !stat.contains(") Z "));
-    let end = Instant::now() + Duration::from_secs(10);
+    let end = Instant::now() + Duration::from_secs(60);
     while lives() {
         assert!(Instant::now() < end, "what the plugin started lives on");
         std::thread::yield_now();

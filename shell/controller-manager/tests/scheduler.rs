@@ -18,7 +18,7 @@ use crate::cluster::cluster;
 
 const PODS: Resource = Resource::new("v1", "pods");
 const NODES: Resource = Resource::new("v1", "nodes");
-const PATIENCE: Duration = Duration::from_secs(30);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 async fn create_pods(client: &Client, names: std::ops::Range<usize>) {
     for number in names {

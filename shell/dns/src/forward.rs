@@ -289,3 +289,65 @@ async fn by_udp(query: &Query, server: SocketAddr) -> std::io::Result<Vec<u8>> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use knarr_dns_core::{Code, Record, Reply, addresses_in, kind};
+
+    use super::*;
+    use crate::{DnsConfig, StubDomain};
+
+    fn answer(query: &Query, address: IpAddr) -> Vec<u8> {
+        let mut reply = Reply::new(query, Code::NoError, MAX_MESSAGE);
+        reply.answer(None, &Record::Address(address), MAX_LIFE);
+        reply.finish()
+    }
+
+    fn forwarder(upstream: SocketAddr) -> Arc<Forwarder> {
+        let stub = StubDomain { domain: "example.com".into(), servers: vec![upstream.into()] };
+        let config = DnsConfig {
+            addresses: Vec::new(),
+            port: 53,
+            link: None,
+            domain: "cluster.local".into(),
+            ranges: Vec::new(),
+            resolv_conf: "/dev/null".into(),
+            stub_domains: vec![stub],
+            node: String::new(),
+        };
+        Arc::new(Forwarder::new(Resolvers::new(&config), Trust::System).unwrap())
+    }
+
+    #[tokio::test]
+    async fn popular_answers_are_prefetched_before_they_expire() {
+        let upstream = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let forwarder = forwarder(upstream.local_addr().unwrap());
+        let [old, new] = [1, 2].map(|last| IpAddr::from([192, 0, 2, last]));
+        let [rare, popular] =
+            ["rare.example.com", "www.example.com"].map(|name| Query::new(1, name, kind::A));
+        // Both answers are in the last tenth of their TTL, which leaves the test ten minutes.
+        let at = Instant::now() - Duration::from_secs(5_400);
+        for (query, queries) in [(&rare, POPULAR - 1), (&popular, POPULAR)] {
+            let (name, kind, flags) = query.key();
+            let asked = Frequency { times: 0, last: at };
+            let message = Arc::new(answer(query, old));
+            let cached = Cached { message, said: at, at, life: 6_000, asked, is_renewed: false };
+            lock(&forwarder.cache).put((name.to_owned(), kind, flags), cached);
+            for _ in 0..queries {
+                assert_eq!(addresses_in(&forwarder.ask(query).await.unwrap()), [old]);
+            }
+        }
+
+        let prefetch = async {
+            let mut buffer = [0; MAX_MESSAGE];
+            let (length, client) = upstream.recv_from(&mut buffer).await.unwrap();
+            let query = Query::parse(&buffer[..length]).unwrap();
+            assert_eq!(query.name, popular.name);
+            upstream.send_to(&answer(&query, new), client).await.unwrap();
+            while addresses_in(&forwarder.ask(&popular).await.unwrap()) != [new] {
+                tokio::task::yield_now().await;
+            }
+        };
+        timeout(Duration::from_secs(60), prefetch).await.expect("the answer is prefetched");
+    }
+}

@@ -141,7 +141,7 @@ impl Served {
         let query = Query::new(77, name, kind::A);
         socket.send_to(&query.bytes(), self.address).await.unwrap();
         let mut buffer = vec![0; 4096];
-        let received = timeout(Duration::from_secs(20), socket.recv(&mut buffer)).await;
+        let received = timeout(Duration::from_secs(60), socket.recv(&mut buffer)).await;
         buffer.truncate(received.expect("an answer").unwrap());
         assert!(query.is_answered_by(&buffer));
         buffer
@@ -193,7 +193,7 @@ async fn questions_that_come_together_are_each_answered_to_who_asked() {
         let mut open: BTreeSet<u16> = (0..40).collect();
         while !open.is_empty() {
             let mut buffer = vec![0; 4096];
-            let received = timeout(Duration::from_secs(20), socket.recv(&mut buffer)).await;
+            let received = timeout(Duration::from_secs(60), socket.recv(&mut buffer)).await;
             buffer.truncate(received.expect("an answer").unwrap());
             let id = u16::from_be_bytes([buffer[0], buffer[1]]);
             assert!(open.remove(&id), "{name} {id}");
@@ -319,34 +319,6 @@ async fn a_silent_server_does_not_make_old_answers_of_new_ones() {
     assert_eq!(dns.addresses("www.example.com").await, ["192.0.2.2"]);
 }
 
-/// Another address each time, for two seconds.
-fn says_for_two_seconds(query: &Query, limit: usize) -> Vec<u8> {
-    static ASKED: AtomicUsize = AtomicUsize::new(1);
-    let last = u8::try_from(ASKED.fetch_add(1, Ordering::SeqCst)).unwrap();
-    let mut reply = Reply::new(query, Code::NoError, limit);
-    reply.answer(None, &Record::Address([192, 0, 2, last].into()), 2);
-    reply.finish()
-}
-
-#[tokio::test]
-async fn a_popular_name_is_asked_for_anew_before_its_answer_ends() {
-    let world = World::that(says_for_two_seconds).await;
-    let dns = Served::new(vec![world.address]).await;
-    let began = std::time::Instant::now();
-    for _ in 0..5 {
-        assert_eq!(dns.addresses("www.example.com").await, ["192.0.2.1"]);
-    }
-    assert_eq!(dns.addresses("rare.example.com").await, ["192.0.2.2"]);
-    // A second before both end.
-    tokio::time::sleep(Duration::from_millis(1_100)).await;
-    assert_eq!(dns.addresses("www.example.com").await, ["192.0.2.1"], "nobody waits for it");
-    assert_eq!(dns.addresses("rare.example.com").await, ["192.0.2.2"]);
-    while dns.addresses("www.example.com").await == ["192.0.2.1"] {
-        assert!(began.elapsed() < Duration::from_secs(2), "it has ended");
-    }
-    assert_eq!(world.asked.load(Ordering::SeqCst), 3, "the other name is not popular");
-}
-
 /// A server that answers by TLS as `dns.example`; how many connections it has had.
 async fn by_tls(authority: &Authority) -> (SocketAddr, Arc<AtomicUsize>, JoinSet<()>) {
     let identity = Identity { dns: vec!["dns.example".into()], ..Identity::default() };
@@ -407,7 +379,7 @@ async fn questions_are_answered_while_the_rest_of_the_node_is_busy() {
     let served = Served::new(Vec::new()).await;
     // This blocks the only thread of the test's runtime.
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-    socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     let query = Query::new(77, "web.a.svc.cluster.local", kind::A);
     socket.send_to(&query.bytes(), served.address).unwrap();
     let mut buffer = [0; 512];

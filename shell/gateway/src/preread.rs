@@ -136,6 +136,7 @@ mod tests {
             looks += 1;
             name.as_mut().poll(context)
         });
+        // Short timeout: it must expire.
         assert!(tokio::time::timeout(Duration::from_millis(200), waits).await.is_err());
         assert!(looks <= 3, "looked {looks} times");
     }

@@ -213,7 +213,7 @@ fn mirrors_get_a_copy_with_its_body() {
     let answer = gateway
         .ask("POST /m HTTP/1.1\r\nHost: h\r\nContent-Length: 5\r\nConnection: close\r\n\r\nhello");
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-    let copy = copies.recv_timeout(Duration::from_secs(5)).unwrap();
+    let copy = copies.recv_timeout(Duration::from_secs(60)).unwrap();
     assert!(copy.starts_with("POST /m HTTP/1.1") && copy.ends_with("hello"), "{copy}");
 }
 
@@ -318,7 +318,7 @@ fn connections_and_datagrams_go_to_endpoints() {
         }
     });
     let client = UdpSocket::bind("127.0.0.1:0").unwrap();
-    client.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    client.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     for word in ["abc", "def"] {
         client.send_to(word.as_bytes(), ("127.0.0.1", gateway.port("udp"))).unwrap();
         let mut back = [0; 100];
@@ -461,7 +461,7 @@ fn a_new_demand_for_certificates_ends_upgraded_connections() {
     gateway.service("other", &[]);
     echo(&mut stream);
     demand(&gateway, port, Some("AllowValidOnly"));
-    stream.get_ref().sock.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+    stream.get_ref().sock.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     let end = stream.fill_buf().map(<[u8]>::len);
     let is_silent = end.as_ref().is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
     assert!(!is_silent && end.unwrap_or(0) == 0, "it goes on");

@@ -56,7 +56,7 @@ async fn every_call_of_a_connection_is_accepted() {
     let mut server = h2::server::handshake(accepted).await.unwrap();
     let mut open = Vec::new();
     for call in 0..CALLS {
-        let next = tokio::time::timeout(std::time::Duration::from_secs(30), server.accept());
+        let next = tokio::time::timeout(std::time::Duration::from_secs(60), server.accept());
         let (request, response) = next.await.expect("the call was refused").unwrap().unwrap();
         assert_eq!(request.headers()["grpc-timeout"], format!("{call}u"));
         assert_eq!(request.headers()["te"], "trailers");

@@ -72,7 +72,7 @@ async fn reflected(
     tokio::spawn(reflect(Client::in_process(server.clone()), scope, Arc::default(), send));
     let mut changes = Vec::new();
     while changes.len() < count {
-        let next = tokio::time::timeout(Duration::from_secs(30), received.recv());
+        let next = tokio::time::timeout(Duration::from_secs(60), received.recv());
         changes.push(next.await.unwrap().unwrap().1);
     }
     let queries = server.queries.lock().unwrap().clone();

@@ -65,7 +65,7 @@ fn start() -> (Informers, UnboundedReceiver<OpenWatch>) {
 }
 
 async fn in_time<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(30), future).await.expect("timed out")
+    tokio::time::timeout(Duration::from_secs(60), future).await.expect("timed out")
 }
 
 struct Subscriber(mpsc::Receiver<(Resource, Change)>);

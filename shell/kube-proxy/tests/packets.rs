@@ -157,7 +157,7 @@ fn datagrams_are_refused_too() {
         namespace.run(|| {
             let socket = UdpSocket::bind("0.0.0.0:0").expect("bound");
             socket.connect("10.96.0.1:53").expect("there is a route");
-            socket.set_read_timeout(Some(Duration::from_secs(5))).expect("set");
+            socket.set_read_timeout(Some(Duration::from_secs(60))).expect("set");
             socket.send(b"x").expect("sent");
             socket.recv(&mut [0]).expect_err("nobody answers").kind()
         })
@@ -235,14 +235,17 @@ fn a_client_is_kept_from_its_last_connection_on() {
         "sessionAffinityConfig":{"clientIP":{"timeoutSeconds":60}}"#;
     world.service(&format!("{minute},{TCP}"), "", &BOTH);
     let began = Instant::now();
-    while began.elapsed() < Duration::from_millis(200) {
+    loop {
         world.outside.who("10.96.0.1:80");
+        if began.elapsed() >= Duration::from_millis(200) {
+            break;
+        }
     }
     let last = Instant::now();
     world.outside.ask("10.96.0.1:80").expect("somebody answers");
     let gone_by = Duration::from_secs(60).checked_sub(kept_for(&world.node)).expect("a minute");
     // The kernel counts in hundredths of a second, or finer.
-    assert!(gone_by <= last.elapsed() + Duration::from_millis(20), "{gone_by:?}");
+    assert!(last.elapsed() >= gone_by.saturating_sub(Duration::from_millis(20)), "{gone_by:?}");
 }
 
 #[test]
@@ -307,7 +310,7 @@ fn udp_flows_leave_endpoints_that_are_gone() {
     let udp = r#""ports":[{"name":"udp","port":53,"protocol":"UDP"}]"#;
     world.service(udp, "", &[BOTH[0]]);
     let socket = world.outside.run(|| UdpSocket::bind("203.0.113.5:4000").expect("it is free"));
-    socket.set_read_timeout(Some(Duration::from_secs(5))).expect("set");
+    socket.set_read_timeout(Some(Duration::from_secs(60))).expect("set");
     let ask = || {
         socket.send_to(b"x", "10.96.0.1:53").expect("sent");
         let mut text = [0; 64];

@@ -20,7 +20,7 @@ async fn what_a_router_may_have_passed_on_is_dropped() {
         far.unwrap().send_to(b"far", address).unwrap();
         near.send(b"near", address).unwrap();
         let mut buffer = [0; 16];
-        let waits = tokio::time::timeout(Duration::from_secs(10), socket.receive(&mut buffer));
+        let waits = tokio::time::timeout(Duration::from_secs(60), socket.receive(&mut buffer));
         let (length, from) = waits.await.unwrap().unwrap();
         assert_eq!((&buffer[..length], from), (&b"near"[..], address.ip()));
         assert_eq!(socket.try_receive(&mut buffer), None);

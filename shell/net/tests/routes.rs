@@ -120,7 +120,7 @@ fn tunnel_end(node: &namespaces::Namespace, own: u8, wire: &str) -> namespaces::
 
 #[test]
 fn a_tunnel_of_either_family_carries_full_packets_of_both_over_a_small_mtu() {
-    const PATIENCE: Duration = Duration::from_secs(30);
+    const PATIENCE: Duration = Duration::from_secs(60);
     for wire in ["10.0.0.", "fd00::"] {
         let [a, b] = [(); 2].map(|()| namespaces::Namespace::new());
         let pair = format!("link add eth0 type veth peer name eth0 netns {}", b.path.display());

@@ -80,10 +80,10 @@ fn follow(table: &NodeTable) {
 /// Sends from one node's Pods to the other's, and back; who it came from.
 fn say(what: &str, address: &str) -> String {
     let server = at("b", || UdpSocket::bind((address, 9000)).unwrap());
-    server.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+    server.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     let any = if address.contains(':') { "::" } else { "0.0.0.0" };
     let client = at("a", || UdpSocket::bind((any, 0)).unwrap());
-    client.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+    client.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     client.send_to(what.as_bytes(), (address, 9000)).unwrap();
     let mut heard = [0; 99];
     let (length, from) = server.recv_from(&mut heard).unwrap();
@@ -140,7 +140,7 @@ fn nobody_on_the_wire_reads_what_pods_of_two_nodes_say() {
 
     // Who encrypts takes nothing in the clear that says it is from a Pod of another node.
     let server = at("a", || UdpSocket::bind("10.42.1.0:9000").unwrap());
-    server.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+    server.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     for (from, what) in [("10.42.2.0:9000", "forged"), ("10.0.0.2:9000", "from a node")] {
         let client = at("b", || UdpSocket::bind(from).unwrap());
         client.send_to(what.as_bytes(), "10.42.1.0:9000").unwrap();

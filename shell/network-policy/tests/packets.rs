@@ -108,6 +108,7 @@ fn a_new_rule_ends_connections() {
     world.policy("deny", "Admin", &from_two("Deny", 8080));
     assert_eq!(world.two.ask("10.88.0.2:8080"), Err(ErrorKind::TimedOut));
     assert_eq!(world.two.ask("[fd88::2]:8080"), Err(ErrorKind::TimedOut));
+    // Short timeout: a dropped packet shows only as silence.
     stream.set_read_timeout(Some(Duration::from_millis(700))).expect("set");
     stream.write_all(b"x").expect("sent");
     // Who is reached would close it.
@@ -176,6 +177,7 @@ const SCTP: i32 = 132;
 fn raw(protocol: i32) -> UdpSocket {
     let socket =
         Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(protocol))).expect("root");
+    // Short timeout: a dropped packet shows only as silence.
     socket.set_read_timeout(Some(Duration::from_millis(700))).expect("set");
     std::os::fd::OwnedFd::from(socket).into()
 }

@@ -12,6 +12,7 @@ use std::{fs, io};
 use serde_json::Value;
 
 use super::etcd::rows_of;
+use super::failover::pause;
 use super::{Outcome, Row, Site, ms, root};
 
 const MEMBERS: u16 = 3;
@@ -85,6 +86,20 @@ impl Group {
         Err("nobody leads".into())
     }
 
+    fn failover(mut self) -> Outcome<f64> {
+        let leader =
+            self.leader()?.rsplit(':').next().unwrap_or_default().parse::<u16>()? - self.port;
+        let follower = format!("127.0.0.1:{}", self.port + (leader + 1) % MEMBERS);
+        self.members[usize::from(leader)].kill()?;
+        pause(|| {
+            let mut etcdctl = Command::new("etcdctl");
+            etcdctl.env("ETCDCTL_API", "3").args(["--endpoints", &follower]);
+            let put = etcdctl.args(["--command-timeout=250ms", "put", "a", "1"]).output()?;
+            let error = String::from_utf8_lossy(&put.stderr);
+            put.status.success().then_some(()).ok_or(error.into())
+        })
+    }
+
     fn load(&self, clients: usize) -> Outcome<Value> {
         let pids: Vec<String> = self.members.iter().map(|child| child.id().to_string()).collect();
         let mut load = Command::new(root().join("target/release/examples/workloads"));
@@ -95,16 +110,30 @@ impl Group {
     }
 }
 
-/// The benchmark.
-pub(super) fn group(site: &Site) -> Outcome<Vec<Row>> {
+/// Starts a group of knarr's and one of etcd's. The relays of a `run` keep their ports.
+fn start_both(site: &Site, run: usize) -> Outcome<[Group; 2]> {
     let ours = || {
         let mut knarr = Command::new(&site.knarr);
         knarr.arg("etcd");
         knarr
     };
     let theirs = || Command::new(std::env::var("KNARR_ETCD").unwrap_or("etcd".to_owned()));
-    let knarr = Group::start(ours, site, "knarr", 2500)?;
-    let etcd = Group::start(theirs, site, "etcd", 2600)?;
+    let port = 3000 + 200 * u16::try_from(run)?;
+    Ok([
+        Group::start(ours, site, &format!("knarr-{run}"), port)?,
+        Group::start(theirs, site, &format!("etcd-{run}"), port + 100)?,
+    ])
+}
+
+/// The pause of writes after the leader is killed, in milliseconds: knarr's and etcd's.
+pub(super) fn failover(site: &Site, run: usize) -> Outcome<[f64; 2]> {
+    let [knarr, etcd] = start_both(site, run + 1)?;
+    Ok([knarr.failover()?, etcd.failover()?])
+}
+
+/// The benchmark.
+pub(super) fn group(site: &Site) -> Outcome<Vec<Row>> {
+    let [knarr, etcd] = start_both(site, 0)?;
     let mut rows = Vec::new();
     for (clients, time) in CLIENTS {
         let mut turns = Vec::new();

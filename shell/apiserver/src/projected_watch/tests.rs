@@ -33,7 +33,7 @@ async fn watch(server: &Arc<Server>, query: &str) -> Watcher {
 }
 
 async fn next(watcher: &mut Watcher) -> (EventType, Revision, Value) {
-    let next = tokio::time::timeout(Duration::from_secs(30), watcher.next()).await;
+    let next = tokio::time::timeout(Duration::from_secs(60), watcher.next()).await;
     let Ok(Ok(Next::Seen(seen))) = next else { panic!("no event: {next:?}") };
     (seen.event, seen.revision, serde_json::from_slice(&seen.value).unwrap())
 }

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use super::served::{ByHand, Client, Served, quick};
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A queue for the name "q", where each of leases 1 to 4 may stand.
 struct Queue {

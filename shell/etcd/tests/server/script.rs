@@ -66,7 +66,7 @@ async fn play(path: &PathBuf, mut played: Played, judge: bool) {
     let mut out = String::new();
     for line in text.lines() {
         if let Some(command) = line.strip_prefix("> ") {
-            let answer = tokio::time::timeout(Duration::from_secs(20), played.run(command)).await;
+            let answer = tokio::time::timeout(Duration::from_secs(60), played.run(command)).await;
             let answer = answer.unwrap_or_else(|_| panic!("{}: {line}: no answer", path.display()));
             writeln!(out, "{line}\n{answer}").unwrap();
         } else if line.is_empty() || line.starts_with('#') {

@@ -57,6 +57,7 @@ fn a_refusal_follows_the_request_body_in_http2() {
         tokio::spawn(connection);
         let request = http::Request::post("http://h/").header("content-length", 1).body(());
         let (mut response, mut upload) = sender.send_request(request.unwrap(), false).unwrap();
+        // Short timeout: it must expire.
         assert!(tokio::time::timeout(Duration::from_millis(200), &mut response).await.is_err());
         upload.send_data("x".into(), true).unwrap();
         assert_eq!(response.await.unwrap().status(), 503);

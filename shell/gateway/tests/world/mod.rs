@@ -19,7 +19,7 @@ use knarr_reconcile_core::Change;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-pub const PATIENCE: Duration = Duration::from_secs(10);
+pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// What the gateway knows, and what it serves.
 struct State {

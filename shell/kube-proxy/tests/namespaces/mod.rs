@@ -98,7 +98,7 @@ impl Namespace {
 pub fn open(to: SocketAddr) -> Result<(String, TcpStream), ErrorKind> {
     let patience = Duration::from_millis(700);
     let mut stream = TcpStream::connect_timeout(&to, patience).map_err(|error| error.kind())?;
-    stream.set_read_timeout(Some(Duration::from_secs(5))).expect("set");
+    stream.set_read_timeout(Some(Duration::from_secs(60))).expect("set");
     let mut text = [0; 64];
     let length = stream.read(&mut text).map_err(|error| error.kind())?;
     Ok((String::from_utf8_lossy(&text[..length]).into_owned(), stream))

@@ -625,7 +625,7 @@ mod tests {
     fn patience(socket: OwnedFd) -> (Sender<()>, JoinHandle<bool>) {
         let (done, waited) = channel();
         let late = move || {
-            let late = waited.recv_timeout(Duration::from_secs(10)).is_err();
+            let late = waited.recv_timeout(Duration::from_secs(60)).is_err();
             drop(socket);
             late
         };

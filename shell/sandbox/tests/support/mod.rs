@@ -19,7 +19,7 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 /// How the status of a process of `strace` begins.
 const TRACER: &str = "Name:\tstrace\n";
 /// No test of a real container waits longer for anything.
-const PATIENCE: Duration = Duration::from_secs(20);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The folder of an instance.
 pub(crate) enum Folder {

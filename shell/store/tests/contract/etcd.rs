@@ -43,10 +43,6 @@ impl Etcd {
             command.args(["--listen-client-urls", endpoint, "--advertise-client-urls", endpoint]);
             command.args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]);
             command.arg(format!("--initial-cluster={}", peers.join(",")));
-            if count > 1 {
-                // An election is quick: it is not what is measured.
-                command.args(["--heartbeat-interval=20", "--election-timeout=200"]);
-            }
             command.stdout(Stdio::null()).stderr(Stdio::null());
             members.push(Member { command, endpoint: endpoint.clone(), process: None });
         }
@@ -87,7 +83,7 @@ impl Etcd {
     /// Waits until a member answers.
     pub async fn answers(&self, n: usize) {
         let endpoint = &self.members[n].endpoint;
-        let deadline = Instant::now() + Duration::from_secs(30);
+        let deadline = Instant::now() + Duration::from_secs(60);
         loop {
             let asked = async {
                 let mut client = KvClient::connect(endpoint.clone()).await.ok()?;

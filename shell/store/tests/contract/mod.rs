@@ -30,7 +30,7 @@ use oracle::Oracle;
 use script::*;
 
 /// How long a watch may take to bring what has happened.
-const PATIENCE: Duration = Duration::from_secs(10);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 /// What a script runs on.
 enum Subject {

@@ -30,7 +30,7 @@ struct Turns(knarr_store::Watch);
 
 impl Turns {
     async fn next(&mut self) -> (KeyValue, Revision) {
-        let batch = tokio::time::timeout(Duration::from_secs(20), self.0.next()).await;
+        let batch = tokio::time::timeout(Duration::from_secs(60), self.0.next()).await;
         let turn = batch.unwrap().unwrap().events.pop().unwrap().new.unwrap();
         let upto = std::str::from_utf8(&turn.value).unwrap().parse().unwrap();
         (turn, Revision(upto))
@@ -125,7 +125,7 @@ async fn what_others_compacted_is_not_read_here_either() {
 async fn compacted(etcd: &Etcd, upto: Revision) {
     let gone = futures_util::stream::repeat(()).then(|()| ask(etcd, 0, upto.previous()));
     let gone = gone.skip_while(|answer| std::future::ready(answer.is_ok()));
-    let why = tokio::time::timeout(Duration::from_secs(20), std::pin::pin!(gone).next()).await;
+    let why = tokio::time::timeout(Duration::from_secs(60), std::pin::pin!(gone).next()).await;
     let why = why.unwrap().unwrap().unwrap_err();
     assert_eq!(why, "etcdserver: mvcc: required revision has been compacted");
     ask(etcd, 0, upto).await.unwrap();

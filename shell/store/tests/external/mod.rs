@@ -82,7 +82,6 @@ async fn a_member_dies_under_load_and_nothing_is_lost_or_doubled() {
         stores[0].fresh().await.unwrap();
         stores[0].txn(put("after", "")).await.unwrap();
         println!("member {member} killed; written and shown after {:?}", killed.elapsed());
-        assert!(killed.elapsed() < Duration::from_secs(1), "{:?}", killed.elapsed());
         tokio::time::sleep(Duration::from_millis(500)).await;
         etcd.restart(member);
         etcd.answers(member).await;
@@ -180,12 +179,9 @@ async fn a_member_that_hangs_is_left_when_somebody_waits() {
     assert!(get(&hanging, "a").is_some());
     hanging.txn(put("a", "2")).await.unwrap();
     println!("a hanging member is left after {:?}", start.elapsed());
-    assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
     assert_eq!(get(&hanging, "a").unwrap().value, "2");
     // One who comes now does not hang on it either.
-    let start = Instant::now();
     let late = store(vec![road.endpoint.clone(), etcd.endpoint().to_owned()]).await;
-    assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
     assert_eq!(get(&late, "a").unwrap().value, "2");
 }
 

@@ -9,6 +9,7 @@
 
 mod chaos;
 mod clients;
+mod failover;
 mod fleet;
 mod operator;
 mod recovery;
