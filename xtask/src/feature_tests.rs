@@ -39,7 +39,7 @@ fn check_table(root: &Path, table: &str) -> Vec<String> {
     broken
 }
 
-fn has_test(source: &str, name: &str) -> bool {
+pub(crate) fn has_test(source: &str, name: &str) -> bool {
     source.match_indices(&format!("fn {name}(")).any(|(at, _)| {
         let attributes = source[..at].rsplit("\n\n").next().unwrap_or_default();
         attributes.contains("#[test]") || attributes.contains("#[tokio::test")

@@ -9,9 +9,11 @@ mod feature_tests;
 mod image;
 mod kinds;
 mod sim;
+mod suite;
 mod test;
 mod test_layout;
 mod tidy;
+mod time_limits;
 #[cfg(test)]
 mod tour;
 mod types;
@@ -23,6 +25,7 @@ type Chore = (&'static str, &'static str, fn(&[String]) -> Result<(), String>);
 const CHORES: &[Chore] = &[
     ("tidy", "check the rules that no compiler checks", tidy::run),
     ("test", "build and run the tests of one crate: DIRECTORY [nextest arguments]", test::run),
+    ("suite", "run the built tests; use scripts/test, which builds them first", suite::run),
     ("bench", "measure the release binary: [NAME…] [--knarr PATH] [--json FILE]", bench::run),
     ("image", "make an OCI archive of Debian's files: --out FILE [--name NAME] nginx", image::run),
     ("sim", "simulate consensus, or --stores: --seed N, traced, or --seeds FROM..TO", sim::run),

@@ -99,6 +99,7 @@ fn check(root: &Path) -> Vec<String> {
     broken.extend(crate::test_layout::check(root));
     broken.extend(crate::unimplemented_fields::check(root));
     broken.extend(crate::feature_tests::check(root));
+    broken.extend(crate::suite::check(root));
     broken
 }
 
@@ -177,6 +178,9 @@ fn check_source(name: &str, text: &str, broken: &mut Vec<String>) {
         if here && lines[..code].iter().any(|line| line.contains(call)) {
             broken.push(format!("{name}: no {call}…): {instead}"));
         }
+    }
+    if !name.starts_with("xtask/") {
+        broken.extend(crate::time_limits::check(name, &lines));
     }
     check_functions(name, &lines[..code], broken);
 }
