@@ -9,7 +9,7 @@ use crate::tidy::rust_files;
 
 /// Who reads Pods and acts on them.
 const READERS: [&str; 9] = [
-    "core/api/src/placement.rs",
+    "core/pod-api/src/placement.rs",
     "core/api/src/selector.rs",
     "core/csi/src",
     "core/kubelet/src",

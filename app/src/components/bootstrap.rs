@@ -5,14 +5,14 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use knarr_api_core::ip_pool::AddressRange;
-use knarr_api_core::reserved_ports::ReservedPorts;
 use knarr_api_core::{ObjectKey, Reason, Resource};
 use knarr_apiserver::Server;
 use knarr_apiserver_core::bootstrap::AddOn;
 use knarr_client::{Client, ClientError};
 use knarr_membership::server_token::{self, ServerToken};
 use knarr_membership::token::{self, JoinToken, TokenDetails};
+use knarr_network_api_core::ip_pool::AddressRange;
+use knarr_network_api_core::reserved_ports::ReservedPorts;
 use tokio::sync::watch;
 use tracing::{info, warn};
 

@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use knarr_api_core::reserved_ports::ReservedPorts;
 use knarr_cri::{CgroupManager, RemoteConfig, RemoteRuntime};
 use knarr_images::{PeerBody, Peers};
 use knarr_kubelet::{Cri, ImagePeers};
+use knarr_network_api_core::reserved_ports::ReservedPorts;
 use knarr_paths::NodePaths;
 use tracing::warn;
 

@@ -1,8 +1,8 @@
 //! Writes the default IPPool, from which LoadBalancer Services get their addresses.
 
-use knarr_api_core::ip_pool::{AddressRange, IP_POOLS};
 use knarr_api_core::{ObjectKey, Reason};
 use knarr_client::{Client, ClientError, PatchType};
+use knarr_network_api_core::ip_pool::{AddressRange, IP_POOLS};
 use serde_json::json;
 
 /// The name of the IPPool that `--load-balancer-ip-range` sets.

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knarr_api_core::ip::{Cidr, Family};
-use knarr_api_core::reserved_ports::ReservedPorts;
 use knarr_apiserver_core::bootstrap::AddOn;
 use knarr_client::Client;
 use knarr_dns::DnsConfig;
@@ -20,6 +19,7 @@ use knarr_kubelet::{Certificates, ImagePeers, NodeConfig};
 use knarr_kubelet_core::dns_config::ClusterDns;
 use knarr_lb_speaker::{AnnounceConfig, PodRouters};
 use knarr_net::{HostNetwork, Network, Table};
+use knarr_network_api_core::reserved_ports::ReservedPorts;
 use knarr_network_policy::PoliciesConfig;
 use knarr_paths::NodePaths;
 use knarr_routes::{Encryption, RoutesConfig};

@@ -9,9 +9,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use knarr_api_core::json::text;
-use knarr_api_core::reserved_ports::{self, ReservedPorts};
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_informer::{Informers, Scope};
+use knarr_network_api_core::reserved_ports::{self, ReservedPorts};
 use knarr_reconcile_core::Change;
 use serde_json::Value;
 use tokio::net::{TcpListener, TcpStream};

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use knarr_api_core::ip::Cidr;
-use knarr_api_core::ip_pool::AddressRange;
 use knarr_apiserver_core::bootstrap::AddOn;
+use knarr_network_api_core::ip_pool::AddressRange;
 
 use crate::base::address::{host_name, own_address};
 use crate::base::fatal::Fatal;

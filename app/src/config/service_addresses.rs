@@ -2,7 +2,7 @@
 
 use clap::Args;
 use knarr_api_core::ip::Cidr;
-use knarr_api_core::ip_pool::AddressRange;
+use knarr_network_api_core::ip_pool::AddressRange;
 
 /// Flags for load balancer addresses and external IPs.
 #[derive(Clone, Debug, Args)]

@@ -13,8 +13,8 @@ use core::net::{IpAddr, SocketAddr};
 
 use knarr_api_core::ip::{Class, Family};
 use knarr_api_core::names::GATEWAY_CONTROLLER;
-use knarr_api_core::storage::LOCAL_PATH_PROVISIONER;
 use knarr_api_core::{Feature, Features};
+use knarr_pod_api_core::storage::LOCAL_PATH_PROVISIONER;
 use serde_json::{Value, json};
 
 use crate::bootstrap_update::AUTOUPDATE;
@@ -28,7 +28,7 @@ const GATED_RBAC: [(Feature, &str); 2] = [
     (Feature::ClusterTrustBundle, include_str!("../data/rbac_cluster_trust_bundle.txt")),
     (Feature::PodCertificateRequest, include_str!("../data/rbac_pod_certificate_request.txt")),
 ];
-/// The definitions of IPPools and BGPPeers, an array (`knarr_api_core::ip_pool`, `bgp_peer`).
+/// The definitions of IPPools and BGPPeers, an array (`knarr_network_api_core::ip_pool`, `bgp_peer`).
 const ANNOUNCEMENTS: &str = include_str!("../data/announcements.json");
 /// The definition of NetworkAttachmentDefinitions, as Multus has it: networks that Pods ask for.
 const NETWORKS: &str = include_str!("../data/network-attachments.json");

@@ -11,12 +11,12 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use jiff::Timestamp;
 use knarr_api_core::ip::Cidr;
-use knarr_api_core::x509::VerifySignature;
 use knarr_api_core::{Catalog, Features, Kind, Reason, Status};
 use knarr_audit_core::Trail;
 use knarr_auth_core::{Anonymous, Authorizer};
 use knarr_gostd_core::duration::parse_nanos;
 use knarr_schema_core::Schema;
+use knarr_x509_core::x509::VerifySignature;
 
 use crate::admission::Plugins;
 use crate::admission::external_ip_ranger::ExternalIps;

@@ -9,10 +9,10 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use knarr_api_core::bgp_peer::PASSWORDS;
-use knarr_api_core::storage::volume_claim;
 use knarr_api_core::{Feature, GroupResource, ObjectKey, json};
 use knarr_encryption_core::MARK;
+use knarr_network_api_core::bgp_peer::PASSWORDS;
+use knarr_pod_api_core::storage::volume_claim;
 use serde_json::Value;
 
 use crate::call::World;

@@ -20,8 +20,8 @@ use core::time::Duration;
 
 use jiff::Timestamp;
 use knarr_api_core::ObjectKey;
-use knarr_api_core::storage::{CsiSource, PersistentVolume, PersistentVolumeClaim};
 use knarr_csi_core::{CsiDriver, attachment_name, unique_name};
+use knarr_pod_api_core::storage::{CsiSource, PersistentVolume, PersistentVolumeClaim};
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan, Wake, Watch,
     Write,

@@ -9,10 +9,10 @@ use alloc::string::ToString;
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
-use knarr_api_core::cluster_network_policy::{
+use knarr_api_core::ip::Family;
+use knarr_network_api_core::cluster_network_policy::{
     CLUSTER_NETWORK_POLICIES, ClusterNetworkPolicy, Peer, SLICES_IN,
 };
-use knarr_api_core::ip::Family;
 use knarr_reconcile_core::{
     CUSTOM_KINDS, CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan,
     Wake, Watch,

@@ -13,7 +13,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use jiff::SignedDuration;
-use knarr_api_core::placement::{RequiredNodeAffinity, Toleration};
+use knarr_pod_api_core::placement::{RequiredNodeAffinity, Toleration};
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, EventKind, InformerCache, Key, Plan, Wake, Watch, Write,
 };

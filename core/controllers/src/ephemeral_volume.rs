@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
-use knarr_api_core::storage::ephemeral_claim;
+use knarr_pod_api_core::storage::ephemeral_claim;
 use knarr_reconcile_core::{
     Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan, Wake, Watch, Write,
 };

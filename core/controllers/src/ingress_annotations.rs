@@ -6,7 +6,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
-use knarr_api_core::ingress_annotations::{
+use knarr_ingress_annotations_core::{
     INGRESS_CLASSES, INGRESSES, Review, class, is_served, missing_class,
 };
 use knarr_reconcile_core::{

@@ -1,7 +1,7 @@
 //! Resolves NetworkPolicy peers to Pods and publishes them as EndpointSlices, because a node may
 //! not read other nodes' Pods.
 //!
-//! Each peer has its own slices (`knarr_api_core::network_policy`). If egress rules use named
+//! Each peer has its own slices (`knarr_network_api_core::network_policy`). If egress rules use named
 //! ports, Pods are grouped by their named ports.
 
 mod gateway;
@@ -11,10 +11,10 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::ip::Family;
-use knarr_api_core::network_policy::{
+use knarr_api_core::{LabelSelector, ObjectKey, Resource};
+use knarr_network_api_core::network_policy::{
     NETWORK_POLICIES, NetworkPolicy, Numbers, PEERS, PodPeers, Port,
 };
-use knarr_api_core::{LabelSelector, ObjectKey, Resource};
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, Event, EventKind, Index, InformerCache, Key, Plan, Wake,
     Watch,

@@ -9,7 +9,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
-use knarr_api_core::storage::{
+use knarr_pod_api_core::storage::{
     BIND_COMPLETED, BOUND_BY_CONTROLLER, PersistentVolume, PersistentVolumeClaim,
     STORAGE_PROVISIONER, StorageClass,
 };

@@ -15,7 +15,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
-use knarr_api_core::ip_pool::{IP_POOLS, IpPool};
+use knarr_network_api_core::ip_pool::{IP_POOLS, IpPool};
 use knarr_reconcile_core::{
     CUSTOM_KINDS, CachedObject, Controller, Ctx, Delta, Event, EventKind, Index, InformerCache,
     Key, Plan, Wake, Watch, Write,

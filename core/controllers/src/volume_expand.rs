@@ -7,7 +7,9 @@
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
-use knarr_api_core::storage::{LOCAL_PATH_PROVISIONER, PersistentVolume, PersistentVolumeClaim};
+use knarr_pod_api_core::storage::{
+    LOCAL_PATH_PROVISIONER, PersistentVolume, PersistentVolumeClaim,
+};
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan, Wake, Watch,
     Write,

@@ -7,7 +7,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
-use knarr_api_core::storage::PROVISIONED_BY;
+use knarr_pod_api_core::storage::PROVISIONED_BY;
 use serde_json::{Value, json};
 
 use crate::access_mode::{AccessMode, volume_capability};

@@ -8,7 +8,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
-use knarr_api_core::pkcs10;
+use knarr_x509_core::pkcs10;
 use serde_json::Value;
 
 use crate::fields::{bytes, column, is_set};

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use knarr_api_core::pem;
-use knarr_api_core::x509::Certificate;
+use knarr_x509_core::x509::Certificate;
 
 use crate::finding::{quoted, some};
 use crate::references::dangling;

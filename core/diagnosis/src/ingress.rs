@@ -6,9 +6,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
-use knarr_api_core::ingress_annotations::{
-    CLASS, INGRESS_CLASSES, INGRESSES, Review, class, is_served,
-};
+use knarr_ingress_annotations_core::{CLASS, INGRESS_CLASSES, INGRESSES, Review, class, is_served};
 use serde_json::Value;
 
 use crate::credentials::{covers, key_pair};

@@ -5,7 +5,7 @@ use alloc::string::ToString;
 use alloc::vec::Vec;
 
 use knarr_api_core::Resource;
-use knarr_api_core::ingress_annotations::INGRESSES;
+use knarr_ingress_annotations_core::INGRESSES;
 use serde_json::Value;
 
 use crate::object::{containers, pairs};

@@ -3,8 +3,8 @@
 use alloc::format;
 use alloc::vec::Vec;
 
-use knarr_api_core::network_policy::NETWORK_POLICIES;
 use knarr_kube_proxy_core::{Access, Connection, Direction, Protocol};
+use knarr_network_api_core::network_policy::NETWORK_POLICIES;
 use serde_json::Value;
 
 use crate::finding::some;

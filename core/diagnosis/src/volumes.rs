@@ -5,8 +5,8 @@ use alloc::string::ToString;
 use alloc::vec::Vec;
 
 use knarr_api_core::Resource;
-use knarr_api_core::placement::NodeSelectorTerm;
-use knarr_api_core::storage::{
+use knarr_pod_api_core::placement::NodeSelectorTerm;
+use knarr_pod_api_core::storage::{
     LOCAL_PATH_PROVISIONER, NO_PROVISIONER, PersistentVolume, PersistentVolumeClaim, SELECTED_NODE,
     volume_claim,
 };

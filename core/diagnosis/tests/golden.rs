@@ -11,14 +11,14 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use knarr_api_core::cluster_network_policy::{ClusterNetworkPolicy, Peer, SLICES_IN};
 use knarr_api_core::json::text;
-use knarr_api_core::network_policy::{NetworkPolicy, PEERS, PodPeers};
 use knarr_api_core::{Catalog, LabelSelector};
 use knarr_diagnosis_core::{
     Answer, LOG, LOOKUP, Projection, Snapshot, Target, connection, denied, store_keys, trace, why,
 };
 use knarr_gostd_core::percent;
+use knarr_network_api_core::cluster_network_policy::{ClusterNetworkPolicy, Peer, SLICES_IN};
+use knarr_network_api_core::network_policy::{NetworkPolicy, PEERS, PodPeers};
 use knarr_test_runner::{golden, test_path};
 use serde_json::{Value, json};
 

@@ -7,8 +7,8 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::fmt;
 
-use knarr_api_core::placement::NodeSelectorTerm;
 use knarr_api_core::quantity::Quantity;
+use knarr_pod_api_core::placement::NodeSelectorTerm;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use spin::Once;

@@ -4,7 +4,7 @@ use alloc::boxed::Box;
 use alloc::sync::Arc;
 use core::net::IpAddr;
 
-use knarr_api_core::ingress_annotations::{Review, SourceFilter};
+use knarr_ingress_annotations_core::{Review, SourceFilter};
 
 /// The characters that make a path a regular expression. A dot is far more often meant literally,
 /// as in `/.well-known`.

@@ -9,8 +9,8 @@ use core::fmt;
 use core::net::IpAddr;
 use core::time::Duration;
 
-use knarr_api_core::ingress_annotations::{AuthUrl, Template, VerifyClient};
 use knarr_api_core::ip::Cidr;
+use knarr_ingress_annotations_core::{AuthUrl, Template, VerifyClient};
 
 use crate::policies::BackendTls;
 use crate::rule::{RouteName, WeightedBackend};

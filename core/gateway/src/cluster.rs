@@ -8,8 +8,8 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use knarr_api_core::Resource;
-use knarr_api_core::ingress_annotations::{SERVED_CLASS, is_token};
 use knarr_api_core::names::GATEWAY_CONTROLLER;
+use knarr_ingress_annotations_core::{SERVED_CLASS, is_token};
 use knarr_kube_proxy_core::{Key, Services};
 use knarr_reconcile_core::{Change, or_default};
 use serde::Deserialize;

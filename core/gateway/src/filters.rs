@@ -6,8 +6,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api_core::ingress_annotations::{Template, Variable};
 use knarr_gostd_core::percent;
+use knarr_ingress_annotations_core::{Template, Variable};
 
 /// Headers by name and value.
 pub type Headers = Vec<(Box<str>, Box<str>)>;

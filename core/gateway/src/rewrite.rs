@@ -6,8 +6,8 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use knarr_api_core::ingress_annotations::{RewriteTarget, Variable};
 use knarr_gostd_core::percent;
+use knarr_ingress_annotations_core::{RewriteTarget, Variable};
 
 use crate::expressions::Expression;
 use crate::filters::Place;

@@ -12,7 +12,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::json::{items, text};
 use knarr_api_core::node_key;
-use knarr_api_core::storage::{LOCAL_PATH_PROVISIONER, PROVISIONED_BY};
+use knarr_pod_api_core::storage::{LOCAL_PATH_PROVISIONER, PROVISIONED_BY};
 use serde_json::Value;
 
 /// Objects by their storage key. An encrypted one is null.

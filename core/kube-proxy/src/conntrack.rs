@@ -9,7 +9,7 @@ use core::net::IpAddr;
 
 use crate::model::{Key, Protocol, Service, ServicePort, Services};
 use knarr_api_core::ip::Family;
-use knarr_api_core::reserved_ports::ReservedPorts;
+use knarr_network_api_core::reserved_ports::ReservedPorts;
 
 /// A tracked UDP flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -13,8 +13,8 @@ use crate::model::{
 };
 use crate::policies::{NamedPort, PeerSlice};
 use knarr_api_core::ip::{Cidr, Family};
-use knarr_api_core::network_policy::PEERS;
-use knarr_api_core::source_ranges;
+use knarr_network_api_core::network_policy::PEERS;
+use knarr_network_api_core::source_ranges;
 
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// Objects with one of these labels are not the proxy's.

@@ -8,7 +8,7 @@ use core::net::IpAddr;
 
 use knarr_api_core::Resource;
 use knarr_api_core::ip::{Cidr, Family};
-use knarr_api_core::reserved_ports::{self, ReservedPorts};
+use knarr_network_api_core::reserved_ports::{self, ReservedPorts};
 use knarr_reconcile_core::Change;
 
 use crate::decode;

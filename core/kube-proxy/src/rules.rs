@@ -16,8 +16,8 @@ use crate::model::{Key, Policy, Service, ServicePort, Services};
 use crate::nft::{Bytes, Chain, Element, ElementKey, Value, Verdict};
 use crate::sets::{Role, Set};
 use knarr_api_core::ip::{Cidr, Family};
-use knarr_api_core::reserved_ports::ReservedPorts;
 use knarr_gostd_core::fnv::fnv32a;
+use knarr_network_api_core::reserved_ports::ReservedPorts;
 
 /// The proxy's static configuration.
 #[derive(Clone, Debug, Default)]

@@ -24,7 +24,7 @@ use crate::rules::Delta;
 use crate::sets::{Role, Set};
 
 /// The tunnel's UDP port (the standard port of VXLAN-GPE).
-pub const TUNNEL_PORT: u16 = knarr_api_core::reserved_ports::VXLAN;
+pub const TUNNEL_PORT: u16 = knarr_network_api_core::reserved_ports::VXLAN;
 /// The priority of rules that see packets as they come in.
 const BEFORE_ALL: i32 = -300;
 

@@ -20,7 +20,7 @@ use crate::routes::{Way, endpoint};
 /// The annotation with a Node's public key. A node that has one encrypts.
 pub const WIREGUARD_KEY: &str = "network.knarr.io/wireguard-public-key";
 /// The UDP port for WireGuard. It avoids 51820, which users' own links usually have.
-pub const WIREGUARD_PORT: u16 = knarr_api_core::reserved_ports::WIREGUARD;
+pub const WIREGUARD_PORT: u16 = knarr_network_api_core::reserved_ports::WIREGUARD;
 
 /// A public key of WireGuard, in base64 as everywhere.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -12,16 +12,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use bytes::Bytes;
-use knarr_api_core::cluster_network_policy::{
-    CLUSTER_NETWORK_POLICIES, ClusterNetworkPolicy, Peer, SLICES_IN,
-};
-use knarr_api_core::network_policy::{NETWORK_POLICIES, NetworkPolicy, PEERS, PodPeers};
 use knarr_kube_proxy_core::nft::show_element;
 use knarr_kube_proxy_core::sets::Role;
 use knarr_kube_proxy_core::{
     Access, Connection, Delta, Direction, LocalPod, NamedPort, Policies, Protocol, Services,
     TooLarge,
 };
+use knarr_network_api_core::cluster_network_policy::{
+    CLUSTER_NETWORK_POLICIES, ClusterNetworkPolicy, Peer, SLICES_IN,
+};
+use knarr_network_api_core::network_policy::{NETWORK_POLICIES, NetworkPolicy, PEERS, PodPeers};
 use knarr_reconcile_core::Change;
 use knarr_test_runner::{golden, test_path};
 use serde_json::{Value, json};

@@ -8,13 +8,13 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
 
 use bytes::Bytes;
-use knarr_api_core::network_policy::{NETWORK_POLICIES, NetworkPolicy, PEERS};
 use knarr_kube_proxy_core::nft::show_element;
 use knarr_kube_proxy_core::sets::Role;
 use knarr_kube_proxy_core::{
     Access, Connection, Delta, Direction, Key, LocalPod, NamedPort, Policies, Protocol, Services,
     TooLarge,
 };
+use knarr_network_api_core::network_policy::{NETWORK_POLICIES, NetworkPolicy, PEERS};
 use knarr_reconcile_core::Change;
 use knarr_test_runner::{golden, test_path};
 use serde_json::{Value, json};

@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api_core::sysctl::{self, Namespace};
+use knarr_pod_api_core::sysctl::{self, Namespace};
 use knarr_typed_core::Pod;
 
 use crate::Rejection;

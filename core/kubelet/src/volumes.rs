@@ -8,10 +8,10 @@ use alloc::vec::Vec;
 
 use knarr_api_core::Feature;
 use knarr_api_core::quantity::Quantity;
-use knarr_api_core::storage::{
+use knarr_csi_core::{self as csi, PodInfo};
+use knarr_pod_api_core::storage::{
     LOCAL_PATH_PROVISIONER, LOCAL_VOLUME_UNUSED, PROVISIONED_BY, ephemeral_claim,
 };
-use knarr_csi_core::{self as csi, PodInfo};
 use knarr_typed_core::k8s_openapi::api::core::v1::{
     DownwardAPIVolumeFile, EmptyDirVolumeSource, KeyToPath, Volume, VolumeProjection,
 };

@@ -1,8 +1,8 @@
 //! A session with a router that is written by hand here; `shell/lb-speaker` meets a real one.
 
-use knarr_api_core::ip_pool::{BgpPath, IpPool};
 use knarr_lb_speaker_core::Time;
 use knarr_lb_speaker_core::bgp::{Ended, Problem, Routes, Session, Speaker};
+use knarr_network_api_core::ip_pool::{BgpPath, IpPool};
 use proptest::prelude::*;
 
 const KEEPALIVE: &str = "0013 04";

@@ -4,8 +4,8 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api_core::storage::{PersistentVolume, PersistentVolumeClaim, StorageClass};
 use knarr_api_core::{LabelSelector, ObjectKey, Resource};
+use knarr_pod_api_core::storage::{PersistentVolume, PersistentVolumeClaim, StorageClass};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;

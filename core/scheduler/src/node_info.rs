@@ -6,7 +6,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
-use knarr_api_core::storage::LOCAL_VOLUMES_AVAILABLE;
+use knarr_pod_api_core::storage::LOCAL_VOLUMES_AVAILABLE;
 use serde::Deserialize;
 
 use crate::pod_info::{HostPort, PodInfo};

@@ -13,10 +13,10 @@ use alloc::vec::Vec;
 
 use jiff::Timestamp;
 use knarr_api_core::ObjectKey;
-use knarr_api_core::placement::Toleration;
 use knarr_api_core::quantity::Quantity;
-use knarr_api_core::storage::ephemeral_claim;
 use knarr_dra_core::{ExtendedRequests, is_extended_resource};
+use knarr_pod_api_core::placement::Toleration;
+use knarr_pod_api_core::storage::ephemeral_claim;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

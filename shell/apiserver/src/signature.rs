@@ -4,7 +4,7 @@ use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use aws_lc_rs::signature::{
     self, RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm,
 };
-use knarr_api_core::x509::{PublicKey, Scheme, Signed};
+use knarr_x509_core::x509::{PublicKey, Scheme, Signed};
 use x509_parser::num_bigint::BigUint;
 
 /// Whether a signature is valid. An unsupported algorithm makes it invalid.

@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use knarr_api_core::ingress_annotations::{INGRESS_CLASSES, SERVED_CLASS, is_served};
 use knarr_api_core::names::GATEWAY_CONTROLLER;
 use knarr_api_core::{ApiRequest, ObjectKey, PatchType};
 use knarr_client::{Client, ClientError, is_transient, retry};
+use knarr_ingress_annotations_core::{INGRESS_CLASSES, SERVED_CLASS, is_served};
 use serde_json::{Value, json};
 use tracing::warn;
 

@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex, Weak};
 
 use http::request::Parts;
 use http::{HeaderValue, StatusCode};
-use knarr_api_core::ingress_annotations::VerifyClient;
 use knarr_gateway_core::ClientAuth;
 use knarr_gostd_core::percent;
+use knarr_ingress_annotations_core::VerifyClient;
 use knarr_pki::Roots;
 use knarr_sync::lock;
 use rustls::pki_types::{CertificateDer, UnixTime};

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use knarr_api_core::Resource;
-use knarr_api_core::reserved_ports::ReservedPorts;
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kube_proxy_core::{
     Config, Key, LocalEndpoints, NodeTable, Protocol, Rules, Services, captured, stale,
 };
 use knarr_net::{Conntrack, NetfilterError, Table, TableWatch};
+use knarr_network_api_core::reserved_ports::ReservedPorts;
 use knarr_reconcile_core::Change;
 use tokio::net::TcpListener;
 use tokio::sync::watch;

@@ -4,11 +4,13 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use knarr_api_core::storage::{LOCAL_VOLUMES_AVAILABLE, LOCAL_VOLUMES_DIR, LOCAL_VOLUMES_RELEASED};
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_client::PatchType;
 use knarr_csi_core::volume_size;
 use knarr_mount::{quota, remove_dir_all};
+use knarr_pod_api_core::storage::{
+    LOCAL_VOLUMES_AVAILABLE, LOCAL_VOLUMES_DIR, LOCAL_VOLUMES_RELEASED,
+};
 use rustix::fs::statvfs;
 use serde_json::{Value, json};
 use tracing::{info, warn};

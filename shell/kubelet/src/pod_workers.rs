@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use knarr_api_core::reserved_ports::{self, ReservedPorts};
 use knarr_api_core::{ClientError, ObjectKey, Reason, Resource};
 use knarr_kubelet_core::allocation::{Allocation, PendingReason, PendingResize};
 use knarr_kubelet_core::eviction::{self, CRITICAL_PRIORITY, Eviction};
 use knarr_kubelet_core::static_pods::{from_api, is_static, mirrored_uid, static_pod};
 use knarr_kubelet_core::{Rejection, node_shutdown, platform};
+use knarr_network_api_core::reserved_ports::{self, ReservedPorts};
 use knarr_oci_core::cri::{
     ContainerEventResponse, ContainerEventType, PodSandboxFilter, PodSandboxMetadata,
 };

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use knarr_api_core::bgp_peer::{BgpPeer, PASSWORDS};
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_client::Client;
 use knarr_lb_speaker_core::Cluster;
 use knarr_lb_speaker_core::bgp::{Ended, Problem, Routes, Session, Speaker};
 use knarr_net::{NetError, Network, sign_segments};
+use knarr_network_api_core::bgp_peer::{BgpPeer, PASSWORDS};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
 use tokio::runtime::Handle;

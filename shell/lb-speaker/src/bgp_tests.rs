@@ -5,11 +5,11 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
-use knarr_api_core::bgp_peer::BGP_PEERS;
-use knarr_api_core::ip_pool::IP_POOLS;
 use knarr_kubeconfig::Kubeconfig;
 use knarr_lb_speaker_core::bgp::Routes;
 use knarr_net::Namespace;
+use knarr_network_api_core::bgp_peer::BGP_PEERS;
+use knarr_network_api_core::ip_pool::IP_POOLS;
 use knarr_pki::Authority;
 use knarr_reconcile_core::Change;
 

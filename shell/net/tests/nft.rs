@@ -3,12 +3,12 @@
 use std::process::Command;
 
 use bytes::Bytes;
-use knarr_api_core::network_policy::NETWORK_POLICIES;
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kube_proxy_core::{
     Config, HostPorts, Key, LocalPod, NodeTopology, Nodes, Policies, Rules, Services, host_ports,
 };
 use knarr_net::Table;
+use knarr_network_api_core::network_policy::NETWORK_POLICIES;
 use knarr_reconcile_core::Change;
 use knarr_test_runner::{golden, test_path};
 use rustix::thread::UnshareFlags;

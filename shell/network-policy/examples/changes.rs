@@ -5,10 +5,10 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use knarr_api_core::network_policy::{NETWORK_POLICIES, NetworkPolicy, PEERS};
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kube_proxy_core::{LocalPod, Policies, Services};
 use knarr_net::Table;
+use knarr_network_api_core::network_policy::{NETWORK_POLICIES, NetworkPolicy, PEERS};
 use knarr_reconcile_core::Change;
 use serde_json::{Value, json};
 

@@ -16,13 +16,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knarr_api_core::Resource;
-use knarr_api_core::cluster_network_policy::CLUSTER_NETWORK_POLICIES;
-use knarr_api_core::network_policy::{NETWORK_POLICIES, PEERS};
 use knarr_client::Client;
 use knarr_informer::{Informers, Recorder, RecorderTask, Scope, Subset};
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kube_proxy_core::{Key, Policies, Services, TooLarge};
 use knarr_net::{NetfilterError, Table};
+use knarr_network_api_core::cluster_network_policy::CLUSTER_NETWORK_POLICIES;
+use knarr_network_api_core::network_policy::{NETWORK_POLICIES, PEERS};
 use knarr_reconcile_core::{Change, Event, EventKind, EventSource};
 use knarr_typed_core::Pod;
 use serde_json::json;

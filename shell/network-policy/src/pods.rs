@@ -115,7 +115,7 @@ fn has_ended(pod: &Pod) -> bool {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use knarr_api_core::network_policy::NETWORK_POLICIES;
+    use knarr_network_api_core::network_policy::NETWORK_POLICIES;
     use serde_json::{Value, json};
 
     use super::*;

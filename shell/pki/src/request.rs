@@ -3,7 +3,7 @@
 //! Approval and admission read a request with [`pkcs10`]. rcgen has another parser, which an
 //! untrusted requester could lead to other names, so the identity comes from [`pkcs10`] alone.
 
-use knarr_api_core::pkcs10::{self, Request};
+use knarr_x509_core::pkcs10::{self, Request};
 use rcgen::{CertificateSigningRequestParams, DistinguishedName, DnType, DnValue, SanType};
 
 use crate::PkiError;

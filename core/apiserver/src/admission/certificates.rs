@@ -7,7 +7,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::Status;
-use knarr_api_core::pkcs10::Request;
+use knarr_x509_core::pkcs10::Request;
 use serde_json::Value;
 
 use super::{Attributes, Operation};

@@ -10,8 +10,8 @@ use alloc::vec::Vec;
 use core::net::IpAddr;
 
 use knarr_api_core::ip::Cidr;
-use knarr_api_core::ip_pool::AddressRange;
 use knarr_api_core::{GroupResource, Status};
+use knarr_network_api_core::ip_pool::AddressRange;
 use serde_json::Value;
 
 use super::{Attributes, Operation, find};

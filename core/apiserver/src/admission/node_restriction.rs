@@ -8,8 +8,8 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api_core::storage::volume_claim;
 use knarr_api_core::{GroupResource, Reason, Status, node_key};
+use knarr_pod_api_core::storage::volume_claim;
 use serde_json::Value;
 
 use super::service_account::{MIRROR, is_mirror};

@@ -5,9 +5,9 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api_core::ingress_annotations::{Review, class, is_served, missing_class};
-use knarr_api_core::reserved_ports::{NAME, NAMESPACE, ReservedPorts};
 use knarr_api_core::{GroupResource, ObjectKey};
+use knarr_ingress_annotations_core::{Review, class, is_served, missing_class};
+use knarr_network_api_core::reserved_ports::{NAME, NAMESPACE, ReservedPorts};
 use serde_json::Value;
 
 use super::{Attributes, Operation, find, pod_template};

@@ -5,8 +5,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api_core::x509::Certificate;
 use knarr_api_core::{Cause, names, pem};
+use knarr_x509_core::x509::Certificate;
 use serde_json::Value;
 
 use super::certificate::signer_name;

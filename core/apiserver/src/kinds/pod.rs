@@ -5,8 +5,8 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
-use knarr_api_core::placement::apply_match_label_keys;
 use knarr_api_core::{Cause, names};
+use knarr_pod_api_core::placement::apply_match_label_keys;
 use serde_json::{Value, json};
 
 use super::part::Part;

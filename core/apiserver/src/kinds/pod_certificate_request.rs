@@ -7,8 +7,8 @@ use alloc::vec::Vec;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use knarr_api_core::x509::{PublicKey, Scheme, Signed, VerifySignature};
 use knarr_api_core::{Cause, names};
+use knarr_x509_core::x509::{PublicKey, Scheme, Signed, VerifySignature};
 use serde_json::Value;
 
 use super::certificate::signer_name;

@@ -4,8 +4,8 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
-use knarr_api_core::x509::{Certificate, PublicKey, Signed};
 use knarr_api_core::{Cause, pem};
+use knarr_x509_core::x509::{Certificate, PublicKey, Signed};
 use serde_json::Value;
 
 use super::part::Part;

@@ -4,7 +4,7 @@ use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 use knarr_api_core::Cause;
-use knarr_api_core::sysctl::{Namespace, is_name, namespace};
+use knarr_pod_api_core::sysctl::{Namespace, is_name, namespace};
 
 use super::formats;
 use super::part::Part;

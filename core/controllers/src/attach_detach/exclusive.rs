@@ -8,8 +8,8 @@ use alloc::string::ToString;
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
-use knarr_api_core::storage::{CsiSource, PersistentVolume};
 use knarr_csi_core::attachment_name;
+use knarr_pod_api_core::storage::{CsiSource, PersistentVolume};
 use knarr_reconcile_core::{CachedObject, InformerCache, Key, Plan};
 
 use super::{Attachment, volume_name, volume_to_attach};

@@ -6,11 +6,11 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
-use knarr_api_core::storage::PersistentVolume;
 use knarr_csi_core::{
     CallError, NODE_ID, attached, attacher_finalizer, node_id, publish_request, publish_secret,
     unpublish_request, volume_error,
 };
+use knarr_pod_api_core::storage::PersistentVolume;
 use knarr_reconcile_core::{
     CachedObject, Controller as ControllerRow, Ctx, Delta, Index, InformerCache, Key, Plan, Wake,
     Watch, Write,

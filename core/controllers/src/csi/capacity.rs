@@ -6,11 +6,11 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use knarr_api_core::storage::StorageClass;
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_csi_core::{
     CallError, CsiDriver, Segments, capacity_name, place, size_of, topology_keys,
 };
+use knarr_pod_api_core::storage::StorageClass;
 use knarr_reconcile_core::{
     Ask, CachedObject, Controller as ControllerRow, Ctx, Delta, Index, InformerCache, Key, Plan,
     Wake, Watch, Write,

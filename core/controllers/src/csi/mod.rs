@@ -18,11 +18,11 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use knarr_api_core::storage::PersistentVolume;
 use knarr_api_core::{LabelSelector, ObjectKey, Resource};
 use knarr_csi_core::{
     CallError, ControllerMode, CsiDriver, DriverCapabilities, call_path, capabilities, credentials,
 };
+use knarr_pod_api_core::storage::PersistentVolume;
 use knarr_reconcile_core::{Ask, CachedObject, Ctx, Delta, Index, InformerCache};
 use serde_json::Value;
 

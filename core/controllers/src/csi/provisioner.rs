@@ -7,14 +7,14 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api_core::storage::{
-    PersistentVolume, PersistentVolumeClaim, SELECTED_NODE, StorageClass,
-};
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_csi_core::{
     CallError, ControllerMode, DataSource, PROVISIONER_FINALIZER, Places, Provision,
     ProvisionInputs, Segments, Strictness, clone_source, deletion_secret, place, provisioned_name,
     snapshot_source, topology_keys,
+};
+use knarr_pod_api_core::storage::{
+    PersistentVolume, PersistentVolumeClaim, SELECTED_NODE, StorageClass,
 };
 use knarr_reconcile_core::{
     Ask, CachedObject, Controller as ControllerRow, Ctx, Delta, Event, EventKind, Index,

@@ -5,8 +5,8 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
-use knarr_api_core::storage::{PersistentVolume, PersistentVolumeClaim};
 use knarr_csi_core::{CallError, Resize, bytes_of, size_of};
+use knarr_pod_api_core::storage::{PersistentVolume, PersistentVolumeClaim};
 use knarr_reconcile_core::{
     CachedObject, Controller as ControllerRow, Ctx, Delta, Event, EventKind, Index, InformerCache,
     Key, Plan, Wake, Watch, Write,

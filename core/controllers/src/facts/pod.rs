@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use core::net::IpAddr;
 
 use jiff::Timestamp;
-use knarr_api_core::storage::ephemeral_claim;
+use knarr_pod_api_core::storage::ephemeral_claim;
 use knarr_reconcile_core::{CachedObject, or_default, timestamp};
 use serde::Deserialize;
 use serde::de::IgnoredAny;

@@ -4,8 +4,8 @@ use alloc::format;
 use alloc::string::ToString;
 use alloc::vec::Vec;
 
-use knarr_api_core::storage::{PersistentVolume, PersistentVolumeClaim};
 use knarr_csi_core::unique_name;
+use knarr_pod_api_core::storage::{PersistentVolume, PersistentVolumeClaim};
 use knarr_reconcile_core::Index;
 
 /// Finds PersistentVolumes by the claim that they are for, `NAMESPACE/NAME`.

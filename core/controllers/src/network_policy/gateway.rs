@@ -11,7 +11,7 @@ use core::net::IpAddr;
 
 use knarr_api_core::ObjectKey;
 use knarr_api_core::ip::Family;
-use knarr_api_core::network_policy::{NetworkPolicy, Peer, PodPeers};
+use knarr_network_api_core::network_policy::{NetworkPolicy, Peer, PodPeers};
 use knarr_reconcile_core::{CachedObject, Delta, Index, InformerCache};
 use serde_json::json;
 

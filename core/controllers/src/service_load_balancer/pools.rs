@@ -12,7 +12,7 @@ use core::net::IpAddr;
 
 use knarr_api_core::ObjectKey;
 use knarr_api_core::ip::Family;
-use knarr_api_core::ip_pool::{AddressRange, IP_POOLS, IpPool};
+use knarr_network_api_core::ip_pool::{AddressRange, IP_POOLS, IpPool};
 use knarr_reconcile_core::{CachedObject, EventKind, Index, InformerCache, Plan};
 
 use super::{event, publish};

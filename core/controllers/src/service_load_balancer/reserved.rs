@@ -3,8 +3,8 @@
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api_core::reserved_ports::{self, REASON, ReservedPorts};
-use knarr_api_core::source_ranges;
+use knarr_network_api_core::reserved_ports::{self, REASON, ReservedPorts};
+use knarr_network_api_core::source_ranges;
 use knarr_reconcile_core::{CachedObject, Delta, Event, EventKind, Index, InformerCache};
 
 use super::pools::NODE_ADDRESS;

@@ -6,8 +6,8 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use knarr_api_core::ingress_annotations::{AuthUrl, Settings, Template, VerifyClient};
 use knarr_gostd_core::percent;
+use knarr_ingress_annotations_core::{AuthUrl, Settings, Template, VerifyClient};
 
 use super::references::Lookup;
 use crate::checks::{BasicAuth, Check, ClientAuth, ExternalAuth, PasswordHash, Rate, RateLimit};

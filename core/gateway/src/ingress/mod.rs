@@ -13,7 +13,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use knarr_api_core::ingress_annotations::{CLASS, Review, Settings};
+use knarr_ingress_annotations_core::{CLASS, Review, Settings};
 use knarr_kube_proxy_core::Key;
 use knarr_reconcile_core::or_default;
 use serde::Deserialize;

@@ -7,7 +7,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 
-use knarr_api_core::ingress_annotations::{Reference, Settings};
+use knarr_ingress_annotations_core::{Reference, Settings};
 use knarr_kube_proxy_core::{Key, ServiceType};
 
 use crate::cluster::{Cluster, Kind, MAX_HEADERS};

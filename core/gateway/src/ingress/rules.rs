@@ -9,7 +9,7 @@ use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use knarr_api_core::ingress_annotations::{Review, Settings, is_plain_path};
+use knarr_ingress_annotations_core::{Review, Settings, is_plain_path};
 
 use super::references::Lookup;
 use super::{HttpPath, Ingress, IngressBackend, ServicePort, checks};

@@ -2,8 +2,8 @@
 
 use core::net::IpAddr;
 
-use knarr_api_core::cluster_network_policy::Tier;
 use knarr_api_core::ip::Family;
+use knarr_network_api_core::cluster_network_policy::Tier;
 
 use super::{Direction, Policies, cluster};
 use crate::model::Protocol;

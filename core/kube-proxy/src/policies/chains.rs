@@ -6,8 +6,8 @@ use alloc::string::ToString;
 use alloc::vec;
 use alloc::vec::Vec;
 
-use knarr_api_core::cluster_network_policy::Tier;
 use knarr_api_core::ip::Family;
+use knarr_network_api_core::cluster_network_policy::Tier;
 
 use super::{Direction, cluster};
 use crate::chains::digit;

@@ -7,7 +7,7 @@
 //! reach its Pods, and a Pod can reach itself unless a ClusterNetworkPolicy forbids it. The gateway
 //! does not count as the node.
 //!
-//! Remote Pod addresses arrive as EndpointSlices (see `knarr_api_core::network_policy`).
+//! Remote Pod addresses arrive as EndpointSlices (see `knarr_network_api_core::network_policy`).
 //!
 //! Invariant: policies are never expanded into cross products, and their size is limited per
 //! namespace and per node.
@@ -25,8 +25,10 @@ use alloc::vec::Vec;
 use core::net::IpAddr;
 
 use knarr_api_core::Resource;
-use knarr_api_core::cluster_network_policy::{CLUSTER_NETWORK_POLICIES, ID_PREFIX, SLICES_IN};
-use knarr_api_core::network_policy::{NETWORK_POLICIES, NetworkPolicy, Rule};
+use knarr_network_api_core::cluster_network_policy::{
+    CLUSTER_NETWORK_POLICIES, ID_PREFIX, SLICES_IN,
+};
+use knarr_network_api_core::network_policy::{NETWORK_POLICIES, NetworkPolicy, Rule};
 use knarr_reconcile_core::Change;
 
 pub use self::access::{Access, Connection};
@@ -99,7 +101,7 @@ impl Policies {
     pub const NAMESPACES: Resource = Resource::new("v1", "namespaces");
 
     /// Applies a watch event for NetworkPolicies, ClusterNetworkPolicies, namespaces, or slices
-    /// with [`PEERS`](knarr_api_core::network_policy::PEERS).
+    /// with [`PEERS`](knarr_network_api_core::network_policy::PEERS).
     ///
     /// # Errors
     /// If the object cannot be decoded. Nothing changes then.

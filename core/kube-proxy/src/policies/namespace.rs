@@ -13,7 +13,7 @@ use core::fmt::{self, Display};
 use core::net::IpAddr;
 
 use knarr_api_core::ip::{self, Family};
-use knarr_api_core::network_policy::{NetworkPolicy, Numbers, Peer, Port, Rule};
+use knarr_network_api_core::network_policy::{NetworkPolicy, Numbers, Peer, Port, Rule};
 
 use super::ranges::{Range, pieces, union, without};
 use super::{Direction, LocalPod, NamedPort, PeerSlice};

@@ -4,7 +4,7 @@ use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::vec::Vec;
 
-use knarr_api_core::placement::Toleration;
+use knarr_pod_api_core::placement::Toleration;
 use knarr_typed_core::Pod;
 
 use super::{REASON, is_critical};

@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use knarr_api_core::ip::{Cidr, Family};
-use knarr_api_core::ip_pool::BgpPath;
+use knarr_network_api_core::ip_pool::BgpPath;
 
 use super::Speaker;
 

@@ -6,7 +6,7 @@ use core::fmt;
 use core::time::Duration;
 
 use knarr_api_core::ip::{Cidr, Family};
-use knarr_api_core::ip_pool::BgpPath;
+use knarr_network_api_core::ip_pool::BgpPath;
 
 use super::Speaker;
 use super::message::{self, Message, Open, Problem, Telling};

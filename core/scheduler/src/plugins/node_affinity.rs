@@ -4,7 +4,7 @@ use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api_core::placement::{NodeSelectorTerm, RequiredNodeAffinity};
+use knarr_pod_api_core::placement::{NodeSelectorTerm, RequiredNodeAffinity};
 use serde_json::Value;
 
 use crate::framework::{ClusterEvent, CycleState, Plugin, QueueingHint, Status, normalize};

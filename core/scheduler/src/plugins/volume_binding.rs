@@ -8,7 +8,7 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
-use knarr_api_core::storage::{
+use knarr_pod_api_core::storage::{
     BOUND_BY_CONTROLLER, LOCAL_PATH_PROVISIONER, NO_PROVISIONER, PersistentVolume,
     PersistentVolumeClaim, SELECTED_NODE, StorageClass,
 };

@@ -3,7 +3,7 @@
 use alloc::format;
 use alloc::string::String;
 
-use knarr_api_core::storage::PersistentVolume;
+use knarr_pod_api_core::storage::PersistentVolume;
 
 use crate::framework::{ClusterEvent, CycleState, Plugin, QueueingHint, Status};
 use crate::node_info::{Node, NodeInfo};

@@ -8,13 +8,13 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use jiff::Timestamp;
 use knarr_api_core::Resource;
-use knarr_api_core::bgp_peer::BGP_PEERS;
-use knarr_api_core::cluster_network_policy::CLUSTER_NETWORK_POLICIES;
-use knarr_api_core::ip_pool::IP_POOLS;
-use knarr_api_core::network_policy::NETWORK_POLICIES;
 use knarr_client::EventType;
 use knarr_informer::{Scope, now};
 use knarr_kubelet_core::PodEndpoints;
+use knarr_network_api_core::bgp_peer::BGP_PEERS;
+use knarr_network_api_core::cluster_network_policy::CLUSTER_NETWORK_POLICIES;
+use knarr_network_api_core::ip_pool::IP_POOLS;
+use knarr_network_api_core::network_policy::NETWORK_POLICIES;
 use knarr_sync::lock;
 use tokio::task::JoinSet;
 

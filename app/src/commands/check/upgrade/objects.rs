@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use knarr_api_core::ingress_annotations;
-use knarr_api_core::reserved_ports::ReservedPorts;
 use knarr_backup::history;
+use knarr_ingress_annotations_core as ingress_annotations;
+use knarr_network_api_core::reserved_ports::ReservedPorts;
 use knarr_store::Past;
 use knarr_store::mvcc::KeyRange;
 use serde_json::Value;
@@ -20,7 +20,9 @@ const CHECKS: [(&str, &str, Check); 8] = [
     ("/registry/ingress/", "ingress", |it, _| source_list(it)),
     ("/registry/ingress/", "ingress", |it, _| applied_annotations(it)),
     ("/registry/services/specs/", "service", reserved_port),
-    ("/registry/services/specs/", "service", |it, _| knarr_api_core::source_ranges::problem(it)),
+    ("/registry/services/specs/", "service", |it, _| {
+        knarr_network_api_core::source_ranges::problem(it)
+    }),
     ("/registry/gateway.networking.k8s.io/gateways/", "gateway", reserved_listener),
     ("/registry/pods/", "pod", |pod, ports| ports.host_port_problems(&pod["spec"]).next()),
     ("/registry/namespaces/", "namespace", |it, _| lost_finalizer(it)),

@@ -8,7 +8,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api_core::sysctl::SAFE;
+use knarr_pod_api_core::sysctl::SAFE;
 use serde_json::Value;
 
 use super::policy::{Level, LevelVersion};

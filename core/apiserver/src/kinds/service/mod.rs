@@ -5,7 +5,8 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use knarr_api_core::ip::{Cidr, Family};
-use knarr_api_core::{Cause, ip, names, source_ranges};
+use knarr_api_core::{Cause, ip, names};
+use knarr_network_api_core::source_ranges;
 use serde_json::Value;
 
 use super::formats;

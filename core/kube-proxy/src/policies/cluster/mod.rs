@@ -14,9 +14,9 @@ use alloc::vec::Vec;
 use core::mem;
 use core::net::IpAddr;
 
-use knarr_api_core::cluster_network_policy::{Action, ClusterNetworkPolicy, Peer, Tier};
 use knarr_api_core::ip::{self, Family};
-use knarr_api_core::network_policy::PodPeers;
+use knarr_network_api_core::cluster_network_policy::{Action, ClusterNetworkPolicy, Peer, Tier};
+use knarr_network_api_core::network_policy::PodPeers;
 
 use self::scope::{Class, PortTable, Scope, closed, port_table};
 use super::namespace::{ListNumbers, MAX_RANGES, boxes, number};

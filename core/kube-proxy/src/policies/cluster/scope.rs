@@ -7,9 +7,11 @@ use alloc::vec;
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
-use knarr_api_core::cluster_network_policy::{Action, ClusterNetworkPolicy, Peer, Rule, Tier};
 use knarr_api_core::ip::{self, Cidr, Family};
-use knarr_api_core::network_policy::{Numbers, PodPeers, Port};
+use knarr_network_api_core::cluster_network_policy::{
+    Action, ClusterNetworkPolicy, Peer, Rule, Tier,
+};
+use knarr_network_api_core::network_policy::{Numbers, PodPeers, Port};
 
 use crate::model::Protocol;
 use crate::policies::Direction;

@@ -8,7 +8,7 @@ use core::time::Duration;
 
 use super::template::Template;
 use super::values::{self, AuthUrl, Parsed, Reference, RewriteTarget, choice};
-use crate::ip::Cidr;
+use knarr_api_core::ip::Cidr;
 
 /// The prefix of ingress-nginx's annotations.
 pub const NGINX: &str = "nginx.ingress.kubernetes.io/";

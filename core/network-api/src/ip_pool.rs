@@ -12,8 +12,8 @@ use core::str::FromStr;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::ip::{self, Cidr, Class, Family};
-use crate::{LabelSelector, Resource};
+use knarr_api_core::ip::{self, Cidr, Class, Family};
+use knarr_api_core::{LabelSelector, Resource};
 
 /// The resource.
 pub const IP_POOLS: Resource = Resource::new("network.knarr.io/v1", "ippools");

@@ -6,7 +6,7 @@ use core::net::IpAddr;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
-use crate::{LabelSelector, Resource};
+use knarr_api_core::{LabelSelector, Resource};
 
 /// The resource.
 pub const BGP_PEERS: Resource = Resource::new("network.knarr.io/v1", "bgppeers");

@@ -1,7 +1,7 @@
 //! The readers of PEM and X.509: what they read, and that nothing makes them panic.
 
 use knarr_api_core::pem;
-use knarr_api_core::x509::{Certificate, PublicKey, Signed};
+use knarr_x509_core::x509::{Certificate, PublicKey, Signed};
 use proptest::prelude::*;
 
 /// Made by `openssl req -x509`. It starts at a UTCTime and ends at a GeneralizedTime.

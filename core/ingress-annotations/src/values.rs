@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::template::Template;
-use crate::ip::{Cidr, Family};
+use knarr_api_core::ip::{Cidr, Family};
 
 pub(super) type Parsed<T> = Result<T, String>;
 
@@ -199,7 +199,7 @@ pub(super) fn auth_url(text: &str) -> Parsed<AuthUrl> {
 /// Addresses and CIDRs. An empty list or entry is an error, as in ingress-nginx.
 pub(super) fn ranges(list: &str) -> Parsed<Vec<Cidr>> {
     let single = |entry| {
-        let address = crate::ip::parse(entry).ok()?;
+        let address = knarr_api_core::ip::parse(entry).ok()?;
         Cidr::new(address, Family::of(address).bits())
     };
     let entries = list.split(',').map(str::trim);

@@ -1,6 +1,6 @@
 //! The certificate request reader: what it reads, and that nothing makes it panic.
 
-use knarr_api_core::pkcs10::Request;
+use knarr_x509_core::pkcs10::Request;
 use proptest::prelude::*;
 
 const SERVING: &str = "\

@@ -2,5 +2,3 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod ingress_annotations;
-mod pkcs10;
-mod x509;

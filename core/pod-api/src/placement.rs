@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::LabelSelector;
+use knarr_api_core::LabelSelector;
 
 /// One term of a node affinity. All its requirements must match.
 #[derive(Clone, Debug)]

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use serde_json::Value;
 
-use crate::ip::{Cidr, NoCidr};
+use knarr_api_core::ip::{Cidr, NoCidr};
 
 /// The annotation's key.
 pub const ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";

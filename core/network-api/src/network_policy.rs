@@ -14,8 +14,8 @@ use knarr_gostd_core::fnv::fnv64a;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::ip::Cidr;
-use crate::{LabelSelector, Resource};
+use knarr_api_core::ip::Cidr;
+use knarr_api_core::{LabelSelector, Resource};
 
 /// The resource.
 pub const NETWORK_POLICIES: Resource = Resource::new("networking.k8s.io/v1", "networkpolicies");

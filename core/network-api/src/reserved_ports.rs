@@ -10,10 +10,10 @@ use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString};
 
-use crate::json::elements;
+use knarr_api_core::json::elements;
 use serde_json::{Value, json};
 
-use crate::ObjectKey;
+use knarr_api_core::ObjectKey;
 
 /// The namespace of the Service that lists the configured ports.
 pub const NAMESPACE: &str = "kube-system";

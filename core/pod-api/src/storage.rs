@@ -11,8 +11,8 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
 use crate::placement::RequiredNodeAffinity;
-use crate::quantity::Quantity;
-use crate::{LabelSelector, ObjectKey};
+use knarr_api_core::quantity::Quantity;
+use knarr_api_core::{LabelSelector, ObjectKey};
 
 /// Binding was done by a controller, not by a person.
 pub const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";

@@ -4,6 +4,9 @@
 //! annotation under a well-known controller's domain may be what protects the backend, so the
 //! Ingress is refused unless [`table`] knows that the annotation does not restrict access. The
 //! gateway, admission warnings, Events and `knarr why` all use the same [`Review`].
+#![no_std]
+
+extern crate alloc;
 
 mod settings;
 mod table;
@@ -18,8 +21,8 @@ use core::net::IpAddr;
 
 use serde_json::Value;
 
-use crate::Resource;
-use crate::ip::{Cidr, Family};
+use knarr_api_core::Resource;
+use knarr_api_core::ip::{Cidr, Family};
 pub use settings::{BackendProtocol, NGINX, Settings, VerifyClient};
 use table::Meaning;
 pub use template::{Template, Variable};
@@ -199,7 +202,7 @@ pub fn missing_class(class: &str) -> String {
 
 /// Whether the gateway serves the Ingresses of an IngressClass.
 pub fn is_served(class: &Value) -> bool {
-    class["spec"]["controller"] == crate::names::GATEWAY_CONTROLLER
+    class["spec"]["controller"] == knarr_api_core::names::GATEWAY_CONTROLLER
         || class["metadata"]["annotations"][SERVED_CLASS].is_string()
 }
 

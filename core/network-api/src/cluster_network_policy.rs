@@ -11,9 +11,9 @@ use alloc::vec::Vec;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use crate::ip::Cidr;
 use crate::network_policy::{Numbers, PodPeers, Port, id};
-use crate::{LabelSelector, Resource};
+use knarr_api_core::ip::Cidr;
+use knarr_api_core::{LabelSelector, Resource};
 
 /// The resource.
 pub const CLUSTER_NETWORK_POLICIES: Resource =

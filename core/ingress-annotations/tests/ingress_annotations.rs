@@ -1,6 +1,6 @@
 //! No annotation value causes a panic or reaches a header with a control character.
 
-use knarr_api_core::ingress_annotations::{NGINX, Review, Settings};
+use knarr_ingress_annotations_core::{NGINX, Review, Settings};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngSeed};
 

@@ -1,0 +1,9 @@
+//! Node affinity, tolerations, persistent volumes and sysctls, as the API server, the controllers,
+//! the scheduler and the kubelet all read them.
+#![no_std]
+
+extern crate alloc;
+
+pub mod placement;
+pub mod storage;
+pub mod sysctl;
