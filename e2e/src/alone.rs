@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_name_of_a_test_comes_from_its_closure() {
+    fn test_name_is_derived_from_the_closure_type() {
         assert_eq!(test_name("deploy::scales::{{closure}}"), "scales");
         assert_eq!(test_name("deploy::inner::scales::{{closure}}"), "inner::scales");
     }

@@ -31,7 +31,7 @@ fn as_other(machine: &Machine, kubeconfig: &str, args: &str) -> Outcome {
 }
 
 #[test]
-fn a_service_account_reads_no_secrets_until_it_may() {
+fn service_account_lists_secrets_only_with_a_role_binding() {
     alone(|machine| {
         let _up = machine.up();
         machine.wait("serviceaccount/default", "create");
@@ -53,7 +53,7 @@ fn a_service_account_reads_no_secrets_until_it_may() {
 }
 
 #[test]
-fn a_token_in_a_secret_works_as_long_as_that_is_there() {
+fn legacy_token_is_valid_until_its_secret_is_deleted() {
     alone(|machine| {
         let _up = machine.up();
         machine.wait("serviceaccount/default", "create");
@@ -79,7 +79,7 @@ metadata: {name: lasting, annotations: {kubernetes.io/service-account.name: defa
 }
 
 #[test]
-fn a_wrong_token_is_nobody() {
+fn invalid_token_is_unauthorized() {
     alone(|machine| {
         let _up = machine.up();
         let config = kubeconfig_of(machine, "made-up");
@@ -104,7 +104,7 @@ fn without_binding(machine: &Machine, binding: &str, user: &str, never: &str, af
 }
 
 #[test]
-fn without_its_binding_the_deployment_controller_is_refused() {
+fn deployment_controller_is_forbidden_without_its_role_binding() {
     alone(|machine| {
         let user = "system:serviceaccount:kube-system:deployment-controller";
         let binding = "system:controller:deployment-controller";
@@ -113,7 +113,7 @@ fn without_its_binding_the_deployment_controller_is_refused() {
 }
 
 #[test]
-fn without_its_binding_the_replica_set_controller_is_refused() {
+fn replica_set_controller_is_forbidden_without_its_role_binding() {
     alone(|machine| {
         let user = "system:serviceaccount:kube-system:replicaset-controller";
         let binding = "system:controller:replicaset-controller";
@@ -122,7 +122,7 @@ fn without_its_binding_the_replica_set_controller_is_refused() {
 }
 
 #[test]
-fn without_its_binding_the_scheduler_is_refused() {
+fn scheduler_is_forbidden_without_its_role_binding() {
     alone(|machine| {
         let never = "pods --field-selector=spec.nodeName!=";
         let (binding, user) = ("system:kube-scheduler", "system:kube-scheduler");
@@ -131,7 +131,7 @@ fn without_its_binding_the_scheduler_is_refused() {
 }
 
 #[test]
-fn a_node_may_not_touch_what_is_not_its_own() {
+fn node_identity_cannot_delete_namespaces_or_list_secrets() {
     alone(|machine| {
         let _up = machine.up();
         let config = machine.path("root/var/lib/knarr/node/kubeconfig").display().to_string();
@@ -146,7 +146,7 @@ fn a_node_may_not_touch_what_is_not_its_own() {
 }
 
 #[test]
-fn a_start_adds_to_bootstrap_objects_what_they_lack() {
+fn startup_restores_missing_parts_of_bootstrap_objects() {
     alone(|machine| {
         let serve = || {
             let server = machine.start("-v 1 kube-apiserver @data @kubeconfig");

@@ -39,7 +39,7 @@ fn maps(names: &str) -> String {
 }
 
 #[test]
-fn manifests_are_applied_and_pruned_but_a_broken_or_missing_file_removes_nothing() {
+fn manifests_are_pruned_unless_their_file_is_broken_or_missing() {
     alone(|machine| {
         let file = |name: &str| machine.path(&format!("manifests/{name}"));
         let write = |name: &str, text: &str| fs::write(file(name), text).unwrap();
@@ -84,7 +84,7 @@ fn manifests_are_applied_and_pruned_but_a_broken_or_missing_file_removes_nothing
 }
 
 #[test]
-fn disabled_add_ons_leave_room_for_their_replacements() {
+fn disabled_add_ons_remove_their_objects_and_rules() {
     alone(|machine| {
         let kernel = || {
             let script = "nft list ruleset; ip address";
@@ -126,7 +126,7 @@ fn disabled_add_ons_leave_room_for_their_replacements() {
 }
 
 #[test]
-fn errors_of_the_first_hour_name_the_cure() {
+fn common_setup_errors_suggest_a_fix() {
     alone(|machine| {
         let token = format!("K10{}::abcdef.0123456789abcdef", "0".repeat(64));
         let agent = |server, token| format!("agent @root --server {server} --token {token}");

@@ -198,7 +198,7 @@ fn extension(machine: &Machine) -> (Running, String) {
 }
 
 #[test]
-fn another_server_answers_for_its_group() {
+fn aggregated_api_server_serves_its_group() {
     alone(|machine| {
         let _up = machine.up();
         let (_server, ca) = extension(machine);

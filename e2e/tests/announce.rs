@@ -132,7 +132,7 @@ fn two_nodes(machine: &Machine) -> Running {
 }
 
 #[test]
-fn a_flag_says_the_addresses_of_a_pool_at_each_start() {
+fn load_balancer_ip_range_flag_updates_the_pool_at_each_start() {
     alone(|machine| {
         let server = "server @data @kubeconfig --load-balancer-ip-range";
         let refused = machine.knarr(&format!("{server} 127.0.0.0/24")).failure();
@@ -149,7 +149,7 @@ fn a_flag_says_the_addresses_of_a_pool_at_each_start() {
 }
 
 #[test]
-fn neighbours_reach_a_service_and_again_when_its_node_dies() {
+fn layer_2_address_fails_over_when_its_node_dies() {
     alone(|machine| {
         // Else the first node has its way with packets for the second, since it is their bridge.
         for family in ["ip", "ip6"] {
@@ -251,7 +251,7 @@ protocol bgp node {
 ";
 
 #[test]
-fn a_router_learns_where_a_service_is_and_that_it_is_gone() {
+fn bgp_route_of_a_service_is_announced_and_withdrawn() {
     alone(|machine| {
         let router = Neighbour::plug("uplink", &["198.51.100.1/24"]);
         let (_bird, socket) = (router.bird(machine, BIRD), machine.path("bird.ctl"));
@@ -336,7 +336,7 @@ spec: {{peerAddress: {address}, peerASN: 64512, myASN: 64513, advertisePodCIDRs:
 }
 
 #[test]
-fn pods_need_no_tunnel_while_a_router_knows_them() {
+fn pod_traffic_uses_the_bgp_router_and_falls_back_to_the_tunnel() {
     alone(|machine| {
         let router = Neighbour::plug("uplink", &["198.51.100.1/24"]);
         let far = behind(&router);

@@ -210,7 +210,7 @@ spec:
 }
 
 #[test]
-fn images_of_all_makes_run_as_they_are() {
+fn images_from_different_builders_run_unmodified() {
     alone(|machine| {
         let makers = [nginx_unprivileged, distroless, nix, bitnami, kaniko];
         makers.iter().for_each(|make| make(machine));

@@ -45,7 +45,7 @@ fn managers(machine: &Machine, object: &str) -> Vec<String> {
 }
 
 #[test]
-fn who_applies_is_told_of_conflicts() {
+fn server_side_apply_reports_conflicts_unless_forced() {
     alone(|machine| {
         let _server = serve(machine);
         let file = deployment(machine, 0, "a:1");
@@ -76,7 +76,7 @@ fn who_applies_is_told_of_conflicts() {
 }
 
 #[test]
-fn a_difference_is_shown_and_not_made() {
+fn server_side_diff_shows_changes_without_applying_them() {
     alone(|machine| {
         let _server = serve(machine);
         let path = deployment(machine, 0, "a:1");
@@ -95,7 +95,7 @@ fn a_difference_is_shown_and_not_made() {
 }
 
 #[test]
-fn client_side_apply_leads_here_and_back() {
+fn objects_migrate_between_client_side_and_server_side_apply() {
     alone(|machine| {
         let _server = serve(machine);
         let config = |data: &str| {
@@ -122,7 +122,7 @@ fn client_side_apply_leads_here_and_back() {
 }
 
 #[test]
-fn a_set_is_pruned() {
+fn apply_set_prunes_removed_objects() {
     alone(|machine| {
         let _server = serve(machine);
         let map = |name: &str| {
@@ -142,7 +142,7 @@ fn a_set_is_pruned() {
 }
 
 #[test]
-fn a_preinstalled_crd_is_replaced_without_conflicts() {
+fn preinstalled_crd_is_replaced_without_conflicts() {
     alone(|machine| {
         let _up = machine.up();
         for name in ["httproutes.gateway.networking.k8s.io", "ippools.network.knarr.io"] {
@@ -166,7 +166,7 @@ fn a_preinstalled_crd_is_replaced_without_conflicts() {
 }
 
 #[test]
-fn a_file_that_begins_with_its_namespace_is_deleted_without_errors() {
+fn deleting_a_manifest_that_starts_with_its_namespace_succeeds() {
     alone(|machine| {
         let _up = machine.up();
         let mut file = "{apiVersion: v1, kind: Namespace, metadata: {name: app}}\n".to_owned();

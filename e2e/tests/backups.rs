@@ -45,7 +45,7 @@ fn server(machine: &Machine, flags: &str) -> Running {
 }
 
 #[test]
-fn an_encrypted_backup_brings_cluster_and_volumes_back_on_an_empty_machine() {
+fn encrypted_backup_restores_cluster_and_volumes_on_an_empty_host() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -80,7 +80,7 @@ fn an_encrypted_backup_brings_cluster_and_volumes_back_on_an_empty_machine() {
 }
 
 #[test]
-fn a_restore_shows_its_effect_asks_on_a_terminal_and_can_be_undone() {
+fn in_place_restore_has_dry_run_confirmation_and_undo() {
     alone(|machine| {
         let _server = server(machine, "");
         machine.knarr("backup @early.knarr @data").success();
@@ -111,7 +111,7 @@ fn a_restore_shows_its_effect_asks_on_a_terminal_and_can_be_undone() {
 }
 
 #[test]
-fn a_purge_removes_plaintext_from_a_member_s_disk() {
+fn purge_history_removes_plaintext_secrets_from_disk() {
     alone(|machine| {
         // `plain-text`, as a Secret holds it.
         let has_plaintext = || {

@@ -24,7 +24,7 @@ fn start(machine: &Machine) -> Running {
 }
 
 #[test]
-fn certificates_from_a_clock_that_was_ahead_are_renewed_at_the_next_start() {
+fn not_yet_valid_certificates_are_renewed_at_startup() {
     alone(|machine| {
         set_clock(machine, 2);
         start(machine).end(Signal::TERM);
@@ -40,7 +40,7 @@ fn certificates_from_a_clock_that_was_ahead_are_renewed_at_the_next_start() {
 }
 
 #[test]
-fn certificates_are_renewed_when_the_clock_is_set_back_while_everything_runs() {
+fn certificates_are_renewed_when_the_clock_is_set_back_at_runtime() {
     alone(|machine| {
         set_clock(machine, 2);
         let up = start(machine);
@@ -58,7 +58,7 @@ fn certificates_are_renewed_when_the_clock_is_set_back_while_everything_runs() {
 }
 
 #[test]
-fn a_user_s_certificate_signed_with_openssl_is_accepted() {
+fn client_certificate_signed_with_openssl_is_accepted() {
     alone(|machine| {
         let _up = machine.up();
         // OpenSSL 3.0 makes X.509 v1 of this.

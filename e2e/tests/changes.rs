@@ -70,7 +70,7 @@ fn resize(machine: &Machine, container: &str, memory: &str) {
 }
 
 #[test]
-fn a_running_pod_is_looked_into_and_resized() {
+fn running_pod_supports_ephemeral_containers_and_in_place_resize() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -133,7 +133,7 @@ fn pod_limit(machine: &Machine) -> u64 {
 }
 
 #[test]
-fn limits_of_a_pod_as_a_whole_are_in_force() {
+fn pod_level_limits_are_enforced_and_resizable() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");

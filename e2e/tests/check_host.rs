@@ -28,7 +28,7 @@ fn assert_finds(findings: &[String], start: &str, remedy: &str) {
 }
 
 #[test]
-fn a_good_machine_passes_and_keeps_no_trace() {
+fn host_check_passes_on_a_good_host_and_changes_nothing() {
     alone(|machine| {
         assert_eq!(check(machine), (true, Vec::new()));
         machine.assert_as_before();
@@ -38,7 +38,7 @@ fn a_good_machine_passes_and_keeps_no_trace() {
 }
 
 #[test]
-fn ports_routes_and_firewalls_in_the_way_are_named_with_their_remedy() {
+fn host_check_reports_port_route_and_firewall_conflicts() {
     alone(|machine| {
         sh(machine, "ip route add 10.43.128.0/17 via 198.51.100.1");
         let (passes, findings) = check(machine);
@@ -62,7 +62,7 @@ fn ports_routes_and_firewalls_in_the_way_are_named_with_their_remedy() {
 }
 
 #[test]
-fn a_node_with_its_state_on_overlayfs_does_not_start() {
+fn node_refuses_to_start_with_its_state_on_overlayfs() {
     alone(|machine| {
         sh(
             machine,
@@ -77,7 +77,7 @@ fn a_node_with_its_state_on_overlayfs_does_not_start() {
 }
 
 #[test]
-fn a_first_start_leaves_the_pods_of_another_kubelet_alone() {
+fn node_refuses_to_start_over_the_pods_of_another_kubelet() {
     alone(|machine| {
         sh(machine, "mkdir -p root/var/lib/kubelet/pods/of-k3s root/var/lib/knarr/image-archives");
         assert_finds(&check(machine).1, "error kubelet", "--root-dir");
@@ -89,7 +89,7 @@ fn a_first_start_leaves_the_pods_of_another_kubelet_alone() {
 }
 
 #[test]
-fn a_node_that_cannot_create_cgroups_does_not_start() {
+fn node_refuses_to_start_with_read_only_cgroups() {
     alone(|machine| {
         let mounts = "awk '$3 ~ /^cgroup/ { print $2 }' /proc/mounts";
         sh(machine, &format!("for at in $({mounts}); do mount -o remount,bind,ro $at; done"));

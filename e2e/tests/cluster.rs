@@ -38,7 +38,7 @@ fn assert_one_sentence(refusal: Outcome, words: &[&str]) {
 }
 
 #[test]
-fn up_says_what_to_type_next() {
+fn up_prints_the_kubeconfig_and_next_steps() {
     alone(|machine| {
         let up = machine.start(UP);
         up.line("Ready", |line| line.starts_with("Ready"));
@@ -50,7 +50,7 @@ fn up_says_what_to_type_next() {
 }
 
 #[test]
-fn a_killed_knarr_loses_neither_pods_nor_acknowledged_writes() {
+fn sigkill_loses_neither_pods_nor_acknowledged_writes() {
     alone(|machine| {
         let mut up = with_web(machine);
         let before = identities(machine);
@@ -86,7 +86,7 @@ fn a_killed_knarr_loses_neither_pods_nor_acknowledged_writes() {
 }
 
 #[test]
-fn a_node_notices_what_died_while_it_was_away() {
+fn container_that_died_while_the_node_was_down_is_restarted() {
     alone(|machine| {
         let mut up = with_web(machine);
         let path = ".items[0].status.containerStatuses[0].containerID";
@@ -102,7 +102,7 @@ fn a_node_notices_what_died_while_it_was_away() {
 }
 
 #[test]
-fn down_leaves_containers_and_drain_stops_them() {
+fn down_keeps_containers_unless_drain_is_given() {
     alone(|machine| {
         let mut up = with_web(machine);
         machine.knarr("status @data @root").success();
@@ -119,7 +119,7 @@ fn down_leaves_containers_and_drain_stops_them() {
 }
 
 #[test]
-fn reset_leaves_the_machine_as_it_was() {
+fn reset_restores_the_host_to_its_previous_state() {
     alone(|machine| {
         let mut up = with_web(machine);
         machine.knarr("reset --yes @data @root").success();
@@ -129,7 +129,7 @@ fn reset_leaves_the_machine_as_it_was() {
 }
 
 #[test]
-fn reset_removes_what_a_kill_amid_pod_starts_left() {
+fn reset_cleans_up_after_a_kill_during_pod_startup() {
     alone(|machine| {
         let mut up = machine.up();
         machine.import("nginx");
@@ -145,7 +145,7 @@ fn reset_removes_what_a_kill_amid_pod_starts_left() {
 }
 
 #[test]
-fn reset_asks_first() {
+fn reset_requires_confirmation() {
     alone(|machine| {
         let _up = machine.up();
         assert_one_sentence(machine.knarr("reset @data @root"), &["--yes"]);
@@ -154,7 +154,7 @@ fn reset_asks_first() {
 }
 
 #[test]
-fn without_root_up_refuses() {
+fn up_refuses_to_run_without_root() {
     alone(|machine| {
         let up = Outcome::of(&mut machine.command_as_nobody(UP));
         assert_one_sentence(up, &["root"]);
@@ -163,7 +163,7 @@ fn without_root_up_refuses() {
 }
 
 #[test]
-fn a_taken_port_is_named() {
+fn api_port_in_use_is_reported_with_its_flag() {
     alone(|machine| {
         let _holder = TcpListener::bind("127.0.0.1:6443").unwrap();
         assert_one_sentence(machine.knarr(UP), &["6443", "--secure-port"]);
@@ -172,7 +172,7 @@ fn a_taken_port_is_named() {
 }
 
 #[test]
-fn a_taken_node_port_is_named() {
+fn kubelet_port_in_use_is_reported_with_its_flag() {
     alone(|machine| {
         let _holder = TcpListener::bind("0.0.0.0:10250").unwrap();
         assert_one_sentence(machine.knarr(UP), &["10250", "--kubelet-port"]);
@@ -181,7 +181,7 @@ fn a_taken_node_port_is_named() {
 }
 
 #[test]
-fn a_second_copy_refuses_and_the_first_goes_on() {
+fn second_instance_is_refused_and_the_first_keeps_running() {
     alone(|machine| {
         let _up = machine.up();
         let second = machine.knarr(&format!("{UP} --secure-port 7443 --kubelet-port 11250"));
@@ -191,7 +191,7 @@ fn a_second_copy_refuses_and_the_first_goes_on() {
 }
 
 #[test]
-fn a_machine_without_control_groups_is_refused() {
+fn up_refuses_a_host_without_cgroups() {
     alone(|machine| {
         let status = Command::new("umount").args(["-R", "/sys/fs/cgroup"]).status().unwrap();
         assert!(status.success());
@@ -203,7 +203,7 @@ fn a_machine_without_control_groups_is_refused() {
 }
 
 #[test]
-fn images_come_are_listed_and_go() {
+fn images_are_imported_listed_and_removed() {
     alone(|machine| {
         machine.import("nginx");
         machine.import("busybox");
@@ -219,7 +219,7 @@ fn images_come_are_listed_and_go() {
 
 /// kubectl checks a list itself, by the older OpenAPI document: the server has no such kind.
 #[test]
-fn a_list_of_objects_is_checked_and_created() {
+fn kubectl_validates_and_creates_a_list_of_objects() {
     alone(|machine| {
         let server = machine.start("kube-apiserver @data @kubeconfig --bind-address 127.0.0.1");
         server.line("Ready", |line| line.starts_with("Ready"));

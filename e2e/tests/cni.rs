@@ -95,7 +95,7 @@ fn tidy(machine: &Machine) {
 }
 
 #[test]
-fn plugins_connect_pods_and_leave_nothing() {
+fn cni_plugins_connect_pods_and_clean_up() {
     alone(|machine| {
         configure(machine, "10-test.conflist", &bridge(machine));
         configure(machine, "20-later.conflist", "is not looked at");
@@ -184,7 +184,7 @@ fn further_networks(machine: &Machine) {
 }
 
 #[test]
-fn a_broken_network_is_told_of_and_without_one_the_built_in_is_used() {
+fn cni_failures_are_reported_and_no_config_uses_the_built_in_network() {
     alone(|machine| {
         broken(machine);
         let up = machine.start(&format!("{UP} --cni-bin-dir @bin"));
@@ -223,7 +223,7 @@ fn a_broken_network_is_told_of_and_without_one_the_built_in_is_used() {
 }
 
 #[test]
-fn a_pod_whose_connecting_was_broken_off_gets_another_sandbox() {
+fn interrupted_cni_add_is_deleted_and_retried_in_a_new_sandbox() {
     alone(|machine| {
         let path = |name: &str| machine.path(name).display().to_string();
         let (begun, stuck, undone) = (path("begun"), path("stuck"), path("undone"));
@@ -262,7 +262,7 @@ fn a_pod_whose_connecting_was_broken_off_gets_another_sandbox() {
 }
 
 #[test]
-fn installed_plugins_collect_garbage_and_say_their_status() {
+fn installed_cni_plugins_support_gc_and_status() {
     alone(|machine| {
         plugin(machine, "ptp", "exit 1");
         let told = machine.knarr("cni install @bin").success();
@@ -310,7 +310,7 @@ fn address_of_new_pod(machine: &Machine, name: &str) -> String {
 }
 
 #[test]
-fn a_provider_owns_the_network_from_the_first_pod() {
+fn wait_for_cni_holds_pods_until_a_provider_is_installed() {
     alone(|machine| {
         let up = machine.start(&format!("{UP} --cni-bin-dir @bin --wait-for-cni"));
         up.line("that it waits", |line| line.contains("until it has a CNI provider"));
@@ -332,7 +332,7 @@ fn a_provider_owns_the_network_from_the_first_pod() {
 }
 
 #[test]
-fn up_does_not_report_a_node_as_ready_by_its_status_of_the_last_run() {
+fn up_ignores_the_stale_ready_status_of_the_previous_run() {
     alone(|machine| {
         assert!(machine.up().end(rustix::process::Signal::TERM).success());
         let up = machine.start(&format!("{UP} --cni-bin-dir @bin --wait-for-cni"));
@@ -343,7 +343,7 @@ fn up_does_not_report_a_node_as_ready_by_its_status_of_the_last_run() {
 }
 
 #[test]
-fn the_built_in_network_and_a_provider_never_share_an_address() {
+fn built_in_network_and_cni_provider_never_share_an_address() {
     alone(|machine| {
         let up = machine.start(&format!("{UP} --cni-bin-dir @bin"));
         up.line("Ready", |line| line.starts_with("Ready"));

@@ -35,7 +35,7 @@ spec:
 ";
 
 #[test]
-fn pods_live_in_containerd() {
+fn pod_lifecycle_works_on_containerd() {
     alone(|machine| {
         let containerd = Containerd::start(machine);
         let mut up = self::up(machine, &containerd);
@@ -186,7 +186,7 @@ print("event", event[1][0] == containers[0][1][0], event[2][0])
 "#;
 
 #[test]
-fn a_client_of_cri_sees_what_a_node_runs() {
+fn cri_client_sees_the_pods_of_the_embedded_runtime() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");

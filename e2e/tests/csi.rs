@@ -127,7 +127,7 @@ fn attach(machine: &Machine) {
 }
 
 #[test]
-fn what_a_pod_writes_its_successor_reads() {
+fn csi_volume_keeps_its_data_across_pods() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -179,7 +179,7 @@ fn what_a_pod_writes_its_successor_reads() {
 }
 
 #[test]
-fn a_volume_of_a_deleted_node_stays_attached_while_it_may_be_mounted() {
+fn volume_of_a_deleted_node_stays_attached_until_unmounted() {
     alone(|machine| {
         let mut up = machine.up();
         machine.import("busybox");
@@ -202,7 +202,7 @@ fn a_volume_of_a_deleted_node_stays_attached_while_it_may_be_mounted() {
 }
 
 #[test]
-fn a_pods_own_volume_hears_of_it_and_gets_its_token() {
+fn ephemeral_csi_volume_gets_pod_info_secrets_and_tokens() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -237,7 +237,7 @@ fn a_pods_own_volume_hears_of_it_and_gets_its_token() {
 }
 
 #[test]
-fn an_agent_killed_between_staging_and_publishing_does_no_harm() {
+fn agent_recovers_from_a_kill_between_stage_and_publish() {
     alone(|machine| {
         let mut up = machine.up();
         machine.import("busybox");
@@ -284,7 +284,7 @@ fn grow(machine: &Machine) {
 }
 
 #[test]
-fn a_volume_becomes_larger_while_it_is_used() {
+fn csi_volume_is_expanded_online() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -356,7 +356,7 @@ fn volumes(machine: &Machine) -> Vec<String> {
 }
 
 #[test]
-fn a_driver_without_sidecars_makes_grows_and_deletes_volumes() {
+fn driver_without_sidecars_provisions_expands_and_deletes_volumes() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -406,7 +406,7 @@ fn a_driver_without_sidecars_makes_grows_and_deletes_volumes() {
 }
 
 #[test]
-fn a_controller_killed_after_a_call_loses_no_volume() {
+fn controller_killed_during_create_volume_leaks_no_volume() {
     alone(|machine| {
         let mut up = machine.up();
         machine.import("busybox");
@@ -440,7 +440,7 @@ fn a_controller_killed_after_a_call_loses_no_volume() {
 }
 
 #[test]
-fn a_container_gets_the_block_device_of_a_driver() {
+fn csi_block_volume_is_exposed_as_a_device() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -472,7 +472,7 @@ fn a_container_gets_the_block_device_of_a_driver() {
 }
 
 #[test]
-fn a_driver_in_a_pod_mounts_for_others() {
+fn csi_driver_in_a_pod_mounts_volumes_for_other_pods() {
     alone(|machine| {
         // As systemd has it; the test's own mounts are private.
         let shared = Command::new("mount").args(["--make-rshared", "/"]).status();

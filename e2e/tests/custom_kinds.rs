@@ -58,7 +58,7 @@ fn foo(spec: &str) -> String {
 }
 
 #[test]
-fn kubectl_knows_a_kind_as_soon_as_it_is_defined() {
+fn kubectl_explains_and_validates_a_new_crd_immediately() {
     alone(|machine| {
         let _up = machine.up();
         machine.apply(FOO);
@@ -155,7 +155,7 @@ spec:
 "#;
 
 #[test]
-fn a_webhook_converts_between_versions() {
+fn conversion_webhook_converts_between_versions() {
     alone(|machine| {
         let (_webhook, ca) = machine.serve("convert", SERVER, "IP:127.0.0.1");
         let _up = machine.up();
@@ -247,7 +247,7 @@ impl Operator {
 }
 
 #[test]
-fn an_operator_is_installed_upgraded_and_removed() {
+fn operator_is_installed_upgraded_and_removed() {
     alone(|machine| {
         let (_webhook, ca) = machine.serve("convert", SERVER, "IP:127.0.0.1");
         let _up = machine.up();
@@ -297,7 +297,7 @@ fn policy(name: &str, [group, resource]: [&str; 2], validations: &serde_json::Va
 }
 
 #[test]
-fn policies_are_checked_against_the_types_of_kinds() {
+fn admission_policies_are_type_checked() {
     alone(|machine| {
         let _up = machine.up();
         machine.apply(FOO);

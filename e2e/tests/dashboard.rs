@@ -73,7 +73,7 @@ fn shop(machine: &Machine) -> Running {
 }
 
 #[test]
-fn the_overview_shows_causes_and_leads_to_each_object() {
+fn overview_groups_causes_and_links_to_each_object() {
     alone(|machine| {
         let _up = shop(machine);
         machine.apply(include_str!("dashboard/broken.yaml"));
@@ -116,7 +116,7 @@ fn the_overview_shows_causes_and_leads_to_each_object() {
 }
 
 #[test]
-fn beyond_its_first_page_the_overview_follows_warnings() {
+fn overview_finds_problems_beyond_its_first_page_from_warnings() {
     alone(|machine| {
         let _up = machine.up();
         let idle = |n: u32| {
@@ -142,7 +142,7 @@ fn beyond_its_first_page_the_overview_follows_warnings() {
 }
 
 #[test]
-fn any_kind_is_listed_in_pages_filtered_and_live() {
+fn lists_of_any_kind_are_paginated_filtered_and_live() {
     alone(|machine| {
         let _up = machine.up();
         machine.apply(include_str!("dashboard/widgets.yaml"));
@@ -198,7 +198,7 @@ fn any_kind_is_listed_in_pages_filtered_and_live() {
 }
 
 #[test]
-fn a_broken_pod_is_looked_at_after_its_deletion() {
+fn deleted_pod_is_diagnosed_from_history() {
     alone(|machine| {
         let _up = machine.up();
         machine.apply(&busybox("report", "true").replace("spec:", "spec:\n  nodeSelector: {a: b}"));
@@ -246,7 +246,7 @@ fn a_broken_pod_is_looked_at_after_its_deletion() {
 }
 
 #[test]
-fn the_change_that_broke_a_connection_is_found() {
+fn trace_finds_the_change_that_broke_a_connection() {
     alone(|machine| {
         let _up = shop(machine);
         let trace = |flags: &str| {
@@ -299,7 +299,7 @@ fn the_change_that_broke_a_connection_is_found() {
 }
 
 #[test]
-fn sites_show_their_members_and_what_their_loss_would_cost() {
+fn sites_view_shows_members_and_failure_tolerance() {
     alone(|machine| {
         let up = machine.start(&format!("{UP} --servers 3"));
         up.line("Ready", |line| line.starts_with("Ready"));
@@ -334,7 +334,7 @@ fn sites_show_their_members_and_what_their_loss_would_cost() {
 
 /// Answers like a server that has neither a history nor sites.
 #[test]
-fn without_a_history_the_present_is_shown() {
+fn dashboard_works_against_a_server_without_history() {
     alone(|machine| {
         let _up = machine.up();
         let proxy = "proxy --port 8001 --reject-paths ^/(at/|sites)";

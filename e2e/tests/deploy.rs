@@ -17,7 +17,7 @@ fn with_web(machine: &Machine, replicas: u32) -> knarr_e2e::Running {
 }
 
 #[test]
-fn a_deployment_becomes_available_and_every_pod_answers() {
+fn deployment_becomes_available_and_every_pod_serves_http() {
     alone(|machine| {
         let _up = with_web(machine, 3);
         let pods = machine.values("pods -l app=web", ".items[*].metadata.name");
@@ -33,7 +33,7 @@ fn a_deployment_becomes_available_and_every_pod_answers() {
 }
 
 #[test]
-fn every_output_form_of_get_works() {
+fn kubectl_get_supports_table_wide_name_json_and_yaml_output() {
     alone(|machine| {
         let _up = with_web(machine, 1);
         let table = machine.kubectl("get pods,deploy,rs,nodes");
@@ -55,7 +55,7 @@ fn every_output_form_of_get_works() {
 }
 
 #[test]
-fn get_watch_shows_a_pod_on_its_way_to_running() {
+fn get_watch_shows_pending_creating_and_running() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("nginx");
@@ -68,7 +68,7 @@ fn get_watch_shows_a_pod_on_its_way_to_running() {
 }
 
 #[test]
-fn a_deployment_scales_up_and_down_and_goes() {
+fn deployment_scales_up_and_down_and_is_deleted() {
     alone(|machine| {
         let _up = with_web(machine, 1);
         machine.kubectl("scale deployment/web --replicas=3");
@@ -84,7 +84,7 @@ fn a_deployment_scales_up_and_down_and_goes() {
 }
 
 #[test]
-fn a_killed_nginx_comes_back_and_is_counted() {
+fn killed_container_is_restarted_and_counted() {
     alone(|machine| {
         let _up = with_web(machine, 1);
         let pod = machine.value("pods", ".items[0].metadata.name");
@@ -101,7 +101,7 @@ fn a_killed_nginx_comes_back_and_is_counted() {
 }
 
 #[test]
-fn a_container_that_keeps_ending_backs_off() {
+fn crashing_container_enters_crash_loop_back_off() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -118,7 +118,7 @@ fn a_container_that_keeps_ending_backs_off() {
 }
 
 #[test]
-fn a_deleted_pod_is_replaced() {
+fn deleted_pod_is_replaced() {
     alone(|machine| {
         let _up = with_web(machine, 1);
         let old = machine.value("pods", ".items[0].metadata.name");
@@ -130,7 +130,7 @@ fn a_deleted_pod_is_replaced() {
 }
 
 #[test]
-fn rollouts_go_forward_and_back() {
+fn rollout_update_undo_and_restart_complete() {
     alone(|machine| {
         let _up = with_web(machine, 2);
         let image = ".spec.template.spec.containers[0].env[0].value";
@@ -151,7 +151,7 @@ fn rollouts_go_forward_and_back() {
 }
 
 #[test]
-fn a_paused_rollout_waits_to_be_resumed() {
+fn paused_rollout_waits_until_resumed() {
     alone(|machine| {
         let _up = with_web(machine, 2);
         let hashes = |machine: &Machine| machine.values("replicasets", ".items[*].metadata.name");
@@ -168,7 +168,7 @@ fn a_paused_rollout_waits_to_be_resumed() {
 }
 
 #[test]
-fn a_pod_that_fits_nowhere_says_why() {
+fn unschedulable_pod_reports_the_reason() {
     alone(|machine| {
         let _up = machine.up();
         let pod = manifests::busybox("lost", "sleep 1000");
@@ -188,7 +188,7 @@ fn a_pod_that_fits_nowhere_says_why() {
 }
 
 #[test]
-fn events_tell_the_story_of_a_pod() {
+fn pod_has_scheduled_created_and_started_events() {
     alone(|machine| {
         let _up = with_web(machine, 1);
         let pod = machine.value("pods", ".items[0].metadata.name");
@@ -206,7 +206,7 @@ fn events_tell_the_story_of_a_pod() {
 }
 
 #[test]
-fn an_image_that_is_not_here_is_named() {
+fn missing_image_with_pull_policy_never_is_err_image_never_pull() {
     alone(|machine| {
         let _up = machine.up();
         machine.apply(&nginx(1).replace("nginx:1", "absent:1"));
@@ -219,7 +219,7 @@ fn an_image_that_is_not_here_is_named() {
 }
 
 #[test]
-fn explain_knows_the_fields() {
+fn kubectl_explain_describes_built_in_fields() {
     alone(|machine| {
         let _server = machine.up();
         let text = machine.kubectl("explain deployment.spec.strategy.rollingUpdate");

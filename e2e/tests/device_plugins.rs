@@ -83,7 +83,7 @@ fn set_broken(machine: &Machine, ids: &str) {
 }
 
 #[test]
-fn containers_get_devices_of_a_plugin() {
+fn device_plugin_devices_are_allocated_to_containers() {
     alone(|machine| {
         let mut up = up(machine);
         machine.import("busybox");

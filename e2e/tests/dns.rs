@@ -69,7 +69,7 @@ fn nft(rules: &str) {
 }
 
 #[test]
-fn a_resolver_on_port_53_may_start_first_or_second() {
+fn cluster_dns_coexists_with_a_host_resolver_on_port_53() {
     alone(|machine| {
         let resolver =
             || (UdpSocket::bind("[::]:53").unwrap(), TcpListener::bind("[::]:53").unwrap());
@@ -104,7 +104,7 @@ fn a_resolver_on_port_53_may_start_first_or_second() {
 }
 
 #[test]
-fn pods_and_the_forwarder_get_past_the_stub_of_systemd_resolved() {
+fn pods_and_the_forwarder_handle_the_systemd_resolved_stub() {
     alone(|machine| {
         Outcome::of(Command::new("mount").args(["-t", "tmpfs", "run", "/run"])).success();
         fs::create_dir_all("/run/systemd/resolve").unwrap();

@@ -112,62 +112,62 @@ fn follow(machine: &Machine, page: &str) {
 }
 
 #[test]
-fn the_commands_of_backup_work() {
+fn backup_page_commands_succeed() {
     alone(|machine| follow(machine, "backup"));
 }
 
 #[test]
-fn the_commands_of_devices_work() {
+fn devices_page_commands_succeed() {
     alone(|machine| follow(machine, "devices"));
 }
 
 #[test]
-fn the_commands_of_images_work() {
+fn images_page_commands_succeed() {
     alone(|machine| follow(machine, "images"));
 }
 
 #[test]
-fn the_commands_of_install_work() {
+fn install_page_commands_succeed() {
     alone(|machine| follow(machine, "install"));
 }
 
 #[test]
-fn the_commands_of_kubectl_work() {
+fn kubectl_page_commands_succeed() {
     alone(|machine| follow(machine, "kubectl"));
 }
 
 #[test]
-fn the_commands_of_monitoring_work() {
+fn monitoring_page_commands_succeed() {
     alone(|machine| follow(machine, "monitoring"));
 }
 
 #[test]
-fn the_commands_of_networking_work() {
+fn networking_page_commands_succeed() {
     alone(|machine| follow(machine, "networking"));
 }
 
 #[test]
-fn the_commands_of_requirements_work() {
+fn requirements_page_commands_succeed() {
     alone(|machine| follow(machine, "requirements"));
 }
 
 #[test]
-fn the_commands_of_security_work() {
+fn security_page_commands_succeed() {
     alone(|machine| follow(machine, "security"));
 }
 
 #[test]
-fn the_commands_of_storage_work() {
+fn storage_page_commands_succeed() {
     alone(|machine| follow(machine, "storage"));
 }
 
 #[test]
-fn the_commands_of_traffic_work() {
+fn traffic_page_commands_succeed() {
     alone(|machine| follow(machine, "traffic"));
 }
 
 #[test]
-fn the_commands_of_troubleshooting_work() {
+fn troubleshooting_page_commands_succeed() {
     alone(|machine| follow(machine, "troubleshooting"));
 }
 
@@ -183,7 +183,7 @@ fn lines(script: &str) -> Vec<String> {
 }
 
 #[test]
-fn command_lines_that_are_not_run_are_understood() {
+fn documented_commands_that_are_not_run_are_parsed() {
     alone(|machine| {
         furnish(machine);
         let mut count = 0;
@@ -201,7 +201,7 @@ fn command_lines_that_are_not_run_are_understood() {
 }
 
 #[test]
-fn no_page_and_no_block_is_forgotten() {
+fn every_docs_page_is_listed_and_its_commands_have_a_test() {
     let pages = fs::read_dir(docs()).unwrap().map(|entry| entry.unwrap().path());
     let pages = pages.filter(|path| path.extension().is_some_and(|end| end == "md"));
     for page in pages {

@@ -112,7 +112,7 @@ fn assert_let_go(machine: &Machine) {
 }
 
 #[test]
-fn a_pod_sees_the_device_that_it_was_given() {
+fn container_gets_the_device_of_its_resource_claim() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -149,7 +149,7 @@ fn a_pod_sees_the_device_that_it_was_given() {
 }
 
 #[test]
-fn a_pod_gets_a_device_that_it_requests_as_an_extended_resource() {
+fn pod_gets_a_dra_device_requested_as_an_extended_resource() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -183,7 +183,7 @@ spec:
 }
 
 #[test]
-fn an_agent_killed_while_a_device_is_prepared_lets_go_of_it() {
+fn device_is_unprepared_after_the_agent_is_killed_during_prepare() {
     alone(|machine| {
         let mut up = machine.up();
         machine.import("busybox");

@@ -84,7 +84,7 @@ fn retry(mut request: impl FnMut() -> Outcome) {
 const SHARED: &str = "10.9.0.100";
 
 #[test]
-fn an_address_leads_to_whoever_leads() {
+fn virtual_ip_follows_the_leader() {
     alone(|machine| {
         let mut servers = three(machine, &format!("--virtual-ip {SHARED}"));
         let client = Neighbour::build("client", 9);
@@ -132,7 +132,7 @@ fn an_address_leads_to_whoever_leads() {
 }
 
 #[test]
-fn a_name_leads_to_the_servers_that_are_there() {
+fn dns_name_with_all_server_addresses_survives_any_server_loss() {
     alone(|machine| {
         let mut servers = three(machine, "--tls-san api.example.org");
         let client = Neighbour::build("client", 9);
@@ -174,7 +174,7 @@ fn leader(machine: &Machine) -> String {
 }
 
 #[test]
-fn three_servers_of_a_machine_outlive_any_one() {
+fn three_local_servers_survive_the_loss_of_the_leader() {
     alone(|machine| {
         let mut running = up(machine);
         for round in 0..2 {

@@ -109,7 +109,7 @@ fn agree(keyspace: &Keyspace) {
 }
 
 #[test]
-fn what_etcd_saves_is_read() {
+fn etcd_snapshot_is_read_with_history_leases_and_users() {
     alone(|machine| {
         let running = etcd(machine, "etcd");
         etcdctl("put a 1");
@@ -188,7 +188,7 @@ fn history() -> Keyspace {
 }
 
 #[test]
-fn etcd_goes_on_from_what_is_written_here() {
+fn etcd_restores_a_snapshot_written_from_a_keyspace() {
     alone(|machine| {
         let keyspace = history();
         restore(machine, &keyspace, "etcd");
@@ -213,7 +213,7 @@ fn etcd_goes_on_from_what_is_written_here() {
 }
 
 #[test]
-fn etcd_goes_on_from_what_knarr_etcd_saved() {
+fn etcd_restores_a_snapshot_saved_from_knarr_etcd() {
     alone(|machine| {
         let url = "http://127.0.0.1:2379";
         let line = format!("etcd @data --listen-client-urls {url} --advertise-client-urls {url}");
@@ -319,7 +319,7 @@ fn upstream() -> Vec<(&'static str, Value)> {
 }
 
 #[test]
-fn the_cluster_in_a_running_etcd_is_taken_over() {
+fn cluster_is_imported_from_a_running_etcd() {
     alone(|machine| {
         let pki = machine.path("pki");
         let authority = Authority::load_or_create(&pki).unwrap();

@@ -48,7 +48,7 @@ fn flags_in_help() -> Vec<String> {
 }
 
 #[test]
-fn every_flag_of_etcd_is_taken() {
+fn every_etcd_flag_is_accepted() {
     alone(|machine| {
         let known = flags_in_help();
         assert!(known.len() > 70, "{known:?}");
@@ -70,7 +70,7 @@ fn every_flag_of_etcd_is_taken() {
 }
 
 #[test]
-fn what_would_be_dangerous_to_ignore_is_refused() {
+fn invalid_or_unsafe_to_ignore_etcd_flags_are_rejected() {
     alone(|machine| {
         for (flags, why) in [
             ("--initial-cluster a=http://h:1,b=http://h:2", "does not name"),
@@ -116,7 +116,7 @@ fn told_in_silence() -> Vec<u8> {
 }
 
 #[test]
-fn what_flags_say_of_connections_holds() {
+fn grpc_keepalive_stream_and_gateway_flags_take_effect() {
     alone(|machine| {
         let times = "--grpc-keepalive-interval 1s --grpc-keepalive-timeout 1s";
         let limits = "--max-concurrent-streams 7 --enable-grpc-gateway=false";
@@ -133,7 +133,7 @@ fn what_flags_say_of_connections_holds() {
 }
 
 #[test]
-fn the_static_pod_of_kubeadm_runs() {
+fn kubeadm_etcd_static_pod_command_runs_and_passes_probes() {
     alone(|machine| {
         let pki = machine.path("pki");
         let authority = Authority::load_or_create(&pki).unwrap();
@@ -177,7 +177,7 @@ fn the_static_pod_of_kubeadm_runs() {
 }
 
 #[test]
-fn variables_a_file_and_logs_are_as_with_etcd() {
+fn env_vars_config_file_and_log_outputs_work_like_etcd() {
     alone(|machine| {
         let (log, data) = (machine.path("log"), machine.path("named"));
         let mut command = machine.command("etcd");
@@ -263,7 +263,7 @@ const MIXIN: &[&str] = &[
 ];
 
 #[test]
-fn metrics_have_the_names_kinds_and_labels_of_etcds() {
+fn metric_names_types_and_labels_match_etcd() {
     alone(|machine| {
         let use_it = || {
             etcdctl("put a 1").success();

@@ -184,27 +184,27 @@ fn compare(machine: &Machine, script: &str, flags: &str) {
 }
 
 #[test]
-fn keys_and_transactions_are_as_with_etcd() {
+fn key_and_transaction_commands_match_etcd() {
     alone(|machine| compare(machine, include_str!("etcdctl/keys.txt"), ""));
 }
 
 #[test]
-fn leases_are_as_with_etcd() {
+fn lease_commands_match_etcd() {
     alone(|machine| compare(machine, include_str!("etcdctl/leases.txt"), ""));
 }
 
 #[test]
-fn users_and_roles_are_as_with_etcd() {
+fn user_and_role_commands_match_etcd() {
     alone(|machine| compare(machine, include_str!("etcdctl/auth.txt"), ""));
 }
 
 #[test]
-fn the_rest_of_etcdctl_is_as_with_etcd() {
+fn other_etcdctl_commands_match_etcd() {
     alone(|machine| compare(machine, include_str!("etcdctl/rest.txt"), ""));
 }
 
 #[test]
-fn curl_gets_the_same_json() {
+fn json_gateway_responses_match_etcd() {
     alone(|machine| compare(machine, include_str!("etcdctl/curl.txt"), ""));
 }
 
@@ -221,7 +221,7 @@ fn must(line: &str) -> String {
 }
 
 #[test]
-fn watches_tell_everything_in_order() {
+fn watch_output_matches_etcd() {
     alone(|machine| {
         let mut told = Vec::new();
         for (which, name) in [(Which::Etcd, "theirs"), (Which::Knarr, "ours")] {
@@ -255,7 +255,7 @@ fn watches_tell_everything_in_order() {
 }
 
 #[test]
-fn a_lease_is_kept_alive_for_as_long_as_somebody_asks() {
+fn lease_expires_once_keep_alive_stops() {
     alone(|machine| {
         let _knarr = serve(machine, Which::Knarr, "ours", "");
         let lease = must("lease grant 5");
@@ -277,7 +277,7 @@ fn a_lease_is_kept_alive_for_as_long_as_somebody_asks() {
 }
 
 #[test]
-fn etcdctl_measures_the_memory_of_its_data() {
+fn etcdctl_check_datascale_passes() {
     alone(|machine| {
         let _knarr = serve(machine, Which::Knarr, "ours", "");
         let told = must("check datascale --load s --auto-compact --auto-defrag");
@@ -287,7 +287,7 @@ fn etcdctl_measures_the_memory_of_its_data() {
 }
 
 #[test]
-fn a_socket_in_the_file_system_speaks_everything() {
+fn unix_socket_serves_grpc_and_the_json_gateway() {
     alone(|machine| {
         let line = format!("etcd @data --listen-client-urls unix://@s.sock,{URL}");
         let knarr = machine.start(&line);
@@ -304,7 +304,7 @@ fn a_socket_in_the_file_system_speaks_everything() {
 }
 
 #[test]
-fn a_certificate_is_made_where_none_is_named() {
+fn auto_tls_generates_and_reuses_a_certificate() {
     alone(|machine| {
         let start = || {
             let line = format!("etcd @data --listen-client-urls {URL_TLS} --auto-tls");
@@ -354,7 +354,7 @@ fn locks_and_elections_have_one_owner() {
 }
 
 #[test]
-fn a_mirror_goes_both_ways() {
+fn make_mirror_works_to_and_from_etcd() {
     alone(|machine| {
         let _knarr = serve(machine, Which::Knarr, "ours", "");
         let mut other = Command::new("etcd");
@@ -392,7 +392,7 @@ fn certificate(machine: &Machine, authority: &str, name: &str, usage: Usage) -> 
 }
 
 #[test]
-fn certificates_say_who_asks_and_may_be_replaced() {
+fn client_certificates_authenticate_and_tls_files_are_reloaded() {
     alone(|machine| {
         let ca = |name: &str| machine.path(name).join("ca.crt").display().to_string();
         let (crt, key) = certificate(machine, "first", "server", Usage::Server);
@@ -444,7 +444,7 @@ fn certificates_say_who_asks_and_may_be_replaced() {
 }
 
 #[test]
-fn a_clusters_store_is_read_and_saved_but_not_written() {
+fn cluster_store_allows_reads_and_snapshots_but_no_registry_writes() {
     alone(|machine| {
         let refused = machine.knarr(
             "server @data @kubeconfig --bind-address 127.0.0.1 --etcd-listen-client-urls \
@@ -486,7 +486,7 @@ fn a_clusters_store_is_read_and_saved_but_not_written() {
 }
 
 #[test]
-fn a_full_store_empties_itself_without_an_operator() {
+fn nospace_alarm_clears_automatically_after_deletions() {
     alone(|machine| {
         let _knarr = serve(machine, Which::Knarr, "ours", "--quota-backend-bytes 4000000");
         let value = "v".repeat(100_000);

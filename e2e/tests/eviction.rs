@@ -34,7 +34,7 @@ fn mount_small_disk(machine: &Machine) {
 }
 
 #[test]
-fn a_node_with_a_full_disk_evicts_who_fills_it() {
+fn disk_pressure_evicts_the_pod_that_uses_most() {
     alone(|machine| {
         mount_small_disk(machine);
         let flags = "--eviction-hard nodefs.available<32Mi \
@@ -91,7 +91,7 @@ fn memory_of_pods(machine: &Machine, container: &str) -> i64 {
 }
 
 #[test]
-fn pods_get_no_more_than_the_node_leaves_them() {
+fn node_reservations_and_pid_limits_are_enforced() {
     alone(|machine| {
         let flags = "--system-reserved memory=1Gi --kube-reserved memory=512Mi,cpu=500m \
                      --max-pods 9 --pod-max-pids 30";

@@ -96,7 +96,7 @@ fn part(machine: &Machine, token: &str, part: u8) -> Value {
 }
 
 #[test]
-fn the_api_server_trusts_only_the_given_pki() {
+fn api_server_trusts_only_the_given_pki() {
     alone(|machine| {
         let _running = api_server(machine);
         assert!(!machine.path("data/pki").exists() && !machine.path("data/token").exists());
@@ -134,7 +134,7 @@ fn the_api_server_trusts_only_the_given_pki() {
 }
 
 #[test]
-fn tokens_are_those_of_upstream() {
+fn service_account_tokens_are_compatible_with_upstream() {
     alone(|machine| {
         let _running = api_server(machine);
         machine.kubectl("create serviceaccount robot");
@@ -181,7 +181,7 @@ fn tokens_are_those_of_upstream() {
 }
 
 #[test]
-fn controller_manager_and_scheduler_take_upstreams_flags() {
+fn controller_manager_and_scheduler_accept_upstream_flags() {
     alone(|machine| {
         let _running = api_server(machine);
         // Upstream's controller manager leaves the finalizer of CRDs to the API server.
@@ -247,7 +247,7 @@ fn serving_certificates_need_approval(machine: &Machine) {
 }
 
 #[test]
-fn a_cluster_takes_an_own_certificate_and_issuer() {
+fn server_accepts_a_custom_serving_certificate_and_token_issuer() {
     alone(|machine| {
         let server = "server @data @kubeconfig --bind-address 127.0.0.1";
         let mut first = start(machine, server);

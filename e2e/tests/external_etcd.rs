@@ -45,12 +45,12 @@ fn at_other(machine: &Machine, args: &str) -> Command {
 }
 
 #[test]
-fn two_servers_are_one() {
+fn two_api_servers_share_state_through_etcd() {
     alone(|machine| servers_share(machine, Members::Debian));
 }
 
 #[test]
-fn two_servers_are_one_on_members_of_knarr() {
+fn two_api_servers_share_state_through_knarr_etcd() {
     alone(|machine| servers_share(machine, Members::Knarr));
 }
 
@@ -86,7 +86,7 @@ fn servers_share(machine: &Machine, whose: Members) {
 
 /// Where the Service `kubernetes` leads to: each server's address lasts as long as the server.
 #[test]
-fn the_servers_that_there_are() {
+fn kubernetes_endpoints_list_only_running_api_servers() {
     alone(|machine| {
         let etcd = Etcd::start(machine, 1, "http", "");
         let [one, other] = ["198.51.100.10", "198.51.100.11"];
@@ -159,12 +159,12 @@ fn write(make: impl Fn(&str) -> Command, writer: usize, stop: &AtomicBool) -> Ve
 }
 
 #[test]
-fn members_die_under_load() {
+fn api_server_survives_etcd_member_failures_under_load() {
     alone(|machine| die_under_load(machine, Members::Debian));
 }
 
 #[test]
-fn members_of_knarr_die_under_load() {
+fn api_server_survives_knarr_etcd_member_failures_under_load() {
     alone(|machine| die_under_load(machine, Members::Knarr));
 }
 
@@ -243,7 +243,7 @@ fn check(acknowledged: &[String], seen: &[Seen; 2]) {
 }
 
 #[test]
-fn certificates_and_a_user_with_a_prefix_of_its_own() {
+fn api_server_uses_etcd_with_tls_and_a_prefix_restricted_user() {
     alone(|machine| {
         let issue = |name: &str| {
             format!(
@@ -307,7 +307,7 @@ fn certificates_and_a_user_with_a_prefix_of_its_own() {
 }
 
 #[test]
-fn a_server_follows_a_restore_of_its_etcd() {
+fn api_server_follows_an_etcd_restore_but_not_an_empty_etcd() {
     alone(|machine| {
         let mut etcd = Etcd::start(machine, 1, "http", "");
         let (servers, dir) = (etcd.servers(), machine.path(""));

@@ -76,7 +76,7 @@ fn browse(machine: &Machine) -> String {
 }
 
 #[test]
-fn an_ingress_leads_to_pods() {
+fn ingress_routes_http_and_tls_to_pods() {
     alone(|machine| {
         let up = machine.up();
         machine.import("nginx");
@@ -162,7 +162,7 @@ fn ask_on(method: &str, body: &str, stop: &AtomicBool) -> Result<usize, String> 
 }
 
 #[test]
-fn a_rolling_update_behind_an_ingress_loses_no_request() {
+fn rolling_update_behind_an_ingress_loses_no_request() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("nginx");
@@ -215,7 +215,7 @@ spec:
 ";
 
 #[test]
-fn a_gateway_leads_to_pods() {
+fn gateway_and_http_route_route_to_pods() {
     alone(|machine| {
         let up = machine.up();
         machine.import("nginx");

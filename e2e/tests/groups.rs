@@ -83,7 +83,7 @@ fn replace(machine: &Machine) -> [Running; 2] {
 }
 
 #[test]
-fn a_member_finds_its_group_when_all_whom_it_knew_are_gone() {
+fn member_rejoins_after_all_its_known_peers_were_replaced() {
     alone(|machine| {
         let mut etcd = Etcd::start_of(Members::Knarr, machine, 3, "http", "");
         etcdctl(0, "put greeting hello");
@@ -97,7 +97,7 @@ fn a_member_finds_its_group_when_all_whom_it_knew_are_gone() {
 }
 
 #[test]
-fn a_witness_finds_its_group_when_all_whom_it_knew_are_gone() {
+fn witness_rejoins_after_all_its_known_peers_were_replaced() {
     alone(|machine| {
         let mut old = [0, 1].map(|n| member(machine, n, FIRST));
         old.iter().for_each(ready);
@@ -216,7 +216,7 @@ fn fill(dir: &Path) -> PathBuf {
 
 /// Followers first, and then whoever leads.
 #[test]
-fn a_group_goes_on_without_a_member_whose_disk_is_full() {
+fn group_keeps_serving_when_the_disk_of_one_member_is_full() {
     alone(|machine| {
         for n in 0..3 {
             let dir = machine.path(&format!("etcd-{n}"));
@@ -272,7 +272,7 @@ fn put(n: usize, key: &str, value: &Path) -> Outcome {
 
 /// What one member has no room for, all refuse.
 #[test]
-fn the_member_with_the_least_memory_says_what_there_is_room_for() {
+fn smallest_member_quota_raises_nospace_for_the_whole_group() {
     alone(|machine| {
         let all = format!("{FIRST},m2=http://127.0.0.1:2400");
         let small = format!("{all} --quota-backend-bytes 4000000");
@@ -309,7 +309,7 @@ fn the_member_with_the_least_memory_says_what_there_is_room_for() {
 
 /// Two near sites, 20 ms apart, and a voter that is 100 ms away from both.
 #[test]
-fn a_group_is_calm_over_long_distances() {
+fn high_latency_links_cause_no_election_or_slow_writes() {
     alone(|machine| {
         // What others send passes the way to a member, what it answers that to them.
         for (n, delay) in [(0, 20), (1, 20), (2, 180)] {
@@ -365,7 +365,7 @@ fn a_group_is_calm_over_long_distances() {
 /// Without a leadership transfer, both followers would name the stopped leader until their election
 /// timeout.
 #[test]
-fn a_leader_transfers_leadership_when_it_stops() {
+fn leader_transfers_leadership_when_it_stops() {
     alone(|machine| {
         let all = format!("{FIRST},m2=http://127.0.0.1:2400");
         let flags = format!("{all} --election-timeout=5000");
@@ -410,7 +410,7 @@ fn control_plane(machine: &Machine, n: usize) -> Running {
 
 /// The drill: three control planes go back to a backup while they run.
 #[test]
-fn control_planes_go_back_to_a_backup_while_they_run() {
+fn running_control_planes_are_restored_in_place_from_a_backup() {
     alone(|machine| {
         let _planes = [0, 1, 2].map(|n| control_plane(machine, n));
         let kubectl = |n: usize, args: &str| {
@@ -483,7 +483,7 @@ fn control_planes_go_back_to_a_backup_while_they_run() {
 
 /// Revisions jump under an API server that goes on running.
 #[test]
-fn a_promoted_control_plane_keeps_its_watches() {
+fn promoted_control_plane_keeps_its_watches() {
     alone(|machine| {
         let [mut near, _far] = [0, 1].map(|n| control_plane(machine, n));
         let kubectl = |args: &str| {

@@ -119,7 +119,7 @@ fn shell(machine: &Machine, line: &str) -> String {
 }
 
 #[test]
-fn two_tiers_talk_over_services_and_dns() {
+fn guestbook_tiers_connect_through_services_and_dns() {
     alone(|machine| {
         own_address();
         world();

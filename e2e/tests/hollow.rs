@@ -74,7 +74,7 @@ fn hollow_nodes_run_and_delete_pods_and_renew_their_leases() {
 }
 
 #[test]
-fn a_restart_with_the_ca_key_adopts_nodes_and_pod_addresses() {
+fn restart_with_the_ca_key_adopts_nodes_and_pod_addresses() {
     alone(|machine| {
         let _server = server(machine);
         let mut hollow = machine.start(HOLLOW);
@@ -137,7 +137,7 @@ spec: {policyName: nodes, validationActions: [Deny]}
 "#;
 
 #[test]
-fn a_real_node_is_not_taken_over() {
+fn real_node_is_not_taken_over() {
     alone(|machine| {
         let _server = server(machine);
         machine.apply("apiVersion: v1\nkind: Node\nmetadata: {name: hollow-1}");
@@ -227,7 +227,7 @@ fn wait_for_watches(machine: &Machine, by_name: &[&str]) {
 }
 
 #[test]
-fn a_full_node_sends_the_requests_of_an_agent() {
+fn full_hollow_node_sends_the_requests_of_a_real_agent() {
     alone(|machine| {
         fs::write(machine.path("policy.yaml"), AUDIT_POLICY).unwrap();
         let audit = "--audit-policy-file @policy.yaml --audit-log-path @audit/audit.log";
@@ -275,7 +275,7 @@ fn a_full_node_sends_the_requests_of_an_agent() {
 }
 
 #[test]
-fn a_full_node_resumes_its_watches_after_the_server_is_killed() {
+fn full_hollow_node_resumes_watches_after_a_server_kill() {
     alone(|machine| {
         let mut first = server(machine);
         let hollow = machine.start(FULL);

@@ -137,7 +137,7 @@ fn kubectl_works_without_root_after_sudo_knarr_up() {
 }
 
 #[test]
-fn a_start_that_fails_or_takes_too_long_says_why() {
+fn failed_or_slow_detached_start_reports_the_reason() {
     alone(|machine| {
         own_places(machine);
         let last = machine.path("data/last-start.json");
@@ -159,7 +159,7 @@ fn a_start_that_fails_or_takes_too_long_says_why() {
 }
 
 #[test]
-fn a_full_disk_is_named_by_its_path() {
+fn full_disk_error_names_the_path() {
     alone(|machine| {
         let (data, large) = (machine.path("data"), machine.path("large"));
         fs::create_dir(&data).unwrap();
@@ -198,7 +198,7 @@ fn a_full_disk_is_named_by_its_path() {
 }
 
 #[test]
-fn clusters_are_told_apart_by_their_names_alone() {
+fn named_clusters_run_side_by_side() {
     alone(|machine| {
         own_places(machine);
         for name in ["one", "two"] {
@@ -237,7 +237,7 @@ fn clusters_are_told_apart_by_their_names_alone() {
 }
 
 #[test]
-fn images_from_a_pipe_are_on_every_node_at_once() {
+fn image_imported_from_stdin_reaches_every_node() {
     alone(|machine| {
         let up = machine.start("up @data @root @kubeconfig --node-name n --nodes 2");
         let ready = up.line("Ready", |line| line.starts_with("Ready"));
@@ -255,7 +255,7 @@ fn images_from_a_pipe_are_on_every_node_at_once() {
 }
 
 #[test]
-fn services_answer_on_this_machines_own_address() {
+fn load_balancer_node_and_published_ports_answer_on_loopback() {
     alone(|machine| {
         let ports = "--publish 8080:80 --node-name n";
         up_detached(machine, &format!("@data @root @kubeconfig {ports}")).success();
@@ -280,7 +280,7 @@ fn services_answer_on_this_machines_own_address() {
 }
 
 #[test]
-fn a_cluster_on_a_host_with_ipv6_keeps_its_network_principles() {
+fn network_check_passes_on_a_host_with_ipv6() {
     alone(|machine| {
         sh("ip address add 2001:db8:7::10/64 dev uplink nodad
             ip -6 route add default via 2001:db8:7::1");
@@ -295,7 +295,7 @@ fn a_cluster_on_a_host_with_ipv6_keeps_its_network_principles() {
 }
 
 #[test]
-fn flags_come_from_files_and_variables_too() {
+fn flags_are_read_from_config_files_and_env_vars() {
     alone(|machine| {
         let write = |name: &str, text: &str| fs::write(machine.path(name), text).unwrap();
         fs::create_dir(machine.path("config.yaml.d")).unwrap();
@@ -321,7 +321,7 @@ fn flags_come_from_files_and_variables_too() {
 
 /// Release 0.1 read `node-name: 01` as `1.0`.
 #[test]
-fn a_node_keeps_its_name_and_reads_files_as_people_save_them() {
+fn node_keeps_its_previously_parsed_name_and_reads_yaml_1_1() {
     alone(|machine| {
         let write = |name: &str, text: &str| fs::write(machine.path(name), text).unwrap();
         let up = |config: &str| {
@@ -357,7 +357,7 @@ fn age(certificate: &Path) {
 }
 
 #[test]
-fn certificates_near_their_end_are_renewed_while_everything_runs() {
+fn expiring_certificates_are_renewed_at_runtime() {
     alone(|machine| {
         let up = machine.start(&format!("{UP} --certificate-check-interval 1s"));
         up.line("Ready", |line| line.starts_with("Ready"));
@@ -386,7 +386,7 @@ fn certificates_near_their_end_are_renewed_while_everything_runs() {
 }
 
 #[test]
-fn a_node_waits_for_new_certificates_while_no_server_is_there() {
+fn node_certificate_renewal_waits_for_the_api_server() {
     alone(|machine| {
         let serve = || {
             let server = machine.start("server @data @kubeconfig --bind-address 127.0.0.1");

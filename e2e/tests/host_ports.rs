@@ -107,7 +107,7 @@ fn loopback_stays_the_nodes(machine: &Machine, up: &Running) {
 }
 
 #[test]
-fn a_port_leads_to_a_pod_for_each_address_and_protocol() {
+fn host_port_reaches_a_pod_per_host_ip_and_protocol() {
     alone(|machine| {
         let mut up = machine.up();
         machine.import("busybox");

@@ -108,7 +108,7 @@ fn rapid_resets(machine: &Machine) {
 }
 
 #[test]
-fn what_strangers_send_is_refused_and_nobody_notices() {
+fn malicious_requests_are_rejected_and_the_server_stays_ready() {
     alone(|machine| {
         let _up = machine.up();
         bodies(machine);

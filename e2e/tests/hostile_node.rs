@@ -121,7 +121,7 @@ fn certificates(machine: &Machine, node: &Attacker<'_>) {
 }
 
 #[test]
-fn a_node_keeps_to_itself() {
+fn node_credentials_cannot_reach_the_resources_of_other_nodes() {
     alone(|machine| {
         let up = machine.start(&format!("{UP} --nodes 2"));
         up.line("Ready", |line| line.starts_with("Ready: nodes"));

@@ -46,7 +46,7 @@ fn refusal(machine: &Machine, manifest: &str) -> String {
 }
 
 #[test]
-fn no_pod_takes_its_node() {
+fn hostile_pods_cannot_escape_to_the_node() {
     alone(|machine| {
         let mark = machine.path("mark");
         fs::write(&mark, SECRET).unwrap();
@@ -133,7 +133,7 @@ fn null_through_a_link() -> String {
 }
 
 #[test]
-fn a_node_filters_calls_and_allows_parameters_as_it_is_told() {
+fn node_applies_seccomp_profiles_and_allowed_unsafe_sysctls() {
     alone(|machine| {
         machine.import("busybox");
         let profiles = machine.path("root/var/lib/kubelet/seccomp");

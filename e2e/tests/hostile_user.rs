@@ -98,7 +98,7 @@ fn classes(machine: &Machine) {
 }
 
 #[test]
-fn a_user_gets_no_further_than_they_may() {
+fn user_cannot_escalate_privileges() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");

@@ -103,7 +103,7 @@ fn pod(machine: &Machine) -> String {
 }
 
 #[test]
-fn a_deployment_s_image_comes_from_a_registry_by_tag_and_digest() {
+fn image_is_pulled_by_tag_and_by_digest() {
     alone(|machine| {
         let _registry = registry(machine, 5000, Readers::All);
         let image = "localhost:5000/team/busybox:1";
@@ -125,7 +125,7 @@ fn a_deployment_s_image_comes_from_a_registry_by_tag_and_digest() {
 }
 
 #[test]
-fn a_private_image_needs_a_pull_secret() {
+fn private_image_needs_a_pull_secret() {
     alone(|machine| {
         let _registry = registry(machine, 5000, Readers::User);
         let image = "127.0.0.1:5000/private/busybox:1";
@@ -162,7 +162,7 @@ fn a_private_image_needs_a_pull_secret() {
 }
 
 #[test]
-fn the_node_s_docker_configuration_has_credentials_for_all_pods() {
+fn node_docker_config_provides_credentials_for_all_pods() {
     alone(|machine| {
         // With TLS on the loopback, by an authority that nobody knows.
         let _registry = serve(machine, "127.0.0.1:5000", Readers::User, &certificates(machine));
@@ -187,7 +187,7 @@ fn the_node_s_docker_configuration_has_credentials_for_all_pods() {
 }
 
 #[test]
-fn a_wrong_tag_is_told_as_upstream_does_and_another_image_is_tried_at_once() {
+fn unknown_tag_backs_off_like_upstream_until_the_image_changes() {
     alone(|machine| {
         let _registry = registry(machine, 5000, Readers::All);
         push(machine, "busybox", "localhost:5000/busybox:1");
@@ -247,7 +247,7 @@ fn trust(machine: &Machine, registry: &str) {
 }
 
 #[test]
-fn the_command_line_pulls_over_tls_with_a_password_and_writes_what_skopeo_reads() {
+fn cli_pulls_over_tls_with_credentials_and_exports_for_skopeo() {
     alone(|machine| {
         let tls = certificates(machine);
         let _registry = serve(machine, "198.51.100.10:5443", Readers::User, &tls);
@@ -283,7 +283,7 @@ fn the_command_line_pulls_over_tls_with_a_password_and_writes_what_skopeo_reads(
 }
 
 #[test]
-fn a_full_disk_loses_the_images_that_nobody_uses() {
+fn image_gc_removes_unused_images_on_a_full_disk() {
     alone(|machine| {
         for word in ["busybox", "nginx"] {
             machine.import(word);
@@ -327,7 +327,7 @@ fn pass_on(from: &TcpStream, to: &TcpStream) {
 }
 
 #[test]
-fn a_node_pulls_by_way_of_a_proxy_and_reports_its_images() {
+fn node_pulls_through_a_proxy_and_reports_its_images() {
     alone(|machine| {
         let tls = certificates(machine);
         let direct = "198.51.100.10:5443";
@@ -399,7 +399,7 @@ fn plugin(machine: &Machine) {
 }
 
 #[test]
-fn a_plugin_knows_the_credentials_for_pods_of_a_service_account() {
+fn credential_provider_authenticates_pulls_per_service_account() {
     alone(|machine| {
         let _registry = registry(machine, 5000, Readers::User);
         let image = "127.0.0.1:5000/private/busybox:1";
@@ -459,7 +459,7 @@ spec:
 }
 
 #[test]
-fn archives_in_a_folder_are_imported_before_pods_need_them_and_later() {
+fn image_archives_are_imported_at_startup_and_when_added() {
     alone(|machine| {
         let folder = machine.path("root/var/lib/knarr/image-archives");
         fs::create_dir_all(&folder).unwrap();
@@ -522,7 +522,7 @@ fn slow(address: &str, registry: &'static str) -> Arc<AtomicBool> {
 }
 
 #[test]
-fn a_long_pull_says_how_far_it_is_in_one_event() {
+fn slow_pull_reports_progress_in_one_event() {
     alone(|machine| {
         let _registry = registry(machine, 5000, Readers::All);
         push(machine, "busybox", "127.0.0.1:5000/busybox:1");
@@ -550,7 +550,7 @@ fn a_long_pull_says_how_far_it_is_in_one_event() {
 }
 
 #[test]
-fn a_node_gets_layers_from_another_one_that_has_them() {
+fn node_fetches_image_layers_from_a_peer_node() {
     alone(|machine| {
         let address = "198.51.100.10:5000";
         let registry = serve(machine, address, Readers::User, "");

@@ -51,7 +51,7 @@ fn with_old_kubeconfig(machine: &Machine, args: &str) -> Outcome {
 }
 
 #[test]
-fn a_stopped_server_is_taken_over_and_its_files_are_never_changed() {
+fn stopped_k3s_server_is_imported_without_changing_its_files() {
     alone(|machine| {
         build(machine);
         let before = fingerprint(machine);
@@ -104,7 +104,7 @@ fn a_stopped_server_is_taken_over_and_its_files_are_never_changed() {
 }
 
 #[test]
-fn an_import_that_could_lose_data_is_refused() {
+fn import_that_could_lose_data_is_refused() {
     alone(|machine| {
         build(machine);
         let import = |flags: &str| {
@@ -148,7 +148,7 @@ mod long {
     use super::*;
 
     #[test]
-    fn embedded_etcd_is_imported_and_a_ca_rotation_retires_the_client_ca() {
+    fn embedded_etcd_is_imported_and_ca_rotation_retires_the_client_ca() {
         alone(|machine| {
             build(machine);
             let mut etcd = Etcd::start(machine, 1, "http", "");

@@ -57,7 +57,7 @@ fn places(machine: &Machine, name: &str, app: &str) -> Vec<String> {
 }
 
 #[test]
-fn every_level_keeps_apart_what_it_says() {
+fn isolation_examples_separate_workloads_at_every_level() {
     alone(|machine| {
         // The machines that are none say nothing, which is no matter for so long.
         let up = machine.start(&format!("{UP} --node-monitor-grace-period 10m"));

@@ -132,7 +132,7 @@ fn rollouts_and_streams_agree_with_upstream() {
 }
 
 #[test]
-fn the_subcommand_takes_none_of_knarrs_settings() {
+fn kubectl_subcommand_ignores_knarr_settings() {
     alone(|machine| {
         let _server = serve(machine);
         let mut command = machine.command("kubectl -v 6 get namespace default -o name");
@@ -146,7 +146,7 @@ fn the_subcommand_takes_none_of_knarrs_settings() {
 }
 
 #[test]
-fn the_extensions_of_get_work() {
+fn get_supports_namespace_lists_all_kinds_at_and_decode_secrets() {
     alone(|machine| {
         let _server = serve(machine);
         let one = Side::new(machine, "ns-one", machine.binary());
@@ -178,7 +178,7 @@ fn the_extensions_of_get_work() {
 }
 
 #[test]
-fn a_flag_that_cannot_be_honoured_is_refused() {
+fn unsupported_kubectl_flags_are_rejected() {
     alone(|machine| {
         for line in ["version --client --profile cpu", "kustomize --enable-alpha-plugins"] {
             let refusal = machine.knarr(&format!("kubectl {line}")).failure();
@@ -205,7 +205,7 @@ fn control_characters_in_objects_do_not_reach_a_terminal() {
 }
 
 #[test]
-fn only_a_terminal_gets_colours() {
+fn output_is_coloured_only_on_a_terminal() {
     alone(|machine| {
         let _server = serve(machine);
         let side = Side::new(machine, "ns-one", machine.binary());
@@ -225,7 +225,7 @@ fn only_a_terminal_gets_colours() {
 }
 
 #[test]
-fn a_description_ends_with_the_diagnosis_on_request_or_on_a_terminal() {
+fn describe_appends_a_diagnosis_with_why_or_on_a_terminal() {
     alone(|machine| {
         let _server = serve(machine);
         let side = Side::new(machine, "ns-one", machine.binary());
@@ -248,7 +248,7 @@ fn a_description_ends_with_the_diagnosis_on_request_or_on_a_terminal() {
 }
 
 #[test]
-fn a_name_that_is_not_utf8_does_not_evade_the_load_restrictor() {
+fn non_utf8_file_name_does_not_bypass_the_load_restrictor() {
     alone(|machine| {
         let script = r#"echo private >outside; mkdir root; cd root
             touch $'\xff'; ln -s $'\xff' a; ln -s ../outside $'\xef\xbf\xbd'

@@ -40,7 +40,7 @@ fn assert_works(machine: &Machine, address: &str, container: &str) {
 }
 
 #[test]
-fn the_cluster_follows_the_machine_to_another_network_and_offline() {
+fn cluster_survives_a_host_address_change_and_going_offline() {
     alone(|machine| {
         let mut up = machine.start(UP);
         ready(&up);
@@ -67,7 +67,7 @@ fn the_cluster_follows_the_machine_to_another_network_and_offline() {
 }
 
 #[test]
-fn a_cluster_starts_offline_and_takes_the_address_that_comes() {
+fn cluster_starts_offline_and_adopts_a_later_address() {
     alone(|machine| {
         sh("ip address flush dev uplink");
         let up = machine.start(UP);
@@ -83,7 +83,7 @@ fn a_cluster_starts_offline_and_takes_the_address_that_comes() {
 }
 
 #[test]
-fn a_new_host_name_makes_no_second_node() {
+fn hostname_change_does_not_create_a_second_node() {
     alone(|machine| {
         for name in ["first", "second"] {
             sh(&format!("echo {name} >/proc/sys/kernel/hostname"));

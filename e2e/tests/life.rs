@@ -40,7 +40,7 @@ fn event(machine: &Machine, pod: &str, words: &str) {
 }
 
 #[test]
-fn a_pod_is_ready_when_its_probe_says_so() {
+fn readiness_probe_controls_pod_and_endpoint_readiness() {
     alone(|machine| {
         let _up = cluster(machine);
         let probe = "readinessProbe: {exec: {command: [cat, /ready]}, periodSeconds: 1}";
@@ -68,7 +68,7 @@ fn a_pod_is_ready_when_its_probe_says_so() {
 }
 
 #[test]
-fn a_container_that_fails_its_liveness_probe_is_restarted() {
+fn failed_liveness_probe_restarts_the_container() {
     alone(|machine| {
         let _up = cluster(machine);
         let serve = "mkdir /www; echo well > /www/health; \
@@ -89,7 +89,7 @@ fn a_container_that_fails_its_liveness_probe_is_restarted() {
 }
 
 #[test]
-fn a_startup_probe_holds_the_liveness_probe_back() {
+fn startup_probe_delays_the_liveness_probe() {
     alone(|machine| {
         let _up = cluster(machine);
         let probes = "startupProbe: {tcpSocket: {port: 8080}, periodSeconds: 1, \
@@ -113,7 +113,7 @@ fn a_startup_probe_holds_the_liveness_probe_back() {
 }
 
 #[test]
-fn hooks_run_after_the_start_and_before_the_signal() {
+fn post_start_hook_runs_and_pre_stop_hook_precedes_sigterm() {
     alone(|machine| {
         let _up = cluster(machine);
         let script = "trap 'echo signal; exit 0' TERM; sleep 1000 & wait";
@@ -133,7 +133,7 @@ fn hooks_run_after_the_start_and_before_the_signal() {
 }
 
 #[test]
-fn a_container_waits_for_its_start_hook_and_ends_with_it() {
+fn post_start_hook_blocks_startup_and_its_failure_restarts() {
     alone(|machine| {
         let _up = cluster(machine);
         let wait = "volumeMounts: [{name: word, mountPath: /word}], \
@@ -162,7 +162,7 @@ fn a_container_waits_for_its_start_hook_and_ends_with_it() {
 }
 
 #[test]
-fn last_words_are_kept() {
+fn termination_messages_are_reported_in_the_status() {
     alone(|machine| {
         let _up = cluster(machine);
         let log = "terminationMessagePolicy: FallbackToLogsOnError";
@@ -198,7 +198,7 @@ fn last_words_are_kept() {
 }
 
 #[test]
-fn services_are_in_the_environment() {
+fn service_links_are_injected_into_the_environment() {
     alone(|machine| {
         let _up = cluster(machine);
         machine.apply(
@@ -293,7 +293,7 @@ fn containers_of_a_pod_share_its_volumes() {
 }
 
 #[test]
-fn containers_of_a_pod_share_processes_where_asked() {
+fn containers_share_processes_only_with_share_process_namespace() {
     alone(|machine| {
         let _up = cluster(machine);
         pair(machine, "", "sleep 7777", "");
@@ -308,7 +308,7 @@ fn containers_of_a_pod_share_processes_where_asked() {
 }
 
 #[test]
-fn a_runtime_class_leads_to_its_handler_or_nowhere() {
+fn runtime_class_runs_with_a_known_handler_and_fails_otherwise() {
     alone(|machine| {
         let _up = cluster(machine);
         for handler in ["runc", "gvisor"] {

@@ -31,7 +31,7 @@ fn another(machine: &Machine, n: u16, flags: &str) -> Running {
 }
 
 #[test]
-fn members_come_lead_and_go() {
+fn member_is_added_made_leader_and_removed() {
     alone(|machine| {
         let mut etcd = Etcd::start_of(Members::Knarr, machine, 3, "http", "");
         let servers = etcd.servers();
@@ -125,7 +125,7 @@ fn said(outcome: &Outcome, id: &str) -> Vec<String> {
 }
 
 #[test]
-fn members_are_administered_as_with_etcd() {
+fn member_commands_match_etcd() {
     alone(|machine| {
         let play = |whose: Members| {
             let mut etcd = Etcd::start_of(whose, machine, 3, "http", "");
@@ -177,7 +177,7 @@ fn members_are_administered_as_with_etcd() {
 }
 
 #[test]
-fn a_store_of_its_own_becomes_a_group() {
+fn standalone_store_becomes_a_group_with_force_new_cluster() {
     alone(|machine| {
         let mut one = another(machine, 0, "");
         one.line("that it serves", |line| line.starts_with("Ready"));
@@ -209,7 +209,7 @@ fn control_plane(machine: &Machine, n: u16) -> Running {
 }
 
 #[test]
-fn control_planes_share_their_state() {
+fn three_control_planes_share_state_and_survive_failures() {
     alone(|machine| {
         let first = control_plane(machine, 0);
         first.line("what the others need", |line| line.contains("each member needs a copy of"));
@@ -258,7 +258,7 @@ fn control_planes_share_their_state() {
 }
 
 #[test]
-fn servers_join_by_a_token() {
+fn servers_join_with_the_server_token() {
     alone(|machine| {
         let start = |n: usize, flags: &str| {
             let address = format!("127.0.0.{}", n + 1);
@@ -332,7 +332,7 @@ fn at_a_site(machine: &Machine, n: u16, flags: &str) -> Running {
 }
 
 #[test]
-fn two_control_planes_outlive_each_other_with_a_witness() {
+fn two_control_planes_and_a_witness_survive_the_loss_of_either() {
     alone(|machine| {
         let first = at_a_site(machine, 0, "--site north");
         first.line("what the others need", |line| line.contains("each member needs a copy of"));

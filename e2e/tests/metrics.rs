@@ -37,7 +37,7 @@ spec:
 ";
 
 #[test]
-fn who_is_busy_is_told_and_gets_help() {
+fn kubectl_top_shows_cpu_usage_and_the_hpa_scales_up() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -59,7 +59,7 @@ fn who_is_busy_is_told_and_gets_help() {
 }
 
 #[test]
-fn a_shop_grows_with_its_visitors() {
+fn hpa_example_scales_up_and_down_with_load() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");

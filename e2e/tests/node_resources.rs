@@ -73,7 +73,7 @@ fn told(machine: &Machine) -> (Vec<i64>, Vec<i64>, Vec<u64>, usize) {
 }
 
 #[test]
-fn a_container_that_asks_for_a_whole_cpu_has_it_alone() {
+fn guaranteed_container_gets_an_exclusive_cpu() {
     alone(|machine| {
         let mut node = up(machine);
         machine.import("busybox");
@@ -149,7 +149,7 @@ impl Drop for Group {
 }
 
 #[test]
-fn the_system_is_held_to_what_is_reserved_for_it() {
+fn system_reserved_cgroup_limits_are_enforced() {
     alone(|machine| {
         let flags = "--enforce-node-allocatable pods,system-reserved --system-reserved \
                      cpu=500m,memory=64Mi --system-reserved-cgroup /knarr-e2e-system";

@@ -48,7 +48,7 @@ fn get(machine: &Machine, path: &str, token: Option<&str>) -> (String, String) {
 }
 
 #[test]
-fn monitoring_reads_a_node_if_it_may() {
+fn kubelet_metrics_and_stats_require_authorization() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -134,7 +134,7 @@ fn what_administrators_read(machine: &Machine) {
 }
 
 #[test]
-fn a_connection_that_sends_nothing_is_closed() {
+fn idle_kubelet_connection_is_closed() {
     alone(|machine| {
         let _up = machine.up();
         let address = machine.value("node/node-1", ".status.addresses[0].address");

@@ -74,7 +74,7 @@ spec:
 }
 
 #[test]
-fn a_machine_that_is_shut_down_waits_for_its_pods() {
+fn graceful_node_shutdown_terminates_critical_pods_last() {
     alone(|machine| {
         let logind = Logind::start(machine);
         let flags = "--shutdown-grace-period 40s --shutdown-grace-period-critical-pods 20s";

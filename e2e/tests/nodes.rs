@@ -82,7 +82,7 @@ fn ip(args: &str) -> String {
 }
 
 #[test]
-fn two_nodes_come_up_and_go_without_a_trace() {
+fn two_nodes_start_restart_and_reset_cleanly() {
     alone(|machine| {
         let mut up = two_nodes(machine, "");
         import(machine, "busybox");
@@ -118,7 +118,7 @@ fn two_nodes_come_up_and_go_without_a_trace() {
 }
 
 #[test]
-fn a_cluster_restarts_without_a_further_node_that_fails() {
+fn cluster_restarts_even_if_an_additional_node_fails() {
     alone(|machine| {
         assert!(two_nodes(machine, "").end(Signal::TERM).success());
         let root = machine.path("root/var/lib/knarr/nodes").join(SECOND);
@@ -131,7 +131,7 @@ fn a_cluster_restarts_without_a_further_node_that_fails() {
 }
 
 #[test]
-fn the_network_keeps_its_nine_principles_and_a_lost_route_is_found() {
+fn network_check_passes_and_detects_a_blackholed_route() {
     alone(|machine| {
         let up = two_nodes(machine, "");
         // The nodes have no image, and reach no registry.
@@ -159,7 +159,7 @@ fn the_network_keeps_its_nine_principles_and_a_lost_route_is_found() {
 }
 
 #[test]
-fn a_node_port_of_another_node_leads_back_to_a_pods_own_node() {
+fn pod_reaches_a_local_backend_through_a_remote_node_port() {
     alone(|machine| {
         let _up = two_nodes(machine, "");
         ["busybox", "nginx"].iter().for_each(|image| import(machine, image));
@@ -186,7 +186,7 @@ spec: {type: NodePort, selector: {app: web}, ports: [{port: 80}]}
 }
 
 #[test]
-fn pods_and_services_have_both_families() {
+fn dual_stack_pods_and_services_have_both_ip_families() {
     alone(|machine| {
         // As on any machine: who has no route at all never comes to the packet rules.
         ip("address add fd99::10/64 dev uplink nodad");
@@ -305,7 +305,7 @@ fn forged(to: &str) -> String {
 }
 
 #[test]
-fn pods_of_nodes_that_are_no_neighbours_reach_each_other_by_a_tunnel() {
+fn pods_on_different_subnets_connect_through_a_tunnel() {
     alone(|machine| {
         let up = two_nodes(machine, "");
         import(machine, "busybox");
@@ -349,7 +349,7 @@ fn pods_of_nodes_that_are_no_neighbours_reach_each_other_by_a_tunnel() {
 }
 
 #[test]
-fn a_killed_node_loses_its_pods_to_others_and_comes_back() {
+fn pods_of_a_killed_node_are_rescheduled_and_the_node_rejoins() {
     alone(|machine| {
         let mut up = two_nodes(machine, GRACE);
         import(machine, "nginx");
@@ -385,7 +385,7 @@ fn a_killed_node_loses_its_pods_to_others_and_comes_back() {
 }
 
 #[test]
-fn a_node_whose_link_was_cut_is_itself_again_afterwards() {
+fn node_recovers_from_a_partition_without_restarting_containers() {
     alone(|machine| {
         let _up = two_nodes(machine, GRACE);
         import(machine, "busybox");

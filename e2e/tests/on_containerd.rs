@@ -49,7 +49,7 @@ spec:
 ";
 
 #[test]
-fn no_two_pods_share_users() {
+fn userns_ranges_are_unique() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");

@@ -34,7 +34,7 @@ fn inside(root: &Path, script: &str) -> Outcome {
 }
 
 #[test]
-fn a_machine_without_a_compiler_gets_a_cluster_from_the_package() {
+fn tarball_installs_a_working_cluster_on_a_bare_host() {
     alone(|machine| {
         let root = empty_root(machine);
         fs::copy(machine.package(".tar.gz"), root.join("tmp/knarr.tar.gz")).unwrap();
@@ -68,7 +68,7 @@ fn a_machine_without_a_compiler_gets_a_cluster_from_the_package() {
 }
 
 #[test]
-fn the_debian_package_installs_and_goes_again() {
+fn debian_package_installs_and_uninstalls() {
     alone(|machine| {
         let deb = machine.package(".deb");
         let root = machine.path("debian");
@@ -104,7 +104,7 @@ fn the_debian_package_installs_and_goes_again() {
 }
 
 #[test]
-fn the_container_image_runs_the_binary() {
+fn container_image_runs_the_binary() {
     alone(|machine| {
         let _up = machine.up();
         let image = machine.package(".oci.tar");
@@ -118,7 +118,7 @@ fn the_container_image_runs_the_binary() {
 }
 
 #[test]
-fn completions_and_manual_pages_know_the_commands() {
+fn completions_man_pages_and_version_output_are_generated() {
     alone(|machine| {
         // As bash does when somebody types `knarr up --deta` and the tabulator.
         let script = "source <(\"$0\" completion bash); COMP_WORDS=(knarr up --deta); \

@@ -66,7 +66,7 @@ fn store_takes_kubectl_names(machine: &Machine, range: &str) {
 }
 
 #[test]
-fn a_deleted_object_is_read_as_it_was() {
+fn deleted_object_is_readable_at_a_past_revision() {
     alone(|machine| {
         let mut up = server(machine);
         machine.kubectl("create configmap m --from-literal=k=one");
@@ -165,7 +165,7 @@ fn storage(machine: &Machine) -> (Running, [String; 2]) {
 }
 
 #[test]
-fn a_control_plane_goes_on_from_its_backup() {
+fn control_plane_is_restored_from_its_backup() {
     alone(|machine| {
         let mut up = server(machine);
         machine.kubectl("create configmap kept");
@@ -221,7 +221,7 @@ fn three_scheduled(machine: &Machine, server: &Running) -> String {
 }
 
 #[test]
-fn scheduled_backups_are_pruned_and_a_failure_does_not_stop_the_server() {
+fn scheduled_backups_are_pruned_and_failures_are_not_fatal() {
     alone(|machine| {
         let start = || {
             let flags = "--bind-address 127.0.0.1 --backup-dir @backups --backup-retention 2";

@@ -127,7 +127,7 @@ fn check_bundle(machine: &Machine, bundle: &str) {
 }
 
 #[test]
-fn a_pod_reads_its_certificates_and_trust_bundles_and_they_are_refreshed() {
+fn pod_certificates_and_trust_bundles_are_projected_and_refreshed() {
     alone(|machine| {
         let (up, ca) = (start(machine), authority());
         publish(machine, &ca);
@@ -173,7 +173,7 @@ fn a_pod_reads_its_certificates_and_trust_bundles_and_they_are_refreshed() {
 }
 
 #[test]
-fn a_pod_keeps_running_while_a_restarted_kubelet_waits_for_the_signer() {
+fn pod_keeps_running_while_a_restarted_kubelet_awaits_the_signer() {
     alone(|machine| {
         let (mut up, ca) = (start(machine), authority());
         publish(machine, &ca);
@@ -197,7 +197,7 @@ fn a_pod_keeps_running_while_a_restarted_kubelet_waits_for_the_signer() {
 }
 
 #[test]
-fn a_node_without_the_gates_does_not_start_the_pod() {
+fn node_without_the_feature_gate_does_not_start_the_pod() {
     alone(|machine| {
         let server =
             machine.start(&format!("server @data @kubeconfig --bind-address 127.0.0.1 {FLAGS}"));
@@ -213,7 +213,7 @@ fn a_node_without_the_gates_does_not_start_the_pod() {
 }
 
 #[test]
-fn a_separate_controller_manager_publishes_the_cluster_s_ca() {
+fn separate_controller_manager_publishes_the_cluster_trust_bundle() {
     alone(|machine| {
         let server = machine
             .start(&format!("kube-apiserver @data @kubeconfig --bind-address 127.0.0.1 {FLAGS}"));

@@ -41,7 +41,7 @@ fn policy(name: &str, spec: &str) -> String {
 }
 
 #[test]
-fn pods_are_reached_by_those_whom_policies_let_in() {
+fn network_policies_restrict_ingress_and_egress() {
     alone(|machine| {
         let up = machine.up();
         machine.import("busybox");
@@ -110,7 +110,7 @@ const SERVICE: &str = "apiVersion: v1\nkind: Service\nmetadata: {name: web}\n\
 
 /// What is told of a connection is what becomes of it.
 #[test]
-fn a_trace_says_where_a_connection_ends() {
+fn trace_verdicts_match_real_connections() {
     alone(|machine| {
         let up = machine.up();
         machine.import("busybox");
@@ -166,7 +166,7 @@ fn cluster_policy(name: &str, spec: &str) -> String {
 }
 
 #[test]
-fn administrators_have_the_first_and_the_last_word() {
+fn cluster_policy_tiers_apply_before_and_after_network_policies() {
     alone(|machine| {
         let up = machine.up();
         machine.import("busybox");
@@ -233,7 +233,7 @@ fn among(count: u32, friend: &str) -> String {
 }
 
 #[test]
-fn a_policy_may_be_large_and_a_huge_one_allows_nothing() {
+fn large_policy_is_enforced_and_an_oversized_one_allows_nothing() {
     alone(|machine| {
         let up = machine.up();
         machine.import("busybox");

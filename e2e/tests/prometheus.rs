@@ -72,7 +72,7 @@ fn has_series(query: &str) -> bool {
 }
 
 #[test]
-fn the_series_of_kube_prometheus_exist() {
+fn series_used_by_kube_prometheus_exist() {
     alone(|machine| {
         let _up = machine.up();
         let _prometheus = start_prometheus(machine);
@@ -95,7 +95,7 @@ fn the_series_of_kube_prometheus_exist() {
 }
 
 #[test]
-fn the_metrics_of_controllers_and_scheduler_need_permission() {
+fn controller_and_scheduler_metrics_require_authorization() {
     alone(|machine| {
         let up = machine.start("up @data @root @kubeconfig --component-bind-address 0.0.0.0");
         up.line("readiness", |line| line.starts_with("Ready"));

@@ -85,7 +85,7 @@ fn events(text: &str, resource: &str) -> Vec<Value> {
 }
 
 #[test]
-fn requests_are_told_of_as_the_policy_says() {
+fn audit_log_and_webhook_follow_the_audit_policy() {
     alone(|machine| {
         let (_taker, ca) = machine.serve("taker", TAKER, "IP:127.0.0.1");
         write(machine, "policy.yaml", POLICY);
@@ -175,7 +175,7 @@ fn stored(machine: &Machine, key: &str) -> String {
 }
 
 #[test]
-fn secrets_are_stored_encrypted_and_encrypted_anew_when_written() {
+fn secrets_are_encrypted_at_rest_and_reencrypted_on_write() {
     alone(|machine| {
         write(machine, "encryption.yaml", &encryption("{secretbox: {KEYS}}, {identity: {}}"));
         let flags = "--etcd-listen-client-urls https://127.0.0.1:2379";
@@ -330,7 +330,7 @@ fn renew_issuer(machine: &Machine) {
 }
 
 #[test]
-fn others_say_who_somebody_is_and_what_they_may_do() {
+fn oidc_and_webhooks_authenticate_and_authorize_requests() {
     alone(|machine| {
         renew_issuer(machine);
         let (_others, ca) = machine.serve("others", OTHERS, "IP:127.0.0.1");
@@ -399,7 +399,7 @@ fn others_say_who_somebody_is_and_what_they_may_do() {
 }
 
 #[test]
-fn who_is_let_in_changes_with_the_file() {
+fn authentication_config_is_reloaded_on_change() {
     alone(|machine| {
         let anonymous = |enabled: bool| {
             let head =
@@ -448,7 +448,7 @@ spec:
 ";
 
 #[test]
-fn who_takes_too_much_is_asked_to_wait() {
+fn priority_and_fairness_rejects_excess_requests_with_429() {
     alone(|machine| {
         let flags = "--max-requests-inflight 1 --max-mutating-requests-inflight 0";
         let _server = serve(machine, flags);
@@ -523,7 +523,7 @@ fn with_an_editor(machine: &Machine, flags: &str) -> Running {
 }
 
 #[test]
-fn cbor_is_taken_and_served_where_it_is_switched_on() {
+fn cbor_is_accepted_and_served_with_its_feature_gate() {
     alone(|machine| {
         let _server = with_an_editor(machine, "--feature-gates CBORServingAndStorage=true");
         let body = machine.path("body");
@@ -552,7 +552,7 @@ fn cbor_is_taken_and_served_where_it_is_switched_on() {
 }
 
 #[test]
-fn protobuf_is_what_clients_written_in_go_ask_for() {
+fn protobuf_is_served_for_objects_lists_and_watches_but_not_tables() {
     alone(|machine| {
         let _server = with_an_editor(machine, "");
         let body = || fs::read(machine.path("body")).unwrap();

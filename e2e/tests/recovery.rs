@@ -58,7 +58,7 @@ fn three_voters(machine: &Machine, flags: &str) -> [Running; 3] {
 }
 
 #[test]
-fn servers_that_return_after_a_forced_start_join_the_new_epoch() {
+fn servers_returning_after_force_new_cluster_join_the_new_epoch() {
     alone(|machine| {
         let [mut a, mut b, mut c] = three_voters(machine, "");
         c.end(Signal::KILL);
@@ -109,7 +109,7 @@ fn corrupt(machine: &Machine, n: usize, text: &[u8]) {
 }
 
 #[test]
-fn a_server_with_a_different_state_raises_an_alarm_and_is_replaced() {
+fn corrupt_member_raises_an_alarm_and_is_replaced() {
     alone(|machine| {
         let flags = "--corrupt-check-time 500ms";
         let [_a, b, mut c] = three_voters(machine, flags);
@@ -187,7 +187,7 @@ fn members_follow_new_addresses_and_never_merge_with_a_restored_store() {
 }
 
 #[test]
-fn a_webhook_on_everything_that_is_down_does_not_keep_a_member_from_starting() {
+fn unreachable_catch_all_webhook_does_not_block_member_startup() {
     alone(|machine| {
         let flags = "--load-balancer-ip-range 198.51.100.0/28";
         let mut first = ready(server(machine, 0, flags));

@@ -42,7 +42,7 @@ fn until_event(machine: &Machine, reason: &str) {
 }
 
 #[test]
-fn nothing_takes_a_port_of_the_cluster() {
+fn services_and_gateways_cannot_take_a_reserved_port() {
     alone(|machine| {
         let mut up = machine.up();
         machine.import("nginx");
@@ -84,7 +84,7 @@ webhooks:
 "#;
 
 #[test]
-fn a_webhook_that_is_down_does_not_keep_the_server_from_starting() {
+fn unreachable_webhook_does_not_block_server_startup() {
     alone(|machine| {
         let start = |flags: &str| {
             let server = machine.start(&format!("kube-apiserver @data @kubeconfig {flags}"));

@@ -47,7 +47,7 @@ fn agent(machine: &Machine) -> Running {
 }
 
 #[test]
-fn everything_in_one_process() {
+fn cluster_works_in_a_single_process() {
     alone(|machine| {
         let _up = machine.up();
         smoke(machine);
@@ -55,7 +55,7 @@ fn everything_in_one_process() {
 }
 
 #[test]
-fn a_process_for_each_role() {
+fn cluster_works_with_one_process_per_component() {
     alone(|machine| {
         let server = machine.start(&format!("kube-apiserver {SERVER}"));
         until_ready(machine, &server);
@@ -70,7 +70,7 @@ fn a_process_for_each_role() {
 }
 
 #[test]
-fn a_server_and_an_agent_share_the_default_directory() {
+fn server_and_agent_share_the_default_data_directory() {
     alone(|machine| {
         let data = "--data-dir @root/var/lib/knarr";
         let start_server = || {
@@ -94,7 +94,7 @@ fn a_server_and_an_agent_share_the_default_directory() {
 }
 
 #[test]
-fn a_server_without_root_and_an_agent_elsewhere() {
+fn rootless_server_works_with_a_separate_agent() {
     alone(|machine| {
         let data = machine.path("nobody");
         fs::create_dir(&data).unwrap();
@@ -111,7 +111,7 @@ fn a_server_without_root_and_an_agent_elsewhere() {
 }
 
 #[test]
-fn each_role_comes_back_after_a_kill() {
+fn every_component_recovers_from_sigkill() {
     alone(|machine| {
         let server_line = format!("kube-apiserver {SERVER}");
         let mut server = machine.start(&server_line);
@@ -139,7 +139,7 @@ fn each_role_comes_back_after_a_kill() {
 }
 
 #[test]
-fn an_agent_with_a_wrong_token_is_refused() {
+fn agent_with_a_wrong_token_is_refused() {
     alone(|machine| {
         let server = machine.start(&format!("server {SERVER}"));
         until_ready(machine, &server);
@@ -170,7 +170,7 @@ fn health_and_metrics_are_served() {
 }
 
 #[test]
-fn a_node_owns_its_lease() {
+fn node_lease_is_owned_by_its_node() {
     alone(|machine| {
         let _up = machine.up();
         let uid = machine.value("node/node-1", ".metadata.uid");

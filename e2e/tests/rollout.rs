@@ -96,7 +96,7 @@ fn roll_under_load(machine: &Machine, path: &'static str, rate: usize) {
 }
 
 #[test]
-fn a_rolling_update_under_load_loses_no_request() {
+fn rolling_update_under_load_loses_no_request() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("nginx");
@@ -137,7 +137,7 @@ spec:
 ";
 
 #[test]
-fn what_is_being_answered_when_a_pod_goes_is_answered() {
+fn in_flight_requests_complete_during_a_rolling_update() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");

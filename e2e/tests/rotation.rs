@@ -26,7 +26,7 @@ mod long {
     use super::*;
 
     #[test]
-    fn the_ca_is_replaced_under_running_nodes_and_servers() {
+    fn ca_is_rotated_while_nodes_and_servers_run() {
         alone(|machine| {
             let rotate = |args: &str| step(machine, &format!("certificate rotate-ca {args} @data"));
             let old = |args: &str| {

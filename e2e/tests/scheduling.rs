@@ -27,7 +27,7 @@ spec:
 }
 
 #[test]
-fn a_more_important_pod_takes_the_place_of_another() {
+fn higher_priority_pod_preempts_a_lower_priority_pod() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");

@@ -93,7 +93,7 @@ fn enable(machine: &Machine, units: &Path) {
 }
 
 #[test]
-fn the_service_starts_with_the_machine_and_its_restarts_leave_pods_alone() {
+fn systemd_service_starts_at_boot_and_restarts_keep_pods_running() {
     alone(|machine| {
         let units = machine.path("units");
         enable(machine, &units);

@@ -40,7 +40,7 @@ fn until_served(address: &str) {
 }
 
 #[test]
-fn a_service_without_selector_reaches_its_endpoints() {
+fn service_without_a_selector_reaches_its_endpoints() {
     alone(|machine| {
         let up = machine.up();
         machine.import("nginx");
@@ -65,7 +65,7 @@ fn a_service_without_selector_reaches_its_endpoints() {
 }
 
 #[test]
-fn the_proxy_runs_alone() {
+fn kube_proxy_runs_standalone() {
     alone(|machine| {
         let address = |verb| {
             let args = ["address", verb, "192.0.2.9/32", "dev", "lo"];

@@ -163,7 +163,7 @@ fn build_all(machine: &Machine) -> [Site<'_>; 4] {
 }
 
 #[test]
-fn each_site_can_be_lost() {
+fn group_survives_the_loss_of_any_one_site() {
     alone(|machine| {
         let [north, south, room, mut far] = build_all(machine);
         let fine = [("north", "None"), ("south", "None"), ("room", "None"), ("far", "None")];
@@ -233,7 +233,7 @@ fn each_site_can_be_lost() {
 /// Packets go one way only between whoever leads and all others: there are never two that take
 /// writes.
 #[test]
-fn a_leader_that_is_heard_or_hears_alone_does_not_stay() {
+fn leader_steps_down_in_a_one_way_partition() {
     alone(|machine| {
         let all = build_all(machine);
         all[0].says(&[("north", "None"), ("south", "None"), ("room", "None")], 3);
@@ -278,7 +278,7 @@ fn join_the_newer(mut sites: [&mut Site<'_>; 2]) {
 
 /// Whom the others knew of the newer group has left it when they are back.
 #[test]
-fn a_group_hears_of_a_newer_one_from_somebody_it_never_knew() {
+fn old_members_learn_of_a_newer_epoch_from_an_unknown_member() {
     alone(|machine| {
         let [mut north, mut south, mut room, mut far] = build_all(machine);
         north.put("received");
@@ -307,7 +307,7 @@ fn a_group_hears_of_a_newer_one_from_somebody_it_never_knew() {
 }
 
 #[test]
-fn the_far_site_goes_on_alone() {
+fn promoted_follower_site_continues_alone_and_old_sites_rejoin() {
     alone(|machine| {
         let [mut north, mut south, mut room, far] = build_all(machine);
         north.put("received");
@@ -400,7 +400,7 @@ fn peer_certificate(machine: &Machine, n: u8, name: &str) -> String {
 }
 
 #[test]
-fn without_a_witness_the_third_vote_is_the_far_sites() {
+fn remote_voter_completes_the_quorum_without_a_witness() {
     alone(|machine| {
         let all = [(1, "north", 2), (2, "south", 1), (4, "far", 0)].map(|(n, name, priority)| {
             let tls = peer_certificate(machine, n, name);

@@ -18,7 +18,7 @@ spec:
 ";
 
 #[test]
-fn a_pod_of_a_file_outlives_its_mirror_and_the_agent() {
+fn static_pod_survives_mirror_pod_deletion_and_agent_restart() {
     alone(|machine| {
         let folder = machine.path("manifests");
         fs::create_dir(&folder).unwrap();
@@ -58,7 +58,7 @@ fn a_pod_of_a_file_outlives_its_mirror_and_the_agent() {
 }
 
 #[test]
-fn nobody_else_can_say_that_a_pod_is_a_files() {
+fn forged_mirror_pod_annotation_is_harmless() {
     alone(|machine| {
         let _up = machine.up();
         let precious = machine.path("precious");

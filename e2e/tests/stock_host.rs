@@ -129,7 +129,7 @@ impl Drop for Host<'_> {
 }
 
 #[test]
-fn a_workload_runs_and_survives_a_reboot_and_a_power_cut() {
+fn workload_survives_a_reboot_and_a_power_cut() {
     alone_within(LIMIT, |machine| {
         let mut host = Host::boot(machine, &[]);
         // What this test is about: NSS modules of another glibc, and Docker's firewall.

@@ -84,7 +84,7 @@ spec:
 ";
 
 #[test]
-fn an_ephemeral_volume_comes_and_goes_with_its_pod() {
+fn ephemeral_volume_is_created_and_deleted_with_its_pod() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -98,7 +98,7 @@ fn an_ephemeral_volume_comes_and_goes_with_its_pod() {
 }
 
 #[test]
-fn what_a_set_has_written_is_there_after_its_pod() {
+fn stateful_set_volume_keeps_its_data_across_pod_deletion() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -146,7 +146,7 @@ spec:
 ";
 
 #[test]
-fn a_volume_for_one_pod_is_refused_to_a_second_that_no_scheduler_sent() {
+fn kubelet_enforces_read_write_once_pod_without_the_scheduler() {
     alone(|machine| {
         let mut up = machine.up();
         machine.import("busybox");
@@ -167,7 +167,7 @@ fn a_volume_for_one_pod_is_refused_to_a_second_that_no_scheduler_sent() {
 }
 
 #[test]
-fn a_claim_finds_a_volume_that_a_person_made() {
+fn claim_binds_to_a_statically_provisioned_volume() {
     alone(|machine| {
         let folder = machine.path("by-hand");
         fs::create_dir(&folder).unwrap();
@@ -223,7 +223,7 @@ spec:
 }
 
 #[test]
-fn a_local_block_device_is_a_containers() {
+fn local_block_volume_is_exposed_as_a_device() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -248,7 +248,7 @@ exec mount --bind \"DIR/export${1#*:}\" \"$2\"
 ";
 
 #[test]
-fn nfs_is_mounted_as_the_machine_does_it() {
+fn nfs_volume_is_mounted_with_the_host_mount_helper() {
     alone(|machine| {
         let dir = machine.path("nfs");
         fs::create_dir_all(dir.join("sbin")).unwrap();
@@ -279,7 +279,7 @@ fn nfs_is_mounted_as_the_machine_does_it() {
 }
 
 #[test]
-fn a_claim_of_a_folder_can_ask_for_more() {
+fn local_path_claim_can_be_expanded() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -294,7 +294,7 @@ fn a_claim_of_a_folder_can_ask_for_more() {
 }
 
 #[test]
-fn a_volume_whose_directory_is_gone_fails_to_mount() {
+fn volume_whose_directory_is_missing_fails_to_mount() {
     alone(|machine| {
         machine.import("busybox");
         let _up = machine.up();

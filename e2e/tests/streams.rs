@@ -37,7 +37,7 @@ fn exec(machine: &Machine, flags: &str, script: &str, input: &[u8]) -> Outcome {
 }
 
 #[test]
-fn a_command_runs_with_its_streams_and_its_exit_code() {
+fn exec_forwards_streams_and_the_exit_code() {
     alone(|machine| {
         let _up = with_box(machine);
         let both = exec(machine, "", "echo out; echo err >&2; exit 7", b"");
@@ -54,7 +54,7 @@ fn a_command_runs_with_its_streams_and_its_exit_code() {
 }
 
 #[test]
-fn a_big_output_and_a_big_input_are_whole() {
+fn exec_transfers_large_input_and_output_intact() {
     alone(|machine| {
         let _up = with_box(machine);
         let mut command = machine.kubectl_command("exec box -- sh -c");
@@ -137,7 +137,7 @@ impl Drop for Terminal {
 }
 
 #[test]
-fn a_terminal_has_its_size_and_hangs_up() {
+fn exec_tty_is_resized_and_hangs_up_on_disconnect() {
     alone(|machine| {
         let _up = with_box(machine);
         let command = &mut machine.kubectl_command("exec -it box -- sh");
@@ -164,7 +164,7 @@ fn a_terminal_has_its_size_and_hangs_up() {
 
 /// Programs made with client-go's `NewSPDYExecutor`, and kubectl before 1.31, know no WebSockets.
 #[test]
-fn clients_that_speak_spdy_are_served() {
+fn exec_and_port_forward_work_over_spdy() {
     alone(|machine| {
         let _up = with_box(machine);
         let kubectl = |args: &str| {
@@ -222,7 +222,7 @@ fn await_processes(_: &Machine, line: &str, wanted: usize) {
 }
 
 #[test]
-fn a_client_that_vanishes_leaves_no_process() {
+fn exec_process_is_killed_when_its_client_disconnects() {
     alone(|machine| {
         let _up = with_box(machine);
         let mut quiet = machine.follow("exec box -- sleep 11111");
@@ -253,7 +253,7 @@ fn command_with_input(kubectl: std::process::Command) -> std::process::Command {
 }
 
 #[test]
-fn attaching_reaches_what_runs() {
+fn attach_forwards_stdin_and_stdout_of_the_main_process() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -275,7 +275,7 @@ fn attaching_reaches_what_runs() {
 }
 
 #[test]
-fn an_attachment_to_an_open_input_ends_with_its_own() {
+fn attach_ends_at_stdin_eof_and_keeps_container_stdin_open() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -294,7 +294,7 @@ fn an_attachment_to_an_open_input_ends_with_its_own() {
 }
 
 #[test]
-fn several_attach_at_once_and_leave_alone() {
+fn concurrent_attaches_get_the_output_and_detach_independently() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -340,7 +340,7 @@ fn run_with_a_terminal_attaches_and_removes_the_pod() {
 }
 
 #[test]
-fn debug_with_a_terminal_sees_what_its_target_runs() {
+fn debug_with_a_terminal_sees_the_processes_of_its_target() {
     alone(|machine| {
         let _up = with_box(machine);
         let debug = "debug -it box --target=main --container=look --image-pull-policy=Never \
@@ -358,7 +358,7 @@ fn debug_with_a_terminal_sees_what_its_target_runs() {
 }
 
 #[test]
-fn a_slow_reader_of_an_attachment_gets_all_of_the_output() {
+fn slow_attach_client_gets_all_output() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -382,7 +382,7 @@ fn a_slow_reader_of_an_attachment_gets_all_of_the_output() {
 }
 
 #[test]
-fn a_tree_is_copied_both_ways() {
+fn cp_copies_a_directory_tree_in_both_directions() {
     alone(|machine| {
         let _up = with_box(machine);
         let here = machine.path("tree");
@@ -402,7 +402,7 @@ fn a_tree_is_copied_both_ways() {
 }
 
 #[test]
-fn logs_are_followed_to_the_last_line() {
+fn logs_are_followed_to_the_last_line_and_honour_options() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -449,7 +449,7 @@ fn logs_are_followed_to_the_last_line() {
 }
 
 #[test]
-fn the_log_of_the_run_before_is_kept() {
+fn previous_container_log_is_kept() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -466,7 +466,7 @@ fn the_log_of_the_run_before_is_kept() {
 }
 
 #[test]
-fn ports_are_forwarded_in_parallel_and_refusals_told() {
+fn port_forward_serves_parallel_connections_and_reports_refusals() {
     alone(|machine| {
         let _up = with_box(machine);
         let httpd = "cd /tmp; echo hello > index.html; head -c 3000000 /dev/zero > big; \
@@ -503,7 +503,7 @@ fn ports_are_forwarded_in_parallel_and_refusals_told() {
 }
 
 #[test]
-fn whoever_may_only_get_opens_no_session() {
+fn exec_attach_and_port_forward_require_the_create_verb() {
     alone(|machine| {
         let _up = with_box(machine);
         machine.kubectl("create serviceaccount reader");
@@ -535,7 +535,7 @@ fn whoever_may_only_get_opens_no_session() {
 }
 
 #[test]
-fn proxies_carry_requests_to_pods_and_nodes() {
+fn proxy_subresource_reaches_pods_and_nodes() {
     alone(|machine| {
         let _up = with_box(machine);
         exec(machine, "", "echo hello > /tmp/index.html; httpd -p 8000 -h /tmp", b"").success();
@@ -577,7 +577,7 @@ print(page.split()[-1].decode(), ports.error(8000))
 "#;
 
 #[test]
-fn the_client_for_python_opens_sessions() {
+fn python_client_opens_streaming_sessions() {
     alone(|machine| {
         let _up = with_box(machine);
         exec(machine, "", "echo hello > /tmp/index.html; httpd -p 8000 -h /tmp", b"").success();
@@ -601,7 +601,7 @@ fn descriptors() -> usize {
 }
 
 #[test]
-fn sessions_leave_no_descriptor_behind() {
+fn streaming_sessions_leak_no_file_descriptors() {
     alone(|machine| {
         let _up = with_box(machine);
         exec(machine, "-i", "cat", b"warm").success();

@@ -31,7 +31,7 @@ fn read(machine: &Machine, file: &str) -> String {
 }
 
 #[test]
-fn a_node_renews_and_restarts_after_its_token_was_revoked_for_good() {
+fn node_renews_and_restarts_after_its_join_token_is_revoked() {
     alone(|machine| {
         let start = || server(machine, "@data @kubeconfig --bind-address 127.0.0.1");
         let mut plane = start();
@@ -62,7 +62,7 @@ fn a_node_renews_and_restarts_after_its_token_was_revoked_for_good() {
 }
 
 #[test]
-fn a_second_machine_gets_a_node_s_name_only_after_the_node_is_deleted() {
+fn node_name_is_bound_to_its_machine_until_the_node_is_deleted() {
     alone(|machine| {
         let _plane = server(machine, "@data @kubeconfig --bind-address 127.0.0.1");
         let token = read(machine, "data/token");

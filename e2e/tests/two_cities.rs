@@ -107,7 +107,7 @@ fn says(process: &Running, text: &str) {
 const POD: &str = r#"--image nginx:1 --overrides {"spec":{"nodeName":"worker"}}"#;
 
 #[test]
-fn a_cluster_outlives_a_site_and_then_its_city() {
+fn cluster_survives_the_loss_of_a_site_and_then_of_a_region() {
     alone(|machine| {
         let [a, b, w, c, node] = hosts(machine, ["a", "b", "w", "c", "node"]);
         let up = |name: &str| {
@@ -180,7 +180,7 @@ fn a_cluster_outlives_a_site_and_then_its_city() {
 }
 
 #[test]
-fn a_group_that_is_lost_whole_comes_back_from_a_backup() {
+fn completely_lost_group_is_restored_from_a_backup() {
     alone(|machine| {
         let [a, b, c] = hosts(machine, ["a", "b", "c"]);
         let join = |to: &Host<'_>| format!("kube-apiserver {}", to.join());
@@ -214,7 +214,7 @@ fn set_clock(machine: &Machine, days: i32) {
 }
 
 #[test]
-fn credentials_are_renewed_while_more_than_a_year_goes_by() {
+fn credentials_are_renewed_across_more_than_a_year() {
     alone(|machine| {
         let [a, b, w] = hosts(machine, ["a", "b", "w"]);
         set_clock(machine, -400);

@@ -71,17 +71,17 @@ fn opens_the_state_of(machine: &Machine, release: &str) {
 }
 
 #[test]
-fn the_state_of_format_1_opens() {
+fn state_of_format_1_is_opened() {
     alone(|machine| opens_the_state_of(machine, "911ad80"));
 }
 
 #[test]
-fn the_state_of_format_2_opens() {
+fn state_of_format_2_is_opened() {
     alone(|machine| opens_the_state_of(machine, "59c5c15"));
 }
 
 #[test]
-fn a_downgrade_is_refused_before_anything_is_touched() {
+fn downgrade_is_refused_before_any_write() {
     alone(|machine| {
         for (dir, commands) in [
             ("data", &["server @data", "etcd @data", "check upgrade @data"][..]),
@@ -101,7 +101,7 @@ fn a_downgrade_is_refused_before_anything_is_touched() {
 }
 
 #[test]
-fn reset_stops_a_server_of_any_name_and_removes_only_what_knarr_made() {
+fn reset_stops_a_renamed_server_and_removes_only_knarr_files() {
     alone(|machine| {
         let foreign = machine.path("root/var/lib/kubelet/pods/of-k3s");
         fs::create_dir_all(&foreign).unwrap();
@@ -135,7 +135,7 @@ fn reset_stops_a_server_of_any_name_and_removes_only_what_knarr_made() {
 }
 
 #[test]
-fn a_pod_with_an_unreadable_record_keeps_running_and_is_reported() {
+fn pod_with_an_unreadable_record_keeps_running_and_is_reported() {
     alone(|machine| {
         let state = machine.path("root/var/lib/knarr");
         fs::create_dir_all(&state).unwrap();
@@ -160,7 +160,7 @@ fn a_pod_with_an_unreadable_record_keeps_running_and_is_reported() {
 }
 
 #[test]
-fn a_server_does_not_start_without_a_configuration_that_it_cannot_read() {
+fn server_refuses_to_start_with_an_unreadable_configuration() {
     alone(|machine| {
         fs::write(machine.path("config.yaml"), "").unwrap();
         fs::create_dir(machine.path("config.yaml.d")).unwrap();

@@ -104,7 +104,7 @@ spec:
 "#;
 
 #[test]
-fn a_node_looks_after_its_disk_and_keeps_what_pods_ask_for() {
+fn node_enforces_storage_limits_log_rotation_and_pod_options() {
     alone(|machine| {
         let up = machine.start(&format!("{UP} --container-log-max-size=100Ki"));
         up.line("Ready", |line| line.starts_with("Ready"));

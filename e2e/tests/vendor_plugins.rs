@@ -33,7 +33,7 @@ fn answers_grpc_go(socket: &Path) -> bool {
 }
 
 #[test]
-fn go_clients_are_answered_and_cdi_annotations_count() {
+fn grpc_go_clients_and_cdi_annotations_are_supported() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");

@@ -58,7 +58,7 @@ fn gone(machine: &Machine) {
 }
 
 #[test]
-fn a_running_container_sees_what_a_config_map_says_now() {
+fn config_map_updates_reach_a_running_container() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -96,7 +96,7 @@ fn a_running_container_sees_what_a_config_map_says_now() {
 }
 
 #[test]
-fn what_is_missing_is_waited_for() {
+fn pod_waits_for_a_missing_config_map_volume() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -113,7 +113,7 @@ fn what_is_missing_is_waited_for() {
 }
 
 #[test]
-fn a_variable_that_is_missing_is_waited_for() {
+fn pod_waits_for_a_missing_config_map_key_ref() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -130,7 +130,7 @@ fn a_variable_that_is_missing_is_waited_for() {
 }
 
 #[test]
-fn what_one_container_mounts_others_see_if_they_ask_and_nothing_stays() {
+fn mounts_propagate_between_containers_and_are_cleaned_up() {
     alone(|machine| {
         // As systemd has it; the test's own mounts are private.
         let shared = std::process::Command::new("mount").args(["--make-rshared", "/"]).status();
@@ -167,7 +167,7 @@ fn what_one_container_mounts_others_see_if_they_ask_and_nothing_stays() {
 }
 
 #[test]
-fn a_pod_reads_of_itself_and_sees_its_labels_change() {
+fn downward_api_volume_reflects_label_changes() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -188,7 +188,7 @@ fn a_pod_reads_of_itself_and_sees_its_labels_change() {
 }
 
 #[test]
-fn a_token_is_good_and_only_its_pods() {
+fn projected_token_is_bound_to_its_audience_and_pod() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -222,7 +222,7 @@ fn a_token_is_good_and_only_its_pods() {
 }
 
 #[test]
-fn containers_share_a_folder_that_has_a_bound_in_memory() {
+fn empty_dir_is_shared_and_its_memory_size_limit_is_enforced() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -260,7 +260,7 @@ fn containers_share_a_folder_that_has_a_bound_in_memory() {
 }
 
 #[test]
-fn a_path_of_the_node_is_checked() {
+fn host_path_type_is_checked() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -299,7 +299,7 @@ fn a_path_of_the_node_is_checked() {
 }
 
 #[test]
-fn a_part_of_a_volume_is_made_and_never_leads_out_of_it() {
+fn sub_path_is_created_and_cannot_escape_through_a_symlink() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");

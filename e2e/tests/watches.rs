@@ -49,7 +49,7 @@ fn open_watches(machine: &Machine) -> Vec<String> {
 }
 
 #[test]
-fn an_agent_opens_each_watch_once() {
+fn agent_opens_each_watch_once() {
     alone(|machine| {
         fs::write(machine.path("policy.yaml"), POLICY).unwrap();
         let audit = "--audit-policy-file @policy.yaml --audit-log-path @audit/audit.log";

@@ -75,7 +75,7 @@ webhooks:
 
 /// The certificate that everybody makes first: its own authority, of the names of the server.
 #[test]
-fn webhooks_change_objects_and_refuse_them() {
+fn admission_webhooks_mutate_and_deny_objects() {
     alone(|machine| {
         let names = format!("DNS:webhook.default.svc,IP:{NODE}");
         let (_webhook, ca) = machine.serve("webhook", SERVER, &names);

@@ -92,7 +92,7 @@ fn proxy(machine: &Machine, flags: &str) -> (Running, String) {
 }
 
 #[test]
-fn a_browser_watches_with_its_token_as_a_subprotocol() {
+fn websocket_watch_authenticates_with_a_token_subprotocol() {
     alone(|machine| {
         let _up = machine.up();
         machine.kubectl("create serviceaccount reader");
@@ -126,7 +126,7 @@ fn a_browser_watches_with_its_token_as_a_subprotocol() {
 }
 
 #[test]
-fn commands_and_logs_come_over_plain_websockets() {
+fn exec_logs_and_port_forward_work_over_plain_websockets() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");

@@ -20,7 +20,7 @@ fn take_the_advice(machine: &Machine, answer: &str) {
 }
 
 #[test]
-fn what_is_in_the_way_is_named_and_the_advice_helps() {
+fn why_names_the_cause_and_its_advice_fixes_it() {
     alone(|machine| {
         let mut up = machine.up();
         machine.import("busybox");

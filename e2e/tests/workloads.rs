@@ -82,7 +82,7 @@ spec:
 ";
 
 #[test]
-fn sets_keep_their_pods() {
+fn stateful_set_and_daemon_set_roll_out_and_drain_honours_the_pdb() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -121,7 +121,7 @@ fn sets_keep_their_pods() {
 }
 
 #[test]
-fn jobs_come_to_their_end_and_quotas_hold() {
+fn jobs_complete_or_fail_and_quotas_are_enforced() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -156,7 +156,7 @@ fn jobs_come_to_their_end_and_quotas_hold() {
 }
 
 #[test]
-fn terminated_pods_beyond_the_threshold_are_deleted_the_evicted_first() {
+fn pod_gc_deletes_evicted_pods_first_beyond_the_threshold() {
     alone(|machine| {
         let server = machine.start("server @data @kubeconfig --terminated-pod-gc-threshold 2");
         server.line("Ready", |line| line.starts_with("Ready"));

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn imports_only_go_down() {
+    fn imports_from_a_higher_layer_are_violations() {
         for (name, text, violations) in [
             ("commands/up.rs", "use crate::base::fatal::Fatal;\nuse crate::commands::why;", 0),
             ("commands/store/purge.rs", "use super::super::why;", 0),

@@ -483,13 +483,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_what_no_flag_takes() {
+    fn benchmark_names_exclude_flags_and_their_values() {
         let args = ["start", "--json", "file", "memory"].map(str::to_owned);
         assert_eq!(names(&args), ["start", "memory"]);
     }
 
     #[test]
-    fn a_row_tells_order_statistics_and_whether_the_median_is_over() {
+    fn row_shows_percentiles_and_compares_the_median_with_its_limit() {
         let samples = (1..=11).rev().map(f64::from).collect();
         let row = Row::new("it", "ms", samples).at_most(5.0);
         assert_eq!(row.line(), "| it | ms | 1.0 | 6.0 | 10.0 | 11.0 | 5 | over |");
@@ -497,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_of_the_example_are_read_in_any_unit() {
+    fn percentiles_are_parsed_in_any_time_unit() {
         let text =
             "sandbox: 9ms\ncrun: p50 5.5ms p90 1.5s p99 2s of 9\nknarr: p50 500µs p90 7ns p99";
         assert_eq!(percentiles(text, "crun"), Some((5.5, 1500.0)));
@@ -506,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_counted_in_megabytes() {
+    fn smaps_rollup_is_converted_to_megabytes() {
         let rollup = "head\nRss:  9 kB\nPss:   1000 kB\nPss_Anon:  500 kB\n";
         assert_eq!(cluster::megabytes(rollup, "Pss:").ok(), Some(1.024));
         assert_eq!(cluster::megabytes(rollup, "Pss_Anon:").ok(), Some(0.512));

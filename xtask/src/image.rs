@@ -296,20 +296,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ldd_names_the_libraries_and_the_linker() {
+    fn ldd_output_yields_libraries_and_the_linker() {
         let ldd = "\tlinux-vdso.so.1 (0x7f)\n\tlibz.so.1 => /lib/x/libz.so.1 (0x7f)\n\
                    \tlibmissing.so => not found\n\t/lib64/ld-linux-x86-64.so.2 (0x7f)\n";
         assert_eq!(libraries(ldd), ["/lib/x/libz.so.1", "/lib64/ld-linux-x86-64.so.2"]);
     }
 
     #[test]
-    fn the_same_tree_gives_the_same_bytes() {
+    fn image_archive_is_reproducible() {
         let make = || archive(&Tree::base(), json!({}), "a/b:1").expect("a Vec takes all");
         assert_eq!(sha(&make()), sha(&make()));
     }
 
     #[test]
-    fn folders_come_before_what_is_in_them() {
+    fn directories_precede_their_contents_in_a_layer() {
         let mut tree = Tree::default();
         tree.file("a/b/c", 0o644, Vec::new());
         tree.dir("a-b", 0o755);

@@ -242,14 +242,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tree_is_tidy() {
+    fn repository_passes_tidy() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("xtask lies in the root");
         let broken = check(root);
         assert!(broken.is_empty(), "{}", broken.join("\n"));
     }
 
     #[test]
-    fn a_package_is_named_after_its_directory() {
+    fn package_name_must_match_its_directory() {
         assert_eq!(check_package_name("core/raft", "name = \"knarr-raft-core\""), None);
         assert_eq!(check_package_name("shell/store", "name = \"knarr-store\""), None);
         assert!(check_package_name("core/raft", "name = \"knarr-raft\"").is_some());

@@ -22,7 +22,7 @@ fn missing(root: &Path) -> Vec<String> {
 }
 
 #[test]
-fn every_hop_of_the_tour_exists() {
+fn every_code_reference_in_the_tour_exists() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("xtask lies in the root");
     let gone = missing(root);
     assert!(gone.is_empty(), "docs/tour.md names what is not there:\n{}", gone.join("\n"));

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_line_of_a_message_chooses_its_own_priority() {
+    fn every_line_of_a_message_gets_the_journal_priority_prefix() {
         assert_eq!(Journal(Level::WARN).prefixed(b"a\n<0>b\n"), b"<4>a\n<4><0>b\n");
     }
 }

@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn other_clusters_stay_in_a_kubeconfig() {
+    fn kubeconfig_merge_preserves_other_clusters() {
         let dir = tempfile::tempdir().expect("a folder");
         let file = dir.path().join("kube/config");
         merge(&file, &own("one")).expect("a new file");
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn the_entries_go_again_and_only_they() {
+    fn kubeconfig_removal_deletes_only_our_entries() {
         let dir = tempfile::tempdir().expect("a folder");
         let file = dir.path().join("config");
         let foreign = "clusters:\n- name: prod\n  cluster: {server: 'https://prod'}\n";
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_of_a_dead_process_locks_nobody_out() {
+    fn kubeconfig_lock_of_a_dead_process_is_ignored() {
         let dir = tempfile::tempdir().expect("a folder");
         let file = dir.path().join("config");
         // No process has this number.
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_later_file_does_not_hide_the_first() {
+    fn broken_later_kubeconfig_does_not_prevent_reading_the_first() {
         let dir = tempfile::tempdir().expect("a directory");
         let file = |name, text: &str| {
             fs::write(dir.path().join(name), text).expect("written");
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_is_for_whoever_typed_sudo() {
+    fn default_kubeconfig_belongs_to_the_sudo_user() {
         let passwd = "root:x:0:0:root:/root:/bin/sh\nada:x:1000:100::/home/ada:/bin/sh\n";
         let owner = |variables: &[(&str, &str)]| {
             let variable = |name: &str| {
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_kubeconfig_or_locked_is_left_as_it_is() {
+    fn invalid_or_locked_kubeconfig_is_not_modified() {
         let dir = tempfile::tempdir().expect("a folder");
         let file = dir.path().join("config");
         for text in ["just words", "clusters: 5\n", "a: [\n"] {
@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kubeconfig_keeps_its_format_and_its_errors_quote_nothing() {
+    fn kubeconfig_merge_keeps_the_format_and_errors_omit_content() {
         let dir = tempfile::tempdir().expect("a directory");
         let own = json!({"apiVersion": "v1", "kind": "Config", "current-context": "c"}).to_string();
         for (name, before, is_json) in [
@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn a_context_can_be_selected() {
+    fn kubeconfig_context_can_be_selected() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let text = "current-context: a\nclusters:\n- {name: a, cluster: {server: 'https://a'}}\n\
             - {name: b, cluster: {server: 'https://b'}}\ncontexts:\n\

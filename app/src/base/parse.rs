@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_read_as_go_writes_them() {
+    fn durations_are_parsed_in_go_syntax() {
         let read = |text: &str| duration(text).ok().map(|read| read.as_millis());
         assert_eq!(read("50s"), Some(50_000));
         assert_eq!(read("1m30s"), Some(90_000));

@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_zombie_is_not_alive() {
+    fn zombie_process_is_not_alive() {
         let mut child =
             Command::new("cat").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("cat");
         let pid = child.id().to_string();

@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn upstreams_rules_of_version_skew_hold() {
+    fn version_skew_follows_upstream_policy() {
         for (before, now, allowed) in [
             ("v1.36.0", "v1.36.2", true),
             ("v1.36.9", "v1.36.2", true),
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_range_of_services_is_refused_with_the_cure() {
+    fn changed_service_cidr_is_rejected() {
         let dir = tempfile::tempdir().expect("a folder");
         let ranges = |texts: &[&str]| -> Vec<Cidr> {
             texts.iter().map(|text| text.parse().expect("a range")).collect()

@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn kind_s_commands_work_and_others_get_a_pointer() {
+    fn kind_commands_are_accepted_and_unsupported_ones_get_a_hint() {
         let parsed = |line| Cli::try_parse_from(words(line)).map(|cli| cli.command);
         for line in ["knarr create cluster --name a", "knarr create cluster -d"] {
             assert!(matches!(parsed(line), Ok(Command::Up(flags)) if flags.detach.detach));

@@ -115,7 +115,7 @@ fn reference() -> String {
 }
 
 #[test]
-fn the_cli_reference_is_current() {
+fn cli_reference_is_up_to_date() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference");
     let (file, text) = (dir.join("cli.md"), reference());
     if std::env::var("KNARR_BLESS").is_ok_and(|value| value == "1") {

@@ -272,7 +272,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_versions_behind_a_service_are_not_rewritten() {
+    fn only_api_versions_backed_by_a_service_count_as_aggregated() {
         let services = json!({"items": [{"spec": {"group": "apps", "version": "v1"}},
             {"spec": {"group": "a.example", "version": "v1", "service": {"name": "a"}}}]});
         let versions = ["v1", "apps/v1", "a.example/v1", "a.example/v2"];

@@ -219,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_data_directory_is_recognised_during_its_first_writes() {
+    fn partially_initialized_data_directory_is_recognised() {
         let dir = tempfile::tempdir().expect("a directory");
         let node = NodePaths::new(&dir.path().join("root"));
         let check_with = |name| {

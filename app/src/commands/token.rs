@@ -274,7 +274,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_shows_role_and_expiry_but_not_the_secret() {
+    fn token_list_shows_role_and_expiry_but_not_the_secret() {
         let token = JoinToken::parse("K10abc::abcdef.0123456789abcdef").unwrap();
         let end: Timestamp = "2026-01-02T00:00:00Z".parse().unwrap();
         let details = TokenDetails { description: "rack 2".to_owned(), expiration: Some(end) };

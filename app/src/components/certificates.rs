@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_partial_copy_of_the_new_ca_restarts_no_server() {
+    fn partially_written_new_ca_is_not_a_rotation_step() {
         let dir = tempfile::tempdir().expect("a directory");
         let (dir, file) = (dir.path(), dir.path().join(rotation::NEXT));
         Authority::load_or_create(dir).expect("a CA");

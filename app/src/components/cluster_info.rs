@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_read_what_the_control_plane_wrote() {
+    fn cluster_info_round_trips_through_its_config_map() {
         let ranges =
             |texts: &[&str]| texts.iter().map(|text| text.parse().expect("a range")).collect();
         let facts = ClusterInfo {

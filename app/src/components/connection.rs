@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_that_left_stay_known_behind_those_that_are_there() {
+    fn removed_servers_are_listed_after_current_ones() {
         let mut known = KnownServers::new("https://api", None);
         assert!(!known.learn(&slice(&["fd::1"])));
         assert!(known.learn(&slice(&["fd::1", "fd::2"])));

@@ -144,7 +144,7 @@ mod tests {
     use crate::config::etcd::EtcdLimits;
 
     #[test]
-    fn urls_are_read_and_written() {
+    fn listen_urls_round_trip_and_invalid_ones_are_rejected() {
         for text in ["http://127.0.0.1:2379", "https://[::1]:1", "unix:///run/x.sock"] {
             assert_eq!(text.parse::<ListenUrl>().map(|url| url.to_string()), Ok(text.to_owned()));
         }
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn token_kinds_are_read() {
+    fn auth_token_flag_parses_simple_and_jwt() {
         let limits = |auth_token: &str| EtcdLimits {
             max_txn_ops: 1,
             max_request_bytes: 1,

@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_port_in_use_fails_or_is_skipped_or_awaited() {
+    async fn health_port_in_use_fails_is_skipped_or_is_awaited() {
         let taken = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = taken.local_addr().expect("it is bound");
         let listen = |if_in_use| listen(ListenAddress { address, if_in_use });

@@ -465,7 +465,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_keeps_the_former_reading_of_its_name() {
+    fn registered_node_keeps_its_previously_parsed_name() {
         let state = tempfile::tempdir().unwrap();
         let name = |former| node_name(Some("01"), former, state.path()).unwrap();
         assert_eq!(name(Some("1.0")), "01");

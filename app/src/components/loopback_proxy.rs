@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_are_published_as_docker_has_it() {
+    fn published_ports_are_parsed_in_docker_syntax() {
         let read = |text: &str| Published::parse(text).map(|p| (p.at.to_string(), p.port));
         assert_eq!(read("8080:80"), Ok(("127.0.0.1:8080".to_owned(), 80)));
         assert_eq!(read("0.0.0.0:8080:80"), Ok(("0.0.0.0:8080".to_owned(), 80)));
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn the_gateway_keeps_its_ports_unless_another_service_is_older() {
+    fn gateway_keeps_its_ports_unless_another_service_is_older() {
         let mut services = Services::default();
         for (namespace, name, second, ports) in [
             ("default", "older", 1, [80, 81]),
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn node_ports_and_load_balancers_are_open_and_nothing_else() {
+    fn only_node_port_and_load_balancer_ports_are_proxied() {
         let service = |kind: &str| {
             let ports = json!([{"port": 80, "nodePort": 30080},
                 {"port": 53, "nodePort": 30053, "protocol": "UDP"}]);

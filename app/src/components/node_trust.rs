@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_adds_only_the_cas_of_a_rotation() {
+    fn node_trusts_only_cas_from_a_verified_rotation() {
         let [dir, other] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
         let ca = |dir: &Path| Authority::load_or_create(dir).expect("a CA").bundle();
         let (old, foreign) = (ca(dir.path()), ca(other.path()));

@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_never_set_or_went_back_is_reported() {
+    fn unset_or_rewound_clock_is_a_warning() {
         let (now, hour) = (SystemTime::UNIX_EPOCH + EARLIEST_TIME, Duration::from_secs(3600));
         assert_eq!(clock(now, Some(now - hour)).severity, Severity::Ok);
         assert_eq!(clock(now, Some(now + hour)).severity, Severity::Warning);

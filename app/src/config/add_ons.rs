@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_server_does_not_get_the_machine_s_manifests() {
+    fn custom_data_dir_does_not_use_the_default_manifests_dir() {
         let flags = AddOnFlags { disable: Vec::new(), manifests_dir: None };
         let dir = |root: Option<&str>, data| flags.manifests(root.map(Path::new), Path::new(data));
         assert_eq!(dir(None, "/var/lib/knarr"), Some("/etc/knarr/manifests".into()));

@@ -89,7 +89,7 @@ exemptions: {namespaces: [kube-system]}
     }
 
     #[test]
-    fn a_plugin_is_parsed_here_or_in_a_file_beside() {
+    fn plugin_configuration_is_read_inline_or_from_a_path() {
         let inside = POD_SECURITY.trim_end().replace('\n', ", ");
         let inside = format!("[{{name: PodSecurity, configuration: {{{inside}}}}}]");
         let parsed = with(&inside).unwrap();
@@ -100,7 +100,7 @@ exemptions: {namespaces: [kube-system]}
     }
 
     #[test]
-    fn errors_have_their_line_and_the_nearest_key() {
+    fn admission_config_errors_show_the_line_and_suggest_a_field() {
         let errors = |fields: &str| {
             let head = POD_SECURITY.lines().take(2).collect::<Vec<_>>().join(", ");
             with(&format!("[{{name: PodSecurity, configuration: {{{head},\n{fields}}}}}]"))
@@ -120,7 +120,7 @@ exemptions: {namespaces: [kube-system]}
     }
 
     #[test]
-    fn what_nobody_reads_is_refused() {
+    fn unsupported_or_incomplete_plugin_configuration_is_rejected() {
         let refused = |plugins| with(plugins).unwrap_err();
         let other = refused("[{name: EventRateLimit, path: limits.yaml}]");
         assert!(other.contains("plugin \"EventRateLimit\" takes no configuration"), "{other}");

@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_without_credentials_is_allowed_everything() {
+    fn anonymous_auth_is_disabled_by_its_flag_or_by_always_allow() {
         let takes_anybody = |flags: &[&str]| {
             let line = Line::parse_from([&["knarr"], flags].concat());
             let (access, _) = line.access.read(&["https://own".into()]).expect("flags that fit");

@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_s_files_count_by_name_and_programs_have_to_be_there() {
+    fn provider_configs_load_in_name_order_and_require_their_binaries() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         let flags = CredentialProviderFlags {

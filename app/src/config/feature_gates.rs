@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fixed_gate_is_accepted_only_with_the_value_that_knarr_has() {
+    fn fixed_feature_gate_accepts_only_its_fixed_value() {
         for entry in ["", "SidecarContainers=true", "kube:KMSv1=0", "BtreeWatchCache=false"] {
             assert_eq!(parse(entry), Ok(None), "{entry}");
         }
@@ -146,13 +146,13 @@ mod tests {
     }
 
     #[test]
-    fn every_gate_has_one_row() {
+    fn no_feature_gate_is_listed_twice() {
         let names: Vec<_> = fixed().map(|row| row.0).chain(SWITCHABLE.map(|row| row.0)).collect();
         assert_eq!(names.iter().collect::<BTreeSet<_>>().len(), names.len());
     }
 
     #[test]
-    fn every_component_takes_the_flag() {
+    fn every_component_accepts_feature_gates() {
         let parse = |command: &str, gates: &str| {
             Cli::try_parse_from(format!("knarr {command} --feature-gates {gates}").split(' '))
         };

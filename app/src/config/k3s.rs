@@ -232,7 +232,7 @@ mod tests {
     use crate::cli::Cli;
 
     #[test]
-    fn the_table_sets_existing_flags_and_hides_none() {
+    fn k3s_keys_map_to_existing_flags_and_shadow_none() {
         fn hides(command: &Command) -> Option<&str> {
             let own = command.get_arguments().filter_map(Arg::get_long).find(|name| is_key(name));
             let inner = command.get_subcommands().filter(|inner| inner.get_name() != "etcd");

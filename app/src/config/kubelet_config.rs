@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_typed_as_flags() {
+    fn kubelet_configuration_fields_are_converted_to_flags() {
         let own = "maxPods: 50\nport: 0\nimageMinimumGCAge: 3m0s\nclusterDNS: [10.0.0.10]\n\
             evictionHard: {memory.available: 200Mi, nodefs.available: 5%}\n\
             evictionPressureTransitionPeriod: 0s\nsystemReserved: {cpu: 500m}\n\
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_values_mean_what_they_mean_upstream() {
+    fn empty_kubelet_configuration_values_match_upstream() {
         let fields = "evictionHard:\nresolvConf: ''\nstaticPodPath: ''\nimageMinimumGCAge: 1.5m\n\
             failSwapOn: false\nsyncFrequency: 1m0s\nfeatureGates: {}\nmemorySwap:";
         let expected = json!({"eviction-hard": null, "resolv-conf": "/dev/null",
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn all_refused_fields_are_listed() {
+    fn all_rejected_kubelet_configuration_fields_are_listed() {
         let fields = "maxpods: 5\ncpuCFSQuota: false\nport: '5'\nauthentication:\n  \
             anonymous: {enabled: true}\n  webhok: {}\nlogging: 1\nfeatureGates: {A: 1234}\n\
             syncFrequency: 0\nlogging.verbosity: 0";
@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_are_told_as_fields() {
+    fn flags_are_converted_to_kubelet_configuration_fields() {
         use clap::Parser as _;
         let line = "knarr agent --server https://s --token t --max-pods 50 --seccomp-default \
                     --eviction-hard memory.available<200Mi,nodefs.available<5% \
@@ -441,7 +441,7 @@ mod tests {
 
     /// A row that names a flag which is gone would be found by whoever has such a file.
     #[test]
-    fn all_flags_are_there() {
+    fn every_kubelet_configuration_field_maps_to_an_existing_flag() {
         use clap::CommandFactory as _;
         let root = Cli::command();
         let agent = root.find_subcommand("agent").expect("a role");

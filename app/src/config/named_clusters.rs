@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_that_lead_somewhere_or_are_taken_are_not_chosen() {
+    fn cidr_allocation_skips_routed_and_allocated_ranges() {
         let text = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\n\
             eth0\t00000000\t010200C0\t0003\t0\t0\t0\t00000000\n\
             tun0\t0000400A\t00000000\t0001\t0\t0\t0\t0000FEFF\n";
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_allocations_are_reported() {
+    fn corrupt_allocation_file_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(chosen(dir.path()).unwrap(), Chosen::new());
         fs::write(dir.path().join(CHOSEN), "secure-port: 6444\n").unwrap();

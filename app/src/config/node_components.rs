@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn kubelet_is_the_agent_without_a_kubeconfig() {
+    fn kubelet_command_without_a_kubeconfig_runs_the_agent() {
         for (line, expected) in [
             ("knarr kubelet --server=s", "knarr agent --server=s"),
             ("knarr -v 2 kubelet", "knarr -v 2 agent"),
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proxy_configuration_overrides_flags() {
+    fn kube_proxy_configuration_overrides_flags() {
         let config = |fields: &str| {
             let head = "apiVersion: kubeproxy.config.k8s.io/v1alpha1\nkind: KubeProxyConfiguration";
             format!("{head}\n{fields}")

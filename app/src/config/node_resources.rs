@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn reserved_cpus_are_what_is_kept_of_them() {
+    fn reserved_cpus_replace_the_cpu_reservations() {
         let read = |args: &str| {
             let line = Line::try_parse_from(["node"].into_iter().chain(args.split_whitespace()));
             line.map(|line| (line.flags.reservations(), line.flags.cpu_manager()))
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_reserved_by_node() {
+    fn reserved_memory_is_parsed_per_numa_node() {
         let read = |args: &str| {
             let line = Line::try_parse_from(["node"].into_iter().chain(args.split_whitespace()));
             let flags = line.map_err(|error| error.to_string())?.flags;
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn options_without_their_policy_do_nothing() {
+    fn manager_options_without_their_policy_are_reported_as_unused() {
         let unused = |args: &str| {
             let args = ["node"].into_iter().chain(args.split_whitespace());
             let flags = Line::try_parse_from(args).expect("valid flags").flags;
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_are_read_as_the_kubelet_reads_them() {
+    fn eviction_flags_are_parsed_like_upstream() {
         let own = config("").expect("defaults");
         assert_eq!((own.thresholds.len(), own.max_pod_grace_seconds), (6, 0));
         assert_eq!(own.pressure_transition_period, SignedDuration::from_mins(5));

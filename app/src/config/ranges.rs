@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_that_nobody_reaches_are_refused() {
+    fn unroutable_node_ips_are_rejected() {
         let own = |text: &str| text.parse::<IpAddr>().expect("an address");
         assert!(node_ips(&[]).is_ok());
         assert!(node_ips(&["192.168.7.1", "2001:db8::1", "100.64.0.1"].map(own)).is_ok());
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_cannot_work_are_refused_with_the_reason() {
+    fn invalid_cluster_and_service_cidrs_are_rejected_with_a_reason() {
         assert_eq!(check(""), Ok(()));
         assert_eq!(
             check("--cluster-cidr 10.42.0.0/16,fd42::/48 --service-cidr fd43::/108"),

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_follow_the_kubelets_rules() {
+    fn node_labels_follow_kubelet_restrictions() {
         let label = |text: &str| Label::parse(text).map(|label| (label.0, label.1));
         let pair = |key: &str, value: &str| Ok((key.to_owned(), value.to_owned()));
         assert_eq!(label("disk=ssd"), pair("disk", "ssd"));
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn taints_are_read_as_upstream_reads_them() {
+    fn node_taints_are_parsed_like_upstream() {
         let read = |text: &str| Taint::parse(text).and_then(|t| taints(&[t]).map_err(|e| e.0));
         let taint = json!({"key": "gpu", "value": "yes", "effect": "NoSchedule"});
         assert_eq!(read("gpu=yes:NoSchedule"), Ok(vec![taint]));

@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_entries_must_describe_what_is_served() {
+    fn runtime_config_entries_must_match_the_served_apis() {
         let accepted = "api/ga=true api/beta=false api/alpha=false v1=true apps/v1 /v1/pods=true \
                         batch/v1/jobs=true resource.k8s.io/v1beta2=false";
         for entry in accepted.split(' ') {
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_resource_needs_its_gate_and_its_version() {
+    fn optional_resource_needs_its_feature_gate_and_api_version() {
         let gates = Features::default().with(Feature::ClusterTrustBundle, true);
         for (entries, expected) in [
             ("", false),

@@ -76,7 +76,7 @@ mod tests {
 
     /// Release 0.1 read files with this library.
     #[test]
-    fn the_former_value_is_that_of_the_earlier_reader() {
+    fn former_scalar_value_matches_the_parser_of_release_0_1() {
         let parts = ["", "0", "1", "8", "10", ".", "e", "x", "o", "b"];
         let pairs = || parts.iter().flat_map(|a| parts.map(|b| format!("{a}{b}")));
         let short = pairs().flat_map(|a| pairs().map(move |b| format!("{a}{b}")));

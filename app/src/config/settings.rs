@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kubelet_configuration_adds_to_the_feature_gates() {
+    fn kubelet_configuration_adds_to_the_feature_gates() {
         let kubelet = b"apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n\
             featureGates: {PodCertificateRequest: true}";
         let own = b"feature-gates: ClusterTrustBundle=true";
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn scalars_reach_their_flags_as_typed() {
+    fn config_scalars_are_passed_to_flags_verbatim() {
         for text in ["01", "1.10", "1e3", "n", "0x10", "Yes"] {
             let args = with("up", &format!("node-name: {text}\ntls-san: [{text}]")).unwrap().args;
             assert!(args.contains(&format!("--tls-san={text}")), "{args:?}");
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn booleans_and_numbers_may_have_yamls_forms() {
+    fn booleans_and_numbers_accept_yaml_forms() {
         let config = "anonymous-auth: no\nmax-pods: 1_000\nsecure-port: 0x1000\nselinux: Off\n\
                       wireguard: yes\nshare-images: 1\nv: +2\n---\n";
         let expected = "--anonymous-auth=false --max-pods=1000 --secure-port=4096 --share-images \
@@ -407,14 +407,14 @@ mod tests {
     }
 
     #[test]
-    fn the_former_node_name_is_passed_on_unless_it_is_overridden() {
+    fn former_node_name_is_passed_unless_a_flag_overrides_it() {
         assert_eq!(added("up", "node-name: 01"), "--former-node-name=1.0 --node-name=01");
         assert_eq!(added("up", "node-name: '01'"), "--node-name=01");
         assert!(with("up --node-name=a", "node-name: 01").unwrap().added.is_empty());
     }
 
     #[test]
-    fn a_cluster_keeps_the_name_that_it_was_created_with() {
+    fn existing_cluster_keeps_its_previously_parsed_name() {
         for (existing, expected) in
             [(&[][..], "no"), (&["false"], "false"), (&["false", "no"], "no")]
         {
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn the_keys_of_k3s_become_flags() {
+    fn k3s_config_keys_are_translated_to_flags() {
         let config = "https-listen-port: 7443\nnode-label: [a=b]\ndisable: [traefik]\n\
             disable-network-policy: true\ndisable-kube-proxy: false\nflannel-backend: none\n\
             kubelet-arg: [max-pods=5, --max-pods=7]\netcd-s3: true\netcd-s3-bucket: b\n\
@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_k3s_are_neither_lost_nor_misapplied() {
+    fn k3s_keys_are_merged_with_flags_warned_about_or_rejected() {
         let config = "disable: coredns\nflannel-backend: none\nflannel-ipv6-masq: false";
         let Completed { args, notes, .. } = with("up --disable=traefik", config).unwrap();
         assert_eq!(args[2..4], ["--disable=pod-network", "--disable=traefik"]);
@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn all_unsupported_keys_of_k3s_are_listed_at_once_without_values() {
+    fn unsupported_k3s_keys_are_all_listed_without_values() {
         let config = "docker: true\ndatastore-endpoint: mysql://a:hunter2@b\n\
             kubelet-arg: [root-dir=/hunter2, nonsense=hunter2]\netcd-s3-secret-key: hunter2";
         let errors = with("up", config).unwrap_err();
@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn aliases_are_keys() {
+    fn flag_aliases_are_accepted_as_config_keys() {
         let expected = "--service-cluster-ip-range=10.9.0.0/16";
         assert_eq!(added("server", "service-cidr: 10.9.0.0/16"), expected);
         assert_eq!(added("kube-proxy", "node-name: a"), "--hostname-override=a");
@@ -479,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn the_errors_of_all_files_are_listed_without_values() {
+    fn errors_of_all_config_files_are_listed_without_values() {
         let files: [(&str, &[u8]); 5] = [
             (
                 "c",
@@ -507,14 +507,14 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_value_is_traced_to_its_line() {
+    fn invalid_config_value_is_reported_with_its_line() {
         let completed = with("up", "\nmax-pods: many").unwrap();
         let error = Cli::try_parse_from(&completed.args).unwrap_err();
         assert!(completed.origin(&error).unwrap().ends_with("/c, line 2"));
     }
 
     #[test]
-    fn an_error_stops_only_the_commands_that_it_may_mislead() {
+    fn config_error_fails_only_the_commands_that_it_affects() {
         for (line, config, notes) in [
             ("up", "max_pods: 1", None),
             ("reset", "max_pods: 1", None),
@@ -549,7 +549,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_cluster_warns_of_an_agents_server() {
+    fn new_cluster_warns_about_an_ignored_server_setting() {
         let notes = |line| with(line, "server: https://a:6443").unwrap().notes;
         assert!(
             notes("up")[0].starts_with("ignoring the server in c, line 1"),
@@ -560,7 +560,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_may_be_utf_16_and_has_a_limit() {
+    fn config_file_may_be_utf_16_and_is_limited_to_16_mib() {
         let text: Vec<u8> =
             "\u{feff}site: a\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
         assert_eq!(merge("server", &[("c", &text)], &[]).unwrap().args[2], "--site=a");
@@ -570,7 +570,7 @@ mod tests {
     }
 
     #[test]
-    fn kubeadms_kubelet_configuration_is_accepted() {
+    fn kubeadm_kubelet_configuration_is_accepted() {
         let config = include_str!("kubelet_config/kubeadm.yaml");
         let expected = "--cluster-dns=10.96.0.10 --cluster-domain=cluster.local \
                         --pod-manifest-path=/etc/kubernetes/manifests";
@@ -581,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn import_name_is_the_cluster_if_there_is_one() {
+    fn import_name_flag_selects_an_existing_cluster_or_names_the_image() {
         for (line, wanted, taken) in [
             ("--name dev x.tar", "--name dev x.tar", Some("cluster;")),
             ("--name mine x.tar", "--image-name mine x.tar", Some("names the image")),
@@ -629,7 +629,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_ignores_an_agents_token() {
+    fn server_ignores_the_agent_token_unless_it_joins() {
         for (line, set, has_token) in [
             ("server", "SERVER TOKEN", false),
             ("up", "SERVER TOKEN", false),

@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn values_that_change_nothing_are_removed() {
+    fn upstream_flags_without_effect_are_dropped() {
         let line = "/bin/kube-apiserver --profiling=0 --request_timeout 60s --secure_port 1 \
                     --enable-garbage-collector --token-auth-file=";
         assert_eq!(check(line), Ok(("kube-apiserver --secure-port 1".to_owned(), Vec::new())));
@@ -201,14 +201,14 @@ mod tests {
     }
 
     #[test]
-    fn tuning_is_warned_about() {
+    fn upstream_tuning_flags_produce_a_warning() {
         let (rest, notes) = check("knarr -v 2 kube-scheduler --kube-api-qps -1 --colour").unwrap();
         assert_eq!(rest, "kube-scheduler -v 2 --colour");
         assert!(notes[0].starts_with("--kube-api-qps has no effect: "), "{notes:?}");
     }
 
     #[test]
-    fn all_refusals_are_listed_without_values() {
+    fn unsupported_upstream_flags_are_all_listed_without_values() {
         let line = "knarr kube-apiserver --token-auth-file=hunter2 --storage-backend etcd2";
         let expected = "--token-auth-file is not supported: use client certificates, \
                         ServiceAccount tokens or --authentication-config\n\

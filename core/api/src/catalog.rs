@@ -371,7 +371,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn builtin_rows_are_found_by_resource_and_by_kind() {
+    fn builtin_kinds_are_found_by_resource_and_by_kind() {
         let catalog = Catalog::builtin();
         let deployments = catalog.resource("apps", "v1", "deployments").expect("served");
         assert_eq!(deployments.kind, "Deployment");
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_follow_upstreams_layout() {
+    fn storage_keys_follow_upstream_layout() {
         let catalog = Catalog::builtin();
         let key = |group, plural, object: &ObjectKey| {
             catalog

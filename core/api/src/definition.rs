@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stable_and_new_versions_come_first() {
+    fn crd_versions_sort_by_kubernetes_version_priority() {
         let ordered = [
             "v10",
             "v2",

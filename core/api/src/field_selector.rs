@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn terms_select() {
+    fn field_selector_terms_match_objects() {
         let object = json!({"metadata": {"name": r"a,b=c\d"}, "spec": {"nodeName": "n1"},
             "status": {"phase": "Running", "succeeded": 1}});
         for (text, expected) in [
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_of_custom_resources_are_literal() {
+    fn custom_resource_field_paths_are_literal() {
         let object = json!({"source": "a", "status": {"successful": true, "succeeded": 1}});
         let selector = FieldSelector::parse("source=a,status.successful=true,status.replicas=");
         assert!(selector.unwrap().matches_custom(&object));
@@ -209,7 +209,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
         #[test]
-        fn an_escaped_value_is_read_back(value in r"[a\\,=!é]{0,8}") {
+        fn escaped_field_selector_value_round_trips(value in r"[a\\,=!é]{0,8}") {
             let text = format!("a={},b=c", FieldSelector::escape(&value));
             let selector = FieldSelector::parse(&text).unwrap();
             prop_assert_eq!((selector.exact("a"), selector.exact("b")), (Some(&*value), Some("c")));
@@ -217,7 +217,7 @@ mod tests {
 
         /// Authorization must not see a name that the selector does not enforce.
         #[test]
-        fn both_readers_agree_on_an_exact_value(text in r"(a=|a==|b!=|x|\\|,){0,8}") {
+        fn exact_in_agrees_with_the_full_parser(text in r"(a=|a==|b!=|x|\\|,){0,8}") {
             let exact = FieldSelector::exact_in(&text, "a");
             if let (Ok(selector), Some(_)) = (FieldSelector::parse(&text), exact) {
                 prop_assert_eq!(selector.exact("a"), exact);

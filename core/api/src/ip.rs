@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn every_address_has_a_class() {
+    fn ip_addresses_are_classified() {
         let table = [
             ("0.0.0.0", Class::Unspecified),
             ("9.9.9.9", Class::A),
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_written_in_one_way() {
+    fn non_canonical_ip_addresses_are_rejected() {
         assert!(parse("10.0.0.1").is_ok() && parse("2001:db8::1").is_ok());
         for text in ["010.0.0.1", "10.0.1", "::ffff:10.0.0.1", "", "10.0.0.1 ", "a"] {
             assert!(parse(text).is_err(), "{text}");
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_know_their_ends() {
+    fn cidr_is_parsed_with_its_bounds_and_offsets() {
         let range: Cidr = "10.43.7.9/16".parse().expect("a range");
         assert_eq!(range.to_string(), "10.43.0.0/16");
         assert_eq!(range.last().to_string(), "10.43.255.255");
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_cannot_work_are_named() {
+    fn unusable_and_overlapping_cidrs_are_detected() {
         let unusable = |text: &str| text.parse::<Cidr>().expect("a range").unusable();
         assert_eq!(unusable("10.0.0.0/8"), None);
         assert_eq!(unusable("fd00::/108"), None);

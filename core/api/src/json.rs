@@ -132,7 +132,7 @@ mod tests {
         })]
 
         #[test]
-        fn raw_finds_what_a_parser_finds(tree in tree(), path in vec(NAME, 0..3)) {
+        fn raw_lookup_agrees_with_a_full_parse(tree in tree(), path in vec(NAME, 0..3)) {
             let path: Vec<&str> = path.iter().map(String::as_str).collect();
             let expected = path.iter().try_fold(&tree, |value, name| value.get(name));
             for json in [tree.to_string(), alloc::format!("{tree:#}")] {
@@ -142,13 +142,13 @@ mod tests {
         }
 
         #[test]
-        fn raw_returns_a_part_of_any_input(json in r#"[a"\\{}\[\],: ]{0,20}"#) {
+        fn raw_lookup_returns_a_substring_of_arbitrary_input(json in r#"[a"\\{}\[\],: ]{0,20}"#) {
             let found = raw(json.as_bytes(), &["a"]).unwrap_or_default();
             prop_assert!(json.contains(str::from_utf8(found).unwrap()));
         }
 
         #[test]
-        fn at_equals_pointer(tree in tree(), pointer in "a?(/[ab0~]?){0,3}") {
+        fn at_agrees_with_json_pointer(tree in tree(), pointer in "a?(/[ab0~]?){0,3}") {
             prop_assert_eq!(at(&tree, &pointer), tree.pointer(&pointer));
         }
     }

@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_told_apart() {
+    fn name_validators_accept_valid_and_reject_invalid_names() {
         type Case = (fn(&str) -> Verdict, &'static [&'static str], &'static [&'static str]);
         let cases: &[Case] = &[
             (dns1123_label, &["a", "0-a"], &["", "-a", "a-", "A", "a.b"]),
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_named_as_itself_where_tls_can() {
+    fn node_server_name_gets_a_suffix_only_if_invalid_for_tls() {
         for (node, name) in [
             ("worker", "worker"),
             ("01.worker", "01.worker"),

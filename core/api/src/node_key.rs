@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_recorded_key_or_an_empty_annotation_admits_a_machine() {
+    fn node_is_bound_only_by_a_non_empty_key_annotation() {
         let node = |key: &str| json!({"metadata": {"annotations": {ANNOTATION: key}}});
         assert!(is_bound_to_other(&node("a"), "b"));
         assert!(is_bound_to_other(&node("a"), ""));
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_without_a_key_is_in_use_if_it_is_ready_or_of_an_earlier_release() {
+    fn keyless_node_is_in_use_if_ready_or_from_an_earlier_release() {
         for (version, ready, expected) in [
             ("v1.36.2+knarr0.1.0", "Unknown", true),
             ("v1.36.2", "True", true),

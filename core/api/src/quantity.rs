@@ -365,7 +365,7 @@ mod tests {
     use alloc::string::ToString;
 
     #[test]
-    fn written_as_upstream_writes_it() {
+    fn quantities_are_canonicalized_like_upstream() {
         let cases = "0 0|0m 0|00 0|-0 0|1000m 1|0.5 500m|1.5 1500m|1.234 1.234\
              |100Mi 100Mi|1024Mi 1Gi\
             |1.5Gi 1536Mi|64Mi 64Mi|1Ki 1Ki|1e3 1e3|12e4 120e3|1E3 1E3|0.1Mi 104857600m|1000 1k\
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn refused_with_upstreams_words() {
+    fn invalid_quantities_are_rejected_with_upstream_errors() {
         for text in ["", "abc", "1 Mi", "1.2.3", "1Mi5x", "{}"] {
             assert_eq!(text.parse::<Quantity>(), Err(QuantityError::Format), "{text}");
         }
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn compared_and_added_by_value() {
+    fn quantities_are_compared_and_added_by_value() {
         let q = |text: &str| text.parse::<Quantity>().unwrap();
         assert_eq!(q("1"), q("1000m"));
         assert!(q("1Gi") > q("1G"));

@@ -152,7 +152,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn init_containers_count_only_where_they_need_more() {
+    fn pod_requests_are_the_maximum_of_init_and_regular_containers() {
         let container = |cpu: &str| json!({"resources": {"requests": {"cpu": cpu}}});
         let mut sidecar = container("200m");
         sidecar["restartPolicy"] = "Always".into();
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_resized_pod_counts_with_the_most() {
+    fn resizing_pod_counts_the_maximum_of_spec_and_status() {
         let list = |cpu: &str| json!({"requests": {"cpu": cpu}, "limits": {"cpu": cpu}});
         let status =
             json!({"name": "c", "resources": list("3"), "allocatedResources": {"cpu": "2"}});

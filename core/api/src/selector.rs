@@ -263,7 +263,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn label_selectors_select() {
+    fn label_selector_strings_match_labels() {
         let labels = json!({"app": "web", "tier": "front", "n": "5"});
         let cases = [
             ("", true),
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn object_selectors_select() {
+    fn label_selector_objects_match_labels() {
         let selector = json!({"matchLabels": {"app": "web"},
             "matchExpressions": [{"key": "tier", "operator": "Exists"}]});
         let selector = LabelSelector::from_object(&selector).expect("a selector");

@@ -311,7 +311,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_are_upstreams() {
+    fn status_messages_match_upstream() {
         let deployments = GroupResource { group: "apps", resource: "deployments" };
         let status = Status::not_found(deployments, "web");
         assert_eq!(status.message, "deployments.apps \"web\" not found");

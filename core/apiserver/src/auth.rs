@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bootstrap_token_is_taken_only_whole_alive_and_for_this_use() {
+    fn bootstrap_token_must_match_be_unexpired_and_allow_authentication() {
         let good = "abcdef.0123456789abcdef";
         type Change = fn(&mut Value);
         let cases: [(&str, Change, bool); 7] = [

@@ -378,7 +378,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn aggregated_roles_hold_the_rules_of_their_parts() {
+    fn bootstrap_cluster_roles_include_aggregated_rules() {
         let objects = rbac(Features::default());
         let find = |name: &str| {
             objects.iter().find(|o| o["metadata"]["name"] == name).expect("in the table")

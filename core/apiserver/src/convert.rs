@@ -128,7 +128,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn both_faces_of_an_object_say_the_same() {
+    fn objects_round_trip_between_served_and_stored_versions() {
         let catalog = Catalog::builtin();
         let cases = [
             (

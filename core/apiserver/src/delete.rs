@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn only_running_pods_are_given_time() {
+    fn only_scheduled_pods_get_a_deletion_grace_period() {
         let running = json!({"metadata": {}, "spec": {"nodeName": "n"}});
         let marked = fate_of("Pod", running.clone(), &DeleteOptions::default()).expect("marked");
         assert_eq!(marked["metadata"]["deletionGracePeriodSeconds"], 30);
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn finalizers_hold_an_object() {
+    fn finalizers_defer_deletion() {
         let held = json!({"metadata": {"finalizers": ["a/b"]}});
         let marked = fate_of("ConfigMap", held, &DeleteOptions::default()).expect("marked");
         assert_eq!(marked["metadata"]["deletionGracePeriodSeconds"], 0);

@@ -391,7 +391,7 @@ mod tests {
 
     /// The expected values are those of upstream's server.
     #[test]
-    fn resources_have_upstreams_field_order_and_hashes() {
+    fn discovery_field_order_and_storage_hashes_match_upstream() {
         let catalog = Catalog::builtin();
         let own = |group, plural| resources(catalog.resource(group, "v1", plural).unwrap()).next();
         let config_maps = concat!(

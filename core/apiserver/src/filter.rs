@@ -243,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_scan_selects_what_parsing_selects() {
+    fn scanning_filter_agrees_with_the_parsing_filter() {
         let values = [json!("a"), json!(""), json!("1"), json!(1), json!(true), json!("\"é\n")];
         let objects = values.into_iter().chain([json!(["a"]), Value::Null]).map(|value| {
             let metadata = json!({"annotations": {"labels": "a"}, "labels": {"k/v": value}});
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn only_named_fields_are_read_and_nothing_behind_them() {
+    fn scan_reads_only_the_named_fields_and_stops_early() {
         let pod = r#"{"kind":"Pod","metadata":{"name":"a","labels":{"x":"y"},"uid":"1"},
             "spec":{"containers":[{"name":"c"}],"nodeName":"n"},"status":{}}"#;
         let paths = ["metadata.name", "metadata.labels", "spec.nodeName"];

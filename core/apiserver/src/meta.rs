@@ -349,7 +349,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn uids_are_version_four() {
+    fn uids_are_uuid_version_4() {
         let uid = uid(u128::MAX);
         assert_eq!(uid.len(), 36);
         assert_eq!((&uid[14..15], &uid[19..20]), ("4", "b"));
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn generation_counts_changes_of_the_wish_only() {
+    fn generation_increments_only_on_spec_changes() {
         let catalog = knarr_api_core::Catalog::builtin();
         let kind = catalog.kind("apps/v1", "Deployment").expect("served");
         let live = json!({"metadata": {"name": "a", "generation": 4}, "spec": {"replicas": 1}});

@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_that_only_the_status_names_is_a_reference() {
+    fn resource_claim_named_only_in_pod_status_is_a_reference() {
         let (mut view, key) = (Arc::new(Placement::default()), ObjectKey::new("default", "p"));
         let old = pod("n", "s", "Pending");
         let mut new: Value = json::parse(&old).unwrap();
@@ -432,7 +432,7 @@ mod tests {
     /// Statuses change all the time; only what Pods refer to may cost anything, and then for the
     /// Pods of one node.
     #[test]
-    fn a_view_that_others_look_at_is_copied_only_where_it_changes() {
+    fn shared_placement_view_copies_only_the_changed_node() {
         let mut view = Arc::new(Placement::default());
         let key = |name: &str| ObjectKey::new("default", name);
         for at in 0..10_000 {

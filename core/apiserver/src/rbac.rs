@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn a_collection_of_one_name_counts_as_that_object() {
+    fn metadata_name_field_selector_is_authorized_as_that_name() {
         use crate::auth::Credential;
         use crate::request::Request;
         use knarr_api_core::{Catalog, Method};
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn bindings_give_exactly_their_roles() {
+    fn role_binding_grants_exactly_the_rules_of_its_role() {
         let mut rbac = Rbac::default();
         let key = |namespace: &str, name: &str| (namespace.to_owned(), name.to_owned());
         let role = json!({"rules": [
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_matched_by_prefix_only_with_a_star() {
+    fn non_resource_urls_match_by_prefix_only_with_a_wildcard() {
         for (rule, path, expected) in
             [("/api/*", "/api/v1", true), ("/api", "/api/v1", false), ("*", "/x", true)]
         {

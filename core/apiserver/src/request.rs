@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_become_verbs_and_objects() {
+    fn request_paths_parse_to_verb_resource_and_name() {
         let cases = [
             (Method::Get, "/api/v1/pods", "list Pod  |"),
             (Method::Get, "/api/v1/namespaces/a/pods?watch=true", "watch Pod a/ |"),

@@ -402,7 +402,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_proxied_path_is_passed_on_as_it_was_written() {
+    fn proxy_path_is_forwarded_verbatim() {
         assert_eq!(rest("/api/v1/nodes/n/proxy/a%2Fb/"), "a%2Fb/");
         assert_eq!(rest("/api/v1/nodes/n/proxy"), "");
         assert_eq!(rest("/api/v1/namespaces/x/pods/p:80/proxy/a/b"), "a/b");

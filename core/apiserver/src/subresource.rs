@@ -228,7 +228,7 @@ mod tests {
     use knarr_api_core::Catalog;
 
     #[test]
-    fn a_lens_changes_only_its_part() {
+    fn subresource_write_changes_only_its_own_fields() {
         let catalog = Catalog::builtin();
         let kind = catalog.kind("apps/v1", "Deployment").expect("served");
         let live = json!({"metadata": {"name": "a"}, "spec": {"replicas": 1, "paused": true},

@@ -222,7 +222,7 @@ mod tests {
     use knarr_api_core::Catalog;
 
     #[test]
-    fn ages_are_worded_as_kubectl_does() {
+    fn ages_are_formatted_like_kubectl() {
         for (seconds, expected) in [
             (-5, "<invalid>"),
             (0, "0s"),
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn every_column_has_a_source_that_exists() {
+    fn every_column_names_an_existing_resource_and_function() {
         let catalog = Catalog::storable();
         let empty = json!({"metadata": {"name": "x"}});
         for kind in catalog.kinds() {
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_reads_as_kubectl_shows_it() {
+    fn pod_table_row_matches_kubectl() {
         let catalog = Catalog::builtin();
         let kind = catalog.kind("v1", "Pod").expect("served");
         let now: Timestamp = "2026-01-01T00:10:00Z".parse().expect("a time");

@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_leads_to_its_host() {
+    fn webhook_url_yields_host_and_port() {
         assert_eq!(host_of("https://a.example/x?y"), "a.example:443");
         assert_eq!(host_of("https://a.example:8443"), "a.example:8443");
         assert_eq!(host_of("https://[::1]/x"), "[::1]:443");

@@ -249,31 +249,38 @@ fn take(tree: &mut Value, path: &str) {
     }
 }
 
+/// One test per script: `file`, or `file => test_name`.
 macro_rules! golden {
-    ($($name:ident)*) => {$(
+    (@test $file:ident) => {
+        golden!(@test $file $file);
+    };
+    (@test $file:ident $name:ident) => {
         #[test]
         fn $name() {
-            check(concat!(stringify!($name), ".txt"));
+            check(concat!(stringify!($file), ".txt"));
         }
-    )*};
+    };
+    ($($file:ident $(=> $name:ident)?)*) => {
+        $(golden!(@test $file $($name)?);)*
+    };
 }
 
 golden! {
-    access
+    access => rbac_authorization_and_discovery
     aggregation
     apply
     audit
     authorizers
     batch
-    allocation
+    allocation => cluster_ip_and_node_port_allocation
     autoscalers
     certificates
-    cluster
-    config
+    cluster => cluster_scoped_kinds_and_component_statuses
+    config => config_map_and_secret_validation
     conversion_webhooks
-    custom
-    definitions
-    depth
+    custom => custom_resources
+    definitions => crd_lifecycle
+    depth => object_nesting_is_limited
     deletes
     ephemeral_containers
     escalation
@@ -286,11 +293,11 @@ golden! {
     mutating_policies
     node_authorizer
     node_restriction
-    not_kept
+    not_kept => unsupported_fields_are_warned_about_or_dropped
     objects
-    past
+    past => historical_reads
     persistent_volumes
-    plugins
+    plugins => optional_admission_plugins
     external_ips
     traffic_warnings
     pod_certificates
@@ -299,7 +306,7 @@ golden! {
     pod_security
     pod_updates
     pods
-    policies
+    policies => validating_admission_policies
     printer_columns
     priority
     query_parameters
@@ -309,18 +316,18 @@ golden! {
     roles
     runtime_class
     services
-    sets
+    sets => stateful_sets_and_daemon_sets
     strategies
     streams
     subresources
     validation_rules
-    versions
+    versions => crd_versions_and_defaulting
     warnings
     watches
     webhooks
-    unreadable
+    unreadable => undecryptable_policy_blocks_writes
     devices
-    upstream
+    upstream => validation_matches_upstream
     upstream_certificates
     upstream_devices
     upstream_device_updates
@@ -332,7 +339,7 @@ golden! {
 }
 
 #[test]
-fn a_job_from_before_its_rules_stays_writable() {
+fn job_stored_before_selector_validation_can_be_updated() {
     let mut cluster = Cluster::new();
     let pod = json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]});
     cluster.create(&json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "j",
@@ -398,7 +405,7 @@ fn as_built_in(answers: &str) -> String {
 
 /// The suite of ConfigMaps passes unchanged on a kind declared at run time.
 #[test]
-fn a_declared_kind_is_like_a_built_in_one() {
+fn custom_resource_behaves_like_a_built_in_kind() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let other = |block: &&str| {
         // Other forms, pages, whose tokens hold storage keys, and wrong types, found later.
@@ -445,13 +452,16 @@ fn a_declared_kind_is_like_a_built_in_one() {
 
 /// Every script is played.
 #[test]
-fn no_script_is_forgotten() {
+fn every_golden_script_has_a_test() {
     let source = include_str!("golden.rs");
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     for entry in fs::read_dir(folder).unwrap() {
         let name = entry.unwrap().file_name().into_string().unwrap();
         let name = name.strip_suffix(".txt").unwrap();
-        assert!(source.lines().any(|line| line.trim() == name), "{name}");
+        assert!(
+            source.lines().any(|line| line.trim().split(" => ").next() == Some(name)),
+            "{name}"
+        );
     }
 }
 
@@ -462,7 +472,7 @@ fn service(name: &str, spec: &str) -> Sent {
 }
 
 #[test]
-fn two_that_choose_the_same_address_and_port_get_different_ones() {
+fn concurrent_services_get_distinct_cluster_ips_and_node_ports() {
     let mut cluster = Cluster::new();
     let spec = r#"{"type":"NodePort","ports":[{"port":80}]}"#;
     let [a, b] = cluster.race(&service("a", spec), &service("b", spec));
@@ -474,7 +484,7 @@ fn two_that_choose_the_same_address_and_port_get_different_ones() {
 }
 
 #[test]
-fn two_that_ask_for_the_same_address_or_port_do_not_both_get_it() {
+fn concurrent_requests_for_one_cluster_ip_or_node_port_conflict() {
     for (spec, why) in [
         (r#"{"clusterIP":"10.96.0.70","ports":[{"port":80}]}"#, "provided IP is already allocated"),
         (
@@ -498,7 +508,7 @@ fn dual_stack() -> Cluster {
 }
 
 #[test]
-fn a_second_address_is_nobody_elses() {
+fn concurrent_requests_for_one_secondary_cluster_ip_conflict() {
     let mut cluster = dual_stack();
     let [a, b] =
         cluster.race(&service("a", &both("10.96.0.80")), &service("b", &both("10.96.0.81")));
@@ -513,7 +523,7 @@ fn both(first: &str) -> String {
 }
 
 #[test]
-fn a_second_address_that_is_lost_to_another_is_chosen_anew() {
+fn secondary_cluster_ip_is_reallocated_after_a_conflict() {
     let mut cluster = dual_stack();
     let spec = r#"{"ipFamilyPolicy":"RequireDualStack","ports":[{"port":80}]}"#;
     let [a, b] = cluster.race(&service("a", spec), &service("b", spec));
@@ -527,7 +537,7 @@ fn a_second_address_that_is_lost_to_another_is_chosen_anew() {
 
 /// What a role gives is a product of lists: nobody makes a server count it out.
 #[test]
-fn a_role_of_a_billion_permissions_is_refused_at_once() {
+fn escalation_check_rejects_a_role_with_too_many_permissions() {
     let mut cluster = Cluster::new();
     let api = "rbac.authorization.k8s.io";
     let rule = serde_json::json!({"verbs": ["create"], "apiGroups": [api], "resources": ["roles"]});
@@ -549,7 +559,7 @@ fn a_role_of_a_billion_permissions_is_refused_at_once() {
 }
 
 #[test]
-fn a_body_is_read_only_for_who_may_send_it() {
+fn request_body_is_read_only_after_authorization() {
     let mut cluster = Cluster::new();
     let mut sent = Sent::new(Method::Post, "/api/v1/namespaces/default/configmaps");
     sent.body = r#"{"metadata": {"name": "a"}}"#.into();

@@ -59,7 +59,7 @@ fn keys_read(cluster: &mut Cluster) -> Vec<(&'static str, usize)> {
 }
 
 #[test]
-fn a_request_reads_as_many_keys_with_ten_times_the_namespaces() {
+fn keys_read_per_request_do_not_grow_with_namespaces() {
     let few = keys_read(&mut cluster(5));
     assert!(few.iter().all(|(_, keys)| *keys > 0), "{few:?}");
     assert_eq!(keys_read(&mut cluster(50)), few);

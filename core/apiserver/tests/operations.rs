@@ -12,7 +12,7 @@ const GROUPS: [&str; 4] =
     ["/api/v1/", "/apis/apps/v1/", "/apis/autoscaling/v2/", "/apis/policy/v1/"];
 
 #[test]
-fn operations_are_upstreams() {
+fn openapi_operations_match_upstream() {
     let document = openapi_document(&Views::new(Schema::builtin()), "openapi/v2").unwrap();
     let document = openapi_v2(&document);
     let mut ours = BTreeSet::new();

@@ -33,7 +33,7 @@ fn archive(cluster: &mut Cluster) {
 }
 
 #[test]
-fn pages_from_the_past_equal_those_from_memory_and_read_only_their_keys() {
+fn pages_from_history_match_memory_and_read_a_bounded_key_count() {
     // The query, the number of later pages, and the most keys that they may read from the past.
     let cases = [("limit=10", 29, 29 * 11), ("limit=2&labelSelector=l%3D0", 7, 8 * OBJECTS)];
     for (query, pages, keys) in cases {
@@ -50,7 +50,7 @@ fn pages_from_the_past_equal_those_from_memory_and_read_only_their_keys() {
 }
 
 #[test]
-fn only_the_first_page_counts_the_range() {
+fn remaining_item_count_is_computed_only_on_the_first_page() {
     let mut cluster = Cluster::new();
     (0..OBJECTS).for_each(|at| create(&mut cluster, &format!("c{at:03}"), 0));
     let first = cluster.get(&format!("{PATH}?limit=10"));
@@ -63,7 +63,7 @@ fn only_the_first_page_counts_the_range() {
 }
 
 #[test]
-fn a_token_without_a_count_still_gets_one() {
+fn continue_token_without_a_count_yields_remaining_item_count() {
     let mut cluster = Cluster::new();
     (0..30).for_each(|at| create(&mut cluster, &format!("c{at:03}"), 0));
     let token = json!({"v": "meta.k8s.io/v1", "rv": cluster.snapshot().revision().0,
@@ -78,7 +78,7 @@ fn a_token_without_a_count_still_gets_one() {
 }
 
 #[test]
-fn a_page_with_a_sparse_selector_reads_the_past_at_most_three_times() {
+fn page_with_a_sparse_selector_reads_history_at_most_three_times() {
     let (mut cluster, query) = (Cluster::new(), "limit=1&labelSelector=l%3D0");
     (0..OBJECTS).for_each(|at| create(&mut cluster, &format!("c{at:03}"), usize::from(at > 1)));
     let first = cluster.get(&format!("{PATH}?{query}"));
@@ -90,7 +90,7 @@ fn a_page_with_a_sparse_selector_reads_the_past_at_most_three_times() {
 }
 
 #[test]
-fn a_later_page_takes_no_resource_version() {
+fn continue_token_with_a_resource_version_is_rejected() {
     let mut cluster = Cluster::new();
     ["a", "b"].iter().for_each(|name| create(&mut cluster, name, 0));
     let first = cluster.get(&format!("{PATH}?limit=1"));

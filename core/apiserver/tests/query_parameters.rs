@@ -70,7 +70,7 @@ fn check(cluster: &mut Cluster, (method, target): &(Method, String), query: &str
 }
 
 #[test]
-fn every_parameter_takes_any_value() {
+fn arbitrary_query_parameter_values_are_handled() {
     let mut cluster = Cluster::new();
     cluster.create(&json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1"},
         "status": {"addresses": [{"type": "InternalIP", "address": "10.0.0.5"}]}}));
@@ -93,7 +93,7 @@ fn every_parameter_takes_any_value() {
 }
 
 #[test]
-fn metrics_name_only_resources_that_are_served_and_allowed() {
+fn metric_labels_name_only_served_and_authorized_resources() {
     let mut cluster = Cluster::new();
     for (user, path, expected) in [
         ("admin system:masters", PODS.to_owned(), "LIST,,v1,pods,,namespace,"),

@@ -41,7 +41,7 @@ fn write(cluster: &mut Cluster, method: Method, path: &str, body: &Value) {
 }
 
 #[test]
-fn a_stateful_set_with_untyped_claim_templates_can_be_scaled() {
+fn stateful_set_with_untyped_claim_templates_can_be_scaled() {
     let (mut cluster, path) = (Cluster::new(), format!("{APPS}/statefulsets/w"));
     let mut set = workload("StatefulSet", &json!({}));
     set["spec"]["volumeClaimTemplates"] = json!([{"metadata": {"name": "data"}, "spec":
@@ -54,7 +54,7 @@ fn a_stateful_set_with_untyped_claim_templates_can_be_scaled() {
 }
 
 #[test]
-fn a_default_that_the_stored_object_lacks_is_no_change() {
+fn defaulting_a_stored_object_does_not_increment_generation() {
     let (mut cluster, path) = (Cluster::new(), format!("{APPS}/statefulsets/w"));
     cluster.create(&workload("StatefulSet", &json!({})));
     store_without(&mut cluster, &path, &["/spec/podManagementPolicy"]);
@@ -63,7 +63,7 @@ fn a_default_that_the_stored_object_lacks_is_no_change() {
 }
 
 #[test]
-fn a_job_without_a_selector_gets_one() {
+fn stored_job_without_a_selector_gets_one() {
     let (mut cluster, path) = (Cluster::new(), "/apis/batch/v1/namespaces/default/jobs/w");
     let mut job = workload("Job", &json!({"restartPolicy": "Never"}));
     job["apiVersion"] = "batch/v1".into();
@@ -105,7 +105,7 @@ fn service_account_is_an_alias_in_both_directions() {
 }
 
 #[test]
-fn only_finalize_changes_the_finalizers_of_a_namespace() {
+fn only_the_finalize_subresource_changes_namespace_finalizers() {
     let (mut cluster, path) = (Cluster::new(), "/api/v1/namespaces/shop");
     let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}});
     cluster.create(&namespace);
@@ -117,7 +117,7 @@ fn only_finalize_changes_the_finalizers_of_a_namespace() {
 }
 
 #[test]
-fn a_view_far_behind_gets_every_change() {
+fn storage_events_are_complete_after_many_unrelated_writes() {
     let mut cluster = Cluster::new();
     let before = cluster.keyspace().revision();
     for _ in 0..70_000 {

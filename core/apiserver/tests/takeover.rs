@@ -58,7 +58,7 @@ fn stored() -> Vec<KeyValue> {
 }
 
 #[test]
-fn protobuf_becomes_what_a_request_had_made_of_it() {
+fn protobuf_json_and_cbor_convert_to_the_same_stored_form() {
     let (catalog, schema) = (Catalog::builtin(), Schema::builtin());
     let mut kinds = std::collections::BTreeSet::new();
     for kv in stored() {
@@ -80,7 +80,7 @@ fn protobuf_becomes_what_a_request_had_made_of_it() {
 }
 
 #[test]
-fn an_older_stored_version_is_read_as_todays() {
+fn older_stored_api_versions_are_converted_to_the_current_one() {
     let (catalog, schema) = (Catalog::builtin(), Schema::builtin());
     let read = |object: Value| {
         let made = canonical(&catalog, &schema, "/registry/x/y", object.to_string().as_bytes());
@@ -107,7 +107,7 @@ fn an_older_stored_version_is_read_as_todays() {
 }
 
 #[test]
-fn what_cannot_be_read_says_why() {
+fn unreadable_values_report_the_reason() {
     let (catalog, schema) = (Catalog::builtin(), Schema::builtin());
     let read = |key: &str, value: &[u8]| canonical(&catalog, &schema, key, value).unwrap_err();
     let encrypted = read("/registry/secrets/a/b", b"k8s:enc:aescbc:v1:key1:\x01\x02");
@@ -143,7 +143,7 @@ fn restored(items: impl IntoIterator<Item = Item>) -> Keyspace {
 }
 
 #[test]
-fn a_whole_state_is_taken_over() {
+fn takeover_converts_a_whole_keyspace_and_reports_skipped_keys() {
     let schema = Schema::builtin();
     let mut at = 10;
     let mut kv = |key: &str, value: Bytes, lease: i64| {

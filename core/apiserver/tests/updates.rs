@@ -46,7 +46,7 @@ fn with_invalid_deployment() -> Cluster {
 }
 
 #[test]
-fn an_update_may_keep_an_invalid_value_but_not_add_one() {
+fn update_may_keep_an_invalid_value_but_not_add_one() {
     let volumes = |list: Value| json!({"spec": {"template": {"spec": {"volumes": list}}}});
     for (subresource, change, code) in [
         ("", json!({"metadata": {"labels": {"c": "d"}}}), 200),
@@ -67,7 +67,7 @@ fn an_update_may_keep_an_invalid_value_but_not_add_one() {
 }
 
 #[test]
-fn an_invalid_object_can_be_deleted() {
+fn invalid_stored_object_can_be_deleted() {
     let mut cluster = with_invalid_deployment();
     assert_eq!(cluster.respond(&Sent::new(Method::Delete, DEPLOYMENT)).code, 200);
     for left in [json!(["y"]), Value::Null] {
@@ -79,7 +79,7 @@ fn an_invalid_object_can_be_deleted() {
 
 /// The error about these two shows the whole list, so it changes with every removal.
 #[test]
-fn a_finalizer_can_be_removed_from_an_invalid_list() {
+fn finalizer_can_be_removed_from_an_invalid_finalizer_list() {
     let mut cluster = Cluster::new();
     let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "c",
         "namespace": "default", "finalizers": ["orphan", "foregroundDeletion", "a.b/c"]}});
@@ -89,7 +89,7 @@ fn a_finalizer_can_be_removed_from_an_invalid_list() {
 }
 
 #[test]
-fn a_stored_pod_keeps_the_fields_that_are_now_dropped() {
+fn stored_pod_keeps_disabled_fields_on_update() {
     let mut cluster = Cluster::new();
     let sources = json!([{"clusterTrustBundle": {"name": "t", "path": "p"}}]);
     let mut spec = pod_spec(&json!([{"name": "v", "projected": {"sources": sources}}]));

@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_rule_that_fits_counts() {
+    fn first_matching_audit_rule_sets_the_level() {
         let policy = policy(
             "[{level: None, users: [bob], verbs: [get]},
               {level: Request, userGroups: [staff], resources: [{resources: [secrets]}]},
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_meant_is_refused() {
+    fn invalid_audit_policy_is_rejected() {
         for (rules, why) in [
             ("[]", "0 rules"),
             ("[{}]", "missing field `level`"),

@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_webhook_is_asked_about_what_its_conditions_name() {
+    fn authorization_webhook_is_called_only_if_match_conditions_hold() {
         let conditions = "{expression: has(request.resourceAttributes)}, \
              {expression: request.resourceAttributes.namespace == 'a'}";
         let all =
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_let_in_others_than_meant_is_refused() {
+    fn invalid_authorization_configuration_is_rejected() {
         let webhook = |from: &str, to: &str| {
             format!("[{}]", WEBHOOK.replace("CONDITION", "").replace(from, to))
         };

@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_become_a_user() {
+    fn jwt_claims_are_mapped_to_a_user() {
         let claims = serde_json::json!({"sub": "ann", "groups": "one", "teams": ["x", "", "y"],
             "email": "ann@a", "email_verified": true, "jti": "7", "admin": true});
         for (jwt, expected) in [
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn an_email_that_nobody_verified_is_no_name() {
+    fn unverified_email_is_rejected_as_a_username() {
         let by_email = "ISSUER, claimMappings: {username: {claim: email, prefix: ''}}";
         let claims = serde_json::json!({"email": "a@b", "email_verified": false});
         assert!(with(by_email).unwrap().user(&claims).unwrap_err().contains("email not verified"));
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_believed_is_refused() {
+    fn invalid_authentication_configuration_is_rejected() {
         let issuer =
             |issuer: &str| with(&format!("issuer: {{{issuer}}}, claimMappings: {{USERNAME}}"));
         for (issuer_text, why) in [
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_taken_where_a_condition_says_so() {
+    fn anonymous_auth_is_limited_to_the_configured_paths() {
         let anonymous = |text| read(text).map(|read| read.anonymous.unwrap());
         let some = anonymous("anonymous: {enabled: true, conditions: [{path: /livez}]}\n").unwrap();
         assert!(some.takes("/livez") && !some.takes("/api"));

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_claim_is_looked_for_where_the_token_says() {
+    fn distributed_claim_source_is_resolved_from_the_token() {
         let of = |claims: &Value| match source(claims, "groups") {
             Ok(None) => "-".to_string(),
             Ok(Some(source)) => format!("{} {}", source.endpoint, source.access_token),

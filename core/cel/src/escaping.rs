@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_become_identifiers() {
+    fn property_names_are_escaped_to_cel_identifiers() {
         for (name, escaped) in [
             ("a", Some("a")),
             ("namespace", Some("__namespace__")),

@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expressions_mean_what_they_mean_in_go() {
+    fn regular_expressions_follow_go_syntax() {
         for (pattern, text, matches) in [
             (r"^\d+$", "٣", false),
             (r"^[\w-]+$", "a-1", true),
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_told_in_the_words_of_go() {
+    fn regular_expression_errors_match_go() {
         for (pattern, why) in [
             ("a(", "missing closing ): `a(`"),
             ("a)", "unexpected ): `a)`"),

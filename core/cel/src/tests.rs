@@ -62,12 +62,12 @@ fn judge_all(text: &str) {
 }
 
 #[test]
-fn the_language_is_cel() {
+fn cel_conformance_cases_pass() {
     judge_all(include_str!("../tests/conformance.txt"));
 }
 
 #[test]
-fn the_libraries_are_those_of_kubernetes() {
+fn cel_libraries_match_kubernetes() {
     judge_all(include_str!("../tests/libraries.txt"));
 }
 
@@ -107,7 +107,7 @@ fn cost_of(line: &str) -> Result<(), String> {
 }
 
 #[test]
-fn costs_are_those_of_kubernetes() {
+fn cel_costs_match_kubernetes() {
     let text = include_str!("../tests/costs.txt");
     let wrong = |line| cost_of(line).err().map(|found| format!("{line}\n    {found}\n"));
     let wrong: Vec<String> = lines(text).filter_map(wrong).collect();
@@ -115,7 +115,7 @@ fn costs_are_those_of_kubernetes() {
 }
 
 #[test]
-fn the_first_mistake_is_told_in_the_words_of_cel_go() {
+fn first_compile_error_matches_cel_go() {
     let wrong = |line: &str| {
         let (source, wanted) = line.rsplit_once(" => ").expect("a line has an arrow");
         let found = run(source).expect_err("it is wrong");
@@ -127,7 +127,7 @@ fn the_first_mistake_is_told_in_the_words_of_cel_go() {
 }
 
 #[test]
-fn a_mistake_is_shown_where_it_is() {
+fn compile_error_points_to_its_source_position() {
     let source = "1 == 1 &&\n\t'\u{e4}' + 1 == ''";
     let wanted = "ERROR: <input>:2:6: found no matching overload for '_+_' applied to \
                   '(string, int)'\n |  '\u{e4}' + 1 == ''\n | ..\u{ff0e}..^";
@@ -143,7 +143,7 @@ fn limited(source: &str, limit: u64) -> Result<(Result<Value, crate::Error>, u64
 }
 
 #[test]
-fn what_is_constant_costs_nothing() {
+fn constant_expressions_are_folded_before_costing() {
     let cost = |source| limited(source, 100).expect("it compiles").1;
     assert_eq!(cost("'b' in ['a', 'b']"), 0);
     assert_eq!(cost("duration('1s') == duration('1000ms')"), 1);
@@ -152,7 +152,7 @@ fn what_is_constant_costs_nothing() {
 }
 
 #[test]
-fn literals_are_looked_at() {
+fn invalid_literals_are_rejected_at_compile_time() {
     for (source, why) in [
         ("[1, 'a'] == []", "1:5: expected type 'int' but found 'string'"),
         ("{1: 1, 2: 'a'} == {}", "1:11: expected type 'int' but found 'string'"),
@@ -169,7 +169,7 @@ fn literals_are_looked_at() {
 }
 
 #[test]
-fn an_evaluation_ends_where_its_cost_does() {
+fn evaluation_stops_at_the_cost_limit() {
     let large = "lists.range(1000000000).size()";
     assert_eq!(limited(large, 1_000_000).expect("it compiles").0, Err(crate::Error::CostLimit));
     let nested = "[1,2,3,4,5,6,7,8,9].all(a, [1,2,3,4,5,6,7,8,9].all(b, a * b > 0)) || true";
@@ -179,7 +179,7 @@ fn an_evaluation_ends_where_its_cost_does() {
 
 /// Texts can double with each step, trees with each macro, types with each loop.
 #[test]
-fn nothing_grows_without_bound() {
+fn deep_or_exponential_expressions_terminate_without_panic() {
     for (first, step) in [
         ("optional.of('a')", ".optMap(a, a + a)"),
         ("[1]", ".map(a, {a: a})"),
@@ -216,7 +216,9 @@ proptest::proptest! {
 
     /// Whatever is put together is refused, or evaluated within its limit.
     #[test]
-    fn no_text_breaks_it(at in proptest::collection::vec(0_usize..1000, 1..14)) {
+    fn arbitrary_source_is_rejected_or_stays_within_the_cost_limit(
+        at in proptest::collection::vec(0_usize..1000, 1..14),
+    ) {
         let words: Vec<&str> = WORDS.split_whitespace().collect();
         let source: String = at.iter().map(|at| words[at % words.len()]).collect();
         let open = source.matches('(').count().saturating_sub(source.matches(')').count());

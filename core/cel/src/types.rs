@@ -244,14 +244,14 @@ mod tests {
     use alloc::string::ToString;
 
     #[test]
-    fn types_are_read_and_written() {
+    fn types_are_parsed_and_formatted() {
         let (read, rest) = Type::read("map(string, list(optional(A))), int");
         assert_eq!(read.to_string(), "map(string, list(optional_type(dyn)))");
         assert_eq!(rest, ", int");
     }
 
     #[test]
-    fn a_type_that_doubles_ends_as_dyn() {
+    fn exponentially_growing_type_is_capped_in_size() {
         let double = |part: Type, _| Type::map(part.clone(), part);
         assert_eq!((0..8).fold(Type::Int, double).parts(), 511);
         assert!((0..200).fold(Type::Int, double).parts() <= MAX_PARTS);

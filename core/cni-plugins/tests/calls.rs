@@ -25,7 +25,7 @@ fn call(mut config: Value) -> Call {
 }
 
 #[test]
-fn calls_are_refused_with_the_numbers_of_the_specification() {
+fn invalid_calls_fail_with_cni_spec_error_codes() {
     let net = r#"{"cniVersion": "1.0.0", "name": "net"}"#;
     let replaced = |from: &str, to: &str| ALL.replace(from, to);
     let table = [
@@ -67,7 +67,7 @@ fn calls_are_refused_with_the_numbers_of_the_specification() {
 }
 
 #[test]
-fn addresses_are_offered_one_after_the_other_behind_the_last() {
+fn ipam_allocates_round_robin_after_the_last_address() {
     // Ranges, those in use, the last one given out, and the next.
     let table = [
         ("10.0.0.0/29", "", "", "10.0.0.2"),
@@ -94,7 +94,7 @@ fn addresses_are_offered_one_after_the_other_behind_the_last() {
 }
 
 #[test]
-fn ranges_that_cannot_be_are_refused() {
+fn invalid_ipam_ranges_are_rejected() {
     let table = [
         (json!({"subnet": "192.0.2.0/31"}), "Network 192.0.2.0/31 too small to allocate from"),
         (json!({"subnet": "192.0.2.12/24"}), "the network address is 192.0.2.0"),
@@ -120,7 +120,7 @@ fn ranges_that_cannot_be_are_refused() {
 }
 
 #[test]
-fn callers_may_ask_for_addresses() {
+fn ipam_honours_requested_addresses() {
     let ipam = json!({"subnet": "10.1.2.0/24"});
     let wanted = |more: Value, args: &str| {
         let mut config = more;
@@ -149,7 +149,7 @@ fn callers_may_ask_for_addresses() {
 }
 
 #[test]
-fn what_nobody_keeps_is_refused() {
+fn unsupported_bridge_and_bandwidth_options_are_rejected() {
     let backend = json!({"ipMasqBackend": "nftables"});
     let failure = BridgeConfig::read(&call(backend)).unwrap_err();
     assert_eq!(failure.code, Failure::UNSUPPORTED, "{failure}");
@@ -161,7 +161,7 @@ fn what_nobody_keeps_is_refused() {
 
 /// As the reference plugin reads them; Debian's is older than its trunks.
 #[test]
-fn ports_of_a_bridge_are_in_vlans() {
+fn bridge_vlan_and_trunk_options_are_parsed_and_validated() {
     use PortVlan::{Native, Tagged};
     let vlans = |config: Value| BridgeConfig::read(&call(config)).map(|config| config.vlans());
     let items = json!([{"minID": 101, "maxID": 103}, {"id": 102}, {"id": 7}]);
@@ -184,7 +184,7 @@ fn ports_of_a_bridge_are_in_vlans() {
 }
 
 #[test]
-fn kernel_settings_are_those_of_the_network() {
+fn tuning_allows_only_network_sysctls() {
     let path = |key: &str| sysctl_path(key, "eth0").ok();
     let known = "/proc/sys/net/ipv4/conf/eth0/arp_filter";
     assert_eq!(path("net.ipv4.conf.IFNAME.arp_filter").as_deref(), Some(known));
@@ -200,7 +200,7 @@ fn kernel_settings_are_those_of_the_network() {
 }
 
 #[test]
-fn chains_have_upstreams_names() {
+fn chain_names_match_upstream() {
     // pkg/utils/utils_test.go
     assert_eq!(hash(28, "CNI-", "test1234"), "CNI-2bbe0c48b91a7d1b8a6753a8");
     assert_eq!(hash(10, "", "test1234"), "2bbe0c48b9");

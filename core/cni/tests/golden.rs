@@ -101,7 +101,7 @@ fn list(verb: &str, name: &str, config: &str) -> Result<List, Refused> {
 }
 
 #[test]
-fn a_pod_cannot_ask_for_any_number_of_networks_or_addresses() {
+fn network_attachments_are_limited_in_count_and_size() {
     let why = |annotation: String| attachments(&annotation, "ns").unwrap_err().to_string();
     assert_eq!(attachments(&"a,".repeat(32), "ns").unwrap().len(), 32);
     assert!(why("a,".repeat(33)).ends_with("more than 32 networks"));
@@ -114,7 +114,7 @@ fn a_pod_cannot_ask_for_any_number_of_networks_or_addresses() {
 }
 
 #[test]
-fn a_pod_chooses_what_the_network_lets_it_choose() {
+fn attachment_options_require_a_plugin_capability() {
     let config = r#"{"cniVersion": "1.0.0", "type": "macvlan", "capabilities": {"ips": true}}"#;
     let wanted = |annotation: &str| {
         let mut network = attachments(annotation, "ns").unwrap().remove(0);
@@ -127,7 +127,7 @@ fn a_pod_chooses_what_the_network_lets_it_choose() {
 }
 
 #[test]
-fn where_multus_is_it_makes_the_further_networks() {
+fn multus_configuration_is_detected() {
     let is_multus = |kind: &str| {
         let config = format!(r#"{{"cniVersion": "0.3.1", "name": "all", "type": "{kind}"}}"#);
         list("decode", "00-multus.conf", &config).unwrap().is_multus()
@@ -136,7 +136,7 @@ fn where_multus_is_it_makes_the_further_networks() {
 }
 
 #[test]
-fn what_is_said_and_understood() {
+fn cni_calls_match_the_golden_script() {
     let path = test_path!("golden.txt");
     let script = fs::read_to_string(&path).unwrap();
     let mut world = World::default();

@@ -141,7 +141,7 @@ fn clean(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_signature_is_upstreams() {
+    fn cluster_info_signature_matches_upstream() {
         assert_eq!(
             super::signature("", "joshua", "my voice is my passcode"),
             "eyJhbGciOiJIUzI1NiIsImtpZCI6Impvc2h1YSJ9..7Ui1ALizW4jXphVUB7xUqC9vLYLL9RZeOFfVLoB7Tgk"

@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tables_name_existing_controllers() {
+    fn selection_tables_name_existing_controllers() {
         let all = crate::all(&Default::default());
         let aliased = ALIASES.lines().filter_map(|line| line.split(' ').next());
         for name in aliased.chain(OF_API_SERVER.split(' ')).chain(ADD_ONS.split(' ')) {
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn controllers_are_chosen_by_any_name() {
+    fn controllers_are_enabled_by_name_or_alias() {
         let signer = "certificatesigningrequest-signing-controller";
         for (chosen, expected) in [
             ("*", true),

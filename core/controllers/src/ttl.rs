@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_comes_and_goes_changes_nothing_for_the_others() {
+    fn node_ttl_changes_with_hysteresis() {
         // As upstream's controller counts up and down.
         let told = [(100, "0"), (101, "15"), (95, "15"), (89, "0"), (95, "0"), (501, "30")];
         let more = [(1000, "30"), (2001, "300"), (1800, "300"), (1799, "60"), (10, "0")];

@@ -93,7 +93,9 @@ fn play(sim: &mut Sim, act: &Act) {
 
 proptest! {
     #[test]
-    fn a_volume_for_one_node_is_attached_to_one(acts in proptest::collection::vec(act(), 1..40)) {
+    fn single_node_volume_is_attached_to_at_most_one_node(
+        acts in proptest::collection::vec(act(), 1..40),
+    ) {
         let mut sim = world();
         for act in &acts {
             play(&mut sim, act);

@@ -37,11 +37,11 @@ fn ready_after_last_heartbeat(hour: &str) -> [bool; 2] {
 }
 
 #[test]
-fn a_node_whose_clock_is_behind_gets_the_whole_grace_period() {
+fn node_whose_clock_is_behind_gets_the_whole_grace_period() {
     assert_eq!(ready_after_last_heartbeat("2025-12-31T23"), [true, false]);
 }
 
 #[test]
-fn a_silent_node_whose_clock_is_ahead_becomes_not_ready() {
+fn silent_node_whose_clock_is_ahead_becomes_not_ready() {
     assert_eq!(ready_after_last_heartbeat("2026-01-01T01"), [true, false]);
 }

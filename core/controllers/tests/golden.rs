@@ -19,6 +19,6 @@ fn named(name: &str) -> Vec<Controller> {
 }
 
 #[test]
-fn scripts() {
+fn controller_plans_match_golden_scripts() {
     sim::play_all(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts"), named);
 }

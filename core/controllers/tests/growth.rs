@@ -132,7 +132,7 @@ fn costs(sim: &mut Sim) -> Vec<(&'static str, u64)> {
 }
 
 #[test]
-fn no_change_costs_more_in_a_larger_cluster() {
+fn reconcile_cost_does_not_grow_with_cluster_size() {
     let [small, large] = [10, 200].map(|size| costs(&mut cluster(size)));
     let grown = small.iter().zip(&large).filter(|((_, small), (_, large))| *large > small + SLACK);
     let grown: Vec<_> = grown.collect();
@@ -173,7 +173,7 @@ fn costs_of_addresses(given: usize) -> [u64; 2] {
 }
 
 #[test]
-fn an_address_costs_the_same_however_many_are_given() {
+fn address_allocation_cost_does_not_grow_with_allocations() {
     let [small, large] = [10, 300].map(costs_of_addresses);
     let grown = small.iter().zip(&large).any(|(small, large)| *large > small + SLACK);
     assert!(!grown, "{small:?} {large:?}");
@@ -202,7 +202,7 @@ fn cost_of_a_charge(pods: usize) -> u64 {
 }
 
 #[test]
-fn a_quota_charge_costs_the_same_in_a_larger_namespace() {
+fn quota_charge_cost_does_not_grow_with_namespace_size() {
     assert_eq!(cost_of_a_charge(200), cost_of_a_charge(10));
 }
 
@@ -239,7 +239,7 @@ fn cost_of_an_endpoint(size: usize) -> u64 {
 }
 
 #[test]
-fn an_endpoint_costs_the_same_in_a_larger_cluster() {
+fn endpoint_change_cost_does_not_grow_with_cluster_size() {
     let [small, large] = [10, 100].map(cost_of_an_endpoint);
     assert!(large <= small + SLACK, "{small} {large}");
 }
@@ -265,7 +265,7 @@ fn cost_of_a_node_label(size: usize) -> u64 {
 }
 
 #[test]
-fn a_node_label_costs_the_same_with_more_daemon_pods() {
+fn node_label_change_cost_does_not_grow_with_daemon_pods() {
     let [small, large] = [10, 100].map(cost_of_a_node_label);
     assert!(large <= small + SLACK, "{small} {large}");
 }

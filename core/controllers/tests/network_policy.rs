@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::sim::Sim;
 
 #[test]
-fn a_policy_whose_peers_are_all_pods_over_and_over_is_cut_short() {
+fn oversized_network_policy_is_truncated_and_reported() {
     let mut controllers = knarr_controllers_core::all(&Default::default());
     controllers.retain(|row| row.name == "network-policy-controller");
     let mut sim = Sim::new(controllers);

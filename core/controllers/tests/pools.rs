@@ -112,7 +112,7 @@ fn play(sim: &mut Sim, act: &Act) {
 
 proptest! {
     #[test]
-    fn no_address_is_given_twice(acts in proptest::collection::vec(act(), 1..60)) {
+    fn pool_address_is_never_assigned_twice(acts in proptest::collection::vec(act(), 1..60)) {
         let mut sim = Sim::new(controller());
         sim.put(definition());
         sim.put(pool());
@@ -133,7 +133,7 @@ proptest! {
 }
 
 #[test]
-fn a_new_controller_waits_until_it_knows_the_pools() {
+fn restarted_controller_waits_for_ip_pools_to_sync() {
     let mut sim = Sim::new(controller());
     sim.put(definition());
     sim.put(pool());

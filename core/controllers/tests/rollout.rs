@@ -55,7 +55,7 @@ fn roll(sim: &mut Sim, next: Value) -> (i64, i64) {
 }
 
 #[test]
-fn a_rolling_update_keeps_within_its_bounds() {
+fn rolling_update_respects_max_surge_and_max_unavailable() {
     let cases = [
         (1, json!("25%"), json!("25%"), 1, 0),
         (4, json!(1), json!(0), 1, 0),
@@ -91,7 +91,7 @@ fn a_rolling_update_keeps_within_its_bounds() {
 
 /// A template that changes back and forth before anything is done ends with what was asked last.
 #[test]
-fn a_roll_over_ends_with_the_last_template() {
+fn rollover_converges_on_the_latest_template() {
     let mut sim = cluster();
     for image in ["1", "2", "3", "2"] {
         sim.put(deployment(6, &json!(2), &json!(1), image));

@@ -20,7 +20,7 @@ fn tainted(sim: &Sim) -> usize {
 /// Upstream taints 0.01 nodes a second in a partly disrupted zone, and 0.1 in a fully
 /// disrupted one.
 #[test]
-fn a_zone_that_loses_its_last_node_gets_the_normal_rate_at_once() {
+fn fully_disrupted_zone_switches_to_the_normal_taint_rate() {
     let controllers = knarr_controllers_core::all(&Config::default()).into_iter();
     let lifecycle = controllers.filter(|it| it.name == "node-lifecycle-controller");
     let mut sim = Sim::new(lifecycle.collect());

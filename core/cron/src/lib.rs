@@ -220,7 +220,7 @@ mod tests {
 
     /// The cases of robfig's own tests (`spec_test.go`), for the fields that CronJobs have.
     #[test]
-    fn next_times() {
+    fn next_schedule_times_match_robfig_cron() {
         for (after, schedule, next) in [
             ("2012-07-09T14:45:00Z", "0/15 * * * *", "2012-07-09T15:00:00Z"),
             ("2012-07-09T14:59:59Z", "0/15 * * * *", "2012-07-09T15:00:00Z"),
@@ -248,7 +248,7 @@ mod tests {
 
     /// As robfig has it: no 2:30 in the spring, two in the autumn.
     #[test]
-    fn clocks_that_change() {
+    fn daylight_saving_transitions_match_robfig_cron() {
         let zone = time_zone("America/New_York").expect("a zone");
         let next = |after: &str| {
             let schedule = Schedule::parse("30 1,2 * * *").expect("a schedule");
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn invalid_schedules_are_rejected_with_a_reason() {
         for (schedule, why) in [
             ("* * * *", "expected exactly 5 fields, found 4: [* * * *]"),
             ("60 * * * *", "end of range (60) above maximum (59): 60"),

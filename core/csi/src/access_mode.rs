@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn access_modes_are_told_as_far_as_the_driver_knows_them() {
+    fn access_mode_mapping_depends_on_driver_capabilities() {
         for (mode, with_plain, with_fine) in [
             ("ReadWriteOnce", AccessMode::SingleNodeWriter, AccessMode::SingleNodeMultiWriter),
             ("ReadWriteOncePod", AccessMode::SingleNodeWriter, AccessMode::SingleNodeSingleWriter),
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_with_several_modes_has_the_widest() {
+    fn volume_with_several_access_modes_uses_the_widest() {
         let of = |modes: &[&str]| AccessMode::of_all(modes, true);
         assert_eq!(of(&["ReadWriteOnce", "ReadWriteMany"]), Ok(AccessMode::MultiNodeMultiWriter));
         assert_eq!(of(&["ReadWriteOncePod"]), Ok(AccessMode::SingleNodeSingleWriter));

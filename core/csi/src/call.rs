@@ -110,7 +110,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn an_answer_is_the_drivers_or_counts_as_none() {
+    fn driver_and_api_server_errors_map_to_grpc_codes() {
         let answer = json!({"answer": {"volume": {}}});
         assert_eq!(CallError::check(&answer), Ok(&json!({"volume": {}})));
         let full = json!({"error": {"code": 8, "message": "no room"}});
@@ -125,7 +125,7 @@ mod tests {
 
     /// `isFinalError` and `IsInfeasibleError` of the sidecars.
     #[test]
-    fn codes_say_whether_it_is_over() {
+    fn grpc_codes_are_classified_as_in_progress_or_infeasible() {
         let which = |is: fn(&CallError) -> bool| -> alloc::vec::Vec<i64> {
             let all = (1..17).map(|code| CallError { code, message: String::new() });
             all.filter(is).map(|error| error.code).collect()

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_csi_node_says_what_its_drivers_can_do() {
+    fn driver_capabilities_round_trip_through_the_csi_node() {
         let names = |names: &[&str]| names.iter().map(|name| (*name).into()).collect();
         let own = DriverCapabilities {
             plugin: names(&["CONTROLLER_SERVICE"]),

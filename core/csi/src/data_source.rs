@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clone_is_of_the_same_driver_and_no_smaller() {
+    fn clone_requires_the_same_driver_and_mode_and_enough_capacity() {
         let source = claim("2Gi", "Block");
         let volume = json!({"status": {"phase": "Bound"}, "spec": {"volumeMode": "Block",
             "claimRef": {"uid": "u"}, "csi": {"driver": "d", "volumeHandle": "h"}}});
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_restored_by_its_driver() {
+    fn snapshot_restore_needs_content_and_an_allowed_volume_mode() {
         let snapshot = json!({"metadata": {"uid": "s"}, "status": {"restoreSize": "1Gi",
             "boundVolumeSnapshotContentName": "c", "readyToUse": true}});
         let content = json!({"metadata": {"annotations": {}}, "status": {"snapshotHandle": "h"},

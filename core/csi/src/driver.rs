@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_driver_without_an_object_serves_persistent_volumes() {
+    fn driver_without_a_csi_driver_object_is_persistent_only() {
         let none = CsiDriver::default();
         let (persistent, ephemeral) = (LifecycleMode::Persistent, LifecycleMode::Ephemeral);
         assert!(none.requires_attach());
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn the_controller_is_called_if_a_person_says_so() {
+    fn controller_mode_is_selected_by_annotation() {
         let of = |annotations| {
             let driver = json!({"metadata": {"annotations": annotations}});
             serde_json::from_value::<CsiDriver>(driver).expect("a CSIDriver").controller()
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn the_group_of_files_is_changed_as_the_policy_says() {
+    fn fs_group_is_applied_according_to_fs_group_policy() {
         let mode = LifecycleMode::Persistent;
         for (policy, fs_type, access, changed) in [
             ("ReadWriteOnceWithFSType", "ext4", "ReadWriteOnce", true),

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_begins_when_it_is_its_turn() {
+    fn node_expansion_starts_only_after_controller_expansion() {
         let volume = json!({"spec": {"capacity": {"storage": "3Gi"}}});
         let needed = |modes, capacity, state: Value, had: i64| {
             let found = Expansion::needed(&claim(modes, capacity, state), &volume, had << 30);
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn the_claim_says_how_it_went() {
+    fn node_expansion_result_is_recorded_in_claim_status() {
         let claim = claim("ReadWriteOnce", "1Gi", json!("NodeResizePending"));
         let volume = json!({"spec": {"capacity": {"storage": "3Gi"}}});
         let expansion = Expansion::needed(&claim, &volume, 0).expect("it is pending");

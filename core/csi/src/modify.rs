@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_class_that_may_be_on_its_way_comes_before_another() {
+    fn in_progress_attributes_class_precedes_a_newly_requested_one() {
         let begun = || json!({"targetVolumeAttributesClassName": "b", "status": "InProgress"});
         let failed = || json!([{"type": ERROR, "status": "True"}]);
         for (wanted, begun, conditions, class) in [
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_says_what_becomes_of_its_class() {
+    fn modify_volume_progress_is_recorded_in_claim_status() {
         let own = claim("b", "a", Value::Null, json!([{"type": "Odd"}]));
         let begun = Modify { claim: &own, volume: &Value::Null }.begun("b", "now").expect("new");
         let modify = Modify { claim: &begun, volume: &Value::Null };

@@ -60,7 +60,7 @@ mod tests {
 
     /// The sums are those of `sha256sum`.
     #[test]
-    fn names_are_those_that_others_compute() {
+    fn attachment_names_and_volume_paths_match_upstream() {
         let sum = "a5a2e67339ab5660a390dc86be397e784322823ff01f40cf2c01a72c3cab1374";
         let name = attachment_name("hostpath.csi.k8s.io", "vol-1", "node-1");
         assert_eq!(name, format!("csi-{sum}"));

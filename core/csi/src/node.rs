@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_csi_node_lists_each_driver_once() {
+    fn csi_node_lists_each_driver_once() {
         let empty = csi_node("n", "u");
         assert!(is_owned_by(&empty, "u") && !is_owned_by(&empty, "other"));
         let one = with_driver(&empty, "d", &info()).expect("a change");
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_has_the_labels_of_its_drivers_unless_it_is_elsewhere() {
+    fn node_gets_driver_topology_labels_unless_they_conflict() {
         let mut node = json!({"metadata": {"labels": {}}});
         let patch = node_patch(&node, "d", Some(&info())).expect("no collision").expect("a change");
         let wanted = json!({"labels": {"zone": "a"}, "annotations": {NODE_IDS: r#"{"d":"id"}"#}});

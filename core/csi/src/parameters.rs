@@ -193,7 +193,7 @@ mod tests {
 
     /// The cases are those of `TestGetSecretReference`.
     #[test]
-    fn secrets_are_named_by_templates() {
+    fn secret_name_templates_are_resolved() {
         let of = |name: &str, namespace: &str| {
             let all = json!({"csi.storage.k8s.io/node-publish-secret-name": name,
                 "csi.storage.k8s.io/node-publish-secret-namespace": namespace});
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_may_be_for_all_or_have_an_old_name() {
+    fn default_and_deprecated_secret_parameters_are_honoured() {
         let default = json!({"csi.storage.k8s.io/secret-name": "all",
             "csi.storage.k8s.io/secret-namespace": "ns",
             "csiNodeStageSecretName": "old", "csiNodeStageSecretNamespace": "ns"});
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_driver_gets_what_is_not_for_the_provisioner() {
+    fn reserved_parameters_are_not_passed_to_the_driver() {
         let all = json!({"csi.storage.k8s.io/fstype": "xfs", "type": "fast",
             "csi.storage.k8s.io/provisioner-secret-name": "x", "csiNodeStageSecretName": "y"});
         let (fs_type, theirs) = of(all, |own| (own.fs_type(), own.for_driver()));

@@ -86,7 +86,7 @@ mod tests {
 
     /// The cases are those of `TestSanitizeDriverName`.
     #[test]
-    fn a_finalizer_is_made_of_the_drivers_name() {
+    fn attacher_finalizer_uses_the_sanitized_driver_name() {
         for (driver, name) in [
             ("no-Change", "no-Change"),
             ("not!allowed/characters", "not-allowed-characters"),
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_attached_as_far_as_the_driver_understands() {
+    fn controller_publish_request_follows_driver_capabilities() {
         let volume = json!({"spec": {"accessModes": ["ReadWriteOnce"], "mountOptions": ["noatime"],
             "csi": {"driver": "d", "volumeHandle": "h", "readOnly": true, "fsType": "ext4",
                 "volumeAttributes": {"a": "b"}}}});

@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_driver_hears_of_the_pod_and_gets_tokens_if_it_asks() {
+    fn node_publish_includes_pod_info_and_tokens_on_request() {
         let pod = PodInfo { name: "p".into(), ..PodInfo::default() };
         let volume = Volume { mode: LifecycleMode::Ephemeral, ..Volume::default() };
         let told = |spec| {

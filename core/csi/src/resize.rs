@@ -178,7 +178,7 @@ mod tests {
 
     /// The branches of upstream's `expandAndRecover`.
     #[test]
-    fn a_size_that_was_begun_comes_before_another() {
+    fn in_progress_resize_precedes_a_newly_requested_size() {
         let of = |has: &str, claim: &Value| {
             let volume = json!({"spec": {"capacity": {"storage": has}}});
             Resize { claim, volume: &volume }.size().unwrap_or_default()
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_says_how_far_it_is() {
+    fn resize_progress_is_recorded_in_claim_status() {
         let volume = json!({"spec": {"capacity": {"storage": "1Gi"}}});
         let own = claim("3Gi", Value::Null, "", &["Odd", ERROR]);
         let begun = Resize { claim: &own, volume: &volume }.begun("3Gi", "now").expect("new");

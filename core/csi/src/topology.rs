@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_wanted_where_its_pod_is() {
+    fn topology_requirement_prefers_the_selected_node() {
         let all = [at("2", "b"), at("1", "a"), at("2", "b"), at("1", "b")].into();
         let places = Places { selected: Some(at("1", "b")), all, ..Places::default() };
         let wanted = places.requirement("data", &[]).expect("there are places");
@@ -172,7 +172,7 @@ mod tests {
 
     /// The example of upstream's `flatten`.
     #[test]
-    fn a_class_allows_every_combination() {
+    fn allowed_topologies_flatten_to_every_combination() {
         let allowed = json!({"matchLabelExpressions": [
             {"key": "zone", "values": ["1", "2"]}, {"key": "rack", "values": ["A", "B"]}]});
         let wanted = Places::default().requirement("web", &[allowed]).expect("the class says it");
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_of_a_set_are_spread_and_those_of_a_pod_are_together() {
+    fn stateful_set_claims_spread_by_ordinal_and_colocate_per_pod() {
         assert_eq!(spread("data-web-1"), spread("logs-web-1"));
         assert_eq!(spread("data-web-2"), spread("data-web-1") + 1);
         // `hash/fnv`: the 32-bit FNV-1 of "foobar".
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_reach_a_volume_where_it_is() {
+    fn accessible_topology_is_converted_to_node_affinity() {
         let accessible = json!([{"segments": {"zone": "1"}}, {"segments": {}}]);
         let affinity = json!({"required": {"nodeSelectorTerms": [
             {"matchExpressions": [{"key": "zone", "operator": "In", "values": ["1"]}]}]}});

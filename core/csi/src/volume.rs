@@ -215,7 +215,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_volume_is_read_from_its_object() {
+    fn csi_volume_is_read_from_its_persistent_volume() {
         let volume = json!({"metadata": {"name": "pv"}, "spec": {
             "accessModes": ["ReadWriteOnce"], "mountOptions": ["noatime"],
             "csi": {"driver": "d", "volumeHandle": "h", "fsType": "ext4",
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pods_own_volume_has_a_handle_of_its_own() {
+    fn ephemeral_volume_handle_is_derived_from_pod_uid_and_name() {
         let pod = PodInfo { namespace: "n".into(), uid: "u".into(), ..PodInfo::default() };
         let volume = json!({"name": "v", "csi": {"driver": "d", "readOnly": true,
             "nodePublishSecretRef": {"name": "s"}}});

@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_cannot_reach_a_subresource() {
+    fn object_name_cannot_reach_a_subresource() {
         for path in ["/objects/pods/a/b%2Fproxy", "/objects/pods/a/b/proxy", "/objects/pods/../b"] {
             assert_eq!(Location::parse(path, "").view, View::Unknown, "{path}");
         }
@@ -172,7 +172,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
         #[test]
-        fn a_location_survives_its_url(
+        fn location_round_trips_through_its_url(
             path in "(/objects)?(/[a-z.:%2F<\" é\\\\]{0,6}){0,4}",
             query in "([a-z%&=+#/ ]{1,8}&?){0,4}",
         ) {

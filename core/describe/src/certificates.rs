@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_attribute_with_two_values_is_refused() {
+    fn subject_attribute_with_two_values_is_rejected() {
         assert_eq!(pairs(b"\x30\x06\x06\x01o\x0c\x01a").unwrap(), [(&b"o"[..], (0x0c, &b"a"[..]))]);
         assert_eq!(pairs(b"\x30\x09\x06\x01o\x0c\x01a\x0c\x01b"), None);
     }

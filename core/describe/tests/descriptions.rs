@@ -84,7 +84,7 @@ pub fn describe_in(cluster: &Value, object: &Value) -> Result<String, Error> {
 }
 
 #[test]
-fn descriptions_are_those_of_kubectl() {
+fn descriptions_match_kubectl() {
     for name in RECORDINGS {
         let cluster = cluster(name);
         let all = items(&cluster, "/describe").map(|one| describe_in(&cluster, one).unwrap());
@@ -111,7 +111,7 @@ fn requests_are_encoded_and_events_are_optional() {
 }
 
 #[test]
-fn only_essential_requests_are_errors() {
+fn describe_fails_only_if_an_essential_request_fails() {
     let forbidden = |kind: &str| {
         let object = object(kind);
         let refused = |request: Request| (request, Err(refusal(Reason::Forbidden, "denied")));

@@ -44,7 +44,7 @@ proptest! {
     })]
 
     #[test]
-    fn any_field_may_have_any_type(
+    fn malformed_fields_cause_no_panic_or_terminal_escapes(
         which in any::<Index>(),
         walk in vec(any::<Index>(), 1..7),
         how in any::<Index>(),
@@ -59,7 +59,7 @@ proptest! {
     }
 
     #[test]
-    fn a_damaged_csr_is_described_or_refused(at in any::<Index>(), byte in any::<u8>()) {
+    fn corrupt_csr_is_described_or_rejected(at in any::<Index>(), byte in any::<u8>()) {
         let pem = STANDARD.decode(text(csr(), "/spec/request")).unwrap();
         let pem = String::from_utf8(pem).unwrap();
         let body: String = pem.lines().filter(|line| !line.starts_with("-----")).collect();

@@ -16,7 +16,7 @@ fn search(newest: u64, floor: u64, at: impl Fn(u64) -> Outcome) -> ((u64, Option
 }
 
 #[test]
-fn every_revision_is_found_in_logarithmic_steps() {
+fn bisect_finds_any_revision_in_logarithmic_steps() {
     for first in (2..=300).chain([999_999, 1_000_000]) {
         for newest in [first, 1_000_000] {
             let (found, traces) =
@@ -28,7 +28,7 @@ fn every_revision_is_found_in_logarithmic_steps() {
 }
 
 #[test]
-fn the_search_ends_at_its_floor_and_at_the_start_of_the_history() {
+fn bisect_stops_at_its_floor_and_at_compacted_history() {
     assert_eq!(search(100, 40, |_| DENIED).0, (40, None));
     assert_eq!(search(100, 100, |_| DENIED), ((100, None), 0));
     let expired = |at| if at < 30 { Outcome::Gone } else { DENIED };
@@ -36,7 +36,7 @@ fn the_search_ends_at_its_floor_and_at_the_start_of_the_history() {
 }
 
 #[test]
-fn an_earlier_failure_of_another_kind_is_passed_over() {
+fn bisect_skips_an_earlier_unrelated_failure() {
     let at = |at| match at {
         ..500 => Outcome::Fails("pod"),
         500..510 => Outcome::Works,

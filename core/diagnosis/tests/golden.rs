@@ -249,6 +249,6 @@ fn run(script: &str) -> String {
 }
 
 #[test]
-fn answers_are_as_written() {
+fn diagnoses_match_golden_scripts() {
     golden::check_scripts(&test_path!("scripts"), run);
 }

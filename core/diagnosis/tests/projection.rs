@@ -10,7 +10,7 @@ fn decode(path: &str, response: &Value) -> Value {
 }
 
 #[test]
-fn a_projection_keeps_only_its_fields() {
+fn projection_keeps_only_the_selected_fields() {
     let finalizers = json!({"f:finalizers": {"v:\"a\"": {}}});
     let fields = json!({"f:metadata": finalizers, "f:spec": {"f:a": {}}});
     let node = json!({
@@ -31,7 +31,7 @@ fn a_projection_keeps_only_its_fields() {
 }
 
 #[test]
-fn another_shape_is_decoded_whole_and_invalid_json_is_an_error() {
+fn unexpected_shape_is_decoded_whole_and_invalid_json_fails() {
     for response in [json!({"items": null}), json!({"items": [{"status": "Failure"}]}), json!(1)] {
         assert_eq!(decode(BRIEF, &response), response);
     }
@@ -44,7 +44,7 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
     #[test]
-    fn a_projection_that_omits_nothing_decodes_as_serde_json_does(
+    fn projection_that_omits_nothing_matches_serde_json(
         text in r#"(\{"items":|\{"status":|\{"a":|,"metadata":|\[|null|1|"é"|\]|\}){1,6}\}{0,3}"#,
     ) {
         let decoded = Projection::of(BRIEF).0.decode(text.as_bytes()).ok();

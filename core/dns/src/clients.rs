@@ -92,7 +92,7 @@ mod tests {
     use alloc::format;
 
     #[test]
-    fn an_address_belongs_to_the_pod_that_has_it_now() {
+    fn client_ip_maps_to_the_pod_that_currently_has_it() {
         let mut clients = Clients::default();
         let pod = |uid: &str, namespace: &str, phase: &str| {
             let text = format!(

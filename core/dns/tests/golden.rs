@@ -103,7 +103,7 @@ fn play(script: &str) -> String {
 }
 
 #[test]
-fn names() {
+fn dns_answers_match_the_golden_script() {
     golden::check_script(&test_path!("golden/names.txt"), play);
 }
 
@@ -123,7 +123,7 @@ fn headless(count: u8) -> Zone {
 }
 
 #[test]
-fn addresses_take_turns_at_the_front() {
+fn address_records_rotate_round_robin() {
     let zone = headless(3);
     let query = Query::new(1, "s.n.svc.cluster.local", kind::A);
     let found = zone.find(&query.name);
@@ -134,7 +134,7 @@ fn addresses_take_turns_at_the_front() {
 }
 
 #[test]
-fn what_does_not_fit_is_cut_and_said_to_be() {
+fn oversized_reply_is_truncated_with_the_tc_flag() {
     let zone = headless(200);
     let query = Query::new(1, "s.n.svc.cluster.local", kind::A);
     let found = zone.find(&query.name);
@@ -146,7 +146,7 @@ fn what_does_not_fit_is_cut_and_said_to_be() {
 }
 
 #[test]
-fn the_case_of_the_question_comes_back() {
+fn reply_preserves_the_case_of_the_question() {
     let mut message = Query::new(9, "web.example", kind::A).bytes();
     message[13] = b'W';
     let query = Query::parse(&message).unwrap();
@@ -159,7 +159,7 @@ fn the_case_of_the_question_comes_back() {
 }
 
 #[test]
-fn lives_of_records_are_read_and_shortened() {
+fn record_ttls_are_read_and_decremented() {
     let zone = headless(2);
     let query = Query::new(1, "s.n.svc.cluster.local", kind::A);
     let mut message = zone.reply(&query, &zone.find(&query.name), 1232, 0);
@@ -173,7 +173,7 @@ fn lives_of_records_are_read_and_shortened() {
 }
 
 #[test]
-fn the_search_path_is_walked_for_its_own_namespace_only() {
+fn search_path_is_expanded_only_for_the_client_namespace() {
     let outer = ["corp.example".to_string()];
     let path = |name: &str| search_path(name, "a", "cluster.local", &outer);
     let steps = path("x.y.a.svc.cluster.local").unwrap();
@@ -183,7 +183,7 @@ fn the_search_path_is_walked_for_its_own_namespace_only() {
 }
 
 #[test]
-fn odd_messages_are_refused_or_left_alone() {
+fn malformed_queries_are_refused_or_dropped() {
     let good = Query::new(3, "a.b", kind::A).bytes();
     let refused = |message: &[u8]| {
         let why = Query::parse(message).unwrap_err();
@@ -204,7 +204,9 @@ fn odd_messages_are_refused_or_left_alone() {
 
 proptest! {
     #[test]
-    fn no_message_breaks_the_reader(message in proptest::collection::vec(any::<u8>(), 0..600)) {
+    fn parser_does_not_panic_on_arbitrary_messages(
+        message in proptest::collection::vec(any::<u8>(), 0..600),
+    ) {
         let mut message = message;
         match Query::parse(&message) {
             Ok(query) => {
@@ -220,7 +222,7 @@ proptest! {
     }
 
     #[test]
-    fn questions_survive_the_wire(
+    fn queries_round_trip_through_the_wire_format(
         name in "([a-z0-9_-]{1,20}\\.){0,8}[a-z]{1,9}",
         kind in any::<u16>(),
     ) {

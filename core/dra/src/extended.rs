@@ -117,7 +117,7 @@ mod tests {
 
     /// As upstream's `createRequestsAndMappings` has it.
     #[test]
-    fn init_containers_use_the_devices_of_those_after_them() {
+    fn init_containers_reuse_devices_of_later_containers() {
         let containers = [
             container("small", 0, true, 1),
             container("large", 1, true, 5),
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_class_stands_for_a_resource() {
+    fn newest_device_class_serves_an_extended_resource() {
         let class = |name: &str, created: &str, resource: &str| {
             let class = json!({"metadata": {"name": name, "creationTimestamp": created},
                 "spec": {"extendedResourceName": resource}});

@@ -140,7 +140,7 @@ mod tests {
 
     /// As upstream's `TestUpdateAllocatedResourcesStatus` and `TestGetHealthInfo` have it.
     #[test]
-    fn a_container_shows_whether_its_devices_work() {
+    fn container_status_reports_device_health() {
         let device = |name: &str, request: &str, cdi: &[&str]| PreparedDevice {
             requests: [request.to_owned()].into(),
             cdi_devices: cdi.iter().map(|&id| id.to_owned()).collect(),
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_have_an_end() {
+    fn long_device_health_messages_are_truncated() {
         let mut health = HealthInfo::default();
         let long = [(key("one"), device_health(HealthStatus::Healthy, &"ä".repeat(600)))];
         health.update("d", long, Duration::ZERO);

@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_whom_a_claim_is_reserved_for_gets_its_devices() {
+    fn devices_are_prepared_only_for_pods_the_claim_is_reserved_for() {
         let pod = json!({"metadata": {"name": "train", "namespace": "ml", "uid": "u1"}});
         let mut claim = json!({
             "metadata": {"name": "gpu", "uid": "c1"},
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_sees_the_devices_of_its_requests() {
+    fn container_gets_the_cdi_devices_of_its_requests() {
         let device = |requests: &[&str], cdi: &str| PreparedDevice {
             requests: requests.iter().map(|&name| name.into()).collect(),
             cdi_devices: vec![cdi.into()],

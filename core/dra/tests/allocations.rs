@@ -57,7 +57,7 @@ fn answer(case: &Value) -> Value {
 }
 
 #[test]
-fn devices_are_allocated_as_upstream_does_it() {
+fn device_allocation_matches_upstream() {
     let mut wrong = Vec::new();
     for line in CASES.lines() {
         let case: Value = serde_json::from_str(line).unwrap();
@@ -72,7 +72,7 @@ fn devices_are_allocated_as_upstream_does_it() {
 }
 
 #[test]
-fn selectors_that_take_long_count_more() {
+fn expensive_selectors_exhaust_the_allocation_step_limit() {
     let ten = "[1, 2, 3, 4, 5, 6, 7, 8, 9, 10]";
     let long = format!("{ten}.all(x, {ten}.all(y, {ten}.all(z, x + y + z > 0)))");
     let devices: Vec<Value> = (0..300).map(|at| json!({"name": format!("d{at}")})).collect();

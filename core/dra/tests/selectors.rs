@@ -40,14 +40,14 @@ fn written_out(expression: &str) -> String {
 }
 
 #[test]
-fn selectors_cost_what_they_cost_upstream() {
+fn selector_costs_match_upstream() {
     for (expression, cost) in COSTS {
         assert_eq!(Selector::max_cost(&written_out(expression)), Ok(cost), "{expression}");
     }
 }
 
 #[test]
-fn what_is_no_selector_is_refused() {
+fn invalid_or_too_complex_selectors_are_rejected() {
     let whys = [
         ("1", "must evaluate to bool or the unknown type, not int"),
         ("?!", "Syntax error"),

@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_rule_for_a_resource_or_for_many_counts() {
+    fn providers_are_selected_by_resource_and_wildcard_in_rule_order() {
         let rules = read(
             "[{resources: [secrets], providers: [{secretbox: {keys: [KEY]}}, {identity: {}}]},
               {resources: ['*.apps'], providers: [{aescbc: {keys: [KEY]}}]},
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_not_protect_is_refused() {
+    fn invalid_encryption_configuration_is_rejected() {
         let box_with = |key: &str| {
             format!("[{{resources: [a], providers: [{{secretbox: {{keys: [{key}]}}}}]}}]")
         };

@@ -81,7 +81,7 @@ mod tests {
     use crate::Configuration;
 
     #[test]
-    fn an_interrupted_rotation_continues_with_its_pending_key() {
+    fn interrupted_rotation_resumes_with_its_pending_key() {
         let mut config = initial(50, &[1; 32]);
         config["resources"][0]["providers"][0]["secretbox"]["keys"][0]["name"] = "aescbckey".into();
         add(&mut config, FIRST_SERIAL + 60, &[2; 32]);
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_key_that_the_user_numbered_is_not_pending() {
+    fn user_numbered_old_key_is_not_treated_as_pending() {
         let mut config = initial(0, &[1; 32]);
         config["resources"][0]["providers"][0]["secretbox"]["keys"] =
             json!([{"name": "key-1"}, {"name": "key-2"}]);

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sum_is_that_of_the_standard() {
+    fn crc32c_matches_the_standard_check_value() {
         let mut sum = Crc32c::new();
         sum.update(b"1234");
         sum.update(b"56789");

@@ -9,7 +9,7 @@ use knarr_mvcc_core::{Command, Keyspace};
 use knarr_test_runner::{golden, test_path};
 
 #[test]
-fn auth_scripts() {
+fn auth_commands_match_the_golden_script() {
     let path = test_path!("auth.txt");
     let text = std::fs::read_to_string(&path).unwrap();
     let mut keyspace = Keyspace::new();

@@ -82,14 +82,14 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn what_is_written_is_read(buckets in buckets()) {
+    fn bolt_file_round_trips(buckets in buckets()) {
         let bytes = file(&buckets);
         check_pages(&bytes);
         prop_assert_eq!(read(&bytes), Ok(buckets));
     }
 
     #[test]
-    fn no_damage_is_fatal(
+    fn corrupt_bolt_file_does_not_panic(
         buckets in buckets(),
         flips in vec((any::<prop::sample::Index>(), any::<u8>()), 1..20),
         cut in any::<prop::sample::Index>(),
@@ -109,7 +109,7 @@ proptest! {
 }
 
 #[test]
-fn a_tree_of_many_levels_is_written_and_read() {
+fn multi_level_bolt_tree_round_trips() {
     // Long keys make narrow branches.
     let pairs = (0..2000_u32).map(|n| ([&n.to_be_bytes()[..], &[7; 1400]].concat(), vec![1; 900]));
     let buckets = Buckets::from([(b"key".to_vec(), pairs.collect())]);
@@ -119,7 +119,7 @@ fn a_tree_of_many_levels_is_written_and_read() {
 }
 
 #[test]
-fn a_branch_that_leads_to_itself_ends() {
+fn cyclic_branch_page_is_rejected() {
     let pairs = (0..2000_u32).map(|n| (n.to_be_bytes().to_vec(), vec![1; 100])).collect();
     let mut bytes = file(&Buckets::from([(b"key".to_vec(), pairs)]));
     let branch = bytes.chunks(PAGE).position(|page| page[8] == 1).unwrap();
@@ -130,7 +130,7 @@ fn a_branch_that_leads_to_itself_ends() {
 }
 
 #[test]
-fn branches_that_share_their_children_end() {
+fn branch_pages_with_shared_children_are_rejected() {
     let mut bytes = file(&Buckets::from([(b"key".to_vec(), Pairs::new())]));
     // Forty branches, each of which leads to the next 200 times, and at last to an empty leaf: more
     // ways than anybody could go, and no key on any of them.
@@ -180,7 +180,7 @@ fn with_leaf(mut bytes: Vec<u8>, elements: u16, room: usize) -> Vec<u8> {
 }
 
 #[test]
-fn values_that_share_their_bytes_are_not_multiplied() {
+fn overlapping_values_larger_than_the_file_are_rejected() {
     let empty = file(&Buckets::from([(b"key".to_vec(), Pairs::new())]));
     let one = with_leaf(empty.clone(), 1, 1 << 20);
     assert_eq!(read(&one).unwrap()[&b"key"[..]].len(), 1, "that alone is nothing to refuse");
@@ -189,7 +189,7 @@ fn values_that_share_their_bytes_are_not_multiplied() {
 }
 
 #[test]
-fn keys_out_of_order_are_refused() {
+fn unsorted_keys_are_rejected() {
     let pairs = [(b"a".to_vec(), vec![]), (b"b".to_vec(), vec![])];
     let mut bytes = file(&Buckets::from([(b"key".to_vec(), Pairs::from(pairs))]));
     let keys = 3 * PAGE + 16 + 2 * 16;
@@ -199,7 +199,7 @@ fn keys_out_of_order_are_refused() {
 }
 
 #[test]
-fn the_newer_of_two_states_counts_unless_it_is_damaged() {
+fn newer_meta_page_is_used_unless_corrupt() {
     let mut bytes = file(&Buckets::from([(b"key".to_vec(), Pairs::new())]));
     // The older state leads nowhere.
     let root = 16 + 16;

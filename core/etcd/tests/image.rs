@@ -63,7 +63,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
     #[test]
-    fn a_state_survives_the_way_through_etcds_format(
+    fn keyspace_round_trips_through_an_etcd_snapshot(
         commands in vec(command(), 0..60),
         trim in proptest::option::of(0..2000_usize),
     ) {
@@ -91,7 +91,7 @@ proptest! {
     }
 
     #[test]
-    fn no_damage_is_fatal(
+    fn corrupt_etcd_snapshot_does_not_panic(
         commands in vec(command(), 0..60),
         flips in vec((any::<prop::sample::Index>(), any::<u8>()), 1..9),
     ) {
@@ -110,7 +110,7 @@ proptest! {
 }
 
 #[test]
-fn settings_are_pairs_of_the_buckets_they_are_named_after() {
+fn settings_round_trip_through_the_auth_buckets() {
     let setting = |key: &'static str, value: &'static str| (key.into(), Some(value.into()));
     let entries = vec![
         setting("auth/authEnabled", "\x01"),
@@ -149,7 +149,7 @@ fn with(file: &[u8], bucket: &str, key: &str, value: Bytes) -> Vec<u8> {
 
 /// Two names for one page say nothing that is wrong by itself.
 #[test]
-fn buckets_that_share_their_entries_are_refused() {
+fn buckets_that_share_a_page_are_rejected() {
     let change = Change { expect: 0, entries: vec![("authUsers/a".into(), Some("x".into()))] };
     let file = file(&keyspace(&[Command::Settings(change)], None));
     let user = Bytes::from(vec![b'u'; 100_000]);
@@ -163,7 +163,7 @@ fn buckets_that_share_their_entries_are_refused() {
 }
 
 #[test]
-fn a_compaction_under_way_counts_as_done() {
+fn scheduled_compaction_is_treated_as_finished() {
     let put = |value: &'static str| {
         let put = Op::Put { key: "k".into(), value: value.into(), lease: LeaseId(0) };
         Command::Txn(Txn { success: vec![put], ..Txn::default() })
@@ -180,7 +180,7 @@ fn a_compaction_under_way_counts_as_done() {
 }
 
 #[test]
-fn entries_without_a_meaning_are_refused() {
+fn invalid_bucket_entries_are_rejected() {
     let file = file(&Keyspace::new());
     let refused = |bucket: &str, key: &str, value: &'static str| {
         read(&with(&file, bucket, key, value.into())).unwrap_err().to_string()

@@ -78,21 +78,21 @@ fn shown(object: &Object) -> String {
 }
 
 #[test]
-fn leaves() {
+fn leaf_field_ownership_matches_the_golden_script() {
     check("leaves.txt");
 }
 
 #[test]
-fn lists() {
+fn list_ownership_matches_the_golden_script() {
     check("lists.txt");
 }
 
 #[test]
-fn managers() {
+fn manager_entries_match_the_golden_script() {
     check("managers.txt");
 }
 
 #[test]
-fn versions() {
+fn ownership_across_api_versions_matches_the_golden_script() {
     check("versions.txt");
 }

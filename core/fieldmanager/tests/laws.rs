@@ -143,7 +143,7 @@ proptest! {
     })]
 
     #[test]
-    fn applying_twice_changes_nothing_more(
+    fn apply_is_idempotent(
         writes in vec((0..3_usize, write(), content()), 0..6),
         config in content(),
     ) {
@@ -158,7 +158,7 @@ proptest! {
     }
 
     #[test]
-    fn fields_mean_the_same_however_they_are_written(
+    fn equivalent_fields_v1_encodings_give_the_same_managed_fields(
         writes in vec((0..3_usize, write(), content()), 1..6),
     ) {
         let mut object = written(writes);

@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn who_finds_no_seat_waits_or_is_refused() {
+    fn request_without_a_free_seat_is_queued_or_rejected() {
         let queuing = json!({"queues": 1, "handSize": 1, "queueLengthLimit": 1});
         let reject = limited(1, 0, Value::Null);
         let exempt = json!({"type": "Exempt", "exempt": {}});
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn seats_that_nobody_needs_are_lent_until_they_are_needed() {
+    fn idle_seats_are_lent_and_reclaimed_on_demand() {
         let queuing = || json!({"queues": 8, "handSize": 2, "queueLengthLimit": 50});
         let mut seats =
             seats(20, &[("a", limited(1, 0, queuing())), ("b", limited(1, 50, queuing()))]);
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_lingers_until_its_watches_have_heard() {
+    fn write_holds_its_seats_for_watch_fan_out() {
         let write = |watches, most| Work::write(watches, most);
         assert_eq!(write(9, 10), reads(1));
         assert_eq!(write(10, 10), Work { initial: 1, last: 1, lingers: 0.005 });
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_without_limit_take_from_what_is_lent() {
+    fn exempt_requests_consume_lendable_seats() {
         let queuing = || json!({"queues": 1, "handSize": 1, "queueLengthLimit": 50});
         let exempt = json!({"type": "Exempt", "exempt": {}});
         let levels =
@@ -281,7 +281,7 @@ mod tests {
 
     /// Somebody who floods the server with long requests, and many who ask now and then.
     #[test]
-    fn a_flood_holds_up_its_own_flow_alone() {
+    fn flooding_flow_does_not_delay_other_flows() {
         let queuing = json!({"queues": 64, "handSize": 6, "queueLengthLimit": 50});
         let mut seats = seats(4, &[("a", limited(1, 0, queuing))]);
         let (mut running, mut longest) = (Vec::<(f64, Ticket)>::new(), 0.0_f64);
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn the_defaults_share_all_seats() {
+    fn default_seat_limits_and_flow_classification_match_upstream() {
         let root = knarr_api_core::User::new("admin", &["system:masters"]);
         let mut classes = Classes::mandatory();
         let request = knarr_api_core::RequestAttributes {

@@ -176,7 +176,7 @@ mod tests {
 
     /// nginx's documentation of `limit_req`: `burst` requests beyond the rate are served at once.
     #[test]
-    fn a_bucket_admits_its_burst_and_then_its_rate() {
+    fn rate_limit_admits_the_burst_and_then_the_rate() {
         let (rate, second) =
             (Rate { interval: Duration::from_secs(1), burst: 5 }, Duration::from_secs);
         let mut empty_at = Duration::ZERO;

@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_expression_takes_is_known_before() {
+    fn regex_memory_estimate_is_an_upper_bound() {
         for text in [
             "",
             "a",
@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn usual_expressions_are_at_one_place_at_a_time() {
+    fn common_regexes_have_one_active_state_and_a_literal_prefix() {
         for (text, prefix, yes, no) in [
             ("/api/v[0-9]+/.*", "/api/v", "/api/v12/things", "/api/v/things"),
             ("/users/[^/]+/posts(/.*)?", "/users/", "/users/é/posts", "/users/a/b/posts"),
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_begins_what_takes_too_long() {
+    fn regex_match_is_skipped_beyond_the_step_budget() {
         let slow = expression("/(?:a?){30000}");
         let steps = Steps::default();
         assert!(slow.fits("/aa", &steps));

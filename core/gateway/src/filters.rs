@@ -231,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prefixes_are_replaced_by_elements() {
+    fn prefix_rewrite_replaces_whole_path_segments() {
         for (path, prefix, new, expected) in [
             ("/foo/bar", "/foo", "/xyz", "/xyz/bar"),
             ("/foo/bar", "/foo", "/xyz/", "/xyz/bar"),
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn redirects_name_a_port_only_where_it_is_unusual() {
+    fn redirect_omits_the_default_port() {
         let from = Place {
             scheme: "http",
             host: "a",
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn origins_of_other_pages() {
+    fn cors_origins_match_by_scheme_host_and_port() {
         assert!(is_origin("https://*.example", "https://a.b.example"));
         assert!(is_origin("http://a.example", "http://a.example:80"));
         assert!(is_origin("*", "null"));

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_without_ports() {
+    fn host_is_lowercased_without_port_or_trailing_dot() {
         assert_eq!(normalised("a.example"), None);
         assert_eq!(normalised("A.example:80").as_deref(), Some("a.example"));
         assert_eq!(normalised("a.example.").as_deref(), Some("a.example"));
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn what_two_hostnames_have_in_common() {
+    fn hostname_intersection_handles_wildcards() {
         let both = |one: &str, other: &str| intersection(&hostname(one), &hostname(other));
         assert_eq!(both("*.example", "a.example").as_deref(), Some("a.example"));
         assert_eq!(both("a.b.example", "*.example").as_deref(), Some("a.b.example"));

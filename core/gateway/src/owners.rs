@@ -298,7 +298,7 @@ mod tests {
     use crate::Protocol;
 
     #[test]
-    fn no_namespace_fills_the_record() {
+    fn one_namespace_cannot_fill_the_hostname_owner_record() {
         let mut owners = Owners::default();
         for (host, namespace) in [("a", "x"), ("b", "x"), ("c", "x"), ("d", "y")] {
             let claimant = Claimant::new(host, (80, Protocol::Http), namespace, None);

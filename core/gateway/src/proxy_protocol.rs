@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_of_both_versions() {
+    fn proxy_protocol_v1_and_v2_headers_are_parsed() {
         let client = |text: &str| Some(text.parse().expect("an address"));
         let line = b"PROXY TCP4 192.0.2.1 192.0.2.2 4000 80\r\nGET /";
         assert_eq!(proxy_header(line), ProxyHeader::Complete(40, client("192.0.2.1:4000")));
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_header() {
+    fn invalid_proxy_protocol_headers_are_rejected() {
         for bytes in
             [&b"GET / HTTP/1.1\r\n"[..], b"PROXY TCP4 x y 1 2\r\n", b"PROXY \n", &[b'P'; 200]]
         {

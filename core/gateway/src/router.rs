@@ -326,7 +326,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_range_allows_the_addresses_that_are_local_to_the_server() {
+    fn external_name_never_resolves_to_loopback_or_link_local() {
         let allowed: [Cidr; 2] = ["0.0.0.0/0", "::/0"].map(|range| range.parse().expect("a CIDR"));
         let name = ExternalName { host: "h".into(), port: 80, allowed: Arc::from(allowed) };
         let addresses: [IpAddr; 6] =

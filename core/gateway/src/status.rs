@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_those_of_the_last_transition() {
+    fn last_transition_time_changes_only_with_the_status() {
         let said = |status: &str| json!({"type": "A", "status": status, "reason": "r"});
         let with = |mut condition: Value, time: &str| {
             condition["lastTransitionTime"] = time.into();
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_that_must_not_be_false_are_removed() {
+    fn negative_polarity_conditions_are_removed_when_resolved() {
         for kind in ["OverlappingTLSConfig", "PartiallyInvalid"] {
             let live = json!({"status": {"conditions": [{"type": kind, "status": "True"}]}});
             assert_eq!(update(&live, json!({"conditions": []})), Some(json!({"conditions": []})));
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn what_other_controllers_say_of_a_route_stays() {
+    fn route_status_of_other_controllers_is_preserved() {
         let parent = |who: &str, status: &str| {
             let condition = json!({"type": "A", "status": status, "reason": "r",
                 "lastTransitionTime": "now"});

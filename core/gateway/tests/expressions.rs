@@ -26,14 +26,14 @@ fn route(name: &str, paths: impl Iterator<Item = String>) -> String {
 }
 
 #[test]
-fn a_route_has_as_many_expressions_as_its_matches_need() {
+fn route_with_128_typical_regexes_is_accepted() {
     let paths = (0..128).map(|at| format!(r"/api/v[0-9]+/users/\w+/things{at}/\d+(/[^/]+)*"));
     let told = world().line(&route("a/r", paths));
     assert!(told.contains("a/r {\"name\":\"g\"} Accepted=True"), "{told}");
 }
 
 #[test]
-fn a_route_whose_expressions_are_large_together_is_refused() {
+fn route_whose_regexes_exceed_the_memory_budget_is_refused() {
     let mut world = world();
     let told = world.line(&route("a/r", (0..4224).map(|at| format!("a{{{}}}", 20_000 + at))));
     assert!(told.contains(REFUSED), "{told}");
@@ -44,7 +44,7 @@ fn a_route_whose_expressions_are_large_together_is_refused() {
 }
 
 #[test]
-fn routes_of_a_namespace_share_what_there_is_the_oldest_first() {
+fn regex_budget_is_per_namespace_and_favours_older_routes() {
     let mut world = world();
     let large = |name: &str, at: usize| route(name, [format!("a{{{}}}", 30_000 + at)].into_iter());
     let fits = |told: &str| !told.contains(REFUSED);
@@ -57,7 +57,7 @@ fn routes_of_a_namespace_share_what_there_is_the_oldest_first() {
 }
 
 #[test]
-fn a_long_path_is_refused_where_an_expression_would_take_too_long() {
+fn long_path_gets_414_if_a_regex_would_exceed_the_step_budget() {
     let mut world = world();
     world.line(&route("a/r", ["/(?:a?){30000}".to_owned()].into_iter()));
     assert_eq!(world.line("GET http://h/aa"), "=> 500\n");

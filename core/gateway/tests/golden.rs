@@ -28,13 +28,13 @@ fn run(script: &str) -> String {
 }
 
 #[test]
-fn scripts() {
+fn routing_matches_golden_scripts() {
     golden::check_scripts(&test_path!("scripts"), run);
 }
 
 /// Whoever may make ListenerSets can make any number.
 #[test]
-fn a_gateway_takes_the_oldest_hundred_listener_sets() {
+fn gateway_accepts_only_the_oldest_100_listener_sets() {
     let mut world = World::new();
     world.line("gatewayclass knarr knarr.io/gateway");
     world.line(

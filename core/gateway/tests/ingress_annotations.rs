@@ -43,7 +43,7 @@ fn world_of(ingresses: &[(&str, Value)]) -> World {
 const SERVED: &str = "a/web:80 (no such port)";
 
 #[test]
-fn plain_http_does_not_bypass_the_client_certificates_of_a_host() {
+fn plain_http_does_not_bypass_client_certificate_checks() {
     let challenge = "/.well-known/acme-challenge/t";
     let with_mode = |mode: &str| {
         let annotations = [("auth-tls-secret", "ca"), ("auth-tls-verify-client", mode)];
@@ -58,7 +58,7 @@ fn plain_http_does_not_bypass_the_client_certificates_of_a_host() {
 }
 
 #[test]
-fn a_revocation_list_is_not_ignored() {
+fn ca_secret_with_a_revocation_list_fails_closed() {
     let mut world = world_of(&[("a", ingress("h", &["/"], &[("auth-tls-secret", "ca")]))]);
     assert_eq!(world.ask("GET", "https://h/"), format!("Certificate check, {SERVED}"));
     let status = world.line(&format!("credentials a/ca {{ca.crt: {CA}, ca.crl: {CA}}}"));
@@ -67,7 +67,7 @@ fn a_revocation_list_is_not_ignored() {
 }
 
 #[test]
-fn http_is_not_redirected_to_the_rules_of_another_host_or_namespace() {
+fn ssl_redirect_does_not_cross_hosts_or_namespaces() {
     let world = world_of(&[
         ("a", ingress("plain.example", &["/"], &[])),
         ("a", with_tls(ingress("*.example", &["/"], &[]))),
@@ -80,7 +80,7 @@ fn http_is_not_redirected_to_the_rules_of_another_host_or_namespace() {
 }
 
 #[test]
-fn only_the_host_and_port_of_the_auth_url_answer_for_it() {
+fn auth_url_is_self_referential_only_on_the_same_host_and_port() {
     let (http, https) = ((80, Protocol::Http), (443, Protocol::Tls));
     let open = || ("a", ingress("open.example", &["/"], &[]));
     for (url, expected) in [
@@ -103,20 +103,20 @@ fn only_the_host_and_port_of_the_auth_url_answer_for_it() {
 }
 
 #[test]
-fn a_line_break_does_not_hide_a_path_from_an_expression() {
+fn encoded_newline_does_not_bypass_a_regex_path() {
     let restricted = ingress("h", &["/@admin"], &[REGEX, ("whitelist-source-range", "10.0.0.1")]);
     let world = world_of(&[("a", ingress("h", &["/"], &[])), ("a", restricted)]);
     assert_eq!(world.ask("GET", "http://h/%40admin/%0A"), "403");
 }
 
 #[test]
-fn an_oversized_expression_does_not_disable_the_others() {
+fn oversized_regex_does_not_disable_other_paths() {
     let world = world_of(&[("a", ingress("h", &["/(.{1000}){1000}", "/v[0-9]"], &[REGEX]))]);
     assert_eq!(world.ask("GET", "http://h/v1"), SERVED);
 }
 
 #[test]
-fn many_expressions_leave_room_for_a_long_path() {
+fn long_path_is_matched_against_many_regexes() {
     let paths: Vec<String> = (100..200).map(|at| format!("/service{at}(/|$)(.*)")).collect();
     let paths: Vec<&str> = paths.iter().map(String::as_str).collect();
     let world = world_of(&[("a", ingress("h", &paths, &[REGEX]))]);

@@ -65,7 +65,7 @@ fn naive(rules: &[Rule], host: &str, path: &str, method: &str, header: &str) -> 
 
 proptest! {
     #[test]
-    fn the_index_finds_what_a_search_finds(
+    fn indexed_route_matching_agrees_with_a_linear_search(
         rules in prop::collection::vec(rule(), 1..12),
         host in prop::sample::select(vec!["a.b", "c.b", "d.a.b", "b", "e"]),
         path in prop::sample::select([&PATHS[..], &["/x/y/z", "/z"]].concat()),

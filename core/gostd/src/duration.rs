@@ -78,7 +78,7 @@ mod tests {
 
     /// The expected values are the output of `time.ParseDuration` in Go 1.26.3.
     #[test]
-    fn results_match_go() {
+    fn duration_parsing_matches_go() {
         for (text, nanos) in [
             ("0", 0),
             ("+0", 0),
@@ -139,7 +139,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
         #[test]
-        fn a_duration_is_the_signed_sum_of_its_terms(
+        fn duration_is_the_signed_sum_of_its_terms(
             negative: bool,
             terms in prop::collection::vec((0..400_000_000_i128, 0..UNITS.len()), 1..6),
         ) {
@@ -154,7 +154,9 @@ mod tests {
         }
 
         #[test]
-        fn no_input_panics(text in "[-+]?([0-9.]{0,45}[nuµm]?[smh]?){0,4}") {
+        fn duration_parser_does_not_panic_on_arbitrary_input(
+            text in "[-+]?([0-9.]{0,45}[nuµm]?[smh]?){0,4}",
+        ) {
             parse_nanos(&text);
         }
     }

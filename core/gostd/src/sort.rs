@@ -53,7 +53,7 @@ mod tests {
         })]
 
         #[test]
-        fn ties_keep_their_order(keys in vec(0_u8..20, 0..200)) {
+        fn sort_is_stable(keys in vec(0_u8..20, 0..200)) {
             let mut items = Vec::from_iter(keys.into_iter().enumerate());
             let actual = sorted(items.clone(), |left, right| left.1 < right.1);
             items.sort_by_key(|item| item.1);
@@ -61,7 +61,9 @@ mod tests {
         }
 
         #[test]
-        fn any_comparison_permutes(answers in vec(any::<bool>(), 1..9), length in 0_u8..200) {
+        fn inconsistent_comparator_still_yields_a_permutation(
+            answers in vec(any::<bool>(), 1..9), length in 0_u8..200,
+        ) {
             let mut answers = answers.into_iter().cycle();
             let mut numbers = sorted(0..length, |_, _| answers.next() == Some(true));
             numbers.sort_unstable();

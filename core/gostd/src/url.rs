@@ -28,7 +28,7 @@ mod tests {
 
     /// From RFC 3986, section 5.4.1.
     #[test]
-    fn references_resolve_as_in_the_rfc() {
+    fn url_references_resolve_as_in_rfc_3986() {
         for (reference, url) in [
             ("g", "http://a/b/c/g"),
             ("/g", "http://a/g"),

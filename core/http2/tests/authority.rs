@@ -59,7 +59,7 @@ fn headers(block: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn the_requests_of_the_rfc_keep_all_but_their_authority() {
+fn rfc_7541_requests_change_only_in_their_authority() {
     let expected = headers(b"\x82\x86\x84\x41\x0fxxxxxxxxxxxxxxx");
     let plain = b"\x82\x86\x84\x41\x0fwww.example.com"; // C.3.1
     let coded = b"\x82\x86\x84\x41\x8c\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff"; // C.4.1
@@ -70,7 +70,7 @@ fn the_requests_of_the_rfc_keep_all_but_their_authority() {
 }
 
 #[test]
-fn what_is_malformed_or_too_large_is_left_to_the_server() {
+fn malformed_or_oversized_frames_pass_through_unchanged() {
     let path = b"\x41\x02/a";
     let large = frame(HEADERS, END_HEADERS, &[path, &[0x82; MAX_BUFFERED][..]].concat());
     let endless = [frame(HEADERS, 0, path), frame(CONTINUATION, 0, &[]).repeat(8000)].concat();
@@ -87,7 +87,7 @@ fn what_is_malformed_or_too_large_is_left_to_the_server() {
 }
 
 #[test]
-fn a_block_that_outgrows_its_frame_is_continued() {
+fn grown_header_block_is_split_into_continuation_frames() {
     let sent = headers(&[&[0x41], &huffman(&[CODES[2]; 20_000])[..]].concat());
     let block = [&[0x41], &literal(0, &[b'x'; 20_000])[..]].concat();
     let (first, rest) = block.split_at(16_384);
@@ -152,7 +152,7 @@ proptest! {
     })]
 
     #[test]
-    fn every_authority_is_replaced_however_the_bytes_arrive(
+    fn authority_is_replaced_regardless_of_chunking(
         requests in vec(request(), 1..4),
         size in 1..2000_usize,
     ) {
@@ -161,7 +161,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_input_gives_the_same_output_in_any_pieces(
+    fn corrupt_input_gives_the_same_output_regardless_of_chunking(
         (mut sent, _) in request(),
         damage in vec(any::<(proptest::sample::Index, u8)>(), 1..8),
         size in 1..50_usize,

@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn the_override_covers_named_keys_and_never_a_source_list() {
+    fn ignore_annotation_covers_named_keys_but_never_source_ranges() {
         let snippet = ("nginx.org/server-snippets", "deny all;");
         assert_eq!(verdict(&[(AUTH, "x"), (IGNORE, AUTH)]), "warned");
         assert_eq!(verdict(&[(AUTH, "x"), snippet, (IGNORE, AUTH)]), "refused");
@@ -267,20 +267,20 @@ mod tests {
     }
 
     #[test]
-    fn the_wildcard_override_keeps_ignoring_what_earlier_releases_refused() {
+    fn wildcard_override_still_ignores_previously_refused_annotations() {
         let [url, size] = ["auth-url", "proxy-body-size"].map(|name| format!("{NGINX}{name}"));
         let review = Review::new([(&*url, "http://auth"), (&*size, "1k"), (IGNORE, "*")]);
         assert_eq!((review.settings.auth_url, review.settings.proxy_body_size), (None, Some(1024)));
     }
 
     #[test]
-    fn an_invalid_origin_does_not_allow_all() {
+    fn invalid_cors_origin_does_not_allow_all_origins() {
         let review = Review::new([(&*format!("{NGINX}cors-allow-origin"), "https://a.example/")]);
         assert_eq!(review.settings.cors_allow_origin, Some(Vec::new()));
     }
 
     #[test]
-    fn a_malformed_source_list_is_refused() {
+    fn malformed_source_range_is_refused() {
         for list in ["", "10.0.0.0/8,", "10.0.0.0/33", "10.0.0.0/8 10.1.0.0/16", "!10.0.0.1"] {
             assert_eq!(verdict(&[(ALLOW, list)]), "refused", "{list:?}");
             assert_eq!(verdict(&[("haproxy.org/deny-list", list)]), "refused", "{list:?}");
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_has_to_be_allowed_and_not_denied() {
+    fn client_must_match_the_allowlist_and_not_the_denylist() {
         let deny = ("nginx.ingress.kubernetes.io/denylist-source-range", "10.0.0.7");
         let sources = Review::new([(ALLOW, "10.0.0.1/8, 192.0.2.1"), deny]).sources;
         let allows = |client: &str| sources.allows(client.parse().expect("an address"));

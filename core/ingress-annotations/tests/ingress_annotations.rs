@@ -13,7 +13,7 @@ proptest! {
     #![proptest_config(Config { rng_seed: RngSeed::Fixed(34), ..Config::default() })]
 
     #[test]
-    fn values_stay_data(value in VALUES) {
+    fn annotation_values_cannot_inject_control_characters(value in VALUES) {
         for name in Settings::NAMES {
             let review = Review::new([(&*format!("{NGINX}{name}"), &*value)]);
             let shown =
@@ -26,7 +26,7 @@ proptest! {
 }
 
 #[test]
-fn the_manual_lists_every_annotation() {
+fn docs_list_every_annotation() {
     let page = include_str!("../../../docs/ingress-annotations.md");
     for name in Settings::NAMES {
         assert!(page.contains(&format!("`{name}`")), "{name}");

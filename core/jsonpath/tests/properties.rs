@@ -51,14 +51,14 @@ proptest! {
     }
 
     #[test]
-    fn a_quoted_string_prints_itself(text in "(?s).{0,8}") {
+    fn quoted_string_renders_as_itself(text in "(?s).{0,8}") {
         let text = text + ".";
         let template = format!("{{{}}}", go_format::quote(&text));
         prop_assert_eq!(JsonPath::parse(&template).unwrap().render(&Value::Null).unwrap(), text);
     }
 
     #[test]
-    fn an_escaped_key_selects_its_member(key in r"[a-z./ ,@$\[\]{}*-]{1,8}") {
+    fn escaped_key_selects_its_member(key in r"[a-z./ ,@$\[\]{}*-]{1,8}") {
         let escaped: String = key.chars().flat_map(|c| ['\\', c]).collect();
         let template = format!("{{.{escaped}}}");
         let path = JsonPath::parse(&template).unwrap();
@@ -66,7 +66,7 @@ proptest! {
     }
 
     #[test]
-    fn a_range_visits_what_a_wildcard_selects(elements in vec(document(), 0..4)) {
+    fn range_and_wildcard_select_the_same_elements(elements in vec(document(), 0..4)) {
         let document = json!({"a": elements});
         let range = JsonPath::parse("{range .a[*]}{@}{end}").unwrap();
         let wildcard = JsonPath::parse("{.a[*]}").unwrap();
@@ -75,7 +75,7 @@ proptest! {
     }
 
     #[test]
-    fn json_parses_back(document in document()) {
+    fn json_output_round_trips(document in document()) {
         for layout in [Layout::Compact, Layout::Indented(0)] {
             let mut text = String::new();
             go_format::write_json(&mut text, &document, layout);

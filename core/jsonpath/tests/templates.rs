@@ -10,7 +10,7 @@ fn run(case: &Value, object: &Value) -> Result<String, Error> {
 }
 
 #[test]
-fn results_and_errors_are_those_of_kubectl() {
+fn jsonpath_results_and_errors_match_kubectl() {
     let recorded: Value = serde_json::from_str(include_str!("recorded.json")).unwrap();
     for case in recorded["cases"].as_array().unwrap() {
         let (key, text) = match run(case, &recorded["object"]) {
@@ -22,7 +22,7 @@ fn results_and_errors_are_those_of_kubectl() {
 }
 
 #[test]
-fn a_range_can_be_evaluated_again() {
+fn range_template_can_be_rendered_twice() {
     let path = JsonPath::parse("<{range [*]}{@},{end}>").unwrap();
     assert_eq!(path.render(&json!([1, 2])).unwrap(), "<1,2,>");
     assert_eq!(path.render(&json!([3])).unwrap(), "<3,>");
@@ -48,7 +48,7 @@ fn exponential_templates_stop_at_the_limit() {
 }
 
 #[test]
-fn a_repeated_large_value_stops_at_the_limit() {
+fn repeated_large_value_stops_at_the_output_limit() {
     let document = json!(["x".repeat(1000)]);
     let path = |template| JsonPath::parse(template).unwrap().with_limit(100);
     assert_eq!(path("{[0]}").render(&document).unwrap().len(), 1000);
@@ -57,7 +57,7 @@ fn a_repeated_large_value_stops_at_the_limit() {
 }
 
 #[test]
-fn short_paths_are_completed() {
+fn relaxed_jsonpath_forms_are_normalized() {
     for path in ["a.b", ".a.b", "{a.b}", "{.a.b}"] {
         assert_eq!(complete(path).unwrap(), "{.a.b}");
     }

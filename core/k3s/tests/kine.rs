@@ -50,7 +50,7 @@ fn write(dir: &Path, seed: u64) -> (Vec<u8>, Vec<u8>, String) {
 }
 
 #[test]
-fn the_state_is_that_of_the_last_commit() {
+fn kine_database_is_read_at_its_last_commit() {
     let dir = tempfile::tempdir().unwrap();
     seeds::for_each(8, |seed| {
         let (file, wal, expected) = write(dir.path(), seed);
@@ -65,7 +65,7 @@ fn the_state_is_that_of_the_last_commit() {
 }
 
 #[test]
-fn a_damaged_database_never_panics_or_loops() {
+fn corrupt_kine_database_does_not_panic_or_hang() {
     let (dir, mut errors) = (tempfile::tempdir().unwrap(), 0);
     seeds::for_each(2, |seed| {
         write(dir.path(), seed);

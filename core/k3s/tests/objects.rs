@@ -16,7 +16,7 @@ fn object(kind: &str, name: &str, addon: &str, owner: &str) -> (String, Value) {
 }
 
 #[test]
-fn add_ons_go_with_their_pods_and_never_take_data_along() {
+fn k3s_add_ons_and_their_pods_are_removed_but_data_is_kept() {
     let mut objects = Objects::from([
         object("Deployment", "coredns", "coredns", ""),
         object("ReplicaSet", "b-set", "", "coredns"),
@@ -40,7 +40,7 @@ fn add_ons_go_with_their_pods_and_never_take_data_along() {
 }
 
 #[test]
-fn a_claim_outlives_an_unreadable_owner_and_encrypted_volumes_are_reported() {
+fn claim_outlives_an_unreadable_owner_and_encryption_is_reported() {
     let mut objects = Objects::from([
         object("PersistentVolumeClaim", "claim", "", "unreadable"),
         object("PersistentVolumeClaim", "scratch", "", "pod"),
@@ -55,7 +55,7 @@ fn a_claim_outlives_an_unreadable_owner_and_encrypted_volumes_are_reported() {
 }
 
 #[test]
-fn a_traefik_that_the_user_installed_stays() {
+fn user_installed_traefik_is_kept() {
     let release = json!({"kind": "Deployment", "metadata": {"annotations": {
         "meta.helm.sh/release-name": "traefik", "meta.helm.sh/release-namespace": "kube-system"}}});
     let route = json!({"apiVersion": "traefik.io/v1alpha1", "kind": "IngressRoute",
@@ -71,7 +71,7 @@ fn a_traefik_that_the_user_installed_stays() {
 }
 
 #[test]
-fn a_server_s_flags_are_read_from_its_node() {
+fn k3s_server_flags_are_read_from_the_node_annotation() {
     let node = |words: &str| {
         let words = json!(words.split(' ').collect::<Vec<_>>()).to_string();
         json!({"metadata": {"annotations": {"k3s.io/node-args": words}}})

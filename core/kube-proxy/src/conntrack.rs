@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_redirected_flows_to_a_reserved_port_of_a_node_are_captured() {
+    fn only_dnat_flows_to_a_reserved_node_port_count_as_captured() {
         let [node, pool, pod] = [1, 2, 3].map(|last| IpAddr::from([192, 0, 2, last]));
         let flow = |destination, answers| Flow { source: (pool, 9), destination, answers };
         let flows = [

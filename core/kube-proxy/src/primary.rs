@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn internal_addresses_come_first() {
+    fn primary_addresses_prefer_internal_ips() {
         let addresses = [
             ("Hostname", "node"),
             ("ExternalIP", "192.0.2.1"),

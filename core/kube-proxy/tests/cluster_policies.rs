@@ -247,7 +247,7 @@ fn run(script: &str) -> String {
 }
 
 #[test]
-fn connections_are_as_policies_say() {
+fn cluster_policy_verdicts_match_golden_scripts() {
     golden::check_script(&test_path!("cluster_policies.txt"), run);
     golden::check_script(&test_path!("conformance.txt"), run);
 }
@@ -269,7 +269,7 @@ fn with_networks(count: u32, action: &str) -> (World, Delta) {
 }
 
 #[test]
-fn networks_are_told_once_and_too_many_are_closed() {
+fn networks_are_programmed_once_and_too_many_fail_closed() {
     let (world, delta) = with_networks(1000, "Deny");
     // Each of them, one table with a range, the Pod's number of it, and the Pod.
     assert_eq!(delta.add.len(), 1000 + 3, "{}", show(&delta));
@@ -311,7 +311,7 @@ fn labelled(labels: u32, ports: impl Fn(u32) -> std::ops::Range<u32>) -> World {
 
 /// Whoever labels Pods in ever new ways is denied in the end, and takes up no more room.
 #[test]
-fn pods_of_too_many_classes_are_denied() {
+fn pods_beyond_the_peer_class_limit_are_denied() {
     let world = labelled(11, |_| 40..41);
     let all = world.node.everything().add;
     let count = |role| all.iter().filter(|(key, _)| key.set.role == role).count();
@@ -322,7 +322,7 @@ fn pods_of_too_many_classes_are_denied() {
 
 /// The same where each of them would have other ports.
 #[test]
-fn pods_with_too_many_ports_are_denied() {
+fn pods_beyond_the_port_limit_are_denied() {
     let world = labelled(9, |bit| 40 * bit + 1..40 * bit + 41);
     let all = world.node.everything().add;
     let ports = all.iter().filter(|(key, _)| key.set.role == Role::Decisions).count();
@@ -335,7 +335,7 @@ fn pods_with_too_many_ports_are_denied() {
 
 /// A new version that names Pods which nobody has told of yet does not count before that.
 #[test]
-fn the_old_version_counts_until_the_new_ones_peers_are_told() {
+fn old_policy_applies_until_the_new_peers_are_published() {
     let deny = |name: &str| {
         let peer = format!("{{namespaces: {{matchLabels: {{name: {name}}}}}}}");
         format!(
@@ -372,7 +372,7 @@ fn the_old_version_counts_until_the_new_ones_peers_are_told() {
 
 /// A Pod of the node itself is known by its labels at once, on both sides.
 #[test]
-fn nobody_has_to_tell_of_the_nodes_own_pods() {
+fn local_pods_match_peers_without_waiting_for_the_controller() {
     let mut world = World::default();
     let peer = "{namespaces: {matchLabels: {name: b}}}";
     for said in [

@@ -145,6 +145,6 @@ fn run(script: &str) -> String {
 }
 
 #[test]
-fn scripts() {
+fn service_rules_match_golden_scripts() {
     golden::check_scripts(&test_path!("scripts"), run);
 }

@@ -9,7 +9,7 @@ use knarr_kube_proxy_core::links::{LinkSpec, LinkState, link_mtu, local_mac};
 use knarr_kube_proxy_core::{HostPorts, host_ports};
 
 #[test]
-fn a_gap_in_generations_needs_a_comparison() {
+fn gap_in_ruleset_generations_requires_verification() {
     let mut verified = VerifiedGeneration::at(7);
     [7, 8, 9].into_iter().for_each(|generation| verified.advance(generation));
     assert!(verified.covers(9));
@@ -18,7 +18,7 @@ fn a_gap_in_generations_needs_a_comparison() {
 }
 
 #[test]
-fn a_summary_of_changes_equals_that_of_the_whole_table() {
+fn incremental_table_summary_equals_the_full_summary() {
     let port = |port: u16| {
         host_ports(&format!(
             r#"[{{"hostPort":{port},"containerPort":80,"protocol":"tcp","hostIP":""}}]"#
@@ -37,7 +37,7 @@ fn a_summary_of_changes_equals_that_of_the_whole_table() {
 }
 
 #[test]
-fn only_what_differs_on_a_link_is_changed() {
+fn link_repair_changes_only_what_differs() {
     const LINK: &str = "knaaaa00000001";
     let pod = IpAddr::from([10, 42, 0, 2]);
     let peers = BTreeMap::from([(pod, [2; 6])]);
@@ -66,7 +66,7 @@ fn new_links_get_a_usable_mac_and_mtu() {
 }
 
 #[test]
-fn accept_rules_go_just_before_the_default_verdict() {
+fn accept_rules_are_inserted_just_before_the_default_verdict() {
     let edits = |lines: &[&str], presence| {
         let (drops, rules) = parse_iptables_chain(&lines.join("\n"), "kn0");
         format!("{:?}", FilterChain::Forward.edits(&rules, drops, presence))

@@ -31,7 +31,7 @@ fn shown(delta: &Delta) -> Vec<String> {
 }
 
 #[test]
-fn the_same_port_leads_to_a_pod_for_each_address_and_protocol() {
+fn host_port_is_mapped_per_host_ip_and_protocol() {
     let mut ports = HostPorts::default();
     let pod = ips(&["10.0.0.1", "fd00::1"]);
     assert_eq!(
@@ -52,7 +52,7 @@ fn the_same_port_leads_to_a_pod_for_each_address_and_protocol() {
 }
 
 #[test]
-fn who_has_a_port_keeps_it_until_it_goes() {
+fn host_port_stays_with_its_first_pod_until_removal() {
     let mut ports = HostPorts::default();
     let wanted = mappings(&["tcp * 80 1"]);
     ports.add("old", &wanted, &ips(&["10.0.0.1"]));
@@ -70,14 +70,14 @@ fn who_has_a_port_keeps_it_until_it_goes() {
 }
 
 #[test]
-fn only_ports_of_the_loopback_address_are_reached_from_it() {
+fn only_wildcard_and_ipv4_loopback_host_ports_serve_loopback() {
     let at = |line: &str| mappings(&[line])[0].is_at_loopback();
     assert!(at("tcp * 80 1") && at("tcp 127.0.0.1 80 1") && at("tcp 0.0.0.0 80 1"));
     assert!(!at("tcp 192.0.2.1 80 1") && !at("tcp :: 80 1") && !at("tcp ::1 80 1"));
 }
 
 #[test]
-fn udp_flows_that_led_elsewhere_are_forgotten() {
+fn stale_udp_conntrack_entries_of_a_host_port_are_found() {
     let flow = |to: &str, port: u16, answers: &str| Flow {
         source: (ips(&["192.0.2.9"])[0], 4000),
         destination: (ips(&[to])[0], port),

@@ -36,7 +36,7 @@ fn changed(services: &mut Services, kind: &str, change: &Change) -> Vec<String> 
 }
 
 #[test]
-fn a_service_is_read_as_the_api_means_it() {
+fn service_fields_are_parsed_with_api_semantics() {
     let mut services = Services::default();
     assert_eq!(changed(&mut services, "service", &put(WEB)), ["a/web"]);
     assert!(changed(&mut services, "service", &put(WEB)).is_empty(), "nothing is new");
@@ -54,7 +54,7 @@ fn a_service_is_read_as_the_api_means_it() {
 }
 
 #[test]
-fn an_endpoint_in_two_slices_counts_once_and_the_living_one_wins() {
+fn duplicate_endpoint_counts_once_and_the_ready_one_wins() {
     let mut services = Services::default();
     let old = r#"{"addresses":["10.0.0.1"],"conditions":{"ready":false,"terminating":true}}"#;
     let new = r#"{"addresses":["10.0.0.1"]},{"addresses":["10.0.0.2"]}"#;
@@ -70,7 +70,7 @@ fn an_endpoint_in_two_slices_counts_once_and_the_living_one_wins() {
 }
 
 #[test]
-fn a_slice_that_moves_changes_both_services() {
+fn relabelled_endpoint_slice_updates_both_services() {
     let mut services = Services::default();
     assert_eq!(changed(&mut services, "slice", &put(&slice("s", "web", ""))), ["a/web"]);
     let moved = slice("s", "api", "");
@@ -80,7 +80,7 @@ fn a_slice_that_moves_changes_both_services() {
 }
 
 #[test]
-fn what_a_new_watch_does_not_tell_is_gone() {
+fn objects_missing_from_a_relist_are_removed() {
     let mut services = Services::default();
     changed(&mut services, "service", &put(WEB));
     changed(&mut services, "slice", &put(&slice("s", "web", "")));
@@ -96,7 +96,7 @@ fn what_a_new_watch_does_not_tell_is_gone() {
 }
 
 #[test]
-fn labels_take_a_slice_or_a_service_away_from_the_proxy() {
+fn headless_and_service_proxy_name_labels_disable_proxying() {
     let mut services = Services::default();
     let one = slice("s", "web", r#"{"addresses":["10.0.0.1"]}"#);
     let label = r#""labels":{"service.kubernetes.io/headless":"","#;

@@ -95,7 +95,7 @@ fn show(delta: &Delta) -> String {
 }
 
 #[test]
-fn a_table_follows_the_policies() {
+fn network_policy_table_matches_the_golden_script() {
     let path = test_path!("policies.txt");
     let script = fs::read_to_string(&path).unwrap();
     let mut policies = Policies::default();
@@ -139,7 +139,7 @@ fn ports(count: u32) -> Value {
 }
 
 #[test]
-fn many_ports_with_many_peers_are_as_many_as_both() {
+fn ports_times_peers_take_a_linear_number_of_elements() {
     let rule = json!([{"from": blocks(1000), "ports": ports(1000)}]);
     let mut policies = Policies::default();
     let told = with_rules(&mut policies, &rule).add.len();
@@ -149,7 +149,7 @@ fn many_ports_with_many_peers_are_as_many_as_both() {
 }
 
 #[test]
-fn a_rule_that_is_too_large_allows_nothing() {
+fn oversized_rule_allows_nothing() {
     let large = json!({"from": blocks(10_000), "ports": ports(10_000)});
     let mut policies = Policies::default();
     let delta = with_rules(&mut policies, &json!([large, {"ports": ports(1)}]));
@@ -174,7 +174,7 @@ fn namespace(policies: &mut Policies, at: u8, count: u32) {
 
 /// What the API says of NetworkPolicies, connection by connection.
 #[test]
-fn a_connection_is_judged_by_the_planned_elements() {
+fn connection_verdicts_follow_network_policy_semantics() {
     let mut policies = Policies::default();
     let friends = "{podSelector: {matchLabels: {app: friend}}}";
     let to_http = format!("{{from: [{friends}], ports: [{{port: http}}]}}");
@@ -219,7 +219,7 @@ fn told(policies: &Policies) -> usize {
 }
 
 #[test]
-fn the_largest_namespaces_give_way_when_a_node_has_too_many_ranges() {
+fn largest_namespaces_are_dropped_over_the_node_range_limit() {
     let mut policies = Policies::default();
     for at in 0..8 {
         namespace(&mut policies, at, 8000);
@@ -242,7 +242,7 @@ fn the_largest_namespaces_give_way_when_a_node_has_too_many_ranges() {
 
 /// Each of the ports is in more rules than the one before: each has peers of its own.
 #[test]
-fn rules_that_are_too_large_together_allow_nothing() {
+fn rules_that_are_oversized_together_allow_nothing() {
     let rule = |at: u32| {
         let ports = json!([{"protocol": "TCP", "port": at + 1, "endPort": 65535}]);
         json!({"from": blocks(50), "ports": ports})
@@ -258,7 +258,7 @@ fn rules_that_are_too_large_together_allow_nothing() {
 
 /// The gateway's addresses are those of the servers, which a peer must not open to egress.
 #[test]
-fn the_gateway_is_a_peer_of_ingress_rules_only() {
+fn gateway_is_a_peer_of_ingress_rules_only() {
     let mut policies = Policies::default();
     line(&mut policies, "pod web {app: web} 10.42.0.5");
     let peers = json!([{"namespaceSelector": {}}]);

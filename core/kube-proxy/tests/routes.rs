@@ -56,7 +56,7 @@ fn answer(table: &NodeTable, links: &[Cidr]) -> String {
 }
 
 #[test]
-fn routes_follow_nodes() {
+fn node_routes_match_the_golden_script() {
     let path = test_path!("routes.txt");
     let script = fs::read_to_string(&path).unwrap();
     let (mut table, mut links) = (NodeTable::default(), Vec::new());
@@ -80,7 +80,7 @@ fn routes_follow_nodes() {
 }
 
 #[test]
-fn who_encrypts_neither_sends_nor_takes_anything_in_the_clear() {
+fn wireguard_mode_neither_sends_nor_accepts_plaintext() {
     let mut table = NodeTable::default();
     for line in ["node a 10.0.0.1 10.42.0.0/24,fd42::/64 A", "node b 10.0.0.2 10.42.1.0/24"] {
         table.apply(&change(line).unwrap()).unwrap();

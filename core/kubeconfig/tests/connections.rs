@@ -6,7 +6,7 @@ use knarr_kubeconfig_core::kuberc::Kuberc;
 use knarr_kubeconfig_core::{Error, Host, MemoryHost, Overrides, Plugin, Sources, Stdin, resolve};
 
 #[test]
-fn connections_are_configured_as_by_upstream() {
+fn connection_settings_match_upstream() {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/connections.txt");
     knarr_test_runner::golden::check_recorded_script(&script, play);
 }

@@ -20,7 +20,7 @@ fn pod() -> MemoryHost {
 }
 
 #[test]
-fn a_pod_uses_its_service_account_unless_a_server_is_named() {
+fn in_cluster_config_is_used_unless_a_server_is_given() {
     assert_eq!(in_cluster(&MemoryHost::default()), Err(Error::Empty));
     let (host, empty) = (pod(), Config::default());
     let mut flags = Overrides { default_server: "http://default".into(), ..Overrides::default() };
@@ -41,7 +41,7 @@ fn lenient(tree: &Value) -> Result<ClientConfig, Error> {
 }
 
 #[test]
-fn components_accept_what_earlier_releases_did_and_warn() {
+fn lenient_loading_accepts_earlier_kubeconfigs_with_warnings() {
     let cluster = json!({"server": "https://a,https://b", "insecure-skip-tls-verify": true,
         "certificate-authority": "gone", "certificate-authority-data": "Q0E="});
     let user = json!({"token": "t", "username": "ada", "client-certificate-data": "QQ==",
@@ -61,7 +61,7 @@ fn components_accept_what_earlier_releases_did_and_warn() {
 }
 
 #[test]
-fn a_server_without_tls_gets_no_credentials() {
+fn credentials_are_not_sent_to_a_plaintext_server() {
     let tree =
         json!({"clusters": [{"cluster": {"server": "a:80"}}], "users": [{"user": {"token": "t"}}]});
     let config = lenient(&tree).unwrap();
@@ -70,7 +70,7 @@ fn a_server_without_tls_gets_no_credentials() {
 }
 
 #[test]
-fn a_broken_kuberc_with_a_policy_denies_all_plugins() {
+fn malformed_kuberc_with_a_policy_denies_all_plugins() {
     let mut host = MemoryHost::default();
     host.write(".kube/kuberc", r#"{"credentialPluginPolicy": "DenyAll""#);
     let kuberc = Kuberc::load(&host, "").unwrap();
@@ -78,14 +78,14 @@ fn a_broken_kuberc_with_a_policy_denies_all_plugins() {
 }
 
 #[test]
-fn a_kuberc_that_cannot_be_read_denies_all_plugins() {
+fn unreadable_kuberc_denies_all_plugins() {
     let mut host = MemoryHost::default();
     host.write(".kube/kuberc/file", "");
     assert_eq!(Kuberc::load(&host, "").unwrap().policy, PluginPolicy::DenyAll);
 }
 
 #[test]
-fn an_unsupported_proxy_does_not_stop_a_component_or_show_its_password() {
+fn unsupported_proxy_url_is_a_warning_without_its_password() {
     let tree = |url| json!({"clusters": [{"cluster": {"server": "https://a", "proxy-url": url}}]});
     let proxy = lenient(&tree("socks5h://b")).unwrap().transport.proxy_url;
     assert_eq!(proxy.as_deref(), Some("socks5://b"));
@@ -98,7 +98,7 @@ fn an_unsupported_proxy_does_not_stop_a_component_or_show_its_password() {
 }
 
 #[test]
-fn an_empty_ca_does_not_make_a_component_trust_the_systems() {
+fn empty_ca_data_does_not_fall_back_to_system_roots() {
     let cluster = json!({"server": "https://a", "certificate-authority-data": ""});
     let error = lenient(&json!({"clusters": [{"cluster": cluster}]})).unwrap_err().to_string();
     assert!(error.contains("certificate-authority-data is empty"), "{error}");

@@ -17,7 +17,7 @@ fn invocation<'t>(table: &'t Table, args: &[&str]) -> Invocation<'t> {
 }
 
 #[test]
-fn help_lists_the_commands_flags_and_defaults_of_upstream() {
+fn help_lists_upstream_commands_flags_and_defaults() {
     let table = Table::new(&MemoryHost::default());
     let commands = include_str!("flags.txt").lines().skip(1);
     // The root, `options` and `help`.
@@ -33,7 +33,7 @@ fn help_lists_the_commands_flags_and_defaults_of_upstream() {
 }
 
 #[test]
-fn a_flag_of_the_command_hides_the_global_one() {
+fn command_flag_shadows_the_global_flag() {
     let table = Table::new(&MemoryHost::default());
     let flags = invocation(&table, &["config", "set-context", "a", "--user=u", "--as=ada"]);
     let overrides = flags.overrides(&MemoryHost::default()).unwrap();
@@ -42,14 +42,14 @@ fn a_flag_of_the_command_hides_the_global_one() {
 }
 
 #[test]
-fn a_recorded_command_line_has_no_credentials() {
+fn recorded_change_cause_redacts_credentials() {
     let table = Table::new(&MemoryHost::default());
     let flags = invocation(&table, &["label", "pod/a", "k=v", "--record", "--token", "t"]);
     assert_eq!(flags.change_cause(), "kubectl label pod/a k=v --record=true --token=CLASSIFIED");
 }
 
 #[test]
-fn completion_asks_for_the_names_of_objects() {
+fn completion_looks_up_object_names() {
     let table = Table::new(&MemoryHost::default());
     let Ok(Action::Complete(mut it)) = action(&table, &["__complete", "get", "po/a", "po/"]) else {
         panic!("no completion")
@@ -60,7 +60,7 @@ fn completion_asks_for_the_names_of_objects() {
 }
 
 #[test]
-fn every_spelling_and_position_of_a_flag_means_the_same() {
+fn flag_spelling_and_position_do_not_change_parsing() {
     let table = Table::new(&MemoryHost::default());
     seeds::for_each(200, |seed| {
         let mut random = Random(seed);
@@ -79,7 +79,7 @@ fn every_spelling_and_position_of_a_flag_means_the_same() {
 }
 
 #[test]
-fn quoted_list_elements_are_read_back() {
+fn quoted_list_elements_round_trip() {
     seeds::for_each(500, |seed| {
         let mut random = Random(seed);
         let fields: Vec<String> =
@@ -91,7 +91,7 @@ fn quoted_list_elements_are_read_back() {
 }
 
 #[test]
-fn no_command_line_panics() {
+fn arbitrary_command_lines_do_not_panic() {
     let table = Table::new(&MemoryHost::default());
     let pieces =
         ["", "-", "--", "=", "\"", ",", "é", "0x", "_", "1", "L", "v", "timeout", "/", "n"];

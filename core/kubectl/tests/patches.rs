@@ -42,7 +42,7 @@ fn leaves(path: String, value: &Value) -> Vec<(String, Value)> {
 }
 
 #[test]
-fn a_two_way_patch_turns_the_old_object_into_the_new_one() {
+fn two_way_patch_turns_the_old_object_into_the_new_one() {
     let schema = Schema::builtin();
     let id = schema.kind_type("", "v1", "Pod").unwrap();
     seeds::for_each(500, |seed| {
@@ -59,7 +59,7 @@ fn a_two_way_patch_turns_the_old_object_into_the_new_one() {
 }
 
 #[test]
-fn a_three_way_patch_sets_what_is_wanted_and_removes_only_what_was_applied() {
+fn three_way_patch_removes_only_previously_applied_fields() {
     let schema = Schema::builtin();
     let id = schema.kind_type("", "v1", "Pod").unwrap();
     seeds::for_each(500, |seed| {
@@ -91,7 +91,7 @@ fn a_three_way_patch_sets_what_is_wanted_and_removes_only_what_was_applied() {
 }
 
 #[test]
-fn only_a_field_that_both_sides_changed_conflicts() {
+fn only_a_field_changed_on_both_sides_conflicts() {
     let schema = Schema::builtin();
     let pod = |image: &str, dir: &str| {
         let container = json!({"name": "a", "image": image, "workingDir": dir});
@@ -106,7 +106,7 @@ fn only_a_field_that_both_sides_changed_conflicts() {
 }
 
 #[test]
-fn merge_keys_come_from_the_openapi_of_a_kind_that_accepts_strategic_patches() {
+fn merge_keys_come_from_openapi_if_strategic_patch_is_accepted() {
     let gvk = json!({"group": "example.org", "version": "v1", "kind": "Boat"});
     let crew = json!({
         "x-kubernetes-patch-merge-key": "id", "x-kubernetes-patch-strategy": "merge", "items": {},

@@ -14,7 +14,7 @@ fn router(line: &str) -> Router {
 }
 
 #[test]
-fn the_filter_sees_through_escapes_and_checks_the_host() {
+fn proxy_filter_decodes_escapes_and_checks_the_host() {
     let router = router("proxy");
     let get = |host, path| router.route("GET", host, path);
     assert_eq!(get("[::1]:8001", "/api/v1"), Route::Api("https://server/api/v1".into()));
@@ -32,7 +32,7 @@ fn paths_with_empty_or_dot_segments_are_redirected() {
 }
 
 #[test]
-fn static_files_stay_in_their_directory() {
+fn static_file_paths_cannot_leave_their_directory() {
     let router = router("proxy --www=/site --api-prefix=/api/");
     let get = |path| router.route("GET", "localhost", path);
     assert_eq!(get("/static/a%20b"), Route::File("/site/a b".into()));
@@ -40,13 +40,13 @@ fn static_files_stay_in_their_directory() {
 }
 
 #[test]
-fn an_escaped_dot_segment_does_not_hide_a_refused_path() {
+fn escaped_dot_segment_does_not_bypass_reject_paths() {
     let route = router("proxy").route("GET", "localhost", "/api/v1/namespaces/a/pods/b/exec/..%2F");
     assert_eq!(route, Route::Forbidden);
 }
 
 #[test]
-fn an_empty_filter_matches_nothing() {
+fn empty_filter_matches_nothing() {
     let exec = |line| router(line).route("GET", "localhost", "/api/v1/namespaces/a/pods/b/exec");
     assert!(matches!(exec("proxy --reject-paths="), Route::Api(_)));
     assert_eq!(router("proxy --accept-hosts=").route("GET", "a", "/api/v1"), Route::Forbidden);

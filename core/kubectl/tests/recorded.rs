@@ -30,32 +30,32 @@ fn check(name: &str) {
 }
 
 #[test]
-fn command_lines() {
+fn command_line_parsing_matches_upstream_kubectl() {
     check("command-line");
 }
 
 #[test]
-fn arguments() {
+fn resource_arguments_match_upstream_kubectl() {
     check("arguments");
 }
 
 #[test]
-fn generators() {
+fn generated_objects_match_upstream_kubectl() {
     check("generators");
 }
 
 #[test]
-fn edits() {
+fn object_edits_match_upstream_kubectl() {
     check("edits");
 }
 
 #[test]
-fn apply() {
+fn apply_matches_upstream_kubectl() {
     check("apply");
 }
 
 #[test]
-fn configuration_files() {
+fn config_commands_match_upstream_kubectl() {
     check("config");
 }
 

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_container_s_own_profile_counts_before_its_pod_s() {
+    fn container_apparmor_profile_overrides_the_pod_profile() {
         let annotated = |annotation: &str, pod: &Value, own: &Value| {
             let context = |profile: &Value| json!({"appArmorProfile": profile});
             let container = json!({"name": "a", "securityContext": context(own)});

@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn waits_double_and_are_forgiven_after_a_long_run() {
+    fn restart_backoff_doubles_and_resets_after_a_long_run() {
         let mut runs = Runs::new();
         assert_eq!([1; 8].map(|ran| runs.wait(ran, false)), [0, 10, 20, 40, 80, 160, 300, 300]);
         assert_eq!(runs.wait(600, false), 300, "ten minutes are not enough");
@@ -178,7 +178,7 @@ mod tests {
 
     /// Worked out by hand from upstream's `doBackOff` and `flowcontrol.Backoff`.
     #[test]
-    fn what_is_killed_for_its_probe_waits_for_the_end_before() {
+    fn backoff_after_a_probe_kill_counts_from_the_previous_exit() {
         let mut runs = Runs::new();
         assert_eq!([3; 5].map(|ran| runs.wait(ran, true)), [0, 0, 10, 20, 40]);
         let mut runs = Runs::new();
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_record_is_guessed_from_the_restart_count() {
+    fn lost_backoff_is_estimated_from_the_restart_count() {
         let mut run = ContainerStatus { finished_at: NANOS, ..Default::default() };
         run.metadata.attempt = 2;
         assert_eq!(Backoffs::default().next_start("a", &run, Ending::Exited).1, 20);

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_external_provider_owns_the_addresses() {
+    fn external_cloud_provider_owns_the_node_addresses() {
         let count = |cloud: &CloudConfig, live: &Value| {
             cloud.addresses(live, "a", ["10.0.0.1".into()].into_iter()).map(|all| all.len())
         };

@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_container_of_upstream_changes_only_with_its_image() {
+    fn upstream_container_hash_changes_with_the_image() {
         let container = |image: &str| Container {
             name: "test_container".into(),
             image: Some(image.into()),

@@ -625,7 +625,7 @@ mod tests {
     }
 
     #[test]
-    fn no_device_is_given_twice() {
+    fn no_device_is_allocated_twice() {
         let mut manager = DeviceManager::default();
         let one = pod("one", &[("a", 1)]);
         assert_eq!(allocate(&mut manager, &one, ""), [""], "nobody offers any");
@@ -641,7 +641,7 @@ mod tests {
     }
 
     #[test]
-    fn devices_of_init_containers_are_used_again() {
+    fn init_container_devices_are_reused() {
         let mut manager = DeviceManager::default();
         manager.update(GPU, devices("abc"));
         let own = pod("own", &[("i1", 2), ("s1", 1), ("i2", 1), ("main", 2)]);
@@ -649,7 +649,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_given_outlives_the_agent_and_the_plugin() {
+    fn device_allocations_survive_kubelet_and_plugin_restarts() {
         let mut manager = DeviceManager::default();
         manager.update(GPU, devices("aB"));
         let one = pod("one", &[("a", 1)]);

@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_get_no_resolver_on_the_nodes_loopback() {
+    fn loopback_nameservers_are_not_passed_to_pods() {
         let stub = "nameserver 127.0.0.53\noptions edns0 trust-ad\nsearch .\n";
         let uplink = "nameserver 192.0.2.1\nnameserver fe80::1%2\nsearch lan. .\n";
         let conf = |spec: &Value, host, resolved_uplink| {
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_comes_first() {
+    fn dns_policy_selects_cluster_or_node_resolvers() {
         let inside = "search a.svc.cluster.local svc.cluster.local cluster.local corp.example\n\
                       nameserver 10.43.0.10\noptions ndots:5\n";
         assert_eq!(conf(json!({"containers": []})), inside);
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pods_own_wishes_are_added() {
+    fn pod_dns_config_is_merged_into_resolv_conf() {
         let wishes = json!({"nameservers": ["192.0.2.9"],
             "searches": ["x.example", "svc.cluster.local"],
             "options": [{"name": "ndots", "value": "2"}, {"name": "edns0"}]});
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_name_the_pod_and_its_aliases() {
+    fn hosts_file_lists_the_pod_and_its_host_aliases() {
         let aliases = json!([{"ip": "192.0.2.7", "hostnames": ["x", "y"]}]);
         let named = pod(json!({"containers": [], "hostname": "h", "subdomain": "s",
             "hostAliases": aliases}));
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_is_told_the_full_name_where_that_is_wanted() {
+    fn set_hostname_as_fqdn_sets_the_kernel_hostname() {
         let named = |wanted: bool, host: &str| {
             let named = pod(json!({"containers": [], "hostname": host, "subdomain": "s",
                 "setHostnameAsFQDN": wanted}));

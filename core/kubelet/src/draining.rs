@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_drained_when_its_last_slice_says_so() {
+    fn pod_is_drained_once_no_endpoint_slice_serves_it() {
         let mut served = PodEndpoints::default();
         assert_eq!(served.state("1"), EndpointState::NeverServed);
         for name in ["x", "y"] {
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wait_is_short_and_bounded() {
+    fn drain_delay_is_bounded_by_a_limit_and_the_grace_period() {
         let pod = |containers: serde_json::Value| -> Pod {
             serde_json::from_value(json!({"metadata": {}, "spec": {"containers": containers}}))
                 .expect("a Pod")

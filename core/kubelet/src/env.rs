@@ -278,7 +278,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn references_are_expanded_as_upstream_does() {
+    fn variable_references_are_expanded_like_upstream() {
         let lookup = |name: &str| (name == "A").then(|| "x".to_owned());
         for (text, expected) in [
             ("$(A)", "x"),

@@ -79,7 +79,7 @@ mod tests {
 
     /// Cases of upstream's `pkg/kubelet/util/env`.
     #[test]
-    fn files_are_read_as_upstream_does() {
+    fn env_files_are_parsed_like_upstream() {
         let text = "# c\n\n  A='1'\nB='two\nlines' # why\nC= 'x'\nD='$A \"q\"'\nE=''\n";
         for (key, expected) in
             [("A", "1"), ("B", "two\nlines"), ("C", ""), ("D", "$A \"q\""), ("E", ""), ("F", "")]

@@ -81,7 +81,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_pod_may_take_what_its_limits_say() {
+    fn ephemeral_storage_limits_apply_per_volume_container_and_pod() {
         let limit = |size: &str| json!({"limits": {"ephemeral-storage": size}});
         let pod = json!({"spec": {"volumes": [{"name": "v", "emptyDir": {"sizeLimit": "5Mi"}},
                 {"name": "free", "emptyDir": {}}],

@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_for_none_gets_none() {
+    fn unrequested_huge_page_sizes_are_limited_to_zero() {
         let pod = pod(&json!({"hugepages-2Mi": "6Mi"}));
         let sizes = ["hugepages-1Gi", "hugepages-2Mi"].map(str::to_owned);
         let limits = |container: usize| {
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_has_pages_of_the_size_that_its_pod_asks_for() {
+    fn huge_page_volume_uses_the_page_size_that_the_pod_requests() {
         let one = pod(&json!({"hugepages-2Mi": "6Mi", "cpu": "1"}));
         let both = pod(&json!({"hugepages-2Mi": "6Mi", "hugepages-1Gi": "1Gi"}));
         assert_eq!(page_size(&one, "HugePages"), Ok(2 << 20));

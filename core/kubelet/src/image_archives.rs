@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn an_archive_is_read_once_until_it_changes_or_its_images_go() {
+    fn archive_is_reimported_only_if_changed_or_its_images_are_gone() {
         let mut known = ImageArchives::default();
         let first = files(&[("a.tar", 1), ("b.tar", 1)]);
         assert_eq!(known.wanted(&first, &ids(&[])), ["a.tar", "b.tar"]);
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn only_archives_are_read() {
+    fn only_visible_tar_files_count_as_image_archives() {
         for (name, is_one) in [
             ("a.tar", true),
             ("a.tar.gz", true),

@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn below_the_high_threshold_nothing_goes() {
+    fn image_gc_starts_only_at_the_high_threshold() {
         let (history, images) = world();
         let disk = Disk { capacity: 1000, available: 160 };
         assert_eq!(history.decide(&images, disk, Policy::default(), at(1000)), Removal::default());
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn the_least_recently_used_go_first_and_never_the_used_pinned_or_young() {
+    fn image_gc_is_lru_and_skips_used_pinned_and_young_images() {
         let (history, images) = world();
         let removal = history.decide(&images, FULL, Policy::default(), at(1000));
         assert_eq!(removal.images, ["c", "a", "b"]);
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_images_are_reported_with_digests_before_tags() {
+    fn largest_images_are_reported_with_digests_before_tags() {
         let image = |size: u64| cri::Image {
             id: format!("{size}"),
             repo_tags: (0..4).map(|n| format!("t{n}")).collect(),
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_and_a_disk_without_any() {
+    fn zero_capacity_disk_is_reported_and_removes_no_images() {
         let (history, images) = world();
         let none = Disk { capacity: 0, available: 0 };
         let removal = history.decide(&images, none, Policy::default(), at(1000));

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn some_of_the_nodes_that_have_an_image_are_asked() {
+    fn image_peers_are_a_bounded_subset_of_ready_nodes_with_the_image() {
         let mut peers = ImagePeers::default();
         for name in ["a", "b", "c", "d", "e"] {
             peers.put(&node(name, "True", &["r/i@sha256:1", "r/i:1"]));
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proof_is_worth_nothing_to_whom_it_is_shown() {
+    fn image_proof_is_per_peer_and_does_not_reveal_the_digest() {
         let shown = proof("sha256:1", "a");
         assert_eq!((shown.len(), proof("sha256:1", "a") == shown), (64, true));
         assert!(proof("sha256:1", "b") != shown && !shown.contains("sha256:1"));

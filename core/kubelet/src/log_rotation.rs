@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_files_stay_and_are_compressed() {
+    fn log_rotation_keeps_and_compresses_the_newest_files() {
         let policy = Policy { max_size: 1, max_files: 5 };
         let names = |list: &[&str]| list.iter().map(|name| String::from(*name)).collect::<Vec<_>>();
         let all = ["0.log.4", "0.log.1.gz", "0.log.3.gz", "0.log.3", "0.log.2.gz", "0.log.4.tmp"];

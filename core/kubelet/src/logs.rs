@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn the_run_that_is_meant_comes_from_the_status() {
+    fn current_and_previous_log_containers_come_from_the_status() {
         let ended = |id: &str| json!({"terminated": {"exitCode": 1, "containerID": id}});
         let waiting = |reason: &str| json!({"waiting": {"reason": reason}});
         let at = "2026-01-01T00:00:00Z";

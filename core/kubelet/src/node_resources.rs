@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_may_ask_for_what_is_neither_reserved_nor_a_threshold() {
+    fn allocatable_is_capacity_minus_reservations_and_thresholds() {
         let (mut capacity, reservations, thresholds) = example();
         let allocatable = reservations.allocatable(&capacity, &thresholds).expect("enough");
         let text = |name: &str| allocatable[name].to_string();
@@ -283,7 +283,7 @@ mod tests {
 
     /// The rules of upstream's `ValidateKubeletConfiguration`.
     #[test]
-    fn who_has_a_reservation_can_be_held_to_it() {
+    fn enforce_node_allocatable_is_validated_and_sets_cgroup_limits() {
         let (_, mut reservations, _) = example();
         let enforced = |reservations: &Reservations, keys: &str| {
             let keys: Vec<String> = keys.split(' ').map(ToString::to_string).collect();
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_share_the_processors_by_what_they_asked_for() {
+    fn qos_cgroups_get_cpu_shares_from_pod_requests() {
         let (mut capacity, reservations, _) = example();
         capacity.extend(list(&[("pid", "32768")]));
         let pod = |class: &str, cpu: &str| {

@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_strategies_without_cdi_are_warned_of() {
+    fn only_device_list_strategies_without_cdi_cause_a_warning() {
         let envs = json!({"NVIDIA_VISIBLE_DEVICES": "GPU-1"});
         let gpu = "k8s.device-plugin.nvidia.com/gpu=GPU-1";
         for (answer, is_warned) in [

@@ -48,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_for_another_os_is_rejected() {
+    fn pod_for_another_os_is_rejected() {
         let of =
             |label, field| reason(json!({OS_LABEL: label}), json!({"os": {"name": field}}), true);
         assert_eq!(reason(json!({}), json!({}), false), None);
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn strict_supplemental_groups_need_the_runtime_s_support() {
+    fn strict_supplemental_groups_require_runtime_support() {
         let of = |policy, is_supported| {
             let spec = json!({"securityContext": {"supplementalGroupsPolicy": policy}});
             reason(json!({}), spec, is_supported)

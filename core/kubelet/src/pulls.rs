@@ -252,13 +252,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn progress_is_told_ever_more_seldom() {
+    fn pull_progress_interval_doubles_up_to_a_minute() {
         let seconds = [1, 2, 3, 4, 5, u32::MAX].map(|times| progress_after(times).as_secs());
         assert_eq!(seconds, [10, 20, 40, 60, 60, 60]);
     }
 
     #[test]
-    fn durations_are_written_as_go_does() {
+    fn durations_are_formatted_like_go() {
         for (millis, text) in [
             (0, "0s"),
             (7, "7ms"),

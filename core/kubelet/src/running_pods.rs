@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stopped_sandboxes_and_exited_containers_are_left_out() {
+    fn stopped_sandboxes_and_exited_containers_are_omitted() {
         let sandbox = |name: &str, state| {
             let (name, namespace, uid) = (name.into(), "d".into(), name.into());
             let metadata = PodSandboxMetadata { name, namespace, uid, ..Default::default() };

@@ -190,7 +190,7 @@ KUBERNETES_SERVICE_PORT_HTTPS=443
 ";
 
     #[test]
-    fn services_of_the_namespace_are_shown_and_the_api_always() {
+    fn service_env_covers_the_namespace_and_always_the_api_service() {
         let own = "REDIS_MASTER_PORT=tcp://10.96.0.9:6379
 REDIS_MASTER_PORT_26379_UDP=udp://10.96.0.9:26379
 REDIS_MASTER_PORT_26379_UDP_ADDR=10.96.0.9
@@ -209,7 +209,7 @@ REDIS_MASTER_SERVICE_PORT_SEN_TINEL=26379
     }
 
     #[test]
-    fn a_service_of_the_own_namespace_hides_the_api() {
+    fn local_kubernetes_service_shadows_the_api_service_env() {
         let mut services = cluster();
         services.put(&service("e", "kubernetes", "fd00::1", json!([{"port": 80}])));
         services.put(&service("a", "kubernetes", "10.96.0.3", json!([{"port": 80}])));
@@ -223,7 +223,7 @@ REDIS_MASTER_SERVICE_PORT_SEN_TINEL=26379
     }
 
     #[test]
-    fn what_a_new_list_does_not_have_is_gone() {
+    fn services_missing_from_a_relist_are_removed() {
         let mut services = cluster();
         services.restarted();
         let https = json!([{"name": "https", "port": 443, "protocol": "TCP"}]);

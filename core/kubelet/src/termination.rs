@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_from_a_log_is_its_end_without_times() {
+    fn termination_message_is_the_log_tail_without_timestamps() {
         let log = "t stdout F one\nt stderr P tw\nt stderr F o\nt stdout F \n";
         assert_eq!(message_from_log(log), "one\ntwo\n\n");
         let many: String = (0..100).map(|i| format!("t stdout F {i}\n")).collect();

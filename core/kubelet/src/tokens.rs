@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_renewed_at_four_fifths_of_its_life_or_after_a_day() {
+    fn token_is_renewed_at_80_percent_of_its_ttl_or_after_a_day() {
         for (seconds, seed, after) in [
             (600, 0, 480),
             (3607, 0, 2886),

@@ -24,7 +24,7 @@ fn chain(letters: &str) -> String {
 }
 
 #[test]
-fn bundles_are_selected_and_merged() {
+fn cluster_trust_bundles_are_selected_and_merged() {
     let mut bundles = TrustBundles::default();
     for (name, signer, stage, anchors) in [
         ("one", "a.io/s", "live", "ba"),
@@ -55,7 +55,7 @@ fn bundles_are_selected_and_merged() {
 }
 
 #[test]
-fn an_issued_certificate_is_written_with_its_key() {
+fn issued_pod_certificate_is_projected_with_its_key() {
     let key = PrivateKey::from_pkcs8(b"secret");
     assert_eq!(outcome(&json!({}), &key), None);
     let request = json!({"status": {"conditions": [{"type": "Issued"}],

@@ -179,12 +179,12 @@ fn played(script: &str) -> String {
 }
 
 #[test]
-fn scripts_answer_as_written() {
+fn eviction_decisions_match_golden_scripts() {
     golden::check_scripts(&test_path!("eviction"), played);
 }
 
 #[test]
-fn thresholds_are_refused_with_a_reason() {
+fn invalid_eviction_thresholds_are_rejected_with_a_reason() {
     let hard = |signal: &str, value: &str| {
         config(&json!({"hard": {signal: value}})).map(|config| config.thresholds.len())
     };

@@ -475,12 +475,12 @@ fn played(script: &str) -> String {
 }
 
 #[test]
-fn scripts_answer_as_written() {
+fn pod_sync_decisions_match_golden_scripts() {
     golden::check_scripts(&test_path!("scripts"), played);
 }
 
 #[test]
-fn termination_messages_of_a_pod_share_their_room() {
+fn termination_messages_are_truncated_to_the_per_pod_limit() {
     let spec = "containers: [{name: a, image: x}, {name: b, image: x}, {name: c, image: x}]";
     let mut world = World::new(&format!("metadata: {{name: p}}\nspec: {{{spec}}}"));
     world.make_sandbox("s0");
@@ -499,7 +499,7 @@ fn termination_messages_of_a_pod_share_their_room() {
 }
 
 #[test]
-fn a_rejected_pod_has_an_observed_generation() {
+fn rejected_pod_has_an_observed_generation() {
     let pod = json!({"metadata": {"generation": 3}, "spec": {"containers": [{"name": "a"}]}});
     let rejection = Rejection { reason: "OutOfcpu".into(), message: "no room".into() };
     let observed = Observed { rejection: Some(rejection), ..Observed::default() };

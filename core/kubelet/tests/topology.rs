@@ -109,7 +109,7 @@ fn pod(uid: &str, containers: &[(u32, u32, u32)]) -> Pod {
 const REFUSED: &str = "TopologyAffinityError: Resources cannot be allocated with Topology locality";
 
 #[test]
-fn a_container_gets_all_from_one_node() {
+fn single_numa_node_policy_aligns_cpus_memory_and_devices() {
     let mut machine = Machine::new("single-numa-node", TopologyManagerScope::Container);
     // CPU 0 is reserved, so only node 1 has four.
     assert_eq!(machine.admit(&pod("a", &[(4, 1, 1)])), "c0 cpus 4-7 memory {1} c");
@@ -123,7 +123,7 @@ fn a_container_gets_all_from_one_node() {
 }
 
 #[test]
-fn a_pod_that_does_not_fit_leaves_nothing_behind() {
+fn rejected_pod_leaves_no_allocations() {
     let mut machine = Machine::new("restricted", TopologyManagerScope::Container);
     let before = machine.memory.checkpoint();
     assert_eq!(machine.admit(&pod("a", &[(2, 1, 1), (4, 1, 1), (2, 1, 2)])), REFUSED);
@@ -136,7 +136,7 @@ fn a_pod_that_does_not_fit_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_pod_gets_all_from_one_node_if_that_is_its_scope() {
+fn pod_scope_aligns_all_containers_on_one_numa_node() {
     let two = pod("a", &[(2, 1, 1), (2, 1, 1)]);
     let mut machine = Machine::new("single-numa-node", TopologyManagerScope::Pod);
     assert_eq!(machine.admit(&two), "c0 cpus 4-5 memory {1} c; c1 cpus 6-7 memory {1} d");
@@ -147,7 +147,7 @@ fn a_pod_gets_all_from_one_node_if_that_is_its_scope() {
 }
 
 #[test]
-fn without_a_policy_nobody_looks_where_devices_are() {
+fn none_and_best_effort_policies_admit_unaligned_pods() {
     let mut machine = Machine::new("none", TopologyManagerScope::Container);
     assert_eq!(machine.admit(&pod("a", &[(4, 1, 1)])), "c0 cpus 4-7 memory {0} a");
     let mut machine = Machine::new("best-effort", TopologyManagerScope::Container);
@@ -158,7 +158,7 @@ fn without_a_policy_nobody_looks_where_devices_are() {
 }
 
 #[test]
-fn the_next_agent_knows_whose_memory_it_is() {
+fn memory_assignments_are_restored_from_the_checkpoint() {
     let mut machine = Machine::new("restricted", TopologyManagerScope::Container);
     machine.admit(&pod("a", &[(1, 3, 0)]));
     machine.admit(&pod("b", &[(1, 3, 0)]));
@@ -176,7 +176,7 @@ fn the_next_agent_knows_whose_memory_it_is() {
 
 /// Sums of upstream's `TestStaticPolicyAllocateWithInitContainers`.
 #[test]
-fn memory_of_init_containers_is_used_again() {
+fn init_container_memory_is_reused() {
     for (inits, apps, taken) in
         [([1, 2], [3, 4], 7), ([4, 3], [2, 1], 4), ([7, 4], [4, 3], 7), ([7, 4], [5, 2], 7)]
     {
@@ -207,7 +207,7 @@ fn memory_of_init_containers_is_used_again() {
 }
 
 #[test]
-fn memory_is_reserved_where_the_node_says() {
+fn reserved_memory_must_match_the_node_reservations() {
     let new = |text: &str, kept: &str| {
         let policy = MemoryManagerPolicy::Static;
         let config = MemoryManagerConfig { policy, reserved: reserved_memory(text)? };

@@ -60,7 +60,7 @@ fn env_from(source: Value) -> String {
 }
 
 #[test]
-fn whole_objects_come_with_their_prefix_and_before_the_others() {
+fn env_from_adds_its_prefix_and_precedes_env() {
     let from = json!({"envFrom": [{"prefix": "P_", "configMapRef": {"name": "map"}},
         {"secretRef": {"name": "secret"}},
         {"secretRef": {"name": "none", "optional": true}}],
@@ -75,7 +75,7 @@ fn whole_objects_come_with_their_prefix_and_before_the_others() {
 }
 
 #[test]
-fn keys_are_looked_up_and_what_is_missing_is_named() {
+fn env_key_refs_resolve_and_missing_keys_are_named() {
     for (kind, name, key, optional, expected) in [
         ("configMapKeyRef", "map", "a", false, "E=1"),
         ("secretKeyRef", "secret", "k", false, "E=sesame"),
@@ -91,7 +91,7 @@ fn keys_are_looked_up_and_what_is_missing_is_named() {
 }
 
 #[test]
-fn fields_of_the_pod_are_read() {
+fn env_field_refs_resolve_to_pod_fields() {
     for (path, expected) in [
         ("metadata.name", "E=p"),
         ("metadata.uid", "E=u"),
@@ -109,7 +109,7 @@ fn fields_of_the_pod_are_read() {
 }
 
 #[test]
-fn resources_are_read_in_units_of_the_divisor() {
+fn resource_field_refs_are_scaled_by_the_divisor() {
     for (resource, divisor, expected) in [
         ("limits.cpu", "", "E=2"),
         ("limits.cpu", "1m", "E=1500"),
@@ -154,7 +154,7 @@ fn volume(volume: Value) -> String {
 const MAP_FILES: &str = "a 644 1\nb 644 two\nbin 644 \0\x01";
 
 #[test]
-fn volumes_hold_what_they_project() {
+fn volume_sources_produce_their_files_and_modes() {
     let token = json!({"serviceAccountToken": {"path": "token"}});
     let map = json!({"configMap": {"name": "map", "items": [{"key": "a", "path": "d/a"}]}});
     let item = json!({"path": "labels", "mode": 0o600,
@@ -173,7 +173,7 @@ fn volumes_hold_what_they_project() {
 }
 
 #[test]
-fn what_a_volume_lacks_is_named() {
+fn missing_volume_source_or_key_is_named_in_the_error() {
     let item = |kind: &str, name: &str, of: &str| {
         volume(json!({kind: {name: of, "items": [{"key": "z", "path": "z"}]}}))
     };
@@ -186,7 +186,7 @@ fn what_a_volume_lacks_is_named() {
 }
 
 #[test]
-fn a_volume_in_memory_is_bounded_by_whatever_is_least() {
+fn memory_empty_dir_size_is_the_smallest_applicable_limit() {
     let empty = |medium: &str, limit: Option<&str>, memory: Option<&str>| {
         let volume = json!({"name": "v", "emptyDir": {"medium": medium, "sizeLimit": limit}});
         let limits = memory.map(|memory| json!({"memory": memory}));
@@ -213,7 +213,7 @@ fn a_volume_in_memory_is_bounded_by_whatever_is_least() {
 }
 
 #[test]
-fn resources_are_projected_by_container() {
+fn downward_api_volume_projects_container_resources() {
     let item = |name: &str, resource: &str, divisor: &str| {
         let field = json!({"containerName": name, "resource": resource, "divisor": divisor});
         let volume = json!({"name": "v",
@@ -236,7 +236,7 @@ fn resources_are_projected_by_container() {
 }
 
 #[test]
-fn a_token_is_its_users_alone_where_that_is_known() {
+fn token_file_mode_and_owner_follow_run_as_user_and_fs_group() {
     let owned = |security: Value, own: [Value; 2]| {
         let volume = json!({"name": "v", "projected": {"sources": [
             {"serviceAccountToken": {"path": "token"}}]}});
@@ -260,7 +260,7 @@ fn a_token_is_its_users_alone_where_that_is_known() {
 }
 
 #[test]
-fn what_cannot_be_seen_is_not_taken_for_missing() {
+fn unsynced_optional_config_map_is_not_treated_as_missing() {
     let mut unseen = Sources::default();
     let why = "failed to sync configmap cache: timed out waiting for the condition";
     unseen.unknown.insert(Need::ConfigMap("map".to_owned()), why.to_owned());
@@ -271,7 +271,7 @@ fn what_cannot_be_seen_is_not_taken_for_missing() {
 }
 
 #[test]
-fn what_the_node_cannot_make_is_refused() {
+fn unsupported_volume_type_or_missing_claim_is_an_error() {
     let refused = |source: Value| {
         let mut volume = source;
         volume["name"] = json!("data");
@@ -288,7 +288,7 @@ fn what_the_node_cannot_make_is_refused() {
 }
 
 #[test]
-fn a_volume_is_for_one_pod_if_it_can_be_nothing_else() {
+fn only_non_csi_read_write_once_pod_volumes_are_exclusive() {
     let volume = json!({"name": "v", "persistentVolumeClaim": {"claimName": "c"}});
     let pod = pod(json!({"containers": [], "volumes": [volume.clone(), volume]}), "BestEffort");
     let found = |modes: Value, source: &str| {
@@ -308,7 +308,7 @@ fn a_volume_is_for_one_pod_if_it_can_be_nothing_else() {
 }
 
 #[test]
-fn places_for_other_volumes_are_made_inside() {
+fn mount_points_are_created_for_nested_volume_mounts() {
     let volume = json!({"name": "v", "configMap": {"name": "map"}});
     let mounts = json!([{"name": "v", "mountPath": "/etc/app"},
         {"name": "w", "mountPath": "/etc/app/cache/deep"}, {"name": "w", "mountPath": "/etc/apple"},
@@ -321,7 +321,7 @@ fn places_for_other_volumes_are_made_inside() {
 }
 
 #[test]
-fn no_path_leaves_its_volume() {
+fn item_paths_cannot_escape_the_volume() {
     for path in ["../a", "a/../../b", "/etc/passwd", "..data", "a//b", ".", ""] {
         let items = json!([{"key": "a", "path": path}]);
         let refused = volume(json!({"configMap": {"name": "map", "items": items}}));
@@ -330,7 +330,7 @@ fn no_path_leaves_its_volume() {
 }
 
 #[test]
-fn everything_referred_to_is_needed() {
+fn all_referenced_config_maps_secrets_and_tokens_are_needed() {
     let spec = json!({
         "initContainers": [{"name": "i", "envFrom": [{"secretRef": {"name": "s1"}}]}],
         "containers": [{"name": "c", "env": [
@@ -368,7 +368,7 @@ fn configured(spec: Value, quality: &str) -> (cri::ContainerConfig, cri::PodSand
 }
 
 #[test]
-fn quality_of_service_sets_control_group_and_resources() {
+fn qos_class_sets_cgroup_cpu_shares_and_oom_score() {
     let asks = json!({"limits": {"cpu": "250m", "memory": "256Mi"}, "requests": {"cpu": "100m",
         "memory": "256Mi"}});
     for (quality, group, share, score) in [
@@ -391,7 +391,7 @@ fn quality_of_service_sets_control_group_and_resources() {
 }
 
 #[test]
-fn few_resources_have_their_floors() {
+fn cpu_shares_quota_and_oom_score_are_clamped() {
     let resources = |asks: Value| {
         let spec = json!({"containers": [{"name": "c", "resources": asks}]});
         let made = configured(spec, "Burstable").0.linux.resources;
@@ -405,7 +405,7 @@ fn few_resources_have_their_floors() {
 }
 
 #[test]
-fn a_container_without_limits_has_those_of_its_pod() {
+fn container_without_limits_inherits_pod_level_limits() {
     let (cpu, memory) = ("500m", "256Mi");
     let limited = json!({"cpu": "200m", "memory": "64Mi"});
     let containers = json!([{"name": "a"}, {"name": "b", "resources": {"limits": limited,
@@ -435,7 +435,7 @@ fn a_container_without_limits_has_those_of_its_pod() {
 }
 
 #[test]
-fn a_container_is_asked_for_as_written() {
+fn container_config_has_expanded_command_mounts_and_log_path() {
     let mount = json!({"name": "v", "mountPath": "/data", "readOnly": true,
         "mountPropagation": "HostToContainer"});
     let spec = json!({"containers": [{"name": "c", "image": "x", "workingDir": "/w",
@@ -450,7 +450,7 @@ fn a_container_is_asked_for_as_written() {
 }
 
 #[test]
-fn a_mount_stays_in_its_volume() {
+fn unknown_volume_or_escaping_sub_path_is_rejected() {
     for (mount, error) in [
         (json!({"name": "none"}), "cannot find volume \"none\" to mount into container \"c\""),
         (
@@ -483,7 +483,7 @@ fn mounted(volume: Value, mount: Value) -> Result<cri::Mount, String> {
 }
 
 #[test]
-fn parts_of_volumes_are_named_by_the_environment() {
+fn sub_path_expr_is_expanded_from_the_environment() {
     let part = |mount: Value| mounted(json!({"emptyDir": {}}), mount).map(|mount| mount.sub_path);
     assert_eq!(part(json!({"subPath": "a/b"})), Ok("a/b".into()));
     assert_eq!(part(json!({"subPath": "$(A)"})), Ok("$(A)".into()));
@@ -497,7 +497,7 @@ fn parts_of_volumes_are_named_by_the_environment() {
 }
 
 #[test]
-fn volumes_of_files_are_for_reading() {
+fn projected_and_image_volumes_are_mounted_read_only() {
     for (volume, expected) in [
         (json!({"emptyDir": {}}), false),
         (json!({"hostPath": {"path": "/x"}}), false),
@@ -512,7 +512,7 @@ fn volumes_of_files_are_for_reading() {
 }
 
 #[test]
-fn an_image_is_mounted_by_the_runtime() {
+fn image_volume_is_mounted_by_the_runtime() {
     let mount = json!({"name": "v", "mountPath": "/data", "subPath": "a"});
     let spec = json!({"containers": [{"name": "c", "volumeMounts": [mount]}],
         "volumes": [{"name": "v", "image": {"reference": "models:1"}}]});
@@ -527,7 +527,7 @@ fn an_image_is_mounted_by_the_runtime() {
 }
 
 #[test]
-fn an_ephemeral_container_sees_the_processes_of_its_target() {
+fn ephemeral_container_joins_the_pid_namespace_of_its_target() {
     let sees = |shared: bool| {
         let spec = json!({"shareProcessNamespace": shared, "containers": [{"name": "c"}]});
         let pod = pod(spec, "BestEffort");
@@ -541,7 +541,7 @@ fn an_ephemeral_container_sees_the_processes_of_its_target() {
 }
 
 #[test]
-fn mounts_below_are_read_only_too_if_that_can_be() {
+fn recursive_read_only_mode_is_resolved_and_validated() {
     let recursive = |mount: Value| {
         mounted(json!({"emptyDir": {}}), mount).map(|mount| mount.recursive_read_only)
     };
@@ -563,7 +563,7 @@ fn mounts_below_are_read_only_too_if_that_can_be() {
 }
 
 #[test]
-fn the_containers_security_wins_over_the_pods() {
+fn container_security_context_overrides_the_pod_context() {
     let spec = json!({
         "securityContext": {"runAsUser": 1, "runAsGroup": 2, "fsGroup": 4,
             "supplementalGroups": [3], "seccompProfile": {"type": "Unconfined"}},
@@ -586,7 +586,7 @@ fn the_containers_security_wins_over_the_pods() {
 }
 
 #[test]
-fn kernel_parameters_are_safe_ones_or_allowed() {
+fn sysctls_must_be_safe_or_allowlisted() {
     let rejected = |allowed: &[&str], name: &str, host: Value| {
         let mut spec = json!({"containers": [], "securityContext":
             {"sysctls": [{"name": name, "value": "1"}]}});
@@ -614,7 +614,7 @@ fn kernel_parameters_are_safe_ones_or_allowed() {
 }
 
 #[test]
-fn calls_are_filtered_as_asked_or_as_the_node_is_told() {
+fn seccomp_profile_comes_from_the_spec_or_the_node_default() {
     let filter = |asked: Value, default: cri::SecurityProfile| {
         let spec = json!({"containers": [{"name": "c", "image": "i", "securityContext": asked}]});
         let pod = pod(spec, "BestEffort");
@@ -633,7 +633,7 @@ fn calls_are_filtered_as_asked_or_as_the_node_is_told() {
 }
 
 #[test]
-fn a_privileged_container_sees_the_node() {
+fn privileged_container_is_unmasked_and_uses_host_namespaces() {
     let spec = json!({"hostNetwork": true, "hostPID": true,
         "initContainers": [{"name": "i", "securityContext": {"privileged": true}}],
         "containers": [{"name": "c", "securityContext": {"privileged": true}}]});
@@ -652,7 +652,7 @@ fn a_privileged_container_sees_the_node() {
 }
 
 #[test]
-fn what_must_not_be_root_is_not() {
+fn run_as_non_root_rejects_root_and_non_numeric_users() {
     let spec = |non_root: bool, user: Option<i64>| {
         let mut context = json!({"runAsNonRoot": non_root});
         if let Some(user) = user {
@@ -680,7 +680,7 @@ fn what_must_not_be_root_is_not() {
 }
 
 #[test]
-fn probes_and_hooks_are_resolved() {
+fn probes_and_hooks_resolve_named_ports_and_defaults() {
     use knarr_kubelet_core::handlers::{Check, Hook, HttpGet, Scheme, hook};
     use knarr_kubelet_core::probes::{ProbeKind, check};
     let of = |container: Value| {
@@ -733,7 +733,7 @@ fn probes_and_hooks_are_resolved() {
 }
 
 #[test]
-fn variables_of_services_come_behind_the_containers_own() {
+fn container_env_overrides_service_env() {
     let mut downward = downward();
     downward.services = [("S", "1"), ("T", "2")].map(|(k, v)| (k.to_owned(), v.to_owned())).into();
     let container = json!({"name": "c", "args": ["$(S)$(T)"], "env": [
@@ -746,7 +746,7 @@ fn variables_of_services_come_behind_the_containers_own() {
 }
 
 #[test]
-fn a_file_gives_its_pod_a_name_and_a_uid() {
+fn static_pod_gets_a_node_suffixed_name_and_a_stable_uid() {
     let owner = Owner { name: "Node-1", uid: "n" };
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web"},
         "spec": {"containers": [{"name": "c", "image": "x"}]}});
@@ -778,7 +778,7 @@ fn a_file_gives_its_pod_a_name_and_a_uid() {
 
 /// The example of upstream's documentation (`shutdownGracePeriodByPodPriority`).
 #[test]
-fn pods_end_with_those_of_their_priority() {
+fn shutdown_grace_period_is_selected_by_pod_priority() {
     let periods = [(0, 60), (1_000, 120), (10_000, 180), (100_000, 10)];
     let periods = periods.map(|(priority, seconds)| GracePeriod { priority, seconds });
     for (priority, seconds) in

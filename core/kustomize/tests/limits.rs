@@ -19,7 +19,7 @@ fn nesting_is_limited() {
 }
 
 #[test]
-fn aliases_are_limited() {
+fn yaml_alias_expansion_is_limited() {
     let mut text = format!("{CONFIG_MAP}a0: &a0 {}\n", "x".repeat(1 << 16));
     for level in 1..20 {
         text += &format!("a{level}: &a{level} [*a{0}, *a{0}]\n", level - 1);
@@ -29,21 +29,21 @@ fn aliases_are_limited() {
 }
 
 #[test]
-fn a_null_key_is_an_error() {
+fn null_map_key_is_an_error() {
     for field in ["~: a", "a: {~: b}"] {
         Memory::with_resources(&format!("{CONFIG_MAP}{field}")).assert_fails("must be a string");
     }
 }
 
 #[test]
-fn files_are_limited() {
+fn file_size_is_limited() {
     let mut host = Memory::with_resources("");
     host.add("r.yaml", &vec![b' '; MAX_FILE_BYTES + 1]);
     host.assert_fails("is larger than");
 }
 
 #[test]
-fn chains_of_components_are_limited() {
+fn component_nesting_is_limited() {
     let mut host = Memory::new(&[("kustomization.yaml", "components: [c0]")]);
     for level in 0..=MAX_BASE_DEPTH {
         let text = format!("kind: Component\ncomponents: [../c{}]", level + 1);
@@ -60,14 +60,14 @@ fn replacements_cannot_nest_an_object_without_bound() {
 }
 
 #[test]
-fn a_recursive_crd_is_an_error() {
+fn recursive_crd_is_an_error() {
     let mut host = with_fields("crds: [d.yaml]", CONFIG_MAP);
     host.add("d.yaml", b"A: {Schema: {properties: {kind: , apiVersion: , metadata: {$ref: A}}}}");
     host.assert_fails("is recursive");
 }
 
 #[test]
-fn comments_in_an_embedded_document_are_not_dropped() {
+fn replacement_in_embedded_yaml_with_comments_is_an_error() {
     let fields =
         "replacements: [{sourceValue: b, targets: [{select: {}, fieldPaths: [data.a.b]}]}]";
     let object = format!("{CONFIG_MAP}data: {{a: 'b: 1 # one'}}");
@@ -75,7 +75,7 @@ fn comments_in_an_embedded_document_are_not_dropped() {
 }
 
 #[test]
-fn a_generator_needs_a_behavior_that_fits() {
+fn generator_behavior_must_match_whether_the_object_exists() {
     with_fields("configMapGenerator: [{name: a}]", CONFIG_MAP)
         .assert_fails("behavior must be merge or replace");
     with_fields("configMapGenerator: [{name: b, behavior: merge}]", CONFIG_MAP)

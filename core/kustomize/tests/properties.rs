@@ -34,7 +34,7 @@ proptest! {
     })]
 
     #[test]
-    fn the_output_reads_back_as_the_input(spec in value()) {
+    fn build_output_round_trips(spec in value()) {
         let object = json!({"apiVersion": "v1", "kind": "A", "metadata": {"name": "a"}, "s": spec});
         let first = Memory::with_resources(&object.to_string()).build(".").unwrap();
         prop_assert_eq!(&first.objects[0].value, &object);
@@ -43,13 +43,13 @@ proptest! {
     }
 
     #[test]
-    fn any_yaml_builds_or_fails(text in "([ \n\t:,#!&*|>'\"é{}\\[\\]-]|a|<<|: |\n---){0,30}") {
+    fn arbitrary_yaml_does_not_panic(text in "([ \n\t:,#!&*|>'\"é{}\\[\\]-]|a|<<|: |\n---){0,30}") {
         _ = Memory::with_resources(&format!("{CONFIG_MAP}{text}")).build(".");
         _ = Memory::new(&[("kustomization.yaml", text.as_str())]).build(".");
     }
 
     #[test]
-    fn a_plain_scalar_is_stable(
+    fn plain_scalars_are_stable_across_builds(
         text in "[0-9][0-9xob_.eTZ:é+-]{0,12}|2024-1-2[T ][0-9:.Z+]{5,14}",
     ) {
         if let Ok(first) = Memory::with_resources(&format!("{CONFIG_MAP}a: {text}")).build(".") {
@@ -59,7 +59,9 @@ proptest! {
     }
 
     #[test]
-    fn any_field_path_builds_or_fails(path in "([ab01é.=*/\\\\\\[\\]-]|\\.){0,12}", create: bool) {
+    fn arbitrary_field_paths_do_not_panic(
+        path in "([ab01é.=*/\\\\\\[\\]-]|\\.){0,12}", create: bool,
+    ) {
         let target = json!({"select": {}, "fieldPaths": [path], "options": {"create": create}});
         let field = json!({"path": path, "create": create});
         for mut kustomization in [
@@ -75,7 +77,7 @@ proptest! {
     }
 
     #[test]
-    fn a_repository_path_stays_inside(
+    fn repository_path_cannot_escape_the_clone(
         url in "(https://|file://|git@|github\\.com)(a|é|/|//|\\.\\.|\\.git|_git/|:|\\?ref=){0,10}",
     ) {
         if let Some(repository) = Repository::parse(&url) {

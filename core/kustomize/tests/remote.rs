@@ -8,7 +8,7 @@ const REMOTE_BASE: (&str, &str) =
     ("kustomization.yaml", "resources: ['https://git.test/sea/boat//base?ref=v1']");
 
 #[test]
-fn git_urls_are_split() {
+fn git_urls_are_split_into_repository_path_and_options() {
     for (text, url, path) in [
         ("github.com/sea/boat/a/b", "https://github.com/sea/boat", "a/b"),
         ("ssh://git@github.com/sea/boat.git/a", "git@github.com:sea/boat.git", "a"),
@@ -28,7 +28,7 @@ fn git_urls_are_split() {
 }
 
 #[test]
-fn a_remote_base_is_cloned_and_named_as_the_origin() {
+fn remote_base_is_cloned_and_recorded_as_the_origin() {
     let root = format!("{}\nbuildMetadata: [originAnnotations]", REMOTE_BASE.1);
     let host = Memory::new(&[
         (REMOTE_BASE.0, root.as_str()),
@@ -45,7 +45,7 @@ fn a_remote_base_is_cloned_and_named_as_the_origin() {
 }
 
 #[test]
-fn a_remote_base_stays_in_its_repository() {
+fn remote_base_cannot_load_files_outside_its_repository() {
     for (kustomization, expected) in [
         ("resources: [../../k/sub]", "must be within the repo"),
         ("resources: [/k/sub/r.yaml]", "is not in or below '/clone/base'"),
@@ -59,7 +59,7 @@ fn a_remote_base_stays_in_its_repository() {
 }
 
 #[test]
-fn a_link_does_not_lead_out_of_the_root() {
+fn symlink_cannot_escape_the_kustomization_root() {
     let files = [("kustomization.yaml", "resources: [link]"), ("/kin/r.yaml", CONFIG_MAP)];
     let mut host = Memory::new(&files);
     host.links.insert("/k/link".into(), "/kin/r.yaml".into());
@@ -67,7 +67,7 @@ fn a_link_does_not_lead_out_of_the_root() {
 }
 
 #[test]
-fn a_file_is_fetched() {
+fn remote_file_is_fetched_over_http() {
     let mut host = Memory::new(&[("kustomization.yaml", "resources: ['https://files.test/a']")]);
     host.assert_fails("HTTP Error: status code 404 (Not Found)");
     host.add("https://files.test/a", CONFIG_MAP.as_bytes());
@@ -75,7 +75,7 @@ fn a_file_is_fetched() {
 }
 
 #[test]
-fn a_chart_is_pulled_and_rendered_with_merged_values() {
+fn helm_chart_is_pulled_and_rendered_with_merged_values() {
     let kustomization = "namespace: port\nhelmCharts:\n- {name: boat, version: '1.0', \
         repo: 'oci://charts.test/', valuesFile: v.yaml, valuesInline: {b: 3}, includeCRDs: true}";
     let mut host = Memory::new(&[("kustomization.yaml", kustomization), ("v.yaml", "a: 1\nb: 2")]);
@@ -93,7 +93,7 @@ fn a_chart_is_pulled_and_rendered_with_merged_values() {
 }
 
 #[test]
-fn a_release_name_is_not_passed_as_a_flag() {
+fn helm_release_name_cannot_inject_a_flag() {
     let kustomization = "helmCharts: [{name: boat, releaseName: --debug}]";
     let mut host = Memory::new(&[("kustomization.yaml", kustomization)]);
     host.options.helm = Some(HelmOptions::default());

@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn who_falls_silent_is_dead_and_who_was_never_heard_is_not() {
+    fn peer_is_dead_after_missed_heartbeats_but_not_before_the_first() {
         let mut peers = Peers::default();
         assert!(peers.is_alive(ONE, at(100_000)) && !peers.is_heard(ONE, at(100_000)));
         peers.hear(ONE, Heartbeat::Alive, at(100_000));
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn heartbeats_are_read_as_they_were_written() {
+    fn heartbeats_round_trip_and_invalid_ones_are_rejected() {
         for heartbeat in [Heartbeat::Alive, Heartbeat::Leaving] {
             assert_eq!(Heartbeat::decode(&heartbeat.encode()), Some(heartbeat));
         }

@@ -62,7 +62,7 @@ fn routes(prefixes: &[&str]) -> Routes {
 }
 
 #[test]
-fn routes_are_announced_and_taken_back() {
+fn routes_are_announced_and_withdrawn() {
     let mut session = Session::new(speaker(), Time::ZERO);
     let own_open = "0033 01 04 5ba0 0009 c0000201 16 02 14 0104 0001 0001 0104 0002 0001 0200 \
                     4104 fa56ea01";
@@ -86,7 +86,7 @@ fn routes_are_announced_and_taken_back() {
 
 /// RFC 4271, 4.3 and 5.1.5: a prefix has the octets that it covers; LOCAL_PREF stays in the AS.
 #[test]
-fn the_own_as_hears_the_local_preference() {
+fn ibgp_updates_carry_local_pref() {
     let mut session = Session::new(Speaker { asn: 64512, ..speaker() }, Time::ZERO);
     session.receive(&[open(), message(KEEPALIVE)].concat(), Time::ZERO).unwrap();
     session.take_output();
@@ -99,7 +99,7 @@ fn the_own_as_hears_the_local_preference() {
 }
 
 #[test]
-fn a_silent_router_is_dead_and_a_living_one_hears_from_us() {
+fn keepalives_are_sent_and_the_hold_timer_expires() {
     let mut session = established();
     let second = Time::from_secs(1);
     assert_eq!(session.deadline(), Some(second * 3));
@@ -120,7 +120,7 @@ fn open_that_keeps_routes() -> Vec<u8> {
 }
 
 #[test]
-fn routes_outlive_a_restart_where_both_sides_want_it() {
+fn graceful_restart_keeps_routes_only_if_both_sides_support_it() {
     let own = Speaker { restart_seconds: Some(120), ..speaker() };
     let mut session = Session::new(own.clone(), Time::ZERO);
     let said = told(&mut session).remove(0);
@@ -150,7 +150,7 @@ fn routes_outlive_a_restart_where_both_sides_want_it() {
 }
 
 #[test]
-fn another_as_is_refused() {
+fn unexpected_peer_asn_is_rejected() {
     let mut session = Session::new(Speaker { peer_asn: 1, ..speaker() }, Time::ZERO);
     session.take_output();
     let ended = session.receive(&open(), Time::ZERO).unwrap_err();
@@ -160,7 +160,7 @@ fn another_as_is_refused() {
 
 proptest! {
     #[test]
-    fn no_message_panics(
+    fn arbitrary_bgp_messages_do_not_panic(
         kind in 0_u8..7,
         body in proptest::collection::vec(any::<u8>(), 0..100),
         new in any::<bool>(),
@@ -172,14 +172,14 @@ proptest! {
     }
 
     #[test]
-    fn no_almost_whole_open_panics(at in 16_usize..49, byte in any::<u8>()) {
+    fn corrupt_open_message_does_not_panic(at in 16_usize..49, byte in any::<u8>()) {
         let mut bytes = open();
         bytes[at] = byte;
         let _ = Session::new(speaker(), Time::ZERO).receive(&bytes, Time::ZERO);
     }
 
     #[test]
-    fn messages_may_come_in_pieces(cut in 1_usize..49) {
+    fn messages_split_across_reads_are_reassembled(cut in 1_usize..49) {
         let mut session = Session::new(speaker(), Time::ZERO);
         let bytes = open();
         session.receive(&bytes[..cut], Time::ZERO).unwrap();

@@ -49,7 +49,7 @@ fn arp_is_answered_for_own_addresses_only() {
 }
 
 #[test]
-fn ndp_is_answered_and_a_broken_question_is_not() {
+fn valid_ndp_solicitations_are_answered_and_corrupt_ones_ignored() {
     let question = bytes(WHO_HAS_V6);
     let answer = answer(&["2001:db8::10"], &question).unwrap();
     let wanted = "020000000009 020000000001 86dd 6000000000203aff \
@@ -64,7 +64,7 @@ fn ndp_is_answered_and_a_broken_question_is_not() {
 }
 
 #[test]
-fn an_address_is_announced_thrice_and_again_when_another_claims_it() {
+fn address_is_announced_three_times_and_again_after_a_conflict() {
     let mut layer2 = answering(&["192.0.2.10"]);
     let second = Time::from_secs(1);
     let told = |layer2: &mut Layer2, now| layer2.due(now).len();
@@ -85,12 +85,12 @@ fn an_address_is_announced_thrice_and_again_when_another_claims_it() {
 
 proptest! {
     #[test]
-    fn no_frame_panics(frame in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_frames_do_not_panic(frame in proptest::collection::vec(any::<u8>(), 0..200)) {
         answering(&["192.0.2.10"]).handle(&frame, OWN);
     }
 
     #[test]
-    fn no_almost_whole_frame_panics(
+    fn corrupt_arp_and_ndp_frames_do_not_panic(
         at in 0_usize..90, byte in any::<u8>(), cut in 0_usize..90, v6 in any::<bool>(),
     ) {
         let mut frame = if v6 { bytes(WHO_HAS_V6) } else { bytes(WHO_HAS_V4) };

@@ -183,7 +183,7 @@ fn run(script: &str) -> String {
 }
 
 #[test]
-fn a_node_without_the_api_hears_those_before_it() {
+fn announcer_sends_heartbeats_to_a_not_ready_successor() {
     let mut world = World::default();
     let script = "node n1 {address: 192.0.2.1}
         node n2 {address: 192.0.2.2}
@@ -200,7 +200,7 @@ fn a_node_without_the_api_hears_those_before_it() {
 
 /// A node dies just after a heartbeat; the next looks once an interval, at whichever moment of it.
 #[test]
-fn the_next_node_announces_an_address_within_a_second() {
+fn next_node_announces_the_address_within_a_second() {
     let mut world = World::default();
     let script = "node n1 {address: 192.0.2.1}
         node n2 {address: 192.0.2.2}
@@ -220,6 +220,6 @@ fn the_next_node_announces_an_address_within_a_second() {
 }
 
 #[test]
-fn scripts() {
+fn speaker_decisions_match_golden_scripts() {
     golden::check_scripts(&test_path!("scripts"), run);
 }

@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_used_whole_or_not_at_all() {
+    fn manifest_with_an_invalid_document_is_rejected_entirely() {
         let list = json!({"kind": "List", "items": [object("v1", "Secret", "a")]});
         let text = format!("# a\n---\n{list}\n---\n{}", object("v1", "Namespace", ""));
         let objects = parse(text.as_bytes()).unwrap();
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn another_spelling_of_an_object_is_not_a_removal() {
+    fn changed_api_version_or_default_namespace_is_not_a_removal() {
         let (file, server, message) = Default::default();
         let mut status = Status { file, server, state: State::Applied, message, objects: vec![] };
         status.record(&object("a.io/v1", "Role", "default"));
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_with_an_older_file_does_not_prune_what_another_added() {
+    fn server_with_an_older_file_does_not_prune_objects_of_another() {
         let (file, message) = Default::default();
         let (server, state) = ("a".into(), State::Applied);
         let mut status = Status { file, server, state, message, objects: vec![] };
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn every_applied_object_has_a_field() {
+    fn applied_objects_are_annotated_with_their_file() {
         let of = |annotations: Value| {
             let object = json!({"metadata": {"annotations": annotations}});
             annotated(&object, "a.yaml")["metadata"]["annotations"].clone()
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_applied_object_is_pruned_and_never_data() {
+    fn pruning_requires_the_applied_uid_and_spares_data_kinds() {
         let live = object("v1", "Secret", "a");
         let applied = Reference::of(&live);
         assert!(is_prunable(&applied, &live));

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_metric_has_one_header_and_escaped_labels() {
+    fn metric_has_one_header_and_escaped_labels() {
         let plain =
             Metric { name: "a_total", kind: Kind::Counter, labels: &[], buckets: &[], help: "A." };
         let labelled =
@@ -104,7 +104,7 @@ b{x="\"\\",y="\n"} 0.5
     }
 
     #[test]
-    fn a_histogram_ends_with_its_totals() {
+    fn histogram_ends_with_inf_bucket_sum_and_count() {
         let metric =
             Metric { name: "h", kind: Kind::Histogram, labels: &["x"], buckets: &[], help: "H." };
         let mut page = Page::default();

@@ -53,7 +53,7 @@ fn sources() -> Vec<(PathBuf, String)> {
 }
 
 #[test]
-fn the_metrics_reference_is_current() {
+fn metrics_reference_is_up_to_date() {
     let (file, text) = (root().join("docs/reference/metrics.md"), reference());
     if std::env::var("KNARR_BLESS").is_ok_and(|value| value == "1") {
         return fs::write(file, text).unwrap();

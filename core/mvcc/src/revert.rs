@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_goes_back_by_writes_that_watchers_understand() {
+    fn revert_restores_a_state_through_ordered_writes() {
         let mut now = Keyspace::new();
         for (key, value) in [("z-owner", "o1"), ("a-owned", "p1"), ("kept", "k"), ("~now", "1")] {
             write(&mut now, vec![put(key, value)]);
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn transactions_are_small_and_leases_that_ended_take_their_keys_with_them() {
+    fn revert_splits_transactions_and_skips_keys_of_expired_leases() {
         let mut then = Keyspace::new();
         let lease = LeaseId(7);
         let grant = Command::LeaseGrant { id: lease, ttl_secs: 9, now: 0 };
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn no_transaction_is_larger_than_it_may_be() {
+    fn revert_transactions_stay_within_the_size_limit() {
         let (mut full, limit) = (Keyspace::new(), 1000);
         for number in 0..500 {
             let op =

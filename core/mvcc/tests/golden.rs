@@ -16,7 +16,7 @@ struct Script {
 }
 
 #[test]
-fn golden_scripts() {
+fn keyspace_matches_golden_scripts() {
     golden::check_scripts(&test_path!("golden"), play);
 }
 

@@ -52,7 +52,7 @@ fn apply(keyspace: &mut Keyspace, op: Op) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
     #[test]
-    fn they_are_all_there_and_in_order(
+    fn key_index_matches_an_ordered_map(
         steps in vec(step(), 1..400),
         ranges in vec(range(), 40),
     ) {

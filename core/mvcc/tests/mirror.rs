@@ -13,7 +13,7 @@ put a 3
 del *";
 
 #[test]
-fn a_mirror_that_begins_again_shows_the_same() {
+fn mirror_ignores_replayed_events() {
     let (mut original, mut mirror) = (Keyspace::new(), Keyspace::new());
     let (all, start) = (KeyRange::prefix(Bytes::new()), Revision(1));
     for (index, line) in (1..).zip(ALL.lines()) {

@@ -156,7 +156,7 @@ proptest! {
     })]
 
     #[test]
-    fn the_keyspace_is_the_model(steps in vec(step(), 1..25)) {
+    fn keyspace_matches_the_reference_model(steps in vec(step(), 1..25)) {
         let mut model = Model::new();
         let mut keyspace = Keyspace::new();
         for (index, step) in (1..).zip(steps) {
@@ -195,7 +195,9 @@ proptest! {
     }
 
     #[test]
-    fn commands_survive_their_bytes(txn in txn(), id: i64, ttl_secs: i64, now: u64, at: u64) {
+    fn commands_round_trip_through_their_encoding(
+        txn in txn(), id: i64, ttl_secs: i64, now: u64, at: u64,
+    ) {
         let commands = [
             Command::Txn(txn),
             Command::Compact { revision: Revision(at) },
@@ -223,7 +225,7 @@ proptest! {
     }
 
     #[test]
-    fn changed_bytes_never_panic(txn in txn(), at: prop::sample::Index, byte: u8) {
+    fn corrupt_commands_do_not_panic(txn in txn(), at: prop::sample::Index, byte: u8) {
         let mut bytes = Command::Txn(txn).encode();
         let at = at.index(bytes.len());
         bytes[at] = byte;
@@ -234,7 +236,7 @@ proptest! {
     }
 
     #[test]
-    fn garbage_never_panics(mut bytes in vec(any::<u8>(), 0..200)) {
+    fn decoders_do_not_panic_on_arbitrary_bytes(mut bytes in vec(any::<u8>(), 0..200)) {
         let _ = Command::decode(&bytes);
         bytes.insert(0, 1);
         let _ = Command::decode(&bytes);
@@ -243,7 +245,7 @@ proptest! {
 }
 
 #[test]
-fn nesting_has_a_limit() {
+fn transaction_nesting_is_limited() {
     let nest = |depth| {
         (1..depth)
             .fold(Txn::default(), |txn, _| Txn { success: vec![Op::Txn(txn)], ..Txn::default() })

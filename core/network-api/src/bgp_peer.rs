@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_router_has_defaults() {
+    fn bgp_peer_fields_have_defaults() {
         let text = r#"{"spec": {"peerAddress": "192.0.2.1", "peerASN": 64512, "myASN": 64513}}"#;
         let peer: BgpPeer = serde_json::from_str(text).expect("a peer");
         assert_eq!((peer.port, peer.hold_seconds), (179, 9));

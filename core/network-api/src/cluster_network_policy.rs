@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_is_closed() {
+    fn rule_with_an_unknown_peer_fails_closed() {
         let odd = json!({"matchLabels": {}, "matchExpressions": [{"key": "a", "operator": "?"}]});
         for to in [json!({}), json!({"domainNames": ["example.com"]}), json!({"namespaces": odd})] {
             let rule = |action: &str| json!([{"action": action, "to": [{"nodes": {}}, to]}]);
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_read() {
+    fn protocols_and_port_ranges_are_parsed() {
         let rule = |protocol: &Value| {
             let policy = policy(&json!([{"action": "Deny", "to": [{"namespaces": {}}],
                 "protocols": [protocol]}]));

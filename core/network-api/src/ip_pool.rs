@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_are_read_in_both_forms() {
+    fn address_ranges_parse_as_cidr_or_start_and_end() {
         assert_eq!(range("192.0.2.0/30").to_string(), "192.0.2.0-192.0.2.3");
         assert_eq!(range("192.0.2.9 - 192.0.2.9").count(), 1);
         assert_eq!(range("::/0").count(), u128::MAX);
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn unusable_addresses_are_found_in_the_midst_of_a_range() {
+    fn unusable_addresses_inside_a_range_are_detected() {
         assert_eq!(range("192.0.2.0/24").unusable(), None);
         assert_eq!(range("2001:db8::/64").unusable(), None);
         for (text, why) in [
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_judgement_of_an_earlier_spec_does_not_count() {
+    fn ready_condition_of_an_older_generation_is_ignored() {
         let pool = |generation: i64| -> IpPool {
             let text = format!(
                 r#"{{"metadata": {{"generation": {generation}}}, "status": {{"conditions": [
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_has_defaults_and_says_what_cannot_be_read() {
+    fn ip_pool_has_defaults_and_reports_invalid_fields() {
         let pool = |spec: &str| -> IpPool {
             serde_json::from_str(&format!("{{\"spec\": {spec}}}")).expect("a pool")
         };

@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn configured_ports_are_read_back_from_the_service() {
+    fn reserved_ports_round_trip_through_the_service() {
         let mut ports = ReservedPorts::default();
         ports.add("TCP", 7443, "api-server");
         ports.add_kubelet(10_261);
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_on_the_host_network_are_exempt() {
+    fn host_network_pods_are_exempt_from_reserved_ports() {
         let mut spec = json!({"containers": [{"ports": [{"hostPort": 2380}, {"hostPort": 80}]}]});
         assert_eq!(ReservedPorts::default().host_port_problems(&spec).count(), 1);
         spec["hostNetwork"] = true.into();

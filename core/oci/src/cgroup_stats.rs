@@ -254,7 +254,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_of_version_2_are_read() {
+    fn cgroup_v2_stats_are_parsed() {
         let read = |file: &str| {
             let text = match file {
                 "cpu.stat" => {
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_version_1_are_read() {
+    fn cgroup_v1_stats_are_parsed() {
         let read = |controller: &str, file: &str| {
             let text = match (controller, file) {
                 ("cpuacct", "cpuacct.usage") => "70\n",
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn links_are_read() {
+    fn network_interface_counters_are_parsed() {
         let text = "Inter-|   Receive                |  Transmit\n face |bytes packets errs drop\n\
                     \x20   lo: 1 1 0 0 0 0 0 0 1 1 0 0 0 0 0 0\n\
                     \x20 eth0: 100 2 3 4 0 0 0 0 200 6 7 8 0 0 0 0\n";

@@ -97,7 +97,7 @@ mod tests {
         file = \"system_u:object_r:container_file_t:s0\"\n";
 
     #[test]
-    fn containers_have_the_policys_contexts_and_what_they_ask_for() {
+    fn selinux_labels_combine_policy_defaults_and_requested_options() {
         let contexts = ContainerContexts::parse(POLICY).expect("it has some");
         let level = unused_level(0, |level| level == "s0:c0,c1").expect("there are many");
         let of = |asked: &SeLinuxOption| {

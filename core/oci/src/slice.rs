@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_those_of_upstreams_kubelet() {
+    fn systemd_slice_paths_match_upstream_kubelet() {
         let pod = "/kubepods.slice/kubepods-burstable.slice/kubepods-burstable-pod1234_abcd.slice";
         assert_eq!(path("/kubepods/burstable/pod1234-abcd"), pod);
         assert_eq!(path(pod), pod);
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn properties_follow_the_cgroup_version() {
+    fn slice_properties_depend_on_the_cgroup_version() {
         let limits = LinuxContainerResources {
             cpu_shares: 1024,
             cpu_quota: 12_300,

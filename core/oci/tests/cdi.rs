@@ -40,7 +40,7 @@ fn file(edits: Value) -> Value {
 }
 
 #[test]
-fn a_container_gets_what_its_device_needs() {
+fn cdi_edits_add_env_devices_mounts_groups_and_hooks() {
     let edits = json!({
         "env": ["ONE=a=b"],
         "deviceNodes": [{"path": "/dev/gpu", "hostPath": "/dev/gpu7", "permissions": "rw"}],
@@ -66,7 +66,7 @@ fn a_container_gets_what_its_device_needs() {
 }
 
 #[test]
-fn later_folders_count_more() {
+fn later_cdi_directories_take_precedence() {
     let old = file(json!({"env": ["FROM=etc"]}));
     let new = file(json!({"env": ["FROM=run"]}));
     let spec = with(&["vendor.com/gpu=one"], &[&[old], &[new]]).unwrap();
@@ -74,7 +74,7 @@ fn later_folders_count_more() {
 }
 
 #[test]
-fn what_cannot_be_done_is_refused() {
+fn unsupported_or_unresolvable_cdi_devices_are_rejected() {
     let one = "vendor.com/gpu=one";
     let refused = |edits: Value| with(&[one], &[&[file(edits)]]).unwrap_err();
     let hook = |name: &str, path: &str| json!({"hooks": [{"hookName": name, "path": path}]});
@@ -95,7 +95,7 @@ fn what_cannot_be_done_is_refused() {
 }
 
 #[test]
-fn annotations_name_devices_too() {
+fn cdi_devices_are_also_requested_by_annotations() {
     let mut config = ContainerConfig { cdi_devices: vec!["a/b=1".into()], ..Default::default() };
     let annotations = [("cdi.k8s.io/plugin_7", "a/b=2,a/b=1"), ("nvidia.cdi.k8s.io/x", "a/b=3")];
     config.annotations = annotations.map(|(key, value)| (key.into(), value.into())).into();

@@ -21,7 +21,7 @@ fn chosen(machine: &str, offered: &[&str]) -> Result<String, String> {
 }
 
 #[test]
-fn the_best_platform_that_the_baseline_cpu_runs_is_chosen() {
+fn best_platform_for_the_baseline_cpu_is_chosen() {
     for (machine, offered, wanted) in [
         ("x86_64", &["amd64/v4", "386", "amd64"][..], "amd64"),
         ("x86_64", &["amd64/v2", "X86_64/v1", "amd64"], "X86_64/v1"),
@@ -37,7 +37,7 @@ fn the_best_platform_that_the_baseline_cpu_runs_is_chosen() {
 }
 
 #[test]
-fn the_last_spelling_of_a_field_wins_and_map_keys_keep_theirs() {
+fn json_fields_are_case_insensitive_and_map_keys_are_not() {
     let text = br#"{"Config": {"user": "a", "User": "b", "volumes": {"/A": {}}, "Tty": false}}"#;
     let config = go_json::from_slice::<ImageConfig>(text).unwrap().config;
     assert_eq!(config.user, "b");
@@ -45,7 +45,7 @@ fn the_last_spelling_of_a_field_wins_and_map_keys_keep_theirs() {
 }
 
 #[test]
-fn credentials_have_any_letter_case_and_errors_do_not_quote_them() {
+fn docker_config_is_case_insensitive_and_errors_omit_secrets() {
     let mut keyring = Keyring::default();
     let file = br#"{"Auths": {"a.b": {"Username": "u", "Password": "p", "auth": null}}}"#;
     keyring.add(file, ConfigForm::Json).unwrap();
@@ -65,14 +65,18 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
     #[test]
-    fn strict_documents_mean_the_same(user: String, cmd: Vec<String>, key in "[cC][mM][dD]") {
+    fn go_json_decodes_well_formed_documents_unchanged(
+        user: String, cmd: Vec<String>, key in "[cC][mM][dD]",
+    ) {
         let text = json!({"User": user, key: cmd}).to_string();
         let wanted = ExecutionConfig { user, cmd, ..ExecutionConfig::default() };
         prop_assert_eq!(go_json::from_slice::<ExecutionConfig>(text.as_bytes())?, wanted);
     }
 
     #[test]
-    fn no_document_panics(text in r#"(\{|\}|\[|\]|,|:|null|-?1|true|"config"|"Env"){0,20}"#) {
+    fn arbitrary_image_config_does_not_panic(
+        text in r#"(\{|\}|\[|\]|,|:|null|-?1|true|"config"|"Env"){0,20}"#,
+    ) {
         let _ = go_json::from_slice::<ImageConfig>(text.as_bytes());
     }
 }

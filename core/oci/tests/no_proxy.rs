@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 #[test]
-fn entries_match_as_in_go() {
+fn no_proxy_entries_match_like_go() {
     for (list, direct, proxied) in [
         ("corp.example", &["corp.example", "A.b.corp.example"][..], &["xcorp.example"][..]),
         (".corp.example", &["a.corp.example"], &["corp.example"]),
@@ -31,7 +31,7 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
     #[test]
-    fn a_network_matches_by_prefix(bits: u32, prefix in 0..=32_u32, bit in 0..32_u32) {
+    fn no_proxy_cidr_matches_by_prefix(bits: u32, prefix in 0..=32_u32, bit in 0..32_u32) {
         let network = Ipv4Addr::from(bits);
         let flipped = Ipv4Addr::from(bits ^ (1_u32 << (31 - bit)));
         let list = NoProxy::parse(&format!("{network}/{prefix}"));
@@ -40,7 +40,9 @@ proptest! {
     }
 
     #[test]
-    fn no_list_panics(list in r"[a1.:*/,\[\]é ]{0,20}", host in r"[a1.:\[\]é]{0,9}") {
+    fn arbitrary_no_proxy_list_does_not_panic(
+        list in r"[a1.:*/,\[\]é ]{0,20}", host in r"[a1.:\[\]é]{0,9}",
+    ) {
         let _ = NoProxy::parse(&list).matches(&host, 1);
     }
 }

@@ -19,7 +19,7 @@ fn names(ring: &Keyring, image: &str) -> Vec<String> {
 }
 
 #[test]
-fn keys_match_hosts_ports_paths_and_globs() {
+fn keyring_keys_match_hosts_ports_paths_and_globs() {
     for (key, image, fits) in [
         ("quay.io", "quay.io/a/b", true),
         ("https://quay.io/v2/", "quay.io/a/b", true),
@@ -43,13 +43,13 @@ fn keys_match_hosts_ports_paths_and_globs() {
 }
 
 #[test]
-fn the_more_specific_key_comes_first_and_all_count() {
+fn keyring_returns_all_matches_most_specific_first() {
     let ring = keyring(&["quay.io", "quay.io/team", "*.io"]);
     assert_eq!(names(&ring, "quay.io/team/web"), ["quay.io/team", "quay.io", "*.io"]);
 }
 
 #[test]
-fn both_forms_and_packed_credentials_are_read() {
+fn legacy_docker_config_and_base64_auth_are_parsed() {
     let mut ring = Keyring::default();
     ring.add(br#"{"a.b": {"auth": "dXNlcjpwOnc="}}"#, ConfigForm::Legacy).unwrap();
     let found = &ring.lookup("a.b/c")[0];
@@ -62,7 +62,7 @@ fn both_forms_and_packed_credentials_are_read() {
 }
 
 #[test]
-fn challenges_are_read() {
+fn www_authenticate_challenges_are_parsed() {
     let bearer = |realm: &str, service: &str, scope: &str| Challenge::Bearer {
         realm: realm.to_owned(),
         service: service.to_owned(),

@@ -46,7 +46,7 @@ fn default_for(extra: &[&str]) -> Vec<Instruction> {
 }
 
 #[test]
-fn the_default_allows_and_refuses_what_it_should() {
+fn default_seccomp_profile_allows_and_denies_expected_syscalls() {
     let (plain, admin) = (default_for(&[]), default_for(&["SYS_ADMIN"]));
     let none = [0; 6];
     for (nr, expected, why) in [
@@ -133,7 +133,7 @@ fn holds(condition: &Condition, args: [u64; 6]) -> bool {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(3000))]
     #[test]
-    fn the_first_rule_that_matches_decides(
+    fn first_matching_seccomp_rule_decides(
         syscalls in prop::collection::vec(rule(), 0..6),
         nr in 0u32..4,
         first in value(),
@@ -186,7 +186,7 @@ fn filtered(security: SecurityProfile, privileged: bool) -> Option<[u32; 2]> {
 }
 
 #[test]
-fn a_container_has_the_filter_that_is_asked_for() {
+fn container_gets_the_requested_seccomp_filter() {
     let local = SecurityProfile::Localhost("/profiles/a.json".into());
     assert_eq!(filtered(SecurityProfile::Unconfined, false), None);
     assert_eq!(filtered(SecurityProfile::RuntimeDefault, false), Some([ALLOW, ALLOW]));

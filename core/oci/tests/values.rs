@@ -17,7 +17,7 @@ fn golden(name: &str, actual: &str) {
 }
 
 #[test]
-fn references() {
+fn image_references_are_parsed_and_normalized() {
     let digest = format!("sha256:{}", "0".repeat(64));
     let texts = [
         "nginx",
@@ -57,7 +57,7 @@ fn references() {
 }
 
 #[test]
-fn users() {
+fn users_and_groups_are_resolved_from_passwd_and_group() {
     let passwd = "root:x:0:0::/root:\nweb:x:33:34::/srv:\nbroken\n9:x:12:12::/nine:\n";
     let group = "root:x:0:\nweb:x:34:\nextra:x:77:web,root\n";
     let mut out = String::new();
@@ -74,7 +74,7 @@ fn users() {
 }
 
 #[test]
-fn log_lines() {
+fn output_is_split_into_full_and_partial_cri_log_lines() {
     let mut stream = LogStream::new("stdout");
     let mut out = Vec::new();
     stream.feed(b"one\ntw", "T", &mut out);
@@ -91,7 +91,7 @@ fn log_lines() {
 }
 
 #[test]
-fn times() {
+fn timestamps_are_formatted_as_rfc_3339_with_nanoseconds() {
     for (nanos, text) in [
         (0, "1970-01-01T00:00:00.000000000Z"),
         (1_709_210_096_789_000_001, "2024-02-29T12:34:56.789000001Z"),
@@ -102,7 +102,7 @@ fn times() {
 }
 
 #[test]
-fn signals() {
+fn signal_names_are_parsed_to_numbers() {
     let names =
         ["SIGTERM", "term", "9", "SIGQUIT", "RTMIN+3", "SIGRTMAX-1", "0", "65", "NONE", "RTMIN+40"];
     let numbers =
@@ -111,7 +111,7 @@ fn signals() {
 }
 
 #[test]
-fn limits() {
+fn resource_limits_map_to_cgroup_v1_and_v2_files() {
     let limits = LinuxContainerResources {
         cpu_period: 100_000,
         cpu_quota: 50_000,
@@ -175,7 +175,7 @@ fn full_config() -> ContainerConfig {
 }
 
 #[test]
-fn specifications() {
+fn sandbox_and_container_specs_match_the_golden_file() {
     let mut sandbox = PodSandboxConfig {
         hostname: "pod".into(),
         log_directory: "/var/log/pods/x/".into(),
@@ -207,7 +207,7 @@ fn specifications() {
 }
 
 #[test]
-fn requests_that_make_no_sense() {
+fn invalid_container_configs_are_rejected() {
     let sandbox = PodSandboxConfig::default();
     let image = ImageConfig::default();
     let command = ContainerConfig { command: vec!["/x".into()], ..Default::default() };
@@ -266,7 +266,7 @@ fn requests_that_make_no_sense() {
 }
 
 #[test]
-fn a_group_without_a_user_joins_the_user_of_the_image() {
+fn run_as_group_without_a_user_keeps_the_image_user() {
     let sandbox = PodSandboxConfig::default();
     let mut config = ContainerConfig { command: vec!["/x".into()], ..Default::default() };
     config.linux.security_context.run_as_group = Some(77);
@@ -289,7 +289,7 @@ fn a_group_without_a_user_joins_the_user_of_the_image() {
 }
 
 #[test]
-fn every_pod_has_users_of_its_own() {
+fn each_pod_gets_a_distinct_user_id_range() {
     let mut taken = Vec::new();
     for number in 1..5 {
         let range = IdRange::unused(0, &taken).unwrap();
@@ -301,7 +301,7 @@ fn every_pod_has_users_of_its_own() {
 }
 
 #[test]
-fn nodes_of_one_machine_share_no_users() {
+fn nodes_on_one_host_get_disjoint_user_id_ranges() {
     let mut firsts = Vec::new();
     for node in [0, 1, 98, 99] {
         let mut taken = Vec::new();

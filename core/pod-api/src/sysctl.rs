@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_ways_of_writing_a_name_mean_the_same() {
+    fn dotted_and_slashed_sysctl_names_are_equivalent() {
         for (written, normal, path) in [
             ("kernel.sem", "kernel.sem", "kernel/sem"),
             ("kernel/sem", "kernel.sem", "kernel/sem"),
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn no_name_of_a_parameter_is_a_way_out() {
+    fn sysctl_names_cannot_traverse_paths() {
         for good in ["kernel.sem", "net/ipv4/ip_forward", "net.ipv4.conf.eth0/1.x-y", "a"] {
             assert!(is_name(good), "{good}");
         }
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn parameters_have_the_namespaces_that_upstream_knows() {
+    fn sysctl_namespaces_match_upstream() {
         for (name, expected) in [
             ("net/ipv4/ip_forward", Some(Namespace::Net)),
             ("net.", Some(Namespace::Net)),

@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn the_name_of_a_condition_is_not_a_status() {
+    fn condition_names_are_not_coloured_as_statuses() {
         let text = "Status:  Pending\n  Ready   False\nError\n";
         assert_eq!(shown(description(text)), "Status:  <33mPending>\n  Ready   False\nError\n");
     }

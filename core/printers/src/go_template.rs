@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_output_is_limited() {
+    fn go_template_output_is_limited() {
         let template = GoTemplate::parse("{{range .}}{{.}}{{end}}", MissingKeys::Allow).unwrap();
         let template = GoTemplate { limit: 10, ..template };
         assert_eq!(template.print(&10.into(), &mut Vec::new()), Ok(()));

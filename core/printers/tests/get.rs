@@ -144,6 +144,6 @@ fn replay(script: &str) -> String {
 }
 
 #[test]
-fn output_and_errors_are_those_of_kubectl() {
+fn get_output_and_errors_match_kubectl() {
     golden::check_recorded_script(&test_path!("recorded/get.txt"), replay);
 }

@@ -38,7 +38,7 @@ fn create(flags: OutputFlags<'_>) -> String {
 }
 
 #[test]
-fn a_command_names_its_operation_unless_a_format_is_chosen() {
+fn operation_is_printed_unless_an_output_format_is_chosen() {
     assert_eq!(create(OutputFlags::default()), "deployment.apps/web created\n");
     assert_eq!(create(output("name")), "deployment.apps/web\n");
     let flags = OutputFlags { default_output: "yaml", ..OutputFlags::default() };
@@ -48,7 +48,7 @@ fn a_command_names_its_operation_unless_a_format_is_chosen() {
 }
 
 #[test]
-fn only_get_has_tables() {
+fn wide_output_is_rejected_outside_get() {
     assert_eq!(
         create(OutputFlags { no_kyaml: true, ..output("wide") }),
         "unable to match a printer suitable for the output format \"wide\", allowed formats are: \
@@ -58,7 +58,7 @@ fn only_get_has_tables() {
 }
 
 #[test]
-fn templates_come_from_files() {
+fn templates_are_read_from_files() {
     assert_eq!(create(output("jsonpath-file=path")), "Deployment");
     assert_eq!(
         create(output("go-template-file=x")),
@@ -78,13 +78,13 @@ fn base64decode_prints_bytes_that_are_not_utf8() {
 }
 
 #[test]
-fn a_go_template_can_refuse_missing_keys() {
+fn go_template_can_reject_missing_keys() {
     let flags = OutputFlags { missing_keys: MissingKeys::Error, ..output("go-template={{.x}}") };
     assert!(create(flags).ends_with("map has no entry for key \"x\""));
 }
 
 #[test]
-fn go_templates_have_limits_on_nesting() {
+fn go_template_nesting_is_limited() {
     let recursive = r#"{{define "a"}}{{template "a"}}{{end}}{{template "a"}}"#;
     let error = create(OutputFlags { template: recursive, ..OutputFlags::default() });
     assert!(error.starts_with("error executing template"), "{error}");
@@ -94,7 +94,7 @@ fn go_templates_have_limits_on_nesting() {
 }
 
 #[test]
-fn an_item_is_printed_before_the_list_ends() {
+fn list_items_are_printed_before_the_list_ends() {
     for format in ["json", "yaml", "kyaml", "name"] {
         let (mut printer, mut out) = (output(format).for_command("", &read).unwrap(), Vec::new());
         printer.print_item(object(), &mut out).unwrap();
@@ -103,13 +103,13 @@ fn an_item_is_printed_before_the_list_ends() {
 }
 
 #[test]
-fn collections_cannot_be_sorted() {
+fn sorting_by_a_map_field_is_an_error() {
     let sorted = SortBy::parse("metadata").unwrap().sort_objects(&mut vec![object(), object()]);
     assert!(sorted.unwrap_err().to_string().ends_with("unsortable type: map[string]interface {}"));
 }
 
 #[test]
-fn a_line_without_the_cell_ends_its_column() {
+fn tab_writer_ends_a_column_at_a_line_without_the_cell() {
     let mut writer = TabWriter::for_descriptions();
     writer.write("a\tb\tc\nlonger\td\né\te\tf\n\nx\ty\x0cwide\tz");
     assert_eq!(writer.flush(), "a       b  c\nlonger  d\né       e  f\n\nx  y\nwide  z");

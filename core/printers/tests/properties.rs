@@ -60,7 +60,7 @@ proptest! {
     })]
 
     #[test]
-    fn yaml_and_kyaml_parse_back(tree in tree()) {
+    fn yaml_and_kyaml_output_round_trips(tree in tree()) {
         let object = list(&[tree]);
         for format in ["yaml", "kyaml"] {
             let text = print(format, object.clone());
@@ -70,7 +70,7 @@ proptest! {
     }
 
     #[test]
-    fn a_streamed_list_equals_the_whole_list(specs in vec(tree(), 0..3)) {
+    fn streamed_list_output_equals_whole_list_output(specs in vec(tree(), 0..3)) {
         let items: Vec<Value> = specs.iter().map(|spec| json!({"spec": spec})).collect();
         for format in ["json", "yaml", "kyaml", "jsonpath={@}"] {
             let mut printer = flags(format).for_command("", &no_files).unwrap();
@@ -84,14 +84,16 @@ proptest! {
     }
 
     #[test]
-    fn no_format_causes_a_panic(name in select(FORMATS), rest in r#"[A:,.{}\[\]"|é ]{0,9}"#) {
+    fn arbitrary_output_formats_do_not_panic(
+        name in select(FORMATS), rest in r#"[A:,.{}\[\]"|é ]{0,9}"#,
+    ) {
         if let Err(error) = flags(&format!("{name}{rest}")).for_get(&no_files) {
             prop_assert!(!error.to_string().is_empty());
         }
     }
 
     #[test]
-    fn a_go_template_parses_if_its_blocks_are_balanced(steps in vec(select(STEPS), 1..8)) {
+    fn go_template_parses_only_with_balanced_blocks(steps in vec(select(STEPS), 1..8)) {
         let template: String = steps.iter().map(|step| step.0).collect();
         let depth = steps.iter().try_fold(0_u8, |depth, step| depth.checked_add_signed(step.1));
         let is_valid = flags(&format!("go-template={template}")).for_get(&no_files).is_ok();
@@ -99,7 +101,7 @@ proptest! {
     }
 
     #[test]
-    fn aligning_only_turns_tabs_into_spaces(text in r"[aé\t\n]{0,30}") {
+    fn tab_writer_only_replaces_tabs_with_spaces(text in r"[aé\t\n]{0,30}") {
         let mut writer = TabWriter::for_tables();
         writer.write(&text);
         prop_assert_eq!(writer.flush().replace(' ', ""), text.replace('\t', ""));

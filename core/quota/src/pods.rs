@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_counted_fields_have_the_usage_and_the_scopes_of_the_pod() {
+    fn counted_pod_fields_preserve_usage_and_scopes() {
         let cpu = |cpu: &str| json!({"requests": {"cpu": cpu}, "limits": {"cpu": cpu}});
         let term = json!([{"namespaces": ["other"]}]);
         let pod = json!({"status": {"phase": "Running", "qosClass": "BestEffort"}, "spec": {

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn witnesses_and_learners_do_not_decide() {
+    fn witnesses_and_learners_do_not_vote_on_corruption() {
         check("vvw", &["ab-"], "MM.");
         check("vvwl", &["ab-a"], "MM.M");
         check("vvwl", &["aa-b"], "...C");
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alarm_lasts_until_a_majority_agrees() {
+    fn corruption_alarm_lasts_until_a_majority_agrees() {
         check("vvv", &["aab", "c-d", "e-f", "g--", "h--", "i--"], "..C");
         check("vvv", &["aab", "cc-"], "..C");
         check("vvv", &["aab", "c-c"], "...");

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn force_counts_once_and_never_for_a_superseded_member() {
+    fn force_applies_once_and_never_to_a_superseded_member() {
         let force = StartOptions { force: true, named: 3, ..StartOptions::default() };
         assert_eq!(force.decide(DataDir::Member { was_forced: false }), Start::Force);
         assert_eq!(force.decide(DataDir::Member { was_forced: true }), Start::Resume);
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restored_store_never_takes_an_old_members_place() {
+    fn restored_store_cannot_start_as_an_existing_member() {
         let options = StartOptions::default();
         assert_eq!(options.decide(DataDir::Standalone), Start::Standalone);
         let first = StartOptions { has_site: true, ..options };

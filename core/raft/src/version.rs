@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_goes_on_to_what_all_members_know() {
+    fn cluster_version_advances_to_the_highest_common_version() {
         assert_eq!(next_version(None, [up_to(1), up_to(2)]), Some(1));
         assert_eq!(next_version(Some(1), [up_to(3), up_to(2), up_to(3)]), Some(2));
         assert_eq!(next_version(Some(2), [up_to(3), up_to(2), up_to(3)]), None);
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_know_the_groups_version_is_refused() {
+    fn member_without_support_for_the_cluster_version_is_refused() {
         let versions = Versions { oldest: 2, newest: 3 };
         assert_eq!(versions.fit(Some(1)), Err(VersionError::TooNew { group: 1, oldest: 2 }));
         assert_eq!([None, Some(2), Some(3)].map(|group| versions.fit(group)), [Ok(()); 3]);

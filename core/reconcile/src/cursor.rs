@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_that_ends_within_its_first_list_begins_anew() {
+    fn watch_interrupted_during_its_initial_list_relists() {
         let mut cursor = Cursor::default();
         assert!(!resumes(&mut cursor));
         let put = Change::Put(Bytes::from_static(b"{}"), 7);

@@ -51,7 +51,7 @@ fn next(engine: &mut Engine) -> Option<WorkItem> {
 }
 
 #[test]
-fn a_key_never_runs_on_a_view_older_than_its_writes() {
+fn reconcile_waits_until_the_cache_shows_its_own_writes() {
     let mut engine = started();
     let job = next(&mut engine).unwrap();
     engine.finish(&job, Outcome::Done(vec![Written::At(THINGS, 7)]), now());
@@ -64,7 +64,7 @@ fn a_key_never_runs_on_a_view_older_than_its_writes() {
 }
 
 #[test]
-fn a_write_that_changes_nothing_is_not_repeated_at_once() {
+fn no_op_write_is_not_retried_immediately() {
     let mut engine = started();
     engine.handle(THINGS, &thing(1, 7));
     for _ in 0..2 {
@@ -77,7 +77,7 @@ fn a_write_that_changes_nothing_is_not_repeated_at_once() {
 }
 
 #[test]
-fn the_gate_holds_while_a_watch_begins_anew() {
+fn reconcile_waits_for_its_own_writes_across_a_relist() {
     let mut engine = started();
     let job = next(&mut engine).unwrap();
     engine.handle(THINGS, &Change::Restarted(0));
@@ -92,7 +92,7 @@ fn the_gate_holds_while_a_watch_begins_anew() {
 /// Nobody knows what became of a write while a list is on its way: neither that list nor what was
 /// told before it counts, and nothing of it is taken for gone.
 #[test]
-fn after_an_unknown_outcome_only_a_later_reading_counts() {
+fn unknown_write_outcome_requires_a_later_relist() {
     let mut engine = started();
     let job = next(&mut engine).unwrap();
     engine.handle(THINGS, &Change::Restarted(0));
@@ -111,7 +111,7 @@ fn after_an_unknown_outcome_only_a_later_reading_counts() {
 }
 
 #[test]
-fn a_deleted_object_is_waited_for_by_uid() {
+fn deletion_is_awaited_by_uid() {
     let mut engine = started();
     let job = next(&mut engine).unwrap();
     let gone = Written::Gone(THINGS, ObjectKey::new("x", "a"), "u".into());
@@ -126,7 +126,7 @@ fn a_deleted_object_is_waited_for_by_uid() {
 
 /// A namespace that goes takes thousands of objects with it, and waits for each.
 #[test]
-fn who_waits_for_many_deletions_looks_at_each_once() {
+fn awaiting_many_deletions_takes_linear_work() {
     const MANY: usize = 1000;
     let object = |at: usize| {
         let tree = json!({"metadata": {"name": at.to_string(), "namespace": "x", "uid": "o"}});
@@ -144,7 +144,7 @@ fn who_waits_for_many_deletions_looks_at_each_once() {
 }
 
 #[test]
-fn a_running_key_does_not_run_twice() {
+fn key_is_not_reconciled_concurrently() {
     let mut engine = started();
     let job = next(&mut engine).unwrap();
     engine.handle(THINGS, &thing(1, 6));
@@ -154,7 +154,7 @@ fn a_running_key_does_not_run_twice() {
 }
 
 #[test]
-fn a_refused_plan_waits_and_is_told_why() {
+fn rejected_plan_backs_off_and_the_next_run_sees_the_error() {
     let mut engine = started();
     let job = next(&mut engine).unwrap();
     engine.finish(&job, Outcome::Failed(vec![], Some("never".into())), now());
@@ -168,7 +168,7 @@ fn a_refused_plan_waits_and_is_told_why() {
 }
 
 #[test]
-fn failures_wait_twice_as_long_each_time() {
+fn retry_backoff_doubles_after_each_failure() {
     let mut engine = started();
     let mut at = now();
     for wait in [5, 10, 20, 40] {
@@ -186,7 +186,7 @@ const BY_OWNER: Index = Index {
 };
 
 #[test]
-fn indexes_follow_their_objects() {
+fn indexes_are_updated_with_their_objects() {
     let put = |name: &str, owners: &[&str], revision| {
         let owners: Vec<_> = owners.iter().map(|uid| json!({"uid": uid})).collect();
         let tree = json!({"metadata": {"name": name, "namespace": "x", "uid": name,
@@ -216,7 +216,7 @@ fn indexes_follow_their_objects() {
 
 /// Who wakes is told both versions, and one object in the place of another is two changes.
 #[test]
-fn wakes_see_what_was_and_what_is() {
+fn event_handlers_see_the_old_and_new_object() {
     fn told(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
         let n =
             |row: Option<&CachedObject>| row.map_or("-", |row| &row.meta.labels["n"]).to_owned();
@@ -247,7 +247,7 @@ fn wakes_see_what_was_and_what_is() {
 
 /// Answers are there for the next run and no longer; who asks without end has to wait.
 #[test]
-fn questions_are_answered_once() {
+fn lookup_answers_last_one_run_and_endless_lookups_back_off() {
     fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         let Some(row) = view.get(THINGS, &key.object) else { return Plan::none() };
         let ask = Ask::get(THINGS, ObjectKey::new("x", &*row.meta.labels["n"]));
@@ -276,7 +276,7 @@ fn questions_are_answered_once() {
 /// With or without writes; what wakes the key ends the wait, also while the plan is carried out,
 /// but not before the view shows what it wrote.
 #[test]
-fn what_comes_to_nothing_is_tried_again_later_each_time() {
+fn plan_backoff_doubles_until_the_key_is_woken() {
     const FIRST: core::time::Duration = core::time::Duration::from_secs(1);
     fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         let row = view.get(THINGS, &key.object).unwrap();
@@ -320,7 +320,7 @@ fn what_comes_to_nothing_is_tried_again_later_each_time() {
 }
 
 #[test]
-fn a_panic_is_told_and_only_its_key_waits() {
+fn reconcile_panic_emits_an_event_and_delays_only_its_key() {
     fn reconcile(_: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
         assert_ne!(key.object.name, "a", "this one is broken");
         Plan::none().again_after(core::time::Duration::from_secs(1))

@@ -28,7 +28,7 @@ impl Source {
 }
 
 #[test]
-fn the_same_event_again_is_counted() {
+fn repeated_event_increments_its_count() {
     let mut source = Source::new();
     let first = source.tell("p", "no image").unwrap();
     assert_eq!(first.request().method, Method::Post);
@@ -47,7 +47,7 @@ fn the_same_event_again_is_counted() {
 }
 
 #[test]
-fn many_similar_events_become_one() {
+fn similar_events_are_aggregated() {
     let mut source = Source::new();
     let names: Vec<_> =
         (0..9).map(|at| source.tell("p", &at.to_string()).unwrap().object).collect();
@@ -61,7 +61,7 @@ fn many_similar_events_become_one() {
 }
 
 #[test]
-fn who_tells_too_much_of_an_object_is_heard_every_five_minutes() {
+fn events_are_rate_limited_per_object() {
     let mut source = Source::new();
     let told = (0..30).filter(|_| source.tell("p", "no image").is_some()).count();
     assert_eq!(told, 25);

@@ -40,7 +40,7 @@ fn drain(cache: &mut SharedCache, id: SubscriberId) -> String {
 }
 
 #[test]
-fn a_late_subscriber_gets_the_cache_and_then_changes() {
+fn late_subscriber_gets_the_cache_and_then_changes() {
     let mut cache = SharedCache::default();
     let early = cache.subscribe(Subset::All);
     assert_eq!(drain(&mut cache, early), "");
@@ -56,7 +56,7 @@ fn a_late_subscriber_gets_the_cache_and_then_changes() {
 }
 
 #[test]
-fn a_slow_subscriber_finishes_its_list_and_gets_another_instead_of_a_backlog() {
+fn slow_subscriber_gets_a_relist_instead_of_a_backlog() {
     let mut cache = SharedCache::default();
     relist(&mut cache, &["a", "b"], 1);
     let [slow, fast] = [(); 2].map(|()| cache.subscribe(Subset::All));
@@ -85,7 +85,7 @@ fn only_a_complete_relist_replaces_the_cache() {
 }
 
 #[test]
-fn an_object_that_leaves_a_subset_is_deleted_from_it() {
+fn object_that_leaves_a_subset_is_deleted_from_it() {
     let mut cache = SharedCache::default();
     relist(&mut cache, &["a"], 1);
     let odd = cache.subscribe(Subset::Labelled("odd"));
@@ -108,7 +108,7 @@ fn subscribers_share_the_bytes_of_an_object() {
 }
 
 #[test]
-fn an_object_without_a_name_is_refused() {
+fn object_without_a_name_is_rejected() {
     let mut cache = SharedCache::default();
     relist(&mut cache, &[], 1);
     assert!(cache.handle(Change::Put(Bytes::from_static(b"{}"), 2)).is_err());

@@ -24,7 +24,7 @@ fn pod(name: &str, requests: Value, spec: Value) -> Vec<u8> {
 }
 
 #[test]
-fn a_node_refuses_what_it_has_no_place_for() {
+fn node_admission_rejects_pods_that_do_not_fit() {
     let mut admission = admission();
     let mut ask = |name: &str, requests: Value, spec: Value| {
         let answer = admission.admit(&pod(name, requests, spec));
@@ -73,7 +73,7 @@ fn a_node_refuses_what_it_has_no_place_for() {
 }
 
 #[test]
-fn a_resize_is_judged_without_what_the_pod_has() {
+fn resize_admission_excludes_the_current_requests_of_the_pod() {
     let mut admission = admission();
     let mut ask = |name: &str, cpu: &str| {
         let answer = admission.admit(&pod(name, json!({"cpu": cpu}), json!({"port": 80})));
@@ -93,7 +93,7 @@ fn a_resize_is_judged_without_what_the_pod_has() {
 }
 
 #[test]
-fn others_make_room_for_a_critical_pod() {
+fn critical_pod_preempts_other_pods() {
     let mut admission = admission();
     let mut ask = |name: &str, cpu: &str, class: &str, priority: i64| {
         let bytes = pod(name, json!({"cpu": cpu}), json!({"port": 0, "priority": priority}));

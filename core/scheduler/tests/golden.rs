@@ -238,6 +238,6 @@ fn play(text: &str) -> String {
 }
 
 #[test]
-fn scripts() {
+fn scheduling_matches_golden_scripts() {
     golden::check_scripts(&test_path!("scripts"), play);
 }

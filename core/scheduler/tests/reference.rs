@@ -73,6 +73,6 @@ fn compare(seed: u64) {
 }
 
 #[test]
-fn decisions_are_those_of_the_naive_implementation() {
+fn scheduling_decisions_match_the_naive_implementation() {
     (0..30).for_each(compare);
 }

@@ -247,12 +247,12 @@ impl Simulation {
 }
 
 #[test]
-fn nodes_are_never_overcommitted_and_who_fits_gets_a_node() {
+fn nodes_are_never_overcommitted_and_fitting_pods_are_bound() {
     seeds::for_each(100, |seed| _ = Simulation::run(seed));
 }
 
 #[test]
-fn the_same_seed_gives_the_same() {
+fn simulation_is_deterministic_per_seed() {
     assert!((0..5).all(|seed| Simulation::run(seed) == Simulation::run(seed)));
     assert_ne!(Simulation::run(1), Simulation::run(2));
 }

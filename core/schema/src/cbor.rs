@@ -350,7 +350,7 @@ mod tests {
 
     /// Appendix A of RFC 8949, as far as JSON can say it.
     #[test]
-    fn the_examples_of_the_specification_are_read() {
+    fn rfc_8949_examples_are_decoded() {
         for (hex, expected) in [
             ("00", "0"),
             ("1903e8", "1000"),
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn what_json_cannot_say_is_refused() {
+    fn cbor_without_a_json_equivalent_is_rejected() {
         for (hex, why) in [
             ("1bffffffffffffffff", "overflow"),
             ("c249010000000000000000", "big numbers"),
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_are_written_as_upstream_writes_them() {
+    fn cbor_encoding_matches_upstream() {
         let object = json!({"kind": "A", "b": [true, null, -1, 300], "aa": 1.5, "c": 0.1});
         let expected = "d9d9f7 a4 4162 84 f5 f6 20 19012c 4163 fb3fb999999999999a \
                         426161 f93e00 446b696e64 4141";

@@ -190,7 +190,7 @@ mod tests {
 
     /// Examples from upstream's list of formats and its tests.
     #[test]
-    fn formats() {
+    fn string_formats_accept_valid_and_reject_invalid_values() {
         for (name, right, wrong) in [
             ("bsonobjectid", "507f1f77bcf86cd799439011", "507f1f77bcf86cd79943901z"),
             ("byte", "aGVsbG8=", "hello"),

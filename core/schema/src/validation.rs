@@ -542,7 +542,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_judged_by_their_schema() {
+    fn schema_violations_are_reported_with_upstream_messages() {
         let many = json!([1, 2, 3]);
         for (schema, value, wrong) in [
             (
@@ -630,7 +630,7 @@ mod tests {
     }
 
     #[test]
-    fn of_several_schemas_the_nearest_says_what_is_wrong() {
+    fn one_of_failure_reports_the_closest_alternative() {
         let one = json!({"required": ["a"], "properties": {"a": {"type": "integer"}}});
         let other = json!({"required": ["b", "c"]});
         let schema = json!({"type": "object", "oneOf": [one, other]});
@@ -646,7 +646,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_changes_is_judged() {
+    fn ratcheting_validates_only_changed_list_items() {
         let entry = json!({"type": "object", "properties": {"v": {"type": "integer"}}});
         let schema = json!({"type": "array", "items": entry, "x-kubernetes-list-type": "map",
             "x-kubernetes-list-map-keys": ["k"]});

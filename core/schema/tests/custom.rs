@@ -60,7 +60,7 @@ proptest! {
     })]
 
     #[test]
-    fn stored_bytes_are_a_fixpoint(described in described(), tree in tree()) {
+    fn custom_resource_encoding_is_a_fixpoint(described in described(), tree in tree()) {
         let (schema, id) = declared(&described);
         let Ok(decoded) = schema.decode_value(id, &tree) else { return Ok(()) };
         let mut tree = decoded.tree;
@@ -77,7 +77,7 @@ proptest! {
 }
 
 #[test]
-fn no_definition_changes_a_built_in_kind() {
+fn crd_cannot_override_a_built_in_type() {
     let pod = SCHEMA.kind_type("", "v1", "Pod");
     let meta = "meta.apis.pkg.apimachinery.k8s.io";
     let (one, two) = (json!({}), json!({"type": "object"}));
@@ -90,7 +90,7 @@ fn no_definition_changes_a_built_in_kind() {
 
 /// What lies deeper than fifty properties is kept as it is.
 #[test]
-fn schemas_do_not_nest_without_end() {
+fn fields_beyond_the_schema_depth_limit_are_preserved() {
     let nested = |open: &str, inner: &str, close: &str, times| {
         format!("{}{inner}{}", open.repeat(times), close.repeat(times))
     };

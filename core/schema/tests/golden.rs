@@ -102,36 +102,36 @@ fn encoded(tree: &Value, kind: &str) -> String {
 }
 
 #[test]
-fn decoding() {
+fn decoding_matches_the_golden_script() {
     check("decode.txt");
 }
 
 #[test]
-fn defaulting() {
+fn defaulting_matches_the_golden_script() {
     check("default.txt");
 }
 
 #[test]
-fn normalizing_and_encoding() {
+fn normalizing_and_encoding_match_the_golden_script() {
     check("normalize.txt");
 }
 
 #[test]
-fn json_patches() {
+fn json_patch_matches_the_golden_script() {
     check("json_patch.txt");
 }
 
 #[test]
-fn merge_patches() {
+fn merge_patch_matches_the_golden_script() {
     check("merge_patch.txt");
 }
 
 #[test]
-fn strategic_merge_patches() {
+fn strategic_merge_patch_matches_the_golden_script() {
     check("strategic.txt");
 }
 
 #[test]
-fn strategic_merge_of_every_kind_of_field() {
+fn strategic_merge_handles_every_kind_of_field() {
     check("merge_item.txt");
 }

@@ -19,7 +19,7 @@ fn inner(shape: &Shape) -> &Shape {
 }
 
 #[test]
-fn names_and_ids_agree() {
+fn type_and_field_lookups_are_consistent() {
     for id in SCHEMA.type_ids() {
         let def = SCHEMA.get(id);
         assert_eq!(SCHEMA.type_id(&def.name), Some(id));
@@ -45,7 +45,7 @@ fn protobuf_numbers_are_unique_within_a_type() {
 }
 
 #[test]
-fn keys_name_fields_of_the_elements() {
+fn merge_keys_name_fields_of_the_list_elements() {
     for id in SCHEMA.type_ids() {
         for field in &SCHEMA.get(id).fields {
             let merge_key = field.merge_key().filter(|_| matches!(field.shape, Shape::List(_)));
@@ -64,7 +64,7 @@ fn keys_name_fields_of_the_elements() {
 }
 
 #[test]
-fn kinds_have_metadata_or_are_options() {
+fn every_kind_has_type_meta() {
     for id in every_kind() {
         let def = SCHEMA.get(id);
         let named = def.field("kind").is_some() && def.field("apiVersion").is_some();
@@ -76,7 +76,7 @@ fn kinds_have_metadata_or_are_options() {
 }
 
 #[test]
-fn openapi_refers_to_nothing_it_lacks() {
+fn openapi_document_has_operations_and_no_dangling_references() {
     let sub = |name: &str, gvk: (&str, &str, &str)| knarr_schema_core::ApiSubresource {
         name: name.into(),
         gvk: (gvk.0.into(), gvk.1.into(), gvk.2.into()),
@@ -170,7 +170,7 @@ proptest! {
 
     /// decode → default → normalize → encode, then decode → normalize → encode: the same bytes.
     #[test]
-    fn stored_bytes_are_a_fixpoint((id, tree) in object()) {
+    fn built_in_encoding_is_a_fixpoint((id, tree) in object()) {
         let mut tree = SCHEMA.decode_value(id, &tree).unwrap().tree;
         SCHEMA.default(id, &mut tree);
         SCHEMA.normalize(id, &mut tree);
@@ -205,7 +205,9 @@ proptest! {
 
     /// The resourceVersion goes in without parsing and comes out by parsing.
     #[test]
-    fn resource_versions_are_spliced((_, tree) in object(), revision in any::<u64>()) {
+    fn resource_version_is_spliced_into_encoded_bytes(
+        (_, tree) in object(), revision in any::<u64>(),
+    ) {
         let bytes = encode("Kind", "group/v1", &tree);
         let offset = resource_version_offset(&bytes).unwrap();
         let sent: Value =
@@ -216,7 +218,7 @@ proptest! {
     }
 
     #[test]
-    fn decoding_anything_is_an_answer(tree in any_json(), bytes in any::<Vec<u8>>()) {
+    fn decoding_arbitrary_input_does_not_panic(tree in any_json(), bytes in any::<Vec<u8>>()) {
         let pod = SCHEMA.kind_type("", "v1", "Pod").unwrap();
         let _ = SCHEMA.decode_value(pod, &tree);
         let _ = SCHEMA.decode(pod, &bytes);
@@ -226,7 +228,7 @@ proptest! {
     }
 
     #[test]
-    fn patches_are_an_answer(doc in any_json(), patch in any_json()) {
+    fn arbitrary_merge_patches_do_not_panic(doc in any_json(), patch in any_json()) {
         let pod = SCHEMA.kind_type("", "v1", "Pod").unwrap();
         let _ = SCHEMA.strategic_merge(pod, doc.clone(), patch.clone());
         let mut merged = doc;
@@ -245,7 +247,7 @@ proptest! {
     }
 
     #[test]
-    fn json_patches_are_an_answer(
+    fn arbitrary_json_patches_do_not_panic(
         doc in any_json(),
         patch in proptest::collection::vec(operation(), 0..6),
     ) {
@@ -254,7 +256,7 @@ proptest! {
 }
 
 #[test]
-fn json_patches_have_limits() {
+fn json_patch_operation_count_and_copy_size_are_limited() {
     let operation = json!({"op": "test", "path": "/a", "value": 1});
     let patch = |n| Value::from(vec![operation.clone(); n]);
     assert!(json_patch(&json!({"a": 1}), &patch(10_000)).is_ok());
@@ -270,7 +272,7 @@ fn json_patches_have_limits() {
 }
 
 #[test]
-fn json_patches_do_not_nest_without_end() {
+fn json_patch_nesting_is_limited() {
     let doc = (0..100).fold(json!({}), |inner, _| json!({"a": inner}));
     let mut patch = vec![json!({"op": "copy", "from": "/a", "path": "/b"})];
     for length in 1..=6 {

@@ -60,7 +60,7 @@ proptest! {
     })]
 
     #[test]
-    fn what_is_written_is_read_back((id, tree) in object()) {
+    fn protobuf_encoding_round_trips((id, tree) in object()) {
         let mut tree = SCHEMA.decode_value(id, &tree).unwrap().tree;
         SCHEMA.normalize(id, &mut tree);
         let once = there_and_back(id, &tree);
@@ -69,7 +69,9 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_an_answer((id, tree) in object(), at in any::<usize>(), to in any::<u8>()) {
+    fn corrupt_protobuf_does_not_panic(
+        (id, tree) in object(), at in any::<usize>(), to in any::<u8>(),
+    ) {
         let mut bytes = SCHEMA.encode_protobuf(id, &tree);
         if !bytes.is_empty() {
             let at = at % bytes.len();
@@ -80,13 +82,15 @@ proptest! {
     }
 
     #[test]
-    fn garbage_is_an_answer(bytes in any::<Vec<u8>>()) {
+    fn protobuf_decoder_does_not_panic_on_arbitrary_bytes(bytes in any::<Vec<u8>>()) {
         let _ = SCHEMA.decode_protobuf(kind("", "v1", "Pod"), &bytes);
         let _ = SCHEMA.protobuf_to_json(&[b"k8s\0".as_slice(), &bytes].concat());
     }
 
     #[test]
-    fn envelopes_open(kind in "[A-Za-z]{0,9}", api_version in ".*", raw in any::<Vec<u8>>()) {
+    fn protobuf_envelope_round_trips(
+        kind in "[A-Za-z]{0,9}", api_version in ".*", raw in any::<Vec<u8>>(),
+    ) {
         let envelope = Envelope { api_version: &api_version, kind: &kind, raw: &raw };
         let wrapped = envelope.wrap();
         prop_assert_eq!(Envelope::unwrap(&wrapped).unwrap(), envelope);
@@ -95,7 +99,7 @@ proptest! {
 
 /// Every message that a client sends beside the kinds themselves.
 #[test]
-fn requests_become_json() {
+fn option_and_subresource_messages_convert_to_json() {
     for (api_version, name, body) in [
         (
             "apps/v1",
@@ -149,7 +153,7 @@ fn requests_become_json() {
 }
 
 #[test]
-fn what_is_not_protobuf_is_refused() {
+fn malformed_protobuf_is_rejected() {
     let config_map = kind("", "v1", "ConfigMap");
     let error = |bytes: &[u8]| SCHEMA.decode_protobuf(config_map, bytes).unwrap_err();
     assert_eq!(error(&[0x0a]), ProtobufError::Truncated);
@@ -168,7 +172,7 @@ fn what_is_not_protobuf_is_refused() {
 
 /// Unknown fields of every wire type are skipped, groups too; packed and unpacked are the same.
 #[test]
-fn what_is_unknown_is_skipped() {
+fn unknown_protobuf_fields_are_skipped() {
     let scale = kind("autoscaling", "v1", "Scale");
     let unknown = [0xf8, 7, 1, 0xf9, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0xfa, 7, 1, 0, 0xfd, 7, 0, 0, 0, 0];
     let group = [0xfb, 7, 8, 1, 0xfc, 7];
@@ -186,7 +190,7 @@ fn what_is_unknown_is_skipped() {
 
 /// A message that comes twice is merged, a scalar replaced.
 #[test]
-fn what_comes_twice_is_merged() {
+fn duplicate_message_fields_merge_and_scalars_are_replaced() {
     let scale = kind("autoscaling", "v1", "Scale");
     let encode = |tree: Value| SCHEMA.encode_protobuf(scale, &tree);
     let first = encode(json!({"metadata": {"name": "a", "labels": {"k": "v"}}}));
@@ -197,7 +201,7 @@ fn what_comes_twice_is_merged() {
 }
 
 #[test]
-fn a_schema_or_something_else() {
+fn json_schema_union_types_round_trip() {
     let props = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
     let props = SCHEMA.type_id(props).unwrap();
     for tree in [
@@ -215,7 +219,7 @@ fn a_schema_or_something_else() {
 }
 
 #[test]
-fn messages_do_not_nest_without_end() {
+fn protobuf_nesting_is_limited() {
     let props = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
     let props = SCHEMA.type_id(props).unwrap();
     let nest = |depth| (0..depth).fold(json!({"type": "x"}), |inner, _| json!({"not": inner}));
@@ -245,7 +249,7 @@ fn lists_are_encoded_item_by_item() {
 }
 
 #[test]
-fn events_stand_behind_their_length() {
+fn watch_events_are_length_prefixed() {
     let object = json!({"kind": "ConfigMap", "apiVersion": "v1", "data": {"a": "b"}});
     let event = SCHEMA.event_to_protobuf(&json!({"type": "ADDED", "object": object})).unwrap();
     let object = SCHEMA.json_to_protobuf(object.to_string().as_bytes()).unwrap();
@@ -255,7 +259,7 @@ fn events_stand_behind_their_length() {
 }
 
 #[test]
-fn custom_kinds_have_no_messages() {
+fn custom_resources_cannot_be_encoded_as_protobuf() {
     let schema = Schema::builtin().with_custom("example.com", "v1", "Foo", &json!({}));
     let object = json!({"kind": "Foo", "apiVersion": "example.com/v1"});
     assert!(schema.json_to_protobuf(object.to_string().as_bytes()).is_err());
@@ -265,7 +269,7 @@ fn custom_kinds_have_no_messages() {
 
 /// An object may stand as protobuf where any JSON may.
 #[test]
-fn embedded_objects_are_read() {
+fn embedded_protobuf_objects_are_decoded() {
     let revision = kind("apps", "v1", "ControllerRevision");
     let scale = SCHEMA.encode_protobuf(kind("autoscaling", "v1", "Scale"), &json!({}));
     let inner = Envelope { api_version: "autoscaling/v1", kind: "Scale", raw: &scale }.wrap();

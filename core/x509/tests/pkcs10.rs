@@ -21,7 +21,7 @@ fn der() -> Vec<u8> {
 }
 
 #[test]
-fn subject_and_names_are_read() {
+fn csr_subject_and_alternative_names_are_parsed() {
     let request = Request::from_pem(SERVING).unwrap();
     assert_eq!(request.common_name, "system:node:n1");
     assert_eq!(request.organizations, ["system:nodes"]);
@@ -33,7 +33,7 @@ fn subject_and_names_are_read() {
 }
 
 #[test]
-fn no_part_of_a_request_is_a_request() {
+fn truncated_csr_is_rejected() {
     let der = der();
     for end in 0..der.len() {
         assert_eq!(Request::from_der(&der[..end]), None, "{end}");
@@ -41,7 +41,7 @@ fn no_part_of_a_request_is_a_request() {
 }
 
 #[test]
-fn a_request_must_be_the_first_block_and_the_only_request() {
+fn csr_must_be_the_first_pem_block_and_the_only_request() {
     let other = SERVING.replace("CERTIFICATE REQUEST", "NOTE");
     assert!(Request::from_pem(&format!("a comment\n{SERVING}{other}")).is_some());
     for pem in [format!("{other}{SERVING}"), format!("x{SERVING}{SERVING}")] {
@@ -50,7 +50,7 @@ fn a_request_must_be_the_first_block_and_the_only_request() {
 }
 
 #[test]
-fn an_oid_with_a_malformed_arc_is_refused() {
+fn oid_with_a_malformed_arc_is_rejected() {
     let mut der = der();
     let at = der.windows(7).position(|it| it == b"\x06\x03\x55\x04\x0a\x0c\x0c").unwrap();
     let mut unterminated = der.clone();
@@ -63,12 +63,14 @@ fn an_oid_with_a_malformed_arc_is_refused() {
 
 proptest! {
     #[test]
-    fn any_bytes_are_survived(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+    fn csr_parser_does_not_panic_on_arbitrary_bytes(
+        bytes in proptest::collection::vec(any::<u8>(), 0..300),
+    ) {
         let _ = Request::from_der(&bytes);
     }
 
     #[test]
-    fn any_change_is_survived(at in 0usize..200, byte in any::<u8>()) {
+    fn csr_parser_does_not_panic_on_a_corrupted_byte(at in 0usize..200, byte in any::<u8>()) {
         let mut der = der();
         let at = at % der.len();
         der[at] = byte;

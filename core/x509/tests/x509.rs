@@ -20,7 +20,7 @@ HUl7Ql1ZrZ1ajQ==
 ";
 
 #[test]
-fn a_certificate_is_read() {
+fn certificate_fields_are_parsed() {
     let der = pem::blocks(CA).remove(0).der;
     let read = Certificate::from_der(&der).unwrap();
     assert!(read.is_ca && matches!(read.key, PublicKey::Ecdsa(256, _)));
@@ -31,7 +31,7 @@ fn a_certificate_is_read() {
 }
 
 #[test]
-fn malformed_blocks_are_skipped() {
+fn malformed_pem_blocks_are_skipped() {
     let unclosed = CA.replace("END CERTIFICATE", "END KEY");
     let text = [&unclosed, &CA.replace("MII", "!"), "-----BEGIN A-----\n", CA].concat();
     assert_eq!(pem::blocks(&text.replace('\n', "\r\n")), pem::blocks(CA));
@@ -39,7 +39,9 @@ fn malformed_blocks_are_skipped() {
 
 proptest! {
     #[test]
-    fn damage_is_survived(changes in prop::collection::vec(any::<(usize, u8)>(), 1..4)) {
+    fn parsers_do_not_panic_on_corrupted_certificates(
+        changes in prop::collection::vec(any::<(usize, u8)>(), 1..4),
+    ) {
         let (mut der, mut text) = (pem::blocks(CA).remove(0).der, CA.as_bytes().to_vec());
         for (at, byte) in changes {
             for bytes in [&mut der, &mut text] {
@@ -55,7 +57,7 @@ proptest! {
     }
 
     #[test]
-    fn encoded_blocks_are_read_back(der in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn pem_blocks_round_trip(der in prop::collection::vec(any::<u8>(), 0..200)) {
         prop_assert_eq!(pem::blocks(&pem::encode("A B", &der)).remove(0).der, der);
     }
 }

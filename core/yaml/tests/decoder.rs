@@ -65,7 +65,7 @@ fn all_unknown_keys_are_listed() {
 }
 
 #[test]
-fn a_validation_error_gets_the_position_of_its_field() {
+fn validation_error_gets_the_position_of_its_field() {
     let document =
         Document::strict(b"name: a\nrules:\n- name: b\n- enabled: true\n  name: c").unwrap();
     for (error, at) in [

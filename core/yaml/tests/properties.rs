@@ -78,7 +78,7 @@ proptest! {
     })]
 
     #[test]
-    fn yaml_and_json_read_back_in_every_encoding(tree in tree()) {
+    fn yaml_and_json_round_trip_in_utf_8_and_utf_16(tree in tree()) {
         let tree = Value::from_iter([("a", tree)]);
         for text in [to_string(&tree), to_string(&tree) + "---\n", format!("{tree:#}")] {
             let marked = format!("\u{feff}{text}");
@@ -98,7 +98,9 @@ proptest! {
     }
 
     #[test]
-    fn an_error_is_inside_the_text_and_does_not_quote_it(tokens in vec(select(TOKENS), 0..14)) {
+    fn parse_error_has_a_valid_position_and_omits_the_content(
+        tokens in vec(select(TOKENS), 0..14),
+    ) {
         let text = format!("token: {}", tokens.concat());
         if let Err(error) = to_json(text.as_bytes()) {
             prop_assert!(!error.message.contains(SECRET), "{}", error);
@@ -108,7 +110,9 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_cause_a_panic(mark in 0..3_usize, bytes in vec(any::<u8>(), 0..20)) {
+    fn yaml_parser_does_not_panic_on_arbitrary_bytes(
+        mark in 0..3_usize, bytes in vec(any::<u8>(), 0..20),
+    ) {
         let marks: [&[u8]; 3] = [b"", b"\xff\xfe", b"\xfe\xff"];
         let _ = to_json(&[marks[mark], &bytes].concat());
     }

@@ -8,7 +8,7 @@ fn error(text: impl AsRef<[u8]>) -> String {
 }
 
 #[test]
-fn results_equal_upstreams() {
+fn yaml_parsing_matches_upstream() {
     let cases = include_str!("upstream.txt").lines().filter(|line| line.starts_with('"'));
     let differs = |line: &str| {
         let (input, expected) = line.rsplit_once("\" => ").unwrap();
@@ -22,7 +22,7 @@ fn results_equal_upstreams() {
 }
 
 #[test]
-fn a_file_has_one_document_and_any_number_of_empty_ones() {
+fn file_may_have_only_one_non_empty_document() {
     assert_eq!(to_json(b"---\n# header\n---\na: 1\n---\n--- # end\n"), Ok(json!({"a": 1})));
     assert!(error("a: 1\n---\n\nb: 2").starts_with("line 4, column 1: found a second document"));
     assert!(error("a: 1\n---\nb: [").starts_with("line 3"));
@@ -34,7 +34,7 @@ fn merging_null_changes_nothing() {
 }
 
 #[test]
-fn only_a_strict_file_refuses_a_repeated_key() {
+fn duplicate_keys_are_rejected_only_in_strict_mode() {
     let text = b"a: &x {k: 1}\nb: {<<: *x, k: 2}\nc: {1: a, 01: b}\n";
     assert_eq!(Document::single(text).unwrap().duplicates.len(), 1);
     let error = Document::strict(text).err().unwrap().to_string();
@@ -44,7 +44,7 @@ fn only_a_strict_file_refuses_a_repeated_key() {
 }
 
 #[test]
-fn an_invalid_encoding_has_a_position() {
+fn invalid_encoding_is_reported_with_its_position() {
     assert_eq!(
         error(b"a: 1\n# B\xfcro"),
         "line 2, column 4: invalid UTF-8; save the file as UTF-8"

@@ -52,7 +52,7 @@ fn tenant_objects(machine: &Machine) {
 }
 
 #[test]
-fn markup_stays_text_and_secrets_stay_masked() {
+fn markup_is_escaped_and_secrets_are_masked() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
@@ -116,7 +116,7 @@ fn curl(dashboard: &Dashboard, path: &str, arguments: &[&str]) -> String {
 }
 
 #[test]
-fn a_user_of_one_namespace_sees_only_that() {
+fn namespaced_user_sees_only_their_namespace() {
     alone(|machine| {
         let _up = machine.up();
         for command in [
@@ -157,7 +157,7 @@ fn a_user_of_one_namespace_sees_only_that() {
 }
 
 #[test]
-fn a_request_without_the_secret_gets_nothing() {
+fn unauthenticated_and_cross_origin_requests_are_rejected() {
     alone(|machine| {
         let server = machine.start("server @data @kubeconfig --bind-address 127.0.0.1");
         server.line("Ready", |line| line.starts_with("Ready"));

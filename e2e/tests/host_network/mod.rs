@@ -115,7 +115,7 @@ fn reset(machine: &Machine, bus: Option<&Bus>) {
 }
 
 #[test]
-fn udev_replaces_no_mac() {
+fn udev_does_not_replace_link_mac_addresses() {
     alone(|machine| {
         let udev = Udev::start();
         let up = start(machine, "--nodes 2 --cni-bin-dir /nonexistent", None);
@@ -172,7 +172,7 @@ fn tables_are_restored_after_a_firewall_reload() {
 }
 
 #[test]
-fn a_node_reports_while_it_cannot_enforce_policies() {
+fn node_reports_network_policy_unavailable_while_it_cannot_enforce() {
     alone(|machine| {
         let mut up = start(machine, "", None);
         let [client, closed] = ["client", "closed"].map(|name| Pod::start(machine, name));
@@ -207,7 +207,7 @@ fn a_node_reports_while_it_cannot_enforce_policies() {
 }
 
 #[test]
-fn a_pod_has_only_its_own_source_address_without_rp_filter() {
+fn pod_cannot_spoof_its_source_address_without_rp_filter() {
     alone(|machine| {
         let _up = start(machine, "", None);
         let pod = Pod::start(machine, "pod");
@@ -276,7 +276,7 @@ fn links_and_their_routes_neighbours_addresses_and_sysctls_are_restored() {
 }
 
 #[test]
-fn routes_to_other_nodes_return_with_the_uplink() {
+fn routes_to_other_nodes_are_restored_after_a_link_flap_or_flush() {
     alone(|machine| {
         let up = start(machine, "--nodes 2", None);
         let netns = machine.path("root/var/lib/knarr/nodes/node-1-2/netns");
@@ -305,7 +305,7 @@ fn routes_to_other_nodes_return_with_the_uplink() {
 }
 
 #[test]
-fn a_tunnel_and_its_rules_are_restored() {
+fn tunnel_and_its_rules_are_restored() {
     alone(|machine| {
         let up = start(machine, "--nodes 2 --node-cidr 10.9.0.0/24", None);
         // The first node keeps a route to the second, but is no longer on its subnet.
@@ -465,7 +465,7 @@ fn network_manager_leaves_pod_links_alone() {
 }
 
 #[test]
-fn a_dual_stack_pod_keeps_the_hosts_advertised_default_route() {
+fn dual_stack_pod_keeps_the_router_advertised_default_route() {
     alone(|machine| {
         // A router on a link of its own sends one advertisement.
         sh("ip link add name wan type veth peer name router; ip link set router addrgenmode none

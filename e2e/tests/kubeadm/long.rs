@@ -90,7 +90,7 @@ fn kube_proxy_is_replaced() {
 }
 
 #[test]
-fn the_dashboard_shows_a_cluster_of_upstream() {
+fn dashboard_works_against_an_upstream_cluster() {
     alone(|machine| {
         let _cluster = Cluster::start(machine);
         Workload::create(machine, "web");
@@ -130,7 +130,7 @@ fn the_dashboard_shows_a_cluster_of_upstream() {
 }
 
 #[test]
-fn kubeadm_join_discovers_a_cluster_of_knarr() {
+fn kubeadm_join_discovers_a_knarr_cluster() {
     alone(|machine| {
         host::isolate(machine);
         let server = machine.start("server @data @kubeconfig");
@@ -153,7 +153,7 @@ fn kubeadm_join_discovers_a_cluster_of_knarr() {
 }
 
 #[test]
-fn the_nftables_mode_serves_node_ports_on_the_primary_address() {
+fn nftables_mode_serves_node_ports_only_on_the_primary_address() {
     alone(|machine| {
         let mut cluster = Cluster::start(machine);
         Workload::create(machine, "web");

@@ -23,7 +23,7 @@ const DISTURBANCES: [&str; 9] = [
 ];
 
 #[test]
-fn other_services_and_the_package_come_and_go() {
+fn pods_survive_host_service_changes_and_purge_leaves_nothing() {
     alone_within(LIMIT, |machine| {
         let mut host = Host::boot(machine, &[]);
         host.run("systemctl stop docker.socket docker; nft flush ruleset");
@@ -45,7 +45,7 @@ fn other_services_and_the_package_come_and_go() {
 }
 
 #[test]
-fn a_server_and_an_agent_run_as_services() {
+fn server_and_agent_run_as_systemd_services() {
     alone_within(LIMIT, |machine| {
         let mut host = Host::boot(machine, &[]);
         host.run("dpkg -i /mnt/in/*.deb; mkdir /etc/knarr");
@@ -67,7 +67,7 @@ fn a_server_and_an_agent_run_as_services() {
 }
 
 #[test]
-fn the_container_image_runs_pods_in_docker() {
+fn container_image_runs_pods_in_docker() {
     alone_within(LIMIT, |machine| {
         let mut host = Host::boot(machine, &[&machine.package(".oci.tar")]);
         host.run("docker load -i /mnt/in/*.oci.tar");

@@ -103,18 +103,18 @@ fn upgrade_a_node(machine: &Machine, release: &str) {
 }
 
 #[test]
-fn a_running_node_of_format_1_is_upgraded() {
+fn running_node_of_format_1_is_upgraded() {
     alone(|machine| upgrade_a_node(machine, "911ad80"));
 }
 
 #[test]
-fn a_running_node_of_format_2_is_upgraded() {
+fn running_node_of_format_2_is_upgraded() {
     alone(|machine| upgrade_a_node(machine, "59c5c15"));
 }
 
 /// Format 1 had no groups.
 #[test]
-fn a_group_of_format_2_is_upgraded_member_by_member() {
+fn group_of_format_2_is_upgraded_member_by_member() {
     alone(|machine| {
         let peer = |n: usize| format!("https://127.0.0.1:{}", 2380 + 10 * n);
         let cluster = [0, 1, 2].map(|n| format!("m{n}={}", peer(n))).join(",");

@@ -46,7 +46,7 @@ impl<'a> Case<'a> {
 }
 
 #[test]
-fn the_causes_of_realistic_breakages_are_named() {
+fn why_names_the_causes_of_realistic_breakages() {
     alone(|machine| {
         let text = fs::read_to_string(BREAKAGES).unwrap();
         let cases: Vec<Case<'_>> = text.split("\n# case: ").skip(1).map(Case::parse).collect();
@@ -73,7 +73,7 @@ fn the_causes_of_realistic_breakages_are_named() {
 }
 
 #[test]
-fn no_object_of_a_new_cluster_has_a_problem() {
+fn why_finds_no_problem_in_a_new_cluster() {
     alone(|machine| {
         let _up = up(machine);
         let kinds = machine.kubectl("api-resources --verbs=list,get -o name");

@@ -178,7 +178,7 @@ mod tests {
 
     /// Its number might be another's in another version: this one waits a second by itself.
     #[test]
-    fn the_delay_is_the_option_that_is_meant() {
+    fn purge_delay_constant_names_the_right_mimalloc_option() {
         // SAFETY: only read.
         let delay = || unsafe { mi_option_get(PURGE_DELAY) };
         assert_eq!(delay(), 1000);
@@ -188,7 +188,7 @@ mod tests {
 
     /// Of every size and alignment, and after it grew.
     #[test]
-    fn every_block_is_aligned_and_keeps_what_is_in_it() {
+    fn blocks_are_aligned_and_keep_their_content_on_realloc() {
         let server = ByRole("pod-shim");
         let sizes = (1..300).chain([511, 1000, 1024, 1025, 4096, 5000, 70_000, 3 << 20]);
         for (size, align) in sizes.flat_map(|size| (0..8).map(move |bits| (size, 1 << bits))) {
@@ -213,7 +213,7 @@ mod tests {
 
     /// Without being told it would stay for ever.
     #[test]
-    fn what_is_free_goes_back() {
+    fn freed_memory_is_returned_to_the_kernel() {
         let (server, layout) = (ByRole("pod-shim"), Layout::new::<[u64; 40]>());
         let resident = || anonymous_memory().unwrap();
         server.give_back_soon();
@@ -246,7 +246,7 @@ mod tests {
 
     /// A test is run with arguments.
     #[test]
-    fn a_process_knows_its_first_argument() {
+    fn first_argument_is_matches_only_the_real_argument() {
         let first = std::env::args().nth(1).unwrap_or_default();
         assert!(first_argument_is(&first), "{first}");
         assert!(!first_argument_is("pod-shim"));

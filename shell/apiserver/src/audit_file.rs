@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_file_is_put_aside_and_the_oldest_forgotten() {
+    fn audit_log_is_rotated_and_old_backups_are_deleted() {
         let dir = tempfile::tempdir().expect("a folder");
         fs::write(dir.path().join("audit-notes.log"), "").expect("written");
         let path = dir.path().join("audit.log");

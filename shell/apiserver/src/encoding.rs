@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_that_can_be_written_is() {
+    fn first_supported_accept_type_is_chosen() {
         let accepted = |accept: &str, cbor, messages| {
             let mut passed = accept.to_owned();
             (Encoding::accepted(&mut passed, cbor, messages), passed)
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn yaml_says_what_json_says() {
+    fn yaml_response_is_equivalent_to_json() {
         let tree = serde_json::json!({"yes": "no", "b": ["1", 1, null, true, "~", "a: b", "x\n"],
             "c": {"#": "", "- ": "0x1"}, "d": {}, "e": []});
         let json = tree.to_string();

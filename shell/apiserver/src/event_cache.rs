@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_computed_once_per_revision_key_and_object() {
+    fn value_is_computed_once_per_revision_key_and_object() {
         let cache = Recent::default();
         let get = |revision, key, object: &str, value| {
             cache.get(Revision(revision), key, &Bytes::from(object.to_owned()), || value)
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_revisions_are_evicted() {
+    fn oldest_revisions_are_evicted() {
         let (cache, object) = (Recent::default(), Bytes::from(vec![0; BUDGET / 3]));
         for revision in 1..=3 {
             cache.get(Revision(revision), (), &object, || "first");

@@ -286,7 +286,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_waits_too_long_is_refused_and_leaves_no_trace() {
+    async fn queued_request_times_out_and_leaves_no_state() {
         let control = FlowControl::with_patience(1, Duration::from_millis(50));
         let mut classes = Classes::default();
         let spec = serde_json::json!({"spec": {"type": "Limited", "limited": {
@@ -311,7 +311,7 @@ mod tests {
         assert!(control.state().waiting.is_empty());
     }
     #[tokio::test]
-    async fn a_write_keeps_its_seats_while_its_watches_hear_of_it() {
+    async fn write_holds_its_seats_for_watch_fan_out() {
         let control = FlowControl::new(9);
         let (classes, flow) = (Arc::new(Classes::default()), Flow::default());
         let watches: Vec<_> = (0..20)

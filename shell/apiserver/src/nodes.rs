@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_but_the_server_says_who_asks() {
+    fn client_identity_headers_are_stripped_from_proxied_requests() {
         let sent =
             ["x-remote-user", "x-remote-extra-a", "impersonate-user", "authorization", "accept"];
         let headers =
@@ -478,14 +478,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_may_be_called_as_a_number() {
+    async fn tls_connects_to_a_node_with_a_numeric_name() {
         for node in ["worker.01", "1234"] {
             connection(node).await;
         }
     }
 
     #[tokio::test]
-    async fn a_connection_is_read_a_record_at_a_time() {
+    async fn node_connection_is_read_one_tls_record_at_a_time() {
         let (mut near, mut far) = connection("node").await;
         for frame in ["one", "another"] {
             far.write_all(frame.as_bytes()).await.expect("there is room");

@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn kinds_and_fields_are_explained() {
+    fn openapi_v3_describes_kinds_and_fields() {
         let apps = document("openapi/v3/apis/apps/v1");
         let replicas = &properties(&apps, "io.k8s.api.apps.v1.DeploymentSpec")["replicas"];
         assert!(replicas["description"].as_str().expect("described").contains("pods"));
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn the_older_document_has_all_groups_and_refers_to_nothing_it_lacks() {
+    fn openapi_v2_has_all_groups_and_no_dangling_references() {
         let all = document("openapi/v2");
         let definitions = all["definitions"].as_object().expect("definitions");
         let text = Value::Object(definitions.clone()).to_string();
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn nearly_every_field_of_the_core_group_is_explained() {
+    fn nearly_every_core_field_has_a_description() {
         let core = document("openapi/v3/api/v1");
         let schemas = core["components"]["schemas"].as_object().expect("schemas");
         let types = schemas
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn documents_are_kept_for_one_catalog_and_no_more_than_fit() {
+    fn document_cache_is_bounded_and_cleared_with_the_catalog() {
         let mut views = Views::new(Schema::builtin());
         let documents = Documents::default();
         let kept = || documents.0.lock().expect("nobody panicked").packed.len();

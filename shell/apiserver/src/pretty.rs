@@ -71,13 +71,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_layout_is_that_of_a_json_library() {
+    fn pretty_output_matches_serde_json() {
         let tree = json!({"a": [1, {}, [], {"b": null}], "c\\": "{\"[: ,\\", "d": {"é": true}});
         assert_eq!(indented(tree.to_string().bytes()), format!("{tree:#}\n").as_bytes());
     }
 
     #[test]
-    fn the_parameter_overrides_the_user_agent() {
+    fn pretty_parameter_overrides_the_user_agent() {
         let wanted = |agent: &str, query: &str| {
             let request = Request::new(Method::Get, "/api", Credential::None);
             is_wanted(&Request { user_agent: agent.into(), query: query.into(), ..request })

@@ -128,7 +128,7 @@ mod tests {
 
     /// The cases of upstream's `transport_test.go`.
     #[test]
-    fn links_lead_through_the_proxy() {
+    fn links_are_rewritten_through_the_proxy() {
         for (link, through) in [
             ("/rewriteme", Some(format!("{PREFIX}/rewriteme"))),
             ("/a/?q=1#here", Some(format!("{PREFIX}/a/?q=1#here"))),
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_is_changed_in_its_links_only() {
+    fn html_rewriting_changes_only_links() {
         let page = r#"<!DOCTYPE html><A class=b HREF='/a?x=1&amp;y=2'>/a</A > <img alt="/no" src=/i>
             <script>if (1 < 2) { "<a href='/no'>" }</script><!-- <a href="/no"> --><p href="/no">"#;
         let wanted = page

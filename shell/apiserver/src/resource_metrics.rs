@@ -173,7 +173,7 @@ node_memory_working_set_bytes 1e9 1700000000000
 "#;
 
     #[test]
-    fn two_readings_make_a_rate() {
+    fn cpu_rate_is_computed_from_two_samples() {
         let at = Instant::now();
         let reading = |page: &str, seconds: u64| Reading {
             at: at + Duration::from_secs(seconds),

@@ -122,7 +122,7 @@ mod tests {
     use crate::test_server;
 
     #[tokio::test]
-    async fn a_leader_lease_does_not_wait_for_the_controllers_backlog() {
+    async fn leader_lease_does_not_wait_for_the_controller_backlog() {
         const BACKLOG: usize = 60;
         let server = test_server::start(&[]).await;
         let lease = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_watch_does_not_wait_for_the_lists_of_another_level() {
+    async fn watch_does_not_wait_for_the_lists_of_another_priority_level() {
         let server = test_server::start(&[]).await;
         let watch = async |name, group| {
             let user = Credential::Component(User::new(name, &[group, "system:authenticated"]));
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_renewals_of_a_second_at_5000_nodes_take_ten_passes_at_most() {
+    async fn burst_of_500_lease_renewals_is_admitted_in_ten_passes() {
         let flow = Flow { is_node_heartbeat: true, ..Flow::default() };
         let (level, mut renewals) = (RunQueues::new().for_request(&flow), Vec::new());
         renewals.resize_with(500, || Box::pin(level.requests(true).enter()));

@@ -698,7 +698,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_panic_is_an_answer_to_its_request_alone() {
+    async fn handler_panic_becomes_a_500_status() {
         let answer = guarded(async { panic!("a bug") }).await.unwrap_or_else(panicked);
         assert_eq!(answer.code, 500);
         let text = answer.bytes().expect("a Status");

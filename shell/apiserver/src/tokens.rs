@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_needs_its_key_issuer_audience_and_lifetime() {
+    fn token_needs_a_valid_key_issuer_audience_and_lifetime() {
         let (keys, claims) = (keys(), claims());
         let own = tokens(&["https://a"], &keys);
         let [a, b] = ["https://a", "https://b"].map(|name| vec![name.to_owned()]);

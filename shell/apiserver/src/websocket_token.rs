@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_used_if_well_formed_and_is_always_removed() {
+    fn subprotocol_token_is_used_if_well_formed_and_always_removed() {
         // `@` stands for the prefix, and `|` separates headers.
         let cases = [
             ("websocket", "a, b", None, Some("a, b")),

@@ -25,13 +25,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_body_is_read_by_go_yamls_rules() {
+    fn yaml_body_is_parsed_like_go_yaml() {
         let content = as_json("", b"defaultMode: 0644\nreplicas: 2.0\n---\n").expect("YAML");
         assert_eq!(&content.json[..], br#"{"defaultMode":420,"replicas":2}"#);
     }
 
     #[test]
-    fn the_last_of_several_values_counts() {
+    fn last_duplicate_key_wins_and_duplicates_are_reported() {
         let text = "a: 1\nb:\n  c: [x, {d: 1, d: 2}]\n  c: ~\na: {e: 1.5, f: true}\n";
         let content = as_json("", text.as_bytes()).expect("YAML");
         assert_eq!(&content.json[..], br#"{"a":{"e":1.5,"f":true},"b":{"c":null}}"#);

@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_recipient_reads_a_backup_and_only_a_whole_one() {
+    fn decryption_needs_a_recipient_key_and_a_complete_backup() {
         let [own, other] = [(); 2].map(|()| x25519::Identity::generate());
         let recipients = [own.to_public().to_string()];
         let mut file = Vec::new();
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_passphrase_is_refused() {
+    fn empty_passphrase_is_rejected() {
         assert!(encryptor(&[], Some(Path::new("/dev/null"))).is_err());
     }
 }

@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_without_a_version_is_read() {
+    fn manifest_without_a_version_is_read() {
         let sum = hex(Sha256::new_with_prefix("x"));
         let manifest = json!({"revision": 7, "kubernetes": "v1.36.2", "marks": [[1, 2]],
             "sums": {"state.db": sum, "history/hist-1": sum}});
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_writes_what_it_was_made_of_and_nothing_else() {
+    fn only_known_backup_paths_may_be_restored() {
         for name in [
             "state.db",
             "history/hist-0000000000000002",

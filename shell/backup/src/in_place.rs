@@ -291,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_about_the_present_stays() {
+    fn in_place_restore_keeps_current_nodes_and_join_credentials() {
         for key in [
             "minions/a",
             "csinodes/a",

@@ -448,7 +448,7 @@ mod tests {
 
     /// "Signature Calculations for the Authorization Header", Amazon S3 API Reference.
     #[test]
-    fn signatures_are_those_that_aws_has_published() {
+    fn sigv4_signatures_match_the_aws_examples() {
         let credentials = Credentials {
             id: "AKIAIOSFODNN7EXAMPLE".to_owned(),
             secret: "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY".to_owned(),
@@ -483,14 +483,14 @@ mod tests {
     }
 
     #[test]
-    fn a_bucket_with_dots_is_not_in_the_host_name() {
+    fn bucket_with_dots_uses_a_path_style_url() {
         let place = |bucket| <[String; 2]>::from(locate(None, "eu-west-1", bucket)).concat();
         assert_eq!(place("a.b"), "https://s3.eu-west-1.amazonaws.com/a.b");
         assert_eq!(place("ab"), "https://ab.s3.eu-west-1.amazonaws.com");
     }
 
     #[test]
-    fn parts_are_equal_and_have_a_checksum() {
+    fn multipart_upload_has_fixed_size_parts_with_checksums() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let server = format!("http://{}", listener.local_addr().expect("an address"));
         let parts = std::thread::spawn(move || {
@@ -527,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_encoded_as_they_are_signed() {
+    fn object_keys_are_percent_encoded_for_signing() {
         assert_eq!(percent::encode("/a b/ü+$.knarr", "/"), "/a%20b/%C3%BC%2B%24.knarr");
     }
 }

@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn files_links_and_modes_come_back_and_links_are_not_followed() {
+    fn restore_keeps_files_links_and_modes_without_following_links() {
         let [old, new] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let inside = "var/lib/knarr/nodes/n-2/var/lib/knarr/volumes/pvc-a";
         let (from, to, long) = (old.path().join(inside), new.path().join(inside), "d".repeat(200));
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_replaced_and_nothing_comes_from_another_file() {
+    fn volume_restore_refuses_to_overwrite_or_mix_backups() {
         let [old, new] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let data = old.path().join("var/lib/knarr/volumes/pvc-a/data");
         fs::create_dir_all(data.parent().unwrap()).unwrap();

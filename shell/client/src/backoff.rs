@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn delays_double_up_to_the_limit_and_differ() {
+    fn delays_double_up_to_the_limit_with_jitter() {
         let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(8));
         for least in [1, 2, 4, 4] {
             assert!((least..least * 2).contains(&backoff.next_delay().as_secs()));

@@ -177,7 +177,7 @@ mod tests {
     };
 
     #[tokio::test]
-    async fn a_server_without_alpn_is_reached_by_http1() {
+    async fn server_without_alpn_is_reached_over_http1() {
         let dir = tempfile::tempdir().unwrap();
         let authority = Authority::load_or_create(dir.path()).unwrap();
         let signed = authority.issue(&Default::default(), Usage::Server).unwrap();

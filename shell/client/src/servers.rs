@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_is_left_once_and_not_for_a_new_list() {
+    fn concurrent_failovers_advance_once_and_updates_keep_the_server() {
         let servers = Servers::new("a,b/,c");
         [servers.current(), servers.current()].iter().for_each(Current::fail_over);
         assert_eq!(servers.current().url, "b");

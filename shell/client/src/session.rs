@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_proxy_the_server_name_and_impersonation_are_used() {
+    async fn proxy_url_tls_server_name_and_impersonation_are_used() {
         let dir = tempfile::tempdir().unwrap();
         let authority = Authority::load_or_create(dir.path()).unwrap();
         let identity = Identity { dns: vec!["api.test".into()], ..Identity::default() };

@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_429_delays_the_next_watch() {
+    async fn status_429_delays_the_next_watch() {
         let pacer = WatchPacer::new();
         for _ in 0..2 {
             pacer.open(ready(refused(429))).await.unwrap_err();
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_hanging_attempt_gives_up_its_turn() {
+    async fn hanging_watch_attempt_gives_up_its_turn() {
         let pacer = WatchPacer { max_turn: Duration::ZERO, ..WatchPacer::new() };
         pacer.open(ready(refused(429))).await.unwrap_err();
         tokio::select! {

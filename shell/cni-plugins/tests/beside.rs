@@ -242,20 +242,20 @@ fn run(network: &Value, adds: Whose, undoes: Whose) -> [String; 3] {
 }
 
 #[test]
-fn answers_and_state_are_those_of_the_reference_plugins() {
+fn results_and_state_match_the_reference_plugins() {
     are_like_the_reference(&networks());
 }
 
 #[test]
 #[ignore = "needs ipvlan, vlan and vrf: the test guest.rs runs it where they are"]
-fn so_are_those_of_links_that_not_every_kernel_has() {
+fn links_needing_kernel_modules_match_the_reference_plugins() {
     are_like_the_reference(&serde_json::from_str::<Vec<_>>(include_str!("modules.json")).unwrap());
 }
 
 /// As the reference plugin has it since its version 1.8; Debian's knows no trunks.
 #[test]
 #[ignore = "needs VLANs of bridges, as the one before"]
-fn a_port_is_in_its_vlans_and_no_others() {
+fn bridge_port_is_only_in_its_configured_vlans() {
     let vlans = |config: Value| {
         on_host(|host| {
             let mut plugin = json!({"type": "bridge", "bridge": "test0"});
@@ -286,7 +286,7 @@ fn a_port_is_in_its_vlans_and_no_others() {
 /// As the reference plugin does since its version 1.4; older ones lose them.
 #[test]
 #[ignore = "needs vrf, as the one before"]
-fn routes_go_with_their_link_into_a_routing_domain() {
+fn routes_move_into_the_vrf_with_their_link() {
     on_host(|host| {
         let ipam = json!({"type": "host-local", "subnet": "10.98.0.0/24",
             "routes": [{"dst": "0.0.0.0/0"}]});
@@ -337,7 +337,7 @@ fn newest(host: &Host) -> Vec<Value> {
 }
 
 #[test]
-fn what_containers_left_that_are_no_more_is_collected() {
+fn gc_removes_addresses_and_rules_of_stale_attachments() {
     on_host(|host| {
         let plugins = newest(host);
         let links = host.add(Ours, &plugins).remove(0)["interfaces"].clone();
@@ -368,7 +368,7 @@ fn what_containers_left_that_are_no_more_is_collected() {
 }
 
 #[test]
-fn what_is_no_longer_so_is_noticed() {
+fn check_detects_missing_addresses_and_rules() {
     on_host(|host| {
         let plugins = newest(host);
         let last = host.add(Ours, &plugins).pop().unwrap();
@@ -388,7 +388,7 @@ fn what_is_no_longer_so_is_noticed() {
 }
 
 #[test]
-fn plugins_that_run_at_the_same_time_neither_lose_nor_double_a_rule() {
+fn concurrent_plugins_neither_lose_nor_duplicate_rules() {
     const MANY: usize = 16;
     on_host(|host| {
         let add = |at: usize| {

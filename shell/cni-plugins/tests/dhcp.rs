@@ -172,7 +172,7 @@ fn addresses(answer: &Value) -> Value {
 }
 
 #[test]
-fn a_lease_is_got_renewed_by_the_next_daemon_and_given_back() {
+fn dhcp_lease_is_acquired_renewed_after_a_restart_and_released() {
     on_host(|host| {
         let refused = host.call("ADD", &Value::Null).unwrap_err();
         assert!(refused["details"].as_str().unwrap().contains("knarr cni dhcp"), "{refused}");
@@ -194,7 +194,7 @@ fn a_lease_is_got_renewed_by_the_next_daemon_and_given_back() {
 }
 
 #[test]
-fn a_container_ends_whatever_is_wrong_with_its_lease() {
+fn dhcp_del_succeeds_after_a_failed_add() {
     on_host(|host| {
         let _daemon = host.reference_daemon();
         assert!(host.call("ADD", &Value::Null).is_err(), "this daemon speaks otherwise");
@@ -207,7 +207,7 @@ fn a_container_ends_whatever_is_wrong_with_its_lease() {
 }
 
 #[test]
-fn answers_are_those_of_the_reference_plugin() {
+fn dhcp_results_match_the_reference_plugin() {
     let wanted = on_host(|host| {
         let _daemon = host.reference_daemon();
         addresses(&host.call_reference("ADD"))

@@ -3,7 +3,7 @@
 use knarr_test_vm::Guest;
 
 #[test]
-fn links_that_not_every_kernel_has_are_those_of_the_reference_plugins() {
+fn kernel_module_dependent_tests_pass_in_a_guest() {
     let mut guest = Guest::new();
     guest.programs("/usr/lib/cni");
     for program in ["bridge", "ip", "ip6tables-save", "iptables-save", "nft", "tc"] {

@@ -104,7 +104,7 @@ async fn undo(cni: &Cni) -> Result<(), String> {
 }
 
 #[tokio::test]
-async fn plugins_are_called_in_order_and_undone_backwards_by_whoever_comes_next() {
+async fn plugins_are_added_in_order_and_deleted_in_reverse_after_restart() {
     let place = Place::new();
     place.chain("1.0.0");
     place.plugin("first", OK);
@@ -131,7 +131,7 @@ async fn plugins_are_called_in_order_and_undone_backwards_by_whoever_comes_next(
 }
 
 #[tokio::test]
-async fn a_failed_plugin_ends_the_chain_and_all_are_undone() {
+async fn failed_plugin_stops_the_chain_and_all_plugins_are_deleted() {
     let place = Place::new();
     place.chain("0.4.0");
     place.plugin("first", OK);
@@ -158,7 +158,7 @@ async fn a_failed_plugin_ends_the_chain_and_all_are_undone() {
 }
 
 #[tokio::test]
-async fn further_networks_are_known_before_the_first_is_made_and_told_of() {
+async fn secondary_networks_are_recorded_before_add_and_reported() {
     let place = Place::new();
     place.chain("1.0.0");
     place.plugin("first", OK);
@@ -193,7 +193,7 @@ async fn further_networks_are_known_before_the_first_is_made_and_told_of() {
 }
 
 #[test]
-fn a_network_that_cannot_be_undone_is_not_tried_forever() {
+fn failing_deletions_per_network_are_bounded() {
     let place = Place::new();
     let cni = place.cni(60);
     let netns = place.path().join("netns");
@@ -219,7 +219,7 @@ fn a_network_that_cannot_be_undone_is_not_tried_forever() {
 }
 
 #[tokio::test]
-async fn a_plugin_has_an_environment_of_its_own() {
+async fn plugin_gets_only_the_cni_environment() {
     let place = Place::new();
     place.chain("0.3.1");
     place.plugin("first", OK);
@@ -250,7 +250,7 @@ async fn a_plugin_has_an_environment_of_its_own() {
 }
 
 #[tokio::test]
-async fn a_plugin_that_does_not_end_or_says_too_much_is_killed_with_all_it_started() {
+async fn plugin_is_killed_with_its_children_on_timeout_or_excess_output() {
     let place = Place::new();
     let pid = place.path().join("pid");
     place.chain("1.0.0");
@@ -273,7 +273,7 @@ async fn a_plugin_that_does_not_end_or_says_too_much_is_killed_with_all_it_start
 }
 
 #[tokio::test]
-async fn what_is_no_result_is_no_connection() {
+async fn invalid_or_empty_plugin_result_fails_the_add() {
     let place = Place::new();
     place.chain("1.0.0");
     place.plugin("second", "echo '{}'");
@@ -290,7 +290,7 @@ async fn what_is_no_result_is_no_connection() {
 }
 
 #[tokio::test]
-async fn status_ends_at_a_failure_and_gc_names_what_stays_to_all() {
+async fn status_stops_at_a_failure_and_gc_reaches_every_plugin() {
     let place = Place::new();
     place.chain("1.0.0");
     place.plugin("first", OK);
@@ -318,7 +318,7 @@ async fn status_ends_at_a_failure_and_gc_names_what_stays_to_all() {
 }
 
 #[test]
-fn networks_of_podman_and_nerdctl_are_not_for_pods() {
+fn podman_and_nerdctl_networks_are_ignored() {
     let place = Place::new();
     let network = |name: &str, bridge: &str| {
         let plugins = json!([{"type": "bridge", "bridge": bridge}]);

@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_hangs_holds_up_nobody_else() {
+    async fn concurrent_calls_are_limited_per_node_and_driver() {
         let callees = Callees::default();
         let mut calls = Vec::new();
         while let Some(turn) = callees.turn("/nodes/a/csi/d/CreateVolume").now_or_never() {

@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_panic_is_an_answer_that_nobody_knows() {
+    async fn panic_in_a_request_is_an_unknown_outcome() {
         let answer = guarded(async { panic!("on purpose") }).await;
         assert!(matches!(answer, Err(ClientError::Unknown(_))));
     }

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_waits_from_its_addition_to_its_turn() {
+    fn queue_duration_is_measured_from_add_to_processing() {
         let stats = |added, taken| QueueStats { controller: "b", depth: 0, added, taken };
         let (mut timer, now) = (QueueTimer::default(), Instant::now());
         timer.update(&stats(2, 0), now.checked_sub(Duration::from_secs(11)).expect("uptime"));

@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::cluster;
 
 #[tokio::test]
-async fn what_was_told_before_a_stop_is_written_and_counted() {
+async fn pending_events_are_flushed_and_counted_on_shutdown() {
     let client = cluster::cluster().await;
     let (recorder, task) = Recorder::start();
     for message in ["one", "two", "one", "one"] {

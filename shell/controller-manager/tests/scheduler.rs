@@ -89,7 +89,7 @@ async fn create_nodes(client: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_pod_gets_a_node_and_the_next_scheduler_goes_on() {
+async fn pods_are_scheduled_and_a_restarted_scheduler_counts_them() {
     let client = cluster().await;
     create_nodes(&client).await;
     create_pods(&client, 0..150).await;
@@ -135,7 +135,7 @@ async fn extend(listener: TcpListener) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_extender_has_a_say() {
+async fn extender_filters_nodes() {
     let client = cluster().await;
     create_nodes(&client).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

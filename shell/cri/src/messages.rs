@@ -328,7 +328,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn signals_have_the_numbers_of_their_names() {
+    fn signal_names_round_trip_through_cri_enum_numbers() {
         for (name, number) in
             [("SIGTERM", 23), ("SIGRTMIN+3", 38), ("SIGRTMAX-14", 51), ("SIGRTMAX", 65), ("", 0)]
         {

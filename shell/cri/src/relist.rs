@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn each_end_is_told_once_even_of_what_was_never_seen_running() {
+    fn each_exit_is_reported_once_even_if_never_seen_running() {
         use ContainerState::{Created, Exited, Running};
         let told = |events: Vec<ContainerEventResponse>| {
             let told = |event: ContainerEventResponse| {

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_range_is_given_twice() {
+    fn no_user_id_range_is_allocated_twice() {
         let all = UserNamespaces::default();
         let first = all.reserve(all.reserved(), &[]).expect("there is room");
         let second = all.reserve(all.reserved(), &[]).expect("there is room");

@@ -174,7 +174,7 @@ fn is_recorded(pod: &Path) -> bool {
 }
 
 #[tokio::test]
-async fn a_driver_without_a_known_version_is_refused() {
+async fn dra_driver_without_a_supported_version_is_rejected() {
     let (world, heard) = World::with("v1alpha3.Node").await;
     let why = "none of services supported by the plugin ([\"v1alpha3.Node\"]) are supported";
     assert!(heard.starts_with("registered false ") && heard.contains(why), "{heard}");
@@ -182,7 +182,7 @@ async fn a_driver_without_a_known_version_is_refused() {
 }
 
 #[tokio::test]
-async fn an_older_driver_is_spoken_to_in_its_own_version() {
+async fn v1beta1_dra_driver_is_called_with_v1beta1() {
     let (world, heard) = World::with("v1beta1.DRAPlugin").await;
     assert_eq!(heard, "registered true ");
     world.claims().prepare(&world.pod("a"), &claim()).await.unwrap();
@@ -191,7 +191,7 @@ async fn an_older_driver_is_spoken_to_in_its_own_version() {
 }
 
 #[tokio::test]
-async fn what_may_be_prepared_is_written_down_first_and_undone_by_any_agent() {
+async fn claim_is_recorded_before_prepare_and_unprepared_after_restart() {
     let world = World::new().await;
     let devices = world.claims().prepare(&world.pod("a"), &claim()).await.unwrap();
     assert_eq!(devices[0].cdi_devices, ["test/gpu=0"]);
@@ -210,7 +210,7 @@ async fn what_may_be_prepared_is_written_down_first_and_undone_by_any_agent() {
 }
 
 #[tokio::test]
-async fn what_failed_may_be_prepared_all_the_same() {
+async fn claim_stays_recorded_after_a_failed_prepare() {
     let world = World::new().await;
     *world.fake.refusal.lock().unwrap() = "no power";
     let why = world.claims().prepare(&world.pod("a"), &claim()).await.unwrap_err();
@@ -219,7 +219,7 @@ async fn what_failed_may_be_prepared_all_the_same() {
 }
 
 #[tokio::test]
-async fn a_claim_of_two_pods_is_let_go_with_the_last() {
+async fn shared_claim_is_unprepared_with_its_last_pod() {
     let world = World::new().await;
     let claims = world.claims();
     for uid in ["a", "b"] {
@@ -233,7 +233,7 @@ async fn a_claim_of_two_pods_is_let_go_with_the_last() {
 }
 
 #[tokio::test]
-async fn a_pod_can_end_whose_driver_never_came() {
+async fn claim_of_an_unregistered_driver_is_not_recorded() {
     let world = World::new().await;
     let claim = ClaimRecord { drivers: vec!["other".to_owned()], ..claim() };
     let why = world.claims().prepare(&world.pod("a"), &claim).await.unwrap_err();

@@ -199,7 +199,7 @@ async fn with_driver() -> World {
 }
 
 #[tokio::test]
-async fn a_driver_is_registered_for_as_long_as_its_socket_is_there() {
+async fn driver_is_registered_while_its_socket_exists() {
     let mut world = with_driver().await;
     assert!(world.drivers.get("d").is_ok());
     // It begins anew at the same path, before anybody has looked.
@@ -213,7 +213,7 @@ async fn a_driver_is_registered_for_as_long_as_its_socket_is_there() {
 }
 
 #[tokio::test]
-async fn others_call_the_controller_of_a_driver_and_nothing_else() {
+async fn only_valid_controller_service_calls_are_forwarded() {
     let driver = Driver::at(Path::new("/nowhere")).unwrap();
     for method in ["csi.v1.Node/NodeUnpublishVolume", "csi.v1.Controller/", "CreateVolume"] {
         assert_eq!(driver.call(method, b"{}").await, Err(NotCalled::NoSuchMethod), "{method}");
@@ -229,7 +229,7 @@ async fn others_call_the_controller_of_a_driver_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_volume_is_staged_once_for_all_pods_and_until_the_last_has_gone() {
+async fn volume_is_staged_once_and_unstaged_after_its_last_pod() {
     let world = with_driver().await;
     let volumes = world.volumes();
     let target = world.mount(&volumes, "a", "ReadWriteOnce").await.unwrap();
@@ -250,7 +250,7 @@ async fn a_volume_is_staged_once_for_all_pods_and_until_the_last_has_gone() {
 }
 
 #[tokio::test]
-async fn what_a_driver_may_have_begun_is_undone() {
+async fn failed_mount_stays_recorded_until_it_is_cleaned_up() {
     let world = with_driver().await;
     let volumes = world.volumes();
     *world.fake.refuses.lock().unwrap() = true;
@@ -266,7 +266,7 @@ async fn what_a_driver_may_have_begun_is_undone() {
 }
 
 #[tokio::test]
-async fn a_volume_that_may_be_unstaged_is_staged_again() {
+async fn volume_is_staged_again_after_an_uncertain_unstage() {
     let world = with_driver().await;
     let volumes = world.volumes();
     world.mount(&volumes, "a", "ReadWriteOnce").await.unwrap();
@@ -278,7 +278,7 @@ async fn a_volume_that_may_be_unstaged_is_staged_again() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_read_is_not_taken_for_absent() {
+async fn unreadable_volume_record_is_not_treated_as_absent() {
     let world = with_driver().await;
     let volumes = world.volumes();
     world.mount(&volumes, "a", "ReadWriteOnce").await.unwrap();
@@ -310,7 +310,7 @@ async fn what_cannot_be_read_is_not_taken_for_absent() {
 }
 
 #[tokio::test]
-async fn what_a_power_failure_left_of_a_record_is_removed() {
+async fn empty_or_zeroed_volume_record_is_removed() {
     let world = with_driver().await;
     let volumes = world.volumes();
     for (uid, left) in [("a", ""), ("b", "\0\0\0")] {
@@ -324,7 +324,7 @@ async fn what_a_power_failure_left_of_a_record_is_removed() {
 }
 
 #[tokio::test]
-async fn a_volume_for_one_pod_is_refused_to_a_second() {
+async fn read_write_once_pod_volume_is_refused_to_a_second_pod() {
     let world = with_driver().await;
     let volumes = world.volumes();
     world.mount(&volumes, "a", "ReadWriteOncePod").await.unwrap();

@@ -83,7 +83,7 @@ mod tests {
 "#;
 
     #[test]
-    fn a_type_and_its_fields_are_read() {
+    fn type_and_field_descriptions_are_extracted() {
         let expected = "\u{1d}io.k8s.T\u{1f}A \"T\"\nwith \\d\u{1e}hostIP\u{1f}An address.\
                         \u{1e}spec\u{1f}What is \"wanted\".";
         assert_eq!(record(SOURCE).as_deref(), Some(expected));

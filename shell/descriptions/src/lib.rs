@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_in_the_binary_is_small() {
+    fn packed_descriptions_are_smaller_than_400_kib() {
         assert!(PACKED.len() < 400 << 10, "{} bytes", PACKED.len());
     }
 }

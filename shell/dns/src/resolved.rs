@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_stub_is_replaced_only_where_it_does_not_listen() {
+    fn resolved_stub_is_replaced_only_if_it_is_not_listening() {
         let stub = "nameserver 127.0.0.53\noptions edns0 trust-ad\nsearch .\n";
         let sockets = |local: &str, remote: &str| format!("sl local\n 77: {local} {remote} 07\n");
         assert!(!is_unreachable(stub, || sockets("3500007F:0035", "00000000:0000")));

@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_resolv_conf_is_read_as_resolvers_do() {
+    fn resolv_conf_is_parsed_without_our_own_address() {
         let own: IpAddr = "10.43.0.10".parse().expect("an address");
         let text = "# local\ndomain old.example\nsearch Corp.example. b.example\n\
                     nameserver 10.43.0.10\nnameserver 192.0.2.1\nnameserver fe80::1\noptions x\n";
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn stub_domains_are_read_as_they_are_written() {
+    fn stub_domains_are_parsed_and_formatted() {
         for (text, told) in [
             ("Corp.Example.=192.0.2.1,192.0.2.2:5353", "corp.example=192.0.2.1:53,192.0.2.2:5353"),
             (".=tls://9.9.9.9#dns.quad9.net", ".=tls://9.9.9.9:853#dns.quad9.net"),

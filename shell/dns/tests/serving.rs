@@ -157,7 +157,7 @@ fn code(reply: &[u8]) -> u8 {
 }
 
 #[tokio::test]
-async fn names_of_the_cluster_and_of_the_world_are_answered() {
+async fn cluster_and_external_names_are_resolved() {
     let world = World::new().await;
     let dns = Served::new(vec![world.address]).await;
     assert_eq!(dns.addresses("web.a.svc.cluster.local").await, ["10.43.0.5"]);
@@ -174,7 +174,7 @@ async fn names_of_the_cluster_and_of_the_world_are_answered() {
 
 /// They are there before the server, which waits for its zone, answers any.
 #[tokio::test]
-async fn questions_that_come_together_are_each_answered_to_who_asked() {
+async fn batched_queries_are_each_answered_to_their_sender() {
     let dns = Served::new(vec![]).await;
     let names = ["web.a.svc.cluster.local", "none.a.svc.cluster.local"];
     let mut clients = Vec::new();
@@ -204,7 +204,7 @@ async fn questions_that_come_together_are_each_answered_to_who_asked() {
 }
 
 #[tokio::test]
-async fn the_search_path_is_walked_in_one_round() {
+async fn search_path_is_resolved_in_one_round_trip() {
     let world = World::new().await;
     let dns = Served::new(vec![world.address]).await;
     assert_eq!(dns.addresses("web.a.a.svc.cluster.local").await, ["10.43.0.5"]);
@@ -215,7 +215,7 @@ async fn the_search_path_is_walked_in_one_round() {
 }
 
 #[tokio::test]
-async fn what_many_ask_is_asked_once_and_remembered() {
+async fn concurrent_queries_are_forwarded_once_and_cached() {
     let world = World::new().await;
     let dns = Arc::new(Served::new(vec![world.address]).await);
     let mut asking = JoinSet::new();
@@ -232,7 +232,7 @@ async fn what_many_ask_is_asked_once_and_remembered() {
 }
 
 #[tokio::test]
-async fn a_long_answer_goes_by_tcp() {
+async fn large_answer_is_truncated_over_udp_and_complete_over_tcp() {
     let world = World::new().await;
     let dns = Served::new(vec![world.address]).await;
     let short = dns.ask("long.example.com").await;
@@ -246,7 +246,7 @@ async fn a_long_answer_goes_by_tcp() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_down_is_passed_over() {
+async fn unreachable_upstream_server_is_skipped() {
     let world = World::new().await;
     let down = UdpSocket::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let dns = Served::new(vec![down, world.address]).await;
@@ -255,7 +255,7 @@ async fn a_server_that_is_down_is_passed_over() {
 }
 
 #[tokio::test]
-async fn nonsense_does_not_stop_it() {
+async fn malformed_datagrams_do_not_stop_the_server() {
     let world = World::new().await;
     let dns = Served::new(vec![world.address]).await;
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -266,7 +266,7 @@ async fn nonsense_does_not_stop_it() {
 }
 
 #[tokio::test]
-async fn a_server_that_fails_is_not_the_last_word() {
+async fn servfail_falls_through_to_the_next_upstream_server() {
     let failing = World::that(|query, limit| Reply::new(query, Code::ServFail, limit).finish());
     let (failing, world) = (failing.await, World::new().await);
     let dns = Served::new(vec![failing.address, world.address]).await;
@@ -285,7 +285,7 @@ fn says_once(query: &Query, limit: usize) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn an_old_answer_is_given_while_nobody_has_another() {
+async fn stale_answer_is_served_while_upstream_servers_fail() {
     let world = World::that(says_once).await;
     let dns = Served::new(vec![world.address]).await;
     assert_eq!(dns.addresses("www.example.com").await, ["192.0.2.1"]);
@@ -309,7 +309,7 @@ fn says_anew(query: &Query, limit: usize) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_silent_server_does_not_make_old_answers_of_new_ones() {
+async fn silent_upstream_server_does_not_cause_stale_answers() {
     let (silent, world) = (UdpSocket::bind("127.0.0.1:0").await.unwrap(), World::that(says_anew));
     let world = world.await;
     let dns = Served::new(vec![silent.local_addr().unwrap(), world.address]).await;
@@ -350,7 +350,7 @@ async fn asking_by_tls(authority: &Authority, address: SocketAddr, name: &str) -
 }
 
 #[tokio::test]
-async fn servers_are_asked_by_tls() {
+async fn queries_are_forwarded_over_reused_tls_connections() {
     let dir = tempfile::tempdir().unwrap();
     let authority = Authority::load_or_create(dir.path()).unwrap();
     let (address, connections, _tasks) = by_tls(&authority).await;
@@ -365,7 +365,7 @@ async fn servers_are_asked_by_tls() {
 }
 
 #[tokio::test]
-async fn a_server_by_tls_has_to_be_who_it_should() {
+async fn tls_upstream_server_must_have_the_configured_name() {
     let dir = tempfile::tempdir().unwrap();
     let authority = Authority::load_or_create(dir.path()).unwrap();
     let (address, connections, _tasks) = by_tls(&authority).await;
@@ -375,7 +375,7 @@ async fn a_server_by_tls_has_to_be_who_it_should() {
 }
 
 #[tokio::test]
-async fn questions_are_answered_while_the_rest_of_the_node_is_busy() {
+async fn queries_are_answered_while_the_main_runtime_is_blocked() {
     let served = Served::new(Vec::new()).await;
     // This blocks the only thread of the test's runtime.
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();

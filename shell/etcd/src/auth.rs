@@ -264,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_name_takes_as_long_as_a_wrong_password() {
+    fn unknown_user_takes_as_long_as_a_wrong_password() {
         let known = bcrypt::hash("secret", 5).expect("a cost of bcrypt's");
         for hash in [Some(known), None] {
             let mut asked = Vec::new();

@@ -341,7 +341,7 @@ mod tests {
     use std::task::Waker;
 
     #[test]
-    fn an_ear_wakes_who_rests() {
+    fn waker_wakes_its_task_once_and_only_when_idle() {
         #[derive(Default)]
         struct Woken(AtomicU8);
         impl Wake for Woken {
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outbox_is_held_up_until_it_was_sent() {
+    fn full_outbox_blocks_writes_until_it_is_flushed() {
         let (mut outbox, cx) = (Outbox::default(), &mut Context::from_waker(Waker::noop()));
         let piece = [7; OUTBOX / 2];
         for held_up in [false, false, true] {

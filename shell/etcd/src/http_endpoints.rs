@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn health_ends_with_the_disk() {
+    async fn health_checks_fail_after_a_disk_failure() {
         let disk = SimDisk::default();
         let store = Store::open(
             Arc::new(disk.clone()),

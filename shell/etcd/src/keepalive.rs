@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_silent_is_asked_and_then_let_go() {
+    fn idle_connection_is_pinged_and_then_closed() {
         let second = Duration::from_secs;
         let keepalive = Keepalive { interval: second(60), timeout: second(20) };
         for (last, asked, at, due) in [

@@ -306,7 +306,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_found_however_their_bytes_come() {
+    fn grpc_messages_are_measured_regardless_of_chunking() {
         let message =
             |length: u8| [&[0, 0, 0, 0, length][..], &vec![7; usize::from(length)]].concat();
         let stream = [message(3), message(0), message(200)].concat();

@@ -283,7 +283,7 @@ mod tests {
     use knarr_etcd_core::auth::range;
 
     #[test]
-    fn ranges_meet_where_they_share_a_key() {
+    fn ranges_overlap_only_if_they_share_a_key() {
         let parse = |word: &'static str| match word.split_once("..") {
             None => range(word.into(), Bytes::new()),
             Some((start, "")) => range(start.into(), "\0".into()),

@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn words_that_speak_for_themselves_are_known_by_their_key_and_end() {
+    fn jwt_is_rejected_with_a_wrong_key_or_after_expiry() {
         let ours = jwt("secret");
         let token = ours.issue("eva", 7).expect("there is a key");
         assert_eq!(ours.user(&token), Ok(("eva".to_owned(), Some(7))));
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn remembered_words_end_unless_they_are_used() {
+    fn simple_token_expires_unless_it_is_used() {
         let ends = |token: &str, tokens: &Tokens| {
             let Tokens::Simple { sessions, .. } = tokens else { unreachable!("made simple") };
             let digest: [u8; 32] = Sha256::digest(token).into();

@@ -241,7 +241,7 @@ impl Machine {
 }
 
 #[tokio::test]
-async fn a_crash_under_load_13766() {
+async fn crash_under_load_keeps_writes_and_revisions_13766() {
     let (mut lost, mut kept) = (0, 0);
     for seed in 0..60 {
         let mut machine = Machine::new();
@@ -275,7 +275,7 @@ async fn a_crash_under_load_13766() {
 }
 
 #[tokio::test]
-async fn no_answer_before_the_disk_14370() {
+async fn acknowledged_writes_survive_a_power_cut_14370() {
     for fuse in 1..30 {
         for seed in 0..3 {
             let mut machine = Machine::new();
@@ -295,7 +295,7 @@ async fn no_answer_before_the_disk_14370() {
 /// Users and roles are as they were after a restart, and who may write is decided at the write's
 /// place in the log, not by what was known when it came.
 #[tokio::test]
-async fn auth_counts_at_its_place_14571() {
+async fn auth_survives_a_restart_and_applies_in_log_order_14571() {
     let disk = SimDisk::default();
     let store = open(&disk, 1 << 20);
     let served = Served::new(&store).await;
@@ -358,7 +358,7 @@ impl LoggedIn {
 }
 
 #[tokio::test]
-async fn defragmentation_touches_nothing_14685() {
+async fn defragmentation_writes_nothing_14685() {
     let disk = SimDisk::default();
     let store = open(&disk, 1 << 20);
     let served = Served::new(&store).await;
@@ -371,7 +371,7 @@ async fn defragmentation_touches_nothing_14685() {
 
 /// Every revision has an event for this watch, so that what progress says can be compared.
 #[tokio::test]
-async fn progress_comes_after_its_events_15220() {
+async fn progress_notification_follows_its_events_15220() {
     let served = Arc::new(Served::new(&Store::in_memory()).await);
     let load = |served: Arc<Served>| async move {
         for number in 0..200 {
@@ -400,7 +400,7 @@ async fn progress_comes_after_its_events_15220() {
 }
 
 #[tokio::test]
-async fn a_transaction_is_told_once_17247() {
+async fn transaction_events_are_delivered_once_17247() {
     let served = Served::new(&Store::in_memory()).await;
     let mut watching = served.stream().await;
     watching.create(from(0)).await;
@@ -411,7 +411,7 @@ async fn a_transaction_is_told_once_17247() {
 
 /// A client that reads only when far more is to be told than any buffer takes.
 #[tokio::test]
-async fn a_starved_stream_loses_nothing_17529() {
+async fn slow_watch_stream_loses_no_events_17529() {
     let store = Store::in_memory();
     let served = Served::new(&store).await;
     let mut watching = served.stream().await;
@@ -432,7 +432,7 @@ async fn a_starved_stream_loses_nothing_17529() {
 /// All keys are deleted and compacted away, so that nothing left names the revision. Whenever the
 /// power goes, it does not become smaller.
 #[tokio::test]
-async fn compaction_keeps_the_revision_17780() {
+async fn revision_never_decreases_after_compaction_and_crash_17780() {
     for fuse in 1..40 {
         let mut machine = Machine::new();
         for number in 0..8 {
@@ -455,7 +455,7 @@ async fn compaction_keeps_the_revision_17780() {
 }
 
 #[tokio::test]
-async fn a_deletion_at_the_compaction_is_told_18089() {
+async fn deletion_at_the_compacted_revision_is_delivered_18089() {
     let served = Served::new(&Store::in_memory()).await;
     served.put("a", "x").await;
     let deleted = served.delete("a").await;
@@ -467,7 +467,7 @@ async fn a_deletion_at_the_compaction_is_told_18089() {
 }
 
 #[tokio::test]
-async fn a_watch_begins_at_the_compaction_19179() {
+async fn watch_can_start_at_the_compacted_revision_19179() {
     let served = Served::new(&Store::in_memory()).await;
     served.put("a", "x").await;
     let deleted = served.delete("a").await;
@@ -484,7 +484,7 @@ async fn a_watch_begins_at_the_compaction_19179() {
 
 /// Memory may have forgotten what nobody compacted: that must not decide what is written.
 #[tokio::test]
-async fn the_log_decides_what_can_be_read_18667() {
+async fn transaction_result_is_independent_of_in_memory_history_18667() {
     let disk = SimDisk::default();
     let old = |at| Op::Range(Query { at: Revision(at), ..Query::one("a") });
     let state = |store: &Store| {
@@ -513,7 +513,7 @@ async fn the_log_decides_what_can_be_read_18667() {
 }
 
 #[tokio::test]
-async fn a_watch_of_the_future_waits_20221() {
+async fn watch_on_a_future_revision_gets_no_early_progress_20221() {
     let served = Served::new(&Store::in_memory()).await;
     served.put("a", "1").await;
     let mut watching = served.stream().await;
@@ -547,7 +547,7 @@ async fn a_watch_of_the_future_waits_20221() {
 /// what it did not expect. (Of the last batch, before the mark of a clean end, nobody can say
 /// whether its sync returned.)
 #[tokio::test]
-async fn a_damaged_file_is_refused_20271() {
+async fn corrupt_file_is_rejected_at_startup_20271() {
     let mut machine = Machine::new();
     for number in 0..30 {
         machine.put(&format!("k{number}"), &".".repeat(200)).await.unwrap();
@@ -572,7 +572,7 @@ async fn a_damaged_file_is_refused_20271() {
 
 /// Not in the table: a lease that has ended is not kept alive, even before its keys are gone.
 #[tokio::test]
-async fn an_ended_lease_is_not_kept_alive() {
+async fn expired_lease_cannot_be_kept_alive() {
     let clock = Arc::<SimClock>::default();
     let store = Store::open(Arc::new(SimDisk::default()), clock.clone(), config()).unwrap();
     let served = Served::new(&store).await;
@@ -595,7 +595,7 @@ async fn an_ended_lease_is_not_kept_alive() {
 /// Not in the table: a revision that is too large for one message comes in pieces, all of it,
 /// before anything else.
 #[tokio::test]
-async fn a_revision_in_pieces_is_told_whole() {
+async fn fragmented_revision_is_delivered_completely_and_in_order() {
     let store = Store::in_memory();
     let served = Served::new(&store).await;
     let mut watching = served.stream().await;

@@ -129,7 +129,7 @@ fn range(key: &str) -> pb::RangeRequest {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn large_answers_to_slow_readers_arrive_whole() {
+async fn large_responses_reach_slow_readers_intact() {
     let served = Served::new().await;
     let value = |number: usize| Bytes::from(vec![b'a' + (number % 20) as u8; 200_000 + number]);
     for number in 0..20 {
@@ -152,7 +152,7 @@ async fn large_answers_to_slow_readers_arrive_whole() {
 
 /// Who lets everything come and reads late holds up the answers that come after it, not for ever.
 #[tokio::test]
-async fn a_socket_that_is_full_is_waited_for() {
+async fn full_socket_buffer_delays_responses_without_loss() {
     let served = Served::new().await;
     served.put("k", Bytes::from(vec![7; 1 << 20])).await;
     let (mut reader, writer) = tokio::io::duplex(1 << 20);
@@ -195,7 +195,7 @@ async fn a_socket_that_is_full_is_waited_for() {
 
 /// A connection takes more than what may be on its way at once.
 #[tokio::test]
-async fn room_for_requests_is_given_back() {
+async fn flow_control_window_is_released_for_requests() {
     let served = Served::new().await;
     let send = served.connect(65_535).await;
     let value = Bytes::from(vec![7; 1 << 20]);
@@ -220,7 +220,7 @@ async fn room_for_requests_is_given_back() {
 }
 
 #[tokio::test]
-async fn a_message_may_come_in_pieces() {
+async fn grpc_message_split_across_frames_is_reassembled() {
     let served = Served::new().await;
     served.put("k", "v".into()).await;
     let message = framed(&range("k"));
@@ -231,7 +231,7 @@ async fn a_message_may_come_in_pieces() {
 }
 
 #[tokio::test]
-async fn what_is_no_message_is_refused_and_the_connection_goes_on() {
+async fn malformed_grpc_message_fails_its_call_but_not_the_connection() {
     let served = Served::new().await;
     let send = served.connect(65_535).await;
     let too_large = 10 << 20;
@@ -253,7 +253,7 @@ async fn what_is_no_message_is_refused_and_the_connection_goes_on() {
 
 /// What is to be known of a connection is in its first bytes, in however many pieces they come.
 #[tokio::test]
-async fn both_versions_of_http_are_told_apart_byte_by_byte() {
+async fn http1_and_http2_are_detected_from_single_byte_writes() {
     let served = Served::new().await;
     let said = [PREFACE, &SETTINGS].concat();
     let version = b"PUT /version HTTP/1.1\r\nhost: etcd\r\nconnection: close\r\n\r\n";
@@ -273,7 +273,7 @@ async fn both_versions_of_http_are_told_apart_byte_by_byte() {
 
 /// A call that nobody waits for any more is let go, and the connection with it.
 #[tokio::test]
-async fn a_client_may_leave_in_the_middle() {
+async fn cancelled_calls_do_not_block_the_connection() {
     let served = Served::new().await;
     served.put("k", Bytes::from(vec![7; 1 << 20])).await;
     let send = served.connect(1_000).await;
@@ -289,7 +289,7 @@ async fn a_client_may_leave_in_the_middle() {
 
 /// Who is served when the server drains gets the answer; then the connection ends.
 #[tokio::test]
-async fn draining_finishes_what_was_begun() {
+async fn draining_completes_in_flight_calls() {
     let served = Served::new().await;
     served.put("k", Bytes::from(vec![7; 1 << 20])).await;
     let send = served.connect(1_000).await;
@@ -331,7 +331,7 @@ async fn next_ping(stream: &mut TcpStream) -> Option<Vec<u8>> {
 
 /// Who begins more calls than a connection may have is told so, and that they were not begun.
 #[tokio::test]
-async fn calls_beyond_the_limit_are_refused() {
+async fn calls_beyond_max_concurrent_streams_are_refused() {
     let served = Served::told(EtcdConfig { max_streams: 2, ..EtcdConfig::default() }).await;
     let mut stream = TcpStream::connect(served.address).await.unwrap();
     let (path, content) = (b"\x04\x19/etcdserverpb.Watch/Watch", b"\x0f\x10\x10application/grpc");
@@ -354,7 +354,7 @@ async fn calls_beyond_the_limit_are_refused() {
 
 /// A client that answers is kept, and asked again; one that does not is let go.
 #[tokio::test]
-async fn who_does_not_answer_is_let_go() {
+async fn client_that_ignores_keepalive_pings_is_disconnected() {
     let [interval, timeout] = [20, 1_000].map(Duration::from_millis);
     let keepalive = Keepalive { interval, timeout };
     let served = Served::told(EtcdConfig { keepalive, ..EtcdConfig::default() }).await;
@@ -375,7 +375,7 @@ async fn who_does_not_answer_is_let_go() {
 
 /// Where nothing is asked for long the kernel asks.
 #[tokio::test]
-async fn the_kernel_looks_after_silent_sockets() {
+async fn accepted_sockets_have_tcp_keepalive() {
     let served = Served::new().await;
     let silent = TcpStream::connect(served.address).await.unwrap();
     // Who came later has been answered: the first was taken up.

@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn the_packed_crds_have_no_descriptions() {
+    fn packed_crds_have_no_descriptions() {
         assert_eq!(count_descriptions(&Value::Array(without_descriptions())), 0);
     }
 
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_property_named_description_keeps_its_schema() {
+    fn property_named_description_keeps_its_schema() {
         let mut crds = unpack();
         let mut schemas = crds.iter_mut().flat_map(served_schemas);
         let (_, class) = schemas.find(|(kind, _)| kind == "GatewayClass").unwrap();

@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flooded_port_leaves_flows_to_others() {
+    fn flooded_udp_port_leaves_flow_budget_for_other_ports() {
         let budget = Arc::new(Semaphore::new(16));
         let flood = || (0..100).map_while(|taken| permit(&budget, taken)).collect::<Vec<_>>();
         let (first, second) = (flood(), flood());

@@ -125,7 +125,7 @@ mod tests {
 
     /// The examples in "Password Formats" of Apache httpd's manual, and `openssl passwd -1`.
     #[test]
-    fn the_formats_of_htpasswd() {
+    fn htpasswd_hash_formats_are_verified() {
         for hash in [
             "$2y$05$c4WoMPo3SXsafkva.HHa6uXQZWr7oboPiC2bT/r7q1BB8I2s0BRqC",
             "$apr1$r31.....$HqJZimcKQFAMYayBlzkrA/",

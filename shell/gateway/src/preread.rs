@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_read_comes_again() {
+    async fn preread_bytes_after_the_proxy_header_are_replayed() {
         let (mut client, mut opening) = connection().await;
         let sent = [b"PROXY TCP4 192.0.2.7 192.0.2.8 4000 443\r\n", &*hello(), b"more"].concat();
         let whole = sent.clone();
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_sends_no_more_is_waited_for_without_looking() {
+    async fn stalled_client_hello_is_awaited_without_busy_polling() {
         let (mut client, mut opening) = connection().await;
         client.write_all(&hello()[..1]).await.expect("it is read");
         let mut name = pin!(opening.server_name());
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_first_message_without_end_is_not_read_on() {
+    async fn oversized_client_hello_is_not_buffered_beyond_the_limit() {
         let (mut client, mut opening) = connection().await;
         let begin = [22, 3, 1, 0x40, 0, 1, 0, 0xff, 0xff, 3, 3];
         let sender = tokio::spawn(async move {

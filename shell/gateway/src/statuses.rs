@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_tried_again_does_not_replace_what_is_newer() {
+    fn status_retry_does_not_replace_a_newer_status() {
         let of = |all: &[(&str, u8)]| -> BTreeMap<String, u8> {
             all.iter().map(|(path, status)| ((*path).to_owned(), *status)).collect()
         };

@@ -29,7 +29,7 @@ fn route(rule: &str) -> String {
 const TO_ECHO: &str = "backendRefs: [{name: echo, port: 80}]";
 
 #[test]
-fn an_endpoint_hears_who_asks_and_not_what_that_one_says_of_itself() {
+fn forwarding_headers_are_replaced_and_hop_by_hop_headers_removed() {
     let gateway = Gateway::new();
     gateway.service("echo", &[echo()]);
     gateway.put(Kind::HttpRoute, "r", &route(TO_ECHO));
@@ -58,7 +58,7 @@ fn an_endpoint_hears_who_asks_and_not_what_that_one_says_of_itself() {
 
 /// From the address of a load balancer, which speaks for a client.
 #[test]
-fn a_load_balancer_names_the_client() {
+fn proxy_protocol_sets_the_client_only_from_trusted_addresses() {
     let gateway = Gateway::new();
     gateway.service("echo", &[echo()]);
     gateway.put(Kind::HttpRoute, "r", &route(TO_ECHO));
@@ -75,7 +75,7 @@ fn a_load_balancer_names_the_client() {
 }
 
 #[test]
-fn requests_that_can_be_read_in_two_ways_are_refused() {
+fn ambiguous_requests_cannot_be_smuggled() {
     let gateway = Gateway::new();
     gateway.service("echo", &[echo()]);
     gateway.put(Kind::HttpRoute, "r", &route(TO_ECHO));
@@ -150,7 +150,7 @@ const RULES: &[(&str, &[&str])] = &[
 ];
 
 #[test]
-fn rules_do_with_requests_what_they_say() {
+fn route_filters_timeouts_and_retries_are_applied() {
     let gateway = Gateway::new();
     let unused = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -182,7 +182,7 @@ fn rules_do_with_requests_what_they_say() {
 }
 
 #[test]
-fn requests_go_to_the_next_endpoint_where_one_is_gone() {
+fn requests_fail_over_from_an_unreachable_endpoint() {
     let gateway = Gateway::new();
     let unused = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     gateway.service("half", &[unused, echo()]);
@@ -194,7 +194,7 @@ fn requests_go_to_the_next_endpoint_where_one_is_gone() {
 }
 
 #[test]
-fn mirrors_get_a_copy_with_its_body() {
+fn mirror_gets_a_copy_of_the_request_with_its_body() {
     let gateway = Gateway::new();
     let (send, copies) = std::sync::mpsc::channel();
     gateway.service("echo", &[echo()]);
@@ -218,7 +218,7 @@ fn mirrors_get_a_copy_with_its_body() {
 }
 
 #[test]
-fn a_client_stays_with_its_endpoint() {
+fn session_cookie_pins_a_client_to_its_endpoint() {
     let gateway = Gateway::new();
     gateway.service("echo", &[echo(), echo(), echo()]);
     let rule = format!("sessionPersistence: {{sessionName: s}}, {TO_ECHO}");
@@ -259,7 +259,7 @@ fn websocket() -> SocketAddr {
 }
 
 #[test]
-fn an_upgraded_connection_is_the_endpoints() {
+fn websocket_upgrade_is_tunnelled_to_the_endpoint() {
     let gateway = Gateway::new();
     gateway.service("ws", &[websocket()]);
     gateway.put(Kind::HttpRoute, "r", &route("backendRefs: [{name: ws, port: 80}]"));
@@ -276,7 +276,7 @@ fn an_upgraded_connection_is_the_endpoints() {
 }
 
 #[test]
-fn grpc_has_its_trailers() {
+fn grpc_trailers_are_forwarded() {
     let gateway = Gateway::new();
     gateway.service("grpc", &[world::grpc()]);
     let matches = "matches: [{method: {service: a.B, method: C}}]";
@@ -290,7 +290,7 @@ fn grpc_has_its_trailers() {
 }
 
 #[test]
-fn connections_and_datagrams_go_to_endpoints() {
+fn tcp_and_udp_routes_forward_to_endpoints() {
     let gateway = Gateway::new();
     gateway.service(
         "tcp",
@@ -329,7 +329,7 @@ fn connections_and_datagrams_go_to_endpoints() {
 
 /// So many routes, each for a host of its own; how long a change takes is a benchmark.
 #[test]
-fn a_change_among_many_routes_is_in_force_at_once() {
+fn route_change_takes_effect_immediately_among_1000_routes() {
     const ROUTES: usize = 1000;
     let gateway = Gateway::new();
     gateway.service("echo", &[echo()]);
@@ -400,7 +400,7 @@ fn demand(gateway: &Gateway, port: u16, mode: Option<&str>) {
 }
 
 #[test]
-fn clients_need_a_certificate_where_a_gateway_says_whose() {
+fn frontend_tls_validation_requires_a_trusted_client_certificate() {
     let dir = tempfile::tempdir().unwrap();
     let gateway = Gateway::new();
     let trusted = DAMAGED.to_owned() + &authority(dir.path(), "friend");
@@ -444,7 +444,7 @@ fn before_a_demand(gateway: &Gateway) -> (Client, u16) {
 }
 
 #[test]
-fn a_new_demand_for_certificates_ends_upgraded_connections() {
+fn enabling_client_validation_closes_upgraded_connections() {
     let gateway = Gateway::new();
     let (mut stream, port) = before_a_demand(&gateway);
     gateway.service("echo", &[websocket()]);
@@ -468,7 +468,7 @@ fn a_new_demand_for_certificates_ends_upgraded_connections() {
 }
 
 #[test]
-fn a_new_demand_for_certificates_counts_on_open_connections() {
+fn enabling_client_validation_gives_421_on_open_connections() {
     let gateway = Gateway::new();
     let (mut stream, port) = before_a_demand(&gateway);
     let mut ask = || {
@@ -527,7 +527,7 @@ fn quotes_in_a_query_are_escaped_and_those_in_a_body_are_not() {
 }
 
 #[test]
-fn a_response_may_have_more_than_a_hundred_headers() {
+fn response_with_more_than_100_headers_is_forwarded() {
     let gateway = Gateway::new();
     let many = endpoint(|stream| {
         world::read_head(stream);

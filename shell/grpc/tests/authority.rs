@@ -35,7 +35,7 @@ impl Encoder {
 
 /// Each call has another `grpc-timeout`, so the authority is evicted and sent again.
 #[tokio::test]
-async fn every_call_of_a_connection_is_accepted() {
+async fn invalid_authority_is_accepted_after_hpack_table_eviction() {
     let mut sent = [knarr_http2_core::PREFACE, &[0, 0, 0, 4, 0, 0, 0, 0, 0]].concat();
     let mut encoder = Encoder::default();
     for call in 0..CALLS {

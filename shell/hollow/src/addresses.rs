@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_divided_among_nodes_until_it_ends() {
+    fn pod_cidr_is_divided_among_nodes_until_exhausted() {
         let share = |index| pod_cidr(cidr("10.0.0.0/24"), 110, index);
         assert_eq!(share(0), Some(cidr("10.0.0.0/25")));
         assert_eq!(share(1), Some(cidr("10.0.0.128/25")));
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_skips_reserved_and_used_addresses_and_wraps_around() {
+    fn ip_pool_skips_reserved_and_used_addresses_and_wraps_around() {
         let mut pool = IpPool::new(cidr("10.0.0.0/29"));
         let used: IpAddr = "10.0.0.3".parse().unwrap();
         let ips: Vec<String> =

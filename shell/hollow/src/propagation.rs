@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_is_complete_when_the_slowest_node_has_it_by_an_event_or_a_list() {
+    fn propagation_completes_when_the_slowest_node_has_the_change() {
         let at = |second| Timestamp::from_second(second).unwrap();
         let mut changes = Propagation::default();
         (0..3).for_each(|node| changes.advance(node, 5, at(0)));

@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_bearers_have_tokens() {
+    fn only_the_bearer_scheme_yields_a_token() {
         let headers = |value: &str| {
             let value = value.parse().expect("a header");
             HeaderMap::from_iter([(http::header::AUTHORIZATION, value)])

@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_response_to_head_has_no_body_in_http2() {
+    async fn http2_response_to_head_has_no_body() {
         let (client, server) = tokio::io::duplex(1 << 16);
         let handle = |_| async { Response::new(Full::new(Bytes::from("ok"))) };
         tokio::spawn(serve_connection(server, handle, std::future::pending()));
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_rests_when_nothing_is_open_on_it() {
+    async fn connection_is_idle_only_without_open_requests() {
         let (soon, never) = (Duration::from_millis(5), Duration::from_secs(3600));
         let requests = Requests::default();
         requests.rest(soon, never).await;
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_that_ends_within_one_poll_is_activity() {
+    async fn request_that_ends_within_one_poll_counts_as_activity() {
         let (soon, never) = (Duration::from_millis(5), Duration::from_secs(3600));
         let requests = Requests::default();
         let rest = tokio::time::timeout(soon * 10, requests.rest(soon, never));

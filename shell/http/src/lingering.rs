@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_response_follows_the_end_of_the_body() {
+    async fn response_waits_for_the_end_of_the_request_body() {
         let (mut response, mut upload) = post(&[("content-length", "2")]).await;
         for is_last in [false, true] {
             assert!(timeout(MAX_TIME / 50, &mut response).await.is_err());
@@ -121,14 +121,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stalled_body_delays_the_response_for_a_limited_time() {
+    async fn stalled_body_delays_the_response_for_a_limited_time() {
         let (mut response, _upload) = post(&[("content-length", "3145728")]).await;
         assert!(timeout(MAX_TIME / 50, &mut response).await.is_err());
         timeout(MAX_TIME * 4, response).await.unwrap().unwrap();
     }
 
     #[tokio::test]
-    async fn a_stream_a_large_body_or_an_expectation_does_not_delay_the_response() {
+    async fn streams_large_bodies_and_expect_do_not_delay_the_response() {
         let expects = [("content-length", "1"), ("expect", "100-continue")];
         for headers in [&[], &[("content-length", "3145729")][..], &expects] {
             let (response, _upload) = post(headers).await;

@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_file_only_the_loopback_is_plain() {
+    fn only_loopback_registries_default_to_plain_http() {
         for (registry, base) in [
             ("docker.io", "https://registry-1.docker.io/v2!"),
             ("localhost:5000", "http://localhost:5000/v2!"),
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_names_mirrors_in_order_and_the_registry_comes_last() {
+    fn hosts_toml_lists_mirrors_in_order_before_the_registry() {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| {
             fs::create_dir_all(dir.path().join(name)).unwrap();

@@ -42,7 +42,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
         #[test]
-        fn any_value_is_read_back(pairs in vec(("[a-z.]{1,9}", vec(any::<u8>(), 0..200)), 1..5)) {
+        fn pax_records_round_trip(pairs in vec(("[a-z.]{1,9}", vec(any::<u8>(), 0..200)), 1..5)) {
             let pairs: Vec<_> = pairs.iter().map(|(key, value)| (&**key, &**value)).collect();
             let mut builder = tar::Builder::new(Vec::new());
             builder.append_pax_extensions(pairs.iter().copied())?;
@@ -52,7 +52,7 @@ mod tests {
         }
 
         #[test]
-        fn no_input_panics(header in "[0-9 =a\n]{0,30}") {
+        fn pax_parser_does_not_panic_on_arbitrary_input(header in "[0-9 =a\n]{0,30}") {
             records(header.as_bytes());
         }
     }

@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn the_environment_is_read_as_go_reads_it() {
+    fn proxy_env_vars_are_read_like_go() {
         let uri = |url: &str| url.parse::<Uri>().expect("a URL");
         let no_proxy = ("no_proxy", "*.corp.example,host:5003,secure:443");
         let proxied = connector(&[("HTTPS_PROXY", "proxy:3128"), no_proxy]);
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proxy_s_password_is_never_put_into_a_tunnel() {
+    fn proxy_password_is_never_sent_into_a_tunnel() {
         let proxy = "http://user:secret@proxy:3128";
         let proxied = connector(&[("HTTP_PROXY", proxy), ("HTTPS_PROXY", proxy)]);
         let header = |url: &str| proxied.proxy_authorization(&url.parse().expect("a URL"));
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn proxies_carry_out_plain_requests_and_pass_others_on() {
+    async fn proxy_gets_http_as_absolute_urls_and_https_as_connect() {
         let plain = heard("http://registry.example.org/v2/").await;
         assert_eq!(plain.as_deref(), Some("GET http://registry.example.org/v2/ HTTP/1.1"));
         let secure = heard("https://registry.example.org/v2/").await;

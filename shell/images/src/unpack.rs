@@ -446,12 +446,12 @@ mod tests {
     }
 
     #[test]
-    fn no_path_of_a_layer_leaves_it() {
+    fn layer_entries_cannot_escape_the_layer_directory() {
         check(&prop::collection::vec(row(), 1..12), |rows, dir| tar_of(&rows, dir));
     }
 
     #[test]
-    fn no_damage_to_a_tar_does_any() {
+    fn corrupt_tar_cannot_escape_the_layer_directory() {
         let damage = (any::<prop::sample::Index>(), any::<u8>());
         let damaged = (prop::collection::vec(row(), 1..6), prop::collection::vec(damage, 1..4));
         check(&damaged, |(rows, damage), dir| {
@@ -463,7 +463,7 @@ mod tests {
 
     /// As containerd does, which resolves the parent of an entry in the layer and makes it.
     #[test]
-    fn what_a_link_leads_to_is_made_for_what_lies_there() {
+    fn missing_symlink_target_directories_are_created_in_the_layer() {
         require_root();
         let row = |kind, name: &str, target: &str| {
             let (name, target) = (name.into(), target.into());
@@ -487,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn long_names_take_no_more_memory_than_they_may() {
+    fn memory_for_entry_names_is_limited() {
         require_root();
         let deep = format!("/{}", "d/".repeat(500));
         let link = Row { kind: tar::EntryType::Symlink, name: "l".into(), target: deep };
@@ -508,7 +508,7 @@ mod tests {
 
     /// Each link leads through folders that are missing to the next.
     #[test]
-    fn links_that_lead_far_take_no_stack() {
+    fn deep_symlink_chain_is_rejected_without_stack_overflow() {
         require_root();
         let dir = tempfile::tempdir_in("/dev/shm").expect("a folder");
         let links = (0..30).map(|number| Row {

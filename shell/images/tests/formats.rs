@@ -45,7 +45,7 @@ impl World {
 }
 
 #[tokio::test]
-async fn a_size_in_a_pax_record_overrides_the_header() {
+async fn pax_size_record_overrides_the_header() {
     // Files of 8 GiB or more have this form. The contents are a tar: they must not be read as one.
     let inner = tar_of("smuggled", b"x");
     let size = inner.len().to_string();
@@ -88,7 +88,7 @@ async fn extended_attributes_may_hold_line_feeds() {
 }
 
 #[tokio::test]
-async fn the_baseline_variant_is_chosen_wherever_it_is_listed() {
+async fn baseline_variant_is_chosen_regardless_of_index_order() {
     let (newer, baseline) = (plain("newer", |_| ()), plain("baseline", |_| ()));
     let platform =
         |variant| json!({"os": "linux", "architecture": architecture(), "variant": variant});
@@ -98,7 +98,7 @@ async fn the_baseline_variant_is_chosen_wherever_it_is_listed() {
 }
 
 #[tokio::test]
-async fn another_architecture_in_the_configuration_is_accepted_unless_nothing_chose_it() {
+async fn foreign_architecture_is_rejected_only_from_an_unlabelled_index() {
     let foreign = plain("a", |config| config["architecture"] = "s390x".into());
     world().pull(foreign.clone()).await.unwrap();
     let own = json!({"os": "linux", "architecture": architecture()});
@@ -111,7 +111,7 @@ async fn another_architecture_in_the_configuration_is_accepted_unless_nothing_ch
 }
 
 #[tokio::test]
-async fn a_configuration_may_have_nulls_and_any_letter_case() {
+async fn image_config_accepts_nulls_and_any_letter_case() {
     let world = world();
     let nulls = json!({"User": null, "WorkingDir": null, "Volumes": {"/data": null}});
     world.pull(plain("a", |config| config["config"] = nulls.clone())).await.unwrap();
@@ -122,7 +122,7 @@ async fn a_configuration_may_have_nulls_and_any_letter_case() {
 }
 
 #[tokio::test]
-async fn a_foreign_layer_comes_from_its_urls_without_credentials() {
+async fn foreign_layer_is_fetched_from_its_urls_without_credentials() {
     let layer = tar_of("foreign", b"1");
     let served = layer.clone();
     let elsewhere = Fake::serve(move |request| match request.path.as_str() {

@@ -148,7 +148,7 @@ impl World {
 }
 
 #[test]
-fn docker_and_oci_archives_of_one_image_are_one_image() {
+fn docker_and_oci_archives_of_an_image_have_the_same_id() {
     let world = world();
     let layers = vec![
         tar_of(&[(DIR, "etc/", ""), (FILE, "etc/a", "one"), (FILE, "gone", "x")]),
@@ -190,7 +190,7 @@ impl Read for Unlocked<'_> {
 }
 
 #[test]
-fn nobody_waits_while_an_archive_is_read() {
+fn store_is_not_locked_while_an_archive_is_read() {
     let world = world();
     let archive = docker("a", &[tar_of(&[(FILE, "a", "one")])]);
     let lock = world.dir.path().join("store/lock");
@@ -199,7 +199,7 @@ fn nobody_waits_while_an_archive_is_read() {
 }
 
 #[test]
-fn opaque_folders_and_replaced_names_are_overlay_s() {
+fn whiteouts_and_replaced_entries_convert_to_overlayfs_format() {
     let world = world();
     let layer = tar_of(&[
         (DIR, "d/", ""),
@@ -246,7 +246,7 @@ fn hostile_archives_are_refused_and_leave_nothing() {
 
 /// Images of Nix, kaniko and bazel write their names so.
 #[test]
-fn a_leading_slash_is_the_root_of_the_image() {
+fn absolute_entry_names_are_relative_to_the_image_root() {
     let world = world();
     let outside = world.dir.path().join("outside");
     let outside = outside.to_str().unwrap();
@@ -266,7 +266,7 @@ fn a_leading_slash_is_the_root_of_the_image() {
 
 /// `tmp/x` without an entry for `tmp`: it is as the layer below has it.
 #[test]
-fn folders_that_a_layer_does_not_describe_are_those_below() {
+fn implied_directories_inherit_metadata_from_lower_layers() {
     let world = world();
     let tmp = {
         let mut out = tar::Builder::new(Vec::new());
@@ -297,7 +297,7 @@ fn folders_that_a_layer_does_not_describe_are_those_below() {
 }
 
 #[test]
-fn rights_that_files_give_are_kept() {
+fn setuid_setgid_and_file_capabilities_are_preserved() {
     let world = world();
     // cap_net_bind_service=ep, as setcap(8) writes it.
     let capability = [1, 0, 0, 2, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
@@ -330,7 +330,7 @@ fn rights_that_files_give_are_kept() {
 }
 
 #[test]
-fn links_of_a_layer_lead_nowhere_else() {
+fn symlinks_in_a_layer_cannot_redirect_writes_outside_it() {
     let world = world();
     let outside = world.dir.path().join("outside");
     let dir = world.dir.path().to_str().unwrap();
@@ -402,7 +402,7 @@ fn wrong_digests_sizes_and_platforms_are_refused() {
 }
 
 #[test]
-fn what_an_interrupted_import_left_is_removed_by_the_next_change() {
+fn leftovers_of_an_interrupted_import_are_removed_by_the_next_change() {
     let world = world();
     let left = world.dir.path().join("store/tmp/work/image0/abc/fs");
     fs::create_dir_all(&left).unwrap();

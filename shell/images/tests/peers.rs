@@ -57,7 +57,7 @@ impl Body for Silence {
 }
 
 #[tokio::test]
-async fn another_node_s_layer_is_taken_for_what_it_is() {
+async fn peer_layer_is_verified_and_the_registry_is_the_fallback() {
     assert!(rustix::process::geteuid().is_root(), "this test needs root");
     let image = Image::new(&[("big", &[7; 100_000])]);
     let (layer, manifest) = (image.layers[0].clone(), digest(&image.manifest));

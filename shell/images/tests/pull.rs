@@ -59,7 +59,7 @@ fn big() -> Image {
 }
 
 #[tokio::test]
-async fn an_image_comes_by_tag_and_is_not_fetched_again() {
+async fn image_is_pulled_by_tag_and_blobs_are_not_fetched_again() {
     let world = world();
     let image = Image::new(&[("one", b"1"), ("two", b"2")]);
     let wanted = digest(&image.manifest);
@@ -85,7 +85,7 @@ async fn an_image_comes_by_tag_and_is_not_fetched_again() {
 }
 
 #[tokio::test]
-async fn a_broken_connection_is_taken_up_where_it_broke() {
+async fn interrupted_layer_download_resumes_with_a_range_request() {
     let world = world();
     let image = big();
     let layer = image.layers[0].clone();
@@ -106,7 +106,7 @@ async fn a_broken_connection_is_taken_up_where_it_broke() {
 }
 
 #[tokio::test]
-async fn a_document_that_breaks_off_comes_anew() {
+async fn truncated_manifest_is_fetched_again() {
     let world = world();
     let image = Image::new(&[("one", b"1")]);
     let count = AtomicUsize::new(0);
@@ -120,7 +120,7 @@ async fn a_document_that_breaks_off_comes_anew() {
 }
 
 #[tokio::test]
-async fn what_came_survives_a_restart() {
+async fn partial_download_is_resumed_after_a_restart() {
     let world = world();
     let image = big();
     let layer = image.layers[0].clone();
@@ -144,7 +144,7 @@ async fn what_came_survives_a_restart() {
 }
 
 #[tokio::test]
-async fn a_server_that_knows_no_ranges_begins_anew() {
+async fn download_restarts_if_the_registry_ignores_ranges() {
     let world = world();
     let image = big();
     let layer = image.layers[0].clone();
@@ -163,7 +163,7 @@ async fn a_server_that_knows_no_ranges_begins_anew() {
 }
 
 #[tokio::test]
-async fn a_token_is_fetched_once_with_the_credentials() {
+async fn bearer_token_is_fetched_once_with_the_credentials() {
     let world = world();
     let image = Image::new(&[("one", b"1")]);
     let fake = Fake::serve(move |request| {
@@ -192,7 +192,7 @@ async fn a_token_is_fetched_once_with_the_credentials() {
 }
 
 #[tokio::test]
-async fn too_many_requests_are_repeated_when_the_registry_says() {
+async fn status_429_and_503_are_retried_honouring_retry_after() {
     let world = world();
     let image = Image::new(&[("one", b"1")]);
     let count = AtomicUsize::new(0);
@@ -207,7 +207,7 @@ async fn too_many_requests_are_repeated_when_the_registry_says() {
 }
 
 #[tokio::test]
-async fn a_registry_that_stays_broken_is_given_up() {
+async fn pull_gives_up_after_five_server_errors() {
     let world = world();
     let fake = Fake::serve(|_| Reply::of(500).with("Retry-After", "0"));
     let why = world.refused(&fake.name("a:1")).await;
@@ -216,7 +216,7 @@ async fn a_registry_that_stays_broken_is_given_up() {
 }
 
 #[tokio::test]
-async fn other_contents_than_named_are_refused_and_not_kept() {
+async fn digest_mismatch_is_rejected_and_nothing_is_kept() {
     let world = world();
     for what in ["blobs/sha256:layer", "config", "manifest", "longer"] {
         let mut image = Image::new(&[("one", b"1")]);
@@ -248,7 +248,7 @@ async fn other_contents_than_named_are_refused_and_not_kept() {
 }
 
 #[tokio::test]
-async fn limits_hold_before_anything_big_is_fetched() {
+async fn manifest_size_and_layer_count_are_limited_before_fetching_blobs() {
     let world = world();
     let fake = Fake::serve(|_| Reply::ok(vec![b' '; (4 << 20) + 1]));
     let why = world.refused(&fake.name("a:1")).await.to_string();
@@ -262,7 +262,7 @@ async fn limits_hold_before_anything_big_is_fetched() {
 }
 
 #[tokio::test]
-async fn a_redirect_to_another_host_takes_no_credentials_along() {
+async fn credentials_are_not_sent_on_a_redirect_to_another_host() {
     let world = world();
     let image = Image::new(&[("one", b"1")]);
     let blobs = image.clone();
@@ -284,7 +284,7 @@ async fn a_redirect_to_another_host_takes_no_credentials_along() {
 }
 
 #[tokio::test]
-async fn a_host_that_a_registry_leads_to_gets_no_credentials_for_the_asking() {
+async fn auth_challenge_from_a_redirect_target_gets_no_credentials() {
     let world = world();
     let image = Image::new(&[("one", b"1")]);
     let elsewhere = Fake::serve(move |request| match request.path.starts_with("/token") {
@@ -307,7 +307,7 @@ async fn a_host_that_a_registry_leads_to_gets_no_credentials_for_the_asking() {
 }
 
 #[tokio::test]
-async fn an_index_leads_to_this_machine_s_image() {
+async fn index_resolves_to_the_image_for_the_host_platform() {
     let world = world();
     let (own, other) = (Image::new(&[("own", b"1")]), Image::new(&[("other", b"2")]));
     let row = |image: &Image, architecture: &str| {
@@ -337,7 +337,7 @@ async fn an_index_leads_to_this_machine_s_image() {
 }
 
 #[tokio::test]
-async fn docker_s_first_schema_is_refused_by_name() {
+async fn docker_schema_1_manifest_is_rejected_explicitly() {
     let world = world();
     let manifest = br#"{"schemaVersion": 1}"#.to_vec();
     let parts = [(digest(&manifest), manifest.clone())].into();
@@ -348,7 +348,7 @@ async fn docker_s_first_schema_is_refused_by_name() {
 }
 
 #[tokio::test]
-async fn a_layer_that_two_pulls_want_comes_once() {
+async fn layer_shared_by_concurrent_pulls_is_fetched_once() {
     let world = world();
     let bytes = vec![7; 1_000_000];
     let one = Image::new(&[("shared", &bytes), ("one", b"1")]);
@@ -367,7 +367,7 @@ async fn a_layer_that_two_pulls_want_comes_once() {
 }
 
 #[tokio::test]
-async fn a_pull_that_is_dropped_stops_and_the_next_one_goes_on() {
+async fn cancelled_pull_does_not_block_the_next_pull() {
     let world = world();
     let image = big();
     let layer = image.layers[0].clone();
@@ -397,7 +397,7 @@ async fn a_pull_that_is_dropped_stops_and_the_next_one_goes_on() {
 }
 
 #[tokio::test]
-async fn what_failed_pulls_left_goes_after_a_day() {
+async fn leftovers_of_failed_pulls_are_removed_after_a_day() {
     let world = world();
     let image = Image::new(&[("good", b"1"), ("bad", b"2")]);
     let (good, bad) = (image.layers[0].clone(), image.layers[1].clone());
@@ -431,7 +431,7 @@ async fn what_failed_pulls_left_goes_after_a_day() {
 }
 
 #[tokio::test]
-async fn a_mirror_comes_first_and_never_sees_credentials() {
+async fn mirror_is_tried_first_and_never_gets_registry_credentials() {
     let world = world();
     let image = Image::new(&[("one", b"1")]);
     let (own, tag) = (image.clone(), digest(&image.manifest));
@@ -463,7 +463,7 @@ async fn a_mirror_comes_first_and_never_sees_credentials() {
 }
 
 #[tokio::test]
-async fn a_mirror_of_registries_yaml_gets_its_own_credentials_and_the_rewritten_name() {
+async fn registries_yaml_mirror_gets_its_credentials_and_rewritten_name() {
     let world = world();
     let image = Image::new(&[("one", b"1")]);
     let mirror = Fake::serve(move |request| match request.header("authorization") {
@@ -483,7 +483,7 @@ async fn a_mirror_of_registries_yaml_gets_its_own_credentials_and_the_rewritten_
 }
 
 #[tokio::test]
-async fn an_exported_image_is_imported_as_it_was() {
+async fn image_round_trips_through_export_and_import() {
     let world = world();
     let image = Image::new(&[("one", b"1"), ("two", b"2")]);
     let fake = Fake::serve(move |request| image.reply(request));

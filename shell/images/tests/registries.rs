@@ -65,7 +65,7 @@ impl World {
 const IMAGE: &str = "registry.example/a:1";
 
 #[tokio::test]
-async fn a_self_signed_certificate_is_trusted_when_named_as_ca() {
+async fn self_signed_certificate_is_trusted_when_configured_as_ca() {
     let (world, fake) = (world(), tls_registry(SELF_SIGNED, Clients::Anyone));
     world.hosts_toml(&format!("server = 'https://{}'\nca = 'ca.pem'", fake.address));
     world.configure("registry.example", &[("ca.pem", CA)]);
@@ -84,14 +84,14 @@ async fn v1_certificates_work_as_client_and_with_skip_verify() {
 }
 
 #[tokio::test]
-async fn a_registry_on_the_loopback_is_tried_with_tls_first() {
+async fn loopback_registry_is_tried_with_tls_first() {
     let (world, fake) = (world(), tls_registry(SELF_SIGNED, Clients::Anyone));
     world.pull_as_user(&fake.name("a:1")).await.unwrap();
     world.pull_as_user(&format!("localhost:{}/a:1", fake.address.port())).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_folder_without_hosts_toml_is_read_as_docker_reads_it() {
+async fn certs_directory_without_hosts_toml_is_read_like_docker() {
     let (world, fake) = (world(), tls_registry(SELF_SIGNED, Clients::MustShow(CA)));
     let registry = fake.address.to_string();
     world.configure(&registry, &[("ca.crt", CA), ("client.cert", V1), ("client.key", KEY)]);
@@ -103,14 +103,14 @@ async fn a_folder_without_hosts_toml_is_read_as_docker_reads_it() {
 }
 
 #[tokio::test]
-async fn a_hosts_toml_that_cannot_be_read_is_an_error() {
+async fn unreadable_hosts_toml_is_an_error() {
     let (world, fake) = (world(), Fake::serve(open_registry()));
     fs::create_dir(world.configure(&fake.address.to_string(), &[]).join("hosts.toml")).unwrap();
     assert!(world.pull_as_user(&fake.name("a:1")).await.unwrap_err().contains("hosts.toml"));
 }
 
 #[tokio::test]
-async fn a_mirror_gets_the_pod_s_credentials_only_where_configured() {
+async fn mirror_gets_pod_credentials_only_with_forward_credentials() {
     let (world, mirror) = (world(), Fake::serve(token_registry(BASIC)));
     let origin = Fake::serve(|_| Reply::of(404));
     let text =
@@ -125,7 +125,7 @@ async fn a_mirror_gets_the_pod_s_credentials_only_where_configured() {
 }
 
 #[tokio::test]
-async fn a_mirror_s_own_credentials_are_exchanged_for_a_token() {
+async fn mirror_credentials_are_exchanged_for_a_token() {
     let (world, mirror) = (world(), Fake::serve(token_registry("Basic bWlycm9y")));
     let origin = Fake::serve(|_| Reply::of(404));
     world.hosts_toml(&format!(
@@ -136,7 +136,7 @@ async fn a_mirror_s_own_credentials_are_exchanged_for_a_token() {
 }
 
 #[tokio::test]
-async fn a_host_entry_for_the_registry_itself_is_no_mirror() {
+async fn host_entry_for_the_registry_itself_is_not_a_mirror() {
     let (world, registry) = (world(), open_registry());
     let own = Signed { certificate: SELF_SIGNED.into(), key: KEY.into() };
     let tls = server_config(&own, Clients::Anyone).unwrap();
@@ -151,7 +151,7 @@ async fn a_host_entry_for_the_registry_itself_is_no_mirror() {
 }
 
 #[tokio::test]
-async fn a_redirect_to_another_registry_is_followed_with_an_anonymous_token() {
+async fn redirect_to_another_registry_uses_an_anonymous_token() {
     let (world, target) = (world(), Fake::serve(token_registry("")));
     let address = target.address;
     let alias = Fake::serve(move |request| {
@@ -167,7 +167,7 @@ async fn a_redirect_to_another_registry_is_followed_with_an_anonymous_token() {
 }
 
 #[tokio::test]
-async fn too_many_requests_at_the_token_service_are_repeated_and_named() {
+async fn status_429_from_the_token_service_is_retried_and_reported() {
     let limited = |times: usize| {
         let (registry, count) = (token_registry(""), AtomicUsize::new(0));
         Fake::serve(move |request| {
@@ -186,7 +186,7 @@ async fn too_many_requests_at_the_token_service_are_repeated_and_named() {
 }
 
 #[tokio::test]
-async fn credentials_without_name_and_password_are_not_sent() {
+async fn empty_credentials_are_not_sent() {
     let (world, fake) = (world(), Fake::serve(token_registry("")));
     let options = PullOptions { credentials: AuthConfig::parse(":"), ..PullOptions::default() };
     world.puller.pull(&fake.name("a:1"), &options).await.unwrap();

@@ -23,7 +23,7 @@ fn contents(dir: &Path) -> Vec<Vec<u8>> {
 }
 
 #[tokio::test]
-async fn damaged_names_come_back_from_their_copy() {
+async fn corrupt_name_index_is_restored_from_its_backup() {
     for garbage in [&b""[..], b"\0\0\0\0", b"{\"a"] {
         let world = world();
         let pulled = world.pull(Image::new(&[("one", b"1")])).await.unwrap();
@@ -35,7 +35,7 @@ async fn damaged_names_come_back_from_their_copy() {
 }
 
 #[tokio::test]
-async fn without_any_names_the_images_stay_and_a_pull_names_them_again() {
+async fn images_survive_a_lost_name_index_and_a_pull_retags_them() {
     let (world, image) = (world(), Image::new(&[("one", b"1")]));
     let id = world.pull(image.clone()).await.unwrap().id;
     // Earlier releases kept no copy.
@@ -49,7 +49,7 @@ async fn without_any_names_the_images_stay_and_a_pull_names_them_again() {
 }
 
 #[tokio::test]
-async fn a_damaged_image_or_layer_is_set_aside_and_can_be_pulled_again() {
+async fn corrupt_image_or_layer_is_quarantined_and_can_be_pulled_again() {
     for file in ["record.json", "config.json", "size"] {
         let (world, image) = (world(), Image::new(&[("one", b"1")]));
         let other = world.pull(Image::new(&[("two", b"2")])).await.unwrap();

@@ -85,7 +85,7 @@ fn deletion() -> Result<Vec<Item>, ClientError> {
 }
 
 #[tokio::test]
-async fn a_refused_streaming_list_becomes_a_list_and_a_watch() {
+async fn rejected_streaming_list_falls_back_to_list_and_watch() {
     let by_status = |query: &str| match query.contains("sendInitialEvents") {
         true => Err(ClientError::of_answer(422, b"")),
         false => deletion(),
@@ -118,7 +118,7 @@ async fn a_refused_streaming_list_becomes_a_list_and_a_watch() {
 }
 
 #[tokio::test]
-async fn watches_that_fail_at_once_are_reopened_with_a_backoff() {
+async fn watches_that_fail_immediately_are_reopened_with_backoff() {
     let failing = |_: &str| {
         let end = StreamItem::Bookmark { revision: 1, initial_end: true };
         Ok(vec![Ok(end), Err(WatchError::Garbled("an ERROR event".into()))])

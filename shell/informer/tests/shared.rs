@@ -89,7 +89,7 @@ impl Subscriber {
 }
 
 #[tokio::test]
-async fn subscribers_share_one_watch_from_the_first_to_the_last() {
+async fn subscribers_share_one_watch_until_the_last_is_dropped() {
     let (informers, mut watches) = start();
     let mut early = Subscriber::new(&informers, Scope::all(SERVICES));
     let first = in_time(watches.recv()).await.unwrap();
@@ -118,7 +118,7 @@ async fn subscribers_share_one_watch_from_the_first_to_the_last() {
 }
 
 #[tokio::test]
-async fn a_stalled_subscriber_delays_no_other_and_catches_up_from_the_cache() {
+async fn stalled_subscriber_delays_no_other_and_catches_up_from_the_cache() {
     let (informers, mut watches) = start();
     let [mut stalled, mut fast] =
         [(); 2].map(|()| Subscriber::new(&informers, Scope::all(SERVICES)));

@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metrics_have_upstreams_names() {
+    fn healthz_follows_syncs_and_metrics_have_upstream_names() {
         let told = Arc::new(Told::default());
         let healthz = Subject::Proxy(HEALTHZ, told.clone());
         assert_eq!(page(&healthz, HEALTHZ, Family::V4).0, 503, "nothing is loaded yet");
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_load_balancer_is_told() {
+    fn service_health_check_fails_when_the_proxy_is_unhealthy() {
         let local = LocalEndpoints { service: Key::new("a", "web"), counts: [2, 0] };
         let told = Arc::new(Told::default());
         let subject = Subject::Service(watch::channel(local).1, told.clone());

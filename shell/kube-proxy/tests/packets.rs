@@ -117,7 +117,7 @@ fn set(words: &[&str]) -> BTreeSet<String> {
 }
 
 #[test]
-fn a_cluster_address_reaches_all_endpoints() {
+fn cluster_ip_reaches_all_endpoints() {
     let mut world = World::new();
     world.service(TCP, "", &BOTH);
     let expected = set(&["one 192.0.2.1", "two 192.0.2.1"]);
@@ -132,7 +132,7 @@ fn a_cluster_address_reaches_all_endpoints() {
 }
 
 #[test]
-fn who_has_no_endpoints_refuses() {
+fn service_without_endpoints_refuses_tcp_connections() {
     let mut world = World::new();
     world.service(NODE_PORT, "", &[]);
     let refused = Err(ErrorKind::ConnectionRefused);
@@ -150,7 +150,7 @@ fn who_has_no_endpoints_refuses() {
 }
 
 #[test]
-fn datagrams_are_refused_too() {
+fn service_without_endpoints_refuses_udp_datagrams() {
     let mut world = World::new();
     world.service(r#""ports":[{"name":"udp","port":53,"protocol":"UDP"}]"#, "", &[]);
     let refusal = |namespace: &Namespace| {
@@ -169,7 +169,7 @@ fn datagrams_are_refused_too() {
 }
 
 #[test]
-fn node_ports_follow_the_external_policy() {
+fn node_ports_follow_the_external_traffic_policy() {
     let mut world = World::new();
     world.service(NODE_PORT, "", &BOTH);
     let to = "192.0.2.1:30080";
@@ -191,7 +191,7 @@ fn node_ports_follow_the_external_policy() {
 }
 
 #[test]
-fn clients_keep_their_endpoint() {
+fn client_ip_affinity_keeps_clients_on_their_endpoint() {
     let mut world = World::new();
     let sticky = format!(r#""sessionAffinity":"ClientIP",{NODE_PORT}"#);
     world.service(&sticky, "", &BOTH);
@@ -229,7 +229,7 @@ fn kept_for(node: &Namespace) -> Duration {
 }
 
 #[test]
-fn a_client_is_kept_from_its_last_connection_on() {
+fn affinity_timeout_counts_from_the_last_connection() {
     let mut world = World::new();
     let minute = r#""sessionAffinity":"ClientIP",
         "sessionAffinityConfig":{"clientIP":{"timeoutSeconds":60}}"#;
@@ -265,7 +265,7 @@ fn source_ranges_guard_load_balancer_addresses() {
 }
 
 #[test]
-fn external_and_load_balancer_addresses_follow_the_external_policy() {
+fn external_and_load_balancer_ips_follow_external_traffic_policy() {
     let mut world = World::new();
     let ingress = r#""loadBalancer":{"ingress":[{"ip":"198.51.100.1"}]}"#;
     let spec = format!(r#""type":"LoadBalancer","externalIPs":["198.51.100.2"],{TCP}"#);
@@ -280,7 +280,7 @@ fn external_and_load_balancer_addresses_follow_the_external_policy() {
 }
 
 #[test]
-fn pods_leave_the_cluster_as_the_node() {
+fn only_pod_traffic_leaving_the_cluster_is_masqueraded() {
     let world = World::new();
     assert_eq!(world.one.ask("203.0.113.5:8080").expect("reachable"), "outside 192.0.2.1");
     assert_eq!(world.one.ask("10.88.0.3:8080").expect("reachable"), "two 10.88.0.2");
@@ -290,7 +290,7 @@ fn pods_leave_the_cluster_as_the_node() {
 }
 
 #[test]
-fn connections_outlive_changes() {
+fn established_connections_survive_endpoint_changes() {
     let mut world = World::new();
     world.service(TCP, "", &[BOTH[0]]);
     let to = "10.96.0.1:80".parse().expect("an address");
@@ -305,7 +305,7 @@ fn connections_outlive_changes() {
 }
 
 #[test]
-fn udp_flows_leave_endpoints_that_are_gone() {
+fn udp_flows_move_off_removed_endpoints() {
     let mut world = World::new();
     let udp = r#""ports":[{"name":"udp","port":53,"protocol":"UDP"}]"#;
     world.service(udp, "", &[BOTH[0]]);
@@ -335,7 +335,7 @@ async fn health(host: &str) -> Option<String> {
 }
 
 #[test]
-fn a_health_check_port_counts_local_endpoints_of_the_family_that_asks() {
+fn health_check_node_port_counts_local_endpoints_per_ip_family() {
     let mut world = World::new();
     world.endpoints(&[BOTH[0], BOTH[1], ("fd88::2", "n1"), ("10.88.1.2", "n2")]);
     let World { node, mut proxy, .. } = world;

@@ -32,7 +32,7 @@ async fn header(authenticator: &Authenticator) -> String {
 }
 
 #[tokio::test]
-async fn a_plugin_runs_once_until_its_token_is_rejected() {
+async fn exec_plugin_runs_once_until_its_token_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let authenticator = Authenticator::new(&with_plugin(dir.path()));
     let (a, b) = tokio::join!(header(&authenticator), header(&authenticator));
@@ -44,7 +44,7 @@ async fn a_plugin_runs_once_until_its_token_is_rejected() {
 }
 
 #[tokio::test]
-async fn a_denied_plugin_does_not_run() {
+async fn denied_exec_plugin_does_not_run() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = with_plugin(dir.path());
     config.auth.plugin.as_mut().unwrap().policy = PluginPolicy::DenyAll;
@@ -54,7 +54,7 @@ async fn a_denied_plugin_does_not_run() {
 }
 
 #[tokio::test]
-async fn a_token_file_is_read_again_and_its_loss_keeps_the_token() {
+async fn token_file_is_reread_and_an_empty_file_keeps_the_token() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("token");
     fs::write(&file, "one\n").unwrap();

@@ -9,7 +9,7 @@ use knarr_pki::Signed;
 use serde_json::Value;
 
 #[test]
-fn the_current_context_counts_and_files_are_found_beside_it() {
+fn current_context_is_used_and_paths_are_relative_to_the_file() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("ca.crt"), "CA").unwrap();
     let text = "current-context: b\ncontexts:\n- {name: a, context: {cluster: a, user: a}}\n\
@@ -30,7 +30,7 @@ fn the_current_context_counts_and_files_are_found_beside_it() {
 }
 
 #[test]
-fn a_rendered_kubeconfig_is_read_back() {
+fn rendered_kubeconfig_round_trips() {
     let dir = tempfile::tempdir().unwrap();
     let client = Signed { certificate: "certificate".into(), key: "key".into() };
     let config = Kubeconfig::new("https://a:1,https://b:1", "CA").with_client(client);
@@ -48,7 +48,7 @@ fn use_context(sources: &Sources, name: &str) -> Result<(), Error> {
 }
 
 #[test]
-fn a_write_keeps_the_symlink_and_the_mode_and_respects_the_lock() {
+fn write_keeps_the_symlink_and_mode_and_respects_the_lock() {
     let dir = tempfile::tempdir().unwrap();
     let (target, link) = (dir.path().join("target"), dir.path().join("link"));
     fs::write(&target, "current-context: a\n").unwrap();
@@ -66,7 +66,7 @@ fn a_write_keeps_the_symlink_and_the_mode_and_respects_the_lock() {
 }
 
 #[test]
-fn a_write_through_a_symlink_creates_its_target_and_respects_its_lock() {
+fn write_through_a_symlink_creates_its_target_and_respects_its_lock() {
     let dir = tempfile::tempdir().unwrap();
     let link = dir.path().join("link");
     symlink("target", &link).unwrap();
@@ -79,7 +79,7 @@ fn a_write_through_a_symlink_creates_its_target_and_respects_its_lock() {
 }
 
 #[test]
-fn a_component_resolves_a_parent_directory_through_symlinks() {
+fn parent_directory_paths_are_resolved_through_symlinks() {
     let dir = tempfile::tempdir().unwrap();
     fs::create_dir_all(dir.path().join("real/conf")).unwrap();
     symlink("real/conf", dir.path().join("link")).unwrap();

@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn only_headers_are_limited() {
+    fn tar_header_size_is_limited_but_file_size_is_not() {
         let (dir, large) = (tempfile::tempdir().unwrap(), vec![b'a'; 2 << 20]);
         let outcomes = [EntryType::Regular, EntryType::GNULongName].map(|kind| {
             let (mut archive, mut header) = (Builder::new(Vec::new()), Header::new_gnu());
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_shorter_than_its_size_is_an_error() {
+    fn file_shorter_than_its_reported_size_is_an_error() {
         // Every file of sysfs claims a page.
         let error = pack(io::sink(), Path::new("/sys/devices/system/cpu/online"), "a").unwrap_err();
         assert!(error.to_string().contains("shrank"), "{error}");

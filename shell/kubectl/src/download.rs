@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn a_relative_redirect_keeps_the_credentials() {
+    fn relative_redirect_keeps_the_credentials() {
         let (_, echo) =
             download(&format!("http://Aladdin:open%20sesame@{}/dir/old", serve())).unwrap();
         let echo = String::from_utf8(echo).unwrap();
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endless_body_is_refused() {
+    fn endless_response_body_is_rejected() {
         let error = download(&format!("http://{}/endless", serve())).unwrap_err();
         assert_eq!(error.text(), "the response is larger than 67108864 bytes");
     }

@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_a_volume_change_together() {
+    fn volume_files_are_replaced_atomically() {
         let dir = tempfile::tempdir().expect("a folder");
         let volume = dir.path();
         let read = |name: &str| fs::read_to_string(volume.join(name)).ok();
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn what_did_not_change_is_not_written() {
+    fn unchanged_files_are_not_rewritten() {
         let dir = tempfile::tempdir().expect("a folder");
         let put =
             |files: &[File], second| replace(dir.path(), files, None, at(second)).expect("put");
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_broken_off_does_no_harm() {
+    fn leftovers_of_an_interrupted_write_are_replaced() {
         let dir = tempfile::tempdir().expect("a folder");
         let volume = dir.path();
         fs::create_dir_all(volume.join("..1970_01_01_00_00_00.000000000/old")).expect("made");

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_subresources_of_nodes() {
+    fn kubelet_paths_map_to_node_subresources() {
         let of = |path: &str| NodeAttributes::of(&Method::GET, path).subresources.join(" ");
         for (path, subresources) in [
             ("/metrics/cadvisor", "metrics"),

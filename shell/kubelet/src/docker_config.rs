@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_file_that_can_be_parsed_counts() {
+    fn first_parsable_docker_config_is_used() {
         let dir = tempfile::tempdir().unwrap();
         let (kubelet, home) = (dir.path().join("kubelet"), dir.path().join("home"));
         fs::create_dir(&kubelet).unwrap();

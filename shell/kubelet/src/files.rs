@@ -357,7 +357,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_path_is_what_it_is_said_to_be() {
+    fn host_path_type_is_checked() {
         let dir = tempfile::tempdir().expect("a folder");
         let place = |name: &str| dir.path().join(name);
         fs::write(place("file"), "").expect("written");
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_a_group_s_is_known() {
+    fn fs_group_ownership_check_requires_write_permission() {
         let dir = tempfile::tempdir().expect("a folder");
         let own = fs::metadata(dir.path()).expect("there").gid();
         assert!(!is_given(dir.path(), own).expect("there"));
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_is_the_group_s_keeps_what_is_in_it_if_the_pod_says_so() {
+    fn on_root_mismatch_policy_skips_recursive_ownership_changes() {
         let dir = tempfile::tempdir().expect("a folder");
         let paths = Paths {
             pod: format!("{}/pod", dir.path().display()),
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn all_that_containers_may_write_is_measured() {
+    fn disk_usage_covers_every_container_writable_file() {
         let dir = tempfile::tempdir().expect("a folder");
         let pod = dir.path().display().to_string();
         let paths = Paths { logs: format!("{pod}/logs"), pod, ..Paths::default() };
@@ -455,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_in_memory_has_its_bound() {
+    fn memory_empty_dir_has_its_size_limit() {
         assert!(rustix::process::geteuid().is_root(), "this test needs root");
         let dir = tempfile::tempdir().expect("a folder");
         let own = dir.path().join("volume");
@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_dir_and_its_sub_paths_have_upstream_s_modes() {
+    fn empty_dir_and_sub_path_modes_match_upstream() {
         assert!(rustix::process::geteuid().is_root(), "this test needs root");
         for (memory, group, expected) in [
             (None, None, 0o777),

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_that_has_grown_is_set_aside() {
+    fn log_at_its_size_limit_is_rotated() {
         let dir = tempfile::tempdir().expect("a folder");
         let log = dir.path().join("0.log");
         for name in ["0.log", "0.log.20250101-000000.gz", "0.log.20250102-000000"] {

@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_is_read_as_asked() {
+    fn log_options_select_tail_since_limit_and_stream() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("0.log");
         std::fs::write(
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tail_keeps_its_length_while_the_log_grows() {
+    fn tail_keeps_its_length_while_the_log_grows() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let add = |text| writeln!(&file, "2026-01-01T00:00:01Z stdout F {text}").expect("written");
         for (tail, follow, expected) in
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tail_of_a_long_log_is_found_from_its_end() {
+    fn tail_of_a_long_log_is_found_from_its_end() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("0.log");
         let line = |at: usize| format!("2026-01-01T00:00:01Z stdout F {at:0100}\n");
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_followed_log_is_complete_over_a_rotation_and_the_end() {
+    async fn followed_log_is_complete_across_rotation_and_container_exit() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("0.log");
         let line = |text: &str| format!("2026-01-01T00:00:01Z stdout F {text}\n");

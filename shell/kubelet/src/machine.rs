@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cpus_that_are_close_together_are_known() {
+    fn cpu_topology_is_read_from_sysfs() {
         let dir = tempfile::tempdir().expect("a folder");
         let write = |file: &str, text: &str| {
             let file = dir.path().join(file);
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn numa_nodes_are_known() {
+    fn numa_nodes_are_read_from_sysfs() {
         let dir = tempfile::tempdir().expect("a folder");
         let write = |file: &str, text: &str| {
             let file = dir.path().join(file);
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernels_words_are_understood() {
+    fn memory_pid_and_filesystem_stats_are_read_from_the_kernel() {
         let text = "MemTotal:       99 kB\nMemFree:  4 kB\nBuffers: 1 kB\nCached: 20 kB\n\
                     SwapCached: 2 kB\nInactive(anon): 9 kB\nInactive(file):    7 kB\n\
                     AnonPages: 30 kB\n";

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_annotation_keeps_the_status_from_being_taken() {
+    fn network_status_annotation_is_omitted_if_it_would_not_fit() {
         let mut sandbox = PodSandboxStatus::default();
         assert_eq!(metadata(&Pod::default(), None, &[sandbox.clone()]), json!({"uid": null}));
         sandbox.network.annotation = "[]".to_owned();

@@ -327,7 +327,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn health_is_asked_and_answered_in_frames() {
+    fn grpc_health_request_and_response_are_framed() {
         assert_eq!(&question("")[..], [0; 5]);
         assert_eq!(&question("ab")[..], [0, 0, 0, 0, 4, 0x0a, 2, b'a', b'b']);
         assert_eq!(question(&"x".repeat(200))[..8], [0, 0, 0, 0, 203, 0x0a, 0xc8, 1]);
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pages_are_got_with_their_headers_and_their_status_counts() {
+    async fn http_probe_sends_its_headers_and_checks_the_status() {
         let (port, serving) = server(&["204 No Content"]).await;
         assert_eq!(page(&get(port)).await, Outcome::Success);
         let asked = serving.await.expect("served");
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn redirects_are_followed_on_the_host_only() {
+    async fn http_probe_follows_only_same_host_redirects() {
         let (port, serving) = server(&["302 Found\r\nlocation: /next", "200 OK"]).await;
         assert_eq!(page(&get(port)).await, Outcome::Success);
         assert!(serving.await.expect("served").contains("|GET /next HTTP/1.1"));
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_refuses_is_named_as_go_does() {
+    async fn connection_refused_message_matches_go() {
         let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
         let port = listener.local_addr().expect("bound").port();
         drop(listener);
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_health_service_is_asked() {
+    async fn grpc_probe_reports_the_serving_status() {
         let port = health_server().await;
         assert_eq!(health("127.0.0.1", port, "up").await, Outcome::Success);
         let why = "service unhealthy (responded with \"NOT_SERVING\")".to_owned();

@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn damaged_records_are_an_error_with_path_and_remedy() {
+    fn corrupt_pull_records_are_an_error_with_path_and_remedy() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let error = PullRecords::open(file.path().into(), &[]).err().unwrap().to_string();
         assert!(error.contains(file.path().to_str().unwrap()), "{error}");
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn images_that_upstreams_kubelet_pulled_with_credentials_stay_private() {
+    fn images_pulled_with_credentials_by_upstream_kubelet_stay_private() {
         let dir = tempfile::tempdir().unwrap();
         for (id, access) in
             [("a", r#""nodePodsAccessible":true"#), ("b", r#""kubernetesSecrets":[]"#)]
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn only_who_could_have_pulled_may_use_it() {
+    fn pulled_private_image_requires_matching_credentials() {
         let dir = tempfile::tempdir().unwrap();
         let here = [("x".to_owned(), "r/a:1".to_owned()), ("y".to_owned(), "r/ab:1".to_owned())];
         let open = || PullRecords::open(dir.path().join("node/pulled.json"), &here).unwrap();

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_volume_for_one_pod_is_refused_to_a_second() {
+    fn read_write_once_pod_volume_is_refused_to_a_second_pod() {
         let dir = tempfile::tempdir().expect("a folder");
         let volumes = SinglePodVolumes::new(dir.path());
         let pod = |uid: &str| dir.path().join("pods").join(uid);

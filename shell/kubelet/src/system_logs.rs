@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn links_lead_out_of_the_logs_for_nobody() {
+    async fn node_log_paths_cannot_escape_the_log_directory() {
         let dir = tempfile::tempdir().expect("a folder");
         let logs = dir.path().join("log");
         std::fs::create_dir_all(logs.join("apt")).expect("made");

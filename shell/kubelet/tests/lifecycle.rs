@@ -197,7 +197,7 @@ async fn api_server(authority: &Authority) -> Client {
 }
 
 #[tokio::test]
-async fn containers_get_group_oom_kills_and_no_swap_where_the_kernel_has_them() {
+async fn oom_group_and_no_swap_are_set_where_the_kernel_supports_them() {
     let world = World::new().await;
     let (oom, swap) = (("memory.oom.group", "1"), ("memory.swap.max", "0"));
     for (name, expected) in [("v1", &[][..]), ("no-swap", &[oom]), ("v2", &[oom, swap])] {
@@ -211,7 +211,7 @@ async fn containers_get_group_oom_kills_and_no_swap_where_the_kernel_has_them() 
 }
 
 #[tokio::test]
-async fn a_pod_runs_and_goes() {
+async fn pod_is_started_and_removed_with_the_expected_cri_calls() {
     let world = World::new().await;
     world.create("p", "Never").await;
     let pod = world.wait_for_phase("p", "Running").await;
@@ -287,7 +287,7 @@ async fn live_through(death: Option<usize>) -> usize {
 }
 
 #[tokio::test]
-async fn an_agent_may_die_before_and_after_each_step() {
+async fn agent_recovers_from_a_crash_before_or_after_each_step() {
     let points = live_through(None).await;
     assert!(points >= 16, "{points}");
     for point in 0..points {
@@ -303,7 +303,7 @@ async fn started(events: &mut mpsc::Receiver<SandboxEvent>) -> NewPod {
 }
 
 #[tokio::test]
-async fn network_policies_hear_when_the_sandbox_of_a_pod_without_an_object_has_stopped() {
+async fn force_deleted_pod_reports_sandbox_stop_to_network_policies() {
     let (send, mut events) = mpsc::channel(1);
     let world = World::with_policies(Some(send)).await;
     world.create("p", "Never").await;
@@ -319,7 +319,7 @@ async fn network_policies_hear_when_the_sandbox_of_a_pod_without_an_object_has_s
 }
 
 #[tokio::test]
-async fn no_container_starts_before_its_pods_network_policies_are_in_force() {
+async fn containers_wait_until_network_policies_are_enforced() {
     let (send, mut events) = mpsc::channel(1);
     let world = World::with_policies(Some(send)).await;
     world.create("held", "Never").await;
@@ -338,7 +338,7 @@ async fn no_container_starts_before_its_pods_network_policies_are_in_force() {
 }
 
 #[tokio::test]
-async fn what_happened_while_nobody_listened_is_seen() {
+async fn container_exit_is_detected_after_a_missed_event() {
     let world = World::new().await;
     world.create("p", "Never").await;
     world.wait_for_phase("p", "Running").await;
@@ -349,7 +349,7 @@ async fn what_happened_while_nobody_listened_is_seen() {
 }
 
 #[tokio::test]
-async fn a_runtime_that_does_not_say_what_it_has_is_not_taken_for_an_empty_one() {
+async fn failed_runtime_list_is_not_treated_as_empty() {
     let world = World::new().await;
     world.create("p", "Never").await;
     world.wait_for_phase("p", "Running").await;
@@ -430,7 +430,7 @@ impl World {
 }
 
 #[tokio::test]
-async fn a_running_container_gets_other_resources() {
+async fn running_container_is_resized_in_place() {
     let world = World::new().await;
     let resources = json!({"requests": {"cpu": "100m", "memory": "64Mi"}});
     world.create_with("p", "Never", json!({"name": "c", "resources": resources})).await;
@@ -448,7 +448,7 @@ async fn a_running_container_gets_other_resources() {
 
 /// Requests of the node that nobody has answered, or that were given up, may come to this.
 #[tokio::test]
-async fn the_node_says_which_volumes_are_in_use_whatever_it_said_before() {
+async fn volumes_in_use_is_corrected_after_a_stale_status_write() {
     let world = World::new().await;
     world.create_volume().await;
     let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
@@ -475,7 +475,7 @@ async fn the_node_says_which_volumes_are_in_use_whatever_it_said_before() {
 }
 
 #[tokio::test]
-async fn a_resize_waits_until_there_is_room() {
+async fn resize_is_deferred_until_it_fits() {
     let world = World::new().await;
     let cpus = world.cpus().await;
     let requests = |milli: i64| json!({"requests": {"cpu": format!("{milli}m")}});
@@ -500,7 +500,7 @@ async fn a_resize_waits_until_there_is_room() {
 }
 
 #[tokio::test]
-async fn an_ephemeral_container_runs_beside_the_others() {
+async fn ephemeral_container_runs_without_blocking_pod_completion() {
     let world = World::new().await;
     world.create("p", "Never").await;
     world.wait_for_phase("p", "Running").await;
@@ -518,7 +518,7 @@ async fn an_ephemeral_container_runs_beside_the_others() {
 }
 
 #[tokio::test]
-async fn a_node_without_memory_evicts_pods_and_takes_none_that_asked_for_none() {
+async fn memory_pressure_evicts_pods_and_rejects_best_effort_pods() {
     // More than any machine has; a hard threshold of that would leave nothing to ask for.
     let thresholds = ThresholdConfig {
         soft: [("memory.available".to_owned(), "1000Ti".to_owned())].into(),
@@ -560,7 +560,7 @@ async fn a_node_without_memory_evicts_pods_and_takes_none_that_asked_for_none() 
 }
 
 #[tokio::test]
-async fn pods_share_what_is_not_reserved() {
+async fn qos_cgroup_shares_follow_allocatable_and_pod_requests() {
     let world = World::new().await;
     let limits = |cpu: &str| json!({"requests": {"cpu": cpu}});
     world.create_with("p", "Never", json!({"name": "c", "resources": limits("100m")})).await;
@@ -586,7 +586,7 @@ async fn pods_share_what_is_not_reserved() {
 }
 
 #[tokio::test]
-async fn a_pod_of_a_file_runs_as_long_as_that_is_there() {
+async fn static_pod_runs_until_its_manifest_is_removed() {
     let world = World::new().await;
     let file = world.dir.path().join("manifests/web.yaml");
     let text = "apiVersion: v1\nkind: Pod\nmetadata: {name: web}\n\
@@ -627,7 +627,7 @@ fn certificates(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_final_deletion_of_a_pod_is_retried_after_a_server_error() {
+async fn final_pod_deletion_is_retried_after_a_server_error() {
     const WEBHOOKS: Resource =
         Resource::new("admissionregistration.k8s.io/v1", "validatingwebhookconfigurations");
     let world = World::new().await;

@@ -135,7 +135,7 @@ async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
 }
 
 #[test]
-fn a_router_with_a_password_keeps_routes_while_a_node_restarts() {
+fn password_protected_peer_keeps_routes_during_graceful_restart() {
     let bird = Bird::new(BIRD);
     let (socket, runtime) = (bird.socket(), tokio::runtime::Runtime::new().unwrap());
     let meets = || async {
@@ -177,7 +177,7 @@ fn client(dir: &Path) -> Client {
 }
 
 #[test]
-fn a_router_that_is_taken_back_is_told() {
+fn deleted_bgp_peer_gets_an_administrative_shutdown() {
     let bird = Bird::new(&BIRD.replace("password \"knock\";", ""));
     let (socket, client) = (bird.socket(), client(bird.dir.path()));
     let speaks = async {

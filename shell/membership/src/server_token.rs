@@ -262,7 +262,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_token_opens_what_it_sealed() {
+    fn sealed_data_opens_only_with_its_server_token() {
         let text = "K10abc::abcdef.0123456789abcdef::".to_owned() + &"0f".repeat(32);
         let token = ServerToken::parse(&text).expect("a token");
         assert_eq!(token.to_string(), text);

@@ -257,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_damaged_token_file_is_named_and_kept() {
+    fn corrupt_token_file_is_reported_and_kept() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("token");
         for content in [&b""[..], b"\xff", b"\xff\xfeK\x001\x000\x00"] {
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_file_may_have_a_byte_order_mark() {
+    fn token_file_may_have_a_byte_order_mark() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let source = TokenSource { text: None, file: Some(file.path().to_owned()) };
         let text = "\u{feff}K10abc::abcdef.0123456789abcdef\r\n";

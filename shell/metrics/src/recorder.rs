@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_bounds_are_written_as_upstream_writes_them() {
+    fn metric_names_and_bucket_bounds_match_upstream_format() {
         count(kubelet::kubelet_evictions, &["a\"b"]);
         count(kubelet::kubelet_runtime_operations_total, &["version"]);
         observe(kubelet::kubelet_pod_start_duration_seconds, &[], 0.75);
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_metric_has_a_limited_number_of_series() {
+    fn series_per_metric_are_limited() {
         let metric = apiserver::aggregator_unavailable_apiservice;
         (0..=MAX_SERIES).for_each(|at| set(metric, &[&at.to_string()], 1.0));
         assert_eq!(recorded(&[metric]).matches("{name=").count(), MAX_SERIES);

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn links_inside_a_volume_are_followed_and_no_others() {
+    fn only_symlinks_that_stay_inside_the_volume_are_followed() {
         let (dir, volume) = volume();
         let outside = dir.path().join("outside").display().to_string();
         let inside = volume.join("a").display().to_string();
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_folders_are_made_like_the_volume() {
+    fn missing_directories_are_created_with_the_volume_mode() {
         let (_dir, volume) = volume();
         fs::set_permissions(&volume, fs::Permissions::from_mode(0o2777)).expect("changed");
         make_dir(&volume, "x/y//z/").expect("made");
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn renames_elsewhere_do_not_stand_in_the_way() {
+    fn unrelated_renames_do_not_fail_path_resolution() {
         use std::sync::atomic::{AtomicBool, Ordering};
         let dir = tempfile::tempdir().expect("a folder");
         let at = |name: &str| dir.path().join(name);

@@ -96,7 +96,7 @@ mod tests {
     use crate::walk::tests::{in_memory, make_deep};
 
     #[test]
-    fn a_folder_takes_what_lies_in_it_and_not_what_it_links_to() {
+    fn disk_usage_skips_symlink_targets_and_counts_hard_links_once() {
         let dir = in_memory();
         let (inside, outside) = (dir.path().join("in"), dir.path().join("out"));
         fs::create_dir_all(inside.join("deep")).expect("made");

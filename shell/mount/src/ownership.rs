@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_may_read_what_it_is_given_and_nothing_else() {
+    fn fs_group_change_does_not_follow_symlinks() {
         let (dir, own) = volume();
         symlink("../outside/file", dir.path().join("volume/link")).expect("linked");
         symlink("../outside", dir.path().join("volume/folder/link")).expect("linked");
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn links_that_are_swapped_in_meanwhile_lead_nowhere() {
+    fn concurrent_symlink_swap_cannot_redirect_an_ownership_change() {
         let (dir, own) = volume();
         let volume = dir.path().join("volume");
         symlink("../outside", volume.join("link")).expect("linked");

@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_of_any_depth_is_removed_and_what_it_links_to_is_not() {
+    fn tree_of_any_depth_is_removed_without_following_symlinks() {
         let dir = in_memory();
         let (tree, outside) = (dir.path().join("tree"), dir.path().join("outside"));
         fs::create_dir_all(tree.join("wide")).expect("made");

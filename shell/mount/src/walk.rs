@@ -190,7 +190,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_folder_that_was_moved_meanwhile_leads_nowhere() {
+    fn walk_fails_with_estale_if_its_directory_is_moved() {
         let dir = tempfile::tempdir().expect("a folder");
         let at = |name: &str| dir.path().join(name);
         std::fs::create_dir(at("top")).expect("made");

@@ -1,7 +1,7 @@
 //! Quotas on another kernel than the one that runs this: not every one has them.
 
 #[test]
-fn folders_are_bounded_where_file_systems_can() {
+fn project_quota_tests_pass_in_a_guest() {
     let mut guest = knarr_test_vm::Guest::new();
     guest.program("/usr/sbin/mke2fs");
     guest.program("/usr/sbin/mkfs.xfs");

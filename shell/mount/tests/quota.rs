@@ -51,7 +51,7 @@ fn give_up_resources() {
 
 #[test]
 #[ignore = "not every kernel has project quotas: the guest's has"]
-fn a_folder_takes_no_more_than_its_bound() {
+fn project_quota_limits_a_directory_on_ext4_and_xfs() {
     give_up_resources();
     let ext4: &[&str] = &["mke2fs", "-q", "-t", "ext4", "-O", "quota,project"];
     for (fs_type, make) in [("ext4", ext4), ("xfs", &["mkfs.xfs", "-q"])] {
@@ -79,7 +79,7 @@ fn a_folder_takes_no_more_than_its_bound() {
 }
 
 #[test]
-fn elsewhere_nothing_is_bounded() {
+fn quota_is_a_no_op_on_filesystems_without_project_quotas() {
     let dir = tempfile::tempdir_in("/dev/shm").unwrap();
     quota::limit(dir.path(), 1).unwrap();
     write(dir.path(), "a", 1).unwrap();

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_given_once_and_survive_a_restart() {
+    fn addresses_are_allocated_once_and_survive_a_restart() {
         let dir = tempfile::tempdir().expect("a folder");
         let subnet: Subnet = "10.1.2.0/29".parse().expect("a subnet");
         let mut pool = Pool::open(dir.path(), &[subnet]).expect("a pool");
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn each_owner_has_an_address_of_each_family_or_none() {
+    fn dual_stack_allocation_is_all_or_nothing() {
         let dir = tempfile::tempdir().expect("a folder");
         let subnets = ["fd00:1::/64", "10.1.2.0/30"].map(|text| text.parse().expect("a subnet"));
         let mut pool = Pool::open(dir.path(), &subnets).expect("a pool");
@@ -214,14 +214,14 @@ mod tests {
     }
 
     #[test]
-    fn ranges_are_read_strictly() {
+    fn invalid_subnets_are_rejected() {
         for bad in ["10.0.0.0", "10.0.0.0/33", "x/8", "::/129", "10.0.0.0/"] {
             assert!(bad.parse::<Subnet>().is_err(), "{bad}");
         }
     }
 
     #[test]
-    fn an_address_whose_file_a_power_cut_emptied_is_free() {
+    fn address_with_an_empty_allocation_file_is_free() {
         let dir = tempfile::tempdir().expect("a folder");
         let subnets = ["10.0.0.0/30".parse().expect("a subnet")];
         fs::write(dir.path().join("10.0.0.2"), "").expect("written");

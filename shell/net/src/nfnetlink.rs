@@ -346,7 +346,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read_back() {
+    fn netlink_messages_round_trip() {
         let mut written = Messages::default();
         written.begin(0x0a03, F_CREATE, 1, 0);
         written.text(3, "chain");
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_bytes_end_the_reading() {
+    fn malformed_netlink_bytes_end_the_iteration() {
         for bytes in [&[3, 0, 1, 0][..], &[9, 0, 1, 0, 1], &[1], &[4, 0]] {
             assert_eq!(attributes(bytes).count(), 0, "{bytes:?}");
         }

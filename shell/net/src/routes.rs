@@ -382,7 +382,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn instances_have_different_metrics() {
+    fn instances_have_different_route_metrics() {
         assert_ne!(metric("a0b1"), metric("a0b2"));
         assert!(metric("0000") >= FIRST_METRIC);
     }

@@ -11,7 +11,7 @@ fn free(ip: &str) -> SocketAddr {
 }
 
 #[tokio::test]
-async fn what_a_router_may_have_passed_on_is_dropped() {
+async fn packets_with_a_ttl_below_255_are_dropped() {
     for ip in ["127.0.0.1", "::1"] {
         let address = free(ip);
         let socket = NearSocket::bind(address, "lo").unwrap();

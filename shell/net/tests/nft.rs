@@ -95,7 +95,7 @@ fn rules() -> (Rules, Services) {
 }
 
 #[test]
-fn the_kernel_has_what_was_planned() {
+fn loaded_ruleset_matches_the_golden_listing() {
     let listed = in_namespace(|| {
         let (rules, _) = rules();
         let mut table = Table::open("test", TableKind::Services).expect("netfilter");
@@ -113,7 +113,7 @@ fn the_kernel_has_what_was_planned() {
 }
 
 #[test]
-fn every_kind_of_rule_is_taken() {
+fn kernel_accepts_every_kind_of_service_rule() {
     in_namespace(|| {
         let (mut rules, mut services) = rules();
         let mut table = Table::open("test", TableKind::Services).expect("netfilter");
@@ -141,7 +141,7 @@ fn every_kind_of_rule_is_taken() {
 }
 
 #[test]
-fn the_kernel_takes_network_policies() {
+fn kernel_accepts_network_policy_rules() {
     in_namespace(|| {
         let mut policies = Policies::default();
         let mut policy = |ports: &str, except: &str| {
@@ -181,7 +181,7 @@ fn the_kernel_takes_network_policies() {
 }
 
 #[test]
-fn the_kernel_takes_ports_of_the_node() {
+fn kernel_accepts_host_port_rules() {
     in_namespace(|| {
         let mappings = r#"[{"hostPort":80,"containerPort":8080,"protocol":"tcp","hostIP":""},
             {"hostPort":53,"containerPort":5353,"protocol":"sctp","hostIP":"127.0.0.1"}]"#;

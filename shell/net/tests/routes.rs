@@ -58,7 +58,7 @@ fn routes() -> Vec<String> {
 }
 
 #[test]
-fn a_new_way_takes_the_place_of_the_old_one() {
+fn changed_next_hop_replaces_the_old_route() {
     on_node(async |network| {
         let near = by(["10.0.0.2", "fd00::2"]);
         let nowhere = plan([Way::Unreachable; 2]);
@@ -73,7 +73,7 @@ fn a_new_way_takes_the_place_of_the_old_one() {
 }
 
 #[test]
-fn nothing_leaves_in_the_clear_before_it_is_known_who_encrypts() {
+fn pod_routes_are_unreachable_until_the_first_route_plan() {
     on_node(async |network| {
         let near = by(["10.0.0.2", "fd00::2"]);
         network.set_pod_routes(INSTANCE, &near).await.unwrap();
@@ -119,7 +119,7 @@ fn tunnel_end(node: &namespaces::Namespace, own: u8, wire: &str) -> namespaces::
 }
 
 #[test]
-fn a_tunnel_of_either_family_carries_full_packets_of_both_over_a_small_mtu() {
+fn tunnel_carries_large_ipv4_and_ipv6_packets_over_a_small_mtu() {
     const PATIENCE: Duration = Duration::from_secs(60);
     for wire in ["10.0.0.", "fd00::"] {
         let [a, b] = [(); 2].map(|()| namespaces::Namespace::new());

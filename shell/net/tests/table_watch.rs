@@ -68,7 +68,7 @@ fn every_foreign_change_is_noticed_and_its_repair_reported() {
 }
 
 #[test]
-fn lost_notifications_lead_to_a_comparison_not_to_a_reload() {
+fn lost_notifications_trigger_a_comparison_instead_of_a_reload() {
     Namespace::new().run(|| {
         block_on(async {
             let mut all = CHANGES.map(|_| None);

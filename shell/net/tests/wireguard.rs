@@ -111,7 +111,7 @@ fn shows(frames: &[Vec<u8>], what: &str) -> bool {
 
 #[test]
 #[ignore = "needs WireGuard: the test guest.rs runs it where that is"]
-fn nobody_on_the_wire_reads_what_pods_of_two_nodes_say() {
+fn pod_traffic_between_nodes_is_encrypted_on_the_wire() {
     shell(CABLES);
     let protocol = Protocol::from(i32::from(ALL.to_be()));
     let wire = at("wire", || Socket::new(Domain::PACKET, Type::RAW, Some(protocol)).unwrap());

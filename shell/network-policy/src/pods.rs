@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_isolated_until_its_sandbox_has_stopped() {
+    fn pod_is_isolated_until_its_sandbox_has_stopped() {
         for (last, begun_before) in [
             (deleted(&pod("one", "Running")), false),
             (put(&pod("one", "Failed")), false),
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_was_not_told_of_again_is_isolated_too() {
+    fn pod_missing_from_a_relist_stays_isolated_until_stopped() {
         let mut world = World::new();
         world.start("one");
         world.api(&put(&pod("one", "Running")));
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sandbox_that_has_stopped_needs_nothing_once_the_api_knows() {
+    fn finished_pod_with_a_stopped_sandbox_is_not_isolated() {
         let mut world = World::new();
         world.start("one");
         world.stop("one");
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_pod_with_the_address_is_judged_by_its_own_policies() {
+    fn reused_pod_ip_gets_the_policies_of_the_new_pod() {
         let mut world = World::new();
         world.start("one");
         world.api(&deleted(&pod("one", "Running")));

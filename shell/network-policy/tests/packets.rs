@@ -101,7 +101,7 @@ fn from_two(action: &str, port: u16) -> Value {
 }
 
 #[test]
-fn a_new_rule_ends_connections() {
+fn new_deny_rule_blocks_established_connections() {
     let mut world = World::new();
     let to: SocketAddr = "10.88.0.2:8080".parse().expect("an address");
     let (_, mut stream) = world.two.run(move || open(to)).expect("nobody forbids it");
@@ -120,7 +120,7 @@ fn a_new_rule_ends_connections() {
 
 /// Admin, NetworkPolicies, baseline: each decides where those before it do not.
 #[test]
-fn tiers_come_one_after_the_other() {
+fn tiers_apply_in_the_order_admin_network_policy_baseline() {
     let mut world = World::new();
     let reached = |world: &World| {
         let answers = ["10.88.0.2:8080", "[fd88::2]:8080"].map(|to| world.two.ask(to).is_ok());
@@ -141,7 +141,7 @@ fn tiers_come_one_after_the_other() {
 
 /// The kernel has a map for ports, one for ranges of them, and one for all others.
 #[test]
-fn ports_are_allowed_one_by_one_in_ranges_and_all() {
+fn single_ports_port_ranges_and_all_ports_are_allowed() {
     let mut world = World::new();
     let outside = json!({"from": [{"ipBlock": {"cidr": "203.0.113.0/24"}}]});
     let cases = [
@@ -159,7 +159,7 @@ fn ports_are_allowed_one_by_one_in_ranges_and_all() {
 }
 
 #[test]
-fn networks_are_denied_to_pods() {
+fn egress_deny_rule_blocks_a_network() {
     let mut world = World::new();
     assert!(world.one.ask("203.0.113.5:8080").is_ok());
     let deny = json!({"egress": [{"action": "Deny", "to": [{"networks": ["203.0.113.0/24"]}]}]});
@@ -184,7 +184,7 @@ fn raw(protocol: i32) -> UdpSocket {
 
 /// A rule for a port cannot tell what such a packet is; nothing may leave by that.
 #[test]
-fn what_is_too_short_for_ports_does_not_slip_through() {
+fn packet_too_short_for_ports_does_not_bypass_a_port_rule() {
     let mut world = World::new();
     let passes = |world: &World, bytes: &'static [u8]| {
         let inbox = world.one.run(|| raw(UNKNOWN));
@@ -209,7 +209,7 @@ fn sctp_init(port: u16) -> Vec<u8> {
 
 /// By raw sockets: not every kernel has those of SCTP.
 #[test]
-fn sctp_is_allowed_by_its_own_ports() {
+fn sctp_is_matched_only_by_sctp_ports() {
     let mut world = World::new();
     world.isolate(&json!([{"ports": [{"protocol": "TCP", "port": 80},
         {"protocol": "SCTP", "port": 8080}, {"protocol": "SCTP", "port": 90, "endPort": 92}]}]));
@@ -222,7 +222,7 @@ fn sctp_is_allowed_by_its_own_ports() {
 }
 
 #[test]
-fn exceptions_of_an_ip_block_are_kept_out() {
+fn ip_block_exceptions_are_denied() {
     let mut world = World::new();
     for (to, cidr, own, around) in [
         ("10.88.0.2:8080", "10.88.0.0/24", "10.88.0.3/32", ["10.88.0.2/32", "10.88.0.4/30"]),

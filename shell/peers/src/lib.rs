@@ -517,7 +517,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_end_of_an_old_connection_leaves_the_new_one() {
+    async fn closing_an_old_connection_keeps_its_replacement() {
         let caller = Caller { versions: Versions::OWN, urls: Vec::new() };
         let peers =
             Peers::new(LocalMember { cluster: 7, member: 1 }, caller.clone(), Arc::new(Open));

@@ -58,7 +58,7 @@ async fn hears(peers: &Peers, from: MemberId) {
 }
 
 #[tokio::test]
-async fn who_hears_no_leader_lets_in_whom_it_does_not_know() {
+async fn leaderless_member_accepts_an_unknown_peer() {
     let (behind, address, mut heard) = member(1, NEW).await;
     let (leader, its_address, mut answers) = member(2, NEW).await;
     behind.follow(Some(9));
@@ -87,7 +87,7 @@ async fn who_hears_no_leader_lets_in_whom_it_does_not_know() {
 }
 
 #[tokio::test]
-async fn who_does_not_know_the_groups_version_hears_so() {
+async fn peer_without_support_for_the_group_version_gets_an_error() {
     let (member, address, _heard) = member(1, NEW).await;
     let caller = |versions| Caller { versions, urls: vec!["http://127.0.0.1:1".to_owned()] };
     let ask = async |versions| {
@@ -103,7 +103,7 @@ async fn who_does_not_know_the_groups_version_hears_so() {
 }
 
 #[tokio::test]
-async fn a_member_that_has_moved_is_dialed_where_it_says_it_is() {
+async fn moved_member_is_dialed_at_its_advertised_address() {
     let (stayed, address, _heard) = member(1, NEW).await;
     let (moved, _, _heard_there) = member(2, NEW).await;
     // Its old address now belongs to another member.

@@ -360,7 +360,7 @@ mod tests {
     use crate::Trust;
 
     #[test]
-    fn a_leaf_is_kept_until_its_identity_changes() {
+    fn leaf_certificate_is_reused_until_its_identity_changes() {
         let dir = tempfile::tempdir().expect("a directory");
         let authority = Authority::load_or_create(dir.path()).expect("a CA");
         let identity = Identity {
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_node_serves_with_is_trusted_by_api_servers_and_nodes_only() {
+    fn node_serving_certificate_cannot_impersonate_the_api_server() {
         let dir = tempfile::tempdir().expect("a directory");
         let authority = Authority::load_or_create(dir.path()).expect("a CA");
         let name = "kubernetes.default.svc";
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_signed_with_its_own_subject() {
+    fn csr_is_signed_with_its_own_subject() {
         let dir = tempfile::tempdir().expect("a directory");
         let authority = Authority::load_or_create(dir.path()).expect("a CA");
         let identity = Identity {

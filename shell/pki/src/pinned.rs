@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_ca_that_the_token_names_is_believed() {
+    fn only_the_ca_pinned_by_the_token_is_trusted() {
         let (here, there) = (tempfile::tempdir(), tempfile::tempdir());
         let (here, there) = (here.expect("a folder"), there.expect("a folder"));
         let ours = Authority::load_or_create(here.path()).expect("a CA");

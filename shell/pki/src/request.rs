@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_approval_does_not_see_are_not_signed() {
+    fn csr_names_hidden_from_approval_are_not_signed() {
         // An extension request whose SET is empty, and is followed by the DNS name `victim`.
         let values = b"\x31\x00\x30\x13\x30\x11\x06\x03\x55\x1d\x11\x04\x0a\x30\x08\x82\x06victim";
         let hidden = Attribute { oid: &[1, 2, 840, 113_549, 1, 9, 14], values: values.into() };
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn the_subject_has_the_approved_identity_and_can_be_written() {
+    fn issued_subject_has_only_the_approved_identity() {
         let mut requested = DistinguishedName::new();
         requested.push(DnType::CommonName, "admin");
         requested.push(DnType::OrganizationName, "system:masters");

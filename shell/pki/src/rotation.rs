@@ -230,7 +230,7 @@ mod tests {
     use crate::Authority;
 
     #[test]
-    fn each_step_changes_the_signer_or_the_trust_and_survives_a_crash() {
+    fn each_rotation_step_changes_signer_or_trust_and_survives_a_crash() {
         let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let dir = dir.path();
         let load = || Authority::load_or_create(dir).unwrap();
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_ca_is_linked_to_the_old_one_only() {
+    fn new_ca_is_linked_only_to_its_predecessor() {
         let ((dir, old), (_other, other)) = (cluster(), cluster());
         let new = successor(dir.path()).unwrap().certificate;
         assert!(succeeds(&new, old.certificate()) && precedes(old.certificate(), &new));
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prepared_ca_is_never_replaced_by_another() {
+    fn prepared_ca_is_never_replaced_by_another() {
         let ((child, _), (own, _)) = (cluster(), cluster());
         prepare(&[own.path()]).unwrap();
         let new = next(own.path()).unwrap();
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ca_of_a_later_rotation_does_not_replace_the_signing_key() {
+    fn ca_of_a_later_rotation_does_not_replace_the_signing_key() {
         let (dir, _) = cluster();
         let dir = dir.path();
         prepare(&[dir]).unwrap();

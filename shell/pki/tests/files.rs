@@ -28,7 +28,7 @@ fn load_error(dir: &Path) -> String {
 }
 
 #[test]
-fn certificates_from_a_clock_that_was_ahead_are_renewed() {
+fn not_yet_valid_certificates_are_renewed() {
     let (dir, authority) = directory();
     let early = Issued::self_signed(with(leaf(), not_yet_valid));
     assert!(!is_fresh(&early.pem()));
@@ -40,7 +40,7 @@ fn certificates_from_a_clock_that_was_ahead_are_renewed() {
 }
 
 #[test]
-fn a_new_ca_is_valid_however_far_the_clock_is_set_back() {
+fn new_ca_is_valid_from_the_unix_epoch() {
     let (_dir, authority) = directory();
     for pem in [authority.certificate(), authority.front_proxy(), &authority.for_nodes()] {
         let (_, pem) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).unwrap();
@@ -49,7 +49,7 @@ fn a_new_ca_is_valid_however_far_the_clock_is_set_back() {
 }
 
 #[test]
-fn a_ca_outside_its_validity_period_is_an_error_with_a_remedy() {
+fn ca_outside_its_validity_period_is_an_error_with_a_remedy() {
     for (fault, problem) in
         [(not_yet_valid as fn(&mut _), "is not valid before"), (expired, "expired")]
     {
@@ -62,7 +62,7 @@ fn a_ca_outside_its_validity_period_is_an_error_with_a_remedy() {
 }
 
 #[test]
-fn an_irreplaceable_file_that_is_damaged_is_named_and_left_alone() {
+fn corrupt_ca_or_service_account_key_is_reported_and_kept() {
     for name in ["ca.crt", "ca.key", "sa.key"] {
         for contents in [&b""[..], b"\0\0\xff"] {
             let (dir, _) = directory();
@@ -77,7 +77,7 @@ fn an_irreplaceable_file_that_is_damaged_is_named_and_left_alone() {
 }
 
 #[test]
-fn a_lost_ca_key_does_not_replace_the_ca() {
+fn missing_ca_key_does_not_replace_the_ca() {
     let (dir, authority) = directory();
     fs::remove_file(dir.path().join("ca.key")).unwrap();
     assert!(load_error(dir.path()).contains("ca.key is missing"));
@@ -88,7 +88,7 @@ fn a_lost_ca_key_does_not_replace_the_ca() {
 }
 
 #[test]
-fn a_derived_file_that_is_damaged_is_set_aside_and_made_again() {
+fn corrupt_derived_file_is_moved_aside_and_regenerated() {
     for name in ["front-proxy-ca.crt", "leaf.crt", "leaf.key"] {
         let (dir, authority) = directory();
         authority.issue_to(dir.path(), "leaf", &identity(), Usage::Client).unwrap();

@@ -48,7 +48,7 @@ fn assert_refused<T: std::fmt::Debug>(result: Result<T, Error>, reason: &str) {
 }
 
 #[test]
-fn a_v1_client_certificate_from_openssl_authenticates_its_user() {
+fn v1_client_certificate_from_openssl_authenticates_its_user() {
     let identity = as_client(OPENSSL_CA, &openssl(OPENSSL_V1)).unwrap();
     assert_eq!(identity, ("alice".to_owned(), vec!["developers".to_owned()]));
     let sha1 = openssl(include_str!("openssl/v1-sha1.crt"));
@@ -56,7 +56,7 @@ fn a_v1_client_certificate_from_openssl_authenticates_its_user() {
 }
 
 #[test]
-fn a_v1_server_certificate_has_no_name_and_needs_verification_switched_off() {
+fn v1_server_certificate_works_only_without_verification() {
     let server = openssl(OPENSSL_V1);
     as_server(Trust::Anyone, &server, "alice").unwrap();
     for roots in [OPENSSL_CA, OPENSSL_V1] {
@@ -65,7 +65,7 @@ fn a_v1_server_certificate_has_no_name_and_needs_verification_switched_off() {
 }
 
 #[test]
-fn a_self_signed_certificate_from_openssl_is_its_own_ca() {
+fn self_signed_certificate_from_openssl_is_its_own_ca() {
     let (own, roots) = (openssl(OPENSSL_SELF_SIGNED), OPENSSL_SELF_SIGNED);
     for trust in [Trust::Authority(roots), Trust::Bundle(roots), Trust::SystemAnd(roots)] {
         as_server(trust, &own, "localhost").unwrap();
@@ -109,7 +109,7 @@ fn leaves(issuer: &Issued) -> [Issued; 3] {
 }
 
 #[test]
-fn a_trusted_leaf_is_still_checked() {
+fn directly_trusted_leaf_is_still_validated() {
     for (fault, reason) in FAULTS {
         let own = Issued::self_signed(with(ca("own"), fault));
         let (roots, signed) = (own.pem(), own.signed(&[]));
@@ -122,7 +122,7 @@ fn a_trusted_leaf_is_still_checked() {
 }
 
 #[test]
-fn leaves_of_every_shape_chain_through_intermediates_to_roots_of_any_version() {
+fn all_leaf_kinds_chain_through_intermediates_to_v1_and_v3_roots() {
     for root in [Issued::self_signed(ca("root")), Issued::self_signed_v1(ca("root"))] {
         let intermediate = root.issue(ca("intermediate"));
         for leaf in leaves(&intermediate) {
@@ -136,7 +136,7 @@ fn leaves_of_every_shape_chain_through_intermediates_to_roots_of_any_version() {
 }
 
 #[test]
-fn a_critical_policy_constraint_is_ignored_on_a_root_only() {
+fn critical_policy_constraint_is_ignored_only_on_a_root() {
     let inhibit_any_policy: Edit = |params| {
         let mut extension = CustomExtension::from_oid_content(&[2, 5, 29, 54], vec![2, 1, 0]);
         extension.set_criticality(true);
@@ -151,7 +151,7 @@ fn a_critical_policy_constraint_is_ignored_on_a_root_only() {
 }
 
 #[test]
-fn a_v1_leaf_needs_a_valid_period_and_the_signature_of_the_root() {
+fn v1_leaf_needs_a_valid_period_and_the_root_signature() {
     let (root, twin) = (Issued::self_signed(ca("root")), Issued::self_signed(ca("root")));
     for (fault, reason) in &FAULTS[..2] {
         let leaf = root.issue_v1(with(leaf(), fault));
@@ -178,7 +178,7 @@ fn every_issuer_must_be_a_valid_ca() {
 }
 
 #[test]
-fn the_holder_of_a_v1_certificate_cannot_issue_others() {
+fn v1_certificate_cannot_issue_certificates() {
     let root = Issued::self_signed(ca("root"));
     let user = root.issue_v1(ca("user"));
     for forged in leaves(&user) {
@@ -187,7 +187,7 @@ fn the_holder_of_a_v1_certificate_cannot_issue_others() {
 }
 
 #[test]
-fn path_length_and_name_constraints_hold() {
+fn path_length_and_name_constraints_are_enforced() {
     let short = |params: &mut CertificateParams| {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     };
@@ -211,7 +211,7 @@ fn path_length_and_name_constraints_hold() {
 }
 
 #[test]
-fn the_search_for_a_path_is_bounded() {
+fn certificate_path_search_is_bounded() {
     let (root, looping) = (Issued::self_signed(ca("root")), Issued::self_signed(ca("loop")));
     let params = || ca("loop");
     // Each of these is signed by the key of all the others.
@@ -256,7 +256,7 @@ fn present(
 }
 
 #[test]
-fn a_v1_certificate_is_useless_without_its_key() {
+fn v1_certificate_requires_its_private_key() {
     let root = Issued::self_signed(ca("root"));
     let (v1, other_key) = (root.issue_v1(leaf()), root.key.serialize_pem());
     let rsa = CertificateDer::from_pem_slice(OPENSSL_V1.as_bytes()).unwrap();
@@ -282,7 +282,7 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
     #[test]
-    fn a_v1_certificate_with_a_changed_field_is_refused(at: prop::sample::Index, flip in 1_u8..) {
+    fn tampered_v1_certificate_is_rejected(at: prop::sample::Index, flip in 1_u8..) {
         let root = Issued::self_signed(ca("root"));
         let mut der = CertificateDer::from_pem_slice(OPENSSL_V1.as_bytes()).unwrap().to_vec();
         *at.get_mut(&mut der) ^= flip;

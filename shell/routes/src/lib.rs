@@ -336,7 +336,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_encrypts_has_no_plan_without_its_node() {
+    fn announced_wireguard_key_is_compared_with_the_local_key() {
         let [old, key] = [1, 2].map(|byte| PublicKey([byte; 32]));
         assert_eq!(claim(None, Some(key)), Claim::Missing);
         assert_eq!(claim(None, None), Claim::True);

@@ -57,7 +57,7 @@ fn read(path: &Path) -> io::Result<Spec> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_syntax_error_does_not_quote_the_file() {
+    fn cdi_syntax_error_does_not_quote_the_file() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "containerEdits: {env: [KEY=hunter2]\n").unwrap();
         let error = super::read(file.path()).expect_err("a brace is missing").to_string();

@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn all_is_read_and_only_the_beginning_kept() {
+    async fn exec_output_is_drained_and_truncated() {
         let ((stdout, mut out), (stderr, mut err)) = (stream(), stream());
         let (end, ended) = tokio::sync::oneshot::channel();
         let writing = std::thread::spawn(move || {

@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pulls_of_one_image_are_one_and_go_with_the_last() {
+    fn concurrent_pulls_share_progress_until_the_last_ends() {
         let pulls = Pulls::default();
         let first = pulls.watcher("a");
         assert_eq!(pulls.progress("a"), None);

@@ -433,7 +433,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mount_tables_tell_the_layouts_apart() {
+    fn cgroup_layout_is_detected_from_mountinfo() {
         let v1 = "1 2 0:1 / /sys/fs/cgroup/cpu rw - cgroup cgroup rw,cpu,cpuacct\n\
                   1 2 0:1 / /sys/fs/cgroup/systemd rw - cgroup cgroup rw,name=systemd\n";
         let v2 = "1 2 0:1 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw\n";
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn version_2_fences_devices_by_a_program() {
+    fn cgroup_v2_restricts_devices_with_a_bpf_program() {
         let found = Hierarchies::detect().expect("a mount table");
         assert!(rustix::process::geteuid().is_root(), "this test needs root");
         let point = found.unified.expect("this test needs a cgroup v2 hierarchy");

@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_error_of_an_empty_record_names_its_path() {
+    fn empty_record_error_names_its_path() {
         let state = tempfile::tempdir().unwrap();
         let folder = SandboxDir::new(state.path(), "pod").container("main");
         fs::create_dir_all(&folder.0).unwrap();

@@ -13,7 +13,7 @@ use crate::support::{World, probe};
 
 #[test]
 #[ignore = "needs a kernel with AppArmor, and apparmor_parser"]
-fn containers_have_the_profile_that_they_ask_for() {
+fn containers_get_the_requested_apparmor_profile() {
     let world = World::new();
     let sandbox = world.sandbox();
     let run = |asked: Option<SecurityProfile>| {
@@ -47,7 +47,7 @@ fn containers_have_the_profile_that_they_ask_for() {
 
 #[test]
 #[ignore = "needs a kernel with AppArmor, and apparmor_parser"]
-fn a_container_whose_shim_has_died_is_ended() {
+fn confined_container_is_killed_after_its_shim_dies() {
     let mut world = World::new();
     let sandbox = world.sandbox();
     let id = world.start(&sandbox, &probe(&["pause"]));

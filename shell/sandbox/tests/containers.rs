@@ -10,7 +10,7 @@ use knarr_sandbox::{CreateContainer, Error, Hierarchies, Session, StreamOptions}
 use crate::support::{ExecSync, World, output, probe};
 
 #[test]
-fn a_container_runs_logs_and_ends() {
+fn container_runs_logs_and_exits() {
     let world = World::new();
     let sandbox = world.sandbox();
     let commands =
@@ -23,7 +23,7 @@ fn a_container_runs_logs_and_ends() {
 }
 
 #[test]
-fn log_lines_name_their_stream_and_partial_lines() {
+fn log_lines_are_tagged_with_stream_and_partial_flag() {
     let world = World::new();
     let sandbox = world.sandbox();
     let id = world.start(&sandbox, &probe(&["err", "oops", "partial", "no newline"]));
@@ -35,7 +35,7 @@ fn log_lines_name_their_stream_and_partial_lines() {
 }
 
 #[test]
-fn a_rotated_log_goes_on_in_a_new_file() {
+fn reopened_log_continues_in_a_new_file() {
     let world = World::new();
     let sandbox = world.sandbox();
     let id = world.start(&sandbox, &probe(&["polite", "echo", "up", "pause"]));
@@ -51,7 +51,7 @@ fn a_rotated_log_goes_on_in_a_new_file() {
 }
 
 #[test]
-fn a_process_has_the_user_groups_home_and_folder_asked_for() {
+fn process_has_the_requested_user_groups_home_and_working_dir() {
     let world = World::new();
     let sandbox = world.sandbox();
     let mut config = probe(&["id"]);
@@ -65,7 +65,7 @@ fn a_process_has_the_user_groups_home_and_folder_asked_for() {
 }
 
 #[test]
-fn a_part_of_a_volume_is_never_a_part_of_the_node() {
+fn sub_path_cannot_resolve_to_a_host_path() {
     let world = World::new();
     let sandbox = world.sandbox();
     let volume = world.dir.path().join("volume");
@@ -109,7 +109,7 @@ fn a_part_of_a_volume_is_never_a_part_of_the_node() {
 }
 
 #[test]
-fn capabilities_no_new_privs_and_seccomp_hold() {
+fn capabilities_no_new_privs_and_seccomp_are_enforced() {
     let world = World::new();
     let sandbox = world.sandbox();
     let commands = ["status", "unshare", "clone3", "keyctl"];
@@ -151,7 +151,7 @@ fn capabilities_no_new_privs_and_seccomp_hold() {
 
 /// The agent does without them, and its shims inherit that.
 #[test]
-fn a_container_has_the_huge_pages_that_the_node_has() {
+fn container_does_not_inherit_disabled_transparent_huge_pages() {
     rustix::thread::disable_transparent_huge_pages(true).unwrap();
     let world = World::new();
     let sandbox = world.sandbox();
@@ -161,7 +161,7 @@ fn a_container_has_the_huge_pages_that_the_node_has() {
 }
 
 #[test]
-fn proc_sys_and_devices_are_fenced() {
+fn proc_sys_and_device_access_is_restricted() {
     let world = World::new();
     let sandbox = world.sandbox();
     let commands = [
@@ -199,7 +199,7 @@ fn proc_sys_and_devices_are_fenced() {
 }
 
 #[test]
-fn mounts_are_bound_read_only_and_never_outside_the_root() {
+fn bind_mounts_honour_read_only_and_stay_inside_the_rootfs() {
     let world = World::new();
     let sandbox = world.sandbox();
     let volume = world.dir.path().join("volume");
@@ -248,7 +248,7 @@ fn mounts_are_bound_read_only_and_never_outside_the_root() {
 }
 
 #[test]
-fn programs_that_cannot_start_are_explained() {
+fn start_errors_name_the_program_and_the_cause() {
     let world = World::new();
     let sandbox = world.sandbox();
     for (command, expected) in [
@@ -276,7 +276,7 @@ fn programs_that_cannot_start_are_explained() {
 }
 
 #[test]
-fn stopping_asks_first_and_kills_at_the_deadline() {
+fn stop_sends_sigterm_and_then_sigkill_at_the_deadline() {
     let world = World::new();
     let sandbox = world.sandbox();
     let polite = world.start(&sandbox, &probe(&["polite", "echo", "up", "pause"]));
@@ -323,7 +323,7 @@ fn memory_beyond_the_limit_is_an_oom_kill() {
 }
 
 #[test]
-fn exec_runs_inside_and_is_killed_in_time() {
+fn exec_runs_in_the_container_and_is_killed_on_timeout() {
     let world = World::new();
     let sandbox = world.sandbox();
     let id = world.start(&sandbox, &probe(&["polite", "pause"]));
@@ -384,7 +384,7 @@ fn standard_streams_belong_to_the_user() {
 }
 
 #[test]
-fn a_command_has_an_environment_of_any_length() {
+fn exec_supports_a_very_large_environment() {
     let world = World::new();
     let sandbox = world.sandbox();
     let mut config = probe(&["polite", "pause"]);
@@ -402,7 +402,7 @@ fn a_command_has_an_environment_of_any_length() {
 
 /// As the image says, whatever the root is and whoever the user.
 #[test]
-fn volumes_and_folders_of_an_image_are_there() {
+fn image_volumes_and_working_dir_are_created() {
     let world = World::new();
     let sandbox = world.sandbox();
     fs::create_dir_all(world.layer().join("data/sub")).unwrap();
@@ -450,7 +450,7 @@ fn volumes_and_folders_of_an_image_are_there() {
 }
 
 #[test]
-fn a_terminal_is_one() {
+fn tty_container_gets_a_terminal() {
     let world = World::new();
     let sandbox = world.sandbox();
     let config = ContainerConfig { tty: true, ..probe(&["tty"]) };
@@ -459,7 +459,7 @@ fn a_terminal_is_one() {
 }
 
 #[test]
-fn processes_are_shared_when_asked() {
+fn pod_pid_namespace_is_shared_on_request() {
     let world = World::new();
     let mut config = world.sandbox_config();
     config.linux.security_context.namespace_options.pid = NamespaceMode::Pod;
@@ -473,7 +473,7 @@ fn processes_are_shared_when_asked() {
 }
 
 #[test]
-fn a_pod_has_clocks_of_its_own_if_it_asks() {
+fn pod_gets_a_time_namespace_on_request() {
     let world = World::new();
     for users in [UserNamespace::Node, UserNamespace::Pod] {
         let mut config = world.sandbox_config();
@@ -488,7 +488,7 @@ fn a_pod_has_clocks_of_its_own_if_it_asks() {
 }
 
 #[test]
-fn another_image_is_a_volume_for_reading() {
+fn image_volume_is_mounted_read_only() {
     let world = World::new();
     let upper = world.dir.path().join("upper-layer");
     fs::create_dir_all(upper.join("etc")).unwrap();
@@ -521,7 +521,7 @@ fn another_image_is_a_volume_for_reading() {
 }
 
 #[test]
-fn a_container_sees_the_processes_of_its_target() {
+fn container_joins_the_pid_namespace_of_its_target() {
     let world = World::new();
     let sandbox = world.sandbox();
     let target = world.start(&sandbox, &probe(&["polite", "pause"]));
@@ -537,7 +537,7 @@ fn a_container_sees_the_processes_of_its_target() {
 }
 
 #[test]
-fn huge_pages_are_for_those_that_have_a_limit() {
+fn hugepage_limit_is_written_to_the_cgroup() {
     let world = World::new();
     let sandbox = world.sandbox();
     let mut config = probe(&["polite", "pause"]);
@@ -555,7 +555,7 @@ fn huge_pages_are_for_those_that_have_a_limit() {
 }
 
 #[test]
-fn limits_change_while_it_runs() {
+fn resource_limits_are_updated_on_a_running_container() {
     let world = World::new();
     let sandbox = world.sandbox();
     let mut config = probe(&["polite", "pause"]);

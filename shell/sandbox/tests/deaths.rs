@@ -10,7 +10,7 @@ use knarr_sandbox::{Error, Event, cleanup};
 use crate::support::{ExecSync, World, probe};
 
 #[test]
-fn a_new_agent_adopts_what_runs_and_hears_what_ended() {
+fn restarted_agent_adopts_containers_and_learns_of_exits() {
     let mut world = World::new();
     let sandbox = world.sandbox();
     let lasting = world.start(&sandbox, &probe(&["polite", "echo", "up", "pause"]));
@@ -55,7 +55,7 @@ fn wait_for_file(world: &World, sandbox: &str, container: &str, name: &str) {
 }
 
 #[test]
-fn a_killed_shim_takes_its_containers_along() {
+fn killed_shim_kills_its_containers() {
     let world = World::new();
     let sandbox = world.sandbox();
     let mut shared = probe(&["deaf", "orphans", "pause"]);
@@ -105,7 +105,7 @@ fn has_ended(process: &std::os::fd::OwnedFd) -> bool {
 }
 
 #[test]
-fn a_shim_that_does_not_answer_is_killed() {
+fn unresponsive_shim_is_killed() {
     let world = World::new();
     let sandbox = world.sandbox();
     let id = world.start(&sandbox, &probe(&["deaf", "orphans", "pause"]));
@@ -118,12 +118,12 @@ fn a_shim_that_does_not_answer_is_killed() {
 }
 
 #[test]
-fn a_shim_that_answers_late_is_adopted_then() {
+fn slow_shim_is_adopted_once_it_responds() {
     adopted_late(rustix::process::Signal::CONT);
 }
 
 #[test]
-fn a_shim_that_dies_without_an_answer_ends_its_sandbox() {
+fn shim_that_dies_during_adoption_ends_its_sandbox() {
     adopted_late(rustix::process::Signal::KILL);
 }
 
@@ -151,7 +151,7 @@ fn adopted_late(signal: rustix::process::Signal) {
 
 /// An older agent may come back after a newer one.
 #[test]
-fn a_sandbox_with_an_unreadable_record_is_kept_and_reported() {
+fn sandbox_with_an_unreadable_record_is_kept_and_reported() {
     type Damage = fn(&str) -> String;
     let damages: [(&str, Damage); 4] = [
         ("container.json", |text| text.replace("\"Cgroup\"", "\"Later\"")),
@@ -194,7 +194,7 @@ fn a_sandbox_with_an_unreadable_record_is_kept_and_reported() {
 }
 
 #[test]
-fn a_stopped_sandbox_with_an_unreadable_record_is_moved_aside() {
+fn stopped_sandbox_with_an_unreadable_record_is_moved_aside() {
     let mut world = World::new();
     let sandbox = world.sandbox();
     world.runtime().stop_pod_sandbox(&sandbox).unwrap();
@@ -209,7 +209,7 @@ fn a_stopped_sandbox_with_an_unreadable_record_is_moved_aside() {
 }
 
 #[test]
-fn a_shim_that_died_unseen_is_found_dead() {
+fn shim_death_while_the_agent_is_down_is_detected() {
     let mut world = World::new();
     let sandbox = world.sandbox();
     let mut config = probe(&["pause"]);
@@ -251,7 +251,7 @@ fn cleanup_removes_a_whole_instance() {
 }
 
 #[test]
-fn a_sandbox_that_cannot_be_made_leaves_nothing() {
+fn failed_sandbox_creation_leaves_nothing_behind() {
     let world = World::new();
     let path = NetworkNs::Path("/nowhere/netns".into());
     let error = world.runtime().run_pod_sandbox(&world.sandbox_config(), path).unwrap_err();
@@ -260,7 +260,7 @@ fn a_sandbox_that_cannot_be_made_leaves_nothing() {
 }
 
 #[test]
-fn a_group_outside_the_pods_is_refused() {
+fn invalid_cgroup_parent_is_rejected() {
     let world = World::new();
     for group in ["", "/", "kubepods", "/a/../b"] {
         let mut config = world.sandbox_config();
@@ -272,7 +272,7 @@ fn a_group_outside_the_pods_is_refused() {
 }
 
 #[test]
-fn a_shim_starts_though_another_program_has_its_place() {
+fn shim_starts_after_its_binary_is_replaced_or_removed() {
     let mut world = World::new();
     let program = world.dir.path().join("shim");
     fs::copy(env!("CARGO_BIN_EXE_knarr-pod-shim"), &program).unwrap();
@@ -288,7 +288,7 @@ fn a_shim_starts_though_another_program_has_its_place() {
 
 /// Hundreds of containers that do not listen to SIGTERM hold up nobody, and all go when told to.
 #[test]
-fn slow_ends_hold_nobody_up() {
+fn slow_container_stops_do_not_block_other_containers() {
     let world = World::new();
     let many = || {
         let sandbox = world.sandbox();

@@ -14,7 +14,7 @@ fn guest() -> Guest {
 }
 
 #[test]
-fn containers_run_where_control_groups_are_version_2_alone() {
+fn sandbox_tests_pass_in_a_cgroup_v2_only_guest() {
     let mut guest = guest();
     guest.program("/usr/bin/unshare");
     let modules = ["containers", "deaths", "hostile", "rootfs", "probes --include-ignored"];
@@ -23,7 +23,7 @@ fn containers_run_where_control_groups_are_version_2_alone() {
 }
 
 #[test]
-fn containers_run_where_apparmor_is() {
+fn apparmor_tests_pass_in_a_guest() {
     let mut guest = guest();
     // With it there is a profile for all.
     guest.program("/usr/sbin/apparmor_parser");
@@ -76,7 +76,7 @@ fn policy() -> Vec<u8> {
 }
 
 #[test]
-fn containers_run_where_selinux_is() {
+fn selinux_tests_pass_in_a_guest() {
     let mut guest = guest();
     guest.kernel_parameter("security=selinux");
     guest.file("/policy", policy());

@@ -80,7 +80,7 @@ fn able(mut config: ContainerConfig, capability: &str) -> ContainerConfig {
 const OUTSIDE: &str = "current working directory is outside of container mount namespace root";
 
 #[test]
-fn a_working_folder_is_one_of_the_container() {
+fn working_dir_cannot_be_outside_the_container() {
     let node = node();
     // Whoever started the agent left it a folder open, and so may have left it to its shims.
     let left = rustix::fs::open("/", rustix::fs::OFlags::RDONLY, rustix::fs::Mode::empty());
@@ -104,7 +104,7 @@ fn a_working_folder_is_one_of_the_container() {
 }
 
 #[test]
-fn the_first_process_of_a_pod_has_nothing_to_take() {
+fn pod_init_process_exposes_no_host_files() {
     let node = node();
     let sandbox = node.shared();
     let through = format!("/proc/1/root{}", node.mark());
@@ -121,7 +121,7 @@ fn the_first_process_of_a_pod_has_nothing_to_take() {
 }
 
 #[test]
-fn orphans_of_a_pod_are_reaped() {
+fn orphaned_processes_of_a_pod_are_reaped() {
     let node = node();
     let sandbox = node.shared();
     let (_, out) = node.world.run(&sandbox, &sharing(&["leave", "zombies"]));
@@ -130,7 +130,7 @@ fn orphans_of_a_pod_are_reaped() {
 }
 
 #[test]
-fn what_enters_a_container_shows_nothing_of_the_node() {
+fn processes_entering_a_container_expose_no_host_files() {
     let node = node();
     let hunt = |config: ContainerConfig| able(config, "SYS_PTRACE");
     let exec = |id: &str, times: usize| {
@@ -165,7 +165,7 @@ fn what_enters_a_container_shows_nothing_of_the_node() {
 }
 
 #[test]
-fn what_hides_is_the_node_s_null_device() {
+fn masked_paths_use_the_host_null_device_despite_dev_symlinks() {
     let node = node();
     let sandbox = node.world.sandbox();
     let dev = node.world.dir.path().join("dev");
@@ -192,7 +192,7 @@ fn what_hides_is_the_node_s_null_device() {
 
 /// Each would have the node's own device with another mode or owner.
 #[test]
-fn the_node_s_null_device_stays_as_it_is() {
+fn container_cannot_chmod_the_host_null_device() {
     let node = node();
     let sandbox = node.world.sandbox();
     let commands = ["chmod", "/proc/keys", "chmod", "/proc/self/fd/0", "chmod", "/dev/null"];
@@ -203,7 +203,7 @@ fn the_node_s_null_device_stays_as_it_is() {
 }
 
 #[test]
-fn a_container_has_a_keyring_of_its_own() {
+fn container_gets_its_own_session_keyring() {
     let node = node();
     let sandbox = node.world.sandbox();
     let mut config = probe(&["keyring"]);
@@ -216,7 +216,7 @@ fn a_container_has_a_keyring_of_its_own() {
 }
 
 #[test]
-fn links_of_an_image_do_not_move_what_fences_it_in() {
+fn image_symlinks_cannot_redirect_proc_sys_or_dev_mounts() {
     let node = node();
     let sandbox = node.world.sandbox();
     let layer = node.world.layer();
@@ -262,7 +262,7 @@ fn nothing_is_mounted_over_the_root() {
 }
 
 #[test]
-fn volumes_of_an_image_uncover_nothing() {
+fn image_declared_volumes_cannot_unmask_proc_or_sys() {
     let node = node();
     let sandbox = node.world.sandbox();
     std::os::unix::fs::symlink("/proc/sys", node.world.layer().join("trap")).unwrap();
@@ -281,7 +281,7 @@ fn volumes_of_an_image_uncover_nothing() {
 }
 
 #[test]
-fn kernel_parameters_are_those_of_the_pod() {
+fn sysctls_apply_only_within_the_pod_namespaces() {
     let node = node();
     let (up, dots) = (format!("..{}", node.mark()), node.mark().replace('/', "."));
     let ttl = "net.ipv4.ip_default_ttl";
@@ -306,7 +306,7 @@ fn kernel_parameters_are_those_of_the_pod() {
 }
 
 #[test]
-fn set_user_id_gives_nothing_without_new_privileges() {
+fn no_new_privs_disables_setuid_binaries() {
     let node = node();
     let sandbox = node.world.sandbox();
     let suid = node.world.layer().join("bin/suid");
@@ -325,7 +325,7 @@ fn set_user_id_gives_nothing_without_new_privileges() {
 }
 
 #[test]
-fn root_in_a_user_namespace_is_nobody_outside() {
+fn root_in_a_user_namespace_is_unprivileged_on_the_host() {
     let node = node();
     let (first, second) = (node.own_users(), node.own_users());
     let data = node.world.dir.path().join("data");
@@ -382,7 +382,7 @@ fn root_in_a_user_namespace_is_nobody_outside() {
 
 /// The kernel runs what `release_agent` of a control group names, as the node's root.
 #[test]
-fn control_groups_run_no_program_for_a_container() {
+fn container_cannot_set_a_cgroup_release_agent() {
     let node = node();
     let sandbox = node.world.sandbox();
     let names = fs::read_dir("/sys/fs/cgroup").unwrap().flatten();
@@ -406,7 +406,7 @@ fn control_groups_run_no_program_for_a_container() {
 
 /// Another container of the Pod swaps a folder for a link all the time.
 #[test]
-fn no_swapped_part_of_a_volume_leads_to_the_node() {
+fn sub_path_symlink_swap_cannot_reach_the_host() {
     const ROUNDS: usize = 200;
     let node = node();
     let sandbox = node.world.sandbox();

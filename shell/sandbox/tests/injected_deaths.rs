@@ -93,7 +93,7 @@ fn agent() {
 }
 
 #[test]
-fn an_agent_may_die_at_any_step() {
+fn runtime_recovers_from_an_agent_kill_at_any_step() {
     let mut world = World::new();
     world.close();
     let dir = world.dir.path().to_owned();
@@ -127,7 +127,7 @@ fn an_agent_may_die_at_any_step() {
 }
 
 #[test]
-fn a_shim_may_die_at_any_step() {
+fn runtime_cleans_up_after_a_shim_kill_at_any_step() {
     let mut world = World::new();
     let log = world.dir.path().join("steps");
     let mut shim = |kill: Option<&str>| {

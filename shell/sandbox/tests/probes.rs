@@ -51,7 +51,7 @@ fn in_cgroup_namespace(name: &str, controllers: Controllers, inside: fn()) {
 }
 
 #[test]
-fn the_cgroup_probe_leaves_nothing_and_keeps_what_is_there() {
+fn cgroup_probe_cleans_up_and_keeps_existing_cgroups() {
     let (world, hierarchies) = (World::new(), Hierarchies::detect().unwrap());
     let own = unified_root().join(&world.name);
     probe_cgroups(&world.name).unwrap();
@@ -71,8 +71,8 @@ fn missing_controllers_are_named() {
 }
 
 #[test]
-fn processes_leave_the_root_of_a_namespace() {
-    in_cgroup_namespace("processes_leave_the_root_of_a_namespace", Controllers::All, || {
+fn processes_move_out_of_the_namespace_root() {
+    in_cgroup_namespace("processes_move_out_of_the_namespace_root", Controllers::All, || {
         Hierarchies::detect().unwrap().create("/node/pod", &Default::default(), &[]).unwrap();
         assert_eq!(read(format!("{ROOT}/cgroup.procs")), "");
         assert!(read("/proc/self/cgroup").ends_with("0::/init"));
@@ -84,8 +84,8 @@ fn processes_leave_the_root_of_a_namespace() {
 }
 
 #[test]
-fn a_refused_controller_is_an_error_each_time() {
-    in_cgroup_namespace("a_refused_controller_is_an_error_each_time", Controllers::All, || {
+fn refused_controller_is_an_error_each_time() {
+    in_cgroup_namespace("refused_controller_is_an_error_each_time", Controllers::All, || {
         let hierarchies = Hierarchies::detect().unwrap();
         hierarchies.create("/busy", &Default::default(), &[]).unwrap();
         hierarchies.add("/busy", std::process::id().try_into().unwrap()).unwrap();
@@ -118,7 +118,7 @@ fn containers_run_in_a_cgroup_namespace() {
 }
 
 #[test]
-fn the_overlay_probe_names_overlayfs_as_the_cause() {
+fn overlay_probe_names_nested_overlayfs_as_the_cause() {
     let dir = tempfile::tempdir().unwrap();
     probe_overlay(&dir.path().join("not/yet/there")).unwrap();
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);

@@ -43,7 +43,7 @@ fn run(
 }
 
 #[test]
-fn an_image_of_127_layers_runs_below_a_long_path() {
+fn image_with_127_layers_runs_under_a_long_path() {
     let world = World::with_long_path();
     let mut lower = Vec::new();
     for number in 1..127 {
@@ -64,7 +64,7 @@ fn an_image_of_127_layers_runs_below_a_long_path() {
 }
 
 #[test]
-fn mount_points_are_created_behind_dangling_links_and_inside_the_root() {
+fn mount_points_behind_dangling_symlinks_stay_inside_the_rootfs() {
     let world = World::new();
     let (volume, outside) = (world.dir.path().join("volume"), world.dir.path().join("outside"));
     fs::create_dir(&volume).unwrap();
@@ -134,7 +134,7 @@ fn devices_keep_their_owner_and_group() {
 }
 
 #[test]
-fn a_privileged_container_has_the_owners_of_the_nodes_devices() {
+fn privileged_container_sees_host_device_ownership() {
     let world = World::new();
     let host = Path::new("/dev").join(&world.name);
     make_device(&host);
@@ -147,7 +147,7 @@ fn a_privileged_container_has_the_owners_of_the_nodes_devices() {
 }
 
 #[test]
-fn the_console_is_the_containers_terminal() {
+fn dev_console_is_the_container_terminal() {
     let world = World::new();
     for (users, privileged) in [(BOTH[0], false), (BOTH[0], true), (BOTH[1], false)] {
         let commands = ["stat", "/dev/console", "write", "/dev/console", "hello "];

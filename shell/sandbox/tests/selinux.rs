@@ -21,7 +21,7 @@ fn enforce() {
 
 #[test]
 #[ignore = "needs a kernel with SELinux, and a policy"]
-fn pods_are_kept_apart_by_their_contexts() {
+fn pods_are_isolated_by_selinux_categories() {
     enforce();
     let mut world = World::new();
     world.selinux = true;

@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_read_in_bytes() {
+    fn total_memory_is_parsed_in_bytes() {
         assert_eq!(total("MemTotal:        1024 kB\nMemFree: 1 kB\n"), Some(1 << 20));
         assert_eq!(total("MemTotal: much\n"), None);
         assert!(default_budget() > 1 << 20);

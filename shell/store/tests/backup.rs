@@ -50,7 +50,7 @@ fn saved(engine: &Engine) -> Vec<u8> {
 }
 
 #[test]
-fn a_saved_state_is_restored_under_a_new_identity() {
+fn snapshot_is_restored_under_a_new_cluster_identity() {
     let before = filled();
     let contents = read_etcd_snapshot(&saved(&before), HashCheck::Required).unwrap();
     let disk = SimDisk::default();
@@ -78,7 +78,7 @@ fn a_saved_state_is_restored_under_a_new_identity() {
 }
 
 #[test]
-fn nothing_is_restored_over_anything() {
+fn restore_refuses_a_non_empty_directory() {
     let disk = SimDisk::default();
     drop(Engine::open(Arc::new(disk.clone()), config(1)).unwrap());
     let names = disk.list().unwrap();
@@ -88,7 +88,7 @@ fn nothing_is_restored_over_anything() {
 }
 
 #[test]
-fn an_interrupted_restore_is_never_taken_for_a_store() {
+fn interrupted_restore_never_opens_as_a_partial_store() {
     let state = items(&filled());
     let whole = SimDisk::default();
     restore(Arc::new(whole.clone()), &config(2), state.clone()).unwrap();
@@ -108,7 +108,7 @@ fn an_interrupted_restore_is_never_taken_for_a_store() {
 }
 
 #[test]
-fn a_restored_store_that_loses_its_checkpoint_is_refused() {
+fn restored_store_with_a_corrupt_checkpoint_is_refused() {
     let mut state = items(&filled());
     if let Some(Item::Meta(meta)) = state.first_mut() {
         meta.index = 0;
@@ -126,7 +126,7 @@ fn items_after(disk: &SimDisk) -> Vec<Item> {
 }
 
 #[test]
-fn a_file_is_held_to_its_sum() {
+fn snapshot_checksum_is_verified_unless_skipped() {
     let file = saved(&filled());
     let read = |file: &[u8], check| read_etcd_snapshot(file, check).map(drop);
     let mut flipped = file.clone();
@@ -177,7 +177,7 @@ fn current(engine: &Engine) -> Vec<knarr_store::mvcc::KeyValue> {
 }
 
 #[test]
-fn a_purge_leaves_no_old_value_and_survives_a_power_cut_at_each_step() {
+fn purge_removes_old_values_and_survives_a_power_cut_at_each_step() {
     let config = StoreConfig { history_bytes: 2000, checkpoint_bytes: 5000, ..config(1) };
     let purge = |disk: &SimDisk| {
         let disk: Arc<dyn knarr_store::Disk> = Arc::new(disk.clone());

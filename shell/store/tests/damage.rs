@@ -90,7 +90,7 @@ fn any_flipped_byte_is_refused_or_harmless() {
 }
 
 #[test]
-fn the_error_names_file_and_offset() {
+fn corruption_error_names_the_file_and_offset() {
     let (disk, _) = filled();
     let name = disk.list().unwrap().into_iter().rfind(|name| name.starts_with("log-")).unwrap();
     disk.flip(&name, 70, 1);
@@ -103,7 +103,7 @@ fn the_error_names_file_and_offset() {
 
 /// Whoever looks again, as when the damage is undone, is not told that somebody else is there.
 #[test]
-fn a_refused_start_holds_nothing() {
+fn failed_open_releases_the_disk() {
     let (disk, _) = filled();
     let first = disk.list().unwrap().into_iter().find(|name| name.starts_with("log-")).unwrap();
     disk.flip(&first, 70, 1);
@@ -116,7 +116,7 @@ fn a_refused_start_holds_nothing() {
 
 /// All but the last segment: a log without its end looks like a shorter log.
 #[test]
-fn a_missing_file_is_refused() {
+fn missing_store_file_is_refused() {
     let (disk, _) = filled();
     let mut names = disk.list().unwrap();
     names.pop();
@@ -147,7 +147,7 @@ fn files_of_two_clusters_are_not_mixed() {
 }
 
 #[test]
-fn a_newer_format_is_refused_by_name() {
+fn newer_format_is_refused_with_the_required_version() {
     let disk = SimDisk::default();
     drop(open(&disk).unwrap());
     let name = disk.list().unwrap().remove(0);
@@ -164,7 +164,7 @@ fn a_newer_format_is_refused_by_name() {
 
 /// A record that was never acknowledged goes, and its remains never come back behind later ones.
 #[test]
-fn a_torn_tail_is_cut_for_good() {
+fn torn_log_tail_is_truncated_permanently() {
     for seed in 0..300 {
         let mut rng = Rng::new(seed);
         let disk = SimDisk::default();
@@ -187,7 +187,7 @@ fn a_torn_tail_is_cut_for_good() {
 
 /// A disk without room for another segment, but for a checkpoint: the log makes way by itself.
 #[test]
-fn a_checkpoint_frees_a_full_disk() {
+fn checkpoint_frees_space_on_a_full_disk() {
     let disk = SimDisk::default();
     // The history goes into a checkpoint too.
     let (archive, history_bytes) = (ArchiveConfig::OFF, 1000);
@@ -210,7 +210,7 @@ fn a_checkpoint_frees_a_full_disk() {
 /// Whoever commits does not wait for zeros to be written, but where the disk had no room for the
 /// next segment: then one is made when it is needed.
 #[test]
-fn the_next_segment_is_made_ahead() {
+fn next_log_segment_is_preallocated() {
     let disk = SimDisk::default();
     let mut engine = Engine::open(Arc::new(disk.clone()), config()).unwrap();
     let segments = || disk.files().iter().filter(|(name, _)| name.starts_with("log-")).count();
@@ -248,7 +248,7 @@ fn the_next_segment_is_made_ahead() {
 
 /// A large state is not written down again for a little log.
 #[test]
-fn a_checkpoint_waits_for_its_share_of_the_state() {
+fn checkpoint_interval_grows_with_the_state_size() {
     let mut due = Vec::new();
     for checkpoint_percent in [0, 50] {
         let config = StoreConfig { checkpoint_percent, ..config() };
@@ -268,7 +268,7 @@ fn a_checkpoint_waits_for_its_share_of_the_state() {
 
 /// A valid record at another's place in a checkpoint.
 #[test]
-fn a_checkpoint_is_read_in_order() {
+fn reordered_checkpoint_records_are_refused() {
     let disk = SimDisk::default();
     let config = StoreConfig { segment_bytes: 64 << 10, checkpoint_bytes: 1, ..config() };
     let mut engine = Engine::open(Arc::new(disk.clone()), config).unwrap();
@@ -302,7 +302,7 @@ fn a_checkpoint_is_read_in_order() {
 
 /// Whatever a file holds, a start ends with a state or an error.
 #[test]
-fn garbage_never_panics() {
+fn opening_garbage_files_does_not_panic() {
     for seed in 0..200 {
         let mut rng = Rng::new(seed);
         let (disk, _) = filled();
@@ -327,7 +327,7 @@ fn copy(from: &SimDisk, source: &str, to: &SimDisk, target: &str) {
 
 /// Damage to files of the past costs history only, and what is told of it is never wrong.
 #[test]
-fn a_damaged_past_is_reported_or_harmless() {
+fn corrupt_history_file_is_reported_or_harmless() {
     let config = StoreConfig {
         history_bytes: 2000,
         archive: ArchiveConfig { bytes: 60_000, ..ArchiveConfig::default() },
@@ -389,7 +389,7 @@ fn forge(disk: &SimDisk, name: &str, change: impl Fn(&mut [u8])) {
 }
 
 #[test]
-fn a_file_in_a_newer_format_is_refused_before_anything_is_changed() {
+fn file_in_a_newer_format_is_refused_before_any_write() {
     for prefix in ["log-", "checkpoint-", "hist-"] {
         let (disk, _) = filled();
         // It is not needed to open the store, so it would be passed over, and deleted later.
@@ -412,7 +412,7 @@ fn a_file_in_a_newer_format_is_refused_before_anything_is_changed() {
 }
 
 #[test]
-fn a_last_record_in_a_newer_format_is_not_cut_off_as_torn() {
+fn last_record_in_a_newer_format_is_not_truncated_as_torn() {
     let disk = SimDisk::default();
     open(&disk).unwrap().seal().unwrap();
     forge(&disk, "log-0000000000000001", |bytes| {

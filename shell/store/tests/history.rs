@@ -175,7 +175,7 @@ fn check_restore(rig: &Rig, past: &Past, at: Revision) {
 }
 
 #[test]
-fn reads_and_watches_equal_the_model_or_lack_only_expired_renewals() {
+fn history_matches_the_model_except_for_expired_renewals() {
     const TICK_MS: u64 = 100;
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     knarr_test_runner::seeds::for_each(6, |seed| {
@@ -249,7 +249,7 @@ fn renewals_count_towards_the_size_limit() {
 }
 
 #[test]
-fn a_full_disk_sheds_both_series_and_its_probes_shed_once_a_minute() {
+fn full_disk_drops_old_history_and_renewals_once_a_minute() {
     let archive = ArchiveConfig { bytes: 1 << 20, ..config().archive };
     let config = StoreConfig { archive, ..config() };
     let mut rig = Rig::new(config.clone());
@@ -271,7 +271,7 @@ fn a_full_disk_sheds_both_series_and_its_probes_shed_once_a_minute() {
 }
 
 #[test]
-fn damaged_renewals_are_an_error_and_missing_ones_have_expired() {
+fn corrupt_renewals_are_an_error_and_missing_ones_count_as_expired() {
     /// Within the payload of a file's first record.
     const OFFSET: usize = 110;
     let rig = renew(config());
@@ -287,7 +287,7 @@ fn damaged_renewals_are_an_error_and_missing_ones_have_expired() {
 }
 
 #[tokio::test]
-async fn the_first_renewals_file_begins_where_the_other_files_are_complete() {
+async fn first_renewals_file_continues_the_existing_history_without_a_gap() {
     // Without a checkpoint, every start replays the whole log.
     let config = StoreConfig { checkpoint_bytes: 64 << 20, ..config() };
     let mut rig = Rig::new(StoreConfig { archive: ArchiveConfig::default(), ..config.clone() });
@@ -307,7 +307,7 @@ async fn the_first_renewals_file_begins_where_the_other_files_are_complete() {
 }
 
 #[test]
-fn other_processes_read_and_purge_renewals_without_their_configuration() {
+fn offline_tools_read_and_purge_renewals_without_configuration() {
     let rig = renew(config());
     let disk: Arc<dyn Disk> = Arc::new(rig.disk.clone());
     let (past, leases) = (Past::open(disk.clone()).unwrap(), KeyRange::prefix(LEASES));
@@ -319,7 +319,7 @@ fn other_processes_read_and_purge_renewals_without_their_configuration() {
 }
 
 #[test]
-fn the_history_cache_follows_the_size_of_the_store_and_the_time() {
+fn history_cache_is_bounded_by_store_size_and_age() {
     let history_cache = HistoryCache { percent: 25, age_ms: 60_000 };
     let memory_bytes = 2 << 20;
     let mut rig = Rig::new(StoreConfig { history_cache, memory_bytes, ..config() });

@@ -37,7 +37,7 @@ async fn until<T>(pump: &mut Pump, done: impl Future<Output = T>) -> T {
 }
 
 #[tokio::test]
-async fn a_state_is_read_in_steps_while_it_changes() {
+async fn incremental_snapshot_is_consistent_during_writes() {
     let config =
         StoreConfig { history_bytes: 0, archive: ArchiveConfig::OFF, ..StoreConfig::default() };
     let (disk, clock) = (SimDisk::default(), Arc::<SimClock>::default());

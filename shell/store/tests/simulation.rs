@@ -350,7 +350,7 @@ fn seed(seed: u64) -> (u64, Seen) {
 }
 
 #[test]
-fn nothing_acknowledged_is_ever_lost() {
+fn acknowledged_writes_are_never_lost() {
     if let Some(only) = seeds::selected() {
         eprintln!("{:?}", seed(only));
         return;
@@ -390,7 +390,7 @@ fn nothing_acknowledged_is_ever_lost() {
 }
 
 #[test]
-fn the_same_seed_writes_the_same_bytes() {
+fn simulation_is_deterministic_per_seed() {
     for number in 0..50 {
         assert_eq!(seed(number).0, seed(number).0, "seed {number}");
     }
@@ -399,7 +399,7 @@ fn the_same_seed_writes_the_same_bytes() {
 
 /// The checker itself: on a disk whose syncs do nothing the same runs must fail.
 #[test]
-fn a_disk_that_lies_is_found_out() {
+fn simulation_detects_a_disk_that_ignores_fsync() {
     let found = (0..20).filter(|&number| {
         catch_unwind(AssertUnwindSafe(|| Run::new(number, Fault::SyncLies).play())).is_err()
     });

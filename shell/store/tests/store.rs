@@ -55,7 +55,7 @@ fn poll_once<F: Future + Unpin>(future: &mut F) -> Poll<F::Output> {
 }
 
 #[tokio::test]
-async fn a_write_is_answered_read_and_watched() {
+async fn write_is_acknowledged_readable_and_watched() {
     let store = Store::in_memory();
     let mut watch = store.watch(KeyRange::prefix("a/"), Revision(0));
     let answer = store.txn(put("a/1", b"x")).await.unwrap();
@@ -68,7 +68,7 @@ async fn a_write_is_answered_read_and_watched() {
 }
 
 #[tokio::test]
-async fn a_quiet_watch_still_progresses() {
+async fn watch_without_events_still_reports_progress() {
     let store = Store::in_memory();
     let mut watch = store.watch(KeyRange::prefix("a/"), Revision(0));
     store.txn(put("b", b"x")).await.unwrap();
@@ -79,7 +79,7 @@ async fn a_quiet_watch_still_progresses() {
 }
 
 #[tokio::test]
-async fn a_watch_is_read_in_batches_without_gaps() {
+async fn watch_is_delivered_in_batches_without_gaps() {
     let config = StoreConfig { watch_batch_bytes: 1000, ..small() };
     let disk = Arc::new(SimDisk::default());
     let store = Store::open(disk, Arc::new(SimClock::default()), config).unwrap();
@@ -97,7 +97,7 @@ async fn a_watch_is_read_in_batches_without_gaps() {
 }
 
 #[tokio::test]
-async fn a_watch_from_forgotten_history_is_told() {
+async fn watch_from_a_compacted_revision_fails() {
     let store = Store::in_memory();
     store.txn(put("a", b"1")).await.unwrap();
     store.txn(put("a", b"2")).await.unwrap();
@@ -162,7 +162,7 @@ async fn send_together(store: &Store, keys: &[&str]) -> (bool, Vec<Revision>) {
 }
 
 #[tokio::test]
-async fn a_lone_command_on_a_prompt_disk_is_committed_by_its_sender() {
+async fn lone_command_on_a_fast_disk_is_committed_by_its_sender() {
     let disk = SlowDisk::default();
     let slow = disk.is_slow.clone();
     let config = StoreConfig { senders_commit: true, ..small() };
@@ -208,7 +208,7 @@ async fn a_lone_command_on_a_prompt_disk_is_committed_by_its_sender() {
 
 /// A process that serves more than the store has no thread to spare.
 #[tokio::test]
-async fn nobody_waits_for_the_disk_unasked() {
+async fn senders_do_not_commit_unless_configured() {
     let store = Store::open(Arc::new(SimDisk::default()), Arc::new(SimClock::default()), small());
     let store = store.unwrap();
     for _ in 0..2000 {
@@ -218,7 +218,7 @@ async fn nobody_waits_for_the_disk_unasked() {
 
 /// The writer's thread learns what there is to do after commands that their senders committed.
 #[tokio::test]
-async fn a_lone_command_leaves_nothing_undone() {
+async fn sender_commits_still_trigger_lease_expiry_and_history_trimming() {
     let clock = Arc::new(SystemClock::default());
     let (history_bytes, archive) = (100_000, ArchiveConfig::OFF);
     let config = StoreConfig { history_bytes, archive, senders_commit: true, ..small() };
@@ -267,7 +267,7 @@ async fn a_lone_command_leaves_nothing_undone() {
 }
 
 #[tokio::test]
-async fn everything_is_there_after_a_restart() {
+async fn state_and_revision_survive_a_restart() {
     let parent = tempfile::tempdir().unwrap();
     let dir = parent.path().join("made/on/the/way");
     let store = real(&dir).unwrap();
@@ -287,7 +287,7 @@ async fn everything_is_there_after_a_restart() {
 }
 
 #[tokio::test]
-async fn a_directory_has_one_owner() {
+async fn second_open_of_a_data_directory_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let store = real(dir.path()).unwrap();
     let error = real(dir.path()).unwrap_err().to_string();
@@ -298,7 +298,7 @@ async fn a_directory_has_one_owner() {
 }
 
 #[tokio::test]
-async fn leases_end_by_the_clock() {
+async fn leases_expire_by_the_clock_unless_kept_alive() {
     let (disk, clock) = (SimDisk::default(), Arc::new(SimClock::default()));
     let store = simulated(&disk, &clock);
     let (id, ttl) = store.lease_grant(LeaseId(0), 10).await.unwrap();
@@ -323,7 +323,7 @@ async fn leases_end_by_the_clock() {
 /// Nothing beside the writer runs here unless it waits: for history to be written down, and for the
 /// checkpoint that holds it.
 #[test]
-fn history_is_waited_for_when_it_is_made_faster_than_it_can_go() {
+fn writes_wait_when_history_grows_faster_than_it_is_archived() {
     let history_bytes = 50_000;
     // Without checkpoints; with them, and so much state in values of 10 kB, of which so much more
     // may be held: half, as far as checkpoints are smaller than that, or a quarter.
@@ -356,7 +356,7 @@ fn history_is_waited_for_when_it_is_made_faster_than_it_can_go() {
 
 /// A lease that cannot end now is tried again after a while, not at every turn.
 #[tokio::test]
-async fn leases_end_when_a_full_disk_has_space_again() {
+async fn lease_expiry_on_a_full_disk_backs_off_and_resumes() {
     let (disk, clock) = (SimDisk::default(), Arc::new(SimClock::default()));
     let store = simulated(&disk, &clock);
     let (id, _) = store.lease_grant(LeaseId(0), 10).await.unwrap();
@@ -384,7 +384,7 @@ async fn leases_end_when_a_full_disk_has_space_again() {
 }
 
 #[tokio::test]
-async fn leases_start_anew_after_a_restart() {
+async fn lease_ttls_restart_after_a_store_restart() {
     let (disk, clock) = (SimDisk::default(), Arc::new(SimClock::default()));
     let store = simulated(&disk, &clock);
     clock.advance(1_000_000);
@@ -400,7 +400,7 @@ async fn leases_start_anew_after_a_restart() {
 }
 
 #[tokio::test]
-async fn a_full_disk_refuses_and_recovers() {
+async fn full_disk_refuses_writes_and_recovers() {
     let disk = SimDisk::default();
     let store = simulated(&disk, &Arc::default());
     disk.set_capacity(disk.used());
@@ -421,7 +421,7 @@ async fn a_full_disk_refuses_and_recovers() {
 }
 
 #[tokio::test]
-async fn a_failed_sync_stops_writes_but_not_reads() {
+async fn failed_sync_stops_writes_but_not_reads() {
     let disk = SimDisk::default();
     let store = simulated(&disk, &Arc::default());
     store.txn(put("a", b"1")).await.unwrap();
@@ -436,7 +436,7 @@ async fn a_failed_sync_stops_writes_but_not_reads() {
 
 /// Many writers on many threads while the power goes: what was answered is there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn answers_survive_a_power_cut() {
+async fn acknowledged_concurrent_writes_survive_a_power_cut() {
     let mut answered = 0;
     for seed in 0..40 {
         let (disk, mut writers) = (SimDisk::default(), tokio::task::JoinSet::new());
@@ -470,7 +470,7 @@ async fn answers_survive_a_power_cut() {
 }
 
 #[tokio::test]
-async fn a_closed_store_says_so() {
+async fn closed_store_fails_writes_and_ends_watches() {
     let store = Store::in_memory();
     let mut watch = store.watch(KeyRange::prefix(""), Revision(1));
     store.txn(put("a", b"1")).await.unwrap();
@@ -483,7 +483,7 @@ async fn a_closed_store_says_so() {
 }
 
 #[tokio::test]
-async fn what_cannot_succeed_costs_no_log() {
+async fn invalid_transactions_are_rejected_before_the_log() {
     let disk = SimDisk::default();
     let store = simulated(&disk, &Arc::default());
     let before = disk.trace();
@@ -520,7 +520,7 @@ async fn fill(store: &Store, clock: &SimClock) -> Revision {
 }
 
 #[tokio::test]
-async fn a_watch_begins_on_disk_and_goes_on_in_memory() {
+async fn watch_starts_from_disk_history_and_continues_in_memory() {
     let (disk, clock) = (SimDisk::default(), Arc::new(SimClock::default()));
     let store = forgetful(&disk, &clock);
     let newest = fill(&store, &clock).await;
@@ -538,7 +538,7 @@ async fn a_watch_begins_on_disk_and_goes_on_in_memory() {
 
 /// As etcd: what was compacted is gone, though looking back still finds it, after a restart too.
 #[tokio::test]
-async fn compaction_counts_for_queries_and_watches_only() {
+async fn compaction_hides_revisions_only_from_queries_and_watches() {
     let (disk, clock) = (SimDisk::default(), Arc::new(SimClock::default()));
     let store = forgetful(&disk, &clock);
     let newest = fill(&store, &clock).await;
@@ -570,7 +570,7 @@ async fn compaction_counts_for_queries_and_watches_only() {
 
 /// Compaction may be far ahead of the files of the past: memory has what is in between.
 #[tokio::test]
-async fn a_saved_past_is_whole_whatever_was_compacted() {
+async fn saved_history_is_complete_despite_compaction() {
     let (disk, clock) = (SimDisk::default(), Arc::new(SimClock::default()));
     let store = forgetful(&disk, &clock);
     let newest = fill(&store, &clock).await;
@@ -592,7 +592,7 @@ async fn a_saved_past_is_whole_whatever_was_compacted() {
 
 /// Beside the owner, without its lock, and without a change to its files.
 #[tokio::test]
-async fn the_past_is_read_beside_a_running_store() {
+async fn history_is_readable_beside_a_running_store() {
     let dir = tempfile::tempdir().unwrap();
     let disk = || Arc::new(RealDisk::open(dir.path()).unwrap());
     let config = StoreConfig { history_bytes: 2000, ..small() };
@@ -652,7 +652,7 @@ async fn growth_beyond_the_budget_is_refused_until_there_is_room() {
 
 /// What waits in front of a command may make the room that it needs, or need less than it might.
 #[test]
-fn who_comes_behind_others_is_judged_by_what_they_leave() {
+fn memory_budget_accounts_for_earlier_commands_in_the_batch() {
     let (disk, clock) = (SimDisk::default(), Arc::new(SimClock::default()));
     let (memory_bytes, archive) = (4000, ArchiveConfig::OFF);
     let config = StoreConfig { memory_bytes, history_bytes: 0, archive, ..small() };
@@ -685,7 +685,7 @@ fn who_comes_behind_others_is_judged_by_what_they_leave() {
 }
 
 #[tokio::test]
-async fn the_store_compacts_by_itself() {
+async fn periodic_auto_compaction_advances() {
     let (disk, clock) = (SimDisk::default(), Arc::new(SimClock::default()));
     let auto_compaction = AutoCompaction::Periodic(10_000);
     let config = StoreConfig { auto_compaction, ..small() };
@@ -704,7 +704,7 @@ async fn the_store_compacts_by_itself() {
 
 /// A clock on the wall that goes back dates nothing before what came before.
 #[tokio::test]
-async fn time_never_goes_back() {
+async fn revision_timestamps_never_decrease() {
     let (disk, clock) = (SimDisk::default(), Arc::new(SimClock::default()));
     let store = simulated(&disk, &clock);
     for wall in [50_000, 2_000, 60_000] {
@@ -720,7 +720,7 @@ async fn time_never_goes_back() {
 
 /// Whoever hears of a change finds it, though others have not heard yet.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_watch_tells_is_there() {
+async fn watched_revision_is_already_readable() {
     let store = simulated(&SimDisk::default(), &Arc::default());
     let watch = || store.watch(KeyRange::single("k"), Revision(1));
     let mut first = watch();

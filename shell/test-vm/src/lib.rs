@@ -269,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_without_tests_does_not_pass() {
+    fn run_without_tests_does_not_pass() {
         let output = "test result: ok. 0 passed; 0 failed; 2 ignored
             test result: ok. 10 passed; 0 failed; 0 ignored
             test result: FAILED. 3 passed; 1 failed; 0 ignored";
@@ -278,7 +278,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "no test in module missing")]
-    fn a_module_without_tests_is_refused() {
+    fn module_without_tests_is_rejected() {
         tests_of(&std::env::current_exe().unwrap(), "missing");
     }
 }

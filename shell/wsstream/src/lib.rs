@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_frame_is_passed_on_by_itself() {
+    async fn each_websocket_frame_is_written_separately() {
         let frames = [
             frame(&[0x82, 0], 0),
             frame(&[0x82, 5], 5),
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_breaks_off_is_an_error() {
+    async fn truncated_websocket_frame_is_an_error() {
         let cut = [0x82, 126, 1];
         copy_frames(cut.as_slice(), Writes::default()).await.expect_err("half a frame");
         copy_frames([0x82, 5, 1].as_slice(), Writes::default()).await.expect_err("half a frame");

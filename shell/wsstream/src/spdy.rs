@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn the_dictionary_is_the_specification_s() {
+    fn spdy_dictionary_matches_the_specification() {
         assert_eq!(DICTIONARY.len(), 1423);
         let (low, high) = DICTIONARY.iter().fold((1u32, 0u32), |(low, high), byte| {
             let low = (low + u32::from(*byte)) % 65521;
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn header_blocks_unpack_one_after_the_other() {
+    fn consecutive_header_blocks_are_decompressed() {
         let mut client = Writer::default();
         let mut reader = Reader::default();
         for stream in [1, 3, 5] {
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_as_the_specification_has_it() {
+    fn written_spdy_frames_match_the_specification() {
         assert_eq!(data(1, b"hi", false)[..], *b"\0\0\0\x01\0\0\0\x02hi");
         assert_eq!(data(1, b"", true)[..], *b"\0\0\0\x01\x01\0\0\0");
         assert_eq!(pong(7)[..], *b"\x80\x03\0\x06\0\0\0\x04\0\0\0\x07");
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_refused() {
+    fn malformed_spdy_frames_are_rejected() {
         let refused = |bytes: &[u8]| {
             let mut reader = Reader::default();
             reader.push(bytes);
@@ -409,7 +409,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_survive_any_cut(pieces in pieces(), cut in 1usize..40) {
+        fn spdy_frames_are_parsed_regardless_of_chunking(pieces in pieces(), cut in 1usize..40) {
             let wire: Vec<u8> = pieces.iter().flat_map(|(s, b, last)| data(*s, b, *last)).collect();
             let wanted: Vec<Frame> = pieces
                 .into_iter()
@@ -425,7 +425,9 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_make_it_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn spdy_reader_does_not_panic_on_arbitrary_bytes(
+            bytes in prop::collection::vec(any::<u8>(), 0..200),
+        ) {
             let mut reader = Reader::default();
             reader.push(&bytes);
             while let Ok(Some(_)) = reader.next() {}

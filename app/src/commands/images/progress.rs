@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bar_fills_and_never_overflows() {
+    fn progress_bar_fills_without_overflowing() {
         let bar = |length, size| line("sha256:0123456789abcdef", size, Stage::Downloading(length));
         assert!(bar(0, 100).starts_with("0123456789ab [   "));
         assert!(bar(50, 100).contains(&format!("[{}{}]", "=".repeat(15), " ".repeat(15))));

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_known_revision_is_printed() {
+    fn promotion_prints_the_newest_known_revision() {
         let printed =
             |missing: u64| text(&json!({"revision": 40, "at": "noon", "missing": missing}));
         assert!(

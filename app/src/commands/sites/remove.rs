@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_effect_on_quorum_is_shown() {
+    fn member_removal_plan_shows_the_effect_on_quorum() {
         let member = |name, id, role| json!({"name": name, "id": id, "role": role});
         let members =
             [member("a", "1", "voter"), member("b", "2", "witness"), member("b", "3", "witness")];

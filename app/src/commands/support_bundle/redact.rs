@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_in_objects_are_left_out() {
+    fn secrets_in_objects_are_redacted() {
         let container = json!({"name": "a", "image": "i", "args": ["-p", "hunter2"],
             "env": [{"name": "PASSWORD", "value": "hunter2"}],
             "livenessProbe": {"exec": {"command": ["x", "hunter2"]}},
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_lose_credentials_and_queries() {
+    fn url_credentials_and_queries_are_redacted() {
         for (text, wanted) in [
             ("proxy=http://me:p@ss@proxy:3128/ ok", "proxy=http://REDACTED@proxy:3128/ ok"),
             ("path=\"/exec?command=hunter2\" code=101\n", "path=\"/exec?REDACTED\" code=101\n"),

@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_are_read_as_go_reads_them() {
+    fn etcd_flags_are_parsed_in_go_flag_syntax() {
         for (given, read) in [
             ("knarr etcd -name a --auto-tls", "knarr etcd --auto-tls=true --name=a"),
             ("knarr etcd --name=a --name b", "knarr etcd --name=b"),
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_stand_for_flags_and_never_beside_them() {
+    fn etcd_env_vars_set_flags_and_conflict_with_explicit_ones() {
         let env = [("ETCD_NAME", "b"), ("ETCD_NOTHING", "x"), ("ETCD_PROXY", ""), ("HOME", "/")];
         let env = [&env[..], &[("ETCD_VERSION", "3.5.9")]].concat();
         let read = read("knarr etcd", &env).expect("it is understood");
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_counts_instead_of_flags_and_variables() {
+    fn etcd_config_file_replaces_flags_and_env_vars() {
         let file = tempfile::NamedTempFile::new().expect("a file can be made");
         let text = "name: 01\nlog-outputs: [stderr, /x]\nquota-backend-bytes: 5\nstrange: 1\n\
                     grpc-keepalive-interval: 7000\nclient-transport-security:\n  auto-tls: yes\n  \

@@ -243,7 +243,7 @@ mod tests {
     use crate::cli::Cli;
 
     #[test]
-    fn remedies_name_flags_that_exist() {
+    fn error_hints_name_existing_flags() {
         let root = Cli::command();
         let flags: Vec<_> = all_flags(&root).into_iter().filter_map(Arg::get_long).collect();
         for flag in OTHER_KINDS.map(|(_, flag)| flag).iter().chain(&SELECTING) {

@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_schema_of_older_days_is_named_in_a_condition() {
+    fn non_structural_schema_sets_a_condition() {
         let versions = |schema: Value| {
             let schema = json!({"openAPIV3Schema": schema});
             json!([{"name": "v1", "storage": true, "schema": schema}])

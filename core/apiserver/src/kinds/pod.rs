@@ -216,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quality_of_service_follows_requests_and_limits() {
+    fn qos_class_follows_requests_and_limits() {
         let pod = |resources: Value| json!({"spec": {"containers": [{"resources": resources}]}});
         let both = json!({"cpu": "1", "memory": "1Gi"});
         assert_eq!(qos_class(&pod(json!({}))), "BestEffort");

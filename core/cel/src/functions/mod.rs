@@ -123,7 +123,7 @@ mod tests {
     use alloc::string::ToString;
 
     #[test]
-    fn signatures_are_read() {
+    fn overload_signatures_are_parsed() {
         let overload = Overload::read("list(A).(A, map(string, int)) optional(A)");
         assert!(overload.member);
         let args: Vec<_> = overload.args.iter().map(ToString::to_string).collect();

@@ -86,7 +86,7 @@ mod tests {
     use alloc::string::ToString;
 
     #[test]
-    fn intervals_grow_together() {
+    fn job_index_intervals_are_parsed_and_merged() {
         let indexes = Indexes::parse("0-2,5,x,9-20", 12);
         assert_eq!((indexes.to_string().as_str(), indexes.len()), ("0-2,5,9-11", 7));
         let more = indexes.with(&[3, 4, 7].into());

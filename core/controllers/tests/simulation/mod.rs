@@ -297,14 +297,14 @@ fn is_systems(object: &Value) -> bool {
 }
 
 #[test]
-fn whatever_happens_everything_becomes_as_it_was_asked_for() {
+fn controllers_converge_under_random_faults() {
     let shown = seeds::selected().is_some();
     seeds::for_each(6, |seed| _ = Simulation::run(seed, 1500, Log { shown, ..Log::default() }));
 }
 
 /// However late the watches are, no controller does again what it has done.
 #[test]
-fn no_pod_is_made_twice() {
+fn no_duplicate_pods_are_created_with_delayed_watches() {
     for seed in 0..10 {
         let mut simulation = Simulation::new(seed, Log::default());
         simulation.wait(1);
@@ -321,7 +321,7 @@ fn no_pod_is_made_twice() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same() {
+fn simulation_is_deterministic_per_seed() {
     let run = |seed| Simulation::run(seed, 500, Log::default());
     assert!(run(1) == run(1));
     assert!(run(1) != run(2));

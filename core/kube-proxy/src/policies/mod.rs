@@ -372,7 +372,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_largest_namespaces_give_way_when_a_node_has_too_many_single_ports() {
+    fn largest_namespaces_are_dropped_over_the_node_port_limit() {
         let mut policies = Policies::default();
         for (name, count) in [("small", 10_u8), ("large", 90)] {
             let ports: Value = (1..=count).map(|at| json!({"port": 2 * at})).collect();

@@ -544,7 +544,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn boxes_hold_the_same(a: (u8, u16), b: (u8, u16), at: (u8, u16)) {
+        fn protocol_port_boxes_cover_exactly_their_range(
+            a: (u8, u16), b: (u8, u16), at: (u8, u16),
+        ) {
             let [a, b, at_line] = [a, b, at].map(|(protocol, port)| line(protocol % 4, port));
             let part = (a.min(b), a.max(b));
             let is_in = |((from, until), (first, last)): &((u8, u8), (u16, u16))| {

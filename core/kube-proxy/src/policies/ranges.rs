@@ -85,7 +85,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pieces_are_in_the_lists_that_they_name(
+        fn range_pieces_name_exactly_the_lists_that_contain_them(
             lists in prop::collection::vec(prop::collection::vec((0..40_u8, 0..40_u8), 0..4), 0..5)
         ) {
             let lists: Vec<Vec<Range>> =
@@ -103,13 +103,13 @@ mod tests {
         }
 
         #[test]
-        fn the_last_number_of_all_is_in_its_piece(first: u128) {
+        fn range_ending_at_the_maximum_value_is_one_piece(first: u128) {
             let pieces = pieces(&[vec![(first, u128::MAX)]], &mut 1);
             prop_assert_eq!(pieces, Some(vec![((first, u128::MAX), vec![0])]));
         }
 
         #[test]
-        fn holes_are_left_out(whole: (u8, u8), holes: [(u8, u8); 3]) {
+        fn range_subtraction_excludes_exactly_the_holes(whole: (u8, u8), holes: [(u8, u8); 3]) {
             let (whole, holes) = (wide(whole), holes.map(wide));
             let left = without(whole, holes.into());
             for at in 0..=255 {

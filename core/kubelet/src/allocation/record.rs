@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_of_format_2_is_read_and_written_back() {
+    fn format_2_allocation_record_round_trips() {
         let stored = r#"{"generation":2,"pod":null,
             "containers":{"a":{"limits":{"cpu":"1"},"claims":[{"name":"gpu"}]},"b":{}}}"#;
         let read: Allocation = serde_json::from_str(stored).unwrap();

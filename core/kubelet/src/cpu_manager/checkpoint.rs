@@ -98,7 +98,7 @@ mod tests {
 
     /// The files of upstream's `TestCheckpointStateRestore`, and what comes of them.
     #[test]
-    fn upstreams_files_are_understood() {
+    fn upstream_cpu_checkpoints_are_restored_or_rejected() {
         let valid = r#""entries":{"pod":{"container1":"4-6","container2":"1-3"}}"#;
         let unparsable = r#""entries":{"pod":{"container1":"4-6","container2":"asd"}}"#;
         for (policy, shared, entries, checksum, expected) in [
@@ -125,7 +125,7 @@ mod tests {
 
     /// What a kubelet writes that has no policy.
     #[test]
-    fn a_kubelet_understands_ours() {
+    fn written_cpu_checkpoint_matches_the_upstream_format() {
         let own = CpuCheckpoint::new("none", &CpuSet::new(), &Assignments::new());
         assert_eq!(
             serde_json::to_value(own).map(|own| own.to_string()).expect("JSON"),

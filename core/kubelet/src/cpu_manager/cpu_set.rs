@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_are_read_and_written() {
+    fn cpu_lists_are_parsed_and_formatted() {
         for text in ["", "0", "0-1", "0-2,4,7-9"] {
             assert_eq!(parse_cpus(text).map(|cpus| cpu_list(&cpus)), Ok(text.into()));
         }

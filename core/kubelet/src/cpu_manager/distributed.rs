@@ -160,7 +160,7 @@ mod tests {
 
     /// Expected are the values of upstream's `TestTakeByTopologyNUMADistributed`.
     #[test]
-    fn nodes_give_the_same() {
+    fn cpus_are_distributed_evenly_across_numa_nodes() {
         const MULTI: &str = "DualSocketMultiNumaPerSocketHT";
         let unlike = "0-8,10-18,20-39,40-48,50-58,60-79";
         let large = "0,128,30,31,158,159,43-47,171-175,62,63,190,191,75-79,203-207,94,96,222,223,\

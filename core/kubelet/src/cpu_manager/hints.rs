@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_with_enough_cpus_are_told() {
+    fn topology_hints_list_numa_nodes_with_enough_cpus() {
         for (count, free, own, expected) in [
             (2, "2-11", "", "0+ 1+ 01-"),
             (5, "2-11", "", "1+ 01-"),

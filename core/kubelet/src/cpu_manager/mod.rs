@@ -430,7 +430,7 @@ mod tests {
 
     /// Expected are the values of upstream's `TestStaticPolicyAdd`.
     #[test]
-    fn who_asks_for_whole_cpus_has_them_alone() {
+    fn guaranteed_integer_cpu_requests_get_exclusive_cpus() {
         for (name, taken, class, cpu, expected) in [
             ("SingleSocketHT", "", "Guaranteed", "1", Ok("4")),
             ("SingleSocketHT", "2,3,6,7", "Guaranteed", "2000m", Ok("1,5")),
@@ -461,7 +461,7 @@ mod tests {
 
     /// Those of `TestStaticPolicyReuseCPUs` and `TestStaticPolicyDoNotReuseCPUs`.
     #[test]
-    fn cpus_of_init_containers_are_used_again() {
+    fn init_container_cpus_are_reused_but_sidecar_cpus_are_not() {
         for (init, own, shared) in [("i", "0,4", "2-3,6-7"), ("s", "2,6", "3,7")] {
             let mut node = node("SingleSocketHT", 1);
             node.reserved.clear();
@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_cpus_alone_has_no_quota() {
+    fn container_with_exclusive_cpus_has_no_cfs_quota() {
         let mut node = node("SingleSocketHT", 1);
         let pod = pod("own", "Guaranteed", &[("main", "2")]);
         allocate(&mut node, &pod).expect("enough");
@@ -495,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_gets_too_few_has_none() {
+    fn failed_cpu_allocation_is_rolled_back() {
         let mut node = node("SingleSocketHT", 1);
         let greedy = pod("own", "Guaranteed", &[("a", "4"), ("b", "4")]);
         assert!(allocate(&mut node, &greedy).is_err());
@@ -504,7 +504,7 @@ mod tests {
 
     /// Those of `TestStaticPolicyStart`.
     #[test]
-    fn what_does_not_fit_the_machine_is_not_taken_over() {
+    fn checkpoint_that_contradicts_the_topology_is_rejected() {
         let two = json!({"pod": {"0": "0-2", "1": "3-4"}});
         for (reserved, shared, entries, expected) in [
             (0, "1-11", json!({"pod": {"0": "0"}}), Ok("1-11")),
@@ -549,7 +549,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_agent_knows_whose_they_are() {
+    fn cpu_assignments_are_restored_from_the_checkpoint() {
         let mut node = node("DualSocketHT", 2);
         assert_eq!(cpu_list(&node.allocatable()), "1-5,7-11", "0 and 6 are reserved");
         let two = pod("own", "Guaranteed", &[("a", "2"), ("b", "1")]);
@@ -565,7 +565,7 @@ mod tests {
     }
 
     #[test]
-    fn something_stays_shared() {
+    fn static_policy_requires_reserved_cpus_and_refuses_resizes() {
         let new = |policy, reserved: &str| {
             let reserved = cpus(reserved);
             let config = CpuManagerConfig { policy, reserved, ..Default::default() };

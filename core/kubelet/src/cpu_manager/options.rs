@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_are_read_as_upstream_reads_them() {
+    fn cpu_policy_options_are_parsed_like_upstream() {
         let read = |text: &str| {
             let pairs = text.split_whitespace().filter_map(|pair| pair.split_once('='));
             let pairs = pairs.map(|(name, value)| (name.to_string(), value.to_string()));

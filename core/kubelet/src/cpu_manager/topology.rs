@@ -326,7 +326,7 @@ pub(super) mod tests {
 
     /// Expected are the values of upstream's `cpu_assignment_test.go`.
     #[test]
-    fn containers_get_cpus_that_are_close_together() {
+    fn cpus_are_packed_by_core_socket_and_numa_node() {
         for (name, available, count, expected) in [
             ("SingleSocketHT", "0-7", 0, ""),
             ("SingleSocketHT", "0-7", 1, "0"),
@@ -360,7 +360,7 @@ pub(super) mod tests {
 
     /// Those of `TestCPUAccumulatorFreeCPUs`.
     #[test]
-    fn what_is_left_of_a_part_goes_first() {
+    fn free_cpus_are_ordered_by_fullest_socket_and_core() {
         for (name, free, expected) in [
             ("SingleSocketHT", "0-7", "0 4 1 5 2 6 3 7"),
             ("SingleSocketHT", "3-7", "4 5 6 3 7"),
@@ -377,7 +377,7 @@ pub(super) mod tests {
 
     /// Four CPUs of two cores, and four of one each.
     #[test]
-    fn no_cpu_of_unlike_cores_is_given_twice() {
+    fn no_cpu_is_assigned_twice_on_heterogeneous_cores() {
         let machine = topology(8, |cpu| (0, 0, if cpu < 4 { cpu / 2 * 2 } else { cpu }));
         let free = parse_cpus("1,2,4-7").expect("CPUs");
         let taken = machine.take(&free, 6, &PolicyOptions::default());
@@ -387,7 +387,7 @@ pub(super) mod tests {
     /// Those of `TestTakeByTopologyNUMAPacked` and
     /// `TestTakeByTopologyWithSpreadPhysicalCPUsPreferredOption`.
     #[test]
-    fn options_choose_other_cpus() {
+    fn uncore_cache_and_core_spread_options_change_the_assignment() {
         use PolicyOption::{AlignByUncoreCache, DistributeAcrossCores};
         for (option, name, available, count, expected) in [
             (AlignByUncoreCache, "UncoreSingleSocketNoSMT", "1-15", 10, "1-2,4-11"),

@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn plugins_of_several_files_keep_their_order() {
+    fn providers_from_several_files_keep_their_order() {
         let first = PROVIDER.replace("MORE", "args: [--v=5], env: [{name: FOO, value: BAR}]");
         let second = PROVIDER.replace("own", "other").replace("MORE", "");
         let files = [file("v1", &format!("[{first}]")), file("v1beta1", &format!("[{second}]"))];
@@ -271,7 +271,7 @@ mod tests {
 
     /// What upstream's own tests refuse, in its words where they are its own.
     #[test]
-    fn errors_say_where_they_are() {
+    fn invalid_provider_config_is_rejected_with_the_field_path() {
         let with = |more: &str| format!("[{}]", PROVIDER.replace("MORE", more));
         let other = |from: &str, to: &str| with("").replace(from, to);
         let token = |keys: &str| with(&ATTRIBUTES.replace("KEYS", keys));

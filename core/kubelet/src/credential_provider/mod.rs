@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plugin_is_asked_for_its_images_and_told_of_the_account() {
+    fn provider_matches_images_and_gets_the_service_account_token() {
         let own = provider("ServiceAccount");
         for (image, knows) in [
             ("a.example.com/b", true),
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_cannot_be_used_is_refused_without_its_secrets() {
+    fn invalid_provider_response_is_rejected_without_leaking_secrets() {
         let own = provider("ServiceAccount");
         let image = "a.example.com/b";
         let pod = identity(&own, "x", "secret");
@@ -289,7 +289,7 @@ mod tests {
 
     /// For whom an answer holds that was given for `a.example.com/b`, to Pod `x` with token `t`.
     #[test]
-    fn answers_hold_for_their_images_accounts_and_time() {
+    fn credentials_are_cached_by_key_type_account_and_duration() {
         let asked = "a.example.com/b";
         let now = Timestamp::UNIX_EPOCH;
         for (cache_type, more, image, (name, token), after, holds) in [

@@ -110,7 +110,7 @@ mod tests {
 
     /// The valid file of upstream's `TestCheckpointStateRestore`, and what is wrong with others.
     #[test]
-    fn upstreams_files_are_understood() {
+    fn upstream_memory_checkpoints_are_restored_or_rejected() {
         let file = |sum: u64| {
             let text = format!(
                 r#"{{"policyName":"static","machineState":{{"0":{{"numberOfAssignments":0,

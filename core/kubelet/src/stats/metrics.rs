@@ -273,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_claim_of_two_pods_is_told_of_once() {
+    fn claim_shared_by_two_pods_is_reported_once() {
         let volume = VolumeStats { claim: Some("c".into()), ..VolumeStats::default() };
         let pod = PodStats { volumes: vec![volume], namespace: "a".into(), ..PodStats::default() };
         let node = NodeStats { pods: vec![pod.clone(), pod], ..NodeStats::default() };
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_group_accounts_for_is_not_told() {
+    fn io_metrics_are_omitted_without_cgroup_io_stats() {
         let node = |io| {
             let usage = CgroupStats { io, ..CgroupStats::default() };
             let group = GroupStats { usage, ..GroupStats::default() };

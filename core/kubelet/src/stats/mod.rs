@@ -217,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_on_the_nodes_disk_is_walked_through() {
+    fn only_volumes_on_the_node_disk_are_measured_by_walking_files() {
         let measure = |source: Value| {
             let mut volume = source;
             volume["name"] = "v".into();
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_needs_two_looks_that_are_apart() {
+    fn cpu_rate_needs_two_samples_far_enough_apart() {
         let at = |millis| Timestamp::from_millisecond(millis).expect("in range");
         let mut rates = CpuRates::default();
         assert_eq!(rates.rate("/a", at(0), 100), None);

@@ -155,7 +155,7 @@ mod tests {
 
     /// Upstream's clients dereference these without a check.
     #[test]
-    fn a_node_has_usage_working_set_and_rss() {
+    fn node_summary_has_memory_usage_working_set_and_rss() {
         let (memory, memory_available, memory_rss) = (10, 4, 5);
         let node = NodeStats { memory, memory_available, memory_rss, ..NodeStats::default() };
         let memory = &summary(&node, true)["node"]["memory"];

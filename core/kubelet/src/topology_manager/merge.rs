@@ -231,7 +231,7 @@ mod tests {
     ];
 
     #[test]
-    fn hints_are_merged_as_upstream_merges_them() {
+    fn topology_hints_are_merged_like_upstream() {
         for policy in ["best-effort", "restricted"] {
             let four = manager(policy, false);
             check(&four, &COMMON);
@@ -276,7 +276,7 @@ mod tests {
     /// As many hints as there are sets of eight nodes, of ten resources: their combinations could
     /// not be gone through.
     #[test]
-    fn many_hints_are_merged_at_once() {
+    fn merging_many_hints_avoids_combinatorial_explosion() {
         let eight = manager("restricted", true);
         let all: Vec<_> = eight.nodes().subsets().collect();
         let hint = |nodes: &NumaNodes| TopologyHint { affinity: Some(*nodes), preferred: false };

@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_sets_are_gone_through_by_size() {
+    fn numa_node_subsets_are_enumerated_by_size() {
         let sets = NumaNodes::from_iter([0, 1, 3]).subsets();
         let sets: Vec<Vec<u32>> = sets.map(|set| set.iter().collect()).collect();
         let expected: [&[u32]; 7] = [&[0], &[1], &[3], &[0, 1], &[0, 3], &[1, 3], &[0, 1, 3]];

@@ -65,35 +65,35 @@ fn text(why: &dyn Any) -> &str {
 }
 
 #[test]
-fn seeds_from_0() {
+fn raft_invariants_hold_for_seeds_0_to_499() {
     seeds(0, 500);
 }
 
 #[test]
-fn seeds_from_500() {
+fn raft_invariants_hold_for_seeds_500_to_999() {
     seeds(500, 1000);
 }
 
 #[test]
-fn seeds_from_1000() {
+fn raft_invariants_hold_for_seeds_1000_to_1499() {
     seeds(1000, 1500);
 }
 
 #[test]
-fn seeds_from_1500() {
+fn raft_invariants_hold_for_seeds_1500_to_1999() {
     seeds(1500, 2000);
 }
 
 /// Longer runs failed with these.
 #[test]
-fn seeds_that_failed() {
+fn raft_invariants_hold_for_regression_seeds() {
     for seed in [14_258, 61_169] {
         chaos::run(seed, None);
     }
 }
 
 #[test]
-fn the_same_seed_twice_is_the_same_to_the_byte() {
+fn simulation_is_deterministic_per_seed() {
     for seed in 0..10 {
         let [first, second] = [(); 2].map(|()| {
             let trace = Trace::default();
@@ -106,43 +106,48 @@ fn the_same_seed_twice_is_the_same_to_the_byte() {
 
 /// Known faults of consensus, one file each in `tests/scenarios`.
 mod scenario {
+    /// One test per script: `file`, or `file => test_name`.
     macro_rules! scenarios {
-        ($($name:ident)*) => {
-            $(
-                #[test]
-                fn $name() {
-                    super::script::check(stringify!($name));
-                }
-            )*
+        (@test $file:ident) => {
+            scenarios!(@test $file $file);
+        };
+        (@test $file:ident $name:ident) => {
+            #[test]
+            fn $name() {
+                super::script::check(stringify!($file));
+            }
+        };
+        ($($file:ident $(=> $name:ident)?)*) => {
+            $(scenarios!(@test $file $($name)?);)*
         };
     }
 
     scenarios! {
-        change_before_the_first_entry
-        commit_without_its_entries
-        disk_that_lied
-        entry_of_an_earlier_term
-        group_of_one
-        joint_change_outlives_its_leader
-        late_timeout_now
-        leader_that_hears_nothing
-        leader_that_leaves
-        learner_promotion_in_a_joint_change
-        lease_after_transfer
-        lease_of_who_does_not_hear
-        lost_city
-        lost_with_the_only_copy
-        one_disk
-        preferred_site
-        questions_are_no_answers
-        removed_leader
-        return_of_a_lonely_member
-        slow_disk
-        snapshot_that_was_torn
-        snapshot_and_appends
-        two_members_and_a_witness
-        vote_that_was_not_synced
-        witness_is_never_ahead
+        change_before_the_first_entry => new_leader_refuses_membership_changes_until_it_commits
+        commit_without_its_entries => torn_append_does_not_commit_an_overwritten_entry
+        disk_that_lied => member_that_lost_synced_entries_stops
+        entry_of_an_earlier_term => earlier_term_entry_is_not_committed_by_replica_count
+        group_of_one => single_member_acknowledges_only_synced_entries
+        joint_change_outlives_its_leader => next_leader_completes_a_joint_change
+        late_timeout_now => stale_timeout_now_is_ignored
+        leader_that_hears_nothing => leader_that_receives_no_responses_steps_down
+        leader_that_leaves => removed_leader_leads_until_a_successor_takes_over
+        learner_promotion_in_a_joint_change => leader_is_elected_during_a_joint_learner_promotion
+        lease_after_transfer => leadership_transfer_ends_the_read_lease
+        lease_of_who_does_not_hear => follower_refuses_votes_during_the_leader_lease
+        lost_city => promoted_remote_member_supersedes_the_old_epoch
+        lost_with_the_only_copy => witness_allows_election_after_an_uncommitted_entry_is_lost
+        one_disk => witness_refuses_a_candidate_missing_acknowledged_entries
+        preferred_site => leadership_returns_to_the_preferred_member
+        questions_are_no_answers => read_index_requests_do_not_count_as_append_responses
+        removed_leader => removed_leader_leads_until_its_removal_is_replicated
+        return_of_a_lonely_member => returning_or_removed_member_does_not_disrupt_the_leader
+        slow_disk => leader_with_a_stalled_disk_gives_up_leadership
+        snapshot_that_was_torn => torn_snapshot_install_does_not_apply_an_overwritten_entry
+        snapshot_and_appends => snapshot_transfer_completes_during_concurrent_appends
+        two_members_and_a_witness => two_members_and_a_witness_survive_the_loss_of_either
+        vote_that_was_not_synced => vote_is_not_sent_before_it_is_synced
+        witness_is_never_ahead => witness_is_never_ahead_of_the_surviving_member
     }
 }
 

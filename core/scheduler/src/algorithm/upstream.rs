@@ -179,7 +179,7 @@ fn agree(ours: &str, expected: &str) -> bool {
 }
 
 #[test]
-fn decisions_are_those_of_upstream() {
+fn scheduling_decisions_match_upstream() {
     if let Ok(path) = std::env::var("KNARR_CLUSTERS") {
         return write_clusters(&path);
     }

@@ -104,7 +104,7 @@ mod tests {
 
     /// Upstream's numbers (`balanced_allocation_test.go`).
     #[test]
-    fn a_resource_counts_for_pods_that_request_it() {
+    fn balanced_allocation_counts_only_requested_resources() {
         let used = json!({"cpu": "3", "memory": "5000"});
         let with_gpus = json!({"cpu": "3", "memory": "5000", "nvidia.com/gpu": "3"});
         let gpu = json!({"nvidia.com/gpu": "1"});

@@ -77,7 +77,7 @@ mod tests {
 
     /// Examples of upstream's tests.
     #[test]
-    fn paths_lead_to_fields() {
+    fn rule_field_paths_resolve_against_the_schema() {
         let number = json!({"type": "number"});
         let object = |properties| json!({"type": "object", "properties": properties});
         let schema = object(json!({

@@ -25,7 +25,7 @@ fn judge(schema: &Json, object: &Json, old: Option<&Json>) -> Vec<String> {
 }
 
 #[test]
-fn rules_see_objects_by_their_schema() {
+fn validation_rules_are_typed_by_the_schema() {
     let (mut properties, mut object, mut old) = (Json::Null, Json::Null, None);
     let mut wrong = Vec::new();
     for line in lines(include_str!("../../tests/rules.txt")) {
@@ -77,7 +77,7 @@ fn with_rule(field: Json, rule: Json) -> Json {
 }
 
 #[test]
-fn a_rule_says_what_is_wrong_in_its_own_words() {
+fn failed_rule_uses_its_message_reason_and_field_path() {
     let text = json!({"type": "string"});
     for (rule, wrong) in [
         (json!({"rule": "self == 'b'"}), "root.f: Invalid value: \"a\": failed rule: self == 'b'"),
@@ -116,7 +116,7 @@ fn a_rule_says_what_is_wrong_in_its_own_words() {
 }
 
 #[test]
-fn an_optional_old_value_is_there_when_an_object_is_new() {
+fn optional_old_self_rule_runs_on_create() {
     let rule = json!({"rule": "oldSelf.orValue(0) < self", "optionalOldSelf": true});
     let schema = with_rule(json!({"type": "integer"}), rule);
     let (low, high) = (json!({"f": 0}), json!({"f": 5}));
@@ -126,7 +126,7 @@ fn an_optional_old_value_is_there_when_an_object_is_new() {
 }
 
 #[test]
-fn what_is_as_it_was_is_a_warning() {
+fn rule_failure_on_an_unchanged_value_is_ratcheted_to_a_warning() {
     let item = json!({"type": "object", "properties": {"k": {"type": "string"}, "v": {"type":
         "integer", "x-kubernetes-validations": [{"rule": "self > 5"}]}}});
     let schema = json!({"type": "object", "properties": {"l": {"type": "array", "items": item,
@@ -142,7 +142,7 @@ fn what_is_as_it_was_is_a_warning() {
 }
 
 #[test]
-fn rules_have_a_budget() {
+fn rules_are_limited_by_per_call_and_total_cost_budgets() {
     let list = json!({"type": "array", "items": {"type": "integer"}});
     let rule = "self.all(x, self.all(y, x == y))";
     let object = json!({"f": alloc::vec![1; 725]});
@@ -194,7 +194,7 @@ const OF_DEPLOYMENTS: [(&str, &str); 6] = [
 ];
 
 #[test]
-fn expressions_know_the_types_of_kinds() {
+fn expressions_are_type_checked_against_built_in_kinds() {
     let deployments = ApiKind {
         kind: "Deployment".into(),
         list_kind: "DeploymentList".into(),

@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_older_document_says_nothing_that_kubectl_would_misread() {
+    fn openapi_v2_omits_constructs_that_kubectl_would_misread() {
         let schema = json!({"type": "object", "required": ["a", "b"], "properties": {
             "a": {"type": "string", "nullable": true, "default": "x"},
             "b": {"type": "array", PRESERVE: true, "items": {"type": "object"}},

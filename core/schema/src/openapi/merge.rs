@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn only_types_of_the_paths_that_stay_stay() {
+    fn filtering_paths_drops_definitions_only_they_used() {
         let mut document = json!({
             "paths": {"/apis/a/v1/x": reference("A"), "/apis/a/v1beta1/x": reference("B")},
             "definitions": {"A": {"items": {"$ref": "#/definitions/Both"}}, "Both": {},
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn types_that_differ_are_renamed_and_others_are_shared() {
+    fn merge_renames_conflicting_definitions_and_shares_equal_ones() {
         let kind = |version: &str| json!({"group": "g", "version": version, "kind": "Options"});
         let mut ours = json!({"paths": {}, "definitions": {
             "Meta": {"type": "object"}, "Options": {"type": "object", KINDS: [kind("v2")]}}});

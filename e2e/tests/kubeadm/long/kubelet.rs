@@ -38,7 +38,7 @@ fn run_pod(machine: &Machine, name: &str) {
 }
 
 #[test]
-fn bootstraps_and_rotates_in_upstreams_files() {
+fn kubelet_bootstraps_and_rotates_certificates_in_upstream_files() {
     alone(|machine| {
         let mut cluster = Cluster::without_node(machine);
         // Certificates are backdated by five minutes, so these are due at once.
@@ -67,7 +67,7 @@ fn bootstraps_and_rotates_in_upstreams_files() {
 }
 
 #[test]
-fn runs_static_pods_without_an_api_server() {
+fn kubelet_runs_static_pods_without_an_api_server() {
     alone(|machine| {
         let mut cluster = Cluster::without_node(machine);
         cluster.stop(API_SERVER);
@@ -124,7 +124,7 @@ fn runs_static_pods_without_an_api_server() {
 }
 
 #[test]
-fn leaves_the_node_to_an_external_cloud_provider() {
+fn kubelet_leaves_node_setup_to_an_external_cloud_provider() {
     alone(|machine| {
         let mut cluster = Cluster::without_node(machine);
         let flags = "--cloud-provider=external --provider-id=test://1 --node-ip=198.51.100.10";

@@ -90,7 +90,7 @@ fn assert_containers_have_metrics(machine: &Machine, slices: [&str; 2]) {
 }
 
 #[test]
-fn the_kubelet_is_replaced_with_the_systemd_cgroup_driver() {
+fn kubelet_is_replaced_with_the_systemd_cgroup_driver() {
     alone_within(LIMIT, |machine| {
         let programs = ["containerd", "containerd-shim-runc-v2", "ctr", "../upstream/bin/kubelet"];
         let images = ["pause", "busybox"].map(|word| machine.archive(word));

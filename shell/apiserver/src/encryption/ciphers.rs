@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sealed_opens_with_its_key_at_its_place() {
+    fn ciphertext_decrypts_only_with_its_key_and_storage_path() {
         for size in [16, 24, 32] {
             round::<AesGcm>(&[7; 32][..size], true);
             round::<AesCbc>(&[7; 32][..size], false);

@@ -412,7 +412,7 @@ mod tests {
 
     /// On one thread, which waits for what the service decrypts.
     #[tokio::test]
-    async fn a_service_is_asked_for_seeds_alone() {
+    async fn kms_is_called_only_to_wrap_and_unwrap_seeds() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("kms.sock");
         let listener = {

@@ -302,7 +302,7 @@ resources:
     }
 
     #[tokio::test]
-    async fn what_upstreams_server_encrypted_is_read() {
+    async fn values_encrypted_by_upstream_are_decrypted() {
         let dir = tempfile::tempdir().expect("a folder");
         let file = dir.path().join("encryption.yaml");
         let key = "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=";

@@ -119,7 +119,7 @@ impl Wake for CountedWakes {
 }
 
 #[tokio::test]
-async fn a_pod_event_wakes_only_the_watchers_of_its_node() {
+async fn pod_event_wakes_only_the_watchers_of_its_node() {
     let server = test_server::start(&["x"]).await;
     let mut own = watch(&server, "/api/v1/pods", &on("a")).await;
     let mut other = watch(&server, "/api/v1/pods", &on("b")).await;
@@ -136,7 +136,7 @@ async fn a_pod_event_wakes_only_the_watchers_of_its_node() {
 }
 
 #[tokio::test]
-async fn a_watch_that_falls_behind_ends_and_resumes_without_a_gap() {
+async fn lagging_watch_ends_and_resumes_without_a_gap() {
     let server = test_server::start(&["x"]).await;
     let mut slow = watch(&server, "/api/v1/pods", &on("a")).await;
     let mut fast = watch(&server, "/api/v1/pods", &on("a")).await;
@@ -165,7 +165,7 @@ async fn a_watch_that_falls_behind_ends_and_resumes_without_a_gap() {
 }
 
 #[tokio::test]
-async fn a_watch_from_a_compacted_revision_expires() {
+async fn watch_from_a_compacted_revision_expires() {
     let server = test_server::start(&["x"]).await;
     let mut running = watch(&server, "/api/v1/pods", &on("b")).await;
     running.begin().await.unwrap();
@@ -205,7 +205,7 @@ async fn watches_that_resume_before_the_dispatcher_share_one_scan() {
 }
 
 #[test]
-fn a_trimmed_index_does_not_answer_for_older_revisions() {
+fn trimmed_index_does_not_answer_for_older_revisions() {
     let mut state = State::default();
     let revisions = [1, INDEX_SPAN + 5, 2 * INDEX_SPAN + 1].map(Revision);
     for revision in revisions {

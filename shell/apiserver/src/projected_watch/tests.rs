@@ -88,7 +88,7 @@ async fn dispatched(server: &Server) {
 }
 
 #[tokio::test]
-async fn a_projected_node_has_only_the_network_fields() {
+async fn projected_node_has_only_the_network_fields() {
     let server = start().await;
     let (event, _, mut projected) = next(&mut watch(&server, "").await).await;
     assert!(projected["metadata"]["uid"].take().is_string());
@@ -102,7 +102,7 @@ async fn a_projected_node_has_only_the_network_fields() {
 }
 
 #[tokio::test]
-async fn only_changes_of_the_projection_are_events_live_and_after_a_resume() {
+async fn only_projection_changes_produce_events_live_and_after_resume() {
     let server = start().await;
     let from = format!("resourceVersion={}", server.store().durable().0);
     let mut live = watch(&server, &format!("{from}&{EVERY_VERSION}")).await;
@@ -157,7 +157,7 @@ impl Wake for CountedWakes {
 }
 
 #[tokio::test]
-async fn a_heartbeat_wakes_no_watcher_and_each_version_is_projected_once() {
+async fn heartbeat_wakes_no_watcher_and_each_version_is_projected_once() {
     let server = start().await;
     let mut watchers = Vec::new();
     for _ in 0..10 {
@@ -181,7 +181,7 @@ async fn a_heartbeat_wakes_no_watcher_and_each_version_is_projected_once() {
 }
 
 #[tokio::test]
-async fn a_watch_that_falls_behind_the_log_misses_nothing() {
+async fn watch_that_falls_behind_the_log_misses_nothing() {
     let server = start().await;
     let [mut slow, mut fast] = [watch(&server, EVERY_VERSION).await, watch(&server, "").await];
     let mut revisions = vec![next(&mut fast).await.1];
@@ -195,7 +195,7 @@ async fn a_watch_that_falls_behind_the_log_misses_nothing() {
 }
 
 #[tokio::test]
-async fn a_slow_watch_gets_the_newest_version_of_each_node_and_every_deletion() {
+async fn slow_watch_gets_the_newest_versions_and_every_deletion() {
     let server = start().await;
     let mut slow = watch(&server, "").await;
     next(&mut slow).await;
@@ -232,7 +232,7 @@ async fn watches_that_resume_before_the_log_read_the_history_once() {
 }
 
 #[tokio::test]
-async fn a_watch_that_resumes_before_more_events_than_the_log_holds_misses_nothing() {
+async fn watch_resuming_beyond_the_log_capacity_misses_nothing() {
     let server = start().await;
     let from = format!("resourceVersion={}&{EVERY_VERSION}", server.store().durable().0);
     let mut revisions = Vec::new();
@@ -246,7 +246,7 @@ async fn a_watch_that_resumes_before_more_events_than_the_log_holds_misses_nothi
 }
 
 #[tokio::test]
-async fn a_stale_watch_does_not_prevent_the_backfill_for_a_recent_one() {
+async fn stale_watch_does_not_prevent_backfill_for_a_recent_one() {
     let server = start().await;
     let mut revisions = Vec::new();
     for last in 2..2 * MAX_EVENTS {
@@ -281,7 +281,7 @@ async fn large_projections_are_limited_by_size_and_still_delivered() {
 }
 
 #[tokio::test]
-async fn a_watch_from_a_compacted_revision_expires() {
+async fn watch_from_a_compacted_revision_expires() {
     let server = start().await;
     let old = server.store().durable();
     for second in 1..4 {
@@ -293,7 +293,7 @@ async fn a_watch_from_a_compacted_revision_expires() {
 }
 
 #[tokio::test]
-async fn other_uses_of_the_parameter_are_bad_requests() {
+async fn invalid_uses_of_the_projection_parameter_are_bad_requests() {
     let server = start().await;
     let watched = format!("watch=true&{PROJECTED}");
     let accept = "application/json;as=Table;v=v1;g=meta.k8s.io".to_owned();
@@ -313,7 +313,7 @@ async fn other_uses_of_the_parameter_are_bad_requests() {
 }
 
 #[tokio::test]
-async fn a_watch_from_a_compacted_revision_expires_although_the_log_covers_it() {
+async fn watch_from_a_compacted_revision_expires_even_within_the_log() {
     let server = start().await;
     let (_running, before) = (watch(&server, "").await, server.store().durable());
     for last in 2..5 {

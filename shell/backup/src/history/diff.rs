@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_says_what_a_field_was_and_is() {
+    fn diff_lists_the_old_and_new_value_of_each_field() {
         let old = json!({"a": 1, "b": {"c": [1, 2], "x.y": "z"}, "same": {"d": null}});
         let new = json!({"a": "1", "b": {"c": [1], "e": {}}, "same": {"d": null}});
         let expected = [

@@ -114,7 +114,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn nothing_that_is_sent_ends_it(path in prop::sample::select(&PATHS[..]), body in body()) {
+    fn arbitrary_gateway_requests_cause_no_internal_error(
+        path in prop::sample::select(&PATHS[..]), body in body(),
+    ) {
         let (runtime, served, _) = &*FACE;
         let (code, text) = runtime.block_on(async {
             let mut answer = served.client().post(path, body).await.unwrap();
@@ -129,7 +131,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_put_by_one_is_read_by_the_other(
+    fn json_gateway_and_grpc_see_the_same_writes(
         key in vec(any::<u8>(), 1..40), value in vec(any::<u8>(), 0..200), json_first: bool,
     ) {
         let (runtime, served, kv) = &*FACE;
@@ -163,7 +165,7 @@ proptest! {
 }
 
 #[tokio::test]
-async fn transactions_are_nested_so_deep_and_no_deeper() {
+async fn transaction_nesting_is_limited() {
     let served = Served::new(&Store::in_memory(), quick(), None).await;
     let ask = async |depth| {
         let mut answer = served.client().post("kv/txn", nested(depth)).await.unwrap();
@@ -181,7 +183,7 @@ async fn transactions_are_nested_so_deep_and_no_deeper() {
 
 /// Also where many messages may come: what never ends is not kept.
 #[tokio::test]
-async fn no_message_is_longer_than_a_request() {
+async fn message_size_is_limited_also_in_streams() {
     let config = EtcdConfig { max_request_bytes: 500, ..quick() };
     let served = Served::new(&Store::in_memory(), config, None).await;
     for path in ["lease/keepalive", "kv/put"] {
@@ -206,7 +208,7 @@ async fn no_message_is_longer_than_a_request() {
 }
 
 #[tokio::test]
-async fn only_posts_are_calls() {
+async fn gateway_accepts_only_post_and_status_pages_accept_get() {
     let served = Served::new(&Store::in_memory(), quick(), None).await;
     let send = async |method: &str, path: &str| {
         let request = Request::builder().method(method).uri(path).header("host", "etcd");
@@ -245,7 +247,7 @@ async fn get(served: &Served, path: &str) -> (u16, String) {
 }
 
 #[tokio::test]
-async fn without_a_gateway_there_are_pages_and_calls() {
+async fn disabled_gateway_still_serves_status_pages_and_grpc() {
     let config = EtcdConfig { gateway: false, ..quick() };
     let served = Served::new(&Store::in_memory(), config, None).await;
     for path in ["kv/range", "watch", "nothing"] {
@@ -268,7 +270,7 @@ async fn metric(served: &Served, row: &str) -> f64 {
 }
 
 #[tokio::test]
-async fn json_is_counted_as_the_messages_that_it_is() {
+async fn gateway_requests_are_counted_in_grpc_metrics() {
     let served = Served::new(&Store::in_memory(), quick(), None).await;
     let way = |way: &str| format!("etcd_network_client_grpc_{way}_bytes_total");
     let bytes =
@@ -300,7 +302,7 @@ async fn json_is_counted_as_the_messages_that_it_is() {
 
 /// How long calls take is measured on demand: that of a stream until it ends.
 #[tokio::test]
-async fn calls_are_timed_where_that_is_asked_for() {
+async fn grpc_latency_is_measured_only_when_enabled() {
     let served = Served::new(&Store::in_memory(), quick(), None).await;
     assert!(!get(&served, "/metrics").await.1.contains("handling_seconds"));
     let (store, config) = (Store::in_memory(), EtcdConfig { timed: true, ..quick() });
@@ -339,7 +341,7 @@ async fn calls_are_timed_where_that_is_asked_for() {
 }
 
 #[tokio::test]
-async fn a_full_store_is_not_healthy() {
+async fn store_over_its_quota_is_unhealthy() {
     let config = StoreConfig { memory_bytes: 10, ..StoreConfig::default() };
     let mut hand = ByHand::new(config);
     let served = Served::new(&hand.store, quick(), None).await;
@@ -352,7 +354,7 @@ async fn a_full_store_is_not_healthy() {
 
 /// And it is again by itself: nobody writes to a store that is said to be full.
 #[tokio::test]
-async fn a_store_on_a_full_disk_is_not_healthy() {
+async fn store_on_a_full_disk_is_unhealthy_until_space_is_freed() {
     let mut hand = ByHand::new(StoreConfig { segment_bytes: 64 << 10, ..StoreConfig::default() });
     let served = Served::new(&hand.store, quick(), None).await;
     let codes = async |paths: [&str; 3]| {
@@ -385,7 +387,7 @@ async fn a_store_on_a_full_disk_is_not_healthy() {
 
 /// Who has said everything may go on listening.
 #[tokio::test]
-async fn a_watch_goes_on_when_its_request_has_ended() {
+async fn gateway_watch_continues_after_its_request_body_ends() {
     let store = Store::in_memory();
     let served = Served::new(&store, quick(), None).await;
     let body = json!({"create_request": {"key": "YQ=="}}).to_string();

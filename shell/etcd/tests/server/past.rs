@@ -7,7 +7,7 @@ use serde_json::json;
 use super::served::{ByHand, Served, quick};
 
 #[tokio::test]
-async fn what_memory_let_go_is_told_from_disk() {
+async fn history_evicted_from_memory_is_served_from_disk() {
     let mut hand = ByHand::new(StoreConfig { history_bytes: 2000, ..StoreConfig::default() });
     let store = hand.store.clone();
     for number in 2..40 {

@@ -78,7 +78,7 @@ async fn answered(waiting: JoinHandle<(u16, Value)>) -> Value {
 }
 
 #[tokio::test]
-async fn a_lock_goes_to_who_waits_longest() {
+async fn lock_is_granted_in_fifo_order() {
     let queue = Queue::new().await;
     let first = answered(queue.stand("lock/lock", 3, "").await).await;
     assert_eq!(first["key"], b64("q/3"));
@@ -101,7 +101,7 @@ async fn a_lock_goes_to_who_waits_longest() {
 }
 
 #[tokio::test]
-async fn whose_lease_ends_loses_the_place_and_the_lock() {
+async fn revoked_lease_removes_a_waiter_or_releases_the_lock() {
     let queue = Queue::new().await;
     answered(queue.stand("lock/lock", 1, "").await).await;
     let second = queue.stand("lock/lock", 2, "").await;
@@ -115,7 +115,7 @@ async fn whose_lease_ends_loses_the_place_and_the_lock() {
 }
 
 #[tokio::test]
-async fn who_hangs_up_leaves_the_queue_but_not_the_lock() {
+async fn disconnect_removes_a_waiter_but_keeps_a_held_lock() {
     let queue = Queue::new().await;
     answered(queue.stand("lock/lock", 1, "").await).await;
     let second = queue.stand("lock/lock", 2, "").await;
@@ -130,7 +130,7 @@ async fn who_hangs_up_leaves_the_queue_but_not_the_lock() {
 }
 
 #[tokio::test]
-async fn a_key_made_anew_is_another_place() {
+async fn recreated_lock_key_expires_the_waiting_session() {
     let mut hand = ByHand::new(StoreConfig::default());
     let store = hand.store.clone();
     let served = Served::new(&store, quick(), None).await;
@@ -156,7 +156,7 @@ async fn a_key_made_anew_is_another_place() {
 }
 
 #[tokio::test]
-async fn the_first_leads_until_it_resigns() {
+async fn first_candidate_leads_until_it_resigns() {
     let queue = Queue::new().await;
     let client = queue.client();
     let body = json!({"name": b64("q")}).to_string();
@@ -201,7 +201,7 @@ async fn the_first_leads_until_it_resigns() {
 
 /// The name is not a prefix of names: "q" and "qq" are two queues.
 #[tokio::test]
-async fn names_do_not_run_into_each_other() {
+async fn lock_names_do_not_match_by_prefix() {
     let queue = Queue::new().await;
     answered(queue.stand("lock/lock", 1, "").await).await;
     let other = queue.ask("lock/lock", json!({"name": b64("qq"), "lease": 2})).await;

@@ -70,7 +70,7 @@ fn by<T>(token: &str, message: T) -> Request<T> {
 }
 
 #[tokio::test]
-async fn a_write_is_judged_at_its_place_in_the_log() {
+async fn write_is_authorized_at_its_position_in_the_log() {
     let mut hand = ByHand::new(StoreConfig::default());
     let store = hand.store.clone();
     let served = Served::new(&store, quick(), None).await;
@@ -108,7 +108,7 @@ async fn a_write_is_judged_at_its_place_in_the_log() {
 }
 
 #[tokio::test]
-async fn words_that_speak_for_themselves_are_as_old_as_the_rights() {
+async fn jwt_works_across_servers_and_auth_revisions() {
     let secret = tempfile::NamedTempFile::new_in("/var/tmp").unwrap();
     std::fs::write(secret.path(), "secret").unwrap();
     let jwt = |private: bool, ttl: u64| EtcdConfig {
@@ -155,7 +155,7 @@ async fn words_that_speak_for_themselves_are_as_old_as_the_rights() {
 
 /// A password can be hashed where it is made up.
 #[tokio::test]
-async fn a_hashed_password_is_kept_as_it_is() {
+async fn pre_hashed_password_is_stored_unchanged() {
     let store = Store::in_memory();
     let served = Served::new(&store, quick(), None).await;
     let client = served.client();
@@ -173,7 +173,7 @@ async fn a_hashed_password_is_kept_as_it_is() {
 }
 
 #[test]
-fn keys_that_are_none_are_told() {
+fn missing_jwt_key_file_is_reported() {
     let tokens = TokenKind::Jwt {
         algorithm: jsonwebtoken::Algorithm::RS256,
         public: "/nonexistent".into(),

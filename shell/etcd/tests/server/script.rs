@@ -31,14 +31,14 @@ use super::served::{Client, Served, quick};
 const BYTES: &[&str] = &["key", "value", "range_end"];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn scripts_that_etcd_answers_the_same() {
+async fn responses_match_the_scripts_recorded_from_etcd() {
     for path in scripts("etcd") {
         play(&path, Played::own(), false).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn scripts_on_the_etcd_itself() {
+async fn real_etcd_matches_the_recorded_scripts() {
     for path in scripts("etcd") {
         let etcd = Etcd::start().await;
         let address = etcd.endpoint().trim_start_matches("http://").parse().unwrap();
@@ -47,7 +47,7 @@ async fn scripts_on_the_etcd_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn scripts_of_our_own() {
+async fn knarr_specific_responses_match_golden_scripts() {
     for path in scripts("own") {
         play(&path, Played::own(), true).await;
     }

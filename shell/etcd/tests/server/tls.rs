@@ -82,7 +82,7 @@ async fn enters(client: &Client) -> bool {
 }
 
 #[tokio::test]
-async fn without_an_authority_of_clients_everybody_is_let_in_by_tls_only() {
+async fn server_without_a_client_ca_accepts_any_tls_client() {
     let place = Place::new();
     place.server(&place.ours);
     let served = Served::new(&Store::in_memory(), quick(), Some(place.keeper(false))).await;
@@ -92,7 +92,7 @@ async fn without_an_authority_of_clients_everybody_is_let_in_by_tls_only() {
 }
 
 #[tokio::test]
-async fn with_one_who_shows_none_or_another_s_or_an_old_one_stays_out() {
+async fn missing_foreign_or_expired_client_certificate_is_rejected() {
     let place = Place::new();
     place.server(&place.ours);
     let served = Served::new(&Store::in_memory(), quick(), Some(place.keeper(true))).await;
@@ -122,7 +122,7 @@ fn expired(place: &Place) -> Signed {
 }
 
 #[tokio::test]
-async fn the_common_name_is_the_user() {
+async fn certificate_common_name_is_the_etcd_user() {
     let place = Place::new();
     place.server(&place.ours);
     let served = Served::new(&Store::in_memory(), quick(), Some(place.keeper(true))).await;
@@ -172,7 +172,7 @@ async fn the_common_name_is_the_user() {
 }
 
 #[tokio::test]
-async fn who_connects_after_a_rotation_meets_the_new_files() {
+async fn new_connections_use_rotated_tls_files() {
     let place = Place::new();
     place.server(&place.ours);
     let served = Served::new(&Store::in_memory(), quick(), Some(place.keeper(true))).await;
@@ -202,7 +202,7 @@ async fn who_connects_after_a_rotation_meets_the_new_files() {
 }
 
 #[test]
-fn files_of_no_use_are_told_at_the_start() {
+fn missing_or_mismatched_tls_files_fail_at_startup() {
     let place = Place::new();
     let error = TlsKeeper::open(place.files(false)).unwrap_err();
     assert!(error.to_string().contains("server.crt"), "{error}");

@@ -48,7 +48,7 @@ fn rules_and_endpoints_see_the_same_normalised_path() {
 }
 
 #[test]
-fn a_refusal_follows_the_request_body_in_http2() {
+fn http2_error_response_waits_for_the_request_body() {
     let gateway = gateway(TO_ECHO, &[]);
     let port = gateway.port("http");
     tokio::runtime::Runtime::new().unwrap().block_on(async {
@@ -65,14 +65,14 @@ fn a_refusal_follows_the_request_body_in_http2() {
 }
 
 #[test]
-fn a_refusal_of_head_has_no_body_in_http2() {
+fn http2_error_response_to_head_has_no_body() {
     let gateway = gateway(TO_ECHO, &[]);
     assert_ne!(gateway.http2("GET", "/", "").0, "");
     assert_eq!(gateway.http2("HEAD", "/", "").0, "");
 }
 
 #[test]
-fn only_websocket_is_upgraded_to() {
+fn only_websocket_upgrades_are_allowed() {
     let gateway = gateway(TO_ECHO, &[echo()]);
     let ask = |to| gateway.get("/", &format!("Connection: Upgrade\r\nUpgrade: {to}\r\n"));
     for protocol in ["h2c", "websocket, h2c"] {
@@ -108,7 +108,7 @@ fn timeouts_cut_a_stalled_body() {
 }
 
 #[test]
-fn preflights_are_answered_for_rules_and_for_backends() {
+fn cors_preflights_are_answered_for_rules_and_backends() {
     let cors = "filters: [{type: CORS, cors: {allowOrigins: [\"https://a.example\"], \
                 allowMethods: [PUT], allowHeaders: [x-a], maxAge: 60}}]";
     let of_backend = format!("backendRefs: [{{name: echo, port: 80, {cors}}}]");
@@ -150,7 +150,7 @@ fn requests_are_split_by_weight() {
 }
 
 #[test]
-fn a_mirror_gets_its_percentage() {
+fn mirror_gets_its_percentage_of_requests() {
     for share in ["percent: 20", "fraction: {numerator: 1, denominator: 5}"] {
         let mirror = format!("requestMirror: {{{share}, backendRef: {{name: mirror, port: 80}}}}");
         let gateway = gateway(&format!("filters: [{{{mirror}}}], {TO_ECHO}"), &[echo()]);
@@ -164,7 +164,7 @@ fn a_mirror_gets_its_percentage() {
 }
 
 #[test]
-fn a_session_is_kept_by_a_header() {
+fn session_header_pins_a_client_to_its_endpoint() {
     let rule = format!("sessionPersistence: {{type: Header, sessionName: X-Session}}, {TO_ECHO}");
     let gateway = gateway(&rule, &[echo(), echo(), echo()]);
     let first = gateway.get("/", "");
@@ -175,7 +175,7 @@ fn a_session_is_kept_by_a_header() {
 }
 
 #[test]
-fn endpoints_speak_http2_where_their_service_says_so() {
+fn h2c_app_protocol_selects_http2_to_endpoints() {
     let gateway = gateway(TO_ECHO, &[grpc()]);
     assert!(gateway.get("/", "").starts_with("HTTP/1.1 502"));
     gateway.put(Kind::Service, "echo", "{ports: [{port: 80, appProtocol: kubernetes.io/h2c}]}");
@@ -184,7 +184,7 @@ fn endpoints_speak_http2_where_their_service_says_so() {
 }
 
 #[test]
-fn datagrams_leave_an_endpoint_that_is_removed() {
+fn udp_flow_moves_when_its_endpoint_is_removed() {
     let gateway = Gateway::new();
     gateway.put(Kind::UdpRoute, "r", &route("backendRefs: [{name: udp, port: 80}]"));
     let [client, servers @ ..] = [(); 3].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());

@@ -109,7 +109,7 @@ fn https(own: &Identity) -> (Gateway, u16) {
 }
 
 #[test]
-fn endpoints_need_the_authority_and_a_name_of_their_policy() {
+fn backend_tls_policy_verifies_the_ca_and_name() {
     let (gateway, right, wrong) = (Gateway::new(), Identity::new(), Identity::new());
     let own = Identity::self_signed();
     gateway.put(Kind::HttpRoute, "r", &route(TO_ECHO));
@@ -138,7 +138,7 @@ fn endpoints_need_the_authority_and_a_name_of_their_policy() {
 }
 
 #[test]
-fn tls_routes_end_tls_at_the_gateway_or_at_the_endpoint() {
+fn tls_routes_support_terminate_and_passthrough() {
     let (own, of_endpoint) = (Identity::new(), Identity::new());
     let (gateway, port) = https(&own);
     gateway.put(Kind::TlsRoute, "r", &route(TO_ECHO));
@@ -153,7 +153,7 @@ fn tls_routes_end_tls_at_the_gateway_or_at_the_endpoint() {
 }
 
 #[test]
-fn an_open_connection_outlives_its_certificate() {
+fn open_connection_survives_a_certificate_change() {
     let (old, new) = (Identity::new(), Identity::new());
     let (gateway, port) = https(&old);
     let mut open = old.client(port);
@@ -165,7 +165,7 @@ fn an_open_connection_outlives_its_certificate() {
 }
 
 #[test]
-fn a_hostile_certificate_changes_nothing_for_others() {
+fn certificate_from_another_namespace_cannot_hijack_a_listener() {
     let (own, hostile) = (Identity::new(), Identity::new());
     let (gateway, port) = https(&own);
     let stolen = secret(&own.certificate.pem(), &hostile.key);

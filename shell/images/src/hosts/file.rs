@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_effect_gets_a_warning() {
+    fn ineffective_hosts_toml_settings_produce_warnings() {
         let text = "client = 1\n[hosts.'https://a']\n[host.b]\nskip-verify = true\n\
                     capabilities = ['pul']\nheader.a = 1";
         let expected = [
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_have_a_line() {
+    fn hosts_toml_errors_have_a_line_number() {
         let error = |text: &str| parse(text.as_bytes()).unwrap_err().to_string();
         let expected = "line 2, column 10: expected a table, found a TOML string";
         assert_eq!(error("[host.a]\nheader = 'hunter2'"), expected);
@@ -233,7 +233,7 @@ mod tests {
         })]
 
         #[test]
-        fn no_message_quotes_a_value(
+        fn hosts_toml_messages_never_quote_a_value(
             text in "((ca|client|header|header.a|host|server|capabilities|skip_verify) = \
                      (\\[|\\]|,|1|é|\\{a = |\\}|'hunter2'|\"hunter2){0,4}\n){1,3}"
         ) {

@@ -278,7 +278,7 @@ configs:
     }
 
     #[test]
-    fn the_wildcard_is_only_for_registries_without_any_entry() {
+    fn wildcard_applies_only_to_registries_without_an_entry() {
         let text = r#"
 mirrors:
   "*": {endpoint: [any.example]}

@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_silent_server_ends_the_session() {
+    fn session_ends_when_the_server_stops_responding() {
         let (ours, _server) = tokio::io::duplex(CHUNK);
         let ((_input, receiver), (sender, _output)) = (channel(1), channel(1));
         let pump = pump_messages(ours, Link { sender, receiver }, Duration::from_millis(1));

@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_client_that_is_gone_ends_what_does_not_end_by_itself() {
+    async fn client_disconnect_closes_the_proxied_session() {
         for is_websocket in [false, true] {
             let (client, near_client) = duplex(64);
             let (near_server, mut server) = duplex(64);

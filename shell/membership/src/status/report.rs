@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_member_has_lost_nothing() {
+    fn single_member_status_reports_no_data_loss() {
         let (members, losses) =
             (vec![status(1, Role::Voter, 9, 0, false)], vec![Loss::Entries { after: 0 }]);
         let standing = Some(ClusterStatus { leader: 1, commit: 9, members, losses });
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn dead_and_corrupt_members_and_other_clusters_are_named() {
+    fn status_names_unreachable_corrupt_and_foreign_members() {
         let members = [(1, 9, 0), (2, 5, 90_000), (3, 9, 0)];
         let members = members.map(|(id, at, lag)| status(id, Role::Voter, at, lag, lag > 0)).into();
         let report = Report {
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_is_told_to_people() {
+    fn group_status_is_rendered_as_text() {
         let placed = vec![
             placed(1, "a", "north", Role::Voter),
             placed(2, "b", "south", Role::Voter),

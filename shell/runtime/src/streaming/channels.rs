@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_read_by_their_channel() {
+    fn websocket_messages_are_demultiplexed_by_channel() {
         let read = |version, bytes: &'static [u8]| binary(version, &Bytes::from_static(bytes));
         let five = |bytes| read(Version::V5, bytes);
         assert_eq!(five(b"\0hi"), Input::Bytes(Bytes::from_static(b"hi")));
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn old_clients_hear_of_failures_only() {
+    fn v1_protocol_sends_a_final_message_only_on_failure() {
         assert_eq!(last_message(Version::V1, &exited(0)), None);
         let text =
             "command terminated with non-zero exit code: command terminated with exit code 7";
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn an_exit_code_is_told_as_clients_read_it() {
+    fn exit_code_is_encoded_as_a_status_cause() {
         assert_eq!(exited(0), json!({"metadata": {}, "status": "Success"}));
         let seven = exited(7);
         assert_eq!(seven["reason"], "NonZeroExitCode");

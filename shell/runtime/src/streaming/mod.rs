@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_url_is_good_once() {
+    async fn streaming_url_is_single_use() {
         let (server, _listener) = StreamingServer::open().await.expect("a port");
         let exec = |id: &str| {
             let container_id = id.to_owned();

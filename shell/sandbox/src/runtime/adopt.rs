@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shim_is_told_what_its_version_knows() {
+    fn container_record_is_written_in_the_version_of_the_shim() {
         let has_volume = |version| {
             let record = ContainerRecord::from_json(written_for(version)).unwrap();
             record.spec.mounts.iter().any(|mount| mount.kind == MountKind::Volume)

@@ -633,7 +633,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shim_waits_for_no_starting_child() {
+    fn shim_does_not_block_on_a_starting_child() {
         let dir = tempfile::tempdir().unwrap();
         let (mut shim, theirs) = with_silent_exec(&dir);
         let (done, late) = patience(theirs);

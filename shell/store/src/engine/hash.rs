@@ -109,12 +109,12 @@ mod tests {
     const PINNED: &str = "c7149f31b8a0057541823a82e226074c9ccdd124688913122f04d2f6b601f04d";
 
     #[test]
-    fn the_hash_does_not_depend_on_the_build() {
+    fn state_hash_matches_its_pinned_value() {
         assert_eq!(hex(HashJob::new(state(0), Position::default())), PINNED);
     }
 
     #[test]
-    fn the_hash_ignores_clocks_history_and_later_writes() {
+    fn state_hash_ignores_clocks_history_and_later_writes() {
         let state = state(99);
         write_lock(&state).trim(0);
         let job = HashJob::new(state.clone(), Position::default());

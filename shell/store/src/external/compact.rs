@@ -106,12 +106,12 @@ mod tests {
     }
 
     #[test]
-    fn one_server_compacts_to_where_its_last_turn_was() {
+    fn single_server_compacts_to_the_revision_of_its_previous_round() {
         assert_eq!(play(1, &[0, 0, 0]), [None, Some(2), Some(4)]);
     }
 
     #[test]
-    fn of_two_servers_the_first_compacts_and_the_other_takes_over() {
+    fn second_server_takes_over_compaction_when_the_first_stops() {
         // 0 and 1 take turns: 1 sees that 0 was there. Then 0 is gone, and 1 goes on alone.
         assert_eq!(play(2, &[0, 1, 0, 1, 1, 1]), [None, None, Some(2), None, Some(6), Some(8)]);
     }

@@ -393,7 +393,7 @@ mod tests {
     /// Members of different builds exchange these bytes, and entries are stored in this form. The
     /// order of an enum's variants, for one, must not change them.
     #[test]
-    fn the_encoding_is_pinned() {
+    fn frame_encoding_matches_its_pinned_bytes() {
         let numbers = |frame: Frame| -> Vec<u64> {
             frame.encode().as_chunks().0.iter().map(|bytes| u64::from_le_bytes(*bytes)).collect()
         };
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_is_heard() {
+    fn frames_round_trip() {
         let mut rng = Rng::new(1);
         for _ in 0..5000 {
             let frame = frame(&mut rng);
@@ -423,7 +423,7 @@ mod tests {
     /// Parts and damaged frames mean nothing, or something else; nothing of them costs more than
     /// they are long.
     #[test]
-    fn what_is_damaged_is_harmless() {
+    fn truncated_frames_are_rejected_and_corrupt_ones_do_not_panic() {
         let mut rng = Rng::new(2);
         for _ in 0..5000 {
             let encoded = frame(&mut rng).encode();

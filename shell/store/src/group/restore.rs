@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn later_records_count() {
+    fn later_journal_records_supersede_earlier_ones() {
         let voted =
             |vote| Record::HardState(HardState { term: Term(2), vote, commit: 1, epoch: 0 });
         let log = vec![voted(Some(1)), entry(1, 1), entry(1, 2), entry(1, 3), voted(Some(2))];
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_is_refused() {
+    fn gap_in_the_log_is_rejected() {
         let mut journal = Journal::default();
         [entry(1, 1), entry(1, 3)].into_iter().for_each(|record| journal.take(record));
         assert!(journal.restored().is_err());

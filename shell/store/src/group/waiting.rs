@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_lost_with_its_leader_is_sent_to_the_next() {
+    fn pending_proposal_is_resent_in_a_new_term() {
         let mut commands = sent();
         commands.begin_term(FIRST);
         assert!(!commands.has_unsent(), "it may still come");
@@ -481,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_declined_is_sent_again() {
+    fn declined_proposal_is_resent() {
         let mut commands = sent();
         commands.declined(NEXT, 100);
         assert!(!commands.has_unsent(), "another leader says nothing about it");
@@ -490,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_copies_one_may_be_declined_and_the_other_taken() {
+    fn duplicated_proposal_is_not_resent_when_one_copy_is_declined() {
         let mut commands = sent();
         assert_eq!(commands.overdue(ASK_AGAIN, NEXT).len(), 0, "another leader does not have it");
         assert_eq!(commands.overdue(2 * ASK_AGAIN, FIRST).len(), 1);
@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_received_state_may_have_is_never_sent_again() {
+    fn proposal_possibly_covered_by_a_snapshot_is_never_resent() {
         let mut commands = sent();
         assert_eq!(commands.passed_over().len(), 1);
         commands.begin_term(NEXT);
@@ -507,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_are_appended_once_however_late_they_come() {
+    fn duplicate_proposals_are_appended_once() {
         let commands = sent();
         let copy = || {
             let command = payload(7, 100, b"x");

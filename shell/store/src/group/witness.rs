@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vote_outlives_the_process() {
+    fn witness_vote_survives_a_crash() {
         let disk = SimDisk::default();
         let mut witness = open(&disk);
         assert_eq!(answer(&mut witness, 1, 5, candidate(position(1, 1))), vote(true));
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_promised_that_the_disk_has_no_room_for() {
+    fn witness_with_a_full_disk_neither_votes_nor_acknowledges() {
         let disk = SimDisk::default();
         let mut witness = open(&disk);
         // The room that the log has made before is used up.
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn its_log_does_not_grow() {
+    fn witness_log_size_is_bounded() {
         let disk = SimDisk::default();
         let mut witness = open(&disk);
         for index in 1..30_000 {

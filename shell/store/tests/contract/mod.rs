@@ -39,12 +39,12 @@ enum Subject {
 }
 
 #[tokio::test]
-async fn on_the_embedded_store() {
+async fn contract_holds_on_the_embedded_store() {
     judge("embedded", async || (Subject::Store(embedded()), ())).await;
 }
 
 #[tokio::test]
-async fn on_the_face_of_the_embedded_store() {
+async fn contract_holds_on_the_knarr_etcd_server() {
     judge("server", async || {
         let (endpoint, served) = server().await;
         (Subject::Etcd(Oracle::connect(&endpoint).await), served)
@@ -53,7 +53,7 @@ async fn on_the_face_of_the_embedded_store() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn on_another_store_s_face() {
+async fn contract_holds_on_an_external_store_backed_by_knarr_etcd() {
     judge("external on a server", async || {
         let (endpoint, served) = server().await;
         (Subject::Store(external(&endpoint).await), served)
@@ -62,7 +62,7 @@ async fn on_another_store_s_face() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn on_an_external_etcd() {
+async fn contract_holds_on_an_external_store_backed_by_etcd() {
     judge("external", async || {
         let etcd = Etcd::start().await;
         (Subject::Store(external(etcd.endpoint()).await), etcd)
@@ -71,7 +71,7 @@ async fn on_an_external_etcd() {
 }
 
 #[tokio::test]
-async fn on_the_etcd_itself() {
+async fn contract_holds_on_etcd_itself() {
     judge("etcd", async || {
         let etcd = Etcd::start().await;
         (Subject::Etcd(Oracle::connect(etcd.endpoint()).await), etcd)

@@ -38,7 +38,7 @@ impl Turns {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn servers_agree_on_one_compaction_an_interval() {
+async fn servers_compact_once_per_interval() {
     let mut etcd = Etcd::of(3).await;
     let judge = store(etcd.endpoints()).await;
     let servers = [compacting(etcd.endpoints()).await, compacting(etcd.endpoints()).await];
@@ -93,7 +93,7 @@ async fn servers_agree_on_one_compaction_an_interval() {
 
 /// Whoever compacts: a server that has the past answers as etcd does, though it has held it.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_others_compacted_is_not_read_here_either() {
+async fn mirror_honours_compaction_by_other_clients() {
     let etcd = Etcd::of(1).await;
     let (mirror, writer) = (store(etcd.endpoints()).await, store(etcd.endpoints()).await);
     let first = writer.txn(put("a", "0")).await.unwrap().revision;

@@ -37,7 +37,7 @@ async fn small_values_are_read_in_large_pages() {
 
 /// At 100 kB/s, 2,000 of the large values exceed the timeout of 5 s, and 500 do not.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_page_that_times_out_is_read_again_in_small_pages() {
+async fn page_that_times_out_is_read_again_in_smaller_pages() {
     let etcd = Etcd::of(1).await;
     fill(&etcd, "a", 500, 1).await;
     fill(&etcd, "b", 2_000, 240).await;

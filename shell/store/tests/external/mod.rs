@@ -42,7 +42,7 @@ fn get(store: &Store, key: &str) -> Option<KeyValue> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_one_server_wrote_the_other_reads_at_once() {
+async fn write_on_one_server_is_immediately_readable_on_another() {
     let etcd = Etcd::of(1).await;
     let (one, other) = (store(etcd.endpoints()).await, store(etcd.endpoints()).await);
     for n in 0..200 {
@@ -63,7 +63,7 @@ async fn what_one_server_wrote_the_other_reads_at_once() {
 /// Writers at two servers, a watcher at each; the member that both hang on dies twice and comes
 /// back. Every acknowledged write is there, and the watchers saw each revision once and in order.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_dies_under_load_and_nothing_is_lost_or_doubled() {
+async fn member_failure_under_load_loses_and_duplicates_nothing() {
     let mut etcd = Etcd::of(3).await;
     let stores = [store(etcd.endpoints()).await, store(etcd.endpoints()).await];
     let start = stores[0].durable().max(stores[1].durable());
@@ -142,7 +142,7 @@ async fn follow(store: Store, after: Revision) -> BTreeMap<u64, (String, String)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_whose_answer_is_lost_is_not_sent_again() {
+async fn write_with_a_lost_response_is_not_retried() {
     let etcd = Etcd::of(1).await;
     let road = Road::to(etcd.endpoint()).await;
     // The second way is open: a write that is sent again would get through.
@@ -167,7 +167,7 @@ async fn a_write_whose_answer_is_lost_is_not_sent_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_hangs_is_left_when_somebody_waits() {
+async fn client_fails_over_from_a_hanging_member() {
     let etcd = Etcd::of(1).await;
     let road = Road::to(etcd.endpoint()).await;
     let hanging = store(vec![road.endpoint.clone(), etcd.endpoint().to_owned()]).await;
@@ -187,7 +187,7 @@ async fn a_member_that_hangs_is_left_when_somebody_waits() {
 
 /// All keys come in large answers; whoever is slow with them does not hang.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_may_take_its_time_to_be_loaded() {
+async fn slow_initial_load_is_not_treated_as_a_hang() {
     let etcd = Etcd::of(1).await;
     let long = "x".repeat(150_000);
     store(etcd.endpoints()).await.txn(put("a", &long)).await.unwrap();
@@ -198,7 +198,7 @@ async fn a_member_may_take_its_time_to_be_loaded() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_compacted_meanwhile_ends_the_watches() {
+async fn compaction_during_a_disconnect_ends_watches_and_reloads() {
     let etcd = Etcd::of(1).await;
     let road = Road::to(etcd.endpoint()).await;
     let away = store(vec![road.endpoint.clone()]).await;
@@ -223,7 +223,7 @@ async fn what_was_compacted_meanwhile_ends_the_watches() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_of_others_are_not_ours_but_their_revisions_count() {
+async fn key_prefixes_isolate_stores_but_share_revisions() {
     let etcd = Etcd::of(1).await;
     let scope = |theirs: &'static str| Scope {
         ours: "/registry/".into(),
@@ -247,7 +247,7 @@ async fn keys_of_others_are_not_ours_but_their_revisions_count() {
 
 /// At loading, by watch, and in answers: what others wrote is shown as we would have written it.
 #[tokio::test(flavor = "multi_thread")]
-async fn values_are_turned_on_every_way_in() {
+async fn values_are_canonicalized_in_loads_watches_and_responses() {
     let etcd = Etcd::of(1).await;
     let raw = store(etcd.endpoints()).await;
     raw.txn(put("a", "foreign")).await.unwrap();
@@ -266,7 +266,7 @@ async fn values_are_turned_on_every_way_in() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_cannot_be_reached_is_named() {
+async fn unreachable_endpoint_is_named_in_the_error() {
     let (tls, compact_every) = (Tls::default(), Duration::ZERO);
     let endpoints = vec!["http://127.0.0.1:1".to_owned()];
     let external = ExternalConfig { endpoints, tls, scope: Scope::everything(), compact_every };
@@ -277,7 +277,7 @@ async fn who_cannot_be_reached_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_etcd_that_answers_in_700_ms_is_used() {
+async fn etcd_with_700_ms_latency_is_usable() {
     let etcd = Etcd::of(1).await;
     let road = Road::to(etcd.endpoint()).await;
     let (near, far) = (store(etcd.endpoints()).await, store(vec![road.endpoint.clone()]).await);

@@ -82,7 +82,7 @@ fn run(dir: &Path, endpoint: &str) -> Child {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn new_certificates_are_taken_up() {
+async fn rotated_client_certificates_are_reloaded() {
     let mut etcd = Secured::start(certify);
     let store = etcd.connect().await.unwrap();
     let first = store.txn(put("a", "1")).await.unwrap().revision;
@@ -103,7 +103,7 @@ async fn new_certificates_are_taken_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn certificates_that_openssl_makes_by_default_work() {
+async fn default_openssl_certificates_are_accepted() {
     let etcd = Secured::start(|dir| {
         let key = include_str!("../../../pki/tests/openssl/leaf.key");
         let self_signed = include_str!("../../../pki/tests/openssl/self-signed.crt");

@@ -61,12 +61,12 @@ fn members_are_one_store(range: Range<u64>) {
 }
 
 #[test]
-fn seeds_from_0() {
+fn group_is_linearizable_for_seeds_0_to_249() {
     members_are_one_store(0..250);
 }
 
 #[test]
-fn seeds_from_250() {
+fn group_is_linearizable_for_seeds_250_to_499() {
     members_are_one_store(250..500);
 }
 
@@ -77,7 +77,7 @@ fn operators_cannot_split_a_group() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_history() {
+fn simulation_is_deterministic_per_seed() {
     for seed in 0..10 {
         assert_eq!(run(seed).0, run(seed).0, "seed {seed}");
     }

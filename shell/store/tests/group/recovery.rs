@@ -50,7 +50,7 @@ fn bring_back(fleet: &mut Fleet, machines: &[usize]) {
 }
 
 #[test]
-fn members_that_return_after_a_force_set_their_data_aside_and_rejoin() {
+fn members_returning_after_force_new_cluster_reset_and_rejoin() {
     let mut fleet = forced();
     assert!(fleet.process(2).store.durable().0 > BUMP);
     bring_back(&mut fleet, &[0, 1]);
@@ -58,7 +58,7 @@ fn members_that_return_after_a_force_set_their_data_aside_and_rejoin() {
 }
 
 #[test]
-fn a_force_flag_that_is_left_on_loses_nothing() {
+fn force_flag_left_enabled_loses_no_writes() {
     let mut fleet = forced();
     bring_back(&mut fleet, &[0, 1]);
     fleet.crash(2);
@@ -78,7 +78,7 @@ fn a_force_flag_that_is_left_on_loses_nothing() {
 }
 
 #[test]
-fn of_two_forced_members_one_yields() {
+fn one_of_two_forced_members_is_superseded() {
     let mut fleet = forced();
     (fleet.machines[0].force, fleet.machines[0].is_isolated) = (true, true);
     assert_eq!(fleet.start(0, None), Some(Start::Force));
@@ -93,7 +93,7 @@ fn of_two_forced_members_one_yields() {
 }
 
 #[test]
-fn of_two_forced_members_that_have_grown_one_remains() {
+fn only_one_of_two_forced_groups_remains() {
     let mut fleet = Fleet::new(0, 4, 2);
     for (founder, joiner) in [(0, 2), (1, 3)] {
         (0..4).for_each(|at| fleet.crash(at));
@@ -110,7 +110,7 @@ fn of_two_forced_members_that_have_grown_one_remains() {
 }
 
 #[test]
-fn a_member_whose_own_removal_is_cancelled_keeps_its_record() {
+fn cancelled_self_removal_keeps_the_member_record() {
     let mut fleet = Fleet::new(0, 3, 3);
     let (server, own) = (fleet.process(0).server.clone(), id(&fleet, 0));
     assert!(poll(pin!(server.remove(own))).is_pending());
@@ -119,7 +119,7 @@ fn a_member_whose_own_removal_is_cancelled_keeps_its_record() {
 }
 
 #[test]
-fn a_member_with_a_new_address_is_followed() {
+fn changed_peer_url_is_recorded_by_the_group() {
     let mut fleet = Fleet::new(0, 3, 3);
     (0..2).for_each(|at| fleet.crash(at));
     fleet.machines[0].url = "elsewhere".to_owned();
@@ -131,7 +131,7 @@ fn a_member_with_a_new_address_is_followed() {
 }
 
 #[test]
-fn a_group_promoted_by_an_older_build_serves_reads_when_it_shrinks_to_one() {
+fn group_promoted_by_an_older_build_serves_reads_with_one_member() {
     let mut fleet = forced();
     bring_back(&mut fleet, &[0]);
     // Older builds did not record a promotion.
@@ -184,7 +184,7 @@ fn diverged(voters: usize) -> Fleet {
 }
 
 #[test]
-fn a_member_that_a_majority_disagrees_with_stops_serving_but_votes() {
+fn corrupt_member_stops_serving_but_still_votes() {
     let mut fleet = diverged(3);
     let alarms = BTreeMap::from([(id(&fleet, 0), Alarm::Corrupt)]);
     (0..3).for_each(|at| assert_eq!(fleet.process(at).store.check_status().alarms, alarms));
@@ -224,7 +224,7 @@ fn a_member_that_a_majority_disagrees_with_stops_serving_but_votes() {
 }
 
 #[test]
-fn without_a_majority_a_difference_is_an_alarm_and_all_serve() {
+fn hash_mismatch_without_a_majority_alarms_but_all_members_serve() {
     let mut fleet = diverged(2);
     let alarms = BTreeMap::from([0, 1].map(|at| (id(&fleet, at), Alarm::Mismatch)));
     for at in 0..2 {
@@ -243,7 +243,7 @@ fn agree(world: &mut World, version: u32) {
 }
 
 #[test]
-fn no_hash_is_sent_before_all_members_know_version_3() {
+fn no_hash_is_sent_before_all_members_support_version_3() {
     let mut world = World::new(0, &[Role::Voter; 3], ReadMode::Index);
     agree(&mut world, 2);
     assert_eq!(world.store(1).check_status().last_check, None);
@@ -252,7 +252,7 @@ fn no_hash_is_sent_before_all_members_know_version_3() {
 }
 
 #[test]
-fn a_member_of_a_newer_group_is_refused_before_anything_is_written() {
+fn member_too_old_for_its_group_is_refused_before_any_write() {
     let mut world = World::new(0, &[Role::Voter; 3], ReadMode::Index);
     agree(&mut world, 3);
     world.crash(2);
@@ -264,7 +264,7 @@ fn a_member_of_a_newer_group_is_refused_before_anything_is_written() {
 }
 
 #[test]
-fn a_segment_with_a_damaged_header_is_not_deleted() {
+fn segment_with_a_corrupt_header_is_not_deleted() {
     let mut world = World::new(0, &[Role::Voter], ReadMode::Index);
     let segments = |disk: &SimDisk| -> Vec<String> {
         disk.list().unwrap().into_iter().filter(|name| name.starts_with("log-")).collect()

@@ -76,13 +76,13 @@ fn part(seed: u64) -> bool {
 }
 
 #[test]
-fn a_promoted_follower_stops_the_others() {
+fn promoted_follower_supersedes_the_old_members() {
     let kept = (0..33).filter(|seed| part(*seed)).count();
     assert!((3..33).contains(&kept), "one of the two ways was hardly tried: {kept}");
 }
 
 #[test]
-fn a_promotion_ends_the_watches_of_lost_revisions_only() {
+fn promotion_ends_only_the_watches_of_lost_revisions() {
     let mut world = apart(0);
     let (far, lost) = (world.store(FAR), world.store(1).durable());
     let (last, watch) = (far.durable(), |after| far.watch(KeyRange::prefix(""), after));
@@ -100,7 +100,7 @@ fn a_promotion_ends_the_watches_of_lost_revisions_only() {
 }
 
 #[test]
-fn a_promotion_outlives_a_crash_at_any_point() {
+fn promotion_survives_a_crash_at_any_point() {
     for seed in 0..48 {
         let mut world = apart(seed);
         let last = world.store(FAR).durable();
@@ -122,7 +122,7 @@ fn a_promotion_outlives_a_crash_at_any_point() {
 }
 
 #[test]
-fn a_member_that_is_kept_at_version_1_is_not_promoted() {
+fn member_pinned_to_group_version_1_is_not_promoted() {
     let mut world = apart(0);
     world.versions.newest = 1;
     world.crash(FAR);
@@ -133,7 +133,7 @@ fn a_member_that_is_kept_at_version_1_is_not_promoted() {
 }
 
 #[test]
-fn a_promoted_member_can_be_forced_to_be_a_new_cluster() {
+fn promoted_member_supports_force_new_cluster() {
     let mut world = apart(0);
     world.wait(world.store(FAR).promote()).unwrap();
     world.force(FAR);
@@ -142,7 +142,7 @@ fn a_promoted_member_can_be_forced_to_be_a_new_cluster() {
 }
 
 #[test]
-fn a_joiner_that_never_comes_keeps_nobody_from_voting() {
+fn absent_joiner_does_not_block_the_promotion_of_other_learners() {
     let (mut world, leader, _) = three();
     let [dead, alive] = [Learner; 2].map(|role| world.build(role));
     world.start(alive);
@@ -154,7 +154,7 @@ fn a_joiner_that_never_comes_keeps_nobody_from_voting() {
 }
 
 #[test]
-fn a_deposed_leader_renews_no_lease() {
+fn deposed_leader_renews_no_lease() {
     let (mut world, leader, other) = three();
     let old = world.store(leader);
     let (lease, _) = world.wait(old.lease_grant(LeaseId(0), 1)).unwrap();
@@ -169,7 +169,7 @@ fn a_deposed_leader_renews_no_lease() {
 
 /// `etcdctl member remove`, of the leader and of another one, asked of either.
 #[test]
-fn any_member_removes_any_member() {
+fn any_member_can_remove_any_member() {
     for (removed, asked) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
         let (mut world, leader, other) = three();
         let third = other % 3 + 1;
@@ -189,7 +189,7 @@ fn any_member_removes_any_member() {
 }
 
 #[test]
-fn an_answer_to_an_earlier_start_makes_no_read_fresh() {
+fn read_index_response_from_before_a_restart_is_ignored() {
     let (mut world, leader, other) = three();
     assert!(poll(pin!(world.store(other).fresh())).is_pending());
     world.pump(other);
@@ -213,7 +213,7 @@ fn an_answer_to_an_earlier_start_makes_no_read_fresh() {
 }
 
 #[test]
-fn a_read_by_lease_asks_nobody() {
+fn lease_read_needs_no_quorum_round_trip() {
     for reads in [ReadMode::Index, ReadMode::Lease { drift_percent: 10 }] {
         let mut world = World::new(0, &[Voter; 3], reads);
         world.write(1).unwrap();
@@ -233,7 +233,7 @@ impl Wake for SyncsAtWake {
 }
 
 #[test]
-fn a_write_waits_for_its_own_sync_only() {
+fn write_waits_only_for_its_own_sync() {
     let (mut world, leader, other) = three();
     let (store, disk) = (world.store(leader), world.node(leader).disk.clone());
     let before = [disk.syncs(), world.node(other).disk.syncs()];

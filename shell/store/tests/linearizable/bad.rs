@@ -91,7 +91,7 @@ fn fails(calls: &[Call], told: &[Told]) {
 }
 
 #[test]
-fn a_stale_read() {
+fn checker_rejects_a_stale_read() {
     let write = wrote(0, 1, "a", "x", 2, None);
     holds(&[write.clone(), read(2, 3, "a", 2, vec![kv("a", "x", 2, 2, 1)])], &[]);
     fails(&[write.clone(), read(2, 3, "a", 1, vec![])], &[]);
@@ -103,7 +103,7 @@ fn a_stale_read() {
 }
 
 #[test]
-fn a_lost_write() {
+fn checker_rejects_a_lost_write() {
     let first = wrote(0, 1, "a", "x", 2, None);
     let x = kv("a", "x", 2, 2, 1);
     holds(&[first.clone(), wrote(2, 3, "a", "y", 3, Some(x.clone()))], &[]);
@@ -114,7 +114,7 @@ fn a_lost_write() {
 }
 
 #[test]
-fn two_winners() {
+fn checker_rejects_two_winners_of_a_conditional_create() {
     let won = |called, value, at| {
         call(called, 9, What::Write(create("a", value), ok(at, true, OpResponse::Put(None))))
     };
@@ -128,7 +128,7 @@ fn two_winners() {
 }
 
 #[test]
-fn a_write_that_comes_back() {
+fn checker_rejects_a_resurrected_or_undone_write() {
     let absent = |from| read(from, from + 1, "a", 1, vec![]);
     let present = |from| read(from, from + 1, "a", 2, vec![kv("a", "x", 2, 2, 1)]);
     holds(&[unknown(0, 9, "a", "x"), absent(1), present(3)], &[]);
@@ -140,7 +140,7 @@ fn a_write_that_comes_back() {
 }
 
 #[test]
-fn half_a_transaction() {
+fn checker_rejects_a_partial_transaction() {
     let both = Txn { success: vec![write("a", "x"), write("b", "x")], ..Txn::default() };
     let both = call(0, FOREVER, What::Write(Command::Txn(both), None));
     let a = read(1, 2, "a", 2, vec![kv("a", "x", 2, 2, 1)]);
@@ -149,7 +149,7 @@ fn half_a_transaction() {
 }
 
 #[test]
-fn a_watch_with_a_gap() {
+fn checker_rejects_a_watch_with_a_gap_or_duplicate() {
     let x = kv("a", "x", 2, 2, 1);
     let calls = [wrote(0, 1, "a", "x", 2, None), wrote(2, 3, "b", "y", 3, None)];
     let (first, second) = ((2, "a", Some(x), None), (3, "b", Some(kv("b", "y", 3, 3, 1)), None));
@@ -162,7 +162,7 @@ fn a_watch_with_a_gap() {
 }
 
 #[test]
-fn a_watch_that_tells_what_was_not() {
+fn checker_rejects_a_watch_event_that_never_happened() {
     let x = kv("a", "x", 2, 2, 1);
     let calls = [wrote(0, 1, "a", "x", 2, None), wrote(2, 3, "a", "y", 3, Some(x.clone()))];
     let first = (2, "a", Some(x.clone()), None);
@@ -173,14 +173,14 @@ fn a_watch_that_tells_what_was_not() {
 }
 
 #[test]
-fn a_watch_that_knows_the_future() {
+fn checker_rejects_a_watch_event_before_its_write() {
     let saw = |at| call(2, 3, What::Saw(Revision(at)));
     holds(&[wrote(0, 1, "a", "x", 2, None), saw(2)], &[]);
     fails(&[wrote(4, 5, "a", "x", 2, None), saw(2)], &[]);
 }
 
 #[test]
-fn a_batch_out_of_order() {
+fn checker_rejects_out_of_order_watch_batches() {
     let event = |at| {
         let new = Some(kv("a", "x", 2, at, 1));
         Event { revision: Revision(at), key: "a".into(), new, old: None }
@@ -203,7 +203,7 @@ fn a_batch_out_of_order() {
 }
 
 #[test]
-fn compaction_that_was_not() {
+fn checker_rejects_a_compaction_error_without_a_compaction() {
     let compact = call(
         4,
         5,
@@ -231,7 +231,7 @@ fn compaction_that_was_not() {
 }
 
 #[test]
-fn a_lease_that_ended_too_early() {
+fn checker_rejects_a_lease_that_expired_early() {
     let id = LeaseId(7);
     let grant = What::Write(
         Command::LeaseGrant { id, ttl_secs: 5, now: 0 },
@@ -246,7 +246,7 @@ fn a_lease_that_ended_too_early() {
 }
 
 #[test]
-fn a_past_that_was_not() {
+fn checker_rejects_a_wrong_historical_read() {
     let x = kv("a", "x", 2, 2, 1);
     let calls = [wrote(0, 1, "a", "x", 2, None), wrote(2, 3, "a", "y", 3, Some(x.clone()))];
     let with = |what| [&calls[..], &[call(4, 5, what)]].concat();
@@ -263,7 +263,7 @@ fn a_past_that_was_not() {
 }
 
 #[test]
-fn compaction_by_itself_that_was_too_much() {
+fn checker_rejects_auto_compaction_beyond_its_retention() {
     let x = kv("a", "x", 2, 2, 1);
     let calls = [wrote(0, 1, "a", "x", 2, None), wrote(2, 3, "a", "y", 3, Some(x))];
     let old = Query { at: Revision(1), ..Query::one("a") };
@@ -281,7 +281,7 @@ fn compaction_by_itself_that_was_too_much() {
 }
 
 #[test]
-fn a_refusal_though_there_was_room() {
+fn checker_rejects_a_no_space_error_within_the_budget() {
     let mut one = Keyspace::new();
     one.apply(1, &put("a", "x")).unwrap();
     let one = one.live_bytes();

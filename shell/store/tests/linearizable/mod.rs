@@ -31,7 +31,7 @@ fn seed(seed: u64) -> (u64, Seen) {
 }
 
 #[test]
-fn every_history_has_an_order() {
+fn simulated_histories_are_linearizable() {
     if let Some(only) = seeds::selected() {
         eprintln!("{:?}", seed(only));
         return;
@@ -46,7 +46,7 @@ fn every_history_has_an_order() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_history() {
+fn simulation_is_deterministic_per_seed() {
     for number in 0..50 {
         assert_eq!(seed(number).0, seed(number).0, "seed {number}");
     }
@@ -55,7 +55,7 @@ fn the_same_seed_gives_the_same_history() {
 
 /// The runs themselves: on a disk whose syncs do nothing they must fail.
 #[test]
-fn a_disk_that_lies_is_found_out() {
+fn checker_detects_a_disk_that_ignores_fsync() {
     let found = (0..20).filter(|&number| {
         catch_unwind(AssertUnwindSafe(|| Run::new(number, Fault::SyncLies).play())).is_err()
     });

@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_span_reports() {
+    fn percentiles_are_computed_across_reports() {
         let mut leases = Histogram::default();
         assert_eq!(leases.percentile(50), None);
         leases.add(&Latency { histogram: vec![(1.5, 30), (200.0, 2)] });

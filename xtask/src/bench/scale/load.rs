@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_load_has_upstreams_shape_and_exactly_the_pods_asked_for() {
+    fn load_has_the_upstream_shape_and_the_requested_pod_count() {
         let load = Load::new(5_000, 30, 0);
         let count = |size| load.replicas.iter().filter(|replicas| **replicas == size).count();
         assert_eq!((load.namespaces, [250, 30, 5].map(count)), (500, [150, 1_250, 15_000]));

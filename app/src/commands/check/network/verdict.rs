@@ -445,19 +445,19 @@ mod tests {
     }
 
     #[test]
-    fn a_sound_network_passes() {
+    fn healthy_network_passes_all_checks() {
         assert_eq!(failing(&sound()), [0; 0], "{:?}", sound().verdicts());
     }
 
     #[test]
-    fn a_failure_has_the_last_error() {
+    fn failed_probe_reports_its_last_error() {
         let seen = Seen::read("failed a timed out\nfailed a refused\nfailed b refused\ngot b ok\n");
         assert_eq!(seen.answer("a"), Err("no response: refused".to_owned()));
         assert_eq!(seen.answer("b"), Ok("ok"));
     }
 
     #[test]
-    fn each_principle_fails_for_its_own_reason() {
+    fn each_network_fault_fails_the_matching_checks() {
         let heard = |key: &str, answer: Option<&str>, of: usize| {
             let mut findings = sound();
             for (at, (_, seen)) in findings.clients.iter_mut().enumerate() {

@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_said_is_privileged_and_latest() {
+    fn pod_security_defaults_to_privileged_and_latest() {
         assert_eq!(with("defaults", json!({})), Ok(PodSecurity::default()));
         let read = with("defaults", json!({"enforce": "baseline", "enforce-version": "v1.30"}));
         let Policy { enforce, warn, .. } = read.unwrap().defaults;
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn invalid_pod_security_configuration_names_the_field() {
         for (part, value, why) in [
             (
                 "defaults",
