@@ -6,8 +6,6 @@ use std::path::Path;
 
 use serde::Deserialize;
 
-use crate::feature_tests::has_test;
-
 const FILE: &str = ".config/test-groups.toml";
 /// nextest's ID of the executable with the end-to-end tests.
 pub(super) const END_TO_END: &str = "knarr-e2e::it";
@@ -101,4 +99,11 @@ fn exists(root: &Path, name: &str) -> bool {
         Some((module, test)) => source(module).is_ok_and(|text| has_test(&text, test)),
         None => source(name).is_ok(),
     }
+}
+
+fn has_test(source: &str, name: &str) -> bool {
+    source.match_indices(&format!("fn {name}(")).any(|(at, _)| {
+        let attributes = source[..at].rsplit("\n\n").next().unwrap_or_default();
+        attributes.contains("#[test]") || attributes.contains("#[tokio::test")
+    })
 }
