@@ -2,7 +2,7 @@
 //! certificate.
 
 use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use knarr_e2e::{Machine, PATIENCE, Running, alone, eventually};
 

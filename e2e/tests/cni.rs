@@ -6,7 +6,6 @@ use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use knarr_e2e::{Machine, PATIENCE, UP, alone, eventually};
 use rustix::process::Signal;

@@ -3,7 +3,6 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use knarr_e2e::{LoopDevice, Machine, PATIENCE, Running, alone, eventually};
 use rustix::process::Signal;

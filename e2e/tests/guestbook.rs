@@ -5,7 +5,6 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::{TcpStream, UdpSocket};
 use std::process::Command;
-use std::time::Duration;
 
 use knarr_e2e::{Machine, Outcome, PATIENCE, Running, alone, eventually};
 

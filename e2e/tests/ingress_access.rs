@@ -1,7 +1,6 @@
 //! Ingress annotations that restrict access, and network policies behind the gateway.
 
 use std::process::Command;
-use std::time::Duration;
 
 use knarr_e2e::{Machine, Outcome, PATIENCE, UP, alone, eventually};
 use serde_json::json;

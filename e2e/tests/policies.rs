@@ -1,7 +1,6 @@
 //! NetworkPolicy enforcement by the node's packet rules, with real connections.
 
 use std::net::Ipv4Addr;
-use std::time::{Duration, Instant};
 
 use knarr_e2e::{Machine, Outcome, PATIENCE, alone, eventually};
 

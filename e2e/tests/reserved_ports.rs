@@ -1,7 +1,6 @@
 //! Protection of the ports that the cluster itself needs.
 
 use std::net::{TcpListener, TcpStream};
-use std::time::Duration;
 
 use knarr_e2e::{Machine, PATIENCE, UP, alone, eventually};
 use rustix::process::Signal;

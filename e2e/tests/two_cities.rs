@@ -4,7 +4,6 @@
 use std::fs;
 use std::net::TcpListener;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use knarr_e2e::{Machine, Neighbour, Outcome, PATIENCE, Running, alone, eventually};
 use rustix::process::Signal;

@@ -1,8 +1,6 @@
 //! StatefulSets, DaemonSets, Jobs and CronJobs run real Pods; disruption budgets and quotas are
 //! enforced.
 
-use std::time::{Duration, Instant};
-
 use knarr_e2e::{PATIENCE, alone, eventually};
 
 const SETS: &str = "\

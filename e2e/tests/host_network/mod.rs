@@ -8,7 +8,6 @@ mod software;
 use std::io::Write;
 use std::net::UdpSocket;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone, eventually};
 use rustix::process::Signal;

@@ -112,6 +112,11 @@ fn running_node_of_format_2_is_upgraded() {
     alone(|machine| upgrade_a_node(machine, "59c5c15"));
 }
 
+#[test]
+fn running_node_of_format_3_is_upgraded() {
+    alone(|machine| upgrade_a_node(machine, "7000bec6"));
+}
+
 /// Format 1 had no groups.
 #[test]
 fn group_of_format_2_is_upgraded_member_by_member() {
