@@ -135,3 +135,90 @@ fn recreate_waits_for_the_last_old_pod() {
     sim.settle();
     assert_eq!(pods(&sim), (3, 3));
 }
+
+/// A Deployment whose ReplicaSets report only what the test writes, with image 1 fully available.
+fn without_replica_set_controller(first: Value) -> Sim {
+    let mut sim = Sim::new(vec![knarr_controllers_core::deployment::controller()]);
+    let replicas = first["spec"]["replicas"].as_i64().unwrap();
+    sim.put(first);
+    sim.settle();
+    report(&mut sim, "1", replicas);
+    sim
+}
+
+fn set_of(sim: &Sim, image: &str) -> Option<Value> {
+    let has_image =
+        |set: &Value| set["spec"]["template"]["spec"]["containers"][0]["image"] == image;
+    sim.all("replicasets").into_iter().find(has_image)
+}
+
+/// Writes a ReplicaSet's status for its current generation.
+fn report(sim: &mut Sim, image: &str, available: i64) {
+    let mut set = set_of(sim, image).unwrap();
+    set["status"] = json!({"observedGeneration": set["metadata"]["generation"],
+        "replicas": available, "availableReplicas": available});
+    sim.put(set);
+    sim.settle();
+}
+
+fn change(sim: &mut Sim, pointer: &str, value: impl Into<Value>) {
+    let mut deployment = sim.all("deployments").remove(0);
+    *deployment.pointer_mut(pointer).unwrap() = value.into();
+    sim.put(deployment);
+    sim.settle();
+}
+
+const IMAGE: &str = "/spec/template/spec/containers/0/image";
+
+fn sizes(sim: &Sim) -> [i64; 2] {
+    ["1", "2"].map(|image| set_of(sim, image).unwrap()["spec"]["replicas"].as_i64().unwrap())
+}
+
+#[test]
+fn scale_down_during_a_stuck_rollout_keeps_the_healthy_pods() {
+    let mut sim = without_replica_set_controller(deployment(12, &json!(1), &json!(0), "1"));
+    change(&mut sim, IMAGE, "2");
+    change(&mut sim, "/spec/replicas", 4);
+    assert_eq!(sizes(&sim), [5, 0], "the status is from before the scale-down");
+    // Upstream's ReplicaSet controller first reports the Pods that it is deleting.
+    report(&mut sim, "1", 12);
+    assert_eq!(sizes(&sim), [4, 1]);
+    report(&mut sim, "1", 4);
+    assert_eq!(sizes(&sim), [4, 1]);
+}
+
+#[test]
+fn a_status_from_before_a_scale_down_and_up_is_not_trusted() {
+    let mut sim = without_replica_set_controller(deployment(6, &json!(0), &json!(2), "1"));
+    change(&mut sim, "/spec/replicas", 1);
+    change(&mut sim, "/spec/replicas", 6);
+    change(&mut sim, IMAGE, "2");
+    assert_eq!(sizes(&sim), [6, 0], "five of the reported Pods may be gone");
+    report(&mut sim, "1", 6);
+    assert_eq!(sizes(&sim), [4, 2]);
+}
+
+#[test]
+fn recreate_waits_until_the_old_set_has_observed_its_scale_down() {
+    let mut first = deployment(3, &json!(0), &json!(0), "1");
+    first["spec"]["strategy"] = json!({"type": "Recreate"});
+    let mut sim = without_replica_set_controller(first);
+    report(&mut sim, "1", 0);
+    change(&mut sim, IMAGE, "2");
+    assert!(set_of(&sim, "2").is_none(), "the old set may still be creating Pods");
+    report(&mut sim, "1", 0);
+    assert_eq!(sizes(&sim), [0, 3]);
+}
+
+#[test]
+fn a_replica_set_in_back_off_does_not_delay_the_next_rollout() {
+    let mut sim = cluster();
+    let mut first = deployment(3, &json!(0), &json!(0), "1");
+    first["spec"]["strategy"] = json!({"type": "Recreate"});
+    sim.refuse = Some((PODS, "violates PodSecurity".into()));
+    sim.put(first);
+    sim.settle();
+    sim.refuse = None;
+    change(&mut sim, IMAGE, "2");
+    assert_eq!(sizes(&sim), [0, 3]);
+}

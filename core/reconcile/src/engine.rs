@@ -158,7 +158,13 @@ impl Engine {
             let mut keys = Vec::new();
             // Of one that panics the panic hook has told; the next change finds it again.
             (self.guard)(&mut || keys = wake.keys(&self.view, delta));
-            keys.into_iter().for_each(|key| self.queues[*at].wake(key, &self.view));
+            for key in keys {
+                let queue = &mut self.queues[*at];
+                if queue.state(&key).phase == Phase::BackingOff && changes_spec(delta, &key) {
+                    queue.state(&key).phase = Phase::Idle;
+                }
+                queue.wake(key, &self.view);
+            }
         }
     }
 
@@ -344,6 +350,13 @@ impl Engine {
     pub fn queue_stats(&self) -> Vec<QueueStats> {
         self.controllers.iter().zip(&self.queues).map(|(c, q)| q.stats(c.name)).collect()
     }
+}
+
+/// Whether the key's own object has a new generation, which may no longer fail, and whose
+/// `observedGeneration` others may wait for.
+fn changes_spec(delta: &Delta<'_>, key: &Key) -> bool {
+    let is_own = delta.resource == key.resource && delta.latest().key == key.object;
+    is_own && delta.differs(|row| row.field(&["metadata", "generation"]))
 }
 
 /// Tells people that a key is left alone for a while. What the panic said may be secret.

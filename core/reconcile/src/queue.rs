@@ -25,7 +25,7 @@ pub(crate) enum Phase {
     Gated,
     /// Its plan is being carried out. What wakes it meanwhile is looked at after that.
     Running,
-    /// Waiting for its time after a failure, whatever happens.
+    /// Waiting for its time after a failure, unless its own object gets a new generation.
     BackingOff,
 }
 

@@ -116,8 +116,21 @@ impl<'a> Set<'a> {
         self.tree["status"][field].as_i64().unwrap_or(0)
     }
 
+    /// Whether its status describes the stored spec.
+    pub(super) fn is_observed(&self) -> bool {
+        self.status("observedGeneration") >= int(&self.tree, "/metadata/generation").unwrap_or(0)
+    }
+
+    /// The Pods that are known to be available and to stay. A status from before the last resize
+    /// counts Pods that may be deleted by now, and upstream's ReplicaSet controller also counts
+    /// those that it is deleting.
     pub(super) fn available(&self) -> i64 {
-        self.status("availableReplicas")
+        if self.is_observed() { self.status("availableReplicas").min(self.replicas) } else { 0 }
+    }
+
+    /// The desired Pods that its status does not report as available.
+    pub(super) fn unhealthy(&self) -> i64 {
+        self.replicas - self.status("availableReplicas")
     }
 
     pub(super) fn annotation(&self, key: &str) -> Option<&str> {

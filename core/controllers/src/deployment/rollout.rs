@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::model::{DESIRED, MAX, Rollout, Set};
 use crate::facts::{Pod, controlled_by};
-use crate::fields::{PODS, REPLICA_SETS, int};
+use crate::fields::{PODS, REPLICA_SETS};
 
 impl<'a> Rollout<'a> {
     /// Old Pods give way to new ones step by step.
@@ -46,7 +46,8 @@ impl<'a> Rollout<'a> {
     }
 
     fn old_pods_run(&self, view: &InformerCache) -> bool {
-        let counted = self.old.iter().any(|set| set.status("replicas") > 0);
+        // Until a set has observed its scale-down, it may be creating Pods that no cache shows.
+        let counted = self.old.iter().any(|set| !set.is_observed() || set.status("replicas") > 0);
         let mut pods = self.old.iter().flat_map(|set| controlled_by(view, PODS, &set.row.meta.uid));
         counted || pods.any(|pod| !Pod::of(pod).finished())
     }
@@ -82,7 +83,7 @@ impl<'a> Rollout<'a> {
         }
         for at in 0..self.old.len() {
             let set = &self.old[at];
-            let less = broken.min(set.replicas - set.available());
+            let less = broken.min(set.unhealthy());
             if set.replicas > 0 && less > 0 {
                 self.resize_old(at, self.old[at].replicas - less);
                 broken -= less;
@@ -114,13 +115,8 @@ impl<'a> Rollout<'a> {
             self.old.iter().filter(|set| !set.row.meta.deleting()).collect();
         alive.sort_by_key(|set| set.revision());
         let surplus = alive.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
-        let generation = |set: &Set<'_>, at| int(&set.tree, at).unwrap_or(0);
-        let idle = |set: &&&Set<'_>| {
-            set.replicas == 0
-                && set.status("replicas") == 0
-                && generation(set, "/metadata/generation")
-                    <= generation(set, "/status/observedGeneration")
-        };
+        let idle =
+            |set: &&&Set<'_>| set.replicas == 0 && set.status("replicas") == 0 && set.is_observed();
         let idle = alive.iter().take(surplus).filter(idle);
         idle.map(|set| Write::delete(REPLICA_SETS, set.row)).collect()
     }

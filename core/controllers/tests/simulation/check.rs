@@ -13,7 +13,7 @@ use super::world::Cluster;
 const MAX_PODS: usize = 10;
 
 /// The uid of what controls an object, or nothing.
-fn controller(object: &Value) -> &str {
+pub fn controller(object: &Value) -> &str {
     let owners = object["metadata"]["ownerReferences"].as_array();
     let mut owners = owners.into_iter().flatten();
     owners.find(|owner| owner["controller"] == true).map_or("", |owner| text(owner, "/uid"))

@@ -12,11 +12,15 @@ use super::world::Cluster;
 
 pub const NODES: Resource = Resource::new("v1", "nodes");
 pub const PODS: Resource = Resource::new("v1", "pods");
+/// Pods with this image do not become ready, so their rollout is stuck.
+pub const MISSING_IMAGE: &str = "i:0";
 const HEARTBEAT: SignedDuration = SignedDuration::from_secs(20);
 
 pub struct Machine {
     pub name: String,
     pub up: bool,
+    /// Whether [`MISSING_IMAGE`] can be pulled by now.
+    pub pulls_every_image: bool,
     user: String,
     watch: Reflector,
     /// Its Pods as it has heard of them.
@@ -33,7 +37,18 @@ impl Machine {
         let user = format!("system:node:{name} system:nodes");
         let watch = Reflector::new(PODS, &user, &format!("&fieldSelector=spec.nodeName%3D{name}"));
         let (pods, addresses) = (BTreeMap::new(), BTreeMap::new());
-        Self { name, up: true, user, watch, pods, addresses, range: None, heartbeat: None }
+        let (range, heartbeat) = (None, None);
+        Self {
+            name,
+            up: true,
+            pulls_every_image: false,
+            user,
+            watch,
+            pods,
+            addresses,
+            range,
+            heartbeat,
+        }
     }
 
     fn ask(&self, cluster: &mut Cluster, request_: &ApiRequest) -> Result<Value, ClientError> {
@@ -100,12 +115,12 @@ impl Machine {
     }
 
     fn act(&mut self, cluster: &mut Cluster) -> bool {
-        let is_ready = |pod: &Value| {
-            let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
-            conditions.any(|found| found["type"] == "Ready" && found["status"] == "True")
+        let is_stuck = |pod: &Value| {
+            !self.pulls_every_image && pod["spec"]["containers"][0]["image"] == MISSING_IMAGE
         };
-        let is_done =
-            |pod: &&Value| pod["metadata"]["deletionTimestamp"].is_null() && is_ready(pod);
+        let is_done = |pod: &&Value| {
+            pod["metadata"]["deletionTimestamp"].is_null() && (is_ready(pod) || is_stuck(pod))
+        };
         let Some(pod) = self.pods.values().find(|pod| !is_done(pod)).cloned() else {
             return false;
         };
@@ -142,6 +157,11 @@ impl Machine {
         }
         Some(answer)
     }
+}
+
+pub fn is_ready(pod: &Value) -> bool {
+    let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
+    conditions.any(|found| found["type"] == "Ready" && found["status"] == "True")
 }
 
 pub fn key_of(tree: &Value) -> ObjectKey {

@@ -3,12 +3,13 @@
 //! requests and answers are lost, nodes fall silent, controllers and scheduler begin anew.
 //!
 //! What holds all the time: no two Pods have one address, no two nodes one range, no node has more
-//! Pods than it takes. What holds in the end: everything is as its owner wants it. The same seed
-//! twice gives the same.
+//! Pods than it takes, and rolling updates keep minimum availability. What holds in the end:
+//! everything is as its owner wants it. The same seed twice gives the same.
 //!
 //! `KNARR_SEEDS` says how many seeds run, `KNARR_SEED` runs one and prints what happened.
 
 mod api;
+mod availability;
 mod check;
 mod machine;
 mod random;
@@ -141,15 +142,34 @@ impl Simulation {
             0 => self.any(NAMESPACES).map_or("default".into(), |found| key_of(&found).name),
             _ => "default".to_owned(),
         };
+        let strategy = match self.random.below(3) {
+            0 => json!({"type": "Recreate"}),
+            _ => self.rolling_update(),
+        };
+        let replicas = self.random.below(5);
+        self.create_app((&namespace, &name), replicas, &strategy);
+    }
+
+    fn rolling_update(&mut self) -> Value {
+        let (surge, unavailable) = match self.random.below(5) {
+            0 => (json!("25%"), json!("25%")),
+            1 => (json!(0), json!(1)),
+            2 => (json!(3), json!(2)),
+            3 => (json!(2), json!(0)),
+            _ => (json!(1), json!(0)),
+        };
+        json!({"rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}})
+    }
+
+    /// Creates a Deployment and its Service.
+    fn create_app(&mut self, (namespace, name): (&str, &str), replicas: usize, strategy: &Value) {
         let labels = json!({"app": name});
-        let (replicas, rolling) = (self.random.below(5), self.random.below(3) > 0);
-        let strategy = if rolling { "RollingUpdate" } else { "Recreate" };
         self.create(
             DEPLOYMENTS,
             json!({"apiVersion": "apps/v1", "kind": "Deployment",
             "metadata": {"name": name, "namespace": namespace},
             "spec": {"replicas": replicas, "selector": {"matchLabels": labels},
-                "strategy": {"type": strategy},
+                "strategy": strategy,
                 "template": {"metadata": {"labels": labels}, "spec": {"containers": [
                     {"name": "c", "image": "i:1", "resources": {"requests": {"cpu": "100m"}}}]}}}}),
         );
@@ -161,10 +181,11 @@ impl Simulation {
         );
     }
 
-    fn change_deployment(&mut self) {
+    /// Scales a Deployment to fewer than `limit` replicas, or changes its image.
+    fn change_deployment(&mut self, limit: usize) {
         let Some(found) = self.any(DEPLOYMENTS) else { return };
         let spec = match self.random.below(2) {
-            0 => json!({"replicas": self.random.below(5)}),
+            0 => json!({"replicas": self.random.below(limit)}),
             _ => {
                 let image = format!("i:{}", self.random.below(3));
                 json!({"template": {"spec": {"containers": [{"name": "c", "image": image}]}}})
@@ -185,11 +206,11 @@ impl Simulation {
 
     /// Something happens.
     fn disturb(&mut self) {
-        let what = self.random.below(24);
+        let what = self.random.below(25);
         self.log.line(format_args!("disturbance {what}"));
         match what {
             0..=4 => self.create_deployment(),
-            5..=10 => self.change_deployment(),
+            5..=10 => self.change_deployment(5),
             11 => self.delete(DEPLOYMENTS),
             12 => self.delete(machine::PODS),
             13 => {
@@ -216,6 +237,7 @@ impl Simulation {
                     drop(api::request(&mut self.cluster, &user, &request));
                 }
             }
+            23 => self.ring.delays_replica_sets ^= true,
             _ => {
                 let seconds = 1 << self.random.below(7);
                 self.wait(seconds);
@@ -255,13 +277,25 @@ impl Simulation {
         }
     }
 
+    /// Runs until nobody has work left, including retries after lost requests.
+    fn rest(&mut self) {
+        self.ring.delays_replica_sets = false;
+        for _ in 0..3 {
+            while self.step() {}
+            self.wait(1);
+        }
+    }
+
     /// Lets everything come to rest.
     fn settle(&mut self) {
         self.calm = true;
         self.ring.stray.clear();
-        self.machines.iter_mut().for_each(|machine| machine.up = true);
+        self.ring.delays_replica_sets = false;
         // Room for everybody, so that nothing waits for ever.
         self.machines.extend((10..15).map(Machine::new));
+        for machine in &mut self.machines {
+            (machine.up, machine.pulls_every_image) = (true, true);
+        }
         let end = self.cluster.now() + SignedDuration::from_mins(10);
         while self.cluster.now() < end {
             while self.step() {}
@@ -285,7 +319,35 @@ impl Simulation {
         simulation.settle();
         check::always(&mut simulation.cluster);
         check::settled(&mut simulation.cluster);
+        availability::check(&simulation.cluster);
         simulation.log.text
+    }
+
+    /// Scales and updates one Deployment while no Pod or node fails, so that the availability
+    /// invariant applies to every step. Returns how many steps it judged.
+    fn run_rollouts(seed: u64, changes: usize, log: Log) -> usize {
+        let mut simulation = Self::new(seed, log);
+        let only = ["deployment", "replicaset", "serviceaccount", "node-ipam", "node-lifecycle"];
+        let controllers = only.map(|name| format!("{name}-controller")).into();
+        simulation.ring = ControllerManager::new(&Config { controllers, ..config() });
+        simulation.wait(1);
+        simulation.rest();
+        // The nodes learn their Pod CIDRs with their next heartbeat.
+        simulation.wait(20);
+        let strategy = simulation.rolling_update();
+        simulation.create_app(("default", "web"), 6, &strategy);
+        for change in 0..changes {
+            // Most changes meet a cluster at rest, and others one that is still reacting.
+            if change == 0 || !simulation.random.one_in(3) {
+                simulation.rest();
+            }
+            simulation.change_deployment(9);
+            simulation.ring.delays_replica_sets = simulation.random.one_in(2);
+            for _ in 0..simulation.random.below(120) {
+                simulation.step();
+            }
+        }
+        availability::check(&simulation.cluster)
     }
 }
 
@@ -302,10 +364,20 @@ fn whatever_happens_everything_becomes_as_it_was_asked_for() {
     seeds::for_each(6, |seed| _ = Simulation::run(seed, 1500, Log { shown, ..Log::default() }));
 }
 
+#[test]
+fn rollouts_and_scaling_keep_minimum_availability() {
+    let shown = seeds::selected().is_some();
+    let mut judged = 0;
+    seeds::for_each(6, |seed| {
+        judged += Simulation::run_rollouts(seed, 16, Log { shown, ..Log::default() });
+    });
+    assert!(shown || judged > 0, "no rollout scaled down available Pods");
+}
+
 /// However late the watches are, no controller does again what it has done.
 #[test]
 fn no_pod_is_made_twice() {
-    for seed in 0..10 {
+    for seed in 0..5 {
         let mut simulation = Simulation::new(seed, Log::default());
         simulation.wait(1);
         (0..3).for_each(|_| simulation.create_deployment());

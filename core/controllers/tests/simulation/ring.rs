@@ -57,6 +57,8 @@ pub struct ControllerManager {
     flights: Vec<Flight>,
     /// Requests that nobody waits for any more, and that may still arrive.
     pub stray: Vec<(String, ApiRequest)>,
+    /// Whether the ReplicaSet controller's requests are held up, so that its statuses are late.
+    pub delays_replica_sets: bool,
 }
 
 impl ControllerManager {
@@ -64,7 +66,13 @@ impl ControllerManager {
         let engine = Engine::new(knarr_controllers_core::all(config), config.clone());
         let reflector = |resource| (resource, Reflector::new(resource, MANAGER, ""));
         let reflectors = engine.resources().into_iter().map(reflector).collect();
-        Self { engine, reflectors, flights: Vec::new(), stray: Vec::new() }
+        Self {
+            engine,
+            reflectors,
+            flights: Vec::new(),
+            stray: Vec::new(),
+            delays_replica_sets: false,
+        }
     }
 
     /// The process ends, and another one begins.
@@ -127,10 +135,11 @@ impl ControllerManager {
         trouble: usize,
         now: Timestamp,
     ) -> bool {
-        if self.flights.is_empty() {
-            return false;
-        }
-        let at = random.below(self.flights.len());
+        let is_delayed = |at: &usize| {
+            self.delays_replica_sets && self.flights[*at].user.contains(":replicaset-controller")
+        };
+        let mut due = (0..self.flights.len()).filter(|at| !is_delayed(at)).collect();
+        let Some(at) = random.take(&mut due) else { return false };
         let flight = &mut self.flights[at];
         let open = |at: &usize| flight.answers[*at].is_none();
         let open: Vec<usize> = (0..flight.answers.len()).filter(open).collect();
