@@ -44,6 +44,7 @@ pub const CONTAINER_NAME_LABEL: &str = "io.kubernetes.container.name";
 
 const CPU_PERIOD_MICROS: i64 = 100_000;
 const MIN_SHARES: i64 = 2;
+const MAX_USER_ID: i64 = i32::MAX as i64;
 
 fn word(text: &Option<String>) -> String {
     text.clone().unwrap_or_default()
@@ -348,7 +349,11 @@ fn check_non_root(
         (None, Some(0), _) | (None, None, "") => {
             "container has runAsNonRoot and image will run as root".to_owned()
         }
-        (None, Some(_), _) => return Ok(()),
+        (None, Some(1..=MAX_USER_ID), _) => return Ok(()),
+        (None, Some(uid), _) => format!(
+            "container has runAsNonRoot and image has an invalid user id ({uid}). (Must be \
+             1-({MAX_USER_ID})): must be between 0 and {MAX_USER_ID}, inclusive"
+        ),
         (None, None, name) => format!(
             "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify \
              user is non-root"

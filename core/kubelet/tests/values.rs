@@ -675,6 +675,10 @@ fn what_must_not_be_root_is_not() {
     assert!(refused(&spec(true, None), None, ""), "an image without a user runs as root");
     assert!(refused(&spec(true, None), None, "nginx"), "a name proves nothing");
     assert!(!refused(&spec(true, None), Some(7), ""));
+    assert!(!refused(&spec(true, None), Some(2_147_483_647), ""));
+    for invalid in [-1, 2_147_483_648, 4_294_967_295, 4_294_967_296] {
+        assert!(refused(&spec(true, None), Some(invalid), ""), "{invalid}");
+    }
     assert!(!refused(&spec(true, Some(7)), Some(0), ""));
     assert!(refused(&spec(true, Some(0)), Some(7), ""));
 }

@@ -48,7 +48,7 @@ fn groups(group: &str) -> impl Iterator<Item = (&str, u32, &str)> {
 /// Looks a user up.
 ///
 /// # Errors
-/// A name that the files do not have, as a text for the user.
+/// A name that the files do not have, or an invalid ID, as a text for the user.
 pub fn resolve(spec: &UserSpec, passwd: &str, group: &str) -> Result<Identity, String> {
     let (user, wanted_group) = match spec.user.split_once(':') {
         Some((user, group)) => (user, Some(group).filter(|group| !group.is_empty())),
@@ -72,6 +72,14 @@ pub fn resolve(spec: &UserSpec, passwd: &str, group: &str) -> Result<Identity, S
     if let (SupplementalGroupsPolicy::Merge, Some(account)) = (spec.groups, &account) {
         let member = |members: &str| members.split(',').any(|member| member == account.name);
         all.extend(groups(group).filter(|(_, _, m)| member(m)).map(|(_, gid, _)| gid));
+    }
+    // To setresuid and setresgid this is -1, which keeps the caller's ID: root.
+    if uid == u32::MAX || all.contains(&u32::MAX) {
+        return Err(format!(
+            "invalid user {:?}: {} is not a user or group ID",
+            spec.user,
+            u32::MAX
+        ));
     }
     let home = account.map(|account| account.home).filter(|home| !home.is_empty());
     let groups = all.into_iter().collect();

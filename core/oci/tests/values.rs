@@ -315,3 +315,18 @@ fn nodes_of_one_machine_share_no_users() {
     assert!(last.checked_add(65_536).is_some(), "the last id of all is nobody's");
     assert!(firsts.is_sorted_by(|a, b| a < b), "two Pods have the same users");
 }
+
+#[test]
+fn the_id_that_means_unchanged_is_rejected_from_every_source() {
+    let passwd = "uid:x:4294967295:1::/:\ngid:x:2:4294967295::/:\nmember:x:3:3::/:\n";
+    let resolve = |user: &str, additional_gids: Vec<u32>| {
+        let groups = knarr_oci_core::cri::SupplementalGroupsPolicy::Merge;
+        let spec = knarr_oci_core::spec::UserSpec { user: user.into(), additional_gids, groups };
+        knarr_oci_core::user::resolve(&spec, passwd, "big:x:4294967295:member\n")
+    };
+    for user in ["4294967295", "+4294967295", "7:4294967295", "uid", "2", "7:big", "member"] {
+        assert!(resolve(user, Vec::new()).is_err(), "{user}");
+    }
+    assert!(resolve("7", vec![u32::MAX]).is_err());
+    assert!(resolve("4294967294:4294967294", Vec::new()).is_ok());
+}

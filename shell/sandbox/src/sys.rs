@@ -208,6 +208,10 @@ pub(crate) fn usual_umask() {
 
 /// Becomes a user: groups, group, user, in the order that works.
 pub(crate) fn set_identity(uid: u32, gid: u32, groups: &[u32]) -> io::Result<()> {
+    // -1 would succeed and change nothing.
+    if uid == u32::MAX || gid == u32::MAX {
+        return Err(io::Error::from_raw_os_error(libc::EINVAL));
+    }
     // SAFETY: `groups` is valid for its length; the rest are integers.
     unsafe {
         check(libc::setgroups(groups.len(), groups.as_ptr()).into())?;
