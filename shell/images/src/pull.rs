@@ -342,9 +342,10 @@ async fn resolve(
                 failures.log();
                 return Ok(reference.digest.clone().or(digest));
             }
-            // Some places do not know HEAD.
+            // Some registries do not support HEAD. The GET that follows must then prove access,
+            // also for a digest whose image is in the store.
             Err(error @ RegistryError::Status(400..500, _)) if !error.is_passing() => {
-                return Ok(reference.digest.clone());
+                return Ok(None);
             }
             Err(error) => failures.add(repository, error),
         }

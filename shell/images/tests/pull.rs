@@ -497,3 +497,22 @@ async fn an_exported_image_is_imported_as_it_was() {
     let lower = other.unpacked(&imported[0].id).unwrap().rootfs.lower;
     assert_eq!(fs::read_to_string(PathBuf::from(&lower[1]).join("one")).unwrap(), "1");
 }
+
+#[tokio::test]
+async fn a_stored_image_is_pulled_by_digest_only_after_a_successful_response() {
+    for head in [400, 405, 431] {
+        let world = world();
+        let image = Image::new(&[("private", b"1")]);
+        let by_digest = format!("a@{}", digest(&image.manifest));
+        let fake = Fake::serve(move |request| match request.header("authorization") {
+            _ if request.method == "HEAD" => Reply::of(head),
+            "" => Reply::of(401).with("www-authenticate", "Basic realm=\"r\""),
+            _ => image.reply(request),
+        });
+        for _ in 0..2 {
+            world.puller.pull(&fake.name(&by_digest), &as_user()).await.unwrap();
+        }
+        let why = world.refused(&fake.name(&by_digest)).await;
+        assert!(matches!(why, RegistryError::Denied(_)), "{head}: {why:?}");
+    }
+}
