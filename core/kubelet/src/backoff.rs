@@ -121,7 +121,9 @@ fn decided(window: Option<Window>, ended: &ContainerStatus, ending: Ending<'_>) 
 fn guessed(ended: &ContainerStatus) -> Option<Window> {
     let doubled = ended.metadata.attempt.checked_sub(1)?;
     let seconds = (FIRST_SECONDS << doubled.min(10)).min(MAX_SECONDS);
-    Some(Window { seconds, since: ended.started_at })
+    // A container that failed to start has no start time.
+    let since = if ended.started_at == 0 { ended.finished_at } else { ended.started_at };
+    Some(Window { seconds, since })
 }
 
 /// When an image may be pulled again that could not be pulled `times` in a row: 10, 20, … 300 s.

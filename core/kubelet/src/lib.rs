@@ -30,6 +30,7 @@ pub mod image_gc;
 pub mod image_peers;
 pub mod log_rotation;
 pub mod logs;
+mod lost;
 pub mod memory_manager;
 pub mod mounts;
 pub mod node_resources;

@@ -29,7 +29,7 @@ const DEFAULT_GRACE_SECONDS: i64 = 30;
 /// The reason reported when a Pod could not be stopped.
 pub const END_FAILED: &str = "FailedKillPod";
 /// The exit code of a process that was killed.
-const KILLED: i32 = 137;
+pub(crate) const KILLED: i32 = 137;
 /// How long the status waits for a replaced container's successor. Upstream reports nothing between
 /// the two, however long that takes, so a quick replacement must not make the Pod unready.
 const REPLACEMENT: SignedDuration = SignedDuration::from_secs(1);
@@ -107,7 +107,7 @@ impl<'a> PodView<'a> {
         (self.now < until && !self.deleting()).then_some(until)
     }
 
-    fn lives_in(&self, run: &ContainerStatus, sandbox: &str) -> bool {
+    pub(crate) fn lives_in(&self, run: &ContainerStatus, sandbox: &str) -> bool {
         self.observed.sandbox_of.get(&run.id).is_some_and(|own| own == sandbox)
     }
 
@@ -285,26 +285,22 @@ impl<'a> PodView<'a> {
     }
 
     fn all_ended(&self) -> bool {
-        let ended = |container: &Container| {
-            let run = self.newest(&container.name);
-            let ended = |run: &ContainerStatus| run.state == ContainerState::Exited;
-            run.is_some_and(|run| ended(run) && !self.restarts(container, run))
-        };
+        let ended = |container: &Container| self.final_exit_code(container).is_some();
         self.init_failed() || self.spec.containers.iter().all(ended)
     }
 
     /// Whether an init container failed that is not tried again.
     pub(crate) fn init_failed(&self) -> bool {
-        let failed = |container: &Container| {
-            let run = self.newest(&container.name);
-            let over = |run: &ContainerStatus| {
-                let failed = run.state == ContainerState::Exited && run.exit_code != 0;
-                failed && !self.restarts(container, run)
-            };
-            run.is_some_and(over)
-        };
         let inits = self.inits().iter().filter(|container| !is_sidecar(container));
-        { inits }.any(failed)
+        inits.filter_map(|container| self.final_exit_code(container)).any(|code| code != 0)
+    }
+
+    /// The restart policy of a container that has none of its own.
+    pub(crate) fn policy_of(&self, container: &Container) -> &'a str {
+        match (is_init(self.spec, container), self.restart_policy()) {
+            (true, "Always") => "OnFailure",
+            (_, policy) => policy,
+        }
     }
 
     /// Whether a run that ended is to be followed by another.
@@ -312,16 +308,12 @@ impl<'a> PodView<'a> {
         if self.replaced.contains_key(&run.id) || self.ended_for_restart_of_all(run) {
             return true;
         }
-        let policy = match (is_init(self.spec, container), self.restart_policy()) {
-            (true, "Always") => "OnFailure",
-            (_, policy) => policy,
-        };
         // One that was killed for a probe it failed did not end well, whatever it says.
         let code = match self.probes.failed(container, run) {
             Some(_) if run.exit_code == 0 => KILLED,
             _ => run.exit_code,
         };
-        restarts(container, policy, code)
+        restarts(container, self.policy_of(container), code)
     }
 
     /// Whether a run's process runs and what belongs to its start is through.
@@ -412,6 +404,10 @@ impl DecisionBuilder<'_> {
         for sandbox in view.observed.sandboxes.iter().filter(|s| s.state == PodSandboxState::Ready)
         {
             self.act(Action::StopSandbox { id: sandbox.id.clone() });
+        }
+        if status::holds_devices(view) && view.final_phase().is_none() {
+            // The terminal phase is reported after this, and needs the containers' exit codes.
+            return self.act(Action::Unmount);
         }
         for container in &view.observed.containers {
             self.act(Action::RemoveContainer { id: container.id.clone() });
@@ -709,6 +705,10 @@ impl DecisionBuilder<'_> {
                     self.wake_at(at);
                     return;
                 }
+            }
+            // Only init containers run again in a new sandbox whatever their policy says.
+            None if !is_init(view.spec, container) && view.final_exit_code(container).is_some() => {
+                return;
             }
             None => {}
         }

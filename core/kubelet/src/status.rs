@@ -15,6 +15,7 @@ use knarr_typed_core::k8s_openapi::api::core::v1::{
 use serde_json::{Value, json};
 
 use crate::eviction::{Cause, Eviction};
+use crate::lost::{NOT_LOCATED, WAS_RUNNING, unknown_state};
 use crate::pod_actions::{PodView, is_sidecar};
 use crate::restart::may_restart_all;
 use crate::{DriverMounts, Observed, Rejection, resize, resources};
@@ -68,7 +69,7 @@ pub(crate) fn status(view: &PodView<'_>, waiting: &Waiting) -> Value {
     if view.was_rejected() {
         return json!({"phase": "Failed"});
     }
-    let inits: Vec<Value> = view.inits().iter().map(|c| container(view, waiting, c)).collect();
+    let mut inits: Vec<Value> = view.inits().iter().map(|c| container(view, waiting, c)).collect();
     let app = |own: &Container| {
         let mut status = container(view, waiting, own);
         if let Some(health) = view.observed.device_health.get(&own.name) {
@@ -76,11 +77,15 @@ pub(crate) fn status(view: &PodView<'_>, waiting: &Waiting) -> Value {
         }
         status
     };
-    let apps: Vec<Value> = view.spec.containers.iter().map(app).collect();
+    let mut apps: Vec<Value> = view.spec.containers.iter().map(app).collect();
     let phase = phase(view);
+    let conditions = conditions(view, phase, &apps, &inits);
+    if matches!(phase, "Succeeded" | "Failed") && is_stopped(view) {
+        terminate_remaining(&mut apps, &mut inits);
+    }
     let mut status = json!({
         "phase": phase,
-        "conditions": conditions(view, phase, &apps, &inits),
+        "conditions": conditions,
         "containerStatuses": apps,
         "startTime": view.pod.status.as_ref().and_then(|s| s.start_time.as_ref())
             .map_or(time(view.now), |at| time(at.0)),
@@ -103,6 +108,26 @@ pub(crate) fn status(view: &PodView<'_>, waiting: &Waiting) -> Value {
     resources::of_pod(view, phase, &mut status);
     addresses(view.observed, &mut status);
     status
+}
+
+/// Reports the containers of a finished Pod as terminated, except those that were still waiting
+/// for an init container (upstream's `TerminatePod`).
+fn terminate_remaining(apps: &mut [Value], inits: &mut [Value]) {
+    let has_run = |status: &Value| {
+        status["state"]["waiting"].is_null() || status["lastState"]["terminated"].is_object()
+    };
+    let has_succeeded = |status: &Value| {
+        ["state", "lastState"].iter().any(|state| status[state]["terminated"]["exitCode"] == 0)
+    };
+    let is_initialized = inits.last().is_none_or(has_succeeded) || apps.iter().any(has_run);
+    let attempted = inits.iter().rposition(has_run).unwrap_or(0) + 1;
+    let apps = apps.iter_mut().filter(|_| is_initialized);
+    for status in inits.iter_mut().take(attempted).chain(apps) {
+        if status["state"]["terminated"].is_null() {
+            status["state"] = unknown_state(NOT_LOCATED);
+            (status["ready"], status["started"]) = (false.into(), false.into());
+        }
+    }
 }
 
 fn set_observed_generation(view: &PodView<'_>, status: &mut Value) {
@@ -133,7 +158,7 @@ fn phase(view: &PodView<'_>) -> &'static str {
     }
 }
 
-fn holds_devices(view: &PodView<'_>) -> bool {
+pub(crate) fn holds_devices(view: &PodView<'_>) -> bool {
     let has_claims = view.spec.resource_claims.as_ref().is_some_and(|claims| !claims.is_empty());
     let status = view.pod.status.as_ref();
     let has_extended = status.is_some_and(|own| own.extended_resource_claim_status.is_some());
@@ -149,11 +174,9 @@ fn reached(view: &PodView<'_>) -> &'static str {
         return "Failed";
     }
     // Sidecars that still run keep the phase; a Pod on its way out starts nothing again.
-    let ended = view.over() && (view.init_failed() || nothing_runs(view));
-    // A start that is under way would run its container after the terminal phase.
-    let is_stopped = nothing_runs(view) && view.observed.starting.is_empty();
-    if ended || view.deleting() && is_stopped {
-        let failed = |c: &Container| newest(c).is_none_or(|run| run.exit_code != 0);
+    let ended = view.over() && (view.init_failed() || !something_runs(view));
+    if ended || view.deleting() && is_stopped(view) {
+        let failed = |c: &Container| view.exit_code(c) != Some(0);
         let any = view.init_failed() || view.spec.containers.iter().any(failed);
         return if any { "Failed" } else { "Succeeded" };
     }
@@ -180,8 +203,9 @@ fn something_runs(view: &PodView<'_>) -> bool {
     view.observed.containers.iter().any(|c| c.state == ContainerState::Running)
 }
 
-fn nothing_runs(view: &PodView<'_>) -> bool {
-    !something_runs(view) && !view.observed.containers.is_empty()
+/// A start that is under way would run its container after the terminal phase.
+fn is_stopped(view: &PodView<'_>) -> bool {
+    !something_runs(view) && view.observed.starting.is_empty()
 }
 
 /// A container's part of what all termination messages of a Pod may have.
@@ -227,10 +251,19 @@ fn default_wait(view: &PodView<'_>, container: &Container) -> &'static str {
     "PodInitializing"
 }
 
-/// What was reported of a container of a Pod that is over: it stands though the container is gone.
+/// The status of a container that the runtime does not have and that will not run again.
 fn final_reported_status(view: &PodView<'_>, container: &Container) -> Option<Value> {
-    view.final_phase()?;
-    serde_json::to_value(view.reported(&container.name)?).ok()
+    let mut status = serde_json::to_value(view.reported(&container.name)?).ok()?;
+    let is_lost = view.lost_exit_code(&container.name).is_some();
+    let is_final = is_lost && view.deleting() || view.final_exit_code(container).is_some();
+    if !is_final && view.final_phase().is_none() {
+        return None;
+    }
+    if status["state"]["running"].is_object() {
+        status["state"] = unknown_state(NOT_LOCATED);
+        (status["ready"], status["started"]) = (false.into(), false.into());
+    }
+    Some(status)
 }
 
 /// The last end of a container that nothing is left of, as it was reported; `id` is the one that
@@ -238,6 +271,9 @@ fn final_reported_status(view: &PodView<'_>, container: &Container) -> Option<Va
 fn removed(reported: &ApiContainerStatus, id: &str) -> Value {
     let ended = |state: &Option<ApiContainerState>| state.as_ref()?.terminated.clone();
     let other = reported.container_id.as_deref() != Some(id);
+    if id.is_empty() && reported.state.as_ref().is_some_and(|state| state.running.is_some()) {
+        return unknown_state(WAS_RUNNING);
+    }
     let last = if other { ended(&reported.state) } else { None };
     let last = last.or_else(|| ended(&reported.last_state));
     last.map_or(json!({}), |ended| json!({"terminated": ended}))
@@ -256,7 +292,9 @@ fn ephemeral(mut status: Value) -> Value {
 
 fn container(view: &PodView<'_>, waiting: &Waiting, container: &Container) -> Value {
     let runs = view.runs(&container.name);
-    if let Some(told) = final_reported_status(view, container).filter(|_| runs.is_empty()) {
+    if runs.is_empty()
+        && let Some(told) = final_reported_status(view, container)
+    {
         return told;
     }
     let held = waiting.0.get(&container.name);
@@ -273,7 +311,9 @@ fn container(view: &PodView<'_>, waiting: &Waiting, container: &Container) -> Va
     let current = match (wait, newest) {
         (Some(wait), _) => wait,
         (None, Some(run)) => state(view, container, run),
-        (None, None) => json!({"waiting": {"reason": default_wait(view, container)}}),
+        (None, None) => view
+            .inferred_state(container)
+            .unwrap_or_else(|| json!({"waiting": {"reason": default_wait(view, container)}})),
     };
     // What ended before is shown apart, unless it is what is shown already.
     let shown_ended = current.get("terminated").is_some();

@@ -108,6 +108,7 @@ impl World {
             ["created", id, sandbox] => self.make(id, sandbox, ContainerState::Created),
             ["running", id, sandbox] => self.make(id, sandbox, ContainerState::Running),
             ["gone", id] => self.observed.containers.retain(|c| c.id != id),
+            ["runtime", "empty"] => self.lose_runtime_state(),
             ["sandbox", id, "ready"] => self.make_sandbox(id),
             ["sandbox", id, "lost"] => {
                 self.sandbox(id).state = PodSandboxState::NotReady;
@@ -151,6 +152,11 @@ impl World {
             }
             _ => panic!("no such change: {line}"),
         }
+    }
+
+    fn lose_runtime_state(&mut self) {
+        (self.observed.containers, self.observed.sandboxes) = (Vec::new(), Vec::new());
+        self.restart_agent();
     }
 
     fn restart_agent(&mut self) {
@@ -422,7 +428,7 @@ fn container(status: &Value) -> String {
     if status["resources"].as_object().is_some_and(|own| !own.is_empty()) {
         write!(line, ", resources {}", resources(status)).unwrap();
     }
-    if status["lastState"] != json!({}) {
+    if status["lastState"]["terminated"].is_object() {
         write!(line, ", last {}", state(&status["lastState"])).unwrap();
     }
     line
@@ -440,6 +446,9 @@ fn state(state: &Value) -> String {
     match kind.as_str() {
         "running" => format!("running since {}s", since(&inner["startedAt"])),
         "waiting" => format!("waiting {} {}", text("reason"), text("message")).trim().to_owned(),
+        _ if inner["finishedAt"].is_null() => {
+            format!("ended {} {}", inner["exitCode"], text("reason"))
+        }
         _ => {
             let (from, to) = (since(&inner["startedAt"]), since(&inner["finishedAt"]));
             let ended = format!("ended {} {} {from}s-{to}s", inner["exitCode"], text("reason"));

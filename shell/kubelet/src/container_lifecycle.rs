@@ -87,10 +87,9 @@ impl ContainerLifecycle {
         let created = node.runtime.create_container(&sandbox, &config, &sandbox_config).await;
         let id = created.map_err(|error| failed(&error))?;
         node_status::event(node, pod, false, "Created", "Container created");
-        if let Err(error) = node.runtime.start_container(&id).await {
-            node.runtime.remove_container(&id).await.ok();
-            return Err(step("RunContainerError")(&error));
-        }
+        // A container that fails to start stays: it is a run, to which the restart policy applies.
+        let started = node.runtime.start_container(&id).await;
+        started.map_err(|error| step("RunContainerError")(&error))?;
         // The CPUs that it was to run on may be somebody's by now.
         node.containers.cpus_changed.notify_one();
         info!(pod = %key(pod), container = name, attempt, "container started");

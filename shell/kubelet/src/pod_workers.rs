@@ -651,12 +651,17 @@ pub(crate) async fn delete_pod(node: &Node, pod: &Pod) -> Result<(), ClientError
     let key = key(pod);
     match node.client.delete(PODS, &key, &options).await {
         Ok(_) => info!(pod = %key, "Pod deleted"),
-        Err(ClientError::Refused(status)) if !matches!(status.code, 401 | 429 | 500..) => {
-            debug!(pod = %key, error = status.message, "the Pod is already deleted");
+        Err(error) if !is_transient(&error) => {
+            debug!(pod = %key, %error, "the Pod is already deleted");
         }
         // Its successor may be the API server. The mirror Pod is removed as an orphan later.
         Err(_) if is_static(pod) && node.config.standalone.is_some() => {}
         Err(error) => return Err(error),
     }
     Ok(())
+}
+
+/// Whether a request may succeed if it is repeated.
+pub(crate) fn is_transient(error: &ClientError) -> bool {
+    !matches!(error, ClientError::Refused(status) if !matches!(status.code, 401 | 429 | 500..))
 }

@@ -1,5 +1,7 @@
 //! The Pod worker: one Pod's sync loop, which observes, decides, acts and repeats.
 
+mod report;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
@@ -7,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::ObjectKey;
-use knarr_client::PatchType;
 use knarr_cri::CriError;
 use knarr_kubelet_core::config::{self, RunContainerOptions, Seccomp};
 use knarr_kubelet_core::env::{self, DownwardContext};
@@ -26,10 +27,10 @@ use knarr_oci_core::cri::{
 };
 use knarr_oci_core::reference::Reference;
 use knarr_typed_core::{Container, Pod};
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
-use tracing::{debug, warn};
+use tracing::warn;
 
 use crate::agent::{Node, blocking};
 use crate::container_lifecycle::{self, ContainerLifecycle, End, Logs, Start, remove};
@@ -41,7 +42,7 @@ use crate::pod_workers::{AdmittedPod, delete_pod, has_ended};
 use crate::pulls::{Pulls, may_use};
 use crate::runtime_class::runtime_handler;
 use crate::secret_configmap_manager::PodVolumes;
-use crate::{PODS, etc_files, files, networks, node_status, now, prober, service_links};
+use crate::{etc_files, files, networks, node_status, now, prober, service_links};
 
 /// A step that failed: the container's waiting reason, and what went wrong.
 pub(crate) struct StepError {
@@ -173,8 +174,9 @@ impl Worker {
                 }
             };
             last_error = None;
-            let Some(decision) = decide(&pod, &observed, &mut self.memory, now()) else { return };
-            self.report(&pod, &observed, &decision).await;
+            let decision = decide(&pod, &observed, &mut self.memory, now());
+            let Some(mut decision) = decision else { return };
+            self.report(&pod, &observed, &mut decision).await;
             let is_idle = decision.actions.is_empty();
             if !is_idle && self.act(&pod, &observed, &decision).await {
                 return;
@@ -359,40 +361,6 @@ impl Worker {
         })?;
         let Some(found) = found else { return Ok(None) };
         Ok(may_use(&self.node, pod, image, &found.id).await.then_some(found))
-    }
-
-    /// Tells the API server, when there is something new to tell.
-    async fn report(&mut self, pod: &Pod, observed: &Observed, decision: &Decision) {
-        for event in &decision.events {
-            node_status::pod_event(&self.node, pod, event);
-        }
-        self.report_pending = false;
-        let gone = decision.actions.contains(&Action::Forget);
-        let phase = &decision.status["phase"];
-        if gone || phase == "Succeeded" || phase == "Failed" {
-            // Before anybody hears of it, and sends another Pod here.
-            let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-            self.node.admission().remove_pod(&key(pod), uid);
-            self.node.free(uid).await;
-            self.devices.are_freed = true;
-        }
-        let metadata = networks::metadata(pod, self.node.api_uid(pod), &observed.sandboxes);
-        let patch = json!({"metadata": metadata, "status": decision.status});
-        if decision.holds_status || patch == self.reported || gone && self.reported.is_null() {
-            return;
-        }
-        let key = key(pod);
-        let sent = self.node.client.patch(PODS, &key, "status", PatchType::Merge, &patch).await;
-        match sent {
-            Ok(_) => {
-                crate::metrics::count_terminations(pod, &self.reported["status"], &decision.status);
-                self.reported = patch;
-            }
-            Err(error) => {
-                debug!(pod = %key, %error, "failed to update the Pod status");
-                self.report_pending = true;
-            }
-        }
     }
 
     /// Carries out a decision until a step fails; whether the Pod is over and done with.

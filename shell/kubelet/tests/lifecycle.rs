@@ -649,3 +649,78 @@ async fn the_final_deletion_of_a_pod_is_retried_after_a_server_error() {
     drop((call, listener));
     world.wait("a", |pod| pod.is_none()).await;
 }
+
+impl World {
+    async fn create_of(&self, finalizers: &[&str], restart_policy: &str, containers: Value) {
+        let pod = json!({"metadata": {"name": "p", "finalizers": finalizers}, "spec": {
+            "nodeName": "node", "restartPolicy": restart_policy,
+            "automountServiceAccountToken": false, "containers": containers}});
+        self.client.create(PODS, "default", &pod).await.unwrap();
+    }
+
+    /// Waits until the first container's status has `value` at `pointer`.
+    async fn wait_for_container(&self, pointer: &str, value: &str) -> Value {
+        let pointer = format!("/status/containerStatuses/0{pointer}");
+        let has_it = |pod: &Value| pod.pointer(&pointer).is_some_and(|found| found == value);
+        self.wait("p", |pod| pod.is_some_and(has_it)).await["status"].take()
+    }
+}
+
+#[tokio::test]
+async fn a_container_that_fails_to_start_follows_its_restart_policy() {
+    for (policy, pointer, reason, restarts) in [
+        ("Never", "/state/terminated/reason", "StartError", 0),
+        ("Always", "/state/waiting/reason", "CrashLoopBackOff", 1),
+    ] {
+        let world = World::new().await;
+        world.runtime.state().unstartable = "a";
+        let containers = ["a", "b"].map(|name| json!({"name": name, "image": "registry/i:1"}));
+        world.create_of(&[], policy, json!(containers)).await;
+        let status = world.wait_for_container(pointer, reason).await;
+        assert_eq!(status["containerStatuses"][0]["restartCount"], restarts, "{policy}");
+    }
+}
+
+#[tokio::test]
+async fn a_pod_that_is_deleted_before_its_first_container_fails() {
+    let mut world = World::new().await;
+    let missing = json!([{"configMapRef": {"name": "missing"}}]);
+    let container = json!({"name": "c", "image": "registry/i:1", "envFrom": missing});
+    world.create_of(&["example.com/held"], "Never", json!([container])).await;
+    world.wait_for_container("/state/waiting/reason", "CreateContainerConfigError").await;
+    // The kubelet that first sees the deletion has reported nothing yet.
+    let (config, runtime) = (world.config.clone(), world.runtime.clone());
+    drop(world.agent);
+    world.client.delete(PODS, &ObjectKey::new("default", "p"), &json!({})).await.unwrap();
+    world.agent = Agent::start(config, runtime, world.client.clone());
+    let status =
+        world.wait_for_container("/state/terminated/reason", "ContainerStatusUnknown").await;
+    assert_eq!(status["phase"], "Failed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_final_status_of_a_deleted_pod_is_retried_after_a_server_error() {
+    const WEBHOOKS: Resource =
+        Resource::new("admissionregistration.k8s.io/v1", "validatingwebhookconfigurations");
+    let world = World::new().await;
+    let containers = json!([{"name": "c", "image": "registry/i:1"}]);
+    world.create_of(&["example.com/held"], "Always", containers).await;
+    world.wait_for_phase("p", "Running").await;
+    // It accepts no TLS connection: the kubelet's request fails with 500.
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let webhook = json!({"metadata": {"name": "down"}, "webhooks": [{"name": "down.example.com",
+        "clientConfig": {"url": format!("https://{}", listener.local_addr().unwrap())},
+        "admissionReviewVersions": ["v1"], "sideEffects": "None",
+        "matchConditions": [{"name": "a", "expression": "object.status.phase == 'Failed'"}],
+        "rules": [{"apiGroups": [""], "apiVersions": ["v1"], "operations": ["UPDATE"],
+            "resources": ["pods/status"]}]}]});
+    world.client.create(WEBHOOKS, "", &webhook).await.unwrap();
+    world.client.delete(PODS, &ObjectKey::new("default", "p"), &json!({})).await.unwrap();
+    for _ in 0..2 {
+        drop(tokio::time::timeout(PATIENCE, listener.accept()).await.unwrap());
+    }
+    world.client.delete(WEBHOOKS, &ObjectKey::new("", "down"), &json!({})).await.unwrap();
+    drop(listener);
+    let status = world.wait_for_container("/state/terminated/reason", "Error").await;
+    assert_eq!(status["phase"], "Failed");
+}

@@ -8,6 +8,7 @@
 mod adopt;
 mod labels;
 mod pod_resources;
+mod start;
 mod status;
 mod unreadable;
 mod usage;
@@ -434,30 +435,6 @@ impl Runtime {
         Ok(id)
     }
 
-    /// Starts a container.
-    ///
-    /// # Errors
-    /// [`Error::Start`] says in the user's words why the program does not run; the container has
-    /// exited then, with reason `StartError` and code 128.
-    pub fn start_container(&self, id: &str) -> Result<(), Error> {
-        let (sandbox, status) = self.inner.container(id)?;
-        if status.state != ContainerState::Created {
-            return Err(Error::Invalid(format!("container {id} was already started")));
-        }
-        self.inner.bound_memory(&sandbox)?;
-        match self.inner.ask(&sandbox, &Request::Start { id: id.to_string() })? {
-            Reply::Started { pid, at } => {
-                self.inner.note_start(id, pid, at);
-                Ok(())
-            }
-            Reply::StartFailed { message } => {
-                self.inner.note_exit(id, &failed_start(&message));
-                Err(Error::Start(message))
-            }
-            other => Err(unexpected(&other)),
-        }
-    }
-
     /// Sends a container its stop signal, and SIGKILL after `timeout`. Returns when it has exited;
     /// if the shim is unresponsive, the whole sandbox is killed.
     ///
@@ -639,16 +616,6 @@ fn read_profile(path: &str) -> Result<String, Error> {
 
 fn not_found(kind: &str, id: &str) -> Error {
     Error::NotFound(format!("{kind} {id}"))
-}
-
-fn failed_start(message: &str) -> Exit {
-    Exit {
-        started_at: 0,
-        finished_at: state::now(),
-        code: 128,
-        reason: "StartError".into(),
-        message: message.into(),
-    }
 }
 
 impl Inner {

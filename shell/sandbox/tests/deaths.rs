@@ -305,3 +305,32 @@ fn slow_ends_hold_nobody_up() {
     }
     world.finish();
 }
+
+#[test]
+fn a_container_that_was_never_forked_stays_exited_after_a_restart() {
+    let mut world = World::new();
+    let sandbox = world.sandbox();
+    let mut config = probe(&["id"]);
+    let (container_path, host_path) = ("/dev/x".into(), "/dev/no-such-device".into());
+    let permissions = "r".into();
+    config.devices = vec![knarr_oci_core::cri::Device { container_path, host_path, permissions }];
+    let id = world.create(&sandbox, &config);
+    world.runtime().start_container(&id).unwrap_err();
+    world.close();
+    world.open();
+    assert_eq!(world.runtime().container_status(&id).unwrap().reason, "StartError");
+    world.finish();
+}
+
+#[test]
+fn a_start_without_a_reply_leaves_the_container_exited() {
+    let world = World::new();
+    let sandbox = world.sandbox();
+    let id = world.create(&sandbox, &probe(&["id"]));
+    let shim = pidfd(world.shim_of(&sandbox));
+    rustix::process::pidfd_send_signal(&shim, rustix::process::Signal::KILL).unwrap();
+    world.runtime().start_container(&id).unwrap_err();
+    let status = world.runtime().container_status(&id).unwrap();
+    assert_eq!(status.state, knarr_oci_core::cri::ContainerState::Exited);
+    world.finish();
+}

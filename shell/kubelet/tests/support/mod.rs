@@ -37,6 +37,8 @@ pub(crate) struct State {
     pub(crate) v2_files: Vec<&'static str>,
     /// The resources of the container that was created last.
     pub(crate) last_resources: LinuxContainerResources,
+    /// The name of a container whose command does not exist.
+    pub(crate) unstartable: &'static str,
     images: BTreeMap<String, Image>,
     listeners: Vec<mpsc::Sender<ContainerEventResponse>>,
     refuses_lists: bool,
@@ -126,6 +128,12 @@ impl State {
 
     fn start(&mut self, id: &str) -> Cri<()> {
         let (container, status) = self.containers.get_mut(id).ok_or_else(|| not_found(id))?;
+        if container.metadata.name == self.unstartable {
+            (container.state, status.state) = (ContainerState::Exited, ContainerState::Exited);
+            (status.exit_code, status.reason) = (128, "StartError".to_owned());
+            status.finished_at = jiff::Timestamp::now().as_nanosecond().try_into().unwrap();
+            return Err(CriError { code: Code::Unknown, message: "no such file".to_owned() });
+        }
         (container.state, status.state) = (ContainerState::Running, ContainerState::Running);
         status.started_at = 1_000_000_000;
         Ok(())

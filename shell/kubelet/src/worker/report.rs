@@ -1,0 +1,68 @@
+//! Writes a Pod's status and Events to the API server.
+
+use knarr_client::PatchType;
+use knarr_kubelet_core::static_pods::is_static;
+use knarr_kubelet_core::{Action, Decision, Observed};
+use knarr_typed_core::Pod;
+use serde_json::{Value, json};
+use tracing::debug;
+
+use super::{Worker, key};
+use crate::pod_workers::is_transient;
+use crate::{PODS, networks, node_status};
+
+fn is_terminal(status: &Value) -> bool {
+    status["phase"] == "Succeeded" || status["phase"] == "Failed"
+}
+
+impl Worker {
+    /// Patches the status if it has changed. While the final status of a deleted Pod is not
+    /// written, its clean-up is taken out of `decision`: a Job waits for that status, and the
+    /// containers are its only source.
+    pub(super) async fn report(&mut self, pod: &Pod, observed: &Observed, decision: &mut Decision) {
+        for event in &decision.events {
+            node_status::pod_event(&self.node, pod, event);
+        }
+        self.report_pending = false;
+        let gone = decision.actions.contains(&Action::Forget);
+        if gone || is_terminal(&decision.status) {
+            // Before anybody hears of it, and sends another Pod here.
+            let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+            self.node.admission().remove_pod(&key(pod), uid);
+            self.node.free(uid).await;
+            self.devices.are_freed = true;
+        }
+        let metadata = networks::metadata(pod, self.node.api_uid(pod), &observed.sandboxes);
+        let patch = json!({"metadata": metadata, "status": decision.status});
+        if decision.holds_status
+            || patch == self.reported
+            || gone && !self.needs_final_status(pod, observed)
+        {
+            return;
+        }
+        let key = key(pod);
+        let sent = self.node.client.patch(PODS, &key, "status", PatchType::Merge, &patch).await;
+        match sent {
+            Ok(_) => {
+                crate::metrics::count_terminations(pod, &self.reported["status"], &decision.status);
+                self.reported = patch;
+            }
+            Err(error) => {
+                debug!(pod = %key, %error, "failed to update the Pod status");
+                self.report_pending = true;
+                if gone && is_transient(&error) && !is_static(pod) {
+                    decision.actions.retain(|action| matches!(action, Action::StopSandbox { .. }));
+                }
+            }
+        }
+    }
+
+    /// Whether a deleted Pod's status is still to be written. A terminal one is not replaced once
+    /// the containers are removed.
+    fn needs_final_status(&self, pod: &Pod, observed: &Observed) -> bool {
+        if self.reported.is_null() {
+            return pod.metadata.finalizers.as_ref().is_some_and(|all| !all.is_empty());
+        }
+        !is_terminal(&self.reported["status"]) || !observed.containers.is_empty()
+    }
+}

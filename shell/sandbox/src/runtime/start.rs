@@ -1,0 +1,53 @@
+//! Starts a container. A start that fails, for any reason, leaves the container exited: one that
+//! stayed created would be replaced as if its command had never run.
+
+use std::time::Duration;
+
+use knarr_oci_core::cri::ContainerState;
+
+use super::{Runtime, unexpected};
+use crate::protocol::{Exit, Reply, Request};
+use crate::{Error, state};
+
+impl Runtime {
+    /// Starts a container.
+    ///
+    /// # Errors
+    /// [`Error::Start`] says in the user's words why the program does not run. The container has
+    /// exited then, with reason `StartError` and code 128 unless the shim recorded another exit.
+    pub fn start_container(&self, id: &str) -> Result<(), Error> {
+        let (sandbox, status) = self.inner.container(id)?;
+        if status.state != ContainerState::Created {
+            return Err(Error::Invalid(format!("container {id} was already started")));
+        }
+        let ask = |()| self.inner.ask(&sandbox, &Request::Start { id: id.to_string() });
+        let error = match self.inner.bound_memory(&sandbox).and_then(ask) {
+            Ok(Reply::Started { pid, at }) => {
+                self.inner.note_start(id, pid, at);
+                return Ok(());
+            }
+            Ok(other) => unexpected(&other),
+            Err(error) => {
+                // After a timeout the shim may still start it. An unresponsive shim is killed.
+                let _ = self.stop_container(id, Duration::ZERO);
+                error
+            }
+        };
+        let exit = Exit {
+            started_at: 0,
+            finished_at: state::now(),
+            code: 128,
+            reason: "StartError".into(),
+            message: error.to_string(),
+        };
+        // For the next kubelet. The shim records no exit of a process that it did not fork.
+        let file = self.inner.container_dir(id)?.exit();
+        if !file.exists()
+            && let Err(error) = state::write(&file, &exit)
+        {
+            tracing::warn!(container = id, %error, "failed to record a failed container start");
+        }
+        self.inner.note_exit(id, &exit);
+        Err(error)
+    }
+}
