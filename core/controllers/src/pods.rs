@@ -8,10 +8,12 @@ use knarr_reconcile_core::{CachedObject, Ctx, Event, EventKind, Plan, Write};
 use serde_json::{Value, json};
 
 use crate::controller_ref::Owner;
-use crate::fields::{PODS, suffix};
+use crate::fields::{PODS, suffix, text};
 
 /// At most so many Pods are created or deleted at a time.
 pub(crate) const BURST: usize = 500;
+/// A plan takes no more Pods once the objects that it creates have this many bytes of JSON.
+const BURST_BYTES: usize = 4 << 20;
 /// So much of a prefix fits before the letters that make a name unique.
 const LONGEST_PREFIX: usize = 58;
 
@@ -52,26 +54,15 @@ impl Owner<'_> {
         Event::about(self.row, self.api_version, self.kind, kind, reason, message)
     }
 
-    /// Creates Pods in a slow start (stages of 1, 2, 4, …), so that a template which is always
-    /// refused costs one request.
-    pub(crate) fn create_pods(
-        &self,
-        mut plan: Plan,
-        pods: impl IntoIterator<Item = Value>,
-    ) -> Plan {
-        let mut pods = pods.into_iter().take(BURST).peekable();
-        let mut batch = 1;
-        while pods.peek().is_some() {
-            let mut writes = Vec::new();
-            for pod in pods.by_ref().take(batch) {
-                let name = pod["metadata"]["name"].as_str().unwrap_or_default();
-                let message = format!("Created pod: {name}");
-                plan.events.push(self.event(EventKind::Normal, "SuccessfulCreate", message));
-                writes.push(Write::create(PODS, &self.row.key.namespace, pod));
-            }
-            plan = plan.then(writes);
-            batch *= 2;
-        }
+    /// Creates Pods in a [`slow_start`].
+    pub(crate) fn create_pods(&self, plan: Plan, pods: impl IntoIterator<Item = Value>) -> Plan {
+        let create = |pod: Value| {
+            let message = format!("Created pod: {}", text(&pod, "/metadata/name"));
+            let write = Write::create(PODS, &self.row.key.namespace, pod);
+            let event = self.event(EventKind::Normal, "SuccessfulCreate", message);
+            Plan::writes([write].into()).with_event(event)
+        };
+        let mut plan = slow_start(plan, pods.into_iter().map(create));
         let refusal = self.event(EventKind::Warning, "FailedCreate", "Error creating: ".into());
         plan.on_refusal = Some(refusal);
         plan
@@ -92,5 +83,49 @@ impl Owner<'_> {
         let refusal = self.event(EventKind::Warning, "FailedDelete", "Error deleting: ".into());
         plan.on_refusal = Some(refusal);
         plan.then(writes)
+    }
+}
+
+/// Appends the plans of single Pods in batches of 1, 2, 4, …, so that a template which is always
+/// rejected costs one request. Reads `steps` only up to [`BURST`] and [`BURST_BYTES`]; the next
+/// reconcile continues from there.
+pub(crate) fn slow_start(mut plan: Plan, steps: impl IntoIterator<Item = Plan>) -> Plan {
+    let (mut batch, mut count, mut bytes) = (Plan::none(), 0_usize, 0);
+    for step in steps {
+        let has_requests = step.has_requests();
+        bytes += step.stages.iter().flatten().map(created_bytes).sum::<usize>();
+        count += usize::from(has_requests);
+        batch = together(batch, step);
+        if count == BURST || bytes >= BURST_BYTES {
+            break;
+        }
+        if has_requests && (count + 1).is_power_of_two() {
+            plan.stages.append(&mut batch.stages);
+        }
+    }
+    plan.stages.append(&mut batch.stages);
+    together(plan, batch)
+}
+
+fn created_bytes(write: &Write) -> usize {
+    match write {
+        Write::Create { object, .. } => serde_json::to_vec(object).map_or(0, |json| json.len()),
+        _ => 0,
+    }
+}
+
+/// Two plans at once, stage by stage.
+pub(crate) fn together(mut one: Plan, other: Plan) -> Plan {
+    for (at, writes) in other.stages.into_iter().enumerate() {
+        match one.stages.get_mut(at) {
+            Some(stage) => stage.extend(writes),
+            None => one.stages.push(writes),
+        }
+    }
+    one.events.extend(other.events);
+    one.on_refusal = one.on_refusal.or(other.on_refusal);
+    match other.retry_after {
+        Some(wait) => one.again_after(wait),
+        None => one,
     }
 }

@@ -22,6 +22,7 @@ use crate::fields::{
     CONTROLLER_REVISIONS, PERSISTENT_VOLUME_CLAIMS, PODS, STATEFUL_SETS, int, text,
 };
 use crate::history::{History, REVISION_HASH, Revision, revision_of};
+use crate::pods::{slow_start, together};
 
 const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
@@ -143,6 +144,11 @@ impl Set<'_> {
         self.start()..self.start() + self.replicas()
     }
 
+    fn pod(&self, ordinal: i64) -> Option<&Member<'_>> {
+        let at = self.pods.binary_search_by_key(&ordinal, |pod| pod.ordinal).ok()?;
+        self.pods.get(at)
+    }
+
     /// One after the other, each when the ones before it are available.
     fn is_ordered(&self) -> bool {
         text(self.tree, "/spec/podManagementPolicy") != "Parallel"
@@ -184,14 +190,18 @@ impl Set<'_> {
     /// The first thing to do, if any: what belongs there, then what does not, then what is old.
     fn act(&self) -> Plan {
         let range = self.ordinals();
+        // Lazy, because `replicas` may be 2^31 - 1.
+        let steps = range.clone().map(|ordinal| self.sync_replica(ordinal, self.pod(ordinal)));
         let mut all = Plan::none();
-        for ordinal in range.clone() {
-            let pod = self.pods.iter().find(|pod| pod.ordinal == ordinal);
-            let (plan, done) = self.sync_replica(ordinal, pod);
-            if self.is_ordered() && !done {
-                return plan;
+        if self.is_ordered() {
+            for (plan, done) in steps {
+                if !done {
+                    return plan;
+                }
+                all = together(all, plan);
             }
-            all = together(all, plan);
+        } else {
+            all = slow_start(all, steps.map(|(plan, _)| plan));
         }
         let condemned: Vec<Member<'_>> =
             self.pods.iter().copied().filter(|pod| !range.contains(&pod.ordinal)).collect();
@@ -271,23 +281,20 @@ impl Set<'_> {
 
     /// Takes away what is beyond the last ordinal, or before the first: the highest first, and in
     /// order only while all others are available.
-    fn scale_down(&self, condemned: &[Member<'_>], mut all: Plan) -> Plan {
+    fn scale_down(&self, condemned: &[Member<'_>], all: Plan) -> Plan {
+        if !self.is_ordered() {
+            let alive = condemned.iter().rev().filter(|pod| !pod.row.meta.deleting());
+            return slow_start(all, alive.map(|pod| self.delete(pod)));
+        }
+        let Some(pod) = condemned.last() else { return all };
         let healthy = |pod: &Member<'_>| self.is_available(pod) && !pod.row.meta.deleting();
         let range = self.ordinals();
         let kept = self.pods.iter().filter(|pod| range.contains(&pod.ordinal));
         let first_unhealthy = kept.chain(condemned).find(|pod| !healthy(pod));
-        for pod in condemned.iter().rev() {
-            if self.is_ordered() {
-                let is_its_turn = healthy(pod)
-                    || first_unhealthy.is_some_and(|first| first.ordinal == pod.ordinal);
-                let waits = pod.row.meta.deleting() || !is_its_turn;
-                return if waits { self.wait_for(pod) } else { self.delete(pod) };
-            }
-            if !pod.row.meta.deleting() {
-                all = together(all, self.delete(pod));
-            }
-        }
-        all
+        let is_its_turn =
+            healthy(pod) || first_unhealthy.is_some_and(|first| first.ordinal == pod.ordinal);
+        let waits = pod.row.meta.deleting() || !is_its_turn;
+        if waits { self.wait_for(pod) } else { self.delete(pod) }
     }
 
     /// Takes away the highest Pod that is not of the newest template, one at a time.
@@ -351,21 +358,5 @@ impl Set<'_> {
             "collisionCount": self.number("/status/collisionCount", 0),
         });
         Write::status(STATEFUL_SETS, self.row, &status)
-    }
-}
-
-/// Two plans at once, stage by stage.
-fn together(mut one: Plan, other: Plan) -> Plan {
-    for (at, writes) in other.stages.into_iter().enumerate() {
-        match one.stages.get_mut(at) {
-            Some(stage) => stage.extend(writes),
-            None => one.stages.push(writes),
-        }
-    }
-    one.events.extend(other.events);
-    one.on_refusal = one.on_refusal.or(other.on_refusal);
-    match other.retry_after {
-        Some(wait) => one.again_after(wait),
-        None => one,
     }
 }

@@ -6,6 +6,7 @@ mod clock_skew;
 mod golden;
 mod growth;
 mod network_policy;
+mod plan_size;
 mod pools;
 mod rollout;
 #[path = "../../reconcile/tests/sim/mod.rs"]
