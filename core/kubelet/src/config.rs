@@ -16,7 +16,7 @@ use knarr_typed_core::{Container, Pod, PodSpec};
 
 use crate::cpu_manager::{CpuAffinity, CpuSet, cpu_list};
 use crate::devices::DeviceOptions;
-use crate::env::expand;
+use crate::expansion::{Budget, Variables};
 use crate::mounts::{devices, mounts};
 use crate::{apparmor, container_hash, huge_pages, oom, resources};
 
@@ -245,6 +245,13 @@ pub struct RunContainerOptions {
     pub unified: BTreeMap<String, String>,
 }
 
+impl RunContainerOptions {
+    /// The last value of each variable.
+    pub(crate) fn variables(&self) -> Variables<'_> {
+        self.envs.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
+    }
+}
+
 /// Files of cgroup v2 that the kubelet sets for every container: an OOM kill ends all its
 /// processes, and it does not swap (`NoSwap`). A runtime refuses a file that the kernel lacks.
 pub const UNIFIED: [(&str, &str); 2] = [("memory.oom.group", "1"), ("memory.swap.max", "0")];
@@ -280,12 +287,11 @@ pub fn container(
         namespaces.pid = cri::NamespaceMode::Target;
         namespaces.target_id.clone_from(&options.target_id);
     }
-    let lookup = |name: &str| {
-        let found = options.envs.iter().rev().find(|(key, _)| key == name);
-        found.map(|(_, value)| value.clone())
-    };
-    let expanded = |list: &Option<Vec<String>>| -> Vec<String> {
-        list.iter().flatten().map(|text| expand(text, lookup)).collect()
+    let (variables, mut budget) = (options.variables(), Budget::of(pod));
+    let mut expanded = |field: &str, list: &Option<Vec<String>>| {
+        let expand = |text: &String| budget.expand(text, |name| variables.get(name).copied());
+        let words: Result<Vec<String>, String> = list.iter().flatten().map(expand).collect();
+        words.map_err(|why| format!("failed to expand {field}: {why}"))
     };
     let plugins = &options.devices;
     // What the Pod says itself counts more.
@@ -298,8 +304,8 @@ pub fn container(
             user_specified_image: word(&container.image),
             ..cri::ImageSpec::default()
         },
-        command: expanded(&container.command),
-        args: expanded(&container.args),
+        command: expanded("command", &container.command)?,
+        args: expanded("args", &container.args)?,
         working_dir: word(&container.working_dir),
         envs: envs.collect(),
         mounts: [mounts(pod, container, options)?, plugins.mounts.clone()].concat(),

@@ -1,7 +1,6 @@
 //! A container's environment: literal values, references, and `$(NAME)` expansion.
 
-use alloc::borrow::ToOwned;
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -16,9 +15,13 @@ use knarr_typed_core::{Container, Pod};
 use serde_json::Value;
 
 use crate::env_file::{self, EnvFiles};
+use crate::expansion::Budget;
 use crate::pod_certificates::Credential;
 use crate::trust_bundles::TrustBundles;
 use crate::volumes::Need;
+
+/// What `execve` counts for a variable besides its name and value: a pointer, `=` and NUL.
+const VARIABLE_OVERHEAD: usize = 10;
 
 /// The objects that a Pod refers to, as far as they exist.
 #[derive(Clone, Debug, Default)]
@@ -73,12 +76,49 @@ pub struct DownwardContext {
 /// The environment of a container, in order; later values win.
 ///
 /// # Errors
-/// When something it refers to is not there; upstream's text.
+/// When something it refers to is not there (upstream's text), or its references are too large.
 pub fn environment(
     pod: &Pod,
     container: &Container,
     sources: &Sources,
     downward: &DownwardContext,
+) -> Result<Vec<(String, String)>, String> {
+    let mut budget = Budget::of(pod);
+    let mut envs = imported(container, sources, &mut budget)?;
+    let mut positions: BTreeMap<String, usize> =
+        envs.iter().enumerate().map(|(at, (name, _))| (name.clone(), at)).collect();
+    for env in container.env.iter().flatten() {
+        let failed = |why| format!("failed to expand environment variable {}: {why}", env.name);
+        let value = match (&env.value, &env.value_from) {
+            // With an empty text a reference counts.
+            (Some(text), source) if !text.is_empty() || source.is_none() => {
+                let lookup = |name: &str| {
+                    let found = positions.get(name).map(|at| &envs[*at].1);
+                    found.or_else(|| downward.services.get(name)).map(String::as_str)
+                };
+                Some(budget.expand(text, lookup).map_err(failed)?)
+            }
+            (_, Some(source)) => {
+                let value = referred(pod, container, source, sources, downward)?;
+                budget.charge(value.as_ref().map_or(0, String::len)).map_err(failed)?;
+                value
+            }
+            (_, None) => Some(String::new()),
+        };
+        if let Some(value) = value {
+            positions.insert(env.name.clone(), envs.len());
+            envs.push((env.name.clone(), value));
+        }
+    }
+    let services = downward.services.iter().filter(|(name, _)| !positions.contains_key(*name));
+    Ok(services.map(|(name, value)| (name.clone(), value.clone())).chain(envs).collect())
+}
+
+/// The variables of `envFrom`.
+fn imported(
+    container: &Container,
+    sources: &Sources,
+    budget: &mut Budget,
 ) -> Result<Vec<(String, String)>, String> {
     let mut envs: Vec<(String, String)> = Vec::new();
     for from in container.env_from.iter().flatten() {
@@ -104,31 +144,13 @@ pub fn environment(
                 _ => sources.config_map(name, key),
             };
             let value = value.unwrap_or_default();
+            let charged = budget.charge(prefix.len() + key.len() + value.len() + VARIABLE_OVERHEAD);
+            charged
+                .map_err(|why| format!("failed to import {what} {name:?} with envFrom: {why}"))?;
             envs.push((format!("{prefix}{key}"), String::from_utf8_lossy(&value).into_owned()));
         }
     }
-    for env in container.env.iter().flatten() {
-        let value = match (&env.value, &env.value_from) {
-            // With an empty text a reference counts.
-            (Some(text), source) if !text.is_empty() || source.is_none() => {
-                let lookup = |name: &str| {
-                    let found = envs.iter().rev().find(|(key, _)| key == name);
-                    let found = found.map(|(_, value)| value);
-                    found.or_else(|| downward.services.get(name)).cloned()
-                };
-                Some(expand(text, lookup))
-            }
-            (_, Some(source)) => referred(pod, container, source, sources, downward)?,
-            (_, None) => Some(String::new()),
-        };
-        if let Some(value) = value {
-            envs.push((env.name.clone(), value));
-        }
-    }
-    let own: BTreeSet<&String> = envs.iter().map(|(name, _)| name).collect();
-    let services = downward.services.iter().filter(|(name, _)| !own.contains(name));
-    let services: Vec<_> = services.map(|(name, value)| (name.clone(), value.clone())).collect();
-    Ok(services.into_iter().chain(envs).collect())
+    Ok(envs)
 }
 
 fn referred(
@@ -245,52 +267,4 @@ pub(crate) fn resource_field(
         field.divisor.as_ref().and_then(|divisor| read(&divisor.0)).filter(|divisor| *divisor > 0);
     let divisor = divisor.unwrap_or(if milli { 1000 } else { 1 });
     Ok(((value + divisor - 1) / divisor).to_string())
-}
-
-/// Expands `$(NAME)`. `$$` is a literal dollar, and unknown names are left unchanged.
-pub fn expand(text: &str, lookup: impl Fn(&str) -> Option<String>) -> String {
-    let mut out = String::with_capacity(text.len());
-    let mut rest = text;
-    while let Some(at) = rest.find('$') {
-        out.push_str(&rest[..at]);
-        rest = &rest[at + 1..];
-        if let Some(after) = rest.strip_prefix('$') {
-            out.push('$');
-            rest = after;
-        } else if let Some((name, after)) =
-            rest.strip_prefix('(').and_then(|inner| inner.split_once(')'))
-        {
-            match lookup(name) {
-                Some(value) => out.push_str(&value),
-                None => out.push_str(&["$(", name, ")"].concat()),
-            }
-            rest = after;
-        } else {
-            out.push('$');
-        }
-    }
-    out.push_str(rest);
-    out.to_owned()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn references_are_expanded_as_upstream_does() {
-        let lookup = |name: &str| (name == "A").then(|| "x".to_owned());
-        for (text, expected) in [
-            ("$(A)", "x"),
-            ("a$(A)b", "axb"),
-            ("$$(A)", "$(A)"),
-            ("$(B)", "$(B)"),
-            ("$A", "$A"),
-            ("$(A", "$(A"),
-            ("$$$$", "$$"),
-            ("$", "$"),
-        ] {
-            assert_eq!(expand(text, lookup), expected, "{text}");
-        }
-    }
 }

@@ -2,6 +2,7 @@
 //! the Pod's IP.
 
 use alloc::borrow::ToOwned;
+use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -12,7 +13,7 @@ use knarr_typed_core::k8s_openapi::api::core::v1::{
 use knarr_typed_core::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use knarr_typed_core::{Container, Pod};
 
-use crate::env::expand;
+use crate::expansion::Budget;
 
 /// One thing to do to a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -157,12 +158,13 @@ pub(crate) fn of_probe(
 ) -> Result<Check, String> {
     let target = Target { container, address, purpose: Purpose::Probe };
     if let Some(exec) = &probe.exec {
-        let lookup = |name: &str| {
-            let mut all = container.env.iter().flatten().rev();
-            all.find(|env| env.name == name).and_then(|env| env.value.clone())
-        };
-        let command = exec.command.iter().flatten().map(|word| expand(word, lookup));
-        return Ok(Check::Exec(command.collect()));
+        let variables = container.env.iter().flatten();
+        let variables: BTreeMap<&str, Option<&str>> =
+            variables.map(|env| (env.name.as_str(), env.value.as_deref())).collect();
+        let mut budget = Budget::of(pod);
+        let expand = |word: &String| budget.expand(word, |name| *variables.get(name)?);
+        let command: Result<_, _> = exec.command.iter().flatten().map(expand).collect();
+        return command.map(Check::Exec).map_err(|why| format!("failed to expand command: {why}"));
     }
     if let Some(get) = &probe.http_get {
         return target.http(get);

@@ -23,6 +23,7 @@ pub mod env_file;
 mod ephemeral;
 pub mod ephemeral_storage;
 pub mod eviction;
+mod expansion;
 pub mod handlers;
 pub mod huge_pages;
 pub mod image_archives;

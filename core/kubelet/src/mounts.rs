@@ -5,14 +5,13 @@ use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use core::cell::RefCell;
 
 use knarr_oci_core::cri;
 use knarr_typed_core::k8s_openapi::api::core::v1::{VolumeDevice, VolumeMount};
 use knarr_typed_core::{Container, Pod};
 
 use crate::config::{ConfigError, RunContainerOptions};
-use crate::env::expand;
+use crate::expansion::{Budget, Variables};
 use crate::volumes::is_read_only;
 
 /// The mounts of a container: files that all containers see, then its own in their order.
@@ -31,8 +30,10 @@ pub(crate) fn mounts(
         ..cri::Mount::default()
     });
     let mut mounts: Vec<cri::Mount> = files.collect();
+    let (variables, mut budget) = (options.variables(), Budget::of(pod));
     for mount in own {
-        mounts.push(volume_mount(pod, container, mount, options)?);
+        let whole = volume_mount(pod, container, mount, options)?;
+        mounts.push(cri::Mount { sub_path: sub_path(mount, &variables, &mut budget)?, ..whole });
     }
     Ok(mounts)
 }
@@ -84,7 +85,7 @@ fn volume_mount(
         container_path: mount.mount_path.clone(),
         host_path: volume.cloned().unwrap_or_default(),
         image: image.cloned(),
-        sub_path: sub_path(mount, &options.envs)?,
+        sub_path: String::new(),
         readonly: mount.read_only.unwrap_or(false) || is_read_only(pod, &mount.name),
         recursive_read_only: recursive_read_only(mount)
             .map_err(|why| format!("failed to resolve recursive read-only mode: {why}"))?,
@@ -94,10 +95,14 @@ fn volume_mount(
 }
 
 /// The part of the volume that is mounted, empty for all of it.
-fn sub_path(mount: &VolumeMount, envs: &[(String, String)]) -> Result<String, ConfigError> {
+fn sub_path(
+    mount: &VolumeMount,
+    variables: &Variables<'_>,
+    budget: &mut Budget,
+) -> Result<String, ConfigError> {
     let mut path = mount.sub_path.clone().unwrap_or_default();
     if let Some(expr) = mount.sub_path_expr.as_ref().filter(|expr| !expr.is_empty()) {
-        path = expanded(expr, envs)?;
+        path = expanded(expr, variables, budget)?;
     }
     if path.starts_with('/') {
         return Err(format!("error SubPath `{path}` must not be an absolute path"));
@@ -108,16 +113,21 @@ fn sub_path(mount: &VolumeMount, envs: &[(String, String)]) -> Result<String, Co
     Ok(path)
 }
 
-fn expanded(expr: &str, envs: &[(String, String)]) -> Result<String, ConfigError> {
-    let missing = RefCell::new(BTreeSet::new());
-    let path = expand(expr, |name| {
-        let value = envs.iter().rev().find(|(key, _)| key == name).map(|(_, value)| value.clone());
-        if value.as_ref().is_none_or(String::is_empty) {
-            missing.borrow_mut().insert(name.to_owned());
+fn expanded(
+    expr: &str,
+    variables: &Variables<'_>,
+    budget: &mut Budget,
+) -> Result<String, ConfigError> {
+    let mut missing = BTreeSet::new();
+    let path = budget.expand(expr, |name| {
+        let value = variables.get(name).copied();
+        if value.is_none_or(str::is_empty) {
+            missing.insert(name.to_owned());
         }
         value
     });
-    let missing: Vec<String> = missing.into_inner().into_iter().collect();
+    let path = path.map_err(|why| format!("failed to expand subPathExpr: {why}"))?;
+    let missing: Vec<String> = missing.into_iter().collect();
     if missing.is_empty() {
         return Ok(path);
     }

@@ -25,6 +25,9 @@ use crate::{huge_pages, resources};
 const DEFAULT_MODE: u32 = 0o644;
 /// Mode of what only the Pod may read, once it is known who that is.
 const PRIVATE_MODE: u32 = 0o600;
+/// The size of all files in a Pod's ConfigMap, Secret, downward API and projected volumes. Each
+/// reference to a key is a copy in memory.
+const MAX_FILE_BYTES: usize = 64 << 20;
 const DEFAULT_TOKEN_SECONDS: i64 = 3600;
 
 /// Something that a Pod needs from the API before it can start.
@@ -310,6 +313,7 @@ pub fn each_content(
     downward: &DownwardContext,
 ) -> Vec<Result<(String, Content), String>> {
     let context = VolumeContext { pod, sources, downward };
+    let mut used = 0;
     let content = |volume: &Volume| {
         if let Some(kind) = unserved(volume) {
             let name = &volume.name;
@@ -318,7 +322,7 @@ pub fn each_content(
                  volumes=[], failed to process volumes=[{name}]: {kind} volumes are not supported"
             ));
         }
-        let made = context.content(volume);
+        let made = context.content(volume, &mut used);
         let failed = |why| format!("MountVolume.SetUp failed for volume {:?} : {why}", volume.name);
         made.map(|content| (volume.name.clone(), content)).map_err(failed)
     };
@@ -393,7 +397,8 @@ struct Keyed<'a> {
 }
 
 impl VolumeContext<'_> {
-    fn content(self, volume: &Volume) -> Result<Content, String> {
+    /// `used` is the size of the files in the volumes before this one.
+    fn content(self, volume: &Volume, used: &mut usize) -> Result<Content, String> {
         if let Some(empty) = &volume.empty_dir {
             return self.empty(empty);
         }
@@ -406,7 +411,7 @@ impl VolumeContext<'_> {
         if let Some(claim) = claim_name(self.pod, volume) {
             return self.persistent(&claim, is_claimed_read_only(volume));
         }
-        let mut files = Files::default();
+        let mut files = Files { mode: 0, list: Vec::new(), used };
         if let Some(map) = &volume.config_map {
             files.mode = mode(map.default_mode);
             let need = Need::ConfigMap(map.name.clone());
@@ -489,7 +494,7 @@ impl VolumeContext<'_> {
 
     fn projection(
         self,
-        files: &mut Files,
+        files: &mut Files<'_>,
         source: &VolumeProjection,
         need: Option<Need>,
     ) -> Result<(), String> {
@@ -525,7 +530,7 @@ impl VolumeContext<'_> {
         put(&token.path, self.sources.token(&need)?.to_owned())
     }
 
-    fn keyed(self, files: &mut Files, keyed: &Keyed<'_>) -> Result<(), String> {
+    fn keyed(self, files: &mut Files<'_>, keyed: &Keyed<'_>) -> Result<(), String> {
         let optional = keyed.optional.unwrap_or(false);
         let Some(object) = self.sources.object(&keyed.need)? else {
             let missing = match &keyed.need {
@@ -558,7 +563,7 @@ impl VolumeContext<'_> {
 
     fn downward(
         self,
-        files: &mut Files,
+        files: &mut Files<'_>,
         items: Option<&[DownwardAPIVolumeFile]>,
     ) -> Result<(), String> {
         for item in items.unwrap_or_default() {
@@ -617,13 +622,14 @@ fn mount_points(pod: &Pod, name: &str) -> Vec<String> {
 }
 
 /// The files of a volume in the making.
-#[derive(Default)]
-struct Files {
+struct Files<'a> {
     mode: u32,
     list: Vec<File>,
+    /// Bytes in all volumes of the Pod so far.
+    used: &'a mut usize,
 }
 
-impl Files {
+impl Files<'_> {
     /// Adds a file; a path that leaves the volume is refused (the API refuses it, too).
     fn put(
         &mut self,
@@ -635,6 +641,13 @@ impl Files {
         let odd = |part: &str| part.is_empty() || part == ".." || part == ".";
         if path.split('/').any(odd) || path.starts_with("..") {
             return Err(format!("the path {path:?} leaves the volume"));
+        }
+        *self.used += size_of::<File>() + path.len() + bytes.len();
+        if *self.used > MAX_FILE_BYTES {
+            return Err(format!(
+                "the Pod's ConfigMap, Secret, downward API and projected volumes exceed {} MiB",
+                MAX_FILE_BYTES >> 20
+            ));
         }
         self.list.retain(|file| file.path != path);
         self.list.push(File { path: path.to_owned(), bytes, mode, owner });

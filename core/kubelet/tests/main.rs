@@ -4,5 +4,6 @@
 mod certificates;
 mod eviction;
 mod golden;
+mod limits;
 mod topology;
 mod values;

@@ -1,0 +1,88 @@
+//! References cannot multiply a small Pod into a large configuration.
+
+use knarr_kubelet_core::config::{RunContainerOptions, container};
+use knarr_kubelet_core::env::{DownwardContext, Sources, environment};
+use knarr_kubelet_core::probes::{self, ProbeKind};
+use knarr_kubelet_core::volumes::contents;
+use knarr_typed_core::Pod;
+use serde_json::{Value, json};
+
+const KIB: usize = 1024;
+
+/// A ConfigMap `big` with 100 KiB under the key `k`.
+fn sources() -> Sources {
+    let big = json!({"data": {"k": "x".repeat(100 * KIB)}});
+    Sources { config_maps: [("big".to_owned(), big)].into(), ..Sources::default() }
+}
+
+fn pod(spec: &Value) -> Pod {
+    serde_json::from_value(json!({"spec": spec})).unwrap()
+}
+
+/// The error for the first of `copies` equal containers.
+fn error_of(mut own: Value, copies: usize) -> Option<String> {
+    own["name"] = "c".into();
+    let pod = pod(&json!({"containers": vec![own; copies]}));
+    let own = &pod.spec.as_ref().unwrap().containers[0];
+    let configure = |envs| {
+        let volumes = [("v".to_owned(), "/v".to_owned())].into();
+        container(&pod, own, 0, &RunContainerOptions { envs, volumes, ..Default::default() })
+    };
+    environment(&pod, own, &sources(), &DownwardContext::default()).and_then(configure).err()
+}
+
+#[test]
+fn doubling_variables_are_rejected_by_name_at_128_kib() {
+    let doubled = |n| json!({"name": format!("V{n}"), "value": format!("$(V{})", n - 1).repeat(2)});
+    let first = json!({"name": "V0", "value": "xx"});
+    let env = |last: usize| [first.clone()].into_iter().chain((1..=last).map(doubled));
+    assert_eq!(error_of(json!({"env": Vec::from_iter(env(16))}), 1), None);
+    assert_eq!(
+        error_of(json!({"env": Vec::from_iter(env(20))}), 1).unwrap(),
+        "failed to expand environment variable V17: $(V16) makes it longer than 131072 bytes"
+    );
+}
+
+#[test]
+fn every_kind_of_reference_counts_towards_the_container_limit() {
+    let import = json!({"configMapRef": {"name": "big"}});
+    let key = json!({"configMapKeyRef": {"name": "big", "key": "k"}});
+    for (field, item) in [
+        ("envFrom", import.clone()),
+        ("env", json!({"name": "E", "valueFrom": key})),
+        ("env", json!({"name": "E", "value": "$(k)"})),
+        ("command", json!("$(k)")),
+        ("args", json!("$(k)")),
+        ("volumeMounts", json!({"name": "v", "mountPath": "/v", "subPathExpr": "$(k)"})),
+    ] {
+        let error = |references: usize, containers| {
+            let mut own = json!({"envFrom": [import]});
+            own[field] = vec![item.clone(); references].into();
+            error_of(own, containers).unwrap_or_default()
+        };
+        assert_eq!(error(19, 4), "", "{item}");
+        assert!(error(21, 1).ends_with("more than 2097152 bytes to the container"), "{item}");
+        assert!(error(11, 8).ends_with("more than 1048576 bytes to the container"), "{item}");
+    }
+}
+
+#[test]
+fn a_probe_command_is_limited() {
+    let pod = pod(&json!({"containers": [{"name": "c",
+        "env": [{"name": "k", "value": "x".repeat(100 * KIB)}],
+        "livenessProbe": {"exec": {"command": ["$(k)$(k)"]}}}]}));
+    let error = probes::check(&pod, "c", ProbeKind::Liveness, &[]).err();
+    assert_eq!(error.unwrap(), "failed to expand command: $(k) makes it longer than 131072 bytes");
+}
+
+#[test]
+fn the_files_of_all_volumes_share_one_limit() {
+    let error = |count: usize| {
+        let volume = |n| json!({"name": format!("v{n}"), "configMap": {"name": "big"}});
+        let volumes = Vec::from_iter((0..count).map(volume));
+        let pod = pod(&json!({"containers": [], "volumes": volumes}));
+        contents(&pod, &sources(), &DownwardContext::default()).err()
+    };
+    assert_eq!(error(650), None);
+    assert!(error(660).unwrap().ends_with("volumes exceed 64 MiB"));
+}
