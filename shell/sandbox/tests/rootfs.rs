@@ -1,11 +1,11 @@
 //! Root filesystems as other runtimes build them: many layers, dangling links, devices, a console.
 
 use std::fs;
-use std::os::unix::fs::{chown, symlink};
+use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::Path;
 
 use knarr_oci_core::cdi::{self, ContainerEdits};
-use knarr_oci_core::cri::{ContainerConfig, Device, Mount, UserNamespace};
+use knarr_oci_core::cri::{ContainerConfig, Device, Mount, NamespaceMode, UserNamespace};
 use knarr_oci_core::image::ImageConfig;
 use knarr_oci_core::spec::{NetworkNs, Rootfs};
 use knarr_sandbox::CreateContainer;
@@ -157,6 +157,40 @@ fn the_console_is_the_containers_terminal() {
         security.privileged = privileged;
         let out = world.run(&sandbox(&world, users), &config).1.replace('\r', "");
         assert_eq!(out, "1000:5 620 136,0\nhello /dev/console write ok\n", "{users:?}");
+    }
+    world.finish();
+}
+
+#[test]
+fn a_shared_proc_gets_no_mounts_from_earlier_containers() {
+    let world = World::new();
+    let mut config = world.sandbox_config();
+    config.linux.security_context.namespace_options.pid = NamespaceMode::Pod;
+    let sandbox = world.runtime().run_pod_sandbox(&config, NetworkNs::New).unwrap();
+    let proc = world.state_dir().join("sandboxes").join(&sandbox).join("proc");
+    // As on a node with systemd.
+    rustix::mount::mount_change(&proc, rustix::mount::MountPropagationFlags::SHARED).unwrap();
+    let mounts = [(); 3].map(|()| {
+        let mut config = probe(&["cat", "/proc/self/mountinfo"]);
+        config.linux.security_context.namespace_options.pid = NamespaceMode::Pod;
+        world.run(&sandbox, &config).1.matches(" /proc/").count()
+    });
+    assert!(mounts[0] > 0 && mounts == [mounts[0]; 3], "{mounts:?}");
+    let node = fs::read_to_string("/proc/self/mountinfo").unwrap();
+    assert_eq!(node.matches(&text(&proc)).count(), 1, "{node}");
+    world.finish();
+}
+
+#[test]
+fn a_missing_host_path_is_created_with_mode_0755() {
+    let world = World::new();
+    let path = world.dir.path().join("not/there");
+    let mut config = probe(&["id"]);
+    let (container_path, host_path) = ("/data".into(), text(&path));
+    config.mounts = vec![Mount { container_path, host_path, ..Mount::default() }];
+    world.run(&world.sandbox(), &config);
+    for dir in path.ancestors().take(2) {
+        assert_eq!(fs::metadata(dir).unwrap().mode() & 0o7777, 0o755, "{}", dir.display());
     }
     world.finish();
 }

@@ -14,6 +14,7 @@ mod mount_points;
 
 use std::fs;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 use knarr_mount::beneath;
@@ -167,6 +168,10 @@ pub(super) fn proc_of(processes: &Processes<'_>) -> Result<OwnedFd, Failure> {
             found.doing(|| "open proc".into())?
         }
     };
+    // A clone joins its source's peer group: this container's masks would appear on the node, and
+    // in every later clone.
+    sys::mount_setattr(found.as_fd(), 0, libc::MS_PRIVATE, Recursion::Tree)
+        .doing(|| "make proc private".into())?;
     if is_on_proc(&found).doing(|| "open proc".into())? { Ok(found) } else { Err("no proc".into()) }
 }
 
@@ -189,7 +194,9 @@ fn open_source(
     };
     let tree = if sub_path.is_empty() {
         if fs::metadata(source).is_err() {
-            fs::create_dir_all(source).doing(|| format!("make {source}"))?;
+            // The umask is 0 here.
+            let made = fs::DirBuilder::new().recursive(true).mode(0o755).create(source);
+            made.doing(|| format!("make {source}"))?;
         }
         clone_tree(CWD, source)
     } else {
