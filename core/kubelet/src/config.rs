@@ -243,6 +243,8 @@ pub struct RunContainerOptions {
     pub seccomp: Seccomp,
     /// Those of [`UNIFIED`] that the node's cgroups have.
     pub unified: BTreeMap<String, String>,
+    /// The node's paths to mask besides the default ones: each CPU's `thermal_throttle`.
+    pub masked_paths: Vec<String>,
 }
 
 impl RunContainerOptions {
@@ -280,7 +282,7 @@ pub fn container(
 ) -> Result<cri::ContainerConfig, ConfigError> {
     let spec = spec(pod);
     check_non_root(pod, &spec, container, &options.image)?;
-    let mut security_context = security(&spec, container, &options.seccomp);
+    let mut security_context = security(&spec, container, options);
     security_context.apparmor = apparmor::profile(pod, container);
     let namespaces = &mut security_context.namespace_options;
     if !options.target_id.is_empty() && namespaces.pid == cri::NamespaceMode::Container {
@@ -444,7 +446,7 @@ fn profile(spec: &PodSpec, own: &SecurityContext, node: &Seccomp) -> cri::Securi
 fn security(
     spec: &PodSpec,
     container: &Container,
-    node: &Seccomp,
+    options: &RunContainerOptions,
 ) -> cri::LinuxContainerSecurityContext {
     let none = SecurityContext::default();
     let own = container.security_context.as_ref().unwrap_or(&none);
@@ -477,14 +479,14 @@ fn security(
         masked_paths: if privileged || unmasked(own) {
             Vec::new()
         } else {
-            paths(&DEFAULT_MASKED_PATHS)
+            [paths(&DEFAULT_MASKED_PATHS), options.masked_paths.clone()].concat()
         },
         readonly_paths: if privileged || unmasked(own) {
             Vec::new()
         } else {
             paths(&DEFAULT_READONLY_PATHS)
         },
-        seccomp: profile(spec, own, node),
+        seccomp: profile(spec, own, &options.seccomp),
         selinux_options: labels.map(selinux_options),
         ..cri::LinuxContainerSecurityContext::default()
     }

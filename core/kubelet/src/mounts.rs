@@ -14,6 +14,9 @@ use crate::config::{ConfigError, RunContainerOptions};
 use crate::expansion::{Budget, Variables};
 use crate::volumes::is_read_only;
 
+/// The files that `readOnlyRootFilesystem` covers, as in containerd. `/etc/hosts` stays writable.
+const READ_ONLY_WITH_ROOT: [&str; 2] = ["/etc/hostname", "/etc/resolv.conf"];
+
 /// The mounts of a container: files that all containers see, then its own in their order.
 pub(crate) fn mounts(
     pod: &Pod,
@@ -23,9 +26,12 @@ pub(crate) fn mounts(
     let own = container.volume_mounts.as_deref().unwrap_or_default();
     let taken = |inside: &str| own.iter().any(|mount| mount.mount_path == inside);
     let files = options.files.iter().filter(|(inside, _)| !taken(inside));
+    let context = container.security_context.as_ref();
+    let is_root_read_only = context.and_then(|own| own.read_only_root_filesystem) == Some(true);
     let files = files.map(|(inside, outside)| cri::Mount {
         container_path: inside.clone(),
         host_path: outside.clone(),
+        readonly: is_root_read_only && READ_ONLY_WITH_ROOT.contains(&inside.as_str()),
         selinux_relabel: true,
         ..cri::Mount::default()
     });

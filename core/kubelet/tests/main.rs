@@ -5,5 +5,6 @@ mod certificates;
 mod eviction;
 mod golden;
 mod limits;
+mod security_context;
 mod topology;
 mod values;

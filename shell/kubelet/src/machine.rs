@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::Path;
+use std::sync::LazyLock;
 
 use knarr_api_core::quantity::Quantity;
 use knarr_kubelet_core::cpu_manager::{CpuInfo, CpuTopology, parse_cpus};
@@ -12,6 +13,16 @@ use knarr_kubelet_core::node_resources::{PIDS, ResourceList};
 use knarr_kubelet_core::topology_manager::NumaNode;
 
 use crate::NodeConfig;
+
+/// The CPUs' thermal throttling counters, a side channel between containers.
+pub(crate) static THERMAL_THROTTLE_PATHS: LazyLock<Vec<String>> =
+    LazyLock::new(|| thermal_throttle_paths(Path::new("/sys/devices/system/cpu")));
+
+fn thermal_throttle_paths(cpus: &Path) -> Vec<String> {
+    let entries = fs::read_dir(cpus).into_iter().flatten().flatten();
+    let paths = entries.map(|cpu| cpu.path().join("thermal_throttle"));
+    paths.filter(|path| path.exists()).map(|path| path.display().to_string()).collect()
+}
 
 /// All that the node has.
 ///
@@ -238,5 +249,15 @@ mod tests {
         assert!(0 < own.available && own.available < own.capacity, "{own:?}");
         let root = file_system(Path::new("/")).expect("there is one");
         assert!(root.bytes.available <= root.bytes.capacity && root.bytes.capacity > 0);
+    }
+
+    #[test]
+    fn thermal_throttle_is_found_for_the_cpus_that_have_it() {
+        let cpus = tempfile::tempdir().unwrap();
+        for dir in ["cpu0", "cpu1/thermal_throttle", "cpufreq"] {
+            fs::create_dir_all(cpus.path().join(dir)).unwrap();
+        }
+        let expected = format!("{}/cpu1/thermal_throttle", cpus.path().display());
+        assert_eq!(thermal_throttle_paths(cpus.path()), [expected]);
     }
 }

@@ -746,6 +746,7 @@ impl Worker {
             node_memory: self.node.capacity["memory"].value(),
             huge_pages: huge_pages::resources(self.node.capacity.keys()),
             cdi_devices: self.volumes.cdi_devices(container),
+            masked_paths: crate::machine::THERMAL_THROTTLE_PATHS.clone(),
             unified: crate::cgroups::unified_settings(&self.node),
             seccomp: Seccomp {
                 profiles: own.pods_dir.join("seccomp").display().to_string(),

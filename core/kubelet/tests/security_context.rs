@@ -1,0 +1,34 @@
+//! What a container's `securityContext` does to the node's files that it sees.
+
+use knarr_kubelet_core::config::{RunContainerOptions, container};
+use knarr_oci_core::cri;
+use knarr_typed_core::Pod;
+use serde_json::{Value, json};
+
+fn configured(context: &Value, options: &RunContainerOptions) -> cri::ContainerConfig {
+    let own = json!({"name": "c", "securityContext": context});
+    let pod: Pod = serde_json::from_value(json!({"spec": {"containers": [own]}})).unwrap();
+    container(&pod, &pod.spec.as_ref().unwrap().containers[0], 0, options).unwrap()
+}
+
+#[test]
+fn a_read_only_root_covers_resolv_conf_and_hostname() {
+    let files = ["/etc/hosts", "/etc/hostname", "/etc/resolv.conf", "/dev/termination-log"];
+    let files = files.map(|path| (path.to_owned(), path.to_owned())).into();
+    let options = RunContainerOptions { files, ..RunContainerOptions::default() };
+    let read_only = |root: bool| -> Vec<bool> {
+        let config = configured(&json!({"readOnlyRootFilesystem": root}), &options);
+        config.mounts.iter().map(|mount| mount.readonly).collect()
+    };
+    assert_eq!(read_only(true), [false, true, true, false]);
+    assert_eq!(read_only(false), [false; 4]);
+}
+
+#[test]
+fn thermal_throttle_is_masked_with_the_default_paths() {
+    let path = "/sys/devices/system/cpu/cpu0/thermal_throttle".to_owned();
+    let options = RunContainerOptions { masked_paths: vec![path.clone()], ..Default::default() };
+    let masked = |context| configured(&context, &options).linux.security_context.masked_paths;
+    assert!(masked(json!({})).contains(&path));
+    assert!(masked(json!({"procMount": "Unmasked"})).is_empty());
+}
