@@ -43,16 +43,14 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(CRON_JOBS, &key.object) else { return Plan::none() };
     let jobs = controlled_by(view, JOBS, &row.meta.uid);
     let jobs = jobs.map(|row| Child { row, tree: row.tree() }).collect();
-    let cron = Cron { row, tree: row.tree(), ctx, jobs };
-    let mut plan = cron.track();
-    if plan.has_requests() || row.meta.deleting() {
-        return plan;
-    }
-    plan = cron.truncate();
-    if plan.has_requests() || cron.tree["spec"]["suspend"] == true {
-        return plan;
-    }
-    cron.start()
+    let tree = row.tree();
+    let schedule = json!([tree["spec"]["schedule"], tree["spec"]["timeZone"]]);
+    let edited = ctx.soft_state.and_then(|last| match last["schedule"] == schedule {
+        true => time(text(last, "/edited")),
+        false => Some(ctx.now),
+    });
+    let soft_state = Some(json!({"schedule": schedule, "edited": edited.map(timestamp)}));
+    Plan { soft_state, ..Cron { row, tree, ctx, jobs, edited }.plan() }
 }
 
 struct Child<'a> {
@@ -77,9 +75,24 @@ struct Cron<'a> {
     tree: Value,
     ctx: &'a Ctx<'a>,
     jobs: Vec<Child<'a>>,
+    /// When this process last saw the schedule or the time zone change. Earlier times of the new
+    /// schedule are not missed runs.
+    edited: Option<Timestamp>,
 }
 
 impl Cron<'_> {
+    fn plan(&self) -> Plan {
+        let mut plan = self.track();
+        if plan.has_requests() || self.row.meta.deleting() {
+            return plan;
+        }
+        plan = self.truncate();
+        if plan.has_requests() || self.tree["spec"]["suspend"] == true {
+            return plan;
+        }
+        self.start()
+    }
+
     fn event(&self, kind: EventKind, reason: &'static str, message: String) -> Event {
         Event::about(self.row, "batch/v1", "CronJob", kind, reason, message)
     }
@@ -214,7 +227,7 @@ impl Cron<'_> {
     fn due(&self, schedule: &Schedule, zone: &TimeZone) -> Option<(Timestamp, i64)> {
         let now = self.ctx.now;
         let last = time(text(&self.tree, "/status/lastScheduleTime"));
-        let mut since = last.or(self.row.meta.creation_timestamp)?;
+        let mut since = last.or(self.row.meta.creation_timestamp).max(self.edited)?;
         if let Some(seconds) = int(&self.tree, "/spec/startingDeadlineSeconds") {
             since = since.max(now.checked_sub(SignedDuration::from_secs(seconds)).ok()?);
         }

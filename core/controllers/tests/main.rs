@@ -3,6 +3,7 @@
 
 mod attachments;
 mod clock_skew;
+mod cron_job;
 mod golden;
 mod growth;
 mod network_policy;

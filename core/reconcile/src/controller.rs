@@ -166,6 +166,8 @@ pub struct Ctx<'a> {
     pub setbacks: u32,
     /// The queries of this key's last plan, with their results.
     pub answers: &'a [(Ask, Value)],
+    /// The [`Plan::soft_state`] of this key's last plan.
+    pub soft_state: Option<&'a Value>,
 }
 
 impl<'a> Ctx<'a> {

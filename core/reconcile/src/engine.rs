@@ -265,9 +265,11 @@ impl Engine {
             let answers = core::mem::take(&mut state.answers);
             let refused = state.refused.as_deref();
             let (config, setbacks) = (&self.config, state.setbacks);
-            let ctx = Ctx { now, since, seed, config, refused, setbacks, answers: &answers };
+            let (answers, soft_state) = (&answers, state.soft_state.as_ref());
+            let ctx = Ctx { now, since, seed, config, refused, setbacks, answers, soft_state };
             let mut plan = Plan::none();
             let ended = (self.guard)(&mut || plan = (controller.reconcile)(&self.view, &key, &ctx));
+            state.soft_state = plan.soft_state.take();
             if !ended {
                 plan = panicked(controller.name, &self.view, &key);
                 state.failures = (state.failures + 1).max(PANIC_FAILURES);

@@ -366,6 +366,9 @@ pub struct Plan {
     pub retry_after: Option<Duration>,
     /// Retry with exponential back-off from this initial delay. Enqueueing the key ends the wait.
     pub back_off: Option<Duration>,
+    /// Passed to the key's next reconcile, and lost in a restart. The key stays in memory as long
+    /// as its plans have one.
+    pub soft_state: Option<Value>,
 }
 
 impl Plan {

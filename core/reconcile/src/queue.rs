@@ -37,6 +37,7 @@ pub(crate) struct State {
     pub(crate) failures: u32,
     pub(crate) refused: Option<String>,
     pub(crate) answers: Vec<(Ask, Value)>,
+    pub(crate) soft_state: Option<Value>,
     /// How often it has asked since it last did something else.
     pub(crate) rounds: u32,
     /// How often its plans have come to nothing since it had nothing to do.
@@ -149,12 +150,12 @@ impl Queue {
         }
     }
 
-    /// A key with nothing to do; it is forgotten unless it has a timer.
+    /// A key with nothing to do; it is forgotten unless it has a timer or soft state.
     pub(crate) fn rest(&mut self, key: &Key, timer: Option<Timestamp>) {
         self.set_timer(key, timer);
-        match timer {
-            None => drop(self.states.remove(key)),
-            Some(_) => *self.state(key) = State { timer, ..State::default() },
+        match (timer, self.state(key).soft_state.take()) {
+            (None, None) => drop(self.states.remove(key)),
+            (_, soft_state) => *self.state(key) = State { timer, soft_state, ..State::default() },
         }
     }
 
