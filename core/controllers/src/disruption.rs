@@ -99,6 +99,8 @@ impl Budget<'_> {
                 let scale = self.scale()?;
                 Ok((scale, scaled_up(&least.as_str().into(), scale)))
             }
+            // Neither limit is set: no Pod is expected, so none may be evicted (as upstream).
+            Value::Null => Ok((0, 0)),
             least => Ok((self.pods.len() as i64, least.as_i64().unwrap_or(0))),
         }
     }
