@@ -191,6 +191,7 @@ impl<'a> Run<'a> {
             let Input::File(file) = input else { panic!("{input:?}") };
             let document = serde_json::from_slice(&self.world.host.read(&file).unwrap()).unwrap();
             manifests.extend(Manifest::from_document(
+                self.world.schema,
                 &file,
                 document,
                 self.flags.text("selector"),

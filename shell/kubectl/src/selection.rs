@@ -15,7 +15,7 @@ use knarr_kubectl_core::{Error, Result};
 use serde_json::Value;
 
 use crate::api::Request;
-use crate::context::Context;
+use crate::context::{Context, SCHEMA};
 use crate::files;
 
 /// Stands in for discovery where there is no server.
@@ -313,7 +313,7 @@ impl<'a> Selection<'a> {
         for document in files::load(input).unwrap_or_else(|error| vec![Err(error)]) {
             let manifests = document.and_then(|document| {
                 self.check_type(source, &document)?;
-                Manifest::from_document(source, document, &self.label_selector)
+                Manifest::from_document(&SCHEMA, source, document, &self.label_selector)
             });
             match manifests {
                 Ok(all) => all.into_iter().for_each(|it| offer(self.complete(it, fetch))),

@@ -7,7 +7,8 @@ use alloc::vec::Vec;
 use knarr_api_core::LabelSelector;
 use knarr_api_core::json::text;
 use knarr_kubeconfig_core::{FileError, FileKind, Host, Namespace, path};
-use serde_json::Value;
+use knarr_schema_core::Schema;
+use serde_json::{Value, json};
 
 use super::mapper::Mapper;
 use super::query::Target;
@@ -140,12 +141,18 @@ pub struct Manifest {
 
 impl Manifest {
     /// The objects of one document that match a label selector. Lists are flattened.
-    pub fn from_document(source: &str, mut document: Value, selector: &str) -> Result<Vec<Self>> {
+    pub fn from_document(
+        schema: &Schema,
+        source: &str,
+        mut document: Value,
+        selector: &str,
+    ) -> Result<Vec<Self>> {
         let selector = LabelSelector::parse(selector)
             .map_err(|why| format!("the provided selector {selector:?} is not valid: {why}"))?;
         drop_zero_fractions(&mut document);
         let mut objects = Vec::new();
         flatten(source, document, &mut objects)?;
+        objects.iter().try_for_each(|object| check_metadata(schema, source, object))?;
         objects.retain(|object| selector.matches(&object["metadata"]["labels"]));
         Ok(objects.into_iter().map(|object| Self { source: source.to_string(), object }).collect())
     }
@@ -180,6 +187,15 @@ impl Manifest {
         metadata.insert("namespace".to_string(), namespace.as_str().into());
         Ok(Target { resource, namespace, name })
     }
+}
+
+/// Rejects metadata of the wrong type. `namespace: 2024` would otherwise count as absent, and the
+/// command would act on the current namespace. Unlike upstream, this covers the items of a list.
+fn check_metadata(schema: &Schema, source: &str, object: &Value) -> Result<()> {
+    let partial = schema.kind_type("meta.k8s.io", "v1", "PartialObjectMetadata");
+    let partial = partial.expect("the built-in schema has it");
+    let decoded = schema.decode_value(partial, &json!({"metadata": object["metadata"]}));
+    decoded.map(drop).map_err(|error| format!("unable to decode {source:?}: {error}").into())
 }
 
 fn flatten(source: &str, mut document: Value, objects: &mut Vec<Value>) -> Result<()> {

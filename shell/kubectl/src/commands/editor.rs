@@ -158,7 +158,7 @@ impl<'a> Session<'a> {
     fn save(&mut self, text: &str) -> Result<Vec<String>> {
         let documents = files::parse("edited-file", text.as_bytes()).into_iter();
         let manifests: Result<Vec<_>> =
-            documents.map(|it| Manifest::from_document("edited-file", it?, "")).collect();
+            documents.map(|it| Manifest::from_document(&SCHEMA, "edited-file", it?, "")).collect();
         let manifests = match manifests {
             Ok(manifests) => manifests.concat(),
             Err(error) => {
