@@ -84,6 +84,7 @@ impl Backoffs {
         name: &str,
         ended: &ContainerStatus,
         ending: Ending<'_>,
+        now: Timestamp,
     ) -> (Timestamp, i64) {
         let attempt = ended.metadata.attempt;
         let record = match self.records.get(name) {
@@ -93,9 +94,14 @@ impl Backoffs {
         };
         self.records.insert(name.to_owned(), record);
         let at = Timestamp::from_nanosecond(i128::from(ended.finished_at)).unwrap_or_default();
-        let start = at.saturating_add(SignedDuration::from_secs(record.wait)).unwrap_or(at);
-        (start, record.wait)
+        (delay_end(at, SignedDuration::from_secs(record.wait), now), record.wait)
     }
+}
+
+/// The end of a delay that began at `since`. If that is in the future, the clock was set back by
+/// an unknown amount, and the delay is over.
+pub(crate) fn delay_end(since: Timestamp, delay: SignedDuration, now: Timestamp) -> Timestamp {
+    if since > now { now } else { since.saturating_add(delay).unwrap_or(since) }
 }
 
 fn decided(window: Option<Window>, ended: &ContainerStatus, ending: Ending<'_>) -> Record {
@@ -127,15 +133,15 @@ fn guessed(ended: &ContainerStatus) -> Option<Window> {
 }
 
 /// When an image may be pulled again that could not be pulled `times` in a row: 10, 20, … 300 s.
-pub(crate) fn pull_again_at(failed: Timestamp, times: u32) -> Timestamp {
+pub(crate) fn pull_again_at(failed: Timestamp, times: u32, now: Timestamp) -> Timestamp {
     let wait = (FIRST_SECONDS << times.saturating_sub(1).min(10)).min(MAX_SECONDS);
-    failed.saturating_add(SignedDuration::from_secs(wait)).unwrap_or(failed)
+    delay_end(failed, SignedDuration::from_secs(wait), now)
 }
 
 /// How long a step that failed `times` in a row waits: 1, 2, 4, … 300 seconds.
-pub(crate) fn retry_at(failed: Timestamp, times: u32) -> Timestamp {
+pub(crate) fn retry_at(failed: Timestamp, times: u32, now: Timestamp) -> Timestamp {
     let wait = (1_i64 << times.saturating_sub(1).min(10)).min(MAX_SECONDS);
-    failed.saturating_add(SignedDuration::from_secs(wait)).unwrap_or(failed)
+    delay_end(failed, SignedDuration::from_secs(wait), now)
 }
 
 #[cfg(test)]
@@ -161,8 +167,8 @@ mod tests {
             let mut run = ContainerStatus { started_at, finished_at, ..Default::default() };
             run.metadata.attempt = attempt;
             let ending = if killed { Ending::Killed(self.last.as_ref()) } else { Ending::Exited };
-            let (at, wait) = self.backoffs.next_start("a", &run, ending);
-            let again = self.backoffs.next_start("a", &run, ending);
+            let (at, wait) = self.backoffs.next_start("a", &run, ending, Timestamp::MAX);
+            let again = self.backoffs.next_start("a", &run, ending, Timestamp::MAX);
             assert_eq!(again, (at, wait), "asking twice changes nothing");
             (self.start, self.last) = (at.as_second(), Some(run));
             wait
@@ -196,6 +202,6 @@ mod tests {
     fn a_lost_record_is_guessed_from_the_restart_count() {
         let mut run = ContainerStatus { finished_at: NANOS, ..Default::default() };
         run.metadata.attempt = 2;
-        assert_eq!(Backoffs::default().next_start("a", &run, Ending::Exited).1, 20);
+        assert_eq!(Backoffs::default().next_start("a", &run, Ending::Exited, Timestamp::MAX).1, 20);
     }
 }

@@ -632,7 +632,7 @@ impl DecisionBuilder<'_> {
     /// Whether a step that failed has to wait before it is tried again.
     fn held_back(&mut self, view: &PodView<'_>, name: &str) -> bool {
         let Some(failure) = view.observed.failures.get(name) else { return false };
-        let at = retry_at(failure.at, failure.times);
+        let at = retry_at(failure.at, failure.times, view.now);
         if at <= view.now {
             return false;
         }
@@ -694,7 +694,7 @@ impl DecisionBuilder<'_> {
                     Some(_) => Ending::Killed(runs.get(1).copied()),
                     None => Ending::Exited,
                 };
-                let (at, wait) = self.backoffs.next_start(name, run, ending);
+                let (at, wait) = self.backoffs.next_start(name, run, ending, view.now);
                 if at > view.now {
                     if self.backoffs.first_wait(name, run) {
                         let whose = pod_of(view, name, "in pod ");

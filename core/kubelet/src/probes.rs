@@ -227,6 +227,10 @@ impl Probes {
             if record.done || record.in_flight || waits {
                 continue;
             }
+            // After the clock was set back, the next probe may be further off than any delay.
+            let longest =
+                seconds(probe.period_seconds, 10).max(seconds(probe.initial_delay_seconds, 0));
+            record.next = record.next.min(after(now, longest));
             if record.next > now {
                 due.wake = Some(due.wake.map_or(record.next, |wake| wake.min(record.next)));
                 continue;

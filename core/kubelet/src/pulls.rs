@@ -9,7 +9,7 @@ use jiff::{SignedDuration, Timestamp};
 use knarr_typed_core::{Container, PodSpec};
 
 use crate::PodEvent;
-use crate::backoff::pull_again_at;
+use crate::backoff::{delay_end, pull_again_at};
 use crate::pod_actions::PodView;
 
 /// How long a failed pull is told of as such, before it is told of as being held back.
@@ -151,7 +151,7 @@ fn wait(view: &PodView<'_>, reason: &'static str, message: String, event: PodEve
 
 /// After a pull that failed: its error at first, then that it is held back, then another pull.
 fn held_back(view: &PodView<'_>, image: &str, pull: &Pull, at: Timestamp) -> Verdict {
-    let told_until = at.saturating_add(TOLD_AS_ERROR).unwrap_or(at);
+    let told_until = delay_end(at, TOLD_AS_ERROR, view.now);
     if view.now < told_until {
         return Verdict::Wait(Wait {
             reason: "ErrImagePull",
@@ -161,7 +161,7 @@ fn held_back(view: &PodView<'_>, image: &str, pull: &Pull, at: Timestamp) -> Ver
             telling: String::new(),
         });
     }
-    match pull_again_at(at, pull.failures) {
+    match pull_again_at(at, pull.failures, view.now) {
         again if view.now < again => Verdict::Wait(backed_off(image, pull, Some(again))),
         _ => Verdict::Pull(Some(backed_off(image, pull, None))),
     }
