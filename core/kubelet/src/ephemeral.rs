@@ -36,6 +36,20 @@ pub(crate) fn ephemeral_containers(spec: &PodSpec) -> Vec<Container> {
     spec.ephemeral_containers.iter().flatten().map(container).collect()
 }
 
+/// A container's `fieldPath` in an Event, such as `spec.initContainers{NAME}`.
+pub fn field_path(pod: &Pod, name: &str) -> Option<String> {
+    let spec = pod.spec.as_ref()?;
+    let list = if spec.containers.iter().any(|own| own.name == name) {
+        "containers"
+    } else if spec.init_containers.iter().flatten().any(|own| own.name == name) {
+        "initContainers"
+    } else {
+        spec.ephemeral_containers.iter().flatten().find(|own| own.name == name)?;
+        "ephemeralContainers"
+    };
+    Some(alloc::format!("spec.{list}{{{name}}}"))
+}
+
 /// All containers of a Pod: init, regular and ephemeral.
 pub fn containers(pod: &Pod) -> impl Iterator<Item = Cow<'_, Container>> {
     pod.spec.iter().flat_map(|spec| {

@@ -69,7 +69,7 @@ use knarr_oci_core::cri;
 use serde_json::Value;
 
 pub use draining::{EndpointState, PodEndpoints};
-pub use ephemeral::{containers, target_id};
+pub use ephemeral::{containers, field_path, target_id};
 pub use pod_actions::{END_FAILED, decide, grace};
 
 use crate::allocation::PendingResize;
@@ -283,6 +283,26 @@ pub struct PodEvent {
     pub reason: Cow<'static, str>,
     /// The human-readable message.
     pub message: String,
+    /// The name of the container that it is about, if any.
+    pub container: Option<String>,
+}
+
+impl PodEvent {
+    /// A Normal Event about the Pod as a whole.
+    pub fn normal(reason: impl Into<Cow<'static, str>>, message: impl Into<String>) -> Self {
+        Self { warning: false, reason: reason.into(), message: message.into(), container: None }
+    }
+
+    /// A Warning Event about the Pod as a whole.
+    pub fn warning(reason: impl Into<Cow<'static, str>>, message: impl Into<String>) -> Self {
+        Self { warning: true, ..Self::normal(reason, message) }
+    }
+
+    /// The same Event about one container.
+    #[must_use]
+    pub fn about(self, container: &str) -> Self {
+        Self { container: Some(container.into()), ..self }
+    }
 }
 
 /// The result of one Pod sync.

@@ -23,6 +23,7 @@ pub fn warning(runtime: &str, container: &str, devices: &DeviceOptions) -> Optio
         || keys().any(|key| key.contains("/nvidia-device-plugin_"));
     (runtime == EMBEDDED_RUNTIME && has_gpus && !has_cdi).then(|| PodEvent {
         warning: true,
+        container: Some(container.into()),
         reason: "UnsupportedDeviceListStrategy".into(),
         message: format!(
             "Container {container} gets no GPU: the device plugin's answer needs \

@@ -1,6 +1,6 @@
 //! Computes the next actions for a Pod (compare upstream's `computePodActions`).
 
-use alloc::borrow::{Cow, ToOwned};
+use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -454,7 +454,7 @@ impl DecisionBuilder<'_> {
             return;
         }
         if under_way.is_none() {
-            self.event(false, "Killing", text);
+            self.event(PodEvent::normal("Killing", text).about(&run.metadata.name));
         }
         let name = run.metadata.name.clone();
         let after = if grace == 0 { Vec::new() } else { after };
@@ -523,7 +523,10 @@ impl DecisionBuilder<'_> {
             && !view.is_told_of_eviction()
             && self.backoffs.first_telling("", message)
         {
-            self.event(is_warning, reason.to_owned(), message.to_owned());
+            self.event(PodEvent {
+                warning: is_warning,
+                ..PodEvent::normal(reason.to_owned(), message)
+            });
         }
         if self.kill_running(view) || !view.observed.starting.is_empty() || self.end_held_back(view)
         {
@@ -699,7 +702,7 @@ impl DecisionBuilder<'_> {
                     if self.backoffs.first_wait(name, run) {
                         let whose = pod_of(view, name, "in pod ");
                         let text = format!("Back-off restarting failed container {whose}");
-                        self.event(true, "BackOff", text);
+                        self.event(PodEvent::warning("BackOff", text).about(name));
                     }
                     self.waiting.crash_loop(name, self.crash_text(view, name, wait));
                     self.wake_at(at);
@@ -767,13 +770,12 @@ impl DecisionBuilder<'_> {
     fn wait(&mut self, container: &Container, wait: Wait) {
         wait.again.into_iter().for_each(|again| self.wake_at(again));
         if self.backoffs.first_telling(&container.name, &wait.telling) {
-            self.decision.events.extend(wait.events);
+            wait.events.into_iter().for_each(|event| self.event(event.about(&container.name)));
         }
         self.waiting.set(&container.name, wait.reason, wait.message);
     }
 
-    fn event(&mut self, warning: bool, reason: impl Into<Cow<'static, str>>, message: String) {
-        let reason = reason.into();
-        self.decision.events.push(PodEvent { warning, reason, message });
+    fn event(&mut self, event: PodEvent) {
+        self.decision.events.push(event);
     }
 }

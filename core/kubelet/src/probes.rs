@@ -265,7 +265,7 @@ impl Probes {
         if let Some(healthy) = healthy.filter(|_| !record.done) {
             record.take(kind, healthy, probe);
         }
-        event(kind, outcome)
+        event(kind, outcome).map(|event| event.about(name))
     }
 }
 
@@ -294,7 +294,7 @@ fn event(kind: ProbeKind, outcome: &Outcome) -> Option<PodEvent> {
             ("Unhealthy", text)
         }
     };
-    Some(PodEvent { warning: true, reason: reason.into(), message })
+    Some(PodEvent::warning(reason, message))
 }
 
 /// What the API was told of a run.

@@ -124,14 +124,14 @@ pub(crate) fn judge(view: &PodView<'_>, needed: &NeededImage<'_>) -> Verdict {
     });
     match (state, needed.policy) {
         (ImageState::Unusable(reason, message), _) => {
-            let event = warning("InspectFailed", message.clone());
+            let event = PodEvent::warning("InspectFailed", message.clone());
             Verdict::Wait(wait(view, reason, message.clone(), event))
         }
         (ImageState::Present, policy) if policy != "Always" || own => Verdict::Ready,
         (ImageState::Absent, "Never") => {
             let text =
                 format!("Container image {image:?} is not present with pull policy of Never");
-            let event = warning("ErrImageNeverPull", text.clone());
+            let event = PodEvent::warning("ErrImageNeverPull", text.clone());
             Verdict::Wait(wait(view, "ErrImageNeverPull", text, event))
         }
         _ => match pull.map(|pull| (pull, &pull.outcome)) {
@@ -145,7 +145,7 @@ pub(crate) fn judge(view: &PodView<'_>, needed: &NeededImage<'_>) -> Verdict {
 
 fn wait(view: &PodView<'_>, reason: &'static str, message: String, event: PodEvent) -> Wait {
     let again = view.now.saturating_add(LOOK_AGAIN).ok();
-    let events = [event, warning("Failed", format!("Error: {reason}"))].into();
+    let events = [event, PodEvent::warning("Failed", format!("Error: {reason}"))].into();
     Wait { reason, telling: message.clone(), message, again, events }
 }
 
@@ -170,24 +170,16 @@ fn held_back(view: &PodView<'_>, image: &str, pull: &Pull, at: Timestamp) -> Ver
 fn backed_off(image: &str, pull: &Pull, again: Option<Timestamp>) -> Wait {
     let text = format!("Back-off pulling image {image:?}");
     let message = format!("{text}: ErrImagePull: {}", pull.error);
-    let failed = warning("Failed", "Error: ImagePullBackOff".to_owned());
-    let events = [normal("BackOff", text), failed].into();
+    let failed = PodEvent::warning("Failed", "Error: ImagePullBackOff".to_owned());
+    let events = [PodEvent::normal("BackOff", text), failed].into();
     let telling = format!("{image} {}", pull.failures);
     Wait { reason: "ImagePullBackOff", message, again, events, telling }
-}
-
-fn warning(reason: &'static str, message: String) -> PodEvent {
-    PodEvent { warning: true, reason: reason.into(), message }
-}
-
-fn normal(reason: &'static str, message: String) -> PodEvent {
-    PodEvent { warning: false, reason: reason.into(), message }
 }
 
 /// The Event for the start of a pull.
 #[must_use]
 pub fn begun(image: &str) -> PodEvent {
-    normal("Pulling", format!("Pulling image {image:?}"))
+    PodEvent::normal("Pulling", format!("Pulling image {image:?}"))
 }
 
 /// The time from the start of a pull to its `times`th progress Event.
@@ -200,14 +192,14 @@ pub fn progress_after(times: u32) -> SignedDuration {
 #[must_use]
 pub fn progress(image: &str, fetched: u64, total: u64) -> PodEvent {
     let text = format!("Pulling image {image:?}: {fetched} of {total} bytes");
-    normal("PullProgress", text)
+    PodEvent::normal("PullProgress", text)
 }
 
 /// The Event for an image that is already present.
 #[must_use]
 pub fn present(image: &str) -> PodEvent {
     let text = "already present on machine and can be accessed by the pod";
-    normal("Pulled", format!("Container image {image:?} {text}"))
+    PodEvent::normal("Pulled", format!("Container image {image:?} {text}"))
 }
 
 /// The Event for a finished pull. `took` excludes queueing and `waited` includes it, both in
@@ -219,14 +211,17 @@ pub fn done(image: &str, took: u64, waited: u64, size: u64) -> PodEvent {
         "Successfully pulled image {image:?} in {took} ({waited} including waiting). \
          Image size: {size} bytes."
     );
-    normal("Pulled", text)
+    PodEvent::normal("Pulled", text)
 }
 
 /// The Events for a failed pull.
 #[must_use]
 pub fn failed(image: &str, why: &str) -> [PodEvent; 2] {
     let text = format!("Failed to pull image {image:?}: {why}");
-    [warning("Failed", text), warning("Failed", "Error: ErrImagePull".to_owned())]
+    [
+        PodEvent::warning("Failed", text),
+        PodEvent::warning("Failed", "Error: ErrImagePull".to_owned()),
+    ]
 }
 
 /// Milliseconds as Go writes a duration.

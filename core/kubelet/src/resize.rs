@@ -272,5 +272,5 @@ fn event(
         summary["error"] = error.into();
     }
     let message = format!("Pod resize {what}: {summary}");
-    PodEvent { warning: error.is_some(), reason: reason.into(), message }
+    PodEvent { warning: error.is_some(), ..PodEvent::normal(reason, message) }
 }

@@ -163,19 +163,39 @@ impl EventCorrelator {
                 (same, event.message.clone())
             }
         };
-        let log = self.logs.get(&key, || EventLog {
-            count: 0,
-            first: now,
-            object: name_of(word("namespace"), word("name"), now),
-        });
-        log.count += 1;
-        let log = log.clone();
+        let log = self.count(&key, event, now);
         // Events that are not written count, too.
         let allowance = || Allowance { left: BURST, since: now };
         self.allowances
             .get(&who, allowance)
             .take(now)
             .then(|| record(source, event, message, log, now))
+    }
+
+    /// Correlates a progress report, which replaces the message of the previous one with the same
+    /// reason. It bypasses the spam filter, so that a slow operation does not suppress the Event
+    /// of its end; the caller limits the rate.
+    pub fn correlate_progress(
+        &mut self,
+        source: &EventSource,
+        event: &Event,
+        now: Timestamp,
+    ) -> Recording {
+        let key = format!("{source:?} {} {}", event.regarding, event.reason);
+        let log = self.count(&key, event, now);
+        record(source, event, event.message.clone(), log, now)
+    }
+
+    /// Counts an occurrence of the Event with this key.
+    fn count(&mut self, key: &str, event: &Event, now: Timestamp) -> EventLog {
+        let word = |field: &str| event.regarding[field].as_str().unwrap_or_default();
+        let log = self.logs.get(key, || EventLog {
+            count: 0,
+            first: now,
+            object: name_of(word("namespace"), word("name"), now),
+        });
+        log.count += 1;
+        log.clone()
     }
 
     /// Whether an event is the tenth or a later one of those that differ in their message only.

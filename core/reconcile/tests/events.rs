@@ -70,3 +70,20 @@ fn who_tells_too_much_of_an_object_is_heard_every_five_minutes() {
     assert_eq!(source.tell("p", "no image").unwrap().event["count"], 31, "all of them count");
     assert!(source.tell("p", "no image").is_none());
 }
+
+#[test]
+fn progress_is_one_event_and_leaves_the_burst_to_others() {
+    let mut source = Source::new();
+    let kubelet = EventSource { component: "kubelet", host: "n1".into() };
+    for count in 1..=30 {
+        let regarding = json!({"kind": "Pod", "namespace": "a", "name": "p", "uid": "p"});
+        let (kind, reason) = (EventKind::Warning, "PullProgress".into());
+        let event = Event { kind, reason, message: format!("{count} bytes"), regarding };
+        let written = source.correlator.correlate_progress(&kubelet, &event, source.now).event;
+        assert_eq!(
+            (&written["count"], &written["message"]),
+            (&json!(count), &json!(event.message))
+        );
+    }
+    assert!(source.tell("p", "no image").is_some());
+}

@@ -35,6 +35,27 @@ struct Told {
     client: Client,
     source: EventSource,
     event: Event,
+    form: Form,
+}
+
+enum Form {
+    Plain,
+    Annotated(BTreeMap<String, String>),
+    Progress,
+}
+
+impl Told {
+    fn correlate(&self, correlator: &mut EventCorrelator) -> Option<Recording> {
+        let Self { source, event, form, .. } = self;
+        let mut recording = match form {
+            Form::Progress => correlator.correlate_progress(source, event, now()),
+            Form::Plain | Form::Annotated(_) => correlator.correlate(source, event, now())?,
+        };
+        if let Form::Annotated(annotations) = form {
+            recording.event["metadata"]["annotations"] = annotations.clone().into_iter().collect();
+        }
+        Some(recording)
+    }
 }
 
 /// Records Events; clones share the queue.
@@ -58,7 +79,27 @@ impl Recorder {
 
     /// Queues an Event to be written with this client. Never blocks.
     pub fn record(&self, client: &Client, source: EventSource, event: Event) {
-        let told = Told { client: client.clone(), source, event };
+        self.enqueue(Told { client: client.clone(), source, event, form: Form::Plain });
+    }
+
+    /// As [`Recorder::record`], with annotations on the Event.
+    pub fn record_annotated(
+        &self,
+        client: &Client,
+        source: EventSource,
+        event: Event,
+        annotations: BTreeMap<String, String>,
+    ) {
+        let form = Form::Annotated(annotations);
+        self.enqueue(Told { client: client.clone(), source, event, form });
+    }
+
+    /// As [`Recorder::record`], for a [progress report](EventCorrelator::correlate_progress).
+    pub fn record_progress(&self, client: &Client, source: EventSource, event: Event) {
+        self.enqueue(Told { client: client.clone(), source, event, form: Form::Progress });
+    }
+
+    fn enqueue(&self, told: Told) {
         if let Err(error) = self.queue.try_send(told) {
             let total = self.dropped.fetch_add(1, Ordering::Relaxed) + 1;
             if total % WARN_EVERY == 1 {
@@ -89,12 +130,12 @@ async fn write_all(mut events: mpsc::Receiver<Told>) {
     while open || !requests.is_empty() {
         tokio::select! {
             told = events.recv(), if open && requests.len() < MAX_REQUESTS => {
-                let Some(Told { client, source, event }) = told else {
+                let Some(told) = told else {
                     open = false;
                     continue;
                 };
-                let recording = correlator.correlate(&source, &event, now());
-                let Some(recording) = recording else { continue };
+                let Some(recording) = told.correlate(&mut correlator) else { continue };
+                let client = told.client;
                 match in_progress.get_mut(&recording.object) {
                     Some(next) => *next = Some((client, recording)),
                     None => begin(&mut in_progress, &mut requests, client, recording),

@@ -60,8 +60,6 @@ use crate::{
 
 /// Watch items waiting for the agent.
 const MAX_ITEMS: usize = 256;
-/// Events waiting to be recorded; more are dropped.
-const MAX_EVENTS: usize = 1024;
 
 /// The kubelet's configuration.
 #[derive(Clone, Debug)]
@@ -250,8 +248,7 @@ pub(crate) struct Node {
     pub(crate) cgroups: Arc<dyn CgroupManager>,
     /// Told when Pods came or went, or are to be others.
     pub(crate) pods_changed: Notify,
-    /// Events on their way to the API server, (namespace, event): no Pod waits for them.
-    pub(crate) events: mpsc::Sender<(String, Value)>,
+    pub(crate) events: knarr_informer::Recorder,
     /// The Services that containers get variables of.
     pub(crate) services: watch::Sender<Services>,
     pub(crate) endpoints: watch::Sender<PodEndpoints>,
@@ -396,9 +393,9 @@ pub async fn run(
     let capacity = machine::capacity(&config).map_err(AgentError::State)?;
     let allocatable = config.reservations.allocatable(&capacity, &config.eviction.thresholds);
     cgroups::hold_reserved(cgroups.clone(), &config.reservations.enforcement).await?;
-    let (events_send, events_queue) = mpsc::channel(MAX_EVENTS);
+    let (events, _recorder) = knarr_informer::Recorder::start();
     let node = Arc::new(Node {
-        events: events_send,
+        events,
         exits: watch::Sender::new(0),
         usage: Usage::default(),
         is_registered: watch::Sender::default(),
@@ -439,7 +436,6 @@ pub async fn run(
         answer = start(&node, &mut tasks) => answer?,
         _ = drain.wait_for(|drain| *drain) => return Ok(()),
     }
-    tasks.spawn(node_status::record(node.client.clone(), events_queue));
     let (look, looks) = mpsc::channel(MAX_ITEMS);
     serve_containers(&mut tasks, &node, &look);
     let items = watch_pods(&mut tasks, &node);

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use knarr_cri::CriError;
+use knarr_kubelet_core::PodEvent;
 use knarr_kubelet_core::handlers::{self, Check, Hook};
 use knarr_kubelet_core::termination::{self, MAX_MESSAGE};
 use knarr_oci_core::cri::{ContainerConfig, ContainerStatus, PodSandboxConfig};
@@ -76,6 +77,10 @@ impl ContainerLifecycle {
         }
     }
 
+    fn event(&self, container: &str, event: PodEvent) {
+        node_status::pod_event(&self.node, &self.pod, &event.about(container));
+    }
+
     /// Makes and starts a container; its id.
     async fn begin(&self, start: Start) -> Result<String, StepError> {
         let Self { node, pod, .. } = self;
@@ -86,14 +91,14 @@ impl ContainerLifecycle {
         made.map_err(|error| failed(&error))?;
         let created = node.runtime.create_container(&sandbox, &config, &sandbox_config).await;
         let id = created.map_err(|error| failed(&error))?;
-        node_status::event(node, pod, false, "Created", "Container created");
+        self.event(&name, PodEvent::normal("Created", "Container created"));
         // A container that fails to start stays: it is a run, to which the restart policy applies.
         let started = node.runtime.start_container(&id).await;
         started.map_err(|error| step("RunContainerError")(&error))?;
         // The CPUs that it was to run on may be somebody's by now.
         node.containers.cpus_changed.notify_one();
         info!(pod = %key(pod), container = name, attempt, "container started");
-        node_status::event(node, pod, false, "Started", "Container started");
+        self.event(&name, PodEvent::normal("Started", "Container started"));
         Ok(id)
     }
 
@@ -103,14 +108,8 @@ impl ContainerLifecycle {
             return Ok(());
         };
         let Err(why) = self.run(hook, id).await else { return Ok(()) };
-        node_status::event(
-            &self.node,
-            &self.pod,
-            true,
-            "FailedPostStartHook",
-            "PostStartHook failed",
-        );
-        node_status::event(&self.node, &self.pod, false, "Killing", "FailedPostStartHook");
+        self.event(name, PodEvent::warning("FailedPostStartHook", "PostStartHook failed"));
+        self.event(name, PodEvent::normal("Killing", "FailedPostStartHook"));
         let grace = Duration::from_secs(knarr_kubelet_core::grace(&self.pod));
         let hook = Some(Hook::PreStop);
         let (id, name, after) = (id.to_owned(), name.to_owned(), Vec::new());
@@ -134,8 +133,7 @@ impl ContainerLifecycle {
             let ran = tokio::time::timeout(grace, self.run(hook, &id)).await;
             if let Ok(Err(_)) = ran {
                 debug!(pod = %key(&self.pod), container = name, "the preStop hook failed");
-                let text = "PreStopHook failed";
-                node_status::event(&self.node, &self.pod, true, "FailedPreStopHook", text);
+                self.event(&name, PodEvent::warning("FailedPreStopHook", "PreStopHook failed"));
             }
         }
         let left = grace.saturating_sub(began.elapsed());

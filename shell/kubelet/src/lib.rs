@@ -87,7 +87,6 @@ use knarr_api_core::Resource;
 
 pub(crate) const PODS: Resource = Resource::new("v1", "pods");
 pub(crate) const NODES: Resource = Resource::new("v1", "nodes");
-pub(crate) const EVENTS: Resource = Resource::new("v1", "events");
 pub(crate) const LEASES: Resource = Resource::new("coordination.k8s.io/v1", "leases");
 pub(crate) const REQUESTS: Resource =
     Resource::new("certificates.k8s.io/v1", "certificatesigningrequests");

@@ -7,30 +7,30 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use knarr_api_core::{ObjectKey, Reason, node_key};
-use knarr_client::{Client, ClientError, PatchType};
+use knarr_client::{ClientError, PatchType};
 use knarr_cri::CriError;
 use knarr_informer::Scope;
-use knarr_kubelet_core::PodEvent;
 use knarr_kubelet_core::cloud_provider::PROVIDED_NODE_IP;
 use knarr_kubelet_core::eviction::node_conditions;
 use knarr_kubelet_core::image_gc::reported;
 use knarr_kubelet_core::node_resources::{PIDS, ResourceList};
+use knarr_kubelet_core::{PodEvent, field_path};
 use knarr_oci_core::cri::{
     NETWORK_READY, NetworkConfig, RUNTIME_READY, RuntimeConfig, RuntimeHandler,
     RuntimeHandlerFeatures, StatusResponse,
 };
-use knarr_reconcile_core::Change;
+use knarr_reconcile_core::{Change, Event, EventKind, EventSource};
 use knarr_typed_core::Pod;
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tokio::sync::mpsc;
-use tracing::{debug, warn};
+use tracing::warn;
 
 use crate::agent::Node;
 use crate::join::claim_name;
 use crate::logs::watch_folder;
-use crate::{EVENTS, LEASES, NODES, csi, local_volumes, now, stamp};
+use crate::{LEASES, NODES, csi, local_volumes, now, stamp};
 
 const LEASE_SECONDS: u64 = 40;
 /// A quarter of the lease, as upstream's kubelet renews it.
@@ -396,55 +396,32 @@ async fn renew_lease(node: &Node) -> Result<(), ClientError> {
     Ok(())
 }
 
-/// Records events as they come; one that is refused is not worth a retry.
-pub(crate) async fn record(client: Client, mut events: mpsc::Receiver<(String, Value)>) {
-    while let Some((namespace, event)) = events.recv().await {
-        let name = event["metadata"]["name"].as_str().unwrap_or_default();
-        let recorded = match event["count"].as_u64() {
-            Some(2..) => {
-                let key = ObjectKey::new(&namespace, name);
-                client.patch(EVENTS, &key, "", PatchType::Merge, &event).await
-            }
-            _ => client.create(EVENTS, &namespace, &event).await,
-        };
-        if let Err(error) = recorded {
-            debug!(%error, reason = %event["reason"], "failed to write an event");
-        }
-    }
+/// Records a decision's Event.
+pub(crate) fn pod_event(node: &Node, pod: &Pod, event: &PodEvent) {
+    let regarding = about(pod, event.container.as_deref());
+    record_event(node, regarding, (event.warning, &event.reason), &event.message);
 }
 
-/// Has a decision's event recorded.
-pub(crate) fn pod_event(node: &Node, pod: &Pod, told: &PodEvent) {
-    event(node, pod, told.warning, &told.reason, &told.message);
-}
-
-/// Has an event about the node itself recorded.
+/// Records an Event about the node itself.
 pub(crate) fn node_event(node: &Node, warning: bool, reason: &str, message: &str) {
     let name = &node.config.name;
     let about = json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": name});
-    record_event(node, ObjectKey::new("default", name), about, (warning, reason), message);
+    record_event(node, about, (warning, reason), message);
 }
 
-/// Has an event about a Pod recorded.
+/// Records an Event about a Pod.
 pub(crate) fn event(node: &Node, pod: &Pod, warning: bool, reason: &str, message: &str) {
-    record_event(node, crate::worker::key(pod), about(pod), (warning, reason), message);
+    record_event(node, about(pod, None), (warning, reason), message);
 }
 
-/// Has something recorded that happens again and again: one event, which `told` keeps, counts it.
-pub(crate) fn repeated_event(node: &Node, pod: &Pod, news: &PodEvent, told: &mut Option<Value>) {
-    let key = crate::worker::key(pod);
-    let kind = (news.warning, &*news.reason);
-    let mut event = event_object(node, &key, about(pod), kind, &news.message);
-    if let Some(told) = told {
-        event["count"] = (told["count"].as_u64().unwrap_or_default() + 1).into();
-        event["metadata"]["name"] = told["metadata"]["name"].take();
-        event["firstTimestamp"] = told["firstTimestamp"].take();
-    }
-    *told = Some(event.clone());
-    send_event(node, &key, event);
+/// Records a Pod's progress: one Event, whose message is replaced.
+pub(crate) fn progress_event(node: &Node, pod: &Pod, event: &PodEvent) {
+    let regarding = about(pod, event.container.as_deref());
+    let event = new_event(regarding, (event.warning, &event.reason), &event.message);
+    node.events.record_progress(&node.client, event_source(node), event);
 }
 
-/// Has a warning about a Pod recorded that programs read, too.
+/// Records a warning about a Pod with annotations for programs.
 pub(crate) fn annotated_event(
     node: &Node,
     pod: &Pod,
@@ -452,55 +429,37 @@ pub(crate) fn annotated_event(
     message: &str,
     annotations: BTreeMap<String, String>,
 ) {
-    let key = crate::worker::key(pod);
-    let mut event = event_object(node, &key, about(pod), (true, reason), message);
-    event["metadata"]["annotations"] = json!(annotations);
-    send_event(node, &key, event);
+    let event = new_event(about(pod, None), (true, reason), message);
+    node.events.record_annotated(&node.client, event_source(node), event, annotations);
 }
 
-/// Has an event about a claim recorded.
+/// Records an Event about a PersistentVolumeClaim.
 pub(crate) fn claim_event(node: &Node, claim: &Value, warning: bool, reason: &str, message: &str) {
     let word = |name: &str| claim["metadata"][name].as_str().unwrap_or_default();
-    let key = ObjectKey::new(word("namespace"), word("name"));
-    let about = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "name": key.name,
-        "namespace": key.namespace, "uid": word("uid")});
-    record_event(node, key, about, (warning, reason), message);
+    let about = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "name": word("name"),
+        "namespace": word("namespace"), "uid": word("uid")});
+    record_event(node, about, (warning, reason), message);
 }
 
-fn about(pod: &Pod) -> Value {
+fn about(pod: &Pod, container: Option<&str>) -> Value {
     let key = crate::worker::key(pod);
-    json!({"apiVersion": "v1", "kind": "Pod", "name": key.name, "namespace": key.namespace,
-        "uid": pod.metadata.uid})
-}
-
-fn record_event(node: &Node, key: ObjectKey, about: Value, kind: (bool, &str), message: &str) {
-    send_event(node, &key, event_object(node, &key, about, kind, message));
-}
-
-fn event_object(
-    node: &Node,
-    key: &ObjectKey,
-    about: Value,
-    (warning, reason): (bool, &str),
-    message: &str,
-) -> Value {
-    let at = now();
-    let name = format!("{}.{:x}", key.name, at.as_nanosecond());
-    let source = json!({"component": "kubelet", "host": node.config.name});
-    json!({
-        "apiVersion": "v1", "kind": "Event",
-        "metadata": {"name": name, "namespace": key.namespace},
-        "involvedObject": about,
-        "type": if warning { "Warning" } else { "Normal" },
-        "reason": reason, "message": message, "count": 1, "source": source,
-        "reportingComponent": "kubelet", "reportingInstance": node.config.name,
-        "firstTimestamp": stamp(at), "lastTimestamp": stamp(at),
-    })
-}
-
-fn send_event(node: &Node, key: &ObjectKey, event: Value) {
-    let reason = event["reason"].to_string();
-    if node.events.try_send((key.namespace.clone(), event)).is_err() {
-        debug!(%key, reason, "too many events; dropping one");
+    let mut about = json!({"apiVersion": "v1", "kind": "Pod", "name": key.name,
+        "namespace": key.namespace, "uid": pod.metadata.uid});
+    if let Some(path) = container.and_then(|name| field_path(pod, name)) {
+        about["fieldPath"] = path.into();
     }
+    about
+}
+
+fn record_event(node: &Node, about: Value, kind: (bool, &str), message: &str) {
+    node.events.record(&node.client, event_source(node), new_event(about, kind, message));
+}
+
+fn new_event(regarding: Value, (warning, reason): (bool, &str), message: &str) -> Event {
+    let kind = if warning { EventKind::Warning } else { EventKind::Normal };
+    Event { kind, reason: reason.to_owned().into(), message: message.to_owned(), regarding }
+}
+
+fn event_source(node: &Node) -> EventSource {
+    EventSource { component: "kubelet", host: node.config.name.clone() }
 }

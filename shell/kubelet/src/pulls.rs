@@ -11,6 +11,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_cri::{CriError, PullProgress};
+use knarr_kubelet_core::PodEvent;
 use knarr_kubelet_core::pulls::{self, Pull, PullOutcome};
 use knarr_oci_core::credentials::{AuthConfig, ConfigForm, Keyring};
 use knarr_oci_core::cri::ImageSpec;
@@ -61,12 +62,13 @@ impl Pulls {
         let (failures, error) =
             old.map_or_else(Default::default, |pull| (pull.failures, pull.error));
         let name = name.to_owned();
-        let pull = Pull { name, attempt, outcome: PullOutcome::Running, failures, error };
+        let pull =
+            Pull { name: name.clone(), attempt, outcome: PullOutcome::Running, failures, error };
         lock(&self.known).insert(image.to_owned(), pull);
         let (node, pod, news) = (node.clone(), pod.clone(), news.clone());
         let (known, image) = (self.known.clone(), image.to_owned());
         self.tasks.spawn(async move {
-            let result = pull_with_events(&node, &pod, &image).await;
+            let result = pull_with_events(&node, &pod, &name, &image).await;
             if let Some(pull) = lock(&known).get_mut(&image) {
                 match result {
                     Ok(()) => (pull.outcome, pull.failures) = (PullOutcome::Done, 0),
@@ -82,8 +84,14 @@ impl Pulls {
 }
 
 /// Pulls an image and tells people of it.
-async fn pull_with_events(node: &Arc<Node>, pod: &Pod, image: &str) -> Result<(), String> {
-    node_status::pod_event(node, pod, &pulls::begun(image));
+async fn pull_with_events(
+    node: &Arc<Node>,
+    pod: &Pod,
+    container: &str,
+    image: &str,
+) -> Result<(), String> {
+    let record = |event: PodEvent| node_status::pod_event(node, pod, &event.about(container));
+    record(pulls::begun(image));
     let asked = Instant::now();
     match pull(node, pod, image).await {
         Ok((pulled, took)) => {
@@ -92,12 +100,12 @@ async fn pull_with_events(node: &Arc<Node>, pod: &Pod, image: &str) -> Result<()
             info!(pod = %worker::key(pod), image, took, "image pulled");
             let found = node.images.image_status(&ImageSpec::from(pulled.as_str())).await;
             let size = found.ok().flatten().map_or(0, |image| image.size);
-            node_status::pod_event(node, pod, &pulls::done(image, took, waited, size));
+            record(pulls::done(image, took, waited, size));
             Ok(())
         }
         Err(error) => {
             warn!(pod = %worker::key(pod), image, error, "failed to pull an image");
-            pulls::failed(image, &error).iter().for_each(|e| node_status::pod_event(node, pod, e));
+            pulls::failed(image, &error).into_iter().for_each(record);
             Err(error)
         }
     }
@@ -150,7 +158,6 @@ async fn pull_with(
 ) -> Result<String, CriError> {
     let spec = ImageSpec::from(image);
     let mut pulling = node.images.pull_image(&spec, auth);
-    let mut told = None;
     for times in 1.. {
         let patience = Duration::try_from(pulls::progress_after(times)).unwrap_or_default();
         if let Ok(pulled) = tokio::time::timeout(patience, &mut pulling).await {
@@ -158,7 +165,7 @@ async fn pull_with(
         }
         if let Some(PullProgress { fetched, total }) = node.images.pull_progress(&spec).await {
             let news = pulls::progress(image, fetched, total);
-            node_status::repeated_event(node, pod, &news, &mut told);
+            node_status::progress_event(node, pod, &news);
         }
     }
     pulling.await

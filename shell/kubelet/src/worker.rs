@@ -17,8 +17,8 @@ use knarr_kubelet_core::handlers::Hook;
 use knarr_kubelet_core::probes::{self, Outcome, ProbeKind};
 use knarr_kubelet_core::volumes::{image_volumes, relabelled};
 use knarr_kubelet_core::{
-    Action, Decision, END_FAILED, Failure, ImageState, Memory, Observed, PodEndpoints, apparmor,
-    containers, decide, dns_config, huge_pages, resize, target_id, termination,
+    Action, Decision, END_FAILED, Failure, ImageState, Memory, Observed, PodEndpoints, PodEvent,
+    apparmor, containers, decide, dns_config, huge_pages, resize, target_id, termination,
 };
 use knarr_mount::beneath;
 use knarr_network_policy::{NewPod, SandboxEvent};
@@ -430,8 +430,8 @@ impl Worker {
         warn!(pod = %key(pod), container = name, reason, detail, "error syncing pod");
         match reason {
             "RunContainerError" | "CreateContainerError" | "CreateContainerConfigError" => {
-                let text = format!("Error: {message}");
-                node_status::event(&self.node, pod, true, "Failed", &text);
+                let event = PodEvent::warning("Failed", format!("Error: {message}"));
+                node_status::pod_event(&self.node, pod, &event.about(&name));
             }
             // Told when it happened, without what may be secret.
             "PostStartHookError" => {}
@@ -685,7 +685,8 @@ impl Worker {
         parts.map_err(|error| step("CreateContainerConfigError")(&error))?;
         config.annotations.extend(message.iter().flat_map(|m| m.annotations.clone()));
         if !self.pulls.were_for(&image, name, *attempt) {
-            node_status::pod_event(&self.node, pod, &knarr_kubelet_core::pulls::present(&image));
+            let event = knarr_kubelet_core::pulls::present(&image).about(name);
+            node_status::pod_event(&self.node, pod, &event);
         }
         let own = observed.sandboxes.iter().find(|own| own.id == *sandbox);
         let sandbox_config = self.sandbox_config(pod, own.map_or(0, |own| own.metadata.attempt));

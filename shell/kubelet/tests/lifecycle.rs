@@ -724,3 +724,20 @@ async fn the_final_status_of_a_deleted_pod_is_retried_after_a_server_error() {
     let status = world.wait_for_container("/state/terminated/reason", "Error").await;
     assert_eq!(status["phase"], "Failed");
 }
+
+#[tokio::test]
+async fn a_failing_probe_is_one_counted_event_about_its_container() {
+    const EVENTS: Resource = Resource::new("v1", "events");
+    let world = World::new().await;
+    let query = "fieldSelector=reason%3DUnhealthy";
+    let mut events = world.client.watch(EVENTS, "default", query).await.unwrap();
+    let probe = json!({"tcpSocket": {"host": "127.0.0.1", "port": "missing"}, "periodSeconds": 1});
+    world.create_with("p", "Always", json!({"name": "c", "readinessProbe": probe})).await;
+    for count in 1..=2 {
+        let item = tokio::time::timeout(PATIENCE, events.next()).await.unwrap().unwrap();
+        let StreamItem::Event { object, .. } = item else { panic!("no bookmark was requested") };
+        let event: Value = serde_json::from_slice(&object).unwrap();
+        assert_eq!(event["count"], count, "{event}");
+        assert_eq!(event["involvedObject"]["fieldPath"], "spec.containers{c}");
+    }
+}

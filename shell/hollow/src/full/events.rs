@@ -44,7 +44,7 @@ pub(crate) async fn run(node: Arc<Node>) {
 }
 
 pub(super) fn normal(reason: &'static str, message: &str) -> PodEvent {
-    PodEvent { warning: false, reason: reason.into(), message: message.to_owned() }
+    PodEvent::normal(reason, message)
 }
 
 pub(super) fn record_for_pod(node: &Node, pod: &Pod, event: &PodEvent) {
@@ -59,7 +59,7 @@ pub(crate) fn record_transition(node: &Node, reason: &str) {
     let (name, reason) = (&node.name, reason.replace("Kubelet", "Node"));
     let about = json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": name});
     let message = format!("Node {name} status is now: {reason}");
-    let event = PodEvent { warning: false, reason: reason.into(), message };
+    let event = PodEvent::normal(reason, message);
     record(node, &ObjectKey::new("default", name), &about, &event);
 }
 

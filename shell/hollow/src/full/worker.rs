@@ -338,7 +338,7 @@ impl Worker {
             true => (reason, message.clone()),
             false => ("Failed", format!("Error: {message}")),
         };
-        self.record(pod, &PodEvent { warning: true, reason: shown.into(), message: text });
+        self.record(pod, &PodEvent::warning(shown, text));
         let failures = &mut self.runtime.observed.failures;
         let times = failures.get(&name).map_or(0, |failure| failure.times) + 1;
         failures.insert(name, Failure { reason: reason.to_owned(), message, at: now(), times });
