@@ -8,6 +8,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Once;
 
 use knarr_kubelet_core::allocation::Allocation;
 use knarr_kubelet_core::config::Paths;
@@ -22,6 +23,8 @@ use tracing::warn;
 
 use crate::agent::NodeConfig;
 use crate::atomic;
+
+static NOSWAP_WARNING: Once = Once::new();
 
 pub(crate) fn dir(path: &Path, mode: u32) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(mode).create(path)
@@ -153,10 +156,21 @@ fn in_memory(own: &Path, limit: i64) -> io::Result<()> {
     if is_mount(own)? {
         return Ok(());
     }
-    let data = if limit > 0 { format!("size={limit}") } else { String::new() };
-    let data = std::ffi::CString::new(data).expect("digits have no NUL");
-    let flags = MountFlags::NOSUID | MountFlags::NODEV;
-    Ok(rustix::mount::mount("tmpfs", own, "tmpfs", flags, data.as_c_str())?)
+    let size = if limit > 0 { format!("size={limit},") } else { String::new() };
+    let mount = |data: String| {
+        let data = std::ffi::CString::new(data).expect("options have no NUL");
+        let flags = MountFlags::NOSUID | MountFlags::NODEV;
+        rustix::mount::mount("tmpfs", own, "tmpfs", flags, data.as_c_str())
+    };
+    match mount(format!("{size}noswap")) {
+        // Before Linux 6.4, and in a user namespace.
+        Err(rustix::io::Errno::INVAL) => mount(size)?,
+        mounted => return Ok(mounted?),
+    }
+    NOSWAP_WARNING.call_once(|| {
+        warn!("tmpfs does not support noswap here; if the node has swap, Secrets can be swapped");
+    });
+    Ok(())
 }
 
 /// Mounts a folder of an NFS server as the machine does: with its program and that one's helper.
@@ -486,5 +500,20 @@ mod tests {
             let found = found.map(|found| (found.mode() & 0o7777, found.gid()));
             assert_eq!(found, [(expected, group.unwrap_or(0)); 2], "{memory:?} {group:?}");
         }
+    }
+
+    #[test]
+    fn a_memory_volume_is_not_swapped_where_the_kernel_supports_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let (probe, volume) = (dir.path().join("probe"), dir.path().join("volume"));
+        fs::create_dir(&probe).unwrap();
+        let supported =
+            rustix::mount::mount("tmpfs", &probe, "tmpfs", MountFlags::empty(), c"noswap");
+        in_memory(&volume, 1 << 20).unwrap();
+        let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
+        unmount_below(dir.path()).unwrap();
+        let line = mounts.lines().find(|line| line.contains(volume.to_str().unwrap())).unwrap();
+        assert!(line.contains("size=1024k"), "{line}");
+        assert_eq!(line.contains("noswap"), supported.is_ok(), "{line}");
     }
 }
