@@ -3,9 +3,11 @@
 
 mod attachments;
 mod clock_skew;
+mod cron_job;
 mod golden;
 mod growth;
 mod network_policy;
+mod plan_size;
 mod pools;
 mod rollout;
 #[path = "../../reconcile/tests/sim/mod.rs"]

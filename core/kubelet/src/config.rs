@@ -16,7 +16,7 @@ use knarr_typed_core::{Container, Pod, PodSpec};
 
 use crate::cpu_manager::{CpuAffinity, CpuSet, cpu_list};
 use crate::devices::DeviceOptions;
-use crate::env::expand;
+use crate::expansion::{Budget, Variables};
 use crate::mounts::{devices, mounts};
 use crate::{apparmor, container_hash, huge_pages, oom, resources};
 
@@ -44,6 +44,7 @@ pub const CONTAINER_NAME_LABEL: &str = "io.kubernetes.container.name";
 
 const CPU_PERIOD_MICROS: i64 = 100_000;
 const MIN_SHARES: i64 = 2;
+const MAX_USER_ID: i64 = i32::MAX as i64;
 
 fn word(text: &Option<String>) -> String {
     text.clone().unwrap_or_default()
@@ -242,6 +243,15 @@ pub struct RunContainerOptions {
     pub seccomp: Seccomp,
     /// Those of [`UNIFIED`] that the node's cgroups have.
     pub unified: BTreeMap<String, String>,
+    /// The node's paths to mask besides the default ones: each CPU's `thermal_throttle`.
+    pub masked_paths: Vec<String>,
+}
+
+impl RunContainerOptions {
+    /// The last value of each variable.
+    pub(crate) fn variables(&self) -> Variables<'_> {
+        self.envs.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
+    }
 }
 
 /// Files of cgroup v2 that the kubelet sets for every container: an OOM kill ends all its
@@ -272,19 +282,18 @@ pub fn container(
 ) -> Result<cri::ContainerConfig, ConfigError> {
     let spec = spec(pod);
     check_non_root(pod, &spec, container, &options.image)?;
-    let mut security_context = security(&spec, container, &options.seccomp);
+    let mut security_context = security(&spec, container, options);
     security_context.apparmor = apparmor::profile(pod, container);
     let namespaces = &mut security_context.namespace_options;
     if !options.target_id.is_empty() && namespaces.pid == cri::NamespaceMode::Container {
         namespaces.pid = cri::NamespaceMode::Target;
         namespaces.target_id.clone_from(&options.target_id);
     }
-    let lookup = |name: &str| {
-        let found = options.envs.iter().rev().find(|(key, _)| key == name);
-        found.map(|(_, value)| value.clone())
-    };
-    let expanded = |list: &Option<Vec<String>>| -> Vec<String> {
-        list.iter().flatten().map(|text| expand(text, lookup)).collect()
+    let (variables, mut budget) = (options.variables(), Budget::of(pod));
+    let mut expanded = |field: &str, list: &Option<Vec<String>>| {
+        let expand = |text: &String| budget.expand(text, |name| variables.get(name).copied());
+        let words: Result<Vec<String>, String> = list.iter().flatten().map(expand).collect();
+        words.map_err(|why| format!("failed to expand {field}: {why}"))
     };
     let plugins = &options.devices;
     // What the Pod says itself counts more.
@@ -297,8 +306,8 @@ pub fn container(
             user_specified_image: word(&container.image),
             ..cri::ImageSpec::default()
         },
-        command: expanded(&container.command),
-        args: expanded(&container.args),
+        command: expanded("command", &container.command)?,
+        args: expanded("args", &container.args)?,
         working_dir: word(&container.working_dir),
         envs: envs.collect(),
         mounts: [mounts(pod, container, options)?, plugins.mounts.clone()].concat(),
@@ -348,7 +357,11 @@ fn check_non_root(
         (None, Some(0), _) | (None, None, "") => {
             "container has runAsNonRoot and image will run as root".to_owned()
         }
-        (None, Some(_), _) => return Ok(()),
+        (None, Some(1..=MAX_USER_ID), _) => return Ok(()),
+        (None, Some(uid), _) => format!(
+            "container has runAsNonRoot and image has an invalid user id ({uid}). (Must be \
+             1-({MAX_USER_ID})): must be between 0 and {MAX_USER_ID}, inclusive"
+        ),
         (None, None, name) => format!(
             "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify \
              user is non-root"
@@ -433,7 +446,7 @@ fn profile(spec: &PodSpec, own: &SecurityContext, node: &Seccomp) -> cri::Securi
 fn security(
     spec: &PodSpec,
     container: &Container,
-    node: &Seccomp,
+    options: &RunContainerOptions,
 ) -> cri::LinuxContainerSecurityContext {
     let none = SecurityContext::default();
     let own = container.security_context.as_ref().unwrap_or(&none);
@@ -466,14 +479,14 @@ fn security(
         masked_paths: if privileged || unmasked(own) {
             Vec::new()
         } else {
-            paths(&DEFAULT_MASKED_PATHS)
+            [paths(&DEFAULT_MASKED_PATHS), options.masked_paths.clone()].concat()
         },
         readonly_paths: if privileged || unmasked(own) {
             Vec::new()
         } else {
             paths(&DEFAULT_READONLY_PATHS)
         },
-        seccomp: profile(spec, own, node),
+        seccomp: profile(spec, own, &options.seccomp),
         selinux_options: labels.map(selinux_options),
         ..cri::LinuxContainerSecurityContext::default()
     }

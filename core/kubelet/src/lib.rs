@@ -23,6 +23,7 @@ pub mod env_file;
 mod ephemeral;
 pub mod ephemeral_storage;
 pub mod eviction;
+mod expansion;
 pub mod handlers;
 pub mod huge_pages;
 pub mod image_archives;
@@ -30,6 +31,7 @@ pub mod image_gc;
 pub mod image_peers;
 pub mod log_rotation;
 pub mod logs;
+mod lost;
 pub mod memory_manager;
 pub mod mounts;
 pub mod node_resources;
@@ -67,7 +69,7 @@ use knarr_oci_core::cri;
 use serde_json::Value;
 
 pub use draining::{EndpointState, PodEndpoints};
-pub use ephemeral::{containers, target_id};
+pub use ephemeral::{containers, field_path, target_id};
 pub use pod_actions::{END_FAILED, decide, grace};
 
 use crate::allocation::PendingResize;
@@ -281,6 +283,26 @@ pub struct PodEvent {
     pub reason: Cow<'static, str>,
     /// The human-readable message.
     pub message: String,
+    /// The name of the container that it is about, if any.
+    pub container: Option<String>,
+}
+
+impl PodEvent {
+    /// A Normal Event about the Pod as a whole.
+    pub fn normal(reason: impl Into<Cow<'static, str>>, message: impl Into<String>) -> Self {
+        Self { warning: false, reason: reason.into(), message: message.into(), container: None }
+    }
+
+    /// A Warning Event about the Pod as a whole.
+    pub fn warning(reason: impl Into<Cow<'static, str>>, message: impl Into<String>) -> Self {
+        Self { warning: true, ..Self::normal(reason, message) }
+    }
+
+    /// The same Event about one container.
+    #[must_use]
+    pub fn about(self, container: &str) -> Self {
+        Self { container: Some(container.into()), ..self }
+    }
 }
 
 /// The result of one Pod sync.

@@ -1,6 +1,6 @@
 //! Computes the next actions for a Pod (compare upstream's `computePodActions`).
 
-use alloc::borrow::{Cow, ToOwned};
+use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -29,7 +29,7 @@ const DEFAULT_GRACE_SECONDS: i64 = 30;
 /// The reason reported when a Pod could not be stopped.
 pub const END_FAILED: &str = "FailedKillPod";
 /// The exit code of a process that was killed.
-const KILLED: i32 = 137;
+pub(crate) const KILLED: i32 = 137;
 /// How long the status waits for a replaced container's successor. Upstream reports nothing between
 /// the two, however long that takes, so a quick replacement must not make the Pod unready.
 const REPLACEMENT: SignedDuration = SignedDuration::from_secs(1);
@@ -107,7 +107,7 @@ impl<'a> PodView<'a> {
         (self.now < until && !self.deleting()).then_some(until)
     }
 
-    fn lives_in(&self, run: &ContainerStatus, sandbox: &str) -> bool {
+    pub(crate) fn lives_in(&self, run: &ContainerStatus, sandbox: &str) -> bool {
         self.observed.sandbox_of.get(&run.id).is_some_and(|own| own == sandbox)
     }
 
@@ -285,26 +285,22 @@ impl<'a> PodView<'a> {
     }
 
     fn all_ended(&self) -> bool {
-        let ended = |container: &Container| {
-            let run = self.newest(&container.name);
-            let ended = |run: &ContainerStatus| run.state == ContainerState::Exited;
-            run.is_some_and(|run| ended(run) && !self.restarts(container, run))
-        };
+        let ended = |container: &Container| self.final_exit_code(container).is_some();
         self.init_failed() || self.spec.containers.iter().all(ended)
     }
 
     /// Whether an init container failed that is not tried again.
     pub(crate) fn init_failed(&self) -> bool {
-        let failed = |container: &Container| {
-            let run = self.newest(&container.name);
-            let over = |run: &ContainerStatus| {
-                let failed = run.state == ContainerState::Exited && run.exit_code != 0;
-                failed && !self.restarts(container, run)
-            };
-            run.is_some_and(over)
-        };
         let inits = self.inits().iter().filter(|container| !is_sidecar(container));
-        { inits }.any(failed)
+        inits.filter_map(|container| self.final_exit_code(container)).any(|code| code != 0)
+    }
+
+    /// The restart policy of a container that has none of its own.
+    pub(crate) fn policy_of(&self, container: &Container) -> &'a str {
+        match (is_init(self.spec, container), self.restart_policy()) {
+            (true, "Always") => "OnFailure",
+            (_, policy) => policy,
+        }
     }
 
     /// Whether a run that ended is to be followed by another.
@@ -312,16 +308,12 @@ impl<'a> PodView<'a> {
         if self.replaced.contains_key(&run.id) || self.ended_for_restart_of_all(run) {
             return true;
         }
-        let policy = match (is_init(self.spec, container), self.restart_policy()) {
-            (true, "Always") => "OnFailure",
-            (_, policy) => policy,
-        };
         // One that was killed for a probe it failed did not end well, whatever it says.
         let code = match self.probes.failed(container, run) {
             Some(_) if run.exit_code == 0 => KILLED,
             _ => run.exit_code,
         };
-        restarts(container, policy, code)
+        restarts(container, self.policy_of(container), code)
     }
 
     /// Whether a run's process runs and what belongs to its start is through.
@@ -413,6 +405,10 @@ impl DecisionBuilder<'_> {
         {
             self.act(Action::StopSandbox { id: sandbox.id.clone() });
         }
+        if status::holds_devices(view) && view.final_phase().is_none() {
+            // The terminal phase is reported after this, and needs the containers' exit codes.
+            return self.act(Action::Unmount);
+        }
         for container in &view.observed.containers {
             self.act(Action::RemoveContainer { id: container.id.clone() });
         }
@@ -458,7 +454,7 @@ impl DecisionBuilder<'_> {
             return;
         }
         if under_way.is_none() {
-            self.event(false, "Killing", text);
+            self.event(PodEvent::normal("Killing", text).about(&run.metadata.name));
         }
         let name = run.metadata.name.clone();
         let after = if grace == 0 { Vec::new() } else { after };
@@ -527,7 +523,10 @@ impl DecisionBuilder<'_> {
             && !view.is_told_of_eviction()
             && self.backoffs.first_telling("", message)
         {
-            self.event(is_warning, reason.to_owned(), message.to_owned());
+            self.event(PodEvent {
+                warning: is_warning,
+                ..PodEvent::normal(reason.to_owned(), message)
+            });
         }
         if self.kill_running(view) || !view.observed.starting.is_empty() || self.end_held_back(view)
         {
@@ -636,7 +635,7 @@ impl DecisionBuilder<'_> {
     /// Whether a step that failed has to wait before it is tried again.
     fn held_back(&mut self, view: &PodView<'_>, name: &str) -> bool {
         let Some(failure) = view.observed.failures.get(name) else { return false };
-        let at = retry_at(failure.at, failure.times);
+        let at = retry_at(failure.at, failure.times, view.now);
         if at <= view.now {
             return false;
         }
@@ -698,17 +697,21 @@ impl DecisionBuilder<'_> {
                     Some(_) => Ending::Killed(runs.get(1).copied()),
                     None => Ending::Exited,
                 };
-                let (at, wait) = self.backoffs.next_start(name, run, ending);
+                let (at, wait) = self.backoffs.next_start(name, run, ending, view.now);
                 if at > view.now {
                     if self.backoffs.first_wait(name, run) {
                         let whose = pod_of(view, name, "in pod ");
                         let text = format!("Back-off restarting failed container {whose}");
-                        self.event(true, "BackOff", text);
+                        self.event(PodEvent::warning("BackOff", text).about(name));
                     }
                     self.waiting.crash_loop(name, self.crash_text(view, name, wait));
                     self.wake_at(at);
                     return;
                 }
+            }
+            // Only init containers run again in a new sandbox whatever their policy says.
+            None if !is_init(view.spec, container) && view.final_exit_code(container).is_some() => {
+                return;
             }
             None => {}
         }
@@ -767,13 +770,12 @@ impl DecisionBuilder<'_> {
     fn wait(&mut self, container: &Container, wait: Wait) {
         wait.again.into_iter().for_each(|again| self.wake_at(again));
         if self.backoffs.first_telling(&container.name, &wait.telling) {
-            self.decision.events.extend(wait.events);
+            wait.events.into_iter().for_each(|event| self.event(event.about(&container.name)));
         }
         self.waiting.set(&container.name, wait.reason, wait.message);
     }
 
-    fn event(&mut self, warning: bool, reason: impl Into<Cow<'static, str>>, message: String) {
-        let reason = reason.into();
-        self.decision.events.push(PodEvent { warning, reason, message });
+    fn event(&mut self, event: PodEvent) {
+        self.decision.events.push(event);
     }
 }

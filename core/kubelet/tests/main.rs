@@ -4,5 +4,7 @@
 mod certificates;
 mod eviction;
 mod golden;
+mod limits;
+mod security_context;
 mod topology;
 mod values;
