@@ -277,11 +277,11 @@ fn outgoing(schema: Arc<Schema>) -> Canonical {
     })
 }
 
-/// Reads what upstream's API server writes, which is protobuf.
+/// Converts what upstream's API server writes: protobuf, CBOR and earlier storage versions.
 fn canonical(schema: Arc<Schema>) -> Canonical {
     let catalog = Catalog::storable();
     Arc::new(move |key, value| {
-        if !value.starts_with(b"k8s\0") {
+        if !knarr_apiserver_core::needs_conversion(&catalog, &value) {
             return value;
         }
         let key = String::from_utf8_lossy(key);

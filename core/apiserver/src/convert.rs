@@ -5,6 +5,7 @@
 
 mod autoscaler;
 mod outdated;
+pub(crate) mod storage_version;
 
 use alloc::borrow::{Cow, ToOwned};
 use alloc::string::String;
@@ -53,6 +54,16 @@ pub(crate) fn stored_version(kind: &Kind) -> String {
         Some(Conversion::Autoscaler) => "autoscaling/v2".to_owned(),
         None => kind.api_version(),
     }
+}
+
+/// Whether `api_version` is the [`stored_version`]. It does not allocate, as lists ask per object.
+pub(crate) fn is_stored_version(kind: &Kind, api_version: &str) -> bool {
+    let stored = match Conversion::of(kind) {
+        Some(Conversion::Event) => ("", "v1"),
+        Some(Conversion::Autoscaler) => ("autoscaling", "v2"),
+        None => (kind.group.as_str(), kind.version.as_str()),
+    };
+    api_version.split_once('/').unwrap_or(("", api_version)) == stored
 }
 
 /// Turns an object as it is served into the form that is stored.
@@ -109,6 +120,8 @@ pub(crate) fn served(schema: &Schema, kind: &Kind, kv: &KeyValue) -> Bytes {
 
 /// The same for built-in kinds, from the bytes alone.
 pub(crate) fn served_builtin(kind: &Kind, value: &Bytes) -> Bytes {
+    let upgraded = if kind.custom { None } else { storage_version::upgraded(value) };
+    let value = upgraded.as_ref().unwrap_or(value);
     let changed = match Conversion::of(kind) {
         None => outdated::defaulted(kind, value),
         Some(conversion) => tree(value).ok().map(|mut object| {

@@ -88,7 +88,7 @@ pub use request::{Request, RequestInfo, User};
 pub use request_labels::{RequestLabels, RequestLine};
 pub use resource_metrics::{ResourceMetrics, Usage};
 pub use response::{Body, ProxyMode, ProxyTarget, Response, Transport};
-pub use stored::{Stored, Unreadable, canonical, note_of_a_server};
+pub use stored::{Stored, Unreadable, canonical, needs_conversion, note_of_a_server};
 pub use takeover::{Report, Takeover, Tally, everything};
 pub use token_request::TokenPolicy;
 pub use views::Views;

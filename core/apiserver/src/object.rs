@@ -257,6 +257,7 @@ pub(crate) fn served_tree(schema: &Schema, kind: &Kind, kv: &KeyValue) -> Result
 
 /// The same; of a custom kind one that is in the form in which it is served.
 pub(crate) fn tree_at(kind: &Kind, kv: &KeyValue) -> Result<Value, Status> {
+    crate::stored::readable(kind, kv)?;
     let mut tree = tree(&served_builtin(kind, &kv.value))?;
     set_revision(&mut tree, kv.mod_revision);
     Ok(tree)

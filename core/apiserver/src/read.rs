@@ -106,7 +106,7 @@ fn get(
 ) -> Result<Response, Status> {
     let found = world.snapshot.get(kind, &info.object);
     let kv = found.ok_or_else(|| Status::not_found(kind.group_resource(), &info.object.name))?;
-    readable(&kv)?;
+    readable(kind, &kv)?;
     if let Some(subresource) =
         Subresource::of(kind, &info.subresource).filter(|subresource| subresource.projects())
     {
@@ -400,7 +400,7 @@ pub(crate) async fn list(
     let mut pieces = world.snapshot.pieces(&page.range, page.at).only(indexed);
     while !has_more && let Some(piece) = pieces.next() {
         for kv in piece.map_err(|error| gone(&error, info))? {
-            readable(&kv)?;
+            readable(kind, &kv)?;
             let value = served(world.schema(), kind, &kv);
             if !matches(&value) {
                 continue;

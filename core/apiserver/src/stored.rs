@@ -16,7 +16,7 @@ use knarr_mvcc_core::KeyValue;
 use knarr_schema_core::{Envelope, Schema, from_cbor};
 use serde_json::Value;
 
-use crate::convert;
+use crate::convert::{self, storage_version};
 use crate::kinds::Strategy;
 use crate::object::{text, tree};
 
@@ -31,28 +31,45 @@ const NOTES: [(&str, &str); 4] = [
     ("/registry/health", "health check key"),
 ];
 
-/// Versions that are stored by servers of this day and differ from what is served in nothing but
-/// their name.
-const RENAMED: [(&str, &str); 6] = [
-    ("admissionregistration.k8s.io/v1beta1", "admissionregistration.k8s.io/v1"),
-    ("batch/v1beta1", "batch/v1"),
-    ("flowcontrol.apiserver.k8s.io/v1beta3", "flowcontrol.apiserver.k8s.io/v1"),
-    ("networking.k8s.io/v1beta1", "networking.k8s.io/v1"),
-    ("resource.k8s.io/v1beta2", "resource.k8s.io/v1"),
-    ("storage.k8s.io/v1beta1", "storage.k8s.io/v1"),
-];
-
 const ENCRYPTED: &[u8] = b"k8s:enc:";
+const PROTOBUF: &[u8] = b"k8s\0";
 /// What CBOR begins with, in which upstream's servers store custom kinds if told to.
 const CBOR: &[u8] = b"\xd9\xd9\xf7";
 
-/// Refuses to show what the server has no key for.
-pub(crate) fn readable(kv: &KeyValue) -> Result<(), Status> {
-    if !kv.value.starts_with(ENCRYPTED) {
+/// Refuses a value that cannot be decrypted, or that is in an unknown version of a built-in kind.
+pub(crate) fn readable(kind: &Kind, kv: &KeyValue) -> Result<(), Status> {
+    let key = || String::from_utf8_lossy(&kv.key);
+    if kv.value.starts_with(ENCRYPTED) {
+        let why = format!("unable to transform key {:?}: no matching prefix found", key());
+        return Err(Status::internal(why));
+    }
+    if kind.custom || has_known_version(kind, &kv.value) {
         return Ok(());
     }
-    let key = String::from_utf8_lossy(&kv.key);
-    Err(Status::internal(format!("unable to transform key {key:?}: no matching prefix found")))
+    let why = Read::of(&kv.value).map_or_else(|why| why, |read| read.unknown());
+    Err(Status::internal(format!("failed to decode key {:?}: {why}", key())))
+}
+
+/// Whether a value is JSON in the storage version of a built-in kind, or in one that reads convert.
+pub(crate) fn has_known_version(kind: &Kind, value: &[u8]) -> bool {
+    storage_version::type_of(value).is_some_and(|(api_version, name)| {
+        let current = storage_version::successor(api_version, name).unwrap_or(api_version);
+        convert::is_stored_version(kind, current)
+    })
+}
+
+/// Whether a value that another API server wrote has to pass [`canonical`] before it is read:
+/// protobuf, CBOR, or JSON of a built-in kind in another version or field order.
+pub fn needs_conversion(catalog: &Catalog, value: &[u8]) -> bool {
+    let Some((api_version, name)) = storage_version::type_of(value) else {
+        return value.starts_with(PROTOBUF) || value.starts_with(CBOR);
+    };
+    let group = api_version.split_once('/').map_or("", |(group, _)| group);
+    let kind = catalog.kinds().find(|kind| kind.kind == name && kind.group == group);
+    kind.is_some_and(|kind| {
+        !convert::is_stored_version(kind, api_version)
+            || knarr_schema_core::resource_version_offset(value).is_none()
+    })
 }
 
 /// An object as it is stored here.
@@ -97,9 +114,9 @@ pub fn canonical(
     key: &str,
     value: &[u8],
 ) -> Result<Stored, Unreadable> {
-    let read = Read::of(value)?;
+    let read = Read::of(value)?.upgraded()?;
     let Some(kind) = catalog.kind(&read.api_version, &read.kind) else {
-        return read.custom(key);
+        return read.custom(catalog, key);
     };
     let id = schema.kind_type(&kind.group, &kind.version, &kind.kind);
     let id = id.ok_or_else(|| read.unknown())?;
@@ -153,7 +170,7 @@ impl<'a> Read<'a> {
             _ if value.starts_with(CBOR) => Some(from_cbor(value).map_err(malformed)?),
             _ => None,
         };
-        let mut read = if let Some(object) = object {
+        let read = if let Some(object) = object {
             let word = |pointer| text(&object, pointer).to_owned();
             Self { api_version: word("/apiVersion"), kind: word("/kind"), body: Body::Json(object) }
         } else {
@@ -164,16 +181,29 @@ impl<'a> Read<'a> {
         if read.kind.is_empty() || read.api_version.is_empty() {
             return Err(Unreadable::NoObject);
         }
-        if let Some((_, now)) = RENAMED.iter().find(|(old, _)| *old == read.api_version) {
-            read.api_version = (*now).to_owned();
-        }
         Ok(read)
     }
 
-    /// A kind that no row of the catalog declares: one of a definition, if it lies where those do.
-    fn custom(self, key: &str) -> Result<Stored, Unreadable> {
+    /// Converts an earlier storage version to the served one.
+    fn upgraded(mut self) -> Result<Self, Unreadable> {
+        let Some(served) = storage_version::successor(&self.api_version, &self.kind) else {
+            return Ok(self);
+        };
+        match &mut self.body {
+            Body::Json(object) => storage_version::upgrade(&self.kind, object),
+            Body::Protobuf(_) if storage_version::shares_protobuf(&self.kind) => {}
+            Body::Protobuf(_) => return Err(self.unknown()),
+        }
+        Ok(Self { api_version: served.to_owned(), ..self })
+    }
+
+    /// A custom resource, if the key is one of its group and not one of a built-in kind.
+    fn custom(self, catalog: &Catalog, key: &str) -> Result<Stored, Unreadable> {
         let group = self.api_version.split_once('/').map_or("", |(group, _)| group);
-        let custom = !group.is_empty() && key.starts_with(&format!("/registry/{group}/"));
+        let is_builtin = |kind: &Kind| kind.group == group && key.starts_with(&kind.prefix());
+        let custom = !group.is_empty()
+            && key.starts_with(&format!("/registry/{group}/"))
+            && !catalog.kinds().any(|kind| is_builtin(kind));
         match self.body {
             Body::Json(object) if custom => Ok(Stored {
                 key: key.to_owned(),

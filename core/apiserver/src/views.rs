@@ -26,10 +26,12 @@ use crate::admission::validating_admission_policy::Validations;
 use crate::admission::webhook::Webhooks;
 use crate::aggregation::ApiServices;
 use crate::bootstrap;
+use crate::convert::served_builtin;
 use crate::kinds::{Declared, declared_by};
 use crate::node_authorizer::Placement;
 use crate::object::{Snapshot, key_of, tree};
 use crate::rbac::{self, Rbac, Rule};
+use crate::stored::has_known_version;
 
 pub(crate) const ADMISSION: &str = "admissionregistration.k8s.io";
 const FLOW_CONTROL: &str = "flowcontrol.apiserver.k8s.io";
@@ -271,9 +273,12 @@ impl Views {
         Arc::make_mut(&mut self.rbac).put(&kind.plural, key, change.new_tree().as_ref());
     }
 
-    fn put_definition(&mut self, _: &Kind, object: ObjectKey, change: &Change) {
+    fn put_definition(&mut self, kind: &Kind, object: ObjectKey, change: &Change) {
         let definitions = Arc::make_mut(&mut self.definitions);
-        let Some((mut object_tree, stored)) = change.new_tree().zip(change.new.clone()) else {
+        let stored = change.new.as_ref().filter(|new| has_known_version(kind, new));
+        let stored = stored.map(|stored| served_builtin(kind, stored));
+        let Some((mut object_tree, stored)) = stored.and_then(|it| Some((tree(&it).ok()?, it)))
+        else {
             self.undeclared |= definitions.remove(&object.name).is_some();
             return;
         };

@@ -10,4 +10,5 @@ mod query_parameters;
 mod stored_by_releases;
 mod takeover;
 mod updates;
+mod upstream_storage;
 mod world;

@@ -246,8 +246,9 @@ fn find(world: &World, resource: &str, namespace: &str, name: &str) -> Option<Va
 /// One field of a cluster-scoped object, null if it is absent. `None` if the object is missing or
 /// cannot be decrypted.
 fn find_field(world: &World, resource: &str, name: &str, path: &[&str]) -> Option<Value> {
-    let stored = world.snapshot.get(core(world, resource)?, &ObjectKey::new("", name))?;
-    crate::stored::readable(&stored).ok().map(|()| crate::object::field(&stored.value, path))
+    let kind = core(world, resource)?;
+    let stored = world.snapshot.get(kind, &ObjectKey::new("", name))?;
+    crate::stored::readable(kind, &stored).ok().map(|()| crate::object::field(&stored.value, path))
 }
 
 /// The labels of a cluster-scoped object; null if there are none.

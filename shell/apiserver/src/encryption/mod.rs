@@ -180,11 +180,10 @@ impl Encryption {
         });
         let (provider, sealed) = able.next().ok_or("no matching prefix found")?;
         let text = current.open(provider, key, sealed)?;
-        if !text.starts_with(b"k8s\0") {
+        let (catalog, schema) = &self.builtin;
+        if !knarr_apiserver_core::needs_conversion(catalog, &text) {
             return Ok(text.into());
         }
-        // Upstream's servers store protobuf.
-        let (catalog, schema) = &self.builtin;
         let stored =
             knarr_apiserver_core::canonical(catalog, schema, &String::from_utf8_lossy(key), &text);
         stored.map(|stored| stored.value).map_err(|why| why.to_string())

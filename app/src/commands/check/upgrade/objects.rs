@@ -1,4 +1,4 @@
-//! Finds stored objects that this version treats differently from release 0.1.
+//! Finds stored objects that this version treats differently, or that an earlier one has damaged.
 
 use std::path::Path;
 
@@ -15,7 +15,7 @@ use crate::base::fatal::Fatal;
 type Check = fn(&Value, &ReservedPorts) -> Option<String>;
 
 /// Key prefix, kind and check.
-const CHECKS: [(&str, &str, Check); 8] = [
+const CHECKS: [(&str, &str, Check); 9] = [
     ("/registry/ingress/", "ingress", |it, _| ingress_annotations::refusal(it)),
     ("/registry/ingress/", "ingress", |it, _| source_list(it)),
     ("/registry/ingress/", "ingress", |it, _| applied_annotations(it)),
@@ -24,6 +24,7 @@ const CHECKS: [(&str, &str, Check); 8] = [
     ("/registry/gateway.networking.k8s.io/gateways/", "gateway", reserved_listener),
     ("/registry/pods/", "pod", |pod, ports| ports.host_port_problems(&pod["spec"]).next()),
     ("/registry/namespaces/", "namespace", |it, _| lost_finalizer(it)),
+    ("/registry/apiextensions.k8s.io/customresourcedefinitions/", "crd", |it, _| lost_schema(it)),
 ];
 
 /// The ports of the API servers and kubelets, which every release has stored, and those that
@@ -108,4 +109,43 @@ fn lost_finalizer(namespace: &Value) -> Option<String> {
     let is_lost = namespace["spec"]["finalizers"].is_null()
         && namespace["metadata"]["deletionTimestamp"].is_null();
     is_lost.then(|| "it has no finalizer: deleting it leaves its contents behind".to_owned())
+}
+
+/// Release 0.2.0 dropped these fields at the first write of a CRD that upstream had stored. Only a
+/// CRD that was created through v1beta1, with `preserveUnknownFields`, may lack a schema.
+fn lost_schema(crd: &Value) -> Option<String> {
+    let spec = &crd["spec"];
+    let lacks_schema = spec["preserveUnknownFields"] != true
+        && spec["versions"].as_array()?.iter().any(|version| version["schema"].is_null());
+    let lacks_webhook =
+        spec["conversion"]["strategy"] == "Webhook" && spec["conversion"]["webhook"].is_null();
+    let lost = match () {
+        () if crd["apiVersion"] != "apiextensions.k8s.io/v1" => return None,
+        () if lacks_schema => "schema, subresources and printer columns",
+        () if lacks_webhook => "conversion webhook",
+        () => return None,
+    };
+    Some(format!("it has lost its {lost}: apply its manifest again after the upgrade"))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn crds_that_lost_their_schema_or_webhook_are_named() {
+        let warning = |version: &str, spec: Value| {
+            let api_version = format!("apiextensions.k8s.io/{version}");
+            lost_schema(&json!({"apiVersion": api_version, "spec": spec}))
+        };
+        let (bare, whole) = (json!([{"name": "v1"}]), json!([{"name": "v1", "schema": {}}]));
+        assert!(warning("v1", json!({"versions": bare})).unwrap().contains("lost its schema"));
+        let spec = json!({"versions": whole, "conversion": {"strategy": "Webhook"}});
+        assert!(warning("v1", spec).unwrap().contains("conversion webhook"));
+        assert_eq!(warning("v1", json!({"versions": whole})), None);
+        assert_eq!(warning("v1", json!({"versions": bare, "preserveUnknownFields": true})), None);
+        assert_eq!(warning("v1beta1", json!({"versions": bare, "validation": {}})), None);
+    }
 }
