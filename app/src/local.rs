@@ -1,6 +1,7 @@
 //! Runs a whole cluster on one machine, as kind does: child nodes and servers, and detached mode.
 
 pub(crate) mod detach;
+pub(crate) mod first_node;
 pub(crate) mod imported_images;
 pub(crate) mod instance;
 pub(crate) mod nodes;

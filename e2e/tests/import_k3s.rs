@@ -25,7 +25,11 @@ fn values(machine: &Machine) -> BTreeMap<String, Vec<u8>> {
 }
 
 fn build(machine: &Machine) {
-    fs::write(machine.path("values.json"), json!(values(machine)).to_string()).unwrap();
+    build_from(machine, &values(machine));
+}
+
+fn build_from(machine: &Machine, values: &BTreeMap<String, Vec<u8>>) {
+    fs::write(machine.path("values.json"), json!(values).to_string()).unwrap();
     let script = include_str!("import_k3s/build.py");
     Outcome::of(Command::new("python3").args(["-c", script]).arg(machine.path(""))).success();
 }
@@ -171,4 +175,28 @@ mod long {
             machine.kubectl("get cm in-etcd");
         });
     }
+}
+
+#[test]
+fn imported_pods_start_although_admission_refuses_everything() {
+    alone(|machine| {
+        let mut values = values(machine);
+        for (key, object) in crate::startup::refusals() {
+            values.insert(key, object.to_string().into_bytes());
+        }
+        build_from(machine, &values);
+        machine.knarr(&format!("{IMPORT} --yes")).success();
+        machine.import("busybox");
+        let up = machine.start("up @root @data @kubeconfig --config @root/etc/knarr/config.yaml");
+        up.until_output("node registered", 1);
+        eventually(PATIENCE, "the Pod runs", || machine.shims() > 0);
+        machine.kubectl("get -n kube-system configmap/knarr-node-config service/kube-dns");
+        assert!(machine.path("data/token").exists());
+        crate::startup::remove_refusals(machine);
+        up.line("Ready", |line| line.starts_with("Ready"));
+        let key = || machine.value("node/pi", r".metadata.annotations.knarr\.io/node-key");
+        eventually(PATIENCE, "the Node is bound to this machine", || !key().is_empty());
+        machine.wait("csinode/pi", "create");
+        machine.note_cgroups();
+    });
 }

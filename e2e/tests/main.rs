@@ -73,6 +73,7 @@ mod scheduling;
 mod service;
 mod services;
 mod sites;
+mod startup;
 mod static_pods;
 mod stock_host;
 mod storage;

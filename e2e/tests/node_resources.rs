@@ -103,9 +103,9 @@ fn a_container_that_asks_for_a_whole_cpu_has_it_alone() {
 
         // An agent that would give its CPU to others does not begin.
         assert!(node.end(Signal::TERM).success());
-        let refused = machine.knarr(UP).failure();
-        let why = "configured policy \"none\" differs from state checkpoint policy \"static\"";
-        assert!(refused.contains(why), "{refused}");
+        let mut refused = machine.start(UP);
+        refused.until_output("differs from state checkpoint policy", 1);
+        assert!(refused.end(Signal::TERM).success());
         let _node = up(machine);
         assert_eq!(allowed(machine, "own"), own);
         machine.kubectl("delete pod own --timeout=60s");

@@ -59,7 +59,7 @@ fn is_gone(address: IpAddr) -> bool {
 }
 
 /// A condition under which the process restarts to pick up a new address.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) enum RestartWhen {
     /// One of these is gone.
     Gone(Vec<IpAddr>),

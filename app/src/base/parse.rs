@@ -52,6 +52,13 @@ pub(crate) fn yaml_file(path: impl AsRef<Path>) -> Result<Document, String> {
     Ok(Document::strict(&read_file(path).map_err(|error| error.to_string())?)?)
 }
 
+/// Whether a file is an Emacs lock (`.#NAME`) or macOS metadata (`._NAME`). Both have the extension
+/// of the file that they belong to.
+pub(crate) fn is_editor_file(file: &std::path::Path) -> bool {
+    let name = file.file_name().unwrap_or_default().as_encoded_bytes();
+    name.starts_with(b".#") || name.starts_with(b"._")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -13,6 +13,8 @@ use tracing::debug;
 const NAMESPACES: Resource = Resource::new("v1", "namespaces");
 /// The service manager's variables, which children must not inherit.
 pub(crate) const VARIABLES: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"];
+/// The first line of a [`degraded`] message. systemd ignores it.
+pub(crate) const DEGRADED: &str = "X_KNARR_DEGRADED=1";
 
 fn notify(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
@@ -23,6 +25,12 @@ fn notify(states: &[NotifyState<'_>]) {
 /// Reports that startup is complete.
 pub(crate) fn ready(status: &str) {
     notify(&[NotifyState::Ready, NotifyState::Status(status)]);
+}
+
+/// Ends startup although the node does not run, so that the API server is left running.
+pub(crate) fn degraded(why: &str) {
+    let why = why.replace('\n', " ");
+    notify(&[NotifyState::Custom(DEGRADED), NotifyState::Ready, NotifyState::Status(&why)]);
 }
 
 /// Reports a one-line status, such as what startup is waiting for.

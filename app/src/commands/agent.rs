@@ -94,7 +94,7 @@ async fn join(
     let bootstrap = NodeBootstrap {
         settings: flags.node.settings(),
         cluster_cidrs: flags.cluster_cidr,
-        identity: Identity { name, state, server: flags.server, ca, token },
+        identity: Identity { name, state, server: flags.server, ca, token, signer: None },
         follows_cluster: true,
         check_interval: flags.certificate_check_interval,
         stop_pods,

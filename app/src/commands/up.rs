@@ -4,12 +4,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use knarr_api_core::{ObjectKey, node_key};
+use knarr_api_core::ObjectKey;
 use knarr_apiserver::Server;
-use knarr_apiserver_core::User;
 use knarr_client::PatchType;
-use knarr_kubelet::CredentialProviderConfig;
 use serde_json::json;
+use tokio::sync::watch;
 use tracing::warn;
 
 use crate::base::address::{RestartWhen, default_source};
@@ -18,22 +17,21 @@ use crate::base::output::print_line;
 use crate::base::process::ShutdownSignal;
 use crate::base::{journal, log_file, pid_file, sd_notify, state_format};
 use crate::components::certificates::LocalNodes;
-use crate::components::control_plane::{ControlPlane, client_of};
-use crate::components::kubelet::{self, NodeBootstrap, PreparedNode};
-use crate::components::node_identity::Identity;
-use crate::components::node_shutdown::{self, StopPods};
-use crate::components::preflight;
-use crate::config::kubelet::NodeFlags;
+use crate::components::control_plane::{ControlPlane, bootstrap_client};
+use crate::components::{node_shutdown, preflight};
 use crate::config::local::UpFlags;
 use crate::local::detach;
-use crate::local::nodes::{self, NodeNetwork, local_identity};
+use crate::local::first_node::{self, FirstNode, Progress};
+use crate::local::nodes::{self, NodeNetwork};
 use crate::local::readiness::{NODES, Readiness};
 use crate::local::servers::{self, Servers};
 
+/// Shorter than the unit's `TimeoutStartSec`, after which systemd would stop the API server too.
+const START_LIMIT: Duration = Duration::from_secs(165);
+
 /// Adds the control-plane role label, as kubeadm does. A node may not set it itself.
 pub(crate) async fn mark_control_plane(server: &Arc<Server>, name: &str) {
-    let user = User::new("system:apiserver", &["system:masters"]);
-    let client = server.clone().client(user);
+    let client = bootstrap_client(server.clone());
     let patch = json!({"metadata": {"labels": {"node-role.kubernetes.io/control-plane": ""}}});
     let key = ObjectKey::new("", name);
     if let Err(error) = client.patch(NODES, &key, "", PatchType::Merge, &patch).await {
@@ -46,11 +44,11 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
     if let Some(number) = flags.server_number {
         return servers::run(flags, number, shutdown).await;
     }
-    check(&flags).await?;
+    let has_passed_preflight = check(&flags).await?;
     let (shutdown, stop_pods) =
         node_shutdown::after_pods(shutdown, flags.node.has_embedded_runtime());
     // Read once, so that later changes to the files cannot stop a running node.
-    let credential_providers = flags.node.credential_providers.read()?;
+    let providers = flags.node.credential_providers.read()?;
     detach::logs_to(&flags).map(|path| tokio::spawn(log_file::run_rotation(path)));
     let began = Instant::now();
     print_line(format_args!("Starting the control plane in {} …", flags.server.data_dir.display()));
@@ -60,50 +58,45 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
         None => Servers::default(),
     };
     let plane = start_control_plane(&flags, &local_nodes, &shutdown).await?;
+    tokio::spawn(sd_notify::watchdog(plane.server.clone()));
     print_line(if flags.nodes == 1 { "Starting the node …" } else { "Starting the nodes …" });
-    let bootstrap = first_node(&flags, &plane, stop_pods.clone())?;
-    wait_for_name(&flags, &plane, &bootstrap.identity, shutdown.clone()).await?;
-    let mut stopped = shutdown.clone();
-    let node = tokio::select! {
-        node = prepare_node(&bootstrap, &flags.node, credential_providers) => node?,
-        _ = stopped.wait_for(|shutdown| *shutdown) => return Ok(()),
-    };
-    if plane.server.store().group().is_none() {
-        let detected =
-            plane.detected_address.into_iter().chain(bootstrap.detected_addresses(&node));
-        tokio::spawn(offline.unwrap_or_else(|| RestartWhen::Gone(detected.collect())).run());
-    }
-    let mut names = vec![node.config.name.clone()];
-    let readiness = Readiness::new(&plane.server).await?;
-    let mut running = tokio::spawn(bootstrap.run_with_cert_rotation(node, shutdown.clone()));
-    let mut further = Vec::new();
-    if let Some(network) = &network {
-        servers.start_new(&flags, network).await?;
-        further = nodes::start_children(&flags, network, &plane, &mut names).await?;
-    }
-    let (fail, failed) = tokio::sync::watch::channel(Vec::new());
-    let further =
-        tokio::spawn(nodes::supervise(further, fail, shutdown.clone(), stop_pods.subscribe()));
-    let ready = async {
-        Ok::<_, Fatal>((readiness.wait(&names, failed).await?, servers.all_ready().await?))
-    };
-    let early = tokio::select! {
-        result = ready => {
-            let (ready, servers) = result?;
-            mark_control_plane(&plane.server, &names[0]).await;
-            print_ready(&flags, &plane, &[("node", &ready), ("server", &servers)], began);
-            tokio::spawn(sd_notify::watchdog(plane.server.clone()));
-            None
+    let (name, readiness) = (first_node::name(&flags)?, Readiness::new(&plane.server).await?);
+    let (mut names, mut further) = (vec![name.clone()], None);
+    let (progress, stop_further) = (watch::Sender::new(Progress::Joining), stop_pods.clone());
+    let others = async {
+        progress.subscribe().wait_for(|it| *it != Progress::Joining).await.ok();
+        let mut children = Vec::new();
+        if let Some(network) = &network {
+            servers.start_new(&flags, network).await?;
+            children = nodes::start_children(&flags, network, &plane, &mut names).await?;
         }
-        result = &mut running => Some(result),
+        let (fail, failed) = watch::channel(Vec::new());
+        let supervise =
+            nodes::supervise(children, fail, shutdown.clone(), stop_further.subscribe());
+        further = Some(tokio::spawn(supervise));
+        let (ready, servers) = (readiness.wait(&names, failed).await?, servers.all_ready().await?);
+        mark_control_plane(&plane.server, &names[0]).await;
+        print_ready(&flags, &plane, &[("node", &ready), ("server", &servers)], began);
+        progress.send_replace(Progress::Ready);
+        std::future::pending::<Result<(), Fatal>>().await
     };
-    let result = match early {
-        Some(result) => result,
-        None => running.await,
+    let first = FirstNode {
+        flags: &flags,
+        plane: &plane,
+        name,
+        providers,
+        stop_pods,
+        offline,
+        has_passed_preflight,
     };
-    // If the node fails, so does the process. Acknowledged writes are durable.
-    result.map_err(|error| Fatal(error.to_string()))??;
-    further.await.map_err(|error| Fatal(error.to_string()))?;
+    tokio::select! {
+        result = first.run(&progress, shutdown.clone()) => result?,
+        result = others => result?,
+        () = report_slow_start(&flags, &progress, began) => {}
+    }
+    if let Some(further) = further {
+        further.await.map_err(|error| Fatal(error.to_string()))?;
+    }
     plane.finish().await;
     servers.end()?;
     print_line("Stopped. Containers keep running; the next `knarr up` adopts them.");
@@ -127,75 +120,27 @@ async fn start_control_plane(
     Ok(plane)
 }
 
-async fn prepare_node(
-    bootstrap: &NodeBootstrap,
-    flags: &NodeFlags,
-    providers: CredentialProviderConfig,
-) -> Result<PreparedNode, Fatal> {
-    let joined = bootstrap.join().await?;
-    bootstrap.prepare(joined, flags.kubelet(providers)?).await
-}
-
-/// The node that runs in the control plane's process.
-fn first_node(
-    flags: &UpFlags,
-    plane: &ControlPlane,
-    stop_pods: StopPods,
-) -> Result<NodeBootstrap, Fatal> {
-    let state = flags.node.paths().state;
-    let name = kubelet::node_name(
-        flags.node.node_name.as_deref(),
-        flags.node.former_node_name.as_deref(),
-        &state,
-    )?;
-    Ok(NodeBootstrap {
-        settings: flags.node.settings(),
-        cluster_cidrs: Vec::new(),
-        identity: local_identity(flags, plane, name, state),
-        follows_cluster: false,
-        check_interval: flags.server.certificate_check_interval,
-        stop_pods,
-        monitoring: flags.server.monitoring.addresses(),
-    })
-}
-
-/// Waits while the node's name belongs to another machine. Exiting instead would take away the API
-/// that is needed to delete the Node. The only server takes its own Node back, as after a restore.
-async fn wait_for_name(
-    flags: &UpFlags,
-    plane: &ControlPlane,
-    identity: &Identity,
-    mut shutdown: ShutdownSignal,
-) -> Result<(), Fatal> {
-    let (admin, store) = (client_of(plane.server.clone()), plane.server.store());
-    let is_only = match store.group() {
-        Some(group) => flags.servers > 1 || group.borrow().members.len() == 1,
-        None => !store.is_shared(),
-    };
-    while let Some(node) = identity.foreign_node(&admin).await? {
-        // Format 1 set neither the label nor a key.
-        let label = node["metadata"]["labels"].get("node-role.kubernetes.io/control-plane");
-        if is_only && (label.is_some() || node_key::recorded(&node).is_none()) {
-            return identity.release_name(&admin).await;
-        }
-        let taken = node_key::name_taken(&identity.name);
-        warn!("the API server is ready, but the node cannot register: {taken}");
-        tokio::select! {
-            () = tokio::time::sleep(Duration::from_secs(5)) => {}
-            _ = shutdown.wait_for(|shutdown| *shutdown) => return Err(Fatal(taken)),
-        }
+/// Keeps systemd from stopping a control plane whose nodes are not ready. Never returns.
+async fn report_slow_start(flags: &UpFlags, progress: &watch::Sender<Progress>, began: Instant) {
+    tokio::time::sleep_until((began + START_LIMIT).into()).await;
+    // `--detach` has its own limit.
+    if *progress.borrow() != Progress::Ready && !flags.detach.background {
+        sd_notify::degraded("the API server is ready, but not all nodes and servers are");
     }
-    Ok(())
+    std::future::pending().await
 }
 
-/// Runs the preflight checks, before anything is created.
-async fn check(flags: &UpFlags) -> Result<(), Fatal> {
+/// Runs the checks that precede all changes. Returns whether the node's preflight checks passed: an
+/// existing control plane starts regardless.
+async fn check(flags: &UpFlags) -> Result<bool, Fatal> {
     preflight::require_root()?;
     pid_file::refuse_second(&flags.server.data_dir)?;
     state_format::check(&flags.node.paths().state)?;
     servers::check(flags)?;
-    let is_embedded = flags.node.has_embedded_runtime();
-    preflight::preflight(&flags.node.paths(), is_embedded, &flags.server.cluster_cidr).await
+    match first_node::preflight(flags).await {
+        Err(error) if !knarr_paths::store(&flags.server.data_dir).exists() => Err(error),
+        result => Ok(result.is_ok()),
+    }
 }
 
 /// Chooses addresses for server and node where the default route does not provide them. Returns the

@@ -1,5 +1,5 @@
-//! Creates the objects that a server needs in the API, and retries those that admission refuses: a
-//! webhook may need a Pod that starts only after this server has.
+//! Creates the objects that a server and its nodes need in the API, and retries failed writes.
+//! These skip admission webhooks, whose Pods may start only after this server has.
 
 use std::path::Path;
 use std::sync::{Arc, Weak};
@@ -19,10 +19,10 @@ use tracing::{info, warn};
 use crate::base::address;
 use crate::base::fatal::Fatal;
 use crate::components::cluster_info::{self, ClusterInfo};
-use crate::components::control_plane::client_of;
+use crate::components::control_plane::bootstrap_client;
 use crate::components::ip_pool;
 
-/// The pause before objects that admission has refused are written again.
+/// The pause before failed writes are repeated.
 const PUBLISH_RETRY: Duration = Duration::from_secs(10);
 
 /// The cluster settings and discovery data for joining nodes.
@@ -76,7 +76,7 @@ async fn ensure_objects(server: &Arc<Server>, settings: Option<NodeSettings>) ->
 /// Whether all writes were accepted.
 async fn publish(server: &Arc<Server>, settings: Option<&NodeSettings>) -> bool {
     let Some(NodeSettings { info, reserved, discovery: (url, ca) }) = settings else { return true };
-    let client = client_of(server.clone());
+    let client = bootstrap_client(server.clone());
     let (removed, info, reserved, discovery) = tokio::join!(
         remove_disabled(&client, &info.disabled),
         info.publish(&client),
@@ -124,13 +124,13 @@ async fn revoke_outdated_tokens(client: &Client, data: &Path, ca: &str) -> Resul
     Ok(())
 }
 
-/// Writes the default IPPool. Returns the retries, which a webhook that is down makes necessary.
+/// Writes the default IPPool. Returns the retries.
 pub(crate) async fn ensure_pool(
     server: Weak<Server>,
     ranges: Vec<AddressRange>,
 ) -> Result<impl Future<Output = ()>, Fatal> {
     let write = async move || match server.upgrade() {
-        Some(server) => ip_pool::write_default(&ranges, &client_of(server)).await,
+        Some(server) => ip_pool::write_default(&ranges, &bootstrap_client(server)).await,
         None => Ok(()),
     };
     let mut result = match write().await {
@@ -153,7 +153,7 @@ pub(crate) async fn ensure_tokens(
     ca: &str,
     members: Vec<Vec<String>>,
 ) -> Result<(), Fatal> {
-    let client = client_of(server.clone());
+    let client = bootstrap_client(server.clone());
     let details = TokenDetails::of_default_token(&address::host_name());
     if let Err(error) = revoke_outdated_tokens(&client, data, ca).await {
         warn!(%error, "failed to check the CA of the join tokens; run `knarr token rotate`");
@@ -161,12 +161,16 @@ pub(crate) async fn ensure_tokens(
     token::ensure_default(&client, &knarr_paths::token(data), ca, &details).await?;
     if server.store().group().is_some() {
         match server_token::offer(&client, data, ca, &details, members).await {
-            // A webhook on Secrets may need a Pod that starts only after this server has.
-            Err(error) if knarr_paths::server_token(data).exists() => {
+            // The API must come up, for example to free space.
+            Err(error) if is_of_api(&error) || knarr_paths::server_token(data).exists() => {
                 warn!(%error, "failed to update the server token; new servers may fail to join");
             }
             result => result?,
         }
     }
     Ok(())
+}
+
+fn is_of_api(error: &knarr_membership::Error) -> bool {
+    matches!(error, knarr_membership::Error::Source(source) if source.is::<ClientError>())
 }

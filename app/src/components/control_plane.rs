@@ -290,8 +290,8 @@ impl ControlPlane {
         let (server, mut restored) = (Arc::downgrade(&self.server), self.restored.clone());
         tokio::spawn(async move {
             while let Some(server) = server.upgrade() {
-                knarr_gateway::serve_classes(&client_of(server.clone()), &classes).await;
-                knarr_gateway::install(client_of(server)).await;
+                knarr_gateway::serve_classes(&bootstrap_client(server.clone()), &classes).await;
+                knarr_gateway::install(bootstrap_client(server)).await;
                 if restored.changed().await.is_err() {
                     return;
                 }
@@ -363,6 +363,12 @@ fn detects_address(config: &ControlPlaneConfig, server: &Server) -> bool {
 pub(crate) fn client_of(server: Arc<Server>) -> Client {
     let user = User::new("system:apiserver", &["system:masters"]);
     server.client(user).named("kube-apiserver")
+}
+
+/// As [`client_of`], for the objects that a server creates at its start. Its writes skip admission
+/// webhooks, admission policies and quotas.
+pub(crate) fn bootstrap_client(server: Arc<Server>) -> Client {
+    server.bootstrap_client().named("kube-apiserver")
 }
 
 /// Serves the API on all listeners, manages the virtual IP, and serves the optional etcd API.

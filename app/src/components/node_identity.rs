@@ -6,6 +6,7 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use knarr_api_core::{ObjectKey, Reason, Resource, node_key};
@@ -15,7 +16,7 @@ use knarr_kubeconfig::Kubeconfig;
 use knarr_kubelet::{Certificates, JoinError};
 use knarr_membership::token::{JoinToken, TokenSource};
 use knarr_metrics::{Metric, add, count, kubelet};
-use knarr_pki::{Clients, Signed, Validity};
+use knarr_pki::{Clients, Signed, Signer, Validity};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -59,6 +60,8 @@ pub(crate) struct Identity {
     /// The trusted CAs; the first signs.
     pub(crate) ca: String,
     pub(crate) token: TokenSource,
+    /// The CA, if the node runs in a server's process.
+    pub(crate) signer: Option<Arc<Signer>>,
 }
 
 impl Identity {
@@ -66,7 +69,8 @@ impl Identity {
     pub(super) async fn connect(&self) -> Result<(Client, watch::Sender<Certificates>), Fatal> {
         let certificates = match self.stored() {
             Some(stored) if is_usable(&stored, is_valid) => stored,
-            _ => self.request().await?,
+            _ if self.signer.is_some() => self.request(Duration::ZERO).await?,
+            _ => self.request(Duration::MAX).await?,
         };
         let client = Client::connect(&self.kubeconfig(Some(&certificates.client)))?;
         // Another machine may have replaced this one while it was down.
@@ -99,7 +103,7 @@ impl Identity {
         RENEWAL_ERRORS.iter().for_each(|metric| add(metric, &[], 0));
         loop {
             while is_due() {
-                let renewed = self.request().await.and_then(|renewed| {
+                let renewed = self.request(Duration::ZERO).await.and_then(|renewed| {
                     client.set_credentials(&self.kubeconfig(Some(&renewed.client)))?;
                     Ok(renewed)
                 });
@@ -121,37 +125,49 @@ impl Identity {
         }
     }
 
-    /// Gets and stores new certificates: with the current one if the server accepts that, and with
-    /// the join token otherwise.
-    async fn request(&self) -> Result<Certificates, Fatal> {
-        let certificates = match self.stored_client() {
-            None => self.join().await?,
-            Some(own) => match knarr_kubelet::renew(&self.kubeconfig(Some(&own)), &self.name).await
-            {
-                Ok(renewed) => renewed,
-                Err(error) => self.join().await.map_err(|second| {
-                    Fatal(format!("with the current certificate: {error}; with a token: {second}"))
-                })?,
-            },
+    /// Gets and stores new certificates. A refused request is repeated for `patience`.
+    async fn request(&self, patience: Duration) -> Result<Certificates, Fatal> {
+        let certificates = match (self.request_from_api(patience).await, &self.signer) {
+            // A webhook that refuses the request may need a Pod on this node.
+            (Err(error), Some(signer)) => {
+                let issued = knarr_kubelet::issue(signer, &self.name, self.load_or_create_key()?)?;
+                self.check_name(&Client::connect(&self.kubeconfig(Some(&issued.client)))?).await?;
+                warn!(%error, "signed the node's certificates without a certificate request");
+                issued
+            }
+            (result, _) => result?,
         };
         self.store(&certificates)?;
         Ok(certificates)
     }
 
-    async fn join(&self) -> Result<Certificates, Fatal> {
+    /// Uses the current certificate if the server accepts that, and the join token otherwise.
+    async fn request_from_api(&self, patience: Duration) -> Result<Certificates, Fatal> {
+        let Some(own) = self.stored_client() else { return self.join(patience).await };
+        match knarr_kubelet::renew(&self.kubeconfig(Some(&own)), &self.name).await {
+            Ok(renewed) => Ok(renewed),
+            Err(error) => self.join(patience).await.map_err(|second| {
+                Fatal(format!("with the current certificate: {error}; with a token: {second}"))
+            }),
+        }
+    }
+
+    async fn join(&self, patience: Duration) -> Result<Certificates, Fatal> {
         let token = self.token.read()?.ok_or_else(|| Fatal(NO_TOKEN.to_owned()))?;
         let token = JoinToken::parse(&token)?;
         let config = self.kubeconfig(None).with_token(token.bootstrap.clone());
         let key = self.load_or_create_key()?;
         let join = || knarr_kubelet::join(&config, &self.name, &key);
         let is_transient = |it: &JoinError| matches!(it, JoinError::Api(it) if is_transient(it));
-        let joined =
-            retry(START_TIMEOUT, join, is_transient).await.map_err(|error| match error {
+        let join = || retry(START_TIMEOUT, join, is_transient);
+        let joined = retry(patience, join, |it| it.may_pass(&self.name)).await.map_err(
+            |error| match error {
                 JoinError::Api(error) if error.is(Reason::Unauthorized) => {
                     Fatal::from(token.rejected())
                 }
                 error => error.into(),
-            })?;
+            },
+        )?;
         // Before they are stored: stored certificates count as proof that the Node is ours.
         self.check_name(&Client::connect(&self.kubeconfig(Some(&joined.client)))?).await?;
         info!(node = self.name, "node joined the cluster");

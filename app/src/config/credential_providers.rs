@@ -80,6 +80,7 @@ fn files(path: &Path) -> Result<Vec<PathBuf>, String> {
     files.retain(|file| {
         file.extension().is_some_and(|own| endings.iter().any(|ending| own == *ending))
             && !file.is_dir()
+            && !crate::base::parse::is_editor_file(file)
     });
     files.sort();
     match files.is_empty() {

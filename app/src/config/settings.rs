@@ -549,6 +549,18 @@ mod tests {
     }
 
     #[test]
+    fn lock_and_metadata_files_among_drop_ins_are_skipped() {
+        let files: [(&str, &[u8]); 4] = [
+            ("c", b""),
+            ("c.d/.#a.yaml", b"root@host.1234"),
+            ("c.d/._a.yaml", b"\0\x05\x16\x07"),
+            ("c.d/.b.yaml", b"max-pods: 7"),
+        ];
+        let completed = merge("agent", &files, &[]).unwrap();
+        assert!(completed.notes.is_empty() && completed.args.contains(&"--max-pods=7".into()));
+    }
+
+    #[test]
     fn a_new_cluster_warns_of_an_agents_server() {
         let notes = |line| with(line, "server: https://a:6443").unwrap().notes;
         assert!(

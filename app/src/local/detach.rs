@@ -13,7 +13,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use crate::base::fatal::Fatal;
-use crate::base::{kubeconfig, log_file, pid_file};
+use crate::base::{kubeconfig, log_file, pid_file, sd_notify};
 use crate::components::preflight;
 use crate::config::local::UpFlags;
 
@@ -51,6 +51,7 @@ enum Event {
     Ready(String),
     Status(String),
     Failed(String),
+    Degraded(String),
     Ended,
     TooLate,
 }
@@ -92,20 +93,25 @@ pub(crate) fn run(flags: &UpFlags) -> Result<(), Fatal> {
                 child.wait()?;
                 return Err(Fatal(why));
             }
+            Event::Degraded(why) => return Err(still_running(&why, &log)),
             Event::Ended => {
                 let (status, log) = (child.wait()?, log.display());
                 return Err(Fatal(format!("knarr exited ({status}): see {log}")));
             }
             Event::TooLate => {
                 let wait = flags.detach.wait.as_secs();
-                let log = log.display();
-                return Err(Fatal(format!(
-                    "not ready after {wait}s: {status}. It keeps trying in the background: see \
-                     `knarr status` and {log}, or stop it with `knarr down`"
-                )));
+                return Err(still_running(&format!("not ready after {wait}s: {status}"), &log));
             }
         }
     }
+}
+
+fn still_running(why: &str, log: &Path) -> Fatal {
+    Fatal(format!(
+        "{why}. It keeps trying in the background: see `knarr status` and {}, or stop it with \
+         `knarr down`",
+        log.display()
+    ))
 }
 
 /// The log file of the detached process.
@@ -134,6 +140,7 @@ fn next(socket: &UnixDatagram, child: &Child, deadline: Instant) -> io::Result<E
     let event = match text.lines().find(|line| !line.starts_with("STATUS=")) {
         Some("READY=1") => Event::Ready,
         Some("ERRNO=1") => Event::Failed,
+        Some(sd_notify::DEGRADED) => Event::Degraded,
         _ => Event::Status,
     };
     Ok(event(status.to_owned()))

@@ -203,7 +203,7 @@ pub(crate) async fn start_children(
     plane: &ControlPlane,
     names: &mut Vec<String>,
 ) -> Result<Vec<ChildNode>, Fatal> {
-    let (admin, mut further) = (control_plane::client_of(plane.server.clone()), Vec::new());
+    let (admin, mut further) = (control_plane::bootstrap_client(plane.server.clone()), Vec::new());
     let child_config = ChildConfig { server: &plane.endpoint, flags };
     for number in 2..=flags.nodes {
         let name = format!("{}-{number}", names[0]);
@@ -353,5 +353,5 @@ pub(crate) fn local_identity(
 ) -> Identity {
     let token = TokenSource { text: None, file: Some(knarr_paths::token(&flags.server.data_dir)) };
     let (server, ca) = (plane.local_url.clone(), plane.authority().bundle());
-    Identity { name, state, server, ca, token }
+    Identity { name, state, server, ca, token, signer: Some(plane.authority().signer()) }
 }

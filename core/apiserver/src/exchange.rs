@@ -142,17 +142,21 @@ struct Slots {
 
 /// A request's side of the exchange.
 #[derive(Clone, Default)]
-pub(crate) struct Exchange(Arc<Mutex<Slots>>);
+pub(crate) struct Exchange {
+    slots: Arc<Mutex<Slots>>,
+    /// See [`Request::is_bootstrap`].
+    pub(crate) is_bootstrap: bool,
+}
 
 impl Exchange {
     /// The world as it is now. What holds it across an `await` looks at what was.
     pub(crate) fn world(&self) -> World {
-        self.0.lock().world.clone().expect("a call is polled with a world")
+        self.slots.lock().world.clone().expect("a call is polled with a world")
     }
 
     async fn ask(&self, ask: Ask) -> Answer {
-        self.0.lock().asked = Some(ask);
-        poll_fn(|_| self.0.lock().answer.take().map_or(Poll::Pending, Poll::Ready)).await
+        self.slots.lock().asked = Some(ask);
+        poll_fn(|_| self.slots.lock().answer.take().map_or(Poll::Pending, Poll::Ready)).await
     }
 
     /// The request's body; the shell reads it only now, unless it came with the request.
@@ -160,11 +164,11 @@ impl Exchange {
         if let Some(body) = &request.body {
             return Ok(body.clone().into());
         }
-        if self.0.lock().body.is_none() {
+        if self.slots.lock().body.is_none() {
             let Answer::Body(body) = self.ask(Ask::Body).await else { misanswered() };
-            self.0.lock().body = Some(body);
+            self.slots.lock().body = Some(body);
         }
-        self.0.lock().body.clone().expect("it was read")
+        self.slots.lock().body.clone().expect("it was read")
     }
 
     pub(crate) async fn seat(&self, flow: Flow, cost: Cost) -> Result<(), ()> {
@@ -274,7 +278,7 @@ pub struct Call<T = Response> {
 impl Call {
     /// A call that has not begun.
     pub fn new(request: Request) -> Self {
-        let exchange = Exchange::default();
+        let exchange = Exchange { is_bootstrap: request.is_bootstrap, ..Exchange::default() };
         let audit = request.audit.clone();
         let life = call::serve(exchange.clone(), request);
         Self::begin(life, exchange, audit)
@@ -315,11 +319,11 @@ impl<T> Call<T> {
         let mut world = World { audit, verdicts, object_seed: self.object_seed, ..world };
         world.snapshot.unreadable = self.unreadable.clone();
         let world = Some(world);
-        let body = self.exchange.0.lock().body.take();
-        *self.exchange.0.lock() = Slots { body, world, asked: None, answer };
+        let body = self.exchange.slots.lock().body.take();
+        *self.exchange.slots.lock() = Slots { body, world, asked: None, answer };
         let polled = self.life.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         let asked = {
-            let mut slots = self.exchange.0.lock();
+            let mut slots = self.exchange.slots.lock();
             slots.world = None;
             slots.asked.take()
         };

@@ -42,6 +42,9 @@ pub struct Request {
     pub impersonate: Vec<(String, String)>,
     /// The request's audit context.
     pub audit: Trail,
+    /// Whether the server itself writes an object without which no node can start. Admission
+    /// webhooks, admission policies and quotas are skipped then. No client can set this.
+    pub is_bootstrap: bool,
 }
 
 impl Request {
@@ -59,6 +62,7 @@ impl Request {
             at: String::new(),
             impersonate: Vec::new(),
             audit: Trail::default(),
+            is_bootstrap: false,
         }
     }
 

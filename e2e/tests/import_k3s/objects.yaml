@@ -11,7 +11,10 @@
     annotations:
       k3s.io/node-args: '["server","--token","********","--node-label","disk=ssd","--docker"]'
   spec: {podCIDR: 10.42.0.0/24, podCIDRs: [10.42.0.0/24], providerID: "k3s://pi"}
-  status: {conditions: [{type: Ready, status: "True"}], nodeInfo: {kubeletVersion: v1.35.1+k3s1}}
+  status:
+    allocatable: {cpu: "4", memory: 8Gi, pods: "110"}
+    conditions: [{type: Ready, status: "True"}]
+    nodeInfo: {kubeletVersion: v1.35.1+k3s1}
 /registry/serviceaccounts/default/robot:
   {apiVersion: v1, kind: ServiceAccount, metadata: {name: robot, namespace: default, uid: robot}}
 /registry/secrets/default/password:

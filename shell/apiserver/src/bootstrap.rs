@@ -7,17 +7,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures_util::future::join_all;
-use knarr_apiserver_core::{Method, bootstrap};
+use knarr_apiserver_core::{Method, Request, Response, bootstrap};
 use tracing::{info, warn};
 
 use crate::server::{Server, StartError};
 
 impl Server {
-    /// Creates the missing bootstrap objects. Returns whether all exist: in an existing cluster a
-    /// webhook may reject one until its Pod runs.
+    /// Creates the missing bootstrap objects. Returns whether all exist.
     ///
     /// # Errors
-    /// When one of them is refused in a new cluster, or the store cannot be read.
+    /// When one of them is refused in a new cluster, or none can be read.
     pub async fn bootstrap(self: &Arc<Self>) -> Result<bool, StartError> {
         let objects = bootstrap::objects(self.pipeline());
         let (grounds, others): (Vec<_>, Vec<_>) = objects.iter().partition(|object| {
@@ -26,9 +25,9 @@ impl Server {
         // Namespaces and address ranges come before what is in them; the rest shares its trips to
         // the disk.
         let mut refusals = Vec::new();
-        let mut made = self.create_all(&grounds, &mut refusals).await?;
+        let mut made = self.create_all(&grounds, &mut refusals).await;
         let is_new = made + refusals.len() == grounds.len();
-        made += self.create_all(&others, &mut refusals).await?;
+        made += self.create_all(&others, &mut refusals).await;
         match refusals.first() {
             Some(refusal) if is_new => return Err(StartError::Bootstrap(refusal.clone())),
             Some(refusal) => warn!(refusal, "failed to create a bootstrap object; will retry"),
@@ -48,14 +47,14 @@ impl Server {
 
     /// Writes the CAs that aggregated API servers trust; whether that succeeded.
     pub(crate) async fn publish_authentication(self: &Arc<Self>) -> bool {
-        self.put(&self.peer_tls.load_full().config_map).await.code < 300
+        self.put_bootstrap(&self.peer_tls.load_full().config_map).await.code < 300
     }
 
     /// Makes the Service `kubernetes` lead to these servers; whether that succeeded.
     pub(crate) async fn lead_to(self: &Arc<Self>, servers: &BTreeSet<IpAddr>) -> bool {
         let mut is_written = true;
         for object in bootstrap::api_server_endpoints(self.pipeline(), servers) {
-            let response = self.put(&object).await;
+            let response = self.put_bootstrap(&object).await;
             if response.code >= 300 {
                 let why = response.bytes().unwrap_or_default();
                 let why = String::from_utf8_lossy(&why);
@@ -66,14 +65,28 @@ impl Server {
         is_written
     }
 
+    /// Creates (POST) or replaces a bootstrap object: see [`Request::is_bootstrap`].
+    async fn write(self: &Arc<Self>, method: Method, object: &serde_json::Value) -> Response {
+        let path = match method {
+            Method::Post => self.collection_path(object),
+            _ => self.object_path(object),
+        };
+        self.call(Request { is_bootstrap: true, ..Self::own_request(method, path, object) }).await
+    }
+
+    async fn put_bootstrap(self: &Arc<Self>, object: &serde_json::Value) -> Response {
+        let created = self.write(Method::Post, object).await;
+        if created.code == 409 { self.write(Method::Put, object).await } else { created }
+    }
+
     /// Creates objects that may be there already; how many were not.
     async fn create_all(
         self: &Arc<Self>,
         objects: &[&serde_json::Value],
         refusals: &mut Vec<String>,
-    ) -> Result<usize, StartError> {
+    ) -> usize {
         let mut made = 0;
-        let responses = join_all(objects.iter().map(|object| self.create(object))).await;
+        let responses = join_all(objects.iter().map(|it| self.write(Method::Post, it))).await;
         for (object, response) in objects.iter().zip(responses) {
             match response.code {
                 201 => made += 1,
@@ -81,17 +94,16 @@ impl Server {
                 _ => {
                     let text =
                         String::from_utf8_lossy(&response.bytes().unwrap_or_default()).into();
-                    // Admission precedes the conflict, and a webhook may be down until Pods run.
+                    // Admission precedes the conflict.
                     let path = self.object_path(object);
                     match self.send(Method::Get, path, &serde_json::Value::Null).await.code {
                         200 => refusals.extend(self.update(object).await),
-                        404 => refusals.push(text),
-                        _ => return Err(StartError::Bootstrap(text)),
+                        _ => refusals.push(text),
                     }
                 }
             }
         }
-        Ok(made)
+        made
     }
 
     /// Adds what this build has newly to a bootstrap object. Returns the refusal, if any.
@@ -100,7 +112,7 @@ impl Server {
         let live = self.send(Method::Get, path.clone(), &serde_json::Value::Null).await;
         let live = serde_json::from_slice(&live.bytes().filter(|_| live.code == 200)?).ok()?;
         let new = bootstrap::updated(&live, wanted)?;
-        let code = self.send(Method::Put, path.clone(), &new).await.code;
+        let code = self.write(Method::Put, &new).await.code;
         if code == 200 {
             info!(path, "bootstrap object updated");
         }

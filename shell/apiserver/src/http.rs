@@ -217,6 +217,7 @@ fn head(
         at: word(AT),
         impersonate: impersonate(&parts.headers),
         audit: audit(server, peer, parts),
+        is_bootstrap: false,
     })
 }
 

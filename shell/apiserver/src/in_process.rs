@@ -18,13 +18,20 @@ use crate::{Next, Server, Watcher, WatcherEnd};
 impl Server {
     /// A client whose requests go straight into the pipeline, authorized as `user`.
     pub fn client(self: Arc<Self>, user: User) -> Client {
-        Client::in_process(Arc::new(Component { server: self, user }))
+        Client::in_process(Arc::new(Component { server: self, user, is_bootstrap: false }))
+    }
+
+    /// The server's own client, whose requests have [`Request::is_bootstrap`].
+    pub fn bootstrap_client(self: Arc<Self>) -> Client {
+        let user = User::new("system:apiserver", &["system:masters"]);
+        Client::in_process(Arc::new(Component { server: self, user, is_bootstrap: true }))
     }
 }
 
 struct Component {
     server: Arc<Server>,
     user: User,
+    is_bootstrap: bool,
 }
 
 impl Component {
@@ -35,6 +42,7 @@ impl Component {
         request.content_type = raw.content_type.to_owned();
         request.user_agent = raw.agent.to_owned();
         request.body = Some(raw.body);
+        request.is_bootstrap = self.is_bootstrap;
         request
     }
 }

@@ -295,6 +295,10 @@ impl Server {
         path: String,
         object: &serde_json::Value,
     ) -> Response {
+        self.call(Self::own_request(method, path, object)).await
+    }
+
+    pub(crate) fn own_request(method: Method, path: String, object: &serde_json::Value) -> Request {
         let user = User::new("system:apiserver", &["system:masters"]);
         let mut request = Request::new(method, path, Credential::Component(user));
         if method == Method::Patch {
@@ -302,11 +306,11 @@ impl Server {
         }
         request.user_agent = "kube-apiserver".to_owned();
         request.body = Some(serde_json::to_vec(object).expect("a tree has a JSON form").into());
-        self.call(request).await
+        request
     }
 
     /// Where objects like this one are created.
-    fn collection_path(&self, object: &serde_json::Value) -> String {
+    pub(crate) fn collection_path(&self, object: &serde_json::Value) -> String {
         let word = |pointer: &str| object.pointer(pointer).and_then(|v| v.as_str()).unwrap_or("");
         let (api_version, namespace) = (word("/apiVersion"), word("/metadata/namespace"));
         let views = self.views();

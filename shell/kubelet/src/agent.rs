@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
-use knarr_client::{Client, ClientError, is_transient};
+use knarr_client::{Backoff, Client, ClientError};
 use knarr_cri::{CgroupManager, CriError, ImageService, RuntimeService};
 use knarr_informer::{Informers, Scope};
 use knarr_kubelet_core::PodEndpoints;
@@ -35,7 +35,7 @@ use serde_json::Value;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
-use tracing::info;
+use tracing::{info, warn};
 
 use crate::container_manager::ContainerManager;
 use crate::credential_providers::{CredentialProviderConfig, CredentialProviders};
@@ -44,6 +44,7 @@ use crate::devices::{self, Devices};
 use crate::dra::{self, Dra};
 use crate::image_archives::{self, Archives};
 use crate::instrumented_runtime::instrumented;
+use crate::join::is_name_taken;
 use crate::pod_workers::{Look, PodWorkers, PodsRequest, follow_events};
 use crate::pull_records::PullRecords;
 use crate::secret_configmap_manager::ObjectCache;
@@ -62,6 +63,8 @@ use crate::{
 const MAX_ITEMS: usize = 256;
 /// Events waiting to be recorded; more are dropped.
 const MAX_EVENTS: usize = 1024;
+/// The pauses after a failed registration, as upstream's.
+const REGISTER_BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(7));
 
 /// The kubelet's configuration.
 #[derive(Clone, Debug)]
@@ -185,7 +188,7 @@ pub enum AgentError {
     Reserved(String, std::io::Error),
     /// The node's CPUs or memory cannot be allocated as configured.
     Containers(String),
-    /// The API server refuses the node.
+    /// The Node is bound to another machine.
     Api(ClientError),
     /// The node's own server cannot listen.
     Listen(u16, std::io::Error),
@@ -475,9 +478,15 @@ async fn listen(config: &NodeConfig, tasks: &mut JoinSet<()>) -> Result<TcpListe
 /// the control plane.
 async fn start(node: &Arc<Node>, tasks: &mut JoinSet<()>) -> Result<(), AgentError> {
     if node.config.standalone.is_none() {
-        let registered =
-            knarr_client::retry(Duration::MAX, || register(node.clone()), is_transient);
-        return registered.await.map_err(AgentError::Api);
+        let mut backoff = Backoff::new(REGISTER_BACKOFF.0, REGISTER_BACKOFF.1);
+        while let Err(error) = register(node, tasks).await {
+            if is_name_taken(&error, &node.config.name) {
+                return Err(AgentError::Api(error));
+            }
+            warn!(%error, "failed to register the node; will retry");
+            backoff.sleep().await;
+        }
+        return Ok(());
     }
     if let Some(folder) = &node.config.static_pod_path {
         static_pods::adopt(node, folder).await.map_err(AgentError::Runtime)?;
@@ -530,11 +539,14 @@ fn serve_containers(tasks: &mut JoinSet<()>, node: &Arc<Node>, look: &mpsc::Send
     tasks.spawn(follow_events(node.clone(), look.clone()));
 }
 
-async fn register(node: Arc<Node>) -> Result<(), ClientError> {
-    node_status::register(&node).await?;
+async fn register(node: &Arc<Node>, tasks: &mut JoinSet<()>) -> Result<(), ClientError> {
+    let is_complete = node_status::register(node).await?;
     if let Some(folder) = &node.config.static_pod_path {
         // Which mirror Pods are out of date has to be known before the first is seen.
-        static_pods::read_files(&node, folder).await?;
+        static_pods::read_files(node, folder).await?;
+    }
+    if !is_complete {
+        tasks.spawn(node_status::complete_registration(node.clone()));
     }
     node.set_registered();
     Ok(())

@@ -62,7 +62,8 @@ fn write(file: &Path, checkpoint: &impl Serialize) -> io::Result<()> {
     knarr_pki::write_public(file, &serde_json::to_vec(checkpoint)?).map_err(io::Error::other)
 }
 
-/// Has a manager take over what an agent before this one, or a kubelet, has written down.
+/// Restores a manager from its checkpoint. One that a power cut has emptied or truncated is
+/// skipped, as no container has survived that. Other damage is an error, as upstream.
 fn restore<C: DeserializeOwned>(
     name: &str,
     file: &Path,
@@ -74,12 +75,18 @@ fn restore<C: DeserializeOwned>(
              {name} checkpoint file {file:?} before restarting"
         )
     };
-    match fs::read(file) {
-        Ok(bytes) => {
-            let read = serde_json::from_slice(&bytes).map_err(|error| failed(&error))?;
-            take(&read).map_err(|why| failed(&why))
+    let bytes = match fs::read(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        bytes => bytes.map_err(|error| failed(&error))?,
+    };
+    // Blocks that were never written read as zeros.
+    let written = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    match serde_json::from_slice(&bytes[..written]) {
+        Ok(read) => take(&read).map_err(|why| failed(&why)),
+        Err(error) if error.is_eof() => {
+            warn!(file = %file.display(), "the checkpoint is empty or truncated; rebuilding it");
+            Ok(())
         }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(failed(&error)),
     }
 }
@@ -222,4 +229,22 @@ struct Changed {
     devices: bool,
     cpus: bool,
     memory: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_checkpoint_that_a_power_cut_damaged_is_rebuilt() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("cpu_manager_state");
+        for content in ["", "\0\0\0\0", r#"{"policyName":"sta"#] {
+            fs::write(&file, content).unwrap();
+            restore("CPU manager", &file, |_: &CpuCheckpoint| Err("read".into())).unwrap();
+            restore("memory manager", &file, |_: &MemoryCheckpoint| Err("read".into())).unwrap();
+        }
+        fs::write(&file, "damaged").unwrap();
+        restore("CPU manager", &file, |_: &CpuCheckpoint| Ok(())).unwrap_err();
+    }
 }

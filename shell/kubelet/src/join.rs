@@ -10,7 +10,7 @@ use knarr_api_core::names::node_server_name;
 use knarr_api_core::{ObjectKey, Reason, Status, node_key};
 use knarr_client::{Client, ClientError, PatchType, StreamItem};
 use knarr_kubeconfig::Kubeconfig;
-use knarr_pki::{Identity, PkiError, Signed};
+use knarr_pki::{Identity, PkiError, Signed, Signer, Usage};
 use serde_json::{Value, json};
 use tracing::info;
 
@@ -22,6 +22,8 @@ const SERVING_SIGNER: &str = "kubernetes.io/kubelet-serving";
 const PATIENCE: Duration = Duration::from_secs(120);
 /// How long upstream's kubelet waits for a request that a person may have to approve.
 const APPROVAL: Duration = Duration::from_mins(15);
+/// The validity of certificates from [`issue`]: the controller manager's default.
+const ISSUED_LIFE: Duration = Duration::from_hours(365 * 24);
 
 /// Why a node could not obtain certificates.
 #[derive(Debug)]
@@ -30,8 +32,28 @@ pub enum JoinError {
     Pki(PkiError),
     /// The API server refused.
     Api(ClientError),
-    /// A request was denied, or not approved in time.
+    /// A request was denied.
     NotSigned(String),
+    /// The request of this name was not approved in time.
+    TimedOut(String),
+}
+
+impl JoinError {
+    /// Whether a later request for `node` may succeed, as when an admission webhook is back.
+    pub fn may_pass(&self, node: &str) -> bool {
+        match self {
+            Self::Api(error @ ClientError::Refused(_)) => {
+                !error.is(Reason::Unauthorized) && !is_name_taken(error, node)
+            }
+            Self::TimedOut(_) => true,
+            _ => false,
+        }
+    }
+}
+
+/// Whether a request failed because the Node is bound to another machine.
+pub(crate) fn is_name_taken(error: &ClientError, node: &str) -> bool {
+    matches!(error, ClientError::Refused(it) if it.message.ends_with(&node_key::name_taken(node)))
 }
 
 impl std::error::Error for JoinError {}
@@ -42,6 +64,11 @@ impl fmt::Display for JoinError {
             Self::Pki(error) => error.fmt(f),
             Self::Api(error) => write!(f, "failed to request the node's certificates: {error}"),
             Self::NotSigned(why) => write!(f, "failed to request the node's certificates: {why}"),
+            Self::TimedOut(name) => write!(
+                f,
+                "failed to request the node's certificates: timed out waiting for certificate \
+                 request {name} to be signed"
+            ),
         }
     }
 }
@@ -105,6 +132,29 @@ fn node_identity(name: &str) -> Identity {
     Identity { name: format!("system:node:{name}"), groups, ..Identity::default() }
 }
 
+/// API servers know a node by its name; a certificate for that alone is approved automatically.
+fn serving_identity(name: &str) -> Identity {
+    match name.parse() {
+        Ok(address) => Identity { addresses: vec![address], ..node_identity(name) },
+        Err(_) => Identity { dns: vec![node_server_name(name)], ..node_identity(name) },
+    }
+}
+
+/// Signs the certificates that [`join`] would get, without the API.
+///
+/// # Errors
+/// The key is invalid, or the CA has expired.
+pub fn issue(signer: &Signer, name: &str, node_key: String) -> Result<Certificates, PkiError> {
+    let sign = |identity: Identity, key: String, usage| {
+        let request = knarr_pki::request_for_key(&identity, &key)?;
+        Ok::<_, PkiError>(Signed { certificate: signer.sign(&request, usage, ISSUED_LIFE)?, key })
+    };
+    Ok(Certificates {
+        client: sign(node_identity(name), node_key, Usage::Client)?,
+        serving: sign(serving_identity(name), knarr_pki::new_key()?, Usage::Server)?,
+    })
+}
+
 async fn request_both(
     config: &Kubeconfig,
     name: &str,
@@ -117,11 +167,7 @@ async fn request_both(
     info!(node = name, "obtained the node's client certificate");
     let config = config.with_client(client.clone());
     let own = first.with_credentials(&config).map_err(JoinError::Pki)?;
-    // API servers know a node by its name; for that alone nobody has to be asked.
-    let identity = match name.parse() {
-        Ok(address) => Identity { addresses: vec![address], ..identity },
-        Err(_) => Identity { dns: vec![node_server_name(name)], ..identity },
-    };
+    let identity = serving_identity(name);
     let key = knarr_pki::new_key().map_err(JoinError::Pki)?;
     let serving = signed(&own, &identity, key, SERVING_SIGNER, "server auth", PATIENCE).await?;
     Ok(Certificates { client, serving })
@@ -167,11 +213,7 @@ async fn signed(
     });
     client.create(REQUESTS, "", &object).await.map_err(JoinError::Api)?;
     let waited = tokio::time::timeout(timeout, certificate(client, &name)).await;
-    let certificate = waited.map_err(|_| {
-        JoinError::NotSigned(format!(
-            "timed out waiting for certificate request {name} to be signed"
-        ))
-    })??;
+    let certificate = waited.map_err(|_| JoinError::TimedOut(name))??;
     Ok(Signed { certificate, key })
 }
 

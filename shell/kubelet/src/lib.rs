@@ -66,7 +66,8 @@ pub use credential_providers::CredentialProviderConfig;
 pub use docker_config::node_credentials;
 pub use image_peers::ImagePeers;
 pub use join::{
-    Certificates, JoinError, join, renew, request_client_certificate, request_serving_certificate,
+    Certificates, JoinError, issue, join, renew, request_client_certificate,
+    request_serving_certificate,
 };
 pub use knarr_kubelet_core::cloud_provider::CloudConfig;
 pub use knarr_kubelet_core::cpu_manager::CpuManagerConfig;

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use knarr_api_core::{ObjectKey, Reason, node_key};
-use knarr_client::{Client, ClientError, PatchType};
+use knarr_client::{Client, ClientError, PatchType, is_transient};
 use knarr_cri::CriError;
 use knarr_informer::Scope;
 use knarr_kubelet_core::PodEvent;
@@ -28,7 +28,7 @@ use tokio::sync::mpsc;
 use tracing::{debug, warn};
 
 use crate::agent::Node;
-use crate::join::claim_name;
+use crate::join::{claim_name, is_name_taken};
 use crate::logs::watch_folder;
 use crate::{EVENTS, LEASES, NODES, csi, local_volumes, now, stamp};
 
@@ -152,8 +152,52 @@ pub(crate) fn own_key(node: &Node) -> ObjectKey {
     ObjectKey::new("", &node.config.name)
 }
 
-/// Makes the Node object, or takes it over after a restart.
-pub(crate) async fn register(node: &Arc<Node>) -> Result<(), ClientError> {
+/// Creates the Node, or takes it over after a restart. Returns whether all writes succeeded.
+///
+/// Once the Node exists, a refused write does not keep Pods from starting, as one of them may serve
+/// the webhook that refused it: [`complete_registration`] repeats those writes.
+pub(crate) async fn register(node: &Arc<Node>) -> Result<bool, ClientError> {
+    let live = match node.client.get(NODES, &own_key(node)).await {
+        Err(error) if error.is(Reason::NotFound) => create(node).await?,
+        live => live?,
+    };
+    let is_complete = match publish(node).await {
+        Err(error) if is_transient(&error) || is_name_taken(&error, &node.config.name) => {
+            return Err(error);
+        }
+        result => result.is_ok(),
+    };
+    update_pod_cidr(node, &live).await;
+    // `csi::correct` repeats its write.
+    if let Err(error) = csi::adopt(node, &live).await {
+        warn!(%error, "failed to report the volumes in use");
+    }
+    Ok(is_complete)
+}
+
+/// Repeats the writes of [`register`] until they are accepted.
+pub(crate) async fn complete_registration(node: Arc<Node>) {
+    while let Err(error) = publish(&node).await {
+        warn!(%error, "failed to complete the node's registration; will retry");
+        tokio::time::sleep(RENEW_EVERY).await;
+    }
+}
+
+/// Writes the machine's key, the status and the CSINode of an existing Node.
+async fn publish(node: &Arc<Node>) -> Result<(), ClientError> {
+    let claimed = match &node.config.node_key {
+        Some(key) => claim_name(&node.client, &node.config.name, key).await,
+        None => Ok(()),
+    };
+    // A webhook on Nodes need not cover their status.
+    if claimed.as_ref().is_err_and(|error| is_name_taken(error, &node.config.name)) {
+        return claimed;
+    }
+    let live = update_node_status(node).await?;
+    claimed.and(csi::register(node, &live).await)
+}
+
+async fn create(node: &Node) -> Result<Value, ClientError> {
     let name = &node.config.name;
     let mut labels = json!({"kubernetes.io/hostname": name});
     for prefix in ["kubernetes.io", "beta.kubernetes.io"] {
@@ -169,18 +213,11 @@ pub(crate) async fn register(node: &Arc<Node>) -> Result<(), ClientError> {
     let object = json!({"apiVersion": "v1", "kind": "Node",
         "metadata": {"name": name, "labels": labels, "annotations": annotations}, "spec": spec});
     match node.client.create(NODES, "", &object).await {
-        Ok(_) => {}
         Err(error) if error.is(Reason::AlreadyExists) => {
-            if let Some(key) = key {
-                claim_name(&node.client, name, key).await?;
-            }
+            node.client.get(NODES, &own_key(node)).await
         }
-        Err(error) => return Err(error),
+        created => created,
     }
-    let live = update_node_status(node).await?;
-    update_pod_cidr(node, &live).await;
-    csi::adopt(node, &live).await?;
-    csi::register(node, &live).await
 }
 
 /// Tells the whole status; transition times of conditions that did not change are kept.

@@ -35,12 +35,18 @@ pub struct StandaloneConfig {
 /// Registers the node. Refusals are retried too: kubeadm creates permissions after the kubelet has
 /// started the API server.
 pub(crate) async fn register(node: Arc<Node>) {
-    while let Err(error) = node_status::register(&node).await {
-        warn!(%error, "failed to register the node; will retry");
+    let is_complete = loop {
+        match node_status::register(&node).await {
+            Ok(is_complete) => break is_complete,
+            Err(error) => warn!(%error, "failed to register the node; will retry"),
+        }
         tokio::time::sleep(REGISTER_AGAIN).await;
-    }
+    };
     node.set_registered();
     node.mirrors_changed.notify_one();
+    if !is_complete {
+        node_status::complete_registration(node).await;
+    }
 }
 
 /// The static Pod of a mirror Pod that no API server has completed.

@@ -193,14 +193,17 @@ pub async fn ensure_default(
     ca: &str,
     details: &TokenDetails,
 ) -> Result<(), Error> {
-    if let Some(token) = load(file, JoinToken::parse)?
+    // A power cut may leave the file without content.
+    let is_empty = std::fs::read(file).is_ok_and(|bytes| bytes.iter().all(|byte| *byte == 0));
+    if !is_empty
+        && let Some(token) = load(file, JoinToken::parse)?
         && !token.is_revoked(client, file).await
     {
         return Ok(());
     }
     match JoinToken::create(client, ca, Role::Node, details).await {
         Ok(token) => knarr_pki::write_private(file, format!("{token}\n").as_bytes())?,
-        // The API must come up, for example to free space or to repair a webhook.
+        // The API must come up, for example to free space.
         Err(error) => warn!(%error, "failed to create the join token; run `knarr token rotate`"),
     }
     Ok(())

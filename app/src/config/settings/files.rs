@@ -8,6 +8,7 @@ use knarr_gostd_core::spelling::nearest;
 use knarr_yaml_core::{Document, Error, Node, Position};
 
 use super::{FILE, RENAMED, Setting, Settings, all_flags};
+use crate::base::parse::is_editor_file;
 use crate::base::parse::read_file;
 use crate::config::scalar::Scalar;
 use crate::config::{k3s, kubelet_config};
@@ -119,6 +120,9 @@ impl Files {
     }
 
     fn add_drop_in(&mut self, flags: &[&Arg], file: &Path) {
+        if is_editor_file(file) {
+            return;
+        }
         if file.extension().is_some_and(|end| end == "yaml" || end == "yml") {
             self.add(flags, file, read_file(file));
         // Editors and ConfigMap volumes leave hidden entries.

@@ -177,6 +177,9 @@ pub(crate) async fn admit(
     for round in [Round::First, Round::Reinvocation] {
         let mut plugins = exchange.world().config.plugins.admit();
         plugins.try_for_each(|admit| admit(&exchange.world(), attributes, object))?;
+        if exchange.is_bootstrap {
+            break;
+        }
         let patched = policies.dispatch(exchange, attributes, object, round).await?;
         if !webhooks.dispatch(exchange, attributes, object, round).await? && !patched {
             break;
@@ -197,6 +200,9 @@ pub(crate) async fn validate<'a>(
     }
     let mut judges = exchange.world().config.plugins.validate();
     judges.try_for_each(|judge| judge(&exchange.world(), attributes, object))?;
+    if exchange.is_bootstrap {
+        return Ok(());
+    }
     validating_admission_policy::validate(exchange, attributes, object).await?;
     webhook::validate(exchange, attributes, object).await?;
     unimplemented_fields::warn(attributes, object);

@@ -26,6 +26,10 @@ pub(crate) async fn charges(
     attributes: &Attributes<'_>,
     object: &Value,
 ) -> Result<Vec<Charge>, Status> {
+    // The quota controller counts the object later.
+    if exchange.is_bootstrap {
+        return Ok(Vec::new());
+    }
     let world = exchange.world();
     let charges = charges_in(&world, attributes, object)?;
     if charges.is_empty() {
