@@ -25,6 +25,7 @@ pub(crate) mod node_identity;
 pub(crate) mod node_shutdown;
 pub(crate) mod node_trust;
 pub(crate) mod preflight;
+pub(crate) mod recovery;
 pub(crate) mod scheduler;
 pub(crate) mod service_route;
 pub(crate) mod storage;

@@ -141,3 +141,76 @@ fn a_purge_removes_plaintext_from_a_member_s_disk() {
         machine.kubectl("get configmap last");
     });
 }
+
+/// Creates a ConfigMap, and returns its revision.
+fn create(machine: &Machine, name: &str) -> u64 {
+    let create = format!("create configmap {name} -o jsonpath={{.metadata.resourceVersion}}");
+    machine.kubectl(&create).parse().unwrap()
+}
+
+#[test]
+fn no_way_of_recovery_reuses_a_revision() {
+    alone(|machine| {
+        let sh = |script: &str| {
+            Outcome::of(Command::new("sh").args(["-ec", script]).current_dir(machine.path("")))
+                .success()
+        };
+        let mut plane = server(machine, "");
+        let first = create(machine, "first");
+        machine.knarr("backup @a.knarr @data").success();
+        plane.end(Signal::TERM);
+        sh("cp -a data copy");
+        let mut plane = server(machine, "");
+        let mut seen = create(machine, "lost");
+        assert!(seen < first + 1000, "a restart does not advance the revision");
+        let from_history = format!("store restore --from=@copy --at {first} @data");
+        for recovery in ["restore @a.knarr @data", "restore @a.knarr @data", &from_history, ""] {
+            plane.end(Signal::TERM);
+            sh("rm -r data");
+            match recovery {
+                "" => sh("cp -a copy data"),
+                command => machine.knarr(command).success(),
+            };
+            plane = server(machine, "");
+            let watch =
+                format!("/api/v1/configmaps?watch=1&resourceVersion={seen}&timeoutSeconds=5");
+            let events = machine.kubectl(&format!("get --raw {watch}"));
+            assert!(events.contains(r#""code":410"#), "{recovery}: {events}");
+            seen = create(machine, "lost");
+        }
+    });
+}
+
+#[test]
+fn an_interrupted_restore_can_be_repeated_and_never_gets_a_new_ca() {
+    alone(|machine| {
+        let start = "server @data @kubeconfig --bind-address 127.0.0.1";
+        let mut plane = server(machine, "--secrets-encryption");
+        machine.kubectl("create secret generic s --from-literal=a=b");
+        machine.knarr("backup @a.knarr @data").success();
+        plane.end(Signal::TERM);
+        let ca = || fs::read(machine.path("data/pki/ca.crt")).unwrap();
+        let original = ca();
+        fs::remove_dir_all(machine.path("data/pki")).unwrap();
+        assert!(machine.knarr(start).failure().contains("the store holds a cluster"));
+        fs::remove_dir_all(machine.path("data")).unwrap();
+        // Every file is written by a rename. Each run is killed one rename later than the last.
+        let restore = machine.command("restore @a.knarr @data");
+        let interruptions = (1..).take_while(|step| {
+            let mut strace = Command::new("strace");
+            let kill = format!("inject=/^rename:signal=KILL:when={step}");
+            strace.args(["-f", "-o", "/dev/null", "-e", &kill]).arg(restore.get_program());
+            let outcome = Outcome::of(strace.args(restore.get_args()));
+            assert!(outcome.status.success() || outcome.status.code().is_none(), "{outcome}");
+            // Before the first rename, nothing is written.
+            if !outcome.status.success() && *step > 1 {
+                assert!(machine.knarr(start).failure().contains("was interrupted"), "{step}");
+            }
+            !outcome.status.success()
+        });
+        assert!(interruptions.count() > 5);
+        let _plane = server(machine, "--secrets-encryption");
+        assert_eq!(ca(), original);
+        machine.kubectl("get secret s");
+    });
+}

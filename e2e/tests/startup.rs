@@ -96,7 +96,7 @@ fn the_api_is_served_until_the_node_can_start() {
         let log = || fs::read_to_string(machine.path("root/var/log/knarr.log")).unwrap();
         eventually(PATIENCE, "the node starts", || log().contains("Ready: node"));
         machine.import("busybox");
-        machine.kubectl("run a --image=busybox --image-pull-policy=Never -- sleep 1000");
+        machine.kubectl("run a --image=busybox:1 --image-pull-policy=Never -- sleep 1000");
         machine.wait("pod/a", "condition=Ready");
         machine.note_cgroups();
         machine.knarr("reset @data @root --yes").success();

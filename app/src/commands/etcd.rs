@@ -14,7 +14,7 @@ use crate::base::output::print_line;
 use crate::base::process::ShutdownSignal;
 use crate::base::{sd_notify, state_format};
 use crate::components::etcd::{list, listen, listen_and_serve};
-use crate::components::witness;
+use crate::components::{recovery, witness};
 use crate::config::etcd::{EtcdFlags, MetricsLevel};
 
 /// Runs the store and serves the etcd API until shutdown.
@@ -27,6 +27,7 @@ pub(crate) async fn run(flags: EtcdFlags, shutdown: ShutdownSignal) -> Result<()
     member.check(&flags.name)?;
     flags.ignored.log();
     let data = flags.data()?;
+    recovery::check_complete(&data)?;
     state_format::check(&data)?;
     if flags.group.witness {
         state_format::write(&data)?;

@@ -1,7 +1,7 @@
 //! `knarr import k3s`: creates a cluster from a stopped k3s server on this machine.
 //!
-//! k3s's files are only read. Everything is planned before the first write, and the store is
-//! written last, so an interrupted import can be repeated.
+//! k3s's files are only read. Everything is planned before the first write, and an interrupted
+//! import can be repeated.
 
 mod datastore;
 mod files;
@@ -99,9 +99,11 @@ pub(crate) fn run(flags: ImportFlags, mut root: Command) -> Result<(), Fatal> {
     let store = new_store::effect(&items, &flags.data_dir)?;
     plan.check()?;
     if flags.confirm.confirm(&effect(&store, &plan, &report), Unattended::Refuse)? {
+        new_store::begin(&flags.data_dir, "import k3s")?;
         plan.write()?;
         let target = NewStoreFlags { data_dir: flags.data_dir.clone(), skip_hash_check: false };
         new_store::write(items, &target)?;
+        new_store::finish(&flags.data_dir)?;
         print_next_steps(&flags, &k3s);
     }
     Ok(())

@@ -29,8 +29,15 @@ pub(crate) struct ResetFlags {
 /// Marks a directory whose removal has begun, so that an interrupted reset can be repeated.
 const TOMBSTONE: &str = ".knarr-reset";
 /// Files that only a data directory has.
-const SERVER_ENTRIES: [&str; 6] =
-    ["last-start.json", "store/LOCK", "admin.kubeconfig", "chosen.yaml", "member.sock", TOMBSTONE];
+const SERVER_ENTRIES: [&str; 7] = [
+    "last-start.json",
+    "store/LOCK",
+    "admin.kubeconfig",
+    "chosen.yaml",
+    "member.sock",
+    crate::components::recovery::INCOMPLETE,
+    TOMBSTONE,
+];
 /// All that a data directory can hold before it has one of those.
 const EARLY_ENTRIES: [&str; 4] = ["pid", "format", "pki", "lost+found"];
 

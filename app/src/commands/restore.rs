@@ -9,18 +9,22 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use knarr_backup::encryption::Keys;
 use knarr_backup::format::{self, Content, FILES, KEPT, STATE, Volume};
+use knarr_backup::history::Selection;
 use knarr_backup::in_place::effect::Effect;
 use knarr_backup::in_place::{self, PREVIEW};
 use knarr_backup::{history, volumes};
 use knarr_membership::socket::{Request, ask};
-use knarr_store::group::BUMP;
-use knarr_store::mvcc::{Item, Mark, Meta, Revision};
+use knarr_store::mvcc::{Item, Mark, Revision};
 use knarr_store::{HashCheck, Past, read_etcd_snapshot};
 
 use crate::base::confirm::{ConfirmFlags, Unattended};
 use crate::base::fatal::Fatal;
 use crate::commands::store::new_store::{self, NewStoreFlags};
+use crate::components::recovery;
 use crate::config::backup::{DecryptFlags, S3Flags};
+
+/// This command in the marker of an incomplete data directory.
+const COMMAND: &str = "restore";
 
 /// Flags of `knarr restore`.
 #[derive(Clone, Debug, Args)]
@@ -76,12 +80,12 @@ struct Backup<'a> {
 pub(crate) fn run(flags: &RestoreFlags) -> Result<(), Fatal> {
     let Some(file) = &flags.file else {
         let at = flags.at.as_deref().unwrap_or_default();
-        return revert(flags, None, history::items(&flags.data_dir, at)?);
+        return revert(flags, None, history::select(&history::past(&flags.data_dir)?, at)?);
     };
     let mut backup = Backup::read(flags, file)?;
     let Some(items) = backup.items()? else { return backup.restore_only_volumes() };
     if !flags.check && flags.at.is_none() && !flags.in_place {
-        return backup.begin(items);
+        return backup.begin(Selection::latest(items));
     }
     let files = backup.content.history.drain(..);
     let past = Past::restored(items, files).map_err(|error| failed(file, error))?;
@@ -98,8 +102,8 @@ pub(crate) fn run(flags: &RestoreFlags) -> Result<(), Fatal> {
         return Ok(());
     }
     let then = match &flags.at {
-        Some(at) => history::items_of(&past, at)?,
-        None => past.items(past.newest())?,
+        Some(at) => history::select(&past, at)?,
+        None => Selection::latest(past.items(past.newest())?),
     };
     if !flags.in_place {
         return backup.begin(then);
@@ -201,44 +205,52 @@ impl<'a> Backup<'a> {
 
     /// Creates a data directory. The revision is bumped, because clients may have seen revisions
     /// from after the backup.
-    fn begin(&self, mut items: Vec<Item>) -> Result<(), Fatal> {
-        let data = &self.flags.data_dir;
-        if let Some(there) = KEPT.iter().map(|kept| data.join(kept)).find(|path| path.exists()) {
+    fn begin(&self, then: Selection) -> Result<(), Fatal> {
+        let (data, Selection { mut items, description, .. }) = (&self.flags.data_dir, then);
+        let existing = KEPT.iter().map(|kept| data.join(kept)).filter(|path| path.exists());
+        let existing: Vec<_> = existing.collect();
+        let is_repeat = recovery::interrupted(data).is_some_and(|command| command == COMMAND);
+        if let Some(there) = existing.first().filter(|_| !is_repeat) {
             return Err(Fatal(format!(
                 "{} already exists: choose another --data-dir, or use --in-place",
                 there.display()
             )));
         }
-        if let Some(Item::Meta(meta)) = items.first_mut() {
-            let revision = Revision(meta.revision.0 + BUMP);
-            *meta = Meta { revision, compacted: revision, ..*meta };
-        }
-        let mut files = self.new_files();
+        new_store::advance(&mut items);
+        let mut files = self.new_files(&existing);
         let names: Vec<_> = files.iter().map(|path| path.display().to_string()).collect();
         let store = new_store::effect(&items, data)?;
-        let effect = format!("{store}\nCreates {}.{}", names.join(", "), self.volumes_effect());
+        let effect =
+            format!("{description}{store}\nCreates {}.{}", names.join(", "), self.volumes_effect());
         if !self.flags.confirm.confirm(&effect, Unattended::Proceed)? {
             return Ok(());
         }
-        // First, because only this step can be repeated after it has failed.
+        new_store::begin(data, COMMAND)?;
+        // The interrupted restore may have been of another backup.
+        for path in &existing {
+            let removed =
+                if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+            removed.map_err(|error| failed(path, error))?;
+        }
         files.extend(self.restore_volumes()?);
         let target = NewStoreFlags { data_dir: data.to_owned(), skip_hash_check: false };
         new_store::restore_items(items, &target)?;
         for (entry, text) in &self.content.entries {
             write_file(entry, &destination(data, entry), text)?;
         }
+        new_store::finish(data)?;
         files.insert(0, knarr_paths::store(data));
         new_store::print_undo(&files);
         Ok(())
     }
 
     /// The files that a restore creates; `pki` stands for all that is in it.
-    fn new_files(&self) -> Vec<PathBuf> {
+    fn new_files(&self, replaced: &[PathBuf]) -> Vec<PathBuf> {
         let names = self.content.entries.keys();
         let names = names.map(|name| if name.starts_with("pki/") { "pki" } else { name });
         let mut paths: Vec<_> = names.map(|name| destination(&self.flags.data_dir, name)).collect();
         paths.dedup();
-        paths.retain(|path| !path.exists());
+        paths.retain(|path| !path.exists() || replaced.contains(path));
         paths
     }
 }
@@ -274,8 +286,8 @@ fn refuse_another(data: &Path, content: &Content) -> Result<(), Fatal> {
 }
 
 /// Previews the rollback of the running control plane, asks for confirmation, and applies it.
-fn revert(flags: &RestoreFlags, backup: Option<&Backup<'_>>, then: Vec<Item>) -> Result<(), Fatal> {
-    let (data, state) = (&flags.data_dir, in_place::encode(then));
+fn revert(flags: &RestoreFlags, backup: Option<&Backup<'_>>, then: Selection) -> Result<(), Fatal> {
+    let (data, state) = (&flags.data_dir, in_place::encode(then.items));
     let table = match request(data, &[PREVIEW, &state].concat())? {
         Effect { version: 0, .. } => {
             "The running server is an earlier release and cannot preview the changes.".to_owned()
@@ -284,8 +296,10 @@ fn revert(flags: &RestoreFlags, backup: Option<&Backup<'_>>, then: Vec<Item>) ->
         preview => preview.table(),
     };
     let volumes = backup.map(Backup::volumes_effect).unwrap_or_default();
-    let effect = format!("Rolls back the running cluster in {}.\n{table}{volumes}", data.display());
-    if !flags.confirm.confirm(&effect, Unattended::Proceed)? {
+    let (chosen, dir) = (then.description, data.display());
+    let effect = format!("{chosen}Rolls back the running cluster in {dir}.\n{table}{volumes}");
+    let unattended = if then.is_in_gap { Unattended::Refuse } else { Unattended::Proceed };
+    if !flags.confirm.confirm(&effect, unattended)? {
         return Ok(());
     }
     // Before their Pods come back.

@@ -17,6 +17,7 @@ use crate::commands::store::new_store::{
     NewStoreFlags, effect, print_undo, read, read_file, restore_items,
 };
 use crate::commands::store::purge::PurgeFlags;
+use crate::components::recovery;
 
 /// Flags of `knarr store`.
 #[derive(Clone, Debug, Args)]
@@ -61,16 +62,28 @@ pub(crate) enum StoreCommand {
 pub(crate) fn run(flags: StoreFlags) -> Result<(), Fatal> {
     match flags.command {
         StoreCommand::Restore { snapshot, from, at, target, confirm } => {
-            let items = match snapshot {
-                Some(file) => read(&read_file(&file)?, &target, &file.display())?,
-                None => knarr_backup::history::items(
-                    &from.unwrap_or_default(),
-                    &at.unwrap_or_default(),
-                )?,
+            let (data, is_snapshot) = (&target.data_dir, snapshot.is_some());
+            let (items, chosen) = match snapshot {
+                Some(file) => {
+                    let items = read(&read_file(&file)?, &target, &file.display())?;
+                    (items, String::new())
+                }
+                None => {
+                    let past = knarr_backup::history::past(&from.unwrap_or_default())?;
+                    let mut then = knarr_backup::history::select(&past, &at.unwrap_or_default())?;
+                    new_store::advance(&mut then.items);
+                    (then.items, then.description)
+                }
             };
-            if confirm.confirm(&effect(&items, &target.data_dir)?, Unattended::Proceed)? {
+            if confirm.confirm(&(chosen + &effect(&items, data)?), Unattended::Proceed)? {
+                new_store::begin(data, "store restore")?;
                 restore_items(items, &target)?;
-                print_undo(&[knarr_paths::store(&target.data_dir)]);
+                if is_snapshot {
+                    // As with etcd, its revision is kept, unless a control plane starts on it.
+                    recovery::mark_as_copy(data)?;
+                }
+                new_store::finish(data)?;
+                print_undo(&[knarr_paths::store(data)]);
             }
             Ok(())
         }

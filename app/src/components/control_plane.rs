@@ -33,13 +33,14 @@ use crate::components::cluster_info::{ClusterInfo, DOMAIN, server_ports};
 use crate::components::credentials::CredentialSources;
 use crate::components::virtual_ip::VirtualIpHolder;
 use crate::components::{
-    backup_schedule, connection, controller_manager, etcd, gateway, health, manifests, scheduler,
-    storage,
+    backup_schedule, connection, controller_manager, etcd, gateway, health, manifests, recovery,
+    scheduler, storage,
 };
 use crate::config::control_plane::{ControlPlaneConfig, ControllersConfig, HostTasks};
 use crate::config::gateway::GatewaySettings;
 use crate::config::monitoring::{ListenAddress, MetricsAccess};
 use crate::config::ranges::Ranges;
+use crate::config::storage::Backend;
 
 /// The prefix of the line that a server prints once it serves. Scripts wait for it.
 pub(crate) const READY: &str = "Ready";
@@ -103,7 +104,7 @@ impl ControlPlane {
         let (advertise, data) = (config.advertise, config.data_dir.as_path());
         let url = format!("https://{}", SocketAddr::new(advertise, port));
         let ranges = Ranges::check(&config.service_cidrs, &config.cluster_cidrs, advertise)?;
-        version_skew::check(data, &ranges.services)?;
+        check_data_dir(config, &ranges)?;
         let (restored_sender, restored) = watch::channel(());
         let target = RestoreTarget::new(config.apiserver.encrypts(), restored_sender);
         let joined = storage::open(&config.backend, data, advertise, target.clone()).await?;
@@ -114,6 +115,9 @@ impl ControlPlane {
         let authority = load_authority(config)?;
         storage::wait_for_group(&store, data, shutdown.clone()).await?;
         *opened = Some(store.clone());
+        if matches!(config.backend, Backend::Embedded { .. }) {
+            recovery::advance_if_copied(&store, data).await?;
+        }
         let shared = config.virtual_ip.map(|ip| format!("https://{}", SocketAddr::new(ip, port)));
         let endpoint = shared.unwrap_or_else(|| url.clone());
         let urls = Urls { own: url.clone(), endpoint: endpoint.clone() };
@@ -317,11 +321,21 @@ fn start_reconcilers(tasks: &mut JoinSet<()>, server: &Arc<Server>, shutdown: &S
     tasks.spawn(server.clone().keep_flow_control(shutdown.clone()));
 }
 
+/// Refuses a data directory that this server must not start on. Changes nothing.
+fn check_data_dir(config: &ControlPlaneConfig, ranges: &Ranges) -> Result<(), Fatal> {
+    let data = &config.data_dir;
+    recovery::check_complete(data)?;
+    version_skew::check(data, &ranges.services)?;
+    if config.apiserver.pki.existing.is_set() { Ok(()) } else { recovery::check_ca(data) }
+}
+
 /// `None` in an existing cluster.
 fn load_authority(config: &ControlPlaneConfig) -> Result<Option<Arc<Authority>>, Fatal> {
     let is_own = !config.apiserver.pki.existing.is_set();
     let authority = is_own.then(|| Authority::load_or_create(&knarr_paths::pki(&config.data_dir)));
-    Ok(authority.transpose()?.map(Arc::new))
+    let authority = authority.transpose()?;
+    recovery::remove_marker(&config.data_dir, recovery::NEW_CA)?;
+    Ok(authority.map(Arc::new))
 }
 
 fn load_api_server(

@@ -21,7 +21,7 @@ pub(crate) async fn read(
     let found = store.aside(move |past| {
         let at = match at {
             Moment::Revision(revision) => revision,
-            Moment::Time(time) => past.before(millis(time))?,
+            Moment::Time(time) => past.revision_at(millis(time), millis(crate::server::now()))?,
         };
         if at < oldest && !compacted {
             return Err(PastError::Compacted(oldest));
@@ -33,9 +33,10 @@ pub(crate) async fn read(
         found.kvs.iter_mut().for_each(|kv| encryption.open(kv));
     }
     found.map_err(|error| match error {
-        PastError::Gone { .. } | PastError::RenewalsExpired { .. } | PastError::Compacted(_) => {
-            PastRefusal::Gone(error.to_string())
-        }
+        PastError::Gone { .. }
+        | PastError::RenewalsExpired { .. }
+        | PastError::Compacted(_)
+        | PastError::ClockWasAhead { .. } => PastRefusal::Gone(error.to_string()),
         PastError::Future(newest) => PastRefusal::Future(newest),
         error => PastRefusal::Failed(error.to_string()),
     })

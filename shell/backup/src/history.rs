@@ -7,13 +7,12 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use jiff::Timestamp;
 use knarr_apiserver_core::{Moment, pieces};
 use knarr_store::mvcc::{Event, Item, KeyRange, KeyValue, Revision};
-use knarr_store::{ExpiredRenewals, Past, PastError, ReadDisk};
+use knarr_store::{Clock as _, ExpiredRenewals, Past, PastError, ReadDisk, SystemClock};
 use serde_json::Value;
 
 use crate::Error;
@@ -24,6 +23,8 @@ const REGISTRY: &str = "/registry/";
 pub const LEASES: &str = "/registry/leases/";
 /// How many bytes of changes are read at a time.
 const BATCH: usize = 1 << 20;
+/// A running control plane renews Leases far more often than this.
+const GAP_MS: u64 = 120_000;
 
 /// Opens the store of a data directory read-only, with its history. A server may be running.
 pub fn past(data: &Path) -> Result<Past, Error> {
@@ -35,33 +36,64 @@ pub fn past(data: &Path) -> Result<Past, Error> {
     Past::open(Arc::new(disk)).map_err(|error| unreadable(&error))
 }
 
-/// The complete state of a data directory at a point in time, as items for a new store.
-pub fn items(data: &Path, at: &str) -> Result<Vec<Item>, Error> {
-    items_of(&past(data)?, at)
+/// The state that a restore goes back to.
+#[derive(Debug)]
+pub struct Selection {
+    /// The complete state, as items for a new store.
+    pub items: Vec<Item>,
+    /// Lines, each with its line break, that name the revision and its time.
+    pub description: String,
+    /// Whether the requested time is long after that revision's, and later revisions exist. If the
+    /// clock was ahead, these may have been written before the requested time.
+    pub is_in_gap: bool,
 }
 
-/// Like [`items`], for history that is already open.
-pub fn items_of(past: &Past, at: &str) -> Result<Vec<Item>, Error> {
-    match resolve(past, at)? {
-        // The revision of a store before its first write.
-        Revision(0 | 1) => {
-            let start = past.time_of(Revision(2)).ok().flatten();
-            let start = start.map_or(String::new(), |ms| format!(", {}", wall(Some(ms))));
-            let why = format!("--at {at} is before the first start{start}: nothing existed then");
-            Err(Error::History(why))
-        }
-        revision => Ok(past.items(revision)?),
+impl Selection {
+    /// The state at the time of a backup.
+    pub fn latest(items: Vec<Item>) -> Self {
+        Self { items, description: String::new(), is_in_gap: false }
     }
+}
+
+/// Selects the state at a point in time.
+pub fn select(past: &Past, at: &str) -> Result<Selection, Error> {
+    let (revision, wanted) = resolve_moment(past, at)?;
+    // The revision of a store before its first write.
+    if revision <= Revision(1) {
+        let start = past.time_of(Revision(2)).ok().flatten();
+        let start = start.map_or(String::new(), |ms| format!(", {}", wall(Some(ms))));
+        let why = format!("--at {at} is before the first start{start}: nothing existed then");
+        return Err(Error::History(why));
+    }
+    let (items, time) = (past.items(revision)?, past.time_of(revision)?);
+    let written = time.map_or(String::new(), |ms| format!(", written at {}", wall(Some(ms))));
+    let mut description = format!("--at {at} selects revision {}{written}.\n", revision.0);
+    let is_in_gap = revision < past.newest()
+        && wanted.zip(time).is_some_and(|(wanted, time)| wanted > time.saturating_add(GAP_MS));
+    if is_in_gap {
+        description += "WARNING: no write is dated between that time and the requested one. If the \
+                        server was running then, its clock was ahead, and the writes of that \
+                        period are lost too: choose a revision from `knarr store log` instead.\n";
+    }
+    Ok(Selection { items, description, is_in_gap })
 }
 
 /// Resolves a revision, timestamp or relative time to a revision.
 fn resolve(past: &Past, text: &str) -> Result<Revision, Error> {
-    let ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-    let now = i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+    Ok(resolve_moment(past, text)?.0)
+}
+
+/// Also returns the requested time, in milliseconds since 1970, if it is one.
+fn resolve_moment(past: &Past, text: &str) -> Result<(Revision, Option<u64>), Error> {
+    let now_ms = SystemClock::default().wall();
+    let now = i64::try_from(now_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
     match Moment::parse(text, now.unwrap_or(Timestamp::MAX)).map_err(Error::History)? {
         Moment::Revision(at) if at > past.newest() => Err(PastError::Future(past.newest()).into()),
-        Moment::Revision(at) => Ok(at),
-        Moment::Time(time) => Ok(past.before(u64::try_from(time.as_millisecond()).unwrap_or(0))?),
+        Moment::Revision(at) => Ok((at, None)),
+        Moment::Time(time) => {
+            let wall_ms = u64::try_from(time.as_millisecond()).unwrap_or(0);
+            Ok((past.revision_at(wall_ms, now_ms)?, Some(wall_ms)))
+        }
     }
 }
 
@@ -290,4 +322,29 @@ pub enum Encoding {
     Yaml,
     /// One JSON object per line.
     Json,
+}
+
+#[cfg(test)]
+mod tests {
+    use knarr_store::mvcc::{Mark, Meta};
+
+    use super::*;
+
+    #[test]
+    fn a_restore_to_a_time_without_writes_is_flagged() {
+        let (floor, revision) = (Revision(1), Revision(3));
+        let meta = Item::Meta(Meta { index: 1, revision, compacted: floor, floor });
+        let mark = |revision, wall_ms| Item::Mark(Mark { revision: Revision(revision), wall_ms });
+        let past = Past::restored([meta, mark(1, 0), mark(2, 86_400_000)], []).unwrap();
+        for (at, is_in_gap) in [
+            ("1970-01-01T00:00:30Z", false),
+            ("1970-01-01T12:00:00Z", true),
+            ("1970-01-09T00:00:00Z", false),
+            ("2", false),
+        ] {
+            assert_eq!(select(&past, at).unwrap().is_in_gap, is_in_gap, "{at}");
+        }
+        let line = "--at 2 selects revision 2, written at 1970-01-01T00:00:00Z.\n";
+        assert_eq!(select(&past, "2").unwrap().description, line);
+    }
 }

@@ -9,11 +9,13 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use knarr_apiserver::Server;
 use knarr_etcd::EtcdServer;
-use knarr_store::group::{BUMP, KNOWS_ADVANCE};
+use knarr_store::group::KNOWS_ADVANCE;
 use knarr_store::mvcc::{
     Command, Item, Keyspace, Op, Refusal, Restore, RevertPolicy, Revision, Txn, Version,
 };
-use knarr_store::{EtcdSnapshot, HashCheck, Store, StoreError, read_etcd_snapshot};
+use knarr_store::{
+    Clock as _, EtcdSnapshot, HashCheck, Store, StoreError, SystemClock, read_etcd_snapshot,
+};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -207,7 +209,7 @@ impl Rollback<'_> {
     async fn apply(&mut self, txns: Vec<Txn>) -> Result<(), StoreError> {
         let then = self.then.revision();
         if then > self.store.durable() {
-            let revision = Revision(then.0 + BUMP);
+            let revision = then.after_recovery(SystemClock::default().wall());
             self.store.command(Command::Advance { revision }).await?;
         }
         for mut txn in txns {

@@ -7,13 +7,14 @@ use std::sync::{Arc, RwLock};
 use bytes::Bytes;
 use knarr_etcd_core::Image;
 use knarr_etcd_core::bolt::Writer;
-use knarr_mvcc_core::{Item, Keyspace, Restore};
+use knarr_mvcc_core::{Item, Keyspace, Meta, Restore};
 use sha2::{Digest, Sha256};
 
 use crate::checkpoint::CheckpointJob;
 use crate::config::StoreConfig;
 use crate::disk::Disk;
 use crate::error::{BackupError, RestoreError};
+use crate::group::is_of_promotion;
 use crate::io_throttle::{Pace, Tempo};
 use crate::items::Items;
 use crate::log::Log;
@@ -92,6 +93,16 @@ pub fn read_etcd_snapshot(file: &[u8], check: HashCheck) -> Result<Vec<Item>, Ba
     knarr_etcd_core::read(database).map_err(BackupError::Content)
 }
 
+/// Makes the items of a snapshot that is restored at `wall_ms` continue at a revision that no
+/// client has seen. Timestamps after `wall_ms` are dropped: time would stand still until then.
+pub fn advance_items(items: &mut Vec<Item>, wall_ms: u64) {
+    items.retain(|item| !matches!(item, Item::Mark(mark) if mark.wall_ms > wall_ms));
+    if let Some(Item::Meta(meta)) = items.first_mut() {
+        let revision = meta.revision.after_recovery(wall_ms);
+        *meta = Meta { revision, compacted: revision, ..*meta };
+    }
+}
+
 /// Creates a durable new store from a snapshot's items, and returns the state as read back. It
 /// takes its identity from the configuration; lease TTLs restart when it is opened.
 ///
@@ -107,7 +118,8 @@ pub fn restore(
         return Err(RestoreError::NotEmpty);
     }
     let mut state = Restore::new();
-    for item in items {
+    let is_kept = |item: &Item| !matches!(item, Item::Setting { key, .. } if is_of_promotion(key));
+    for item in items.into_iter().filter(is_kept) {
         state.push(began(item)).map_err(RestoreError::Items)?;
     }
     let mut state = state.finish().map_err(RestoreError::Items)?;

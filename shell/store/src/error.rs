@@ -142,6 +142,13 @@ pub enum PastError {
     Compacted(Revision),
     /// The revision is in the future; holds the newest revision.
     Future(Revision),
+    /// A time cannot be mapped to a revision, because the history is dated in the future.
+    ClockWasAhead {
+        /// The last revision whose time is usable.
+        after: Revision,
+        /// The time of the next one, in milliseconds since 1970.
+        dated: u64,
+    },
     /// A history archive file is damaged.
     Damaged {
         /// The file name.
@@ -285,6 +292,13 @@ impl fmt::Display for PastError {
             }
             Self::Compacted(at) => Refusal::Compacted(*at).fmt(f),
             Self::Future(now) => Refusal::FutureRevision(*now).fmt(f),
+            Self::ClockWasAhead { after, dated } => write!(
+                f,
+                "the revisions after {} are dated {} or later, which is in the future: a server's \
+                 clock was ahead, or this one is behind; use a revision instead of a time",
+                after.0,
+                wall(*dated)
+            ),
             Self::Damaged { file, offset } => write!(f, "{file} is damaged at offset {offset}"),
             Self::Io { file, why } => write!(f, "{file}: {why}"),
         }

@@ -57,7 +57,7 @@ mod watch;
 mod writer;
 
 pub use archive::{ArchiveJob, ExpiredRenewals};
-pub use backup::{EtcdSnapshot, HashCheck, read_etcd_snapshot, restore};
+pub use backup::{EtcdSnapshot, HashCheck, advance_items, read_etcd_snapshot, restore};
 pub use checkpoint::CheckpointJob;
 pub use clock::{Clock, SystemClock};
 pub use config::{ArchiveConfig, AutoCompaction, HistoryCache, Identity, Renewals, StoreConfig};

@@ -27,6 +27,8 @@ use crate::store::read_lock;
 const ATTEMPTS: usize = 5;
 /// How many bytes of changes are undone at a time.
 const BATCH: usize = 1 << 20;
+/// How far the clock of a group's leader may be ahead of this machine's, in milliseconds.
+const CLOCK_SKEW_MS: u64 = 5000;
 
 /// A store's full retained history. Its methods may block on file reads.
 #[derive(Clone, Debug)]
@@ -328,6 +330,20 @@ impl Past {
         let found = found.or_else(|| marks.before(wall_ms)).unwrap_or(newest);
         let oldest = self.oldest();
         if found >= oldest { Ok(found) } else { gone(oldest) }
+    }
+
+    /// As [`Past::before`], for a time that a user asks for at `now_ms`.
+    ///
+    /// # Errors
+    /// Also [`PastError::ClockWasAhead`] if the next revision is dated in the future: it and the
+    /// later ones may have been written before that time.
+    pub fn revision_at(&self, wall_ms: u64, now_ms: u64) -> Result<Revision, PastError> {
+        let found = self.before(wall_ms)?;
+        let next = if found < self.newest() { self.time_of(found.next())? } else { None };
+        match next.filter(|dated| *dated > now_ms.saturating_add(CLOCK_SKEW_MS)) {
+            Some(dated) => Err(PastError::ClockWasAhead { after: found, dated }),
+            None => Ok(found),
+        }
     }
 
     /// A revision's time, in milliseconds since 1970; `None` if it was never recorded.

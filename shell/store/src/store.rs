@@ -316,7 +316,7 @@ impl Store {
 
     /// Promotes this member to a group of its own. Entries that only the others have are lost, so
     /// an operator must know that they are gone. Returns the last shared revision; new revisions
-    /// begin [`group::BUMP`] later.
+    /// begin at [`Revision::after_recovery`].
     ///
     /// # Errors
     /// `Group` if it is the leader or has one.

@@ -377,3 +377,27 @@ async fn watches_that_resume_after_a_crash_share_the_catch_up() {
         assert!(scanned < limit, "{scanned} for {delivered} events");
     }
 }
+
+#[test]
+fn a_time_is_refused_while_later_revisions_are_dated_in_the_future() {
+    const DAY: u64 = 86_400_000;
+    let mut rig = Rig::new(config());
+    let mut write_for = |seconds: u64, wall_ms: u64| {
+        rig.clock.set_wall(wall_ms);
+        for _ in 0..seconds {
+            rig.clock.advance(1000);
+            rig.write(put(format!("{PODS}a"), 500));
+        }
+        (rig.model.revision(), rig.store.past())
+    };
+    let (last, _) = write_for(10, DAY);
+    write_for(5, 2 * DAY);
+    // The second run is long enough to move the first marks to the archive.
+    for seconds in [2, 100] {
+        let (_, past) = write_for(seconds, DAY + 20_000);
+        let now = DAY + 20_000 + seconds * 1000;
+        let refused = past.revision_at(now - 1000, now);
+        assert!(matches!(refused, Err(PastError::ClockWasAhead { after, .. }) if after == last));
+        assert_eq!(past.revision_at(DAY + 5000, now).unwrap(), Revision(last.0 - 5));
+    }
+}

@@ -15,7 +15,10 @@ use tonic::transport::Channel;
 
 use crate::base::fatal::Fatal;
 use crate::base::process;
-use crate::commands::store::new_store::{NewStoreFlags, read, read_file, state, summary, write};
+use crate::commands::store::new_store::{
+    NewStoreFlags, begin, finish, read, read_file, state, summary, write,
+};
+use crate::components::recovery;
 
 /// Minimum interval between progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -100,7 +103,10 @@ pub(crate) fn run(flags: &ImportFlags) -> Result<(), Fatal> {
     if flags.dry_run {
         return Ok(());
     }
+    begin(&target.data_dir, "store import")?;
     let state = write(takeover.items(&state), target)?;
+    recovery::mark_as_copy(&target.data_dir)?;
+    finish(&target.data_dir)?;
     println!("{}", summary(&state, target));
     Ok(())
 }

@@ -1,4 +1,7 @@
-//! Creates a store from snapshot items, for `knarr restore`, `store restore` and `store import`.
+//! Creates a store from snapshot items, for `knarr restore`, `store restore` and the imports.
+//!
+//! Invariant: from a command's first write until its last, the data directory has the marker
+//! [`recovery::INCOMPLETE`]. No server starts on it then, and the command can be repeated.
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -8,10 +11,17 @@ use clap::Args;
 use knarr_apiserver_core::everything;
 use knarr_store::group::{Owner, owner};
 use knarr_store::mvcc::{Item, Keyspace, Restore};
-use knarr_store::{HashCheck, ReadDisk, RealDisk, RestoreError, read_etcd_snapshot, restore};
+use knarr_store::{
+    Clock as _, Disk as _, HashCheck, ReadDisk, RealDisk, RestoreError, SystemClock, advance_items,
+    read_etcd_snapshot, restore,
+};
 
 use crate::base::fatal::Fatal;
-use crate::components::storage;
+use crate::base::pid_file;
+use crate::components::{recovery, storage};
+
+/// The file that an otherwise empty store may have.
+const LOCK: &str = "LOCK";
 
 /// The destination of a new store.
 #[derive(Clone, Debug, Args)]
@@ -27,16 +37,47 @@ pub(crate) struct NewStoreFlags {
 /// Describes the store that [`restore_items`] would make; fails if there is one already.
 pub(crate) fn effect(items: &[Item], data: &Path) -> Result<String, Fatal> {
     let dir = knarr_paths::store(data);
-    if dir.exists() && owner(&ReadDisk::open(&dir)?)? != Owner::Nobody {
-        return Err(Fatal(format!(
-            "failed to create a store in {}: {}: choose another --data-dir",
-            dir.display(),
-            RestoreError::NotEmpty
-        )));
-    }
+    refuse_existing(data)?;
     let state = state(items.to_vec())?;
     let (keys, revision) = (everything(&state).count(), state.revision().0);
     Ok(format!("Creates the store {} with {keys} keys at revision {revision}.", dir.display()))
+}
+
+/// Fails if there is a store, unless an interrupted command has left it.
+fn refuse_existing(data: &Path) -> Result<(), Fatal> {
+    let dir = knarr_paths::store(data);
+    if recovery::interrupted(data).is_some() || !dir.exists() {
+        return Ok(());
+    }
+    let disk = ReadDisk::open(&dir)?;
+    if owner(&disk)? == Owner::Nobody && disk.list()?.iter().all(|name| name == LOCK) {
+        return Ok(());
+    }
+    Err(Fatal(format!(
+        "failed to create a store in {}: {}: choose another --data-dir",
+        dir.display(),
+        RestoreError::NotEmpty
+    )))
+}
+
+/// Makes restored items continue at a revision that no client has seen.
+pub(crate) fn advance(items: &mut Vec<Item>) {
+    advance_items(items, SystemClock::default().wall());
+}
+
+/// Locks the data directory, and marks it as incomplete until [`finish`].
+pub(crate) fn begin(data: &Path, command: &str) -> Result<(), Fatal> {
+    pid_file::lock(data)?;
+    refuse_existing(data)?;
+    Ok(knarr_pki::write_public(&data.join(recovery::INCOMPLETE), command.as_bytes())?)
+}
+
+/// Lets servers start on the data directory, with a new CA if it has none.
+pub(crate) fn finish(data: &Path) -> Result<(), Fatal> {
+    if !knarr_paths::pki(data).join("ca.key").exists() {
+        knarr_pki::write_public(&data.join(recovery::NEW_CA), b"")?;
+    }
+    recovery::remove_marker(data, recovery::INCOMPLETE)
 }
 
 /// Prints how to undo a restore that only created files.
@@ -89,17 +130,18 @@ pub(crate) fn state(items: Vec<Item>) -> Result<Keyspace, Fatal> {
     Ok(restore.finish()?)
 }
 
-/// Creates the store and returns its state.
+/// Creates the store, in place of an incomplete one, and returns its state. Follows [`begin`].
 pub(crate) fn write(items: Vec<Item>, target: &NewStoreFlags) -> Result<Keyspace, Fatal> {
     let dir = knarr_paths::store(&target.data_dir);
     let cannot = |error: &dyn Display| {
         Fatal(format!("failed to create a store in {}: {error}", dir.display()))
     };
     let disk = RealDisk::open(&dir).map_err(|error| cannot(&error))?;
-    restore(Arc::new(disk), &storage::new_store()?, items).map_err(|error| match error {
-        RestoreError::NotEmpty => cannot(&format!("{error}: choose another --data-dir")),
-        error => cannot(&format!("{error}. The directory is incomplete: remove it")),
-    })
+    for name in disk.list()?.iter().filter(|name| *name != LOCK) {
+        disk.remove(name).map_err(|error| cannot(&error))?;
+    }
+    restore(Arc::new(disk), &storage::new_store()?, items)
+        .map_err(|error| cannot(&format!("{error}; run the command again")))
 }
 
 pub(crate) fn summary(state: &Keyspace, target: &NewStoreFlags) -> String {

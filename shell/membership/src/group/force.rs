@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use knarr_etcd::Named;
 use knarr_store::group::consensus::{Position, Start};
-use knarr_store::group::{BUMP, ForcePreview, KNOWS_ADVANCE, preview_force};
+use knarr_store::group::{ForcePreview, KNOWS_ADVANCE, preview_force};
 use knarr_store::{Disk, StoreConfig};
 use tracing::warn;
 
@@ -126,9 +126,8 @@ fn effect(preview: &ForcePreview, rivals: &[&str]) -> String {
          Its log ends at term {term}, index {index}: force the member with the highest term, then \
          index.\n\
          Its state is at revision {revision}. Later writes that only others have are lost, and \
-         revisions continue from {}.\n\
-         When other members return, they set their data aside and join this one.\n{UNDO}",
-        revision + BUMP
+         their revisions are skipped.\n\
+         When other members return, they set their data aside and join this one.\n{UNDO}"
     )
 }
 

@@ -6,12 +6,9 @@
 //! The remaining steps are derived from the state, so a crash at any point only delays them.
 
 use bytes::Bytes;
-use knarr_mvcc_core::{Change, Command, Keyspace, Revision};
+use knarr_mvcc_core::{BUMP, Change, Command, Keyspace, Revision};
 use knarr_raft_core::{EpochStart, MemberId, Members};
 
-/// How far the revision is bumped past a state whose lost successors clients may have seen. This is
-/// the value in etcd's documentation of `--bump-revision`.
-pub const BUMP: u64 = 1_000_000_000;
 /// The first cluster version that supports [`Command::Advance`].
 pub const KNOWS_ADVANCE: u32 = 2;
 /// The first cluster version whose members compare state hashes.
@@ -24,6 +21,9 @@ pub const LEAVING: &str = "leaving/";
 pub const VERSION: Bytes = Bytes::from_static(b"version");
 /// Before the terms that began with a promotion, each with the last revision from before it.
 const EPOCHS: &str = "epochs/";
+/// Before the same terms, each with the revision that it advances to. Release 0.2.0 has none, and
+/// advances by [`BUMP`].
+const ADVANCES: &str = "advances/";
 
 fn number<T: std::str::FromStr>(text: &Bytes) -> Option<T> {
     str::from_utf8(text).ok()?.parse().ok()
@@ -75,23 +75,32 @@ pub fn promoted_after(state: &Keyspace) -> Option<Revision> {
     number(state.settings().iter(EPOCHS.as_bytes()).last()?.1).map(Revision)
 }
 
+/// Whether a setting records a promotion. A restored store's terms begin again, so it drops those.
+pub(crate) fn is_of_promotion(key: &[u8]) -> bool {
+    [EPOCHS, ADVANCES].iter().any(|prefix| key.starts_with(prefix.as_bytes()))
+}
+
 /// What a promoted member, which is alone, has yet to apply before it serves. `shared` is the last
 /// revision that the old group is known to have committed.
 pub(super) fn first_commands(
     state: &Keyspace,
     start: &EpochStart,
     shared: Revision,
+    wall_ms: u64,
 ) -> Vec<Command> {
-    let key = Bytes::from(format!("{EPOCHS}{:016x}", start.term.0));
-    let noted = state.settings().get(&key).and_then(number::<u64>);
-    let advance = Command::Advance { revision: Revision(state.revision().0 + BUMP) };
-    if noted.is_some_and(|shared| state.revision().0 >= shared + BUMP) {
+    let keys = [EPOCHS, ADVANCES].map(|it| Bytes::from(format!("{it}{:016x}", start.term.0)));
+    let [noted, target] =
+        keys.each_ref().map(|key| state.settings().get(key).and_then(number::<u64>));
+    if target.or(noted.map(|shared| shared + BUMP)).is_some_and(|it| state.revision().0 >= it) {
         return Vec::new();
     }
-    let version = agreed(state).unwrap_or(0).max(KNOWS_ADVANCE);
+    let revision = state.revision().after_recovery(wall_ms);
+    let (version, [epoch, advance]) = (agreed(state).unwrap_or(0).max(KNOWS_ADVANCE), keys);
     let entries = vec![
-        (key, Some(noted.unwrap_or(shared.0).to_string().into())),
+        (epoch, Some(noted.unwrap_or(shared.0).to_string().into())),
+        (advance, Some(revision.0.to_string().into())),
         (VERSION, Some(version.to_string().into())),
     ];
-    vec![Command::Settings(Change { expect: state.settings().version(), entries }), advance]
+    let settings = Command::Settings(Change { expect: state.settings().version(), entries });
+    vec![settings, Command::Advance { revision }]
 }

@@ -65,6 +65,8 @@ pub(crate) struct Member {
     versions: Versions,
     /// The revision at the last entry that was known to be committed when the epoch began.
     shared: Revision,
+    /// The wall clock at the start of this turn, in milliseconds since 1970.
+    pub(super) wall_ms: u64,
     /// When former members are fenced again.
     fence_at: u64,
     checker: Checker,
@@ -171,6 +173,7 @@ impl Member {
             heard_at: None,
             versions,
             shared: engine.revision(),
+            wall_ms: 0,
             fence_at: 0,
             checker: Checker::new(check, engine.config().corrupt_check_interval, election_timeout),
         };

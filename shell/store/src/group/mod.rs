@@ -39,9 +39,10 @@ use bytes::Bytes;
 pub use knarr_raft_core as consensus;
 use knarr_raft_core::{EpochStart, Loss, MemberId, MemberStatus, Members, ReadMode, Versions};
 
+pub(crate) use epoch::is_of_promotion;
 pub use epoch::{
-    BUMP, KNOWS_ADVANCE, KNOWS_HASHES, LEAVING, MEMBERS, VERSION, agreed, former_members,
-    promoted_after, recorded_ids,
+    KNOWS_ADVANCE, KNOWS_HASHES, LEAVING, MEMBERS, VERSION, agreed, former_members, promoted_after,
+    recorded_ids,
 };
 pub(crate) use member::Member;
 pub(crate) use purge::committed;

@@ -51,6 +51,7 @@ impl Writer {
     fn take_turn(&mut self, now: u64) -> bool {
         let can_write = !self.usage.disk_full();
         let Some(member) = &mut self.group else { return false };
+        member.wall_ms = self.clock.wall();
         let done = member.turn(now, &mut self.engine, can_write);
         if can_write {
             self.note_room(!done.is_full);

@@ -55,7 +55,7 @@ pub struct Fleet {
     pub machines: Vec<Machine>,
     /// Whether members are given the present addresses of all, as by `--initial-cluster`.
     pub names_addresses: bool,
-    clock: Arc<SimClock>,
+    pub clock: Arc<SimClock>,
 }
 
 /// Who a starting member is, whom it begins a group with, and the URLs of the others.

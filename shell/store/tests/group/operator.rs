@@ -1,18 +1,21 @@
 //! An operator who forces, promotes, restores, removes, joins and moves members at random, while
 //! machines fail and clients write. It may be wrong about who is off, and leaves flags on.
 //!
-//! Always: members of one epoch have the same state at the same entry, and no alarm is raised. At
-//! the end: every member that the newest epoch knows is in it, or has stopped; all machines can
-//! join it; and it has every write that it acknowledged, and all that its first member had.
+//! Always: members of one epoch have the same state at the same entry, no alarm is raised, and no
+//! two acknowledged writes have the same revision, whatever their cluster or epoch. At the end:
+//! every member that the newest epoch knows is in it, or has stopped; all machines can join it; and
+//! it has every write that it acknowledged, and all that its first member had.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use knarr_etcd::EtcdServer;
 use knarr_store::group::consensus::{Membership, Start};
 use knarr_store::mvcc::*;
-use knarr_store::{HashCheck, Identity, Store, StoreConfig, read_etcd_snapshot, restore};
+use knarr_store::{
+    Clock as _, HashCheck, Identity, Store, StoreConfig, advance_items, read_etcd_snapshot, restore,
+};
 
 use super::chaos::Seen;
 use super::fleet::{Fleet, Process};
@@ -34,6 +37,10 @@ struct Run {
     states: BTreeMap<(Epoch, u64), Vec<KeyValue>>,
     /// Whether each machine's last successful start had `--force-new-cluster`.
     had_flag: [bool; MACHINES],
+    /// The revisions of all acknowledged writes.
+    revisions: BTreeSet<Revision>,
+    /// The backup that was restored last, and its contents.
+    backup: Option<(Vec<u8>, Vec<KeyValue>)>,
     seen: Seen,
 }
 
@@ -41,12 +48,22 @@ struct Run {
 pub fn run(seed: u64) -> Seen {
     let mut fleet = Fleet::new(seed, MACHINES, 3);
     fleet.machines[3].is_follower = seed.is_multiple_of(2);
-    let (acknowledged, states, seen) = Default::default();
-    let mut run =
-        Run { fleet, cluster: 7, acknowledged, states, had_flag: [false; MACHINES], seen };
+    fleet.clock.set_wall(1_800_000_000_000);
+    let (acknowledged, states, revisions, backup, seen) = Default::default();
+    let mut run = Run {
+        fleet,
+        cluster: 7,
+        acknowledged,
+        states,
+        had_flag: [false; MACHINES],
+        revisions,
+        backup,
+        seen,
+    };
     for _ in 0..ACTIONS {
         run.act();
-        let millis = run.fleet.rng.below(3 * ELECTION);
+        // No two recoveries happen in the same millisecond.
+        let millis = run.fleet.rng.below(3 * ELECTION).max(40);
         run.fleet.settle(millis);
         (0..run.fleet.rng.below(4)).for_each(|_| run.write());
         run.check();
@@ -187,20 +204,22 @@ impl Run {
         keys.extend(had.iter().map(|kv| kv.key.clone()));
     }
 
-    /// A backup is restored on one machine, while the others run on.
+    /// A new backup, or the last one again, is restored on one machine, while the others run on.
     fn restore(&mut self, at: usize) {
         let Some((_, source)) = self.members().next() else { return };
-        let had = contents(&source.store);
-        let file: Vec<u8> = source.store.etcd_snapshot().flatten().collect();
+        let new = (source.store.etcd_snapshot().flatten().collect(), contents(&source.store));
+        let (file, had) = self.backup.take().filter(|_| self.fleet.rng.one_in(2)).unwrap_or(new);
         self.fleet.wipe(at);
         self.cluster += 1;
         let config =
             StoreConfig { identity: Identity { cluster: self.cluster, member: 1 }, ..config(0) };
-        let items = read_etcd_snapshot(&file, HashCheck::Required).unwrap();
+        let mut items = read_etcd_snapshot(&file, HashCheck::Required).unwrap();
+        advance_items(&mut items, self.fleet.clock.wall());
         restore(Arc::new(self.fleet.machines[at].disk.clone()), &config, items).unwrap();
         self.had_flag[at] = false;
         self.start(at);
         self.inherit(at, &had);
+        self.backup = Some((file, had));
         self.note("restores", at);
     }
 
@@ -254,7 +273,10 @@ impl Run {
         let led =
             self.fleet.machines[at].process.as_ref().filter(|it| it.status().leader.is_some());
         let Some((store, epoch)) = led.map(|it| (it.store.clone(), epoch(it))) else { return };
-        if let Some(Ok(_)) = self.fleet.wait_for(ELECTION, store.command(put(key.clone()))) {
+        if let Some(Ok(Answer::Txn(done))) =
+            self.fleet.wait_for(ELECTION, store.command(put(key.clone())))
+        {
+            assert!(self.revisions.insert(done.revision), "{:?} is reused", done.revision);
             self.acknowledged.entry(epoch).or_default().push(key);
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 
 use knarr_store::group::consensus::{Alarm, Member, ReadMode, Role, Start, Versions};
-use knarr_store::group::{BUMP, Owner, VERSION, owner};
+use knarr_store::group::{Owner, VERSION, owner};
 use knarr_store::mvcc::*;
 use knarr_store::sim::SimDisk;
 use knarr_store::{Disk as _, StoreError};
@@ -52,7 +52,7 @@ fn bring_back(fleet: &mut Fleet, machines: &[usize]) {
 #[test]
 fn members_that_return_after_a_force_set_their_data_aside_and_rejoin() {
     let mut fleet = forced();
-    assert!(fleet.process(2).store.durable().0 > BUMP);
+    assert!(fleet.process(2).store.durable().0 > knarr_store::mvcc::BUMP);
     bring_back(&mut fleet, &[0, 1]);
     (0..3).for_each(|at| assert_eq!(keys(&fleet, at), ["after", "before"]));
 }

@@ -46,7 +46,12 @@ impl Member {
         let is_alone = || membership.is_only(self.raft.id());
         match membership.epochs.last() {
             Some(start) if is_alone() && self.versions.newest >= KNOWS_ADVANCE => {
-                epoch::first_commands(&read_lock(&engine.keyspace()), start, self.shared)
+                epoch::first_commands(
+                    &read_lock(&engine.keyspace()),
+                    start,
+                    self.shared,
+                    self.wall_ms,
+                )
             }
             _ => Vec::new(),
         }

@@ -1,0 +1,115 @@
+//! Keeps a server from starting on a data directory that was restored incompletely, and from
+//! reusing revisions on one that was copied.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use knarr_store::group::{KNOWS_ADVANCE, agreed};
+use knarr_store::mvcc::{Command, KeyRange};
+use knarr_store::{Clock as _, Store, SystemClock};
+use tracing::{info, warn};
+
+use crate::base::fatal::Fatal;
+
+/// Exists while a command creates the store, and holds that command's name.
+pub(crate) const INCOMPLETE: &str = "restore-incomplete";
+/// Allows the next start to create a CA although the store holds a cluster.
+pub(crate) const NEW_CA: &str = "new-ca";
+/// Every server with its own CA has written this key.
+const NODE_CONFIG: &str = "/registry/configmaps/kube-system/knarr-node-config";
+
+/// The command that was interrupted while it created this data directory.
+pub(crate) fn interrupted(data: &Path) -> Option<String> {
+    fs::read_to_string(data.join(INCOMPLETE)).ok()
+}
+
+/// Removes a marker file durably.
+pub(crate) fn remove_marker(data: &Path, name: &str) -> Result<(), Fatal> {
+    let file = data.join(name);
+    match fs::remove_file(&file).and_then(|()| fs::File::open(data)?.sync_all()) {
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Err(Fatal(format!("failed to remove {}: {error}", file.display())))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Refuses the remains of an interrupted restore or import.
+pub(crate) fn check_complete(data: &Path) -> Result<(), Fatal> {
+    interrupted(data).map_or(Ok(()), |command| {
+        let data = data.display();
+        Err(Fatal(format!("`knarr {command}` was interrupted in {data}: run it again")))
+    })
+}
+
+/// Refuses a cluster whose CA is missing. With a new one, no node or kubeconfig would work.
+pub(crate) fn check_ca(data: &Path) -> Result<(), Fatal> {
+    let (pki, permit) = (knarr_paths::pki(data), data.join(NEW_CA));
+    if pki.join("ca.key").exists() || permit.exists() || !knarr_paths::store(data).exists() {
+        return Ok(());
+    }
+    // Opening the store reports why it is unreadable.
+    let Ok(past) = knarr_backup::history::past(data) else { return Ok(()) };
+    if past.state(&KeyRange::single(NODE_CONFIG), past.newest())?.kvs.is_empty() {
+        return Ok(());
+    }
+    // Release 0.2.0 and earlier started on such a store, also after `knarr store restore`.
+    if !origin(data).exists() {
+        warn!(pki = %pki.display(), "the cluster's CA is missing; creating a new one");
+        return Ok(());
+    }
+    Err(Fatal(format!(
+        "{} is missing, but the store holds a cluster: copy {} from another server or a backup. If \
+         the keys are lost, run `touch {}` to get a new CA, and join all nodes again",
+        pki.join("ca.key").display(),
+        pki.display(),
+        permit.display()
+    )))
+}
+
+/// The file that records the [`fingerprint`] of a store. A copy of it no longer matches.
+fn origin(data: &Path) -> PathBuf {
+    knarr_paths::store(data).join("origin")
+}
+
+/// Identifies the store's lock file, which is never replaced: by its creation time, or by its inode
+/// number on a file system without one.
+fn fingerprint(data: &Path) -> Result<String, Fatal> {
+    let lock = fs::metadata(knarr_paths::store(data).join("LOCK"))?;
+    let created = lock.created().ok().and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok());
+    Ok(created.map_or(lock.ino().to_string(), |at| at.as_nanos().to_string()))
+}
+
+/// Makes the first start of a control plane treat a new store as a copy.
+pub(crate) fn mark_as_copy(data: &Path) -> Result<(), Fatal> {
+    Ok(knarr_pki::write_public(&origin(data), b"snapshot")?)
+}
+
+/// Advances the revision if the store is a copy: clients may have seen later revisions of the
+/// original, and would resume their watches without a relist.
+pub(crate) async fn advance_if_copied(store: &Store, data: &Path) -> Result<(), Fatal> {
+    let (own, recorded) = (fingerprint(data)?, fs::read_to_string(origin(data)).ok());
+    if recorded.as_ref() == Some(&own) {
+        return Ok(());
+    }
+    if recorded.is_some() {
+        let version = store.read(|state, _| agreed(state));
+        let is_outdated = store.group().is_some_and(|group| {
+            version.map_or(group.borrow().members.len() > 1, |it| it < KNOWS_ADVANCE)
+        });
+        if is_outdated {
+            warn!("the store is a copy, but its group cannot skip revisions: restart all nodes");
+        } else {
+            let revision = store.durable().after_recovery(SystemClock::default().wall());
+            store.command(Command::Advance { revision }).await?;
+            info!(revision = revision.0, "the store is a copy; advanced its revision");
+        }
+    }
+    // A full disk must not keep the API from starting.
+    if let Err(error) = knarr_pki::write_public(&origin(data), own.as_bytes()) {
+        warn!(%error, "failed to record the store's origin");
+    }
+    Ok(())
+}
