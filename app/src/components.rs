@@ -21,6 +21,7 @@ mod kubelet_credentials;
 pub(crate) mod kubelet_standalone;
 pub(crate) mod loopback_proxy;
 mod manifests;
+mod missed_rotation;
 pub(crate) mod node_identity;
 pub(crate) mod node_shutdown;
 pub(crate) mod node_trust;

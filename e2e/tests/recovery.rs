@@ -203,3 +203,34 @@ fn a_webhook_on_everything_that_is_down_does_not_keep_a_member_from_starting() {
         kubectl(machine, 0, &format!("wait ippools --all {changed}")).success();
     });
 }
+
+#[test]
+fn a_server_that_missed_the_rotations_serves_with_neither_old_key_nor_old_ca() {
+    alone(|machine| {
+        let first = ready(server(machine, 0, "--secrets-encryption"));
+        let mut far = ready(server(machine, 1, "--follower"));
+        let run = |args: &str| crate::rotation::step(machine, &format!("{args} --data-dir @s0"));
+        let pki = |n: usize, name: &str| machine.path(&format!("s{n}/pki/{name}"));
+        let copy = |name: &str| fs::copy(pki(0, name), pki(1, name)).unwrap();
+        far.end(Signal::TERM);
+        sites_say(machine, 0, "UNREACHABLE");
+        assert!(run("encryption rotate").success().contains("member s1 is down"));
+        assert!(run("encryption prune --yes").failure().contains("down or behind: s1"));
+        run("certificate rotate-ca prepare").success();
+        copy("next-ca.pem");
+        let refusal = run("certificate rotate-ca switch --catch-up-timeout 1s").failure();
+        assert!(refusal.contains("member s1"), "{refusal}");
+        for step in ["switch", "finish"] {
+            run(&format!("certificate rotate-ca {step} --force")).success();
+        }
+        first.until_output("Ready: ", 4);
+        says(&server(machine, 1, "--follower"), "encrypted with keys that this server lacks");
+        copy("encryption.json");
+        let _far = ready(server(machine, 1, "--follower"));
+        kubectl(machine, 1, "get secrets -A").success();
+        let ca = fs::read_to_string(pki(0, "ca.crt")).unwrap();
+        assert_eq!(fs::read_to_string(pki(1, "ca.crt")).unwrap(), ca);
+        let bundle = "get -n kube-system cm knarr-node-config -o jsonpath={.data.caBundle}";
+        assert_eq!(kubectl(machine, 1, bundle).success().trim(), ca.trim());
+    });
+}

@@ -85,7 +85,7 @@ pub(crate) async fn run(flags: EncryptionFlags) -> Result<(), Fatal> {
             }
             keys.wait_for_servers(Duration::ZERO, "status").await?;
             println!("All running servers have loaded this configuration.");
-            Ok(())
+            keys.warn_of_absent().await
         }
         EncryptionCommand::Rotate(keys) => keys.open()?.rotate().await,
         EncryptionCommand::Rewrite(keys) => keys.open()?.rewrite("rewrite").await,
@@ -134,7 +134,27 @@ impl Keys {
         println!(
             "The old keys still read history and backups; `knarr encryption prune` deletes them."
         );
+        self.warn_of_absent().await
+    }
+
+    async fn warn_of_absent(&self) -> Result<(), Fatal> {
+        for member in self.cluster.absent_members().await? {
+            let file = self.file.display();
+            println!("warning: member {member} is down or behind: make sure that it has {file}");
+        }
         Ok(())
+    }
+
+    /// A member that is down may still encrypt with an old key.
+    async fn refuse_absent(&self) -> Result<(), Fatal> {
+        match self.cluster.absent_members().await?.join(", ") {
+            none if none.is_empty() => Ok(()),
+            absent => Err(Fatal(format!(
+                "no key was deleted, because these members are down or behind: {absent}; copy {} \
+                 to them and start them, or run `knarr sites remove`",
+                self.file.display()
+            ))),
+        }
     }
 
     async fn prune(mut self, confirm: ConfirmFlags) -> Result<(), Fatal> {
@@ -150,8 +170,10 @@ impl Keys {
             old.join(", "),
             self.file.display()
         );
+        self.refuse_absent().await?;
         if confirm.confirm(&effect, Unattended::Refuse)? {
             self.rewrite("prune").await?;
+            self.refuse_absent().await?;
             self.edit(rotation::prune)?;
             self.cluster.replace_server_tokens().await?;
             self.wait_for_servers(RELOAD_TIMEOUT, "status").await?;

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use jiff::Timestamp;
+use knarr_api_core::Reason;
+use knarr_api_core::json::{items, text};
 use knarr_client::Client;
 use knarr_clock::now;
 use knarr_kubeconfig::Kubeconfig;
@@ -19,6 +21,7 @@ use crate::base::address;
 use crate::base::fatal::Fatal;
 use crate::base::output::Format;
 use crate::base::parse::duration_or_zero;
+use crate::components::discovery;
 
 /// Flags of `knarr token`.
 #[derive(Clone, Debug, Args)]
@@ -121,6 +124,18 @@ impl Cluster {
         let secrets = self.client.list(SECRETS, NAMESPACE, "").await?;
         let secrets = secrets["items"].as_array().into_iter().flatten();
         Ok(secrets.filter(|it| it["type"] == SECRET_TYPE).map(|it| row(it, now())).collect())
+    }
+
+    /// The members of the group that hold keys, and that are not running or not up to date.
+    pub(crate) async fn absent_members(&self) -> Result<Vec<String>, Fatal> {
+        let sites = match discovery::get(&self.client, "/sites").await {
+            // The server has an external etcd.
+            Err(error) if error.is(Reason::NotFound) => return Ok(Vec::new()),
+            sites => sites?,
+        };
+        let members = items(&sites, "/members").filter(|it| it["role"] != "witness");
+        let absent = members.filter(|it| it["unreachable"] == true || it["late"] != false);
+        Ok(absent.map(|it| text(it, "/name").to_owned()).collect())
     }
 
     /// Each server token holds a copy of the keys, which a rotation makes stale.

@@ -5,12 +5,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use knarr_api_core::ip::Cidr;
-use knarr_apiserver::{Server, ServerConfig};
+use knarr_apiserver::{Credentials, Server, ServerConfig};
 use knarr_apiserver_core::User;
 use knarr_apiserver_core::bootstrap::AddOn;
 use knarr_backup::in_place::RestoreTarget;
 use knarr_client::Client;
 use knarr_controller_manager::{Gauges, Lease};
+use knarr_membership::group::OpenStore;
 use knarr_membership::socket;
 use knarr_pki::Authority;
 use knarr_pki::rotation::{self, Phase};
@@ -33,8 +34,8 @@ use crate::components::cluster_info::{ClusterInfo, DOMAIN, server_ports};
 use crate::components::credentials::CredentialSources;
 use crate::components::virtual_ip::VirtualIpHolder;
 use crate::components::{
-    backup_schedule, connection, controller_manager, etcd, gateway, health, manifests, recovery,
-    scheduler, storage,
+    backup_schedule, connection, controller_manager, etcd, gateway, health, manifests,
+    missed_rotation, recovery, scheduler, storage,
 };
 use crate::config::control_plane::{ControlPlaneConfig, ControllersConfig, HostTasks};
 use crate::config::gateway::GatewaySettings;
@@ -111,13 +112,11 @@ impl ControlPlane {
         let store = joined.store.clone();
         pid_file::write_pid(data)?;
         state_format::write(data)?;
-        let ca_rotation = (knarr_paths::pki(data), rotation::phase(&knarr_paths::pki(data)));
         let authority = load_authority(config)?;
         storage::wait_for_group(&store, data, shutdown.clone()).await?;
         *opened = Some(store.clone());
-        if matches!(config.backend, Backend::Embedded { .. }) {
-            recovery::advance_if_copied(&store, data).await?;
-        }
+        let authority = catch_up(config, &store, authority).await?;
+        let ca_rotation = (knarr_paths::pki(data), rotation::phase(&knarr_paths::pki(data)));
         let shared = config.virtual_ip.map(|ip| format!("https://{}", SocketAddr::new(ip, port)));
         let endpoint = shared.unwrap_or_else(|| url.clone());
         let urls = Urls { own: url.clone(), endpoint: endpoint.clone() };
@@ -125,9 +124,7 @@ impl ControlPlane {
             authority.clone().map(|ca| Certificates::new(ca, config, urls, local_nodes, &ranges));
         let sources = CredentialSources::new(config.apiserver.pki.clone(), own);
         let (credentials, tls) = sources.load()?;
-        let loaded = load_api_server(config, &store, port, &ranges)?;
-        let sites = joined.local_store.clone().map(socket::page);
-        let server = Server::new(store, credentials, ServerConfig { sites, ..loaded }).await?;
+        let server = new_api_server(config, &joined, credentials, port, &ranges).await?;
         target.attach(&server);
         let (renewed, tls) = watch::channel(tls);
         let mut tasks = serve(&server, config, listeners, &tls, &shutdown).await?;
@@ -338,16 +335,41 @@ fn load_authority(config: &ControlPlaneConfig) -> Result<Option<Arc<Authority>>,
     Ok(authority.map(Arc::new))
 }
 
-fn load_api_server(
+/// Catches up with what happened while this server was stopped: a copy of its store, and a CA
+/// rotation. Returns the current CA.
+async fn catch_up(
     config: &ControlPlaneConfig,
     store: &knarr_store::Store,
+    authority: Option<Arc<Authority>>,
+) -> Result<Option<Arc<Authority>>, Fatal> {
+    if matches!(config.backend, Backend::Embedded { .. }) {
+        recovery::advance_if_copied(store, &config.data_dir).await?;
+    }
+    let pki = knarr_paths::pki(&config.data_dir);
+    match authority.is_some() && missed_rotation::catch_up_ca(store, &pki)? {
+        true => load_authority(config),
+        false => Ok(authority),
+    }
+}
+
+async fn new_api_server(
+    config: &ControlPlaneConfig,
+    opened: &OpenStore,
+    credentials: Credentials,
     port: u16,
     ranges: &Ranges,
-) -> Result<ServerConfig, Fatal> {
+) -> Result<Arc<Server>, Fatal> {
+    let store = &opened.store;
     if let Some(file) = config.apiserver.missing_encryption_file() {
         storage::create_encryption_file(file, store)?;
     }
-    config.apiserver.load(SocketAddr::new(config.advertise, port), ranges)
+    let loaded = config.apiserver.load(SocketAddr::new(config.advertise, port), ranges)?;
+    let sites = opened.local_store.clone().map(socket::page);
+    let server = Server::new(store.clone(), credentials, ServerConfig { sites, ..loaded }).await?;
+    if config.apiserver.encrypts() && store.is_shared() {
+        missed_rotation::check_encryption_keys(&server)?;
+    }
+    Ok(server)
 }
 
 fn cluster_info(

@@ -18,7 +18,7 @@ pub(crate) const INCOMPLETE: &str = "restore-incomplete";
 /// Allows the next start to create a CA although the store holds a cluster.
 pub(crate) const NEW_CA: &str = "new-ca";
 /// Every server with its own CA has written this key.
-const NODE_CONFIG: &str = "/registry/configmaps/kube-system/knarr-node-config";
+pub(super) const NODE_CONFIG: &str = "/registry/configmaps/kube-system/knarr-node-config";
 
 /// The command that was interrupted while it created this data directory.
 pub(crate) fn interrupted(data: &Path) -> Option<String> {

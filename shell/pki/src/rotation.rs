@@ -223,6 +223,38 @@ pub fn finish(dir: &Path) -> Result<(), PkiError> {
     [CLIENTS, PREVIOUS].iter().try_for_each(|name| remove_durably(dir, name))
 }
 
+/// The result of [`catch_up`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CatchUp {
+    /// The cluster has not retired a CA of this directory.
+    NotBehind,
+    /// The remaining steps were taken.
+    Finished,
+    /// The cluster has retired this CA, and the directory does not have the new one.
+    LacksKey,
+}
+
+/// Finishes a rotation that another server has finished. `published` is the cluster's CA bundle;
+/// only a CA that the old one has endorsed counts.
+///
+/// # Errors
+/// Those of the file system, or a damaged CA.
+pub fn catch_up(dir: &Path, published: &str) -> Result<CatchUp, PkiError> {
+    let [new] = &split_certificates(published)[..] else { return Ok(CatchUp::NotBehind) };
+    let (phase, own) = (phase(dir), read(&dir.join("ca.crt"))?);
+    let old = if phase == Phase::Switched { read(&dir.join(PREVIOUS))? } else { own.clone() };
+    if !succeeds(new, &old) {
+        // After `switch`, the cluster may even have finished the next rotation.
+        return Ok(if succeeds(new, &own) { CatchUp::LacksKey } else { CatchUp::NotBehind });
+    }
+    let held = if phase == Phase::Prepared { next(dir)?.certificate } else { own };
+    if ca_hash(&held)? != ca_hash(new)? {
+        return Ok(CatchUp::LacksKey);
+    }
+    switch(dir)?;
+    finish(dir).map(|()| CatchUp::Finished)
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 mod tests {
@@ -310,5 +342,34 @@ mod tests {
         write_private(&dir.join(NEXT), (later.certificate + &later.key).as_bytes()).unwrap();
         assert!(finish(dir).unwrap_err().to_string().contains("later rotation"));
         assert_eq!(read(&dir.join("ca.key")).unwrap(), key);
+    }
+
+    #[test]
+    fn a_server_that_missed_steps_catches_up_with_a_finished_rotation() {
+        let dirs = [(); 4].map(|()| tempfile::tempdir().unwrap());
+        let [done, switched, prepared, idle] = dirs.each_ref().map(|dir| dir.path());
+        let bundle = |dir| Authority::load_or_create(dir).unwrap().bundle();
+        let old = bundle(done);
+        for dir in [switched, prepared, idle] {
+            for name in ["ca.crt", "ca.key"] {
+                std::fs::copy(done.join(name), dir.join(name)).unwrap();
+            }
+        }
+        prepare(&[switched, prepared, done]).unwrap();
+        [switched, done].into_iter().for_each(|dir| switch(dir).unwrap());
+        let (both, foreign) = (bundle(switched), tempfile::tempdir().unwrap());
+        finish(done).unwrap();
+        let new = bundle(done);
+        for dir in [done, switched, prepared, idle] {
+            for published in ["", &old, &both, &bundle(foreign.path())] {
+                assert_eq!(catch_up(dir, published).unwrap(), CatchUp::NotBehind);
+            }
+        }
+        assert_eq!(catch_up(done, &new).unwrap(), CatchUp::NotBehind);
+        assert_eq!(catch_up(idle, &new).unwrap(), CatchUp::LacksKey);
+        for dir in [switched, prepared] {
+            assert_eq!(catch_up(dir, &new).unwrap(), CatchUp::Finished);
+            assert_eq!(bundle(dir), new);
+        }
     }
 }

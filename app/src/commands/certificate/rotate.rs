@@ -147,7 +147,8 @@ async fn behind(step: Step, cluster: &Cluster, new: &str) -> Result<Vec<String>,
             TRUSTED,
         ),
     };
-    let mut behind = Vec::new();
+    let absent = cluster.absent_members().await?.into_iter();
+    let mut behind: Vec<_> = absent.map(|name| format!("member {name}")).collect();
     for server in discovery::servers(&cluster.client, &cluster.config.server).await? {
         let client = Client::connect(&Kubeconfig { server: server.clone(), ..probe.clone() })?;
         if discovery::get(&client, "/version").await.is_err() {
