@@ -28,9 +28,10 @@ use crate::rbac::Attributes;
 use crate::read::Rendering;
 use crate::request::{Request, RequestInfo, User};
 use crate::request_labels::RequestLabels;
-use crate::response::Response;
+use crate::response::{Body, Response};
 use crate::token_request::TokenPolicy;
 use crate::views::Views;
+use crate::watch::WatchStart;
 use crate::{
     aggregation, audit, auth, bindings, custom, discovery, flow, impersonation, past, projection,
     read, resource_metrics, write,
@@ -223,7 +224,7 @@ async fn dispatch(
     check_timeout(&info)?;
     projection::check(request, &info)?;
     if !request.at.is_empty() {
-        return past::serve(exchange, request, info).await;
+        return past::serve(exchange, request, info, user).await;
     }
     if let Some(response) = aggregation::proxy(&exchange.world(), request, user) {
         return Ok(response);
@@ -252,10 +253,16 @@ async fn dispatch(
             Ok((world, kind)) => read::serve(exchange, &world, request, &info, &kind).await,
             Err(status) => Err(status),
         },
-        "list" => past::list(exchange, request, info, &kind).await,
+        "list" => past::list(exchange, request, &info, &kind, user).await,
         _ => write::serve(exchange, request, &info, user).await,
     };
     let mut response = answer.unwrap_or_else(Response::from);
+    if let Body::Watch(spec) = &mut response.body
+        && let WatchStart::After(after) = spec.start
+    {
+        let first = knarr_mvcc_core::Revision(after.0.saturating_add(1));
+        spec.hidden_until = past::hidden_until(&exchange.world(), user, &info, first);
+    }
     response.warnings.extend(kind.definition.deprecation_warning.clone());
     Ok(response)
 }

@@ -5,6 +5,9 @@
 //! stored objects are supported. Authorization uses the current rules, so a past role neither
 //! grants nor withholds access. A list at an older revision takes the same path: the shell's result
 //! becomes the storage of one response.
+//!
+//! Invariant: a role in a namespace gives no access to the history of an earlier namespace of that
+//! name, whose objects were another tenant's.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -19,11 +22,11 @@ use knarr_mvcc_core::{Compacted, Event, KeyRange, KeyValue, ReadError, Revision}
 use crate::call::{World, serves, unserved};
 use crate::exchange::Exchange;
 use crate::object::{Snapshot, Storage};
-use crate::read;
-use crate::request::{Request, RequestInfo};
+use crate::rbac::Attributes;
+use crate::request::{Request, RequestInfo, User};
 use crate::response::Response;
 use crate::subresource::Subresource;
-use crate::{custom, discovery};
+use crate::{admission, auth, custom, discovery, read};
 
 /// The point in time of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,11 +101,26 @@ pub enum PastRefusal {
     Failed(String),
 }
 
+/// The revision at which the request's namespace was created, if `at` is before it and the user
+/// may not make this request in all namespaces.
+pub(crate) fn hidden_until(
+    world: &World,
+    user: &User,
+    info: &RequestInfo,
+    at: Revision,
+) -> Option<Revision> {
+    let name = Some(info.authz_namespace()).filter(|name| !name.is_empty())?;
+    let created = admission::stored_namespace(world, name)?.create_revision;
+    let everywhere = || Attributes { namespace: String::new(), ..Attributes::of(info) };
+    (at < created && !auth::allowed(world, user, &everywhere())).then_some(created)
+}
+
 /// Serves a request that says when.
 pub(crate) async fn serve(
     exchange: &Exchange,
     request: &Request,
     info: RequestInfo,
+    user: &User,
 ) -> Result<Response, Status> {
     if !["get", "list", "head"].contains(&info.verb) {
         return Err(only_reads(match info.verb {
@@ -124,7 +142,7 @@ pub(crate) async fn serve(
     }
     // A later page goes on where the first one was.
     let moment = read::continued(&info)?.map_or(moment, Moment::Revision);
-    Lookup { exchange, request, info: &info, kind: &kind, purpose: Purpose::TimeTravel }
+    Lookup { exchange, request, info: &info, kind: &kind, user, purpose: Purpose::TimeTravel }
         .run(moment)
         .await
 }
@@ -133,16 +151,20 @@ pub(crate) async fn serve(
 pub(crate) async fn list(
     exchange: &Exchange,
     request: &Request,
-    info: RequestInfo,
+    info: &RequestInfo,
     kind: &Arc<Kind>,
+    user: &User,
 ) -> Result<Response, Status> {
     let at = {
         let world = exchange.world();
-        let at = read::list_revision(&world, &info)?;
+        let at = read::list_revision(&world, info)?;
         let snapshot = world.snapshot.clone();
+        if at < snapshot.revision() && hidden_until(&world, user, info, at).is_some() {
+            return Err(read::gone_list(info));
+        }
         if at >= snapshot.oldest_readable() {
-            let (world, kind) = custom::prepared(exchange, world, &info, kind).await?;
-            match read::serve(exchange, &world, request, &info, &kind).await {
+            let (world, kind) = custom::prepared(exchange, world, info, kind).await?;
+            match read::serve(exchange, &world, request, info, &kind).await {
                 // The revision left memory during the read.
                 Err(status) if status.code == 410 && at < snapshot.oldest_readable() => {}
                 done => return done,
@@ -150,7 +172,7 @@ pub(crate) async fn list(
         }
         at
     };
-    let lookup = Lookup { exchange, request, info: &info, kind, purpose: Purpose::List };
+    let lookup = Lookup { exchange, request, info, kind, user, purpose: Purpose::List };
     lookup.run(Moment::Revision(at)).await
 }
 
@@ -169,6 +191,7 @@ struct Lookup<'a> {
     request: &'a Request,
     info: &'a RequestInfo,
     kind: &'a Arc<Kind>,
+    user: &'a User,
     purpose: Purpose,
 }
 
@@ -206,6 +229,15 @@ impl Lookup<'_> {
     async fn read(&self, range: KeyRange, at: Moment, limit: usize) -> Result<PastRange, Status> {
         let is_time_travel = self.purpose == Purpose::TimeTravel;
         let found = self.exchange.past(range, at, limit, is_time_travel).await;
+        let found = found.and_then(|found| {
+            match hidden_until(&self.exchange.world(), self.user, self.info, found.revision) {
+                Some(created) => Err(PastRefusal::Gone(format!(
+                    "the history of this namespace begins at revision {}",
+                    created.0
+                ))),
+                None => Ok(found),
+            }
+        });
         found.map_err(|refusal| match refusal {
             PastRefusal::Gone(why) if is_time_travel => Status::expired(why),
             PastRefusal::Gone(_) => read::gone_list(self.info),

@@ -510,6 +510,7 @@ fn watch(
     let spec = WatchSpec {
         range: filter.range(kind, &info.object.namespace),
         start,
+        hidden_until: None,
         bookmarks: query.flag("allowWatchBookmarks"),
         mark_initial: send_initial,
         timeout: timeout.map(|seconds| seconds.clamp(0, MAX_WATCH_SECONDS).unsigned_abs()),

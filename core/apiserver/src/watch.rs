@@ -63,6 +63,9 @@ pub struct WatchSpec {
     pub range: KeyRange,
     /// The starting point of a watch.
     pub start: WatchStart,
+    /// Set if `start` is before the history that the user may see, which begins at this revision.
+    /// The watch must end as expired.
+    pub hidden_until: Option<Revision>,
     /// Whether to send bookmarks.
     pub bookmarks: bool,
     /// Whether to close the initial events with an annotated bookmark (`sendInitialEvents`).

@@ -4,6 +4,7 @@
 mod embedded_crds;
 mod golden;
 mod growth;
+mod namespace_history;
 mod operations;
 mod paging;
 mod query_parameters;

@@ -152,6 +152,9 @@ impl Watcher {
     pub(crate) async fn begin(&mut self) -> Result<(), WatcherEnd> {
         let after = match self.spec.start {
             WatchStart::After(after) => {
+                if let Some(oldest) = self.spec.hidden_until {
+                    return Err(WatcherEnd::Expired { after, oldest });
+                }
                 // The request waited for etcd's revision, so this one is from before a restore.
                 let store = self.server.store();
                 if store.is_shared() && store.group().is_none() && after > store.durable() {

@@ -245,6 +245,11 @@ fn core<'a>(world: &'a World, resource: &str) -> Option<&'a Kind> {
     world.catalog().preferred(GroupResource { group: "", resource }).map(|kind| &**kind)
 }
 
+/// A Namespace as it is stored.
+pub(crate) fn stored_namespace(world: &World, name: &str) -> Option<knarr_mvcc_core::KeyValue> {
+    world.snapshot.get(core(world, "namespaces")?, &ObjectKey::new("", name))
+}
+
 fn find(world: &World, resource: &str, namespace: &str, name: &str) -> Option<Value> {
     world.snapshot.tree(core(world, resource)?, &ObjectKey::new(namespace, name))
 }

@@ -76,7 +76,7 @@ impl Sent {
         if *name == "-" { Credential::None } else { Credential::Component(user) }
     }
 
-    fn request(&self) -> Request {
+    pub fn request(&self) -> Request {
         let (path, query) = self.target.split_once('?').unwrap_or((&self.target, ""));
         let mut request = Request::new(self.method, path, self.credential());
         request.query = query.into();
@@ -317,7 +317,7 @@ impl Cluster {
         Trail::new(policy.clone(), origin)
     }
 
-    fn call(&mut self, request: Request, body: &str) -> Response {
+    pub fn call(&mut self, request: Request, body: &str) -> Response {
         self.carry(Call::new(request), body)
     }
 

@@ -1,0 +1,64 @@
+//! A namespace's name is used again, by another tenant.
+
+use knarr_apiserver_core::{Body, Method};
+use serde_json::json;
+
+use crate::world::{Cluster, Sent};
+
+const SECRETS: &str = "/api/v1/namespaces/shop/secrets";
+
+/// Whether a GET reveals the history that it asks for.
+fn is_served(cluster: &mut Cluster, user: &str, target: &str) -> bool {
+    let sent = Sent { user: user.into(), ..Sent::new(Method::Get, target) };
+    let response = cluster.call(sent.request(), "");
+    assert!([200, 410].contains(&response.code), "{target}: {}", response.code);
+    match response.body {
+        Body::Watch(spec) => spec.hidden_until.is_none(),
+        _ => response.code == 200,
+    }
+}
+
+/// Creates the namespace with a Secret, and returns the revision after that.
+fn create_shop(cluster: &mut Cluster) -> u64 {
+    cluster.create(&json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}}));
+    cluster.create(&json!({"apiVersion": "v1", "kind": "Secret",
+        "metadata": {"name": "db", "namespace": "shop"}}));
+    cluster.keyspace().revision().0
+}
+
+#[test]
+fn only_cluster_wide_readers_see_an_earlier_namespace_of_the_same_name() {
+    let mut cluster = Cluster::new();
+    let former = create_shop(&mut cluster);
+    for path in [&format!("{SECRETS}/db"), "/api/v1/namespaces/shop"] {
+        cluster.send(&Sent::new(Method::Delete, path));
+    }
+    let mut finalized = cluster.get("/api/v1/namespaces/shop");
+    finalized["spec"] = json!({});
+    let finalize = Sent::new(Method::Put, "/api/v1/namespaces/shop/finalize");
+    cluster.send(&Sent { body: finalized.to_string(), ..finalize });
+    let current = create_shop(&mut cluster);
+    let api_version = "rbac.authorization.k8s.io/v1";
+    cluster.create(&json!({"apiVersion": api_version, "kind": "ClusterRole",
+        "metadata": {"name": "read"},
+        "rules": [{"apiGroups": [""], "resources": ["secrets"], "verbs": ["*"]}]}));
+    for (kind, namespace, user) in
+        [("RoleBinding", "shop", "tenant"), ("ClusterRoleBinding", "", "auditor")]
+    {
+        cluster.create(&json!({"apiVersion": api_version, "kind": kind,
+            "metadata": {"name": "read", "namespace": namespace},
+            "roleRef": {"kind": "ClusterRole", "name": "read"},
+            "subjects": [{"kind": "User", "name": user}]}));
+    }
+    for (revision, is_own) in [(former, false), (current, true)] {
+        for target in [
+            format!("/at/{revision}{SECRETS}/db"),
+            format!("/at/{revision}{SECRETS}"),
+            format!("{SECRETS}?resourceVersion={revision}&resourceVersionMatch=Exact"),
+            format!("{SECRETS}?watch=1&resourceVersion={}", revision - 1),
+        ] {
+            assert_eq!(is_served(&mut cluster, "tenant", &target), is_own, "{target}");
+            assert!(is_served(&mut cluster, "auditor", &target), "{target}");
+        }
+    }
+}
