@@ -80,7 +80,7 @@ struct Bundle {
 impl Bundle {
     fn add(&mut self, name: &str, text: &[u8]) -> Result<(), Fatal> {
         let text = &text[text.len().saturating_sub(MAX_FILE_SIZE)..];
-        let text = redact::urls(&String::from_utf8_lossy(text)).into_bytes();
+        let text = redact::urls(&redact::log(&String::from_utf8_lossy(text))).into_bytes();
         let mut header = Header::new_gnu();
         header.set_size(text.len() as u64);
         header.set_mode(0o600);

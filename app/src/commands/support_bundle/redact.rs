@@ -14,9 +14,24 @@ const FIELDS: [&str; 9] = [
     "options",
     "volumeAttributes",
 ];
-/// Reasons of Events and container states whose messages quote a container's command or output.
-const QUOTING_EVENTS: [&str; 5] =
-    ["Unhealthy", "ProbeWarning", "FailedPostStartHook", "FailedPreStopHook", "PostStartHookError"];
+/// Reasons of Events and container states whose messages quote a container's output, or its command
+/// and paths with variables expanded.
+const QUOTING_EVENTS: [&str; 10] = [
+    "CreateContainerConfigError",
+    "CreateContainerError",
+    "Failed",
+    "FailedPostStartHook",
+    "FailedPreStopHook",
+    "PostStartHookError",
+    "ProbeWarning",
+    "RunContainerError",
+    "StartError",
+    "Unhealthy",
+];
+/// The message of an image pull that failed, which also has the reason `Failed`.
+const PULL_FAILURE: &str = "Failed to pull image";
+/// The kubelet's log message that repeats those messages, in the field `detail`.
+const SYNC_ERROR: &str = "error syncing pod";
 const MARK: &str = "REDACTED";
 
 /// Whether a flag's value is a secret, and not the path of one.
@@ -31,9 +46,11 @@ pub(crate) fn object(tree: &mut Value) {
         Value::Object(fields) => {
             fields.retain(|name, _| !FIELDS.contains(&&**name));
             let reason = fields.get("reason").and_then(Value::as_str).unwrap_or_default();
+            let is_failed = reason == "Failed";
             // A termination message is the container's own output.
             if (QUOTING_EVENTS.contains(&reason) || fields.contains_key("exitCode"))
                 && let Some(message) = fields.get_mut("message")
+                && !(is_failed && message.as_str().is_some_and(|it| it.starts_with(PULL_FAILURE)))
             {
                 *message = MARK.into();
             }
@@ -43,6 +60,19 @@ pub(crate) fn object(tree: &mut Value) {
         Value::String(text) => *text = urls(text),
         _ => {}
     }
+}
+
+/// Cuts the kubelet's error details from the lines of a log, in text or JSON.
+pub(crate) fn log(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for line in text.split_inclusive('\n') {
+        let detail = ["detail=", "\"detail\":"].iter().filter_map(|it| line.find(it)).min();
+        match detail.filter(|_| line.contains(SYNC_ERROR)) {
+            Some(at) => out.extend([&line[..at], "detail=", MARK, "\n"]),
+            None => out.push_str(line),
+        }
+    }
+    out
 }
 
 /// Replaces the credentials and the query of every URL and request path in a text.
@@ -92,6 +122,23 @@ mod tests {
         let text = list.to_string();
         assert!(!text.contains("hunter2"), "{text}");
         assert!(text.contains("\"image\":\"i\"") && text.contains("/ready?"), "{text}");
+    }
+
+    #[test]
+    fn expanded_commands_and_paths_are_left_out() {
+        let message = "exec: \"mysql -phunter2\": executable file not found";
+        for reason in ["Failed", "RunContainerError", "CreateContainerConfigError"] {
+            let mut event = json!({"reason": reason, "message": message});
+            object(&mut event);
+            assert_eq!(event["message"], MARK);
+        }
+        let mut pull = json!({"reason": "Failed", "message": "Failed to pull image \"a\": 404"});
+        object(&mut pull);
+        assert_ne!(pull["message"], MARK);
+        let json = json!({"detail": message, "message": SYNC_ERROR});
+        let redacted = log(&format!("{SYNC_ERROR} pod=a detail={message:?}\n{json}\nnext\n"));
+        assert!(!redacted.contains("hunter2") && redacted.contains("pod=a"), "{redacted}");
+        assert!(redacted.ends_with("\nnext\n"));
     }
 
     #[test]
