@@ -68,7 +68,7 @@ fn sites(machine: &Machine, data: &str) -> Value {
     serde_json::from_str(&told).unwrap()
 }
 
-/// Repeats a request until it succeeds. An attempt that got no response may have created the object.
+/// Repeats a request until it succeeds. An attempt without a response may have created the object.
 #[track_caller]
 fn retry(mut request: impl FnMut() -> Outcome) {
     let began = Instant::now();

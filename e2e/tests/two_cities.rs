@@ -164,9 +164,7 @@ fn cluster_survives_the_loss_of_a_site_and_then_of_a_region() {
         c.try_kubectl("get pod lost").failure();
         c.kubectl("create deployment web --image nginx:1 --replicas 2");
         c.kubectl("rollout status deployment web --timeout 60s");
-        eventually(PATIENCE, "the Pod that the cluster has lost ends", || {
-            machine.running_containers() == 3
-        });
+        eventually(PATIENCE, "the lost Pod stops", || machine.running_containers() == 3);
 
         // The near city comes back, and joins the far one.
         c.place.run("ip route del blackhole 10.9.0.2");

@@ -5,12 +5,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use knarr_api_core::ip::Cidr;
-use knarr_apiserver::{Server, ServerConfig};
+use knarr_apiserver::{Credentials, Server, ServerConfig};
 use knarr_apiserver_core::User;
 use knarr_apiserver_core::bootstrap::AddOn;
 use knarr_backup::in_place::RestoreTarget;
 use knarr_client::Client;
 use knarr_controller_manager::{Gauges, Lease};
+use knarr_membership::group::OpenStore;
 use knarr_membership::socket;
 use knarr_pki::Authority;
 use knarr_pki::rotation::{self, Phase};
@@ -33,13 +34,14 @@ use crate::components::cluster_info::{ClusterInfo, DOMAIN, server_ports};
 use crate::components::credentials::CredentialSources;
 use crate::components::virtual_ip::VirtualIpHolder;
 use crate::components::{
-    backup_schedule, connection, controller_manager, etcd, gateway, health, manifests, scheduler,
-    storage,
+    backup_schedule, connection, controller_manager, etcd, gateway, health, manifests,
+    missed_rotation, recovery, scheduler, storage,
 };
 use crate::config::control_plane::{ControlPlaneConfig, ControllersConfig, HostTasks};
 use crate::config::gateway::GatewaySettings;
 use crate::config::monitoring::{ListenAddress, MetricsAccess};
 use crate::config::ranges::Ranges;
+use crate::config::storage::Backend;
 
 /// The prefix of the line that a server prints once it serves. Scripts wait for it.
 pub(crate) const READY: &str = "Ready";
@@ -103,17 +105,18 @@ impl ControlPlane {
         let (advertise, data) = (config.advertise, config.data_dir.as_path());
         let url = format!("https://{}", SocketAddr::new(advertise, port));
         let ranges = Ranges::check(&config.service_cidrs, &config.cluster_cidrs, advertise)?;
-        version_skew::check(data, &ranges.services)?;
+        check_data_dir(config, &ranges)?;
         let (restored_sender, restored) = watch::channel(());
         let target = RestoreTarget::new(config.apiserver.encrypts(), restored_sender);
         let joined = storage::open(&config.backend, data, advertise, target.clone()).await?;
         let store = joined.store.clone();
         pid_file::write_pid(data)?;
         state_format::write(data)?;
-        let ca_rotation = (knarr_paths::pki(data), rotation::phase(&knarr_paths::pki(data)));
         let authority = load_authority(config)?;
         storage::wait_for_group(&store, data, shutdown.clone()).await?;
         *opened = Some(store.clone());
+        let authority = catch_up(config, &store, authority).await?;
+        let ca_rotation = (knarr_paths::pki(data), rotation::phase(&knarr_paths::pki(data)));
         let shared = config.virtual_ip.map(|ip| format!("https://{}", SocketAddr::new(ip, port)));
         let endpoint = shared.unwrap_or_else(|| url.clone());
         let urls = Urls { own: url.clone(), endpoint: endpoint.clone() };
@@ -121,9 +124,7 @@ impl ControlPlane {
             authority.clone().map(|ca| Certificates::new(ca, config, urls, local_nodes, &ranges));
         let sources = CredentialSources::new(config.apiserver.pki.clone(), own);
         let (credentials, tls) = sources.load()?;
-        let loaded = load_api_server(config, &store, port, &ranges)?;
-        let sites = joined.local_store.clone().map(socket::page);
-        let server = Server::new(store, credentials, ServerConfig { sites, ..loaded }).await?;
+        let server = new_api_server(config, &joined, credentials, port, &ranges).await?;
         target.attach(&server);
         let (renewed, tls) = watch::channel(tls);
         let mut tasks = serve(&server, config, listeners, &tls, &shutdown).await?;
@@ -290,8 +291,8 @@ impl ControlPlane {
         let (server, mut restored) = (Arc::downgrade(&self.server), self.restored.clone());
         tokio::spawn(async move {
             while let Some(server) = server.upgrade() {
-                knarr_gateway::serve_classes(&client_of(server.clone()), &classes).await;
-                knarr_gateway::install(client_of(server)).await;
+                knarr_gateway::serve_classes(&bootstrap_client(server.clone()), &classes).await;
+                knarr_gateway::install(bootstrap_client(server)).await;
                 if restored.changed().await.is_err() {
                     return;
                 }
@@ -317,23 +318,58 @@ fn start_reconcilers(tasks: &mut JoinSet<()>, server: &Arc<Server>, shutdown: &S
     tasks.spawn(server.clone().keep_flow_control(shutdown.clone()));
 }
 
+/// Refuses a data directory that this server must not start on. Changes nothing.
+fn check_data_dir(config: &ControlPlaneConfig, ranges: &Ranges) -> Result<(), Fatal> {
+    let data = &config.data_dir;
+    recovery::check_complete(data)?;
+    version_skew::check(data, &ranges.services)?;
+    if config.apiserver.pki.existing.is_set() { Ok(()) } else { recovery::check_ca(data) }
+}
+
 /// `None` in an existing cluster.
 fn load_authority(config: &ControlPlaneConfig) -> Result<Option<Arc<Authority>>, Fatal> {
     let is_own = !config.apiserver.pki.existing.is_set();
     let authority = is_own.then(|| Authority::load_or_create(&knarr_paths::pki(&config.data_dir)));
-    Ok(authority.transpose()?.map(Arc::new))
+    let authority = authority.transpose()?;
+    recovery::remove_marker(&config.data_dir, recovery::NEW_CA)?;
+    Ok(authority.map(Arc::new))
 }
 
-fn load_api_server(
+/// Catches up with what happened while this server was stopped: a copy of its store, and a CA
+/// rotation. Returns the current CA.
+async fn catch_up(
     config: &ControlPlaneConfig,
     store: &knarr_store::Store,
+    authority: Option<Arc<Authority>>,
+) -> Result<Option<Arc<Authority>>, Fatal> {
+    if matches!(config.backend, Backend::Embedded { .. }) {
+        recovery::advance_if_copied(store, &config.data_dir).await?;
+    }
+    let pki = knarr_paths::pki(&config.data_dir);
+    match authority.is_some() && missed_rotation::catch_up_ca(store, &pki)? {
+        true => load_authority(config),
+        false => Ok(authority),
+    }
+}
+
+async fn new_api_server(
+    config: &ControlPlaneConfig,
+    opened: &OpenStore,
+    credentials: Credentials,
     port: u16,
     ranges: &Ranges,
-) -> Result<ServerConfig, Fatal> {
+) -> Result<Arc<Server>, Fatal> {
+    let store = &opened.store;
     if let Some(file) = config.apiserver.missing_encryption_file() {
         storage::create_encryption_file(file, store)?;
     }
-    config.apiserver.load(SocketAddr::new(config.advertise, port), ranges)
+    let loaded = config.apiserver.load(SocketAddr::new(config.advertise, port), ranges)?;
+    let sites = opened.local_store.clone().map(socket::page);
+    let server = Server::new(store.clone(), credentials, ServerConfig { sites, ..loaded }).await?;
+    if config.apiserver.encrypts() && store.is_shared() {
+        missed_rotation::check_encryption_keys(&server)?;
+    }
+    Ok(server)
 }
 
 fn cluster_info(
@@ -363,6 +399,12 @@ fn detects_address(config: &ControlPlaneConfig, server: &Server) -> bool {
 pub(crate) fn client_of(server: Arc<Server>) -> Client {
     let user = User::new("system:apiserver", &["system:masters"]);
     server.client(user).named("kube-apiserver")
+}
+
+/// As [`client_of`], for the objects that a server creates at its start. Its writes skip admission
+/// webhooks, admission policies and quotas.
+pub(crate) fn bootstrap_client(server: Arc<Server>) -> Client {
+    server.bootstrap_client().named("kube-apiserver")
 }
 
 /// Serves the API on all listeners, manages the virtual IP, and serves the optional etcd API.

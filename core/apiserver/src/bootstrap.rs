@@ -28,7 +28,7 @@ const GATED_RBAC: [(Feature, &str); 2] = [
     (Feature::ClusterTrustBundle, include_str!("../data/rbac_cluster_trust_bundle.txt")),
     (Feature::PodCertificateRequest, include_str!("../data/rbac_pod_certificate_request.txt")),
 ];
-/// The definitions of IPPools and BGPPeers, an array (`knarr_network_api_core::ip_pool`, `bgp_peer`).
+/// The CRDs of IPPools and BGPPeers, as an array. `knarr_network_api_core` reads the objects.
 const ANNOUNCEMENTS: &str = include_str!("../data/announcements.json");
 /// The definition of NetworkAttachmentDefinitions, as Multus has it: networks that Pods ask for.
 const NETWORKS: &str = include_str!("../data/network-attachments.json");

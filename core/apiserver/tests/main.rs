@@ -4,10 +4,12 @@
 mod embedded_crds;
 mod golden;
 mod growth;
+mod namespace_history;
 mod operations;
 mod paging;
 mod query_parameters;
 mod stored_by_releases;
 mod takeover;
 mod updates;
+mod upstream_storage;
 mod world;

@@ -1,8 +1,8 @@
 //! Resolves NetworkPolicy peers to Pods and publishes them as EndpointSlices, because a node may
 //! not read other nodes' Pods.
 //!
-//! Each peer has its own slices (`knarr_network_api_core::network_policy`). If egress rules use named
-//! ports, Pods are grouped by their named ports.
+//! Each peer has its own slices (`knarr_network_api_core::network_policy`). If egress rules use
+//! named ports, Pods are grouped by their named ports.
 
 mod gateway;
 

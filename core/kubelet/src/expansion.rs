@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn references_are_expanded_as_upstream_does() {
+    fn variable_references_are_expanded_like_upstream() {
         let lookup = |name: &str| (name == "A").then_some("x");
         for (text, expected) in [
             ("$(A)", "x"),

@@ -177,6 +177,9 @@ pub(crate) async fn admit(
     for round in [Round::First, Round::Reinvocation] {
         let mut plugins = exchange.world().config.plugins.admit();
         plugins.try_for_each(|admit| admit(&exchange.world(), attributes, object))?;
+        if exchange.is_bootstrap {
+            break;
+        }
         let patched = policies.dispatch(exchange, attributes, object, round).await?;
         if !webhooks.dispatch(exchange, attributes, object, round).await? && !patched {
             break;
@@ -197,6 +200,9 @@ pub(crate) async fn validate<'a>(
     }
     let mut judges = exchange.world().config.plugins.validate();
     judges.try_for_each(|judge| judge(&exchange.world(), attributes, object))?;
+    if exchange.is_bootstrap {
+        return Ok(());
+    }
     validating_admission_policy::validate(exchange, attributes, object).await?;
     webhook::validate(exchange, attributes, object).await?;
     unimplemented_fields::warn(attributes, object);
@@ -239,6 +245,11 @@ fn core<'a>(world: &'a World, resource: &str) -> Option<&'a Kind> {
     world.catalog().preferred(GroupResource { group: "", resource }).map(|kind| &**kind)
 }
 
+/// A Namespace as it is stored.
+pub(crate) fn stored_namespace(world: &World, name: &str) -> Option<knarr_mvcc_core::KeyValue> {
+    world.snapshot.get(core(world, "namespaces")?, &ObjectKey::new("", name))
+}
+
 fn find(world: &World, resource: &str, namespace: &str, name: &str) -> Option<Value> {
     world.snapshot.tree(core(world, resource)?, &ObjectKey::new(namespace, name))
 }
@@ -246,8 +257,9 @@ fn find(world: &World, resource: &str, namespace: &str, name: &str) -> Option<Va
 /// One field of a cluster-scoped object, null if it is absent. `None` if the object is missing or
 /// cannot be decrypted.
 fn find_field(world: &World, resource: &str, name: &str, path: &[&str]) -> Option<Value> {
-    let stored = world.snapshot.get(core(world, resource)?, &ObjectKey::new("", name))?;
-    crate::stored::readable(&stored).ok().map(|()| crate::object::field(&stored.value, path))
+    let kind = core(world, resource)?;
+    let stored = world.snapshot.get(kind, &ObjectKey::new("", name))?;
+    crate::stored::readable(kind, &stored).ok().map(|()| crate::object::field(&stored.value, path))
 }
 
 /// The labels of a cluster-scoped object; null if there are none.
