@@ -235,7 +235,7 @@ impl<'a> Container<'a> {
         let events = events::about(&self.pod, cluster);
         ["liveness", "startup"].into_iter().find(|probe| {
             let start = format!("Container {} failed {probe} probe", self.name());
-            events.iter().any(|event| text(event, "/message").starts_with(&start))
+            events.iter().any(|event| events::message(event).starts_with(&start))
         })
     }
 
@@ -260,8 +260,7 @@ impl<'a> Container<'a> {
         let field = format!("{kind}Probe");
         let probe = &self.spec[&field];
         let events = events::about(&self.pod, cluster).into_iter();
-        let results =
-            events.filter(|it| it["reason"] == "Unhealthy").map(|it| text(it, "/message"));
+        let results = events.filter(|it| it["reason"] == "Unhealthy").map(events::message);
         let result = results.into_iter().find(|it| it.to_lowercase().starts_with(kind));
         let result = result.map(|it| Finding::new(logs::redacted(&self.pod, it.trim(), cluster)));
         let delay = probe["initialDelaySeconds"].as_i64().unwrap_or_default();

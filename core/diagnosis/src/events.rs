@@ -34,6 +34,11 @@ pub(crate) fn about<'a>(object: &Object<'_>, cluster: &'a Snapshot) -> Vec<&'a V
     events
 }
 
+/// An Event's message, without the prefix that the correlator gives to aggregated ones.
+pub(crate) fn message(event: &Value) -> &str {
+    text(event, "/message").trim_start_matches("(combined from similar events): ")
+}
+
 /// The message of the newest Event with one of these reasons.
 pub(crate) fn newest<'a>(
     object: &Object<'_>,
@@ -41,7 +46,7 @@ pub(crate) fn newest<'a>(
     cluster: &'a Snapshot,
 ) -> Option<&'a str> {
     let mut events = about(object, cluster).into_iter();
-    events.find(|it| reasons.contains(&text(it, "/reason"))).map(|it| text(it, "/message"))
+    events.find(|it| reasons.contains(&text(it, "/reason"))).map(message)
 }
 
 /// The newest Warning Event of each reason in the last hour.

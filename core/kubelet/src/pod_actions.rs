@@ -175,8 +175,12 @@ impl<'a> PodView<'a> {
     /// Whether its containers stop until the next boot, without failing the Pod.
     fn is_stopped_for_reboot(&self) -> bool {
         let has_begun = !self.observed.containers.is_empty();
+        let always_restarts =
+            |own: &Container| own.restart_policy.as_deref().is_none_or(|policy| policy == "Always");
+        let all_restart =
+            self.restart_policy() == "Always" && self.spec.containers.iter().all(always_restarts);
         self.observed.eviction.as_ref().is_some_and(|own| own.cause == Cause::Reboot)
-            && (self.restart_policy() == "Always" || !has_begun)
+            && (all_restart || !has_begun)
     }
 
     /// The eviction that fails it.
@@ -346,7 +350,7 @@ fn triggers(container: &Container, run: &ContainerStatus) -> bool {
 }
 
 /// Whether it is an init container, and no sidecar.
-fn is_init(spec: &PodSpec, container: &Container) -> bool {
+pub(crate) fn is_init(spec: &PodSpec, container: &Container) -> bool {
     let mut inits = spec.init_containers.iter().flatten();
     !is_sidecar(container) && inits.any(|init| init.name == container.name)
 }

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::eviction::{Cause, Eviction};
 use crate::lost::{NOT_LOCATED, WAS_RUNNING, unknown_state};
-use crate::pod_actions::{PodView, is_sidecar};
+use crate::pod_actions::{PodView, is_init, is_sidecar};
 use crate::restart::may_restart_all;
 use crate::{DriverMounts, Observed, Rejection, resize, resources};
 
@@ -292,12 +292,15 @@ fn ephemeral(mut status: Value) -> Value {
 
 fn container(view: &PodView<'_>, waiting: &Waiting, container: &Container) -> Value {
     let runs = view.runs(&container.name);
-    if runs.is_empty()
-        && let Some(told) = final_reported_status(view, container)
-    {
-        return told;
-    }
     let held = waiting.0.get(&container.name);
+    // An init container runs again in a new sandbox, so why it waits replaces its earlier exit.
+    let runs_again = held.is_some() && is_init(view.spec, container);
+    if runs.is_empty()
+        && !runs_again
+        && let Some(reported) = final_reported_status(view, container)
+    {
+        return reported;
+    }
     let wait = held.map(|(reason, message)| {
         let mut state = json!({"waiting": {"reason": reason}});
         if !message.is_empty() {
