@@ -71,6 +71,7 @@ mod long {
             assert_ne!(read(machine, "b/pki/ca.key"), old_key);
 
             rotate("finish").success();
+            assert!(rotate("finish").success().contains("already finished"));
             old("--insecure-skip-tls-verify get nodes").failure();
             let stored = || read(machine, "n/var/lib/knarr/node/former-cas").lines().count();
             knarr_e2e::eventually(knarr_e2e::PATIENCE, "the node follows", || stored() == 5);

@@ -206,7 +206,7 @@ impl<'a> Backup<'a> {
     /// Creates a data directory. The revision is bumped, because clients may have seen revisions
     /// from after the backup.
     fn begin(&self, then: Selection) -> Result<(), Fatal> {
-        let (data, Selection { mut items, description, .. }) = (&self.flags.data_dir, then);
+        let (data, Selection { mut items, description }) = (&self.flags.data_dir, then);
         let existing = KEPT.iter().map(|kept| data.join(kept)).filter(|path| path.exists());
         let existing: Vec<_> = existing.collect();
         let is_repeat = recovery::interrupted(data).is_some_and(|command| command == COMMAND);
@@ -298,8 +298,7 @@ fn revert(flags: &RestoreFlags, backup: Option<&Backup<'_>>, then: Selection) ->
     let volumes = backup.map(Backup::volumes_effect).unwrap_or_default();
     let (chosen, dir) = (then.description, data.display());
     let effect = format!("{chosen}Rolls back the running cluster in {dir}.\n{table}{volumes}");
-    let unattended = if then.is_in_gap { Unattended::Refuse } else { Unattended::Proceed };
-    if !flags.confirm.confirm(&effect, unattended)? {
+    if !flags.confirm.confirm(&effect, Unattended::Proceed)? {
         return Ok(());
     }
     // Before their Pods come back.

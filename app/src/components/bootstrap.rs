@@ -162,7 +162,7 @@ pub(crate) async fn ensure_tokens(
     if server.store().group().is_some() {
         match server_token::offer(&client, data, ca, &details, members).await {
             // The API must come up, for example to free space.
-            Err(error) if is_of_api(&error) || knarr_paths::server_token(data).exists() => {
+            Err(error) if is_api_error(&error) || knarr_paths::server_token(data).exists() => {
                 warn!(%error, "failed to update the server token; new servers may fail to join");
             }
             result => result?,
@@ -171,6 +171,6 @@ pub(crate) async fn ensure_tokens(
     Ok(())
 }
 
-fn is_of_api(error: &knarr_membership::Error) -> bool {
+fn is_api_error(error: &knarr_membership::Error) -> bool {
     matches!(error, knarr_membership::Error::Source(source) if source.is::<ClientError>())
 }

@@ -3,7 +3,7 @@
 //! It must not serve with what the cluster has retired: it would accept and publish the old CA, and
 //! write Secrets that no other server can read.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use knarr_apiserver::Server;
@@ -40,23 +40,26 @@ pub(crate) fn catch_up_ca(store: &Store, pki: &Path) -> Result<bool, Fatal> {
 /// Refuses a server that can decrypt none of the Secrets that it shares with others.
 pub(crate) fn check_encryption_keys(server: &Server) -> Result<(), Fatal> {
     let secrets = KeyRange::prefix("/registry/secrets/");
-    // One Secret for each key. A KMS has no keys in the file, and may start after this server.
-    let samples: BTreeMap<String, KeyValue> = server.store().read(|keys, now| {
-        let all = keys.iter(&secrets, now).into_iter().flatten();
-        all.filter_map(|kv| Some((key_name(&kv.value)?, kv))).collect()
-    });
-    let is_readable = |kv: &KeyValue| {
-        let mut kv = kv.clone();
+    let is_readable = |mut kv: KeyValue| {
         server.decrypt_value(&mut kv);
         !kv.value.starts_with(ENCRYPTED)
     };
-    if samples.is_empty() || samples.values().any(is_readable) {
+    let mut missing = BTreeSet::new();
+    let has_readable = server.store().read(|keys, now| {
+        keys.iter(&secrets, now).into_iter().flatten().any(|kv| {
+            // A Secret of a KMS counts as readable: the plugin may start after this server.
+            let Some(name) = key_name(&kv.value) else { return true };
+            missing.insert(name);
+            is_readable(kv)
+        })
+    });
+    if has_readable || missing.is_empty() {
         return Ok(());
     }
     Err(Fatal(format!(
         "the cluster's Secrets are encrypted with keys that this server lacks ({}): copy the \
          encryption configuration from another server",
-        Vec::from_iter(samples.into_keys()).join(", ")
+        Vec::from_iter(missing).join(", ")
     )))
 }
 

@@ -160,14 +160,15 @@ impl Identity {
         let join = || knarr_kubelet::join(&config, &self.name, &key);
         let is_transient = |it: &JoinError| matches!(it, JoinError::Api(it) if is_transient(it));
         let join = || retry(START_TIMEOUT, join, is_transient);
-        let joined = retry(patience, join, |it| it.may_pass(&self.name)).await.map_err(
-            |error| match error {
-                JoinError::Api(error) if error.is(Reason::Unauthorized) => {
-                    Fatal::from(token.rejected())
+        let joined =
+            retry(patience, join, |it| it.is_retryable(&self.name)).await.map_err(|error| {
+                match error {
+                    JoinError::Api(error) if error.is(Reason::Unauthorized) => {
+                        Fatal::from(token.rejected())
+                    }
+                    error => error.into(),
                 }
-                error => error.into(),
-            },
-        )?;
+            })?;
         // Before they are stored: stored certificates count as proof that the Node is ours.
         self.check_name(&Client::connect(&self.kubeconfig(Some(&joined.client)))?).await?;
         info!(node = self.name, "node joined the cluster");

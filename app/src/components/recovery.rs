@@ -39,8 +39,12 @@ pub(crate) fn remove_marker(data: &Path, name: &str) -> Result<(), Fatal> {
 /// Refuses the remains of an interrupted restore or import.
 pub(crate) fn check_complete(data: &Path) -> Result<(), Fatal> {
     interrupted(data).map_or(Ok(()), |command| {
-        let data = data.display();
-        Err(Fatal(format!("`knarr {command}` was interrupted in {data}: run it again")))
+        Err(Fatal(format!(
+            "`knarr {command}` was interrupted in {}: run it again. If you have replaced the \
+             directory's contents since, remove {} instead",
+            data.display(),
+            data.join(INCOMPLETE).display()
+        )))
     })
 }
 
@@ -103,7 +107,11 @@ pub(crate) async fn advance_if_copied(store: &Store, data: &Path) -> Result<(), 
             warn!("the store is a copy, but its group cannot skip revisions: restart all nodes");
         } else {
             let revision = store.durable().after_recovery(SystemClock::default().wall());
-            store.command(Command::Advance { revision }).await?;
+            if let Err(error) = store.command(Command::Advance { revision }).await {
+                // The origin stays as it is, so the next start tries again.
+                warn!(%error, "failed to advance a copied store; restart all nodes");
+                return Ok(());
+            }
             info!(revision = revision.0, "the store is a copy; advanced its revision");
         }
     }

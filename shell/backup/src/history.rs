@@ -43,15 +43,12 @@ pub struct Selection {
     pub items: Vec<Item>,
     /// Lines, each with its line break, that name the revision and its time.
     pub description: String,
-    /// Whether the requested time is long after that revision's, and later revisions exist. If the
-    /// clock was ahead, these may have been written before the requested time.
-    pub is_in_gap: bool,
 }
 
 impl Selection {
     /// The state at the time of a backup.
     pub fn latest(items: Vec<Item>) -> Self {
-        Self { items, description: String::new(), is_in_gap: false }
+        Self { items, description: String::new() }
     }
 }
 
@@ -75,7 +72,7 @@ pub fn select(past: &Past, at: &str) -> Result<Selection, Error> {
                         server was running then, its clock was ahead, and the writes of that \
                         period are lost too: choose a revision from `knarr store log` instead.\n";
     }
-    Ok(Selection { items, description, is_in_gap })
+    Ok(Selection { items, description })
 }
 
 /// Resolves a revision, timestamp or relative time to a revision.
@@ -342,7 +339,11 @@ mod tests {
             ("1970-01-09T00:00:00Z", false),
             ("2", false),
         ] {
-            assert_eq!(select(&past, at).unwrap().is_in_gap, is_in_gap, "{at}");
+            assert_eq!(
+                select(&past, at).unwrap().description.contains("WARNING"),
+                is_in_gap,
+                "{at}"
+            );
         }
         let line = "--at 2 selects revision 2, written at 1970-01-01T00:00:00Z.\n";
         assert_eq!(select(&past, "2").unwrap().description, line);

@@ -40,7 +40,7 @@ pub enum JoinError {
 
 impl JoinError {
     /// Whether a later request for `node` may succeed, as when an admission webhook is back.
-    pub fn may_pass(&self, node: &str) -> bool {
+    pub fn is_retryable(&self, node: &str) -> bool {
         match self {
             Self::Api(error @ ClientError::Refused(_)) => {
                 !error.is(Reason::Unauthorized) && !is_name_taken(error, node)

@@ -136,6 +136,11 @@ fn successor(dir: &Path) -> Result<Signed, PkiError> {
     Ok(Signed { certificate: params.self_signed(&key)?.pem(), key: key.serialize_pem() })
 }
 
+/// Whether a CA was made by a rotation.
+pub fn has_predecessor(ca: &str) -> bool {
+    link(ca).is_some()
+}
+
 /// The hash of a CA's predecessor, and its endorsement as DER. Neither is verified.
 fn link(ca: &str) -> Option<(String, Vec<u8>)> {
     let der = pem::blocks(ca).into_iter().next()?.der;

@@ -14,7 +14,7 @@ use crate::checkpoint::CheckpointJob;
 use crate::config::StoreConfig;
 use crate::disk::Disk;
 use crate::error::{BackupError, RestoreError};
-use crate::group::is_of_promotion;
+use crate::group::is_promotion_record;
 use crate::io_throttle::{Pace, Tempo};
 use crate::items::Items;
 use crate::log::Log;
@@ -118,7 +118,8 @@ pub fn restore(
         return Err(RestoreError::NotEmpty);
     }
     let mut state = Restore::new();
-    let is_kept = |item: &Item| !matches!(item, Item::Setting { key, .. } if is_of_promotion(key));
+    let is_kept =
+        |item: &Item| !matches!(item, Item::Setting { key, .. } if is_promotion_record(key));
     for item in items.into_iter().filter(is_kept) {
         state.push(began(item)).map_err(RestoreError::Items)?;
     }

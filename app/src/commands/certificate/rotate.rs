@@ -64,6 +64,11 @@ pub(super) async fn run(flags: &RotateFlags) -> Result<(), Fatal> {
         (Step::Switch, Phase::Prepared) | (Step::Finish, Phase::Switched) => {
             wait_for_others(flags, &cluster, &new).await?;
         }
+        // A server that restarts after another one's `finish` takes this step by itself.
+        (Step::Finish, Phase::Idle) if rotation::has_predecessor(&new) => {
+            println!("This server has already finished the last rotation.");
+            return Ok(());
+        }
         (_, Phase::Idle) => return Err(out_of_order("prepare")),
         (_, Phase::Prepared) => return Err(out_of_order("switch")),
         (_, Phase::Switched) => return Err(out_of_order("finish")),

@@ -40,7 +40,13 @@ pub(crate) fn effect(items: &[Item], data: &Path) -> Result<String, Fatal> {
     refuse_existing(data)?;
     let state = state(items.to_vec())?;
     let (keys, revision) = (everything(&state).count(), state.revision().0);
-    Ok(format!("Creates the store {} with {keys} keys at revision {revision}.", dir.display()))
+    let deletes = recovery::interrupted(data).map_or(String::new(), |command| {
+        format!("Replaces the store and keys that an interrupted `knarr {command}` has left.\n")
+    });
+    Ok(format!(
+        "{deletes}Creates the store {} with {keys} keys at revision {revision}.",
+        dir.display()
+    ))
 }
 
 /// Fails if there is a store, unless an interrupted command has left it.

@@ -76,7 +76,7 @@ pub fn promoted_after(state: &Keyspace) -> Option<Revision> {
 }
 
 /// Whether a setting records a promotion. A restored store's terms begin again, so it drops those.
-pub(crate) fn is_of_promotion(key: &[u8]) -> bool {
+pub(crate) fn is_promotion_record(key: &[u8]) -> bool {
     [EPOCHS, ADVANCES].iter().any(|prefix| key.starts_with(prefix.as_bytes()))
 }
 

@@ -39,7 +39,7 @@ use bytes::Bytes;
 pub use knarr_raft_core as consensus;
 use knarr_raft_core::{EpochStart, Loss, MemberId, MemberStatus, Members, ReadMode, Versions};
 
-pub(crate) use epoch::is_of_promotion;
+pub(crate) use epoch::is_promotion_record;
 pub use epoch::{
     KNOWS_ADVANCE, KNOWS_HASHES, LEAVING, MEMBERS, VERSION, agreed, former_members, promoted_after,
     recorded_ids,
