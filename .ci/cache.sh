@@ -17,6 +17,7 @@ with_cache_lock() {
 cache_checksums() (
     cd "$checkout" || exit
     pwd
+    git ls-files '*clippy.toml'
     { rustc -vV; cargo clippy -V; cc --version; ldd --version; } 2>&1
     find .ci/clippy target/debug/{.fingerprint,build,deps,examples} -type f -print0 | sort -z | xargs -0 cksum
 )

@@ -3,6 +3,7 @@
 
 mod access;
 mod add_ons;
+mod address_classes;
 mod aggregation;
 mod announce;
 mod any_image;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use knarr_e2e::{PATIENCE, alone, eventually};
 
-use crate::manifests::nginx;
+use crate::manifests::{READY_3, nginx};
 
 const ADDRESS: &str = "10.43.0.50";
 
@@ -97,4 +97,44 @@ fn get(address: &str, path: &str) -> String {
     let mut text = String::new();
     stream.read_to_string(&mut text).unwrap();
     text
+}
+
+const STICKY: &str = "\
+apiVersion: v1
+kind: Service
+metadata: {name: web}
+spec:
+  selector: {app: web}
+  ports: [{port: 80}]
+  externalIPs: [203.0.113.7]
+---
+apiVersion: v1
+kind: ReplicationController
+metadata: {name: web}
+spec:
+  replicas: 3
+  template:
+    metadata: {labels: {app: web}}
+    spec:
+      containers:
+      - name: nginx
+        image: nginx:1
+        imagePullPolicy: Never
+        readinessProbe: {tcpSocket: {port: 80}, periodSeconds: 1}
+";
+
+#[test]
+fn session_affinity_and_external_ips_reach_a_replication_controller() {
+    alone(|machine| {
+        let _up = machine.up();
+        machine.import("nginx");
+        machine.apply(STICKY);
+        machine.wait("replicationcontroller/web", READY_3);
+        let external = "203.0.113.7";
+        until_served(external);
+        let backends = || (0..30).map(|_| machine.page(external)).collect::<BTreeSet<_>>().len();
+        eventually(PATIENCE, "all three Pods serve", || backends() == 3);
+        machine.kubectl(r#"patch service web -p {"spec":{"sessionAffinity":"ClientIP"}}"#);
+        eventually(PATIENCE, "the client stays with one Pod", || backends() == 1);
+    });
 }

@@ -25,8 +25,12 @@ pub(super) fn select<'a>(
     table: &'a Table,
 ) -> Result<Vec<(&'a str, &'static str)>, String> {
     let number = |args| git(root, args, &[])?.trim().parse::<usize>().map_err(|it| it.to_string());
-    let before = number("log -1 --format=%ct")?.saturating_sub(RECENT_SECONDS);
+    let committed = number("log -1 --format=%ct")?;
+    let before = committed.saturating_sub(RECENT_SECONDS);
     let base = git(root, &format!("rev-list -1 --min-age={before} HEAD"), &[])?;
+    if base.is_empty() {
+        println!("the git history is too short to compare: all groups without a record are due");
+    }
     let mut states = Vec::new();
     for (name, group) in &table.groups {
         let record = record_path(name);
@@ -38,13 +42,13 @@ pub(super) fn select<'a>(
         let passed_at = fs::metadata(&record).and_then(|metadata| metadata.modified()).ok();
         states.push(State { name, is_changed, passed_at });
     }
-    Ok(order(states, number("rev-list --count HEAD")?))
+    Ok(order(states, committed))
 }
 
 /// The changed groups and then one more, those first that have not passed for the longest time.
-/// `commits` rotates the groups without a record, as on a machine that is new for each run.
-fn order(mut states: Vec<State<'_>>, commits: usize) -> Vec<(&str, &'static str)> {
-    let first = commits.checked_rem(states.len()).unwrap_or(0);
+/// `offset` rotates the groups without a record, as on a machine that is new for each run.
+fn order(mut states: Vec<State<'_>>, offset: usize) -> Vec<(&str, &'static str)> {
+    let first = offset.checked_rem(states.len()).unwrap_or(0);
     states.rotate_left(first);
     states.sort_by_key(|state| state.passed_at);
     let changed = states.iter().filter(|state| state.is_changed);
@@ -100,12 +104,12 @@ mod tests {
 
     use super::*;
 
-    fn names(states: &[(&'static str, bool, Option<u64>)], commits: usize) -> Vec<&'static str> {
+    fn names(states: &[(&'static str, bool, Option<u64>)], offset: usize) -> Vec<&'static str> {
         let state = |&(name, is_changed, at): &(_, _, Option<u64>)| {
             let passed_at = at.map(|at| SystemTime::UNIX_EPOCH + Duration::from_secs(at));
             State { name, is_changed, passed_at }
         };
-        order(states.iter().map(state).collect(), commits).into_iter().map(|it| it.0).collect()
+        order(states.iter().map(state).collect(), offset).into_iter().map(|it| it.0).collect()
     }
 
     #[test]
@@ -116,11 +120,8 @@ mod tests {
     }
 
     #[test]
-    fn groups_without_records_rotate_with_the_commits() {
+    fn groups_without_records_rotate_with_the_offset() {
         let states = ["a", "b", "c"].map(|name| (name, false, None));
-        assert_eq!(
-            [0, 1, 2, 3].map(|commits| names(&states, commits)),
-            [["a"], ["b"], ["c"], ["a"]]
-        );
+        assert_eq!([0, 1, 2, 3].map(|offset| names(&states, offset)), [["a"], ["b"], ["c"], ["a"]]);
     }
 }
