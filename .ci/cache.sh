@@ -31,7 +31,7 @@ is_cache_usable() {
         [ "$(du -s -BG "$checkout" | cut -dG -f1)" -le "$max_cache_gib" ] &&
         # After the clock was set back, old outputs would look newer than changed sources.
         [ -z "$(find "$checkout/target" -newermt now -print -quit)" ] &&
-        cache_checksums | cmp -s - "$cache/checksums"
+        [ "$(cache_checksums)" = "$(cat "$cache/checksums")" ]
 }
 
 # The commit of the working tree: HEAD, or a child of it with the uncommitted changes.

@@ -67,6 +67,7 @@ impl Suite<'_> {
     /// Runs the due groups and one more, each if it is expected to end within `minutes`.
     fn run_due(&self, minutes: f64) -> Result<(), String> {
         let (began, mut ran, mut unfit) = (Instant::now(), Vec::new(), Vec::new());
+        let mut errors = Vec::new();
         for (name, reason) in due::select(self.root, &self.table)? {
             if began.elapsed().as_secs_f64() / 60.0 + self.table.groups[name].minutes > minutes {
                 unfit.push(name);
@@ -75,14 +76,14 @@ impl Suite<'_> {
             println!("running the group {name}: {reason}");
             let filter =
                 format!("{} & not {}", self.table.filter(&[name]), self.table.gate_filter());
-            self.run_groups("default", &filter, &[name])?;
+            errors.extend(self.run_groups("default", &filter, &[name]).err());
             ran.push(name);
         }
         if !unfit.is_empty() {
             println!("groups that were due but did not fit into the time: {}", unfit.join(" "));
         }
         print_left_out(self.table.groups.keys().map(String::as_str).filter(|it| !ran.contains(it)));
-        Ok(())
+        errors.is_empty().then_some(()).ok_or(errors.join("; "))
     }
 
     fn set_up(&self, groups: &[&str]) -> Result<(), String> {

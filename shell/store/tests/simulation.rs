@@ -349,8 +349,14 @@ fn seed(seed: u64) -> (u64, Seen) {
     Run::new(seed, Fault::None).play()
 }
 
+/// The gate's share of the seeds.
 #[test]
 fn acknowledged_writes_are_never_lost() {
+    seeds::for_each(SEEDS / 10, |number| _ = seed(number));
+}
+
+#[test]
+fn acknowledged_writes_are_never_lost_for_all_seeds() {
     if let Some(only) = seeds::selected() {
         eprintln!("{:?}", seed(only));
         return;

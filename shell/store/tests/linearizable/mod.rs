@@ -30,8 +30,14 @@ fn seed(seed: u64) -> (u64, Seen) {
     Run::new(seed, Fault::None).play()
 }
 
+/// The gate's share of the seeds.
 #[test]
 fn simulated_histories_are_linearizable() {
+    seeds::for_each(SEEDS / 10, |number| _ = seed(number));
+}
+
+#[test]
+fn simulated_histories_are_linearizable_for_all_seeds() {
     if let Some(only) = seeds::selected() {
         eprintln!("{:?}", seed(only));
         return;
