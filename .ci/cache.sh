@@ -49,7 +49,9 @@ check_out() {
         git -C "$checkout" fetch --quiet --update-shallow "$PWD" "$1" &&
         git -C "$checkout" checkout --quiet --force --detach "$1" &&
         git -C "$checkout" clean --quiet -ffdx -e /target/debug/.fingerprint -e /target/debug/build \
-            -e /target/debug/deps -e /target/debug/examples
+            -e /target/debug/deps -e /target/debug/examples &&
+        # CARGO_TARGET_TMPDIR, which Cargo creates only when it compiles a test.
+        mkdir -p "$checkout/target/tmp"
 }
 
 restore_cache() {
