@@ -17,8 +17,9 @@ pub fn run(args: &[String]) -> Result<(), String> {
         execute("scripts/build", &["--debug"], &[])?;
         execute("cargo", &["build", "--workspace", "--bins"], &[])?;
     }
-    // Selecting the binary's package too keeps the features of a workspace build.
-    let mut nextest = vec!["nextest", "run", "--package", name, "--package", "knarr"];
+    // xtask depends on `app`, so selecting it keeps the features of a workspace build. Unlike
+    // `app`, it has no library that `--lib` would build.
+    let mut nextest = vec!["nextest", "run", "--package", name, "--package", "xtask"];
     if !directory.join("src/lib.rs").exists() {
         nextest.extend(["--bin", name]);
     } else if !text.contains("[lib]\ntest = false") {
