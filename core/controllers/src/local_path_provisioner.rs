@@ -29,6 +29,7 @@ use crate::fields::{
     NODES, PERSISTENT_VOLUME_CLAIMS as CLAIMS, PERSISTENT_VOLUMES as VOLUMES, PODS,
     STORAGE_CLASSES, items, text,
 };
+use crate::persistent_volume::is_still_released;
 
 /// A PersistentVolume's annotation: its node has been told.
 const DELETING: &str = "local-path.knarr.io/deleting";
@@ -210,6 +211,9 @@ fn delete(view: &InformerCache, row: &CachedObject) -> Plan {
     let is_over = &*volume.phase == "Released" && &*volume.reclaim_policy == "Delete";
     if !is_ours(row) || !is_over || row.meta.deleting() {
         return Plan::none();
+    }
+    if !is_still_released(view, row) {
+        return Plan::view_is_behind();
     }
     let tree = row.tree();
     let host = "/spec/nodeAffinity/required/nodeSelectorTerms/0/matchExpressions/0/values/0";

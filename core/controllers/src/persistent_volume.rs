@@ -381,6 +381,19 @@ fn reconcile_volume(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> 
     }
 }
 
+/// Whether a volume in phase Released still is. Its phase lags behind an edit of `claimRef` that
+/// offers it to another claim, and its data must not be deleted meanwhile.
+pub(crate) fn is_still_released(view: &InformerCache, row: &CachedObject) -> bool {
+    let Some(wanted) = facts(row).claim.as_ref().filter(|claim| !claim.uid.is_empty()) else {
+        return false;
+    };
+    let claim = view.get(CLAIMS, &wanted.key()).filter(|claim| claim.meta.uid == wanted.uid);
+    claim.is_none_or(|claim| {
+        let bound_to = &*claim.facts::<PersistentVolumeClaim>().volume;
+        !bound_to.is_empty() && *bound_to != *row.key.name
+    })
+}
+
 /// Takes a volume back from a claim that has got another one.
 fn unbind(row: &CachedObject, volume: &PersistentVolume) -> Write {
     let mut tree = row.tree();

@@ -31,6 +31,7 @@ use crate::fields::{
     CSI_DRIVERS, NODES, PERSISTENT_VOLUME_CLAIMS as CLAIMS, PERSISTENT_VOLUMES as VOLUMES,
     STORAGE_CLASSES, VOLUME_ATTACHMENTS as ATTACHMENTS, text,
 };
+use crate::persistent_volume::is_still_released;
 
 /// A claim's finalizer: its driver may be making a volume for it.
 const PROVISIONING: &str = "csi.knarr.io/provisioning";
@@ -466,6 +467,7 @@ fn reclaim(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Plan {
         "Bound" if is_deleted_with_claim && !is_noted && !deleting => {
             put(with_finalizer(row, PROVISIONER_FINALIZER))
         }
+        "Released" if !is_still_released(view, row) => Plan::view_is_behind(),
         "Released" if is_deleted_with_claim && (is_noted || !deleting) => {
             let plan = driver.and_then(|driver| delete(&driver, row, ctx));
             plan.unwrap_or_else(|why| {
