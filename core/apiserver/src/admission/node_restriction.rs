@@ -356,6 +356,8 @@ impl Check<'_> {
             "node {node:?} is not allowed to modify ownerReferences"
         );
         require!(labels.is_empty(), "is not allowed to modify labels: {labels}");
+        let key = node_key::recorded(self.object).unwrap_or_default();
+        require!(!node_key::is_bound_to_other(old, key), "{}", node_key::name_taken(node));
         Ok(())
     }
 
