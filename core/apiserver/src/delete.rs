@@ -16,6 +16,8 @@ use crate::request::RequestInfo;
 
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
+/// The option that deletes an object which cannot be decrypted or decoded.
+const IGNORE_READ_ERROR: &str = "ignoreStoreReadErrorWithClusterBreakingPotential";
 
 /// What becomes of the objects owned by a deleted one (metav1.DeletionPropagation).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +35,7 @@ pub(crate) struct DeleteOptions {
     uid: Option<String>,
     revision: Option<String>,
     pub(crate) dry_run: bool,
+    pub(crate) ignores_read_error: bool,
 }
 
 impl DeleteOptions {
@@ -96,14 +99,47 @@ impl DeleteOptions {
             true => queried(key).map(str::to_owned),
             false => tree["preconditions"][key].as_str().map(str::to_owned),
         };
-        Ok(Self {
+        let options = Self {
             grace,
             propagation,
             uid: precondition("uid"),
             revision: precondition("resourceVersion"),
             dry_run: strings(&tree, "/dryRun").iter().any(|word| word == "All"),
-        })
+            ignores_read_error: match in_query(IGNORE_READ_ERROR) {
+                true => info.query.flag(IGNORE_READ_ERROR),
+                false => tree[IGNORE_READ_ERROR] == true,
+            },
+        };
+        options.check_ignore_read_error(info, orphan.is_some())?;
+        Ok(options)
     }
+
+    /// An unreadable object is deleted alone, at once and without conditions.
+    fn check_ignore_read_error(&self, info: &RequestInfo, has_orphan: bool) -> Result<(), Status> {
+        if !self.ignores_read_error {
+            return Ok(());
+        }
+        let others = [
+            ("dryRun", self.dry_run || info.query.has("dryRun")),
+            ("orphanDependents", has_orphan),
+            ("propagationPolicy", self.propagates()),
+            ("gracePeriodSeconds", self.grace.is_some()),
+            ("preconditions", self.uid.is_some() || self.revision.is_some()),
+        ];
+        let why = match (others.iter().find(|(_, is_set)| *is_set), info.verb) {
+            (Some((other, _)), _) => format!("cannot be set together with .{other}"),
+            (None, "delete") => return Ok(()),
+            (None, "deletecollection") => {
+                "is not allowed with DELETECOLLECTION, try again after removing the option".into()
+            }
+            (None, _) => "is not allowed with an eviction".into(),
+        };
+        Err(refused(ignore_read_error_cause(&why)))
+    }
+}
+
+pub(crate) fn ignore_read_error_cause(why: &str) -> Cause {
+    Cause::invalid(IGNORE_READ_ERROR, &true.into(), why)
 }
 
 fn refused(cause: Cause) -> Status {

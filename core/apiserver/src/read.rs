@@ -533,6 +533,7 @@ pub(crate) fn selected(
 ) -> Result<Vec<KeyValue>, Status> {
     let filter = Filter::parse(info, kind)?;
     let all = world.snapshot.all(&filter.range(kind, &info.object.namespace));
+    all.iter().try_for_each(|kv| readable(kind, kv))?;
     let is_meant = |kv: &KeyValue| filter.matches(&served(world.schema(), kind, kv));
     Ok(all.into_iter().filter(is_meant).collect())
 }

@@ -19,6 +19,7 @@ use crate::convert::served_builtin;
 use crate::filter::{Filter, selectable_fields};
 use crate::object::{Snapshot, pieces};
 use crate::read::{Rendering, render};
+use crate::stored::readable;
 use crate::table::{RowObject, table};
 use crate::views::Views;
 
@@ -147,6 +148,14 @@ impl WatchSpec {
         let Event { old, new, .. } = event;
         let is_old_seen = new.is_none() || !self.filter.is_empty();
         old.as_mut().filter(|_| is_old_seen).into_iter().chain(new.as_mut())
+    }
+
+    /// The revision of the first event that deletes an unreadable object. The watch cannot say
+    /// which object that was, so it must end as expired.
+    pub fn unreadable_deletion(&self, events: &[Event]) -> Option<Revision> {
+        let is_unreadable = |kv: &KeyValue| readable(&self.kind, kv).is_err();
+        let mut deletions = events.iter().filter(|event| event.new.is_none());
+        Some(deletions.find(|event| event.old.as_ref().is_some_and(is_unreadable))?.revision)
     }
 
     /// Decodes an object for [`WatchSpec::see`]. The result depends only on the kind and the value.

@@ -37,6 +37,7 @@ use crate::subresource::Subresource;
 use crate::{audit, auth, bindings, custom, eviction, managed_fields, meta, patch, rbac};
 
 mod codec;
+mod unsafe_delete;
 
 /// A generated name that is taken is made anew this often.
 const NAME_ATTEMPTS: u32 = 8;
@@ -83,8 +84,11 @@ pub(crate) async fn serve(
     let body = exchange.body(request).await?;
     audit::sent(&exchange.world(), info, &body.json);
     let write = Write::new(&exchange.world(), request, &body, info, user)?;
-    match info.verb {
-        "deletecollection" => write.run_on_all(exchange, info).await,
+    match (info.verb, &write.operation) {
+        ("deletecollection", _) => write.run_on_all(exchange, info).await,
+        (_, Operation::Delete(options)) if options.ignores_read_error => {
+            write.delete_unreadable(exchange).await
+        }
         _ => write.run(exchange).await,
     }
 }
@@ -449,7 +453,7 @@ impl Write {
         let given = managed_fields::take(&mut tree);
         meta::prepare_create(&self.kind, &mut tree, namespace, world.now, world.object_seed);
         let id = self.object_type(world)?;
-        world.schema().default(id, &mut tree);
+        codec::apply_defaults(world, id, &mut tree)?;
         world.schema().normalize(id, &mut tree);
         self.note_managers(world, None, &mut tree, given);
         Ok(tree)
@@ -538,7 +542,7 @@ impl Write {
         let given = managed_fields::take(&mut sent);
         // As it would be stored: what a client leaves out as empty is no change.
         let sent_type = self.type_id(world)?;
-        world.schema().default(sent_type, &mut sent);
+        codec::apply_defaults(world, sent_type, &mut sent)?;
         world.schema().normalize(sent_type, &mut sent);
         match self.subresource {
             // What the server itself does is nobody's.
@@ -579,7 +583,7 @@ impl Write {
         let status_only = self.subresource == Subresource::Status;
         let only_finalizes = meta::only_removes_finalizers(&tree, &live);
         if self.subresource.projects() {
-            world.schema().default(self.object_type(world)?, &mut tree);
+            codec::apply_defaults(world, self.object_type(world)?, &mut tree)?;
         }
         prepare(world, &attributes, &mut tree);
         // A binding sets `spec.nodeName`, and a status update annotations, in the same generation.
@@ -701,7 +705,7 @@ impl Write {
             return Response::json(201, &status);
         }
         let tree = crate::object::tree(&decided.shown).unwrap_or_default();
-        status["details"] = json!({"name": text(&tree, "/metadata/name"), "kind": self.kind.plural,
+        status["details"] = json!({"name": self.target.name, "kind": self.kind.plural,
             "uid": text(&tree, "/metadata/uid")});
         if !self.kind.group.is_empty() {
             status["details"]["group"] = self.kind.group.as_str().into();

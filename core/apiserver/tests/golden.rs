@@ -326,6 +326,7 @@ golden! {
     watches
     webhooks
     unreadable => undecryptable_policy_blocks_writes
+    unsafe_delete => undecryptable_object_is_deleted_only_by_an_explicit_authorized_request
     devices
     upstream => validation_matches_upstream
     upstream_certificates

@@ -7,23 +7,31 @@ use serde_json::{Map, Value};
 use crate::rules::{RESOURCE_LIST, inner_type};
 use crate::table::{Field, Presence, Schema, Shape, TypeId};
 
+/// The most JSON that a CRD's defaults may add to an object. Defaults apply to every item of a
+/// list, and to other defaults.
+const MAX_DEFAULTED_BYTES: usize = 3 << 20;
+
 impl Schema {
     /// Applies upstream's defaults to a `tree` from `decode`. As in upstream's generated
-    /// defaulters, a struct is defaulted before its fields.
-    pub fn default(&self, id: TypeId, tree: &mut Value) {
-        if let Value::Object(object) = tree {
-            self.default_object(id, object);
-        }
+    /// defaulters, a struct is defaulted before its fields. Returns false if it stopped because a
+    /// CRD's defaults added over 3 MiB.
+    pub fn default(&self, id: TypeId, tree: &mut Value) -> bool {
+        let mut added = 0;
+        self.default_shape(&Shape::Ref(id), tree, &mut added);
+        added <= MAX_DEFAULTED_BYTES
     }
 
-    fn default_object(&self, id: TypeId, object: &mut Map<String, Value>) {
-        self.table(id).rules.apply(id, object);
+    fn default_object(&self, id: TypeId, object: &mut Map<String, Value>, added: &mut usize) {
+        if *added > MAX_DEFAULTED_BYTES {
+            return;
+        }
+        *added += self.table(id).rules.apply(id, object);
         for field in &self.get(id).fields {
-            self.default_field(field, object);
+            self.default_field(field, object, added);
         }
     }
 
-    fn default_field(&self, field: &Field, object: &mut Map<String, Value>) {
+    fn default_field(&self, field: &Field, object: &mut Map<String, Value>, added: &mut usize) {
         if field.go() == Some(RESOURCE_LIST) {
             round_to_milli(object.get_mut(&*field.name));
         }
@@ -31,27 +39,27 @@ impl Schema {
             return;
         }
         if let Some(value) = object.get_mut(&*field.name) {
-            self.default_shape(&field.shape, value);
+            self.default_shape(&field.shape, value, added);
         } else if let Shape::Ref(id) = &field.shape
             && !matches!(field.presence, Presence::Pointer | Presence::Nullable | Presence::Given)
         {
             // Go has the struct whether or not it was given.
             let mut implicit = Map::new();
-            self.default_object(*id, &mut implicit);
+            self.default_object(*id, &mut implicit, added);
             if !implicit.is_empty() {
                 object.insert(field.name.clone().into_owned(), Value::Object(implicit));
             }
         }
     }
 
-    fn default_shape(&self, shape: &Shape, value: &mut Value) {
+    fn default_shape(&self, shape: &Shape, value: &mut Value, added: &mut usize) {
         match (shape, value) {
-            (Shape::Ref(id), value) => self.default(*id, value),
+            (Shape::Ref(id), Value::Object(object)) => self.default_object(*id, object, added),
             (Shape::List(element), Value::Array(items)) => {
-                items.iter_mut().for_each(|item| self.default_shape(element, item));
+                items.iter_mut().for_each(|item| self.default_shape(element, item, added));
             }
             (Shape::Map(element), Value::Object(entries)) => {
-                entries.values_mut().for_each(|item| self.default_shape(element, item));
+                entries.values_mut().for_each(|item| self.default_shape(element, item, added));
             }
             _ => {}
         }

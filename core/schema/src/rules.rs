@@ -1,7 +1,7 @@
 //! Parses the defaulting rules in `data/defaults.txt` once, and applies them to objects.
 use alloc::collections::BTreeMap;
 use alloc::format;
-use alloc::string::String;
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use serde_json::{Map, Value};
@@ -124,18 +124,24 @@ impl Rules {
         id.table != BUILTIN || self.reach.get(id.index as usize).is_some_and(|reaches| *reaches)
     }
 
-    /// Applies the rules of one type, not those of nested ones.
-    pub(crate) fn apply(&self, id: TypeId, object: &mut Map<String, Value>) {
+    /// Applies the rules of one type, not those of nested ones. Returns the bytes of JSON that a
+    /// CRD's defaults added.
+    pub(crate) fn apply(&self, id: TypeId, object: &mut Map<String, Value>) -> usize {
+        let mut added = 0;
         for rule in self.by_type.get(&id).into_iter().flatten() {
             match rule {
                 Rule::Call(function) => function(object),
                 Rule::Assign(assign) => assign.apply(object),
                 Rule::Field(name, value, zero) if is_nothing(object.get(&**name), *zero) => {
                     object.insert(name.clone().into_owned(), value.clone());
+                    if id.table != BUILTIN {
+                        added += r#""":,"#.len() + name.len() + value.to_string().len();
+                    }
                 }
                 Rule::Field(..) => {}
             }
         }
+        added
     }
 }
 

@@ -220,6 +220,9 @@ impl Watcher {
 
     /// Picks out of the events what concerns the watcher.
     async fn look(&mut self) -> Result<(), WatcherEnd> {
+        if let Some(oldest) = self.spec.unreadable_deletion(&self.events) {
+            return Err(WatcherEnd::Expired { after: Revision(oldest.0 - 1), oldest });
+        }
         let objects = self.spec.take_out(&mut self.events);
         let objects = self.served(objects).await?;
         self.spec.put_back(&mut self.events, objects);

@@ -5,7 +5,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use bytes::Bytes;
-use knarr_api_core::{Kind, Status};
+use knarr_api_core::{Kind, Reason, Status};
 use knarr_fieldmanager_core::restore_timestamps;
 use knarr_schema_core::{FieldIssue, TypeId};
 use serde_json::Value;
@@ -17,6 +17,14 @@ use crate::options::FieldValidation;
 use crate::patch::Patch;
 use crate::subresource::Subresource;
 use crate::{decode_errors, stored};
+
+pub(super) fn apply_defaults(world: &World, id: TypeId, tree: &mut Value) -> Result<(), Status> {
+    let why = "Request entity too large: the CRD's defaults add more than 3 MiB to the object";
+    match world.schema().default(id, tree) {
+        true => Ok(()),
+        false => Err(Status::new(Reason::RequestEntityTooLarge, why)),
+    }
+}
 
 impl Write {
     /// The type of the object itself.

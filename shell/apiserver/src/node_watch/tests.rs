@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use knarr_api_core::EventType;
 use knarr_apiserver_core::{Body, Credential, Method, Request, Response, User};
+use knarr_mvcc_core::{LeaseId, Op, Txn};
 use serde_json::{Value, json};
 
 use super::*;
@@ -216,4 +217,20 @@ fn trimmed_index_does_not_answer_for_older_revisions() {
     assert_eq!(state.revisions("a", Revision(0), revisions[2]), None);
     let found = state.revisions("a", Revision(INDEX_SPAN + 1), revisions[1]);
     assert_eq!(found.unwrap(), [revisions[1]]);
+}
+
+#[tokio::test]
+async fn watch_expires_when_an_undecryptable_object_is_deleted() {
+    let server = test_server::start(&["x"]).await;
+    let (key, value) = ("/registry/secrets/x/lost".into(), "k8s:enc:aesgcm:v1:lost:?".into());
+    let put = Op::Put { key, value, lease: LeaseId(0) };
+    let stored = server.store().txn(Txn { success: vec![put], ..Txn::default() }).await.unwrap();
+    let from = format!("resourceVersion={}", stored.revision.0);
+    let mut secrets = watch(&server, "/api/v1/secrets", &from).await;
+    let admin = Credential::Component(User::new("admin", &["system:masters"]));
+    let delete = Request::new(Method::Delete, "/api/v1/namespaces/x/secrets/lost", admin);
+    let query = "ignoreStoreReadErrorWithClusterBreakingPotential=true".to_owned();
+    assert_eq!(server.call(Request { query, ..delete }).await.code, 200);
+    let end = secrets.next().await;
+    assert!(matches!(end, Err(WatcherEnd::Expired { .. })), "{end:?}");
 }

@@ -1,0 +1,42 @@
+//! Deletes an object that cannot be decrypted or decoded, as upstream's
+//! `AllowUnsafeMalformedObjectDeletion` does. Finalizers and admission are skipped, because both
+//! need the object. Instead, the user needs a verb of its own.
+
+use alloc::string::String;
+
+use bytes::Bytes;
+use knarr_api_core::Status;
+
+use super::{Decided, Write};
+use crate::delete::ignore_read_error_cause;
+use crate::exchange::Exchange;
+use crate::ip_port_allocation::Claims;
+use crate::response::Response;
+use crate::stored::readable;
+use crate::{auth, rbac};
+
+const VERB: &str = "unsafe-delete-ignore-read-errors";
+const AUDIT_ANNOTATION: &str = "apiserver.k8s.io/unsafe-delete-ignore-read-error";
+
+impl Write {
+    pub(super) async fn delete_unreadable(self, exchange: &Exchange) -> Result<Response, Status> {
+        let world = exchange.world();
+        world.audit.annotate(AUDIT_ANNOTATION, String::new);
+        let resource = self.kind.group_resource();
+        auth::check(&world, &self.user, &rbac::Attributes::on(VERB, (resource, ""), &self.target))?;
+        let live = self.live(&world);
+        if readable(&self.kind, self.found(live.as_ref())?).is_ok() {
+            let why = "is exclusively used to delete corrupt object(s), try again by removing this option";
+            let causes = [ignore_read_error_cause(why)];
+            return Err(Status::invalid(&self.kind, &self.target.name, &causes));
+        }
+        let (key, claims) = (self.kind.key(&self.target), Claims::default());
+        let decided = Decided { stored: None, shown: Bytes::new(), code: 200, key, claims };
+        let txn = self.txn(&world, &decided, live.as_ref());
+        drop(world);
+        match exchange.commit(txn).await.succeeded {
+            true => Ok(self.success(&decided)),
+            false => Err(Status::conflict(resource, &self.target.name, "the object was modified")),
+        }
+    }
+}
