@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod embedded_crds;
+mod expansion;
 mod golden;
 mod growth;
 mod namespace_history;

@@ -13,8 +13,10 @@ use serde_json::{Value, json};
 
 use crate::facts::{BY_CONTROLLER, BY_LABEL, BY_NODE, Selects, Service, controlled_by, selecting};
 use crate::fields::{ENDPOINT_SLICES, NODES, PODS, SERVICES, items, text};
-use crate::service_selector::{Backend, backends, endpoint_port, is_headless, services_of};
-use crate::slices::{Group, Owned, reconcile as settle};
+use crate::service_selector::{
+    Backend, backends, endpoint_port, is_headless, max_backends, services_of,
+};
+use crate::slices::{Group, Owned, limit_size, reconcile as settle, truncated};
 use crate::topology_hints::{self, BY_CAPACITY, BY_TOPOLOGY_MODE, ZONE};
 
 const MANAGER: &str = "endpointslice-controller.k8s.io";
@@ -59,7 +61,8 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         .filter_map(|family| Family::parse(family.as_str()?))
         .collect();
     let mut groups: Vec<Group> = Vec::new();
-    for pod in backends(view, row) {
+    let mut pods = backends(view, row);
+    for pod in pods.by_ref().take(max_backends(&service)) {
         let node = view.get(NODES, &ObjectKey::new("", pod.node()));
         if node.is_none() && service["spec"]["publishNotReadyAddresses"] != true {
             continue;
@@ -96,7 +99,9 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         seed: ctx.seed,
     };
     let hinted = families.iter().filter(|_| Service::of(row).wants_hints);
-    let events: Vec<_> = hinted.filter_map(|it| add_hints(view, row, *it, &mut groups)).collect();
+    let excess = pods.next().map(|_| truncated(row, "Service", "ports times Pods exceed 262144"));
+    let mut events = Vec::from_iter(limit_size(&owned, &mut groups).or(excess));
+    events.extend(hinted.filter_map(|it| add_hints(view, row, *it, &mut groups)));
     events.into_iter().fold(settle(&owned, &families, &existing, groups), Plan::with_event)
 }
 

@@ -12,13 +12,14 @@ use serde_json::{Value, json};
 
 use crate::facts::{BY_CONTROLLER, Service, controlled_by};
 use crate::fields::{ENDPOINT_SLICES, ENDPOINTS, SERVICES, items, text};
-use crate::slices::{Group, Owned, reconcile as settle};
+use crate::slices::{Group, Owned, limit_size, reconcile as settle, truncated};
 
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
 const ELECTION: &str = "control-plane.alpha.kubernetes.io/leader";
 /// So many addresses of a subset are mirrored (`--mirroring-max-endpoints-per-subset`).
 const MAX_MIRRORED: usize = 1000;
+const MAX_SUBSETS: usize = 1000;
 
 /// The controller's definition. Its keys are Endpoints.
 pub fn controller() -> Controller {
@@ -69,12 +70,16 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         trigger_time: None,
         seed: ctx.seed,
     };
-    settle(&owned, &[], &existing, groups(&tree))
+    let mut groups = groups(&tree);
+    let excess = items(&tree, "/subsets").nth(MAX_SUBSETS);
+    let excess = excess.map(|_| truncated(row, "Endpoints", "there are over 1000 subsets"));
+    let events = limit_size(&owned, &mut groups).or(excess);
+    events.into_iter().fold(settle(&owned, &[], &existing, groups), Plan::with_event)
 }
 
 fn groups(endpoints: &Value) -> Vec<Group> {
     let mut groups: Vec<Group> = Vec::new();
-    for subset in items(endpoints, "/subsets") {
+    for subset in items(endpoints, "/subsets").take(MAX_SUBSETS) {
         let ports: Value = items(subset, "/ports").map(port).collect();
         let ready = items(subset, "/addresses").map(|address| (address, true));
         let others = items(subset, "/notReadyAddresses").map(|address| (address, false));

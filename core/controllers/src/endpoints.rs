@@ -12,7 +12,9 @@ use serde_json::{Value, json};
 
 use crate::facts::{BY_LABEL, Selects, Service};
 use crate::fields::{ENDPOINTS, PODS, SERVICES, items};
-use crate::service_selector::{Backend, backends, endpoint_port, is_headless, services_of};
+use crate::service_selector::{
+    Backend, backends, endpoint_port, is_headless, max_backends, services_of,
+};
 
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const MANAGER: &str = "endpoint-controller";
@@ -103,7 +105,8 @@ struct Subset {
 fn subsets(view: &InformerCache, row: &CachedObject, service: &Value) -> Vec<Value> {
     let published = service["spec"]["publishNotReadyAddresses"] == true;
     let mut subsets: BTreeMap<String, Subset> = BTreeMap::new();
-    for pod in backends(view, row).filter(|pod| published || !pod.terminating()) {
+    let pods = backends(view, row).take(max_backends(service));
+    for pod in pods.filter(|pod| published || !pod.terminating()) {
         let Some(address) = own_family(service, &pod) else { continue };
         let ports: Vec<Value> = items(service, "/spec/ports")
             .filter_map(|port| Some(bare(endpoint_port(port, pod.port(port)?))))

@@ -25,7 +25,7 @@ use crate::facts::{
     BY_CONTROLLER, BY_LABEL, Pod, Service, controlled_by, label_words, selector_word,
 };
 use crate::fields::{ENDPOINT_SLICES, NAMESPACES, NODES, PODS, SERVICES};
-use crate::slices::{Group, Owned, reconcile as settle};
+use crate::slices::{Group, MAX_ENDPOINTS as SLICE_ENDPOINTS, Owned, reconcile as settle};
 
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGER: &str = "network-policy-controller.knarr.io";
@@ -131,13 +131,13 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let policy = row.facts::<NetworkPolicy>();
     let peers: BTreeMap<&str, &PodPeers> =
         policy.pod_peers().map(|peers| (peers.id.as_str(), peers)).collect();
-    let ports = policy.egress.iter().flatten().flat_map(|rule| &rule.ports);
+    let by_port = has_names(policy.egress.iter().flatten().flat_map(|rule| &rule.ports));
     let namespace = &*row.key.namespace;
     let mut left = Some(MAX_ENDPOINTS);
     let mut wanted = BTreeMap::new();
     for (id, peers) in peers {
         let mut groups = match left {
-            Some(_) => groups(view, namespace, peers, has_names(ports.clone())),
+            Some(_) => groups(view, namespace, peers, by_port),
             None => Vec::new(),
         };
         left = left.and_then(|left| left.checked_sub(size(&groups)));
@@ -161,7 +161,11 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
 
 /// What a peer's groups take of [`MAX_ENDPOINTS`].
 pub(crate) fn size(groups: &[Group]) -> usize {
-    groups.iter().map(|group| group.endpoints.len()).sum::<usize>() + PEER_SIZE
+    let ports = |group: &Group| group.ports.as_array().map_or(0, Vec::len);
+    let size = |group: &Group| {
+        group.endpoints.len() + ports(group) * group.endpoints.len().div_ceil(SLICE_ENDPOINTS)
+    };
+    groups.iter().map(size).sum::<usize>() + PEER_SIZE
 }
 
 /// Whether ports are meant by the names that Pods have for them.

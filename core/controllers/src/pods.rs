@@ -13,7 +13,7 @@ use crate::fields::{PODS, suffix, text};
 /// At most so many Pods are created or deleted at a time.
 pub(crate) const BURST: usize = 500;
 /// A plan takes no more Pods once the objects that it creates have this many bytes of JSON.
-const BURST_BYTES: usize = 4 << 20;
+pub(crate) const BURST_BYTES: usize = 4 << 20;
 /// So much of a prefix fits before the letters that make a name unique.
 const LONGEST_PREFIX: usize = 58;
 
@@ -107,7 +107,7 @@ pub(crate) fn slow_start(mut plan: Plan, steps: impl IntoIterator<Item = Plan>) 
     together(plan, batch)
 }
 
-fn created_bytes(write: &Write) -> usize {
+pub(crate) fn created_bytes(write: &Write) -> usize {
     match write {
         Write::Create { object, .. } => serde_json::to_vec(object).map_or(0, |json| json.len()),
         _ => 0,

@@ -17,6 +17,7 @@ use crate::facts::{BY_CONTROLLER, Pod, controlled_by};
 use crate::fields::{
     PODS, RESOURCE_CLAIM_TEMPLATES as TEMPLATES, RESOURCE_CLAIMS as CLAIMS, items, text,
 };
+use crate::pods::{BURST_BYTES, created_bytes};
 
 /// How long what is put before the random end of a claim's name may be.
 const MAX_BASE_NAME: usize = 57;
@@ -92,6 +93,9 @@ fn keys_of_template(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     pods.map(|pod| Key::new(PODS, pod.key.clone())).collect()
 }
 
+/// The most entries in a Pod's `resourceClaims` for which claims are created.
+const MAX_POD_CLAIMS: usize = 256;
+
 /// Makes the claims of a Pod, and notes their names in its status.
 fn pod(view: &InformerCache, key: &Key) -> Plan {
     let Some(row) = view.get(PODS, &key.object).filter(|row| !row.meta.deleting()) else {
@@ -106,9 +110,13 @@ fn pod(view: &InformerCache, key: &Key) -> Plan {
         let reason = "FailedResourceClaimCreation";
         Event::about(row, "v1", "Pod", EventKind::Warning, reason, message)
     };
+    if let Some(excess) = items(&tree, "/spec/resourceClaims").nth(MAX_POD_CLAIMS) {
+        let why = format!("a Pod may have at most {MAX_POD_CLAIMS} resourceClaims");
+        return Plan::none().with_event(event(text(excess, "/name"), &why));
+    }
     let is_own =
         |claim: &&CachedObject| claim.meta.controller().is_some_and(|o| *o.uid == *row.meta.uid);
-    let (mut writes, mut named, mut refusal) = (Vec::new(), Vec::new(), None);
+    let (mut writes, mut named, mut refusal, mut bytes) = (Vec::new(), Vec::new(), None, 0);
     for (entry, name) in claim_names(&tree) {
         let found = match name {
             ClaimName::Given(_) | ClaimName::Nothing => continue,
@@ -119,7 +127,7 @@ fn pod(view: &InformerCache, key: &Key) -> Plan {
             continue;
         }
         // It may have been made, and its name not noted.
-        let own = |claim: &&CachedObject| text(&claim.tree(), ANNOTATION) == entry;
+        let own = |claim: &&CachedObject| claim.field(&ANNOTATION) == entry;
         if let Some(claim) = controlled_by(view, CLAIMS, &row.meta.uid).find(own) {
             named.push(json!({"name": entry, "resourceClaimName": claim.key.name}));
             continue;
@@ -135,8 +143,13 @@ fn pod(view: &InformerCache, key: &Key) -> Plan {
                 ),
             ));
         };
-        writes.push(new_claim(row, entry, &found.tree()));
+        let write = new_claim(row, entry, &found.tree());
+        bytes += created_bytes(&write);
+        writes.push(write);
         refusal.get_or_insert_with(|| event(entry, "create ResourceClaim : "));
+        if bytes >= BURST_BYTES {
+            break;
+        }
     }
     if !named.is_empty() {
         let status = json!({"status": {"resourceClaimStatuses": named}});
@@ -146,7 +159,7 @@ fn pod(view: &InformerCache, key: &Key) -> Plan {
     Plan { on_refusal: refusal, ..Plan::writes(writes) }
 }
 
-const ANNOTATION: &str = "/metadata/annotations/resource.kubernetes.io~1pod-claim-name";
+const ANNOTATION: [&str; 3] = ["metadata", "annotations", POD_CLAIM_ANNOTATION];
 
 fn new_claim(pod: &CachedObject, entry: &str, template: &Value) -> Write {
     let ObjectKey { namespace, name } = &*pod.key;

@@ -9,7 +9,15 @@ use knarr_reconcile_core::{CachedObject, Delta, InformerCache, Key};
 use serde_json::{Value, json};
 
 use crate::facts::{BY_LABEL, Pod, Service, selected, selecting};
-use crate::fields::{PODS, SERVICES, text};
+use crate::fields::{PODS, SERVICES, items, text};
+
+/// The most that a Service's ports multiplied by its Pods may be.
+const MAX_PORT_BACKENDS: usize = 1 << 18;
+
+/// How many Pods of a Service become endpoints.
+pub(crate) fn max_backends(service: &Value) -> usize {
+    MAX_PORT_BACKENDS / items(service, "/spec/ports").count().max(1)
+}
 
 /// The Services whose endpoints a change of a Pod may change.
 pub(crate) fn services_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {

@@ -12,13 +12,15 @@ use alloc::vec::Vec;
 use jiff::Timestamp;
 use knarr_api_core::Resource;
 use knarr_api_core::ip::Family;
-use knarr_reconcile_core::{CachedObject, Plan, Write};
+use knarr_reconcile_core::{CachedObject, Event, EventKind, Plan, Write};
 use serde_json::{Value, json};
 
 use crate::fields::{ENDPOINT_SLICES, suffix, text};
 
 /// So many endpoints a slice holds (`--max-endpoints-per-slice`).
-const MAX_ENDPOINTS: usize = 100;
+pub(crate) const MAX_ENDPOINTS: usize = 100;
+/// The most bytes of labels, annotations and ports that an owner's slices repeat.
+const MAX_REPEATED_BYTES: usize = 16 << 20;
 
 /// Endpoints of one family that share their ports.
 pub(crate) struct Group {
@@ -55,6 +57,28 @@ impl Draft<'_> {
     fn room(&self) -> usize {
         MAX_ENDPOINTS.saturating_sub(self.endpoints.len())
     }
+}
+
+/// Drops the endpoints whose slices exceed [`MAX_REPEATED_BYTES`], and returns an Event if any.
+pub(crate) fn limit_size(owned: &Owned<'_>, groups: &mut [Group]) -> Option<Event> {
+    let size = |value: &Value| value.to_string().len();
+    let metadata = size(&owned.labels) + size(&owned.annotations);
+    let (mut left, mut is_cut) = (MAX_REPEATED_BYTES, false);
+    for group in groups {
+        let per_slice = metadata + size(&group.ports);
+        let fitting = left / per_slice * MAX_ENDPOINTS;
+        is_cut |= group.endpoints.len() > fitting;
+        group.endpoints.truncate(fitting);
+        left -= group.endpoints.len().div_ceil(MAX_ENDPOINTS) * per_slice;
+    }
+    let why = "the EndpointSlices would repeat over 16 MiB of labels, annotations and ports";
+    is_cut.then(|| truncated(owned.owner, owned.kind, why))
+}
+
+/// The Event for a Service or Endpoints object that has more endpoints than its slices hold.
+pub(crate) fn truncated(owner: &CachedObject, kind: &'static str, why: &str) -> Event {
+    let message = format!("Some endpoints are left out: {why}");
+    Event::about(owner, "v1", kind, EventKind::Warning, "EndpointsTruncated", message)
 }
 
 /// What tells an endpoint from others: its address and what is behind it.

@@ -77,7 +77,8 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let mut pods: Vec<Member<'_>> = pods.collect();
     pods.sort_by_key(|pod| pod.ordinal);
     let set = Set { view, ctx, row, tree: &tree, owner, selector, pods, current, update };
-    let plan = if row.meta.deleting() { Plan::none() } else { set.act() };
+    let refusal = set.too_many_claim_labels();
+    let plan = if row.meta.deleting() || refusal.is_some() { Plan::none() } else { set.act() };
     if plan.has_requests() {
         return plan.first_if_refused(ctx, || set.status());
     }
@@ -89,7 +90,8 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     };
     let mut writes: Vec<Write> = set.status().into_iter().collect();
     writes.extend(history.truncate(&tree, is_live));
-    Plan { retry_after: plan.retry_after, ..Plan::writes(writes) }
+    let events = refusal.into_iter().collect();
+    Plan { retry_after: plan.retry_after, events, ..Plan::writes(writes) }
 }
 
 /// A Pod with its place.

@@ -57,3 +57,111 @@ fn a_plan_holds_few_copies_of_a_large_template() {
         assert_eq!(batches(workload), [1, 2, 1], "{kind}");
     }
 }
+
+/// Runs one controller on `objects` until it settles.
+fn settled(name: &str, objects: impl IntoIterator<Item = Value>) -> Sim {
+    let mut controllers = knarr_controllers_core::all(&Config::default());
+    controllers.retain(|controller| controller.name == name);
+    let mut sim = Sim::new(controllers);
+    for object in objects {
+        sim.put(object);
+    }
+    sim.settle();
+    sim
+}
+
+fn object(api_version: &str, kind: &str, spec: Value) -> Value {
+    let mut object = json!({"apiVersion": api_version, "kind": kind,
+        "metadata": {"name": "a", "namespace": "a", "uid": kind}});
+    object["spec"] = spec;
+    object
+}
+
+fn pod_and_template(entries: usize, padding: usize) -> [Value; 2] {
+    let entry = |at| json!({"name": format!("c{at}"), "resourceClaimTemplateName": "a"});
+    let claims: Value = (0..entries).map(entry).collect();
+    let spec = json!({"metadata": {"annotations": {"a": "x".repeat(padding)}}, "spec": {}});
+    let template = object("resource.k8s.io/v1", "ResourceClaimTemplate", spec);
+    [template, object("v1", "Pod", json!({"resourceClaims": claims}))]
+}
+
+#[test]
+fn resource_claims_of_a_pod_are_limited_and_created_in_parts() {
+    let sim = settled("resourceclaim-controller", pod_and_template(257, 0));
+    assert!(sim.log.contains("at most 256 resourceClaims") && sim.all("resourceclaims").is_empty());
+
+    let mut sim = settled("resourceclaim-controller", []);
+    for object in pod_and_template(6, 1 << 20) {
+        sim.put(object);
+    }
+    sim.step();
+    assert_eq!(sim.all("resourceclaims").len(), 4);
+    sim.step();
+    assert_eq!(sim.all("resourceclaims").len(), 6);
+}
+
+#[test]
+fn mirrored_slices_are_limited_in_number_and_repeated_bytes() {
+    for (subsets, padding, slices) in [(1001, 0, 1000), (20, 1 << 20, 15)] {
+        let subset = |at| json!({"addresses": [{"ip": "10.0.0.1"}], "ports": [{"port": at}]});
+        let mut endpoints = object("v1", "Endpoints", Value::Null);
+        endpoints["subsets"] = (1..=subsets).map(subset).collect();
+        endpoints["metadata"]["annotations"] = json!({"a": "x".repeat(padding)});
+        let service = object("v1", "Service", json!({}));
+        let mut sim = settled("endpointslice-mirroring-controller", [service]);
+        sim.put(endpoints);
+        sim.step();
+        assert_eq!(sim.all("endpointslices").len(), slices);
+        assert!(sim.log.contains("EndpointsTruncated"));
+    }
+}
+
+#[test]
+fn service_endpoints_are_limited_by_ports_times_pods() {
+    // No Pod has the named port, which keeps the test fast.
+    let mut ports = vec![json!({"port": 1, "protocol": "TCP", "targetPort": "absent"}); 1 << 13];
+    ports[0]["targetPort"] = 80.into();
+    let spec = json!({"selector": {"app": "a"}, "ipFamilies": ["IPv4"], "ports": ports,
+        "publishNotReadyAddresses": true});
+    let pod = |at| {
+        json!({"apiVersion": "v1", "kind": "Pod",
+            "metadata": {"name": format!("p{at}"), "namespace": "a", "labels": {"app": "a"}},
+            "status": {"phase": "Running", "podIPs": [{"ip": format!("10.244.0.{at}")}]}})
+    };
+    let objects = || (0..33).map(pod).chain([object("v1", "Service", spec.clone())]);
+    let sim = settled("endpointslice-controller", objects());
+    assert_eq!(sim.all("endpointslices")[0]["endpoints"].as_array().unwrap().len(), 32);
+    assert!(sim.log.contains("EndpointsTruncated"));
+    let sim = settled("endpoints-controller", objects());
+    assert_eq!(sim.all("endpoints")[0]["subsets"][0]["addresses"].as_array().unwrap().len(), 32);
+}
+
+#[test]
+fn stateful_set_with_too_many_claim_labels_gets_an_event() {
+    let [mut set, ..] = workloads(1, 0);
+    let labels: Value = (0..101).map(|at| (format!("l{at}"), "a")).collect();
+    let claim = |at| json!({"metadata": {"name": format!("c{at}")}});
+    set["spec"]["volumeClaimTemplates"] = (0..100).map(claim).collect();
+    set["spec"]["template"]["metadata"]["labels"] = labels.clone();
+    set["spec"]["selector"]["matchLabels"] = labels;
+    let sim = settled("statefulset-controller", [set]);
+    assert!(sim.log.contains("times selector labels must not exceed 10000"));
+    assert!(sim.all("persistentvolumeclaims").is_empty());
+}
+
+#[test]
+fn named_ports_count_towards_the_size_of_a_network_policy() {
+    let port = |at| json!({"name": format!("p{at}"), "containerPort": at, "protocol": "TCP"});
+    let ports: Value = (1..=2000).map(port).collect();
+    let mut pod = object("v1", "Pod", json!({"containers": [{"name": "c", "ports": ports}]}));
+    pod["status"] = json!({"phase": "Running", "podIPs": [{"ip": "10.244.0.1"}]});
+    let absent = |at| json!([{"key": format!("k{at}"), "operator": "DoesNotExist"}]);
+    let peers: Value =
+        (0..70).map(|at| json!({"podSelector": {"matchExpressions": absent(at)}})).collect();
+    let spec = json!({"podSelector": {}, "policyTypes": ["Egress"],
+        "egress": [{"to": peers, "ports": [{"port": "p1", "protocol": "TCP"}]}]});
+    let mut sim = settled("network-policy-controller", [pod]);
+    sim.put(object("networking.k8s.io/v1", "NetworkPolicy", spec));
+    sim.step();
+    assert!(sim.log.contains("NetworkPolicyTooLarge"));
+}

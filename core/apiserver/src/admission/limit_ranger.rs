@@ -1,7 +1,7 @@
 //! The LimitRanger admission plugin: applies a namespace's default requests and limits, and
 //! enforces its minimums and maximums.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -18,6 +18,8 @@ use crate::call::World;
 use crate::object::{set, text, tree};
 
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
+/// The most that a Pod's containers multiplied by the entries of all limits may be.
+const MAX_CHECKS: usize = 20_000;
 
 /// The limits that hold for a request, of all LimitRanges of its namespace; none for Pods that are
 /// there already, unless they are resized.
@@ -52,6 +54,7 @@ pub(super) fn admit(
         return Ok(());
     }
     let limits = limits(world, attributes);
+    check_size(attributes, object, &limits)?;
     let of_containers = || limits.iter().filter(|limit| limit["type"] == "Container");
     let defaults = |field: &str| -> BTreeMap<&String, &Value> {
         of_containers().filter_map(|limit| limit[field].as_object()).flatten().collect()
@@ -83,6 +86,21 @@ pub(super) fn admit(
     Ok(())
 }
 
+fn check_size(attributes: &Attributes<'_>, pod: &Value, limits: &[Value]) -> Result<(), Status> {
+    let count = |list: &str| pod["spec"][list].as_array().map_or(0, Vec::len);
+    let lists = limits.iter().filter_map(Value::as_object).flat_map(|limit| limit.values());
+    let entries: usize = lists.map(|list| list.as_object().map_or(1, |list| list.len())).sum();
+    let containers = count("containers") + count("initContainers");
+    if containers * entries <= MAX_CHECKS {
+        return Ok(());
+    }
+    let why = format!(
+        "{containers} containers times {entries} entries of the namespace's LimitRanges exceed \
+         {MAX_CHECKS}"
+    );
+    Err(attributes.forbidden(pod, &why))
+}
+
 /// Gives a container amounts that it has none of; which.
 fn fill<'a>(
     container: &mut Value,
@@ -108,7 +126,9 @@ pub(super) fn validate(
     object: &Value,
 ) -> Result<(), Status> {
     let mut broken: Vec<String> = Vec::new();
-    for limit in limits(world, attributes) {
+    let all = limits(world, attributes);
+    check_size(attributes, object, &all)?;
+    for limit in all {
         let kind = text(&limit, "/type");
         let spec = &object["spec"];
         let [requests, limits] = [Requirement::Requests, Requirement::Limits];
@@ -143,13 +163,8 @@ pub(super) fn validate(
         }
     }
     // As upstream's aggregate of errors: each text once.
-    let mut seen = Vec::new();
-    broken.retain(|why| {
-        !seen.contains(why) && {
-            seen.push(why.clone());
-            true
-        }
-    });
+    let mut seen = BTreeSet::new();
+    broken.retain(|why| seen.insert(why.clone()));
     match &broken[..] {
         [] => Ok(()),
         [why] => Err(attributes.forbidden(object, why)),

@@ -6,7 +6,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
-use knarr_reconcile_core::{CachedObject, EventKind, Plan, Write};
+use knarr_reconcile_core::{CachedObject, Event, EventKind, Plan, Write};
 use serde_json::{Value, json};
 
 use super::Set;
@@ -36,6 +36,14 @@ impl Set<'_> {
 
     fn deletes(&self, when: &str) -> bool {
         self.tree["spec"]["persistentVolumeClaimRetentionPolicy"][when] == "Delete"
+    }
+
+    /// Each claim gets the selector's labels, so their product is limited.
+    pub(super) fn too_many_claim_labels(&self) -> Option<Event> {
+        const MAX: usize = 10_000;
+        let why = format!("volumeClaimTemplates times selector labels must not exceed {MAX}");
+        let copies = self.claim_templates().count() * self.selector.exact().count();
+        (copies > MAX).then(|| self.event(EventKind::Warning, "FailedCreate", why))
     }
 
     /// Makes the claims of a Pod that are not there.

@@ -1,0 +1,45 @@
+//! Defaults cannot expand a small request without bounds.
+
+use knarr_apiserver_core::Method;
+use serde_json::{Value, json};
+
+use crate::world::{Cluster, Sent};
+
+fn post(cluster: &mut Cluster, path: &str, body: &Value) -> String {
+    cluster.send(&Sent { body: body.to_string(), ..Sent::new(Method::Post, path) })
+}
+
+#[test]
+fn limit_range_entries_times_containers_are_limited() {
+    let mut cluster = Cluster::new();
+    let max: Value = (0..200).map(|at| (format!("example.com/r{at}"), "1")).collect();
+    cluster.create(&json!({"apiVersion": "v1", "kind": "LimitRange",
+        "metadata": {"name": "many", "namespace": "default"},
+        "spec": {"limits": [{"type": "Container", "max": max}]}}));
+    let containers: Value =
+        (0..40).map(|at| json!({"name": format!("c{at}"), "image": "i"})).collect();
+    let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": containers}});
+    let answer = post(&mut cluster, "/api/v1/namespaces/default/pods", &pod);
+    assert!(answer.contains("40 containers times 601 entries"), "{answer:.300}");
+}
+
+#[test]
+fn custom_resource_whose_defaults_exceed_3_mib_is_refused() {
+    let mut cluster = Cluster::new();
+    let text = json!({"type": "string", "default": "x".repeat(1 << 16)});
+    let items = json!({"type": "object", "properties": {"text": text}});
+    let schema = json!({"type": "object",
+        "properties": {"items": {"type": "array", "items": items}}});
+    cluster.create(&json!({"apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition", "metadata": {"name": "foos.example.com"},
+        "spec": {"group": "example.com", "scope": "Cluster",
+            "names": {"plural": "foos", "kind": "Foo"},
+            "versions": [{"name": "v1", "served": true, "storage": true,
+                "schema": {"openAPIV3Schema": schema}}]}}));
+    for (count, expected) in [(49, "413 RequestEntityTooLarge"), (2, "201")] {
+        let foo = json!({"apiVersion": "example.com/v1", "kind": "Foo",
+            "metadata": {"name": "a"}, "items": vec![json!({}); count]});
+        let answer = post(&mut cluster, "/apis/example.com/v1/foos", &foo);
+        assert!(answer.trim_start_matches("=> ").starts_with(expected), "{answer:.300}");
+    }
+}
