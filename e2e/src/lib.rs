@@ -8,6 +8,7 @@
 
 mod alone;
 mod browser;
+mod cases;
 mod containerd;
 mod etcd;
 mod kubectl;
@@ -22,6 +23,7 @@ mod snapshot;
 
 pub use alone::{alone, alone_within};
 pub use browser::Browser;
+pub use cases::Case;
 pub use containerd::Containerd;
 pub use etcd::{Etcd, Members};
 pub use kubectl::Follow;

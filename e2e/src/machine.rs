@@ -137,6 +137,14 @@ impl Machine {
         up
     }
 
+    /// Starts a control plane without a node, for tests that run no Pod.
+    pub fn server(&self) -> Running {
+        let server = self.start("server @data @kubeconfig --bind-address 127.0.0.1");
+        server.line("Ready", |line| line.starts_with("Ready"));
+        self.wait("namespace/default", "create");
+        server
+    }
+
     /// The OCI archive of an image that the tests use.
     pub fn archive(&self, word: &str) -> PathBuf {
         archive(word)

@@ -33,7 +33,7 @@ fn as_other(machine: &Machine, kubeconfig: &str, args: &str) -> Outcome {
 #[test]
 fn service_account_lists_secrets_only_with_a_role_binding() {
     alone(|machine| {
-        let _up = machine.up();
+        let _server = machine.server();
         machine.wait("serviceaccount/default", "create");
         let token = machine.kubectl("create token default");
         let config = kubeconfig_of(machine, token.trim());
@@ -55,7 +55,7 @@ fn service_account_lists_secrets_only_with_a_role_binding() {
 #[test]
 fn legacy_token_is_valid_until_its_secret_is_deleted() {
     alone(|machine| {
-        let _up = machine.up();
+        let _server = machine.server();
         machine.wait("serviceaccount/default", "create");
         machine.apply(
             r#"

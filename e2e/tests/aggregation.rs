@@ -253,7 +253,7 @@ spec:
 #[test]
 fn every_group_version_has_a_local_api_service() {
     alone(|machine| {
-        let _up = machine.up();
+        let _server = machine.server();
         for name in ["v1.", "v1.apps", "v1.gateway.networking.k8s.io"] {
             machine.wait(&format!("apiservice/{name}"), "create");
             machine.wait(&format!("apiservice/{name}"), "condition=Available");
@@ -271,7 +271,7 @@ fn every_group_version_has_a_local_api_service() {
 #[test]
 fn namespace_deletion_and_garbage_collection_reach_an_aggregated_api() {
     alone(|machine| {
-        let _up = machine.up();
+        let _server = machine.server();
         let (server, _) = machine.serve("extension", STORING_SERVER, "DNS:localhost");
         machine.apply(EXTERNAL_API);
         machine.wait("apiservice/v1alpha1.wardle.example.com", "condition=Available");

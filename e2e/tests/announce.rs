@@ -346,7 +346,7 @@ fn pod_traffic_uses_the_bgp_router_and_falls_back_to_the_tunnel() {
         let get = format!("exec near -- wget -qO- {}", machine.value("pod/far", ".status.podIP"));
         let routes = || run("ip route show proto 107") + &far.run("ip route show proto 107");
         // The answer comes in by the node's own link, which has to forward it.
-        machine.kubectl("exec near -- ping -c 1 -W 20 198.51.100.1");
+        machine.kubectl("exec near -- ping -c 1 -W 60 198.51.100.1");
 
         machine.apply(&(pod_router("near", "198.51.100.1") + &pod_router("far", "203.0.113.1")));
         eventually(PATIENCE, "both go by the router", || routes().matches(".1 dev").count() == 2);

@@ -3,15 +3,8 @@
 
 use std::fs;
 
-use knarr_e2e::{Machine, Outcome, Running, alone};
+use knarr_e2e::{Machine, Outcome, alone};
 use serde_json::Value;
-
-fn serve(machine: &Machine) -> Running {
-    let server = machine.start("server @data @kubeconfig --bind-address 127.0.0.1");
-    server.line("ready", |line| line.starts_with("Ready"));
-    machine.wait("namespace/default", "create");
-    server
-}
 
 /// A Deployment of so many replicas of an image, in a file.
 fn deployment(machine: &Machine, replicas: u8, image: &str) -> String {
@@ -47,7 +40,7 @@ fn managers(machine: &Machine, object: &str) -> Vec<String> {
 #[test]
 fn server_side_apply_reports_conflicts_unless_forced() {
     alone(|machine| {
-        let _server = serve(machine);
+        let _server = machine.server();
         let file = deployment(machine, 0, "a:1");
         let applied = machine.kubectl(&format!("apply --server-side -f {file}"));
         assert_eq!(applied.trim(), "deployment.apps/web serverside-applied");
@@ -78,7 +71,7 @@ fn server_side_apply_reports_conflicts_unless_forced() {
 #[test]
 fn server_side_diff_shows_changes_without_applying_them() {
     alone(|machine| {
-        let _server = serve(machine);
+        let _server = machine.server();
         let path = deployment(machine, 0, "a:1");
         machine.kubectl(&format!("apply --server-side -f {path}"));
         let diff = |path: &str| machine.try_kubectl(&format!("diff --server-side -f {path}"));
@@ -97,7 +90,7 @@ fn server_side_diff_shows_changes_without_applying_them() {
 #[test]
 fn objects_migrate_between_client_side_and_server_side_apply() {
     alone(|machine| {
-        let _server = serve(machine);
+        let _server = machine.server();
         let config = |data: &str| {
             let text =
                 format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: a}}\ndata: {data}\n");
@@ -124,7 +117,7 @@ fn objects_migrate_between_client_side_and_server_side_apply() {
 #[test]
 fn apply_set_prunes_removed_objects() {
     alone(|machine| {
-        let _server = serve(machine);
+        let _server = machine.server();
         let map = |name: &str| {
             format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: {name}}}\n---\n")
         };
@@ -144,7 +137,7 @@ fn apply_set_prunes_removed_objects() {
 #[test]
 fn preinstalled_crd_is_replaced_without_conflicts() {
     alone(|machine| {
-        let _up = machine.up();
+        let _server = machine.server();
         for name in ["httproutes.gateway.networking.k8s.io", "ippools.network.knarr.io"] {
             machine.wait(&format!("crd/{name}"), "create");
             let mut crd = machine.json(&format!("get crd {name}"));
@@ -168,7 +161,7 @@ fn preinstalled_crd_is_replaced_without_conflicts() {
 #[test]
 fn deleting_a_manifest_that_starts_with_its_namespace_succeeds() {
     alone(|machine| {
-        let _up = machine.up();
+        let _server = machine.server();
         let mut file = "{apiVersion: v1, kind: Namespace, metadata: {name: app}}\n".to_owned();
         for at in 0..5 {
             let metadata = format!("{{name: c{at}, namespace: app}}");

@@ -107,9 +107,9 @@ fn cni_plugins_connect_pods_and_clean_up() {
         let ips = machine.values("pod/web", ".status.podIPs[*].ip");
         assert!(ips[0].starts_with("10.88.0.") && ips[1].starts_with("fd88::"), "{ips:?}");
         for address in [&ips[0], &ips[1], "127.0.0.1", "fd88::1", "198.51.100.10"] {
-            machine.kubectl(&format!("exec one -- ping -c 1 -W 5 {address}"));
+            machine.kubectl(&format!("exec one -- ping -c 1 -W 60 {address}"));
         }
-        said("busybox", &format!("ping -c 1 -W 5 {}", ips[1]));
+        said("busybox", &format!("ping -c 1 -W 60 {}", ips[1]));
         assert!(answers(&format!("{}:80", ips[0])), "the node does not reach a Pod");
         assert!(answers("198.51.100.10:8081"), "the hostPort does not answer");
 

@@ -60,7 +60,7 @@ fn foo(spec: &str) -> String {
 #[test]
 fn kubectl_explains_and_validates_a_new_crd_immediately() {
     alone(|machine| {
-        let _up = machine.up();
+        let _server = machine.server();
         machine.apply(FOO);
         let text = machine.kubectl("explain foos");
         for part in ["Foo CRD for Testing", "APIVersion defines", "Specification of Foo"] {
@@ -158,7 +158,7 @@ spec:
 fn conversion_webhook_converts_between_versions() {
     alone(|machine| {
         let (_webhook, ca) = machine.serve("convert", SERVER, "IP:127.0.0.1");
-        let _up = machine.up();
+        let _server = machine.server();
         machine.apply(&SITES.replace("CA}", &format!("{ca}}}")));
 
         let site = |version: &str, name: &str, more: &str| {
@@ -250,7 +250,7 @@ impl Operator {
 fn operator_is_installed_upgraded_and_removed() {
     alone(|machine| {
         let (_webhook, ca) = machine.serve("convert", SERVER, "IP:127.0.0.1");
-        let _up = machine.up();
+        let _server = machine.server();
         let both = SITES.replace("CA}", &format!("{ca}}}"));
         let (first, second) = both.split_once("  - name: v2\n").unwrap();
         let start = first.find("  conversion:").unwrap();

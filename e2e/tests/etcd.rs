@@ -365,8 +365,7 @@ fn cluster_is_imported_from_a_running_etcd() {
         assert!(machine.knarr(&import).failure().contains("store already exists"));
         drop(running);
 
-        let server = machine.start("server @data @kubeconfig --bind-address 127.0.0.1");
-        server.line("ready", |line| line.starts_with("Ready"));
+        let _server = machine.server();
         let config = machine.json("-n shop get configmap config");
         assert_eq!(config["data"]["greeting"], "Grüße");
         assert_eq!(config["binaryData"]["raw"], "AAEC/w==");

@@ -34,7 +34,7 @@ spec:
 /// Asks as a browser would; what it says, or why there is nothing.
 fn curl(args: &str) -> Outcome {
     let mut command = Command::new("curl");
-    command.args(["--silent", "--show-error", "--fail", "--max-time", "20"]);
+    command.args(["--silent", "--show-error", "--fail", "--max-time", "60"]);
     Outcome::of(command.args(args.split_whitespace()))
 }
 

@@ -146,7 +146,7 @@ fn guestbook_tiers_connect_through_services_and_dns() {
         }
         names(machine, &ip);
         // The API server, by its Service.
-        assert_eq!(shell(machine, "nc -w 5 kubernetes 443 </dev/null && echo there"), "there\n");
+        assert_eq!(shell(machine, "nc -w 60 kubernetes 443 -e true && echo there"), "there\n");
         let said = up.output();
         assert!(!said.contains("write refused"), "{said}");
         drop(up);

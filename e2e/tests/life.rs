@@ -1,6 +1,6 @@
 //! Pod lifecycle on a node: probes, hooks, termination messages, environment and shared namespaces.
 
-use knarr_e2e::{Machine, Running, alone};
+use knarr_e2e::{Machine, Running, alone, cases};
 
 /// A container of busybox that runs one line of shell, with more fields in flow style.
 fn container(name: &str, script: &str, more: &str) -> String {
@@ -39,32 +39,28 @@ fn event(machine: &Machine, pod: &str, words: &str) {
     events.line(words, |line| line.contains(words));
 }
 
-#[test]
-fn readiness_probe_controls_pod_and_endpoint_readiness() {
-    alone(|machine| {
-        let _up = cluster(machine);
-        let probe = "readinessProbe: {exec: {command: [cat, /ready]}, periodSeconds: 1}";
-        machine.apply(&pod("gate", "", &[container("main", RUN, probe)]));
-        machine.apply(
-            "apiVersion: v1\nkind: Service\nmetadata: {name: gate}\n\
-             spec: {selector: {app: gate}, ports: [{port: 80}]}\n",
-        );
-        machine.wait("pod/gate", "jsonpath={.status.phase}=Running");
-        event(machine, "gate", "Readiness probe failed: cat: can't open '/ready'");
-        let why = ".status.conditions[?(@.type==\"Ready\")].message";
-        let why = machine.value("pod/gate", why);
-        assert_eq!(why, "containers with unready status: [main]");
-        let slices = "endpointslices -l kubernetes.io/service-name=gate";
-        let ready = ".items[*].endpoints[*].conditions.ready";
-        assert_ne!(machine.value(slices, ready), "true");
-        machine.kubectl("exec gate -- touch /ready");
-        machine.wait("pod/gate", "condition=Ready");
-        machine.wait(slices, "jsonpath={.endpoints[0].conditions.ready}=true");
-        machine.kubectl("exec gate -- rm /ready");
-        machine.wait("pod/gate", "condition=Ready=false");
-        assert_eq!(state(machine, "gate", ".restartCount"), "0");
-        machine.kubectl("delete pod gate --timeout=60s");
-    });
+fn readiness_probe_controls_pod_and_endpoint_readiness(machine: &Machine) {
+    let probe = "readinessProbe: {exec: {command: [cat, /ready]}, periodSeconds: 1}";
+    machine.apply(&pod("gate", "", &[container("main", RUN, probe)]));
+    machine.apply(
+        "apiVersion: v1\nkind: Service\nmetadata: {name: gate}\n\
+         spec: {selector: {app: gate}, ports: [{port: 80}]}\n",
+    );
+    machine.wait("pod/gate", "jsonpath={.status.phase}=Running");
+    event(machine, "gate", "Readiness probe failed: cat: can't open '/ready'");
+    let why = ".status.conditions[?(@.type==\"Ready\")].message";
+    let why = machine.value("pod/gate", why);
+    assert_eq!(why, "containers with unready status: [main]");
+    let slices = "endpointslices -l kubernetes.io/service-name=gate";
+    let ready = ".items[*].endpoints[*].conditions.ready";
+    assert_ne!(machine.value(slices, ready), "true");
+    machine.kubectl("exec gate -- touch /ready");
+    machine.wait("pod/gate", "condition=Ready");
+    machine.wait(slices, "jsonpath={.endpoints[0].conditions.ready}=true");
+    machine.kubectl("exec gate -- rm /ready");
+    machine.wait("pod/gate", "condition=Ready=false");
+    assert_eq!(state(machine, "gate", ".restartCount"), "0");
+    machine.kubectl("delete pod gate --timeout=60s");
 }
 
 #[test]
@@ -88,112 +84,107 @@ fn failed_liveness_probe_restarts_the_container() {
     });
 }
 
-#[test]
-fn startup_probe_delays_the_liveness_probe() {
-    alone(|machine| {
-        let _up = cluster(machine);
-        let probes = "startupProbe: {tcpSocket: {port: 8080}, periodSeconds: 1, \
-                      failureThreshold: 60}, \
-                      livenessProbe: {exec: {command: [cat, /begun]}, periodSeconds: 1, \
-                      timeoutSeconds: 30, failureThreshold: 1, terminationGracePeriodSeconds: 1}";
-        let serve = "while ! test -e /go; do sleep 0.1; done; touch /begun; \
-                     httpd -f -p 8080 & wait";
-        machine.apply(&pod("slow", "", &[container("main", serve, probes)]));
-        event(machine, "slow", "Startup probe failed: dial tcp");
-        assert_eq!(state(machine, "slow", ".started"), "false");
-        assert_eq!(state(machine, "slow", ".ready"), "false");
-        machine.kubectl("exec slow -- touch /go");
-        machine.wait("pod/slow", "condition=Ready");
-        assert_eq!(state(machine, "slow", ".started"), "true");
-        assert_eq!(state(machine, "slow", ".restartCount"), "0");
-        machine.kubectl("exec slow -- rm /begun");
-        machine.wait("pod/slow", "jsonpath={.status.containerStatuses[0].restartCount}=1");
-        machine.kubectl("delete pod slow --grace-period=1 --timeout=60s");
-    });
+fn startup_probe_delays_the_liveness_probe(machine: &Machine) {
+    let probes = "startupProbe: {tcpSocket: {port: 8080}, periodSeconds: 1, \
+                  failureThreshold: 60}, \
+                  livenessProbe: {exec: {command: [cat, /begun]}, periodSeconds: 1, \
+                  timeoutSeconds: 30, failureThreshold: 1, terminationGracePeriodSeconds: 1}";
+    let serve = "while ! test -e /go; do sleep 0.1; done; touch /begun; \
+                 httpd -f -p 8080 & wait";
+    machine.apply(&pod("slow", "", &[container("main", serve, probes)]));
+    event(machine, "slow", "Startup probe failed: dial tcp");
+    assert_eq!(state(machine, "slow", ".started"), "false");
+    assert_eq!(state(machine, "slow", ".ready"), "false");
+    machine.kubectl("exec slow -- touch /go");
+    machine.wait("pod/slow", "condition=Ready");
+    assert_eq!(state(machine, "slow", ".started"), "true");
+    assert_eq!(state(machine, "slow", ".restartCount"), "0");
+    machine.kubectl("exec slow -- rm /begun");
+    machine.wait("pod/slow", "jsonpath={.status.containerStatuses[0].restartCount}=1");
+    machine.kubectl("delete pod slow --grace-period=1 --timeout=60s");
+}
+
+fn post_start_hook_runs_and_pre_stop_hook_precedes_sigterm(machine: &Machine) {
+    let script = "trap 'echo signal; exit 0' TERM; sleep 1000 & wait";
+    let say = |word: &str| format!("exec: {{command: [sh, -c, 'echo {word} > /proc/1/fd/1']}}");
+    let hooks =
+        format!("lifecycle: {{postStart: {{{}}}, preStop: {{{}}}}}", say("began"), say("last"));
+    machine.apply(&pod("hooks", "", &[container("main", script, &hooks)]));
+    machine.wait("pod/hooks", "condition=Ready");
+    let log = machine.follow("logs -f hooks");
+    log.line("began", |line| line.contains("began"));
+    machine.kubectl("delete pod hooks --wait=false");
+    let first = log.line("the hook", |line| ["last", "signal"].contains(&line.trim()));
+    assert_eq!(first.trim(), "last");
+    log.line("the signal", |line| line.contains("signal"));
+    machine.wait("pod/hooks", "delete");
+}
+
+fn post_start_hook_blocks_startup_and_its_failure_restarts(machine: &Machine) {
+    let wait = "volumeMounts: [{name: word, mountPath: /word}], \
+                lifecycle: {postStart: {exec: {command: [sh, -c, \
+                'until test -e /word/go; do sleep 0.1; done']}}}";
+    let word = machine.path("word");
+    let volume = format!(
+        "volumes: [{{name: word, hostPath: {{path: '{}', type: DirectoryOrCreate}}}}]",
+        word.display()
+    );
+    let two = [container("main", RUN, wait), container("next", RUN, "")];
+    machine.apply(&pod("held", &volume, &two));
+    event(machine, "held", "Container started");
+    assert_eq!(state(machine, "held", ".state.waiting.reason"), "ContainerCreating");
+    assert_eq!(machine.value("pod/held", ".status.phase"), "Pending");
+    let next = ".status.containerStatuses[1].containerID";
+    assert_eq!(machine.value("pod/held", next), "", "begins after the hook before it");
+    std::fs::write(word.join("go"), "").unwrap();
+    machine.wait("pod/held", "condition=Ready");
+    let fail = "lifecycle: {postStart: {exec: {command: ['false']}}}";
+    machine.apply(&pod("fails", "", &[container("main", RUN, fail)]));
+    event(machine, "fails", "PostStartHook failed");
+    machine.wait("pod/fails", "jsonpath={.status.containerStatuses[0].restartCount}=1");
+    machine.kubectl("delete pod held fails --timeout=60s");
+}
+
+fn termination_messages_are_reported_in_the_status(machine: &Machine) {
+    let log = "terminationMessagePolicy: FallbackToLogsOnError";
+    let own = "terminationMessagePath: /tmp/words";
+    let pods = [
+        pod(
+            "file",
+            "restartPolicy: Never",
+            &[container("main", "echo -n bye > /dev/termination-log; exit 3", "")],
+        ),
+        pod("path", "restartPolicy: Never", &[container("main", "echo done > /tmp/words", own)]),
+        pod("log", "restartPolicy: Never", &[container("main", "echo oh no; exit 1", log)]),
+        pod("fine", "restartPolicy: Never", &[container("main", "echo well", log)]),
+    ];
+    machine.apply(&pods.concat());
+    for (name, phase, message) in [
+        ("file", "Failed", "bye"),
+        ("path", "Succeeded", "done\n"),
+        ("log", "Failed", "oh no\n"),
+        ("fine", "Succeeded", ""),
+    ] {
+        machine.wait(&format!("pod/{name}"), &format!("jsonpath={{.status.phase}}={phase}"));
+        assert_eq!(state(machine, name, ".state.terminated.message"), message, "{name}");
+    }
+    assert_eq!(state(machine, "file", ".state.terminated.exitCode"), "3");
+    assert_eq!(state(machine, "file", ".state.terminated.reason"), "Error");
+    machine.kubectl("delete pod file path log fine --timeout=60s");
 }
 
 #[test]
-fn post_start_hook_runs_and_pre_stop_hook_precedes_sigterm() {
+fn probes_hooks_and_termination_messages_work() {
     alone(|machine| {
         let _up = cluster(machine);
-        let script = "trap 'echo signal; exit 0' TERM; sleep 1000 & wait";
-        let say = |word: &str| format!("exec: {{command: [sh, -c, 'echo {word} > /proc/1/fd/1']}}");
-        let hooks =
-            format!("lifecycle: {{postStart: {{{}}}, preStop: {{{}}}}}", say("began"), say("last"));
-        machine.apply(&pod("hooks", "", &[container("main", script, &hooks)]));
-        machine.wait("pod/hooks", "condition=Ready");
-        let log = machine.follow("logs -f hooks");
-        log.line("began", |line| line.contains("began"));
-        machine.kubectl("delete pod hooks --wait=false");
-        let first = log.line("the hook", |line| ["last", "signal"].contains(&line.trim()));
-        assert_eq!(first.trim(), "last");
-        log.line("the signal", |line| line.contains("signal"));
-        machine.wait("pod/hooks", "delete");
-    });
-}
-
-#[test]
-fn post_start_hook_blocks_startup_and_its_failure_restarts() {
-    alone(|machine| {
-        let _up = cluster(machine);
-        let wait = "volumeMounts: [{name: word, mountPath: /word}], \
-                    lifecycle: {postStart: {exec: {command: [sh, -c, \
-                    'until test -e /word/go; do sleep 0.1; done']}}}";
-        let word = machine.path("word");
-        let volume = format!(
-            "volumes: [{{name: word, hostPath: {{path: '{}', type: DirectoryOrCreate}}}}]",
-            word.display()
+        cases!(
+            machine,
+            readiness_probe_controls_pod_and_endpoint_readiness,
+            startup_probe_delays_the_liveness_probe,
+            post_start_hook_runs_and_pre_stop_hook_precedes_sigterm,
+            post_start_hook_blocks_startup_and_its_failure_restarts,
+            termination_messages_are_reported_in_the_status
         );
-        let two = [container("main", RUN, wait), container("next", RUN, "")];
-        machine.apply(&pod("held", &volume, &two));
-        event(machine, "held", "Container started");
-        assert_eq!(state(machine, "held", ".state.waiting.reason"), "ContainerCreating");
-        assert_eq!(machine.value("pod/held", ".status.phase"), "Pending");
-        let next = ".status.containerStatuses[1].containerID";
-        assert_eq!(machine.value("pod/held", next), "", "begins after the hook before it");
-        std::fs::write(word.join("go"), "").unwrap();
-        machine.wait("pod/held", "condition=Ready");
-        let fail = "lifecycle: {postStart: {exec: {command: ['false']}}}";
-        machine.apply(&pod("fails", "", &[container("main", RUN, fail)]));
-        event(machine, "fails", "PostStartHook failed");
-        machine.wait("pod/fails", "jsonpath={.status.containerStatuses[0].restartCount}=1");
-        machine.kubectl("delete pod held fails --timeout=60s");
-    });
-}
-
-#[test]
-fn termination_messages_are_reported_in_the_status() {
-    alone(|machine| {
-        let _up = cluster(machine);
-        let log = "terminationMessagePolicy: FallbackToLogsOnError";
-        let own = "terminationMessagePath: /tmp/words";
-        let pods = [
-            pod(
-                "file",
-                "restartPolicy: Never",
-                &[container("main", "echo -n bye > /dev/termination-log; exit 3", "")],
-            ),
-            pod(
-                "path",
-                "restartPolicy: Never",
-                &[container("main", "echo done > /tmp/words", own)],
-            ),
-            pod("log", "restartPolicy: Never", &[container("main", "echo oh no; exit 1", log)]),
-            pod("fine", "restartPolicy: Never", &[container("main", "echo well", log)]),
-        ];
-        machine.apply(&pods.concat());
-        for (name, phase, message) in [
-            ("file", "Failed", "bye"),
-            ("path", "Succeeded", "done\n"),
-            ("log", "Failed", "oh no\n"),
-            ("fine", "Succeeded", ""),
-        ] {
-            machine.wait(&format!("pod/{name}"), &format!("jsonpath={{.status.phase}}={phase}"));
-            assert_eq!(state(machine, name, ".state.terminated.message"), message, "{name}");
-        }
-        assert_eq!(state(machine, "file", ".state.terminated.exitCode"), "3");
-        assert_eq!(state(machine, "file", ".state.terminated.reason"), "Error");
-        machine.kubectl("delete pod file path log fine --timeout=60s");
     });
 }
 
@@ -238,72 +229,66 @@ fn pair(machine: &Machine, more: &str, first: &str, fields: &str) {
     machine.wait("pod/pair", "condition=Ready");
 }
 
-#[test]
-fn containers_of_a_pod_share_its_network() {
-    alone(|machine| {
-        let _up = cluster(machine);
-        let serve = "mkdir /www; echo shared > /www/page; httpd -f -p 8080 -h /www";
-        pair(machine, "", serve, "");
-        let page = machine.kubectl("exec pair -c two -- wget -qO- http://127.0.0.1:8080/page");
-        assert_eq!(page, "shared\n");
-        machine.kubectl("delete pod pair --grace-period=1 --timeout=60s");
-    });
+fn containers_of_a_pod_share_its_network(machine: &Machine) {
+    let serve = "mkdir /www; echo shared > /www/page; httpd -f -p 8080 -h /www";
+    pair(machine, "", serve, "");
+    let page = machine.kubectl("exec pair -c two -- wget -qO- http://127.0.0.1:8080/page");
+    assert_eq!(page, "shared\n");
+    machine.kubectl("delete pod pair --grace-period=1 --timeout=60s");
+}
+
+fn containers_of_a_pod_share_its_host_name(machine: &Machine) {
+    pair(machine, "", RUN, "");
+    let names = ["one", "two"].map(|c| machine.kubectl(&format!("exec pair -c {c} -- hostname")));
+    assert_eq!(names, ["pair\n", "pair\n"]);
+    let spaces = ["one", "two"]
+        .map(|c| machine.kubectl(&format!("exec pair -c {c} -- readlink /proc/self/ns/uts")));
+    assert_eq!(spaces[0], spaces[1]);
+    machine.kubectl("delete pod pair --timeout=60s");
+}
+
+fn containers_of_a_pod_share_system_v_memory_and_posix_queues(machine: &Machine) {
+    pair(machine, "", RUN, "");
+    let spaces = ["one", "two"]
+        .map(|c| machine.kubectl(&format!("exec pair -c {c} -- readlink /proc/self/ns/ipc")));
+    assert_eq!(spaces[0], spaces[1], "System V");
+    machine.kubectl("exec pair -c one -- touch /dev/mqueue/letters /dev/shm/memory");
+    let queues = machine.kubectl("exec pair -c two -- ls /dev/mqueue /dev/shm");
+    assert!(queues.contains("letters") && queues.contains("memory"), "{queues}");
+    machine.kubectl("delete pod pair --timeout=60s");
+}
+
+fn containers_of_a_pod_share_its_volumes(machine: &Machine) {
+    let mount = "volumeMounts: [{name: common, mountPath: /common}]";
+    pair(machine, "volumes: [{name: common, emptyDir: {}}]", RUN, mount);
+    machine.kubectl("exec pair -c one -- touch /common/note");
+    assert_eq!(machine.kubectl("exec pair -c two -- ls /common"), "note\n");
+    machine.kubectl("delete pod pair --timeout=60s");
+}
+
+fn containers_share_processes_only_with_share_process_namespace(machine: &Machine) {
+    pair(machine, "", "sleep 7777", "");
+    let apart = machine.kubectl("exec pair -c two -- ps");
+    assert!(!apart.contains("7777"), "{apart}");
+    machine.kubectl("delete pod pair --grace-period=1 --timeout=60s");
+    pair(machine, "shareProcessNamespace: true", "sleep 7777", "");
+    let together = machine.kubectl("exec pair -c two -- ps");
+    assert!(together.contains("sleep 7777"), "{together}");
+    machine.kubectl("delete pod pair --grace-period=1 --timeout=60s");
 }
 
 #[test]
-fn containers_of_a_pod_share_its_host_name() {
+fn containers_of_a_pod_share_namespaces_and_volumes() {
     alone(|machine| {
         let _up = cluster(machine);
-        pair(machine, "", RUN, "");
-        let names =
-            ["one", "two"].map(|c| machine.kubectl(&format!("exec pair -c {c} -- hostname")));
-        assert_eq!(names, ["pair\n", "pair\n"]);
-        let spaces = ["one", "two"]
-            .map(|c| machine.kubectl(&format!("exec pair -c {c} -- readlink /proc/self/ns/uts")));
-        assert_eq!(spaces[0], spaces[1]);
-        machine.kubectl("delete pod pair --timeout=60s");
-    });
-}
-
-#[test]
-fn containers_of_a_pod_share_system_v_memory_and_posix_queues() {
-    alone(|machine| {
-        let _up = cluster(machine);
-        pair(machine, "", RUN, "");
-        let spaces = ["one", "two"]
-            .map(|c| machine.kubectl(&format!("exec pair -c {c} -- readlink /proc/self/ns/ipc")));
-        assert_eq!(spaces[0], spaces[1], "System V");
-        machine.kubectl("exec pair -c one -- touch /dev/mqueue/letters /dev/shm/memory");
-        let queues = machine.kubectl("exec pair -c two -- ls /dev/mqueue /dev/shm");
-        assert!(queues.contains("letters") && queues.contains("memory"), "{queues}");
-        machine.kubectl("delete pod pair --timeout=60s");
-    });
-}
-
-#[test]
-fn containers_of_a_pod_share_its_volumes() {
-    alone(|machine| {
-        let _up = cluster(machine);
-        let mount = "volumeMounts: [{name: common, mountPath: /common}]";
-        pair(machine, "volumes: [{name: common, emptyDir: {}}]", RUN, mount);
-        machine.kubectl("exec pair -c one -- touch /common/note");
-        assert_eq!(machine.kubectl("exec pair -c two -- ls /common"), "note\n");
-        machine.kubectl("delete pod pair --timeout=60s");
-    });
-}
-
-#[test]
-fn containers_share_processes_only_with_share_process_namespace() {
-    alone(|machine| {
-        let _up = cluster(machine);
-        pair(machine, "", "sleep 7777", "");
-        let apart = machine.kubectl("exec pair -c two -- ps");
-        assert!(!apart.contains("7777"), "{apart}");
-        machine.kubectl("delete pod pair --grace-period=1 --timeout=60s");
-        pair(machine, "shareProcessNamespace: true", "sleep 7777", "");
-        let together = machine.kubectl("exec pair -c two -- ps");
-        assert!(together.contains("sleep 7777"), "{together}");
-        machine.kubectl("delete pod pair --grace-period=1 --timeout=60s");
+        cases!(
+            machine,
+            containers_of_a_pod_share_its_network,
+            containers_of_a_pod_share_its_host_name,
+            containers_of_a_pod_share_system_v_memory_and_posix_queues,
+            containers_of_a_pod_share_its_volumes,
+            containers_share_processes_only_with_share_process_namespace
+        );
     });
 }
 

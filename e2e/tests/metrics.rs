@@ -58,6 +58,75 @@ fn kubectl_top_shows_cpu_usage_and_the_hpa_scales_up() {
     });
 }
 
+/// A metrics adapter that reports 30 for a custom metric and 40 for an external one.
+const ADAPTER: &str = r#"
+import http.server, json, ssl, sys
+
+class Adapter(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        _, _, group, version, *rest = self.path.split("?")[0].split("/") + ["", ""]
+        value = "30" if group.startswith("custom") else "40"
+        discovery = {"kind": "APIResourceList", "groupVersion": f"{group}/{version}"}
+        tree = {"items": [{"value": value}]} if any(rest) else discovery | {"resources": []}
+        self.send_response(200)
+        self.send_header("content-type", "application/json")
+        self.send_header("content-length", str(len(json.dumps(tree))))
+        self.end_headers()
+        self.wfile.write(json.dumps(tree).encode())
+
+server = http.server.ThreadingHTTPServer(("0.0.0.0", 8443), Adapter)
+context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+context.load_cert_chain(sys.argv[1] + "/cert.pem", sys.argv[1] + "/key.pem")
+server.socket = context.wrap_socket(server.socket, server_side=True)
+print("serving", flush=True)
+server.serve_forever()
+"#;
+
+const ADAPTED: &str = "
+apiVersion: apiregistration.k8s.io/v1
+kind: APIService
+metadata: {name: v1beta1.NAME.metrics.k8s.io}
+spec:
+  group: NAME.metrics.k8s.io
+  version: v1beta1
+  groupPriorityMinimum: 100
+  versionPriority: 100
+  service: {namespace: default, name: adapter, port: 8443}
+  insecureSkipTLSVerify: true
+";
+
+const ADAPTED_AUTOSCALER: &str = "
+apiVersion: autoscaling/v2
+kind: HorizontalPodAutoscaler
+metadata: {name: NAME}
+spec:
+  scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: NAME}
+  maxReplicas: 10
+  metrics: [{SOURCE metric: {name: qps}, target: {type: AverageValue, averageValue: 10}}}]
+";
+
+#[test]
+fn hpa_scales_on_custom_and_external_metrics() {
+    alone(|machine| {
+        let _server = machine.server();
+        let _adapter = machine.serve("adapter", ADAPTER, "DNS:localhost");
+        machine.kubectl("create service externalname adapter --external-name localhost");
+        let object = "type: Object, object: {describedObject: \
+                      {apiVersion: v1, kind: Service, name: adapter},";
+        let external = "type: External, external: {";
+        for (name, source, replicas) in [("custom", object, 3), ("external", external, 4)] {
+            machine.apply(&ADAPTED.replace("NAME", name));
+            let api = format!("apiservice/v1beta1.{name}.metrics.k8s.io");
+            machine.wait(&api, "condition=Available");
+            let deployment = format!("deployment/{name}");
+            machine.kubectl(&format!("create deployment {name} --image none --replicas 2"));
+            machine.wait(&deployment, "jsonpath={.status.replicas}=2");
+            machine.apply(&ADAPTED_AUTOSCALER.replace("NAME", name).replace("SOURCE", source));
+            machine.wait(&deployment, &format!("jsonpath={{.spec.replicas}}={replicas}"));
+        }
+    });
+}
+
 #[test]
 fn hpa_example_scales_up_and_down_with_load() {
     alone(|machine| {

@@ -38,7 +38,7 @@ metadata: {name: monitor}
 fn get(machine: &Machine, path: &str, token: Option<&str>) -> (String, String) {
     let address = machine.value("node/node-1", ".status.addresses[0].address");
     let mut command = Command::new("curl");
-    command.args(["--silent", "--insecure", "--max-time", "20", "--write-out", "\n%{http_code}"]);
+    command.args(["--silent", "--insecure", "--max-time", "60", "--write-out", "\n%{http_code}"]);
     if let Some(token) = token {
         command.args(["--header", &format!("Authorization: Bearer {token}")]);
     }

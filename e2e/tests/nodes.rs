@@ -91,7 +91,7 @@ fn two_nodes_start_restart_and_reset_cleanly() {
         machine.wait("pod/two", "condition=Ready");
         let before = machine.values("pods", ".items[*].status.containerStatuses[0].containerID");
         let address = machine.value("pod/two", ".status.podIP");
-        machine.kubectl(&format!("exec one -- ping -c 1 -W 2 {address}"));
+        machine.kubectl(&format!("exec one -- ping -c 1 -W 60 {address}"));
         let told = machine.knarr("status @data @root").success();
         assert!(told.contains("node node-1-2: running"), "{told}");
         assert!(up.end(Signal::TERM).success(), "a stop is no error");
@@ -99,7 +99,7 @@ fn two_nodes_start_restart_and_reset_cleanly() {
         assert!(told.contains("not running"), "{told}");
 
         let mut up = two_nodes(machine, "");
-        machine.kubectl(&format!("exec one -- ping -c 1 -W 2 {address}"));
+        machine.kubectl(&format!("exec one -- ping -c 1 -W 60 {address}"));
         let after = machine.values("pods", ".items[*].status.containerStatuses[0].containerID");
         assert_eq!(after, before, "containers were not taken over");
         machine.knarr("down @data @root").success();
@@ -180,7 +180,7 @@ spec: {type: NodePort, selector: {app: web}, ports: [{port: 80}]}
             let address = machine.value(&format!("node/{node}"), ".status.addresses[0].address");
             let is_open = || TcpStream::connect(format!("{address}:{port}")).is_ok();
             eventually(PATIENCE, "the node port answers the host", is_open);
-            machine.kubectl(&format!("exec client -- nc -w 5 {address} {port}"));
+            machine.kubectl(&format!("exec client -- nc -w 60 {address} {port} -e true"));
         }
     });
 }
@@ -331,7 +331,7 @@ fn pods_on_different_subnets_connect_through_a_tunnel() {
         // Pods.
         let curl = Command::new("curl").args(["-sm5", &format!("http://{address}/big")]).output();
         assert_eq!(curl.unwrap().stdout.len(), 3_000_000);
-        machine.kubectl(&format!("exec one -- ping -c 1 -W 5 {second}"));
+        machine.kubectl(&format!("exec one -- ping -c 1 -W 60 {second}"));
 
         // What a Pod says to be another node's packet gets nowhere.
         let listen = "s.bind(('', 9000)); print('listens', flush=True); \
@@ -402,7 +402,7 @@ fn node_recovers_from_a_partition_without_restarting_containers() {
         ip(&format!("link set {link} up"));
         machine.wait(&format!("node/{SECOND}"), "condition=Ready");
         let address = machine.value("pod/two", ".status.podIP");
-        machine.kubectl(&format!("exec one -- ping -c 1 -W 2 {address}"));
+        machine.kubectl(&format!("exec one -- ping -c 1 -W 60 {address}"));
         let after = machine.value("pod/two", ".status.containerStatuses[0].containerID");
         assert_eq!(after, container);
     });

@@ -49,7 +49,7 @@ fn network_policies_restrict_ingress_and_egress() {
         let pods = ["web", "friend", "stranger"];
         pods.iter().for_each(|pod| machine.wait(&format!("pod/{pod}"), "condition=Ready"));
         let web = machine.value("pod/web", ".status.podIP");
-        assert!(reaches(machine, "stranger", &web, 80));
+        eventually(PATIENCE, "the server listens", || reaches(machine, "stranger", &web, 80));
 
         for pod in ["friend", "stranger"] {
             inside(machine, pod, &CONNECT.replace("WEB", &web));

@@ -73,8 +73,7 @@ fn kube_proxy_runs_standalone() {
         };
         address("add");
         let backend = TcpListener::bind("192.0.2.9:80").unwrap();
-        let server = machine.start("server @data @kubeconfig --bind-address 127.0.0.1");
-        server.line("Ready", |line| line.starts_with("Ready"));
+        let server = machine.server();
         let kubeconfig = machine.kubeconfig();
         let line = format!("kube-proxy --kubeconfig {} @root", kubeconfig.display());
         let proxy = machine.start(&line);

@@ -4,7 +4,7 @@
 use std::io::Write;
 use std::process::Stdio;
 
-use knarr_e2e::{Follow, Machine, Outcome, Running, alone};
+use knarr_e2e::{Follow, Machine, Outcome, Running, alone, cases};
 use serde_json::json;
 
 /// A Pod of busybox that runs a script, and more of its container.
@@ -21,9 +21,13 @@ fn pod(name: &str, script: &str, more: &str) -> String {
 fn with_box(machine: &Machine) -> Running {
     let up = machine.up();
     machine.import("busybox");
+    start_box(machine);
+    up
+}
+
+fn start_box(machine: &Machine) {
     machine.apply(&pod("box", "sleep 1000000", ""));
     machine.wait("pod/box", "condition=Ready");
-    up
 }
 
 /// `kubectl exec`, with a script for the container's shell.
@@ -163,45 +167,42 @@ fn exec_tty_is_resized_and_hangs_up_on_disconnect() {
 }
 
 /// Programs made with client-go's `NewSPDYExecutor`, and kubectl before 1.31, know no WebSockets.
-#[test]
-fn exec_and_port_forward_work_over_spdy() {
-    alone(|machine| {
-        let _up = with_box(machine);
-        let kubectl = |args: &str| {
-            let mut command = machine.kubectl_command(args);
-            command.env("KUBECTL_REMOTE_COMMAND_WEBSOCKETS", "false");
-            command.env("KUBECTL_PORT_FORWARD_WEBSOCKETS", "false");
-            command
-        };
-        let exec = |script: &str, input: &[u8]| {
-            let mut command = kubectl("exec -i -v 7 box -- sh -c");
-            command.arg(script);
-            command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-            let mut child = command.spawn().unwrap();
-            let (mut to, input) = (child.stdin.take().unwrap(), input.to_vec());
-            std::thread::spawn(move || to.write_all(&input));
-            Outcome::from(child.wait_with_output().unwrap())
-        };
-        let both = exec("echo out; echo err >&2; exit 7", b"");
-        assert_eq!((both.out.as_str(), both.status.code()), ("out\n", Some(7)), "{both}");
-        assert!(
-            both.err.contains("\nerr\n") && both.err.contains("X-Stream-Protocol-Version"),
-            "{both}"
-        );
-        let input = vec![b'a'; 5_000_000];
-        assert!(exec("cat", &input).success().as_bytes() == input);
-        let mut terminal = Terminal::start(&mut kubectl("exec -it box -- sh"), 100, 30);
-        terminal.hear("# ");
-        terminal.say("stty size\n");
-        terminal.hear("30 100");
-        exec("echo hello > /tmp/index.html; httpd -p 8000 -h /tmp", b"").success();
-        let mut forward =
-            Running::start("port-forward", &mut kubectl("port-forward pod/box 18000:8000"));
-        forward.line("forwarding", |line| line.contains("Forwarding from 127.0.0.1:18000"));
-        let page = Outcome::of(std::process::Command::new("curl").args(["-s", "127.0.0.1:18000"]));
-        assert_eq!(page.success(), "hello\n");
-        forward.end(rustix::process::Signal::INT);
-    });
+fn exec_and_port_forward_work_over_spdy(machine: &Machine) {
+    start_box(machine);
+    let kubectl = |args: &str| {
+        let mut command = machine.kubectl_command(args);
+        command.env("KUBECTL_REMOTE_COMMAND_WEBSOCKETS", "false");
+        command.env("KUBECTL_PORT_FORWARD_WEBSOCKETS", "false");
+        command
+    };
+    let exec = |script: &str, input: &[u8]| {
+        let mut command = kubectl("exec -i -v 7 box -- sh -c");
+        command.arg(script);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = command.spawn().unwrap();
+        let (mut to, input) = (child.stdin.take().unwrap(), input.to_vec());
+        std::thread::spawn(move || to.write_all(&input));
+        Outcome::from(child.wait_with_output().unwrap())
+    };
+    let both = exec("echo out; echo err >&2; exit 7", b"");
+    assert_eq!((both.out.as_str(), both.status.code()), ("out\n", Some(7)), "{both}");
+    assert!(
+        both.err.contains("\nerr\n") && both.err.contains("X-Stream-Protocol-Version"),
+        "{both}"
+    );
+    let input = vec![b'a'; 5_000_000];
+    assert!(exec("cat", &input).success().as_bytes() == input);
+    let mut terminal = Terminal::start(&mut kubectl("exec -it box -- sh"), 100, 30);
+    terminal.hear("# ");
+    terminal.say("stty size\n");
+    terminal.hear("30 100");
+    exec("echo hello > /tmp/index.html; httpd -p 8000 -h /tmp", b"").success();
+    let mut forward =
+        Running::start("port-forward", &mut kubectl("port-forward pod/box 18000:8000"));
+    forward.line("forwarding", |line| line.contains("Forwarding from 127.0.0.1:18000"));
+    let page = Outcome::of(std::process::Command::new("curl").args(["-s", "127.0.0.1:18000"]));
+    assert_eq!(page.success(), "hello\n");
+    forward.end(rustix::process::Signal::INT);
 }
 
 /// Waits until that many processes of the machine have this command line.
@@ -252,153 +253,138 @@ fn command_with_input(kubectl: std::process::Command) -> std::process::Command {
     command
 }
 
-#[test]
-fn attach_forwards_stdin_and_stdout_of_the_main_process() {
-    alone(|machine| {
-        let _up = machine.up();
-        machine.import("busybox");
-        machine.apply(&pod(
-            "echo",
-            "while read x; do echo got $x; done; echo over; exit 5",
-            r#", "stdin": true, "stdinOnce": true"#,
-        ));
-        machine.wait("pod/echo", "condition=Ready");
+fn attach_forwards_stdin_and_stdout_of_the_main_process(machine: &Machine) {
+    machine.apply(&pod(
+        "echo",
+        "while read x; do echo got $x; done; echo over; exit 5",
+        r#", "stdin": true, "stdinOnce": true"#,
+    ));
+    machine.wait("pod/echo", "condition=Ready");
+    let mut command = machine.kubectl_command("attach -i echo");
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().unwrap();
+    child.stdin.take().unwrap().write_all(b"one\ntwo\n").unwrap();
+    let outcome = Outcome::from(child.wait_with_output().unwrap());
+    assert_eq!(outcome.out, "got one\ngot two\nover\n", "{outcome}");
+    machine.wait("pod/echo", "jsonpath={.status.phase}=Failed");
+    assert_eq!(machine.kubectl("logs echo"), "got one\ngot two\nover\n");
+}
+
+fn attach_ends_at_stdin_eof_and_keeps_container_stdin_open(machine: &Machine) {
+    machine.apply(&pod("echo", "cat; echo closed", r#", "stdin": true"#));
+    machine.wait("pod/echo", "condition=Ready");
+    let log = machine.follow("logs -f echo");
+    for (word, websockets) in [("one", "true"), ("two", "false")] {
         let mut command = machine.kubectl_command("attach -i echo");
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().unwrap();
-        child.stdin.take().unwrap().write_all(b"one\ntwo\n").unwrap();
-        let outcome = Outcome::from(child.wait_with_output().unwrap());
-        assert_eq!(outcome.out, "got one\ngot two\nover\n", "{outcome}");
-        machine.wait("pod/echo", "jsonpath={.status.phase}=Failed");
-        assert_eq!(machine.kubectl("logs echo"), "got one\ngot two\nover\n");
-    });
+        command.env("KUBECTL_REMOTE_COMMAND_WEBSOCKETS", websockets);
+        let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
+        writeln!(child.stdin.take().unwrap(), "{word}").unwrap();
+        assert!(child.wait().unwrap().success());
+        log.line("the input", |line| line == word);
+    }
+}
+
+fn concurrent_attaches_get_the_output_and_detach_independently(machine: &Machine) {
+    let script = "i=0; while :; do i=$((i+1)); echo tick $i; sleep 0.1; done";
+    machine.apply(&pod("ticks", script, ""));
+    machine.wait("pod/ticks", "condition=Ready");
+    let (stays, mut goes) = (machine.follow("attach ticks"), machine.follow("attach ticks"));
+    let tick = |line: &str| line.starts_with("tick ");
+    // They begin to hear at different ticks, and hear all that follow.
+    let first = |who: &Follow| {
+        let line = who.line("a tick", tick);
+        line.strip_prefix("tick ").unwrap().parse::<u32>().unwrap()
+    };
+    let shared = format!("tick {}", first(&stays).max(first(&goes)) + 1);
+    for who in [&stays, &goes] {
+        who.line("the same tick", |line| line == shared);
+    }
+    goes.end(rustix::process::Signal::KILL);
+    for _ in 0..10 {
+        stays.line("another tick", tick);
+    }
+}
+
+fn run_with_a_terminal_attaches_and_removes_the_pod(machine: &Machine) {
+    let run = "run -it --rm once --restart=Never --image=docker.io/library/busybox:1 \
+               --image-pull-policy=Never -- sh";
+    let mut terminal = Terminal::start(&mut machine.kubectl_command(run), 80, 24);
+    terminal.hear("If you don't see a command prompt");
+    terminal.say("\n");
+    terminal.hear("# ");
+    terminal.say("echo b-$((20+2)); stty size\n");
+    terminal.hear("b-22");
+    terminal.hear("24 80");
+    terminal.say("exit\n");
+    terminal.hear("pod \"once\" deleted");
+    assert_eq!(machine.kubectl("get pods -o name"), "");
+}
+
+fn debug_with_a_terminal_sees_the_processes_of_its_target(machine: &Machine) {
+    start_box(machine);
+    let debug = "debug -it box --target=main --container=look --image-pull-policy=Never \
+                 --image=docker.io/library/busybox:1 -- sh";
+    let mut terminal = Terminal::start(&mut machine.kubectl_command(debug), 80, 24);
+    terminal.hear("If you don't see a command prompt");
+    terminal.say("\n");
+    terminal.hear("# ");
+    terminal.say("tr '\\0' ' ' < /proc/1/cmdline; echo c-$((20+2)); exit 3\n");
+    terminal.hear("sleep");
+    terminal.hear("c-22");
+    let code = "{.status.ephemeralContainerStatuses[0].state.terminated.exitCode}";
+    machine.wait("pod/box", &format!("jsonpath={code}=3"));
+}
+
+fn slow_attach_client_gets_all_output(machine: &Machine) {
+    let run = "run -i --rm -q once --restart=Never --image=docker.io/library/busybox:1 \
+               --image-pull-policy=Never -- sh -c";
+    let mut command = machine.kubectl_command(run);
+    command.arg("cat >/dev/null; head -c 60000000 /dev/zero");
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().unwrap();
+    child.stdin.take().unwrap().write_all(b"go\n").unwrap();
+    // More than all pipes and sockets hold waits for the reader, in the container.
+    std::thread::sleep(std::time::Duration::from_secs(2));
+    let output = child.wait_with_output().unwrap();
+    assert!(
+        output.stdout.len() == 60_000_000,
+        "{} {}",
+        output.stdout.len(),
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 #[test]
-fn attach_ends_at_stdin_eof_and_keeps_container_stdin_open() {
+fn attach_and_run_forward_the_main_process() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
-        machine.apply(&pod("echo", "cat; echo closed", r#", "stdin": true"#));
-        machine.wait("pod/echo", "condition=Ready");
-        let log = machine.follow("logs -f echo");
-        for (word, websockets) in [("one", "true"), ("two", "false")] {
-            let mut command = machine.kubectl_command("attach -i echo");
-            command.env("KUBECTL_REMOTE_COMMAND_WEBSOCKETS", websockets);
-            let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
-            writeln!(child.stdin.take().unwrap(), "{word}").unwrap();
-            assert!(child.wait().unwrap().success());
-            log.line("the input", |line| line == word);
-        }
-    });
-}
-
-#[test]
-fn concurrent_attaches_get_the_output_and_detach_independently() {
-    alone(|machine| {
-        let _up = machine.up();
-        machine.import("busybox");
-        let script = "i=0; while :; do i=$((i+1)); echo tick $i; sleep 0.1; done";
-        machine.apply(&pod("ticks", script, ""));
-        machine.wait("pod/ticks", "condition=Ready");
-        let (stays, mut goes) = (machine.follow("attach ticks"), machine.follow("attach ticks"));
-        let tick = |line: &str| line.starts_with("tick ");
-        // They begin to hear at different ticks, and hear all that follow.
-        let first = |who: &Follow| {
-            let line = who.line("a tick", tick);
-            line.strip_prefix("tick ").unwrap().parse::<u32>().unwrap()
-        };
-        let shared = format!("tick {}", first(&stays).max(first(&goes)) + 1);
-        for who in [&stays, &goes] {
-            who.line("the same tick", |line| line == shared);
-        }
-        goes.end(rustix::process::Signal::KILL);
-        for _ in 0..10 {
-            stays.line("another tick", tick);
-        }
-    });
-}
-
-#[test]
-fn run_with_a_terminal_attaches_and_removes_the_pod() {
-    alone(|machine| {
-        let _up = machine.up();
-        machine.import("busybox");
-        let run = "run -it --rm once --restart=Never --image=docker.io/library/busybox:1 \
-                   --image-pull-policy=Never -- sh";
-        let mut terminal = Terminal::start(&mut machine.kubectl_command(run), 80, 24);
-        terminal.hear("If you don't see a command prompt");
-        terminal.say("\n");
-        terminal.hear("# ");
-        terminal.say("echo b-$((20+2)); stty size\n");
-        terminal.hear("b-22");
-        terminal.hear("24 80");
-        terminal.say("exit\n");
-        terminal.hear("pod \"once\" deleted");
-        assert_eq!(machine.kubectl("get pods -o name"), "");
-    });
-}
-
-#[test]
-fn debug_with_a_terminal_sees_the_processes_of_its_target() {
-    alone(|machine| {
-        let _up = with_box(machine);
-        let debug = "debug -it box --target=main --container=look --image-pull-policy=Never \
-                     --image=docker.io/library/busybox:1 -- sh";
-        let mut terminal = Terminal::start(&mut machine.kubectl_command(debug), 80, 24);
-        terminal.hear("If you don't see a command prompt");
-        terminal.say("\n");
-        terminal.hear("# ");
-        terminal.say("tr '\\0' ' ' < /proc/1/cmdline; echo c-$((20+2)); exit 3\n");
-        terminal.hear("sleep");
-        terminal.hear("c-22");
-        let code = "{.status.ephemeralContainerStatuses[0].state.terminated.exitCode}";
-        machine.wait("pod/box", &format!("jsonpath={code}=3"));
-    });
-}
-
-#[test]
-fn slow_attach_client_gets_all_output() {
-    alone(|machine| {
-        let _up = machine.up();
-        machine.import("busybox");
-        let run = "run -i --rm -q once --restart=Never --image=docker.io/library/busybox:1 \
-                   --image-pull-policy=Never -- sh -c";
-        let mut command = machine.kubectl_command(run);
-        command.arg("cat >/dev/null; head -c 60000000 /dev/zero");
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().unwrap();
-        child.stdin.take().unwrap().write_all(b"go\n").unwrap();
-        // More than all pipes and sockets hold waits for the reader, in the container.
-        std::thread::sleep(std::time::Duration::from_secs(2));
-        let output = child.wait_with_output().unwrap();
-        assert!(
-            output.stdout.len() == 60_000_000,
-            "{} {}",
-            output.stdout.len(),
-            String::from_utf8_lossy(&output.stderr)
+        cases!(
+            machine,
+            attach_forwards_stdin_and_stdout_of_the_main_process,
+            attach_ends_at_stdin_eof_and_keeps_container_stdin_open,
+            concurrent_attaches_get_the_output_and_detach_independently,
+            run_with_a_terminal_attaches_and_removes_the_pod,
+            slow_attach_client_gets_all_output
         );
     });
 }
 
-#[test]
-fn cp_copies_a_directory_tree_in_both_directions() {
-    alone(|machine| {
-        let _up = with_box(machine);
-        let here = machine.path("tree");
-        std::fs::create_dir_all(here.join("deep/er")).unwrap();
-        let random: Vec<u8> =
-            (0..20_000_000u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
-        std::fs::write(here.join("deep/big"), &random).unwrap();
-        std::fs::write(here.join("deep/er/small"), "small\n").unwrap();
-        machine.kubectl(&format!("cp {} box:/tmp/there", here.display()));
-        let back = machine.path("back");
-        machine.kubectl(&format!("cp box:/tmp/there {}", back.display()));
-        assert!(std::fs::read(back.join("deep/big")).unwrap() == random, "not the same bytes");
-        assert_eq!(std::fs::read_to_string(back.join("deep/er/small")).unwrap(), "small\n");
-        let sum = exec(machine, "", "cat /tmp/there/deep/big | wc -c", b"").success();
-        assert_eq!(sum.trim(), "20000000");
-    });
+fn cp_copies_a_directory_tree_in_both_directions(machine: &Machine) {
+    start_box(machine);
+    let here = machine.path("tree");
+    std::fs::create_dir_all(here.join("deep/er")).unwrap();
+    let random: Vec<u8> =
+        (0..20_000_000u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
+    std::fs::write(here.join("deep/big"), &random).unwrap();
+    std::fs::write(here.join("deep/er/small"), "small\n").unwrap();
+    machine.kubectl(&format!("cp {} box:/tmp/there", here.display()));
+    let back = machine.path("back");
+    machine.kubectl(&format!("cp box:/tmp/there {}", back.display()));
+    assert!(std::fs::read(back.join("deep/big")).unwrap() == random, "not the same bytes");
+    assert_eq!(std::fs::read_to_string(back.join("deep/er/small")).unwrap(), "small\n");
+    let sum = exec(machine, "", "cat /tmp/there/deep/big | wc -c", b"").success();
+    assert_eq!(sum.trim(), "20000000");
 }
 
 #[test]
@@ -448,57 +434,65 @@ fn logs_are_followed_to_the_last_line_and_honour_options() {
     });
 }
 
-#[test]
-fn previous_container_log_is_kept() {
-    alone(|machine| {
-        let _up = machine.up();
-        machine.import("busybox");
-        let script = "echo run; test -e /dev/shm/x || { touch /dev/shm/x; exit 1; }; sleep 1000000";
-        machine.apply(
-            &pod("twice", script, "").replace("Never\", \"containers", "Always\", \"containers"),
-        );
-        machine.wait("pod/twice", "jsonpath={.status.containerStatuses[0].restartCount}=1");
-        machine.wait("pod/twice", "condition=Ready");
-        assert_eq!(machine.kubectl("logs twice --previous"), "run\n");
-        let follow = machine.follow("logs -f twice");
-        follow.line("run", |line| line == "run");
+fn previous_container_log_is_kept(machine: &Machine) {
+    let script = "echo run; test -e /dev/shm/x || { touch /dev/shm/x; exit 1; }; sleep 1000000";
+    machine.apply(
+        &pod("twice", script, "").replace("Never\", \"containers", "Always\", \"containers"),
+    );
+    machine.wait("pod/twice", "jsonpath={.status.containerStatuses[0].restartCount}=1");
+    machine.wait("pod/twice", "condition=Ready");
+    assert_eq!(machine.kubectl("logs twice --previous"), "run\n");
+    let follow = machine.follow("logs -f twice");
+    follow.line("run", |line| line == "run");
+}
+
+fn port_forward_serves_parallel_connections_and_reports_refusals(machine: &Machine) {
+    start_box(machine);
+    let httpd = "cd /tmp; echo hello > index.html; head -c 3000000 /dev/zero > big; \
+                 httpd -p 8000 -h /tmp";
+    exec(machine, "", httpd, b"").success();
+    let mut forward = machine.follow("port-forward pod/box 18000:8000 18001:8001");
+    forward.line("forwarding", |line| line.contains("Forwarding from 127.0.0.1:18001"));
+    let get = |page: &'static str| {
+        std::thread::spawn(move || {
+            use std::io::Read;
+            let mut stream = std::net::TcpStream::connect("127.0.0.1:18000").unwrap();
+            write!(stream, "GET /{page} HTTP/1.0\r\n\r\n").unwrap();
+            let mut answer = Vec::new();
+            stream.read_to_end(&mut answer).unwrap();
+            answer
+        })
+    };
+    let pages: Vec<_> =
+        (0..20).map(|at| get(if at % 2 == 0 { "index.html" } else { "big" })).collect();
+    for (at, page) in pages.into_iter().enumerate() {
+        let page = page.join().unwrap();
+        if at % 2 == 0 {
+            assert!(page.ends_with(b"hello\n"), "{}", String::from_utf8_lossy(&page));
+        } else {
+            assert!(page.len() > 3_000_000, "{} bytes", page.len());
+        }
+    }
+    std::net::TcpStream::connect("127.0.0.1:18001").unwrap();
+    forward.line("the refusal", |line| {
+        line.contains("error forwarding port 8001") && line.contains("connection refused")
     });
+    forward.end(rustix::process::Signal::INT);
 }
 
 #[test]
-fn port_forward_serves_parallel_connections_and_reports_refusals() {
+fn spdy_debug_cp_logs_and_port_forward_reach_a_pod() {
     alone(|machine| {
-        let _up = with_box(machine);
-        let httpd = "cd /tmp; echo hello > index.html; head -c 3000000 /dev/zero > big; \
-                     httpd -p 8000 -h /tmp";
-        exec(machine, "", httpd, b"").success();
-        let mut forward = machine.follow("port-forward pod/box 18000:8000 18001:8001");
-        forward.line("forwarding", |line| line.contains("Forwarding from 127.0.0.1:18001"));
-        let get = |page: &'static str| {
-            std::thread::spawn(move || {
-                use std::io::Read;
-                let mut stream = std::net::TcpStream::connect("127.0.0.1:18000").unwrap();
-                write!(stream, "GET /{page} HTTP/1.0\r\n\r\n").unwrap();
-                let mut answer = Vec::new();
-                stream.read_to_end(&mut answer).unwrap();
-                answer
-            })
-        };
-        let pages: Vec<_> =
-            (0..20).map(|at| get(if at % 2 == 0 { "index.html" } else { "big" })).collect();
-        for (at, page) in pages.into_iter().enumerate() {
-            let page = page.join().unwrap();
-            if at % 2 == 0 {
-                assert!(page.ends_with(b"hello\n"), "{}", String::from_utf8_lossy(&page));
-            } else {
-                assert!(page.len() > 3_000_000, "{} bytes", page.len());
-            }
-        }
-        std::net::TcpStream::connect("127.0.0.1:18001").unwrap();
-        forward.line("the refusal", |line| {
-            line.contains("error forwarding port 8001") && line.contains("connection refused")
-        });
-        forward.end(rustix::process::Signal::INT);
+        let _up = machine.up();
+        machine.import("busybox");
+        cases!(
+            machine,
+            exec_and_port_forward_work_over_spdy,
+            debug_with_a_terminal_sees_the_processes_of_its_target,
+            cp_copies_a_directory_tree_in_both_directions,
+            previous_container_log_is_kept,
+            port_forward_serves_parallel_connections_and_reports_refusals
+        );
     });
 }
 

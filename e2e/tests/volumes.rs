@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use knarr_e2e::{Machine, alone};
+use knarr_e2e::{Machine, alone, cases};
 
 /// A Pod `p` with one container of busybox; `volumes` and `mounts` as JSON lists' insides.
 fn pod(script: &str, volumes: &str, mounts: &str, more: &str) -> String {
@@ -95,38 +95,28 @@ fn config_map_updates_reach_a_running_container() {
     });
 }
 
-#[test]
-fn pod_waits_for_a_missing_config_map_volume() {
-    alone(|machine| {
-        let _up = machine.up();
-        machine.import("busybox");
-        let volumes = "{name: map, configMap: {name: late}}";
-        machine.apply(&pod(SLEEP, volumes, "{name: map, mountPath: /map}", ""));
-        let events = machine.follow("events --for pod/p --watch");
-        let missing = "MountVolume.SetUp failed for volume \"map\" : configmap \"late\" not found";
-        events.line("FailedMount", |line| line.contains(missing));
-        machine.kubectl("create configmap late --from-literal=key=here");
-        machine.wait("pod/p", "condition=Ready");
-        assert_eq!(inside(machine, "cat /map/key"), "here");
-        gone(machine);
-    });
+fn pod_waits_for_a_missing_config_map_volume(machine: &Machine) {
+    let volumes = "{name: map, configMap: {name: late}}";
+    machine.apply(&pod(SLEEP, volumes, "{name: map, mountPath: /map}", ""));
+    let events = machine.follow("events --for pod/p --watch");
+    let missing = "MountVolume.SetUp failed for volume \"map\" : configmap \"late\" not found";
+    events.line("FailedMount", |line| line.contains(missing));
+    machine.kubectl("create configmap late --from-literal=key=here");
+    machine.wait("pod/p", "condition=Ready");
+    assert_eq!(inside(machine, "cat /map/key"), "here");
+    gone(machine);
 }
 
-#[test]
-fn pod_waits_for_a_missing_config_map_key_ref() {
-    alone(|machine| {
-        let _up = machine.up();
-        machine.import("busybox");
-        let from = "configMapKeyRef: {name: late, key: key}";
-        let env = format!("    env: [{{name: KEY, valueFrom: {{{from}}}}}]\n    command:");
-        machine.apply(&pod("echo $KEY; exec sleep 1000", "", "", "").replace("    command:", &env));
-        let reason = "jsonpath={.status.containerStatuses[0].state.waiting.reason}";
-        machine.wait("pod/p", &format!("{reason}=CreateContainerConfigError"));
-        machine.kubectl("create configmap late --from-literal=key=here");
-        machine.wait("pod/p", "condition=Ready");
-        assert_eq!(machine.kubectl("logs p"), "here\n");
-        gone(machine);
-    });
+fn pod_waits_for_a_missing_config_map_key_ref(machine: &Machine) {
+    let from = "configMapKeyRef: {name: late, key: key}";
+    let env = format!("    env: [{{name: KEY, valueFrom: {{{from}}}}}]\n    command:");
+    machine.apply(&pod("echo $KEY; exec sleep 1000", "", "", "").replace("    command:", &env));
+    let reason = "jsonpath={.status.containerStatuses[0].state.waiting.reason}";
+    machine.wait("pod/p", &format!("{reason}=CreateContainerConfigError"));
+    machine.kubectl("create configmap late --from-literal=key=here");
+    machine.wait("pod/p", "condition=Ready");
+    assert_eq!(machine.kubectl("logs p"), "here\n");
+    gone(machine);
 }
 
 #[test]
@@ -166,25 +156,20 @@ fn mounts_propagate_between_containers_and_are_cleaned_up() {
     });
 }
 
-#[test]
-fn downward_api_volume_reflects_label_changes() {
-    alone(|machine| {
-        let _up = machine.up();
-        machine.import("busybox");
-        let volumes = "{name: self, downwardAPI: {items: [\
-            {path: labels, fieldRef: {fieldPath: metadata.labels}}, \
-            {path: deep/name, fieldRef: {fieldPath: metadata.name}}, \
-            {path: memory, mode: 0440, resourceFieldRef: {containerName: main, \
-            resource: limits.memory, divisor: 1Mi}}]}}";
-        let script = told("echo $(cat /self/labels /self/deep/name /self/memory)");
-        run(machine, &pod(&script, volumes, "{name: self, mountPath: /self}", ""));
-        let log = machine.follow("logs -f p");
-        log.line("its first labels", |line| line == "app=\"first\"p64");
-        machine.kubectl("label pod p app=second --overwrite");
-        log.line("its second labels", |line| line == "app=\"second\"p64");
-        assert_eq!(inside(machine, "stat -L -c %a /self/memory"), "440");
-        gone(machine);
-    });
+fn downward_api_volume_reflects_label_changes(machine: &Machine) {
+    let volumes = "{name: self, downwardAPI: {items: [\
+        {path: labels, fieldRef: {fieldPath: metadata.labels}}, \
+        {path: deep/name, fieldRef: {fieldPath: metadata.name}}, \
+        {path: memory, mode: 0440, resourceFieldRef: {containerName: main, \
+        resource: limits.memory, divisor: 1Mi}}]}}";
+    let script = told("echo $(cat /self/labels /self/deep/name /self/memory)");
+    run(machine, &pod(&script, volumes, "{name: self, mountPath: /self}", ""));
+    let log = machine.follow("logs -f p");
+    log.line("its first labels", |line| line == "app=\"first\"p64");
+    machine.kubectl("label pod p app=second --overwrite");
+    log.line("its second labels", |line| line == "app=\"second\"p64");
+    assert_eq!(inside(machine, "stat -L -c %a /self/memory"), "440");
+    gone(machine);
 }
 
 #[test]
@@ -221,104 +206,106 @@ fn projected_token_is_bound_to_its_audience_and_pod() {
     });
 }
 
-#[test]
-fn empty_dir_is_shared_and_its_memory_size_limit_is_enforced() {
-    alone(|machine| {
-        let _up = machine.up();
-        machine.import("busybox");
-        let volumes = "{name: disk, emptyDir: {}}, \
-            {name: memory, emptyDir: {medium: Memory, sizeLimit: 1Mi}}";
-        let mounts = "{name: disk, mountPath: /disk}, {name: memory, mountPath: /memory}, \
-            {name: disk, mountPath: /memory/inner}";
-        let second = format!(
-            "{}  - name: other
+fn empty_dir_is_shared_and_its_memory_size_limit_is_enforced(machine: &Machine) {
+    let volumes = "{name: disk, emptyDir: {}}, \
+        {name: memory, emptyDir: {medium: Memory, sizeLimit: 1Mi}}";
+    let mounts = "{name: disk, mountPath: /disk}, {name: memory, mountPath: /memory}, \
+        {name: disk, mountPath: /memory/inner}";
+    let second = format!(
+        "{}  - name: other
     image: busybox:1
     imagePullPolicy: Never
     volumeMounts: [{{name: disk, mountPath: /shared}}]
     command: [sh, -c, {:?}]
 ",
-            pod(
-                "echo mine > /disk/file; exec sleep 1000",
-                volumes,
-                mounts,
-                "securityContext: {fsGroup: 3000}"
-            ),
-            told("cat /shared/file")
+        pod(
+            "echo mine > /disk/file; exec sleep 1000",
+            volumes,
+            mounts,
+            "securityContext: {fsGroup: 3000}"
+        ),
+        told("cat /shared/file")
+    );
+    run(machine, &second);
+    let log = machine.follow("logs -f p -c other");
+    log.line("the other's file", |line| line == "mine");
+    let fits = "exec p -c main -- dd if=/dev/zero of=/memory/file bs=1k count=";
+    machine.kubectl(&format!("{fits}900"));
+    let full = machine.try_kubectl(&format!("{fits}2000")).failure();
+    assert!(full.contains("No space left on device"), "{full}");
+    let shown = inside(machine, "stat -c %a:%g /disk /memory /disk/file");
+    assert_eq!(shown, "2777:3000\n3777:3000\n644:3000");
+    assert_eq!(inside(machine, "cat /memory/inner/file"), "mine");
+    gone(machine);
+}
+
+fn host_path_type_is_checked(machine: &Machine) {
+    let place = machine.path("host");
+    fs::create_dir(&place).unwrap();
+    fs::write(place.join("file"), "of the node").unwrap();
+    let place = place.display();
+    let volume = |path: &str, kind: &str| {
+        format!("{{name: host, hostPath: {{path: {place}/{path}, type: {kind}}}}}")
+    };
+    let mount = "{name: host, mountPath: /host, readOnly: true}";
+    for (path, kind, wrong) in [
+        ("file", "Directory", "a directory"),
+        ("", "File", "a file"),
+        ("file", "Socket", "a socket file"),
+        ("file", "CharDevice", "a character device"),
+        ("file", "BlockDevice", "a block device"),
+    ] {
+        machine.apply(&pod(SLEEP, &volume(path, kind), mount, ""));
+        let text = format!("hostPath type check failed: {place}/{path} is not {wrong}");
+        let text = text.replace("/ is", " is");
+        let events = machine.follow("events --for pod/p --watch");
+        events.line(&text, |line| line.replace("/ is", " is").contains(&text));
+        gone(machine);
+    }
+    run(machine, &pod(SLEEP, &volume("new/deep", "DirectoryOrCreate"), mount, ""));
+    let written = machine.try_kubectl("exec p -- touch /host/x").failure();
+    assert!(written.contains("Read-only file system"), "{written}");
+    gone(machine);
+    assert!(machine.path("host/new/deep").is_dir(), "what is the node's stays");
+    run(machine, &pod(SLEEP, &volume("file", "FileOrCreate"), mount, ""));
+    assert_eq!(inside(machine, "cat /host"), "of the node");
+    gone(machine);
+    assert!(machine.path("host/file").is_file());
+}
+
+fn sub_path_is_created_and_cannot_escape_through_a_symlink(machine: &Machine) {
+    let volumes = "{name: v, emptyDir: {}}";
+    let mounts = "{name: v, mountPath: /all}, {name: v, mountPath: /part, subPath: a/b}, \
+        {name: v, mountPath: /named, subPathExpr: logs/$(NAME)}";
+    let script = "echo x > /part/file; echo y > /named/file; cat /all/a/b/file \
+        /all/logs/box/file; usleep 300000; rm -r /all/a; ln -s / /all/a; exit 1";
+    let manifest = pod(script, volumes, mounts, "")
+        .replace("    command:", "    env: [{name: NAME, value: box}]\n    command:");
+    machine.apply(&manifest);
+    let waiting = "WAITING:.status.containerStatuses[*].state.waiting";
+    let states = machine.follow(&format!("get pod p --watch -o custom-columns={waiting}"));
+    // `/b` may or may not exist on the node: that is not told.
+    let why = "map[message:failed to prepare subPath for volumeMount \"v\" of container \
+               \"main\" reason:CreateContainerConfigError]";
+    states.line("why it waits", |line| line.trim() == why);
+    assert_eq!(machine.kubectl("logs p"), "x\ny\n");
+    assert!(!std::path::Path::new("/b").exists());
+    gone(machine);
+}
+
+#[test]
+fn volume_types_are_mounted_and_cleaned_up() {
+    alone(|machine| {
+        let _up = machine.up();
+        machine.import("busybox");
+        cases!(
+            machine,
+            pod_waits_for_a_missing_config_map_volume,
+            pod_waits_for_a_missing_config_map_key_ref,
+            downward_api_volume_reflects_label_changes,
+            empty_dir_is_shared_and_its_memory_size_limit_is_enforced,
+            host_path_type_is_checked,
+            sub_path_is_created_and_cannot_escape_through_a_symlink
         );
-        run(machine, &second);
-        let log = machine.follow("logs -f p -c other");
-        log.line("the other's file", |line| line == "mine");
-        let fits = "exec p -c main -- dd if=/dev/zero of=/memory/file bs=1k count=";
-        machine.kubectl(&format!("{fits}900"));
-        let full = machine.try_kubectl(&format!("{fits}2000")).failure();
-        assert!(full.contains("No space left on device"), "{full}");
-        let shown = inside(machine, "stat -c %a:%g /disk /memory /disk/file");
-        assert_eq!(shown, "2777:3000\n3777:3000\n644:3000");
-        assert_eq!(inside(machine, "cat /memory/inner/file"), "mine");
-        gone(machine);
-    });
-}
-
-#[test]
-fn host_path_type_is_checked() {
-    alone(|machine| {
-        let _up = machine.up();
-        machine.import("busybox");
-        let place = machine.path("host");
-        fs::create_dir(&place).unwrap();
-        fs::write(place.join("file"), "of the node").unwrap();
-        let place = place.display();
-        let volume = |path: &str, kind: &str| {
-            format!("{{name: host, hostPath: {{path: {place}/{path}, type: {kind}}}}}")
-        };
-        let mount = "{name: host, mountPath: /host, readOnly: true}";
-        for (path, kind, wrong) in [
-            ("file", "Directory", "a directory"),
-            ("", "File", "a file"),
-            ("file", "Socket", "a socket file"),
-            ("file", "CharDevice", "a character device"),
-            ("file", "BlockDevice", "a block device"),
-        ] {
-            machine.apply(&pod(SLEEP, &volume(path, kind), mount, ""));
-            let text = format!("hostPath type check failed: {place}/{path} is not {wrong}");
-            let text = text.replace("/ is", " is");
-            let events = machine.follow("events --for pod/p --watch");
-            events.line(&text, |line| line.replace("/ is", " is").contains(&text));
-            gone(machine);
-        }
-        run(machine, &pod(SLEEP, &volume("new/deep", "DirectoryOrCreate"), mount, ""));
-        let written = machine.try_kubectl("exec p -- touch /host/x").failure();
-        assert!(written.contains("Read-only file system"), "{written}");
-        gone(machine);
-        assert!(machine.path("host/new/deep").is_dir(), "what is the node's stays");
-        run(machine, &pod(SLEEP, &volume("file", "FileOrCreate"), mount, ""));
-        assert_eq!(inside(machine, "cat /host"), "of the node");
-        gone(machine);
-        assert!(machine.path("host/file").is_file());
-    });
-}
-
-#[test]
-fn sub_path_is_created_and_cannot_escape_through_a_symlink() {
-    alone(|machine| {
-        let _up = machine.up();
-        machine.import("busybox");
-        let volumes = "{name: v, emptyDir: {}}";
-        let mounts = "{name: v, mountPath: /all}, {name: v, mountPath: /part, subPath: a/b}, \
-            {name: v, mountPath: /named, subPathExpr: logs/$(NAME)}";
-        let script = "echo x > /part/file; echo y > /named/file; cat /all/a/b/file \
-            /all/logs/box/file; usleep 300000; rm -r /all/a; ln -s / /all/a; exit 1";
-        let manifest = pod(script, volumes, mounts, "")
-            .replace("    command:", "    env: [{name: NAME, value: box}]\n    command:");
-        machine.apply(&manifest);
-        let waiting = "WAITING:.status.containerStatuses[*].state.waiting";
-        let states = machine.follow(&format!("get pod p --watch -o custom-columns={waiting}"));
-        // `/b` may or may not exist on the node: that is not told.
-        let why = "map[message:failed to prepare subPath for volumeMount \"v\" of container \
-                   \"main\" reason:CreateContainerConfigError]";
-        states.line("why it waits", |line| line.trim() == why);
-        assert_eq!(machine.kubectl("logs p"), "x\ny\n");
-        assert!(!std::path::Path::new("/b").exists());
-        gone(machine);
     });
 }

@@ -94,7 +94,7 @@ fn proxy(machine: &Machine, flags: &str) -> (Running, String) {
 #[test]
 fn websocket_watch_authenticates_with_a_token_subprotocol() {
     alone(|machine| {
-        let _up = machine.up();
+        let _server = machine.server();
         machine.kubectl("create serviceaccount reader");
         machine.kubectl("create role reader --verb watch --resource configmaps");
         machine.kubectl("create rolebinding reader --role reader --serviceaccount default:reader");

@@ -159,8 +159,7 @@ fn namespaced_user_sees_only_their_namespace() {
 #[test]
 fn unauthenticated_and_cross_origin_requests_are_rejected() {
     alone(|machine| {
-        let server = machine.start("server @data @kubeconfig --bind-address 127.0.0.1");
-        server.line("Ready", |line| line.starts_with("Ready"));
+        let _server = machine.server();
         let dashboard = Dashboard::start(machine, "@kubeconfig");
         let bearer = |token: &str| format!("Authorization: Bearer {token}");
         let status = |path, arguments: &[&str]| curl(&dashboard, path, arguments)[9..12].to_owned();

@@ -10,12 +10,15 @@ use super::{Outcome, Row, Site, group, ms};
 
 const RUNS: usize = 5;
 const LIMIT_MS: f64 = 5_000.0;
+/// For the loss of an etcd follower, which needs no election.
+const ENDPOINT_LIMIT_MS: f64 = 1_000.0;
 
 /// The benchmark.
 pub(super) fn failover(site: &Site) -> Outcome<Vec<Row>> {
-    let (mut api, mut store, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
+    let [mut api, mut store, mut ratios, mut endpoint] = [const { Vec::new() }; 4];
     for run in 0..RUNS {
-        api.push(api_failover(site)?);
+        api.push(api_pause(site, "--servers 3", || kill_leader(site))?);
+        endpoint.push(group::endpoint_failover(site, run)?);
         let [knarr, etcd] = group::failover(site, run)?;
         store.push(knarr);
         ratios.push(knarr / etcd);
@@ -24,7 +27,11 @@ pub(super) fn failover(site: &Site) -> Outcome<Vec<Row>> {
         let pauses = format!("API {api:.0?}, store {store:.0?}");
         return Err(format!("writes paused for over {LIMIT_MS} ms: {pauses}").into());
     }
+    if endpoint.iter().any(|pause| *pause > ENDPOINT_LIMIT_MS) {
+        return Err(format!("writes paused for over {ENDPOINT_LIMIT_MS} ms: {endpoint:.0?}").into());
+    }
     Ok(vec![
+        Row::new("etcd endpoint killed to API write", "ms", endpoint).at_most(ENDPOINT_LIMIT_MS),
         Row::new("leader killed to API write through the virtual IP", "ms", api).at_most(LIMIT_MS),
         Row::new("leader killed to put", "ms", store).at_most(LIMIT_MS),
         Row::new("leader killed to put, of etcd's", "ratio", ratios),
@@ -42,13 +49,22 @@ pub(super) fn pause(mut write: impl FnMut() -> Outcome<()>) -> Outcome<f64> {
     Ok(ms(began.elapsed()))
 }
 
-fn api_failover(site: &Site) -> Outcome<f64> {
+/// Starts a cluster with `flags`, calls `kill`, and returns the time until the next API write.
+pub(super) fn api_pause(
+    site: &Site,
+    flags: &str,
+    kill: impl FnOnce() -> Outcome<()>,
+) -> Outcome<f64> {
     let kubeconfig = format!("--kubeconfig={}", site.dir.join("admin.kubeconfig").display());
-    let _cluster = site.up_with(&format!("--servers 3 {kubeconfig}"))?;
+    let _cluster = site.up_with(&format!("{flags} {kubeconfig}"))?;
     let label = "label namespace default --overwrite --request-timeout=1s";
     let write = |value| site.run(&format!("kubectl {kubeconfig} {label} failover={value}"));
     pause(|| write("before"))?;
+    kill()?;
+    pause(|| write("after"))
+}
 
+fn kill_leader(site: &Site) -> Outcome<()> {
     let data = site.dir.join("data");
     let mut sites = Command::new(&site.knarr);
     sites.args(["sites", "-o", "json", "--data-dir"]).arg(&data);
@@ -58,6 +74,5 @@ fn api_failover(site: &Site) -> Outcome<f64> {
         name => data.join("servers").join(name),
     };
     let kill = format!("kill -KILL {}", fs::read_to_string(leader.join("pid"))?);
-    Command::new("sh").args(["-c", &kill]).status()?.success().then_some(()).ok_or(kill)?;
-    pause(|| write("after"))
+    Ok(Command::new("sh").args(["-c", &kill]).status()?.success().then_some(()).ok_or(kill)?)
 }

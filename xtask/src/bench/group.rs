@@ -12,7 +12,7 @@ use std::{fs, io};
 use serde_json::Value;
 
 use super::etcd::rows_of;
-use super::failover::pause;
+use super::failover::{api_pause, pause};
 use super::{Outcome, Row, Site, ms, root};
 
 const MEMBERS: u16 = 3;
@@ -86,9 +86,12 @@ impl Group {
         Err("nobody leads".into())
     }
 
+    fn leader_index(&self) -> Outcome<u16> {
+        Ok(self.leader()?.rsplit(':').next().unwrap_or_default().parse::<u16>()? - self.port)
+    }
+
     fn failover(mut self) -> Outcome<f64> {
-        let leader =
-            self.leader()?.rsplit(':').next().unwrap_or_default().parse::<u16>()? - self.port;
+        let leader = self.leader_index()?;
         let follower = format!("127.0.0.1:{}", self.port + (leader + 1) % MEMBERS);
         self.members[usize::from(leader)].kill()?;
         pause(|| {
@@ -110,6 +113,10 @@ impl Group {
     }
 }
 
+fn etcd() -> Command {
+    Command::new(std::env::var("KNARR_ETCD").unwrap_or("etcd".to_owned()))
+}
+
 /// Starts a group of knarr's and one of etcd's. The relays of a `run` keep their ports.
 fn start_both(site: &Site, run: usize) -> Outcome<[Group; 2]> {
     let ours = || {
@@ -117,11 +124,10 @@ fn start_both(site: &Site, run: usize) -> Outcome<[Group; 2]> {
         knarr.arg("etcd");
         knarr
     };
-    let theirs = || Command::new(std::env::var("KNARR_ETCD").unwrap_or("etcd".to_owned()));
     let port = 3000 + 200 * u16::try_from(run)?;
     Ok([
         Group::start(ours, site, &format!("knarr-{run}"), port)?,
-        Group::start(theirs, site, &format!("etcd-{run}"), port + 100)?,
+        Group::start(etcd, site, &format!("etcd-{run}"), port + 100)?,
     ])
 }
 
@@ -129,6 +135,16 @@ fn start_both(site: &Site, run: usize) -> Outcome<[Group; 2]> {
 pub(super) fn failover(site: &Site, run: usize) -> Outcome<[f64; 2]> {
     let [knarr, etcd] = start_both(site, run + 1)?;
     Ok([knarr.failover()?, etcd.failover()?])
+}
+
+/// The pause of API writes after the first of `--etcd-servers`, a follower, is killed.
+pub(super) fn endpoint_failover(site: &Site, run: usize) -> Outcome<f64> {
+    let port = 3250 + 200 * u16::try_from(run)?;
+    let mut group = Group::start(etcd, site, &format!("external-{run}"), port)?;
+    let first = (group.leader_index()? + 1) % MEMBERS;
+    let urls = (first..first + MEMBERS).map(|n| format!("http://127.0.0.1:{}", port + n % MEMBERS));
+    let flags = format!("--etcd-servers {}", urls.collect::<Vec<_>>().join(","));
+    api_pause(site, &flags, || Ok(group.members[usize::from(first)].kill()?))
 }
 
 /// The benchmark.
