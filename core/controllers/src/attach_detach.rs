@@ -37,8 +37,7 @@ use crate::fields::{
     VOLUME_ATTACHMENTS as ATTACHMENTS, timestamp,
 };
 
-/// How long a node that is not ready, or is deleted, has to unmount what nobody uses, before it is
-/// detached.
+/// How long a NotReady or deleted node has to unmount an unused volume before a forced detach.
 const UNMOUNTS_WITHIN: Duration = Duration::from_secs(360);
 
 /// The controller's definition.
@@ -63,7 +62,7 @@ fn node_key(name: &str) -> Key {
     Key::new(NODES, ObjectKey::new("", name))
 }
 
-/// A Node; and the volumes that its Pods use, when it begins or ends to have them attached.
+/// The Node's key, and those of its Pods' volumes if controller-managed attach was switched.
 fn of_node(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let name = delta.latest().key.name.as_str();
     let mut keys = Vec::from([node_key(name)]);
@@ -97,7 +96,8 @@ fn of_claim(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     keys
 }
 
-/// A volume, and the nodes that use it or wait for it; when it is gone, those that have it.
+/// The keys of a volume and of the nodes that use it. For a deleted volume, also those of the nodes
+/// that it is attached to.
 fn of_volume(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let volume = delta.latest();
     let mut keys = volume_and_nodes(view, volume);
@@ -115,7 +115,7 @@ fn volume_and_nodes(view: &InformerCache, volume: &CachedObject) -> Vec<Key> {
     keys
 }
 
-/// An attachment's own node, its volume, and the nodes that wait for that.
+/// The keys of an attachment's node and volume, and of the nodes that wait for the volume.
 fn of_attachment(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let attachment = VolumeAttachment::of(delta.latest());
     let mut keys = Vec::from([node_key(&attachment.node)]);
@@ -155,12 +155,12 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
 }
 
-/// How a Node's status calls a volume.
+/// The volume's unique name in a Node's status.
 fn volume_name(csi: &CsiSource) -> String {
     unique_name(&csi.driver, &csi.volume_handle)
 }
 
-/// The write that has a volume attached to a node.
+/// Creates the VolumeAttachment.
 fn attach(name: &str, node: &str, volume: &CachedObject, csi: &CsiSource) -> Write {
     let object = json!({"apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttachment",
         "metadata": {"name": name}, "spec": {"attacher": csi.driver, "nodeName": node,
@@ -175,7 +175,7 @@ struct Wanted<'a> {
     pods: Vec<&'a CachedObject>,
 }
 
-/// The volumes that have to be attached to a node, by the names of their attachments.
+/// The volumes that must be attached to a node, by attachment name.
 fn wanted<'a>(view: &'a InformerCache, node: &str) -> BTreeMap<String, Wanted<'a>> {
     let mut all = BTreeMap::new();
     for pod in view.by_index(PODS, &BY_NODE, node).filter(|pod| !Pod::of(pod).finished()) {
@@ -190,7 +190,7 @@ fn wanted<'a>(view: &'a InformerCache, node: &str) -> BTreeMap<String, Wanted<'a
     all
 }
 
-/// The volume of a bound claim, if it is attached before it is mounted.
+/// The volume of a bound claim, if its driver requires attachment.
 fn volume_to_attach<'a>(
     view: &'a InformerCache,
     claim: &ObjectKey,
@@ -206,7 +206,7 @@ fn volume_to_attach<'a>(
     requires_attach.then_some((volume, csi))
 }
 
-/// An attachment that was made here, and how the Node's status calls its volume.
+/// A VolumeAttachment that this controller created, with its volume's unique name.
 struct Attachment<'a> {
     row: &'a CachedObject,
     facts: &'a VolumeAttachment,
@@ -215,7 +215,7 @@ struct Attachment<'a> {
 }
 
 impl<'a> Attachment<'a> {
-    /// `None` for those that others have made: their names are not made of the volume's.
+    /// `None` for a foreign attachment, whose name is not derived from the volume.
     fn of(view: &InformerCache, row: &'a CachedObject, node: &str) -> Option<Self> {
         let facts = VolumeAttachment::of(row);
         let volume = view.get(VOLUMES, &ObjectKey::new("", &*facts.volume))?;
@@ -226,8 +226,8 @@ impl<'a> Attachment<'a> {
         is_ours.then_some(Self { row, facts, volume, is_exclusive })
     }
 
-    /// One whose PersistentVolume is gone. What the node says that it uses tells which volume it
-    /// was: its name is made of the volume's and the node's.
+    /// An attachment whose PersistentVolume was deleted. Its name is a hash of the volume handle
+    /// and the node, so the handle is found among the volumes in the Node's status.
     fn of_gone(
         view: &InformerCache,
         row: &'a CachedObject,
@@ -249,12 +249,12 @@ impl<'a> Attachment<'a> {
         Some(Self { row, facts, volume, is_exclusive: false })
     }
 
-    /// The write that has it detached, unless that is under way.
+    /// Deletes the VolumeAttachment, unless it is already being deleted.
     fn detach(&self) -> Option<Write> {
         (!self.row.meta.deleting()).then(|| Write::delete(ATTACHMENTS, self.row))
     }
 
-    /// The write that has it say since when its volume is to be unmounted, if it does not say so.
+    /// Records on the attachment when the wait for the unmount began, if that changed.
     fn note(&self, since: Option<Timestamp>) -> Option<Write> {
         let note = json!({"metadata": {"annotations": {UNMOUNT_AWAITED: since.map(timestamp)}}});
         let is_new = since != self.facts.unmount_awaited && !self.row.meta.deleting();
@@ -262,11 +262,11 @@ impl<'a> Attachment<'a> {
     }
 }
 
-/// A node, and what is attached to it.
+/// A node and its attachments.
 struct NodeVolumes<'a> {
     view: &'a InformerCache,
     name: &'a str,
-    /// `None`: the Node is deleted. What it has mounted it may have mounted still.
+    /// `None` if the Node was deleted. Its volumes may still be mounted.
     row: Option<&'a CachedObject>,
     node: &'a Node,
     wanted: BTreeMap<String, Wanted<'a>>,
@@ -274,10 +274,10 @@ struct NodeVolumes<'a> {
     now: Timestamp,
 }
 
-/// What a look at an attachment comes to.
+/// The decision about one attachment.
 enum Judgement {
     Keep,
-    /// Nobody uses it, but the node may have it mounted: since when that is waited for.
+    /// No Pod uses it, but it may still be mounted. Holds the start of the wait.
     AwaitUnmount(Timestamp),
     Detach,
 }
@@ -313,7 +313,7 @@ impl<'a> NodeVolumes<'a> {
         }
     }
 
-    /// Has volumes attached that are not, or says why they cannot be.
+    /// Creates missing attachments, or Events that say why a volume cannot be attached.
     fn attach(&self, writes: &mut Vec<Write>, events: &mut Vec<Event>) {
         for (name, wanted) in &self.wanted {
             if self.view.get(ATTACHMENTS, &ObjectKey::new("", &**name)).is_some() {
@@ -327,7 +327,7 @@ impl<'a> NodeVolumes<'a> {
         }
     }
 
-    /// How long the node still has to unmount what it was to unmount since then.
+    /// The time left until a forced detach.
     fn time_left(&self, since: Timestamp) -> Duration {
         let waited = Duration::try_from(self.now.duration_since(since)).unwrap_or_default();
         UNMOUNTS_WITHIN.saturating_sub(waited)
@@ -353,12 +353,12 @@ impl<'a> NodeVolumes<'a> {
         }
     }
 
-    /// Whether the Node's status says that it may mount a volume.
+    /// Whether the Node's `volumesAttached` lists the volume.
     fn is_reported(&self, own: &Attachment<'_>) -> bool {
         self.node.volumes_attached.iter().any(|name| **name == *own.volume)
     }
 
-    /// What the Pods that use a volume hear of its attachment.
+    /// Events about an attachment, for the Pods that use its volume.
     fn pod_events(&self, own: &Attachment<'_>) -> Vec<Event> {
         let Some(wanted) = self.wanted.get(&own.row.key.name) else { return Vec::new() };
         let volume = &wanted.volume.key.name;
@@ -379,7 +379,7 @@ impl<'a> NodeVolumes<'a> {
         wanted.pods.iter().map(about).collect()
     }
 
-    /// What Pods hear that wait for a volume which another node has.
+    /// Multi-Attach Events for Pods whose volume is attached to another node.
     fn attached_elsewhere(&self, wanted: &Wanted<'_>) -> Vec<Event> {
         let volume = &*wanted.volume.key.name;
         let all = exclusive::attachments(self.view, &volume_name(wanted.csi));
@@ -404,7 +404,7 @@ impl<'a> NodeVolumes<'a> {
         wanted.pods.iter().map(about).collect()
     }
 
-    /// The write that has the Node say what it may mount, if it does not say so.
+    /// Updates the Node's `volumesAttached`, if it changed.
     fn status(&self, row: &CachedObject, attached: &BTreeSet<String>) -> Option<Write> {
         let told: BTreeSet<&str> = self.node.volumes_attached.iter().map(|name| &**name).collect();
         if told.iter().copied().eq(attached.iter().map(String::as_str)) {

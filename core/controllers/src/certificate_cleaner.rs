@@ -34,7 +34,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
 }
 
-/// When a request is to go.
+/// When a CertificateSigningRequest is due for deletion.
 fn end(request: &Value) -> Option<Timestamp> {
     let issued = !text(request, "/status/certificate").is_empty();
     let after = |condition: &Value| {

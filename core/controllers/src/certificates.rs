@@ -25,10 +25,10 @@ const CSRS: Resource = Resource::new("certificates.k8s.io/v1", "certificatesigni
 const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
 const KUBELET_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 const KUBELET_SERVING: &str = "kubernetes.io/kubelet-serving";
-/// The default of `--cluster-signing-duration`, and the least that can be asked for, in seconds.
+/// The default of `--cluster-signing-duration`, and the minimum of `expirationSeconds`, in seconds.
 const LONGEST: u64 = 365 * 24 * 3600;
 const SHORTEST: u64 = 600;
-/// When to ask again whether somebody may have a certificate.
+/// The delay before a denied SubjectAccessReview is repeated.
 const DENIED: Duration = Duration::from_secs(60);
 
 fn controller(
@@ -68,7 +68,7 @@ fn has(tree: &Value, condition: &str) -> bool {
     items(tree, "/status/conditions").any(|c| c["type"] == condition && c["status"] != "False")
 }
 
-/// A request that may still get a certificate: its row, its tree and its PEM text.
+/// A request that is neither denied nor issued: its cache entry, its object and its PEM text.
 fn pending<'a>(view: &'a InformerCache, key: &Key) -> Option<(&'a CachedObject, Value, String)> {
     let row = view.get(CSRS, &key.object).filter(|row| !row.meta.deleting())?;
     let tree = row.tree();
@@ -90,19 +90,17 @@ fn pem(tree: &Value) -> Option<String> {
     String::from_utf8(STANDARD.decode(text(tree, "/spec/request")).ok()?).ok()
 }
 
-/// What is asked before a request is approved, and how the approval says so.
+/// The condition for approving a request, with the approval's message.
 enum Approval {
-    /// Whoever asks may create this subresource of requests.
+    /// The requester must be allowed to create this subresource.
     Review(&'static str, &'static str),
-    /// It is plain that it may be.
+    /// No SubjectAccessReview is needed.
     Given(&'static str),
 }
 
-/// Whether a request may be approved without a person.
-///
-/// Upstream leaves the serving certificates of nodes to people: only they can tell whose names and
-/// addresses those are. Here API servers know a node by its name, and that is all that a
-/// certificate may say to be approved by itself.
+/// Whether a request can be approved automatically. Upstream leaves kubelet serving certificates to
+/// administrators, who can verify their names and addresses. knarr's API servers verify a node by
+/// its name, so a certificate for that name alone is approved.
 fn approval(tree: &Value, request: &Request) -> Option<Approval> {
     let user = text(tree, "/spec/username");
     let itself = user == request.common_name;
@@ -128,7 +126,7 @@ fn is_node(tree: &Value) -> bool {
     items(tree, "/spec/groups").any(|group| group == "system:nodes")
 }
 
-/// Whether the node's own name is all that a certificate is for; the name may be an address.
+/// Whether the certificate's only SAN is the node's name, which may be an IP address.
 fn names_itself(request: &Request) -> bool {
     let addresses = request.addresses.iter().map(ToString::to_string);
     let names: Vec<String> = request.dns_names.iter().cloned().chain(addresses).collect();
@@ -136,7 +134,7 @@ fn names_itself(request: &Request) -> bool {
     node.is_some_and(|node| names == [node_server_name(node)])
 }
 
-/// What is wrong with a request for its signer, in upstream's words and order.
+/// Validates a request for its signer, with upstream's messages in upstream's order.
 fn fault(tree: &Value, signer: &str, request: &Request) -> Option<String> {
     let mut usages: Vec<&str> = items(tree, "/spec/usages").filter_map(Value::as_str).collect();
     usages.sort_unstable();
@@ -193,7 +191,7 @@ fn approve(row: &CachedObject, mut tree: Value, approval: &Approval, ctx: &Ctx<'
             match ctx.answer(&ask) {
                 None => return Plan::ask([ask].into()),
                 Some(status) if status["allowed"] == true => message,
-                // Rights may come later.
+                // The permission may be granted later.
                 Some(_) => return Plan::none().again_after(DENIED),
             }
         }
@@ -207,7 +205,7 @@ fn approve(row: &CachedObject, mut tree: Value, approval: &Approval, ctx: &Ctx<'
     Plan::writes([Write::put_exact(CSRS, row, "approval", tree)].into())
 }
 
-/// Signs what was approved, by whomever; what no node should have fails for good.
+/// Signs an approved request, or marks it Failed if its signer does not allow it.
 fn sign(
     row: &CachedObject,
     tree: &Value,

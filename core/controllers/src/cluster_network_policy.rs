@@ -32,7 +32,7 @@ pub fn controller() -> Controller {
         name: "cluster-network-policy-controller",
         user: "system:serviceaccount:kube-system:cluster-network-policy-controller",
         watches: Vec::from([
-            // Not by name: there may be no such kind.
+            // Watches all custom kinds, because this CRD may not be installed.
             Watch::new(CUSTOM_KINDS, Wake::With(itself)),
             Watch::new(PODS, Wake::With(of_pod)).with_indexes(&[BY_LABEL]),
             Watch::new(NAMESPACES, Wake::With(of_namespace)),
@@ -55,7 +55,7 @@ fn key(row: &CachedObject) -> Key {
     Key::new(CLUSTER_NETWORK_POLICIES, row.key.clone())
 }
 
-/// The policies with a peer that may be another now.
+/// The policies with a peer that matches `is_other`.
 fn with(view: &InformerCache, is_other: impl Fn(&Peer) -> bool) -> Vec<Key> {
     let policies = view.all(CLUSTER_NETWORK_POLICIES);
     let policies = policies

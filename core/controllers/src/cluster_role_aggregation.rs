@@ -38,7 +38,7 @@ fn selectors(tree: &Value) -> Vec<LabelSelector> {
     selectors.filter_map(LabelSelector::from_object).collect()
 }
 
-/// Any role may be a part of any other, and there are few that have parts.
+/// Any role may match any aggregation rule, and aggregated roles are few, so all are queued.
 fn aggregates(view: &InformerCache, _: &Delta<'_>) -> Vec<Key> {
     let all = view.by_index(CLUSTER_ROLES, &AGGREGATED, "");
     all.map(|role| Key::new(CLUSTER_ROLES, role.key.clone())).collect()

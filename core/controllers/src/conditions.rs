@@ -18,15 +18,15 @@ pub(crate) fn remove(conditions: &mut Vec<Value>, kind: &str) {
     conditions.retain(|condition| condition["type"] != kind);
 }
 
-/// A condition that begins now.
+/// A condition whose last transition is now.
 pub(crate) fn new(ctx: &Ctx<'_>, kind: &str, status: &str, reason: &str, message: &str) -> Value {
     let now = stamp(ctx);
     json!({"type": kind, "status": status, "lastUpdateTime": now, "lastTransitionTime": now,
         "reason": reason, "message": message})
 }
 
-/// Sets a condition unless one with its status and reason is there; it moves to the end, and
-/// keeps the time of the last transition when its status stays.
+/// Sets a condition and moves it to the end, unless its status and reason are unchanged. Keeps
+/// `lastTransitionTime` if the status is unchanged.
 pub(crate) fn set(conditions: &mut Vec<Value>, mut condition: Value) {
     let kind = String::from(condition["type"].as_str().unwrap_or_default());
     if let Some(old) = find(conditions, &kind)

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::facts::{ORPHANS, Pod, Workload, controlled_by, selected, selecting};
 
-/// Who claims.
+/// A workload that controls objects through owner references.
 pub(crate) struct Owner<'a> {
     pub(crate) row: &'a CachedObject,
     pub(crate) api_version: &'static str,
@@ -21,7 +21,7 @@ pub(crate) struct Owner<'a> {
 }
 
 impl Owner<'_> {
-    /// The reference that makes it the controller of something.
+    /// Its controller owner reference.
     pub(crate) fn reference(&self) -> Value {
         json!({"apiVersion": self.api_version, "kind": self.kind, "name": self.row.key.name,
             "uid": self.row.meta.uid, "controller": true, "blockOwnerDeletion": true})
@@ -35,8 +35,8 @@ impl Owner<'_> {
         references(resource, row, json!({"$patch": "delete", "uid": self.row.meta.uid}))
     }
 
-    /// The objects it controls, and the writes that adopt and release others. What is finished or
-    /// on its way out (`settled`) is neither adopted nor released.
+    /// The objects that it controls, and the writes that adopt and release others. Finished or
+    /// terminating objects (`settled`) are neither adopted nor released.
     pub(crate) fn claim<'v>(
         &self,
         view: &'v InformerCache,
@@ -61,8 +61,8 @@ impl Owner<'_> {
     }
 }
 
-/// Whom a changed Pod concerns: its controller, if that is of this resource and kind, or whoever
-/// might adopt it.
+/// The keys for a changed Pod: its controller, if that is of this kind, or the workloads that could
+/// adopt it.
 pub(crate) fn keys_of_pod(
     resource: Resource,
     kind: &'static str,

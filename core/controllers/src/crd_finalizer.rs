@@ -24,7 +24,7 @@ const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
 pub fn controller() -> Controller {
     Controller {
         name: "custom-resource-definition-controller",
-        // Upstream's API server does this itself; nobody else may delete whatever there is.
+        // Upstream does this in the API server. Only the garbage collector may delete every kind.
         user: "system:serviceaccount:kube-system:generic-garbage-collector",
         watches: Vec::from([
             Watch::new(DEFINITIONS, Wake::With(concerned)),
@@ -34,8 +34,8 @@ pub fn controller() -> Controller {
     }
 }
 
-/// A definition that is new or being deleted, and those of its group that wait for a name, if it
-/// may have given one up. One that waits isn't woken by its own answer.
+/// The keys of a new or terminating CRD, and of the CRDs in its group that wait for a name that it
+/// may have released. A waiting CRD's own status update does not queue it.
 fn concerned(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let key = |row: &CachedObject| Key::new(DEFINITIONS, row.key.clone());
     let latest = delta.latest();
@@ -52,7 +52,7 @@ fn concerned(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     keys
 }
 
-/// The definition whose last object has gone.
+/// The key of the CRD whose last object was deleted.
 fn last_of_kind(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let Resource { plural, .. } = delta.resource;
     if delta.new.is_some() || view.all(delta.resource).next().is_some() {
@@ -72,8 +72,8 @@ fn waits(definition: &Value) -> bool {
         .any(|condition| condition["type"] == "NamesAccepted" && condition["status"] == "False")
 }
 
-/// Whether no other definition of its group holds a name that this one wants: else each write
-/// would leave it waiting, and be followed by the next.
+/// Whether no other CRD of its group holds one of its names. Without this check, a conflicting CRD
+/// would be rewritten in a loop.
 fn names_are_free(view: &InformerCache, row: &CachedObject, tree: &Value) -> bool {
     let names = |of: &Value| -> [Vec<String>; 2] {
         let word = |name: &str| of[name].as_str().map(String::from);
@@ -107,7 +107,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
 }
 
-/// Deletes what there is of a kind; when nothing is left, lets the definition go.
+/// Deletes a CRD's objects, and removes its finalizer once none is left.
 fn clean_up(view: &InformerCache, row: &CachedObject, tree: &Value, ctx: &Ctx<'_>) -> Plan {
     let (group, plural) = (text(tree, "/spec/group"), text(tree, "/spec/names/plural"));
     let same = |resource: &Resource| resource.plural == plural && resource.group() == group;

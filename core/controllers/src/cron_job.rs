@@ -20,9 +20,9 @@ use crate::fields::{CRON_JOBS, JOBS, int, items, text, time, timestamp};
 use crate::job::is_finished;
 
 const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
-/// More missed times than this are told.
+/// More missed runs than this cause a Warning Event.
 const MANY: i64 = 100;
-/// A run comes so long after its time, so that it is surely due.
+/// Added to the requeue delay, so that the scheduled time has passed.
 const DELTA: SignedDuration = SignedDuration::from_millis(100);
 
 /// The controller's definition.
@@ -101,7 +101,7 @@ impl Cron<'_> {
         items(&self.tree, "/status/active")
     }
 
-    /// Writes which of its Jobs run, and when the last one succeeded.
+    /// Updates `status.active` and `status.lastSuccessfulTime`.
     fn track(&self) -> Plan {
         let mut events = Vec::new();
         let uid_of = |child: &Child<'_>| String::from(&*child.row.meta.uid);
@@ -125,7 +125,7 @@ impl Cron<'_> {
                 "namespace": child.row.key.namespace, "uid": child.row.meta.uid,
                 "resourceVersion": child.row.revision.to_string()})
         });
-        // A reference that is there stays as it is.
+        // Keeps existing references unchanged.
         let running = running
             .map(|new| self.active().find(|old| old["uid"] == new["uid"]).cloned().unwrap_or(new));
         let running: Vec<Value> = running.collect();
@@ -143,14 +143,14 @@ impl Cron<'_> {
         Plan { events, ..Plan::writes(write.into_iter().collect()) }
     }
 
-    /// The time that a Job was made for, which its name tells in minutes.
+    /// A Job's scheduled time, which its name holds in minutes.
     fn time_of(&self, child: &Child<'_>) -> Option<Timestamp> {
         let minutes = child.row.key.name.strip_prefix(&*self.row.key.name)?.strip_prefix('-')?;
         child.tree["metadata"]["annotations"].get(SCHEDULED)?;
         Timestamp::from_second(minutes.parse::<i64>().ok()?.checked_mul(60)?).ok()
     }
 
-    /// Deletes the oldest Jobs that ended, beyond the limits for either end.
+    /// Deletes the oldest finished Jobs beyond the two history limits.
     fn truncate(&self) -> Plan {
         let mut plan = Plan::none();
         let mut writes = Vec::new();
@@ -178,7 +178,7 @@ impl Cron<'_> {
         Write::delete(JOBS, child.row)
     }
 
-    /// Makes the Job that is due, and says when the next one will be.
+    /// Creates the Job that is due, and requeues for the next run.
     fn start(&self) -> Plan {
         let told = |reason, message| {
             Plan::none().with_event(self.event(EventKind::Warning, reason, message))
@@ -223,7 +223,7 @@ impl Cron<'_> {
         }
     }
 
-    /// The latest time that is due and has no Job yet, and about how many there were since.
+    /// The most recent unmet schedule time, and an estimate of the number of missed runs.
     fn due(&self, schedule: &Schedule, zone: &TimeZone) -> Option<(Timestamp, i64)> {
         let now = self.ctx.now;
         let last = time(text(&self.tree, "/status/lastScheduleTime"));
@@ -235,7 +235,7 @@ impl Cron<'_> {
         let Some(second) = schedule.next_after(first, zone).filter(|second| *second <= now) else {
             return Some((first, 1));
         };
-        // Not every missed time is looked at: there may be years of them.
+        // Estimates instead of iterating, because years of runs may have been missed.
         let step = second.duration_since(first).as_secs().max(1);
         let missed = now.duration_since(first).as_secs() / step + 1;
         let skipped = SignedDuration::from_secs((missed - 2).max(0) * step);
@@ -264,7 +264,7 @@ impl Cron<'_> {
         }
         let mut plan = Plan::none();
         if policy == "Replace" && !running.is_empty() {
-            // Who is deleted here does not go missing.
+            // Clears `active`, so that the replaced Jobs are not reported as missing.
             let status = Write::status(CRON_JOBS, self.row, &json!({"active": null}));
             let writes = running.into_iter().map(|child| self.delete(child, &mut plan)).collect();
             plan = plan.then(status.into_iter().collect()).then(writes);

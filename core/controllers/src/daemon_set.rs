@@ -28,9 +28,10 @@ use crate::history::{History, REVISION_HASH, Revision};
 const GENERATION: &str = "deprecated.daemonset.template.generation";
 const POD_GENERATION: &str = "pod-template-generation";
 const NODE_NAME: &str = "metadata.name";
-/// A Pod that failed is replaced when it is so old: a node may refuse it again.
+/// The age at which a failed Pod is replaced. The delay prevents a hot loop with a node that
+/// rejects it.
 const RETRY_AFTER: SignedDuration = SignedDuration::from_secs(10);
-/// What a node may have that keeps others away.
+/// The taints that every daemon Pod tolerates.
 const TOLERATED: [(&str, &str); 6] = [
     ("node.kubernetes.io/not-ready", "NoExecute"),
     ("node.kubernetes.io/unreachable", "NoExecute"),
@@ -76,18 +77,18 @@ fn keys_of_node(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     affected.map(|set| Key::new(DAEMON_SETS, set.key.clone())).collect()
 }
 
-/// What becomes of the set's Pod on a node.
+/// Whether a node should run the daemon Pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fit {
-    /// There is to be one.
+    /// It should run one.
     Runs,
-    /// One that is there may stay.
+    /// An existing Pod may stay, but none is created.
     MayStay,
-    /// There is to be none.
+    /// It should run none.
     No,
 }
 
-/// Where Pods of a template may run.
+/// A template's node constraints.
 struct Placement {
     node_name: String,
     affinity: RequiredNodeAffinity,
@@ -127,7 +128,7 @@ impl Placement {
     }
 }
 
-/// Gives a template the tolerations of daemons.
+/// Adds the daemon tolerations to a Pod spec.
 fn tolerate(spec: &mut Value) {
     let on_host = (spec["hostNetwork"] == true).then_some(ON_HOST_NETWORK);
     let mut tolerations: Vec<Value> = items(spec, "/tolerations").cloned().collect();
@@ -142,7 +143,7 @@ fn tolerate(spec: &mut Value) {
     spec["tolerations"] = tolerations.into();
 }
 
-/// The node that a Pod is on or is meant for.
+/// The node that a Pod is bound to, or targets by affinity.
 fn target(pod: &CachedObject) -> String {
     let node = &Pod::of(pod).node;
     if !node.is_empty() {
@@ -182,7 +183,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     for pod in pods {
         by_node.entry(target(pod)).or_default().push(pod);
     }
-    // Those that are on their node come first, then the oldest.
+    // Bound Pods first, then the oldest.
     let age = |pod: &CachedObject| (Pod::of(pod).node.is_empty(), pod.meta.creation_timestamp);
     for pods in by_node.values_mut() {
         pods.sort_by(|a, b| age(a).cmp(&age(b)).then_with(|| a.key.cmp(&b.key)));
@@ -208,16 +209,16 @@ fn set_hash(pod: &CachedObject) -> Option<&str> {
     pod.meta.labels.get(REVISION_HASH).map(String::as_str)
 }
 
-/// One DaemonSet at one moment.
+/// A DaemonSet and its Pods during one reconcile.
 struct Set<'a> {
     view: &'a InformerCache,
     ctx: &'a Ctx<'a>,
     row: &'a CachedObject,
-    /// With the tolerations of daemons.
+    /// Includes the daemon tolerations.
     tree: &'a Value,
     owner: Owner<'a>,
     placement: Placement,
-    /// Its Pods by the node that they are on or meant for.
+    /// Its Pods by bound or targeted node.
     by_node: BTreeMap<String, Vec<&'a CachedObject>>,
     update: &'a Revision<'a>,
 }
@@ -231,7 +232,7 @@ impl<'a> Set<'a> {
         self.by_node.get(node).map_or(&[], Vec::as_slice)
     }
 
-    /// Those that are not on their way out.
+    /// The node's Pods that are not terminating.
     fn alive_on(&self, node: &str) -> impl Iterator<Item = &'a CachedObject> {
         self.on(node).iter().copied().filter(|pod| !pod.meta.deleting())
     }
@@ -240,7 +241,7 @@ impl<'a> Set<'a> {
         set_hash(pod) == Some(self.update.hash())
     }
 
-    /// How long a Pod must go on being ready until it is available; `None` when it is not ready.
+    /// The time until a Pod is available; `None` if it is not ready.
     fn available_in(&self, pod: &CachedObject) -> Option<SignedDuration> {
         let ready = Pod::of(pod).ready?;
         match int(self.tree, "/spec/minReadySeconds").unwrap_or(0) {
@@ -285,7 +286,7 @@ impl<'a> Set<'a> {
         if surplus.is_empty() { plan } else { self.owner.delete_pods(plan, surplus) }
     }
 
-    /// Sees to it that every node has the Pod that it should have, and no other.
+    /// Creates missing Pods and deletes surplus ones.
     fn manage(&self) -> Plan {
         let (mut plan, mut missing, mut surplus) = (Plan::none(), Vec::new(), Vec::new());
         for node in self.view.all(NODES) {
@@ -306,7 +307,8 @@ impl<'a> Set<'a> {
                 }
             }
         }
-        // Those meant for a node that is gone are never scheduled, and nobody else collects them.
+        // Pods that target a deleted node are never scheduled, and no other controller deletes
+        // them.
         let is_lost = |pod: &&CachedObject| {
             let node = target(pod);
             Pod::of(pod).node.is_empty()
@@ -317,7 +319,7 @@ impl<'a> Set<'a> {
         self.act(plan, &missing, surplus)
     }
 
-    /// Takes away a Pod that ended, so that the next one takes its place.
+    /// Deletes a terminated Pod, so that it is replaced.
     fn replace(
         &self,
         plan: Plan,
@@ -348,7 +350,7 @@ impl<'a> Set<'a> {
         plan.with_event(self.owner.event(EventKind::Warning, "FailedDaemonPod", message))
     }
 
-    /// The write that brings the status up to date, if it is not.
+    /// Updates the status, if it changed.
     fn status(&self) -> Option<Write> {
         let [mut desired, mut current, mut misplaced, mut ready, mut updated, mut available] =
             [0; 6];

@@ -41,7 +41,7 @@ fn of_changed_set(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     delta.rows().flat_map(|set| of_set(view, set)).collect()
 }
 
-/// Whom a ReplicaSet concerns: its Deployment, or whichever might adopt it.
+/// The key of a ReplicaSet's Deployment, or those of the Deployments that could adopt it.
 fn of_set(view: &InformerCache, set: &CachedObject) -> Vec<Key> {
     match set.meta.controller() {
         Some(owner) if *owner.kind == *"Deployment" => {
@@ -53,7 +53,7 @@ fn of_set(view: &InformerCache, set: &CachedObject) -> Vec<Key> {
     }
 }
 
-/// A Deployment that recreates waits for old Pods to end; no other looks at Pods.
+/// Only the Recreate strategy waits for Pods to terminate.
 fn of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let pod = delta.latest();
     let Some(owner) = pod.meta.controller().filter(|owner| *owner.kind == *"ReplicaSet") else {
@@ -101,7 +101,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
 }
 
-/// A Deployment of everything would fight all others; validation refuses new ones.
+/// An empty selector would conflict with every other workload. Validation refuses it on creation.
 fn selects_all(deployment: &Deployment<'_>) -> Plan {
     let generation = int(&deployment.tree, "/metadata/generation");
     let status = json!({"observedGeneration": generation});

@@ -29,7 +29,7 @@ const BY_ALLOCATED_POOL: Index = Index {
         pools
     },
 };
-/// Finds ResourceSlices by theirs.
+/// Finds ResourceSlices by pool.
 const BY_POOL: Index =
     Index { name: "device pool", values: |row| [pool(&row.tree()["spec"], "/pool/name")].into() };
 
@@ -55,7 +55,7 @@ fn pool(of: &Value, name: &str) -> String {
     format!("{}/{}", text(of, "/driver"), text(of, name))
 }
 
-/// A Pod that is on its node and has claims.
+/// The key of a scheduled Pod that has ResourceClaims.
 fn itself(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let has_claims = |row: &&CachedObject| {
         let pod = Pod::of(row);
@@ -132,7 +132,7 @@ fn uses(pod: &CachedObject, claim: &CachedObject, is_own: bool) -> bool {
     is_reserved && (!is_own || is_for_pod(names, (&*claim.key.name, owner)).is_ok())
 }
 
-/// When a claim's users must leave because of a taint; `None`: never.
+/// When a device taint evicts the claim's Pods; `None` if never.
 fn leaves_at(view: &InformerCache, claim: &Value, ctx: &Ctx<'_>) -> Option<Timestamp> {
     let ends = results(claim).filter_map(|result| {
         let device = device(view, result)?;
@@ -142,7 +142,7 @@ fn leaves_at(view: &InformerCache, claim: &Value, ctx: &Ctx<'_>) -> Option<Times
     ends.min()
 }
 
-/// A device as the newest generation of its pool has it.
+/// An allocated device, from the newest generation of its pool.
 fn device(view: &InformerCache, result: &Value) -> Option<Value> {
     let slices = view.by_index(SLICES, &BY_POOL, &pool(result, "/pool")).map(CachedObject::tree);
     let slices: Vec<Value> = slices.collect();

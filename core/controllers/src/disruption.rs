@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use crate::facts::{BY_LABEL, Pod, Selects, Workload, selected, selecting};
 use crate::fields::{DISRUPTION_BUDGETS, PODS, drop_missing, int, scaled_up, stamp, text, time};
 
-/// A Pod that was to be evicted and is still there after this long counts again.
+/// A Pod in `disruptedPods` that is not deleted within this time counts as healthy again.
 const DELETION_TIMEOUT: SignedDuration = SignedDuration::from_secs(120);
 
 /// The controller's definition.
@@ -36,7 +36,8 @@ pub fn controller() -> Controller {
     }
 }
 
-/// The budgets that select a Pod, when it came, went, or its health or labels changed.
+/// The keys of the budgets that select a Pod that was added or deleted, or whose health or labels
+/// changed.
 fn keys_of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let counted = |pod| {
         let row: &CachedObject = pod;
@@ -59,7 +60,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         return Plan::none();
     }
     let namespace = &row.key.namespace;
-    // An empty selector is about all Pods of the namespace.
+    // An empty selector selects all Pods of the namespace.
     let pods: Vec<&CachedObject> = match selector.is_empty() {
         true => view.in_namespace(PODS, namespace).collect(),
         false => selected(view, PODS, &BY_LABEL, namespace, selector).collect(),
@@ -72,9 +73,9 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
 }
 
-/// Why it is not known how many Pods there should be.
+/// Why the expected Pod count is unknown.
 enum Unknown {
-    /// Their controllers have to be asked.
+    /// The Pods' controllers must be read first.
     Asks(Vec<Ask>),
     Failed(String),
 }
@@ -87,7 +88,7 @@ struct Budget<'a> {
 }
 
 impl Budget<'_> {
-    /// How many Pods there should be, and how many of them healthy.
+    /// The expected and the desired healthy Pod counts.
     fn expected(&self) -> Result<(i64, i64), Unknown> {
         let spec = &self.tree["spec"];
         if let Some(most) = spec.get("maxUnavailable").filter(|most| !most.is_null()) {
@@ -105,7 +106,7 @@ impl Budget<'_> {
         }
     }
 
-    /// The sizes of all controllers of the Pods together.
+    /// The total scale of the Pods' controllers.
     fn scale(&self) -> Result<i64, Unknown> {
         let mut owners: BTreeMap<&str, &Owner> = BTreeMap::new();
         for owner in self.pods.iter().filter_map(|pod| pod.meta.controller()) {
@@ -131,7 +132,7 @@ impl Budget<'_> {
         Some(Ask::Get { resource, object, subresource })
     }
 
-    /// The Pods that are about to be evicted, and since when.
+    /// The unexpired entries of `disruptedPods`.
     fn disrupted(&self) -> Vec<(&str, SignedDuration)> {
         let noted = self.tree["status"]["disruptedPods"].as_object().into_iter().flatten();
         let noted = noted.filter_map(|(name, at)| {
@@ -176,7 +177,7 @@ impl Budget<'_> {
         }
     }
 
-    /// Allows no eviction while nobody knows how many there may be.
+    /// Allows no disruption while the expected Pod count is unknown.
     fn fail(&self, why: &str) -> Plan {
         let conditions = self.conditions("False", "SyncFailed", why);
         let status = json!({"disruptionsAllowed": 0, "conditions": conditions});

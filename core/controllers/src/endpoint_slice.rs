@@ -41,7 +41,7 @@ pub fn controller() -> Controller {
     }
 }
 
-/// A node that comes, or changes its zone, concerns the Services of its Pods.
+/// A new node, or a change of its zone, queues the Services of its Pods.
 fn on_node(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let hinted = topology_hints::concerned(view, delta);
     if !delta.differs(|node| node.meta.labels.get(ZONE)) {
@@ -105,7 +105,8 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     events.into_iter().fold(settle(&owned, &families, &existing, groups), Plan::with_event)
 }
 
-/// Adds topology aware hints to the endpoints of a family; else the Event that says why not.
+/// Adds topology aware hints to the endpoints of a family, or returns the Event that says why it
+/// cannot.
 fn add_hints(
     view: &InformerCache,
     row: &CachedObject,
@@ -125,7 +126,7 @@ fn ports(service: &Value, pod: &Backend<'_>) -> Value {
     ports.filter_map(|port| Some(endpoint_port(port, pod.port(port)?))).collect()
 }
 
-/// The Service's labels, and those that say whose the slice is.
+/// The Service's labels, with those for the service name and the manager.
 fn labels(service: &Value, row: &CachedObject) -> Value {
     let mut labels = json!(*row.meta.labels);
     for reserved in [SERVICE_NAME, MANAGED_BY, HEADLESS] {
@@ -173,7 +174,7 @@ fn endpoint(
     endpoint
 }
 
-/// Who should prefer this endpoint (`trafficDistribution`, KEP-4444, KEP-3015).
+/// The endpoint's hints for `trafficDistribution` (KEP-4444, KEP-3015).
 fn hints(service: &Value, pod: &Backend<'_>, zone: Option<alloc::string::String>) -> Option<Value> {
     let wish = text(service, "/spec/trafficDistribution");
     let by_node = wish == "PreferSameNode" && !pod.node().is_empty();

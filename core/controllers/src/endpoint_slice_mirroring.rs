@@ -17,7 +17,7 @@ use crate::slices::{Group, Owned, limit_size, reconcile as settle, truncated};
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
 const ELECTION: &str = "control-plane.alpha.kubernetes.io/leader";
-/// So many addresses of a subset are mirrored (`--mirroring-max-endpoints-per-subset`).
+/// The most addresses of a subset that are mirrored (`--mirroring-max-endpoints-per-subset`).
 const MAX_MIRRORED: usize = 1000;
 const MAX_SUBSETS: usize = 1000;
 
@@ -39,7 +39,7 @@ pub fn controller() -> Controller {
 }
 
 fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    // Slices of Endpoints that are gone go with them: they own them.
+    // The garbage collector deletes the slices of deleted Endpoints.
     let Some(row) = view.get(ENDPOINTS, &key.object) else { return Plan::none() };
     let existing: Vec<&CachedObject> =
         controlled_by(view, ENDPOINT_SLICES, &row.meta.uid).collect();

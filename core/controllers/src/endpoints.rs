@@ -36,7 +36,7 @@ pub fn controller() -> Controller {
     }
 }
 
-/// Endpoints that people write for themselves are none of our business.
+/// Endpoints of Services without a selector are managed by users.
 fn of_service(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let row = delta.latest();
     let service = view.get(SERVICES, &row.key);
@@ -94,7 +94,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
 }
 
-/// Addresses by the ports they serve, ready and not.
+/// The ready and not ready addresses that share a set of ports.
 #[derive(Default)]
 struct Subset {
     ports: Vec<Value>,
@@ -142,14 +142,14 @@ impl Subset {
     }
 }
 
-/// Endpoints know one family: that of the Service's first address.
+/// Endpoints hold only the Service's primary IP family.
 fn own_family(service: &Value, pod: &Backend<'_>) -> Option<String> {
     let first = items(service, "/spec/ipFamilies").next().and_then(Value::as_str);
     let family = first.and_then(Family::parse).unwrap_or(Family::V4);
     pod.of_family(family).into_iter().next()
 }
 
-/// A port without a name has none here.
+/// Omits an empty port name.
 fn bare(mut port: Value) -> Value {
     if port["name"] == "" {
         port.as_object_mut().map(|port| port.remove("name"));
@@ -172,7 +172,7 @@ fn list<'a>(subset: &'a mut Value, field: &str) -> Option<&'a mut Vec<Value>> {
     subset.get_mut(field)?.as_array_mut()
 }
 
-/// Cuts what is too much, those not ready first.
+/// Truncates addresses over capacity, not ready ones first. Returns whether it did.
 fn truncate(subsets: &mut [Value]) -> bool {
     let mut room = MAX_ADDRESSES;
     let mut cut = false;

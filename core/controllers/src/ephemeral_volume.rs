@@ -32,7 +32,7 @@ fn pod_with_claims(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     pod.map(|pod| Key::new(PODS, pod.key.clone())).into_iter().collect()
 }
 
-/// The Pods whose claim somebody has deleted.
+/// The keys of the Pods whose claim was deleted.
 fn keys_of_claim(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let Some(gone) = delta.old.filter(|_| delta.new.is_none()) else { return Vec::new() };
     let claim = format!("{}/{}", gone.key.namespace, gone.key.name);

@@ -46,27 +46,28 @@ pub(crate) fn int(tree: &Value, pointer: &str) -> Option<i64> {
     tree.pointer(pointer).and_then(Value::as_i64)
 }
 
-/// A count as upstream's status has it: left out when it is zero.
+/// A status count, omitted if it is zero, as upstream.
 pub(crate) fn count(number: i64) -> Value {
     if number == 0 { Value::Null } else { number.into() }
 }
 
-/// The time as the API writes it, whole seconds.
+/// The current time in the API's format, in whole seconds.
 pub(crate) fn stamp(ctx: &Ctx<'_>) -> String {
     timestamp(ctx.now)
 }
 
-/// A time as the API writes it, whole seconds.
+/// A time in the API's format, in whole seconds.
 pub(crate) fn timestamp(time: Timestamp) -> String {
     time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
-/// Reads a time of the API.
+/// Parses a time in the API's format.
 pub(crate) fn time(text: &str) -> Option<Timestamp> {
     text.parse().ok()
 }
 
-/// Letters of generated names: no vowels (no words come out), nothing that looks like another.
+/// The alphabet of generated names. It has no vowels, so that no words form, and no ambiguous
+/// characters.
 const LETTERS: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 
 /// Upstream's five random letters, from a seed.
@@ -104,7 +105,7 @@ pub(crate) fn safe_encode(number: u32) -> String {
     digits.bytes().map(|digit| char::from(LETTERS[usize::from(digit) % 27])).collect()
 }
 
-/// Names of a map that a status no longer has become null, as a merge patch has them.
+/// Sets the keys that `old` has and `new` lacks to null, so that a merge patch removes them.
 pub(crate) fn drop_missing(new: &mut Value, old: &Value) {
     for name in old.as_object().into_iter().flatten().map(|(name, _)| name) {
         if new.get(name).is_none() {

@@ -19,7 +19,7 @@ use crate::facts::BY_OWNER;
 
 const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
-/// Finds what is on its way out and waits for its dependents, by its uid.
+/// Finds terminating objects that wait for their dependents, by UID.
 const WAITING: Index = Index {
     name: "waiting",
     values: |row| {
@@ -44,8 +44,8 @@ pub fn controller(resources: &[Resource]) -> Controller {
     }
 }
 
-/// Whom a change concerns: the object, its owners if they may be waiting for it, and what depends
-/// on it if it goes.
+/// The keys for a change: the object, its owners if they may wait for it, and its dependents if it
+/// is deleted.
 fn concerned(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let mut keys = Vec::new();
     if !delta.differs(|row| (&row.meta.owner_references, &row.meta.finalizers, row.meta.deleting()))
@@ -66,7 +66,7 @@ fn concerned(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     keys
 }
 
-/// The objects of every kind that name this one among their owners.
+/// The objects of every kind that have an owner reference to this one.
 fn dependents<'a>(
     view: &'a InformerCache,
     row: &CachedObject,
@@ -87,18 +87,18 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
 }
 
 /// Whether dependents may be missing from the cache, because a custom or aggregated resource has
-/// not been listed yet. One that cannot be listed holds nothing up for long.
+/// not been listed yet. A resource that cannot be listed blocks only for a limited time.
 fn is_starting(view: &InformerCache, ctx: &Ctx<'_>) -> bool {
     let is_unlisted = |kind: &KindRow| view.watches(kind.resource) && !view.synced(kind.resource);
     ctx.now.duration_since(ctx.since).as_secs() < 30 && ctx.config.kinds.iter().any(is_unlisted)
 }
 
-/// Where an owner is; `None` for kinds that nobody here knows.
+/// The resource and key of an owner; `None` for an unknown kind.
 fn place(owner: &Owner, namespace: &str, ctx: &Ctx<'_>) -> Option<(Resource, ObjectKey)> {
     let group = owner.api_version.split_once('/').map_or("", |(group, _)| group);
     let same = |kind: &&KindRow| *kind.kind == *owner.kind && kind.resource.group() == group;
     let kind = ctx.config.kinds.iter().find(same)?;
-    // A cluster-wide object cannot be owned by one in a namespace: nobody knows which.
+    // A cluster-scoped object cannot have a namespaced owner, as the namespace is unknown.
     let namespace = match kind.namespaced {
         true if namespace.is_empty() => return None,
         true => namespace,
@@ -107,14 +107,14 @@ fn place(owner: &Owner, namespace: &str, ctx: &Ctx<'_>) -> Option<(Resource, Obj
     Some((kind.resource, ObjectKey::new(namespace, &*owner.name)))
 }
 
-/// What an object's owners are up to.
+/// The state of an owner.
 #[derive(Clone, Copy, PartialEq)]
 enum State {
-    /// There, or not to be known.
+    /// It exists, or cannot be checked.
     Solid,
-    /// Waiting for its dependents to go.
+    /// It is in foreground deletion.
     Waiting,
-    /// Not there.
+    /// It does not exist.
     Gone,
 }
 
@@ -134,7 +134,8 @@ fn state(view: &InformerCache, row: &CachedObject, owner: &Owner, ctx: &Ctx<'_>)
     }
 }
 
-/// Deletes an object none of whose owners stays; frees it of owners that go if another stays.
+/// Deletes an object that has no solid owner. If it has one, removes its references to the other
+/// owners.
 fn follow_owners(
     view: &InformerCache,
     resource: Resource,
@@ -163,7 +164,7 @@ fn follow_owners(
     let depended_on = dependents(view, row).next().is_some();
     let is_leaving = |row: &CachedObject| row.meta.deleting() && row.meta.has_finalizer(FOREGROUND);
     let blocks = owners.iter().any(|owner| owner.block_owner_deletion);
-    // Who depends on itself by way of others would wait for itself.
+    // Breaks an ownership cycle, in which foreground deletion would never end.
     if any(State::Waiting) && blocks && dependents(view, row).any(|(_, row)| is_leaving(row)) {
         let write = change_owners(resource, row, |_, mut owner| {
             owner["blockOwnerDeletion"] = false.into();
@@ -180,7 +181,7 @@ fn follow_owners(
     Plan::writes([delete(resource, row, policy)].into())
 }
 
-/// Deletes the version the view shows: somebody may just have given it another owner.
+/// Deletes with a resourceVersion precondition, because the object may just have got another owner.
 fn delete(resource: Resource, row: &CachedObject, policy: &str) -> Write {
     let version = alloc::format!("{}", row.revision);
     let preconditions = json!({"uid": row.meta.uid, "resourceVersion": version});
@@ -212,7 +213,7 @@ fn change_owners(
     Write::patch_exact(resource, row, json!({"metadata": {"ownerReferences": list}}))
 }
 
-/// Lets go of what depends on the object, then of the object.
+/// Removes the dependents' owner references, then the orphan finalizer.
 fn orphan(view: &InformerCache, resource: Resource, row: &CachedObject) -> Plan {
     let writes = dependents(view, row).map(|(resource, dependent)| {
         retain_owners(resource, dependent, |_, owner| owner.uid != row.meta.uid)
@@ -224,7 +225,7 @@ fn orphan(view: &InformerCache, resource: Resource, row: &CachedObject) -> Plan 
     }
 }
 
-/// Lets the object go once nothing is left that holds it.
+/// Removes the foreground finalizer once no blocking dependent is left.
 fn wait_for_dependents(view: &InformerCache, resource: Resource, row: &CachedObject) -> Plan {
     let holds = |dependent: &CachedObject| {
         let mut owners = dependent.meta.owner_references.iter();

@@ -12,16 +12,16 @@ use serde_json::{Value, json};
 use crate::controller_ref::Owner;
 use crate::fields::{CONTROLLER_REVISIONS, fnv, int, safe_encode};
 
-/// Label of a revision and of the Pods that are of it.
+/// The label of a ControllerRevision and of its Pods.
 pub(crate) const REVISION_HASH: &str = "controller-revision-hash";
-/// Longer names are cut, so that the hash fits behind them.
+/// Longer names are truncated, so that the hash fits.
 const LONGEST_PREFIX: usize = 223;
 
-/// One template.
+/// A ControllerRevision.
 pub(crate) struct Revision<'v> {
     pub(crate) row: &'v CachedObject,
     number: i64,
-    /// The spec's part that it keeps.
+    /// The Pod template that it stores.
     pub(crate) template: Value,
 }
 
@@ -30,17 +30,17 @@ impl Revision<'_> {
         &self.row.key.name
     }
 
-    /// The name without the owner's, as the Pods of a DaemonSet have it.
+    /// The name without the owner's prefix, as in the label of a DaemonSet's Pods.
     pub(crate) fn hash(&self) -> &str {
         self.row.meta.labels.get(REVISION_HASH).map_or("", String::as_str)
     }
 }
 
-/// All templates of one owner, the newest last.
+/// The revisions of one owner, newest last.
 pub(crate) struct History<'v>(Vec<Revision<'v>>);
 
 impl<'v> History<'v> {
-    /// Reads them, and gives the writes that adopt and release some first.
+    /// Returns the revisions, and the writes that must first adopt or release some.
     pub(crate) fn read(view: &'v InformerCache, owner: &Owner<'_>) -> (Self, Vec<Write>) {
         let (rows, claims) = owner.claim(view, CONTROLLER_REVISIONS, |_| false);
         let mut revisions: Vec<Revision<'v>> = rows
@@ -62,8 +62,8 @@ impl<'v> History<'v> {
         self.0.iter().find(|revision| revision.name() == name)
     }
 
-    /// The revision of the owner's template as it is; a plan when that is to be made, or to be
-    /// numbered anew because the owner went back to it.
+    /// The revision of the owner's current template, or the plan that creates it, or renumbers it
+    /// after a rollback.
     pub(crate) fn update(
         &self,
         owner: &Owner<'_>,
@@ -90,7 +90,7 @@ impl<'v> History<'v> {
         let name = &owner.row.key.name;
         let prefix = &name[..name.len().min(LONGEST_PREFIX)];
         let base = data.to_string();
-        // A name that another template has already is not taken.
+        // Skips hashes that collide with another template's.
         let hash = (0..).map(|collisions: u32| match collisions {
             0 => safe_encode(fnv(&base)),
             more => safe_encode(fnv(&format!("{base}{more}"))),
@@ -111,7 +111,7 @@ impl<'v> History<'v> {
         Plan::writes([write].into())
     }
 
-    /// Deletes the oldest templates that nobody uses, but for so many.
+    /// Deletes the oldest unused revisions beyond the history limit.
     pub(crate) fn truncate(
         &self,
         tree: &Value,
@@ -135,7 +135,7 @@ fn without_alias(template: &Value) -> Value {
     template
 }
 
-/// Whether two templates mean the same: fields that are null, and the mark of a patch, are none.
+/// Whether two templates are equal, ignoring null fields and the `$patch` directive.
 fn is_same(a: &Value, b: &Value) -> bool {
     match (a, b) {
         (Value::Object(a), Value::Object(b)) => {
@@ -151,7 +151,7 @@ fn is_same(a: &Value, b: &Value) -> bool {
     }
 }
 
-/// The label by which a Pod names its revision.
+/// The value of a Pod's revision label.
 pub(crate) fn revision_of(pod: &CachedObject) -> &str {
     pod.meta.labels.get(REVISION_HASH).map_or("", String::as_str)
 }

@@ -29,7 +29,7 @@ use metrics::Metric;
 use replicas::{Calculator, Pod, Proposal};
 
 const AUTOSCALERS: Resource = Resource::new("autoscaling/v2", "horizontalpodautoscalers");
-/// How long after a look the next one comes, in seconds.
+/// The sync period, in seconds.
 const PERIOD: i64 = 15;
 
 /// The controller's definition.
@@ -49,7 +49,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let row = view.get(AUTOSCALERS, &key.object).filter(|row| !row.meta.deleting());
     let Some(row) = row else { return Plan::none() };
     let history = History::of(row);
-    // What a look writes is no reason for another one.
+    // The controller's own status write must not cause another sync.
     let rest = history.looked + PERIOD - ctx.now.as_second();
     if (1..=PERIOD).contains(&rest) {
         return Plan::none().again_after(Duration::from_secs(rest.unsigned_abs()));
@@ -62,15 +62,15 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
 }
 
-/// What ends a look before it has come to a number.
+/// Why a sync ended without a replica count.
 enum Stop {
-    /// This has to be known first.
+    /// These reads must be made first.
     Ask(Vec<Ask>),
-    /// Nobody can say; the conditions tell why.
+    /// The count cannot be computed; the conditions say why.
     Failed,
 }
 
-/// What an autoscaler scales.
+/// An autoscaler's scale target.
 struct Target<'a> {
     resource: Resource,
     object: ObjectKey,
@@ -78,7 +78,7 @@ struct Target<'a> {
 }
 
 impl Target<'_> {
-    /// The question that the scale answers.
+    /// The request for the target's scale subresource.
     fn ask(resource: Resource, object: &ObjectKey) -> Ask {
         Ask::Get { resource, object: object.clone(), subresource: "scale" }
     }
@@ -109,7 +109,7 @@ impl<'a> Look<'a> {
         }
     }
 
-    /// Scales the target, if it has another size than it should.
+    /// Scales the target if its size differs from the desired one.
     fn decide(&mut self) -> Result<Plan, Stop> {
         let target = self.target()?;
         let current = int(target.scale, "/spec/replicas").unwrap_or(0);
@@ -184,7 +184,7 @@ impl<'a> Look<'a> {
         Err(Stop::Failed)
     }
 
-    /// What the metrics want: the highest of their proposals.
+    /// The highest proposal of all metrics.
     fn measure(&mut self, target: &Target<'a>, current: i64) -> Result<Proposal, Stop> {
         let selector = self.selector(target)?;
         let namespace = &*self.row.key.namespace;
@@ -225,7 +225,7 @@ impl<'a> Look<'a> {
             }
         }
         self.tree["status"]["currentMetrics"] = statuses.into();
-        // A metric that is not known might want more than those that are.
+        // Never scales down while a metric is unavailable, as it might propose more.
         let known = highest.filter(|one| failures.is_empty() || one.replicas >= current);
         let Some(proposal) = known else {
             let Some((metric, why)) = failures.first() else { return Err(Stop::Failed) };
@@ -247,7 +247,7 @@ impl<'a> Look<'a> {
         Ok(proposal)
     }
 
-    /// Which Pods the target has; nobody else may scale them.
+    /// The target's Pod selector. Fails if another autoscaler selects the same Pods.
     fn selector(&mut self, target: &Target<'a>) -> Result<LabelSelector, Stop> {
         let written = text(target.scale, "/status/selector");
         let selector = match LabelSelector::parse(written) {
@@ -299,7 +299,7 @@ impl<'a> Look<'a> {
         Stop::Failed
     }
 
-    /// What is done of what the metrics want.
+    /// Applies stabilization, rate limits and bounds to the proposal.
     fn normalize(&mut self, bounds: Bounds, current: i64, wanted: i64) -> i64 {
         let behavior = self.tree["spec"]["behavior"].clone();
         let now = self.ctx.now;
@@ -318,7 +318,7 @@ impl<'a> Look<'a> {
         Event::about(self.row, version, name, kind, reason, message)
     }
 
-    /// Sets a condition where it stands.
+    /// Sets a condition in place.
     fn condition(&mut self, kind: &str, status: &str, reason: &str, message: &str) {
         let now = stamp(self.ctx);
         let conditions = &mut self.tree["status"]["conditions"];
@@ -339,7 +339,7 @@ impl<'a> Look<'a> {
         condition["message"] = message.into();
     }
 
-    /// The plan, and after it the status if it is another one by now.
+    /// Appends the status update to the plan, if the status changed.
     fn finish(mut self, plan: Plan) -> Plan {
         let shown = |tree: &Value| {
             let status = tree["status"].as_object().into_iter().flatten();

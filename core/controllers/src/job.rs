@@ -34,9 +34,9 @@ const INDEX_FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
 const IGNORED_FAILURES: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
 const INDEX_VARIABLE: &str = "JOB_COMPLETION_INDEX";
 const CONTROLLER: &str = "kubernetes.io/job-controller";
-/// At most so many uids stand in a status.
+/// The most UIDs in `uncountedTerminatedPods`.
 const MAX_UNCOUNTED: usize = 500;
-/// After a failure, doubled with each one that follows.
+/// The back-off after a failure, doubled for each further one.
 const BACKOFF: SignedDuration = SignedDuration::from_secs(10);
 const MAX_BACKOFF: SignedDuration = SignedDuration::from_secs(600);
 
@@ -75,7 +75,7 @@ fn is_deleted_orphan(pod: &CachedObject) -> bool {
     pod.meta.deleting() && pod.meta.controller().is_none() && pod.meta.has_finalizer(FINALIZER)
 }
 
-/// Whether a Job has ended, for better or worse.
+/// Whether a Job is Complete or Failed.
 pub(crate) fn is_finished(tree: &Value) -> bool {
     let ended = |one: &Value| {
         (one["type"] == "Complete" || one["type"] == "Failed") && one["status"] == "True"
@@ -91,7 +91,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         );
     }
     let job = view.get(JOBS, &key.object);
-    // Nobody will count the Pods of a Job that is gone, though there may be another of its name.
+    // The Pods of a deleted Job are never counted, even if a new Job has its name.
     let left = view.by_index(PODS, &BY_JOB, &key.object.to_string());
     let left = left.filter(|pod| {
         let is_of =
@@ -120,7 +120,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     Job::new(row, &tree, ctx, owner, pods).act()
 }
 
-/// Lets a Pod go that was counted.
+/// Removes the tracking finalizer from a counted Pod.
 fn release(pod: &JobPod<'_>) -> Option<Write> {
     let body = json!({"metadata": {"$deleteFromPrimitiveList/finalizers": [FINALIZER]}});
     pod.is_tracked().then(|| Write::patch(PODS, pod.row, "", body))
@@ -139,13 +139,13 @@ impl End {
         Self { succeeded, reason: reason.into(), message: message.into() }
     }
 
-    /// The condition that says so before the last Pod is gone.
+    /// The interim condition that is set until the last Pod has terminated.
     fn interim(&self) -> &'static str {
         if self.succeeded { "SuccessCriteriaMet" } else { "FailureTarget" }
     }
 }
 
-/// One Job at one moment.
+/// A Job and its Pods during one reconcile.
 struct Job<'a> {
     row: &'a CachedObject,
     tree: &'a Value,
@@ -153,27 +153,27 @@ struct Job<'a> {
     owner: Owner<'a>,
     pods: Vec<JobPod<'a>>,
     rules: Vec<Value>,
-    /// `None` when any success will do.
+    /// `None` if the first success completes the Job.
     completions: Option<i64>,
     indexed: bool,
     suspended: bool,
     tally: Tally,
 }
 
-/// How many Pods ended, and how.
+/// The counts of terminated Pods.
 #[derive(Default)]
 struct Tally {
     succeeded: i64,
     failed: i64,
-    /// Uids that are counted as soon as their Pods are let go.
+    /// UIDs that are counted once their Pods' finalizers are removed.
     uncounted_succeeded: Vec<String>,
     uncounted_failed: Vec<String>,
     completed: Indexes,
     given_up: Indexes,
-    /// Uids of Pods that may be let go.
+    /// UIDs of Pods whose finalizer may be removed.
     settled: BTreeSet<String>,
-    /// The Pod that an index last failed with: it is kept until there is another one, which is told
-    /// how often the index failed.
+    /// The last failed Pod of each index. It keeps its finalizer until its replacement, which
+    /// inherits the failure count, exists.
     last_failed: BTreeMap<i64, String>,
 }
 
@@ -209,12 +209,12 @@ impl<'a> Job<'a> {
         int(self.tree, "/spec/backoffLimitPerIndex")
     }
 
-    /// Whether a Pod is made anew only when the old one has really ended.
+    /// Whether a Pod is replaced only once it has fully terminated.
     fn replaces_failed_only(&self) -> bool {
         self.tree["spec"]["podReplacementPolicy"] == "Failed" || !self.rules.is_empty()
     }
 
-    /// One that is deleted may never get to say that it failed.
+    /// A terminating Pod may never reach phase Failed.
     fn has_failed(&self, pod: &JobPod<'_>) -> bool {
         pod.facts.finished() && !pod.has_succeeded()
             || !self.replaces_failed_only() && pod.is_terminating()
@@ -225,7 +225,7 @@ impl<'a> Job<'a> {
         !self.indexed || pod.index().is_some_and(|index| index < completions)
     }
 
-    /// Counts what ended since, and turns uids of Pods that were let go into numbers.
+    /// Records newly terminated Pods, and moves the UIDs of released Pods into the counters.
     fn count(&self) -> Tally {
         let completions = self.completions.unwrap_or(0);
         let indexes =
@@ -308,7 +308,7 @@ impl<'a> Job<'a> {
         }
     }
 
-    /// The interim condition that a run before this one left.
+    /// The interim condition from an earlier reconcile.
     fn decided(&self) -> Option<End> {
         let all: Vec<Value> = items(self.tree, "/status/conditions").cloned().collect();
         ["SuccessCriteriaMet", "FailureTarget"].into_iter().find_map(|kind| {
@@ -318,7 +318,7 @@ impl<'a> Job<'a> {
         })
     }
 
-    /// Whether the Job is to end, and why.
+    /// Whether the Job should finish, and why.
     fn end(&self) -> Option<End> {
         self.decided().or_else(|| self.failure()).or_else(|| self.success())
     }
@@ -352,7 +352,7 @@ impl<'a> Job<'a> {
         all.then(|| End::new(false, "FailedIndexes", "Job has failed indexes"))
     }
 
-    /// Containers that are restarted in place count, too.
+    /// Container restarts count towards the back-off limit too.
     fn restarts_too_often(&self, limit: i64) -> bool {
         if text(self.tree, "/spec/template/spec/restartPolicy") != "OnFailure" {
             return false;
@@ -406,7 +406,7 @@ impl<'a> Job<'a> {
         self.tally.succeeded + self.tally.uncounted_succeeded.len() as i64
     }
 
-    /// The first thing to do: count, let go, end, or see to it that enough Pods run.
+    /// Plans the first pending step: count Pods, remove finalizers, finish, or manage active Pods.
     fn act(mut self) -> Plan {
         let end = self.end();
         if let Some(end) = &end {
@@ -431,7 +431,7 @@ impl<'a> Job<'a> {
                 plan = plan.with_event(self.owner.event(EventKind::Normal, reason, message.into()));
             }
             let manage = self.manage();
-            // What is refused is told by the status first; it changes nothing else.
+            // A rejected write is reported in the status before it is retried.
             let waits = plan.has_requests() && self.ctx.refused.is_none();
             return if waits { plan } else { joined(plan, manage) };
         };
@@ -446,8 +446,8 @@ impl<'a> Job<'a> {
         if self.pods.iter().any(JobPod::is_terminating) { plan } else { self.finish(&end) }
     }
 
-    /// When a Job ends, all its Pods may go; those that did not get to their end have failed,
-    /// unless the Job succeeded without them.
+    /// Releases all Pods of a finishing Job. Unfinished ones count as failed, unless the Job
+    /// succeeded.
     fn settle_all(&mut self, end: &End) {
         for pod in self.pods.iter().filter(|pod| pod.is_tracked()) {
             if !end.succeeded && !pod.has_succeeded() && self.is_valid(pod) {
@@ -460,7 +460,7 @@ impl<'a> Job<'a> {
         }
     }
 
-    /// Says how it ended.
+    /// Sets the terminal condition.
     fn finish(&self, end: &End) -> Plan {
         let kind = if end.succeeded { "Complete" } else { "Failed" };
         let mut all: Vec<Value> = items(self.tree, "/status/conditions").cloned().collect();
@@ -489,7 +489,7 @@ impl<'a> Job<'a> {
         items(self.tree, "/status/conditions").any(suspended) != self.suspended
     }
 
-    /// Conditions as they are to be, and since when the Job runs.
+    /// The new conditions and start time.
     fn conditions(&self, end: Option<&End>) -> (Vec<Value>, Value) {
         let mut all: Vec<Value> = items(self.tree, "/status/conditions").cloned().collect();
         let mut start = self.tree["status"]["startTime"].clone();
@@ -548,7 +548,7 @@ impl<'a> Job<'a> {
         Write::status(JOBS, self.row, &status)
     }
 
-    /// Creates or deletes Pods until as many run as should.
+    /// Creates or deletes Pods until the desired number is active.
     fn manage(&self) -> Plan {
         let active: Vec<&JobPod<'_>> = self.pods.iter().filter(|pod| pod.is_active()).collect();
         let parallelism = int(self.tree, "/spec/parallelism").unwrap_or(1);
@@ -574,8 +574,7 @@ impl<'a> Job<'a> {
         }
     }
 
-    /// Those that are too many: of each index all but the one that got furthest, then the least
-    /// advanced.
+    /// The surplus Pods: all but the most advanced of each index, then the least advanced.
     fn surplus<'p>(&self, active: &[&'p JobPod<'a>], wanted: i64) -> Vec<&'p JobPod<'a>> {
         let mut left: Vec<&JobPod<'_>> = active.to_vec();
         let progress = |pod: &JobPod<'_>| {
@@ -671,7 +670,7 @@ impl<'a> Job<'a> {
         self.pods.iter().find(|pod| *pod.row.meta.uid == **uid)
     }
 
-    /// How long to wait after failures without a success in between.
+    /// The remaining back-off after consecutive failures.
     fn backoff(&self) -> Option<Duration> {
         let ended = |succeeded: bool| {
             let pods = self.pods.iter().filter(move |pod| match succeeded {
@@ -700,7 +699,7 @@ impl<'a> Job<'a> {
 }
 
 impl Tally {
-    /// Notes an ended Pod until it is let go; false when there is no room for another one now.
+    /// Records a terminated Pod as uncounted. Returns false if the list is full.
     fn add(&mut self, succeeded: bool, pod: &JobPod<'_>) -> bool {
         let uid: String = (*pod.row.meta.uid).into();
         let noted = self.uncounted_succeeded.len() + self.uncounted_failed.len();
@@ -715,7 +714,7 @@ impl Tally {
     }
 }
 
-/// Reasons of Events are known beforehand.
+/// Maps a reason to the static string that an Event needs.
 fn known(reason: &str) -> &'static str {
     const REASONS: [&str; 5] = [
         "BackoffLimitExceeded",
@@ -742,7 +741,7 @@ fn add_index_variable(template: &mut Value) {
     }
 }
 
-/// One plan after the other.
+/// Appends the second plan to the first.
 fn joined(mut first: Plan, second: Plan) -> Plan {
     first.stages.extend(second.stages);
     first.events.extend(second.events);

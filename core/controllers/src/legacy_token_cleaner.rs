@@ -40,7 +40,7 @@ pub fn controller() -> Controller {
     }
 }
 
-/// Looks at a token once a day.
+/// Checks each token once a day.
 fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(SECRETS, &key.object).filter(|row| !row.meta.deleting()) else {
         return Plan::none();
@@ -52,7 +52,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         ctx.now.duration_since(created) <= SignedDuration::from_hours(365 * 24)
     });
     let label = |name: &str| secret["metadata"]["labels"][name].as_str();
-    // What cannot be read may be today.
+    // An unparsable date counts as today.
     let used = label(LAST_USED).map(|used| date(used).unwrap_or(today));
     let is_unused = !is_young
         && tracked_since(view).is_some_and(|since| since < year_ago)
@@ -74,14 +74,14 @@ fn date(text: &str) -> Option<Date> {
     text.parse().ok()
 }
 
-/// Since when it is written down who uses such tokens.
+/// Since when the use of legacy tokens is tracked.
 fn tracked_since(view: &InformerCache) -> Option<Date> {
     let [namespace, name] = TRACKING;
     let tracking = view.get(CONFIG_MAPS, &ObjectKey::new(namespace, name))?;
     date(text(&tracking.tree(), "/data/since"))
 }
 
-/// Whether its account lists it: one that people made is theirs.
+/// Whether its ServiceAccount lists it. Tokens that users created are not listed, and are kept.
 fn is_listed(view: &InformerCache, row: &CachedObject, secret: &Value) -> bool {
     let of = |name: &str| {
         let annotation = &secret["metadata"]["annotations"][name];
@@ -96,7 +96,7 @@ fn is_listed(view: &InformerCache, row: &CachedObject, secret: &Value) -> bool {
     })
 }
 
-/// Whether a Pod has its name anywhere in its spec.
+/// Whether its name occurs anywhere in a Pod's spec.
 fn is_mentioned(view: &InformerCache, row: &CachedObject) -> bool {
     let mut pods = view.in_namespace(PODS, &row.key.namespace);
     pods.any(|pod| has_text(&pod.tree()["spec"], &row.key.name))
@@ -111,7 +111,7 @@ fn has_text(tree: &Value, wanted: &str) -> bool {
     }
 }
 
-/// Deletes the very version that the view shows: use is noted on it.
+/// Deletes with a resourceVersion precondition, because a use of the token updates it.
 fn delete(row: &CachedObject) -> Write {
     let revision = row.revision.to_string();
     let preconditions = json!({"uid": row.meta.uid, "resourceVersion": revision});

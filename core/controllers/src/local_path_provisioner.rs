@@ -31,7 +31,7 @@ use crate::fields::{
 };
 use crate::persistent_volume::is_still_released;
 
-/// A PersistentVolume's annotation: its node has been told.
+/// A PersistentVolume's annotation once it is in its node's [`RELEASED`] list.
 const DELETING: &str = "local-path.knarr.io/deleting";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 
@@ -51,7 +51,7 @@ pub fn controller() -> Controller {
     }
 }
 
-/// The volumes that a node has been told to remove, when it has done something about them.
+/// The keys of a node's released volumes, when that list changes or the node is deleted.
 fn keys_of_node(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     if !delta.differs(released) {
         return Vec::new();
@@ -151,7 +151,7 @@ fn provision(view: &InformerCache, row: &CachedObject) -> Plan {
             (Some(_), _) if &*claim.terms.volume_mode != "Filesystem" => {
                 "only volumeMode Filesystem is supported".to_owned()
             }
-            // An empty one in place of a clone or a snapshot would pass for lost data.
+            // An empty volume in place of a clone or a snapshot would look like lost data.
             (Some(_), _) if has_data_source(row) => "data sources are not supported".to_owned(),
             (Some(class), Some((node, dir))) if !dir.is_empty() => {
                 let volume = volume(row, class, node, (&name, &dir));
@@ -165,7 +165,7 @@ fn provision(view: &InformerCache, row: &CachedObject) -> Plan {
     let plan = Plan::none().with_event(event(EventKind::Warning, "ProvisioningFailed", why));
     match claim.selected_node.is_empty() {
         true => plan,
-        // The scheduler chooses again.
+        // Makes the scheduler pick another node.
         false => {
             let mut tree = row.tree();
             let annotations = tree["metadata"]["annotations"].as_object_mut();
@@ -221,7 +221,7 @@ fn delete(view: &InformerCache, row: &CachedObject) -> Plan {
     let is_host =
         |node: &&CachedObject| node.meta.labels.get(HOSTNAME).unwrap_or(&node.key.name) == host;
     let gone = || Plan::writes([Write::delete(VOLUMES, row)].into());
-    // What was on a node that is gone is gone, too.
+    // The directory of a deleted node cannot be removed.
     let Some(node) = view.all(NODES).find(is_host) else { return gone() };
     let mut names = released(node);
     let is_told = tree["metadata"]["annotations"][DELETING] == "yes";

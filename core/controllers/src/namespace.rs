@@ -46,8 +46,8 @@ pub fn controller(resources: &[Resource]) -> Controller {
     }
 }
 
-/// A namespace on its way out goes on when something came late, and when the last object of a
-/// resource is gone; not with each one.
+/// Queues a terminating namespace when an object is added to it, and when the last object of a
+/// resource is deleted, but not for each deletion.
 fn of_leaving(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let key = namespace_of(delta.latest());
     let leaving = view.get(NAMESPACES, &key.object).is_some_and(|ns| ns.meta.deleting());
@@ -84,7 +84,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         .iter()
         .flat_map(|resource| view.in_namespace(*resource, name).map(|row| (*resource, row)))
         .collect();
-    // Network policies and the like outlive the Pods that they protect.
+    // Pods are deleted first, so that NetworkPolicies and the like protect them to the end.
     let pods_left = left.iter().any(|(resource, _)| *resource == PODS);
     let turn = |resource: Resource| !pods_left || resource == PODS;
     let doomed = left.iter().filter(|(resource, row)| turn(*resource) && !row.meta.deleting());
@@ -109,7 +109,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
 }
 
-/// Lets the namespace go, once the server has nothing in it either.
+/// Removes the finalizer once live lists confirm that the namespace is empty.
 fn finalize(row: &CachedObject, resources: &[Resource], asked: Vec<Ask>, ctx: &Ctx<'_>) -> Plan {
     let mut tree = row.tree();
     let mine = |finalizer: &Value| finalizer == FINALIZER;
@@ -128,7 +128,7 @@ fn finalize(row: &CachedObject, resources: &[Resource], asked: Vec<Ask>, ctx: &C
     }
 }
 
-/// What keeps the namespace, as upstream words it.
+/// The conditions about remaining content, with upstream's messages.
 fn conditions(
     row: &CachedObject,
     left: &[(Resource, &CachedObject)],

@@ -29,16 +29,16 @@ use crate::slices::{Group, MAX_ENDPOINTS as SLICE_ENDPOINTS, Owned, reconcile as
 
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGER: &str = "network-policy-controller.knarr.io";
-/// For peers in other namespaces.
+/// The index value of peers in other namespaces.
 const ANYWHERE: &str = "*";
 
-/// What the slices of a policy may hold: it has room for thousands of peers, each of which may be
+/// The most endpoints in a policy's slices. A policy can have thousands of peers that each select
 /// all Pods.
 pub(crate) const MAX_ENDPOINTS: usize = 1 << 17;
-/// What a slice takes beside its endpoints.
+/// The cost of a peer's slice, counted in endpoints.
 const PEER_SIZE: usize = 16;
 
-/// Finds policies by the first label that a peer wants.
+/// Finds policies by a peer's first required label.
 const BY_PEER: Index = Index {
     name: "peer",
     values: |row| {
@@ -80,7 +80,7 @@ pub fn controller() -> Controller {
     }
 }
 
-/// The policies that may mean a Pod, before or after it changed.
+/// The keys of the policies whose peers may select a Pod, before or after its change.
 fn of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     if !delta.differs(|row| (&row.meta.labels, addresses(row))) {
         return Vec::new();
@@ -120,7 +120,7 @@ fn keys<'a>(policies: impl Iterator<Item = &'a CachedObject>) -> Vec<Key> {
     keys.into_iter().map(|key| Key::new(NETWORK_POLICIES, key)).collect()
 }
 
-/// Where a Pod is met, if it has a network of its own.
+/// A Pod's IPs; none if it has terminated or uses the host network.
 pub(crate) fn addresses(pod: &CachedObject) -> &[core::net::IpAddr] {
     let pod = Pod::of(pod);
     if pod.finished() || pod.host_network { &[] } else { &pod.addresses }
@@ -159,7 +159,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
 }
 
-/// What a peer's groups take of [`MAX_ENDPOINTS`].
+/// A peer's share of [`MAX_ENDPOINTS`].
 pub(crate) fn size(groups: &[Group]) -> usize {
     let ports = |group: &Group| group.ports.as_array().map_or(0, Vec::len);
     let size = |group: &Group| {
@@ -168,23 +168,23 @@ pub(crate) fn size(groups: &[Group]) -> usize {
     groups.iter().map(size).sum::<usize>() + PEER_SIZE
 }
 
-/// Whether ports are meant by the names that Pods have for them.
+/// Whether any port is a named port.
 pub(crate) fn has_names<'a>(mut ports: impl Iterator<Item = &'a Port>) -> bool {
     ports.any(|port| matches!(port.numbers, Numbers::Named(_)))
 }
 
-/// A policy whose peers nodes are told.
+/// A policy whose peers are published to nodes as EndpointSlices.
 pub(crate) struct Policy<'a> {
     pub(crate) row: &'a CachedObject,
     pub(crate) resource: Resource,
     pub(crate) kind: &'static str,
-    /// Where its slices are.
+    /// The namespace of its slices.
     pub(crate) namespace: &'a str,
 }
 
 impl Policy<'_> {
-    /// The writes after which its slices tell of these peers, by id, and then of no others. Each
-    /// peer keeps a slice of these families, be it an empty one.
+    /// Writes the slices for exactly these peers, by ID. Each peer keeps a slice for each of these
+    /// families, even an empty one.
     pub(crate) fn sync_slices(
         &self,
         view: &InformerCache,
@@ -211,7 +211,7 @@ impl Policy<'_> {
                 kind: self.kind,
                 labels: json!({MANAGED_BY: MANAGER, PEERS: id}),
                 annotations: Value::Null,
-                // Names of several peers' new slices have to differ.
+                // Gives the new slices of different peers different names.
                 seed: ctx.seed.wrapping_add(u64::from(u32::MAX) * at as u64),
             };
             let own = existing.remove(id).unwrap_or_default();
@@ -228,7 +228,7 @@ fn too_large(row: &CachedObject) -> Event {
     Event::about(row, version, kind, EventKind::Warning, "NetworkPolicyTooLarge", message)
 }
 
-/// The Pods that a peer means, as endpoints, and apart where they have other ports if those matter.
+/// The endpoints of the Pods that a peer selects, grouped by named ports if `by_port` is set.
 pub(crate) fn groups(
     view: &InformerCache,
     own: &str,
@@ -276,8 +276,8 @@ fn named_ports(pod: &CachedObject) -> Value {
     ports.collect()
 }
 
-/// The cluster's DNS answers on each node, and is no Pod. To rules it is one with its Service's
-/// labels, as people know it (`k8s-app: kube-dns`).
+/// The cluster DNS runs on each node, not in a Pod. Rules treat it as a Pod with its Service's
+/// labels (`k8s-app: kube-dns`).
 fn dns(view: &InformerCache, namespace: &str, pods: &LabelSelector) -> Vec<String> {
     let service = view.get(SERVICES, &ObjectKey::new(namespace, "kube-dns"));
     let service = service.filter(|row| {

@@ -17,8 +17,8 @@ use knarr_reconcile_core::{CachedObject, Ctx, Index, InformerCache};
 use crate::facts::Node;
 use crate::fields::{NODES, timestamp};
 
-/// Finds nodes by their zone and what they are in it: ready or silent, and of those that are silent
-/// who waits to be evicted and who was, when. The ready ones of all zones are found together, too.
+/// Finds nodes by zone and health: ready or not ready, and among the latter, waiting for eviction
+/// or evicted at a time. Ready nodes are also indexed across all zones.
 pub(crate) const BY_HEALTH: Index = Index {
     name: "health",
     values: |row| {
@@ -38,28 +38,28 @@ const SILENT: &str = "silent";
 const WAITING: &str = "waiting";
 const EVICTED: &str = "evicted";
 
-/// Between two nodes of a zone.
+/// The interval between the evictions of two nodes in a zone.
 const INTERVAL: SignedDuration = SignedDuration::from_secs(10);
-/// The same in a large zone that is mostly silent.
+/// The interval in a large unhealthy zone.
 const SLOW_INTERVAL: SignedDuration = SignedDuration::from_secs(100);
-/// From more nodes on a zone is large.
+/// A zone with more nodes is large.
 const LARGE_ZONE: usize = 50;
-/// A zone is mostly silent when more than so many nodes, and so many of a hundred, are not ready.
+/// A zone is unhealthy if more than this number, and this percentage, of its nodes are not ready.
 const FEW: usize = 2;
 const UNHEALTHY_PERCENT: usize = 55;
 
-/// Whether the Pods of a node that is not ready may be told to go.
+/// Whether a NotReady node may get its NoExecute taint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Eviction {
-    /// Now; or they were already.
+    /// It may, or already has it.
     Now,
-    /// Not before this time; it is worth another look then.
+    /// Check again after this delay.
     Wait(Duration),
-    /// They stay, and who was told to go need not: no node is heard.
+    /// No node is ready, so nothing is evicted and existing taints are removed.
     Cancelled,
 }
 
-/// Judges a node that is not ready.
+/// Applies the zone's rate limit to a NotReady node.
 pub(crate) fn eviction(view: &InformerCache, node: &CachedObject, ctx: &Ctx<'_>) -> Eviction {
     let count = |value: &str| view.count(NODES, &BY_HEALTH, value);
     if count(READY) == 0 {
@@ -76,7 +76,7 @@ pub(crate) fn eviction(view: &InformerCache, node: &CachedObject, ctx: &Ctx<'_>)
         true if all > LARGE_ZONE => SLOW_INTERVAL,
         true => return Eviction::Wait(INTERVAL.unsigned_abs()),
     };
-    // One at a time, the first by name: two that are judged at once keep the distance, too.
+    // Only the first by name, so that two concurrent reconciles respect the interval too.
     let first = view.by_index(NODES, &BY_HEALTH, &format!("{zone} {WAITING}")).next();
     if first.is_some_and(|first| first.key < node.key) {
         return Eviction::Wait(INTERVAL.unsigned_abs());

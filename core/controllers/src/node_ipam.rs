@@ -19,13 +19,13 @@ use serde_json::json;
 use crate::facts::Node;
 use crate::fields::NODES;
 
-/// How many bits a range has more than the next larger one that is counted, and how many the
-/// smallest has more than the largest.
+/// The difference in prefix length between two levels of the index, and between its largest and
+/// smallest range.
 const STEP: u8 = 4;
 const DEPTH: u8 = 16;
 
-/// Finds nodes by the ranges that they take up, and by the larger ones around these; those that
-/// wait for one by the empty text.
+/// Finds nodes by their Pod CIDRs and by the larger ranges around them. Nodes without one are under
+/// the empty string.
 const BY_RANGE: Index = Index {
     name: "range",
     values: |node| match &Node::of(node).pod_cidrs[..] {
@@ -47,7 +47,7 @@ pub fn controller() -> Controller {
     }
 }
 
-/// A node that has no range, or one that went and left its range to others.
+/// Queues allocation for a node without a Pod CIDR, or when a deleted node frees one.
 fn some_node_waits(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let matters = delta.differs(|node| &Node::of(node).pod_cidrs);
     let wakes = matters && view.count(NODES, &BY_RANGE, "") > 0;
@@ -73,7 +73,7 @@ fn reconcile(view: &InformerCache, _: &Key, ctx: &Ctx<'_>) -> Plan {
     Plan::writes(writes)
 }
 
-/// Length of the prefix of a node's range.
+/// The prefix length of a node's Pod CIDR.
 fn node_prefix(family: Family) -> u8 {
     match family {
         Family::V4 => 24,
@@ -81,13 +81,13 @@ fn node_prefix(family: Family) -> u8 {
     }
 }
 
-/// The prefixes of the ranges that nodes are counted in, the largest range first.
+/// The prefix lengths of the index levels, shortest first.
 fn prefixes(family: Family) -> impl Iterator<Item = u8> {
     let last = node_prefix(family);
     (last - DEPTH..=last).step_by(STEP.into())
 }
 
-/// The counted ranges that a node's is in, and those that it takes up.
+/// The indexed ranges that contain a node's Pod CIDR, and those that it covers.
 fn around(range: Cidr) -> Vec<String> {
     let family = range.family();
     let own = prefixes(family).find(|prefix| *prefix >= range.prefix());
@@ -102,13 +102,13 @@ fn taken(range: &str) -> String {
     format!("{range} taken")
 }
 
-/// The ranges with this prefix that a range has something of.
+/// The ranges of this prefix length that overlap a range.
 fn parts(range: Cidr, prefix: u8) -> impl Iterator<Item = Cidr> {
     let size = 1_u128 << (range.family().bits() - prefix);
     (0..).map_while(move |at: u128| Cidr::new(range.nth(at * size)?, prefix))
 }
 
-/// The ranges of a node's size that nobody has any of, the lowest first.
+/// The free node-sized ranges, lowest first.
 fn free_in(view: &InformerCache, range: Cidr) -> Box<dyn Iterator<Item = Cidr> + '_> {
     let prefix = node_prefix(range.family());
     let Some(more) = prefix.checked_sub(range.prefix()) else { return Box::new(iter::empty()) };

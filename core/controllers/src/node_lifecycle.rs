@@ -18,7 +18,7 @@ use crate::node_eviction::{BY_HEALTH, Eviction, eviction};
 
 const LEASES: Resource = Resource::new("coordination.k8s.io/v1", "leases");
 const LEASE_NAMESPACE: &str = "kube-node-lease";
-/// How long a node may be silent (upstream's default).
+/// Upstream's default node monitor grace period.
 const GRACE: SignedDuration = SignedDuration::from_secs(50);
 /// The normal age of the leader's Lease, which is renewed every two seconds.
 const LEADER_LEASE_AGE: SignedDuration = SignedDuration::from_secs(4);
@@ -27,10 +27,10 @@ const MAX_LAG: SignedDuration = SignedDuration::from_mins(5);
 /// The resolution of the timestamps in `managedFields`: a smaller clock skew is not measurable.
 const MIN_SKEW: SignedDuration = SignedDuration::from_secs(1);
 
-/// When a node that is not ready is looked at again: how many others are decides, too.
+/// The requeue delay for a NotReady node, whose eviction depends on other nodes too.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);
 
-/// Which status of which condition puts which taint on a node.
+/// The taint for each condition type and status.
 const TAINTS: [(&str, &str, &str); 6] = [
     ("Ready", "False", "node.kubernetes.io/not-ready"),
     ("Ready", "Unknown", "node.kubernetes.io/unreachable"),
@@ -49,7 +49,7 @@ pub fn controller() -> Controller {
         watches: Vec::from([
             Watch::new(NODES, Wake::Itself).with_indexes(&[BY_HEALTH]),
             Watch::new(PODS, Wake::Nobody).with_indexes(&[BY_NODE]),
-            // Looked at when a node's time is up: a renewal changes nothing before that.
+            // Leases are read when a node's grace period expires, so renewals need not queue it.
             Watch::new(LEASES, Wake::Nobody),
         ]),
         reconcile,
@@ -165,7 +165,7 @@ fn declare_unknown(
         items(tree, "/status/conditions").any(|c| c["type"] == "Ready" && c["status"] == "True");
     let body = json!({"status": {"conditions": conditions}});
     let write = Write::patch(NODES, row, "status", body);
-    // Its Pods first: once the node is known to be silent, nobody looks at them for that any more.
+    // Pods first: once the Node is Unknown, no later reconcile updates them.
     let plan = unready_pods(view, row, ctx).then([write].into());
     if !ready {
         return Some(plan);
@@ -175,7 +175,7 @@ fn declare_unknown(
     Some(plan.with_event(Event::about(row, "v1", "Node", kind, "NodeNotReady", message)))
 }
 
-/// Takes the Pods of a silent node for not ready, so that no Service leads to them.
+/// Marks the Pods of an unreachable node not ready, which removes them from Services.
 fn unready_pods(view: &InformerCache, node: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     let mut plan = Plan::none();
     let mut writes = Vec::new();
@@ -191,7 +191,7 @@ fn unready_pods(view: &InformerCache, node: &CachedObject, ctx: &Ctx<'_>) -> Pla
     plan.then(writes)
 }
 
-/// The taints a node is to have: those of its conditions, and all others it has.
+/// The node's desired taints: those for its conditions, and all others that it has.
 fn taints(tree: &Value, old: &[Value], eviction: Eviction, ctx: &Ctx<'_>) -> Vec<Value> {
     let mut wanted: Vec<(&str, &str)> = Vec::new();
     let holds = |kind: &str, status: &str| {

@@ -49,7 +49,7 @@ fn unbound<'a>(view: &'a InformerCache, class: &str) -> impl Iterator<Item = Key
     view.by_index(CLAIMS, &UNBOUND, class).map(|row| Key::new(CLAIMS, row.key.clone()))
 }
 
-/// The volume itself, its claim, and the claims that wait for one like it.
+/// The keys of the volume, its claim, and the unbound claims of its class.
 fn keys_of_volume(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let mut keys = Vec::from([Key::new(VOLUMES, delta.latest().key.clone())]);
     for volume in delta.rows().map(CachedObject::facts::<PersistentVolume>) {
@@ -63,7 +63,7 @@ fn keys_of_volume(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     keys
 }
 
-/// The claim itself, and the volumes that are for it.
+/// The keys of the claim and of the volumes that refer to it.
 fn keys_of_claim(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let claim = &delta.latest().key;
     let own = format!("{}/{}", claim.namespace, claim.name);
@@ -77,7 +77,7 @@ fn keys_of_class(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     unbound(view, &delta.latest().key.name).chain(unbound(view, "")).collect()
 }
 
-/// The claims that a new Pod waits for: they tell people so.
+/// The keys of a new Pod's unbound claims, so that they get an Event.
 fn keys_of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let new = delta.new.filter(|pod| delta.old.is_none() && Pod::of(pod).node.is_empty());
     let claims = new.into_iter().flat_map(|pod| {
@@ -97,7 +97,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
 }
 
-/// A claim on the way to its volume.
+/// A claim that is being bound.
 struct Binding<'a> {
     view: &'a InformerCache,
     row: &'a CachedObject,
@@ -143,7 +143,7 @@ impl<'a> Binding<'a> {
         }
     }
 
-    /// Whether the volume is kept for exactly this claim.
+    /// Whether the volume's `claimRef` names exactly this claim.
     fn keeps(&self, volume: &CachedObject) -> bool {
         let claim = facts(volume).claim.as_ref();
         claim.is_some_and(|claim| claim.means(&self.row.key, &self.row.meta.uid))
@@ -153,7 +153,7 @@ impl<'a> Binding<'a> {
         Event::about(self.row, "v1", "PersistentVolumeClaim", kind, reason, message)
     }
 
-    /// The volume of a bound claim is not to be seen. The view of volumes may be behind.
+    /// A bound claim's volume is not in the cache. Confirms that with a live read.
     fn missing(&self, volume: ObjectKey) -> Plan {
         let ask = Ask::get(VOLUMES, volume);
         match self.ctx.answer(&ask) {
@@ -178,7 +178,7 @@ impl<'a> Binding<'a> {
         }
     }
 
-    /// Says why the claim waits, once it says that it does.
+    /// Sets the phase to Pending, and then records an Event with the reason.
     fn wait(&self, kind: EventKind, reason: &'static str, why: impl Into<String>) -> Plan {
         match self.status("Pending", None) {
             Some(write) => Plan::writes([write].into()),
@@ -186,13 +186,13 @@ impl<'a> Binding<'a> {
         }
     }
 
-    /// The write that says how far the claim is, if it does not say so.
+    /// Updates the claim's status, if it changed.
     fn status(&self, phase: &str, volume: Option<&CachedObject>) -> Option<Write> {
         let volume = volume.map(CachedObject::tree).unwrap_or_default();
         let spec = &volume["spec"];
         let mut status = json!({"phase": phase, "accessModes": spec["accessModes"]});
         if *self.claim.phase != *phase {
-            // The size of a volume that is bound already may be another one on purpose.
+            // Only on a phase change: after binding, the capacities may differ because of a resize.
             status["capacity"] = spec["capacity"].clone();
             status["currentVolumeAttributesClassName"] = spec["volumeAttributesClassName"].clone();
         }
@@ -204,7 +204,7 @@ impl<'a> Binding<'a> {
         self.view.get(STORAGE_CLASSES, &ObjectKey::new("", name)).map(CachedObject::facts)
     }
 
-    /// Finds a volume for a claim that takes any.
+    /// Finds a volume for a claim without `volumeName`.
     fn find(&self) -> Plan {
         let class = self.class();
         let is_delayed = class.is_some_and(StorageClass::waits);
@@ -225,7 +225,7 @@ impl<'a> Binding<'a> {
         self.provision(name, class)
     }
 
-    /// The scheduler says where the volume is to be, once it has a node for a Pod.
+    /// With WaitForFirstConsumer, the scheduler selects the node first.
     fn wait_for_consumer(&self) -> Plan {
         let claim = self.row.key.to_string();
         let pods = self.view.by_index(PODS, &BY_VOLUME_CLAIM, &claim);
@@ -242,8 +242,8 @@ impl<'a> Binding<'a> {
         self.wait(EventKind::Normal, "WaitForPodScheduled", why)
     }
 
-    /// The volume that is kept for this claim, or the smallest free one that will do. Which one a
-    /// claim gets that waits for its first Pod, the scheduler decides.
+    /// The volume that is pre-bound to this claim, or the smallest matching free one. With delayed
+    /// binding, the scheduler chooses among free volumes.
     fn best(&self, is_delayed: bool) -> Option<&'a CachedObject> {
         let own = format!("{}/{}", self.row.key.namespace, self.row.key.name);
         let mut own = self.view.by_index(VOLUMES, &BY_CLAIM, &own);
@@ -257,7 +257,7 @@ impl<'a> Binding<'a> {
         free.min_by_key(|volume| (facts(volume).terms.size, &volume.key))
     }
 
-    /// Gives the claim the default class that came after it.
+    /// Assigns the default class retroactively.
     fn default_class(&self) -> Option<Write> {
         if self.claim.class.is_some() {
             return None;
@@ -266,7 +266,7 @@ impl<'a> Binding<'a> {
             class.tree()["metadata"]["annotations"][DEFAULT_CLASS] == "true"
         };
         let classes = self.view.all(STORAGE_CLASSES).filter(is_default);
-        // The newest counts, and of those made together the first by name.
+        // The newest default class wins, then the first by name.
         let newest = classes
             .min_by_key(|class| (core::cmp::Reverse(class.meta.creation_timestamp), &class.key))?;
         let mut tree = self.row.tree();
@@ -309,7 +309,7 @@ impl<'a> Binding<'a> {
         Plan::writes(bound.into_iter().chain(own).collect())
     }
 
-    /// Keeps the volume for the claim, if it is not yet.
+    /// Sets the volume's `claimRef`, unless it is set.
     fn reserve(&self, volume: &CachedObject) -> Option<Write> {
         if facts(volume).claim.as_ref().is_some_and(|claim| claim.uid == self.row.meta.uid) {
             return None;
@@ -325,7 +325,7 @@ impl<'a> Binding<'a> {
         Some(Write::put_exact(VOLUMES, volume, "", tree))
     }
 
-    /// Has the claim name its volume, if it does not yet.
+    /// Sets the claim's `volumeName` and its binding annotations, unless they are set.
     fn name_volume(&self, volume: &CachedObject) -> Option<Write> {
         let is_named = *self.claim.volume == *volume.key.name;
         if is_named && self.claim.is_bound {
@@ -342,7 +342,7 @@ impl<'a> Binding<'a> {
     }
 }
 
-/// The write that says how far a volume is, if it does not say so.
+/// Updates the volume's phase, if it changed.
 fn phase(volume: &CachedObject, phase: &str, message: &str) -> Option<Write> {
     if *facts(volume).phase == *phase {
         return None;
@@ -362,7 +362,7 @@ fn reconcile_volume(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> 
         if matches!(&*volume.phase, "Released" | "Failed") {
             return reclaim(row, volume);
         }
-        // The view of claims may be behind.
+        // The cache of claims may be behind.
         let ask = Ask::get(CLAIMS, wanted.key());
         return match ctx.answer(&ask) {
             None => Plan::ask([ask].into()),
@@ -371,7 +371,7 @@ fn reconcile_volume(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> 
         };
     };
     match &*claim.facts::<PersistentVolumeClaim>().volume {
-        // Its own key finishes the binding.
+        // The claim's reconcile completes the binding.
         "" => Plan::none(),
         name if *name == *row.key.name => enter("Bound"),
         _ if !volume.provisioned_by.is_empty() && &*volume.reclaim_policy == "Delete" => {
@@ -394,7 +394,7 @@ pub(crate) fn is_still_released(view: &InformerCache, row: &CachedObject) -> boo
     })
 }
 
-/// Takes a volume back from a claim that has got another one.
+/// Unbinds a volume whose claim is bound to another volume.
 fn unbind(row: &CachedObject, volume: &PersistentVolume) -> Write {
     let mut tree = row.tree();
     if volume.bound_by_controller {
@@ -408,8 +408,8 @@ fn unbind(row: &CachedObject, volume: &PersistentVolume) -> Write {
     Write::put_exact(VOLUMES, row, "", tree)
 }
 
-/// What becomes of a volume whose claim is gone. Who provisioned it deletes it, too; those of CSI
-/// drivers their sidecars delete, whoever made them.
+/// Applies the reclaim policy to a released volume. Its provisioner deletes it; CSI volumes are
+/// deleted by their driver, even if they were created by hand.
 fn reclaim(row: &CachedObject, volume: &PersistentVolume) -> Plan {
     let (reason, why) = match &*volume.reclaim_policy {
         "Recycle" => ("VolumeFailedRecycle", "No recycler plugin found for the volume!".into()),

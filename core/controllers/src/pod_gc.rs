@@ -100,6 +100,6 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
     let options = json!({"gracePeriodSeconds": 0, "preconditions": {"uid": row.meta.uid}});
     let delete = Write::Delete { resource: PODS, object: (*row.key).clone(), options };
-    // One plan: the node may be back before the next.
+    // In one plan, because the node may return before the next reconcile.
     Plan::writes([mark].into()).then([delete].into())
 }

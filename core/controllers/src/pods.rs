@@ -10,15 +10,15 @@ use serde_json::{Value, json};
 use crate::controller_ref::Owner;
 use crate::fields::{PODS, suffix, text};
 
-/// At most so many Pods are created or deleted at a time.
+/// The most Pods that one plan creates or deletes.
 pub(crate) const BURST: usize = 500;
 /// A plan takes no more Pods once the objects that it creates have this many bytes of JSON.
 pub(crate) const BURST_BYTES: usize = 4 << 20;
-/// So much of a prefix fits before the letters that make a name unique.
+/// The longest name prefix that leaves room for the random suffix.
 const LONGEST_PREFIX: usize = 58;
 
 impl Owner<'_> {
-    /// A Pod of a template with a name of its own.
+    /// A Pod from a template, with the given name.
     pub(crate) fn pod(&self, template: &Value, name: String) -> Value {
         let mut metadata = json!({"name": name, "namespace": self.row.key.namespace,
             "ownerReferences": [self.reference()]});
@@ -30,7 +30,7 @@ impl Owner<'_> {
         json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": template["spec"]})
     }
 
-    /// A Pod of a template whose name is the owner's and five letters that depend on the seed.
+    /// A Pod from a template, named after the owner with a suffix derived from the seed.
     pub(crate) fn random_pod(&self, template: &Value, ctx: &Ctx<'_>, at: u64) -> Value {
         self.prefixed_pod(template, &format!("{}-", self.row.key.name), ctx, at)
     }
@@ -114,7 +114,7 @@ pub(crate) fn created_bytes(write: &Write) -> usize {
     }
 }
 
-/// Two plans at once, stage by stage.
+/// Merges two plans, stage by stage.
 pub(crate) fn together(mut one: Plan, other: Plan) -> Plan {
     for (at, writes) in other.stages.into_iter().enumerate() {
         match one.stages.get_mut(at) {

@@ -19,7 +19,7 @@ use crate::controller_ref::{Owner, keys_of_pod};
 use crate::facts::{self, BY_CONTROLLER, ORPHANS, Selects, Workload, controlled_by};
 use crate::fields::{PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, count, int, items, stamp};
 
-/// Where the two kinds differ.
+/// The differences between ReplicaSet and ReplicationController.
 struct Form {
     resource: Resource,
     kind: &'static str,
@@ -87,7 +87,7 @@ impl<'a> Pod<'a> {
         !self.facts.finished() && self.row.meta.deleting()
     }
 
-    /// How long it must stay ready until it counts as available; `None` when it is not ready.
+    /// The time until it is available; `None` if it is not ready.
     fn available_in(&self, min_ready: i64, ctx: &Ctx<'_>) -> Option<SignedDuration> {
         let ready = self.facts.ready?;
         if min_ready == 0 {
@@ -115,7 +115,7 @@ fn reconcile(form: &Form, view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Pla
     if row.meta.deleting() || missing == 0 {
         return set.later(Plan::writes(status.into_iter().collect()));
     }
-    // What a refused plan left to say is said before it is tried again.
+    // After a rejected plan, the status is written before the retry.
     let said =
         Plan::writes(if ctx.refused.is_some() { status } else { None }.into_iter().collect());
     match usize::try_from(missing) {
@@ -124,7 +124,7 @@ fn reconcile(form: &Form, view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Pla
     }
 }
 
-/// One ReplicaSet at one moment.
+/// A ReplicaSet and its Pods during one reconcile.
 struct Set<'a> {
     form: &'a Form,
     row: &'a CachedObject,
@@ -166,7 +166,7 @@ impl Set<'_> {
         pods.map(Pod::new).filter(Pod::active).map(|pod| &*pod.facts.node).collect()
     }
 
-    /// The write that brings the status up to date, if it is not.
+    /// Updates the status, if it changed.
     fn status(&self) -> Option<Write> {
         let labels = LabelSelector::from_map(&self.tree["spec"]["template"]["metadata"]["labels"]);
         let labeled = self.active().filter(|pod| labels.matches_map(&pod.row.meta.labels));
@@ -190,7 +190,7 @@ impl Set<'_> {
         Write::status(self.form.resource, self.row, &status)
     }
 
-    /// ReplicaFailure is there as long as Pods cannot be created or deleted.
+    /// ReplicaFailure is set for as long as Pods cannot be created or deleted.
     fn conditions(&self) -> Value {
         const FAILURE: &str = "ReplicaFailure";
         let old: Vec<Value> = items(&self.tree, "/status/conditions").cloned().collect();
@@ -209,7 +209,7 @@ impl Set<'_> {
         if new.is_empty() { Value::Null } else { new.into() }
     }
 
-    /// Looks again when the next Pod will have been ready for long enough.
+    /// Requeues for when the next Pod becomes available.
     fn later(&self, plan: Plan) -> Plan {
         let waits = self.active().filter_map(|pod| pod.available_in(self.min_ready(), self.ctx));
         let next = waits.filter(SignedDuration::is_positive).min();

@@ -19,7 +19,7 @@ use crate::fields::{
 };
 use crate::pods::{BURST_BYTES, created_bytes};
 
-/// How long what is put before the random end of a claim's name may be.
+/// The longest `generateName` of a claim.
 const MAX_BASE_NAME: usize = 57;
 
 /// Finds Pods by their ResourceClaims, `NAMESPACE/NAME`.
@@ -59,7 +59,7 @@ fn is_done(row: &CachedObject) -> bool {
     pod.finished() || row.meta.deleting() && pod.node.is_empty()
 }
 
-/// The Pod itself, and its claims when it needs them no longer.
+/// The Pod's key, and those of its claims once it no longer needs them.
 fn keys_of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let row = delta.latest();
     let pod = Pod::of(row);
@@ -76,7 +76,7 @@ fn keys_of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     keys
 }
 
-/// The claim itself, the Pod that it was made for, and those that use it.
+/// The keys of the claim, of the Pod that owns it, and of the Pods that use it.
 fn keys_of_claim(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let row = delta.latest();
     let ObjectKey { namespace, name } = &*row.key;
@@ -96,7 +96,7 @@ fn keys_of_template(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
 /// The most entries in a Pod's `resourceClaims` for which claims are created.
 const MAX_POD_CLAIMS: usize = 256;
 
-/// Makes the claims of a Pod, and notes their names in its status.
+/// Creates a Pod's claims from their templates, and records their names in its status.
 fn pod(view: &InformerCache, key: &Key) -> Plan {
     let Some(row) = view.get(PODS, &key.object).filter(|row| !row.meta.deleting()) else {
         return Plan::none();
@@ -126,7 +126,7 @@ fn pod(view: &InformerCache, key: &Key) -> Plan {
         if found.filter(is_own).is_some() {
             continue;
         }
-        // It may have been made, and its name not noted.
+        // The claim may exist although its name is not recorded yet.
         let own = |claim: &&CachedObject| claim.field(&ANNOTATION) == entry;
         if let Some(claim) = controlled_by(view, CLAIMS, &row.meta.uid).find(own) {
             named.push(json!({"name": entry, "resourceClaimName": claim.key.name}));
@@ -189,7 +189,7 @@ fn base_name(pod: &str, entry: &str) -> String {
     format!("{}-{}", part(pod, whole.len()), part(entry, whole.len()))
 }
 
-/// Reserves allocated claims for a Pod that came to its node without the scheduler.
+/// Reserves allocated claims for a Pod that bypassed the scheduler.
 fn reservations<'a>(
     view: &'a InformerCache,
     pod: &'a CachedObject,
@@ -210,8 +210,8 @@ fn reservations<'a>(
     })
 }
 
-/// Takes a claim back from Pods that are done. Without users it is deallocated, and deleted if it
-/// was made for one of them.
+/// Removes the reservations of finished Pods. A claim without reservations is deallocated, and
+/// deleted if one of those Pods owns it.
 fn claim(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(CLAIMS, &key.object) else { return Plan::none() };
     let (tree, namespace) = (row.tree(), &*row.key.namespace);
@@ -223,7 +223,7 @@ fn claim(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         let uses = match view.get(PODS, &pod) {
             _ if !is_pod => true,
             Some(pod) => *pod.meta.uid == *uid && !is_done(pod),
-            // The view may not show it yet.
+            // The cache may not have the Pod yet.
             None => {
                 let ask = Ask::get(PODS, pod);
                 match ctx.answer(&ask) {

@@ -72,7 +72,7 @@ fn only_raises(old: &Value, new: &Value) -> bool {
         && before.values().zip(after.values()).all(|(before, after)| before <= after)
 }
 
-/// The quotas of a namespace, when something in it may use less than before.
+/// The keys of a namespace's quotas, when an object's usage may have decreased.
 fn quotas_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let quotas: Vec<&CachedObject> =
         view.in_namespace(RESOURCE_QUOTAS, &delta.latest().key.namespace).collect();

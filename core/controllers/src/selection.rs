@@ -2,7 +2,7 @@
 
 use alloc::string::String;
 
-/// The process that has a controller's job in an upstream cluster.
+/// The process that runs a controller in an upstream cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
     /// kube-controller-manager.
@@ -19,7 +19,7 @@ const ADD_ONS: &str = "cluster-network-policy-controller csi-attacher csi-capaci
     csi-provisioner csi-resizer ingress-annotations-controller kubelet-serving-approver \
     local-path-provisioner network-policy-controller service-lb-controller";
 
-/// A line has a controller's name, and then its other names: upstream's, and former ones.
+/// Each line has a controller's name, followed by upstream's and its former names.
 const ALIASES: &str = "\
 bootstrap-signer-controller bootstrapsigner
 certificate-cleaner-controller certificatesigningrequest-cleaner-controller csrcleaner
@@ -72,7 +72,7 @@ fn lists(list: &str, word: &str) -> bool {
 }
 
 impl Origin {
-    /// That of a controller.
+    /// The origin of a controller.
     pub fn of(name: &str) -> Self {
         match (lists(OF_API_SERVER, name), lists(ADD_ONS, name)) {
             (true, _) => Self::ApiServer,
@@ -93,7 +93,7 @@ pub fn is_absent(word: &str) -> bool {
     lists(ABSENT, word)
 }
 
-/// A name counts more than `*`. An empty choice enables all.
+/// An explicit name overrides `*`. An empty list enables all.
 pub fn is_enabled(controller: &str, chosen: &[String]) -> bool {
     let is_off = |word: &String| word.strip_prefix('-').is_some_and(|it| names(it, controller));
     chosen.is_empty()

@@ -30,13 +30,13 @@ pub(crate) fn namespace_of(row: &CachedObject) -> Key {
     Key::new(NAMESPACES, ObjectKey::new("", row.key.namespace.as_str()))
 }
 
-/// The namespace of a changed object if that has the name that one of every namespace has.
+/// The key of a changed object's namespace, if the object has this name.
 pub(crate) fn named(delta: &Delta<'_>, name: &str) -> Vec<Key> {
     let row = delta.latest();
     if row.key.name == name { Vec::from([namespace_of(row)]) } else { Vec::new() }
 }
 
-/// Whether a namespace takes new objects.
+/// Whether a namespace exists and is not terminating.
 pub(crate) fn active(view: &InformerCache, key: &Key) -> bool {
     let row = view.get(NAMESPACES, &key.object);
     row.is_some_and(|row| {

@@ -50,13 +50,13 @@ fn is_token(secret: &Value) -> bool {
     secret["type"] == TYPE
 }
 
-/// A Secret that is for a token.
+/// The key of a service account token Secret.
 pub(crate) fn token(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let token = delta.new.filter(|row| is_token(&row.tree()));
     token.map(|row| Key::new(SECRETS, row.key.clone())).into_iter().collect()
 }
 
-/// The tokens of an account that came or went.
+/// The keys of the tokens of an account that was created or deleted.
 fn tokens_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let account = delta.latest();
     if delta.old.is_some() && delta.new.is_some() {
@@ -74,7 +74,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let annotation = |name: &str| secret["metadata"]["annotations"][name].as_str();
     let (wanted, uid) = (annotation(ACCOUNT).unwrap_or_default(), annotation(ACCOUNT_UID));
     let account = ObjectKey::new(&*row.key.namespace, wanted);
-    // The view of accounts may be behind.
+    // The cache of ServiceAccounts may be behind.
     let ask = Ask::get(SERVICE_ACCOUNTS, account.clone());
     let found = match (view.get(SERVICE_ACCOUNTS, &account), ctx.answer(&ask)) {
         (Some(account), _) => String::from(&*account.meta.uid),

@@ -22,7 +22,7 @@ use crate::fields::{SERVICES, items, stamp, text};
 pub(crate) const RANGES: Resource = Resource::new("networking.k8s.io/v1", "servicecidrs");
 const ADDRESSES: Resource = Resource::new("networking.k8s.io/v1", "ipaddresses");
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
-/// An address without a Service may be on its way to one for so long.
+/// How long an IPAddress may exist without its Service, which may still be being created.
 const GRACE: SignedDuration = SignedDuration::from_secs(60);
 /// Finds Services by their cluster addresses.
 const BY_ADDRESS: Index = Index {
@@ -30,7 +30,7 @@ const BY_ADDRESS: Index = Index {
     values: |row| Service::of(row).cluster_ips.iter().map(ToString::to_string).collect(),
 };
 
-/// Finds IPAddresses in the order of their numbers.
+/// Finds IPAddresses in numeric order.
 const BY_NUMBER: Index =
     Index { name: "number", values: |row| row.key.name.parse().map(number).into_iter().collect() };
 
@@ -48,7 +48,7 @@ pub fn range_controller() -> Controller {
     }
 }
 
-/// An address as a text that sorts as its number does.
+/// Formats an address so that it sorts numerically.
 fn number(address: IpAddr) -> String {
     let address = match address {
         IpAddr::V4(v4) => v4.to_ipv6_mapped(),
@@ -61,7 +61,7 @@ fn key_of_range(range: &CachedObject) -> Key {
     Key::new(RANGES, range.key.clone())
 }
 
-/// The ranges that wait for this address to be gone.
+/// The keys of the terminating ServiceCIDRs that contain this address.
 fn going(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let Ok(address) = delta.latest().key.name.parse::<IpAddr>() else { return Vec::new() };
     let waiting = view.all(RANGES).filter(|row| row.meta.deleting());
@@ -105,7 +105,7 @@ fn reconcile_range(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     report(row, &tree, condition(ctx, "True", "", "Kubernetes Service CIDR is ready"))
 }
 
-/// Whether an address is of this range and of no other.
+/// Whether an allocated address is in this ServiceCIDR and in no other.
 fn in_use(view: &InformerCache, row: &CachedObject, own: &[Cidr]) -> bool {
     let others: Vec<Cidr> = view
         .all(RANGES)
@@ -153,7 +153,8 @@ pub fn repair_controller() -> Controller {
     }
 }
 
-/// The addresses that a Service had, and those it has that are not known to be its own.
+/// The keys of a Service's former addresses, and of its current ones that have no matching
+/// IPAddress.
 fn addresses_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let row = delta.latest();
     let addresses = delta.rows().flat_map(|row| &Service::of(row).cluster_ips);
@@ -177,7 +178,7 @@ fn reconcile_address(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
 }
 
-/// An address that its Service does not have goes, once it is certain that it is on no way to one.
+/// Deletes an IPAddress that its Service does not use, after the grace period.
 fn orphaned(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     let tree = row.tree();
     if tree["spec"]["parentRef"]["resource"] != "services" {
@@ -197,12 +198,12 @@ fn orphaned(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     }
 }
 
-/// A Service's address that has no object (data of an older cluster) gets one.
+/// Creates the missing IPAddress of a Service, as in data from an older cluster.
 fn missing(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Ok(address) = key.object.name.parse::<IpAddr>() else { return Plan::none() };
     let mut services = view.by_index(SERVICES, &BY_ADDRESS, &key.object.name);
     let Some(owner) = services.find(|row| !row.meta.deleting()) else { return Plan::none() };
-    // The view of addresses may be behind that of Services.
+    // The cache of IPAddresses may be behind that of Services.
     let ask = Ask::get(ADDRESSES, (*key.object).clone());
     match ctx.answer(&ask) {
         None => return Plan::ask([ask].into()),

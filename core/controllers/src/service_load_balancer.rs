@@ -27,9 +27,9 @@ use crate::fields::{ENDPOINT_SLICES, NAMESPACES, NODES, SERVICES, items, text};
 use crate::service_ip::RANGES;
 use pools::{BY_ADDRESS, LACKING, NODE_ADDRESS, Source};
 
-/// Nodes that are no way into the cluster.
+/// The label of nodes that load balancers must not use.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-/// Finds the Services that have load balancer addresses of ours.
+/// Finds the Services whose load balancer addresses knarr assigns.
 const BALANCED: Index = Index {
     name: "load balancer",
     values: |row| match &*Service::of(row).balanced_ports {
@@ -45,7 +45,7 @@ const BY_SERVICE: Index = Index {
         service.map(|name| format!("{}/{name}", row.key.namespace)).into_iter().collect()
     },
 };
-/// Finds Services by the ports that they have at nodes' addresses: `TCP/80`.
+/// Finds Services by their ports on the nodes' addresses, as `TCP/80`.
 const BY_HOST_PORT: Index = Index {
     name: "port of nodes",
     values: |row| {
@@ -71,7 +71,7 @@ pub fn controller() -> Controller {
             Watch::new(NODES, Wake::With(balanced))
                 .with_indexes(&[NODE_ADDRESS, reserved::BY_KUBELET_PORT]),
             Watch::new(ENDPOINT_SLICES, Wake::With(service_of)).with_indexes(&[BY_SERVICE]),
-            // Not by name: there may be no such kind.
+            // Watches all custom kinds, because this CRD may not be installed.
             Watch::new(CUSTOM_KINDS, Wake::With(of_pool)),
             Watch::new(NAMESPACES, Wake::With(of_namespace)),
             Watch::new(RANGES, Wake::With(|view, _| all_pools(view))),
@@ -84,7 +84,7 @@ fn key(row: &CachedObject) -> Key {
     Key::new(SERVICES, row.key.clone())
 }
 
-/// The key that gives addresses of pools.
+/// The key whose reconcile assigns addresses from pools.
 fn assignment() -> Key {
     Key::new(IP_POOLS, ObjectKey::default())
 }
@@ -93,8 +93,8 @@ fn all_pools(view: &InformerCache) -> Vec<Key> {
     view.all(IP_POOLS).map(|row| Key::new(IP_POOLS, row.key.clone())).collect()
 }
 
-/// A Service, those that want one of its ports or addresses, and who gives addresses, if one may
-/// have come free or be wanted.
+/// The keys of a Service and of those that compete for its ports or addresses, and [`assignment`]
+/// if an address may have been freed or requested.
 fn rivals(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let ports: BTreeSet<&str> = delta.rows().flat_map(|row| ports_at_nodes(view, row)).collect();
     let rivals = ports.iter().flat_map(|port| view.by_index(SERVICES, &BY_HOST_PORT, port));
@@ -113,7 +113,7 @@ fn rivals(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     keys.into_iter().collect()
 }
 
-/// The ports that a Service has or wants at the nodes' addresses.
+/// The ports that a Service holds or requests on the nodes' addresses.
 fn ports_at_nodes<'a>(
     view: &InformerCache,
     row: &'a CachedObject,
@@ -124,8 +124,7 @@ fn ports_at_nodes<'a>(
     balanced.chain(&service.node_ports).map(|port| &**port)
 }
 
-/// Every pool, when one has changed: they must not overlap. Every Service, when another pool can be
-/// used.
+/// A changed pool queues all pools, to check for overlaps, and all Services once it is validated.
 fn of_pool(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     if delta.resource != IP_POOLS || !delta.differs(CachedObject::facts::<IpPool>) {
         return Vec::new();
@@ -139,7 +138,7 @@ fn of_pool(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
         .collect()
 }
 
-/// The Services of a namespace whose labels have changed, if a pool looks at those.
+/// The keys of a namespace's Services when its labels change and a pool selects by them.
 fn of_namespace(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let mut pools = view.all(IP_POOLS).map(CachedObject::facts::<IpPool>);
     if pools.all(|pool| pool.namespaces.is_empty()) || !delta.differs(|row| &row.meta.labels) {
@@ -150,7 +149,7 @@ fn of_namespace(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     services.map(key).chain([assignment()]).collect()
 }
 
-/// The Service of a slice, if it matters on which nodes its endpoints are.
+/// The key of a slice's Service, if the nodes of its endpoints matter.
 fn service_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let slice = delta.latest();
     let Some(name) = slice.meta.labels.get("kubernetes.io/service-name") else { return Vec::new() };
@@ -159,7 +158,7 @@ fn service_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     service.map(|row| Key::new(SERVICES, row.key.clone())).into_iter().collect()
 }
 
-/// Every Service with such an address, when a node's have changed.
+/// The keys of all Services on the nodes' addresses, when those change.
 fn balanced(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let seen = |row| (&Node::of(row).entry_addresses, Node::of(row).kubelet_port, is_entry(row));
     if delta.old.map(seen) == delta.new.map(seen) {
@@ -168,12 +167,12 @@ fn balanced(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     view.by_index(SERVICES, &BALANCED, "").map(|row| Key::new(SERVICES, row.key.clone())).collect()
 }
 
-/// Whether traffic may come in by a node.
+/// Whether a node can receive load balancer traffic.
 fn is_entry(node: &CachedObject) -> bool {
     Node::of(node).ready && is_meant_for_entry(node)
 }
 
-/// Whether it may when the node is ready.
+/// As [`is_entry`], but regardless of readiness.
 fn is_meant_for_entry(node: &CachedObject) -> bool {
     !node.meta.deleting() && !node.meta.labels.contains_key(EXCLUDED)
 }
@@ -190,10 +189,11 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     reserved::events(view, row).into_iter().fold(balance(view, row), Plan::with_event)
 }
 
-/// Gives a Service its load balancer addresses, or takes them away.
+/// Assigns or removes a Service's load balancer addresses.
 fn balance(view: &InformerCache, row: &CachedObject) -> Plan {
     let service = Service::of(row);
-    // Those of others keep what they have; the gateway is told if a port of its own is taken.
+    // Addresses from other controllers are left alone. The gateway gets an Event if one of its
+    // ports is taken.
     if service.has_other_balancer {
         let refused = refusal(view, row).filter(|_| !service.balanced_ports.is_empty());
         return refused.map_or(Plan::none(), |why| Plan::none().with_event(failed(row, &why)));
@@ -208,7 +208,7 @@ fn balance(view: &InformerCache, row: &CachedObject) -> Plan {
     }
 }
 
-/// Gives a Service the nodes' addresses, if it can have its ports there.
+/// Assigns the nodes' addresses to a Service, if its ports are free there.
 fn at_nodes(view: &InformerCache, row: &CachedObject) -> Plan {
     if let Some(why) = refusal(view, row) {
         let plan = Plan::writes(publish(row, &[]).into_iter().collect());
@@ -216,7 +216,8 @@ fn at_nodes(view: &InformerCache, row: &CachedObject) -> Plan {
     }
     let mut addresses = addresses(view, row);
     if addresses.is_empty() {
-        // There is no way in just now. Without addresses it would lose its ports to others.
+        // No node is usable now. Keeps the addresses, or the Service would lose its ports to
+        // others.
         addresses = held(view, row);
     }
     match publish(row, &addresses) {
@@ -234,13 +235,13 @@ fn event(row: &CachedObject, kind: EventKind, reason: &'static str, text: String
     Event::about(row, "v1", "Service", kind, reason, text)
 }
 
-/// Tells people why a Service gets no address.
+/// The Event that says why a Service has no address.
 fn failed(row: &CachedObject, why: &str) -> Event {
     let why = format!("Error syncing load balancer: {why}");
     event(row, EventKind::Warning, "SyncLoadBalancerFailed", why)
 }
 
-/// Writes a Service's addresses, if they are others than it has.
+/// Updates a Service's load balancer status, if it changed.
 fn publish(row: &CachedObject, addresses: &[String]) -> Option<Write> {
     let tree = row.tree();
     let current = items(&tree, "/status/loadBalancer/ingress").map(|one| text(one, "/ip"));
@@ -270,24 +271,23 @@ fn refusal(view: &InformerCache, row: &CachedObject) -> Option<String> {
             Service::of(other).node_ports.contains(port)
                 || precedence(view, other) < own && at_nodes(other)
         };
-        // Whose it is, in whichever namespace, is nobody's business.
+        // Does not name the other Service, which may be another tenant's.
         others.any(has_it).then(|| format!("port {port} on the nodes is used by another Service"))
     })
 }
 
-/// What a Service has of the nodes' ports that it asks for.
+/// Which of its requested ports a Service holds on the nodes.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Hold {
-    /// All: it was given addresses, which the API server takes away with the write that adds a
-    /// port.
+    /// All of them: it has addresses, which the API server clears when a port is added.
     All,
-    /// It has addresses that stay whatever it asks for: the gateway's.
+    /// Possibly only some: the gateway keeps its addresses when its ports change.
     Some,
     /// None yet.
     None,
 }
 
-/// Who comes first keeps the ports that several ask for: whoever has them, then the oldest.
+/// The order in a port conflict: the current holder first, then the oldest Service.
 fn precedence(view: &InformerCache, row: &CachedObject) -> impl Ord + use<> {
     let service = Service::of(row);
     let hold = match service.has_other_balancer {
@@ -298,7 +298,7 @@ fn precedence(view: &InformerCache, row: &CachedObject) -> impl Ord + use<> {
     (hold, row.meta.creation_timestamp, row.key.clone())
 }
 
-/// The addresses of nodes that a Service has.
+/// The node addresses in a Service's status.
 fn held(view: &InformerCache, row: &CachedObject) -> Vec<String> {
     let addresses = Service::of(row).ingress.iter().map(ToString::to_string);
     let is_held = |ip: &String| view.by_index(NODES, &NODE_ADDRESS, ip).any(is_meant_for_entry);

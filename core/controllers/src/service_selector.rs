@@ -19,7 +19,7 @@ pub(crate) fn max_backends(service: &Value) -> usize {
     MAX_PORT_BACKENDS / items(service, "/spec/ports").count().max(1)
 }
 
-/// The Services whose endpoints a change of a Pod may change.
+/// The keys of the Services whose endpoints a Pod's change may affect.
 pub(crate) fn services_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let moved = delta.differs(|pod| &pod.meta.labels);
     let shown = |row| {
@@ -67,7 +67,7 @@ impl<'a> Backend<'a> {
         self.row.meta.deleting()
     }
 
-    /// ObjectReference to it.
+    /// Its `targetRef`.
     pub(crate) fn target(&self) -> Value {
         let key = &self.row.key;
         json!({"kind": "Pod", "namespace": key.namespace, "name": key.name,
@@ -78,13 +78,13 @@ impl<'a> Backend<'a> {
         &self.pod.node
     }
 
-    /// Its name below the Service's, if it asked for one.
+    /// Its hostname, if its subdomain is the Service's name.
     pub(crate) fn hostname(&self, service: &CachedObject) -> Option<&'a str> {
         let named = *self.pod.subdomain == *service.key.name;
         Some(&*self.pod.hostname).filter(|name| named && !name.is_empty())
     }
 
-    /// The number of the port that a port of the Service leads to.
+    /// Resolves a Service port's `targetPort` for this Pod.
     pub(crate) fn port(&self, service_port: &Value) -> Option<i64> {
         let target = &service_port["targetPort"];
         let Some(name) = target.as_str() else {
@@ -101,12 +101,12 @@ fn word<'a>(port: &'a Value, field: &str) -> &'a str {
     port[field].as_str().unwrap_or("TCP")
 }
 
-/// Whether a Service has no address of its own.
+/// Whether a Service has no cluster IP.
 pub(crate) fn is_headless(service: &Value) -> bool {
     matches!(text(service, "/spec/clusterIP"), "" | "None")
 }
 
-/// A port of a Service as one of an endpoint.
+/// Converts a Service port to an endpoint port.
 pub(crate) fn endpoint_port(service_port: &Value, number: i64) -> Value {
     let mut port = json!({"name": service_port["name"].as_str().unwrap_or_default(),
         "port": number, "protocol": word(service_port, "protocol")});

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::fields::{ENDPOINT_SLICES, suffix, text};
 
-/// So many endpoints a slice holds (`--max-endpoints-per-slice`).
+/// The most endpoints in a slice (`--max-endpoints-per-slice`).
 pub(crate) const MAX_ENDPOINTS: usize = 100;
 /// The most bytes of labels, annotations and ports that an owner's slices repeat.
 const MAX_REPEATED_BYTES: usize = 16 << 20;
@@ -29,10 +29,9 @@ pub(crate) struct Group {
     pub(crate) endpoints: Vec<Value>,
 }
 
-/// Whose slices these are.
+/// The owner of a set of slices, and their common metadata.
 pub(crate) struct Owned<'a> {
     pub(crate) owner: &'a CachedObject,
-    /// Where they are.
     pub(crate) namespace: &'a str,
     pub(crate) resource: Resource,
     pub(crate) kind: &'static str,
@@ -44,7 +43,7 @@ pub(crate) struct Owned<'a> {
     pub(crate) seed: u64,
 }
 
-/// A slice on its way to what it should be.
+/// The desired content of a new or existing slice.
 struct Draft<'a> {
     row: Option<&'a CachedObject>,
     family: String,
@@ -81,13 +80,13 @@ pub(crate) fn truncated(owner: &CachedObject, kind: &'static str, why: &str) -> 
     Event::about(owner, "v1", kind, EventKind::Warning, "EndpointsTruncated", message)
 }
 
-/// What tells an endpoint from others: its address and what is behind it.
+/// An endpoint's identity: its addresses and its target's UID.
 fn identity(endpoint: &Value) -> String {
     format!("{} {}", endpoint["addresses"], text(endpoint, "/targetRef/uid"))
 }
 
-/// The writes that make `existing` into `wanted`. Every family among `families` keeps a slice, be
-/// it an empty one.
+/// The writes that turn `existing` into `wanted`. Each of `families` keeps a slice, even an empty
+/// one.
 pub(crate) fn reconcile(
     owned: &Owned<'_>,
     families: &[Family],
@@ -131,7 +130,7 @@ fn draft(row: &CachedObject) -> Draft<'_> {
     }
 }
 
-/// Brings a group's endpoints into its slices; gives those in use and those that are free now.
+/// Distributes a group's endpoints over its slices. Returns the used and the emptied slices.
 fn pack_slices<'a>(mut own: Vec<Draft<'a>>, group: Group) -> (Vec<Draft<'a>>, Vec<Draft<'a>>) {
     let empty = group.endpoints.is_empty();
     let mut rest: BTreeMap<String, Value> =
@@ -146,7 +145,8 @@ fn pack_slices<'a>(mut own: Vec<Draft<'a>>, group: Group) -> (Vec<Draft<'a>>, Ve
     let (mut used, mut free): (Vec<_>, Vec<_>) =
         own.into_iter().partition(|draft| !draft.endpoints.is_empty());
     for changing in [true, false] {
-        // One that is written anyway; else the fullest that takes all of the rest.
+        // Prefers slices that are written anyway, then the fullest one that fits all remaining
+        // endpoints.
         let mut candidates: Vec<&mut Draft<'_>> = used
             .iter_mut()
             .filter(|draft| draft.changed == changing)
@@ -172,13 +172,13 @@ fn pack_slices<'a>(mut own: Vec<Draft<'a>>, group: Group) -> (Vec<Draft<'a>>, Ve
         used.push(fresh(rest.drain(..rest.len().min(MAX_ENDPOINTS)).collect()));
     }
     if empty {
-        // The one empty slice that says: there is a Service here, and nobody behind it.
+        // A Service without endpoints keeps one placeholder slice.
         used.push(free.pop().unwrap_or_else(|| fresh(Vec::new())));
     }
     (used, free)
 }
 
-/// Turns what is to go into what is to come.
+/// Reuses slices that would be deleted for those that would be created.
 fn reuse<'a>(kept: &mut [Draft<'a>], free: &mut Vec<Draft<'a>>) {
     for new in kept.iter_mut().filter(|draft| draft.row.is_none()) {
         if let Some(at) = free.iter().position(|old| old.family == new.family) {

@@ -94,7 +94,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     Plan { retry_after: plan.retry_after, events, ..Plan::writes(writes) }
 }
 
-/// A Pod with its place.
+/// A Pod with its ordinal.
 #[derive(Clone, Copy)]
 struct Member<'v> {
     row: &'v CachedObject,
@@ -112,7 +112,7 @@ impl Member<'_> {
     }
 }
 
-/// One StatefulSet at one moment.
+/// A StatefulSet and its Pods during one reconcile.
 struct Set<'a> {
     view: &'a InformerCache,
     ctx: &'a Ctx<'a>,
@@ -122,9 +122,9 @@ struct Set<'a> {
     selector: &'a LabelSelector,
     /// By ordinal.
     pods: Vec<Member<'a>>,
-    /// The template of Pods that are not to be updated yet.
+    /// The current revision, for Pods that are not updated yet.
     current: &'a Revision<'a>,
-    /// The newest template.
+    /// The update revision.
     update: &'a Revision<'a>,
 }
 
@@ -141,7 +141,7 @@ impl Set<'_> {
         self.number("/spec/replicas", 1)
     }
 
-    /// The ordinals that there are to be.
+    /// The desired ordinals.
     fn ordinals(&self) -> core::ops::Range<i64> {
         self.start()..self.start() + self.replicas()
     }
@@ -151,7 +151,7 @@ impl Set<'_> {
         self.pods.get(at)
     }
 
-    /// One after the other, each when the ones before it are available.
+    /// Whether the Pod management policy is OrderedReady.
     fn is_ordered(&self) -> bool {
         text(self.tree, "/spec/podManagementPolicy") != "Parallel"
     }
@@ -164,7 +164,7 @@ impl Set<'_> {
         int(self.tree, "/spec/updateStrategy/rollingUpdate/partition")
     }
 
-    /// How long a Pod must go on being ready until it is available; `None` when it is not ready.
+    /// The time until a Pod is available; `None` if it is not ready.
     fn available_in(&self, pod: &Member<'_>) -> Option<SignedDuration> {
         let ready = Pod::of(pod.row).ready?;
         let wait = self.number("/spec/minReadySeconds", 0);
@@ -179,8 +179,7 @@ impl Set<'_> {
         self.available_in(pod) == Some(SignedDuration::ZERO)
     }
 
-    /// Waits for a Pod to become available: for its next change, or until it was ready for long
-    /// enough.
+    /// Waits for a Pod's next change, or requeues for when it becomes available.
     fn wait_for(&self, pod: &Member<'_>) -> Plan {
         let left = self.available_in(pod).filter(SignedDuration::is_positive);
         match left.and_then(|left| Duration::try_from(left).ok()) {
@@ -189,7 +188,7 @@ impl Set<'_> {
         }
     }
 
-    /// The first thing to do, if any: what belongs there, then what does not, then what is old.
+    /// Plans the first pending step: create or repair replicas, then scale down, then update.
     fn act(&self) -> Plan {
         let range = self.ordinals();
         // Lazy, because `replicas` may be 2^31 - 1.
@@ -218,11 +217,11 @@ impl Set<'_> {
         if all.has_requests() || is_waiting || !self.is_rolling() { all } else { self.roll(all) }
     }
 
-    /// Sees to it that a Pod is there and as it should be; whether the next one may have its turn.
+    /// Reconciles one ordinal. Also returns whether the next ordinal may proceed.
     fn sync_replica(&self, ordinal: i64, pod: Option<&Member<'_>>) -> (Plan, bool) {
         let Some(pod) = pod else { return (self.create(ordinal), false) };
         if pod.has_ended() {
-            // It is made anew, however it ended.
+            // A Pod is recreated whether it succeeded or failed.
             let gone = pod.row.meta.deleting();
             return (if gone { Plan::none() } else { self.delete(pod) }, false);
         }
@@ -241,7 +240,7 @@ impl Set<'_> {
         (Plan::writes(writes), true)
     }
 
-    /// The revision that a new Pod of this ordinal is made of.
+    /// The revision for a new Pod of this ordinal.
     fn revision_for(&self, ordinal: i64) -> &Revision<'_> {
         let kept = match self.partition() {
             Some(partition) => partition,
@@ -281,8 +280,8 @@ impl Set<'_> {
         plan
     }
 
-    /// Takes away what is beyond the last ordinal, or before the first: the highest first, and in
-    /// order only while all others are available.
+    /// Deletes Pods outside the ordinal range, highest first. With OrderedReady, only while all
+    /// others are available.
     fn scale_down(&self, condemned: &[Member<'_>], all: Plan) -> Plan {
         if !self.is_ordered() {
             let alive = condemned.iter().rev().filter(|pod| !pod.row.meta.deleting());
@@ -299,7 +298,7 @@ impl Set<'_> {
         if waits { self.wait_for(pod) } else { self.delete(pod) }
     }
 
-    /// Takes away the highest Pod that is not of the newest template, one at a time.
+    /// Deletes outdated Pods one at a time, highest ordinal first.
     fn roll(&self, waiting: Plan) -> Plan {
         let first = self.start() + self.partition().unwrap_or(0);
         for pod in self.pods.iter().rev().filter(|pod| pod.ordinal >= first) {
@@ -332,7 +331,7 @@ impl Set<'_> {
         Event::about(self.row, "apps/v1", "StatefulSet", kind, reason, message)
     }
 
-    /// The write that brings the status up to date, if it is not.
+    /// Updates the status, if it changed.
     fn status(&self) -> Option<Write> {
         let count = |wanted: &dyn Fn(&Member<'_>) -> bool| {
             i64::try_from(self.pods.iter().filter(|pod| wanted(pod)).count()).unwrap_or(i64::MAX)
@@ -343,7 +342,7 @@ impl Set<'_> {
         let (replicas, ready) = (count(&|_| true), count(&|pod| pod.is_ready()));
         let (mut current, updated) = (of(self.current), of(self.update));
         let mut current_revision = self.current.name();
-        // A rollout is over once every Pod is of the newest template and ready.
+        // A rollout is complete once every Pod is updated and ready.
         if self.is_rolling() && [updated, ready, replicas].iter().all(|n| *n == self.replicas()) {
             (current, current_revision) = (updated, self.update.name());
         }

@@ -65,7 +65,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
 }
 
-/// When a Pod must leave because of a taint; `None`: never.
+/// When a taint evicts a Pod; `None` if never.
 fn leaves_at(pod: &Value, taint: &NoExecute, ctx: &Ctx<'_>) -> Option<Timestamp> {
     let added = taint.added.unwrap_or(ctx.now);
     let mut patience = None;
@@ -102,7 +102,7 @@ fn evict(row: &CachedObject, pod: &Value, ctx: &Ctx<'_>) -> Plan {
     Plan::writes([marked].into()).then([delete].into()).with_event(event)
 }
 
-/// Says on a Pod why it is being deleted.
+/// Sets a Pod's DisruptionTarget condition.
 pub(crate) fn disruption(
     row: &CachedObject,
     pod: &Value,

@@ -15,11 +15,11 @@ use crate::fields::{NODES, SERVICES, text};
 pub(crate) const ZONE: &str = "topology.kubernetes.io/zone";
 const CONTROL_PLANE: [&str; 2] =
     ["node-role.kubernetes.io/control-plane", "node-role.kubernetes.io/master"];
-/// What an endpoint may get at most, in percent of an even share of the traffic.
+/// The overload threshold: an endpoint's most traffic, in percent of an even share.
 const MAX_LOAD: i128 = 120;
 const AUTO: &str = "Auto";
 
-// Why there are no hints, in upstream's words.
+// Upstream's messages for disabled hints.
 const NO_NODE_INFO: &str =
     "Insufficient Node information: allocatable CPU or zone not specified on one or more nodes";
 const NO_ZONE: &str = "One or more endpoints do not have a zone specified";
@@ -37,7 +37,7 @@ pub(crate) const BY_TOPOLOGY_MODE: Index = Index {
 pub(crate) const BY_CAPACITY: Index =
     Index { name: "capacity", values: |row| capacity(row).map(index_value).into_iter().collect() };
 
-/// Zone and millicores of a node that counts.
+/// The zone and allocatable millicores of an eligible node.
 fn capacity(row: &CachedObject) -> Option<(&str, i64)> {
     let (node, labels) = (Node::of(row), &row.meta.labels);
     let counts = node.ready && !CONTROL_PLANE.iter().any(|label| labels.contains_key(*label));
@@ -48,7 +48,7 @@ fn index_value((zone, cpu): (&str, i64)) -> String {
     format!("{zone}/{cpu}")
 }
 
-/// The Services whose hints a change of a node concerns.
+/// The keys of the Services whose hints a node's change affects.
 pub(crate) fn concerned(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     if !delta.differs(capacity) {
         return Vec::new();
@@ -57,7 +57,7 @@ pub(crate) fn concerned(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     services.map(|row| Key::new(SERVICES, row.key.clone())).collect()
 }
 
-/// `None` unless there are several zones, and all nodes say enough.
+/// `None` unless there are several zones and every node reports its zone and CPU.
 fn cpu_by_zone(view: &InformerCache) -> Option<BTreeMap<&str, i128>> {
     let (mut zones, mut from) = (BTreeMap::new(), String::new());
     // No label has a character beyond `~`.
@@ -71,10 +71,10 @@ fn cpu_by_zone(view: &InformerCache) -> Option<BTreeMap<&str, i128>> {
     (zones.len() > 1).then_some(zones)
 }
 
-/// How many endpoints each zone has beyond its share, in fractions of one.
+/// Each zone's endpoints beyond its share, in fixed-point units.
 struct Surplus<'a> {
     zones: BTreeMap<&'a str, i128>,
-    /// One endpoint.
+    /// One endpoint, in those units.
     one: i128,
 }
 
@@ -109,7 +109,7 @@ impl<'a> Surplus<'a> {
     }
 }
 
-/// Gives hints to all the ready endpoints of a Service in one family, or says why to none.
+/// Adds hints to all ready endpoints of one family, or returns why it adds none.
 pub(crate) fn add(view: &InformerCache, ready: Vec<&mut Value>) -> Result<(), String> {
     let mut surplus = Surplus::of(cpu_by_zone(view).ok_or(NO_NODE_INFO)?, &ready)?;
     if ready.iter().any(|endpoint| endpoint["zone"].is_null()) {

@@ -12,8 +12,8 @@ use crate::fields::NODES;
 
 const TTL: &str = "node.alpha.kubernetes.io/ttl";
 
-/// Seconds by the number of nodes. The ranges overlap, so that a node that comes and goes changes
-/// nothing for the others.
+/// The TTL in seconds by node count. The ranges overlap, so that adding and removing one node does
+/// not flap it.
 const TTLS: [(RangeInclusive<usize>, &str); 5] = [
     (0..=100, "0"),
     (90..=500, "15"),
@@ -47,7 +47,7 @@ fn reconcile(view: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
     Plan::writes([Write::patch(NODES, row, "", change)].into())
 }
 
-/// What a node is told that knows `current`.
+/// The TTL for a node whose annotation is `current`.
 fn ttl(nodes: usize, current: Option<&str>) -> &'static str {
     let stays = TTLS.iter().find(|(range, ttl)| current == Some(*ttl) && range.contains(&nodes));
     let first = || TTLS.iter().find(|(range, _)| nodes <= *range.end());

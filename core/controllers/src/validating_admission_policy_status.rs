@@ -19,7 +19,7 @@ use crate::fields::{int, items, text};
 
 const POLICIES: Resource =
     Resource::new("admissionregistration.k8s.io/v1", "validatingadmissionpolicies");
-/// The kinds that a policy is checked for.
+/// The most kinds that a policy is type-checked against.
 const MAX_KINDS: usize = 10;
 const KIND: &str = "x-kubernetes-group-version-kind";
 
@@ -71,8 +71,8 @@ fn root(group: &str, version: &str) -> String {
     if group.is_empty() { format!("/api/{version}") } else { format!("/apis/{group}/{version}") }
 }
 
-/// The resources that a policy is about, each with the root of its API. Rules with wildcards are
-/// not checked, nor are subresources.
+/// The resources that a policy matches, each with its API root. Wildcard rules and subresources are
+/// not checked.
 fn named_resources(spec: &Value) -> BTreeSet<(String, String)> {
     let mut named = BTreeSet::new();
     for rule in items(spec, "/matchConstraints/resourceRules") {
@@ -118,7 +118,7 @@ fn kinds<'a>(
     resources.iter().filter_map(kind).collect()
 }
 
-/// What validations may refer to, once the policy's own variables are declared.
+/// Adds the policy's variables to the CEL environment.
 fn with_variables(spec: &Value, mut environment: PolicyEnvironment) -> Environment {
     for variable in items(spec, "/variables") {
         let ast = environment.rules.compile(text(variable, "/expression"));
@@ -128,7 +128,7 @@ fn with_variables(spec: &Value, mut environment: PolicyEnvironment) -> Environme
     environment.rules
 }
 
-/// What is wrong with each expression, for all kinds together; `null`: nothing is.
+/// The type-checking warnings of each expression across all kinds; null if there are none.
 fn warnings(spec: &Value, environments: &[(String, Environment)]) -> Value {
     let mut warnings = Vec::new();
     for (at, validation) in items(spec, "/validations").enumerate() {

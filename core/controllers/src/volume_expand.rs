@@ -31,7 +31,7 @@ pub fn controller() -> Controller {
     }
 }
 
-/// A claim that asks for more than it has, when that or what it has is new.
+/// The key of a claim that requests more than its capacity, when either changed.
 fn grown(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let sizes = |row: &CachedObject| {
         let claim = row.facts::<PersistentVolumeClaim>();
@@ -62,7 +62,7 @@ fn reconcile(view: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
     let patch = json!({"spec": {"capacity": size}});
     let volume =
         (facts.terms.size < claim.terms.size).then(|| Write::patch_exact(VOLUMES, volume, patch));
-    // As resizers say it, so that clients see that this growth is over.
+    // Sets `allocatedResources` as CSI resizers do, so that clients see the resize as complete.
     let status = json!({"capacity": size, "allocatedResources": size});
     let claim = Write::status(CLAIMS, row, &status);
     Plan::writes(volume.into_iter().collect()).then(claim.into_iter().collect())

@@ -59,7 +59,7 @@ pub fn attributes_classes() -> Controller {
     }
 }
 
-/// The VolumeAttributesClasses that a volume or a claim has, had, or is to have.
+/// The requested, current and target VolumeAttributesClasses of a volume or claim.
 fn classes(row: &CachedObject) -> Vec<String> {
     const FIELDS: [&str; 3] = [
         "/spec/volumeAttributesClassName",
@@ -105,8 +105,8 @@ fn is_shut_down(pod: &Value) -> bool {
     metadata["deletionTimestamp"].is_string() && metadata["deletionGracePeriodSeconds"] == 0
 }
 
-/// Whether a Pod keeps a claim from being deleted. One that is shut down does not keep those that
-/// were made for it: it may itself wait for them to go (`foregroundDeletion`).
+/// Whether a Pod blocks a claim's deletion. A shut-down Pod does not block its ephemeral claims,
+/// because it may itself wait for their deletion (`foregroundDeletion`).
 fn keeps(pod: &Value, claim: &str) -> bool {
     let is_shut_down = is_shut_down(pod);
     let mut volumes = items(pod, "/spec/volumes")

@@ -18,14 +18,14 @@ use crate::fields::{
     NODES, PERSISTENT_VOLUMES as VOLUMES, PODS, VOLUME_ATTACHMENTS as ATTACHMENTS,
 };
 
-/// Whether only one node may have a volume. Of one that does not say, its driver decides.
+/// Whether a volume can be attached to one node only. Without access modes, its driver decides.
 pub(super) fn is_exclusive(volume: &CachedObject) -> bool {
     let modes = &volume.facts::<PersistentVolume>().terms.access_modes;
     let mut modes = modes.iter().map(|mode| &**mode).peekable();
     modes.peek().is_some() && !modes.any(|mode| matches!(mode, "ReadWriteMany" | "ReadOnlyMany"))
 }
 
-/// The key of a volume, if only one node may have it.
+/// The key of a single-attach volume.
 pub(super) fn key_of_volume(volume: &CachedObject) -> Option<Key> {
     let csi = volume.facts::<PersistentVolume>().csi.as_ref().filter(|_| is_exclusive(volume))?;
     Some(Key::new(VOLUMES, ObjectKey::new("", volume_name(csi))))
@@ -46,14 +46,15 @@ pub(super) fn keys_of_pod<'a>(
     claims.filter_map(|claim| key_of_claim(view, &claim))
 }
 
-/// The attachments of a volume, whoever made them and for whichever PersistentVolume.
+/// All attachments of a volume, including foreign ones and those of other PersistentVolumes with
+/// the same handle.
 pub(super) fn attachments<'a>(view: &'a InformerCache, volume: &str) -> Vec<&'a CachedObject> {
     let volumes = view.by_index(VOLUMES, &BY_HANDLE, volume);
     let of = |volume: &CachedObject| view.by_index(ATTACHMENTS, &ATTACHMENTS_OF, &volume.key.name);
     volumes.flat_map(of).collect()
 }
 
-/// A Pod that uses a volume, and by which PersistentVolume.
+/// A Pod, and the PersistentVolume through which it uses a volume.
 struct User<'a> {
     pod: &'a CachedObject,
     volume: &'a CachedObject,
@@ -66,7 +67,7 @@ impl User<'_> {
     }
 }
 
-/// The Pods that use a volume on nodes that have it attached.
+/// The Pods that use a volume, on nodes with controller-managed attach.
 fn users<'a>(view: &'a InformerCache, volume: &str) -> Vec<User<'a>> {
     let is_managed = |node: &str| {
         let node = view.get(NODES, &ObjectKey::new("", node));
@@ -83,7 +84,7 @@ fn users<'a>(view: &'a InformerCache, volume: &str) -> Vec<User<'a>> {
     users
 }
 
-/// Has a volume attached to the node of the oldest Pod that uses it, if no other node has it.
+/// Attaches a volume to the node of its oldest Pod, unless it is attached elsewhere.
 pub(super) fn attach(view: &InformerCache, volume: &str) -> Plan {
     let attachments = attachments(view, volume);
     let may_have = |user: &User<'_>| {
@@ -99,8 +100,8 @@ pub(super) fn attach(view: &InformerCache, volume: &str) -> Plan {
     }
 }
 
-/// Whether another node has more right to a volume: it has been told that it may mount it, or its
-/// attachment is older.
+/// Whether another node's attachment takes precedence: it is in that Node's `volumesAttached`, or
+/// is older.
 pub(super) fn has_rival(view: &InformerCache, own: &Attachment<'_>) -> bool {
     let age = |row: &CachedObject| (row.meta.creation_timestamp, row.key.clone());
     let is_told = |node: &str| {

@@ -53,7 +53,8 @@ pub fn controller() -> ControllerRow {
     }
 }
 
-/// The attachment itself, unless only its errors are new; and the volume of one that is gone.
+/// The attachment's key, unless only its errors changed; for a deleted attachment, its volume's
+/// key.
 fn of_attachment(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let is_new = delta.differs(|row| (VolumeAttachment::of(row).is_attached, row.meta.deleting()));
     let own = delta.latest();
@@ -105,7 +106,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     plan.unwrap_or_else(|why| attachment.failed(field, &why, None))
 }
 
-/// Lets a volume go that is deleted, and attached nowhere.
+/// Removes the finalizer of a terminating volume that has no attachment.
 fn release(view: &InformerCache, row: &CachedObject) -> Plan {
     let Some(csi) = &row.facts::<PersistentVolume>().csi else { return Plan::none() };
     let finalizer = attacher_finalizer(&csi.driver);
@@ -118,7 +119,7 @@ fn release(view: &InformerCache, row: &CachedObject) -> Plan {
     Plan::writes([Write::put_exact(VOLUMES, row, "", without_finalizer(row, &finalizer))].into())
 }
 
-/// A VolumeAttachment that is not as it is to be.
+/// A VolumeAttachment that waits to be attached or detached.
 struct Attachment<'a> {
     view: &'a InformerCache,
     row: &'a CachedObject,
@@ -134,7 +135,8 @@ impl Attachment<'_> {
         found.ok_or_else(|| format!("persistentvolume {name:?} not found"))
     }
 
-    /// What the driver calls the node; the attachment knows it when nobody else does any more.
+    /// The driver's ID for the node. Falls back to the attachment's annotation if the CSINode is
+    /// gone.
     fn node_id(&self) -> Result<String, String> {
         let (node, driver) = (&self.own.node, &self.own.attacher);
         let csi_node = self.view.get(CSI_NODES, &ObjectKey::new("", &**node));
@@ -180,7 +182,7 @@ impl Attachment<'_> {
         })
     }
 
-    /// The writes that note that the volume may be attached, and to which node.
+    /// Records, before the call, that the volume may be attached and to which node ID.
     fn note(&self, volume: &CachedObject, node_id: &str) -> Vec<Write> {
         let is_noted = self.row.meta.has_finalizer(&self.finalizer)
             && self.row.tree()["metadata"]["annotations"][NODE_ID] == node_id;
@@ -219,7 +221,7 @@ impl Attachment<'_> {
         Ok(Plan::ask([callee.call("ControllerUnpublishVolume", request)].into()))
     }
 
-    /// Has the attachment's status say something.
+    /// Updates the attachment's status.
     fn say(&self, status: &Value) -> Plan {
         Plan::writes(Write::status(ATTACHMENTS, self.row, status).into_iter().collect())
     }

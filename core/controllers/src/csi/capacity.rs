@@ -21,15 +21,15 @@ use super::{BY_DRIVER, CSI_NODES, Callee, Controller, FIRST_RETRY, changed_drive
 use crate::fields::{CSI_DRIVERS, NODES, STORAGE_CLASSES, text};
 
 const CAPACITIES: Resource = Resource::new("storage.k8s.io/v1", "csistoragecapacities");
-/// Where its objects are.
+/// The namespace of its CSIStorageCapacities.
 const NAMESPACE: &str = "kube-system";
 const MANAGED_BY: &str = "csi.storage.k8s.io/managed-by";
 const DRIVER: &str = "csi.storage.k8s.io/drivername";
 const OURS: &str = "knarr";
-/// How often drivers are asked: the sidecar's `--capacity-poll-interval`.
+/// The polling interval, as the sidecar's `--capacity-poll-interval`.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// Finds the CSIStorageCapacities that were made here, by their classes.
+/// Finds this controller's CSIStorageCapacities by StorageClass.
 const BY_CLASS: Index = Index {
     name: "class",
     values: |row| {
@@ -87,7 +87,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
                 let known = old.iter().find(|row| row.key.name == name);
                 writes.extend(write(known.copied(), object));
             }
-            // What was said before is better than nothing.
+            // Keeps the previous capacity.
             Err(_) => has_failed = true,
         }
         kept.insert(name);
@@ -100,7 +100,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
 }
 
-/// What drivers are asked for a class: a question for each place where volumes may be.
+/// The GetCapacity calls for a class, one for each topology segment.
 fn questions(view: &InformerCache, class: &CachedObject) -> Vec<(Segments, Ask)> {
     let facts = class.facts::<StorageClass>();
     let driver = view.get(CSI_DRIVERS, &ObjectKey::new("", &*facts.provisioner));
@@ -121,7 +121,7 @@ fn questions(view: &InformerCache, class: &CachedObject) -> Vec<(Segments, Ask)>
     places.collect()
 }
 
-/// The places where a driver's nodes are, each with one of them.
+/// The topology segments of a driver's nodes, each with one node in it.
 fn places(driver: &Controller<'_>) -> Vec<(Segments, String)> {
     let mut found: Vec<(Segments, String)> = Vec::new();
     for row in driver.view.by_index(CSI_NODES, &BY_DRIVER, driver.driver) {
@@ -147,7 +147,7 @@ fn capacity(class: Option<&CachedObject>, place: &Segments, (name, room): (&str,
         "maximumVolumeSize": size(&room["maximum_volume_size"]["value"])})
 }
 
-/// The write that has an object say how much room there is, if it does not.
+/// Creates or updates a CSIStorageCapacity, if it changed.
 fn write(known: Option<&CachedObject>, object: Value) -> Option<Write> {
     let Some(row) = known else { return Some(Write::create(CAPACITIES, NAMESPACE, object)) };
     let mut tree = row.tree();

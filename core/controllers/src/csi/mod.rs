@@ -32,9 +32,9 @@ use crate::fields::{CSI_DRIVERS, NODES};
 const CSI_NODES: Resource = Resource::new("storage.k8s.io/v1", "csinodes");
 const SECRETS: Resource = Resource::new("v1", "secrets");
 const ATTRIBUTES_CLASSES: Resource = Resource::new("storage.k8s.io/v1", "volumeattributesclasses");
-/// How soon what failed is tried again at first: the sidecars' `--retry-interval-start`.
+/// The initial back-off, as the sidecars' `--retry-interval-start`.
 const FIRST_RETRY: Duration = Duration::from_secs(1);
-/// How soon what can never succeed is tried again: the sidecars' `--retry-interval-max`.
+/// The back-off after an infeasible request, as the sidecars' `--retry-interval-max`.
 const HOPELESS: Duration = Duration::from_secs(300);
 
 /// Finds CSINodes by their drivers.
@@ -44,7 +44,7 @@ fn drivers(csi_node: &CachedObject) -> Vec<String> {
     capabilities(csi_node.facts::<Value>()).into_keys().collect()
 }
 
-/// The drivers of a CSINode that can do something else now.
+/// The drivers of a CSINode whose capabilities changed.
 fn changed_drivers(delta: &Delta<'_>) -> Vec<String> {
     let of =
         |row: Option<&CachedObject>| row.map(|row| capabilities(row.facts())).unwrap_or_default();
@@ -53,7 +53,7 @@ fn changed_drivers(delta: &Delta<'_>) -> Vec<String> {
     new.into_iter().filter(|(name, own)| old.get(name) != Some(own)).map(|(name, _)| name).collect()
 }
 
-/// A driver whose Controller service is called from here.
+/// A driver whose Controller service knarr calls in place of sidecars.
 struct Controller<'a> {
     view: &'a InformerCache,
     driver: &'a str,
@@ -61,7 +61,7 @@ struct Controller<'a> {
     nodes: LabelSelector,
 }
 
-/// A driver on a node, whose Controller service is called.
+/// The instance of a driver on one node that receives a call.
 struct Callee<'a> {
     driver: &'a str,
     node: &'a CachedObject,
@@ -70,14 +70,14 @@ struct Callee<'a> {
 }
 
 impl<'a> Controller<'a> {
-    /// `None`: somebody else does what there is to do for it.
+    /// `None` if the driver runs its own sidecars.
     fn of(view: &'a InformerCache, driver: &'a str) -> Option<Result<Self, String>> {
         let row = view.get(CSI_DRIVERS, &ObjectKey::new("", driver))?;
         let said = row.facts::<CsiDriver>().controller()?;
         Some(said.map(|(mode, nodes)| Self { view, driver, mode, nodes }))
     }
 
-    /// Where its Controller service may be called, if it has one, in order of the nodes' names.
+    /// The instances that have a Controller service, ordered by node name.
     fn callees(&self) -> impl Iterator<Item = Callee<'a>> + '_ {
         let nodes = self.view.by_index(CSI_NODES, &BY_DRIVER, self.driver);
         nodes.filter_map(|row| {
@@ -90,7 +90,8 @@ impl<'a> Controller<'a> {
         })
     }
 
-    /// The same node each time, for as long as it is ready: a driver may remember what it is at.
+    /// Picks the same node for as long as it is ready, because a driver may keep state about
+    /// pending operations.
     fn first(&self, will_do: impl Fn(&Callee<'a>) -> bool) -> Result<Callee<'a>, String> {
         let mut other = None;
         for callee in self.callees().filter(will_do) {
@@ -106,7 +107,7 @@ impl<'a> Controller<'a> {
         format!("no node serves the controller of CSI driver {}", self.driver)
     }
 
-    /// Whom to call for a volume on a node.
+    /// The instance to call for a volume on a node.
     fn on(&self, node: &str) -> Result<Callee<'a>, String> {
         match self.mode {
             ControllerMode::Central => self.first(|_| true),
@@ -114,7 +115,7 @@ impl<'a> Controller<'a> {
         }
     }
 
-    /// Whom to call for a PersistentVolume.
+    /// The instance to call for a PersistentVolume.
     fn of_volume(&self, volume: &CachedObject) -> Result<Callee<'a>, String> {
         let affinity = &volume.facts::<PersistentVolume>().node_affinity;
         let reaches = |node: &CachedObject| {
@@ -129,13 +130,13 @@ impl<'a> Controller<'a> {
 }
 
 impl Callee<'_> {
-    /// The question that calls a method.
+    /// The request that calls a CSI method.
     fn call(&self, method: &str, message: Value) -> Ask {
         Ask::Post { path: call_path(&self.node.key.name, self.driver, method), body: message }
     }
 }
 
-/// What a driver was asked, and its answer, if the last plan for a key called this method.
+/// The CSI request and its response, if the key's previous plan called this method.
 fn answered<'a>(ctx: &Ctx<'a>, method: &str) -> Option<(&'a Value, Result<&'a Value, CallError>)> {
     ctx.answers.iter().find_map(|(ask, answer)| match ask {
         Ask::Post { path, body } if path.ends_with(&format!("/{method}")) => {
@@ -145,12 +146,12 @@ fn answered<'a>(ctx: &Ctx<'a>, method: &str) -> Option<(&'a Value, Result<&'a Va
     })
 }
 
-/// The question for a Secret.
+/// The request that reads a Secret.
 fn secret(key: &ObjectKey) -> Ask {
     Ask::get(SECRETS, key.clone())
 }
 
-/// What a Secret holds that was asked for.
+/// The data of a Secret that was requested with [`secret`].
 fn read_secret(ctx: &Ctx<'_>, key: Option<&ObjectKey>) -> Result<BTreeMap<String, String>, String> {
     let Some(key) = key else { return Ok(BTreeMap::new()) };
     let failed = |why: &str| {

@@ -21,7 +21,7 @@ use crate::fields::{
     CSI_DRIVERS, NODES, PERSISTENT_VOLUME_CLAIMS as CLAIMS, PERSISTENT_VOLUMES as VOLUMES, stamp,
 };
 
-/// Finds claims by the VolumeAttributesClass that they ask for.
+/// Finds claims by their requested VolumeAttributesClass.
 const ASKING: Index = Index {
     name: "asking for attributes class",
     values: |row| match &*row.facts::<PersistentVolumeClaim>().terms.attributes_class {
@@ -81,7 +81,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     plan.unwrap_or_else(|why| change.refused(&why))
 }
 
-/// A volume that is to have another VolumeAttributesClass.
+/// A pending change of a volume's VolumeAttributesClass.
 struct AttributesChange<'a> {
     row: &'a CachedObject,
     volume: &'a CachedObject,

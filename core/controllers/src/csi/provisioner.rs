@@ -33,14 +33,14 @@ use crate::fields::{
 };
 use crate::persistent_volume::is_still_released;
 
-/// A claim's finalizer: its driver may be making a volume for it.
+/// A claim's finalizer while its driver may be creating a volume.
 const PROVISIONING: &str = "csi.knarr.io/provisioning";
-/// The finalizer of a claim that is being cloned; the sidecar's.
+/// The sidecar's finalizer on a claim that is being cloned.
 const CLONING: &str = "provisioner.storage.kubernetes.io/cloning-protection";
 const SNAPSHOTS: Resource = Resource::new("snapshot.storage.k8s.io/v1", "volumesnapshots");
 const CONTENTS: Resource = Resource::new("snapshot.storage.k8s.io/v1", "volumesnapshotcontents");
 
-/// Finds claims without a volume, by who is to make one.
+/// Finds unbound claims by provisioner.
 const WAITING: Index = Index {
     name: "waiting for provisioner",
     values: |row| {
@@ -49,7 +49,7 @@ const WAITING: Index = Index {
         waits.then(|| claim.provisioner.to_string()).into_iter().collect()
     },
 };
-/// Finds volumes that are to be deleted, by their driver.
+/// Finds Released volumes by driver.
 const RELEASED: Index = Index {
     name: "released",
     values: |row| {
@@ -58,7 +58,7 @@ const RELEASED: Index = Index {
         csi.map(|csi| csi.driver.to_string()).into_iter().collect()
     },
 };
-/// Finds claims that are to become clones, by what they are clones of.
+/// Finds unbound clones by their source claim.
 const CLONES: Index = Index {
     name: "clones",
     values: |row| {
@@ -89,7 +89,7 @@ pub fn controller() -> ControllerRow {
     }
 }
 
-/// The claim itself, if more is new than its finalizers; and what it is a clone of.
+/// The claim's key, unless only its finalizers changed, and the key of its clone source.
 fn of_claim(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let key = |row: &CachedObject| Key::new(CLAIMS, row.key.clone());
     let is_new = delta.differs(|row| {
@@ -115,14 +115,14 @@ fn of_volume(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     is_new.then(|| Key::new(VOLUMES, delta.latest().key.clone())).into_iter().collect()
 }
 
-/// The volume of an attachment that is gone.
+/// The key of a deleted attachment's volume.
 fn of_attachment(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let gone = delta.old.filter(|_| delta.new.is_none()).map(VolumeAttachment::of);
     let key = |own: &VolumeAttachment| Key::new(VOLUMES, ObjectKey::new("", &*own.volume));
     gone.map(key).into_iter().collect()
 }
 
-/// What a driver is waited for with.
+/// The keys of the claims and volumes that wait for a driver.
 fn waiting(view: &InformerCache, driver: &str) -> Vec<Key> {
     let claims = view.by_index(CLAIMS, &WAITING, driver);
     let volumes = view.by_index(VOLUMES, &RELEASED, driver);
@@ -149,7 +149,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
 }
 
-/// Whether a claim can be deleted that was being cloned.
+/// Whether a clone source has no pending clones, and so can be deleted.
 fn is_cloned_no_more(view: &InformerCache, row: &CachedObject) -> bool {
     let clones = || view.by_index(CLAIMS, &CLONES, &row.key.to_string());
     row.meta.deleting() && row.meta.has_finalizer(CLONING) && clones().next().is_none()
@@ -191,15 +191,15 @@ fn event(
     Event::about(row, "v1", "PersistentVolumeClaim", kind, reason, message)
 }
 
-/// Notes that no volume is being made for a claim, after what a plan writes.
+/// Appends the removal of a claim's provisioning finalizer to a plan.
 fn forget(row: &CachedObject, plan: Plan) -> Plan {
     let is_noted = row.meta.has_finalizer(PROVISIONING);
     let tree = || without_finalizer(row, PROVISIONING);
     plan.then(is_noted.then(|| Write::put_exact(CLAIMS, row, "", tree())).into_iter().collect())
 }
 
-/// Says why a driver cannot be asked for a volume. A claim that is deleted does not wait for that:
-/// what is missing may be gone for good.
+/// Reports why CreateVolume cannot be called. A terminating claim does not wait, because the
+/// missing object may never return.
 fn refused(row: &CachedObject, why: &str) -> Plan {
     let plan = Plan::none().with_event(event(row, EventKind::Warning, "ProvisioningFailed", why));
     match row.meta.deleting() {
@@ -208,14 +208,14 @@ fn refused(row: &CachedObject, why: &str) -> Plan {
     }
 }
 
-/// A claim whose volume a driver is to make.
+/// A claim that is being provisioned.
 struct ClaimContext<'a> {
     row: &'a CachedObject,
     claim: &'a PersistentVolumeClaim,
     tree: &'a Value,
     class: &'a Value,
     driver: Controller<'a>,
-    /// Whether it does not wait for its first Pod.
+    /// Whether the binding mode is Immediate.
     immediate: bool,
 }
 
@@ -228,7 +228,7 @@ impl<'a> ClaimContext<'a> {
         }
         let callee = match callee {
             Ok(callee) => callee,
-            // Also if the claim is deleted: the driver may be making a volume.
+            // A terminating claim waits too: the driver may be creating its volume.
             Err(why) => return Ok(self.wait(why)),
         };
         let provision =
@@ -277,7 +277,7 @@ impl<'a> ClaimContext<'a> {
         event(self.row, kind, reason, message)
     }
 
-    /// Asks the driver again later.
+    /// Retries with back-off.
     fn wait(&self, why: String) -> Plan {
         let event = self.event(EventKind::Warning, "ProvisioningFailed", why);
         Plan::none().with_event(event).back_off(FIRST_RETRY)
@@ -287,8 +287,8 @@ impl<'a> ClaimContext<'a> {
         self.driver.view
     }
 
-    /// Whom to ask: on the node of the claim's first Pod where volumes are local. For a claim that
-    /// does not wait for one, the next node whenever no volume can be made on the last.
+    /// The instance to call: for node-local volumes, that on the selected node. With Immediate
+    /// binding, the next node is tried after a failure.
     fn callee(&self, ctx: &Ctx<'_>) -> Result<Callee<'a>, String> {
         let is_begun = self.row.meta.has_finalizer(PROVISIONING);
         if self.driver.mode == ControllerMode::Central || is_begun || !self.immediate {
@@ -300,8 +300,8 @@ impl<'a> ClaimContext<'a> {
         self.driver.callees().nth(at).ok_or_else(|| self.driver.missing())
     }
 
-    /// Whether no volume will ever come of the node that was chosen. One that a driver may be
-    /// making is waited for, unless it would be on a node that is gone.
+    /// Whether the selected node can never get the volume. A pending CreateVolume is awaited,
+    /// unless its node was deleted.
     fn is_out_of_place(&self, is_served: bool) -> bool {
         let selected = &self.claim.selected_node;
         let is_gone = self.view().get(NODES, &ObjectKey::new("", &**selected)).is_none();
@@ -313,7 +313,7 @@ impl<'a> ClaimContext<'a> {
         }
     }
 
-    /// Has another node chosen for the claim.
+    /// Removes the selected node, so that the scheduler picks another.
     fn reschedule(&self, event: Event) -> Plan {
         let mut tree = without_finalizer(self.row, PROVISIONING);
         let annotations = tree["metadata"]["annotations"].as_object_mut();
@@ -335,7 +335,7 @@ impl<'a> ClaimContext<'a> {
         clone_source(self.tree, name, (&source, &volume), self.driver.driver)
     }
 
-    /// What the driver knows of a snapshot; or what has to be asked for that.
+    /// The snapshot's CSI source, or the requests needed to resolve it.
     fn snapshot_source(
         &self,
         name: &str,
@@ -357,7 +357,7 @@ impl<'a> ClaimContext<'a> {
         }
     }
 
-    /// Where the volume may be.
+    /// The volume's topology requirements.
     fn places(&self, callee: &Callee<'_>) -> Places {
         let of = |csi_node: &Value, node: &CachedObject| -> Option<Segments> {
             let keys = topology_keys(csi_node, self.driver.driver);
@@ -381,7 +381,7 @@ impl<'a> ClaimContext<'a> {
         Places { selected, all, strictness: Strictness::Preferred }
     }
 
-    /// Notes that a volume is about to be made, and where; `None`: that is noted.
+    /// Records that a volume is about to be created, and where. `None` if that is already recorded.
     fn begin(&self, callee: &Callee<'_>, source: Option<&DataSource>) -> Option<Plan> {
         let mut writes = Vec::new();
         if !self.row.meta.has_finalizer(PROVISIONING) {
@@ -407,14 +407,14 @@ impl<'a> ClaimContext<'a> {
         Some(Plan::writes(writes).with_event(self.event(EventKind::Normal, "Provisioning", why)))
     }
 
-    /// Has everybody know of a volume that was made.
+    /// Creates the PersistentVolume for a new CSI volume.
     fn made(
         &self,
         provision: &Provision<'_>,
         request: &Value,
         made: &Value,
     ) -> Result<Plan, String> {
-        // Of a claim that is deleted, all that matters is that the volume will be, too.
+        // For a terminating claim, the volume only has to be recorded so that it is deleted.
         if !self.row.meta.deleting()
             && let Err(why) = provision.check(request, made)
         {
@@ -426,8 +426,8 @@ impl<'a> ClaimContext<'a> {
         Ok(Plan::writes([Write::create(VOLUMES, "", volume)].into()).with_event(event))
     }
 
-    /// What an error of CreateVolume means. Only one that says that the driver is not at it may
-    /// have the claim forget of that, or go elsewhere.
+    /// Handles a CreateVolume error. Only a final error removes the finalizer or reschedules the
+    /// claim.
     fn failed(&self, callee: &Callee<'_>, error: &CallError) -> Plan {
         let event = |why| self.event(EventKind::Warning, "ProvisioningFailed", why);
         if error.is_invalid() {
@@ -448,7 +448,7 @@ impl<'a> ClaimContext<'a> {
     }
 }
 
-/// Deletes a volume whose claim is gone, first where it is and then its object.
+/// Deletes a Released volume: first through its driver, then the PersistentVolume.
 fn reclaim(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     let volume = row.facts::<PersistentVolume>();
     let Some(csi) = &volume.csi else { return Plan::none() };
@@ -489,7 +489,7 @@ fn delete(driver: &Controller<'_>, row: &CachedObject, ctx: &Ctx<'_>) -> Result<
     }
     let view = driver.view;
     if view.by_index(ATTACHMENTS, &ATTACHMENTS_OF, &row.key.name).next().is_some() {
-        // Its end is news.
+        // The attachment's deletion requeues the volume.
         return Ok(Plan::none());
     }
     let (tree, volume) = (row.tree(), row.facts::<PersistentVolume>());
@@ -501,7 +501,7 @@ fn delete(driver: &Controller<'_>, row: &CachedObject, ctx: &Ctx<'_>) -> Result<
     if let Some(ask) = key.as_ref().map(secret).filter(|ask| ctx.answer(ask).is_none()) {
         return Ok(Plan::ask([ask].into()));
     }
-    // It may have been deleted before: the driver has the last word.
+    // The Secret may be gone already; the driver decides whether it needs one.
     let secrets = read_secret(ctx, key.as_ref()).unwrap_or_default();
     let handle = &tree["spec"]["csi"]["volumeHandle"];
     let request = json!({"volume_id": handle, "secrets": secrets});

@@ -21,7 +21,7 @@ use crate::fields::{
     CSI_DRIVERS, NODES, PERSISTENT_VOLUME_CLAIMS as CLAIMS, PERSISTENT_VOLUMES as VOLUMES, stamp,
 };
 
-/// Finds claims that ask for more than they have.
+/// Finds claims that request more than their capacity.
 const GROWING: Index = Index {
     name: "growing",
     values: |row| if wants_more(row.facts()) { [String::new()].into() } else { Vec::new() },
@@ -47,7 +47,8 @@ fn wants_more(claim: &PersistentVolumeClaim) -> bool {
     &*claim.phase == "Bound" && claim.terms.size > claim.capacity
 }
 
-/// A claim that asks for more than it has, when that is new or its node cannot do its part.
+/// The key of a claim that needs expansion, when its request, capacity, phase or node-side
+/// feasibility changed.
 fn of_claim(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let is_new = delta.differs(|row| {
         let claim = row.facts::<PersistentVolumeClaim>();
@@ -57,7 +58,7 @@ fn of_claim(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     row.map(|row| Key::new(CLAIMS, row.key.clone())).into_iter().collect()
 }
 
-/// All that wait for some driver: there are few.
+/// The keys of all claims that need expansion, which are few.
 fn of_driver(view: &InformerCache, _: &Delta<'_>) -> Vec<Key> {
     view.by_index(CLAIMS, &GROWING, "").map(|row| Key::new(CLAIMS, row.key.clone())).collect()
 }
@@ -84,7 +85,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     plan.unwrap_or_else(|why| growth.refused(&why))
 }
 
-/// A volume that is to become larger.
+/// A volume that is being expanded.
 struct Growth<'a> {
     row: &'a CachedObject,
     volume: &'a CachedObject,
@@ -133,7 +134,7 @@ impl Growth<'_> {
         Event::about(self.row, "v1", "PersistentVolumeClaim", kind, reason, why.to_string())
     }
 
-    /// First the volume says how large it is, then the claim who is next.
+    /// Updates the volume's capacity, then the claim's status.
     fn grown(&self, asked: i64, answer: &Value) -> Plan {
         let capacity = answer["capacity_bytes"].as_i64().filter(|capacity| *capacity > 0);
         let size = size_of(capacity.unwrap_or(asked));

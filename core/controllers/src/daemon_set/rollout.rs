@@ -9,7 +9,7 @@ use super::{Fit, Set};
 use crate::facts::Pod;
 use crate::fields::{NODES, scaled_up, text};
 
-/// The Pod of the new template on a node and that of an old one.
+/// A node's updated Pod and its old Pod.
 type Pair<'a> = (Option<&'a CachedObject>, Option<&'a CachedObject>);
 
 impl<'a> Set<'a> {
@@ -22,12 +22,12 @@ impl<'a> Set<'a> {
         scaled_up(bound, self.view.all(NODES).filter(fits).count() as i64)
     }
 
-    /// Whether new Pods come before old ones go.
+    /// Whether new Pods are created before old ones are deleted.
     pub(super) fn surges(&self) -> bool {
         text(self.tree, "/spec/updateStrategy/type") != "OnDelete" && self.bound("maxSurge", 0) > 0
     }
 
-    /// The Pods of a node that are too many; `pods` are in order of age.
+    /// A node's surplus Pods. `pods` must be ordered by age.
     pub(super) fn too_many(&self, pods: &[&'a CachedObject]) -> Vec<&'a CachedObject> {
         if !self.surges() {
             return pods.iter().skip(1).copied().collect();
@@ -44,8 +44,8 @@ impl<'a> Set<'a> {
         surplus
     }
 
-    /// The new and the old Pod of every node that has some or should have one; `None` where there
-    /// are more than that.
+    /// The [`Pair`] of each node that has or should have a Pod; `None` for a node with more than
+    /// one new or old Pod.
     fn pairs(&self) -> impl Iterator<Item = (&'a CachedObject, Option<Pair<'a>>)> {
         let nodes = self.view.all(NODES);
         let nodes = nodes.filter(|node| {

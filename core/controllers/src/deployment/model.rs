@@ -43,7 +43,8 @@ impl<'a> Deployment<'a> {
         };
         let surge = bound("maxSurge", Round::Up);
         let unavailable = match bound("maxUnavailable", Round::Down) {
-            // Both zero would never move; validation refuses it, but percents round to it.
+            // With both at zero the rollout would stall. Validation refuses that, but percentages
+            // can round to it.
             0 if rolling && surge == 0 => 1,
             number => number,
         };
@@ -71,7 +72,7 @@ impl<'a> Deployment<'a> {
         Event::about(self.row, "apps/v1", "Deployment", kind, reason, message)
     }
 
-    /// What its status counts.
+    /// A count from its status.
     pub(super) fn status(&self, field: &str) -> i64 {
         self.tree["status"][field].as_i64().unwrap_or(0)
     }
@@ -158,14 +159,14 @@ impl<'a> Set<'a> {
     }
 }
 
-/// A Deployment's ReplicaSets at one moment.
+/// A Deployment and its ReplicaSets during one reconcile.
 pub(super) struct Rollout<'a> {
     pub(super) deployment: Deployment<'a>,
-    /// The reference that makes the Deployment the controller of a ReplicaSet.
+    /// The Deployment's controller owner reference.
     pub(super) owner: Value,
-    /// The one that has the Deployment's template.
+    /// The ReplicaSet with the Deployment's current template.
     pub(super) new: Option<Set<'a>>,
-    /// The others, the oldest first.
+    /// The other ReplicaSets, oldest first.
     pub(super) old: Vec<Set<'a>>,
     pub(super) events: Vec<Event>,
 }
@@ -192,7 +193,7 @@ impl<'a> Rollout<'a> {
         self.sets().map(what).sum()
     }
 
-    /// How many Pods all sets together are to have.
+    /// The sum of all ReplicaSets' `spec.replicas`.
     pub(super) fn total(&self) -> i64 {
         self.sum(|set| set.replicas)
     }
@@ -201,7 +202,7 @@ impl<'a> Rollout<'a> {
         self.sum(|set| set.status(field))
     }
 
-    /// Whether the status says that all Pods are new and available, and none is left over.
+    /// Whether the status shows all Pods updated and available, and no old Pod.
     pub(super) fn complete(&self, status: &Value) -> bool {
         let count = |field: &str| status[field].as_i64().unwrap_or(0);
         let all = self.deployment.replicas;
@@ -212,7 +213,7 @@ impl<'a> Rollout<'a> {
                 >= int(&self.deployment.tree, "/metadata/generation").unwrap_or(0)
     }
 
-    /// Gives a set a size, and notes the Deployment's size on it.
+    /// Scales a ReplicaSet, and records the Deployment's replicas in its annotations.
     pub(super) fn resize(
         deployment: &Deployment<'_>,
         events: &mut Vec<Event>,
@@ -232,7 +233,7 @@ impl<'a> Rollout<'a> {
         set.annotate(MAX, &(deployment.replicas + deployment.surge).to_string());
     }
 
-    /// Writes what was changed, if anything was.
+    /// Writes the ReplicaSets that changed.
     pub(super) fn changes(&mut self) -> Option<Plan> {
         let changed = self.sets().filter(|set| set.changed);
         let writes: Vec<Write> = changed
@@ -243,7 +244,7 @@ impl<'a> Rollout<'a> {
     }
 }
 
-/// A Pod template without the label that tells the sets apart.
+/// A Pod template without the `pod-template-hash` label.
 fn plain(template: &Value) -> Value {
     let mut template = template.clone();
     if let Some(labels) = template.pointer_mut("/metadata/labels").and_then(Value::as_object_mut) {

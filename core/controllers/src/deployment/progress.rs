@@ -18,7 +18,8 @@ const DONE: &str = "NewReplicaSetAvailable";
 const TIMED_OUT: &str = "ProgressDeadlineExceeded";
 
 impl Rollout<'_> {
-    /// Whether pausing or resuming is to be noted: time while paused is no lack of progress.
+    /// Updates the Progressing condition on pause and resume, so that paused time does not count
+    /// towards the deadline.
     pub(super) fn paused_condition(&self) -> Option<Plan> {
         self.deployment.deadline?;
         let mut all = self.conditions();
@@ -34,7 +35,7 @@ impl Rollout<'_> {
         self.write_conditions(all)
     }
 
-    /// The counts as upstream has them: zeros are left out.
+    /// The status counts. Zeros are omitted, as upstream.
     fn counts(&self) -> Value {
         let available = self.status_sum("availableReplicas");
         let unavailable = (self.total() - available).max(0);
@@ -51,7 +52,7 @@ impl Rollout<'_> {
         })
     }
 
-    /// Pods on their way out; unknown as long as a set does not say.
+    /// The number of terminating Pods; null while a ReplicaSet does not report it.
     fn terminating(&self) -> Value {
         let unsaid = |set: &super::model::Set<'_>| {
             set.tree["status"]["terminatingReplicas"].is_null()
@@ -77,7 +78,7 @@ impl Rollout<'_> {
         conditions::set(all, conditions::new(ctx, "Available", status, reason, message));
     }
 
-    /// The status without a judgement of progress (paused, scaling, on its way out).
+    /// Updates the status but not the Progressing condition: while paused, scaling or terminating.
     pub(super) fn plain_status(&self) -> Plan {
         let mut all = self.conditions();
         self.availability(&mut all);
@@ -90,7 +91,7 @@ impl Rollout<'_> {
         Plan::writes(write.into_iter().collect())
     }
 
-    /// The status with a judgement of progress.
+    /// Updates the status and the Progressing condition.
     pub(super) fn rollout_status(&self) -> Plan {
         let counts = self.counts();
         let mut all = self.conditions();
@@ -115,7 +116,7 @@ impl Rollout<'_> {
         }
     }
 
-    /// Whether the rollout was found complete already and nothing old is there.
+    /// Whether the rollout was already complete and has no old Pods.
     fn completed_before(&self, counts: &Value) -> bool {
         let conditions = self.conditions();
         let done = conditions::find(&conditions, PROGRESSING).is_some_and(|c| c["reason"] == DONE);
@@ -135,7 +136,7 @@ impl Rollout<'_> {
             conditions::set(all, condition("True", DONE, "has successfully progressed."));
         } else if self.progressed(counts) {
             let mut new = condition("True", "ReplicaSetUpdated", "is progressing.");
-            // Progress is news even when it was made before: the clock starts again.
+            // Any progress restarts the deadline, even if the condition is otherwise unchanged.
             if let Some(old) = conditions::find(all, PROGRESSING)
                 && old["status"] == "True"
             {
@@ -163,20 +164,20 @@ impl Rollout<'_> {
     fn timed_out(&self, all: &[Value]) -> bool {
         let reason = conditions::find(all, PROGRESSING).map(|c| text(c, "/reason"));
         match reason {
-            // What is done, or late already, cannot get late.
+            // A complete or timed-out rollout cannot time out.
             None | Some(DONE | TIMED_OUT) => false,
             Some(_) => self.left(all).is_some_and(|left| left.is_negative()),
         }
     }
 
-    /// How long until the rollout counts as stuck.
+    /// The time until the progress deadline.
     fn left(&self, all: &[Value]) -> Option<SignedDuration> {
         let since = time(text(conditions::find(all, PROGRESSING)?, "/lastUpdateTime"))?;
         let deadline = SignedDuration::from_secs(self.deployment.deadline?);
         Some(since.saturating_add(deadline).ok()?.duration_since(self.deployment.ctx.now))
     }
 
-    /// When to look whether the rollout is stuck.
+    /// The requeue delay for checking the progress deadline.
     fn deadline_in(&self) -> Option<Duration> {
         let all = self.conditions();
         let condition = conditions::find(&all, PROGRESSING)?;

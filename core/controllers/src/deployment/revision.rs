@@ -14,9 +14,9 @@ use crate::conditions;
 use crate::fields::{DEPLOYMENTS, REPLICA_SETS, fnv, items, safe_encode};
 
 const HISTORY: &str = "deployment.kubernetes.io/revision-history";
-/// How long the list of former revisions may get, in characters.
+/// The maximum length of the revision history annotation, in characters.
 const MAX_HISTORY: usize = 2000;
-/// Annotations of a Deployment that are its own.
+/// Annotations of a Deployment that are not copied to its ReplicaSets.
 const OWN: [&str; 6] = [
     "kubectl.kubernetes.io/last-applied-configuration",
     REVISION,
@@ -31,14 +31,14 @@ impl Rollout<'_> {
         self.old.iter().map(Set::revision).max().unwrap_or(0) + 1
     }
 
-    /// The Deployment's annotations that its sets get too.
+    /// The annotations that are copied to its ReplicaSets.
     fn passed_on(&self) -> Vec<(String, String)> {
         let annotations = self.deployment.tree["metadata"]["annotations"].as_object();
         let passed = annotations.into_iter().flatten().filter(|(key, _)| !OWN.contains(&&***key));
         passed.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
     }
 
-    /// Brings the new set's annotations and the Deployment's revision up to date.
+    /// Updates the new ReplicaSet's annotations and the Deployment's revision.
     pub(super) fn record_revision(&mut self) -> Option<Plan> {
         let (next, passed) = (self.next_revision(), self.passed_on());
         let set = self.new.as_mut()?;
@@ -90,7 +90,7 @@ impl Rollout<'_> {
         write.map(|write| Plan::writes([write].into()))
     }
 
-    /// Makes the set for a template that has none yet.
+    /// Creates the ReplicaSet for a new template.
     pub(super) fn create(&self, view: &InformerCache) -> Plan {
         let deployment = &self.deployment;
         let template = &deployment.tree["spec"]["template"];
@@ -101,7 +101,7 @@ impl Rollout<'_> {
         let name = format!("{}-{hash}", &base[..base.len().min(longest)]);
         let namespace = deployment.row.key.namespace.clone();
         if view.get(REPLICA_SETS, &ObjectKey::new(&*namespace, &*name)).is_some() {
-            // Another template has this hash: count on, and the next hash will differ.
+            // A hash collision. Raising `collisionCount` changes the next hash.
             let status = json!({"collisionCount": collisions.unwrap_or(0) + 1});
             let write = Write::status(DEPLOYMENTS, deployment.row, &status);
             return Plan::writes(write.into_iter().collect());
@@ -169,7 +169,7 @@ impl Rollout<'_> {
     }
 }
 
-/// Gives a set the newest revision, and remembers the one it had: it was rolled back to.
+/// Gives a ReplicaSet the newest revision after a rollback, and records its former revision.
 fn renumber(set: &mut Set<'_>, next: i64) {
     let old = set.annotation(REVISION).unwrap_or_default().to_owned();
     let number = if old.is_empty() { Some(0) } else { old.parse::<i64>().ok() };
@@ -191,7 +191,7 @@ fn renumber(set: &mut Set<'_>, next: i64) {
     set.annotate(HISTORY, &joined);
 }
 
-/// A name for a template: FNV-1a of its JSON and of how often that name was taken already.
+/// The template hash: FNV-1a of the template's JSON and the collision count.
 fn hash(template: &Value, collisions: Option<i64>) -> String {
     let mut text = template.to_string();
     if let Some(collisions) = collisions {

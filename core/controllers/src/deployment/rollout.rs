@@ -10,7 +10,7 @@ use crate::facts::{Pod, controlled_by};
 use crate::fields::{PODS, REPLICA_SETS};
 
 impl<'a> Rollout<'a> {
-    /// Old Pods give way to new ones step by step.
+    /// One step of the RollingUpdate strategy.
     pub(super) fn roll(mut self, view: &InformerCache) -> Plan {
         let Some(new) = &self.new else { return self.create(view) };
         let size = match new.replicas {
@@ -25,7 +25,7 @@ impl<'a> Rollout<'a> {
         self.changes().unwrap_or_else(|| self.finish())
     }
 
-    /// All old Pods go before the first new one comes.
+    /// One step of the Recreate strategy: old Pods terminate before a new one is created.
     pub(super) fn recreate(mut self, view: &InformerCache) -> Plan {
         for at in 0..self.old.len() {
             if self.old[at].replicas > 0 {
@@ -52,7 +52,7 @@ impl<'a> Rollout<'a> {
         counted || pods.any(|pod| !Pod::of(pod).finished())
     }
 
-    /// How large a new set of this size may get.
+    /// The size that the new ReplicaSet may grow to from `size`.
     pub(super) fn new_size(&self, size: i64) -> i64 {
         let deployment = &self.deployment;
         if !deployment.rolling {
@@ -62,7 +62,7 @@ impl<'a> Rollout<'a> {
         size + room.min(deployment.replicas - size).max(0)
     }
 
-    /// A set that has the size already keeps the annotations it has.
+    /// A ReplicaSet that already has this size keeps its annotations.
     fn resize_new(&mut self, to: i64) {
         if let Some(set) = self.new.as_mut().filter(|set| set.replicas != to) {
             Self::resize(&self.deployment, &mut self.events, set, to);
@@ -73,7 +73,7 @@ impl<'a> Rollout<'a> {
         Self::resize(&self.deployment, &mut self.events, &mut self.old[at], to);
     }
 
-    /// Takes Pods from old sets: the broken ones first, then as many as new ones make up for.
+    /// Scales down old ReplicaSets: unhealthy Pods first, then as many as availability allows.
     fn scale_down_old_replica_sets(&mut self) {
         let min_available = self.deployment.replicas - self.deployment.unavailable;
         let unavailable = self.new.as_ref().map_or(0, |set| set.replicas - set.available());
@@ -99,7 +99,7 @@ impl<'a> Rollout<'a> {
         }
     }
 
-    /// The end of a step: old sets are forgotten once the rollout is complete.
+    /// Ends a step. Deletes old ReplicaSets once the rollout is complete.
     fn finish(self) -> Plan {
         let mut plan = self.rollout_status();
         if self.complete(&self.deployment.tree["status"]) {
@@ -121,7 +121,7 @@ impl<'a> Rollout<'a> {
         idle.map(|set| Write::delete(REPLICA_SETS, set.row)).collect()
     }
 
-    /// Whether somebody changed the Deployment's size since its sets were last given theirs.
+    /// Whether `spec.replicas` changed since the ReplicaSets were last scaled.
     pub(super) fn is_scaling_event(&self) -> bool {
         let mut active = self.sets().filter(|set| set.replicas > 0);
         active.any(|set| {
@@ -129,7 +129,7 @@ impl<'a> Rollout<'a> {
         })
     }
 
-    /// Scales without rolling on.
+    /// Scales the ReplicaSets without advancing the rollout.
     pub(super) fn scale(mut self) -> Plan {
         self.distribute();
         if let Some(plan) = self.changes() {
@@ -151,7 +151,7 @@ impl<'a> Rollout<'a> {
                 None => self.resize_new(size),
             }
         } else if self.saturated() || !(self.deployment.rolling || self.deployment.paused) {
-            // Upstream leaves two sets for ever where Pods are recreated.
+            // With Recreate, upstream would leave two active ReplicaSets for ever.
             for at in 0..self.old.len() {
                 if self.old[at].replicas > 0 {
                     self.resize_old(at, 0);
@@ -162,7 +162,7 @@ impl<'a> Rollout<'a> {
         }
     }
 
-    /// Whether the new set has all Pods there shall be, and knows it.
+    /// Whether the new ReplicaSet is saturated: all desired Pods are its own and available.
     fn saturated(&self) -> bool {
         let size = self.deployment.replicas;
         self.new.as_ref().is_some_and(|set| {
@@ -170,7 +170,7 @@ impl<'a> Rollout<'a> {
         })
     }
 
-    /// Large sets get (or lose) more than small ones; what is left over goes to the largest.
+    /// Scales ReplicaSets in proportion to their sizes. The remainder goes to the largest.
     fn distribute_in_proportion(&mut self) {
         let deployment = &self.deployment;
         let allowed = match deployment.replicas {
@@ -206,7 +206,7 @@ impl<'a> Rollout<'a> {
     }
 }
 
-/// By how much a set would change if all kept their share of the whole.
+/// The change that keeps a ReplicaSet's share of the total.
 fn fraction(set: &Set<'_>, deployment: &super::Deployment<'_>) -> i64 {
     if deployment.replicas == 0 {
         return -set.replicas;
@@ -220,7 +220,7 @@ fn fraction(set: &Set<'_>, deployment: &super::Deployment<'_>) -> i64 {
     (2 * set.replicas * whole + before) / (2 * before) - set.replicas
 }
 
-/// The condition by which a set says that Pods are refused.
+/// A ReplicaSet's ReplicaFailure condition.
 pub(super) fn failure(set: &Set<'_>) -> Option<Value> {
     let mut conditions = crate::fields::items(&set.tree, "/status/conditions");
     conditions.find(|condition| condition["type"] == "ReplicaFailure").cloned()

@@ -13,7 +13,7 @@ use crate::fields::time;
 /// A VolumeAttachment's annotation: [`VolumeAttachment::unmount_awaited`].
 pub(crate) const UNMOUNT_AWAITED: &str = "attach-detach.knarr.io/unmount-awaited-since";
 
-/// What controllers read of a VolumeAttachment.
+/// The fields of a VolumeAttachment that controllers read.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(from = "Object")]
 pub(crate) struct VolumeAttachment {
@@ -25,7 +25,7 @@ pub(crate) struct VolumeAttachment {
     pub(crate) is_attached: bool,
     /// Why the driver could not attach it, or empty.
     pub(crate) error: Box<str>,
-    /// Since when nobody uses the volume on a node that may have it mounted, and does not answer.
+    /// Since when an unused volume waits to be unmounted from a NotReady node.
     pub(crate) unmount_awaited: Option<Timestamp>,
 }
 

@@ -27,12 +27,12 @@ use alloc::vec::Vec;
 use knarr_api_core::Resource;
 use knarr_reconcile_core::{CachedObject, Index, InformerCache};
 
-/// Finds what an object controls, by its uid.
+/// Finds objects by their controller's UID.
 pub(crate) const BY_CONTROLLER: Index = Index {
     name: "controller",
     values: |row| row.meta.controller().map(|owner| owner.uid.to_string()).into_iter().collect(),
 };
-/// Finds what names an object among its owners, by the owner's uid.
+/// Finds objects by the UID of any of their owners.
 pub(crate) const BY_OWNER: Index = Index {
     name: "owner",
     values: |row| row.meta.owner_references.iter().map(|owner| owner.uid.to_string()).collect(),

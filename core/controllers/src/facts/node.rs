@@ -15,7 +15,7 @@ use serde_json::Value;
 
 const NOT_READY: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 
-/// A taint that Pods have to leave for.
+/// A taint with the effect NoExecute.
 #[derive(Debug, PartialEq)]
 pub(crate) struct NoExecute {
     pub(crate) key: Box<str>,
@@ -23,29 +23,28 @@ pub(crate) struct NoExecute {
     pub(crate) added: Option<Timestamp>,
 }
 
-/// What controllers read of a Node.
+/// The fields of a Node that controllers read.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(from = "Object")]
 pub(crate) struct Node {
     /// Whether its condition Ready is True.
     pub(crate) ready: bool,
-    /// Where its Pods get their addresses from.
+    /// `spec.podCIDRs`.
     pub(crate) pod_cidrs: Vec<String>,
     pub(crate) no_execute: Vec<NoExecute>,
     /// Key, value and effect of each taint.
     pub(crate) taints: Vec<[Box<str>; 3]>,
     /// All its addresses.
     pub(crate) addresses: Vec<IpAddr>,
-    /// Where others reach it: its external addresses, or the internal ones.
+    /// Its ExternalIPs, or else its InternalIPs.
     pub(crate) entry_addresses: Vec<Box<str>>,
     pub(crate) allocatable_millicores: i64,
-    /// The port of its agent.
     pub(crate) kubelet_port: i64,
-    /// Whether volumes are attached to it by a controller.
+    /// Whether it has controller-managed attach and detach.
     pub(crate) managed_attach: bool,
-    /// Volumes that are, or may be, mounted there.
+    /// `status.volumesInUse`: volumes that are or may be mounted.
     pub(crate) volumes_in_use: Vec<Box<str>>,
-    /// Volumes that it may mount.
+    /// `status.volumesAttached`: volumes that it may mount.
     pub(crate) volumes_attached: Vec<Box<str>>,
 }
 
@@ -54,12 +53,12 @@ impl Node {
         row.facts()
     }
 
-    /// Whether a person says that nothing runs there any more.
+    /// Whether it has the `out-of-service` taint.
     pub(crate) fn is_out_of_service(&self) -> bool {
         self.taints.iter().any(|[key, ..]| &**key == "node.kubernetes.io/out-of-service")
     }
 
-    /// The taint by which its Pods are told to go because it is not ready.
+    /// Its `not-ready` or `unreachable` NoExecute taint.
     pub(crate) fn eviction(&self) -> Option<&NoExecute> {
         self.no_execute.iter().find(|taint| NOT_READY.contains(&&*taint.key))
     }

@@ -26,14 +26,14 @@ pub(crate) enum Phase {
     Failed,
 }
 
-/// The condition Ready while it is True.
+/// The Ready condition, while it is True.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Ready {
     /// `lastTransitionTime`.
     pub(crate) since: Option<Timestamp>,
 }
 
-/// A port of a container that has a name.
+/// A named container port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NamedPort {
     pub(crate) name: Box<str>,
@@ -41,18 +41,18 @@ pub(crate) struct NamedPort {
     pub(crate) number: i64,
 }
 
-/// What controllers read of a Pod.
+/// The fields of a Pod that controllers read.
 #[derive(Debug, Default, Deserialize)]
 #[serde(from = "Object")]
 pub(crate) struct Pod {
     /// 1 until the spec changes or the Pod is deleted; 0 if it is not recorded.
     pub(crate) generation: u64,
-    /// Empty while it has none.
+    /// Empty until the Pod is scheduled.
     pub(crate) node: Box<str>,
     pub(crate) phase: Phase,
     pub(crate) ready: Option<Ready>,
     pub(crate) addresses: Box<[IpAddr]>,
-    /// Whether these are the node's.
+    /// `spec.hostNetwork`.
     pub(crate) host_network: bool,
     pub(crate) hostname: Box<str>,
     pub(crate) subdomain: Box<str>,
@@ -62,9 +62,9 @@ pub(crate) struct Pod {
     pub(crate) claims: Box<[Box<str>]>,
     /// The ResourceClaims that it is known to use, by name.
     pub(crate) resource_claims: Box<[Box<str>]>,
-    /// The ResourceClaimTemplates that it has claims of.
+    /// The ResourceClaimTemplates that it refers to.
     pub(crate) claim_templates: Box<[Box<str>]>,
-    /// The most restarts of a container, and of a sidecar.
+    /// The highest restart count of a regular container, and of a sidecar.
     pub(crate) restarts: [i32; 2],
     /// The JSON that quotas count, set by the first recount.
     pub(crate) counted_fields: Once<Box<str>>,
@@ -75,7 +75,7 @@ impl Pod {
         row.facts()
     }
 
-    /// Whether it neither runs nor will run.
+    /// Whether its phase is Succeeded or Failed.
     pub(crate) fn finished(&self) -> bool {
         matches!(self.phase, Phase::Succeeded | Phase::Failed)
     }
@@ -152,7 +152,7 @@ struct Container {
 }
 
 impl Container {
-    /// A sidecar is an init container that goes on.
+    /// A sidecar is an init container with `restartPolicy: Always`.
     fn is_sidecar(&self) -> bool {
         self.restart_policy.as_deref() == Some("Always")
     }

@@ -25,9 +25,9 @@ pub(crate) const ORPHANS: Index = Index {
     },
 };
 
-/// What selects others in its namespace. An empty selector selects nothing.
+/// An object with a label selector for its namespace. An empty selector selects nothing.
 pub(crate) trait Selects: Facts {
-    /// Finds them by the first label that they want.
+    /// Finds them by their first required label.
     const BY_SELECTOR: Index = Index { name: "selector", values: selector_words::<Self> };
 
     fn selector(&self) -> Option<&LabelSelector>;
@@ -73,14 +73,14 @@ fn label_word(namespace: &str, key: &str, value: &str) -> String {
     format!("{namespace}/{key}={value}")
 }
 
-/// The words by which selectors for a namespace may find an object, with one for selectors that
-/// want no particular value.
+/// The index values under which selectors for a namespace may match an object, including the one
+/// for selectors without a required value.
 pub(crate) fn label_words(namespace: &str, row: &CachedObject) -> Vec<String> {
     let words = row.meta.labels.iter().map(|(key, value)| label_word(namespace, key, value));
     words.chain([format!("{namespace}/")]).collect()
 }
 
-/// The word by which a selector finds objects.
+/// The index value for a selector.
 pub(crate) fn selector_word(namespace: &str, selector: &LabelSelector) -> String {
     match selector.exact().next() {
         Some((key, value)) => label_word(namespace, key, value),

@@ -15,30 +15,29 @@ use serde_json::Value;
 
 use super::Selects;
 
-/// What controllers read of a Service.
+/// The fields of a Service that controllers read.
 #[derive(Debug, Default, Deserialize)]
 #[serde(from = "Object")]
 pub(crate) struct Service {
-    /// The Pods behind it; `None` when somebody else says what is.
+    /// `None` if its endpoints are managed by others.
     pub(crate) selector: Option<LabelSelector>,
-    /// Whether it only stands for another name.
+    /// Whether its type is ExternalName.
     pub(crate) external: bool,
-    /// Its cluster addresses.
     pub(crate) cluster_ips: Box<[Box<str>]>,
-    /// Its ports at load balancer addresses that the cluster itself gives, or those of the gateway,
-    /// which has them at the nodes' addresses: `TCP/80`.
+    /// Its ports on load balancer addresses that knarr assigns, or the gateway's ports on the
+    /// nodes' addresses, as `TCP/80`.
     pub(crate) balanced_ports: Box<[Box<str>]>,
-    /// Its ports at every node's addresses: `TCP/30080`.
+    /// Its node ports, as `TCP/30080`.
     pub(crate) node_ports: Box<[Box<str>]>,
     /// Its ports at its `externalIPs`, if it has any.
     pub(crate) external_ports: Box<[Box<str>]>,
-    /// Whether somebody else gives it load balancer addresses.
+    /// Whether another controller assigns its load balancer addresses.
     pub(crate) has_other_balancer: bool,
-    /// The load balancer addresses it has, whoever gave them.
+    /// The addresses in its load balancer status, from any controller.
     pub(crate) ingress: Box<[IpAddr]>,
-    /// Which it asks for, where the cluster itself gives them.
+    /// Its address request, if knarr assigns its addresses.
     pub(crate) wish: Option<Box<AddressWish>>,
-    /// Whether it asks for topology aware hints, which count before `trafficDistribution`.
+    /// Whether it enables topology aware hints, which take precedence over `trafficDistribution`.
     pub(crate) wants_hints: bool,
     has_local_policy: bool,
 }
@@ -48,20 +47,19 @@ impl Service {
         row.facts()
     }
 
-    /// Whether its load balancer addresses lead only to endpoints of the same node.
+    /// Whether it has load balancer ports and the external traffic policy Local.
     pub(crate) fn balances_locally(&self) -> bool {
         !self.balanced_ports.is_empty() && self.has_local_policy
     }
 
-    /// Its families, in their order.
+    /// Its IP families, primary first.
     pub(crate) fn families(&self) -> impl Iterator<Item = Family> {
         let addresses = self.cluster_ips.iter().filter_map(|ip| ip.parse().ok());
         addresses.map(Family::of)
     }
 
-    /// Whether another Service may have the same load balancer address: both name the same sharing
-    /// key, have no port in common, and send packets to the same Pods where it matters which node
-    /// they arrive at.
+    /// Whether two Services may share a load balancer address: they have the same sharing key, no
+    /// common port and, with the Local policy, the same selector.
     pub(crate) fn shares_with(&self, other: &Self) -> bool {
         let key = |service: &'_ Self| service.wish.as_ref()?.sharing_key.clone();
         let same_nodes = !self.has_local_policy && !other.has_local_policy
@@ -71,7 +69,7 @@ impl Service {
             && same_nodes
     }
 
-    /// Whether the Pods that it selects stand behind it.
+    /// Whether its selector determines its endpoints.
     pub(crate) fn has_backends(&self) -> bool {
         self.selector.is_some() && !self.external
     }
@@ -83,16 +81,16 @@ impl Selects for Service {
     }
 }
 
-/// Which load balancer addresses a Service asks for.
+/// The load balancer addresses that a Service requests.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct AddressWish {
-    /// These; empty for any.
+    /// Empty for any address.
     pub(crate) addresses: Vec<IpAddr>,
-    /// One that cannot be read.
+    /// A requested address that cannot be parsed.
     pub(crate) unreadable: Option<Box<str>>,
-    /// Of this IPPool.
+    /// The requested IPPool.
     pub(crate) pool: Option<Box<str>>,
-    /// Together with Services that name the same.
+    /// Services with the same key may share an address.
     pub(crate) sharing_key: Option<Box<str>>,
     /// Whether one of each family is needed, or one will do.
     pub(crate) needs_both: bool,
@@ -137,7 +135,7 @@ struct Metadata {
     annotations: Annotations,
 }
 
-/// Those about topology and load balancer addresses; MetalLB's too, for who comes from there.
+/// The annotations for topology and load balancer addresses, including MetalLB's.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Annotations {
@@ -213,7 +211,7 @@ struct Port {
 }
 
 impl Spec {
-    /// Ports with their protocols, but for those that are 0.
+    /// Ports as `PROTOCOL/NUMBER`, without those that are 0.
     fn numbered(&self, number: impl Fn(&Port) -> u16) -> Box<[Box<str>]> {
         let ports = self.ports.iter().filter(|port| number(port) != 0);
         let text = |port: &Port| {

@@ -8,7 +8,7 @@ use knarr_csi_core::unique_name;
 use knarr_pod_api_core::storage::{PersistentVolume, PersistentVolumeClaim};
 use knarr_reconcile_core::Index;
 
-/// Finds PersistentVolumes by the claim that they are for, `NAMESPACE/NAME`.
+/// Finds PersistentVolumes by `claimRef`, as `NAMESPACE/NAME`.
 pub(crate) const BY_CLAIM: Index = Index {
     name: "claim",
     values: |row| {
@@ -16,8 +16,8 @@ pub(crate) const BY_CLAIM: Index = Index {
         claim.map(|claim| format!("{}", claim.key())).into_iter().collect()
     },
 };
-/// Finds PersistentVolumes by their driver and what that calls them, as a Node's status does:
-/// several may be for the same volume.
+/// Finds PersistentVolumes by driver and volume handle, in the form of a Node's status. Several may
+/// share a handle.
 pub(crate) const BY_HANDLE: Index = Index {
     name: "handle",
     values: |row| {
@@ -25,7 +25,7 @@ pub(crate) const BY_HANDLE: Index = Index {
         csi.map(|csi| unique_name(&csi.driver, &csi.volume_handle)).into_iter().collect()
     },
 };
-/// Finds PersistentVolumes that are free, by class.
+/// Finds unclaimed PersistentVolumes by class.
 pub(crate) const AVAILABLE: Index = Index {
     name: "available",
     values: |row| {

@@ -9,12 +9,12 @@ use serde_json::Value;
 
 use super::Selects;
 
-/// What controllers read of it to find it.
+/// The fields of a workload that match it to its objects.
 #[derive(Debug, Default, Deserialize)]
 #[serde(from = "Object")]
 pub(crate) struct Workload {
     pub(crate) selector: Option<LabelSelector>,
-    /// Whether it is a Deployment whose old Pods end before new ones begin.
+    /// Whether it is a Deployment with the Recreate strategy.
     pub(crate) recreates: bool,
 }
 

@@ -12,25 +12,25 @@ use super::PERIOD;
 use super::replicas::ceil;
 use crate::fields::{items, text};
 
-/// Where it is kept: whoever runs the controllers next goes on from there.
+/// Holds the history, so that it survives a change of leader.
 const ANNOTATION: &str = "autoscaling.knarr.io/history";
-/// How long the target keeps what was recommended once, unless the behavior says another time.
+/// The default scale-down stabilization window, in seconds.
 const DOWNSCALE_STABILIZATION: i64 = 300;
 
 /// A reason of a condition, and its message.
 type Reason = (&'static str, &'static str);
 
-/// What an autoscaler remembers. Times are seconds since 1970.
+/// An autoscaler's state between syncs. Times are Unix seconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct History {
-    /// When the last look was that wrote something.
+    /// The time of the last sync that wrote something.
     pub(super) looked: i64,
-    /// Which Pods the target has.
+    /// The target's Pod selector.
     pub(super) selector: String,
-    /// What the metrics wanted, each from its time on.
+    /// Each recommendation, with the time at which it began.
     recommendations: Vec<(i64, i64)>,
-    /// How many replicas came or went, and when.
+    /// Each scale event, with its time and change in replicas.
     changes: Vec<(i64, i64)>,
 }
 
@@ -57,14 +57,14 @@ impl History {
         tree["metadata"]["annotations"][ANNOTATION] = written.into();
     }
 
-    /// The size at the first look counts as recommended.
+    /// Records the initial size as a recommendation.
     pub(super) fn begin(&mut self, now: Timestamp, replicas: i64) {
         if self.recommendations.is_empty() {
             self.recommendations.push((now.as_second(), replicas));
         }
     }
 
-    /// Takes up what the metrics want now, and forgets what no longer matters.
+    /// Records a recommendation, and drops those outside the stabilization windows.
     pub(super) fn recommend(&mut self, now: Timestamp, behavior: &Value, replicas: i64) {
         let now = now.as_second();
         if self.recommendations.last().is_none_or(|(_, last)| *last != replicas) {
@@ -77,7 +77,7 @@ impl History {
         }
     }
 
-    /// Takes up a change of the size; only a behavior asks for it again.
+    /// Records a scale event. Only `spec.behavior` needs them.
     pub(super) fn scaled(&mut self, now: Timestamp, behavior: &Value, change: i64) {
         let now = now.as_second();
         let policies = ["/scaleUp/policies", "/scaleDown/policies"];
@@ -89,7 +89,7 @@ impl History {
         }
     }
 
-    /// What was recommended in a look of the last so many seconds.
+    /// The recommendations of the last `window` seconds.
     fn recommended(&self, now: i64, window: i64) -> impl Iterator<Item = i64> {
         let ends = self.recommendations.iter().skip(1).map(|(since, _)| *since).chain([now]);
         let runs = self.recommendations.iter().zip(ends);
@@ -98,7 +98,7 @@ impl History {
         recent.map(|((_, replicas), _)| *replicas)
     }
 
-    /// What the metrics want, no lower and no higher than what they wanted lately.
+    /// Limits the proposal by the recommendations in the stabilization windows.
     pub(super) fn stabilize(
         &self,
         now: Timestamp,
@@ -130,7 +130,7 @@ impl History {
         (stable, reason)
     }
 
-    /// How far the target may go there at once.
+    /// Limits the change by the scaling policies and the bounds.
     pub(super) fn limit(
         &self,
         now: Timestamp,

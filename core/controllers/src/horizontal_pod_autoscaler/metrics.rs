@@ -17,7 +17,7 @@ use crate::fields::{items, text, time};
 pub(super) struct Metric<'a> {
     /// Resource, ContainerResource, Pods, Object or External.
     kind: &'a str,
-    /// The field of the same name.
+    /// The field that `kind` names.
     source: &'a Value,
 }
 
@@ -30,7 +30,7 @@ fn quantity(milli: i64) -> Value {
     Quantity::from_milli(milli).to_string().into()
 }
 
-/// An average as the metrics API would write it: memory in whole bytes.
+/// Formats an average as the metrics API does, with memory in whole bytes.
 fn amount(resource: &str, milli: i64) -> Value {
     let bytes = milli.unsigned_abs().div_ceil(1000);
     match resource {
@@ -43,7 +43,7 @@ fn amount(resource: &str, milli: i64) -> Value {
     }
 }
 
-/// What an API said, or why it said nothing.
+/// A metrics API's response, or its error message.
 fn heard<'a>(answer: &'a Value, api: &str) -> Result<&'a Value, String> {
     match text(answer, "/kind") {
         "Status" => {
@@ -83,18 +83,18 @@ impl<'a> Metric<'a> {
         }
     }
 
-    /// Its own selector, in the form of a query; empty when there is none.
+    /// The metric's selector as a query value; empty if it has none.
     fn selector(&self) -> String {
         let selector = LabelSelector::from_object(&self.source["metric"]["selector"]);
         selector.map(|selector| selector.to_string()).unwrap_or_default()
     }
 
-    /// The reason of the condition when it cannot be had.
+    /// The condition's reason when the metric is unavailable.
     pub(super) fn reason(&self) -> String {
         format!("FailedGet{}Metric", self.kind)
     }
 
-    /// What is told when it cannot be had.
+    /// The message when the metric is unavailable.
     pub(super) fn failure(&self, why: &str) -> String {
         let what = match self.kind {
             "Resource" => format!("{} resource", self.name()),
@@ -105,7 +105,7 @@ impl<'a> Metric<'a> {
         format!("failed to get {what} metric value: {why}")
     }
 
-    /// Where it is asked for; `pods` are those of the target.
+    /// The metric's API path. `pods` selects the target's Pods.
     pub(super) fn path(&self, namespace: &str, pods: &LabelSelector, config: &Config) -> String {
         let pods = encoded(&pods.to_string());
         let (metric, selector) = (encoded(self.name()), encoded(&self.selector()));
@@ -136,7 +136,7 @@ impl<'a> Metric<'a> {
         }
     }
 
-    /// How many replicas it wants, and its MetricStatus.
+    /// The proposed replica count, and the MetricStatus.
     pub(super) fn propose(
         &self,
         namespace: &str,
@@ -200,7 +200,7 @@ impl<'a> Metric<'a> {
         Ok((replicas, format!("{name} {of} utilization (percentage of request)"), current))
     }
 
-    /// A metric that is one number for all Pods.
+    /// An Object or External metric, which has one value for all Pods.
     fn total(
         &self,
         namespace: &str,
@@ -246,7 +246,7 @@ impl<'a> Metric<'a> {
     }
 }
 
-/// What Pods use of a resource, by a PodMetricsList; of one container unless `container` is empty.
+/// The Pods' usage of a resource, from a PodMetricsList. Only of `container`, unless that is empty.
 fn usage(list: &Value, resource: &str, container: &str) -> Samples {
     let mut samples = BTreeMap::new();
     for pod in items(list, "/items") {
@@ -265,7 +265,7 @@ fn usage(list: &Value, resource: &str, container: &str) -> Samples {
     samples
 }
 
-/// What Pods say of a metric of their own, by a MetricValueList.
+/// The Pods' values of a custom metric, from a MetricValueList.
 fn custom(list: &Value) -> Samples {
     let samples = items(list, "/items").filter_map(|item| {
         let name = text(item, "/describedObject/name").to_string();

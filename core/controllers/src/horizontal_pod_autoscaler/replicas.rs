@@ -14,44 +14,44 @@ use serde_json::Value;
 use crate::facts::{Phase, Pod as PodFacts};
 use crate::fields::{items, text, time};
 
-/// So long after its start a Pod may use more CPU than later.
+/// The CPU initialization period, in which a Pod may use more CPU than later.
 const CPU_INITIALIZATION: SignedDuration = SignedDuration::from_mins(5);
-/// A Pod that is not ready, and was not after this time, never was.
+/// The initial readiness delay. A Pod that has been unready since then counts as never ready.
 const INITIAL_READINESS: SignedDuration = SignedDuration::from_secs(30);
-/// How far from its target a metric may be without consequence, unless the behavior says.
+/// The default tolerance around a metric's target.
 const TOLERANCE: f64 = 0.1;
 const NO_PODS: &str = "no pods returned by selector while calculating replica count";
 
-/// What a metric wants.
+/// The replica count that a metric proposes.
 pub(super) struct Proposal {
     pub(super) replicas: i64,
-    /// Which metric it was.
+    /// The metric's description.
     pub(super) metric: String,
 }
 
-/// What a Pod uses, in milli-units, as of a time and over a window before it.
+/// A Pod's usage in milli-units, with its timestamp and window.
 pub(super) struct Sample {
     pub(super) used: i64,
     pub(super) time: Timestamp,
     pub(super) window: SignedDuration,
 }
 
-/// Samples by the names of their Pods.
+/// Samples by Pod name.
 pub(super) type Samples = BTreeMap<String, Sample>;
 
-/// What each Pod should use on average.
+/// The target average per Pod.
 pub(super) enum Goal {
-    /// So many percent of what it requests; the requests, in milli-units, by name.
+    /// A percentage of the requests, and the requests in milli-units by Pod name.
     Utilization(i64, BTreeMap<String, i64>),
-    /// So many milli-units.
+    /// A value in milli-units.
     AverageValue(i64),
 }
 
-/// What Pods use together.
+/// The usage of all Pods.
 pub(super) struct Usage {
-    /// 1 on target, more above it.
+    /// Usage divided by the target.
     ratio: f64,
-    /// Of what they request.
+    /// Usage as a percentage of the requests.
     pub(super) percent: Option<i64>,
     /// In milli-units.
     pub(super) average: i64,
@@ -81,7 +81,7 @@ impl Goal {
         Ok(Usage { ratio, percent, average })
     }
 
-    /// What a Pod counts as using that says nothing while others use less than they should.
+    /// The usage assumed for a Pod without a sample when scaling down.
     fn assumed(&self, name: &str) -> i64 {
         match self {
             Self::Utilization(percent, requests) => {
@@ -98,12 +98,12 @@ pub(super) struct Pod<'a> {
     tree: Value,
 }
 
-/// How a Pod counts.
+/// How a Pod's sample is used.
 enum Standing {
     Ignored,
-    /// What it uses now says nothing about later.
+    /// Its current usage is not representative.
     Unready,
-    /// Nothing is known of it.
+    /// It has no sample.
     Missing,
     Ready,
 }
@@ -137,7 +137,7 @@ impl<'a> Pod<'a> {
         }
     }
 
-    /// What it requests of a resource, in milli-units; one container unless `container` is empty.
+    /// Its request for a resource, in milli-units. Only of `container`, unless that is empty.
     fn request(&self, resource: &str, container: &str) -> Result<i64, String> {
         let milli = |owner: &Value| {
             let request = owner["resources"]["requests"][resource].as_str();
@@ -169,7 +169,7 @@ impl<'a> Pod<'a> {
     }
 }
 
-/// What proposals are made from.
+/// The inputs of the replica calculation.
 pub(super) struct Calculator<'a> {
     pub(super) pods: Vec<Pod<'a>>,
     /// `spec.replicas` of the scale.
@@ -191,7 +191,7 @@ impl Calculator<'_> {
         1.0 - tolerance("scaleDown") <= ratio && ratio <= 1.0 + tolerance("scaleUp")
     }
 
-    /// What each Pod requests of a resource.
+    /// Each Pod's request for a resource.
     pub(super) fn requests(
         &self,
         resource: &str,
@@ -204,7 +204,7 @@ impl Calculator<'_> {
         requests.collect()
     }
 
-    /// For a metric that each Pod has.
+    /// Computes replicas for a per-Pod metric.
     pub(super) fn for_pods(
         &self,
         mut samples: Samples,
@@ -233,7 +233,7 @@ impl Calculator<'_> {
         }
         let usage = goal.measure(&samples)?;
         let ratio = usage.ratio;
-        // Whom more replicas are wanted for, those that do not work yet will help.
+        // When scaling up, unready Pods count as using nothing, since they will take load.
         let helpers = if ratio > 1.0 { unready } else { Vec::new() };
         if helpers.is_empty() && missing.is_empty() {
             let wanted = ceil(ratio * f64::from(ready));
@@ -260,7 +260,7 @@ impl Calculator<'_> {
         Ok((if turns || self.tolerates(again) { self.current } else { wanted }, usage))
     }
 
-    /// For one number that all Pods together should bring to `goal`.
+    /// Computes replicas for a Value target.
     pub(super) fn for_all(&self, used: i64, goal: i64) -> Result<i64, String> {
         let ratio = used as f64 / goal as f64;
         if self.tolerates(ratio) {
@@ -274,7 +274,7 @@ impl Calculator<'_> {
         Ok(ceil(ratio * ready as f64))
     }
 
-    /// For one number of which each Pod should have `goal`; with what each has.
+    /// Computes replicas for an AverageValue target. Also returns the current average.
     pub(super) fn for_each(&self, used: i64, goal: i64) -> (i64, i64) {
         let (total, observed) = (used as f64, self.observed as f64);
         let ratio = total / (goal as f64 * observed);
@@ -283,7 +283,7 @@ impl Calculator<'_> {
     }
 }
 
-/// The next whole number.
+/// Rounds up.
 pub(super) fn ceil(number: f64) -> i64 {
     let whole = number as i64;
     if (whole as f64) < number { whole.saturating_add(1) } else { whole }

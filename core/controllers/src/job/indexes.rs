@@ -5,12 +5,12 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
 
-/// Intervals in order, both ends included, with gaps between them.
+/// Sorted, inclusive intervals that neither overlap nor touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Indexes(Vec<(i64, i64)>);
 
 impl Indexes {
-    /// Reads them; what is no interval, and what is not below `completions`, is left out.
+    /// Parses intervals, dropping invalid ones and indexes from `completions` on.
     pub(super) fn parse(text: &str, completions: i64) -> Self {
         let intervals = text.split(',').filter_map(|part| {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
@@ -33,7 +33,7 @@ impl Indexes {
         Self(merged)
     }
 
-    /// With more.
+    /// The union with `more`.
     pub(super) fn with(&self, more: &BTreeSet<i64>) -> Self {
         let more = more.iter().map(|index| (*index, *index));
         Self::merged(self.0.iter().copied().chain(more).collect())
@@ -52,7 +52,7 @@ impl Indexes {
         self.0.get(at).is_some_and(|(first, _)| *first <= index)
     }
 
-    /// How many both have.
+    /// The size of the intersection.
     pub(super) fn common(&self, other: &Self) -> i64 {
         self.len() + other.len() - self.and(other).len()
     }

@@ -12,16 +12,16 @@ use super::{FINALIZER, IGNORED_FAILURES, INDEX, INDEX_FAILURES};
 use crate::facts::{Phase, Pod};
 use crate::fields::{int, items, text, time};
 
-/// What a Job's rules say of a Pod that failed.
+/// The result of a Job's `podFailurePolicy` for a failed Pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Failure {
-    /// It counts.
+    /// The failure counts towards the back-off limit.
     Counts,
-    /// It does not.
+    /// The failure does not count.
     Ignored,
-    /// Its index is given up.
+    /// The Pod's index fails.
     FailsIndex,
-    /// The Job is, and why.
+    /// The Job fails, with this message.
     FailsJob(String),
 }
 
@@ -36,7 +36,7 @@ impl<'a> JobPod<'a> {
         Self { row, facts: Pod::of(row) }
     }
 
-    /// Whether it is still to be counted, or was just counted.
+    /// Whether it has the tracking finalizer.
     pub(super) fn is_tracked(&self) -> bool {
         self.row.meta.has_finalizer(FINALIZER)
     }
@@ -58,14 +58,14 @@ impl<'a> JobPod<'a> {
         self.row.meta.labels.get(INDEX)?.parse::<u32>().ok().map(i64::from)
     }
 
-    /// How often this index failed before this Pod, and how often that did not count.
+    /// The counted and the ignored failures of its index before this Pod.
     pub(super) fn failures_before(&self) -> [i64; 2] {
         let annotations = self.row.tree()["metadata"]["annotations"].take();
         let number = |key: &str| annotations[key].as_str().and_then(|text| text.parse().ok());
         [INDEX_FAILURES, IGNORED_FAILURES].map(|key| number(key).unwrap_or(0))
     }
 
-    /// When it ended: its last container, or else when it was no longer ready or was to be gone.
+    /// When its last container terminated, or else when it became unready or its deletion was due.
     pub(super) fn finished_at(&self) -> Option<Timestamp> {
         let tree = self.row.tree();
         let ends: Vec<Option<Timestamp>> = items(&tree, "/status/containerStatuses")
@@ -81,7 +81,7 @@ impl<'a> JobPod<'a> {
         last.flatten().or(unready).or(deleted).or(self.row.meta.creation_timestamp)
     }
 
-    /// Judges its failure by the rules of `podFailurePolicy`; the first that fits counts.
+    /// Applies the first matching rule of `podFailurePolicy`.
     pub(super) fn judge(&self, rules: &[Value]) -> Failure {
         if rules.is_empty() {
             return Failure::Counts;
@@ -103,7 +103,7 @@ impl<'a> JobPod<'a> {
         }
     }
 
-    /// The container that ended with a code that is meant.
+    /// The container whose exit code matches `onExitCodes`.
     fn exit(&self, tree: &Value, codes: &Value) -> Option<String> {
         let lists = ["/status/containerStatuses", "/status/initContainerStatuses"];
         let mut all = lists.into_iter().flat_map(|list| items(tree, list));

@@ -10,8 +10,8 @@ use jiff::Timestamp;
 use super::Pod;
 use crate::facts::Phase;
 
-/// The `surplus` Pods to delete. `nodes` are those of all Pods with the same purpose: Pods that
-/// share a node with many of them go first.
+/// The `surplus` Pods to delete. `nodes` lists the nodes of all related Pods; Pods on nodes with
+/// many of them are deleted first.
 pub(super) fn first_to_go<'a>(
     pods: Vec<&Pod<'a>>,
     nodes: &[&str],
@@ -30,7 +30,8 @@ pub(super) fn first_to_go<'a>(
     ranked
 }
 
-/// Unassigned; pending; not ready; cheap; crowded; ready for a short time; often restarted; young.
+/// The order of deletion: unscheduled, pending, not ready, low deletion cost, colocated, recently
+/// ready, often restarted, young.
 type Rank = (bool, Phase, bool, i32, Reverse<usize>, i64, Reverse<[i32; 2]>, i64, Box<str>);
 
 fn rank(pod: &Pod<'_>, crowd: usize, now: Timestamp) -> Rank {
@@ -48,9 +49,8 @@ fn rank(pod: &Pod<'_>, crowd: usize, now: Timestamp) -> Rank {
     )
 }
 
-/// How long ago something was, to the nearest power of two: Pods of about the same age are equal,
-/// so that not always the youngest goes. Upstream lets the uid decide as soon as two ages are
-/// about equal; that is no order when some are exactly equal, so here the uid comes last.
+/// An age rounded to a power of two, so that Pods of similar age rank equally. Upstream compares
+/// UIDs as soon as two ages are similar, which is not a total order, so here the UID comes last.
 fn age(at: Option<Timestamp>, now: Timestamp) -> i64 {
     match at.map(|at| now.duration_since(at).as_nanos()) {
         None => -2,

@@ -16,10 +16,10 @@ use crate::conditions;
 use crate::fields::items;
 use crate::service_ip::RANGES;
 
-/// Why a pool cannot be used: a word for programs, a sentence for people.
+/// Why a pool is unusable: the condition's reason and message.
 type Refusal = (&'static str, String);
 
-/// Writes the condition of a pool, if it is another than it has.
+/// Updates a pool's condition, if it changed.
 pub(super) fn judge(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     let (status, reason, message) = match refusal(view, row, ctx) {
         None => ("True", "Usable", "the pool is available to Services".into()),
@@ -65,7 +65,7 @@ fn refusal(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Option<Re
     cluster.map(|why| ("Overlap", why)).or_else(other)
 }
 
-/// Where Pods and Services get their own addresses from.
+/// The cluster's Pod and Service CIDRs.
 fn ranges_of_cluster<'a>(
     view: &'a InformerCache,
     ctx: &'a Ctx<'_>,

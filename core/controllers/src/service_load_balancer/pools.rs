@@ -19,7 +19,7 @@ use super::{event, publish};
 use crate::facts::{Node, Service};
 use crate::fields::{NAMESPACES, NODES, SERVICES, fnv};
 
-/// Finds Services by their load balancer addresses, whoever gave them.
+/// Finds Services by their load balancer addresses, from any controller.
 pub(super) const BY_ADDRESS: Index = Index {
     name: "load balancer address",
     values: |row| Service::of(row).ingress.iter().map(ToString::to_string).collect(),
@@ -34,28 +34,28 @@ pub(super) const LACKING: Index = Index {
         lacks.then(String::new).into_iter().collect()
     },
 };
-/// Finds nodes by their addresses, which no Service may have to itself.
+/// Finds nodes by their addresses, which pools must not assign.
 pub(super) const NODE_ADDRESS: Index = Index {
     name: "entry address",
     values: |row| Node::of(row).entry_addresses.iter().map(ToString::to_string).collect(),
 };
-/// So many Services get their addresses at once.
+/// The most Services that get addresses in one plan.
 const MAX_BATCH: usize = 256;
-/// So many addresses are looked at to find a free one.
+/// The most addresses that are tried to find a free one.
 const MAX_TRIES: u128 = 1 << 16;
 
-/// Where a Service's addresses come from.
+/// The source of a Service's addresses.
 pub(super) enum Source<'a> {
-    /// That will be known when pools are read, or judged.
+    /// The pools are not listed or validated yet.
     Unknown,
-    /// From the nodes: no pool is for it.
+    /// The nodes' addresses, because no pool selects the Service.
     Nodes,
-    /// From the first of these that has one.
+    /// The first of these pools that has a free address.
     Pools(Vec<&'a CachedObject>),
 }
 
 impl<'a> Source<'a> {
-    /// Of a Service.
+    /// The source for a Service.
     pub(super) fn of(view: &'a InformerCache, row: &CachedObject) -> Self {
         if view.watches(IP_POOLS) && !view.synced(IP_POOLS) {
             return Self::Unknown;
@@ -71,7 +71,7 @@ impl<'a> Source<'a> {
             return Self::Nodes;
         };
         pools.retain(|pool| is_for(view, pool.facts(), row));
-        // Those that are for certain Services come before those for all.
+        // Pools with selectors come before those without.
         pools.sort_by_key(|pool| {
             let pool: &IpPool = pool.facts();
             pool.services.is_empty() && pool.namespaces.is_empty()
@@ -101,8 +101,7 @@ fn is_nodes(view: &InformerCache, address: &str) -> bool {
     view.by_index(NODES, &NODE_ADDRESS, address).next().is_some()
 }
 
-/// Gives addresses to Services that lack some. Those for whom there is none are told so by
-/// [`settle`].
+/// Assigns addresses to Services that lack them. [`settle`] reports those that get none.
 pub(super) fn assign(view: &InformerCache) -> Plan {
     let mut assignment = Assignment::new(view);
     let mut writes = Vec::new();
@@ -126,7 +125,7 @@ pub(super) fn assign(view: &InformerCache) -> Plan {
     Plan { events, ..Plan::writes(writes) }
 }
 
-/// Takes away the addresses that a Service may not keep, and says why it gets none.
+/// Removes the addresses that a Service may not keep, and reports why it gets none.
 pub(super) fn settle(view: &InformerCache, row: &CachedObject, pools: &[&CachedObject]) -> Plan {
     let service = Service::of(row);
     let kept = service.ingress.iter().filter(|address| may_keep(view, row, pools, **address));
@@ -141,7 +140,7 @@ pub(super) fn settle(view: &InformerCache, row: &CachedObject, pools: &[&CachedO
     }
 }
 
-/// Whether an address that a Service has is still what it asks for, and nobody older has it.
+/// Whether a Service's address still matches its request, and no older Service holds it.
 fn may_keep(
     view: &InformerCache,
     row: &CachedObject,
@@ -164,18 +163,18 @@ fn may_keep(
         && older.all(|other| may_share(row, other))
 }
 
-/// Whether two Services may have the same address. The sharing key is a word that anybody can
-/// write, so it says nothing about Services of other namespaces.
+/// Whether two Services may share an address. Any tenant can set a sharing key, so it counts only
+/// within a namespace.
 fn may_share(one: &CachedObject, other: &CachedObject) -> bool {
     one.key.namespace == other.key.namespace && Service::of(one).shares_with(Service::of(other))
 }
 
-/// The addresses that one plan gives.
+/// The addresses that one plan assigns.
 struct Assignment<'a> {
     view: &'a InformerCache,
-    /// Those given so far, and to whom.
+    /// The addresses assigned so far, with their Services.
     given: BTreeMap<IpAddr, Vec<&'a CachedObject>>,
-    /// Pools that have no free address of a family: nobody searches them again.
+    /// Pools without a free address of a family, which are not searched again.
     full: BTreeSet<(&'a str, Family)>,
 }
 
@@ -184,7 +183,7 @@ impl<'a> Assignment<'a> {
         Self { view, given: BTreeMap::new(), full: BTreeSet::new() }
     }
 
-    /// Whether a Service may have an address beside those who have it.
+    /// Whether an address is unused, or the Service may share it with its holders.
     fn is_free(&self, row: &CachedObject, address: IpAddr) -> bool {
         let text = address.to_string();
         let mut others = self
@@ -195,8 +194,8 @@ impl<'a> Assignment<'a> {
         others.all(|other| may_share(row, other)) && !is_nodes(self.view, &text)
     }
 
-    /// The addresses for a Service, one of each of its families: those it has, those it asks for,
-    /// or free ones.
+    /// Chooses one address for each of a Service's families: the current, the requested or a free
+    /// one.
     fn choose(
         &mut self,
         row: &CachedObject,
@@ -234,7 +233,7 @@ impl<'a> Assignment<'a> {
         }
     }
 
-    /// An address that a Service asks for, if it can have that.
+    /// Checks that a Service may have a requested address.
     fn check(
         &self,
         row: &CachedObject,
@@ -244,7 +243,7 @@ impl<'a> Assignment<'a> {
         if !pools.iter().any(|pool| pool.facts::<IpPool>().contains(address)) {
             return Err(format!("{address} is not in an IPPool for this Service"));
         }
-        // Whose it is, in whichever namespace, is nobody's business.
+        // Does not name the other Service, which may be another tenant's.
         let taken = || {
             format!(
                 "{address} is in use: free it, or, within a namespace, give both Services the same \
@@ -282,9 +281,9 @@ impl<'a> Assignment<'a> {
         ))
     }
 
-    /// The search begins at a place that depends on the Service's name, so that one which is made
-    /// again gets the address it had, if that is still free; or on its sharing key, so that those
-    /// who share meet.
+    /// The search starts at a hash of the Service's name, so that a recreated Service gets its
+    /// former address if that is free. With a sharing key it starts at a hash of that, so that
+    /// sharing Services find the same address.
     fn find_in(&self, row: &CachedObject, pool: &IpPool, family: Family) -> Option<IpAddr> {
         let key = Service::of(row).wish.as_ref().and_then(|wish| wish.sharing_key.as_deref());
         let start = u128::from(key.map_or_else(|| fnv(&row.key.to_string()), fnv));

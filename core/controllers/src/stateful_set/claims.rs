@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::Set;
 use crate::fields::{PERSISTENT_VOLUME_CLAIMS, items, text};
 
-/// Who may own a claim, and whether it is to: the set, and the Pod.
+/// A claim's possible owners, the StatefulSet and the Pod, and whether each should own it.
 struct Owners<'a> {
     set: &'a CachedObject,
     set_owns: bool,
@@ -46,7 +46,7 @@ impl Set<'_> {
         (copies > MAX).then(|| self.event(EventKind::Warning, "FailedCreate", why))
     }
 
-    /// Makes the claims of a Pod that are not there.
+    /// Creates a Pod's missing claims.
     pub(super) fn missing_claims(&self, ordinal: i64) -> Plan {
         let mut plan = Plan::none();
         let mut writes = Vec::new();
@@ -72,7 +72,7 @@ impl Set<'_> {
         plan.then(writes)
     }
 
-    /// Puts the claims in the place of the Pod's volumes with their names.
+    /// Adds the claims to the Pod's volumes, replacing volumes of the same names.
     pub(super) fn mount_claims(&self, pod: &mut Value, ordinal: i64) {
         let claims: Vec<Value> = self
             .claim_templates()
@@ -91,7 +91,8 @@ impl Set<'_> {
         pod["spec"]["volumes"] = claims.into_iter().chain(kept).collect();
     }
 
-    /// Whether a claim still belongs to a Pod of this name that is gone, and goes with it.
+    /// Whether a claim is still owned by a deleted Pod of this name, and so will be garbage
+    /// collected.
     pub(super) fn has_stale_claim(&self, ordinal: i64, pod: &str) -> bool {
         let of_pod = |claim: &CachedObject| {
             let mut owners = claim.meta.owner_references.iter();
@@ -101,7 +102,7 @@ impl Set<'_> {
             && self.claim_templates().filter_map(|t| self.claim(t, ordinal)).any(of_pod)
     }
 
-    /// Brings the owners of a Pod's claims in line with the retention policy.
+    /// Updates the owners of a Pod's claims to match the retention policy.
     pub(super) fn retain_claims(&self, ordinal: i64, pod: Option<&CachedObject>) -> Vec<Write> {
         let is_kept = self.ordinals().contains(&ordinal);
         let (scaled, deleted) = (self.deletes("whenScaled"), self.deletes("whenDeleted"));
@@ -117,8 +118,8 @@ impl Set<'_> {
 }
 
 impl Owners<'_> {
-    /// The write that gives a claim the owners that it should have. What somebody else controls, or
-    /// an earlier set or Pod of the same name left behind, is not touched.
+    /// Updates a claim's owner references. Leaves alone a claim with another controller, or with a
+    /// stale reference to an earlier StatefulSet or Pod of the same name.
     fn update(&self, claim: &CachedObject) -> Option<Write> {
         let ours = [
             ("apps/v1", "StatefulSet", Some(self.set), self.set_owns),
