@@ -6,10 +6,10 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use jiff::Timestamp;
 use knarr_api_core::Reason;
-use knarr_api_core::json::{items, text};
 use knarr_client::Client;
 use knarr_clock::now;
 use knarr_kubeconfig::Kubeconfig;
+use knarr_membership::rotation::absent_members;
 use knarr_membership::server_token::{ServerToken, revoke};
 use knarr_membership::token::{
     self, JoinToken, NAMESPACE, Role, SECRET_TYPE, SECRETS, TokenDetails, field, load,
@@ -128,14 +128,11 @@ impl Cluster {
 
     /// The members of the group that hold keys, and that are not running or not up to date.
     pub(crate) async fn absent_members(&self) -> Result<Vec<String>, Fatal> {
-        let sites = match discovery::get(&self.client, "/sites").await {
+        match discovery::get(&self.client, "/sites").await {
             // The server has an external etcd.
-            Err(error) if error.is(Reason::NotFound) => return Ok(Vec::new()),
-            sites => sites?,
-        };
-        let members = items(&sites, "/members").filter(|it| it["role"] != "witness");
-        let absent = members.filter(|it| it["unreachable"] == true || it["late"] != false);
-        Ok(absent.map(|it| text(it, "/name").to_owned()).collect())
+            Err(error) if error.is(Reason::NotFound) => Ok(Vec::new()),
+            sites => Ok(absent_members(&sites?)),
+        }
     }
 
     /// Each server token holds a copy of the keys, which a rotation makes stale.

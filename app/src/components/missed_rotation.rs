@@ -3,12 +3,12 @@
 //! It must not serve with what the cluster has retired: it would accept and publish the old CA, and
 //! write Secrets that no other server can read.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use knarr_apiserver::Server;
 use knarr_backup::in_place::ENCRYPTED;
-use knarr_pki::rotation::{self, CatchUp};
+use knarr_membership::rotation;
+use knarr_pki::rotation::CatchUp;
 use knarr_store::Store;
 use knarr_store::mvcc::{KeyRange, KeyValue};
 use serde_json::Value;
@@ -23,15 +23,15 @@ pub(crate) fn catch_up_ca(store: &Store, pki: &Path) -> Result<bool, Fatal> {
     let stored = store.read(|keys, now| keys.get(NODE_CONFIG.as_bytes(), now).ok().flatten());
     let config = stored.and_then(|kv| serde_json::from_slice::<Value>(&kv.value).ok());
     let config = config.unwrap_or_default();
-    match rotation::catch_up(pki, config["data"]["caBundle"].as_str().unwrap_or_default())? {
+    match rotation::catch_up_ca(pki, config["data"]["caBundle"].as_str().unwrap_or_default())? {
         CatchUp::NotBehind => Ok(false),
         CatchUp::Finished => {
             warn!("the other servers have finished the CA rotation; finished it here too");
             Ok(true)
         }
         CatchUp::LacksKey => Err(Fatal(format!(
-            "the cluster has replaced this server's CA: copy ca.crt and ca.key from another server \
-             to {}",
+            "the cluster has replaced this server's CA: copy ca.crt, ca.key and, if it exists, \
+             previous-ca.pem from another server to {}",
             pki.display()
         ))),
     }
@@ -44,16 +44,10 @@ pub(crate) fn check_encryption_keys(server: &Server) -> Result<(), Fatal> {
         server.decrypt_value(&mut kv);
         !kv.value.starts_with(ENCRYPTED)
     };
-    let mut missing = BTreeSet::new();
-    let has_readable = server.store().read(|keys, now| {
-        keys.iter(&secrets, now).into_iter().flatten().any(|kv| {
-            // A Secret of a KMS counts as readable: the plugin may start after this server.
-            let Some(name) = key_name(&kv.value) else { return true };
-            missing.insert(name);
-            is_readable(kv)
-        })
+    let missing = server.store().read(|keys, now| {
+        rotation::missing_keys(keys.iter(&secrets, now).into_iter().flatten(), is_readable)
     });
-    if has_readable || missing.is_empty() {
+    if missing.is_empty() {
         return Ok(());
     }
     Err(Fatal(format!(
@@ -61,11 +55,4 @@ pub(crate) fn check_encryption_keys(server: &Server) -> Result<(), Fatal> {
          encryption configuration from another server",
         Vec::from_iter(missing).join(", ")
     )))
-}
-
-/// The NAME of `k8s:enc:PROVIDER:v1:NAME:…`, unless the provider is `kms`.
-fn key_name(value: &[u8]) -> Option<String> {
-    let mut parts = value.strip_prefix(ENCRYPTED)?.split(|byte| *byte == b':');
-    parts.next().filter(|provider| *provider != b"kms")?;
-    Some(String::from_utf8_lossy(parts.nth(1)?).into_owned())
 }

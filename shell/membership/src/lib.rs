@@ -3,11 +3,13 @@
 //!
 //! [`group`] bootstraps or joins a group, runs witnesses, forces a new epoch, and fences a member
 //! that a newer epoch has superseded. [`token`] and [`server_token`] are the join tokens.
-//! [`socket`] serves admin requests, which [`status`] answers.
+//! [`socket`] serves admin requests, which [`status`] answers. [`rotation`] keeps the members'
+//! keys consistent.
 
 pub mod certificates;
 mod error;
 pub mod group;
+pub mod rotation;
 pub mod server_token;
 pub mod socket;
 pub mod status;
