@@ -1,5 +1,5 @@
-//! Runs the Raft simulator, or with `--stores` the store simulator: one seed with a full trace, or
-//! many seeds.
+//! Runs the Raft simulator, or with `--stores` the simulators of stores, operators and rotations:
+//! one seed with a full trace, or many seeds.
 
 use std::process::Command;
 

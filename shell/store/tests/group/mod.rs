@@ -2,8 +2,8 @@
 //! delays, all by seed; and the checker of `linearizable`, which decides whether what clients of
 //! all members were told can be true.
 //!
-//! `chaos` has the faults and the checker; `operator` has what operators do, on a `fleet` of
-//! machines that start as the binary does. A seed names one run of each.
+//! `chaos` has the faults and the checker; `operator` and `rotations` have what operators do, on a
+//! `fleet` of machines that start as the binary does. A seed names one run of each.
 //!
 //! `cargo xtask sim --stores --seed N` replays one seed, `--seeds FROM..TO` runs many.
 
@@ -13,6 +13,7 @@ mod failover;
 mod fleet;
 mod operator;
 mod recovery;
+mod rotations;
 mod scenarios;
 mod world;
 
@@ -24,7 +25,8 @@ use chaos::{Seen, run};
 
 /// So many kinds of things are counted in [`Seen`].
 const KINDS: usize = 26;
-const OPERATOR_KINDS: usize = 11;
+const OPERATOR_KINDS: usize = 16;
+const ROTATION_KINDS: usize = 10;
 
 fn from_env(name: &str) -> Option<u64> {
     Some(std::env::var(name).ok()?.parse().expect("a number"))
@@ -77,6 +79,12 @@ fn operators_cannot_split_a_group() {
 }
 
 #[test]
+fn rotations_lose_no_secret_and_revive_no_ca() {
+    let often = seeds(0..20, rotations::run).0.into_values().filter(|count| *count > 2).count();
+    assert_eq!(often, ROTATION_KINDS, "the runs are too tame");
+}
+
+#[test]
 fn simulation_is_deterministic_per_seed() {
     for seed in 0..10 {
         assert_eq!(run(seed).0, run(seed).0, "seed {seed}");
@@ -91,5 +99,6 @@ fn replay() {
     let from = from_env("KNARR_SIM_FROM").expect("`cargo xtask sim` says which seeds");
     let range = from..from_env("KNARR_SIM_TO").unwrap_or(from + 1);
     seeds(range.clone(), operator::run);
+    seeds(range.clone(), rotations::run);
     seeds(range, |seed| run(seed).1);
 }

@@ -1,20 +1,24 @@
 //! An operator who forces, promotes, restores, removes, joins and moves members at random, while
-//! machines fail and clients write. It may be wrong about who is off, and leaves flags on.
+//! machines fail, clocks jump and clients write. It may be wrong about who is off, and leaves
+//! flags on.
 //!
 //! Always: members of one epoch have the same state at the same entry, no alarm is raised, and no
-//! two acknowledged writes have the same revision, whatever their cluster or epoch. At the end:
-//! every member that the newest epoch knows is in it, or has stopped; all machines can join it; and
-//! it has every write that it acknowledged, and all that its first member had.
+//! two acknowledged writes have the same revision, whatever their cluster or epoch. A point
+//! in time selects every write that was acknowledged before it, or is refused. At the end: every
+//! member that the newest epoch knows is in it, or has stopped; all machines can join it; and it
+//! has every write that it acknowledged, and all that its first member had.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use knarr_etcd::EtcdServer;
 use knarr_store::group::consensus::{Membership, Start};
 use knarr_store::mvcc::*;
+use knarr_store::sim::Rng;
 use knarr_store::{
-    Clock as _, HashCheck, Identity, Store, StoreConfig, advance_items, read_etcd_snapshot, restore,
+    Clock as _, HashCheck, Identity, PastError, Store, StoreConfig, advance_items,
+    read_etcd_snapshot, restore,
 };
 
 use super::chaos::Seen;
@@ -23,6 +27,9 @@ use super::world::{CHECK, ELECTION, config};
 
 const ACTIONS: usize = 40;
 const MACHINES: usize = 4;
+/// The true time at the start of a run, in milliseconds since 1970.
+pub const START: u64 = 1_800_000_000_000;
+const DAY: u64 = 86_400_000;
 
 /// A cluster id and an epoch of it.
 type Epoch = (u64, u64);
@@ -37,8 +44,10 @@ struct Run {
     states: BTreeMap<(Epoch, u64), Vec<KeyValue>>,
     /// Whether each machine's last successful start had `--force-new-cluster`.
     had_flag: [bool; MACHINES],
-    /// The revisions of all acknowledged writes.
-    revisions: BTreeSet<Revision>,
+    /// The revisions of all acknowledged writes, with their epoch and true time.
+    revisions: BTreeMap<Revision, (Epoch, u64)>,
+    /// Draws the clock's errors.
+    clock_rng: Rng,
     /// The backup that was restored last, and its contents.
     backup: Option<(Vec<u8>, Vec<KeyValue>)>,
     seen: Seen,
@@ -48,7 +57,7 @@ struct Run {
 pub fn run(seed: u64) -> Seen {
     let mut fleet = Fleet::new(seed, MACHINES, 3);
     fleet.machines[3].is_follower = seed.is_multiple_of(2);
-    fleet.clock.set_wall(1_800_000_000_000);
+    fleet.clock.set_wall(START + fleet.clock.now());
     let (acknowledged, states, revisions, backup, seen) = Default::default();
     let mut run = Run {
         fleet,
@@ -57,16 +66,19 @@ pub fn run(seed: u64) -> Seen {
         states,
         had_flag: [false; MACHINES],
         revisions,
+        clock_rng: Rng::new(!seed),
         backup,
         seen,
     };
     for _ in 0..ACTIONS {
+        run.jump_clock();
         run.act();
         // No two recoveries happen in the same millisecond.
         let millis = run.fleet.rng.below(3 * ELECTION).max(40);
         run.fleet.settle(millis);
         (0..run.fleet.rng.below(4)).for_each(|_| run.write());
         run.check();
+        run.check_point_in_time();
     }
     run.end();
     run.seen
@@ -99,6 +111,44 @@ impl Run {
             19..22 => self.relocate(at),
             22..26 => self.replace(at),
             _ => (0..MACHINES).for_each(|at| self.start(at)),
+        }
+    }
+
+    fn true_time(&self) -> u64 {
+        START + self.fleet.clock.now()
+    }
+
+    /// Sets the wall clock days ahead or behind, or corrects it.
+    fn jump_clock(&mut self) {
+        let (now, error) = (self.true_time(), DAY + self.clock_rng.below(9 * DAY));
+        let (what, wall) = match self.clock_rng.below(30) {
+            0 => ("clocks set ahead", now + error),
+            1 => ("clocks set back", now - error),
+            2..12 if self.fleet.clock.wall() != now => ("clocks corrected", now),
+            _ => return,
+        };
+        self.fleet.clock.set_wall(wall);
+        self.seen.count(what);
+    }
+
+    /// With a correct clock, previews a restore to a recent time, as `restore --at -2s` does.
+    fn check_point_in_time(&mut self) {
+        let now = self.true_time();
+        let Some(at) = self.leader().filter(|_| self.fleet.clock.wall() == now) else { return };
+        let (leader, time) = (self.fleet.process(at), now - self.clock_rng.below(3000));
+        let (past, own) = (leader.store.past(), epoch(leader));
+        match past.revision_at(time, now) {
+            Ok(found) => {
+                let mut undone = self.revisions.range(found.next()..);
+                let lost = undone.find(|(revision, (epoch, written))| {
+                    *epoch == own && *written < time && **revision <= past.newest()
+                });
+                assert_eq!(lost, None, "a restore to {time} undoes an earlier write");
+                self.seen.count("points in time");
+            }
+            Err(PastError::ClockWasAhead { .. }) => self.seen.count("refused points in time"),
+            Err(PastError::Gone { .. }) => {}
+            Err(error) => panic!("{error}"),
         }
     }
 
@@ -276,7 +326,8 @@ impl Run {
         if let Some(Ok(Answer::Txn(done))) =
             self.fleet.wait_for(ELECTION, store.command(put(key.clone())))
         {
-            assert!(self.revisions.insert(done.revision), "{:?} is reused", done.revision);
+            let earlier = self.revisions.insert(done.revision, (epoch, self.true_time()));
+            assert_eq!(earlier, None, "{:?} is reused", done.revision);
             self.acknowledged.entry(epoch).or_default().push(key);
         }
     }
