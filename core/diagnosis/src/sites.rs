@@ -13,15 +13,22 @@ pub fn text(tree: &Value) -> String {
     let word = |tree: &Value, name: &str| tree[name].as_str().unwrap_or_default().to_owned();
     let list = |name: &str| tree[name].as_array().cloned().unwrap_or_default();
     let members = list("members").into_iter().map(|member| {
-        [word(&member, "site"), word(&member, "name"), word(&member, "role"), state(&member)]
+        let [site, name, role, id] = ["site", "name", "role", "id"].map(|it| word(&member, it));
+        [site, name, role, state(&member), id, address(&member)]
     });
-    let members = table(["SITE", "MEMBER", "ROLE", "STATE"], members);
+    let members = table(["SITE", "MEMBER", "ROLE", "STATE", "ID", "ADDRESS"], members);
     if tree["leader"].is_null() {
         return format!("{members}\n{}", notes(tree));
     }
     let sites = list("sites").into_iter().map(|site| [word(&site, "site"), cost(&site)]);
     let sites = table(["SITE", "IMPACT IF LOST NOW"], sites);
     format!("{members}\n{sites}\n{}", notes(tree))
+}
+
+/// The peer URLs of one of the `members`, separated by commas. An earlier release reports none.
+pub fn address(member: &Value) -> String {
+    let urls = member["peerURLs"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    urls.collect::<Vec<_>>().join(",")
 }
 
 /// The state of the whole group, a sentence or two per line.

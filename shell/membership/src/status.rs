@@ -47,6 +47,7 @@ pub(crate) async fn collect(
     let CheckStatus { alarms, last_check } = store.check_status();
     Report {
         placed,
+        peer_urls: server.members().into_iter().map(|it| (it.id, it.peer_ur_ls)).collect(),
         own,
         standing,
         behind,

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use clap::Args;
+use knarr_diagnosis_core::sites::address;
 use knarr_membership::socket::Request;
 use serde_json::Value;
 
@@ -48,8 +49,10 @@ fn plan<'a>(report: &'a Value, wanted: &str) -> Result<(&'a str, String), String
         [member] => member,
         [] => return Err(format!("the group has no member {wanted:?}: see `knarr sites`")),
         _ => {
-            let ids: Vec<&str> = found.into_iter().map(id).collect();
-            return Err(format!("{wanted:?} names several members: use {}", ids.join(" or ")));
+            let ids: Vec<&str> = found.iter().copied().map(id).collect();
+            let at = found.iter().map(|it| format!("{} is at {}", id(it), address(it)));
+            let (ids, at) = (ids.join(" or "), at.collect::<Vec<_>>().join(", "));
+            return Err(format!("{wanted:?} names several members: use {ids} ({at})"));
         }
     };
     let count = |role: &str| others.iter().filter(|other| other["role"] == role).count();
@@ -66,10 +69,11 @@ fn plan<'a>(report: &'a Value, wanted: &str) -> Result<(&'a str, String), String
     let votes = count("voter") + count("witness");
     let quorum = votes / 2 + 1;
     let effect = format!(
-        "This removes {wanted} ({}, id {}) from the group.\n\
+        "This removes {wanted} ({}, id {}, at {}) from the group.\n\
          Votes afterwards: {votes}. Quorum: {quorum}. Failures tolerated: {}.",
         member["role"].as_str().unwrap_or_default(),
         id(member),
+        address(member),
         votes - quorum
     );
     Ok((id(member), effect))
@@ -83,12 +87,17 @@ mod tests {
 
     #[test]
     fn member_removal_plan_shows_the_effect_on_quorum() {
-        let member = |name, id, role| json!({"name": name, "id": id, "role": role});
+        let member = |name, id: &str, role| {
+            let urls = [format!("url{id}")];
+            json!({"name": name, "id": id, "role": role, "peerURLs": urls})
+        };
         let members =
             [member("a", "1", "voter"), member("b", "2", "witness"), member("b", "3", "witness")];
         let report = json!({"leader": "a", "members": members});
         let (id, effect) = plan(&report, "2").unwrap();
         assert_eq!(id, "2");
+        assert!(effect.contains("(witness, id 2, at url2)"), "{effect}");
+        assert!(plan(&report, "b").unwrap_err().ends_with("(2 is at url2, 3 is at url3)"));
         assert!(effect.ends_with("afterwards: 2. Quorum: 2. Failures tolerated: 0."), "{effect}");
         for (wanted, why) in [("a", "last voter"), ("b", "use 2 or 3"), ("c", "no member")] {
             assert!(plan(&report, wanted).unwrap_err().contains(why), "{wanted}");

@@ -14,6 +14,8 @@ use super::{members_by_site, site};
 #[derive(Debug, Default)]
 pub(crate) struct Report {
     pub(super) placed: Vec<Placed>,
+    /// Each member's peer URLs.
+    pub(super) peer_urls: BTreeMap<u64, Vec<String>>,
     /// The reporting member.
     pub(super) own: u64,
     /// The leader's status; its losses are in the order of the sites' names.
@@ -66,6 +68,7 @@ impl Report {
             "sites": losses.collect::<Vec<_>>(),
             "here": {
                 "member": self.name(self.own),
+                "peerURLs": self.peer_urls.get(&self.own),
                 "lagMilliseconds": self.behind,
                 "entriesBehind": self.entries_behind,
             },
@@ -104,6 +107,7 @@ impl Report {
             "site": site(placed),
             "name": self.name(placed.id),
             "id": format!("{:x}", placed.id),
+            "peerURLs": self.peer_urls.get(&placed.id),
             "role": match placed.member.role {
                 Role::Voter => "voter",
                 Role::Witness => "witness",
@@ -171,8 +175,8 @@ mod tests {
         };
         let printed = text(&report.tree());
         for expected in [
-            "voter   UNREACHABLE, last in sync 90 s ago\n",
-            "voter   CORRUPT\n",
+            "voter   UNREACHABLE, last in sync 90 s ago   2\n",
+            "voter   CORRUPT                              3\n",
             "ONE disk only",
             "`knarr sites remove c`",
             "https://x:1 connects to this member but belongs to ANOTHER CLUSTER",
@@ -200,14 +204,23 @@ mod tests {
         let standing = Some(ClusterStatus { leader: 1, commit: 9, members, losses });
         let versions = BTreeMap::from([(1, 3), (2, 2), (3, 3)]);
         let (behind, version) = (Some(0), Some(2));
-        let report =
-            Report { placed, own: 1, standing, behind, version, versions, ..Report::default() };
+        let peer_urls = (1..5).map(|id| (id, vec![format!("https://10.0.{id}.1:2380")])).collect();
+        let report = Report {
+            placed,
+            peer_urls,
+            own: 1,
+            standing,
+            behind,
+            version,
+            versions,
+            ..Report::default()
+        };
         let expected = "\
-SITE    MEMBER   ROLE       STATE
-north   a        voter      leader
-south   b        voter      LAGGING, 90 s behind
-w       w        witness    voting
-far     c        follower   200 ms behind
+SITE    MEMBER   ROLE       STATE                  ID   ADDRESS
+north   a        voter      leader                 1    https://10.0.1.1:2380
+south   b        voter      LAGGING, 90 s behind   2    https://10.0.2.1:2380
+w       w        witness    voting                 3    https://10.0.3.1:2380
+far     c        follower   200 ms behind          4    https://10.0.4.1:2380
 
 SITE    IMPACT IF LOST NOW
 far     no data loss; writes continue
