@@ -234,3 +234,37 @@ fn a_server_that_missed_the_rotations_serves_with_neither_old_key_nor_old_ca() {
         assert_eq!(kubectl(machine, 1, bundle).success().trim(), ca.trim());
     });
 }
+
+/// The IDs of a server's default tokens.
+fn token_ids(machine: &Machine, n: usize) -> [String; 2] {
+    let read = |name| fs::read_to_string(machine.path(&format!("s{n}/{name}"))).unwrap();
+    ["token", "server-token"].map(|name| read(name).split("::").nth(1).unwrap()[..6].to_owned())
+}
+
+#[test]
+fn default_tokens_are_revoked_with_a_lost_disk_and_with_their_member() {
+    alone(|machine| {
+        let mut first = ready(server(machine, 0, ""));
+        let mut far = ready(server(machine, 1, "--follower"));
+        // The member list that joining servers receive now has both.
+        first.end(Signal::TERM);
+        let _first = ready(server(machine, 0, ""));
+        let listed = |ids: &[String; 2]| {
+            let list = machine.knarr("token list --data-dir @s0").success();
+            ids.iter().filter(|id| list.contains(*id)).count()
+        };
+        let lost = token_ids(machine, 1);
+        far.end(Signal::KILL);
+        fs::remove_dir_all(machine.path("s1")).unwrap();
+        let _far = ready(server(machine, 1, "--follower"));
+        assert_eq!((listed(&lost), listed(&token_ids(machine, 1))), (0, 2));
+
+        machine.knarr("token rotate --role server --data-dir @s1").success();
+        let ids = token_ids(machine, 1);
+        let preview = machine.knarr("sites remove s1 --data-dir @s0 --dry-run").success();
+        assert!(ids.iter().all(|id| preview.contains(id)), "{preview}");
+        assert_eq!(listed(&ids), 2);
+        machine.knarr("sites remove s1 --data-dir @s0 --yes").success();
+        assert_eq!((listed(&ids), listed(&token_ids(machine, 0))), (0, 2));
+    });
+}

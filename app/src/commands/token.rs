@@ -9,8 +9,10 @@ use knarr_api_core::Reason;
 use knarr_client::Client;
 use knarr_clock::now;
 use knarr_kubeconfig::Kubeconfig;
+use knarr_membership::default_tokens;
 use knarr_membership::rotation::absent_members;
 use knarr_membership::server_token::{ServerToken, revoke};
+use knarr_membership::socket::{self, Request};
 use knarr_membership::token::{
     self, JoinToken, NAMESPACE, Role, SECRET_TYPE, SECRETS, TokenDetails, field, load,
 };
@@ -227,6 +229,14 @@ impl Cluster {
         }
         knarr_pki::write_private(&file, format!("{new}\n").as_bytes())?;
         println!("The new token is in {}.", file.display());
+        // A server without a member has no address. Its next start repeats the claim.
+        let sites = socket::ask(&self.data, Request::Sites, b"").await.unwrap_or_default();
+        let member = knarr_diagnosis_core::sites::address(&sites["here"]);
+        if let Err(error) = default_tokens::claim(&self.client, &self.data, &member).await {
+            println!(
+                "warning: failed to tie the token to this member; restart the server: {error}"
+            );
+        }
         Ok(())
     }
 

@@ -9,6 +9,7 @@ use knarr_api_core::{ObjectKey, Reason, Resource};
 use knarr_apiserver::Server;
 use knarr_apiserver_core::bootstrap::AddOn;
 use knarr_client::{Client, ClientError};
+use knarr_membership::default_tokens;
 use knarr_membership::server_token::{self, ServerToken};
 use knarr_membership::token::{self, JoinToken, TokenDetails};
 use knarr_network_api_core::ip_pool::AddressRange;
@@ -147,6 +148,7 @@ pub(crate) async fn ensure_pool(
 }
 
 /// Creates the default join tokens where they are missing; the server token only in a group.
+/// `members` are the peer URLs of each member, this one first.
 pub(crate) async fn ensure_tokens(
     server: &Arc<Server>,
     data: &Path,
@@ -160,12 +162,16 @@ pub(crate) async fn ensure_tokens(
     }
     token::ensure_default(&client, &knarr_paths::token(data), ca, &details).await?;
     if server.store().group().is_some() {
+        let address = members.first().map(|own| own.join(",")).unwrap_or_default();
         match server_token::offer(&client, data, ca, &details, members).await {
             // The API must come up, for example to free space.
             Err(error) if is_api_error(&error) || knarr_paths::server_token(data).exists() => {
                 warn!(%error, "failed to update the server token; new servers may fail to join");
             }
             result => result?,
+        }
+        if let Err(error) = default_tokens::claim(&client, data, &address).await {
+            warn!(%error, "failed to tie the default tokens to this member");
         }
     }
     Ok(())

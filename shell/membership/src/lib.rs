@@ -7,6 +7,7 @@
 //! keys consistent.
 
 pub mod certificates;
+pub mod default_tokens;
 mod error;
 pub mod group;
 pub mod rotation;

@@ -1,10 +1,14 @@
-//! `knarr sites remove`: shows the effect on quorum, then removes a member from the group.
+//! `knarr sites remove`: shows the effect on quorum, then revokes a member's default tokens and
+//! removes it from the group.
 
 use std::path::Path;
 
 use clap::Args;
+use knarr_client::Client;
 use knarr_diagnosis_core::sites::address;
+use knarr_kubeconfig::Kubeconfig;
 use knarr_membership::socket::Request;
+use knarr_membership::{default_tokens, server_token};
 use serde_json::Value;
 
 use crate::base::confirm::{ConfirmFlags, Unattended};
@@ -26,8 +30,25 @@ pub(crate) async fn run(data: &Path, flags: &RemoveFlags) -> Result<(), Fatal> {
     let report = ask(data, Request::Sites, "").await?;
     check_refusal(&report)?;
     let (id, effect) = plan(&report, &flags.member).map_err(Fatal)?;
-    if !flags.confirm.confirm(&effect, Unattended::Refuse)? {
+    let tokens = tokens(data, &report, id).await;
+    let revokes = match &tokens {
+        Ok(None) => String::new(),
+        Ok(Some((_, ids))) if ids.is_empty() => {
+            "\nNo default token is recorded for it: check `knarr token list`.".to_owned()
+        }
+        Ok(Some((_, ids))) => format!("\nRevokes its default tokens: {}.", ids.join(", ")),
+        // The removal may be what repairs the API.
+        Err(why) => format!("\nWARNING: its tokens stay valid; use `knarr token revoke`: {why}"),
+    };
+    if !flags.confirm.confirm(&(effect + &revokes), Unattended::Refuse)? {
         return Ok(());
+    }
+    // First, because a server that removes itself can no longer write.
+    if let Ok(Some((client, ids))) = tokens {
+        for id in ids {
+            server_token::revoke(&client, &id).await?;
+            println!("Revoked token {id}.");
+        }
     }
     check_refusal(&ask(data, Request::Remove, id).await?)?;
     println!(
@@ -37,6 +58,21 @@ pub(crate) async fn run(data: &Path, flags: &RemoveFlags) -> Result<(), Fatal> {
         flags.member
     );
     Ok(())
+}
+
+/// A client, and the IDs of a member's default tokens; `None` for a witness and for `knarr etcd`.
+async fn tokens(
+    data: &Path,
+    report: &Value,
+    id: &str,
+) -> Result<Option<(Client, Vec<String>)>, Fatal> {
+    let mut members = report["members"].as_array().into_iter().flatten();
+    let member = members.find(|it| it["id"] == id && it["role"] != "witness");
+    let file = knarr_paths::kubeconfig(data);
+    let Some(member) = member.filter(|_| file.exists()) else { return Ok(None) };
+    let client = Client::connect(&Kubeconfig::read(&file)?)?;
+    let ids = default_tokens::of_member(&client, &address(member)).await?;
+    Ok(Some((client, ids)))
 }
 
 /// The id of the member, and the effect of its removal.

@@ -72,11 +72,13 @@ impl MemberConfig {
         self.witness || self.follower || self.joins
     }
 
-    /// Configures this member to join the members with these peer URLs.
+    /// Configures this member to join the members with these peer URLs. After a lost disk they
+    /// include its own, which must not give it a name.
     pub fn join_members(&mut self, members: &[Vec<String>]) {
-        let named = members.iter().enumerate().filter(|(_, urls)| !urls.is_empty());
+        let is_other = |urls: &Vec<String>| !urls.is_empty() && !self.are_own(urls);
+        let named: Vec<_> = members.iter().enumerate().filter(|(_, urls)| is_other(urls)).collect();
         self.initial_cluster =
-            named.map(|(at, urls)| (format!("member-{at}"), urls.clone())).collect();
+            named.into_iter().map(|(at, urls)| (format!("member-{at}"), urls.clone())).collect();
         self.joins = true;
     }
 
