@@ -268,3 +268,20 @@ fn default_tokens_are_revoked_with_a_lost_disk_and_with_their_member() {
         assert_eq!((listed(&ids), listed(&token_ids(machine, 0))), (0, 2));
     });
 }
+
+#[test]
+fn member_keeps_its_site_and_name_without_the_flag() {
+    alone(|machine| {
+        let start = |flags: &str| {
+            ready(machine.start(&format!("server --bind-address 127.0.0.1 --data-dir @s0 {flags}")))
+        };
+        start("--site north").end(Signal::TERM);
+        // The second start is like the first one after an upgrade.
+        for _ in 0..2 {
+            let mut server = start("");
+            sites_say(machine, 0, "north   north    voter");
+            server.end(Signal::TERM);
+            fs::remove_file(machine.path("s0/site")).ok();
+        }
+    });
+}

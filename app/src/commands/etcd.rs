@@ -6,6 +6,7 @@ use std::sync::Arc;
 use knarr_etcd::{ETCD_VERSION, EtcdConfig, EtcdServer, serve_pages};
 use knarr_membership::group::{MemberConfig, OpenStore, Opened};
 use knarr_membership::url::ListenUrl;
+use knarr_store::group::{Owner, owner};
 use knarr_store::{RealDisk, Store, StoreConfig, SystemClock};
 use tracing::info;
 
@@ -23,7 +24,7 @@ pub(crate) async fn run(flags: EtcdFlags, shutdown: ShutdownSignal) -> Result<()
         println!("etcd Version: {ETCD_VERSION}\nknarr Version: {}", env!("CARGO_PKG_VERSION"));
         return Ok(());
     }
-    let member = flags.group.config()?;
+    let mut member = flags.group.config()?;
     member.check(&flags.name)?;
     flags.ignored.log();
     let data = flags.data()?;
@@ -32,12 +33,13 @@ pub(crate) async fn run(flags: EtcdFlags, shutdown: ShutdownSignal) -> Result<()
     if flags.group.witness {
         state_format::write(&data)?;
         let superseded = member.take_superseded(&data)?;
+        member.keep_site(&data, Owner::Nobody);
         let ready = witness::report_ready;
         return Ok(member
             .run_witness(&flags.name, &data, None, superseded, ready, shutdown)
             .await?);
     }
-    let mut joined = open_store(&flags, &member, &data).await?;
+    let mut joined = open_store(&flags, &mut member, &data).await?;
     state_format::write(&data)?;
     let store = joined.store.clone();
     let tls = flags.tls.keeper(&data)?;
@@ -98,7 +100,7 @@ fn urls(flags: &EtcdFlags) -> Vec<String> {
 
 async fn open_store(
     flags: &EtcdFlags,
-    member: &MemberConfig,
+    member: &mut MemberConfig,
     data: &Path,
 ) -> Result<OpenStore, Fatal> {
     let mut random = [0; 16];
@@ -116,6 +118,7 @@ async fn open_store(
     let unusable = |error| Fatal(format!("failed to open --data-dir {}: {error}", data.display()));
     let superseded = member.take_superseded(data)?;
     let disk = RealDisk::open(knarr_paths::store(data)).map_err(unusable)?;
+    member.keep_site(data, owner(&disk).map_err(unusable)?);
     match member.open(&flags.name, None, disk, config, superseded).await? {
         Opened::Member(joined) => Ok(joined),
         Opened::Alone(disk, config) => {

@@ -186,7 +186,8 @@ async fn open_log(
     let member = membership.configured()?;
     let superseded = member.take_superseded(data)?;
     let disk = RealDisk::open(knarr_paths::store(data)).map_err(refused)?;
-    let missing = match owner(&disk).map_err(refused)? {
+    let owner = owner(&disk).map_err(refused)?;
+    let missing = match owner {
         Owner::Nobody if superseded.is_none() => {
             let has_members = membership.joins() || member.names_members();
             if !has_members && knarr_paths::server_token(data).exists() {
@@ -207,7 +208,8 @@ async fn open_log(
         }
         _ => None,
     };
-    let group = membership.resolve(data, address, missing).await?;
+    let mut group = membership.resolve(data, address, missing).await?;
+    group.keep_site(data, owner);
     let name = group.own_name()?;
     group.check(&name)?;
     let made = knarr_paths::pki(data).join("peers");

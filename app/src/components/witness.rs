@@ -28,7 +28,8 @@ pub(crate) async fn run(
     let owner = owner(&RealDisk::open(knarr_paths::store(data))?)?;
     let is_new = owner == Owner::Nobody && superseded.is_none();
     let missing = is_new.then_some(KeyScope::Peers);
-    let group = membership.resolve(data, address, missing).await?;
+    let mut group = membership.resolve(data, address, missing).await?;
+    group.keep_site(data, owner);
     let name = group.own_name()?;
     Ok(group.run_witness(&name, data, Some(&made), superseded, report_ready, shutdown).await?)
 }

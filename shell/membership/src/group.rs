@@ -6,6 +6,7 @@ mod force;
 mod joining;
 mod priority;
 mod quota_alarm;
+mod site;
 mod superseded;
 mod tls;
 mod version;
@@ -37,6 +38,9 @@ use crate::{Error, socket};
 
 pub use force::{Force, UNDO};
 pub use superseded::Superseded;
+
+/// The name of a server without a site.
+const DEFAULT_NAME: &str = "default";
 
 /// A member's identity and peers at startup.
 struct Known {
@@ -96,6 +100,7 @@ impl OpenStore {
         data: &Path,
         target: RestoreTarget,
     ) -> Result<Self, Error> {
+        let is_unnamed = self.site.is_empty() && name == DEFAULT_NAME;
         let (members, site) = (self.others.clone(), self.site.clone());
         let peer_urls = self.urls.clone();
         let config = EtcdConfig { name, site, peer_urls, members, ..EtcdConfig::default() };
@@ -103,7 +108,15 @@ impl OpenStore {
         if let Some(peers) = self.peers.clone() {
             self.spawn_tasks(&server, peers, data, Some(target));
         }
-        self.served.spawn(async move { server.join().await });
+        if is_unnamed {
+            self.served.spawn(site::join_as_recorded(
+                server,
+                self.store.clone(),
+                self.urls.clone(),
+            ));
+        } else {
+            self.served.spawn(async move { server.join().await });
+        }
         Ok(self)
     }
 
@@ -253,7 +266,7 @@ impl MemberConfig {
         match names.iter().find(is_own) {
             Some((name, _)) => Ok(name.clone()),
             None if names.is_empty() || self.joins_by_itself() => Ok(match &*self.site {
-                "" => "default".to_owned(),
+                "" => DEFAULT_NAME.to_owned(),
                 site => site.to_owned(),
             }),
             None => Err(Error::Config(format!(
