@@ -285,3 +285,34 @@ fn member_keeps_its_site_and_name_without_the_flag() {
         }
     });
 }
+
+#[test]
+fn server_without_quorum_stops_cleanly_and_a_superseded_one_says_so() {
+    alone(|machine| {
+        let [mut a, mut b] = [0, 1].map(|n| ready(server(machine, n, "")));
+        sites_say(machine, 1, "s1       voter");
+        [&mut a, &mut b].into_iter().for_each(|lost| _ = lost.end(Signal::KILL));
+        let mut waiting = server(machine, 0, "");
+        says(&waiting, "waiting for quorum");
+        assert!(waiting.end(Signal::TERM).success(), "{}", waiting.output());
+
+        let _b = ready(server(machine, 1, "--force-new-cluster"));
+        let mut old = server(machine, 0, "");
+        says(&old, "this server is superseded");
+        assert!(!old.wait().success());
+    });
+}
+
+#[test]
+fn member_that_waits_to_be_admitted_stops_cleanly() {
+    alone(|machine| {
+        for role in ["server --follower", "server --witness", "etcd --follower"] {
+            let mut member = machine.start(&format!(
+                "{role} --data-dir @{} --initial-cluster a=https://127.0.0.9:2380",
+                role.replace(' ', "")
+            ));
+            says(&member, "failed to join the group");
+            assert!(member.end(Signal::TERM).success(), "{}", member.output());
+        }
+    });
+}

@@ -35,6 +35,18 @@ pub(crate) static ALLOCATOR: knarr_allocator::ByRole = knarr_allocator::ByRole(P
 /// Becomes true once, when all components must shut down.
 pub(crate) type ShutdownSignal = watch::Receiver<bool>;
 
+/// Runs a step of a start. Returns `None` if shutdown cancels it.
+pub(crate) async fn unless_shutdown<T>(
+    mut shutdown: ShutdownSignal,
+    step: impl Future<Output = T>,
+) -> Option<T> {
+    tokio::select! {
+        biased;
+        _ = shutdown.wait_for(|shutdown| *shutdown) => None,
+        result = step => Some(result),
+    }
+}
+
 /// Also signals shutdown at the end of standard input, that is, when the parent process is gone.
 pub(crate) fn or_end_of_stdin(mut shutdown: ShutdownSignal) -> ShutdownSignal {
     let (send, both) = watch::channel(false);

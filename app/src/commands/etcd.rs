@@ -12,7 +12,7 @@ use tracing::info;
 
 use crate::base::fatal::Fatal;
 use crate::base::output::print_line;
-use crate::base::process::ShutdownSignal;
+use crate::base::process::{ShutdownSignal, unless_shutdown};
 use crate::base::{sd_notify, state_format};
 use crate::components::etcd::{list, listen, listen_and_serve};
 use crate::components::{recovery, witness};
@@ -35,11 +35,11 @@ pub(crate) async fn run(flags: EtcdFlags, shutdown: ShutdownSignal) -> Result<()
         let superseded = member.take_superseded(&data)?;
         member.keep_site(&data, Owner::Nobody);
         let ready = witness::report_ready;
-        return Ok(member
-            .run_witness(&flags.name, &data, None, superseded, ready, shutdown)
-            .await?);
+        let run = member.run_witness(&flags.name, &data, None, superseded, ready, shutdown.clone());
+        return Ok(unless_shutdown(shutdown, run).await.unwrap_or(Ok(()))?);
     }
-    let mut joined = open_store(&flags, &mut member, &data).await?;
+    let opened = unless_shutdown(shutdown.clone(), open_store(&flags, &mut member, &data)).await;
+    let Some(mut joined) = opened.transpose()? else { return Ok(()) };
     state_format::write(&data)?;
     let store = joined.store.clone();
     let tls = flags.tls.keeper(&data)?;
@@ -70,24 +70,18 @@ pub(crate) async fn run(flags: EtcdFlags, shutdown: ShutdownSignal) -> Result<()
     if let Some(peers) = joined.peers.clone() {
         joined.spawn_tasks(&server, peers, &data, None);
         info!("waiting for quorum");
-        tokio::select! {
-            () = server.join() => {}
-            _ = drained(shutdown.clone()) => {}
-        }
+        unless_shutdown(shutdown.clone(), server.join()).await;
     }
-    print_line(format_args!("Ready: {}", list(&flags.listen_client_urls)));
-    sd_notify::ready("serving");
+    if !*shutdown.borrow() {
+        print_line(format_args!("Ready: {}", list(&flags.listen_client_urls)));
+        sd_notify::ready("serving");
+    }
     tokio::spawn(sd_notify::watchdog_of_process());
     clients.join_all().await;
     // The peers are needed until this member has handed over leadership.
     store.close().await;
     joined.served.shutdown().await;
     Ok(())
-}
-
-async fn drained(mut shutdown: ShutdownSignal) {
-    // A dropped sender counts as shutdown.
-    let _ = shutdown.wait_for(|shutdown| *shutdown).await;
 }
 
 fn urls(flags: &EtcdFlags) -> Vec<String> {

@@ -4,7 +4,7 @@ use knarr_api_core::ip::Family;
 
 use crate::base::address::RestartWhen;
 use crate::base::fatal::Fatal;
-use crate::base::process::ShutdownSignal;
+use crate::base::process::{self, ShutdownSignal};
 use crate::components::certificates::LocalNodes;
 use crate::components::control_plane::{ControlPlane, report_ready};
 use crate::components::witness;
@@ -14,10 +14,12 @@ use crate::config::server::ServerFlags;
 pub(crate) async fn run(flags: ServerFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
     if flags.backend.is_witness() {
         let membership = flags.backend.membership();
-        return witness::run(&membership, &flags.data_dir, flags.advertise(), shutdown).await;
+        let run = witness::run(&membership, &flags.data_dir, flags.advertise(), shutdown.clone());
+        return process::unless_shutdown(shutdown, run).await.unwrap_or(Ok(()));
     }
     let (config, tasks) = (flags.control_plane()?, flags.host_tasks(None)?);
-    let mut plane = ControlPlane::start(&config, &LocalNodes::default(), shutdown.clone()).await?;
+    let plane = ControlPlane::start(&config, &LocalNodes::default(), shutdown.clone()).await?;
+    let Some(mut plane) = plane else { return Ok(()) };
     if let Some(file) = &flags.kubeconfig {
         plane.install_kubeconfig(Some(file));
     }

@@ -57,7 +57,9 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
         Some(network) => Servers::open(&mut flags, network).await?,
         None => Servers::default(),
     };
-    let plane = start_control_plane(&flags, &local_nodes, &shutdown).await?;
+    let Some(plane) = start_control_plane(&flags, &local_nodes, &shutdown).await? else {
+        return servers.end();
+    };
     tokio::spawn(sd_notify::watchdog(plane.server.clone()));
     print_line(if flags.nodes == 1 { "Starting the node …" } else { "Starting the nodes …" });
     let (name, readiness) = (first_node::name(&flags)?, Readiness::new(&plane.server).await?);
@@ -103,21 +105,22 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
     Ok(())
 }
 
-/// Starts the API server, the controllers and the gateway.
+/// Starts the API server, the controllers and the gateway. Returns `None` after shutdown.
 async fn start_control_plane(
     flags: &UpFlags,
     local_nodes: &LocalNodes,
     shutdown: &ShutdownSignal,
-) -> Result<ControlPlane, Fatal> {
+) -> Result<Option<ControlPlane>, Fatal> {
     let server = &flags.server;
     let config = server.control_plane()?;
     let tasks = server.host_tasks(Some(&flags.node.root_dir))?;
-    let mut plane = ControlPlane::start(&config, local_nodes, shutdown.clone()).await?;
+    let plane = ControlPlane::start(&config, local_nodes, shutdown.clone()).await?;
+    let Some(mut plane) = plane else { return Ok(None) };
     plane.install_kubeconfig(server.kubeconfig.as_deref());
     plane.start_controllers(server.controllers(), shutdown).await?;
     plane.start_gateway(server.gateway.settings(&flags.node.node_ip), shutdown);
     plane.start_host_tasks(tasks, shutdown);
-    Ok(plane)
+    Ok(Some(plane))
 }
 
 /// Keeps systemd from stopping a control plane whose nodes are not ready. Never returns.

@@ -45,6 +45,8 @@ use crate::config::storage::Backend;
 
 /// The prefix of the line that a server prints once it serves. Scripts wait for it.
 pub(crate) const READY: &str = "Ready";
+const SUPERSEDED: &str =
+    "this server is superseded by a newer epoch of its group: start it again to join that";
 /// The listen backlog of the virtual IP's socket.
 const BACKLOG: u32 = 1024;
 
@@ -74,14 +76,23 @@ pub(crate) struct ControlPlane {
 }
 
 impl ControlPlane {
-    /// Opens the store and starts the API server.
+    /// Opens the store and starts the API server. Returns `None` if shutdown comes first: every
+    /// step may wait for quorum, and can be repeated after a crash.
     pub(crate) async fn start(
         config: &ControlPlaneConfig,
         local_nodes: &LocalNodes,
         mut shutdown: ShutdownSignal,
-    ) -> Result<Self, Fatal> {
-        let mut store = None;
-        let started = Self::start_with(config, local_nodes, shutdown.clone(), &mut store).await;
+    ) -> Result<Option<Self>, Fatal> {
+        let (mut store, note) = (None, knarr_paths::superseded(&config.data_dir));
+        let is_rejoining = note.exists();
+        let start = Self::start_with(config, local_nodes, shutdown.clone(), &mut store);
+        let Some(started) = process::unless_shutdown(shutdown.clone(), start).await else {
+            if note.exists() && !is_rejoining {
+                return Err(Fatal(SUPERSEDED.to_owned()));
+            }
+            info!("stopped before the API server was ready");
+            return Ok(None);
+        };
         // A corrupt member still votes and reports its hash. The next start waits for the alarm's
         // end before it writes anything.
         if let Err(error) = &started
@@ -91,7 +102,7 @@ impl ControlPlane {
             process::restart();
             shutdown.wait_for(|shutdown| *shutdown).await.ok();
         }
-        started
+        started.map(Some)
     }
 
     /// Puts the store into `opened` once it has quorum.
@@ -113,7 +124,7 @@ impl ControlPlane {
         pid_file::write_pid(data)?;
         state_format::write(data)?;
         let authority = load_authority(config)?;
-        storage::wait_for_group(&store, data, shutdown.clone()).await?;
+        storage::wait_for_group(&store, data).await;
         *opened = Some(store.clone());
         let authority = catch_up(config, &store, authority).await?;
         let ca_rotation = (knarr_paths::pki(data), rotation::phase(&knarr_paths::pki(data)));

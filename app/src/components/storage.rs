@@ -106,29 +106,20 @@ pub(crate) fn create_encryption_file(file: &Path, store: &Store) -> Result<(), F
 }
 
 /// Waits until the group has quorum. Without it nothing can be read.
-pub(crate) async fn wait_for_group(
-    store: &Store,
-    data: &Path,
-    mut shutdown: ShutdownSignal,
-) -> Result<(), Fatal> {
-    let majority = async {
-        while store.group().is_some() && store.fresh().await.is_err() {
-            if store.is_corrupt() {
-                // The store has logged why. Meanwhile this member votes.
-                store.until_not_corrupt().await;
-                continue;
-            }
-            let pki = knarr_paths::pki(data).display().to_string();
-            match knarr_paths::server_token(data).exists() {
-                true => warn!("waiting for quorum: see `knarr sites`"),
-                false => warn!("waiting for quorum; each member needs a copy of {pki}"),
-            }
+pub(crate) async fn wait_for_group(store: &Store, data: &Path) {
+    while store.group().is_some() && store.fresh().await.is_err() {
+        if store.is_corrupt() {
+            // The store has logged why. Meanwhile this member votes.
+            store.until_not_corrupt().await;
+            continue;
         }
-    };
-    tokio::select! {
-        biased;
-        () = majority => Ok(()),
-        _ = shutdown.wait_for(|shutdown| *shutdown) => Err(Fatal("stopped without quorum".into())),
+        let pki = knarr_paths::pki(data).display().to_string();
+        match knarr_paths::server_token(data).exists() {
+            true => warn!("waiting for quorum: see `knarr sites`"),
+            false => warn!("waiting for quorum; each member needs a copy of {pki}"),
+        }
+        // A store that has stopped fails at once, and shutdown must be noticed.
+        tokio::task::yield_now().await;
     }
 }
 

@@ -32,7 +32,8 @@ pub(crate) async fn run_control_plane(
     shutdown: ShutdownSignal,
 ) -> Result<(), Fatal> {
     let config = flags.control_plane()?;
-    let mut plane = ControlPlane::start(&config, local_nodes, shutdown.clone()).await?;
+    let plane = ControlPlane::start(&config, local_nodes, shutdown.clone()).await?;
+    let Some(mut plane) = plane else { return Ok(()) };
     plane.start_controllers(flags.controllers(), &shutdown).await?;
     report_ready(&plane);
     plane.finish().await;

@@ -100,7 +100,7 @@ pub(crate) fn end(data: &Path, members: Vec<Vec<String>>) {
     if let Err(error) = knarr_pki::write_private(&knarr_paths::superseded(data), text.as_bytes()) {
         return error!(%error, "{WHY}; this member stopped, but failed to record the reason");
     }
-    error!("{WHY}: this member is shutting down, and will join the new group on restart");
+    error!("{WHY}: this member is superseded, and will join the new group on restart");
     terminate_self();
 }
 
