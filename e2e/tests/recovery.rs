@@ -316,3 +316,26 @@ fn member_that_waits_to_be_admitted_stops_cleanly() {
         }
     });
 }
+
+#[test]
+fn server_token_outlasts_the_same_rotation_step_on_other_servers() {
+    alone(|machine| {
+        let _first = ready(server(machine, 0, ""));
+        let far = ready(server(machine, 1, "--follower"));
+        let rotate = |step: &str, n: usize| {
+            let args = format!("certificate rotate-ca {step} --force --data-dir @s{n}");
+            crate::rotation::step(machine, &args).success()
+        };
+        rotate("prepare", 0);
+        fs::copy(machine.path("s0/pki/next-ca.pem"), machine.path("s1/pki/next-ca.pem")).unwrap();
+        far.until_output("Ready: ", 2);
+        for step in ["switch", "finish"] {
+            let ids = || [0, 1].map(|n| token_ids(machine, n)[1].clone());
+            let old = ids();
+            (0..2).for_each(|n| _ = rotate(step, n));
+            let list = machine.knarr("token list --data-dir @s0").success();
+            assert!(ids().iter().all(|id| list.contains(id)), "{step}: {list}");
+            assert!(!old.iter().any(|id| list.contains(id)), "{step}: {list}");
+        }
+    });
+}

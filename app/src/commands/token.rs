@@ -11,7 +11,7 @@ use knarr_clock::now;
 use knarr_kubeconfig::Kubeconfig;
 use knarr_membership::default_tokens;
 use knarr_membership::rotation::absent_members;
-use knarr_membership::server_token::{ServerToken, revoke};
+use knarr_membership::server_token::{CA_STATE, ServerToken, revoke};
 use knarr_membership::socket::{self, Request};
 use knarr_membership::token::{
     self, JoinToken, NAMESPACE, Role, SECRET_TYPE, SECRETS, TokenDetails, field, load,
@@ -122,10 +122,10 @@ impl ClusterFlags {
 }
 
 impl Cluster {
-    async fn rows(&self) -> Result<Vec<Value>, Fatal> {
+    async fn secrets(&self) -> Result<Vec<Value>, Fatal> {
         let secrets = self.client.list(SECRETS, NAMESPACE, "").await?;
         let secrets = secrets["items"].as_array().into_iter().flatten();
-        Ok(secrets.filter(|it| it["type"] == SECRET_TYPE).map(|it| row(it, now())).collect())
+        Ok(secrets.filter(|it| it["type"] == SECRET_TYPE).cloned().collect())
     }
 
     /// The members of the group that hold keys, and that are not running or not up to date.
@@ -137,9 +137,15 @@ impl Cluster {
         }
     }
 
-    /// Each server token holds a copy of the keys, which a rotation makes stale.
-    pub(crate) async fn revoke_server_tokens(&self) -> Result<(), Fatal> {
-        for row in self.rows().await?.iter().filter(|row| row["role"] == Role::Server.name()) {
+    /// Each server token holds a copy of the keys, which a rotation makes stale. Those that were
+    /// created in the CA state `current` stay: their servers have taken the step already.
+    pub(crate) async fn revoke_server_tokens(&self, current: Option<&str>) -> Result<(), Fatal> {
+        let is_stale = |secret: &&Value| {
+            current.is_none_or(|state| secret["metadata"]["annotations"][CA_STATE] != state)
+        };
+        let secrets = self.secrets().await?;
+        let stale: Vec<_> = secrets.iter().filter(is_stale).map(|it| row(it, now())).collect();
+        for row in stale.iter().filter(|row| row["role"] == Role::Server.name()) {
             let id = row["id"].as_str().unwrap_or_default();
             revoke(&self.client, id).await?;
             println!("Revoked server token {id}, which holds the old keys.");
@@ -149,12 +155,19 @@ impl Cluster {
 
     /// Revokes all server tokens, and replaces this server's default one.
     pub(crate) async fn replace_server_tokens(&self) -> Result<(), Fatal> {
-        self.revoke_server_tokens().await?;
-        if self.file(Role::Server).exists() { self.rotate(Role::Server).await } else { Ok(()) }
+        self.revoke_server_tokens(None).await?;
+        if self.file(Role::Server).exists() {
+            self.rotate(Role::Server).await?;
+            println!(
+                "Other servers get a new one at their next start, or with `knarr token rotate \
+                 --role server` once they have the new keys."
+            );
+        }
+        Ok(())
     }
 
     async fn list(&self, output: Format) -> Result<(), Fatal> {
-        let rows = self.rows().await?;
+        let rows: Vec<_> = self.secrets().await?.iter().map(|it| row(it, now())).collect();
         let line = |[id, role, expires, description]: [&str; 4]| {
             format!("{id:<8}{role:<8}{expires:<22}{description}").trim_end().to_owned()
         };
@@ -179,7 +192,9 @@ impl Cluster {
             return Err(Fatal("the server has not switched to its new CA yet: try again".into()));
         }
         match role {
-            Role::Node => Ok(JoinToken::create(client, ca, role, details).await?.to_string()),
+            Role::Node => {
+                Ok(JoinToken::create(client, ca, role, details, json!({})).await?.to_string())
+            }
             Role::Server if knarr_paths::server_token(data).exists() => {
                 Ok(ServerToken::create(client, data, ca, details).await?.to_string())
             }

@@ -15,6 +15,7 @@ use base64::prelude::BASE64_STANDARD;
 use knarr_api_core::{ObjectKey, Reason, Resource};
 use knarr_client::Client;
 use knarr_kubeconfig::Kubeconfig;
+use knarr_pki::rotation::{self, Phase};
 use serde_json::{Value, json};
 
 use crate::Error;
@@ -29,6 +30,19 @@ const BINDINGS: Resource = Resource::new("rbac.authorization.k8s.io/v1", "rolebi
 const MEMBERS: &str = "knarr-servers";
 /// The directory of peer certificates, which is all that a witness needs.
 const PEERS: &str = "peers/";
+
+/// The annotation of a server token's Secret with the [`ca_state`] at its creation.
+pub const CA_STATE: &str = "knarr.io/ca-state";
+
+/// Names a step of a CA rotation by the CA that signs, and the phase.
+pub fn ca_state(ca: &str, phase: Phase) -> Result<String, Error> {
+    let phase = match phase {
+        Phase::Idle => "idle",
+        Phase::Prepared => "prepared",
+        Phase::Switched => "switched",
+    };
+    Ok(format!("{}/{phase}", knarr_pki::ca_hash(ca)?))
+}
 
 /// A join token followed by `::` and the key that decrypts the cluster's keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,7 +95,10 @@ impl ServerToken {
         let mut key = [0; 32];
         getrandom::fill(&mut key)
             .map_err(|error| Error::System(format!("failed to get random bytes: {error}")))?;
-        let token = Self { join: JoinToken::create(client, ca, Role::Server, details).await?, key };
+        let annotations =
+            json!({CA_STATE: ca_state(ca, rotation::phase(&knarr_paths::pki(data)))?});
+        let join = JoinToken::create(client, ca, Role::Server, details, annotations).await?;
+        let token = Self { join, key };
         token.store_keys(client, data).await?;
         Ok(token)
     }

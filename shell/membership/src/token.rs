@@ -139,10 +139,13 @@ impl JoinToken {
         ca: &str,
         role: Role,
         details: &TokenDetails,
+        annotations: Value,
     ) -> Result<Self, Error> {
         let bootstrap = format!("{}.{}", random_word(6)?, random_word(16)?);
         let token = Self { ca_hash: knarr_pki::ca_hash(ca)?, bootstrap };
-        client.create(SECRETS, NAMESPACE, &token.secret(role, details)).await?;
+        let mut secret = token.secret(role, details);
+        secret["metadata"]["annotations"] = annotations;
+        client.create(SECRETS, NAMESPACE, &secret).await?;
         Ok(token)
     }
 
@@ -201,7 +204,7 @@ pub async fn ensure_default(
     {
         return Ok(());
     }
-    match JoinToken::create(client, ca, Role::Node, details).await {
+    match JoinToken::create(client, ca, Role::Node, details, json!({})).await {
         Ok(token) => knarr_pki::write_private(file, format!("{token}\n").as_bytes())?,
         // The API must come up, for example to free space.
         Err(error) => warn!(%error, "failed to create the join token; run `knarr token rotate`"),

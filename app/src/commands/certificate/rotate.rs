@@ -8,6 +8,7 @@ use clap::{Args, ValueEnum};
 use knarr_api_core::json::{items, text};
 use knarr_client::Client;
 use knarr_kubeconfig::Kubeconfig;
+use knarr_membership::server_token::ca_state;
 use knarr_pki::rotation::{self, Phase};
 
 use crate::base::fatal::Fatal;
@@ -77,7 +78,12 @@ pub(super) async fn run(flags: &RotateFlags) -> Result<(), Fatal> {
     if (flags.step, phase) != (Step::Switch, Phase::Switched)
         && (flags.step, phase) != (Step::Prepare, Phase::Prepared)
     {
-        cluster.revoke_server_tokens().await?;
+        let current = match flags.step {
+            Step::Prepare => None,
+            Step::Switch => Some(ca_state(&new, Phase::Switched)?),
+            Step::Finish => Some(ca_state(&new, Phase::Idle)?),
+        };
+        cluster.revoke_server_tokens(current.as_deref()).await?;
     }
     match flags.step {
         Step::Prepare => rotation::prepare(&dirs)?,
