@@ -339,3 +339,24 @@ fn server_token_outlasts_the_same_rotation_step_on_other_servers() {
         }
     });
 }
+
+#[test]
+fn promoted_follower_is_demoted_after_the_old_site_returns() {
+    alone(|machine| {
+        let mut near = ready(server(machine, 0, ""));
+        let far = ready(server(machine, 1, "--follower"));
+        near.end(Signal::KILL);
+        let promote = || machine.knarr("sites promote s1 --data-dir @s1 --yes --others-are-off");
+        eventually(PATIENCE, "the promotion", || promote().status.success());
+        let demote = || machine.knarr("sites demote s1 --data-dir @s1 --yes");
+        assert!(demote().failure().contains("last voter"));
+        server(machine, 0, "").wait();
+        let _near = ready(server(machine, 0, ""));
+        far.until_output("run `knarr sites demote", 1);
+        sites_say(machine, 1, "stored on 2 disks");
+        eventually(PATIENCE, "the demotion", || demote().status.success());
+        sites_say(machine, 0, "s0       voter      leader");
+        sites_say(machine, 0, "s1       follower");
+        kubectl(machine, 1, "create configmap after").success();
+    });
+}

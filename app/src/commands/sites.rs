@@ -50,6 +50,8 @@ enum SitesCommand {
     Promote(PromoteFlags),
     /// Remove a member from the group.
     Remove(RemoveFlags),
+    /// Make a follower of a voter, such as a promoted site after the others have returned.
+    Demote(RemoveFlags),
 }
 
 /// Runs a subcommand, or prints the status reported by the local member or an API server.
@@ -57,6 +59,7 @@ pub(crate) async fn run(flags: SitesFlags) -> Result<(), Fatal> {
     match &flags.command {
         Some(SitesCommand::Promote(wanted)) => return promote::run(&flags.data_dir, wanted).await,
         Some(SitesCommand::Remove(wanted)) => return remove::run(&flags.data_dir, wanted).await,
+        Some(SitesCommand::Demote(wanted)) => return remove::demote(&flags.data_dir, wanted).await,
         None => {}
     }
     let tree = match &flags.kubeconfig {

@@ -81,6 +81,8 @@ pub struct OpenStore {
     pub site: String,
     /// This member's leader priority.
     priority: u8,
+    /// Whether this member has `--follower`.
+    is_follower: bool,
     /// The group versions that this member supports.
     versions: Versions,
     /// The peer transport; `None` without a group.
@@ -139,6 +141,9 @@ impl OpenStore {
         ));
         self.warn_if_moved();
         self.served.spawn(priority::run(self.store.clone(), self.priority));
+        if self.is_follower {
+            self.served.spawn(priority::warn_if_voter(self.store.clone()));
+        }
         self.served.spawn(quota_alarm::run(server.clone()));
         let (store, known) = (self.store.clone(), self.versions);
         self.served.spawn(version::run(server.clone(), store, peers.clone(), known));
@@ -196,6 +201,7 @@ impl OpenStore {
             urls,
             site,
             priority: 0,
+            is_follower: false,
             versions: Versions::OWN,
             peers: None,
             local_store: None,
@@ -348,6 +354,7 @@ impl MemberConfig {
             urls,
             site,
             priority,
+            is_follower: self.follower,
             versions,
             peers,
             served,

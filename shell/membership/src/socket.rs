@@ -51,16 +51,19 @@ pub enum Request {
     Promote,
     /// Remove the member whose ID follows, in hex.
     Remove,
+    /// Make a follower of the voter whose ID follows, in hex.
+    Demote,
     /// Roll back to the state that follows.
     Revert,
 }
 
 impl Request {
-    const ALL: [(&str, Self); 5] = [
+    const ALL: [(&str, Self); 6] = [
         ("sites", Self::Sites),
         ("outlook", Self::PreviewPromotion),
         ("promote", Self::Promote),
         ("remove", Self::Remove),
+        ("demote", Self::Demote),
         ("go-back", Self::Revert),
     ];
 
@@ -130,10 +133,15 @@ async fn answer(local_store: &LocalStore, stream: UnixStream) -> io::Result<()> 
             )
             .await
         }
-        Some((_, Request::Remove)) => {
+        Some((_, request @ (Request::Remove | Request::Demote))) => {
             let mut id = String::new();
             (&mut stream).take(LONGEST).read_to_string(&mut id).await?;
-            remove::remove(&local_store.server, &id).await
+            match request {
+                Request::Demote => {
+                    remove::demote(&local_store.server, &local_store.store, &id).await
+                }
+                _ => remove::remove(&local_store.server, &id).await,
+            }
         }
         Some((_, request)) => answer_status(*request, local_store).await,
     };

@@ -1,5 +1,5 @@
-//! `knarr sites remove`: shows the effect on quorum, then revokes a member's default tokens and
-//! removes it from the group.
+//! `knarr sites remove` and `demote`: show the effect on quorum, then take away a member's vote. A
+//! removal also revokes its default tokens.
 
 use std::path::Path;
 
@@ -15,7 +15,7 @@ use crate::base::confirm::{ConfirmFlags, Unattended};
 use crate::base::fatal::Fatal;
 use crate::commands::sites::member::{ask, check_refusal};
 
-/// Flags of `knarr sites remove`.
+/// Flags of `knarr sites remove` and `knarr sites demote`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct RemoveFlags {
     /// Name or ID of the member, as `knarr sites` lists it.
@@ -29,7 +29,7 @@ pub(crate) struct RemoveFlags {
 pub(crate) async fn run(data: &Path, flags: &RemoveFlags) -> Result<(), Fatal> {
     let report = ask(data, Request::Sites, "").await?;
     check_refusal(&report)?;
-    let (id, effect) = plan(&report, &flags.member).map_err(Fatal)?;
+    let (id, effect) = plan(&report, &flags.member, Request::Remove).map_err(Fatal)?;
     let tokens = tokens(data, &report, id).await;
     let revokes = match &tokens {
         Ok(None) => String::new(),
@@ -60,6 +60,22 @@ pub(crate) async fn run(data: &Path, flags: &RemoveFlags) -> Result<(), Fatal> {
     Ok(())
 }
 
+/// Prints the effect on quorum, asks for confirmation, and makes a follower of a voter.
+pub(crate) async fn demote(data: &Path, flags: &RemoveFlags) -> Result<(), Fatal> {
+    let report = ask(data, Request::Sites, "").await?;
+    check_refusal(&report)?;
+    let (id, effect) = plan(&report, &flags.member, Request::Demote).map_err(Fatal)?;
+    if flags.confirm.confirm(&effect, Unattended::Refuse)? {
+        check_refusal(&ask(data, Request::Demote, id).await?)?;
+        println!(
+            "{} is a follower. Restart it, so that its controllers and scheduler stop.\n\
+             To undo it, remove it and join it again without --follower.",
+            flags.member
+        );
+    }
+    Ok(())
+}
+
 /// A client, and the IDs of a member's default tokens; `None` for a witness and for `knarr etcd`.
 async fn tokens(
     data: &Path,
@@ -75,8 +91,12 @@ async fn tokens(
     Ok(Some((client, ids)))
 }
 
-/// The id of the member, and the effect of its removal.
-fn plan<'a>(report: &'a Value, wanted: &str) -> Result<(&'a str, String), String> {
+/// The id of the member, and the effect of its removal or demotion.
+fn plan<'a>(
+    report: &'a Value,
+    wanted: &str,
+    request: Request,
+) -> Result<(&'a str, String), String> {
     let members = report["members"].as_array().into_iter().flatten();
     let (found, others): (Vec<&Value>, Vec<&Value>) =
         members.partition(|member| member["name"] == wanted || member["id"] == wanted);
@@ -91,13 +111,20 @@ fn plan<'a>(report: &'a Value, wanted: &str) -> Result<(&'a str, String), String
             return Err(format!("{wanted:?} names several members: use {ids} ({at})"));
         }
     };
+    let (verb, from) = match request {
+        Request::Demote if member["role"] != "voter" => {
+            return Err(format!("{wanted} is not a voter with data: see `knarr sites`"));
+        }
+        Request::Demote => ("demote", "to a follower"),
+        _ => ("remove", "from the group"),
+    };
     let count = |role: &str| others.iter().filter(|other| other["role"] == role).count();
     if count("voter") == 0 {
-        return Err(format!("{wanted} is the last voter with data, and cannot be removed"));
+        return Err(format!("{wanted} is the last voter with data, and cannot be {verb}d"));
     }
     if report["leader"].is_null() {
         return Err(
-            "removing a member needs a quorum, and the group has no leader: if the others \
+            "changing a member needs a quorum, and the group has no leader: if the others \
                     are lost for good, use `knarr sites promote` or --force-new-cluster"
                 .to_owned(),
         );
@@ -105,7 +132,7 @@ fn plan<'a>(report: &'a Value, wanted: &str) -> Result<(&'a str, String), String
     let votes = count("voter") + count("witness");
     let quorum = votes / 2 + 1;
     let effect = format!(
-        "This removes {wanted} ({}, id {}, at {}) from the group.\n\
+        "This {verb}s {wanted} ({}, id {}, at {}) {from}.\n\
          Votes afterwards: {votes}. Quorum: {quorum}. Failures tolerated: {}.",
         member["role"].as_str().unwrap_or_default(),
         id(member),
@@ -130,6 +157,10 @@ mod tests {
         let members =
             [member("a", "1", "voter"), member("b", "2", "witness"), member("b", "3", "witness")];
         let report = json!({"leader": "a", "members": members});
+        assert!(plan(&report, "2", Request::Demote).unwrap_err().contains("not a voter"));
+        assert!(plan(&report, "a", Request::Demote).unwrap_err().contains("last voter"));
+        let leaderless = json!({"members": members});
+        let plan = |report, wanted| plan(report, wanted, Request::Remove);
         let (id, effect) = plan(&report, "2").unwrap();
         assert_eq!(id, "2");
         assert!(effect.contains("(witness, id 2, at url2)"), "{effect}");
@@ -138,6 +169,6 @@ mod tests {
         for (wanted, why) in [("a", "last voter"), ("b", "use 2 or 3"), ("c", "no member")] {
             assert!(plan(&report, wanted).unwrap_err().contains(why), "{wanted}");
         }
-        assert!(plan(&json!({"members": members}), "2").unwrap_err().contains("needs a quorum"));
+        assert!(plan(&leaderless, "2").unwrap_err().contains("needs a quorum"));
     }
 }

@@ -1,4 +1,5 @@
-//! Leader priority: each member replicates its own configured priority to the group.
+//! Compares a member's flags with its replicated role: applies its leader priority, and reports a
+//! `--follower` that votes.
 
 use std::time::Duration;
 
@@ -30,5 +31,23 @@ pub(crate) async fn run(store: Store, priority: u8) {
             }
             sleep(PAUSE).await;
         }
+    }
+}
+
+/// For a member with `--follower`: warns once when it votes beside another voter with data, as
+/// after its promotion. The operator decides when the group can do without its vote.
+pub(crate) async fn warn_if_voter(store: Store) {
+    let Some(mut group) = store.group() else { return };
+    let own = store.identity().member;
+    let shares_the_vote = |group: &GroupStatus| {
+        let voters = || group.members.iter().filter(|(_, member)| member.role == Role::Voter);
+        let is_current = group.leader.is_some() && group.applied >= group.commit;
+        is_current && voters().count() > 1 && voters().any(|(id, _)| *id == own)
+    };
+    if group.wait_for(shares_the_vote).await.is_ok() {
+        warn!(
+            "this member has --follower, but is a voter: run `knarr sites demote {own:x}` once the \
+             other sites are back, or remove the flag"
+        );
     }
 }

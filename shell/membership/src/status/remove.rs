@@ -1,6 +1,8 @@
-//! The server side of `knarr sites remove`.
+//! The server side of `knarr sites remove` and `knarr sites demote`.
 
 use knarr_etcd::EtcdServer;
+use knarr_store::Store;
+use knarr_store::group::consensus::{Member, Role};
 use serde_json::{Value, json};
 
 /// Removes the member with an id, given in hex.
@@ -12,5 +14,19 @@ pub async fn remove(server: &EtcdServer, id: &str) -> Value {
     match server.remove(id).await {
         Ok(()) => json!({}),
         Err(error) => json!({"refused": format!("failed to remove member {id:x}: {error}")}),
+    }
+}
+
+/// Makes a follower of the voter with an id, given in hex.
+pub async fn demote(server: &EtcdServer, store: &Store, id: &str) -> Value {
+    let is_voter =
+        |id: &u64| server.placed().iter().any(|it| it.id == *id && it.member.role == Role::Voter);
+    let Some(id) = u64::from_str_radix(id, 16).ok().filter(is_voter) else {
+        return json!({"refused": format!("the group has no voter {id:?}")});
+    };
+    // A learner with a priority would become a voter again.
+    match store.change_member(id, Some(Member { role: Role::Learner, priority: 0 })).await {
+        Ok(()) => json!({}),
+        Err(error) => json!({"refused": format!("failed to demote member {id:x}: {error}")}),
     }
 }

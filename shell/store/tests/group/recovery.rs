@@ -280,3 +280,16 @@ fn segment_with_a_corrupt_header_is_not_deleted() {
     assert!(world.open(1).is_err());
     assert_eq!(segments(&disk), before);
 }
+
+#[test]
+fn leader_of_a_new_epoch_can_be_demoted_to_a_follower() {
+    let mut fleet = forced();
+    bring_back(&mut fleet, &[0, 1]);
+    let (store, own) = (fleet.process(2).store.clone(), id(&fleet, 2));
+    let follower = Member { role: Role::Learner, priority: 0 };
+    fleet.wait(store.change_member(own, Some(follower))).unwrap();
+    fleet.settle(8 * ELECTION);
+    write(&mut fleet, 2, "z");
+    let status = fleet.process(2).status();
+    assert!(status.members[&own] == follower && status.leader != Some(own), "{status:?}");
+}
