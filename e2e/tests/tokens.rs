@@ -115,3 +115,26 @@ fn server_tokens_are_created_rotated_and_revoked_for_the_whole_group() {
         server(machine, &format!("{} --token-file @s2/server-token", join(3, 1)));
     });
 }
+
+#[test]
+fn agent_reports_that_its_node_is_gone() {
+    alone(|machine| {
+        let flags = "@data @kubeconfig";
+        let mut plane = server(machine, flags);
+        machine.knarr("backup @a.knarr @data").success();
+        let join = "@root --token-file @data/token";
+        let mut node = agent(machine, join);
+        machine.kubectl("delete node n");
+        node.until_output("the Node was deleted", 1);
+        node.end(Signal::TERM);
+
+        // After a restore, as after a long partition, the agent sees no deletion but relists.
+        let node = agent(machine, join);
+        plane.end(Signal::TERM);
+        fs::remove_dir_all(machine.path("data")).unwrap();
+        assert!(!node.output().contains("the Node was deleted"), "{}", node.output());
+        machine.knarr("restore @a.knarr @data").success();
+        let _plane = server(machine, flags);
+        node.until_output("the Node was deleted", 1);
+    });
+}

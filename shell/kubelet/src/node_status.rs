@@ -316,12 +316,24 @@ async fn follow_node(node: &Node) {
     }
 }
 
-/// Has its own subscription, so that slow volume operations do not delay it.
+/// Also reports the Node's deletion. Has its own subscription, so that slow volume operations do
+/// not delay it.
 async fn follow_readiness(node: &Node, is_cached_not_ready: &AtomicBool) {
     let (send, mut items) = mpsc::channel(1);
     let scope = Scope::with_field(NODES, "metadata.name", &node.config.name);
     tokio::join!(node.informers.subscribe(scope, send), async {
+        let mut is_listed = false;
         while let Some((_, change)) = items.recv().await {
+            // A relist reports no deletion: the Node is just missing from it.
+            if matches!(change, Change::Deleted(..))
+                || matches!(change, Change::Synced(_)) && !is_listed
+            {
+                warn!(
+                    node = node.config.name,
+                    "the Node was deleted, and its Pods will stop; restart knarr to register again"
+                );
+            }
+            is_listed = !matches!(change, Change::Restarted(_));
             let Change::Put(object, _) = change else { continue };
             let live = serde_json::from_slice(&object).unwrap_or_default();
             is_cached_not_ready.store(is_not_ready(&live), Ordering::Relaxed);
