@@ -138,3 +138,10 @@ fn systemd_service_starts_at_boot_and_restarts_keep_pods_running() {
         assert_eq!(machine.container_process(&id), process);
     });
 }
+
+#[test]
+fn unit_is_ordered_after_the_clock_is_synchronized() {
+    let unit = include_str!("../../scripts/packaging/knarr.service");
+    let mut after = unit.lines().filter_map(|line| line.strip_prefix("After="));
+    assert!(after.any(|units| units.split(' ').any(|unit| unit == "time-sync.target")));
+}
