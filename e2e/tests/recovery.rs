@@ -360,3 +360,27 @@ fn promoted_follower_is_demoted_after_the_old_site_returns() {
         kubectl(machine, 1, "create configmap after").success();
     });
 }
+
+#[test]
+fn files_that_a_power_cut_has_emptied_do_not_stop_a_start() {
+    alone(|machine| {
+        let mut first = ready(server(machine, 0, ""));
+        kubectl(machine, 0, "create configmap kept").success();
+        let files = "format token server-token site superseded.json last-start.json pid \
+                     admin.kubeconfig store/origin pki/admin.crt pki/apiserver.key \
+                     pki/front-proxy-ca.crt pki/peers/server.crt";
+        for content in [&[][..], &[0; 64]] {
+            let old = token_ids(machine, 0);
+            first.end(Signal::KILL);
+            for name in files.split(' ') {
+                fs::write(machine.path(&format!("s0/{name}")), content).unwrap();
+            }
+            first = ready(server(machine, 0, ""));
+            kubectl(machine, 0, "get configmap kept").success();
+            let list = machine.knarr("token list --data-dir @s0").success();
+            assert!(token_ids(machine, 0).iter().all(|id| list.contains(id)), "{list}");
+            assert!(!old.iter().any(|id| list.contains(id)), "{list}");
+            assert!(fs::read_to_string(machine.path("s0/format")).unwrap().starts_with("3 "));
+        }
+    });
+}

@@ -17,6 +17,10 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Refuses a directory that a newer release has written. Changes nothing.
 pub(crate) fn check(dir: &Path) -> Result<(), Fatal> {
     let file = dir.join("format");
+    if knarr_membership::is_blank(&file) {
+        tracing::warn!(file = %file.display(), "skipping the state format check: empty file");
+        return Ok(());
+    }
     let text = match fs::read_to_string(&file) {
         // Whoever cannot enter the directory gets a better error from the next step.
         Err(_) if !file.exists() => return Ok(()),

@@ -14,7 +14,7 @@ use knarr_membership::rotation::absent_members;
 use knarr_membership::server_token::{CA_STATE, ServerToken, revoke};
 use knarr_membership::socket::{self, Request};
 use knarr_membership::token::{
-    self, JoinToken, NAMESPACE, Role, SECRET_TYPE, SECRETS, TokenDetails, field, load,
+    self, JoinToken, NAMESPACE, Role, SECRET_TYPE, SECRETS, TokenDetails, field, load_default,
 };
 use knarr_pki::rotation::{self, Phase};
 use serde_json::{Value, json};
@@ -266,8 +266,8 @@ impl Cluster {
 /// The ID of the token in one of a server's two files.
 fn own_id(file: &Path, role: Role) -> Result<Option<String>, Fatal> {
     let token = match role {
-        Role::Node => load(file, JoinToken::parse)?,
-        Role::Server => load(file, ServerToken::parse)?.map(|token| token.join),
+        Role::Node => load_default(file, JoinToken::parse)?,
+        Role::Server => load_default(file, ServerToken::parse)?.map(|token| token.join),
     };
     Ok(token.map(|token| token.id().to_owned()))
 }

@@ -116,8 +116,8 @@ async fn remove_disabled(client: &Client, disabled: &[AddOn]) -> Result<(), Clie
 
 /// Revokes the default tokens that pin another CA, as after a rotation, so that they are replaced.
 async fn revoke_outdated_tokens(client: &Client, data: &Path, ca: &str) -> Result<(), Fatal> {
-    let node = token::load(&knarr_paths::token(data), JoinToken::parse)?;
-    let server = token::load(&knarr_paths::server_token(data), ServerToken::parse)?;
+    let node = token::load_default(&knarr_paths::token(data), JoinToken::parse)?;
+    let server = token::load_default(&knarr_paths::server_token(data), ServerToken::parse)?;
     let hash = knarr_pki::ca_hash(ca)?;
     for token in node.into_iter().chain(server.map(|it| it.join)).filter(|it| it.ca_hash != hash) {
         server_token::revoke(client, token.id()).await?;

@@ -124,9 +124,7 @@ fn noted(paths: &NodePaths) -> PathBuf {
 }
 
 fn note(paths: &NodePaths, endpoints: &Endpoints) -> Result<(), Fatal> {
-    let file = noted(paths);
-    let failed = |error| Fatal(format!("failed to write {}: {error}", file.display()));
-    fs::write(&file, &endpoints.runtime).map_err(failed)
+    Ok(knarr_pki::write_public(&noted(paths), endpoints.runtime.as_bytes())?)
 }
 
 /// Removes a stopped node's Pods from its external runtime, if it had one.

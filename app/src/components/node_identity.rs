@@ -213,6 +213,7 @@ impl Identity {
         let path = file(&self.state, "name.key");
         let cause = match fs::read_to_string(&path) {
             Ok(key) if knarr_pki::public_key(&key).is_ok() => return Ok(Some(key)),
+            Ok(_) if knarr_membership::is_blank(&path) => return Ok(None),
             Ok(_) => "it holds no key".to_owned(),
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             Err(error) => error.to_string(),

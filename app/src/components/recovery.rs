@@ -39,8 +39,12 @@ pub(crate) fn remove_marker(data: &Path, name: &str) -> Result<(), Fatal> {
 /// Refuses the remains of an interrupted restore or import.
 pub(crate) fn check_complete(data: &Path) -> Result<(), Fatal> {
     interrupted(data).map_or(Ok(()), |command| {
+        let command = match knarr_membership::is_blank(&data.join(INCOMPLETE)) {
+            true => "a restore or an import".to_owned(),
+            false => format!("`knarr {command}`"),
+        };
         Err(Fatal(format!(
-            "`knarr {command}` was interrupted in {}: run it again. If you have replaced the \
+            "{command} was interrupted in {}: run it again. If you have replaced the \
              directory's contents since, remove {} instead",
             data.display(),
             data.join(INCOMPLETE).display()

@@ -67,7 +67,9 @@ fn refuse_emptied_etcd(store: &Store, data: &Path, prefix: &str) -> Result<(), F
     let namespace = format!("{KEYS}namespaces/default");
     let has_state =
         store.read(|keys, now| matches!(keys.get(namespace.as_bytes(), now), Ok(Some(_))));
-    if has_state || !std::fs::read_to_string(&marker).is_ok_and(|used| used == prefix) {
+    let was_used = knarr_membership::is_blank(&marker)
+        || std::fs::read_to_string(&marker).is_ok_and(|used| used == prefix);
+    if has_state || !was_used {
         return Ok(());
     }
     Err(Fatal(format!(

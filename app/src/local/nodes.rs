@@ -274,7 +274,7 @@ async fn choose(
     }
     fs::create_dir_all(&paths.nodes)?;
     let text: Vec<String> = chosen.iter().map(ToString::to_string).collect();
-    fs::write(ranges_file(paths), text.join("\n"))?;
+    knarr_pki::write_public(&ranges_file(paths), text.join("\n").as_bytes())?;
     Ok(chosen)
 }
 

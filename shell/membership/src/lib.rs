@@ -18,3 +18,9 @@ pub mod token;
 pub mod url;
 
 pub use error::Error;
+
+/// Whether a file is empty or holds only zeros, as a power cut can leave it on a disk that ignores
+/// flushes. It has no information to lose.
+pub fn is_blank(file: &std::path::Path) -> bool {
+    std::fs::read(file).is_ok_and(|bytes| bytes.iter().all(|byte| *byte == 0))
+}

@@ -172,7 +172,7 @@ pub async fn offer(
         "stringData": {"members": serde_json::to_string(&members)?}});
     put(client, SECRETS, &known).await?;
     let file = knarr_paths::server_token(data);
-    if let Some(token) = token::load(&file, ServerToken::parse)? {
+    if let Some(token) = token::load_default(&file, ServerToken::parse)? {
         if !token.join.is_revoked(client, &file).await {
             return token.store_keys(client, data).await;
         }

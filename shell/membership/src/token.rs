@@ -196,10 +196,7 @@ pub async fn ensure_default(
     ca: &str,
     details: &TokenDetails,
 ) -> Result<(), Error> {
-    // A power cut may leave the file without content.
-    let is_empty = std::fs::read(file).is_ok_and(|bytes| bytes.iter().all(|byte| *byte == 0));
-    if !is_empty
-        && let Some(token) = load(file, JoinToken::parse)?
+    if let Some(token) = load_default(file, JoinToken::parse)?
         && !token.is_revoked(client, file).await
     {
         return Ok(());
@@ -241,11 +238,16 @@ fn random_word(length: usize) -> Result<String, Error> {
     Ok(bytes.iter().map(|byte| LETTERS[usize::from(byte % 32)] as char).collect())
 }
 
-/// The token in a file; `None` only if there is no such file.
-pub fn load<T>(
+/// A server's default token; `None` if its file is missing or blank, so that it gets a new one.
+pub fn load_default<T>(
     path: &Path,
     parse: impl FnOnce(&str) -> Result<T, Error>,
 ) -> Result<Option<T>, Error> {
+    if crate::is_blank(path) { Ok(None) } else { load(path, parse) }
+}
+
+/// The token in a file; `None` only if there is no such file.
+fn load<T>(path: &Path, parse: impl FnOnce(&str) -> Result<T, Error>) -> Result<Option<T>, Error> {
     let cause = match std::fs::read_to_string(path).map(|text| parse(&text)) {
         Ok(Ok(token)) => return Ok(Some(token)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),

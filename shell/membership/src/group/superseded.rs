@@ -108,6 +108,11 @@ impl Superseded {
     /// Reads the record of a data directory, if there is one, and moves the old store aside.
     pub(super) fn take(data: &Path) -> Result<Option<Self>, Error> {
         let note = knarr_paths::superseded(data);
+        if crate::is_blank(&note) {
+            // The store is still in place, and the newer epoch fences this member again.
+            warn!(file = %note.display(), "removing an empty file");
+            fs::remove_file(&note)?;
+        }
         let text = match fs::read_to_string(&note) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             text => text?,
