@@ -194,23 +194,51 @@ fn an_interrupted_restore_can_be_repeated_and_never_gets_a_new_ca() {
         fs::remove_dir_all(machine.path("data/pki")).unwrap();
         assert!(machine.knarr(start).failure().contains("the store holds a cluster"));
         fs::remove_dir_all(machine.path("data")).unwrap();
-        // Every file is written by a rename. Each run is killed one rename later than the last.
-        let restore = machine.command("restore @a.knarr @data");
-        let interruptions = (1..).take_while(|step| {
-            let mut strace = Command::new("strace");
-            let kill = format!("inject=/^rename:signal=KILL:when={step}");
-            strace.args(["-f", "-o", "/dev/null", "-e", &kill]).arg(restore.get_program());
-            let outcome = Outcome::of(strace.args(restore.get_args()));
-            assert!(outcome.status.success() || outcome.status.code().is_none(), "{outcome}");
-            // Before the first rename, nothing is written.
-            if !outcome.status.success() && *step > 1 {
-                assert!(machine.knarr(start).failure().contains("was interrupted"), "{step}");
-            }
-            !outcome.status.success()
-        });
-        assert!(interruptions.count() > 5);
+        assert!(interrupt_at_each_rename(machine, "restore @a.knarr @data") > 5);
         let _plane = server(machine, "--secrets-encryption");
         assert_eq!(ca(), original);
         machine.kubectl("get secret s");
+    });
+}
+
+/// Repeats a command until it succeeds, and kills each run one rename later than the last. No
+/// server may start in between. Returns the number of interruptions.
+pub fn interrupt_at_each_rename(machine: &Machine, args: &str) -> usize {
+    let command = machine.command(args);
+    let interruptions = (1..).take_while(|step| {
+        let mut strace = Command::new("strace");
+        let kill = format!("inject=/^rename:signal=KILL:when={step}");
+        strace.args(["-f", "-o", "/dev/null", "-e", &kill]).arg(command.get_program());
+        let outcome = Outcome::of(strace.args(command.get_args()));
+        assert!(outcome.status.success() || outcome.status.code().is_none(), "{outcome}");
+        // Before the first rename, nothing is written.
+        if !outcome.status.success() && *step > 1 {
+            let refusal = machine.knarr("server @data --bind-address 127.0.0.1").failure();
+            assert!(refusal.contains("was interrupted"), "{args}, step {step}: {refusal}");
+        }
+        !outcome.status.success()
+    });
+    interruptions.count()
+}
+
+#[test]
+fn interrupted_store_restore_and_store_import_can_be_repeated() {
+    alone(|machine| {
+        let socket = format!("unix://{}", machine.path("etcd.sock").display());
+        let mut plane = server(machine, &format!("--etcd-listen-client-urls {socket}"));
+        let at = create(machine, "kept");
+        let mut etcdctl = Command::new("etcdctl");
+        etcdctl.env("ETCDCTL_API", "3").args(["--endpoints", &socket, "snapshot", "save"]);
+        Outcome::of(etcdctl.arg(machine.path("snapshot"))).success();
+        plane.end(Signal::TERM);
+        fs::rename(machine.path("data"), machine.path("old")).unwrap();
+        let from_history = format!("restore --from=@old --at {at}");
+        for command in ["restore @snapshot", &from_history, "import --snapshot @snapshot"] {
+            assert!(interrupt_at_each_rename(machine, &format!("store {command} @data")) > 1);
+            let mut plane = server(machine, "");
+            machine.kubectl("get configmap kept");
+            plane.end(Signal::TERM);
+            fs::remove_dir_all(machine.path("data")).unwrap();
+        }
     });
 }

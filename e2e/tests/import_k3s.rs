@@ -200,3 +200,14 @@ fn imported_pods_start_although_admission_refuses_everything() {
         machine.note_cgroups();
     });
 }
+
+#[test]
+fn interrupted_import_can_be_repeated() {
+    alone(|machine| {
+        build(machine);
+        assert!(crate::backups::interrupt_at_each_rename(machine, &format!("{IMPORT} --yes")) > 5);
+        let _up = start(machine, "up @root");
+        let secret = with_old_kubeconfig(machine, "get secret password -o jsonpath={.data.k}");
+        assert_eq!(secret.success(), "dg==");
+    });
+}

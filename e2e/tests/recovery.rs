@@ -348,6 +348,7 @@ fn promoted_follower_is_demoted_after_the_old_site_returns() {
         near.end(Signal::KILL);
         let promote = || machine.knarr("sites promote s1 --data-dir @s1 --yes --others-are-off");
         eventually(PATIENCE, "the promotion", || promote().status.success());
+        assert!(promote().success().contains("already promoted"));
         let demote = || machine.knarr("sites demote s1 --data-dir @s1 --yes");
         assert!(demote().failure().contains("last voter"));
         server(machine, 0, "").wait();

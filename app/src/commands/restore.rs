@@ -287,6 +287,7 @@ fn refuse_another(data: &Path, content: &Content) -> Result<(), Fatal> {
 
 /// Previews the rollback of the running control plane, asks for confirmation, and applies it.
 fn revert(flags: &RestoreFlags, backup: Option<&Backup<'_>>, then: Selection) -> Result<(), Fatal> {
+    let again = repeat_hint(flags.at.as_ref().map(|_| &then.items[..]));
     let (data, state) = (&flags.data_dir, in_place::encode(then.items));
     let table = match request(data, &[PREVIEW, &state].concat())? {
         Effect { version: 0, .. } => {
@@ -303,12 +304,14 @@ fn revert(flags: &RestoreFlags, backup: Option<&Backup<'_>>, then: Selection) ->
     }
     // Before their Pods come back.
     backup.map(Backup::restore_volumes).transpose()?;
-    let done = request(data, &state)?;
+    let done = request(data, &state)
+        .map_err(|why| Fatal(format!("{why}. The rollback may be incomplete: {again}")))?;
     let undo = done.undo.map_or(String::new(), |revision| {
         format!("\nTo undo: knarr restore --in-place --at {revision} --data-dir {}", data.display())
     });
     if let Some(why) = done.refused {
-        return Err(Fatal(why + &undo));
+        let again = done.undo.map_or(String::new(), |_| format!("\nTo finish: {again}"));
+        return Err(Fatal(why + &again + &undo));
     }
     let Effect { revision, created, changed, deleted, .. } = done;
     println!(
@@ -317,6 +320,15 @@ fn revert(flags: &RestoreFlags, backup: Option<&Backup<'_>>, then: Selection) ->
         done.orphans()
     );
     Ok(())
+}
+
+/// How to repeat a rollback to the items that `--at` has selected. A relative time would select a
+/// later state.
+fn repeat_hint(selected: Option<&[Item]>) -> String {
+    match selected {
+        Some([Item::Meta(meta), ..]) => format!("run it again with --at {}", meta.revision.0),
+        _ => "run it again".to_owned(),
+    }
 }
 
 /// Asks the server without installing signal handlers, so that Ctrl-C still ends a prompt.
@@ -329,4 +341,19 @@ fn request(data: &Path, body: &[u8]) -> Result<Effect, Fatal> {
         ))
     })?;
     Ok(serde_json::from_value(answer)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use knarr_store::mvcc::Meta;
+
+    use super::*;
+
+    #[test]
+    fn interrupted_rollback_is_repeated_by_revision() {
+        let at = Revision(7);
+        let items = [Item::Meta(Meta { index: 0, revision: at, compacted: at, floor: at })];
+        assert_eq!(repeat_hint(Some(&items)), "run it again with --at 7");
+        assert_eq!(repeat_hint(None), "run it again");
+    }
 }

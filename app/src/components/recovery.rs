@@ -125,3 +125,34 @@ pub(crate) async fn advance_if_copied(store: &Store, data: &Path) -> Result<(), 
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use knarr_store::mvcc::BUMP;
+    use knarr_store::{RealDisk, StoreConfig};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn failed_advance_does_not_stop_a_start_and_is_repeated_by_the_next() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path();
+        let disk = Arc::new(RealDisk::open(knarr_paths::store(data)).unwrap());
+        let clock = Arc::new(SystemClock::default());
+        let open = || Store::open(disk.clone(), clock.clone(), StoreConfig::default()).unwrap();
+        let closed = open();
+        closed.close().await;
+        mark_as_copy(data).unwrap();
+        advance_if_copied(&closed, data).await.unwrap();
+
+        let store = open();
+        assert!(store.durable().0 < BUMP);
+        advance_if_copied(&store, data).await.unwrap();
+        let advanced = store.durable();
+        assert!(advanced.0 > BUMP);
+        advance_if_copied(&store, data).await.unwrap();
+        assert_eq!(store.durable(), advanced);
+    }
+}

@@ -45,6 +45,11 @@ pub(crate) async fn run(data: &Path, flags: &PromoteFlags) -> Result<(), Fatal> 
             outlook["site"], flags.site
         )));
     }
+    // The command may have been interrupted before it got its answer.
+    if outlook["promoted"] == true {
+        println!("{} is already promoted; nothing was changed.", flags.site);
+        return Ok(());
+    }
     println!("{}", text(&outlook));
     check_refusal(&outlook)?;
     println!("{EFFECT}");

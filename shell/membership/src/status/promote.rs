@@ -26,6 +26,7 @@ pub(crate) async fn outlook(server: &EtcdServer, store: &Store) -> Value {
         "revision": store.durable().0,
         "at": at.map(|at: Timestamp| at.to_string()),
         "missing": status.entries_behind(),
+        "promoted": store.began_epoch() && placed.len() == 1,
         "refused": refusal(server, store, &placed).await,
     })
 }

@@ -293,3 +293,27 @@ fn leader_of_a_new_epoch_can_be_demoted_to_a_follower() {
     let status = fleet.process(2).status();
     assert!(status.members[&own] == follower && status.leader != Some(own), "{status:?}");
 }
+
+#[test]
+fn promotion_that_a_power_cut_interrupts_can_be_repeated() {
+    for changes in 0..16 {
+        let mut fleet = Fleet::new(changes, 3, 3);
+        write(&mut fleet, 2, "before");
+        (0..2).for_each(|at| fleet.crash(at));
+        fleet.settle(3 * ELECTION);
+        fleet.machines[2].disk.crash_after(changes);
+        let store = fleet.process(2).store.clone();
+        fleet.wait_for(2 * ELECTION, store.promote());
+        drop(store);
+        fleet.crash(2);
+        assert_eq!(fleet.start(2, None), Some(Start::Resume));
+        fleet.settle(3 * ELECTION);
+        let store = fleet.process(2).store.clone();
+        if !store.began_epoch() {
+            fleet.wait(store.promote()).unwrap();
+        }
+        write(&mut fleet, 2, "after");
+        assert_eq!(keys(&fleet, 2), ["after", "before"], "cut at change {changes}");
+        assert!(store.durable().0 > BUMP, "cut at change {changes}");
+    }
+}
