@@ -234,3 +234,154 @@ fn a_server_that_missed_the_rotations_serves_with_neither_old_key_nor_old_ca() {
         assert_eq!(kubectl(machine, 1, bundle).success().trim(), ca.trim());
     });
 }
+
+/// The IDs of a server's default tokens.
+fn token_ids(machine: &Machine, n: usize) -> [String; 2] {
+    let read = |name| fs::read_to_string(machine.path(&format!("s{n}/{name}"))).unwrap();
+    ["token", "server-token"].map(|name| read(name).split("::").nth(1).unwrap()[..6].to_owned())
+}
+
+#[test]
+fn default_tokens_are_revoked_with_a_lost_disk_and_with_their_member() {
+    alone(|machine| {
+        let mut first = ready(server(machine, 0, ""));
+        let mut far = ready(server(machine, 1, "--follower"));
+        // The member list that joining servers receive now has both.
+        first.end(Signal::TERM);
+        let _first = ready(server(machine, 0, ""));
+        let listed = |ids: &[String; 2]| {
+            let list = machine.knarr("token list --data-dir @s0").success();
+            ids.iter().filter(|id| list.contains(*id)).count()
+        };
+        let lost = token_ids(machine, 1);
+        far.end(Signal::KILL);
+        fs::remove_dir_all(machine.path("s1")).unwrap();
+        let _far = ready(server(machine, 1, "--follower"));
+        assert_eq!((listed(&lost), listed(&token_ids(machine, 1))), (0, 2));
+
+        machine.knarr("token rotate --role server --data-dir @s1").success();
+        let ids = token_ids(machine, 1);
+        let preview = machine.knarr("sites remove s1 --data-dir @s0 --dry-run").success();
+        assert!(ids.iter().all(|id| preview.contains(id)), "{preview}");
+        assert_eq!(listed(&ids), 2);
+        machine.knarr("sites remove s1 --data-dir @s0 --yes").success();
+        assert_eq!((listed(&ids), listed(&token_ids(machine, 0))), (0, 2));
+    });
+}
+
+#[test]
+fn member_keeps_its_site_and_name_without_the_flag() {
+    alone(|machine| {
+        let start = |flags: &str| {
+            ready(machine.start(&format!("server --bind-address 127.0.0.1 --data-dir @s0 {flags}")))
+        };
+        start("--site north").end(Signal::TERM);
+        // The second start is like the first one after an upgrade.
+        for _ in 0..2 {
+            let mut server = start("");
+            sites_say(machine, 0, "north   north    voter");
+            server.end(Signal::TERM);
+            fs::remove_file(machine.path("s0/site")).ok();
+        }
+    });
+}
+
+#[test]
+fn server_without_quorum_stops_cleanly_and_a_superseded_one_says_so() {
+    alone(|machine| {
+        let [mut a, mut b] = [0, 1].map(|n| ready(server(machine, n, "")));
+        sites_say(machine, 1, "s1       voter");
+        [&mut a, &mut b].into_iter().for_each(|lost| _ = lost.end(Signal::KILL));
+        let mut waiting = server(machine, 0, "");
+        says(&waiting, "waiting for quorum");
+        assert!(waiting.end(Signal::TERM).success(), "{}", waiting.output());
+
+        let _b = ready(server(machine, 1, "--force-new-cluster"));
+        let mut old = server(machine, 0, "");
+        says(&old, "this server is superseded");
+        assert!(!old.wait().success());
+    });
+}
+
+#[test]
+fn member_that_waits_to_be_admitted_stops_cleanly() {
+    alone(|machine| {
+        for role in ["server --follower", "server --witness", "etcd --follower"] {
+            let mut member = machine.start(&format!(
+                "{role} --data-dir @{} --initial-cluster a=https://127.0.0.9:2380",
+                role.replace(' ', "")
+            ));
+            says(&member, "failed to join the group");
+            assert!(member.end(Signal::TERM).success(), "{}", member.output());
+        }
+    });
+}
+
+#[test]
+fn server_token_outlasts_the_same_rotation_step_on_other_servers() {
+    alone(|machine| {
+        let _first = ready(server(machine, 0, ""));
+        let far = ready(server(machine, 1, "--follower"));
+        let rotate = |step: &str, n: usize| {
+            let args = format!("certificate rotate-ca {step} --force --data-dir @s{n}");
+            crate::rotation::step(machine, &args).success()
+        };
+        rotate("prepare", 0);
+        fs::copy(machine.path("s0/pki/next-ca.pem"), machine.path("s1/pki/next-ca.pem")).unwrap();
+        far.until_output("Ready: ", 2);
+        for step in ["switch", "finish"] {
+            let ids = || [0, 1].map(|n| token_ids(machine, n)[1].clone());
+            let old = ids();
+            (0..2).for_each(|n| _ = rotate(step, n));
+            let list = machine.knarr("token list --data-dir @s0").success();
+            assert!(ids().iter().all(|id| list.contains(id)), "{step}: {list}");
+            assert!(!old.iter().any(|id| list.contains(id)), "{step}: {list}");
+        }
+    });
+}
+
+#[test]
+fn promoted_follower_is_demoted_after_the_old_site_returns() {
+    alone(|machine| {
+        let mut near = ready(server(machine, 0, ""));
+        let far = ready(server(machine, 1, "--follower"));
+        near.end(Signal::KILL);
+        let promote = || machine.knarr("sites promote s1 --data-dir @s1 --yes --others-are-off");
+        eventually(PATIENCE, "the promotion", || promote().status.success());
+        assert!(promote().success().contains("already promoted"));
+        let demote = || machine.knarr("sites demote s1 --data-dir @s1 --yes");
+        assert!(demote().failure().contains("last voter"));
+        server(machine, 0, "").wait();
+        let _near = ready(server(machine, 0, ""));
+        far.until_output("run `knarr sites demote", 1);
+        sites_say(machine, 1, "stored on 2 disks");
+        eventually(PATIENCE, "the demotion", || demote().status.success());
+        sites_say(machine, 0, "s0       voter      leader");
+        sites_say(machine, 0, "s1       follower");
+        kubectl(machine, 1, "create configmap after").success();
+    });
+}
+
+#[test]
+fn files_that_a_power_cut_has_emptied_do_not_stop_a_start() {
+    alone(|machine| {
+        let mut first = ready(server(machine, 0, ""));
+        kubectl(machine, 0, "create configmap kept").success();
+        let files = "format token server-token site superseded.json last-start.json pid \
+                     admin.kubeconfig store/origin pki/admin.crt pki/apiserver.key \
+                     pki/front-proxy-ca.crt pki/peers/server.crt";
+        for content in [&[][..], &[0; 64]] {
+            let old = token_ids(machine, 0);
+            first.end(Signal::KILL);
+            for name in files.split(' ') {
+                fs::write(machine.path(&format!("s0/{name}")), content).unwrap();
+            }
+            first = ready(server(machine, 0, ""));
+            kubectl(machine, 0, "get configmap kept").success();
+            let list = machine.knarr("token list --data-dir @s0").success();
+            assert!(token_ids(machine, 0).iter().all(|id| list.contains(id)), "{list}");
+            assert!(!old.iter().any(|id| list.contains(id)), "{list}");
+            assert!(fs::read_to_string(machine.path("s0/format")).unwrap().starts_with("3 "));
+        }
+    });
+}

@@ -67,7 +67,9 @@ fn refuse_emptied_etcd(store: &Store, data: &Path, prefix: &str) -> Result<(), F
     let namespace = format!("{KEYS}namespaces/default");
     let has_state =
         store.read(|keys, now| matches!(keys.get(namespace.as_bytes(), now), Ok(Some(_))));
-    if has_state || !std::fs::read_to_string(&marker).is_ok_and(|used| used == prefix) {
+    let was_used = knarr_membership::is_blank(&marker)
+        || std::fs::read_to_string(&marker).is_ok_and(|used| used == prefix);
+    if has_state || !was_used {
         return Ok(());
     }
     Err(Fatal(format!(
@@ -106,29 +108,20 @@ pub(crate) fn create_encryption_file(file: &Path, store: &Store) -> Result<(), F
 }
 
 /// Waits until the group has quorum. Without it nothing can be read.
-pub(crate) async fn wait_for_group(
-    store: &Store,
-    data: &Path,
-    mut shutdown: ShutdownSignal,
-) -> Result<(), Fatal> {
-    let majority = async {
-        while store.group().is_some() && store.fresh().await.is_err() {
-            if store.is_corrupt() {
-                // The store has logged why. Meanwhile this member votes.
-                store.until_not_corrupt().await;
-                continue;
-            }
-            let pki = knarr_paths::pki(data).display().to_string();
-            match knarr_paths::server_token(data).exists() {
-                true => warn!("waiting for quorum: see `knarr sites`"),
-                false => warn!("waiting for quorum; each member needs a copy of {pki}"),
-            }
+pub(crate) async fn wait_for_group(store: &Store, data: &Path) {
+    while store.group().is_some() && store.fresh().await.is_err() {
+        if store.is_corrupt() {
+            // The store has logged why. Meanwhile this member votes.
+            store.until_not_corrupt().await;
+            continue;
         }
-    };
-    tokio::select! {
-        biased;
-        () = majority => Ok(()),
-        _ = shutdown.wait_for(|shutdown| *shutdown) => Err(Fatal("stopped without quorum".into())),
+        let pki = knarr_paths::pki(data).display().to_string();
+        match knarr_paths::server_token(data).exists() {
+            true => warn!("waiting for quorum: see `knarr sites`"),
+            false => warn!("waiting for quorum; each member needs a copy of {pki}"),
+        }
+        // A store that has stopped fails at once, and shutdown must be noticed.
+        tokio::task::yield_now().await;
     }
 }
 
@@ -186,7 +179,8 @@ async fn open_log(
     let member = membership.configured()?;
     let superseded = member.take_superseded(data)?;
     let disk = RealDisk::open(knarr_paths::store(data)).map_err(refused)?;
-    let missing = match owner(&disk).map_err(refused)? {
+    let owner = owner(&disk).map_err(refused)?;
+    let missing = match owner {
         Owner::Nobody if superseded.is_none() => {
             let has_members = membership.joins() || member.names_members();
             if !has_members && knarr_paths::server_token(data).exists() {
@@ -207,7 +201,8 @@ async fn open_log(
         }
         _ => None,
     };
-    let group = membership.resolve(data, address, missing).await?;
+    let mut group = membership.resolve(data, address, missing).await?;
+    group.keep_site(data, owner);
     let name = group.own_name()?;
     group.check(&name)?;
     let made = knarr_paths::pki(data).join("peers");

@@ -6,6 +6,7 @@ mod force;
 mod joining;
 mod priority;
 mod quota_alarm;
+mod site;
 mod superseded;
 mod tls;
 mod version;
@@ -37,6 +38,9 @@ use crate::{Error, socket};
 
 pub use force::{Force, UNDO};
 pub use superseded::Superseded;
+
+/// The name of a server without a site.
+const DEFAULT_NAME: &str = "default";
 
 /// A member's identity and peers at startup.
 struct Known {
@@ -77,6 +81,8 @@ pub struct OpenStore {
     pub site: String,
     /// This member's leader priority.
     priority: u8,
+    /// Whether this member has `--follower`.
+    is_follower: bool,
     /// The group versions that this member supports.
     versions: Versions,
     /// The peer transport; `None` without a group.
@@ -96,6 +102,7 @@ impl OpenStore {
         data: &Path,
         target: RestoreTarget,
     ) -> Result<Self, Error> {
+        let is_unnamed = self.site.is_empty() && name == DEFAULT_NAME;
         let (members, site) = (self.others.clone(), self.site.clone());
         let peer_urls = self.urls.clone();
         let config = EtcdConfig { name, site, peer_urls, members, ..EtcdConfig::default() };
@@ -103,7 +110,15 @@ impl OpenStore {
         if let Some(peers) = self.peers.clone() {
             self.spawn_tasks(&server, peers, data, Some(target));
         }
-        self.served.spawn(async move { server.join().await });
+        if is_unnamed {
+            self.served.spawn(site::join_as_recorded(
+                server,
+                self.store.clone(),
+                self.urls.clone(),
+            ));
+        } else {
+            self.served.spawn(async move { server.join().await });
+        }
         Ok(self)
     }
 
@@ -126,6 +141,9 @@ impl OpenStore {
         ));
         self.warn_if_moved();
         self.served.spawn(priority::run(self.store.clone(), self.priority));
+        if self.is_follower {
+            self.served.spawn(priority::warn_if_voter(self.store.clone()));
+        }
         self.served.spawn(quota_alarm::run(server.clone()));
         let (store, known) = (self.store.clone(), self.versions);
         self.served.spawn(version::run(server.clone(), store, peers.clone(), known));
@@ -183,6 +201,7 @@ impl OpenStore {
             urls,
             site,
             priority: 0,
+            is_follower: false,
             versions: Versions::OWN,
             peers: None,
             local_store: None,
@@ -253,7 +272,7 @@ impl MemberConfig {
         match names.iter().find(is_own) {
             Some((name, _)) => Ok(name.clone()),
             None if names.is_empty() || self.joins_by_itself() => Ok(match &*self.site {
-                "" => "default".to_owned(),
+                "" => DEFAULT_NAME.to_owned(),
                 site => site.to_owned(),
             }),
             None => Err(Error::Config(format!(
@@ -335,6 +354,7 @@ impl MemberConfig {
             urls,
             site,
             priority,
+            is_follower: self.follower,
             versions,
             peers,
             served,

@@ -139,10 +139,13 @@ impl JoinToken {
         ca: &str,
         role: Role,
         details: &TokenDetails,
+        annotations: Value,
     ) -> Result<Self, Error> {
         let bootstrap = format!("{}.{}", random_word(6)?, random_word(16)?);
         let token = Self { ca_hash: knarr_pki::ca_hash(ca)?, bootstrap };
-        client.create(SECRETS, NAMESPACE, &token.secret(role, details)).await?;
+        let mut secret = token.secret(role, details);
+        secret["metadata"]["annotations"] = annotations;
+        client.create(SECRETS, NAMESPACE, &secret).await?;
         Ok(token)
     }
 
@@ -193,15 +196,12 @@ pub async fn ensure_default(
     ca: &str,
     details: &TokenDetails,
 ) -> Result<(), Error> {
-    // A power cut may leave the file without content.
-    let is_empty = std::fs::read(file).is_ok_and(|bytes| bytes.iter().all(|byte| *byte == 0));
-    if !is_empty
-        && let Some(token) = load(file, JoinToken::parse)?
+    if let Some(token) = load_default(file, JoinToken::parse)?
         && !token.is_revoked(client, file).await
     {
         return Ok(());
     }
-    match JoinToken::create(client, ca, Role::Node, details).await {
+    match JoinToken::create(client, ca, Role::Node, details, json!({})).await {
         Ok(token) => knarr_pki::write_private(file, format!("{token}\n").as_bytes())?,
         // The API must come up, for example to free space.
         Err(error) => warn!(%error, "failed to create the join token; run `knarr token rotate`"),
@@ -238,11 +238,16 @@ fn random_word(length: usize) -> Result<String, Error> {
     Ok(bytes.iter().map(|byte| LETTERS[usize::from(byte % 32)] as char).collect())
 }
 
-/// The token in a file; `None` only if there is no such file.
-pub fn load<T>(
+/// A server's default token; `None` if its file is missing or blank, so that it gets a new one.
+pub fn load_default<T>(
     path: &Path,
     parse: impl FnOnce(&str) -> Result<T, Error>,
 ) -> Result<Option<T>, Error> {
+    if crate::is_blank(path) { Ok(None) } else { load(path, parse) }
+}
+
+/// The token in a file; `None` only if there is no such file.
+fn load<T>(path: &Path, parse: impl FnOnce(&str) -> Result<T, Error>) -> Result<Option<T>, Error> {
     let cause = match std::fs::read_to_string(path).map(|text| parse(&text)) {
         Ok(Ok(token)) => return Ok(Some(token)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),

@@ -1,16 +1,21 @@
-//! `knarr sites remove`: shows the effect on quorum, then removes a member from the group.
+//! `knarr sites remove` and `demote`: show the effect on quorum, then take away a member's vote. A
+//! removal also revokes its default tokens.
 
 use std::path::Path;
 
 use clap::Args;
+use knarr_client::Client;
+use knarr_diagnosis_core::sites::address;
+use knarr_kubeconfig::Kubeconfig;
 use knarr_membership::socket::Request;
+use knarr_membership::{default_tokens, server_token};
 use serde_json::Value;
 
 use crate::base::confirm::{ConfirmFlags, Unattended};
 use crate::base::fatal::Fatal;
 use crate::commands::sites::member::{ask, check_refusal};
 
-/// Flags of `knarr sites remove`.
+/// Flags of `knarr sites remove` and `knarr sites demote`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct RemoveFlags {
     /// Name or ID of the member, as `knarr sites` lists it.
@@ -24,9 +29,26 @@ pub(crate) struct RemoveFlags {
 pub(crate) async fn run(data: &Path, flags: &RemoveFlags) -> Result<(), Fatal> {
     let report = ask(data, Request::Sites, "").await?;
     check_refusal(&report)?;
-    let (id, effect) = plan(&report, &flags.member).map_err(Fatal)?;
-    if !flags.confirm.confirm(&effect, Unattended::Refuse)? {
+    let (id, effect) = plan(&report, &flags.member, Request::Remove).map_err(Fatal)?;
+    let tokens = tokens(data, &report, id).await;
+    let revokes = match &tokens {
+        Ok(None) => String::new(),
+        Ok(Some((_, ids))) if ids.is_empty() => {
+            "\nNo default token is recorded for it: check `knarr token list`.".to_owned()
+        }
+        Ok(Some((_, ids))) => format!("\nRevokes its default tokens: {}.", ids.join(", ")),
+        // The removal may be what repairs the API.
+        Err(why) => format!("\nWARNING: its tokens stay valid; use `knarr token revoke`: {why}"),
+    };
+    if !flags.confirm.confirm(&(effect + &revokes), Unattended::Refuse)? {
         return Ok(());
+    }
+    // First, because a server that removes itself can no longer write.
+    if let Ok(Some((client, ids))) = tokens {
+        for id in ids {
+            server_token::revoke(&client, &id).await?;
+            println!("Revoked token {id}.");
+        }
     }
     check_refusal(&ask(data, Request::Remove, id).await?)?;
     println!(
@@ -38,8 +60,43 @@ pub(crate) async fn run(data: &Path, flags: &RemoveFlags) -> Result<(), Fatal> {
     Ok(())
 }
 
-/// The id of the member, and the effect of its removal.
-fn plan<'a>(report: &'a Value, wanted: &str) -> Result<(&'a str, String), String> {
+/// Prints the effect on quorum, asks for confirmation, and makes a follower of a voter.
+pub(crate) async fn demote(data: &Path, flags: &RemoveFlags) -> Result<(), Fatal> {
+    let report = ask(data, Request::Sites, "").await?;
+    check_refusal(&report)?;
+    let (id, effect) = plan(&report, &flags.member, Request::Demote).map_err(Fatal)?;
+    if flags.confirm.confirm(&effect, Unattended::Refuse)? {
+        check_refusal(&ask(data, Request::Demote, id).await?)?;
+        println!(
+            "{} is a follower. Restart it, so that its controllers and scheduler stop.\n\
+             To undo it, remove it and join it again without --follower.",
+            flags.member
+        );
+    }
+    Ok(())
+}
+
+/// A client, and the IDs of a member's default tokens; `None` for a witness and for `knarr etcd`.
+async fn tokens(
+    data: &Path,
+    report: &Value,
+    id: &str,
+) -> Result<Option<(Client, Vec<String>)>, Fatal> {
+    let mut members = report["members"].as_array().into_iter().flatten();
+    let member = members.find(|it| it["id"] == id && it["role"] != "witness");
+    let file = knarr_paths::kubeconfig(data);
+    let Some(member) = member.filter(|_| file.exists()) else { return Ok(None) };
+    let client = Client::connect(&Kubeconfig::read(&file)?)?;
+    let ids = default_tokens::of_member(&client, &address(member)).await?;
+    Ok(Some((client, ids)))
+}
+
+/// The id of the member, and the effect of its removal or demotion.
+fn plan<'a>(
+    report: &'a Value,
+    wanted: &str,
+    request: Request,
+) -> Result<(&'a str, String), String> {
     let members = report["members"].as_array().into_iter().flatten();
     let (found, others): (Vec<&Value>, Vec<&Value>) =
         members.partition(|member| member["name"] == wanted || member["id"] == wanted);
@@ -48,17 +105,26 @@ fn plan<'a>(report: &'a Value, wanted: &str) -> Result<(&'a str, String), String
         [member] => member,
         [] => return Err(format!("the group has no member {wanted:?}: see `knarr sites`")),
         _ => {
-            let ids: Vec<&str> = found.into_iter().map(id).collect();
-            return Err(format!("{wanted:?} names several members: use {}", ids.join(" or ")));
+            let ids: Vec<&str> = found.iter().copied().map(id).collect();
+            let at = found.iter().map(|it| format!("{} is at {}", id(it), address(it)));
+            let (ids, at) = (ids.join(" or "), at.collect::<Vec<_>>().join(", "));
+            return Err(format!("{wanted:?} names several members: use {ids} ({at})"));
         }
+    };
+    let (verb, from) = match request {
+        Request::Demote if member["role"] != "voter" => {
+            return Err(format!("{wanted} is not a voter with data: see `knarr sites`"));
+        }
+        Request::Demote => ("demote", "to a follower"),
+        _ => ("remove", "from the group"),
     };
     let count = |role: &str| others.iter().filter(|other| other["role"] == role).count();
     if count("voter") == 0 {
-        return Err(format!("{wanted} is the last voter with data, and cannot be removed"));
+        return Err(format!("{wanted} is the last voter with data, and cannot be {verb}d"));
     }
     if report["leader"].is_null() {
         return Err(
-            "removing a member needs a quorum, and the group has no leader: if the others \
+            "changing a member needs a quorum, and the group has no leader: if the others \
                     are lost for good, use `knarr sites promote` or --force-new-cluster"
                 .to_owned(),
         );
@@ -66,10 +132,11 @@ fn plan<'a>(report: &'a Value, wanted: &str) -> Result<(&'a str, String), String
     let votes = count("voter") + count("witness");
     let quorum = votes / 2 + 1;
     let effect = format!(
-        "This removes {wanted} ({}, id {}) from the group.\n\
+        "This {verb}s {wanted} ({}, id {}, at {}) {from}.\n\
          Votes afterwards: {votes}. Quorum: {quorum}. Failures tolerated: {}.",
         member["role"].as_str().unwrap_or_default(),
         id(member),
+        address(member),
         votes - quorum
     );
     Ok((id(member), effect))
@@ -83,16 +150,25 @@ mod tests {
 
     #[test]
     fn member_removal_plan_shows_the_effect_on_quorum() {
-        let member = |name, id, role| json!({"name": name, "id": id, "role": role});
+        let member = |name, id: &str, role| {
+            let urls = [format!("url{id}")];
+            json!({"name": name, "id": id, "role": role, "peerURLs": urls})
+        };
         let members =
             [member("a", "1", "voter"), member("b", "2", "witness"), member("b", "3", "witness")];
         let report = json!({"leader": "a", "members": members});
+        assert!(plan(&report, "2", Request::Demote).unwrap_err().contains("not a voter"));
+        assert!(plan(&report, "a", Request::Demote).unwrap_err().contains("last voter"));
+        let leaderless = json!({"members": members});
+        let plan = |report, wanted| plan(report, wanted, Request::Remove);
         let (id, effect) = plan(&report, "2").unwrap();
         assert_eq!(id, "2");
+        assert!(effect.contains("(witness, id 2, at url2)"), "{effect}");
+        assert!(plan(&report, "b").unwrap_err().ends_with("(2 is at url2, 3 is at url3)"));
         assert!(effect.ends_with("afterwards: 2. Quorum: 2. Failures tolerated: 0."), "{effect}");
         for (wanted, why) in [("a", "last voter"), ("b", "use 2 or 3"), ("c", "no member")] {
             assert!(plan(&report, wanted).unwrap_err().contains(why), "{wanted}");
         }
-        assert!(plan(&json!({"members": members}), "2").unwrap_err().contains("needs a quorum"));
+        assert!(plan(&leaderless, "2").unwrap_err().contains("needs a quorum"));
     }
 }

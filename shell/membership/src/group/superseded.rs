@@ -100,7 +100,7 @@ pub(crate) fn end(data: &Path, members: Vec<Vec<String>>) {
     if let Err(error) = knarr_pki::write_private(&knarr_paths::superseded(data), text.as_bytes()) {
         return error!(%error, "{WHY}; this member stopped, but failed to record the reason");
     }
-    error!("{WHY}: this member is shutting down, and will join the new group on restart");
+    error!("{WHY}: this member is superseded, and will join the new group on restart");
     terminate_self();
 }
 
@@ -108,6 +108,11 @@ impl Superseded {
     /// Reads the record of a data directory, if there is one, and moves the old store aside.
     pub(super) fn take(data: &Path) -> Result<Option<Self>, Error> {
         let note = knarr_paths::superseded(data);
+        if crate::is_blank(&note) {
+            // The store is still in place, and the newer epoch fences this member again.
+            warn!(file = %note.display(), "removing an empty file");
+            fs::remove_file(&note)?;
+        }
         let text = match fs::read_to_string(&note) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             text => text?,

@@ -280,3 +280,40 @@ fn segment_with_a_corrupt_header_is_not_deleted() {
     assert!(world.open(1).is_err());
     assert_eq!(segments(&disk), before);
 }
+
+#[test]
+fn leader_of_a_new_epoch_can_be_demoted_to_a_follower() {
+    let mut fleet = forced();
+    bring_back(&mut fleet, &[0, 1]);
+    let (store, own) = (fleet.process(2).store.clone(), id(&fleet, 2));
+    let follower = Member { role: Role::Learner, priority: 0 };
+    fleet.wait(store.change_member(own, Some(follower))).unwrap();
+    fleet.settle(8 * ELECTION);
+    write(&mut fleet, 2, "z");
+    let status = fleet.process(2).status();
+    assert!(status.members[&own] == follower && status.leader != Some(own), "{status:?}");
+}
+
+#[test]
+fn promotion_that_a_power_cut_interrupts_can_be_repeated() {
+    for changes in 0..16 {
+        let mut fleet = Fleet::new(changes, 3, 3);
+        write(&mut fleet, 2, "before");
+        (0..2).for_each(|at| fleet.crash(at));
+        fleet.settle(3 * ELECTION);
+        fleet.machines[2].disk.crash_after(changes);
+        let store = fleet.process(2).store.clone();
+        fleet.wait_for(2 * ELECTION, store.promote());
+        drop(store);
+        fleet.crash(2);
+        assert_eq!(fleet.start(2, None), Some(Start::Resume));
+        fleet.settle(3 * ELECTION);
+        let store = fleet.process(2).store.clone();
+        if !store.began_epoch() {
+            fleet.wait(store.promote()).unwrap();
+        }
+        write(&mut fleet, 2, "after");
+        assert_eq!(keys(&fleet, 2), ["after", "before"], "cut at change {changes}");
+        assert!(store.durable().0 > BUMP, "cut at change {changes}");
+    }
+}
