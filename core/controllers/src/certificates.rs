@@ -68,7 +68,8 @@ fn has(tree: &Value, condition: &str) -> bool {
     items(tree, "/status/conditions").any(|c| c["type"] == condition && c["status"] != "False")
 }
 
-/// A request that is neither denied nor issued: its cache entry, its object and its PEM text.
+/// A request that is not denied, failed, issued or terminating: its cache entry, its object and its
+/// PEM text.
 fn pending<'a>(view: &'a InformerCache, key: &Key) -> Option<(&'a CachedObject, Value, String)> {
     let row = view.get(CSRS, &key.object).filter(|row| !row.meta.deleting())?;
     let tree = row.tree();

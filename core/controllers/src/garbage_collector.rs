@@ -114,7 +114,7 @@ enum State {
     Solid,
     /// It is in foreground deletion.
     Waiting,
-    /// It does not exist.
+    /// The cache has no object with its UID.
     Gone,
 }
 

@@ -214,7 +214,8 @@ impl<'a> Job<'a> {
         self.tree["spec"]["podReplacementPolicy"] == "Failed" || !self.rules.is_empty()
     }
 
-    /// A terminating Pod may never reach phase Failed.
+    /// A terminating Pod counts as failed unless the Job waits for it, because it may never reach
+    /// phase Failed.
     fn has_failed(&self, pod: &JobPod<'_>) -> bool {
         pod.facts.finished() && !pod.has_succeeded()
             || !self.replaces_failed_only() && pod.is_terminating()
@@ -431,7 +432,8 @@ impl<'a> Job<'a> {
                 plan = plan.with_event(self.owner.event(EventKind::Normal, reason, message.into()));
             }
             let manage = self.manage();
-            // A rejected write is reported in the status before it is retried.
+            // The status is written first. After a rejected write, the retry joins that plan, so
+            // that status updates cannot postpone it.
             let waits = plan.has_requests() && self.ctx.refused.is_none();
             return if waits { plan } else { joined(plan, manage) };
         };

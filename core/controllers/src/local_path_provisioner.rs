@@ -221,7 +221,7 @@ fn delete(view: &InformerCache, row: &CachedObject) -> Plan {
     let is_host =
         |node: &&CachedObject| node.meta.labels.get(HOSTNAME).unwrap_or(&node.key.name) == host;
     let gone = || Plan::writes([Write::delete(VOLUMES, row)].into());
-    // The directory of a deleted node cannot be removed.
+    // If the node was deleted, nothing can remove the directory, so only the volume is deleted.
     let Some(node) = view.all(NODES).find(is_host) else { return gone() };
     let mut names = released(node);
     let is_told = tree["metadata"]["annotations"][DELETING] == "yes";

@@ -44,7 +44,8 @@ const INTERVAL: SignedDuration = SignedDuration::from_secs(10);
 const SLOW_INTERVAL: SignedDuration = SignedDuration::from_secs(100);
 /// A zone with more nodes is large.
 const LARGE_ZONE: usize = 50;
-/// A zone is unhealthy if more than this number, and this percentage, of its nodes are not ready.
+/// A zone is unhealthy if more than `FEW` and at least `UNHEALTHY_PERCENT` of its nodes, but not
+/// all, are not ready.
 const FEW: usize = 2;
 const UNHEALTHY_PERCENT: usize = 55;
 

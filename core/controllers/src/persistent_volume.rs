@@ -49,7 +49,7 @@ fn unbound<'a>(view: &'a InformerCache, class: &str) -> impl Iterator<Item = Key
     view.by_index(CLAIMS, &UNBOUND, class).map(|row| Key::new(CLAIMS, row.key.clone()))
 }
 
-/// The keys of the volume, its claim, and the unbound claims of its class.
+/// The keys of the volume and its claim or, if it has none, of the unbound claims of its class.
 fn keys_of_volume(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let mut keys = Vec::from([Key::new(VOLUMES, delta.latest().key.clone())]);
     for volume in delta.rows().map(CachedObject::facts::<PersistentVolume>) {
@@ -309,7 +309,7 @@ impl<'a> Binding<'a> {
         Plan::writes(bound.into_iter().chain(own).collect())
     }
 
-    /// Sets the volume's `claimRef`, unless it is set.
+    /// Sets the volume's `claimRef` to this claim, unless it already has this claim's UID.
     fn reserve(&self, volume: &CachedObject) -> Option<Write> {
         if facts(volume).claim.as_ref().is_some_and(|claim| claim.uid == self.row.meta.uid) {
             return None;
@@ -408,8 +408,8 @@ fn unbind(row: &CachedObject, volume: &PersistentVolume) -> Write {
     Write::put_exact(VOLUMES, row, "", tree)
 }
 
-/// Applies the reclaim policy to a released volume. Its provisioner deletes it; CSI volumes are
-/// deleted by their driver, even if they were created by hand.
+/// Marks a released volume Failed if nothing can apply its reclaim policy. Deletion is left to its
+/// provisioner or, for a CSI volume, to its driver, even if it was created by hand.
 fn reclaim(row: &CachedObject, volume: &PersistentVolume) -> Plan {
     let (reason, why) = match &*volume.reclaim_policy {
         "Recycle" => ("VolumeFailedRecycle", "No recycler plugin found for the volume!".into()),

@@ -210,8 +210,9 @@ fn reservations<'a>(
     })
 }
 
-/// Removes the reservations of finished Pods. A claim without reservations is deallocated, and
-/// deleted if one of those Pods owns it.
+/// Removes the reservations of finished and deleted Pods. A claim that loses its last one is
+/// deallocated if it has the scheduler's finalizer. An unreserved claim is deleted if the Pod that
+/// owns it is done or was replaced.
 fn claim(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(CLAIMS, &key.object) else { return Plan::none() };
     let (tree, namespace) = (row.tree(), &*row.key.namespace);

@@ -280,8 +280,8 @@ impl Set<'_> {
         plan
     }
 
-    /// Deletes Pods outside the ordinal range, highest first. With OrderedReady, only while all
-    /// others are available.
+    /// Deletes Pods outside the ordinal range, highest first. With OrderedReady, one at a time, and
+    /// an unavailable one only if it is the first unavailable Pod.
     fn scale_down(&self, condemned: &[Member<'_>], all: Plan) -> Plan {
         if !self.is_ordered() {
             let alive = condemned.iter().rev().filter(|pod| !pod.row.meta.deleting());

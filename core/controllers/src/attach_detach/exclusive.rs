@@ -18,7 +18,8 @@ use crate::fields::{
     NODES, PERSISTENT_VOLUMES as VOLUMES, PODS, VOLUME_ATTACHMENTS as ATTACHMENTS,
 };
 
-/// Whether a volume can be attached to one node only. Without access modes, its driver decides.
+/// Whether a volume can be attached to one node only. Without access modes it is false, which
+/// leaves the decision to the driver.
 pub(super) fn is_exclusive(volume: &CachedObject) -> bool {
     let modes = &volume.facts::<PersistentVolume>().terms.access_modes;
     let mut modes = modes.iter().map(|mode| &**mode).peekable();

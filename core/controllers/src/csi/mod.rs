@@ -70,7 +70,7 @@ struct Callee<'a> {
 }
 
 impl<'a> Controller<'a> {
-    /// `None` if the driver runs its own sidecars.
+    /// `None` if the driver has no CSIDriver, or that leaves the calls to the driver's sidecars.
     fn of(view: &'a InformerCache, driver: &'a str) -> Option<Result<Self, String>> {
         let row = view.get(CSI_DRIVERS, &ObjectKey::new("", driver))?;
         let said = row.facts::<CsiDriver>().controller()?;

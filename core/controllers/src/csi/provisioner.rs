@@ -288,7 +288,7 @@ impl<'a> ClaimContext<'a> {
     }
 
     /// The instance to call: for node-local volumes, that on the selected node. With Immediate
-    /// binding, the next node is tried after a failure.
+    /// binding, the next node is tried after a final error.
     fn callee(&self, ctx: &Ctx<'_>) -> Result<Callee<'a>, String> {
         let is_begun = self.row.meta.has_finalizer(PROVISIONING);
         if self.driver.mode == ControllerMode::Central || is_begun || !self.immediate {

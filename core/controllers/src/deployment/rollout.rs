@@ -99,7 +99,8 @@ impl<'a> Rollout<'a> {
         }
     }
 
-    /// Ends a step. Deletes old ReplicaSets once the rollout is complete.
+    /// Ends a step. Once the rollout is complete, deletes idle old ReplicaSets beyond the history
+    /// limit.
     fn finish(self) -> Plan {
         let mut plan = self.rollout_status();
         if self.complete(&self.deployment.tree["status"]) {

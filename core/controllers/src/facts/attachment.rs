@@ -25,7 +25,7 @@ pub(crate) struct VolumeAttachment {
     pub(crate) is_attached: bool,
     /// Why the driver could not attach it, or empty.
     pub(crate) error: Box<str>,
-    /// Since when an unused volume waits to be unmounted from a NotReady node.
+    /// Since when an unused volume waits to be unmounted from a NotReady or deleted node.
     pub(crate) unmount_awaited: Option<Timestamp>,
 }
 

@@ -59,7 +59,8 @@ impl Service {
     }
 
     /// Whether two Services may share a load balancer address: they have the same sharing key, no
-    /// common port and, with the Local policy, the same selector.
+    /// common port and the same external traffic policy. With Local they also need the same
+    /// selector, because traffic reaches only the endpoints of the node that receives it.
     pub(crate) fn shares_with(&self, other: &Self) -> bool {
         let key = |service: &'_ Self| service.wish.as_ref()?.sharing_key.clone();
         let same_nodes = !self.has_local_policy && !other.has_local_policy

@@ -16,7 +16,8 @@ use crate::fields::{items, text, time};
 
 /// The CPU initialization period, in which a Pod may use more CPU than later.
 const CPU_INITIALIZATION: SignedDuration = SignedDuration::from_mins(5);
-/// The initial readiness delay. A Pod that has been unready since then counts as never ready.
+/// The initial readiness delay. An unready Pod whose last transition was within this time of its
+/// start counts as never ready.
 const INITIAL_READINESS: SignedDuration = SignedDuration::from_secs(30);
 /// The default tolerance around a metric's target.
 const TOLERANCE: f64 = 0.1;

@@ -65,7 +65,8 @@ impl<'a> JobPod<'a> {
         [INDEX_FAILURES, IGNORED_FAILURES].map(|key| number(key).unwrap_or(0))
     }
 
-    /// When its last container terminated, or else when it became unready or its deletion was due.
+    /// When its last container terminated; or else when it became unready, its deletion was
+    /// requested, or it was created.
     pub(super) fn finished_at(&self) -> Option<Timestamp> {
         let tree = self.row.tree();
         let ends: Vec<Option<Timestamp>> = items(&tree, "/status/containerStatuses")

@@ -49,8 +49,9 @@ fn rank(pod: &Pod<'_>, crowd: usize, now: Timestamp) -> Rank {
     )
 }
 
-/// An age rounded to a power of two, so that Pods of similar age rank equally. Upstream compares
-/// UIDs as soon as two ages are similar, which is not a total order, so here the UID comes last.
+/// The base-2 logarithm of an age. Pods of similar age rank equally, so that the youngest is not
+/// always deleted. Upstream compares UIDs as soon as two ages are similar, which is not a total
+/// order when some are exactly equal, so here the UID comes last.
 fn age(at: Option<Timestamp>, now: Timestamp) -> i64 {
     match at.map(|at| now.duration_since(at).as_nanos()) {
         None => -2,

@@ -140,7 +140,8 @@ pub(super) fn settle(view: &InformerCache, row: &CachedObject, pools: &[&CachedO
     }
 }
 
-/// Whether a Service's address still matches its request, and no older Service holds it.
+/// Whether a Service's address still matches its request and its pools, is no node's, and may be
+/// shared with every older Service that holds it.
 fn may_keep(
     view: &InformerCache,
     row: &CachedObject,
