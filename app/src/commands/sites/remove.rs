@@ -46,8 +46,12 @@ pub(crate) async fn run(data: &Path, flags: &RemoveFlags) -> Result<(), Fatal> {
     // First, because a server that removes itself can no longer write.
     if let Ok(Some((client, ids))) = tokens {
         for id in ids {
-            server_token::revoke(&client, &id).await?;
-            println!("Revoked token {id}.");
+            match server_token::revoke(&client, &id).await {
+                Ok(_) => println!("Revoked token {id}."),
+                Err(why) => {
+                    println!("WARNING: token {id} stays valid; use `knarr token revoke`: {why}");
+                }
+            }
         }
     }
     check_refusal(&ask(data, Request::Remove, id).await?)?;
