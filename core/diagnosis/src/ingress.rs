@@ -47,12 +47,14 @@ pub(crate) fn explain(ingress: &Object<'_>, cluster: &Snapshot) -> Option<Findin
             causes.extend(taken_hosts(ingress, cluster));
             causes.extend(paths(ingress, cluster));
             causes.extend(events::current_warnings(ingress, CHECKED, cluster));
+            let auth_url = refused_auth_url(ingress, cluster).filter(|_| !review.is_refused());
+            causes.extend(auth_url.map(Finding::new));
             if causes.is_empty() && !review.is_refused() && !has_address(ingress) {
                 let remedy =
                     "check that the gateway is enabled, and that ports 80 and 443 are free";
                 causes.push(Finding::new("the gateway has not given it an address").remedy(remedy));
             }
-            let summary = match (review.is_refused(), causes.is_empty()) {
+            let summary = match (review.is_refused() || auth_url.is_some(), causes.is_empty()) {
                 (true, _) => "is not served",
                 (false, true) => "is served without some of its annotations",
                 (false, false) => "does not serve all of its requests",
@@ -65,6 +67,13 @@ pub(crate) fn explain(ingress: &Object<'_>, cluster: &Snapshot) -> Option<Findin
                 .if_caused()
         }
     }
+}
+
+/// Only the gateway knows what would answer an `auth-url`. Its Event holds until the Ingress gets
+/// an address.
+fn refused_auth_url<'a>(ingress: &Object<'_>, cluster: &'a Snapshot) -> Option<&'a str> {
+    let why = events::newest(ingress, &["NotServed"], cluster)?.strip_prefix("Not served: ")?;
+    (why.starts_with("auth-url: ") && !has_address(ingress)).then_some(why)
 }
 
 fn has_address(ingress: &Object<'_>) -> bool {

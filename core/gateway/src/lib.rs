@@ -12,6 +12,7 @@
 extern crate alloc;
 
 mod access;
+mod auth_target;
 mod canary;
 mod checks;
 mod classes;

@@ -7,8 +7,9 @@ use crate::canary;
 use crate::model::{Claim, Role};
 use crate::table::{HostTable, Terms};
 
-/// The table of the namespace of the first primary claim.
-pub(crate) fn table<C: Clone>(claims: &[&Claim<C>]) -> Option<HostTable<C>> {
+/// The table of the namespace of the first primary claim. `all` also has the claims that the
+/// hostname's owner does not admit.
+pub(crate) fn table<C: Clone>(claims: &[&Claim<C>], all: &[&Claim<C>]) -> Option<HostTable<C>> {
     let first = claims.iter().find(|claim| claim.role == Role::Primary)?;
     let own = claims.iter().copied();
     let own = own.filter(|claim| claim.claimant.namespace == first.claimant.namespace);
@@ -36,6 +37,8 @@ pub(crate) fn table<C: Clone>(claims: &[&Claim<C>]) -> Option<HostTable<C>> {
     let canaries = canary::attach(&mut entries, canaries.iter().flat_map(|claim| &claim.entries));
     let mut table = HostTable::new(entries.into_iter(), terms, first.claimant.clone());
     table.canaries = canaries;
+    let foreign = all.iter().filter(|claim| claim.claimant.namespace != first.claimant.namespace);
+    table.foreign = foreign.flat_map(|claim| &claim.entries).cloned().collect();
     Some(table)
 }
 

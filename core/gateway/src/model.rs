@@ -14,6 +14,7 @@ use knarr_kube_proxy_core::{Key, Protocol as Transport, Services};
 use knarr_reconcile_core::Change;
 use serde_json::{Value, json};
 
+use crate::auth_target::AuthProblem;
 use crate::cluster::{Cluster, Id, Kind};
 use crate::expressions::Expressions;
 use crate::facts::{Address, Policy};
@@ -105,6 +106,8 @@ pub(crate) struct Offer<C> {
     pub(crate) has_status: bool,
     /// Whether an Ingress serves no client.
     pub(crate) is_refused: bool,
+    /// Whether an Ingress has an `auth-url`.
+    pub(crate) has_auth_url: bool,
     /// An Ingress's problems that only the gateway can detect.
     pub(crate) warnings: Vec<String>,
 }
@@ -112,8 +115,18 @@ pub(crate) struct Offer<C> {
 impl<C> Default for Offer<C> {
     fn default() -> Self {
         let (references, claims, names, backends, attached) = Default::default();
-        let (has_status, is_refused, warnings) = Default::default();
-        Self { references, claims, names, backends, attached, has_status, is_refused, warnings }
+        let (has_status, is_refused, has_auth_url, warnings) = Default::default();
+        Self {
+            references,
+            claims,
+            names,
+            backends,
+            attached,
+            has_status,
+            is_refused,
+            has_auth_url,
+            warnings,
+        }
     }
 }
 
@@ -138,6 +151,8 @@ pub struct Model<C> {
     regrouped: BTreeSet<Key>,
     /// The kinds that annotations have referred to.
     referenced: BTreeSet<Kind>,
+    /// The Ingresses that have an `auth-url`, with what their statuses report about it.
+    auth_problems: BTreeMap<Key, Option<AuthProblem>>,
     /// What is to be written.
     statuses: BTreeMap<Id, Value>,
     router: Router<C>,
@@ -171,6 +186,7 @@ impl<C: Clone + PartialEq> Model<C> {
             changed,
             regrouped,
             referenced: BTreeSet::new(),
+            auth_problems: BTreeMap::new(),
             statuses,
             router,
         }
@@ -285,6 +301,11 @@ impl<C: Clone + PartialEq> Model<C> {
             let (mut offer, status) = self.offer(&id);
             let had_status = self.offers.get(&id).is_some_and(|offer| offer.has_status);
             offer.has_status = status.is_some();
+            if offer.has_auth_url {
+                self.auth_problems.insert(id.1.clone(), None);
+            } else if id.0 == Kind::Ingress {
+                self.auth_problems.remove(&id.1);
+            }
             places.extend(self.replace(&id, offer));
             match status {
                 Some(status) => drop(self.statuses.insert(id, status)),
@@ -299,10 +320,30 @@ impl<C: Clone + PartialEq> Model<C> {
             let all = self.claimants.range((host.clone(), (None, (0, Protocol::Http)))..);
             places.extend(all.map(|(place, _)| place.clone()).take_while(|place| place.0 == host));
         }
+        let mut namespaces = BTreeSet::new();
         for (host, port) in places {
+            namespaces.extend(self.serving_namespace(port, &host));
             self.merge(port, &host);
+            namespaces.extend(self.serving_namespace(port, &host));
         }
+        namespaces.iter().for_each(|namespace| self.review_auth_urls(namespace));
         self.router.clone()
+    }
+
+    fn serving_namespace(&self, port: LocalPort, host: &str) -> Option<Box<str>> {
+        Some(self.router.ports.get(&port)?.get(host)?.claimant.namespace.clone())
+    }
+
+    /// An `auth-url` can lead to any host of its Ingress's namespace.
+    fn review_auth_urls(&mut self, namespace: &str) {
+        let all = self.auth_problems.range_mut(Key::new(namespace, "")..);
+        for (key, known) in all.take_while(|(key, _)| key.namespace == namespace) {
+            let id = (Kind::Ingress, key.clone());
+            let problem = self.offers.get(&id).and_then(|offer| self.router.auth_problem(offer));
+            if core::mem::replace(known, problem) != problem {
+                self.statuses.insert(id, Value::Null);
+            }
+        }
     }
 
     /// What is to be looked at next. What depends on a Gateway's ListenerSets comes once, after all
@@ -640,7 +681,17 @@ impl<C: Clone + PartialEq> Model<C> {
         let tls = tls.transpose().ok()?.map(Arc::new);
         let endpoints = endpoints(&self.cluster.services, key, &found.name);
         let is_http2 = found.app_protocol == "kubernetes.io/h2c";
-        Some(Backend { endpoints, is_http2, tls, sources: self.config.sources.clone() })
+        let target_port = match &*found.target {
+            "" => found.port.to_string().into(),
+            target => target.into(),
+        };
+        Some(Backend {
+            endpoints,
+            is_http2,
+            tls,
+            sources: self.config.sources.clone(),
+            target_port,
+        })
     }
 
     /// Makes the table of a hostname anew, from the claims of one namespace: of those that the
@@ -648,15 +699,16 @@ impl<C: Clone + PartialEq> Model<C> {
     fn merge(&mut self, port: LocalPort, host: &str) {
         let place = (host.into(), port);
         let claimants = self.claimants.get(&place).into_iter().flatten();
-        let mut claims: Vec<&Claim<C>> =
+        let all: Vec<&Claim<C>> =
             claimants.filter_map(|id| self.offers.get(id)?.claims.get(&place)).collect();
+        let mut claims = all.clone();
         if let Some(owner) = self.router.owners.get(host) {
             claims.retain(|claim| owner.admits(&claim.claimant));
         }
         claims.sort_by_cached_key(|&claim| {
             (!claim.has_rules(), self.owners.seniority(&claim.claimant), &claim.origin)
         });
-        let table = merge::table(&claims);
+        let table = merge::table(&claims, &all);
         let hosts = self.router.ports.entry(port).or_default();
         let old = hosts.get(host).map(|table| ingress::outcome(table));
         if old != table.as_ref().map(ingress::outcome) {
@@ -678,7 +730,8 @@ impl<C: Clone + PartialEq> Model<C> {
             let status = match kind {
                 Kind::Ingress => {
                     let offer = self.offers.get(&(kind, key.clone())).filter(|it| it.has_status)?;
-                    ingress::status(offer, &self.router, &self.config, &mut warnings)
+                    let auth = self.auth_problems.get(&key).copied().flatten();
+                    ingress::status(offer, auth, &self.router, &self.config, &mut warnings)
                 }
                 Kind::Gateway => self.gateway_status(&key)?,
                 Kind::ListenerSet => self.listener_set_status(&key)?,

@@ -10,6 +10,7 @@ use core::net::{IpAddr, SocketAddr};
 use knarr_api_core::ip::{Cidr, Class};
 
 use crate::access::Denial;
+use crate::auth_target::Conflict;
 use crate::checks::{Check, ExternalAuth};
 use crate::clients::ClientTls;
 use crate::filters::Redirect;
@@ -81,6 +82,8 @@ pub struct Backend {
     /// The TLS settings for the endpoints; `None` for plaintext.
     pub tls: Option<Arc<BackendTls>>,
     pub(crate) sources: Arc<[(Cidr, IpAddr)]>,
+    /// The Service port's `targetPort`, which is the same however a rule names the port.
+    pub(crate) target_port: Box<str>,
 }
 
 impl Backend {
@@ -157,7 +160,7 @@ impl<C> Router<C> {
     /// Who answers for a name at a port: that of the most specific hostname, whatever its paths.
     /// At a port where its owner does not serve it, nobody else's wildcard or default does,
     /// but for that of a Gateway at an address of its own.
-    fn host(&self, port: LocalPort, host: &str) -> Option<&HostTable<C>> {
+    pub(crate) fn host(&self, port: LocalPort, host: &str) -> Option<&HostTable<C>> {
         let own = self.ports.get(&port).filter(|_| port.0.is_some());
         let hosts = own.or_else(|| self.ports.get(&(None, port.1)))?;
         let owner = || host::candidates(host).find_map(|name| self.owners.get(name));
@@ -197,6 +200,10 @@ impl<C> Router<C> {
         }
         if is_plain && rule.https_redirect == HttpsRedirect::Exempt {
             checks.retain(|check| !matches!(**check, Check::Certificate(_)));
+        }
+        let mut conflicts = checks.iter().filter_map(|it| self.auth_conflict(it, rule, port, head));
+        if conflicts.any(Conflict::is_refused) {
+            return Err(NoRoute::Denied(Denial::Refused));
         }
         checks.sort_by_key(|check| check.order());
         Ok(Decision { rule: rule.clone(), prefix, checks, backend })

@@ -58,6 +58,16 @@ impl PathMatch {
         let path = normalised_path(path).unwrap_or(path.into());
         Self::Prefix(path.trim_end_matches('/').into())
     }
+
+    pub(crate) fn matches(&self, path: &str, steps: &Steps) -> bool {
+        match self {
+            Self::Exact(own) => **own == *path,
+            Self::Prefix(own) => {
+                path.strip_prefix(&**own).is_some_and(|it| it.is_empty() || it.starts_with('/'))
+            }
+            Self::Regex(regex) => regex.fits(path, steps),
+        }
+    }
 }
 
 /// Which text.

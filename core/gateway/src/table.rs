@@ -81,6 +81,10 @@ pub(crate) struct HostTable<C> {
     pub(crate) is_restricted: bool,
     /// The canary Ingresses that have a share of some rule.
     pub(crate) canaries: BTreeSet<Key>,
+    /// The entries with an `auth-url`, each with that check.
+    pub(crate) protected: Vec<(Arc<Entry>, Arc<Check>)>,
+    /// The entries of other namespaces for this hostname, which are not served.
+    pub(crate) foreign: Vec<Arc<Entry>>,
 }
 
 impl<C> HostTable<C> {
@@ -90,7 +94,7 @@ impl<C> HostTable<C> {
         claimant: Claimant,
     ) -> Self {
         let (exact, prefixes, regexes, longest, guarded, is_restricted) = Default::default();
-        let canaries = BTreeSet::new();
+        let (canaries, protected, foreign) = Default::default();
         let mut table = Self {
             terms,
             claimant,
@@ -101,6 +105,8 @@ impl<C> HostTable<C> {
             guarded,
             is_restricted,
             canaries,
+            protected,
+            foreign,
         };
         let mut uses_regex = false;
         for entry in entries {
@@ -108,6 +114,8 @@ impl<C> HostTable<C> {
             table.is_restricted |=
                 entry.rule.access != Access::Open || !entry.rule.checks.is_empty();
             table.guarded.extend(entry.guard.is_some().then(|| entry.clone()));
+            let external = entry.rule.checks.iter().find(|it| matches!(***it, Check::External(_)));
+            table.protected.extend(external.map(|check| (entry.clone(), check.clone())));
             let bucket = match &entry.path {
                 PathMatch::Exact(path) => table.exact.entry(path.clone()).or_default(),
                 PathMatch::Prefix(path) => {
@@ -169,7 +177,11 @@ impl<C> HostTable<C> {
         Ok(found.map(|(entry, prefix)| (&entry.rule, prefix)))
     }
 
-    fn best_match(&self, head: &RequestHead<'_>, steps: &Steps) -> Option<(&Entry, usize)> {
+    pub(crate) fn best_match(
+        &self,
+        head: &RequestHead<'_>,
+        steps: &Steps,
+    ) -> Option<(&Entry, usize)> {
         let fits = |entry: &&Arc<Entry>| entry.conditions.fit(head, steps);
         if let Some(entry) = self.exact.get(head.path).and_then(|all| all.iter().find(fits)) {
             return Some((entry, head.path.len()));

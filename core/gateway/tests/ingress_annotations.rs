@@ -24,6 +24,12 @@ fn ingress(host: &str, paths: &[&str], annotations: &[(&str, &str)]) -> Value {
         "rules": [{"host": host, "http": {"paths": paths}}]})
 }
 
+/// The Ingress with its first path leading to another Service.
+fn to(service: &str, mut ingress: Value) -> Value {
+    ingress["rules"][0]["http"]["paths"][0]["backend"]["service"]["name"] = service.into();
+    ingress
+}
+
 fn with_tls(mut ingress: Value) -> Value {
     ingress["tls"] = json!([{"secretName": "s"}]);
     ingress
@@ -82,7 +88,7 @@ fn ssl_redirect_does_not_cross_hosts_or_namespaces() {
 #[test]
 fn auth_url_is_self_referential_only_on_the_same_host_and_port() {
     let (http, https) = ((80, Protocol::Http), (443, Protocol::Tls));
-    let open = || ("a", ingress("open.example", &["/"], &[]));
+    let open = || ("a", to("sso", ingress("open.example", &["/"], &[])));
     for (url, expected) in [
         ("http://open.example/auth", true),
         ("http://$host/auth", true),
@@ -122,4 +128,114 @@ fn long_path_is_matched_against_many_regexes() {
     let world = world_of(&[("a", ingress("h", &paths, &[REGEX]))]);
     let url = format!("http://h/SERVICE199/{}", "a".repeat(2000));
     assert_eq!(world.ask("GET", &url), SERVED);
+}
+
+const PROTECTED: &str = "External check, a/admin:80 (no such port)";
+
+fn protected(host: &str, path: &str, url: &str) -> Value {
+    to("admin", ingress(host, &[path], &[("auth-url", url)]))
+}
+
+fn oauth2(host: &str, path: &str) -> Value {
+    to("oauth2", ingress(host, &[path], &[]))
+}
+
+#[test]
+fn auth_url_is_refused_until_its_path_has_a_rule_in_the_namespace() {
+    let mut default = ingress("h", &[], &[]);
+    default["defaultBackend"] = json!({"service": {"name": "web", "port": {"number": 80}}});
+    let sites = [
+        ingress("h", &["/"], &[]),
+        ingress("h", &["/(.*)"], &[REGEX]),
+        ingress("h", &["/app"], &[]),
+        ingress("h", &["/app(/|$)(.*)"], &[REGEX]),
+        default,
+    ];
+    // A host without a dot would name a Service.
+    let dotted = |ingress: &Value| ingress.to_string().replace("\"h\"", "\"h.example\"");
+    for site in &sites {
+        for url in ["http://$host/app/oauth2/auth", "http://h.example/app/oauth2/auth"] {
+            let (mut world, proxy) = (world_of(&[]), dotted(&oauth2("h", "/app/oauth2/auth")));
+            let ask = |world: &World| world.ask("GET", "http://h.example/app/admin/users/all");
+            let admin = dotted(&protected("h", "/app/admin/users", url));
+            world.line(&format!("ingress a/site {}", dotted(site)));
+            let status = world.line(&format!("ingress a/admin {admin}"));
+            assert!(status.contains("Not served: auth-url: its path"), "{site} {url} {status}");
+            assert!(status.contains(r#"a/admin {"loadBalancer":{"ingress":null}}"#), "{status}");
+            assert_eq!(ask(&world), "503", "{site} {url}");
+            world.line(&format!("ingress b/oauth2 {proxy}"));
+            assert_eq!(ask(&world), "503", "{site} {url}");
+
+            let status = world.line(&format!("ingress a/oauth2 {proxy}"));
+            assert!(status.contains(r#"a/admin {"loadBalancer":{"ingress":[{"#), "{status}");
+            assert!(!status.contains("auth-url"), "{status}");
+            assert_eq!(ask(&world), PROTECTED, "{site} {url}");
+            let status = world.line("delete ingress a/oauth2");
+            assert!(status.contains("Not served: auth-url: its path"), "{site} {url} {status}");
+        }
+    }
+}
+
+#[test]
+fn auth_url_is_refused_on_wildcards_and_on_every_host_of_its_ingress() {
+    let world = world_of(&[
+        ("a", ingress("*.example", &["/"], &[])),
+        ("a", protected("*.example", "/admin", "http://$host/auth")),
+    ]);
+    assert_eq!(world.ask("GET", "http://x.example/admin"), "503");
+    assert_eq!(world.ask("GET", "http://x.example/"), SERVED);
+
+    let mut admin = protected("h.example", "/admin", "http://h.example/auth");
+    let mut www = admin["rules"][0].clone();
+    www["host"] = "www.example".into();
+    admin["rules"].as_array_mut().unwrap().push(www);
+    let world = world_of(&[("a", ingress("h.example", &["/"], &[])), ("a", admin)]);
+    assert_eq!(world.ask("GET", "http://www.example/admin"), "503");
+}
+
+#[test]
+fn auth_url_is_refused_if_it_names_the_protected_backend() {
+    let ports = "[{name: http, port: 80, targetPort: 8080}, {name: alt, port: 81, targetPort: 8080}, \
+                 {name: sidecar, port: 4180}]";
+    for (url, is_refused) in [
+        ("http://admin/auth", true),
+        ("http://admin.a.svc.cluster.local/auth", true),
+        ("http://admin:81/auth", true),
+        ("http://$host/own", true),
+        ("http://admin:4180/auth", false),
+        ("http://web/auth", false),
+    ] {
+        let mut world = world_of(&[("a", to("admin", ingress("h", &["/own"], &[])))]);
+        world.line(&format!("service a/admin {ports}"));
+        let status = world.line(&format!("ingress a/admin {}", protected("h", "/admin", url)));
+        assert_eq!(status.contains("the protected backend"), is_refused, "{url} {status}");
+        assert_eq!(world.ask("GET", "http://h/admin") == "503", is_refused, "{url}");
+    }
+}
+
+#[test]
+fn auth_url_is_refused_if_a_canary_joins_it_to_the_protected_backend() {
+    let canary = [("canary", "true"), ("canary-weight", "10")];
+    for (path, service) in [("/oauth2", "admin"), ("/admin", "oauth2")] {
+        let admin = protected("h", "/admin", "http://$host/oauth2/auth");
+        let mut world = world_of(&[("a", oauth2("h", "/oauth2")), ("a", admin)]);
+        assert_eq!(world.ask("GET", "http://h/admin"), PROTECTED);
+        let canary = to(service, ingress("h", &[path], &canary));
+        let status = world.line(&format!("ingress a/canary {canary}"));
+        assert!(status.contains("the protected backend"), "{status}");
+        assert_eq!(world.ask("GET", "http://h/admin"), "503");
+    }
+}
+
+#[test]
+fn foreign_path_refuses_an_auth_url_only_if_a_catch_all_would_answer() {
+    for (own, expected) in [("/", "503"), ("/oauth2", PROTECTED)] {
+        let admin = protected("h", "/", "http://sso.example/oauth2/auth");
+        let mut world = world_of(&[("a", oauth2("sso.example", own)), ("a", admin)]);
+        world.line(&format!("ingress b/all {}", oauth2("sso.example", "/")));
+        assert_eq!(world.ask("GET", "http://h/"), PROTECTED);
+        let status = world.line(&format!("ingress b/o {}", oauth2("sso.example", "/oauth2/auth")));
+        assert!(status.contains("auth-url: its path is in an Ingress of another"), "{status}");
+        assert_eq!(world.ask("GET", "http://h/"), expected);
+    }
 }

@@ -146,6 +146,7 @@ impl Ingress {
         let hosts = self.entries(&origin, &rules, &mut lookup);
         let mut offer = lookup.offer;
         offer.is_refused = rules.shared.access == Access::Refused;
+        offer.has_auth_url = review.settings.auth_url.is_some();
         if review.is_canary && offer.is_refused {
             return offer;
         }

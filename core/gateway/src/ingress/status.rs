@@ -8,6 +8,7 @@ use alloc::vec::Vec;
 use knarr_kube_proxy_core::Key;
 use serde_json::{Value, json};
 
+use crate::auth_target::AuthProblem;
 use crate::model::{Claim, Config, Offer, Role};
 use crate::router::Router;
 use crate::table::HostTable;
@@ -20,6 +21,7 @@ pub(crate) fn outcome<C>(table: &HostTable<C>) -> (&str, &BTreeSet<Key>, bool) {
 /// An Ingress has addresses unless it is refused or none of its hosts is served.
 pub(crate) fn status<C>(
     offer: &Offer<C>,
+    auth: Option<AuthProblem>,
     router: &Router<C>,
     config: &Config,
     warnings: &mut Vec<String>,
@@ -43,8 +45,10 @@ pub(crate) fn status<C>(
         false => "Not served: another namespace serves requests without a matching host",
     });
     warnings.extend(offer.warnings.iter().cloned().chain(problem.or(unused.map(String::from))));
+    warnings.extend(auth.map(AuthProblem::message));
+    let is_refused = offer.is_refused || auth.is_some_and(|problem| problem.is_total);
     let addresses = config.addresses.iter().map(|ip| json!({"ip": ip.to_string()}));
-    let addresses = (is_served && !offer.is_refused).then(|| addresses.collect::<Value>());
+    let addresses = (is_served && !is_refused).then(|| addresses.collect::<Value>());
     json!({"loadBalancer": {"ingress": addresses}})
 }
 

@@ -1,0 +1,187 @@
+//! Detects an `auth-url` that an application would answer in place of an authentication service.
+//!
+//! Any status 2xx admits the client, and many applications answer 200 for every path. The router
+//! refuses such requests, and the Ingress's status reports the same conflict.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::sync::Arc;
+
+use crate::checks::{Check, ExternalAuth};
+use crate::model::{Offer, Role};
+use crate::router::{LocalPort, Router};
+use crate::rule::{Entry, RequestHead, Rule, WeightedBackend};
+use crate::steps::Steps;
+use crate::table::HostTable;
+
+/// A rule that matches this path is a catch-all: a prefix `/`, a default backend or `/(.*)`.
+const UNRELATED_PATH: &str = "/unrelatedpath";
+
+/// Why the target of an `auth-url` may be no authentication service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Conflict {
+    /// It is a backend of the protected rule.
+    OwnBackend,
+    /// It is the rule for the rest of the protected host.
+    Application,
+    /// It is a catch-all, which stands in for the unserved path of another namespace.
+    ForeignPath,
+    /// It needs authentication itself. The data plane fails the authentication request.
+    Loop,
+    /// It is a rule for that part of the host, but another namespace has a longer, unserved path.
+    /// Only a warning: otherwise any namespace could disable another's authentication service.
+    LongerForeignPath,
+}
+
+impl Conflict {
+    /// Whether the router refuses the request.
+    pub(crate) fn is_refused(self) -> bool {
+        !matches!(self, Self::Loop | Self::LongerForeignPath)
+    }
+
+    fn cause(self) -> &'static str {
+        match self {
+            Self::OwnBackend => "the protected backend would answer it itself",
+            Self::Application => "its path has no rule of its own, so the application would answer",
+            Self::ForeignPath | Self::LongerForeignPath => {
+                "its path is in an Ingress of another namespace, which is not served on that host"
+            }
+            Self::Loop => "the rule for its path needs authentication itself",
+        }
+    }
+}
+
+/// The conflict that an Ingress's status reports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct AuthProblem {
+    conflict: Conflict,
+    /// Whether all of the Ingress's protected paths fail.
+    pub(crate) is_total: bool,
+}
+
+impl AuthProblem {
+    pub(crate) fn message(self) -> String {
+        let effect = match self.conflict {
+            Conflict::LongerForeignPath => "A shorter path gets the authentication requests",
+            _ if self.is_total => "Not served",
+            _ => "Some paths are not served",
+        };
+        format!(
+            "{effect}: auth-url: {}; name the authentication service as \
+             SERVICE.NAMESPACE.svc (in another namespace with a ReferenceGrant), or add a rule \
+             for its path in this namespace",
+            self.conflict.cause()
+        )
+    }
+}
+
+impl<C> Router<C> {
+    /// The conflict of a check for a request that arrived at a port and matched `protected`.
+    pub(crate) fn auth_conflict(
+        &self,
+        check: &Arc<Check>,
+        protected: &Rule,
+        arrival: LocalPort,
+        head: &RequestHead<'_>,
+    ) -> Option<Conflict> {
+        let Check::External(auth) = &**check else { return None };
+        let is_own = |target: &WeightedBackend| {
+            protected.backends.iter().any(|own| self.is_same_backend(own, target))
+        };
+        let Some((table, target)) = self.auth_rule(auth, arrival, head) else {
+            return is_own(&auth.backend).then_some(Conflict::OwnBackend);
+        };
+        let authenticates = |it: &Arc<Check>| matches!(**it, Check::Basic(_) | Check::External(_));
+        if target.rule.checks.iter().any(authenticates) {
+            return Some(Conflict::Loop);
+        }
+        let own = target.rule.backends.iter().any(is_own).then_some(Conflict::OwnBackend);
+        rule_conflict(table, target, check, auth).or(own)
+    }
+
+    /// The rule that gets the authentication request, if that goes through the routing table.
+    fn auth_rule(
+        &self,
+        auth: &ExternalAuth,
+        arrival: LocalPort,
+        head: &RequestHead<'_>,
+    ) -> Option<(&HostTable<C>, &Entry)> {
+        let host = auth.url.host.as_deref().unwrap_or(head.host);
+        let port = self.auth_port(auth, arrival, host).filter(|_| !auth.is_service)?;
+        let table = self.host(port, host)?;
+        let (path, method) = (&*auth.url.path, &*auth.method);
+        let header = &|name: &str| (head.header)(name);
+        let request = RequestHead { client: head.client, host, path, query: "", method, header };
+        Some((table, table.best_match(&request, &Steps::default())?.0))
+    }
+
+    fn is_same_backend(&self, one: &WeightedBackend, other: &WeightedBackend) -> bool {
+        if one.name.is_empty() || other.name.is_empty() {
+            return one.external.is_some() && one.external == other.external;
+        }
+        let is_same_service = one.name.split(':').next() == other.name.split(':').next();
+        let target = |it: &WeightedBackend| self.backend(&it.name).map(|it| &it.target_port);
+        let is_same_port = || target(one).is_some() && target(one) == target(other);
+        one.name == other.name || is_same_service && is_same_port()
+    }
+
+    /// What the status of an Ingress says about its `auth-url`.
+    pub(crate) fn auth_problem(&self, offer: &Offer<C>) -> Option<AuthProblem> {
+        let (mut failure, mut warning, mut is_total) = (None, None, true);
+        for ((name, port), claim) in offer.claims.iter().filter(|it| it.1.role != Role::Canary) {
+            let Some(table) = self.ports.get(port).and_then(|all| all.get(name)) else { continue };
+            let is_wildcard = name.is_empty() || name.starts_with('.');
+            let host = &format!("{}{name}", if is_wildcard { "_" } else { "" });
+            let (client, header) = ([0; 4].into(), &|_: &str| None);
+            let head = RequestHead { client, host, path: "/", query: "", method: "GET", header };
+            for (entry, check) in &table.protected {
+                if entry.rank.origin.object != claim.origin.object {
+                    continue;
+                }
+                let conflict = self.auth_conflict(check, &entry.rule, *port, &head);
+                is_total &= conflict.is_some();
+                failure = failure.or(conflict);
+                warning = warning.or_else(|| self.longer_foreign_path(check, *port, &head));
+            }
+        }
+        failure.or(warning).map(|conflict| AuthProblem { conflict, is_total })
+    }
+
+    fn longer_foreign_path(
+        &self,
+        check: &Check,
+        arrival: LocalPort,
+        head: &RequestHead<'_>,
+    ) -> Option<Conflict> {
+        let Check::External(auth) = check else { return None };
+        let (table, target) = self.auth_rule(auth, arrival, head)?;
+        let (path, steps) = (&*auth.url.path, Steps::default());
+        let length = |entry: &Entry| entry.ingress_path.as_ref().map_or(0, |it| it.0.len());
+        let mut longer = table.foreign.iter().filter(|it| length(it) > length(target));
+        longer.any(|it| it.path.matches(path, &steps)).then_some(Conflict::LongerForeignPath)
+    }
+}
+
+/// Whether the rule that gets the authentication request was written for something else.
+fn rule_conflict<C>(
+    table: &HostTable<C>,
+    target: &Entry,
+    check: &Arc<Check>,
+    auth: &ExternalAuth,
+) -> Option<Conflict> {
+    let matches = |entry: &Entry, path: &str| entry.path.matches(path, &Steps::default());
+    let mut protected = table.protected.iter().filter(|(_, own)| Arc::ptr_eq(own, check));
+    if !matches(target, UNRELATED_PATH) {
+        let mut paths = protected.filter_map(|(entry, _)| entry.ingress_path.as_ref());
+        return paths.any(|(path, _)| matches(target, path)).then_some(Conflict::Application);
+    }
+    // Other namespaces' expressions share one budget.
+    let steps = Steps::default();
+    let is_meant = |entry: &Arc<Entry>| {
+        entry.path.matches(&auth.url.path, &steps) && !entry.path.matches(UNRELATED_PATH, &steps)
+    };
+    if table.foreign.iter().any(is_meant) {
+        return Some(Conflict::ForeignPath);
+    }
+    (auth.url.host.is_none() || protected.next().is_some()).then_some(Conflict::Application)
+}
