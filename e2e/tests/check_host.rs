@@ -98,3 +98,15 @@ fn node_refuses_to_start_with_read_only_cgroups() {
         assert!(refusal.contains("cgroups: "), "{refusal}");
     });
 }
+
+#[test]
+fn host_check_reports_a_missing_br_netfilter() {
+    alone(|machine| {
+        sh(
+            machine,
+            "mount -t tmpfs none /proc/sys/net/bridge
+             [ ! -e /sbin/modprobe ] || mount --bind /bin/false /sbin/modprobe",
+        );
+        assert_finds(&check(machine).1, "warning bridge", "br_netfilter");
+    });
+}

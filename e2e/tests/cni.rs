@@ -354,3 +354,37 @@ fn built_in_network_and_cni_provider_never_share_an_address() {
         assert_eq!(address_of_new_pod(machine, "built-in-again"), "10.42.0.4");
     });
 }
+
+#[test]
+fn services_and_policies_work_on_a_bridge_with_the_sysctl_off() {
+    alone(|machine| {
+        fs::write("/proc/sys/net/bridge/bridge-nf-call-iptables", "0").unwrap();
+        // Clients outside the cluster's range are masqueraded, which would hide the fault.
+        configure(machine, "10-test.conflist", &bridge(machine).replace("10.88.", "10.42."));
+        let mut up = machine.up();
+        machine.import("busybox");
+        let server = "echo hi > /tmp/index.html; httpd -f -p 80 -h /tmp";
+        machine.apply(&(busybox("web", server) + "---\n" + &busybox("client", "sleep 3600")));
+        machine.wait("pod --all", "condition=Ready");
+        machine.kubectl("label pod web role=web");
+        machine.kubectl("expose pod web --port 80 --selector role=web");
+        let is_reached = |object: &str, field: &str| {
+            let address = machine.value(object, field);
+            let fetch = format!("exec client -- timeout 2 wget -qO- http://{address}");
+            machine.try_kubectl(&fetch).status.success()
+        };
+        let service = || is_reached("service/web", ".spec.clusterIP");
+        eventually(PATIENCE, "the Service answers", service);
+        machine.apply(
+            "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: deny}, \
+             spec: {podSelector: {}, policyTypes: [Ingress]}}",
+        );
+        eventually(PATIENCE, "the Pod is isolated", || !is_reached("pod/web", ".status.podIP"));
+
+        up.end(Signal::TERM);
+        said("ip", "link set cnitest type bridge nf_call_iptables 0");
+        let up = machine.start(&format!("{UP} --disable network-policy"));
+        up.line("Ready", |line| line.starts_with("Ready"));
+        eventually(PATIENCE, "the Service answers without network policies", service);
+    });
+}

@@ -169,6 +169,7 @@ impl PreparedNode {
             cluster_cidrs: self.cluster_cidrs,
             node_port_addresses: Vec::new(),
         };
+        let runs_proxy = self.proxy_listeners.is_some();
         let proxy = optional(self.proxy_listeners.map(|listeners| {
             knarr_kube_proxy::run(proxy, listeners, informers.clone(), shutdown.clone())
         }));
@@ -186,9 +187,11 @@ impl PreparedNode {
             instance: self.config.instance.clone(),
         };
         let (sandbox_events, sandboxes) = mpsc::channel(MAX_SANDBOX_EVENTS);
-        let policies = optional(runs_policies.then(|| {
-            knarr_network_policy::run(policies, informers.clone(), sandboxes, shutdown.clone())
-        }));
+        let sandboxes = runs_policies.then_some(sandboxes);
+        let policies =
+            optional((runs_policies || runs_proxy).then(|| {
+                filter_pod_traffic(policies, sandboxes, informers.clone(), shutdown.clone())
+            }));
         let sandbox_events = runs_policies.then_some(sandbox_events);
         let config = NodeConfig { sandbox_events, ..self.config };
         let of_pods = PodCgroups { root: config.cgroup_root(), assumes_systemd: false };
@@ -198,10 +201,6 @@ impl PreparedNode {
         let dns = async { dns.await.map_err(Fatal::from) };
         let routes = async { routes.await.map_err(Fatal::from) };
         let announce = async { announce.await.map_err(Fatal::from) };
-        let policies = async {
-            let refused = |error| Fatal(format!("network policies need nftables: {error}"));
-            policies.await.map_err(refused)
-        };
         let node = async { node.await.map_err(Fatal::from) };
         let host = knarr_host_network::run(
             self.host_network,
@@ -212,6 +211,22 @@ impl PreparedNode {
         tokio::try_join!(host, node, proxy, dns, routes, policies, announce, local)?;
         Ok(())
     }
+}
+
+/// Enforces network policies or, without `sandboxes`, only what Services need on a bridge.
+async fn filter_pod_traffic(
+    config: PoliciesConfig,
+    sandboxes: Option<mpsc::Receiver<knarr_network_policy::SandboxEvent>>,
+    informers: Informers,
+    shutdown: ShutdownSignal,
+) -> Result<(), Fatal> {
+    let bridges = knarr_net::BridgeFilter::open()?;
+    let Some(sandboxes) = sandboxes else {
+        knarr_network_policy::filter_bridges(&config.node_name, bridges, informers, shutdown).await;
+        return Ok(());
+    };
+    let ended = knarr_network_policy::run(config, bridges, informers, sandboxes, shutdown).await;
+    ended.map_err(|error| Fatal(format!("network policies need nftables: {error}")))
 }
 
 /// Runs a component, if there is one.

@@ -202,6 +202,14 @@ pub(crate) fn firewall(paths: &NodePaths) -> Finding {
     Finding { check: "firewall", severity, message }
 }
 
+pub(crate) fn bridge_netfilter() -> Finding {
+    let why = "the kernel module br_netfilter is not available";
+    let result = knarr_net::has_bridge_netfilter().then_some(()).ok_or(why);
+    let remedy =
+        "load it on the host if Pods are to use a CNI plugin with a bridge, such as flannel";
+    Finding::of("bridge", result, remedy).warning()
+}
+
 pub(crate) fn port(port: u16, flag: &str) -> Finding {
     let bound = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).map(drop);
     let result = bound.map_err(|error| format!("failed to listen on port {port}: {error}"));

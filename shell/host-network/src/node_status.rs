@@ -52,11 +52,11 @@ async fn record(
 pub(crate) async fn sync_condition(client: &Client, node: &str) -> Infallible {
     let mut tables = HostNetwork::current().policy_tables();
     loop {
-        let PolicyTables { failures, written } = tables.borrow_and_update().clone();
+        let PolicyTables { failures, bridge_failure, written } = tables.borrow_and_update().clone();
         let describe = |(table, why)| format!("failed to write nftables table inet {table}: {why}");
-        let messages: Vec<String> = failures.iter().map(describe).collect();
+        let messages: Vec<String> = failures.iter().map(describe).chain(bridge_failure).collect();
         // What an earlier process reported holds until this one knows better.
-        if (written || !failures.is_empty())
+        if (written || !messages.is_empty())
             && let Err(error) = set_condition(client, node, &messages.join("; ")).await
         {
             // Usual at the first start, before the Node is registered.

@@ -36,6 +36,8 @@ pub struct Notice {
 pub struct PolicyTables {
     /// Write errors, by table.
     pub failures: BTreeMap<String, String>,
+    /// Why the traffic between Pods on a bridge bypasses the tables, if it does.
+    pub bridge_failure: Option<String>,
     /// Whether this process has written the policies yet. Until then, the absence of failures
     /// proves nothing.
     pub written: bool,
@@ -98,6 +100,14 @@ impl HostNetwork {
     /// Whether network policies can be enforced.
     pub fn policy_tables(&self) -> watch::Receiver<PolicyTables> {
         self.policy_tables.subscribe()
+    }
+
+    /// Notes [`crate::BridgeFilter::failure`], on a node that enforces network policies.
+    pub fn note_bridge_failure(&self, failure: Option<&str>) {
+        self.policy_tables.send_if_modified(|tables| {
+            let before = std::mem::replace(&mut tables.bridge_failure, failure.map(str::to_owned));
+            before != tables.bridge_failure
+        });
     }
 
     /// Notes the outcome of a transaction on a table that network policies need.

@@ -10,6 +10,7 @@
 //! and the owner of routes on a [`RouteWatch`]. Repairs are reported through [`HostNetwork`].
 
 mod bridge;
+mod bridge_filter;
 mod conntrack;
 mod dummy_link;
 mod filter_legacy;
@@ -36,6 +37,7 @@ mod veth;
 mod wireguard;
 
 pub use bridge::Seat;
+pub use bridge_filter::{BridgeFilter, has_bridge_netfilter};
 pub use conntrack::Conntrack;
 pub use firewall::HostFirewall;
 pub use host::{HostNetwork, Notice, PolicyTables};

@@ -86,7 +86,7 @@ impl Network {
     }
 }
 
-fn routed_range(route: &RouteMessage) -> Option<(Cidr, String)> {
+pub(crate) fn routed_range(route: &RouteMessage) -> Option<(Cidr, String)> {
     let (mut network, mut link) = (None, None);
     for attribute in &route.attributes {
         match attribute {

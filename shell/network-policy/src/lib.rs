@@ -5,12 +5,14 @@
 //! addresses are loaded, and those rules stay until its sandbox has stopped. Without policies there
 //! is no table. A table that another program changes is reloaded.
 //!
+//! Pods on a bridge also wait until its traffic passes through netfilter ([`BridgeFilter`]).
+//!
 //! The rules stay when the kubelet exits. Policies that are too large for a node are reported in
 //! the log and as Events.
 
 mod pods;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,12 +21,12 @@ use knarr_api_core::Resource;
 use knarr_client::Client;
 use knarr_informer::{Informers, Recorder, RecorderTask, Scope, Subset};
 use knarr_kube_proxy_core::sets::TableKind;
-use knarr_kube_proxy_core::{Key, Policies, Services, TooLarge};
-use knarr_net::{NetfilterError, Table};
+use knarr_kube_proxy_core::{Key, LocalPod, Policies, Services, TooLarge};
+use knarr_net::{BridgeFilter, HostNetwork, NetfilterError, Table};
 use knarr_network_api_core::cluster_network_policy::CLUSTER_NETWORK_POLICIES;
 use knarr_network_api_core::network_policy::{NETWORK_POLICIES, PEERS};
 use knarr_reconcile_core::{Change, Event, EventKind, EventSource};
-use knarr_typed_core::Pod;
+use knarr_typed_core::{Pod, Typed};
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -74,11 +76,12 @@ pub struct PoliciesConfig {
 /// Where netfilter cannot be used.
 pub async fn run(
     config: PoliciesConfig,
+    bridges: BridgeFilter,
     informers: Informers,
     mut sandboxes: mpsc::Receiver<SandboxEvent>,
     mut drain: watch::Receiver<bool>,
 ) -> Result<(), NetfilterError> {
-    let mut enforcer = Enforcer::open(&config.instance)?;
+    let mut enforcer = Enforcer::open(&config.instance, bridges)?;
     let table = enforcer.table.watch()?;
     let mut complaints = Complaints::new(informers.client().clone(), &config.node_name);
     let (send, mut items) = mpsc::channel(MAX_ITEMS);
@@ -111,12 +114,46 @@ pub async fn run(
             }
             Some(event) = sandboxes.recv() => enforcer.handle(event),
             () = table.drifted() => enforcer.loaded = Loaded::Unknown,
+            () = enforcer.bridges.changed() => {}
             () = retry => {}
             _ = drain.wait_for(|drain| *drain) => return Ok(()),
         }
+        enforcer.filter_bridges().await;
         enforcer.commit();
         complaints.follow(&enforcer.policies);
     }
+}
+
+/// The part of [`run`] that Services need too, for a node that enforces no policies.
+pub async fn filter_bridges(
+    node_name: &str,
+    mut bridges: BridgeFilter,
+    informers: Informers,
+    mut drain: watch::Receiver<bool>,
+) {
+    let (send, mut items) = mpsc::channel(MAX_ITEMS);
+    let mut subscription = JoinSet::new();
+    let scope = Scope::with_field(PODS, "spec.nodeName", node_name);
+    subscription.spawn(informers.subscribe(scope, send));
+    let mut pods = BTreeMap::new();
+    loop {
+        tokio::select! {
+            Some((_, change)) = items.recv() => note_addresses(&mut pods, &change),
+            () = bridges.changed() => {}
+            _ = drain.wait_for(|drain| *drain) => return,
+        }
+        bridges.sync(pods.values().flatten().copied().collect()).await;
+    }
+}
+
+/// A Pod that a relist no longer has stays, which is harmless: options are never taken back.
+fn note_addresses(pods: &mut BTreeMap<Option<String>, BTreeSet<IpAddr>>, change: &Change) {
+    let (Change::Put(bytes, _) | Change::Deleted(bytes, _)) = change else { return };
+    let Ok(pod) = Pod::decode(bytes) else { return };
+    match change {
+        Change::Put(..) => pods.insert(pod.metadata.uid.clone(), LocalPod::of(&pod).addresses),
+        _ => pods.remove(&pod.metadata.uid),
+    };
 }
 
 /// Tells people of policies that allow less than they say.
@@ -170,17 +207,20 @@ struct Enforcer {
     table: Table,
     loaded: Loaded,
     pods: Pods,
-    waiting: Vec<oneshot::Sender<()>>,
+    bridges: BridgeFilter,
+    /// New Pods, each with its addresses.
+    waiting: Vec<(Vec<IpAddr>, oneshot::Sender<()>)>,
     retry: Option<tokio::time::Instant>,
 }
 
 impl Enforcer {
-    fn open(instance: &str) -> Result<Self, NetfilterError> {
+    fn open(instance: &str, bridges: BridgeFilter) -> Result<Self, NetfilterError> {
         Ok(Self {
             policies: Policies::default(),
             table: Table::open(instance, TableKind::Policies)?,
             loaded: Loaded::Unknown,
             pods: Pods::default(),
+            bridges,
             waiting: Vec::new(),
             retry: None,
         })
@@ -197,11 +237,16 @@ impl Enforcer {
     fn handle(&mut self, event: SandboxEvent) {
         match event {
             SandboxEvent::Started(NewPod { pod, addresses, ready }) => {
-                self.pods.start(&pod, addresses, &mut self.policies);
-                self.waiting.push(ready);
+                self.pods.start(&pod, addresses.clone(), &mut self.policies);
+                self.waiting.push((addresses, ready));
             }
             SandboxEvent::Stopped(uid) => self.pods.stop(&uid, &mut self.policies),
         }
+    }
+
+    async fn filter_bridges(&mut self) {
+        self.bridges.sync(self.pods.addresses()).await;
+        HostNetwork::current().note_bridge_failure(self.bridges.failure());
     }
 
     /// Brings the kernel up to date, once everything there is has been told.
@@ -226,8 +271,57 @@ impl Enforcer {
             tokio::time::Instant::now() + RETRY
         });
         if self.retry.is_none() {
+            let is_done = |(addresses, ready): &mut (Vec<IpAddr>, oneshot::Sender<()>)| {
+                ready.is_closed() || addresses.iter().all(|it| self.bridges.is_filtered(*it))
+            };
             // One whose worker has given up waits for nothing.
-            self.waiting.drain(..).for_each(|ready| ready.send(()).unwrap_or_default());
+            let done = self.waiting.extract_if(.., is_done);
+            done.for_each(|(_, ready)| ready.send(()).unwrap_or_default());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use nix::sched::{CloneFlags, unshare};
+
+    use super::*;
+
+    fn sh(script: &str) {
+        assert!(Command::new("sh").args(["-ec", script]).status().unwrap().success(), "{script}");
+    }
+
+    fn start(enforcer: &mut Enforcer, address: &str) -> oneshot::Receiver<()> {
+        let pod = json!({"metadata": {"namespace": "a", "name": "p", "uid": address}});
+        let pod = Arc::new(Pod::decode(pod.to_string().as_bytes()).unwrap());
+        let ((ready, is_ready), addresses) = (oneshot::channel(), vec![address.parse().unwrap()]);
+        enforcer.handle(SandboxEvent::Started(NewPod { pod, addresses, ready }));
+        is_ready
+    }
+
+    #[tokio::test]
+    async fn bridged_pod_waits_for_br_netfilter() {
+        unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS).expect("root");
+        sh("mount --make-rprivate /; mount -t tmpfs none /proc/sys/net/bridge
+            ip link add cni0 up type bridge; ip address add 10.88.0.1/24 dev cni0");
+        let mut enforcer = Enforcer::open("test", BridgeFilter::open().unwrap()).unwrap();
+        for resource in [PODS, Services::SLICES, NETWORK_POLICIES, CLUSTER_NETWORK_POLICIES] {
+            enforcer.take(resource, &Change::Synced(1));
+        }
+        let failure = || HostNetwork::current().policy_tables().borrow().bridge_failure.clone();
+        let mut bridged = start(&mut enforcer, "10.88.0.2");
+        let mut routed = start(&mut enforcer, "10.42.0.2");
+        enforcer.filter_bridges().await;
+        enforcer.commit();
+        assert_eq!((bridged.try_recv().is_ok(), routed.try_recv().is_ok()), (false, true));
+        assert!(failure().unwrap().contains("modprobe br_netfilter"));
+
+        sh("umount /proc/sys/net/bridge");
+        enforcer.bridges.changed().await;
+        enforcer.filter_bridges().await;
+        enforcer.commit();
+        assert_eq!((bridged.try_recv().is_ok(), failure()), (true, None));
     }
 }

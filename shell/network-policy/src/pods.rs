@@ -30,12 +30,18 @@ pub(crate) struct Pods {
     synced: bool,
     /// Addresses of new Pods until the API knows them.
     early: BTreeMap<String, Vec<IpAddr>>,
+    addresses: BTreeMap<String, BTreeSet<IpAddr>>,
 }
 
 impl Pods {
     /// Whether everything there is has been told once.
     pub(crate) fn is_synced(&self) -> bool {
         self.synced
+    }
+
+    /// The addresses of all Pods outside the host's network.
+    pub(crate) fn addresses(&self) -> BTreeSet<IpAddr> {
+        self.addresses.values().flatten().copied().collect()
     }
 
     /// Takes in what the API says.
@@ -83,6 +89,7 @@ impl Pods {
         if !known.to_api && !known.to_agent {
             self.known.remove(uid);
             self.early.remove(uid);
+            self.addresses.remove(uid);
             policies.set_pod(uid, None);
         }
     }
@@ -99,6 +106,7 @@ impl Pods {
         // One with addresses when it is first heard of was begun by an agent before this one.
         let begun = Known { to_api: true, to_agent: !local.addresses.is_empty() };
         self.known.entry(uid.clone()).or_insert(begun).to_api = true;
+        self.addresses.insert(uid.clone(), local.addresses.clone());
         policies.set_pod(&uid, Some(local));
     }
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use knarr_api_core::Resource;
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kube_proxy_core::{LocalPod, Policies, Services};
-use knarr_net::Table;
+use knarr_net::{BridgeFilter, Table};
 use knarr_network_api_core::cluster_network_policy::{
     CLUSTER_NETWORK_POLICIES, ClusterNetworkPolicy, SLICES_IN,
 };
@@ -18,7 +18,7 @@ use knarr_reconcile_core::Change;
 use serde_json::{Value, json};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use crate::namespaces::{Namespace, ip, nft, open};
+use crate::namespaces::{Namespace, block_on, ip, nft, open};
 
 struct World {
     node: Namespace,
@@ -38,13 +38,40 @@ impl World {
             ("kytwo", &two, ["10.88.0.3", "fd88::3"]),
             ("kyout", &outside, ["203.0.113.5", "2001:db8::5"]),
         ]);
-        for (namespace, name) in [(&one, "one"), (&two, "two"), (&outside, "outside")] {
-            namespace.answer(name);
-        }
-        let table = node.run(|| {
-            ip("route add default dev kyout");
-            Table::open("test", TableKind::Policies).expect("netfilter")
+        outside.answer("outside");
+        node.run(|| ip("route add default dev kyout"));
+        Self::of(node, one, two)
+    }
+
+    /// The same Pods on the bridge `cni0`, with the sysctls of `br_netfilter` off.
+    fn bridged() -> Self {
+        let [node, one, two] = [(); 3].map(|()| Namespace::new());
+        node.run(|| {
+            for family in ["ip", "ip6"] {
+                let path = format!("/proc/sys/net/bridge/bridge-nf-call-{family}tables");
+                std::fs::write(path, "0").expect("br_netfilter is loaded");
+            }
+            ip("link add other0 up type bridge");
+            ip("address add 10.88.0.1/16 dev other0");
+            ip("link add cni0 up type bridge");
+            ip("address add 10.88.0.1/24 dev cni0");
         });
+        for (at, pod) in [(2, &one), (3, &two)] {
+            let peer = format!("peer name eth0 netns {}", pod.path.display());
+            node.run(move || ip(&format!("link add veth{at} up master cni0 type veth {peer}")));
+            pod.run(move || {
+                ip("link set eth0 up");
+                ip(&format!("address add 10.88.0.{at}/24 dev eth0"));
+                ip(&format!("address add fd88::{at}/64 dev eth0 nodad"));
+            });
+        }
+        Self::of(node, one, two)
+    }
+
+    fn of(node: Namespace, one: Namespace, two: Namespace) -> Self {
+        one.answer("one");
+        two.answer("two");
+        let table = node.run(|| Table::open("test", TableKind::Policies).expect("netfilter"));
         let mut world = Self { node, one, two, policies: Policies::default(), table };
         for (name, addresses) in
             [("one", ["10.88.0.2", "fd88::2"]), ("two", ["10.88.0.3", "fd88::3"])]
@@ -233,4 +260,41 @@ fn ip_block_exceptions_are_denied() {
         world.isolate(&json!([{"from": [{"ipBlock": {"cidr": cidr, "except": [own]}}]}]));
         assert_eq!(world.two.ask(to), Err(ErrorKind::TimedOut), "{to}");
     }
+}
+
+fn calls_netfilter(bridge: &str) -> bool {
+    let shown = std::process::Command::new("ip").args(["-d", "link", "show", bridge]).output();
+    let shown = String::from_utf8(shown.unwrap().stdout).unwrap();
+    shown.contains("nf_call_iptables 1 nf_call_ip6tables 1")
+}
+
+#[test]
+fn policies_apply_between_pods_on_a_bridge_with_the_sysctls_off() {
+    let mut world = World::bridged();
+    let reached =
+        |world: &World| ["10.88.0.2:8080", "[fd88::2]:8080"].map(|to| world.two.ask(to).is_ok());
+    // The links need a moment for their carriers.
+    assert!((0..60).any(|_| reached(&world) == [true; 2]));
+    world.isolate(&json!([]));
+    assert_eq!(reached(&world), [true; 2], "the bridge bypasses the table");
+    world.node.run(|| {
+        block_on(async {
+            let pods = || ["10.88.0.2".parse().unwrap()].into();
+            let mut filter = BridgeFilter::open().unwrap();
+            filter.sync(pods()).await;
+            assert_eq!((calls_netfilter("cni0"), calls_netfilter("other0")), (true, false));
+            ip("link set cni0 type bridge nf_call_iptables 0 nf_call_ip6tables 0");
+            filter.changed().await;
+            filter.sync(pods()).await;
+            assert_eq!(filter.failure(), None);
+        });
+    });
+    assert_eq!(reached(&world), [false; 2]);
+    world.isolate(&json!([{"ports": [{"port": 8080}]}]));
+    assert!((0..60).any(|_| reached(&world) == [true; 2]));
+    world.isolate(&json!([]));
+    // Neighbour discovery now passes through the table too.
+    world.two.run(|| ip("neighbour flush all"));
+    world.one.run(|| ip("neighbour flush all"));
+    assert!((0..20).any(|_| world.one.ask("[fd88::3]:8080").is_ok()), "egress is not isolated");
 }

@@ -9,7 +9,7 @@ use crate::base::fatal::Fatal;
 use crate::base::output::Format;
 use crate::base::pid_file;
 use crate::components::preflight::{
-    Finding, Severity, firewall, node, overlaps, port, require_root,
+    Finding, Severity, bridge_netfilter, firewall, node, overlaps, port, require_root,
 };
 use crate::config::instance::InstanceFlags;
 
@@ -52,7 +52,7 @@ pub(crate) async fn run(flags: HostFlags) -> Result<(), Fatal> {
     findings.push(
         overlaps(&paths, &[flags.cluster_cidr, flags.service_cluster_ip_range].concat()).await,
     );
-    findings.push(firewall(&paths));
+    findings.extend([firewall(&paths), bridge_netfilter()]);
     let lines: Vec<String> = findings.iter().map(Finding::line).collect();
     flags.output.print(&json!({"findings": findings}), &lines.join("\n"))?;
     match findings.iter().any(|finding| finding.severity == Severity::Error) {
