@@ -3,7 +3,7 @@
 use std::net::TcpListener;
 use std::process::Command;
 
-use knarr_e2e::{Machine, Outcome, UP, alone};
+use knarr_e2e::{Machine, Outcome, PATIENCE, UP, alone, eventually};
 use serde_json::Value;
 
 fn sh(machine: &Machine, script: &str) {
@@ -30,6 +30,8 @@ fn assert_finds(findings: &[String], start: &str, remedy: &str) {
 #[test]
 fn host_check_passes_on_a_good_host_and_changes_nothing() {
     alone(|machine| {
+        assert_finds(&check(machine).1, "warning mounts / is not a shared", "--make-rshared");
+        sh(machine, "mount --make-rshared /");
         assert_eq!(check(machine), (true, Vec::new()));
         machine.assert_as_before();
         let _up = machine.up();
@@ -108,5 +110,32 @@ fn host_check_reports_a_missing_br_netfilter() {
              [ ! -e /sbin/modprobe ] || mount --bind /bin/false /sbin/modprobe",
         );
         assert_finds(&check(machine).1, "warning bridge", "br_netfilter");
+    });
+}
+
+#[test]
+fn propagation_on_a_private_host_works_for_an_empty_dir_and_is_refused_elsewhere() {
+    alone(|machine| {
+        sh(machine, "mkdir private; mount -t tmpfs none private; mount --make-private private");
+        let _up = machine.up();
+        machine.import("busybox");
+        let pod = |name: &str, volume: &str| {
+            format!(
+                "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{\
+                 terminationGracePeriodSeconds: 0, volumes: [{{name: v, {volume}}}], containers: [\
+                 {{name: main, image: 'busybox:1', securityContext: {{privileged: true}}, command: \
+                 [sh, -c, 'mkdir /v/m && mount -t tmpfs from-{name} /v/m && exec sleep 1000'], \
+                 volumeMounts: [{{name: v, mountPath: /v, mountPropagation: Bidirectional}}]}}]}}}}"
+            )
+        };
+        let private = format!("hostPath: {{path: {}}}", machine.path("private").display());
+        machine.apply(&pod("private", &private));
+        machine.apply(&pod("disk", "emptyDir: {}"));
+        eventually(PATIENCE, "the node sees the container's mount", || {
+            std::fs::read_to_string("/proc/self/mounts").unwrap().contains("from-disk")
+        });
+        eventually(PATIENCE, "the hostPath is refused", || {
+            machine.kubectl("get events").contains("but it is not a shared mount")
+        });
     });
 }

@@ -210,6 +210,17 @@ pub(crate) fn bridge_netfilter() -> Finding {
     Finding::of("bridge", result, remedy).warning()
 }
 
+/// A private `/` usually means that all mounts are private: no systemd has made them shared.
+pub(crate) fn mount_propagation() -> Finding {
+    let result = match knarr_sandbox::is_on_shared_mount(std::path::Path::new("/")) {
+        Ok(is_shared) => is_shared.then_some(()).ok_or("/ is not a shared mount".to_owned()),
+        Err(error) => Err(format!("failed to read the mount table: {error}")),
+    };
+    let remedy = "containers with mountPropagation on a hostPath may be refused: run \
+                  `mount --make-rshared /` at each boot";
+    Finding::of("mounts", result, remedy).warning()
+}
+
 pub(crate) fn port(port: u16, flag: &str) -> Finding {
     let bound = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).map(drop);
     let result = bound.map_err(|error| format!("failed to listen on port {port}: {error}"));

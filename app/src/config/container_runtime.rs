@@ -69,6 +69,7 @@ fn embedded(flags: &NodeFlags, paths: &NodePaths) -> knarr_runtime::Config {
         certs_dir: paths.certs.clone(),
         registries_file: flags.registries_file(),
         cdi_dirs: paths.cdi.clone(),
+        volume_dirs: vec![paths.pods.clone(), paths.state.join("volumes")],
         cni,
         pod_mtu: flags.host_network.pod_mtu,
     }

@@ -53,6 +53,9 @@ pub struct Config {
     pub registries_file: PathBuf,
     /// Directories of CDI specifications; later ones take precedence.
     pub cdi_dirs: Vec<PathBuf>,
+    /// The directories of the node's own volumes. Their mounts are made shared when a container
+    /// asks for mount propagation.
+    pub volume_dirs: Vec<PathBuf>,
     /// Networks other than the built-in one.
     pub cni: knarr_cni::Config,
     /// The MTU of Pods on the built-in network; `None` for that of the uplink.
@@ -83,6 +86,7 @@ struct Inner {
     images: Arc<Store>,
     images_dir: PathBuf,
     cdi_dirs: Vec<PathBuf>,
+    volume_dirs: Vec<PathBuf>,
     puller: Puller,
     pulls: images::Pulls,
     /// Other nodes, if images are shared with them.
@@ -133,6 +137,7 @@ impl Runtime {
             images,
             images_dir,
             cdi_dirs,
+            volume_dirs: config.volume_dirs,
             puller,
             pulls: images::Pulls::default(),
             peers,

@@ -334,6 +334,9 @@ fn create(inner: &Inner, sandbox: &str, mut config: ContainerConfig) -> Result<S
         Ok((image.image.clone(), volume.rootfs))
     });
     let image_volumes = image_volumes.collect::<Result<_, _>>()?;
+    for mount in &config.mounts {
+        knarr_sandbox::prepare_propagation(mount, &inner.volume_dirs).map_err(refused)?;
+    }
     let edits = cdi::edits(&inner.cdi_dirs, &config)?;
     config.image.image_ref = image_ref(&config.image.user_specified_image, &image);
     config.image.image = image.id;

@@ -8,6 +8,7 @@ mod guest;
 mod hostile;
 mod injected_deaths;
 mod probes;
+mod propagation;
 mod rootfs;
 mod selinux;
 mod support;

@@ -9,7 +9,8 @@ use crate::base::fatal::Fatal;
 use crate::base::output::Format;
 use crate::base::pid_file;
 use crate::components::preflight::{
-    Finding, Severity, bridge_netfilter, firewall, node, overlaps, port, require_root,
+    Finding, Severity, bridge_netfilter, firewall, mount_propagation, node, overlaps, port,
+    require_root,
 };
 use crate::config::instance::InstanceFlags;
 
@@ -52,7 +53,7 @@ pub(crate) async fn run(flags: HostFlags) -> Result<(), Fatal> {
     findings.push(
         overlaps(&paths, &[flags.cluster_cidr, flags.service_cluster_ip_range].concat()).await,
     );
-    findings.extend([firewall(&paths), bridge_netfilter()]);
+    findings.extend([firewall(&paths), bridge_netfilter(), mount_propagation()]);
     let lines: Vec<String> = findings.iter().map(Finding::line).collect();
     flags.output.print(&json!({"findings": findings}), &lines.join("\n"))?;
     match findings.iter().any(|finding| finding.severity == Severity::Error) {
