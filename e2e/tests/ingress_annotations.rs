@@ -167,6 +167,11 @@ fn annotations_work_as_in_ingress_nginx() {
         let is_reported =
             || machine.kubectl(events).contains("Secret default/users does not exist");
         eventually(PATIENCE, "an Event names the Secret", is_reported);
+        let name = machine.values(&events[4..], ".items[*].involvedObject.name").remove(0);
+        machine.kubectl(&format!("annotate ingress {name} edited=true"));
+        eventually(PATIENCE, "the repeated Event is counted", || {
+            machine.values(&events[4..], ".items[*].count").iter().any(|count| count != "1")
+        });
     });
 }
 

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::names::GATEWAY_CONTROLLER;
 use knarr_api_core::{ApiRequest, ObjectKey, PatchType, Resource};
-use knarr_gostd_core::fnv::fnv64a;
+use knarr_reconcile_core::{Event, EventKind};
 use serde_json::{Map, Value, json};
 
 /// Says that clients are let in whose certificates are nobody's.
@@ -64,20 +64,16 @@ pub struct StatusUpdate {
 }
 
 impl StatusUpdate {
-    /// The Events for the warnings. Their names are deterministic, so that gateways and restarts
-    /// do not repeat them.
-    pub fn events(&self, live: &Value, now: &str) -> Vec<Value> {
+    /// The Events for the warnings.
+    pub fn events(&self, live: &Value) -> Vec<Event> {
         let (uid, ObjectKey { namespace, name }) = (&live["metadata"]["uid"], &self.object);
-        let event = |message: &String| {
-            let hash = fnv64a(format!("{uid}{message}").as_bytes());
-            let is_refusal = message.starts_with("Not served");
-            json!({"apiVersion": "v1", "kind": "Event",
-                "metadata": {"name": format!("gateway.{hash:016x}"), "namespace": namespace},
-                "involvedObject": {"apiVersion": live["apiVersion"], "kind": live["kind"],
-                    "namespace": namespace, "name": name, "uid": uid},
-                "type": "Warning", "reason": if is_refusal { "NotServed" } else { "PartlyServed" },
-                "message": format!("{message:.1000}"), "source": {"component": "gateway"},
-                "count": 1, "firstTimestamp": now, "lastTimestamp": now})
+        let event = |message: &String| Event {
+            kind: EventKind::Warning,
+            reason: if message.starts_with("Not served") { "NotServed" } else { "PartlyServed" }
+                .into(),
+            message: format!("{message:.1000}"),
+            regarding: json!({"apiVersion": live["apiVersion"], "kind": live["kind"],
+                "namespace": namespace, "name": name, "uid": uid}),
         };
         self.warnings.iter().map(event).collect()
     }

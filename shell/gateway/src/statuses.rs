@@ -5,15 +5,14 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use jiff::Timestamp;
-use knarr_api_core::{Reason, Resource};
+use knarr_api_core::Reason;
 use knarr_client::{Client, ClientError};
 use knarr_gateway_core::StatusUpdate;
+use knarr_informer::{Recorder, RecorderTask};
+use knarr_reconcile_core::EventSource;
 use tokio::task::{Id, JoinSet};
 use tracing::debug;
 
-use crate::definitions::created;
-
-const EVENTS: Resource = Resource::new("v1", "events");
 /// Statuses written at the same time.
 const MAX_REQUESTS: usize = 8;
 /// After nobody answered.
@@ -46,6 +45,8 @@ impl<T> Waiting<T> {
 /// Statuses on their way.
 pub(crate) struct Statuses {
     client: Client,
+    recorder: Recorder,
+    _recording: RecorderTask,
     waiting: Waiting<StatusUpdate>,
     requests: JoinSet<Option<StatusUpdate>>,
     paths: HashMap<Id, String>,
@@ -54,7 +55,15 @@ pub(crate) struct Statuses {
 impl Statuses {
     pub(crate) fn new(client: Client) -> Self {
         let waiting = Waiting { waiting: BTreeMap::new(), written: BTreeSet::new() };
-        Self { client, waiting, requests: JoinSet::new(), paths: HashMap::new() }
+        let (recorder, _recording) = Recorder::start();
+        Self {
+            client,
+            recorder,
+            _recording,
+            waiting,
+            requests: JoinSet::new(),
+            paths: HashMap::new(),
+        }
     }
 
     /// Has these written.
@@ -64,7 +73,8 @@ impl Statuses {
         while self.requests.len() < MAX_REQUESTS
             && let Some((path, update)) = self.waiting.next()
         {
-            let request = self.requests.spawn(write(self.client.clone(), update));
+            let request =
+                self.requests.spawn(write(self.client.clone(), self.recorder.clone(), update));
             self.paths.insert(request.id(), path);
         }
     }
@@ -83,14 +93,15 @@ impl Statuses {
 }
 
 /// Writes one over the status that is there; it comes back if it has to be tried again.
-async fn write(client: Client, update: StatusUpdate) -> Option<StatusUpdate> {
+async fn write(client: Client, recorder: Recorder, update: StatusUpdate) -> Option<StatusUpdate> {
     let written = async {
         let live = client.get(update.resource, &update.object).await?;
         if let Some(request) = update.request(&live, &now()) {
             client.request(&request).await?;
         }
-        for event in update.events(&live, &now()) {
-            created(client.create(EVENTS, &update.object.namespace, &event).await)?;
+        for event in update.events(&live) {
+            let source = EventSource { component: "gateway", host: String::new() };
+            recorder.record(&client, source, event);
         }
         Ok::<_, ClientError>(())
     };

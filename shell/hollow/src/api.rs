@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use knarr_api_core::{ObjectKey, Resource};
+use knarr_api_core::{ApiRequest, ObjectKey, Resource};
 use knarr_client::{Backoff, Client, ClientError, Method, PatchType};
 use serde_json::Value;
 use tokio::time::Instant;
@@ -36,6 +36,11 @@ impl Request {
     pub(crate) fn write(method: Method, target: String, body: &Value) -> Self {
         let body = serde_json::to_vec(body).expect("a tree has a JSON form").into();
         Self { method, target, content_type: JSON, body }
+    }
+
+    pub(crate) fn of(request: ApiRequest) -> Self {
+        let ApiRequest { method, target, content_type, body } = request;
+        Self { content_type, ..Self::write(method, target, &body.unwrap_or_default()) }
     }
 
     pub(crate) fn create(resource: Resource, namespace: &str, object: &Value) -> Self {

@@ -165,6 +165,8 @@ struct Fleet {
     started: Instant,
     /// The Pods that receive traffic. All nodes would compute the same, so they share it.
     endpoints: watch::Sender<PodEndpoints>,
+    /// Its keys include the node. One for each node would cost kilobytes per Pod.
+    correlator: std::sync::Mutex<knarr_reconcile_core::EventCorrelator>,
 }
 
 /// Runs the nodes until shutdown. Calls `report` at the configured interval, and once at the end.
@@ -183,7 +185,8 @@ pub async fn run(
     let admin = Api { client: admin, stats: stats.clone() };
     let signer = Signer::new(config.ca.as_ref(), admin.clone()).map_err(HollowError::Pki)?;
     let (started, endpoints) = (Instant::now(), watch::Sender::default());
-    let fleet = Arc::new(Fleet { config, signer, stats, started, endpoints });
+    let correlator = Default::default();
+    let fleet = Arc::new(Fleet { config, signer, stats, started, endpoints, correlator });
     let nodes = async {
         admin.ping().await.map_err(|error| HollowError::Connect(error.into()))?;
         run_nodes(&fleet).await
