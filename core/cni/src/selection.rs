@@ -8,8 +8,10 @@ use alloc::vec::Vec;
 
 use serde_json::Value;
 
-/// The names of configuration files, in the order in which they are tried.
+/// The names of configuration files, in the order in which they are tried. Hidden files, such as
+/// an editor's lock `.#10-net.conflist`, would sort first and are left out.
 pub fn candidates(mut files: Vec<String>) -> Vec<String> {
+    files.retain(|file| !file.starts_with('.'));
     files.retain(|file| matches!(file.rsplit_once('.'), Some((_, "conf" | "conflist" | "json"))));
     files.sort();
     files

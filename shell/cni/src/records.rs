@@ -38,8 +38,13 @@ impl Records {
         for entry in fs::read_dir(dir).map_err(at(dir))? {
             let path = entry.map_err(at(dir))?.path();
             // Others are what was being written when somebody died.
-            if path.extension().is_some_and(|ending| ending == "json") {
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            if name.ends_with(".json") && !name.starts_with('.') {
                 let content = fs::read(&path).map_err(at(&path))?;
+                if content.is_empty() {
+                    tracing::warn!(file = %path.display(), "ignoring an empty CNI record");
+                    continue;
+                }
                 let read = serde_json::from_slice(&content).map_err(|error| {
                     io::Error::other(format!("{error}; if its Pod is gone, delete this record"))
                 });
@@ -59,7 +64,7 @@ impl Records {
         let path = self.path(&key);
         let next = path.with_extension("next");
         let bytes = serde_json::to_vec(doing).expect("keys are strings");
-        // Without the sync a power cut could leave an empty record, which stops the next start.
+        // Without the sync a power cut could leave an empty record, and no DEL would follow.
         let synced = fs::write(&next, bytes).and_then(|()| fs::File::open(&next)?.sync_data());
         let written = synced.and_then(|()| fs::rename(&next, &path));
         written.map_err(|error| CniError::Record(path, error))?;

@@ -20,6 +20,8 @@ pub(crate) struct Selection {
     chosen: Option<PathBuf>,
     /// Each with the container engine that it belongs to.
     skipped: Vec<(PathBuf, &'static str)>,
+    /// Files without content, as after a power cut.
+    empty: Vec<PathBuf>,
 }
 
 impl Selection {
@@ -27,6 +29,9 @@ impl Selection {
     pub(crate) fn replace(self, previous: &mut Self) {
         for (file, engine) in self.skipped.iter().filter(|it| !previous.skipped.contains(it)) {
             warn!(file = %file.display(), "ignoring {engine}'s CNI network for Pods");
+        }
+        for file in self.empty.iter().filter(|it| !previous.empty.contains(it)) {
+            warn!(file = %file.display(), "ignoring an empty CNI configuration");
         }
         match &self.chosen {
             chosen if *chosen == previous.chosen => {}
@@ -47,7 +52,14 @@ pub(crate) fn select(dir: &Path) -> Result<(Option<List>, Selection), CniError> 
     let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
     for name in candidates(names.collect()) {
         let path = dir.join(&name);
+        if path.is_dir() {
+            continue;
+        }
         let content = read(&path).map_err(|error| CniError::Config(path.clone(), error.into()))?;
+        if content.trim_ascii().is_empty() {
+            selection.empty.push(path);
+            continue;
+        }
         let Some(engine) = container_engine(&content) else {
             let list = List::decode(&name, &content);
             let list = list.map_err(|refused| CniError::Config(path.clone(), refused.into()))?;

@@ -334,3 +334,21 @@ fn podman_and_nerdctl_networks_are_ignored() {
     place.configure("pods.conflist", &network("pods", "cni0"));
     assert_eq!(cni.network().unwrap().unwrap().name, "pods");
 }
+
+#[test]
+fn lock_files_and_hidden_or_empty_files_are_ignored() {
+    let place = Place::new();
+    let network = |name: &str| json!({"cniVersion": "1.0.0", "name": name, "type": "bridge"});
+    place.configure(".10-old.conf", &network("old"));
+    place.configure("10-pods.conf", &network("pods"));
+    for dir in ["state", "net.d/05-backup.conf"] {
+        fs::create_dir(place.path().join(dir)).unwrap();
+    }
+    for lock in ["net.d/.#10-pods.conf", "state/.#box.json"] {
+        std::os::unix::fs::symlink("root@host.7", place.path().join(lock)).unwrap();
+    }
+    for empty in ["net.d/00-empty.conflist", "state/box.json"] {
+        fs::write(place.path().join(empty), "").unwrap();
+    }
+    assert_eq!(place.cni(60).network().unwrap().unwrap().name, "pods");
+}

@@ -190,6 +190,9 @@ fn find(dir: &Path, registry: &str) -> Result<Option<Found>, RegistryError> {
 /// The certificates of a folder in Docker's layout, if it has any.
 fn certificate_files(folder: &Path) -> Option<Host> {
     let mut files: Vec<PathBuf> = fs::read_dir(folder).ok()?.flatten().map(|e| e.path()).collect();
+    // An editor's lock, such as `.#ca.crt`, is a dangling link.
+    files
+        .retain(|file| !file.file_name().is_some_and(|it| it.as_encoded_bytes().starts_with(b".")));
     files.sort();
     let with =
         |ending| files.iter().filter(move |file| file.extension() == Some(OsStr::new(ending)));
@@ -241,6 +244,16 @@ mod tests {
             .into_iter()
             .map(|host| format!("{}{}", host.base, if host.own { "!" } else { "" }))
             .collect()
+    }
+
+    #[test]
+    fn hidden_certificate_files_are_ignored() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["ca.crt", ".#ca.crt", ".#client.cert"] {
+            fs::write(dir.path().join(name), "x").unwrap();
+        }
+        let host = certificate_files(dir.path()).unwrap();
+        assert_eq!((host.ca, host.client), (vec![dir.path().join("ca.crt")], None));
     }
 
     #[test]

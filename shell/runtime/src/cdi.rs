@@ -33,8 +33,10 @@ pub(crate) fn edits(
 
 fn specs(folder: &Path) -> Vec<Spec> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
-    let is_spec =
-        |path: &PathBuf| path.extension().is_some_and(|kind| kind == "json" || kind == "yaml");
+    let is_spec = |path: &PathBuf| {
+        let is_hidden = path.file_name().is_some_and(|it| it.as_encoded_bytes().starts_with(b"."));
+        !is_hidden && path.extension().is_some_and(|kind| kind == "json" || kind == "yaml")
+    };
     let read = |path: PathBuf| match read(&path) {
         Ok(spec) => Some(spec),
         Err(error) => {
@@ -50,12 +52,26 @@ fn read(path: &Path) -> io::Result<Spec> {
     if File::open(path)?.take(MAX_FILE + 1).read_to_end(&mut bytes)? as u64 > MAX_FILE {
         return Err(io::Error::other(format!("the file is larger than {} MiB", MAX_FILE >> 20)));
     }
+    if bytes.trim_ascii().is_empty() {
+        return Err(io::Error::other("the file is empty"));
+    }
     // JSON is YAML.
     Document::strict(&bytes).map_err(io::Error::other)?.decode().map_err(io::Error::other)
 }
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn hidden_and_empty_cdi_files_are_ignored() {
+        let dir = tempfile::tempdir().unwrap();
+        let spec = "{cdiVersion: 0.6.0, kind: example.com/gpu, devices: [{name: a, \
+                    containerEdits: {env: [A=b]}}]}";
+        for (name, text) in [("gpu.yaml", spec), (".#gpu.yaml", spec), ("empty.json", "")] {
+            std::fs::write(dir.path().join(name), text).unwrap();
+        }
+        assert_eq!(super::specs(dir.path()).len(), 1);
+    }
+
     #[test]
     fn cdi_syntax_error_does_not_quote_the_file() {
         let file = tempfile::NamedTempFile::new().unwrap();
