@@ -312,3 +312,27 @@ fn namespace_deletion_and_garbage_collection_reach_an_aggregated_api() {
         machine.wait("namespace/late", "delete");
     });
 }
+
+/// CVE-2022-3172: clients followed such a redirect with their credentials.
+#[test]
+fn redirect_of_an_aggregated_api_does_not_reach_the_client() {
+    alone(|machine| {
+        let _up = machine.up();
+        let redirecting = STORING_SERVER.replace(
+            "    def do_GET(self):\n",
+            r#"    def do_GET(self):
+        if self.path.endswith("/moved"):
+            self.send_response(302)
+            self.send_header("location", "/version")
+            self.send_header("content-length", "0")
+            return self.end_headers()
+"#,
+        );
+        let _server = machine.serve("extension", &redirecting, "DNS:localhost");
+        machine.apply(EXTERNAL_API);
+        machine.wait("apiservice/v1alpha1.wardle.example.com", "condition=Available");
+        let path = "/apis/wardle.example.com/v1alpha1/namespaces/default/flunders/moved";
+        let refusal = machine.try_kubectl(&format!("get --raw {path}")).failure();
+        assert!(refusal.contains("attempted to redirect this request"), "{refusal}");
+    });
+}

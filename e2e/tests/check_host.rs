@@ -139,3 +139,16 @@ fn propagation_on_a_private_host_works_for_an_empty_dir_and_is_refused_elsewhere
         });
     });
 }
+
+/// CVE-2024-25621: other users could read containerd's images and volumes, and reach its socket.
+#[test]
+fn state_directories_are_private() {
+    use std::os::unix::fs::PermissionsExt;
+    alone(|machine| {
+        let _up = machine.up();
+        for dir in ["data", "root/var/lib/knarr"] {
+            let mode = machine.path(dir).metadata().unwrap().permissions().mode();
+            assert_eq!(mode & 0o777, 0o700, "{dir}");
+        }
+    });
+}

@@ -195,8 +195,8 @@ fn auth_url_is_refused_on_wildcards_and_on_every_host_of_its_ingress() {
 
 #[test]
 fn auth_url_is_refused_if_it_names_the_protected_backend() {
-    let ports = "[{name: http, port: 80, targetPort: 8080}, {name: alt, port: 81, targetPort: 8080}, \
-                 {name: sidecar, port: 4180}]";
+    let ports = "[{name: http, port: 80, targetPort: 8080}, \
+                 {name: alt, port: 81, targetPort: 8080}, {name: sidecar, port: 4180}]";
     for (url, is_refused) in [
         ("http://admin/auth", true),
         ("http://admin.a.svc.cluster.local/auth", true),
@@ -237,5 +237,27 @@ fn foreign_path_refuses_an_auth_url_only_if_a_catch_all_would_answer() {
         let status = world.line(&format!("ingress b/o {}", oauth2("sso.example", "/oauth2/auth")));
         assert!(status.contains("auth-url: its path is in an Ingress of another"), "{status}");
         assert_eq!(world.ask("GET", "http://h/"), expected);
+    }
+}
+
+/// CVE-2023-5043 (snippets), CVE-2023-5044 (`permanent-redirect`), and the injections of
+/// CVE-2025-1974: CVE-2025-24514 (`auth-url`), CVE-2025-1097 and CVE-2025-1098.
+#[test]
+fn nginx_configuration_in_an_annotation_refuses_the_ingress() {
+    let text = "http://sso.example/#;}}\nssl_engine /tmp/x;\r\nx-added: 1";
+    for name in [
+        "configuration-snippet",
+        "server-snippet",
+        "permanent-redirect",
+        "auth-url",
+        "auth-tls-match-cn",
+    ] {
+        let world = world_of(&[("a", ingress("h", &["/"], &[(name, text)]))]);
+        assert_eq!(world.ask("GET", "http://h/"), "503", "{name}");
+    }
+    for name in ["mirror-target", "upstream-vhost", "x-forwarded-prefix", "rewrite-target"] {
+        let (key, value) = (format!("nginx.ingress.kubernetes.io/{name}"), text);
+        let review = knarr_ingress_annotations_core::Review::new([(&*key, value)]);
+        assert!(review.refusal().or(review.warning()).is_some(), "{name}");
     }
 }

@@ -414,3 +414,18 @@ fn leftovers_of_an_interrupted_import_are_removed_by_the_next_change() {
     world.store.remove("unknown", &BTreeSet::new()).unwrap();
     assert!(!orphan.exists() && world.store.status("a").unwrap().is_some());
 }
+
+/// CVE-2023-25153: containerd read the JSON documents of an archive without a limit.
+#[test]
+fn oversized_documents_in_an_archive_are_refused() {
+    let (world, layer) = (world(), tar_of(&[(FILE, "a", "one")]));
+    let config = config_of(std::slice::from_ref(&layer));
+    let manifest = br#"[{"Config":"c","RepoTags":["a"],"Layers":["l"]}]"#;
+    let is_imported = |[of_config, of_manifest]: [usize; 2]| {
+        let config = [&config[..], &vec![b' '; of_config]].concat();
+        let manifest = [&manifest[..], &vec![b' '; of_manifest]].concat();
+        let archive = files(&[("c", &config), ("l", &layer), ("manifest.json", &manifest)]);
+        world.store.import(archive.as_slice(), None).is_ok()
+    };
+    assert_eq!([[8 << 20, 0], [0, 8 << 20], [1, 1]].map(is_imported), [false, false, true]);
+}
