@@ -1,6 +1,7 @@
 //! The integration tests of this crate, linked into one executable.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod advisories;
 mod apparmor;
 mod containers;
 mod deaths;
@@ -8,6 +9,7 @@ mod guest;
 mod hostile;
 mod injected_deaths;
 mod probes;
+mod propagation;
 mod rootfs;
 mod selinux;
 mod support;
