@@ -33,6 +33,7 @@ const PURE: &[&str] = &[
 /// The only crates that may contain `unsafe`.
 const UNSAFE: &[&str] = &[
     "shell/allocator",
+    "shell/fuzz",
     "shell/sandbox",
     "shell/images",
     "shell/mount",

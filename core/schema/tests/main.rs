@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod custom;
+mod fuzz;
 mod golden;
 mod grow;
 mod laws;
