@@ -134,8 +134,9 @@ impl<'a> Database<'a> {
                     }
                 }
                 LEAF_TABLE_PAGE => {
+                    let mut room = page.len();
                     for index in 0..count {
-                        let (id, payload) = self.row(cell(8, index)?, &mut visited)?;
+                        let (id, payload) = self.row(cell(8, index)?, &mut room, &mut visited)?;
                         if last.replace(id) >= Some(id) {
                             return Err(Error("the rows are out of order"));
                         }
@@ -148,19 +149,25 @@ impl<'a> Database<'a> {
         Ok(())
     }
 
-    /// The row ID and the payload of a leaf cell, with the rest from its overflow pages.
+    /// The row ID and the payload of a leaf cell, with the rest from its overflow pages. `room` is
+    /// what the cells before it have left of their page.
     fn row(
         &self,
         mut cell: &'a [u8],
+        room: &mut usize,
         visited: &mut BTreeSet<u32>,
     ) -> Result<(i64, Cow<'a, [u8]>), Error> {
         let (size, id) = (length(&mut cell)?, varint(&mut cell)?.cast_signed());
         let (most, least) = (self.usable - 35, (self.usable - 12) * 32 / 255 - 23);
+        let mut take_local = |count| {
+            *room = room.checked_sub(count).ok_or(Error("the cells of a page overlap"))?;
+            take(&mut cell, count)
+        };
         if size <= most {
-            return Ok((id, take(&mut cell, size)?.into()));
+            return Ok((id, take_local(size)?.into()));
         }
         let local = least + (size - least) % (self.usable - 4);
-        let mut payload = take(&mut cell, if local <= most { local } else { least })?.to_vec();
+        let mut payload = take_local(if local <= most { local } else { least })?.to_vec();
         let mut next = u32_at(cell, 0)?;
         while payload.len() < size {
             let page = self.visit(next, visited)?;
