@@ -34,7 +34,7 @@ impl Tree for Value {
             Value::Array(items) => View::List(items, Layout::Block),
             Value::Object(members) => {
                 let members = sorted_members(members).into_iter();
-                View::Map(members.map(|(key, value)| (string(key), value)).collect(), Layout::Block)
+                View::Map(members.map(|(key, value)| (key_of(key), value)).collect(), Layout::Block)
             }
             Value::String(text) => View::Scalar(string(text)),
             Value::Number(number) if number.is_f64() => plain(float(self)),
@@ -45,6 +45,11 @@ impl Tree for Value {
 
 fn string(text: &str) -> Scalar<'_> {
     Scalar { text: Cow::Borrowed(text), style: string_style(text), tag: None }
+}
+
+/// go-yaml leaves `<<` plain, and then reads it back as a merge key.
+fn key_of(text: &str) -> Scalar<'_> {
+    if text == "<<" { Scalar { style: Style::DoubleQuoted, ..string(text) } } else { string(text) }
 }
 
 /// The preferred style of a string.

@@ -2,5 +2,6 @@
 #![allow(clippy::unwrap_used)] // a test fails by panicking
 
 mod decoder;
+mod fuzz;
 mod properties;
 mod reader;
