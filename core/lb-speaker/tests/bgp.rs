@@ -5,9 +5,9 @@ use knarr_lb_speaker_core::bgp::{Ended, Problem, Routes, Session, Speaker};
 use knarr_network_api_core::ip_pool::{BgpPath, IpPool};
 use proptest::prelude::*;
 
-const KEEPALIVE: &str = "0013 04";
+pub const KEEPALIVE: &str = "0013 04";
 
-fn speaker() -> Speaker {
+pub fn speaker() -> Speaker {
     Speaker {
         asn: 4_200_000_001,
         peer_asn: 64512,
@@ -19,14 +19,14 @@ fn speaker() -> Speaker {
 }
 
 /// A message from its length on.
-fn message(hex: &str) -> Vec<u8> {
+pub fn message(hex: &str) -> Vec<u8> {
     let digits: String = hex.split_whitespace().collect();
     let pair = |at: usize| u8::from_str_radix(&digits[at..at + 2], 16).unwrap();
     [vec![0xFF; 16], (0..digits.len()).step_by(2).map(pair).collect()].concat()
 }
 
 /// The messages in some output, each from its length on.
-fn told(session: &mut Session) -> Vec<String> {
+pub fn told(session: &mut Session) -> Vec<String> {
     let output = session.take_output();
     let mut rest = &output[..];
     let mut all = Vec::new();
@@ -47,7 +47,7 @@ fn open() -> Vec<u8> {
     message("0031 01 04 fc00 005a c0000209 14 02 12 0104 0001 0001 0104 0002 0001 4104 0000fc00")
 }
 
-fn established() -> Session {
+pub fn established() -> Session {
     let mut session = Session::new(speaker(), Time::ZERO);
     session.receive(&open(), Time::ZERO).unwrap();
     session.receive(&message(KEEPALIVE), Time::ZERO).unwrap();
@@ -56,7 +56,7 @@ fn established() -> Session {
     session
 }
 
-fn routes(prefixes: &[&str]) -> Routes {
+pub fn routes(prefixes: &[&str]) -> Routes {
     let path = BgpPath { communities: vec![65000 << 16 | 7], ..BgpPath::default() };
     prefixes.iter().map(|prefix| (prefix.parse().unwrap(), path.clone())).collect()
 }
@@ -112,7 +112,7 @@ fn keepalives_are_sent_and_the_hold_timer_expires() {
 }
 
 /// The router's OPEN, with the capability to keep routes.
-fn open_that_keeps_routes() -> Vec<u8> {
+pub fn open_that_keeps_routes() -> Vec<u8> {
     message(
         "0035 01 04 fc00 005a c0000209 18 02 16 0104 0001 0001 0104 0002 0001 4104 0000fc00 \
          4002 0078",

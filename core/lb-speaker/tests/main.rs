@@ -3,4 +3,5 @@
 
 mod bgp;
 mod frames;
+mod fuzz;
 mod golden;

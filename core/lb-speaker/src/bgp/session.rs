@@ -125,10 +125,16 @@ impl Session {
     /// When the session has ended: there may still be something to send.
     pub fn receive(&mut self, bytes: &[u8], now: Time) -> Result<(), Ended> {
         self.received.extend_from_slice(bytes);
+        let mut is_refreshed = false;
         loop {
             match message::next(&mut self.received) {
                 Ok(None) => return Ok(()),
-                Ok(Some(message)) => self.take(message, now)?,
+                // The routes that wait in the output answer this request too.
+                Ok(Some(Message::RouteRefresh)) if is_refreshed => {}
+                Ok(Some(message)) => {
+                    self.take(message, now)?;
+                    is_refreshed |= message == Message::RouteRefresh;
+                }
                 Err(problem) => return Err(self.close(problem)),
             }
         }
