@@ -5,16 +5,16 @@ pub(crate) const SET: u8 = 0x31;
 pub(crate) const BITS: u8 = 0x03;
 pub(crate) const OCTETS: u8 = 0x04;
 pub(crate) const OID: u8 = 0x06;
-pub(crate) const BOOLEAN: u8 = 0x01;
+const BOOLEAN: u8 = 0x01;
 pub(crate) const INTEGER: u8 = 0x02;
 
 /// The unread bytes of a DER value.
 pub(crate) struct Der<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Der<'a> {
-    /// The next element: its tag and its content.
+    /// The next element: its tag and its content. Tags of several bytes are rejected.
     pub(crate) fn next(&mut self) -> Option<(u8, &'a [u8])> {
-        let (tag, rest) = self.0.split_first()?;
+        let (tag, rest) = self.0.split_first().filter(|(tag, _)| *tag & 0x1F != 0x1F)?;
         let (first, rest) = rest.split_first()?;
         let (length, rest) = match first {
             0..=0x7F => (usize::from(*first), rest),
@@ -49,6 +49,20 @@ impl<'a> Der<'a> {
     pub(crate) fn element(&mut self, tag: u8) -> Option<&'a [u8]> {
         let whole = self.0;
         self.take(tag).map(|_| &whole[..whole.len() - self.0.len()])
+    }
+
+    /// A `BOOLEAN DEFAULT FALSE`; `None` unless it is absent, 0x00 or 0xFF.
+    pub(crate) fn flag(&mut self) -> Option<bool> {
+        match self.optional(BOOLEAN) {
+            None | Some([0]) => Some(false),
+            Some(value) => (value == [0xFF]).then_some(true),
+        }
+    }
+
+    /// The next `GeneralName`. A constructed e-mail address, DNS name or IP address is rejected,
+    /// because some parsers skip it and others read it.
+    pub(crate) fn general_name(&mut self) -> Option<(u8, &'a [u8])> {
+        self.next().filter(|(tag, _)| !matches!(tag, 0xA1 | 0xA2 | 0xA7))
     }
 
     /// The content of a BIT STRING without unused bits.

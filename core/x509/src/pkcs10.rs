@@ -4,6 +4,7 @@
 //! rejected.
 
 use alloc::borrow::ToOwned;
+use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::net::IpAddr;
@@ -72,7 +73,8 @@ impl Request {
     fn read_subject(&mut self, name: &[u8]) -> Option<()> {
         let mut parts = Der(name);
         while !parts.0.is_empty() {
-            let mut set = Der(parts.take(SET)?);
+            // Other parsers stop reading the name at an empty set.
+            let mut set = Der(parts.take(SET).filter(|set| !set.is_empty())?);
             while !set.0.is_empty() {
                 let mut pair = Der(set.take(SEQUENCE)?);
                 let oid = pair.take(OID).filter(|oid| is_minimal(oid))?;
@@ -88,15 +90,15 @@ impl Request {
         Some(())
     }
 
+    /// Of several lists of extensions, other parsers read only the first.
     fn read_attributes(&mut self, attributes: &[u8]) -> Option<()> {
-        let mut attributes = Der(attributes);
+        let (mut attributes, mut seen) = (Der(attributes), BTreeSet::new());
         while !attributes.0.is_empty() {
             let mut attribute = Der(attributes.take(SEQUENCE)?);
-            if attribute.take(OID)? == EXTENSION_REQUEST {
-                let mut values = Der(attribute.take_last(SET)?);
-                while !values.0.is_empty() {
-                    self.read_extensions(values.take(SEQUENCE)?)?;
-                }
+            let oid = attribute.take(OID)?;
+            if oid == EXTENSION_REQUEST {
+                let values = attribute.take_last(SET).filter(|_| seen.insert(oid))?;
+                self.read_extensions(Der(values).take_last(SEQUENCE)?)?;
             }
         }
         Some(())
@@ -107,13 +109,11 @@ impl Request {
         while !extensions.0.is_empty() {
             let mut extension = Der(extensions.take(SEQUENCE)?);
             let oid = extension.take(OID)?;
-            let (mut tag, mut value) = extension.next()?;
-            if tag == 0x01 {
-                // Whether it is critical.
-                (tag, value) = extension.next()?;
-            }
+            // Whether it is critical.
+            extension.flag()?;
+            let value = extension.take(OCTETS)?;
             if oid == ALTERNATIVE_NAMES {
-                self.read_names((tag == OCTETS).then_some(value)?)?;
+                self.read_names(value)?;
             }
         }
         Some(())
@@ -122,7 +122,7 @@ impl Request {
     fn read_names(&mut self, names: &[u8]) -> Option<()> {
         let mut names = Der(Der(names).take_last(SEQUENCE)?);
         while !names.0.is_empty() {
-            match names.next()? {
+            match names.general_name()? {
                 (0x81, _) => self.emails += 1,
                 (0x82, name) => self.dns_names.push(core::str::from_utf8(name).ok()?.to_owned()),
                 (0x87, bytes) => self.addresses.push(address(bytes)?),

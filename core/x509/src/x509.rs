@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use crate::der::{BOOLEAN, Der, INTEGER, OCTETS, OID, SEQUENCE};
+use crate::der::{Der, INTEGER, OCTETS, OID, SEQUENCE};
 
 const RSA: &[u8] = b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x01";
 const ECDSA: &[u8] = b"\x2a\x86\x48\xce\x3d\x02\x01";
@@ -94,7 +94,7 @@ impl<'a> PublicKey<'a> {
     pub fn from_der(der: &'a [u8]) -> Option<Self> {
         let mut info = Der(Der(der).take_last(SEQUENCE)?);
         let mut algorithm = Der(info.take(SEQUENCE)?);
-        let bits = info.bits()?;
+        let bits = info.bits().filter(|_| info.0.is_empty())?;
         match algorithm.take(OID)? {
             ED25519 => (bits.len() == 32).then_some(Self::Ed25519(bits)),
             ECDSA => {
@@ -154,11 +154,15 @@ impl<'a> Certificate<'a> {
         while !extensions.0.is_empty() {
             let mut extension = Der(extensions.take(SEQUENCE)?);
             let oid = extension.take(OID).filter(|oid| seen.insert(*oid))?;
-            extension.optional(BOOLEAN);
+            extension.flag()?;
             let mut value = Der(extension.take(OCTETS)?);
             match oid {
                 BASIC_CONSTRAINTS => {
-                    self.is_ca = Der(value.take(SEQUENCE)?).optional(BOOLEAN) == Some(&[0xFF]);
+                    let mut constraints = Der(value.take(SEQUENCE)?);
+                    self.is_ca = constraints.flag()?;
+                    // The path length.
+                    constraints.optional(INTEGER);
+                    constraints.0.is_empty().then_some(())?;
                 }
                 ALTERNATIVE_NAMES => self.read_names(Der(value.take(SEQUENCE)?))?,
                 _ => {}
@@ -170,7 +174,7 @@ impl<'a> Certificate<'a> {
     fn read_names(&mut self, mut names: Der<'a>) -> Option<()> {
         let ascii = |name| core::str::from_utf8(name).ok().filter(|name| name.is_ascii());
         while !names.0.is_empty() {
-            match names.next()? {
+            match names.general_name()? {
                 (0x81, name) => self.emails.push(ascii(name)?),
                 (0x82, name) => self.dns_names.push(ascii(name)?),
                 _ => {}

@@ -4,20 +4,29 @@
 //! untrusted requester could lead to other names, so the identity comes from [`pkcs10`] alone.
 
 use knarr_x509_core::pkcs10::{self, Request};
-use rcgen::{CertificateSigningRequestParams, DistinguishedName, DnType, DnValue, SanType};
+use rcgen::{
+    CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType, DnValue,
+    SanType, SubjectPublicKeyInfo,
+};
+use x509_parser::prelude::{FromDer, X509CertificationRequest};
 
 use crate::PkiError;
 
 /// Verifies the request's signature.
-pub(crate) fn parse(pem: &str) -> Result<CertificateSigningRequestParams, PkiError> {
+pub(crate) fn parse(pem: &str) -> Result<(CertificateParams, SubjectPublicKeyInfo), PkiError> {
     let malformed = || PkiError::Material("malformed certificate signing request".into());
     let der = pkcs10::decode_pem(pem).ok_or_else(malformed)?;
     let approved = Request::from_der(&der).ok_or_else(malformed)?;
-    let mut parsed = CertificateSigningRequestParams::from_der(&der.into())?;
-    let params = &mut parsed.params;
+    let mut params = CertificateSigningRequestParams::from_der(&der[..].into())?.params;
     params.distinguished_name = subject(&params.distinguished_name, &approved);
     params.subject_alt_names = names(&params.subject_alt_names, &approved)?;
-    Ok(parsed)
+    // rcgen guesses a key's curve from the digest of the request's signature.
+    let (_, request) = X509CertificationRequest::from_der(&der).map_err(|_| malformed())?;
+    let key = &request.certification_request_info.subject_pki;
+    if *key.subject_public_key.data != *approved.public_key {
+        return Err(malformed());
+    }
+    Ok((params, SubjectPublicKeyInfo::from_der(key.raw)?))
 }
 
 fn subject(requested: &DistinguishedName, approved: &Request) -> DistinguishedName {
@@ -56,7 +65,7 @@ fn names(requested: &[SanType], approved: &Request) -> Result<Vec<SanType>, PkiE
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{Attribute, CertificateParams, KeyPair};
+    use rcgen::{Attribute, KeyPair};
 
     use super::*;
 

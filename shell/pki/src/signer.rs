@@ -41,15 +41,15 @@ impl Signer {
     /// # Errors
     /// The request is malformed, or the CA has expired.
     pub fn sign(&self, request: &str, usage: Usage, life: Duration) -> Result<String, PkiError> {
-        let mut parsed = crate::request::parse(request)?;
+        let (mut params, key) = crate::request::parse(request)?;
         let left = u64::try_from(self.not_after - now());
         let left = left.map_err(|_| PkiError::Material("the signing CA has expired".into()))?;
-        set_life(&mut parsed.params, life.min(Duration::from_secs(left)));
-        set_usage(&mut parsed.params, usage);
+        set_life(&mut params, life.min(Duration::from_secs(left)));
+        set_usage(&mut params, usage);
         let issuer = match usage {
             Usage::Server => &self.servers,
             Usage::Client => &self.clients,
         };
-        Ok(parsed.signed_by(issuer)?.pem())
+        Ok(params.signed_by(&key, issuer)?.pem())
     }
 }

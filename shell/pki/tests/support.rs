@@ -95,7 +95,7 @@ fn to_v1(der: &[u8], issuer: &KeyPair) -> Vec<u8> {
 }
 
 /// The elements of a DER SEQUENCE, with their headers.
-fn elements(sequence: &[u8]) -> Vec<&[u8]> {
+pub fn elements(sequence: &[u8]) -> Vec<&[u8]> {
     let (mut rest, mut all) = (Any::from_der(sequence).unwrap().1.data, Vec::new());
     while !rest.is_empty() {
         let after = Any::from_der(rest).unwrap().0;
@@ -105,7 +105,7 @@ fn elements(sequence: &[u8]) -> Vec<&[u8]> {
     all
 }
 
-fn encode(tag: u8, contents: &[u8]) -> Vec<u8> {
+pub fn encode(tag: u8, contents: &[u8]) -> Vec<u8> {
     let header = match u16::try_from(contents.len()).unwrap().to_be_bytes() {
         [0, short @ ..0x80] => vec![tag, short],
         [0, low] => vec![tag, 0x81, low],

@@ -1,0 +1,272 @@
+//! Fuzzes the parsers of `knarr-x509-core`, which validation and approval use, against
+//! `x509-parser`, which signing and authentication use.
+
+use std::net::IpAddr;
+
+use knarr_api_core::pem;
+use knarr_fuzz::{Element, Framing, with_memory_limit};
+use knarr_pki::{Signer, Usage, peer_identity};
+use knarr_x509_core::pkcs10::Request;
+use knarr_x509_core::x509::{Certificate, PublicKey, Signed};
+use rcgen::{CertificateParams, DnType, KeyPair, KeyUsagePurpose, SanType, SigningKey};
+use x509_parser::prelude::{
+    FromDer, GeneralName, ParsedExtension, X509Certificate, X509CertificationRequest, X509Name,
+};
+
+use crate::support::{HOUR, Issued, ca, elements, encode, leaf, with};
+
+const DER: Framing = Framing { take: take_element, encode: |tag, content| encode(tag[0], content) };
+/// Made by `openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:P-384 -sha256`.
+const P384_WITH_SHA256: &str = "\
+-----BEGIN CERTIFICATE REQUEST-----
+MIIBBzCBjgIBADAPMQ0wCwYDVQQDDARqYW5lMHYwEAYHKoZIzj0CAQYFK4EEACID
+YgAEb7N/fevr9EAQlf1fELyWB2mWaRb5P+j0Q0oxoESKuuPzi6rQ+0p+dq1rVOEK
+Ju9il28A2jE/KmuhAnPfeXYH9FJVyR4ReZK2H6bdV1/lRQIntt5M7O46Cd6de7jn
+zwIboAAwCgYIKoZIzj0EAwIDaAAwZQIxAJ4ITEcA9UkfyNLPHnZAJKQ+mt/wki1V
+pn9xLBQf2feVfb3CwSkVVCPFM784USCd0QIwa4BxLRJG5wLRyGrU3IcW5GzTfH/z
+eT69Pt/JOrc5ZJ5rpQioJlOpWRjDU1Skh4KQ
+-----END CERTIFICATE REQUEST-----
+";
+
+fn take_element(bytes: &mut &[u8]) -> Option<Element> {
+    let (tag, length, rest) = match **bytes {
+        [tag, low @ ..=0x7f, ref rest @ ..] | [tag, 0x81, low, ref rest @ ..] => {
+            (tag, [0, low], rest)
+        }
+        [tag, 0x82, high, low, ref rest @ ..] => (tag, [high, low], rest),
+        _ => return None,
+    };
+    let (content, rest) = rest.split_at_checked(u16::from_be_bytes(length).into())?;
+    *bytes = rest;
+    Some((vec![tag], content.into()))
+}
+
+/// Ed25519 signs deterministically, so a seed always gives the same inputs.
+fn key() -> KeyPair {
+    let prefix = b"\x30\x2e\x02\x01\0\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+    KeyPair::try_from([&prefix[..], &[7; 32]].concat()).unwrap()
+}
+
+fn templates() -> [CertificateParams; 2] {
+    let node = with(leaf(), |params| {
+        params.distinguished_name.push(DnType::OrganizationName, "system:nodes");
+        params.distinguished_name.push(DnType::OrganizationalUnitName, "system:masters");
+        params.key_usages.push(KeyUsagePurpose::DigitalSignature);
+        params.subject_alt_names.extend([
+            SanType::IpAddress([10, 0, 0, 1].into()),
+            SanType::Rfc822Name("a@b.c".try_into().unwrap()),
+            SanType::URI("spiffe://a".try_into().unwrap()),
+        ]);
+    });
+    [node, ca("root")]
+}
+
+fn memory_limit(input: &[u8]) -> usize {
+    4096 + 48 * input.len()
+}
+
+/// What `x509-parser` reads, in the form of our parser.
+fn identity<'a>(
+    subject: &X509Name<'_>,
+    key: &[u8],
+    extensions: impl Iterator<Item = &'a ParsedExtension<'a>>,
+) -> Option<Request> {
+    let mut read = Request { public_key: key.into(), ..Request::default() };
+    for name in subject.iter_common_name() {
+        read.common_name = name.as_str().ok()?.into();
+    }
+    for name in subject.iter_organization() {
+        read.organizations.push(name.as_str().ok()?.into());
+    }
+    for extension in extensions {
+        let names = match extension {
+            ParsedExtension::SubjectAlternativeName(names) => &names.general_names,
+            ParsedExtension::ParseError { .. } => return None,
+            _ => continue,
+        };
+        for name in names {
+            match *name {
+                GeneralName::DNSName(name) => read.dns_names.push(name.into()),
+                GeneralName::RFC822Name(_) => read.emails += 1,
+                GeneralName::IPAddress(bytes) => read.addresses.push(address(bytes)?),
+                GeneralName::Invalid(..) => return None,
+                _ => read.other_names += 1,
+            }
+        }
+    }
+    Some(read)
+}
+
+fn address(bytes: &[u8]) -> Option<IpAddr> {
+    let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+}
+
+fn certificate_identity(certificate: &X509Certificate<'_>) -> Option<Request> {
+    let extensions = certificate.extensions().iter().map(|it| it.parsed_extension());
+    identity(certificate.subject(), &certificate.public_key().subject_public_key.data, extensions)
+}
+
+fn check_certificate(input: &[u8]) -> bool {
+    let Some(ours) = with_memory_limit(memory_limit(input), || Certificate::from_der(input)) else {
+        return false;
+    };
+    let Ok((_, theirs)) = X509Certificate::from_der(input) else { return false };
+    let Some(read) = certificate_identity(&theirs) else { return false };
+    assert_eq!(ours.dns_names, read.dns_names);
+    assert_eq!((ours.emails.len(), ours.is_ca), (read.emails, theirs.is_ca()));
+    assert_eq!(Some(ours.key), PublicKey::from_der(theirs.public_key().raw));
+    let validity = [theirs.validity().not_before, theirs.validity().not_after].map(|time| {
+        let ((year, month, day), (hour, minute, second)) =
+            (time.to_datetime().to_calendar_date(), time.to_datetime().to_hms());
+        format!("{year:04}-{:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z", month as u8)
+    });
+    assert_eq!([ours.not_before, ours.not_after], validity);
+    true
+}
+
+fn fuzz_certificates(seeds: u64) {
+    let own = templates().map(|params| params.self_signed(&key()).unwrap().der().to_vec());
+    let openssl = [include_str!("openssl/ca.crt"), include_str!("openssl/v1.crt")];
+    let corpus = [own, openssl.map(|text| pem::blocks(text).remove(0).der)].concat();
+    knarr_fuzz::run(seeds, &corpus, Some(DER), check_certificate);
+}
+
+fn signer() -> Signer {
+    Signer::of_ca(&Issued::self_signed(ca("root")).signed(&[])).unwrap()
+}
+
+/// Signs the `CertificationRequestInfo`, as a requester can do with any bytes.
+fn sign_request(key: &KeyPair, info: &[u8]) -> Vec<u8> {
+    let signature = encode(0x03, &[vec![0], key.sign(info).unwrap()].concat());
+    encode(0x30, &[info, b"\x30\x05\x06\x03\x2b\x65\x70", &signature].concat())
+}
+
+fn check_request(signer: &Signer, der: &[u8]) -> bool {
+    let parse = || (Request::from_der(der), Signed::of_request(der));
+    let (Some(approved), verified) = with_memory_limit(memory_limit(der), parse) else {
+        return false;
+    };
+    if let Ok((_, theirs)) = X509CertificationRequest::from_der(der) {
+        let info = &theirs.certification_request_info;
+        let extensions = theirs.requested_extensions().into_iter().flatten();
+        // A malformed key is read as an empty one, which is never signed.
+        let key = &*info.subject_pki.subject_public_key.data;
+        let key = if approved.public_key.is_empty() { &[] } else { key };
+        let read = identity(&info.subject, key, extensions);
+        assert_eq!(read.as_ref().unwrap_or(&approved), &approved);
+        assert!(verified.is_none_or(|verified| verified.message == info.raw));
+    }
+    let request = pem::encode("CERTIFICATE REQUEST", der);
+    let Ok(issued) = signer.sign(&request, Usage::Client, HOUR) else { return false };
+    check_issued(&pem::blocks(&issued).remove(0).der, approved, verified);
+    true
+}
+
+/// A certificate has the approved identity and the verified key, or less.
+fn check_issued(der: &[u8], mut approved: Request, verified: Option<Signed<'_>>) {
+    let (_, issued) = X509Certificate::from_der(der).unwrap();
+    let read = certificate_identity(&issued).unwrap();
+    approved.organizations = Vec::from_iter(approved.organizations.pop());
+    approved.emails = approved.emails.min(read.emails);
+    approved.other_names = approved.other_names.min(read.other_names);
+    assert_eq!(read, approved);
+    assert!(!issued.is_ca());
+    let key = PublicKey::from_der(issued.public_key().raw);
+    assert!(verified.is_none_or(|verified| key == Some(verified.key)), "another key: {key:?}");
+    let user = Some((approved.common_name, approved.organizations)).filter(|it| !it.0.is_empty());
+    assert_eq!(peer_identity(Some(&[der.into()])), user);
+}
+
+fn fuzz_requests(seeds: u64) {
+    let (key, signer) = (key(), signer());
+    let info = |params: CertificateParams| {
+        elements(params.serialize_request(&key).unwrap().der())[0].to_vec()
+    };
+    knarr_fuzz::run(seeds, &templates().map(info), Some(DER), |info| {
+        check_request(&signer, &sign_request(&key, info))
+    });
+}
+
+#[test]
+fn parsers_agree_on_mutated_certificates() {
+    fuzz_certificates(40);
+}
+
+#[test]
+fn mutated_requests_are_signed_only_as_approved() {
+    fuzz_requests(15);
+}
+
+#[test]
+fn issued_key_keeps_its_curve_whatever_the_digest_of_the_request() {
+    assert!(check_request(&signer(), &pem::blocks(P384_WITH_SHA256).remove(0).der));
+}
+
+/// An Ed25519 request with this content of its attributes.
+fn request_with(attributes: &[u8]) -> Vec<u8> {
+    let plain = leaf().serialize_request(&key()).unwrap();
+    let fields = elements(elements(plain.der())[0])[..3].concat();
+    sign_request(&key(), &encode(0x30, &[fields, encode(0xa0, attributes)].concat()))
+}
+
+#[test]
+fn requests_that_parsers_read_differently_are_rejected() {
+    let list = |name: &[u8]| {
+        let names = encode(0x04, &encode(0x30, name));
+        encode(0x30, &encode(0x30, &[b"\x06\x03\x55\x1d\x11", &names[..]].concat()))
+    };
+    let attribute = |lists: &[u8]| {
+        let oid = b"\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x09\x0e";
+        encode(0x30, &[oid, &encode(0x31, lists)[..]].concat())
+    };
+    let valid = list(b"\x82\x01a");
+    assert!(check_request(&signer(), &request_with(&attribute(&valid))));
+    for attributes in [
+        attribute(&valid).repeat(2),
+        attribute(&valid.repeat(2)),
+        attribute(&list(b"\xa2\x01a")),
+        attribute(&list(b"\x9f\x02\x01a")),
+    ] {
+        assert_eq!(Request::from_der(&request_with(&attributes)), None, "{attributes:x?}");
+    }
+}
+
+#[test]
+fn subject_with_an_empty_set_is_rejected() {
+    let request = |subject: &[u8]| {
+        let info = [b"\x02\x01\0", &encode(0x30, subject)[..], b"\x30\0\xa0\0"].concat();
+        Request::from_der(&sign_request(&key(), &encode(0x30, &info)))
+    };
+    let name = b"\x31\x0a\x30\x08\x06\x03\x55\x04\x03\x0c\x01a";
+    assert_eq!(request(name).unwrap().common_name, "a");
+    assert_eq!(request(&[b"\x31\0", &name[..]].concat()), None);
+}
+
+#[test]
+fn ca_flag_that_is_not_der_is_rejected() {
+    let mut der = ca("root").self_signed(&key()).unwrap().der().to_vec();
+    assert!(Certificate::from_der(&der).unwrap().is_ca);
+    let at = der.windows(5).position(|it| it == b"\x30\x03\x01\x01\xff").unwrap();
+    der[at + 4] = 0xfe;
+    assert_eq!(Certificate::from_der(&der), None);
+}
+
+#[test]
+fn public_key_with_trailing_data_is_rejected() {
+    let fields = [&b"\x30\x05\x06\x03\x2b\x65\x70\x03\x21\0"[..], &[7; 32]].concat();
+    assert!(PublicKey::from_der(&encode(0x30, &fields)).is_some());
+    assert_eq!(PublicKey::from_der(&encode(0x30, &[&fields[..], b"\x05\0"].concat())), None);
+}
+
+mod long {
+    #[test]
+    fn parsers_agree_on_mutated_certificates() {
+        super::fuzz_certificates(2000);
+    }
+
+    #[test]
+    fn mutated_requests_are_signed_only_as_approved() {
+        super::fuzz_requests(600);
+    }
+}
