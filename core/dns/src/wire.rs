@@ -1,5 +1,6 @@
 //! The DNS wire format (RFC 1035, RFC 6891).
 
+use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
@@ -60,7 +61,8 @@ impl fmt::Display for Malformed {
 pub struct Query {
     /// The query id.
     pub id: u16,
-    /// The name in lower case, without the last dot.
+    /// The name in lower case, without the last dot. Dots, backslashes and bytes other than
+    /// visible ASCII in a label are escaped as `\DDD`.
     pub name: String,
     /// The query type.
     pub kind: u16,
@@ -132,9 +134,11 @@ impl Query {
         out
     }
 
-    /// The cache key, which ignores the query id and letter case.
+    /// The cache key, which ignores the query id and letter case: the name, the type, and the CD
+    /// flag above the class.
     pub fn key(&self) -> (&str, u16, u16) {
-        (&self.name, self.kind, self.flags & 0x0010)
+        let class = self.question.last().copied().unwrap_or_default();
+        (&self.name, self.kind, (self.flags & 0x0010) << 8 | u16::from(class))
     }
 
     /// Whether a message answers this question.
@@ -181,11 +185,12 @@ fn read_question_name(message: &[u8]) -> Option<(String, usize)> {
         if !name.is_empty() {
             name.push('.');
         }
-        // A dot or another odd byte in a label cannot be one of ours; it must only stay different.
-        name.extend(label.iter().map(|byte| match byte {
-            b'.' | 0..=b' ' | 127.. => '\u{fffd}',
-            byte => char::from(byte.to_ascii_lowercase()),
-        }));
+        for byte in label {
+            match byte {
+                b'.' | b'\\' | 0..=b' ' | 127.. => name.push_str(&format!("\\{byte:03}")),
+                byte => name.push(char::from(byte.to_ascii_lowercase())),
+            }
+        }
     }
 }
 

@@ -19,6 +19,9 @@ use crate::wire::{Code, Query, Reply};
 /// How long an answer is good for, in seconds.
 const TTL: u32 = 30;
 const SCHEMA: &str = "1.1.0";
+/// The pairs of endpoint and port that a lookup turns into SRV records. A reply over TCP has room
+/// for about 2,000, so the limit shows only in replies that are marked as truncated.
+const MAX_SRV_RECORDS: usize = 10_000;
 
 /// The zone of one cluster.
 #[derive(Clone, Debug)]
@@ -111,7 +114,7 @@ impl Zone {
 
     fn addresses(&self, key: &Key) -> Vec<IpAddr> {
         let Some(service) = self.services.get(key) else { return Vec::new() };
-        let endpoints = self.endpoints(key).map(|(endpoint, _)| endpoint.address);
+        let endpoints = self.endpoints(key).map(|endpoint| endpoint.address);
         service.cluster_ips.iter().copied().chain(endpoints).collect()
     }
 
@@ -124,8 +127,8 @@ impl Zone {
             if self.services.get(key).is_some_and(|it| it.cluster_ips.contains(&address)) {
                 return [self.name_of(key)].into();
             }
-            let own = self.endpoints(key).filter(|(endpoint, _)| endpoint.address == address);
-            names.extend(own.map(|(endpoint, _)| self.host_name(key, &host_of(endpoint))));
+            let own = self.endpoints(key).filter(|endpoint| endpoint.address == address);
+            names.extend(own.map(|endpoint| self.host_name(key, &host_of(endpoint))));
         }
         names
     }
@@ -139,15 +142,9 @@ impl Zone {
     }
 
     /// The endpoints that are named: those that are ready.
-    fn endpoints<'a>(
-        &'a self,
-        key: &'a Key,
-    ) -> impl Iterator<Item = (&'a Endpoint, &'a [knarr_kube_proxy_core::EndpointPort])> {
-        let slices = self.services.slices(key);
-        slices.flat_map(|(_, slice)| {
-            let ready = slice.endpoints.iter().filter(|endpoint| endpoint.ready);
-            ready.map(|endpoint| (endpoint, &slice.ports[..]))
-        })
+    fn endpoints<'a>(&'a self, key: &'a Key) -> impl Iterator<Item = &'a Endpoint> {
+        let all = self.services.slices(key).flat_map(|(_, slice)| &slice.endpoints);
+        all.filter(|endpoint| endpoint.ready)
     }
 
     /// Looks up a name, given in lower case without the trailing dot.
@@ -231,7 +228,7 @@ impl Zone {
 
     fn headless(&self, key: &Key, service: &Service) -> Found {
         let addresses: BTreeSet<IpAddr> =
-            self.endpoints(key).map(|(endpoint, _)| endpoint.address).collect();
+            self.endpoints(key).map(|endpoint| endpoint.address).collect();
         if addresses.is_empty() {
             return Found::Nothing;
         }
@@ -241,8 +238,8 @@ impl Zone {
     }
 
     fn host(&self, key: &Key, host: &str) -> Found {
-        let of_host = self.endpoints(key).filter(|(endpoint, _)| host_of(endpoint) == host);
-        let addresses: BTreeSet<IpAddr> = of_host.map(|(endpoint, _)| endpoint.address).collect();
+        let of_host = self.endpoints(key).filter(|endpoint| host_of(endpoint) == host);
+        let addresses: BTreeSet<IpAddr> = of_host.map(|endpoint| endpoint.address).collect();
         match addresses.is_empty() {
             true => Found::Nothing,
             false => Found::of(addresses.into_iter().map(Record::Address).collect()),
@@ -283,12 +280,15 @@ impl Zone {
         }
         let mut found = BTreeSet::new();
         let mut hosts = BTreeSet::new();
-        for (endpoint, ports) in self.endpoints(key) {
-            for port in ports.iter().filter(|p| named(&p.name, p.protocol.name())) {
-                let target = self.host_name(key, &host_of(endpoint));
-                hosts.insert((target.clone(), endpoint.address));
-                found.insert((target, port.port));
-            }
+        let pairs = self.services.slices(key).flat_map(|(_, slice)| {
+            let ports = slice.ports.iter().filter(|p| named(&p.name, p.protocol.name()));
+            let ready = Vec::from_iter(slice.endpoints.iter().filter(|endpoint| endpoint.ready));
+            ports.flat_map(move |port| ready.clone().into_iter().map(move |it| (it, port.port)))
+        });
+        for (endpoint, port) in pairs.take(MAX_SRV_RECORDS) {
+            let target = self.host_name(key, &host_of(endpoint));
+            hosts.insert((target.clone(), endpoint.address));
+            found.insert((target, port));
         }
         let weight = u16::try_from(100 / found.len().max(1)).unwrap_or(1).max(1);
         let records = found.into_iter();
@@ -313,10 +313,11 @@ impl Zone {
         for record in &wanted {
             reply.answer(None, record, TTL);
         }
-        let named = |host: &str| {
-            wanted.iter().any(|r| matches!(r, Record::Service { target, .. } if target == host))
-        };
-        for (host, address) in hosts.iter().filter(|(host, _)| named(host)) {
+        let targets = BTreeSet::from_iter(wanted.iter().filter_map(|record| match record {
+            Record::Service { target, .. } => Some(target),
+            _ => None,
+        }));
+        for (host, address) in hosts.iter().filter(|(host, _)| targets.contains(host)) {
             reply.additional(host, &Record::Address(*address), TTL);
         }
         reply.finish()

@@ -107,7 +107,7 @@ fn dns_answers_match_the_golden_script() {
     golden::check_script(&test_path!("golden/names.txt"), play);
 }
 
-fn headless(count: u8) -> Zone {
+pub fn headless(count: u8) -> Zone {
     let mut zone = zone();
     let service =
         r#"{"metadata":{"name":"s","namespace":"n"},"spec":{"clusterIP":"None","ports":[]}}"#;
@@ -180,6 +180,7 @@ fn search_path_is_expanded_only_for_the_client_namespace() {
     assert_eq!(steps, ["x.y.svc.cluster.local", "x.y.cluster.local", "x.y.corp.example", "x.y"]);
     assert_eq!(path("x.b.svc.cluster.local"), None);
     assert_eq!(path("a.svc.cluster.local"), None);
+    assert_eq!(path("x\\032y.a.svc.cluster.local"), None, "an escaped name is not encoded again");
 }
 
 #[test]
@@ -232,4 +233,22 @@ proptest! {
         prop_assert_eq!(read.kind, kind);
         prop_assert!(read.edns);
     }
+}
+
+#[test]
+fn srv_records_of_a_headless_service_are_limited_and_the_reply_is_truncated() {
+    let mut zone = headless(0);
+    let port = |n| serde_json::json!({"name": format!("p{n}"), "port": n});
+    let endpoint = |n| serde_json::json!({"addresses": [format!("10.42.1.{n}")]});
+    let slice = serde_json::json!({"metadata": {"name": "s-1", "namespace": "n",
+        "labels": {"kubernetes.io/service-name": "s"}}, "addressType": "IPv4",
+        "endpoints": Vec::from_iter((0..200).map(endpoint)),
+        "ports": Vec::from_iter((1..=200).map(port))});
+    zone.apply(Services::SLICES, &Change::Put(slice.to_string().into(), 1)).unwrap();
+    let found = zone.find("s.n.svc.cluster.local");
+    let Found::Name { records, .. } = &found else { panic!("{found:?}") };
+    assert_eq!(records.iter().filter(|record| record.kind() == kind::SRV).count(), 10_000);
+    let reply = |kind| zone.reply(&Query::new(1, "s.n.svc.cluster.local", kind), &found, 65_535, 0);
+    assert!(reply(kind::SRV)[2] & 2 != 0);
+    assert_eq!(addresses_in(&reply(kind::A)).len(), 200);
 }
