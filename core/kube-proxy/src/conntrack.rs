@@ -54,7 +54,7 @@ pub fn stale<'a>(
 ) -> BTreeSet<Flow> {
     let mut frontends = Frontends::new();
     for key in changed {
-        let Some(service) = services.get(key).filter(|service| service.is_proxied()) else {
+        let Some(service) = services.served(key) else {
             continue;
         };
         for port in service.ports.iter().filter(|port| port.protocol == Protocol::Udp) {

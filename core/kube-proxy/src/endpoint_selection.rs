@@ -21,7 +21,7 @@ pub struct NodeTopology {
     pub zone: String,
 }
 
-/// The usable endpoints of a Service port, by traffic policy.
+/// The usable endpoints of a Service port, by traffic policy. Both lists are sorted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Choice {
     /// With policy Cluster.

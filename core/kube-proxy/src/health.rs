@@ -19,7 +19,7 @@ pub struct LocalEndpoints {
 impl LocalEndpoints {
     /// A Service's health check node port and local endpoints; `None` if it has no such port.
     pub fn of(services: &Services, key: &Key, node: &str) -> Option<(u16, Self)> {
-        let service = services.get(key).filter(|service| service.is_proxied())?;
+        let service = services.served(key)?;
         let port = Some(service.health_check_node_port).filter(|port| *port != 0)?;
         let counts = Family::ALL.map(|family| {
             let mut addresses = BTreeSet::new();

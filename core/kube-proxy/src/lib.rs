@@ -38,8 +38,8 @@ pub use host_ports::{HostPort, HostPorts, host_ports, outdated};
 pub use knarr_api_core::ip::{Cidr, Family};
 pub use knarr_network_api_core::reserved_ports::ReservedPorts;
 pub use model::{
-    Endpoint, EndpointPort, Key, Policy, Protocol, Service, ServicePort, ServiceType, Services,
-    Slice, Target, reserved_ports_key,
+    Endpoint, EndpointPort, Key, MAX_SERVICE_SIZE, Policy, Protocol, Service, ServicePort,
+    ServiceType, Services, Slice, Target, reserved_ports_key,
 };
 pub use nodes::NodeTable;
 pub use policies::{

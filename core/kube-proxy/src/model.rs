@@ -13,6 +13,10 @@ use knarr_reconcile_core::Change;
 
 use crate::decode;
 
+/// The limit on a Service's ports × addresses × (endpoints + source ranges + 1). Each combination
+/// is an nftables element on every node.
+pub const MAX_SERVICE_SIZE: usize = 1 << 18;
+
 /// A Service by namespace and name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
@@ -225,7 +229,7 @@ pub struct Endpoint {
 pub struct Slice {
     /// The Service it belongs to, by its label `kubernetes.io/service-name`.
     pub service: Key,
-    /// The ports shared by all its endpoints.
+    /// The ports shared by all its endpoints, sorted by name.
     pub ports: Vec<EndpointPort>,
     /// Its endpoints, except those without an IP address.
     pub endpoints: Vec<Endpoint>,
@@ -314,6 +318,24 @@ impl Services {
         self.services.get(key)
     }
 
+    /// Whether a Service that this proxy handles exceeds [`MAX_SERVICE_SIZE`]. Its ports get no
+    /// rules then.
+    pub fn is_too_large(&self, key: &Key) -> bool {
+        let Some(service) = self.get(key).filter(|service| service.is_proxied()) else {
+            return false;
+        };
+        let node_ports = usize::from(service.ports.iter().any(|port| port.node_port != 0));
+        let addresses = 1 + node_ports + service.external_ips.len() + service.ingress_ips.len();
+        let endpoints: usize = self.slices(key).map(|(_, it)| it.endpoints.len().max(1)).sum();
+        let targets = endpoints + service.source_ranges.len() + 1;
+        service.ports.len().saturating_mul(addresses).saturating_mul(targets) > MAX_SERVICE_SIZE
+    }
+
+    /// A Service whose ports get rules.
+    pub(crate) fn served(&self, key: &Key) -> Option<&Service> {
+        self.get(key).filter(|service| service.is_proxied() && !self.is_too_large(key))
+    }
+
     /// The ports that the cluster itself needs, apart from those that only Nodes report.
     pub fn reserved_ports(&self) -> ReservedPorts {
         let mut reserved = ReservedPorts::default();
@@ -340,8 +362,9 @@ impl Services {
     ) -> BTreeMap<(IpAddr, u16), &Endpoint> {
         let mut found = BTreeMap::new();
         for slice in self.slices.get(key).into_iter().flat_map(BTreeMap::values) {
-            let fits = |p: &&EndpointPort| p.name == port && p.protocol == protocol && p.port != 0;
-            for listens in slice.ports.iter().filter(fits) {
+            let first = slice.ports.partition_point(|p| *p.name < *port);
+            let named = slice.ports[first..].iter().take_while(|p| p.name == port);
+            for listens in named.filter(|p| p.protocol == protocol && p.port != 0) {
                 for endpoint in &slice.endpoints {
                     let at = (endpoint.address, listens.port);
                     let known = found.contains_key(&at) && endpoint.terminating;
@@ -363,7 +386,8 @@ impl Services {
     }
 
     fn put_slice(&mut self, key: Key, slice: Option<Slice>) -> BTreeSet<Key> {
-        let Some(slice) = slice else { return self.remove(SLICE, key) };
+        let Some(mut slice) = slice else { return self.remove(SLICE, key) };
+        slice.ports.sort_by(|a, b| a.name.cmp(&b.name));
         let old = self.owners.get(&key).and_then(|owner| self.slices.get(owner)?.get(&key.name));
         if old == Some(&slice) {
             return BTreeSet::new();

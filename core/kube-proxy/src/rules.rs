@@ -297,6 +297,7 @@ impl ServicePlan {
             return plan;
         };
         let own = nodes.place.node.as_str();
+        let ports = if services.is_too_large(key) { &[][..] } else { &service.ports };
         for family in Family::ALL {
             let Some(cluster_ip) = service.cluster_ip(family) else { continue };
             plan.put(
@@ -305,11 +306,13 @@ impl ServicePlan {
                 Bytes::default().address(&cluster_ip),
                 Value::Member,
             );
-            for port in &service.ports {
+            for port in ports {
                 let found = services.endpoints(key, (&port.name, port.protocol), family);
                 let choice = choose(service, port, &found, &nodes.place);
                 let here = found.iter().filter(|(at, endpoint)| {
-                    let chosen = choice.cluster.contains(at) || choice.local.contains(at);
+                    let chosen = [&choice.cluster, &choice.local]
+                        .iter()
+                        .any(|it| it.binary_search(at).is_ok());
                     chosen && !endpoint.node_name.is_empty() && endpoint.node_name == own
                 });
                 let here: Vec<Backend> = here.map(|(at, _)| *at).collect();
@@ -473,10 +476,11 @@ impl PortPlan<'_> {
             let prefix = self.family.bits();
             sources.extend(ips.clone().filter_map(|ip| Cidr::new(*ip, prefix)));
         }
+        let sources = outermost(sources);
         for ip in ips {
             let key = self.key(*ip, self.port.port);
             plan.put(self.family, Role::Firewall, key, Value::Member);
-            for cidr in outermost(&sources) {
+            for cidr in &sources {
                 let last = key.address(&cidr.last());
                 let first = key.address(&cidr.network());
                 plan.put(self.family, Role::Sources, first, Value::Until(last));
@@ -486,7 +490,8 @@ impl PortPlan<'_> {
 }
 
 /// Ranges without those that lie in others: the kernel wants no overlaps.
-fn outermost(ranges: &[Cidr]) -> BTreeSet<Cidr> {
-    let inside = |a: &Cidr, b: &Cidr| a != b && b.contains(a.network()) && b.prefix() <= a.prefix();
-    ranges.iter().filter(|a| !ranges.iter().any(|b| inside(a, b))).copied().collect()
+fn outermost(mut ranges: Vec<Cidr>) -> Vec<Cidr> {
+    ranges.sort_by_key(|range| (range.network(), range.prefix()));
+    ranges.dedup_by(|next, kept| kept.contains(next.network()));
+    ranges
 }

@@ -5,6 +5,7 @@ mod cluster_policies;
 mod golden;
 mod host;
 mod host_ports;
+mod limits;
 mod model;
 mod policies;
 mod routes;

@@ -13,8 +13,10 @@ use std::fmt;
 use std::pin::Pin;
 
 use knarr_api_core::ip::Cidr;
-use knarr_informer::{Informers, Scope};
-use knarr_kube_proxy_core::Services;
+use knarr_informer::{Informers, Recorder, Scope};
+use knarr_kube_proxy_core::{Key, MAX_SERVICE_SIZE, Services};
+use knarr_reconcile_core::{Event, EventKind, EventSource};
+use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -103,6 +105,16 @@ pub async fn replace_upstream(
     run_with(config, listeners, informers, drain, Some(upstream_rules::remove)).await
 }
 
+fn too_large(service: &Key) -> Event {
+    let message = format!(
+        "the Service is not proxied: its ports x addresses x endpoints exceed {MAX_SERVICE_SIZE}; \
+         split it into several Services"
+    );
+    let regarding = json!({"apiVersion": "v1", "kind": "Service",
+        "namespace": service.namespace, "name": service.name});
+    Event { kind: EventKind::Warning, reason: "ServiceTooLarge".into(), message, regarding }
+}
+
 async fn run_with(
     config: ProxyConfig,
     ProxyListeners { healthz, metrics }: ProxyListeners,
@@ -125,7 +137,14 @@ async fn run_with(
     for scope in [services, slices, Scope::network_of_nodes()] {
         subscriptions.spawn(informers.subscribe(scope, send.clone()));
     }
+    let (recorder, _recording) = Recorder::start();
+    let source = EventSource { component: "kube-proxy", host: config.node_name.clone() };
     loop {
+        for service in proxy.take_too_large() {
+            let event = too_large(&service);
+            tracing::warn!(%service, "{}", event.message);
+            recorder.record(informers.client(), source.clone(), event);
+        }
         once_loaded.take_if(|_| proxy.is_loaded()).map(tokio::task::spawn_blocking);
         let again = proxy.retry_at();
         let retry = async {

@@ -56,6 +56,7 @@ pub struct Proxy {
     health_ports: BTreeMap<Key, u16>,
     told: Arc<Told>,
     trigger_times: TriggerTimes,
+    too_large: BTreeSet<Key>,
 }
 
 impl Proxy {
@@ -83,6 +84,7 @@ impl Proxy {
             health_ports: BTreeMap::new(),
             told: Arc::default(),
             trigger_times: TriggerTimes::default(),
+            too_large: BTreeSet::new(),
         })
     }
 
@@ -114,6 +116,11 @@ impl Proxy {
         self.retry
     }
 
+    /// Takes the Services that were committed without rules because of their size.
+    pub(crate) fn take_too_large(&mut self) -> BTreeSet<Key> {
+        std::mem::take(&mut self.too_large)
+    }
+
     /// Applies a watch event to the cached state.
     pub fn take(&mut self, resource: Resource, change: &Change) {
         let taken = match resource {
@@ -143,6 +150,8 @@ impl Proxy {
                 self.told.synced(began.elapsed());
                 self.trigger_times.committed();
                 let changed = std::mem::take(&mut self.changed);
+                let too_large = changed.iter().filter(|key| self.services.is_too_large(key));
+                self.too_large.extend(too_large.cloned());
                 self.forget_flows(&changed);
                 self.sync_health_checks(&changed).await;
             }
