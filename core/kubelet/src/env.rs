@@ -111,6 +111,10 @@ pub fn environment(
         }
     }
     let services = downward.services.iter().filter(|(name, _)| !positions.contains_key(*name));
+    let size = services.clone().map(|(name, value)| name.len() + value.len() + VARIABLE_OVERHEAD);
+    Budget::of(pod).charge(size.sum()).map_err(|why| {
+        format!("failed to add the variables of Services: {why}; set enableServiceLinks to false")
+    })?;
     Ok(services.map(|(name, value)| (name.clone(), value.clone())).chain(envs).collect())
 }
 

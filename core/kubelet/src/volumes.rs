@@ -28,6 +28,8 @@ const PRIVATE_MODE: u32 = 0o600;
 /// The size of all files in a Pod's ConfigMap, Secret, downward API and projected volumes. Each
 /// reference to a key is a copy in memory.
 const MAX_FILE_BYTES: usize = 64 << 20;
+/// The least that a file or a mount point counts for: a page of tmpfs, or a block on disk.
+const MIN_FILE_BYTES: usize = 4 << 10;
 const DEFAULT_TOKEN_SECONDS: i64 = 3600;
 
 /// Something that a Pod needs from the API before it can start.
@@ -432,7 +434,8 @@ impl VolumeContext<'_> {
             }
         }
         let medium = if volume.config_map.is_some() { Medium::Disk } else { Medium::Memory };
-        Ok(Content::Files(medium, files.list, mount_points(self.pod, &volume.name)))
+        let mount_points = mount_points(self.pod, &volume.name, files.used)?;
+        Ok(Content::Files(medium, files.list, mount_points))
     }
 
     /// The volume of a claim.
@@ -601,7 +604,7 @@ fn bytes_of(quantity: &str) -> Option<i64> {
 }
 
 /// Where other volumes are mounted inside this one: it cannot be written to when that happens.
-fn mount_points(pod: &Pod, name: &str) -> Vec<String> {
+fn mount_points(pod: &Pod, name: &str, used: &mut usize) -> Result<Vec<String>, String> {
     let mut found = BTreeSet::new();
     for container in containers(pod) {
         let mounts = container.volume_mounts.as_deref().unwrap_or_default();
@@ -610,7 +613,10 @@ fn mount_points(pod: &Pod, name: &str) -> Vec<String> {
             let inside = mounts.iter().filter(|other| other.name != name);
             let inside = inside.filter_map(|other| other.mount_path.strip_prefix(&place));
             let base = own.sub_path.as_deref().unwrap_or_default();
-            found.extend(inside.map(|rest| format!("{base}/{rest}").replace("//", "/")));
+            for rest in inside {
+                charge(used, base.len() + rest.len())?;
+                found.insert(format!("{base}/{rest}").replace("//", "/"));
+            }
         }
     }
     let plain = |path: String| {
@@ -618,7 +624,21 @@ fn mount_points(pod: &Pod, name: &str) -> Vec<String> {
         let odd = path.is_empty() || path.split('/').any(|part| part == ".." || part == ".");
         (!odd).then_some(path)
     };
-    found.into_iter().filter_map(plain).collect()
+    Ok(found.into_iter().filter_map(plain).collect())
+}
+
+/// Adds a file or a mount point to the size of the Pod's volumes.
+fn charge(used: &mut usize, bytes: usize) -> Result<(), String> {
+    *used += bytes.max(MIN_FILE_BYTES);
+    if *used > MAX_FILE_BYTES {
+        return Err(format!(
+            "at {} KiB or more per file, the Pod's ConfigMap, Secret, downward API and projected \
+             volumes exceed {} MiB",
+            MIN_FILE_BYTES >> 10,
+            MAX_FILE_BYTES >> 20
+        ));
+    }
+    Ok(())
 }
 
 /// The files of a volume in the making.
@@ -642,13 +662,7 @@ impl Files<'_> {
         if path.split('/').any(odd) || path.starts_with("..") {
             return Err(format!("the path {path:?} leaves the volume"));
         }
-        *self.used += size_of::<File>() + path.len() + bytes.len();
-        if *self.used > MAX_FILE_BYTES {
-            return Err(format!(
-                "the Pod's ConfigMap, Secret, downward API and projected volumes exceed {} MiB",
-                MAX_FILE_BYTES >> 20
-            ));
-        }
+        charge(self.used, path.len() + bytes.len())?;
         self.list.retain(|file| file.path != path);
         self.list.push(File { path: path.to_owned(), bytes, mode, owner });
         Ok(())

@@ -86,3 +86,41 @@ fn the_files_of_all_volumes_share_one_limit() {
     assert_eq!(error(650), None);
     assert!(error(660).unwrap().ends_with("volumes exceed 64 MiB"));
 }
+
+#[test]
+fn empty_files_count_towards_the_volume_limit() {
+    let keys = Value::from_iter((0..100).map(|n| (format!("k{n}"), "")));
+    let config_maps = [("keys".to_owned(), json!({"data": keys}))].into();
+    let sources = Sources { config_maps, ..Sources::default() };
+    let error = |count: usize| {
+        let volume = |n| json!({"name": format!("v{n}"), "configMap": {"name": "keys"}});
+        let volumes = Vec::from_iter((0..count).map(volume));
+        let pod = pod(&json!({"containers": [], "volumes": volumes}));
+        contents(&pod, &sources, &DownwardContext::default()).err()
+    };
+    assert_eq!(error(163), None);
+    assert!(error(164).unwrap().ends_with("volumes exceed 64 MiB"));
+}
+
+#[test]
+fn mount_points_count_towards_the_volume_limit() {
+    let outer = json!({"name": "outer", "mountPath": "/a", "subPath": "x".repeat(100 * KIB)});
+    let inner = (0..700).map(|n| json!({"name": "inner", "mountPath": format!("/a/{n}")}));
+    let pod = pod(&json!({"volumes": [{"name": "outer", "configMap": {"name": "big"}}],
+        "containers": [{"name": "c", "volumeMounts": Vec::from_iter(inner.chain([outer]))}]}));
+    let error = contents(&pod, &sources(), &DownwardContext::default()).err();
+    assert!(error.unwrap().ends_with("volumes exceed 64 MiB"));
+}
+
+#[test]
+fn service_variables_are_limited_per_container() {
+    let services = (0..11).map(|n| (format!("S{n}"), "x".repeat(100 * KIB))).collect();
+    let downward = DownwardContext { services, ..DownwardContext::default() };
+    let error = |containers: usize| {
+        let pod = pod(&json!({"containers": vec![json!({"name": "c"}); containers]}));
+        let own = &pod.spec.as_ref().unwrap().containers[0];
+        environment(&pod, own, &sources(), &downward).err()
+    };
+    assert_eq!(error(4), None);
+    assert!(error(8).unwrap().ends_with("set enableServiceLinks to false"));
+}
