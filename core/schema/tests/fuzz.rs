@@ -7,20 +7,27 @@ use serde_json::{Value, json};
 use crate::grow::SCHEMA;
 
 const LENGTH_DELIMITED: u8 = 2;
+/// The outermost message and 100 more, each in a list or map, and embedded JSON.
+const MAX_DEPTH: usize = 2 * 101 + 128;
 
 /// Together they have every shape of field.
-fn objects() -> [Value; 5] {
+fn objects() -> [Value; 6] {
     let schema = json!({"not": {"maximum": 1.5, "default": {"a": [1]}}, "items": [{}],
         "additionalProperties": true, "properties": {"a": {"items": {"allOf": [{}]}}},
         "dependencies": {"a": ["b"]}});
+    let nested = (0..20).fold(json!({}), |inner, _| json!({"not": inner}));
+    let definition = |schema| {
+        json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+            "spec": {"versions": [{"schema": {"openAPIV3Schema": schema}}]}})
+    };
     let container = json!({"resources": {"limits": {"cpu": "1500m", "memory": "1e3"}},
         "livenessProbe": {"httpGet": {"port": "http"}}, "stdin": true});
     [
         json!({"apiVersion": "v1", "kind": "Pod",
             "metadata": {"creationTimestamp": "2024-05-06T07:08:09Z", "labels": {"a": "é"}},
             "spec": {"containers": [container], "securityContext": {"supplementalGroups": [-1]}}}),
-        json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
-            "spec": {"versions": [{"schema": {"openAPIV3Schema": schema}}]}}),
+        definition(schema),
+        definition(nested),
         json!({"apiVersion": "v1", "kind": "Secret", "data": {"a": "aGk="}}),
         json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
             "spec": {"renewTime": "2024-05-06T07:08:09.123456Z"}}),
@@ -73,6 +80,7 @@ fn encode_field(tag: &[u8], content: &[u8]) -> Vec<u8> {
 fn check_protobuf(input: &[u8]) -> bool {
     let decoded = with_memory_limit(memory_limit(input), || SCHEMA.decode_envelope(input));
     let Ok(tree) = decoded else { return false };
+    assert!(depth(&tree) <= MAX_DEPTH);
     // As for a request body, the JSON decoder has the last word.
     let json = tree.to_string();
     let Ok(encoded) = SCHEMA.json_to_protobuf(json.as_bytes()) else { return false };
@@ -80,6 +88,11 @@ fn check_protobuf(input: &[u8]) -> bool {
     let again = SCHEMA.decode_envelope(&encoded).unwrap();
     assert!(is_contained(&tree, &again), "{tree} became {again}");
     true
+}
+
+fn depth(tree: &Value) -> usize {
+    let members = tree.as_object().into_iter().flat_map(|members| members.values());
+    tree.as_array().into_iter().flatten().chain(members).map(depth).max().map_or(0, |it| it + 1)
 }
 
 /// Protobuf cannot tell null from a zero value in a list or map.
@@ -124,7 +137,7 @@ fn fuzz_cbor(seeds: u64) {
 
 #[test]
 fn mutated_protobuf_is_rejected_or_round_trips() {
-    fuzz_protobuf(15);
+    fuzz_protobuf(20);
 }
 
 #[test]
@@ -135,7 +148,7 @@ fn mutated_cbor_is_rejected_or_round_trips() {
 mod long {
     #[test]
     fn mutated_protobuf_is_rejected_or_round_trips() {
-        super::fuzz_protobuf(500);
+        super::fuzz_protobuf(700);
     }
 
     #[test]
