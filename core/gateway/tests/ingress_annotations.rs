@@ -261,3 +261,14 @@ fn nginx_configuration_in_an_annotation_refuses_the_ingress() {
         assert!(review.refusal().or(review.warning()).is_some(), "{name}");
     }
 }
+
+#[test]
+fn ingress_with_too_many_rules_and_tls_hosts_is_refused() {
+    let mut many = ingress("h", &["/"], &[]);
+    many["rules"].as_array_mut().unwrap().extend(vec![json!({}); 4096]);
+    many["tls"] = json!([{"secretName": "s", "hosts": vec!["other"; 4096]}]);
+    let mut world = world_of(&[]);
+    let status = world.line(&format!("ingress a/many {many}"));
+    assert!(status.contains("Not served: its rules times its TLS hosts"), "{status}");
+    assert_eq!(world.ask("GET", "http://h/"), "503");
+}

@@ -16,6 +16,8 @@ use crate::decode;
 /// The limit on a Service's ports × addresses × (endpoints + source ranges + 1). Each combination
 /// is an nftables element on every node.
 pub const MAX_SERVICE_SIZE: usize = 1 << 18;
+/// Load balancer IPs count less: tenants cannot set them, and without a pool there is one per node.
+const INGRESS_IPS_PER_ADDRESS: usize = 16;
 
 /// A Service by namespace and name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -325,7 +327,8 @@ impl Services {
             return false;
         };
         let node_ports = usize::from(service.ports.iter().any(|port| port.node_port != 0));
-        let addresses = 1 + node_ports + service.external_ips.len() + service.ingress_ips.len();
+        let ingress_ips = service.ingress_ips.len().div_ceil(INGRESS_IPS_PER_ADDRESS);
+        let addresses = 1 + node_ports + service.external_ips.len() + ingress_ips;
         let endpoints: usize = self.slices(key).map(|(_, it)| it.endpoints.len().max(1)).sum();
         let targets = endpoints + service.source_ranges.len() + 1;
         service.ports.len().saturating_mul(addresses).saturating_mul(targets) > MAX_SERVICE_SIZE

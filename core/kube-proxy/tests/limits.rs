@@ -40,3 +40,17 @@ fn oversized_service_keeps_only_its_cluster_ip_until_it_shrinks() {
         assert!(LocalEndpoints::of(&large, &key, "n1").is_none());
     }
 }
+
+#[test]
+fn load_balancer_with_an_address_and_an_endpoint_on_1000_nodes_is_served() {
+    let mut services = services(2, 0, 1000);
+    let ips = list(1000, |n| json!({"ip": format!("10.3.{}.{}", n / 256, n % 256)}));
+    let service = json!({"metadata": {"namespace": "a", "name": "s"},
+        "spec": {"type": "LoadBalancer", "clusterIP": "10.96.0.1", "clusterIPs": ["10.96.0.1"],
+            "ports": list(2, |n| json!({"name": format!("p{n}"), "port": n}))},
+        "status": {"loadBalancer": {"ingress": ips}}});
+    services.apply(Services::SERVICES, &Change::Put(service.to_string().into(), 2)).unwrap();
+    let key = Key::new("a", "s");
+    assert_eq!(services.get(&key).unwrap().ingress_ips.len(), 1000);
+    assert!(!services.is_too_large(&key));
+}

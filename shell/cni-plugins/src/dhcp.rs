@@ -159,7 +159,7 @@ impl Keeper {
     fn resume(self: &Arc<Self>) -> io::Result<()> {
         for entry in fs::read_dir(&self.dir)? {
             let path = entry?.path();
-            match serde_json::from_slice::<Record>(&fs::read(&path)?) {
+            match fs::read(&path).and_then(|json| Ok(serde_json::from_slice::<Record>(&json)?)) {
                 Ok(record) => self.hold(record),
                 Err(error) => warn!(path = %path.display(), %error, "failed to read a DHCP lease"),
             }

@@ -151,8 +151,10 @@ impl Ingress {
             return offer;
         }
         offer.references.extend(self.spec.tls.iter().map(|tls| (Kind::Secret, self.secret(tls))));
+        let has_too_many_hosts = self.has_too_many_hosts();
         for (host, entries) in hosts {
-            let secure = self.https_terms(&host, &entries, &rules, cluster);
+            let tls = if has_too_many_hosts { None } else { self.tls(&host) };
+            let secure = self.https_terms(tls, &entries, &rules, cluster);
             let has_https = !self.spec.tls.is_empty()
                 || secure.is_passthrough
                 || secure.check.is_some()
@@ -186,12 +188,11 @@ impl Ingress {
 
     fn https_terms<C: Clone + PartialEq>(
         &self,
-        host: &str,
+        tls: Option<&Tls>,
         entries: &[Arc<Entry>],
         rules: &Rules<'_>,
         cluster: &Cluster<C>,
     ) -> Terms<C> {
-        let tls = self.tls(host);
         let certificate =
             tls.and_then(|tls| cluster.secrets.get(&self.secret(tls))?.key_pair().ok());
         let check = rules.shared.checks.iter().find(|it| matches!(***it, Check::Certificate(_)));
@@ -224,6 +225,12 @@ impl Ingress {
             tls.hosts.is_empty() || tls.hosts.iter().any(|name| covers(&hostname(name), host))
         };
         self.spec.tls.iter().find(is_for)
+    }
+
+    /// Each rule's host is compared with each TLS host, so their product is limited.
+    fn has_too_many_hosts(&self) -> bool {
+        let tls_hosts: usize = self.spec.tls.iter().map(|tls| tls.hosts.len().max(1)).sum();
+        self.spec.rules.len() * tls_hosts > 4096 * 4096
     }
 
     /// Its rules. The default backend is behind those of each host, and serves unnamed hosts.

@@ -64,6 +64,9 @@ impl<'a> Rules<'a> {
             errors.push(format!("proxy-ssl-secret: {why}"));
             None
         });
+        if ingress.has_too_many_hosts() {
+            errors.push("its rules times its TLS hosts exceed 4096 × 4096; split it".into());
+        }
         let transport = Transport {
             tls,
             connect_timeout: settings.proxy_connect_timeout,
