@@ -182,7 +182,7 @@ fn no_way_of_recovery_reuses_a_revision() {
 }
 
 #[test]
-fn an_interrupted_restore_can_be_repeated_and_never_gets_a_new_ca() {
+fn interrupted_restore_can_be_repeated_and_never_gets_a_new_ca() {
     alone(|machine| {
         let start = "server @data @kubeconfig --bind-address 127.0.0.1";
         let mut plane = server(machine, "--secrets-encryption");

@@ -205,7 +205,7 @@ fn unreachable_catch_all_webhook_does_not_block_member_startup() {
 }
 
 #[test]
-fn a_server_that_missed_the_rotations_serves_with_neither_old_key_nor_old_ca() {
+fn server_that_missed_the_rotations_serves_with_neither_old_key_nor_old_ca() {
     alone(|machine| {
         let first = ready(server(machine, 0, "--secrets-encryption"));
         let mut far = ready(server(machine, 1, "--follower"));

@@ -80,7 +80,7 @@ fn server_and_node_restart_although_admission_refuses_everything() {
 }
 
 #[test]
-fn the_api_is_served_until_the_node_can_start() {
+fn api_is_served_until_the_node_can_start() {
     alone(|machine| {
         assert!(machine.up().end(Signal::TERM).success());
         let kubelet = ["cpu_manager_state", "memory_manager_state"];

@@ -175,7 +175,7 @@ fn unknown_storage_versions_are_not_imported() {
 }
 
 #[test]
-fn a_stored_object_in_an_unknown_version_is_neither_served_nor_overwritten() {
+fn stored_object_in_an_unknown_version_is_neither_served_nor_overwritten() {
     let (mut cluster, crd) = (Cluster::new(), Fixture::crds().next().unwrap());
     let stored = String::from_utf8_lossy(&crd.stored).replacen("k8s.io/v1beta1", "k8s.io/v2", 1);
     cluster.put(&crd.key, stored.into());

@@ -38,7 +38,7 @@ fn scheduled(sim: &Sim) -> Vec<Value> {
 }
 
 #[test]
-fn an_edited_schedule_first_runs_at_its_next_future_time() {
+fn edited_schedule_first_runs_at_its_next_future_time() {
     for (field, value, next) in [
         ("schedule", "0 4 * * *", "2026-01-02T04:00:00Z"),
         ("timeZone", "America/Sao_Paulo", "2026-01-02T01:00:00-03:00"),

@@ -51,7 +51,7 @@ fn pods_are_created_in_doubling_batches_up_to_500() {
 }
 
 #[test]
-fn a_plan_holds_few_copies_of_a_large_template() {
+fn plan_holds_few_copies_of_a_large_template() {
     for workload in workloads(10, 1 << 20) {
         let kind = workload["kind"].clone();
         assert_eq!(batches(workload), [1, 2, 1], "{kind}");

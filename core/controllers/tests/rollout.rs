@@ -188,7 +188,7 @@ fn scale_down_during_a_stuck_rollout_keeps_the_healthy_pods() {
 }
 
 #[test]
-fn a_status_from_before_a_scale_down_and_up_is_not_trusted() {
+fn status_from_before_a_scale_down_and_up_is_not_trusted() {
     let mut sim = without_replica_set_controller(deployment(6, &json!(0), &json!(2), "1"));
     change(&mut sim, "/spec/replicas", 1);
     change(&mut sim, "/spec/replicas", 6);
@@ -211,7 +211,7 @@ fn recreate_waits_until_the_old_set_has_observed_its_scale_down() {
 }
 
 #[test]
-fn a_replica_set_in_back_off_does_not_delay_the_next_rollout() {
+fn replica_set_in_back_off_does_not_delay_the_next_rollout() {
     let mut sim = cluster();
     let mut first = deployment(3, &json!(0), &json!(0), "1");
     first["spec"]["strategy"] = json!({"type": "Recreate"});

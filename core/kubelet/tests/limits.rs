@@ -67,7 +67,7 @@ fn every_kind_of_reference_counts_towards_the_container_limit() {
 }
 
 #[test]
-fn a_probe_command_is_limited() {
+fn probe_command_is_limited() {
     let pod = pod(&json!({"containers": [{"name": "c",
         "env": [{"name": "k", "value": "x".repeat(100 * KIB)}],
         "livenessProbe": {"exec": {"command": ["$(k)$(k)"]}}}]}));
@@ -76,7 +76,7 @@ fn a_probe_command_is_limited() {
 }
 
 #[test]
-fn the_files_of_all_volumes_share_one_limit() {
+fn files_of_all_volumes_share_one_limit() {
     let error = |count: usize| {
         let volume = |n| json!({"name": format!("v{n}"), "configMap": {"name": "big"}});
         let volumes = Vec::from_iter((0..count).map(volume));

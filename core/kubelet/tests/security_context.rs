@@ -12,7 +12,7 @@ fn configured(context: &Value, options: &RunContainerOptions) -> cri::ContainerC
 }
 
 #[test]
-fn a_read_only_root_covers_resolv_conf_and_hostname() {
+fn read_only_root_covers_resolv_conf_and_hostname() {
     let files = ["/etc/hosts", "/etc/hostname", "/etc/resolv.conf", "/dev/termination-log"];
     let files = files.map(|path| (path.to_owned(), path.to_owned())).into();
     let options = RunContainerOptions { files, ..RunContainerOptions::default() };

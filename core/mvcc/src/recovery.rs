@@ -37,7 +37,7 @@ mod tests {
     const WRITES: u64 = 500_000;
 
     #[test]
-    fn a_later_recovery_of_any_backup_passes_all_earlier_revisions() {
+    fn later_recovery_of_any_backup_passes_all_earlier_revisions() {
         let (mut backups, mut newest) = (alloc::vec![Revision(5), Revision(3 * BUMP)], 3 * BUMP);
         for (second, backup) in (0..).zip([0, 0, 2, 2, 1, 4, 0]) {
             let start = backups[backup].after_recovery(NOW + second * 1000);

@@ -317,7 +317,7 @@ fn nodes_on_one_host_get_disjoint_user_id_ranges() {
 }
 
 #[test]
-fn the_id_that_means_unchanged_is_rejected_from_every_source() {
+fn id_that_means_unchanged_is_rejected_from_every_source() {
     let passwd = "uid:x:4294967295:1::/:\ngid:x:2:4294967295::/:\nmember:x:3:3::/:\n";
     let resolve = |user: &str, additional_gids: Vec<u32>| {
         let groups = knarr_oci_core::cri::SupplementalGroupsPolicy::Merge;

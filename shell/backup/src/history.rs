@@ -328,7 +328,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_restore_to_a_time_without_writes_is_flagged() {
+    fn restore_to_a_time_without_writes_is_flagged() {
         let (floor, revision) = (Revision(1), Revision(3));
         let meta = Item::Meta(Meta { index: 1, revision, compacted: floor, floor });
         let mark = |revision, wall_ms| Item::Mark(Mark { revision: Revision(revision), wall_ms });

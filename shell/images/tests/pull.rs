@@ -499,7 +499,7 @@ async fn image_round_trips_through_export_and_import() {
 }
 
 #[tokio::test]
-async fn a_stored_image_is_pulled_by_digest_only_after_a_successful_response() {
+async fn stored_image_is_pulled_by_digest_only_after_a_successful_response() {
     for head in [400, 405, 431] {
         let world = world();
         let image = Image::new(&[("private", b"1")]);

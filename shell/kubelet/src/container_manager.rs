@@ -236,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_checkpoint_that_a_power_cut_damaged_is_rebuilt() {
+    fn checkpoint_that_a_power_cut_damaged_is_rebuilt() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("cpu_manager_state");
         for content in ["", "\0\0\0\0", r#"{"policyName":"sta"#] {

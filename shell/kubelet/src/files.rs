@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn a_memory_volume_is_not_swapped_where_the_kernel_supports_it() {
+    fn memory_volume_is_not_swapped_where_the_kernel_supports_it() {
         let dir = tempfile::tempdir().unwrap();
         let (probe, volume) = (dir.path().join("probe"), dir.path().join("volume"));
         fs::create_dir(&probe).unwrap();

@@ -667,7 +667,7 @@ impl World {
 }
 
 #[tokio::test]
-async fn a_container_that_fails_to_start_follows_its_restart_policy() {
+async fn container_that_fails_to_start_follows_its_restart_policy() {
     for (policy, pointer, reason, restarts) in [
         ("Never", "/state/terminated/reason", "StartError", 0),
         ("Always", "/state/waiting/reason", "CrashLoopBackOff", 1),
@@ -682,7 +682,7 @@ async fn a_container_that_fails_to_start_follows_its_restart_policy() {
 }
 
 #[tokio::test]
-async fn a_pod_that_is_deleted_before_its_first_container_fails() {
+async fn pod_that_is_deleted_before_its_first_container_fails() {
     let mut world = World::new().await;
     let missing = json!([{"configMapRef": {"name": "missing"}}]);
     let container = json!({"name": "c", "image": "registry/i:1", "envFrom": missing});
@@ -699,7 +699,7 @@ async fn a_pod_that_is_deleted_before_its_first_container_fails() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_final_status_of_a_deleted_pod_is_retried_after_a_server_error() {
+async fn final_status_of_a_deleted_pod_is_retried_after_a_server_error() {
     const WEBHOOKS: Resource =
         Resource::new("admissionregistration.k8s.io/v1", "validatingwebhookconfigurations");
     let world = World::new().await;
@@ -726,7 +726,7 @@ async fn the_final_status_of_a_deleted_pod_is_retried_after_a_server_error() {
 }
 
 #[tokio::test]
-async fn a_failing_probe_is_one_counted_event_about_its_container() {
+async fn failing_probe_is_one_counted_event_about_its_container() {
     const EVENTS: Resource = Resource::new("v1", "events");
     let world = World::new().await;
     let query = "fieldSelector=reason%3DUnhealthy";

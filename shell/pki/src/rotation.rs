@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_missed_steps_catches_up_with_a_finished_rotation() {
+    fn server_that_missed_steps_catches_up_with_a_finished_rotation() {
         let dirs = [(); 4].map(|()| tempfile::tempdir().unwrap());
         let [done, switched, prepared, idle] = dirs.each_ref().map(|dir| dir.path());
         let bundle = |dir| Authority::load_or_create(dir).unwrap().bundle();

@@ -307,7 +307,7 @@ fn slow_container_stops_do_not_block_other_containers() {
 }
 
 #[test]
-fn a_container_that_was_never_forked_stays_exited_after_a_restart() {
+fn container_that_was_never_forked_stays_exited_after_a_restart() {
     let mut world = World::new();
     let sandbox = world.sandbox();
     let mut config = probe(&["id"]);
@@ -323,7 +323,7 @@ fn a_container_that_was_never_forked_stays_exited_after_a_restart() {
 }
 
 #[test]
-fn a_start_without_a_reply_leaves_the_container_exited() {
+fn start_without_a_reply_leaves_the_container_exited() {
     let world = World::new();
     let sandbox = world.sandbox();
     let id = world.create(&sandbox, &probe(&["id"]));

@@ -162,7 +162,7 @@ fn dev_console_is_the_container_terminal() {
 }
 
 #[test]
-fn a_shared_proc_gets_no_mounts_from_earlier_containers() {
+fn shared_proc_gets_no_mounts_from_earlier_containers() {
     let world = World::new();
     let mut config = world.sandbox_config();
     config.linux.security_context.namespace_options.pid = NamespaceMode::Pod;
@@ -182,7 +182,7 @@ fn a_shared_proc_gets_no_mounts_from_earlier_containers() {
 }
 
 #[test]
-fn a_missing_host_path_is_created_with_mode_0755() {
+fn missing_host_path_is_created_with_mode_0755() {
     let world = World::new();
     let path = world.dir.path().join("not/there");
     let mut config = probe(&["id"]);

@@ -379,7 +379,7 @@ async fn watches_that_resume_after_a_crash_share_the_catch_up() {
 }
 
 #[test]
-fn a_time_is_refused_while_later_revisions_are_dated_in_the_future() {
+fn time_is_refused_while_later_revisions_are_dated_in_the_future() {
     const DAY: u64 = 86_400_000;
     let mut rig = Rig::new(config());
     let mut write_for = |seconds: u64, wall_ms: u64| {
