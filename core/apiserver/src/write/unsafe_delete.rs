@@ -26,7 +26,8 @@ impl Write {
         auth::check(&world, &self.user, &rbac::Attributes::on(VERB, (resource, ""), &self.target))?;
         let live = self.live(&world);
         if readable(&self.kind, self.found(live.as_ref())?).is_ok() {
-            let why = "is exclusively used to delete corrupt object(s), try again by removing this option";
+            let why = "is exclusively used to delete corrupt object(s), try again by removing \
+                       this option";
             let causes = [ignore_read_error_cause(why)];
             return Err(Status::invalid(&self.kind, &self.target.name, &causes));
         }
