@@ -121,12 +121,15 @@ impl<'a> Mutator<'a> {
         bytes.splice(range, new);
     }
 
+    /// Picks an element in proportion to its size, and mostly descends into it.
     fn mutate_elements(&mut self, framing: Framing, elements: &mut Vec<Element>) {
-        // Large elements have more inside to mutate.
         let [first, second] = [(); 2].map(|()| self.below(elements.len()));
-        let at = if elements[first].1.len() < elements[second].1.len() { second } else { first };
+        let sizes = elements.iter().map(|(_, content)| content.len() + 1);
+        let mut left = self.below(sizes.clone().sum());
+        let passed = sizes.map_while(|size| left.checked_sub(size).map(|rest| left = rest));
+        let at = passed.count();
         let (tag, content) = &mut elements[at];
-        match self.below(28) {
+        match self.below(40) {
             0 => drop(elements.remove(at)),
             1 => elements.swap(first, second),
             2 => tag[0] ^= 1 << self.below(8),

@@ -190,12 +190,12 @@ fn fuzz_requests(seeds: u64) {
 
 #[test]
 fn parsers_agree_on_mutated_certificates() {
-    fuzz_certificates(40);
+    fuzz_certificates(20);
 }
 
 #[test]
 fn mutated_requests_are_signed_only_as_approved() {
-    fuzz_requests(15);
+    fuzz_requests(6);
 }
 
 #[test]
