@@ -193,6 +193,9 @@ fn interrupted_restore_can_be_repeated_and_never_gets_a_new_ca() {
         let original = ca();
         fs::remove_dir_all(machine.path("data/pki")).unwrap();
         assert!(machine.knarr(start).failure().contains("the store holds a cluster"));
+        fs::write(machine.path("data/new-ca"), "").unwrap();
+        server(machine, "").end(Signal::TERM);
+        assert!(ca() != original && !machine.path("data/new-ca").exists());
         fs::remove_dir_all(machine.path("data")).unwrap();
         assert!(interrupt_at_each_rename(machine, "restore @a.knarr @data") > 5);
         let _plane = server(machine, "--secrets-encryption");

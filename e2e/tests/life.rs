@@ -173,6 +173,14 @@ fn termination_messages_are_reported_in_the_status(machine: &Machine) {
     machine.kubectl("delete pod file path log fine --timeout=60s");
 }
 
+fn container_that_fails_to_start_has_an_empty_log(machine: &Machine) {
+    let missing = container("main", "", "").replace("[sh,", "[no-such-program,");
+    machine.apply(&pod("missing", "restartPolicy: Never", &[missing]));
+    machine.wait("pod/missing", "jsonpath={.status.phase}=Failed");
+    assert_eq!(state(machine, "missing", ".state.terminated.reason"), "StartError");
+    assert_eq!(machine.kubectl("logs missing"), "");
+}
+
 #[test]
 fn probes_hooks_and_termination_messages_work() {
     alone(|machine| {
@@ -183,7 +191,8 @@ fn probes_hooks_and_termination_messages_work() {
             startup_probe_delays_the_liveness_probe,
             post_start_hook_runs_and_pre_stop_hook_precedes_sigterm,
             post_start_hook_blocks_startup_and_its_failure_restarts,
-            termination_messages_are_reported_in_the_status
+            termination_messages_are_reported_in_the_status,
+            container_that_fails_to_start_has_an_empty_log
         );
     });
 }

@@ -102,3 +102,61 @@ fn api_is_served_until_the_node_can_start() {
         machine.knarr("reset @data @root --yes").success();
     });
 }
+
+#[test]
+fn refused_node_registration_is_retried() {
+    alone(|machine| {
+        let _server = machine.server();
+        let (_, mut webhook) = refusals().swap_remove(1);
+        webhook["webhooks"][0]["rules"][0]["resources"] = json!(["nodes"]);
+        machine.apply(&webhook.to_string());
+        let join = "--server https://127.0.0.1:6443 --token-file @data/token";
+        let agent = machine.start(&format!("agent @root --node-name other {join}"));
+        agent.until_output("failed to register the node; will retry", 2);
+        machine.kubectl("delete validatingwebhookconfiguration refuse");
+        machine.wait("node/other", "condition=Ready");
+    });
+}
+
+/// A StatefulSet of 2^31-1 Pods, a Pod whose variables double 40 times, and a Service of 600 ports
+/// at 500 addresses.
+fn oversized_objects() -> [Value; 4] {
+    let object = |api_version: &str, kind: &str, spec: Value| {
+        json!({"apiVersion": api_version, "kind": kind, "metadata": {"name": "large"},
+            "spec": spec})
+    };
+    let doubled =
+        |at| json!({"name": format!("V{}", at + 1), "value": format!("$(V{at})$(V{at})")});
+    let env: Value =
+        [json!({"name": "V0", "value": "x"})].into_iter().chain((0..40).map(doubled)).collect();
+    let pod = json!({"containers": [{"name": "c", "image": "busybox:1", "env": env}]});
+    let labels = json!({"app": "large"});
+    let set = json!({"replicas": i32::MAX, "podManagementPolicy": "Parallel",
+        "selector": {"matchLabels": labels},
+        "template": {"metadata": {"labels": labels}, "spec": pod}});
+    let ports: Value = (1..=600).map(|at| json!({"name": format!("p{at}"), "port": at})).collect();
+    let ips: Value = (0..500).map(|at| format!("198.18.{}.{}", at / 250, 1 + at % 250)).collect();
+    [
+        object("v1", "Pod", pod),
+        object("v1", "ResourceQuota", json!({"hard": {"pods": "0"}})),
+        object("apps/v1", "StatefulSet", set),
+        object("v1", "Service", json!({"ports": ports, "externalIPs": ips})),
+    ]
+}
+
+#[test]
+fn oversized_objects_are_reported_and_can_be_deleted_after_a_restart() {
+    alone(|machine| {
+        let mut up = machine.up();
+        machine.import("busybox");
+        for object in oversized_objects() {
+            machine.apply(&object.to_string());
+        }
+        for words in ["FailedCreate", "ServiceTooLarge", "128 KiB"] {
+            eventually(PATIENCE, words, || machine.kubectl("get events").contains(words));
+        }
+        assert!(up.end(Signal::TERM).success());
+        let _up = machine.up();
+        machine.kubectl("delete statefulset,pod,service large --timeout=60s");
+    });
+}

@@ -169,6 +169,8 @@ fn downward_api_volume_reflects_label_changes(machine: &Machine) {
     machine.kubectl("label pod p app=second --overwrite");
     log.line("its second labels", |line| line == "app=\"second\"p64");
     assert_eq!(inside(machine, "stat -L -c %a /self/memory"), "440");
+    // The tmpfs has the size of the Pod's memory limit, in blocks of 4 KiB.
+    assert_eq!(inside(machine, "stat -f -c %b /self"), "16384");
     gone(machine);
 }
 

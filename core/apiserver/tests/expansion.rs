@@ -1,4 +1,4 @@
-//! Defaults cannot expand a small request without bounds.
+//! Defaults and references cannot expand a small request without bounds.
 
 use knarr_apiserver_core::Method;
 use serde_json::{Value, json};
@@ -41,5 +41,22 @@ fn custom_resource_whose_defaults_exceed_3_mib_is_refused() {
             "metadata": {"name": "a"}, "items": vec![json!({}); count]});
         let answer = post(&mut cluster, "/apis/example.com/v1/foos", &foo);
         assert!(answer.trim_start_matches("=> ").starts_with(expected), "{answer:.300}");
+    }
+}
+
+#[test]
+fn pod_with_over_1000_references_or_scheduling_terms_is_refused() {
+    let mut cluster = Cluster::new();
+    for (count, code) in [(1001, "403"), (990, "201")] {
+        let secrets: Value = (0..count).map(|at| json!({"name": format!("s{at}")})).collect();
+        let terms = vec![json!({"topologyKey": "zone"}); count];
+        let affinity =
+            json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}});
+        for (field, value) in [("imagePullSecrets", secrets), ("affinity", affinity)] {
+            let pod = json!({"metadata": {"name": field.to_lowercase()},
+                "spec": {"containers": [{"name": "c", "image": "i"}], field: value}});
+            let answer = post(&mut cluster, "/api/v1/namespaces/default/pods", &pod);
+            assert!(answer.trim_start_matches("=> ").starts_with(code), "{field}: {answer:.300}");
+        }
     }
 }

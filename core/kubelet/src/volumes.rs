@@ -110,8 +110,8 @@ pub enum Content {
 pub enum Medium {
     /// On the node's disk.
     Disk,
-    /// In memory, as they may be secret.
-    Memory,
+    /// On a tmpfs, as they may be secret. Holds its size in bytes, 0 for the kernel's default.
+    Memory(i64),
 }
 
 /// A file of a volume.
@@ -433,7 +433,8 @@ impl VolumeContext<'_> {
                 self.projection(&mut files, source, projection_need(volume, at, source))?;
             }
         }
-        let medium = if volume.config_map.is_some() { Medium::Disk } else { Medium::Memory };
+        let memory = Medium::Memory(self.tmpfs_size(None));
+        let medium = if volume.config_map.is_some() { Medium::Disk } else { memory };
         let mount_points = mount_points(self.pod, &volume.name, files.used)?;
         Ok(Content::Files(medium, files.list, mount_points))
     }
@@ -478,16 +479,18 @@ impl VolumeContext<'_> {
         Err(format!("the type of persistentvolume {name:?} is not supported"))
     }
 
+    /// The least of the node's allocatable memory, the Pod's limit and `limit`; 0 without any.
+    fn tmpfs_size(self, limit: Option<i64>) -> i64 {
+        let own = resources::of_group(self.pod).memory_limit_in_bytes;
+        let bounds = [self.downward.allocatable.1, own].into_iter().chain(limit);
+        bounds.filter(|bound| *bound > 0).min().unwrap_or(0)
+    }
+
     fn empty(self, empty: &EmptyDirVolumeSource) -> Result<Content, String> {
         let limit = empty.size_limit.as_ref().and_then(|limit| bytes_of(&limit.0));
         match empty.medium.as_deref().unwrap_or_default() {
             "" => Ok(Content::Empty { memory: false, limit: limit.unwrap_or(0) }),
-            "Memory" => {
-                let own = resources::of_group(self.pod).memory_limit_in_bytes;
-                let whole = [self.downward.allocatable.1, own];
-                let bounds = whole.into_iter().chain(limit).filter(|bound| *bound > 0);
-                Ok(Content::Empty { memory: true, limit: bounds.min().unwrap_or(0) })
-            }
+            "Memory" => Ok(Content::Empty { memory: true, limit: self.tmpfs_size(limit) }),
             huge if huge.starts_with("HugePages") => {
                 huge_pages::page_size(self.pod, huge).map(Content::HugePages)
             }

@@ -13,7 +13,7 @@ fn files(source: &Value, sources: &Sources) -> Result<Vec<File>, String> {
         "securityContext": {"runAsUser": 7}}});
     let pod = serde_json::from_value(pod).unwrap();
     match contents(&pod, sources, &DownwardContext::default())?.remove(0).1 {
-        Content::Files(Medium::Memory, files, _) => Ok(files),
+        Content::Files(Medium::Memory(_), files, _) => Ok(files),
         other => panic!("{other:?}"),
     }
 }

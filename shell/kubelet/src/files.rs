@@ -96,7 +96,8 @@ fn volume(own: &Path, content: &Content, group: Option<u32>) -> Result<PathBuf, 
         Content::HugePages(size) => huge_pages(own, *size, group),
         Content::Empty { memory, limit } => empty(own, memory.then_some(*limit), group),
         Content::Files(medium, files, folders) => {
-            let memory = if *medium == Medium::Memory { in_memory(own, 0) } else { Ok(()) };
+            let memory =
+                if let Medium::Memory(size) = medium { in_memory(own, *size) } else { Ok(()) };
             memory.and_then(|()| written(own, files, folders, group))
         }
     };

@@ -334,3 +334,28 @@ fn start_without_a_reply_leaves_the_container_exited() {
     assert_eq!(status.state, knarr_oci_core::cri::ContainerState::Exited);
     world.finish();
 }
+
+mod long {
+    use rustix::process::{Signal, pidfd_send_signal};
+
+    use super::*;
+
+    #[test]
+    fn start_that_times_out_leaves_the_container_exited() {
+        let world = World::new();
+        let sandbox = world.sandbox();
+        let id = world.create(&sandbox, &probe(&["id"]));
+        let shim = pidfd(world.shim_of(&sandbox));
+        pidfd_send_signal(&shim, Signal::STOP).unwrap();
+        let resume = std::thread::spawn(move || {
+            // The reply is due within 120 s.
+            std::thread::sleep(std::time::Duration::from_secs(130));
+            let _ = pidfd_send_signal(&shim, Signal::CONT);
+        });
+        world.runtime().start_container(&id).unwrap_err();
+        resume.join().unwrap();
+        let status = world.runtime().container_status(&id).unwrap();
+        assert_eq!(status.state, knarr_oci_core::cri::ContainerState::Exited);
+        world.finish();
+    }
+}

@@ -28,6 +28,7 @@ mod node_taint;
 mod plugins;
 mod pod_resize;
 pub(crate) mod pod_security;
+mod pod_size;
 mod pod_topology_labels;
 pub(crate) mod policy;
 mod priority;
@@ -198,6 +199,7 @@ pub(crate) async fn validate<'a>(
     if attributes.name.is_empty() {
         attributes.name = text(object, "/metadata/name");
     }
+    pod_size::validate(attributes, object)?;
     let mut judges = exchange.world().config.plugins.validate();
     judges.try_for_each(|judge| judge(&exchange.world(), attributes, object))?;
     if exchange.is_bootstrap {

@@ -234,3 +234,17 @@ async fn watch_expires_when_an_undecryptable_object_is_deleted() {
     let end = secrets.next().await;
     assert!(matches!(end, Err(WatcherEnd::Expired { .. })), "{end:?}");
 }
+
+#[tokio::test]
+async fn watch_from_before_a_recreated_namespace_expires() {
+    let server = test_server::start(&["x"]).await;
+    let old = server.store().durable();
+    server.create(&pod("x", "former", "a")).await;
+    let query = format!("watch=true&resourceVersion={}", old.0);
+    let Body::Watch(mut spec) = get(&server, "/api/v1/namespaces/x/pods", query).await.body else {
+        panic!("the watch was refused")
+    };
+    spec.hidden_until = Some(server.store().durable());
+    let end = server.watch(spec).next().await;
+    assert!(matches!(end, Err(WatcherEnd::Expired { .. })), "{end:?}");
+}
