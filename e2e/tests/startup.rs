@@ -152,7 +152,7 @@ fn oversized_objects_are_reported_and_can_be_deleted_after_a_restart() {
         for object in oversized_objects() {
             machine.apply(&object.to_string());
         }
-        for words in ["FailedCreate", "ServiceTooLarge", "128 KiB"] {
+        for words in ["FailedCreate", "ServiceTooLarge", "variable V"] {
             eventually(PATIENCE, words, || machine.kubectl("get events").contains(words));
         }
         assert!(up.end(Signal::TERM).success());
