@@ -49,7 +49,7 @@ fn pod_with_over_1000_references_or_scheduling_terms_is_refused() {
     let mut cluster = Cluster::new();
     for (count, code) in [(1001, "403"), (990, "201")] {
         let secrets: Value = (0..count).map(|at| json!({"name": format!("s{at}")})).collect();
-        let terms = vec![json!({"topologyKey": "zone"}); count];
+        let terms = vec![json!({"topologyKey": "zone", "labelSelector": {}}); count];
         let affinity =
             json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}});
         for (field, value) in [("imagePullSecrets", secrets), ("affinity", affinity)] {
