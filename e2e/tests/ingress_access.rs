@@ -11,7 +11,8 @@ const NGINX: &str = "nginx.ingress.kubernetes.io";
 #[track_caller]
 fn until_status(host: &str, client: &str, expected: &str) {
     let mut curl = Command::new("curl");
-    curl.args("--silent --output /dev/null --write-out %{http_code} --max-time 60".split(' '));
+    // A request on a backend connection that a new policy has cut hangs, and must be repeated.
+    curl.args("--silent --output /dev/null --write-out %{http_code} --max-time 10".split(' '));
     curl.args(["--interface", client, "--header", &format!("Host: {host}")]);
     curl.args(["--header", "X-Forwarded-For: 127.0.0.2", "http://127.0.0.1/"]);
     let what = format!("status {expected} from {host} for {client}");

@@ -14,7 +14,9 @@ use knarr_e2e::{Machine, Outcome, Running, alone};
 use regex::Regex;
 
 /// Patterns for what differs between any two runs, and their replacements.
-const VOLATILE: [(&str, &str); 7] = [
+const VOLATILE: [(&str, &str); 8] = [
+    // At a `--timeout`, upstream's reflector races with the exit of the process.
+    (r#"(?m)^E\d{4} .* "Failed to watch" err=".*context deadline exceeded.*\n"#, ""),
     (r"ns-(one|two)", "NS"),
     (r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "UID"),
     (r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d[.\d]*", "TIME"),
