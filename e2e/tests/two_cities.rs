@@ -136,10 +136,10 @@ fn cluster_survives_the_loss_of_a_site_and_then_of_a_region() {
         assert!(refused.contains("default:default\" cannot get path \"/sites\""), "{refused}");
         assert!(c.kubectl("get --raw /metrics").contains("\nknarr_group_lag_seconds "));
 
-        // The node switches to another server.
+        // The node switches servers sooner than upstream's HTTP/2 pings (45 s) would notice.
         a.lose(at_a);
         b.kubectl(&format!("run first {POD}"));
-        b.kubectl("wait pod/first --for condition=Ready --timeout 60s");
+        b.kubectl("wait pod/first --for condition=Ready --timeout 25s");
         // It starts without that server, too, where one that hangs takes connections.
         worker.end(Signal::TERM);
         let hanging = TcpListener::bind("10.9.0.254:6443").unwrap();
