@@ -568,7 +568,8 @@ async fn compaction_hides_revisions_only_from_queries_and_watches() {
     store.close().await;
 }
 
-/// Compaction may be far ahead of the files of the past: memory has what is in between.
+/// Compaction may be far ahead of the archive: memory has the history in between. The snapshot is
+/// taken first, as in a backup, because the archive job may move history to the files at any time.
 #[tokio::test]
 async fn saved_history_is_complete_despite_compaction() {
     let (disk, clock) = (SimDisk::default(), Arc::new(SimClock::default()));
@@ -576,10 +577,10 @@ async fn saved_history_is_complete_despite_compaction() {
     let newest = fill(&store, &clock).await;
     store.compact(newest).await.unwrap();
     let past = store.past();
+    let state = past.etcd_snapshot_with_history().collect::<Vec<_>>().concat();
     let bytes = |name: String| (name.clone(), past.file(&name).unwrap().unwrap());
     let files: Vec<_> = past.files().into_iter().map(bytes).collect();
     assert!(!files.is_empty());
-    let state = past.etcd_snapshot_with_history().collect::<Vec<_>>().concat();
     let items = read_etcd_snapshot(&state, HashCheck::Required).unwrap();
     let saved = Past::restored(items, files).unwrap();
     assert_eq!((saved.oldest(), saved.newest()), (past.oldest(), newest));
