@@ -166,18 +166,7 @@ fn go_value(value: &Value) -> String {
 
 /// JSON as Go's encoder writes it; stored keys have to be the same whoever wrote them.
 pub(crate) fn go_json(value: &Value) -> String {
-    let text = scalar(value);
-    if !text.contains(['<', '>', '&', '\u{2028}', '\u{2029}']) {
-        return text;
-    }
-    let escapes = [
-        ('<', "\\u003c"),
-        ('>', "\\u003e"),
-        ('&', "\\u0026"),
-        ('\u{2028}', "\\u2028"),
-        ('\u{2029}', "\\u2029"),
-    ];
-    escapes.iter().fold(text, |text, (letter, escape)| text.replace(*letter, escape))
+    knarr_schema_core::go_escape(scalar(value))
 }
 
 /// A whole number has no fraction, however it was sent.

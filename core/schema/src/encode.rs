@@ -10,6 +10,9 @@ use alloc::vec::Vec;
 use serde_json::{Map, Value};
 
 const METADATA: &[u8] = b",\"metadata\":{";
+/// Upstream's DaemonSet controller and `kubectl rollout undo` compare this kind's `data` byte by
+/// byte with their own encoding, so it needs Go's escapes.
+const COMPARED_AS_BYTES: &str = "ControllerRevision";
 
 /// Canonical JSON of an object: kind, apiVersion, metadata first, other keys sorted; its
 /// `metadata.resourceVersion` is left out, `kind` and `apiVersion` of the tree are ignored.
@@ -30,6 +33,9 @@ pub fn encode(kind: &str, api_version: &str, tree: &Value) -> Vec<u8> {
         out.insert(start, b',');
     }
     out.push(b'}');
+    if kind == COMPARED_AS_BYTES {
+        return crate::go_escape(String::from_utf8(out).expect("JSON is UTF-8")).into_bytes();
+    }
     out
 }
 

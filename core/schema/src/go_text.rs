@@ -1,4 +1,4 @@
-//! Formats JSON values like Go's `%v`, to match upstream's error messages.
+//! Formats JSON values as Go does, to match upstream's error messages and encodings.
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -35,4 +35,19 @@ pub(crate) fn go_type_of(value: &Value) -> &'static str {
         Value::Array(_) => "[]interface {}",
         Value::Object(_) => "map[string]interface {}",
     }
+}
+
+/// Escapes JSON text as Go's `encoding/json` does. These characters occur only inside strings.
+pub fn go_escape(json: String) -> String {
+    const ESCAPES: [(char, &str); 5] = [
+        ('<', "\\u003c"),
+        ('>', "\\u003e"),
+        ('&', "\\u0026"),
+        ('\u{2028}', "\\u2028"),
+        ('\u{2029}', "\\u2029"),
+    ];
+    if !json.contains(ESCAPES.map(|(character, _)| character)) {
+        return json;
+    }
+    ESCAPES.iter().fold(json, |json, (character, escape)| json.replace(*character, escape))
 }

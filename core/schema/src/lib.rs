@@ -38,7 +38,7 @@ pub use custom::{CustomType, custom_type_name};
 pub use decode::{DecodeError, Decoded, FieldIssue, strict_error};
 pub use encode::{encode, resource_version_offset, resource_version_text, with_resource_version};
 pub use formats::unknown_formats;
-pub use go_text::go_fmt;
+pub use go_text::{go_escape, go_fmt};
 pub use openapi::{
     ApiKind, ApiSubresource, Scope, describe, filter_paths, merge_document, openapi_v2,
 };

@@ -278,3 +278,15 @@ fn embedded_protobuf_objects_are_decoded() {
     let tree = SCHEMA.decode_protobuf(revision, &bytes).unwrap();
     assert_eq!(tree["data"], json!({"apiVersion": "autoscaling/v1", "kind": "Scale"}));
 }
+
+/// The expected text follows the documentation of Go's `json.Marshal`.
+#[test]
+fn controller_revision_data_has_the_escapes_of_go_in_both_encodings() {
+    let tree = json!({"data": {"args": ["a && b <c> \u{2028}\u{2029}"]}});
+    let expected = br#"{"args":["a \u0026\u0026 b \u003cc\u003e \u2028\u2029"]}"#;
+    let protobuf = SCHEMA.encode_protobuf(kind("apps", "v1", "ControllerRevision"), &tree);
+    for bytes in [protobuf, knarr_schema_core::encode("ControllerRevision", "apps/v1", &tree)] {
+        let found = bytes.windows(expected.len()).any(|window| window == expected);
+        assert!(found, "{}", String::from_utf8_lossy(&bytes));
+    }
+}

@@ -172,7 +172,6 @@ fn invalid(field: String, rule: &Rule, why: &str) -> Cause {
     let shown = names.map(|(shown, name, absent)| {
         format!("{shown:?}:{}", rule.source.get(name).unwrap_or(&absent))
     });
-    let shown = shown.join(",").replace('<', "\\u003c").replace('>', "\\u003e");
-    let message = format!("Invalid value: {{{}}}: {why}", shown.replace('&', "\\u0026"));
+    let message = format!("Invalid value: {{{}}}: {why}", crate::go_escape(shown.join(",")));
     Cause { kind: "FieldValueInvalid", field, message }
 }

@@ -1,5 +1,6 @@
 //! Encodes JSON values as protobuf messages. As in Go, fields are ordered by number and maps by
 //! key.
+use alloc::string::ToString;
 use alloc::vec::Vec;
 
 use base64::Engine as _;
@@ -7,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value};
 
 use super::wire::{put_bytes, put_double, put_message, put_varint};
-use crate::table::{Field, Presence, Schema, Shape, TypeDef, TypeId};
+use crate::table::{Field, JsonKind, Presence, Schema, Shape, TypeDef, TypeId};
 use crate::time::{Precision, moment};
 
 static NOTHING: Value = Value::Null;
@@ -111,9 +112,11 @@ impl Schema {
             }
             Shape::Time => put_time(text, Precision::Seconds, out),
             Shape::MicroTime => put_time(text, Precision::Micros, out),
-            Shape::Json(_) if !value.is_null() => {
-                put_bytes(out, 1, alloc::string::ToString::to_string(value).as_bytes());
+            // Go clients keep these bytes, and some compare them with their own encoding.
+            Shape::Json(JsonKind::Raw) if !value.is_null() => {
+                put_bytes(out, 1, crate::go_escape(value.to_string()).as_bytes());
             }
+            Shape::Json(_) if !value.is_null() => put_bytes(out, 1, value.to_string().as_bytes()),
             Shape::SchemaOrBool(id) => {
                 put_varint(out, 1, (value != false).into());
                 if value.is_object() {
