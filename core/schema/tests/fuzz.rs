@@ -104,10 +104,8 @@ fn is_contained(part: &Value, whole: &Value) -> bool {
             part.iter().zip(whole).all(|(part, whole)| is_contained(part, whole))
         }
         (Value::Array(part), Value::Null) => part.is_empty(),
-        // Without its feature `float_roundtrip`, serde_json misreads the last digit of some floats.
         (Value::Number(a), Value::Number(b)) if a.is_f64() || b.is_f64() => {
-            let [a, b] = [a, b].map(|number| number.as_f64().unwrap().to_bits());
-            a.abs_diff(b) <= 4
+            a.as_f64() == b.as_f64()
         }
         _ => part == whole,
     }
