@@ -129,7 +129,8 @@ impl Kubeconfig {
         let mut user = User { token: self.token.clone().unwrap_or_default(), ..User::default() };
         if let Some(client) = &self.client {
             user.client_certificate_data = client.certificate.clone().into_bytes();
-            user.client_key_data = client.key.clone().into_bytes();
+            let key = knarr_pki::to_sec1(&client.key).unwrap_or_else(|| client.key.clone());
+            user.client_key_data = key.into_bytes();
         }
         let cluster = Cluster {
             server: self.server.clone(),

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
+use std::process::Command;
 
 use knarr_kubeconfig::{Error, Kubeconfig, Sources, modify};
 use knarr_kubeconfig_core::Paths;
@@ -38,6 +39,19 @@ fn rendered_kubeconfig_round_trips() {
     fs::write(&file, config.render("knarr")).unwrap();
     let read = Kubeconfig::read(&file).unwrap();
     assert_eq!(Kubeconfig { namespace: String::new(), ..read }, config);
+}
+
+#[test]
+fn rendered_key_is_in_sec1_as_openssl_writes_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, key_file) = (dir.path().join("config"), dir.path().join("key"));
+    let client = Signed { certificate: "certificate".into(), key: knarr_pki::new_key().unwrap() };
+    fs::write(&key_file, &client.key).unwrap();
+    let sec1 = Command::new("openssl").args(["ec", "-in"]).arg(key_file).output().unwrap().stdout;
+    let config = Kubeconfig::new("https://a:1", "CA").with_client(client);
+    fs::write(&file, config.render("knarr")).unwrap();
+    let key = Kubeconfig::read(&file).unwrap().client.unwrap().key;
+    assert_eq!(key, String::from_utf8(sec1).unwrap());
 }
 
 fn use_context(sources: &Sources, name: &str) -> Result<(), Error> {
