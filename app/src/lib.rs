@@ -48,6 +48,7 @@ pub fn run(linkage: Linkage) -> ExitCode {
     }
     exit_on_broken_pipe();
     ALLOCATOR.give_back_soon();
+    wait_for_entropy();
     match cli::run(args) {
         Ok(code) => code,
         Err(why) => {
@@ -56,6 +57,13 @@ pub fn run(linkage: Linkage) -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Blocks until the kernel's random pool is initialized. In a static binary the `getrandom` crate
+/// polls `/dev/random` instead, which never makes the kernel collect entropy from timer jitter.
+fn wait_for_entropy() {
+    // If the call is not available, the crate reports its own error later.
+    let _ = rustix::rand::getrandom(&mut [0u8; 1], rustix::rand::GetRandomFlags::empty());
 }
 
 /// Makes `knarr status | head -1` exit silently on a broken pipe, as other commands do.
