@@ -9,7 +9,7 @@ use knarr_api_core::ObjectKey;
 use serde_json::Value;
 
 use crate::finding::quoted;
-use crate::{Finding, NODES, Object, PODS, Snapshot, text, volumes};
+use crate::{Finding, NODES, Object, PODS, Snapshot, events, text, volumes};
 
 /// Finalizers that belong to Kubernetes, and what each waits for.
 const FINALIZERS: &[(&str, &str)] = &[
@@ -31,6 +31,8 @@ pub(crate) fn explain(object: &Object<'_>, cluster: &Snapshot) -> Finding {
     causes.extend(namespace(object));
     if object.kind == "pod" {
         causes.extend(running(object, cluster));
+        let failure = events::newest(object, &["FailedKillPod"], cluster);
+        causes.extend(failure.map(|why| Finding::new(format!("failed to stop it: {why}"))));
     }
     object.finding(&format!("is being deleted; its deletion timestamp is {end}")).because(causes)
 }
