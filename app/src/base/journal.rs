@@ -29,7 +29,7 @@ impl Journal {
 }
 
 impl Write for Journal {
-    /// Takes whole lines, as the subscriber writes them.
+    /// Expects whole lines, as the subscriber writes them.
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
         io::stderr().write_all(&self.prefixed(text)).map(|()| text.len())
     }

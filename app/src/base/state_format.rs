@@ -22,7 +22,7 @@ pub(crate) fn check(dir: &Path) -> Result<(), Fatal> {
         return Ok(());
     }
     let text = match fs::read_to_string(&file) {
-        // Whoever cannot enter the directory gets a better error from the next step.
+        // If the directory is inaccessible, the next step gives a better error.
         Err(_) if !file.exists() => return Ok(()),
         read => read.map_err(|error: io::Error| Fatal(format!("{}: {error}", file.display())))?,
     };

@@ -21,9 +21,9 @@ const SELECTABLE: &str = include_str!("../data/selectable.txt");
 /// Whether objects of a kind live in namespaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// In a namespace.
+    /// Namespaced.
     Namespaced,
-    /// Cluster-wide.
+    /// Cluster-scoped.
     Cluster,
 }
 
@@ -196,7 +196,7 @@ impl fmt::Display for ObjectKey {
     }
 }
 
-/// Built-in resources that are deprecated, and what whoever uses them is told.
+/// The deprecated built-in resources, with their warnings.
 const DEPRECATED: [(&str, &str); 2] = [
     ("componentstatuses", "v1 ComponentStatus is deprecated in v1.19+"),
     ("endpoints", "v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice"),
@@ -306,7 +306,7 @@ impl Catalog {
         groups
     }
 
-    /// Whether definitions declare all that a group has.
+    /// Whether all kinds of a group are custom resources.
     fn is_custom(&self, group: &str) -> bool {
         self.kinds.iter().filter(|kind| kind.group == group).all(|kind| kind.custom)
     }

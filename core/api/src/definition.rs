@@ -61,7 +61,7 @@ pub fn compare_versions(one: &str, other: &str) -> Ordering {
     }
 }
 
-/// How stable a version is (2: generally available), and its numbers.
+/// A version's stability level (2 is GA), and its numbers.
 fn stability(version: &str) -> Option<(u8, u32, u32)> {
     let digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
     let number = |text: &str| text.parse().ok().filter(|_| digits(text));

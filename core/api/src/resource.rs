@@ -59,7 +59,7 @@ pub fn encoded(word: &str) -> String {
     percent::encode(word, "")
 }
 
-/// Percent-encodes what may not stand in a path segment (RBAC names have colons, which may).
+/// Percent-encodes a path segment. Colons, as in RBAC names, are kept.
 fn escape(name: &str) -> String {
     percent::encode(name, ":@!$&'()*+,;=")
 }

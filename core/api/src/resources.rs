@@ -120,7 +120,8 @@ fn asked(container: &Value, requirement: Requirement) -> ResourceList {
     resource_list(&container["resources"][requirement.field()])
 }
 
-/// Adds up a Pod's containers; `lasting` is what one counts with that runs as long as the Pod.
+/// Sums a Pod's containers. `lasting` gives the amounts of a container that runs for the Pod's
+/// lifetime.
 fn total(
     spec: &Value,
     requirement: Requirement,

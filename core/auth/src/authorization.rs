@@ -16,7 +16,7 @@ use serde_json::Value;
 use crate::compile;
 
 const GROUP: &str = "apiserver.config.k8s.io/";
-/// What all conditions of a webhook may cost for one request.
+/// The cost limit of all conditions of a webhook for one request.
 const LIMIT: u64 = 10_000_000;
 const OBJECTS: &[(&str, &str)] = &[
     ("kubernetes.SelectorRequirement", "key: string; operator: string; values: list(string)"),
@@ -50,7 +50,7 @@ pub enum Authorizer {
     Node,
     /// Roles and their bindings.
     Rbac,
-    /// A server outside.
+    /// An external webhook.
     Webhook(Webhook),
 }
 

@@ -44,7 +44,7 @@ pub(crate) fn source(claims: &Value, claim: &str) -> Result<Option<ClaimSource>,
     let Endpoint { endpoint, access_token } = sources.remove(name).ok_or_else(|| {
         format!("id token _claim_names contained a source {name} missing in _claims_sources")
     })?;
-    // One without an address is an aggregated claim, which nobody reads.
+    // A source without an endpoint is an aggregated claim, which is not supported.
     let found = !endpoint.is_empty();
     Ok(found.then(|| ClaimSource { claim: claim.to_string(), endpoint, access_token }))
 }

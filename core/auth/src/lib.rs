@@ -23,12 +23,12 @@ pub use configuration::{Anonymous, Configuration, Issuer};
 pub use distributed::ClaimSource;
 pub use mapping::Authenticator;
 
-/// An expression that can be run; a condition has to be one.
+/// Compiles an expression, and checks its type if `ty` is given.
 fn compile(environment: &Environment, text: &str, ty: Option<&Type>) -> Result<Program, String> {
     let invalid = |why: String| format!("expression: Invalid value: {text:?}: {why}");
     let ast = environment.compile(text);
     let ast = ast.map_err(|issues| invalid(format!("compilation failed: {issues}")))?;
-    // What a claim is, nobody knows before there is one.
+    // A claim's type is known only at run time.
     if let Some(wanted) = ty.filter(|wanted| ![*wanted, &Type::Dyn].contains(&ast.output_type())) {
         return Err(invalid(format!("must evaluate to {wanted}")));
     }

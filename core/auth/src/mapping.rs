@@ -15,7 +15,7 @@ use crate::compile;
 use crate::configuration::Issuer;
 use crate::distributed::{self, ClaimSource};
 
-/// What one expression may cost.
+/// The cost limit of one expression.
 const LIMIT: u64 = 1_000_000;
 const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
 
@@ -66,14 +66,14 @@ pub(crate) struct UserValidationRule {
     message: String,
 }
 
-/// Where a part of the user comes from.
+/// The source of one attribute of the user.
 #[derive(Clone, Debug)]
 enum Source {
     Claim { name: String, prefix: String },
     Expression(Program),
 }
 
-/// A condition, and what is said when it does not hold.
+/// A condition, and its failure message.
 #[derive(Clone, Debug)]
 struct Rule {
     condition: Program,
@@ -140,7 +140,7 @@ impl ClaimOrExpression {
 }
 
 impl ClaimValidationRule {
-    /// What is said of one half of a rule is not to be dropped for the other's sake.
+    /// Refuses fields that belong to the other form of rule, instead of ignoring them.
     fn check(&self) -> Result<(), String> {
         let extra = |field: &str, value: &str, of: &str| match value {
             "" => Ok(()),
@@ -316,7 +316,7 @@ fn run(program: &Program, activation: &Variables) -> Result<knarr_cel_core::Valu
     program.evaluate(activation, LIMIT).result.map_err(|error| format!("oidc: {error}"))
 }
 
-/// A text, or a list of texts; empty ones do not count.
+/// Evaluates to a string or a list of strings. Empty ones are dropped.
 fn texts(program: &Program, activation: &Variables) -> Result<Vec<String>, String> {
     let text = |value: &knarr_cel_core::Value| {
         let bad = || "oidc: expression must return a string or a list of strings".to_string();

@@ -120,7 +120,7 @@ impl PolicyEnvironment {
     }
 }
 
-/// The type of a variable: what it knows of objects is forgotten, as upstream has it.
+/// A variable's type with its object types erased to `dyn`, as upstream.
 fn without_objects(ty: &Type) -> Type {
     match ty {
         Type::Object(_) => Type::Dyn,

@@ -11,7 +11,7 @@ use crate::value::Value;
 pub(crate) struct Expr {
     /// The index of its offset and of its type.
     pub(crate) id: usize,
-    /// How many expressions lie one in another, this one included.
+    /// The depth of this expression's tree.
     pub(crate) depth: usize,
     pub(crate) node: Node,
 }
@@ -39,12 +39,12 @@ pub(crate) struct Select {
 #[derive(Clone, Debug)]
 pub(crate) struct Call {
     pub(crate) name: Arc<str>,
-    /// Whether the first argument is what the function is called on.
+    /// Whether the first argument is the receiver.
     pub(crate) member: bool,
     pub(crate) args: Vec<Expr>,
-    /// Known after the check.
+    /// Set by the type checker.
     pub(crate) function: Option<&'static Function>,
-    /// The signatures that fit.
+    /// The matching overloads.
     pub(crate) overloads: Vec<&'static Overload>,
 }
 
@@ -68,7 +68,7 @@ pub(crate) struct Struct {
     pub(crate) fields: Vec<Entry>,
 }
 
-/// A loop over a list or the keys of a map, which carries an accumulator along.
+/// A fold over a list, or over the keys of a map.
 #[derive(Clone, Debug)]
 pub(crate) struct Comprehension {
     pub(crate) range: Expr,

@@ -11,7 +11,7 @@ use crate::value::Value;
 const MAX_DEPTH: usize = 250;
 const MAX_EXPRESSIONS: usize = 100_000;
 
-/// Which macros there are.
+/// The set of enabled macros.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Macros {
     #[default]
@@ -23,9 +23,9 @@ pub(crate) enum Macros {
 #[derive(Default)]
 pub(crate) struct Builder {
     pub(crate) macros: Macros,
-    /// Where each expression is, by its id.
+    /// The source offset of each expression, by id.
     offsets: Vec<usize>,
-    /// Where the next ones are.
+    /// The source offset for new expressions.
     offset: usize,
     depth: usize,
 }
@@ -35,7 +35,7 @@ impl Builder {
         Self { macros, ..Self::default() }
     }
 
-    /// What is made next is at this place.
+    /// Sets the source offset for new expressions.
     pub(crate) fn at(&mut self, offset: usize) -> &mut Self {
         self.offset = offset;
         self
@@ -84,7 +84,7 @@ impl Builder {
         self.any_call(name, false, args.into())
     }
 
-    /// A call on the first argument.
+    /// A member call, whose first argument is the receiver.
     pub(crate) fn member_call(&mut self, name: &str, args: impl Into<Vec<Expr>>) -> Expr {
         self.any_call(name, true, args.into())
     }
@@ -123,7 +123,7 @@ impl Builder {
         self.comprehension(comprehension)
     }
 
-    /// The same expression once more, with ids of its own.
+    /// A deep copy of an expression with new ids.
     pub(crate) fn copy(&mut self, expr: &Expr) -> Expr {
         let mut copy = expr.clone();
         self.renumber(&mut copy);

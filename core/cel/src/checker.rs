@@ -39,7 +39,7 @@ struct Checker<'a> {
     environment: &'a Environment,
     offsets: &'a [usize],
     known: Substitution,
-    /// The variables of loops, the innermost last.
+    /// The comprehension variables in scope, innermost last.
     locals: Vec<(Arc<str>, Type)>,
     types: Vec<Type>,
     issues: Vec<Issue>,
@@ -74,7 +74,7 @@ impl Checker<'_> {
         found
     }
 
-    /// What a name stands for, and the name without the dot that it may begin with.
+    /// Resolves a name to its type. Also returns the name without a leading dot.
     fn lookup(&self, name: &str) -> Option<(Arc<str>, Type)> {
         let name = name.strip_prefix('.').unwrap_or(name);
         let local = self.locals.iter().rev().find(|(local, _)| **local == *name);
@@ -87,7 +87,7 @@ impl Checker<'_> {
         local.cloned().or_else(declared).or_else(named)
     }
 
-    /// `a.b` may be one name with a dot in it, or the field of what `a` is.
+    /// `a.b` may be a qualified name, or a field of `a`.
     fn name_or_field(&mut self, expr: &mut Expr) -> Type {
         let found = qualified(expr).and_then(|name| self.lookup(&name));
         if let Some((name, ty)) = found {
@@ -141,8 +141,8 @@ impl Checker<'_> {
         if is_optional { Type::optional(found) } else { found }
     }
 
-    /// Words that CEL reserves are escaped in declarations, but may be written as they are: the
-    /// field gets the name that it is declared with.
+    /// Resolves a field. Reserved words are escaped in declarations but may be written plainly, so
+    /// the field is renamed to its declared name.
     fn declared_field(&mut self, id: usize, object: &str, field: &mut Arc<str>) -> Type {
         for name in [field.clone(), format!("__{field}__").into()] {
             if let Some(ty) = self.environment.field(object, &name) {
@@ -224,7 +224,7 @@ impl Checker<'_> {
         })
     }
 
-    /// What a call gives, if the signature fits.
+    /// A call's result type, if the overload matches.
     fn fit(&mut self, overload: &Overload, args: &[Type]) -> Option<Type> {
         let mut fresh: BTreeMap<char, Type> = BTreeMap::new();
         let known = &mut self.known;
@@ -236,7 +236,7 @@ impl Checker<'_> {
         self.known.assign_all(args, &wanted).then(|| self.known.resolve(&result))
     }
 
-    /// The type of something optional, in a list or a map.
+    /// The inner type of an optional element in a list or map literal.
     fn unwrapped(&mut self, expr: &Expr, ty: Type) -> Type {
         match ty.as_optional() {
             Some(inner) => inner.clone(),
@@ -245,7 +245,7 @@ impl Checker<'_> {
         }
     }
 
-    /// A type for both, `dyn` if there is none.
+    /// The common type of both, or `dyn` if there is none.
     fn join(&mut self, before: Option<Type>, next: Type) -> Option<Type> {
         Some(match before {
             None => next,
@@ -349,7 +349,7 @@ impl Checker<'_> {
     }
 }
 
-/// `a.b.c`, if the expression is nothing but that.
+/// The qualified name `a.b.c`, if the expression is only that.
 fn qualified(expr: &Expr) -> Option<String> {
     match &expr.node {
         Node::Ident(name) => Some((**name).to_owned()),

@@ -6,20 +6,20 @@
 use crate::extension::Extension;
 use crate::value::Value;
 
-/// How much a function costs, depending on what it is called with.
+/// A function's cost model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cost {
     Fixed(u64),
-    /// Reads a text once; what it makes is as long.
+    /// Scans a string once, and returns one of the same length.
     Text,
-    /// Reads a text once, if it is called with one.
+    /// Scans its argument once if that is a string.
     Read,
     ReadTwice,
     Quote,
     Replace,
     Split,
     Join,
-    /// Compares a text with a pattern.
+    /// Matches a string against a pattern.
     Match,
     Find,
     Contains,
@@ -28,17 +28,17 @@ pub(crate) enum Cost {
     Compare,
     Equal,
     In,
-    /// Between texts and bytes.
+    /// Converts between strings and bytes.
     Convert,
-    /// Reads all that is in the first argument.
+    /// Traverses the first argument.
     Traverse,
-    /// So many times each element with each other.
+    /// Compares all pairs of elements, this many times.
     Sets(u64),
     Slice,
     Flatten,
     Range,
     Reverse,
-    /// Each element with each other, by the argument with this index.
+    /// Compares all pairs of elements of the argument with this index.
     Sort(usize),
     Selector,
     ContainsIp,
@@ -49,7 +49,7 @@ pub(crate) enum Cost {
 pub(crate) const LIST: u64 = 10;
 pub(crate) const MAP: u64 = 30;
 pub(crate) const OBJECT: u64 = 40;
-/// For a pattern that has to be compiled first.
+/// The cost of compiling a pattern.
 pub(crate) const PATTERN: u64 = 50;
 /// The longest pattern of a named format, in characters.
 pub(crate) const MAX_FORMAT_PATTERN: u64 = 128;
@@ -59,7 +59,7 @@ pub(crate) fn tenths(size: u64, times: u64) -> u64 {
     size.saturating_mul(times).div_ceil(10)
 }
 
-/// For a text of `size` characters and a pattern.
+/// The cost of matching a string of `size` characters against a pattern.
 fn matching(size: u64, pattern: u64) -> u64 {
     tenths(size.saturating_add(1), 1).saturating_mul(pattern.div_ceil(4))
 }
@@ -108,7 +108,7 @@ impl Cost {
         }
     }
 
-    /// Functions that make lists.
+    /// The cost of the functions that allocate lists.
     fn allocated(self, args: &[Value]) -> u64 {
         let size = |at: usize| args.get(at).map_or(1, Value::size);
         let int = |at: usize| match args.get(at) {
@@ -134,7 +134,7 @@ impl Cost {
     }
 }
 
-/// How long a list's texts are together, with what is between them.
+/// The length of a list's strings when joined with a separator.
 fn joined(args: &[Value]) -> u64 {
     let Some(Value::List(list)) = args.first() else { return 1 };
     let separators = (list.items.len() as u64).saturating_sub(1);
@@ -161,7 +161,7 @@ fn traversed(value: &Value) -> u64 {
     }
 }
 
-/// A selector has at most one requirement for two characters.
+/// A selector has at most one requirement per two characters.
 pub(crate) fn selector(length: u64) -> u64 {
     let requirements = length.div_ceil(2).saturating_mul(LIST + OBJECT);
     LIST.saturating_add(tenths(length, 1)).saturating_add(requirements)

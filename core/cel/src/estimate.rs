@@ -53,13 +53,13 @@ impl Estimate {
     }
 }
 
-/// The way to a value: a variable, fields, and `@items`, `@keys`, `@values`.
+/// The path to a value: a variable, then fields, `@items`, `@keys` and `@values`.
 pub(crate) type Path = Vec<Arc<str>>;
 /// Returns the size bounds of the value at a path: a variable, then fields, or `@items`, `@keys`
 /// and `@values` for the content of a list or map.
 pub type Sizes<'a> = &'a dyn Fn(&[Arc<str>], &Type) -> Option<Estimate>;
 
-/// How large the keys and the values are that a list or a map holds.
+/// The sizes of the keys and values of a list or a map.
 #[derive(Clone, Copy, Debug)]
 struct EntrySize {
     is_list: bool,
@@ -85,7 +85,7 @@ struct Local<'a> {
 pub(crate) struct Estimator<'a> {
     pub(crate) types: &'a [Type],
     pub(crate) sizes: Sizes<'a>,
-    /// The variables of loops, the innermost last.
+    /// The comprehension variables in scope, innermost last.
     locals: Vec<Local<'a>>,
     paths: BTreeMap<usize, Path>,
     known: BTreeMap<usize, Estimate>,
@@ -135,7 +135,7 @@ impl<'a> Estimator<'a> {
         path.cloned().unwrap_or_default()
     }
 
-    /// A path with one step more.
+    /// An expression's path, extended by one step.
     fn below(&self, expr: &Expr, step: &str) -> Path {
         let mut path = self.path(expr);
         path.push(step.into());
@@ -217,7 +217,7 @@ impl<'a> Estimator<'a> {
         self.entries.get(&expr.id).copied().or_else(local)
     }
 
-    /// The size of what a list holds.
+    /// The size of a list's elements.
     fn element_size(&self, list: &Expr) -> Estimate {
         let path = self.path(list);
         let path = if path.is_empty() { path } else { self.below(list, "@items") };
@@ -284,7 +284,7 @@ impl<'a> Estimator<'a> {
         self.record_size(expr, size);
     }
 
-    /// What a call costs without its arguments, and the size of what it makes.
+    /// The cost of a call without its arguments, and the size of its result.
     fn function(
         &mut self,
         cost: Cost,
@@ -356,7 +356,7 @@ impl<'a> Estimator<'a> {
         };
         let depth = self.locals.len();
         self.locals.push(accumulator);
-        // A variable that is bound: there are no turns.
+        // `cel.bind` is a comprehension without iterations.
         let is_bind = matches!(&loop_.range.node, Node::List(elements) if elements.is_empty())
             && matches!(loop_.condition.as_literal(), Some(Value::Bool(false)));
         if is_bind {
@@ -387,7 +387,7 @@ impl<'a> Estimator<'a> {
         cost.plus(turns.times(turn))
     }
 
-    /// Declares what a loop goes through.
+    /// Declares a comprehension's iteration variables.
     fn variables(&mut self, loop_: &'a Comprehension) {
         let range = &loop_.range;
         let entry = self.entry(range);
@@ -477,7 +477,7 @@ fn is_scalar(ty: &Type) -> bool {
     }
 }
 
-/// The integer that is written there.
+/// The value of an integer literal.
 fn int(expr: Option<&Expr>) -> Option<u64> {
     match expr?.as_literal()? {
         Value::Int(value) => Some(u64::try_from(*value).unwrap_or(0)),
@@ -485,15 +485,15 @@ fn int(expr: Option<&Expr>) -> Option<u64> {
     }
 }
 
-/// For two values that are compared up to the end of the shorter one.
+/// The cost of comparing two values up to the end of the shorter one.
 fn compared(one: Estimate, other: Estimate) -> Estimate {
     let max = one.max.min(other.max);
     Estimate { min: max.min(1), max }.scaled(1, 10)
 }
 
-/// How long a text is after each `old` part of it became a `new` one.
+/// A string's length after replacing each `old` with `new`.
 fn replaced(text: Estimate, old: Estimate, new: Estimate) -> Estimate {
-    // (times, what stays)
+    // The number of replacements, and the unchanged length.
     let bound = |text: u64, old: u64, stays: bool| match old {
         0 => (text.saturating_add(1), text),
         _ if stays => (0, text),
@@ -504,7 +504,7 @@ fn replaced(text: Estimate, old: Estimate, new: Estimate) -> Estimate {
     Estimate { min: least, max: most }.times(new).plus(Estimate { min: left, max: rest })
 }
 
-/// Functions that make lists: a fraction to multiply the size with, and the size.
+/// For the functions that allocate lists: the cost factor as a fraction, and the result's size.
 fn allocated(
     cost: Cost,
     overload: &Overload,

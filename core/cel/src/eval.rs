@@ -21,7 +21,7 @@ use crate::value::{Key, Map, Object, Value, whole};
 pub(crate) struct Evaluator<'a> {
     pub(crate) patterns: &'a BTreeMap<Arc<str>, Regex>,
     pub(crate) activation: &'a dyn Activation,
-    /// The variables of loops, the innermost last.
+    /// The comprehension variables in scope, innermost last.
     pub(crate) locals: Vec<(&'a str, Outcome)>,
     pub(crate) cost: u64,
     pub(crate) limit: u64,
@@ -55,7 +55,7 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    /// What a name or a way into a value leads to.
+    /// Evaluates an attribute: a name, or a chain of selections.
     fn resolve(&mut self, expr: &'a Expr) -> Outcome {
         match &expr.node {
             Node::Ident(name) => self.variable(name),
@@ -84,7 +84,7 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    /// The value that a way begins at: the way before is part of this one.
+    /// Evaluates an attribute's operand, which is not charged separately if it is an attribute too.
     fn operand(&mut self, expr: &'a Expr) -> Outcome {
         if attribute(expr).is_some() { self.resolve(expr) } else { self.eval(expr) }
     }
@@ -97,7 +97,7 @@ impl<'a> Evaluator<'a> {
         self.activation.resolve(name).unwrap_or_else(missing)
     }
 
-    /// Into a list, a map, or what an optional value holds; what may be missing stays optional.
+    /// Indexes a list, a map or an optional. A result that may be missing stays optional.
     fn step(&mut self, operand: Value, key: &Value, optional: bool) -> Outcome {
         let (value, is_optional) = match operand {
             Value::Optional(None) => return Ok(Value::Optional(None)),
@@ -138,7 +138,7 @@ impl<'a> Evaluator<'a> {
         }
         let args = call.args.iter().map(|arg| self.eval(arg));
         let args = args.collect::<Result<Vec<Value>, Error>>()?;
-        // Whether a value is in a list that is written out is looked up.
+        // `in` with a list literal is a free lookup.
         let is_free = function.cost == Cost::In && call.args[1].as_literal().is_some();
         self.charge(if is_free { 0 } else { function.cost.of(&args) })?;
         self.run(function, &args).map_err(|error| match error {
@@ -163,7 +163,7 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    /// The step of a loop that adds to its accumulator, which nobody else needs any more.
+    /// Fast path: appends to a comprehension's accumulator in place.
     fn accumulate(&mut self, call: &'a Call) -> Option<Outcome> {
         let is_accumulator =
             call.args.first()?.as_ident().is_some_and(|name| **name == *ACCUMULATOR);
@@ -300,7 +300,7 @@ impl<'a> Evaluator<'a> {
         Ok(())
     }
 
-    /// One turn of a loop; whether another one follows.
+    /// Runs one iteration of a comprehension, and returns whether to continue.
     fn turn(
         &mut self,
         loop_: &'a Comprehension,
@@ -343,7 +343,7 @@ fn no_overload(function: &Function, args: &[Value]) -> Error {
     format!("no such overload: {}({signature})", function.name).into()
 }
 
-/// The name of the function, or nothing, if the expression is a way into a value.
+/// If the expression is an attribute, the name of its function, or an empty name.
 fn attribute(expr: &Expr) -> Option<&str> {
     match &expr.node {
         Node::Ident(_) | Node::Select(_) => Some(""),
@@ -355,8 +355,7 @@ fn attribute(expr: &Expr) -> Option<&str> {
     }
 }
 
-/// What a way into a value costs besides its steps: nothing where a condition chooses it, and for
-/// `has`.
+/// An attribute's base cost, without its steps: zero in a conditional and for `has`.
 fn root_cost(expr: &Expr) -> u64 {
     match &expr.node {
         Node::Select(select) if select.test_only => 0,

@@ -33,7 +33,7 @@ const SYMBOLS: [&str; 24] = [
 ];
 const WORDS: [&str; 4] = ["in", "true", "false", "null"];
 
-/// All tokens, the last of which is [`Kind::End`]; what is none is left out and reported.
+/// All tokens, ending with [`Kind::End`]. Invalid input is skipped and reported.
 pub(crate) fn tokens(source: &str) -> (Vec<Token<'_>>, Vec<Issue>) {
     let (mut tokens, mut issues) = (Vec::new(), Vec::new());
     let mut offset = 0;
@@ -95,7 +95,7 @@ fn token(text: &str) -> Result<(Kind, usize), usize> {
         _ if word > 0 => Ok((Kind::Identifier, word)),
         _ => match SYMBOLS.iter().find(|symbol| text.starts_with(**symbol)) {
             Some(symbol) => Ok((Kind::Symbol, symbol.len())),
-            // One of two signs: the second one is wrong.
+            // An incomplete two-character operator: the error includes the next character.
             _ if text.starts_with(['|', '&', '=']) => {
                 Err(first + text[first..].chars().next().map_or(0, char::len_utf8))
             }
@@ -104,7 +104,7 @@ fn token(text: &str) -> Result<(Kind, usize), usize> {
     }
 }
 
-/// The length of the prefix of a literal in quotes, whether it is raw, whether it is of bytes.
+/// For a quoted literal: the length of its prefix, whether it is raw, and whether it is bytes.
 fn quoted(text: &str) -> Option<(usize, bool, bool)> {
     let rest = text.strip_prefix(['b', 'B']);
     let is_bytes = rest.is_some();
@@ -220,7 +220,7 @@ enum Part {
     Code(u32),
 }
 
-/// The parts of a literal that the lexer took.
+/// The parts of a literal that the lexer has accepted.
 fn parts(literal: &str) -> Vec<Part> {
     let (prefix, is_raw, _) = quoted(literal).unwrap_or_default();
     let quoted = &literal[prefix..];

@@ -10,7 +10,7 @@ use crate::ast::{Comprehension, Expr, Node};
 use crate::builder::{Builder, Macros};
 use crate::issue::Issue;
 
-/// The accumulator of the macros' loops; no expression can name it.
+/// The accumulator of macro comprehensions. No expression can name it.
 pub(crate) const ACCUMULATOR: &str = "@result";
 const OLD_ACCUMULATOR: &str = "__result__";
 
@@ -75,7 +75,7 @@ fn has(build: &mut Builder, mut args: Vec<Expr>) -> Expanded {
     }
 }
 
-/// The variables of a loop.
+/// A comprehension's iteration variables.
 struct Variables {
     first: Arc<str>,
     second: Option<Arc<str>>,
@@ -106,7 +106,7 @@ impl Variables {
         Ok(Self { first: names.remove(0), second })
     }
 
-    /// A loop over `range` that carries `init` along.
+    /// Builds a comprehension over `range` whose accumulator starts as `init`.
     fn fold(
         self,
         build: &mut Builder,
@@ -163,7 +163,7 @@ fn quantifier(build: &mut Builder, name: &str, range: Expr, mut args: Vec<Expr>)
     Ok(variables.fold(build, range, init, steps))
 }
 
-/// A step of a loop that is taken only where `filter` holds.
+/// Applies a comprehension's step only where `filter` holds.
 fn filtered(build: &mut Builder, filter: Option<Expr>, step: Expr) -> Expr {
     match filter {
         None => step,
@@ -179,7 +179,7 @@ fn appended(build: &mut Builder, value: Expr) -> Expr {
     build.call("_+_", [list, value])
 }
 
-/// `map` with one variable, `transformList` with two; a filter may come before what is made.
+/// `map` with one variable, or `transformList` with two. A filter may precede the transform.
 fn transform_list(build: &mut Builder, name: &str, range: Expr, mut args: Vec<Expr>) -> Expanded {
     let (count, wrong) = match name {
         "map" => (1, "argument is not an identifier"),

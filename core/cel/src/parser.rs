@@ -12,9 +12,9 @@ use crate::lexer::{self, Kind, Token};
 use crate::macros;
 use crate::value::Value;
 
-/// How many code points an expression may have.
+/// The maximum length of an expression, in code points.
 const MAX_LENGTH: usize = 100_000;
-/// How deep expressions may lie one in another.
+/// The maximum nesting depth.
 const MAX_NESTING: usize = 250;
 const EXPRESSION: &str = "{'[', '{', '(', '.', '-', '!', 'true', 'false', 'null', NUM_FLOAT, \
                           NUM_INT, NUM_UINT, STRING, BYTES, IDENTIFIER}";
@@ -38,7 +38,7 @@ pub(crate) const RESERVED: [&str; 17] = [
     "while",
 ];
 
-/// Operators with two sides: how strongly they bind, and the functions that they call.
+/// The binary operators, with their precedence and their functions.
 const OPERATORS: [(&str, usize, &str); 14] = [
     ("||", 1, "_||_"),
     ("&&", 2, "_&&_"),
@@ -72,7 +72,7 @@ pub(crate) fn parse(source: &str, macros: Macros) -> Parsed<(Expr, Vec<usize>)> 
     let (tokens, unread) = lexer::tokens(source);
     let mut parser = Parser { tokens, at: 0, nesting: 0, build: Builder::new(macros) };
     let parsed = parser.start();
-    // What is no token is found when the parser comes to it.
+    // A lexer error counts only if the parser gets that far.
     let first = unread.into_iter().next();
     let is_first = |issue: &Issue| match &parsed {
         Err(other) => issue.offset <= other.offset,
@@ -123,7 +123,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// `would_fit`: whether the token after the wrong one is what is wanted.
+    /// `would_fit` says whether the token after the unexpected one is the wanted one.
     fn unexpected(&self, wanted: &str, would_fit: bool, token: Token<'_>) -> Issue {
         let how = if would_fit { "extraneous" } else { "mismatched" };
         let message = format!("{how} input '{}' expecting {wanted}", token.text);
@@ -162,7 +162,7 @@ impl<'a> Parser<'a> {
         Ok(expr)
     }
 
-    /// Operators that bind at least as strongly as `weakest`.
+    /// Parses the operators with a precedence of at least `weakest`.
     fn binary(&mut self, weakest: usize) -> Parsed {
         let mut left = self.unary()?;
         while let Some((symbol, binding, function)) = self.operator(weakest) {
@@ -183,7 +183,7 @@ impl<'a> Parser<'a> {
         (found.1 >= weakest).then_some(*found)
     }
 
-    /// A chain of `&&` or of `||` becomes a tree of even depth.
+    /// Parses a chain of `&&` or of `||` into a balanced tree.
     fn logic(&mut self, first: Expr, operator: (&str, usize, &str)) -> Parsed {
         let (symbol, binding, function) = operator;
         let (mut terms, mut offsets) = (Vec::from([Some(first)]), Vec::new());
@@ -332,7 +332,7 @@ impl<'a> Parser<'a> {
         Ok(self.build.at(token.offset).literal(value))
     }
 
-    /// What begins with a name: a variable, a call, or an object.
+    /// Parses a variable, a call or an object literal.
     fn name(&mut self) -> Parsed {
         let dot = if self.take(".").is_some() { "." } else { "" };
         if let Some(length) = self.type_name() {
@@ -353,7 +353,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// How many tokens the name of a type has, if an object of it follows: `a.b{`.
+    /// The number of tokens of a type name that starts an object literal: `a.b{`.
     fn type_name(&self) -> Option<usize> {
         let rest = &self.tokens[self.at..];
         let is_name = |(at, token): (usize, &Token<'_>)| match at % 2 {
@@ -450,7 +450,7 @@ fn int(text: &str, sign: &str) -> Option<i64> {
     }
 }
 
-/// `terms` are taken out one by one.
+/// Builds a balanced tree, consuming `terms`.
 fn balanced(
     build: &mut Builder,
     function: &str,

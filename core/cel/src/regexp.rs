@@ -5,11 +5,11 @@ use alloc::string::{String, ToString};
 
 use regex::Regex;
 
-/// What Go says of mistakes, by the words of our library.
+/// Maps our regex library's error messages to Go's.
 const MISTAKES: [(&str, &str); 2] =
     [("unclosed group", "missing closing )"), ("unopened group", "unexpected )")];
 
-/// What Perl's classes are in Go: ASCII only.
+/// Go's definitions of the Perl classes, which are ASCII only.
 const PERL: [(&str, &str); 6] = [
     (r"\d", "[0-9]"),
     (r"\D", "[^0-9]"),
@@ -65,14 +65,14 @@ fn repeats(rest: &str) -> bool {
     bounds.is_some_and(|(least, most)| !least.is_empty() && digits(least) && digits(most))
 }
 
-/// Translates a class from behind its bracket, and gives what follows; `None`: it does not end.
+/// Translates a class after its opening bracket, and returns the rest; `None` if it is not closed.
 fn class<'p>(mut rest: &'p str, out: &mut String) -> Option<&'p str> {
     out.push('[');
     if let Some(after) = rest.strip_prefix('^') {
         out.push('^');
         rest = after;
     }
-    // The first bracket stands for itself.
+    // A closing bracket in the first position is a literal.
     let mut is_first = true;
     while is_first || !rest.starts_with(']') {
         is_first = false;
@@ -81,7 +81,7 @@ fn class<'p>(mut rest: &'p str, out: &mut String) -> Option<&'p str> {
             continue;
         }
         rest = member(rest, out)?;
-        // Before the end, a hyphen stands for itself.
+        // A hyphen before the closing bracket is a literal.
         if let Some(after) = rest.strip_prefix('-').filter(|after| !after.starts_with(']')) {
             out.push('-');
             rest = member(after, out)?;
@@ -107,7 +107,7 @@ fn named_class<'p>(rest: &'p str, out: &mut String) -> Option<&'p str> {
     Some(&rest[end..])
 }
 
-/// Translates one character of a class: what would be an operator is escaped.
+/// Translates one character of a class, escaping those that are operators in our library.
 fn member<'p>(rest: &'p str, out: &mut String) -> Option<&'p str> {
     rest.chars().next()?;
     if rest.starts_with(['[', ']', '&', '~', '-', '^']) {

@@ -29,7 +29,7 @@ fn authorizer() -> (Environment, Allows) {
     (environment, Allows([("authorizer", value)].into()))
 }
 
-/// Lists may hold anything, and nothing is computed before.
+/// Evaluates without homogeneous-literal checks or constant folding.
 fn run(source: &str) -> Result<Value, String> {
     let ast = Environment::default().check(source).map_err(|issues| issues.to_string())?;
     let variables = BTreeMap::<&str, Value>::new();
@@ -177,7 +177,7 @@ fn evaluation_stops_at_the_cost_limit() {
     assert_eq!(limited(nested, 1000).expect("it compiles").0, Ok(true.into()));
 }
 
-/// Texts can double with each step, trees with each macro, types with each loop.
+/// Strings can double with each step, trees with each macro, and types with each comprehension.
 #[test]
 fn deep_or_exponential_expressions_terminate_without_panic() {
     for (first, step) in [
@@ -214,7 +214,6 @@ const WORDS: &str = "a b 1 -1 9223372036854775807 2u 0.5 'x' '' b'y' true null [
 proptest::proptest! {
     #![proptest_config(proptest::test_runner::Config::with_cases(4000))]
 
-    /// Whatever is put together is refused, or evaluated within its limit.
     #[test]
     fn arbitrary_source_is_rejected_or_stays_within_the_cost_limit(
         at in proptest::collection::vec(0_usize..1000, 1..14),

@@ -45,7 +45,7 @@ pub fn parse_timestamp(text: &str) -> Option<DateTime> {
 
 const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
-/// The moment so many seconds after 1970.
+/// The timestamp at `seconds` since 1970.
 pub(crate) fn from_seconds(seconds: i64) -> Result<DateTime, Error> {
     after(EPOCH, SignedDuration::from_secs(seconds))
 }
@@ -56,7 +56,7 @@ pub(crate) fn seconds(moment: DateTime) -> i64 {
     nanos.div_euclid(SECOND.into()) as i64
 }
 
-/// A moment and a number of nanoseconds later.
+/// Adds nanoseconds to a timestamp.
 pub(crate) fn later(moment: DateTime, nanos: i64) -> Result<DateTime, Error> {
     after(moment, SignedDuration::from_nanos(nanos))
 }
@@ -66,7 +66,7 @@ fn after(moment: DateTime, by: SignedDuration) -> Result<DateTime, Error> {
     moment.ok_or("timestamp overflow".into())
 }
 
-/// The moment as clocks of a zone show it.
+/// Converts a timestamp to a time zone's local time.
 pub(crate) fn in_zone(moment: DateTime, zone: &str) -> Result<DateTime, Error> {
     let zone = time_zone(zone)?;
     let moment = moment.to_zoned(TimeZone::UTC).map_err(|_| Error::from("timestamp overflow"))?;

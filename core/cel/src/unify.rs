@@ -4,14 +4,14 @@ use alloc::vec::Vec;
 
 use crate::types::{Generic, Type};
 
-/// How many steps inference may take in all; what is then still open is `dyn`.
+/// The step limit of type inference. Types that are unresolved by then become `dyn`.
 const MAX_STEPS: usize = 1_000_000;
 
-/// What types [`Type::Variable`]s stand for.
+/// The bindings of [`Type::Variable`]s.
 #[derive(Default)]
 pub(crate) struct Substitution {
     bound: Vec<Option<Type>>,
-    /// What was bound before, to take back what led nowhere.
+    /// The previous bindings, for backtracking.
     trail: Vec<(usize, Option<Type>)>,
     steps: usize,
 }
@@ -22,7 +22,7 @@ impl Substitution {
         Type::Variable(self.bound.len() - 1)
     }
 
-    /// Whether a value of type `from` may stand where `to` is wanted; if not, nothing is learned.
+    /// Whether `from` is assignable to `to`. On failure, no bindings are kept.
     pub(crate) fn assign(&mut self, to: &Type, from: &Type) -> bool {
         self.assign_all(core::slice::from_ref(to), core::slice::from_ref(from))
     }
@@ -65,8 +65,8 @@ impl Substitution {
         }
     }
 
-    /// Binds a variable to a type, or finds out whether it fits what it is bound to already.
-    /// `None`: the type would contain itself.
+    /// Binds a variable to a type, or checks the type against its binding. `None` if the type would
+    /// be recursive.
     fn bind(&mut self, to: &Type, variable: usize) -> Option<bool> {
         if *to == Type::Variable(variable) {
             return Some(true);
@@ -93,7 +93,7 @@ impl Substitution {
         true
     }
 
-    /// Whether a type has the variable in it.
+    /// Whether a type contains the variable.
     fn refers(&mut self, within: &Type, variable: usize) -> bool {
         match within {
             _ if self.is_exhausted() => true,
@@ -107,7 +107,7 @@ impl Substitution {
         }
     }
 
-    /// The type with all that is known about it.
+    /// Substitutes all bound variables in a type.
     pub(crate) fn resolve(&mut self, ty: &Type) -> Type {
         match ty {
             _ if self.is_exhausted() => Type::Dyn,
@@ -123,7 +123,7 @@ impl Substitution {
         }
     }
 
-    /// The type for good: what nothing is known about is `dyn`.
+    /// The final type, with `dyn` for unbound variables.
     pub(crate) fn settle(&mut self, ty: &Type) -> Type {
         settled(&self.resolve(ty))
     }

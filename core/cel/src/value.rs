@@ -75,12 +75,12 @@ pub struct List {
 /// How list elements are identified (`x-kubernetes-list-type`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Merge {
-    /// Their place.
+    /// Elements are identified by position.
     #[default]
     Atomic,
-    /// Their value.
+    /// Elements are identified by value.
     Set,
-    /// The values of these fields.
+    /// Elements are identified by these fields.
     Map(Arc<[Key]>),
 }
 
@@ -98,7 +98,7 @@ pub enum Key {
 }
 
 impl Key {
-    /// The key that a value is; a whole `double` is one, too.
+    /// Converts a value to a map key. A whole `double` is a valid key too.
     pub(crate) fn of(value: &Value) -> Option<Self> {
         Some(match value {
             Value::Bool(value) => Self::Bool(*value),
@@ -239,7 +239,7 @@ impl Value {
         }
     }
 
-    /// How large the cost model takes it for.
+    /// Its size in the cost model.
     pub(crate) fn size(&self) -> u64 {
         (match self {
             Self::String(text) => text.chars().count(),
@@ -252,7 +252,7 @@ impl Value {
         }) as u64
     }
 
-    /// Whether it is what a field has that is not set.
+    /// Whether it is its type's zero value.
     pub(crate) fn is_zero(&self) -> bool {
         match self {
             Self::Null => true,
@@ -286,7 +286,7 @@ impl Value {
     }
 }
 
-/// The order of two numbers of any types; `None` inside: one is not a number.
+/// Compares two numbers of any numeric types. The inner `None` means NaN.
 fn numbers(one: &Value, other: &Value) -> Option<Option<Ordering>> {
     let exact = |value: &Value| match value {
         Value::Int(value) => Some(i128::from(*value)),
@@ -306,13 +306,13 @@ fn doubles(double: f64, int: i128) -> Option<Ordering> {
     double.partial_cmp(&(int as f64))
 }
 
-/// The integer that a double is.
+/// Converts a whole double to an integer.
 pub(crate) fn whole(double: f64) -> Option<i64> {
     let is_within = double >= i64::MIN as f64 && double < i64::MAX as f64;
     (is_within && (double as i64) as f64 == double).then_some(double as i64)
 }
 
-/// As `==` has it: numbers by value, lists by their type.
+/// CEL's `==`: numbers by value, and lists according to their list type.
 impl PartialEq for Value {
     fn eq(&self, other: &Self) -> bool {
         match (self, other) {
@@ -350,7 +350,7 @@ impl PartialEq for List {
 }
 
 impl List {
-    /// What makes an element the same one as another.
+    /// An element's identity under the list type.
     fn identity(&self, item: &Value) -> String {
         match (&self.merge, item) {
             (Merge::Map(keys), Value::Map(map)) => {
@@ -361,12 +361,12 @@ impl List {
         }
     }
 
-    /// Where each element is, by its identity.
+    /// The index of each element, by identity.
     fn places(&self) -> BTreeMap<String, usize> {
         self.items.iter().enumerate().map(|(at, item)| (self.identity(item), at)).collect()
     }
 
-    /// Adds the elements of another list; those that are there already are replaced.
+    /// Appends another list. In a set or a map list, existing elements are replaced.
     pub(crate) fn append(&mut self, other: &Self) {
         self.items.reserve(other.items.len());
         if self.merge == Merge::Atomic {
@@ -386,7 +386,7 @@ impl List {
     }
 }
 
-/// As error texts name a value.
+/// A value as error messages show it.
 impl fmt::Display for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -418,7 +418,7 @@ fn joined(map: &Map) -> String {
     map.iter().map(entry).collect::<Vec<String>>().join(", ")
 }
 
-/// A double as C's `%g` has it, with as many digits as it takes.
+/// Formats a double as C's `%g` does, with the shortest exact digits.
 pub(crate) fn general(value: f64) -> String {
     if value.is_nan() {
         return "NaN".into();

@@ -10,7 +10,7 @@ use crate::result::nullable;
 use crate::rules::hash;
 
 const SECOND: f64 = 1_000_000.0;
-/// How long a packet may wait, in microseconds.
+/// The maximum queueing delay, in microseconds.
 const LATENCY: f64 = 25_000.0;
 /// The kernel counts in units of 64 ns.
 const TICKS: f64 = 1000.0 / 64.0;
@@ -63,7 +63,7 @@ pub fn ifb_name(network: &str, container: &str) -> String {
     hash(15, "bwp", &format!("{network}{container}"))
 }
 
-/// From bits.
+/// Converts a rate and a burst in bits to a token bucket.
 fn limit(rate: u64, burst: u64) -> Result<Option<Limit>, Failure> {
     match (rate, burst) {
         (0, 0) => return Ok(None),

@@ -67,15 +67,15 @@ impl fmt::Display for Failure {
 /// A CNI command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub enum Command {
-    /// Connect a container.
+    /// Attaches a container.
     Add,
-    /// Undo that.
+    /// Detaches a container.
     Del,
     /// Verifies the attachment.
     Check,
     /// Releases the resources of attachments that no longer exist.
     Gc,
-    /// Say whether an ADD would work.
+    /// Reports whether ADD would succeed.
     Status,
     /// Reports the supported versions.
     Version,
@@ -96,7 +96,7 @@ impl Command {
         Self::ALL.iter().find(|(_, command)| *command == self).map_or("", |(word, _)| word)
     }
 
-    /// The version that brought it.
+    /// The specification version that introduced it.
     fn since(self) -> &'static str {
         match self {
             Self::Check => "0.4.0",
@@ -105,7 +105,7 @@ impl Command {
         }
     }
 
-    /// The variables it cannot do without.
+    /// The environment variables that it requires.
     fn needs(self) -> &'static [&'static str] {
         match self {
             Self::Add | Self::Check => &["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME", "CNI_PATH"],
@@ -232,17 +232,17 @@ impl Call {
             let why = Failure::new(Failure::CONFIG, "invalid characters found in network name");
             return Err(Failure { details: network, ..why });
         }
-        // What says nothing means the first version.
+        // An empty version means the first one.
         let version = if version.is_empty() { "0.1.0".to_owned() } else { version };
         let spoken = supported(since);
-        // DEL has the same version as the ADD that was refused, and the plugins before are undone
-        // after it.
+        // Allow DEL after an ADD was refused for its version, so that the earlier plugins of the
+        // chain are still undone.
         if self.command != Command::Del && !spoken.contains(&&*version) {
             let why = Failure::new(Failure::VERSION, "incompatible CNI versions");
             let details = format!("config is {version:?}, plugin supports {spoken:?}");
             return Err(Failure { details: details.replace(", \"", " \""), ..why });
         }
-        // They are ordered as texts are.
+        // These versions compare correctly as strings.
         if *version < *self.command.since() {
             let why = format!("config version does not allow {}", self.command.word());
             return Err(Failure::new(Failure::VERSION, why));

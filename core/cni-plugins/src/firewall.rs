@@ -78,7 +78,8 @@ pub fn firewall(call: &Call, previous: &Success) -> Result<[Vec<Chain>; 2], Fail
     Ok([own, shared])
 }
 
-/// `ingressPolicy`: bridges do not reach each other, or not even their own containers each other.
+/// The chains for `ingressPolicy`, which isolates bridges from each other, or also the containers
+/// on one bridge.
 fn isolation(family: Family, policy: &str, previous: &Success) -> Result<Vec<Chain>, Failure> {
     let isolated = match policy {
         "" | "open" => return Ok(Vec::new()),

@@ -109,7 +109,7 @@ impl RangeConfig {
             true => Ok(ip),
             false => Err(format!("{what} {ip} not in network {subnet}")),
         };
-        // The last address of an IPv4 network is everybody's.
+        // Exclude the IPv4 broadcast address.
         let end = number(cidr.last()) - u128::from(cidr.last().is_ipv4());
         let first = self.range_start.map_or(Ok(subnet.first()), |ip| inside("RangeStart", ip))?;
         let end = address(cidr.family(), end);

@@ -44,7 +44,7 @@ pub struct LinkConfig {
 }
 
 impl LinkConfig {
-    /// The hardware address that somebody wants: the caller's word counts most.
+    /// The requested MAC address. The runtime's configuration takes precedence.
     fn mac(&self, call: &Call) -> Result<String, Failure> {
         let argument = call.arguments(&["MAC"])?.remove("MAC").unwrap_or_default();
         let known = [&self.runtime_config.mac, &self.args.cni.mac, &argument];
@@ -127,7 +127,7 @@ pub struct BridgeConfig {
     pub mac: String,
 }
 
-/// VLANs of a trunk: some in a row, one, or both.
+/// A trunk entry: a range of VLANs, a single one, or both.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct TrunkItem {

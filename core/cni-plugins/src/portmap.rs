@@ -18,7 +18,7 @@ const ENTRY: &str = "CNI-HOSTPORT-DNAT";
 const SET_MARK: &str = "CNI-HOSTPORT-SETMARK";
 const MASQUERADE: &str = "CNI-HOSTPORT-MASQ";
 const DEFAULT_MARK_BIT: u32 = 13;
-/// So many has `-m multiport`.
+/// The port limit of `-m multiport`.
 const MAX_PORTS: usize = 15;
 
 #[derive(Clone, Debug, Deserialize)]
@@ -68,7 +68,7 @@ pub struct PortMap {
 
 /// The chains of a container: of both families, if they are there.
 pub fn port_map_chains(network: &str, container: &str) -> [String; 2] {
-    // The second is what versions before 0.8 made.
+    // Versions before 0.8 also made the second chain.
     ["DN-", "SN-"].map(|kind| chain_name(kind, network, container))
 }
 
@@ -135,7 +135,7 @@ fn protocol(name: &str) -> Result<u8, Failure> {
     }
 }
 
-/// Arguments of `iptables` about addresses and links.
+/// Parses `iptables` match arguments for addresses and links.
 fn conditions(arguments: &[String]) -> Result<Vec<Match>, Failure> {
     let (mut found, mut words) = (Vec::new(), arguments.iter().map(|word| &**word));
     while let Some(word) = words.next() {
@@ -194,7 +194,7 @@ fn chains(call: &Call, config: &Config, ip: IpNet) -> Result<Vec<Chain>, Failure
     Ok(chains)
 }
 
-/// Which packets come to a container's own chain.
+/// The rules that jump to a container's own chain.
 fn entries(call: &Call, config: &Config, family: Family, own: &str) -> Result<Vec<Rule>, Failure> {
     let comment = format!("dnat name: {:?} id: {:?}", call.network, call.container);
     let comment = match comment.len() {
@@ -220,7 +220,7 @@ fn entries(call: &Call, config: &Config, family: Family, own: &str) -> Result<Ve
     Ok(rules)
 }
 
-/// The rules of a mapping: whose packets get the host's address, and where they go.
+/// The masquerading and DNAT rules of one mapping.
 fn translations(config: &Config, mapping: &Mapping, ip: IpNet) -> Result<Vec<Rule>, Failure> {
     let family = Family::of(ip.address);
     let host = match &*mapping.host_ip {

@@ -27,7 +27,7 @@ pub struct Success {
     pub dns: Dns,
 }
 
-/// `null` is nothing, as in the reference plugins.
+/// Treats `null` as absent, as the reference plugins do.
 pub(crate) fn nullable<'de, D, T>(from: D) -> Result<T, D::Error>
 where
     D: serde::Deserializer<'de>,
@@ -141,7 +141,7 @@ impl Success {
                 let v6 = ip["address"].as_str().is_some_and(|address| address.contains(':'));
                 ip["version"] = json!(if v6 { "6" } else { "4" });
             }
-            // Indexing made one where there was none.
+            // Indexing inserted a null `ips`.
             if all["ips"].is_null() {
                 all.as_object_mut().into_iter().for_each(|all| drop(all.remove("ips")));
             }

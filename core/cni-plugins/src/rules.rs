@@ -23,9 +23,9 @@ pub enum Table {
 /// Whether a match is negated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sense {
-    /// It has to.
+    /// The match must hold.
     Is,
-    /// It must not (`!`).
+    /// The match is negated (`!`).
     IsNot,
 }
 
@@ -87,9 +87,9 @@ pub struct Rule {
 /// The position at which missing rules are inserted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// Behind the others.
+    /// Appended.
     Last,
-    /// Before them.
+    /// Inserted at the top.
     First,
 }
 

@@ -31,7 +31,7 @@ pub struct Wanted {
 }
 
 impl Wanted {
-    /// This one, with what `over` says instead.
+    /// These settings, overridden by `over`.
     fn but(self, over: Self) -> Self {
         let over = over.plain();
         Self {
@@ -43,7 +43,7 @@ impl Wanted {
         }
     }
 
-    /// Without what asks for nothing.
+    /// Drops empty and zero values.
     fn plain(mut self) -> Self {
         self.mac = self.mac.filter(|mac| !mac.is_empty());
         self.mtu = self.mtu.filter(|mtu| *mtu != 0);
@@ -101,7 +101,7 @@ impl Tuning {
         let runtime = Wanted { mac: config.runtime_config.mac, ..Wanted::default() };
         let (own, args) = (config.own, config.args.cni);
         let mut wanted = own.wanted.plain().but(argument).but(runtime).but(args.wanted);
-        // Nobody is made to refuse what he would take anyway.
+        // `promisc: false` means unchanged.
         wanted.promisc = wanted.promisc.filter(|on| *on);
         let sysctl = own.sysctl.into_iter().chain(args.sysctl).collect();
         Ok(Self { data_dir: config.data_dir, sysctl, wanted })

@@ -68,7 +68,7 @@ fn invalid_calls_fail_with_cni_spec_error_codes() {
 
 #[test]
 fn ipam_allocates_round_robin_after_the_last_address() {
-    // Ranges, those in use, the last one given out, and the next.
+    // Each case has ranges, used addresses, the last allocated one, and the expected next one.
     let table = [
         ("10.0.0.0/29", "", "", "10.0.0.2"),
         ("2001:db8:1::/64", "", "", "2001:db8:1::2"),
@@ -159,7 +159,7 @@ fn unsupported_bridge_and_bandwidth_options_are_rejected() {
     assert_eq!(Limits::read(&rate).unwrap_err().msg, "if rate is set, burst must also be set");
 }
 
-/// As the reference plugin reads them; Debian's is older than its trunks.
+/// The expected values follow the reference plugin's source; Debian's build predates trunks.
 #[test]
 fn bridge_vlan_and_trunk_options_are_parsed_and_validated() {
     use PortVlan::{Native, Tagged};

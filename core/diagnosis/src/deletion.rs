@@ -59,7 +59,7 @@ fn held_by(object: &Object<'_>, finalizer: &str, cluster: &Snapshot) -> Finding 
     )
 }
 
-/// Who wrote a finalizer, by the object's managed fields.
+/// The field manager that added a finalizer.
 fn writer(object: &Object<'_>, finalizer: &str) -> Option<String> {
     let field = format!("v:\"{finalizer}\"");
     let mut entries = object.list("/metadata/managedFields");
@@ -80,7 +80,7 @@ fn users(claim: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     users.map(|pod| pod.finding("uses it")).collect()
 }
 
-/// What a namespace's controller says is left in it.
+/// The remaining content that a namespace's conditions report.
 fn namespace(object: &Object<'_>) -> impl Iterator<Item = Finding> {
     let left = object.list("/status/conditions").filter(|condition| {
         text(condition, "/type").starts_with("Namespace") && condition["status"] == "True"
@@ -88,7 +88,7 @@ fn namespace(object: &Object<'_>) -> impl Iterator<Item = Finding> {
     left.map(|condition| Finding::new(text(condition, "/message")))
 }
 
-/// A Pod's containers, which have their grace period, if somebody is there to end them.
+/// Why a Pod's containers still run: an unreachable node, or the grace period.
 fn running(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let node = pod.text("/spec/nodeName");
     let tree = cluster.object(NODES, &ObjectKey::new("", node)).filter(|_| !node.is_empty());

@@ -15,7 +15,7 @@ use crate::finding::quoted;
 use crate::rbac::{CLUSTER_ROLE_BINDINGS, ROLE_BINDINGS};
 use crate::{Finding, Object, Snapshot, items, text};
 
-/// Explains a refusal of the kind it knows.
+/// Explains one kind of rejection, if the message is of that kind.
 type Refusal = fn(&str, &Snapshot) -> Option<Finding>;
 
 const AUTHORIZATION: [Refusal; 2] = [escalation, authorization];
@@ -32,13 +32,13 @@ pub(crate) fn by_admission(message: &str, cluster: &Snapshot) -> Option<Finding>
     ADMISSION.iter().find_map(|refusal| refusal(message, cluster))
 }
 
-/// What stands between two marks.
+/// The text between two markers.
 fn between<'a>(message: &'a str, before: &str, after: &str) -> Option<&'a str> {
     let (_, rest) = message.split_once(before)?;
     rest.split_once(after).map(|(found, _)| found)
 }
 
-/// What the authorizer was asked.
+/// The attributes of a denied request.
 struct Attributes<'a> {
     user: &'a str,
     verb: &'a str,

@@ -66,7 +66,7 @@ impl Finding {
     }
 }
 
-/// How the remedies begin that are a caveat followed by a command.
+/// The prefixes of remedies that consist of a caveat and a command.
 const CAVEATS: [&str; 4] = ["only if ", "review it, ", "to offer it, ", "tolerate the taint, "];
 
 /// Splits a remedy into its prose and its command, either of which may be empty. Other prose may
@@ -102,7 +102,7 @@ pub(crate) fn some(names: impl Iterator<Item = impl ToString>) -> String {
     }
 }
 
-/// Text without what a terminal would obey: containers and users have written some of it.
+/// Replaces control characters, because some of the text comes from containers and users.
 pub(crate) fn visible(text: &str) -> String {
     let shown = |c: char| match c {
         '\t' => ' ',
@@ -112,7 +112,7 @@ pub(crate) fn visible(text: &str) -> String {
     text.chars().map(shown).collect()
 }
 
-/// A line each, causes further in than what comes of them.
+/// One line per finding, with its causes indented.
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.write(f, 0)

@@ -64,7 +64,7 @@ fn empty_peer(peer: &Value, namespace: &str, cluster: &Snapshot) -> Option<Findi
         _ => cluster.listed(PODS, "")?,
     };
     pods.retain(|pod| namespaces.contains(&pod.namespace()));
-    // The nodes answer DNS in place of the Pods that such a peer expects.
+    // The nodes serve DNS in place of the Pods that such a peer expects.
     if namespaces.contains(&"kube-system") {
         pods.extend(cluster.find(SERVICES, "kube-system", "kube-dns"));
     }
@@ -132,7 +132,7 @@ pub(crate) fn blocked_ports(service: &Object<'_>, cluster: &Snapshot) -> Vec<Fin
         let open = rules.iter().filter(|rule| opens(rule, pod, number, ports::protocol(port)));
         let mut causes = Vec::new();
         for rule in open {
-            // A rule without peers admits everybody.
+            // A rule without peers admits all sources.
             items(rule, "/from").next()?;
             for peer in items(rule, "/from") {
                 causes.push(empty_peer(peer, service.namespace(), cluster)?);

@@ -36,7 +36,7 @@ pub(crate) fn addresses(pod: &Object<'_>) -> Vec<IpAddr> {
     all.filter_map(|address| address.parse().ok()).collect()
 }
 
-/// The first of some addresses that has the family of one of a client's, and that one.
+/// The first pair of a client address and a destination of the same family.
 pub(crate) fn pair(client: &[IpAddr], to: &[IpAddr]) -> Option<(IpAddr, IpAddr)> {
     let own = |to: &IpAddr| client.iter().find(|own| own.is_ipv4() == to.is_ipv4()).copied();
     to.iter().find_map(|to| Some((own(to)?, *to)))
@@ -58,7 +58,7 @@ impl End<'_> {
         let namespaces = self.namespaces.iter().map(|it| (Policies::NAMESPACES, *it));
         let peers = self.peers.iter().map(|it| (Services::SLICES, *it));
         for (resource, object) in namespaces.chain(peers).chain(policies.iter().copied()) {
-            // Nodes leave out what they cannot read, too.
+            // Nodes also skip objects that they cannot parse.
             let _ = table.apply(resource, &put(object));
         }
         table.set_pod("", Some(self.pod.clone()));
@@ -66,7 +66,7 @@ impl End<'_> {
         table.access(self.direction, self.connection)
     }
 
-    /// The first of some policies, in the order in which they count, that decides.
+    /// The first policy, in order of precedence, that decides.
     fn first<'a>(&self, policies: &[(Resource, &'a Value)]) -> Option<(Access, &'a str)> {
         (0..policies.len()).find_map(|last| match self.access(&policies[..=last]) {
             Access::NotIsolated => None,
@@ -106,7 +106,7 @@ pub(crate) fn judge(
     Ok((access, finding.because(unread.map(Finding::new))))
 }
 
-/// The ClusterNetworkPolicies of a tier, in the order in which they count.
+/// The ClusterNetworkPolicies of a tier, in order of precedence.
 fn in_order<'a>(policies: &[&'a Value], tier: &str) -> Vec<(Resource, &'a Value)> {
     let mut tier: Vec<&Value> =
         policies.iter().copied().filter(|policy| policy["spec"]["tier"] == tier).collect();

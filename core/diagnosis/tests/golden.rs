@@ -165,7 +165,7 @@ impl Server {
     }
 }
 
-/// What the controllers of network policies tell the nodes: whom each peer means.
+/// The peer slices that the network policy controllers would publish.
 fn peers(objects: &[Value]) -> Vec<Value> {
     let of_kind = |kind: &'static str| objects.iter().filter(move |it| it["kind"] == kind);
     let slice = |object: &Value, own: &Value, peers: &PodPeers| {

@@ -12,16 +12,16 @@ use crate::lookup::Record;
 const HEADER: usize = 12;
 const MAX_NAME: usize = 255;
 const MAX_LABEL: usize = 63;
-/// What a client without EDNS takes by UDP.
+/// The UDP size limit of a client without EDNS.
 const PLAIN_UDP: u16 = 512;
-/// What fits into a packet that nobody fragments (DNS flag day 2020).
+/// The largest UDP payload that avoids fragmentation (DNS flag day 2020).
 const MAX_UDP: u16 = 1232;
 const IN: u16 = 1;
 const ANY_CLASS: u16 = 255;
-/// A name that stands where the question's does.
+/// A compression pointer to the question's name.
 const QUESTION: [u8; 2] = [0xc0, HEADER as u8];
 
-/// How a query ended.
+/// A response code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Code {
@@ -71,7 +71,7 @@ pub struct Query {
     /// Whether the client speaks EDNS.
     pub edns: bool,
     flags: u16,
-    /// The question section as it came: names are answered in the case they were asked in.
+    /// The original question section, so that the reply keeps the name's case.
     question: Vec<u8>,
 }
 
@@ -124,7 +124,7 @@ impl Query {
     /// Encodes it for an upstream server, with recursion desired and EDNS.
     pub fn bytes(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(HEADER + self.question.len() + 11);
-        // The client's wishes to be spared validation (CD) and to know of it (AD) go along.
+        // Set RD, and pass on the client's CD and AD flags.
         let flags = 0x0100 | self.flags & 0x0030;
         for word in [self.id, flags, 1, 0, 0, 1] {
             out.extend(word.to_be_bytes());
@@ -162,13 +162,13 @@ impl Query {
     }
 }
 
-/// Size of UDP payload in an OPT record, which queries have right behind the question.
+/// The UDP payload size of the OPT record, which directly follows a query's question.
 fn edns_size(message: &[u8], at: usize) -> Option<u16> {
     let opt = message.get(at) == Some(&0) && u16_at(message, at + 1) == Some(kind::OPT);
     u16_at(message, at + 3).filter(|_| opt)
 }
 
-/// The name of a question, in lower case, and where it ends. Questions are not compressed.
+/// A question's name in lower case, and its end offset. Questions are not compressed.
 fn read_question_name(message: &[u8]) -> Option<(String, usize)> {
     let mut name = String::new();
     let mut at = HEADER;
@@ -220,7 +220,7 @@ pub struct Reply<'q> {
     truncated: bool,
 }
 
-/// The parts of an answer, in order.
+/// The sections of a response, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Section {
     Answer,
@@ -232,7 +232,7 @@ impl<'q> Reply<'q> {
     /// An answer of at most `limit` bytes.
     pub fn new(query: &'q Query, code: Code, limit: usize) -> Self {
         let mut out = Vec::with_capacity(128);
-        // An answer, with authority; recursion is on offer.
+        // QR, AA and RA, with the query's RD and CD.
         let flags = 0x8480 | query.flags & 0x0110 | u16::from(code as u8);
         for word in [query.id, flags, 1, 0, 0, 0] {
             out.extend(word.to_be_bytes());
@@ -340,7 +340,7 @@ fn put_data(out: &mut Vec<u8>, record: &Record) {
     }
 }
 
-/// Behind a name that may be compressed.
+/// The offset after a name, which may be compressed.
 fn skip_name(message: &[u8], mut at: usize) -> Option<usize> {
     loop {
         match *message.get(at)? {
@@ -351,7 +351,7 @@ fn skip_name(message: &[u8], mut at: usize) -> Option<usize> {
     }
 }
 
-/// One record of somebody's answer, by its place.
+/// The location of one record in a message.
 struct Place {
     kind: u16,
     ttl_at: usize,
@@ -390,7 +390,7 @@ pub fn addresses_in(message: &[u8]) -> Vec<IpAddr> {
 fn ttl_of(message: &[u8], place: &Place) -> u32 {
     let bytes = message.get(place.ttl_at..place.ttl_at + 4);
     let ttl = bytes.and_then(|bytes| bytes.try_into().ok()).map_or(0, u32::from_be_bytes);
-    // RFC 2308: a record that says "nothing here" lives no longer than its last number.
+    // RFC 2308: a negative answer's TTL is limited by the SOA's MINIMUM field.
     let least = match place.kind {
         kind::SOA => message.get(place.data.end.saturating_sub(4)..place.data.end),
         _ => None,

@@ -16,7 +16,7 @@ use crate::lookup::{Found, Record};
 use crate::namespaces::Namespaces;
 use crate::wire::{Code, Query, Reply};
 
-/// How long an answer is good for, in seconds.
+/// The TTL of all records, in seconds.
 const TTL: u32 = 30;
 const SCHEMA: &str = "1.1.0";
 /// The pairs of endpoint and port that a lookup turns into SRV records. A reply over TCP has room
@@ -27,14 +27,14 @@ const MAX_SRV_RECORDS: usize = 10_000;
 #[derive(Clone, Debug)]
 pub struct Zone {
     domain: String,
-    /// Whose reverse names are ours even while nobody has them.
+    /// The ranges whose reverse names this zone is authoritative for, even if unassigned.
     ranges: Vec<Cidr>,
     services: Services,
     /// The Services that have an address, as their own or an endpoint's.
     reverse: BTreeSet<(IpAddr, Arc<Key>)>,
-    /// The addresses under which a Service stands in `reverse`.
+    /// The addresses of each Service in `reverse`.
     listed: BTreeMap<Key, Vec<IpAddr>>,
-    /// Namespaces that have Services, and how many.
+    /// The number of Services in each namespace.
     namespaces: BTreeMap<String, usize>,
     all_namespaces: Namespaces,
 }
@@ -86,7 +86,7 @@ impl Zone {
         Ok(())
     }
 
-    /// Brings the reverse names of a Service up to date.
+    /// Updates a Service's reverse names.
     fn relist(&mut self, key: Key) {
         let addresses = self.addresses(&key);
         let old = match self.services.get(&key).is_none() {
@@ -141,7 +141,7 @@ impl Zone {
         format!("{host}.{}", self.name_of(key))
     }
 
-    /// The endpoints that are named: those that are ready.
+    /// The endpoints that get DNS names: the ready ones.
     fn endpoints<'a>(&'a self, key: &'a Key) -> impl Iterator<Item = &'a Endpoint> {
         let all = self.services.slices(key).flat_map(|(_, slice)| &slice.endpoints);
         all.filter(|endpoint| endpoint.ready)
@@ -200,7 +200,7 @@ impl Zone {
         }
     }
 
-    /// A Service, or what stands below its name.
+    /// Looks up a Service's name, or a name below it.
     fn service(&self, key: &Key, below: &[&str]) -> Found {
         let Some(service) = self.services.get(key) else { return Found::Nothing };
         if service.kind == ServiceType::ExternalName {
@@ -258,7 +258,8 @@ impl Zone {
         }
     }
 
-    /// Service records for the ports that are wanted (by name and protocol), and their hosts.
+    /// The SRV records of the ports that `wanted` selects by name and protocol, and their targets'
+    /// addresses.
     fn ports(
         &self,
         key: &Key,
@@ -346,7 +347,7 @@ impl Zone {
     }
 }
 
-/// What an endpoint is called below its Service: the name it wants, or its address with dashes.
+/// An endpoint's label: its hostname, or its address with dashes.
 fn host_of(endpoint: &Endpoint) -> String {
     match endpoint.hostname.as_str() {
         "" => endpoint.address.to_string().replace(['.', ':'], "-"),
@@ -360,7 +361,7 @@ fn undashed(label: &str) -> Option<IpAddr> {
     v4.or_else(|_| label.replace('-', ":").parse::<Ipv6Addr>().map(IpAddr::V6)).ok()
 }
 
-/// The address that a reverse name stands for.
+/// The address of a reverse name.
 fn reversed(name: &str) -> Option<IpAddr> {
     if let Some(octets) = name.strip_suffix(".in-addr.arpa") {
         let mut octets: Vec<&str> = octets.split('.').collect();

@@ -41,7 +41,7 @@ fn kind_of(word: &str) -> u16 {
     }
 }
 
-/// What the zone says, in words; and the message must say as many records.
+/// Describes the zone's answer, and checks that the encoded message has as many records.
 fn ask(zone: &Zone, name: &str, kind: u16) -> String {
     let query = Query::new(7, name, kind);
     let query = Query::parse(&query.bytes()).unwrap();

@@ -20,7 +20,7 @@ pub(crate) fn add(to: &mut Capacities, amounts: &Capacities) {
     }
 }
 
-/// The shares of one device.
+/// The allocated shares of one device.
 #[derive(Debug, Default)]
 struct Shares {
     count: usize,
@@ -30,7 +30,8 @@ struct Shares {
 /// The devices allocated to claims.
 #[derive(Debug, Default)]
 pub struct AllocatedState {
-    /// As a whole, and by how many claims: more than one is a mistake, but not for long.
+    /// The exclusively allocated devices, with their number of claims. More than one is a transient
+    /// conflict.
     whole: BTreeMap<DeviceId, usize>,
     shared: BTreeMap<DeviceId, Shares>,
 }
@@ -76,17 +77,17 @@ impl AllocatedState {
         }
     }
 
-    /// Whether nobody else can have any of it.
+    /// Whether a device is allocated exclusively.
     pub(crate) fn has(&self, device: &DeviceId) -> bool {
         self.whole.contains_key(device)
     }
 
-    /// Whether anybody has any of it.
+    /// Whether a device is allocated, exclusively or in part.
     pub(crate) fn uses(&self, device: &DeviceId) -> bool {
         self.has(device) || self.shared.contains_key(device)
     }
 
-    /// What is taken of its capacities, if it is shared.
+    /// The consumed capacity of a shared device.
     pub(crate) fn consumed(&self, device: &DeviceId) -> Option<&Capacities> {
         self.shared.get(device).map(|shares| &shares.consumed)
     }

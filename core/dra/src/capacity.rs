@@ -10,13 +10,13 @@ use crate::device::{Device, DeviceCapacity, RequestPolicy, ValidRange};
 
 type Requests = BTreeMap<Box<str>, Quantity>;
 
-/// What a request takes of each capacity of a device, wanted or not.
+/// What a request consumes of each capacity of a device, including those that it does not name.
 pub(crate) fn consumed(requests: &Requests, device: &Device) -> Capacities {
     let capacities = device.fields.capacity.iter();
     capacities.map(|(name, capacity)| (name.clone(), share(requests.get(name), capacity))).collect()
 }
 
-/// Whether a device has what a request asks for, beside what others have of it.
+/// Whether a device has enough capacity for a request, given its other allocations.
 pub(crate) fn fits(requests: &Requests, device: &Device, taken: &[&Capacities]) -> bool {
     let capacities = &device.fields.capacity;
     requests.keys().all(|name| capacities.contains_key(name))
@@ -29,7 +29,7 @@ pub(crate) fn fits(requests: &Requests, device: &Device, taken: &[&Capacities]) 
         })
 }
 
-/// The share that is given for a wish, by the device's policy.
+/// The amount allocated for a requested one, by the device's request policy.
 fn share(wanted: Option<&Quantity>, capacity: &DeviceCapacity) -> Quantity {
     let policy = capacity.request_policy.as_ref();
     let Some(wanted) = wanted else {
@@ -48,7 +48,7 @@ fn share(wanted: Option<&Quantity>, capacity: &DeviceCapacity) -> Quantity {
 }
 
 impl ValidRange {
-    /// How far a value is beyond the last step; a step of nothing is none.
+    /// A value's remainder after the last step, and the step. A step of zero counts as one.
     fn beyond_step(&self, value: &Quantity) -> Option<(i64, i64)> {
         let (min, step) = (self.min.as_ref().map_or(0, Quantity::value), self.step.as_ref()?);
         let step = step.value().max(1);

@@ -81,13 +81,13 @@ struct CapacityRequirements {
 }
 
 impl Request {
-    /// What it wants of a device's capacities.
+    /// Its capacity requests.
     pub(crate) fn capacities(&self) -> &BTreeMap<Box<str>, Quantity> {
         &self.capacity.requests
     }
 }
 
-/// What the devices of some requests have in common, or not.
+/// A `matchAttribute` or `distinctAttribute` constraint on some requests.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct ConstraintFields {
@@ -96,7 +96,7 @@ pub(crate) struct ConstraintFields {
     pub(crate) distinct_attribute: Option<Box<str>>,
 }
 
-/// What a driver is told of the devices of some requests.
+/// Driver configuration for some requests.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct DeviceConfig {
@@ -211,7 +211,7 @@ pub struct Allocation {
     devices: AllocatedDevices,
     /// The nodes on which the devices are available; `None` for all.
     pub node_selector: Option<NodeSelector>,
-    /// When it was made.
+    /// The time of the allocation.
     pub allocation_timestamp: Option<Box<str>>,
 }
 
@@ -360,11 +360,11 @@ impl From<ClaimObject> for ResourceClaim {
 /// The state of the binding conditions of a claim's devices.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Readiness {
-    /// It can.
+    /// All binding conditions hold.
     Ready,
     /// Not all binding conditions hold.
     Waiting,
-    /// They never will.
+    /// A binding failure condition holds, or binding has timed out.
     Failed(String),
 }
 

@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 use crate::claim::ConstraintFields;
 use crate::device::{Attribute, Device};
 
-/// A constraint, and what the devices have that were chosen so far.
+/// A constraint, with the attribute values of the devices chosen so far.
 pub(crate) struct Constraint<'a> {
     fields: &'a ConstraintFields,
     /// The attributes, in the order in which the devices were chosen.
@@ -23,20 +23,20 @@ fn lookup<'a>(device: &'a Device, name: &str) -> Option<&'a Attribute> {
 }
 
 impl<'a> Constraint<'a> {
-    /// `None`: of a kind that this version does not know.
+    /// `None` for a kind of constraint that this version does not know.
     pub(crate) fn new(fields: &'a ConstraintFields) -> Option<Self> {
         let is_known = fields.match_attribute.is_some() || fields.distinct_attribute.is_some();
         is_known.then(|| Self { fields, chosen: Vec::new() })
     }
 
-    /// Whether it is about a request, or about all subrequests of one.
+    /// Whether it applies to a request, by its own name or by its parent's.
     fn concerns(&self, request: &str) -> bool {
         let base = request.split_once('/').map_or(request, |(base, _)| base);
         let mut requests = self.fields.requests.iter();
         self.fields.requests.is_empty() || requests.any(|own| **own == *request || **own == *base)
     }
 
-    /// Takes a device up, if it goes together with the others.
+    /// Adds a device if it satisfies the constraint.
     pub(crate) fn add(&mut self, request: &str, device: &'a Device) -> bool {
         if !self.concerns(request) {
             return true;
@@ -55,7 +55,7 @@ impl<'a> Constraint<'a> {
         fits
     }
 
-    /// Takes back what was added last.
+    /// Removes the device that was added last.
     pub(crate) fn remove(&mut self, request: &str) {
         if self.concerns(request) {
             self.chosen.pop();

@@ -66,7 +66,7 @@ pub struct Node<'a> {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(from = "Value")]
 pub struct NodeSelector {
-    /// As it is written.
+    /// The original JSON.
     pub(crate) tree: Value,
     terms: Vec<NodeSelectorTerm>,
 }
@@ -86,10 +86,10 @@ impl NodeSelector {
     }
 }
 
-/// Which nodes see a device, or all of a slice.
+/// The nodes that can access a device, or all devices of a slice.
 #[derive(Clone, Debug, Default)]
 pub(crate) enum NodeSelection {
-    /// Nothing is said that this version knows.
+    /// No field that this version knows is set.
     #[default]
     Unknown,
     Name(Box<str>),
@@ -169,7 +169,7 @@ impl From<AttributeFields> for Attribute {
     }
 }
 
-/// How much of something a device has.
+/// One capacity of a device.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct DeviceCapacity {
@@ -177,7 +177,7 @@ pub(crate) struct DeviceCapacity {
     pub(crate) request_policy: Option<RequestPolicy>,
 }
 
-/// Which shares of a capacity are given.
+/// The policy for allocating shares of a capacity.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct RequestPolicy {
@@ -194,7 +194,7 @@ pub(crate) struct ValidRange {
     pub(crate) step: Option<Quantity>,
 }
 
-/// Amounts of counters of a set: what there is, or what a device takes.
+/// The counters of a set: their totals, or a device's consumption.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Counters {
@@ -208,7 +208,6 @@ pub(crate) struct Counter {
     pub(crate) value: Quantity,
 }
 
-/// A reason not to use a device.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct DeviceTaint {
@@ -251,7 +250,7 @@ pub struct Device {
     pub id: DeviceId,
     pub(crate) fields: DeviceFields,
     pub(crate) nodes: NodeSelection,
-    /// What selectors see of it, made when the first one looks.
+    /// Its CEL value, built on first use.
     pub(crate) variable: Once<Result<DeviceVariable, String>>,
 }
 

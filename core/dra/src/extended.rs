@@ -15,7 +15,7 @@ use crate::claim::DeviceClass;
 
 /// Marks the claim that was made for a Pod's extended resources.
 pub const EXTENDED_CLAIM_ANNOTATION: &str = "resource.kubernetes.io/extended-resource-claim";
-/// Before the name of a DeviceClass: the resource that each class stands for.
+/// The prefix of a DeviceClass's implicit extended resource name.
 const CLASS_PREFIX: &str = "deviceclass.resource.kubernetes.io/";
 
 /// Whether a name is an extended resource that a class can back.
@@ -76,7 +76,8 @@ impl ExtendedClaim {
             Some((container, format!("container-{}-request-{at}", container.index), *count))
         });
         let (short, long): (Vec<_>, Vec<_>) = wanting.partition(|(one, ..)| one.is_short_lived);
-        // The request that init containers share for what the others have too few of.
+        // The extra request that init containers share when the other containers' devices are too
+        // few.
         let mut extra: Option<(&str, i64)> = None;
         let mut uses: Vec<(&str, Option<&str>)> = Vec::new();
         uses.extend(long.iter().map(|(container, name, _)| (&*container.container, Some(&**name))));
@@ -115,7 +116,7 @@ mod tests {
         ExtendedRequests { container: name.into(), index, is_short_lived, resources }
     }
 
-    /// As upstream's `createRequestsAndMappings` has it.
+    /// The expected values follow upstream's `createRequestsAndMappings`.
     #[test]
     fn init_containers_reuse_devices_of_later_containers() {
         let containers = [

@@ -11,11 +11,11 @@ use serde_json::{Value, json};
 
 use crate::PreparedDevice;
 
-/// How long a device counts as it was last told of, if its driver does not say.
+/// How long a health report stays valid, unless its driver sets a timeout.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Bytes that are kept of a message; upstream's limit.
+/// The maximum message length in bytes; upstream's limit.
 const MAX_MESSAGE: usize = 1024;
-/// Devices that are kept of a driver.
+/// The maximum number of devices tracked per driver.
 const MAX_DEVICES: usize = 4096;
 
 /// The health of a device.
@@ -24,9 +24,9 @@ pub enum HealthStatus {
     /// The health is unknown or stale.
     #[default]
     Unknown,
-    /// It works.
+    /// The device works.
     Healthy,
-    /// It does not.
+    /// The device has failed.
     Unhealthy,
 }
 
@@ -68,7 +68,7 @@ impl HealthInfo {
                 changed.insert(key);
             }
         }
-        // What it does not tell of any more is unknown after a while.
+        // A device that is no longer reported becomes unknown after its timeout.
         let old = known.extract_if(.., |_, (device, told)| is_old(device, *told, now));
         changed.extend(old.map(|(key, _)| key));
         changed
@@ -138,7 +138,8 @@ mod tests {
         DeviceHealth { health, timeout: None, message: message.to_owned() }
     }
 
-    /// As upstream's `TestUpdateAllocatedResourcesStatus` and `TestGetHealthInfo` have it.
+    /// The expected values follow upstream's `TestUpdateAllocatedResourcesStatus` and
+    /// `TestGetHealthInfo`.
     #[test]
     fn container_status_reports_device_health() {
         let device = |name: &str, request: &str, cdi: &[&str]| PreparedDevice {

@@ -10,7 +10,7 @@ use crate::allocated::AllocatedState;
 use crate::device::{Counters, Device, Node, NodeSelection, PoolId, ResourceSlice};
 use crate::slices::ResourceSlices;
 
-/// Counters by the names of their sets and their own.
+/// Counter values, by set name and counter name.
 pub(crate) type CounterSets<'a> = BTreeMap<(&'a str, &'a str), Quantity>;
 
 /// Whether devices of a pool can be allocated.
@@ -23,18 +23,18 @@ pub(crate) enum PoolState {
     Invalid,
 }
 
-/// A pool as a node sees it.
+/// A resource pool as seen from one node.
 #[derive(Debug)]
 pub(crate) struct Pool<'a> {
     pub(crate) id: &'a PoolId,
     pub(crate) state: PoolState,
-    /// With devices that the node may use, by their names.
+    /// The slices with devices that the node may use, sorted by name.
     pub(crate) slices: Vec<&'a ResourceSlice>,
-    /// What is left of the shared counters.
+    /// The remaining shared counters.
     pub(crate) counters: CounterSets<'a>,
 }
 
-/// What a device takes of shared counters.
+/// A device's consumption of shared counters.
 pub(crate) fn consumption(device: &Device) -> impl Iterator<Item = ((&str, &str), &Quantity)> {
     device.fields.consumes_counters.iter().flat_map(amounts)
 }
@@ -83,7 +83,7 @@ pub(crate) fn gather<'a>(
 }
 
 impl<'a> Pool<'a> {
-    /// `None`: its driver goes on with a generation that has nothing for the node.
+    /// `None` if the driver has moved to a generation without devices for the node.
     fn new(
         id: &'a PoolId,
         near: Vec<&'a ResourceSlice>,
@@ -118,8 +118,8 @@ fn has_unique_names(slices: &[&ResourceSlice]) -> bool {
     slices.iter().flat_map(|slice| &slice.devices).all(|device| names.insert(&device.id.device))
 }
 
-/// What allocated devices leave of the shared counters; `None`: a set is there twice, or a device
-/// consumes what is not there.
+/// The shared counters that allocated devices leave. `None` if a set is duplicated, or a device
+/// consumes an unknown counter.
 fn counters<'a>(all: &[&'a ResourceSlice], allocated: &AllocatedState) -> Option<CounterSets<'a>> {
     let (mut names, mut left) = (BTreeSet::<&Box<str>>::new(), CounterSets::new());
     for set in all.iter().flat_map(|slice| &slice.shared_counters) {

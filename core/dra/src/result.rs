@@ -75,7 +75,8 @@ fn configuration(source: &str, requests: &[impl AsRef<str>], config: &DeviceConf
     entry
 }
 
-/// What drivers are told: first by the classes, each once for all its requests, then by the claim.
+/// The drivers' configuration: first that of the classes, each once for all its requests, and then
+/// the claim's.
 fn config(claim: &ClaimData<'_>, chosen: &[Chosen<'_>]) -> Vec<Value> {
     let mut classes: Vec<(&[DeviceConfig], Vec<&str>)> = Vec::new();
     let mut places: BTreeMap<&str, usize> = BTreeMap::new();
@@ -105,7 +106,7 @@ fn config(claim: &ClaimData<'_>, chosen: &[Chosen<'_>]) -> Vec<Value> {
     of_classes.chain(of_claim).collect()
 }
 
-/// Where all the devices are there; `None`: everywhere.
+/// The selector of the nodes that can access all the devices; `None` means all nodes.
 fn node_selector(chosen: &[Chosen<'_>], node: &Node<'_>) -> Option<Value> {
     let mut term = json!({});
     for chosen in chosen {
@@ -129,7 +130,7 @@ fn node_selector(chosen: &[Chosen<'_>], node: &Node<'_>) -> Option<Value> {
     (term != json!({})).then(|| json!({"nodeSelectorTerms": [term]}))
 }
 
-/// Adds the requirements that are not there yet.
+/// Adds the requirements that a term lacks.
 fn add_new(term: &mut Value, from: &Value, field: &str) {
     for requirement in from[field].as_array().into_iter().flatten() {
         let mut there = term[field].as_array().into_iter().flatten();

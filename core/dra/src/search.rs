@@ -16,10 +16,10 @@ use crate::device::{DeviceId, Node};
 use crate::pool::{Pool, consumption};
 use crate::{MAX_RESULTS, capacity};
 
-/// How many more candidates are looked at.
+/// The remaining step budget.
 pub(crate) struct Steps<'s>(pub(crate) &'s mut u64);
 
-/// What a selector may cost for each step that it counts as.
+/// The CEL cost that counts as one step.
 const COST_OF_STEP: u64 = 100;
 
 impl Steps<'_> {
@@ -31,18 +31,18 @@ impl Steps<'_> {
     }
 }
 
-/// The device that is looked for next.
+/// The claim, request and device index being allocated.
 #[derive(Clone, Copy, Debug, Default)]
 struct Position {
     claim: usize,
     request: usize,
-    /// `None`: none of the request's alternatives has been begun.
+    /// `None` before any subrequest of the request was started.
     alternative: Option<usize>,
     device: usize,
 }
 
-/// Where the search goes on in the pools: devices of one request are chosen in their order, since
-/// another order is no other choice.
+/// The search's cursor in the pools. A request's devices are chosen in pool order, because
+/// permutations are equivalent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Location {
     pool: usize,
@@ -53,7 +53,7 @@ struct Location {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Failure {
     NoDevice,
-    /// The claim would have more devices than it can: other devices are no help.
+    /// The claim would exceed its device limit, so other devices cannot help.
     TooMany,
 }
 
@@ -63,16 +63,16 @@ enum Step {
     Done,
 }
 
-/// A choice that can be made anew.
+/// A backtracking point.
 enum Choice {
-    /// What came before belongs to an earlier claim.
+    /// The start of a claim.
     Claim,
     Alternative {
         at: Position,
         tried: usize,
         all_too_many: bool,
     },
-    /// The last device of a claim; `None`: no other will do.
+    /// A chosen device, with the cursor to resume at; `None` if there is no alternative.
     Device(Position, Option<Location>),
 }
 
@@ -81,7 +81,7 @@ pub(crate) struct Chosen<'a> {
     pub(crate) candidate: Candidate<'a>,
     pub(crate) request: usize,
     pub(crate) alternative: usize,
-    /// Its share of a device that others may have, too.
+    /// Its consumed capacity, if the device is shared.
     pub(crate) consumed: Option<Capacities>,
     takes_counters: bool,
 }
@@ -92,7 +92,7 @@ pub(crate) struct Search<'s, 'n, 'a> {
     pools: Vec<Pool<'a>>,
     claims: &'s mut [ClaimData<'a>],
     chosen: Vec<Vec<Chosen<'a>>>,
-    /// The claims that a device was chosen for as a whole.
+    /// The claims for which each device was chosen exclusively.
     taken: BTreeMap<&'a DeviceId, BTreeSet<usize>>,
     selectable: BTreeMap<(usize, usize, usize, Location), bool>,
 }
@@ -109,7 +109,7 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
         Self { allocator, node, pools, claims, chosen, taken, selectable }
     }
 
-    /// The devices of each claim; `None`: there are not enough.
+    /// The devices of each claim; `None` if there are not enough.
     pub(crate) fn run(
         mut self,
         steps: &mut Steps<'_>,
@@ -186,7 +186,7 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
         }
     }
 
-    /// Begins an alternative of a request, if there is one more.
+    /// Starts a request's next subrequest, if there is one.
     fn alternative(
         &self,
         at: Position,
@@ -202,7 +202,7 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
         Step::Forward(Position { alternative: Some(next), ..at })
     }
 
-    /// Takes the next device that will do.
+    /// Chooses the next suitable device.
     fn choose(
         &mut self,
         at: Position,
@@ -223,7 +223,7 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
         Ok(Step::Back(Failure::NoDevice))
     }
 
-    /// The next device, wherever it is; moves on behind it.
+    /// The next device across all pools. Advances the cursor.
     fn candidate(&self, next: &mut Location) -> Option<(Location, Candidate<'a>)> {
         loop {
             let pool = self.pools.get(next.pool)?;
@@ -247,7 +247,7 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
         &requests[at.request][at.alternative.unwrap_or_default()]
     }
 
-    /// Whether nobody has the device who needs it for themselves.
+    /// Whether a device is not allocated exclusively.
     fn is_free(&self, at: &Position, candidate: &Candidate<'a>) -> bool {
         let id = &candidate.device.id;
         let taken = self.taken.get(id);
@@ -300,7 +300,7 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
         if is_tainted || !fits || !self.is_free(at, &candidate) {
             return Ok(false);
         }
-        // The first share takes them for all.
+        // Only the first share of a device consumes its counters.
         let takes_counters = !is_begun && !fields.consumes_counters.is_empty();
         if takes_counters && !self.take_counters(&candidate) {
             return Ok(false);
@@ -331,7 +331,7 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
         Ok(true)
     }
 
-    /// Whether the claim's constraints allow the device beside the others; takes it up if so.
+    /// Adds a device to the claim's constraints, if they allow it.
     fn constrain(&mut self, at: &Position, candidate: &Candidate<'a>) -> bool {
         let request = &*self.request(at).request.name;
         let constraints = &mut self.claims[at.claim].constraints;
@@ -364,7 +364,7 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
         }
     }
 
-    /// Takes the last choice of a claim back.
+    /// Undoes a claim's last choice.
     fn give_back(&mut self, claim: usize) {
         let Some(chosen) = self.chosen[claim].pop() else { return };
         let id = &chosen.candidate.device.id;

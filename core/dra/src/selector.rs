@@ -22,7 +22,7 @@ const MAX_ID: u64 = 32;
 const MAX_ATTRIBUTE: u64 = 64;
 const DEVICE: &str = "device";
 
-/// What expressions may refer to: `device`.
+/// The CEL environment, with the variable `device`.
 fn environment() -> &'static Environment {
     static ENVIRONMENT: Once<Environment> = Once::new();
     ENVIRONMENT.call_once(|| {
@@ -40,7 +40,7 @@ fn environment() -> &'static Environment {
     })
 }
 
-/// How large what a path leads to can be.
+/// The maximum size of the value at a path, for cost estimation.
 fn max_elements(path: &[Arc<str>]) -> Option<u64> {
     let steps: Option<[&str; 3]> = match path {
         [_, one] => Some([one, "", ""]),
@@ -74,9 +74,9 @@ pub enum CheckError {
 #[derive(Debug, Deserialize)]
 #[serde(from = "DeviceSelector")]
 pub struct Selector {
-    /// `None`: it is of a kind that this version does not know.
+    /// `None` for a kind of selector that this version does not know.
     pub(crate) expression: Option<Box<str>>,
-    /// Made when it is first asked.
+    /// Compiled on first use.
     program: Once<Result<Program, String>>,
 }
 
@@ -155,11 +155,11 @@ impl Selector {
     }
 }
 
-/// A device as expressions see it.
+/// The CEL value of a device.
 #[derive(Debug)]
 pub(crate) struct DeviceVariable {
     value: Value,
-    /// Attributes and capacity: a domain that is not there is an empty map.
+    /// Attributes and capacity. A missing domain reads as an empty map.
     domains: [Value; 2],
 }
 
@@ -189,7 +189,7 @@ impl DeviceVariable {
     }
 }
 
-/// Under the domain that the name has, or else the driver's.
+/// Inserts a value under its name's domain, which defaults to the driver's.
 fn insert(into: &mut Map, driver: &str, name: &str, value: Value) {
     let (domain, id) = name.split_once('/').unwrap_or((driver, name));
     let domain = into.entry(domain.into()).or_insert_with(|| Map::new().into());

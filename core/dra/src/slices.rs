@@ -9,14 +9,14 @@ use crate::device::{NodeSelection, PoolId, ResourceSlice};
 #[derive(Debug, Default)]
 pub struct ResourceSlices {
     all: BTreeMap<Box<str>, ResourceSlice>,
-    /// Names by node; those of no single node are under the empty name.
+    /// Slice names by node. Slices that are not for a single node are under the empty name.
     by_node: BTreeMap<Box<str>, BTreeSet<Box<str>>>,
     by_pool: BTreeMap<PoolId, BTreeSet<Box<str>>>,
 }
 
 fn node_of(slice: &ResourceSlice) -> &str {
     match &slice.nodes {
-        // Counters are needed by whoever uses the pool.
+        // A slice with counters is needed on every node that uses the pool.
         NodeSelection::Name(name) if slice.shared_counters.is_empty() => name,
         _ => "",
     }
@@ -61,12 +61,12 @@ impl ResourceSlices {
         names.into_iter().flatten().filter_map(|name| self.all.get(name))
     }
 
-    /// Those that a node may see.
+    /// The slices that may be accessible from a node.
     pub(crate) fn near(&self, node: &str) -> impl Iterator<Item = &ResourceSlice> {
         self.named(self.by_node.get(node)).chain(self.named(self.by_node.get("")))
     }
 
-    /// Those of a pool.
+    /// The slices of a pool.
     pub(crate) fn of_pool(&self, pool: &PoolId) -> impl Iterator<Item = &ResourceSlice> {
         self.named(self.by_pool.get(pool))
     }

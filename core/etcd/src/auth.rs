@@ -87,9 +87,9 @@ pub enum PermissionType {
 /// The kind of access to a key range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Right {
-    /// It reads them.
+    /// Read access.
     Read,
-    /// It writes them.
+    /// Write access.
     Write,
 }
 
@@ -413,7 +413,7 @@ fn flag(on: bool) -> Bytes {
     Bytes::from_static(if on { &[1] } else { &[0] })
 }
 
-/// What has a place of its own in the settings.
+/// An object that is stored under its own settings key.
 trait Keyed: Message {
     fn key(&self) -> Bytes;
 }
@@ -442,7 +442,7 @@ fn decoded<T: Message + Default>(
 }
 
 impl User {
-    /// The user with one role less, if it has that role.
+    /// The user without a role, if it has that role.
     fn without(&self, role: &str) -> Option<Self> {
         let mut user = self.clone();
         user.roles.retain(|name| name != role);

@@ -19,10 +19,10 @@ const HEADER: usize = 16;
 const ELEMENT: usize = 16;
 const MAGIC: u32 = 0xed0c_daed;
 const VERSION: u32 = 2;
-/// What of a meta page's content its checksum covers; the checksum follows.
+/// The size of the checksummed part of a meta page. The checksum follows it.
 const META: usize = 56;
 
-/// What a page is.
+/// The page type flags.
 const BRANCH: u16 = 1;
 const LEAF: u16 = 2;
 const METAS: u16 = 4;

@@ -27,7 +27,7 @@ pub use read::{ReadError, read};
 const KEY: &str = "key";
 const META: &str = "meta";
 const LEASE: &str = "lease";
-/// The buckets of every file, beside that of the keys.
+/// The buckets of every etcd file, other than `key`.
 const BUCKETS: [&str; 9] = [
     "alarm",
     "auth",
@@ -45,15 +45,15 @@ const FINISHED: &str = "finishedCompactRev";
 const INDEX: &str = "consistent_index";
 const TERM: &str = "term";
 
-/// Ends the key of a deletion.
+/// The suffix of a tombstone's key.
 const TOMBSTONE: u8 = b't';
-/// Length of a version's key without that.
+/// The length of a revision key without that suffix.
 const VERSION_KEY: usize = 17;
 
 /// A state as etcd keeps it. It shares the values it was made of.
 #[derive(Debug)]
 pub struct Image {
-    /// The last compaction, as etcd means it.
+    /// The compact revision in etcd's sense.
     compacted: Revision,
     versions: Versions,
     /// The other buckets.
@@ -64,7 +64,7 @@ pub struct Image {
 #[derive(Debug, Default)]
 struct Versions(Vec<Entry>);
 
-/// A change: its revision, the place in it, and what it was.
+/// A change: its revision, its sub-revision and its key-value.
 #[derive(Debug)]
 struct Entry {
     revision: Revision,
@@ -90,7 +90,7 @@ impl Image {
                     let lease = Lease { id: id.0, ttl_secs }.encode_to_vec();
                     image.put(LEASE.into(), Bytes::copy_from_slice(&id.0.to_be_bytes()), lease);
                 }
-                // What is for our own use, and what no snapshot has.
+                // knarr's own items, and those that only archives have.
                 Item::Settings { .. } | Item::Mark(_) | Item::Past(_) | Item::Omitted(_) => {}
                 Item::Setting { key, value } => image.setting(&key, &value),
                 Item::Base(version) => {
@@ -137,7 +137,7 @@ impl Image {
         let changed: BTreeSet<&Bytes> =
             seen.iter().filter(recent).map(|entry| &entry.version.key).collect();
         let kept = |entry: &&Entry| recent(entry) || !changed.contains(&entry.version.key);
-        // When no key is left, etcd forgets to leave the old versions out.
+        // When no key is left, etcd's hash includes the old versions.
         let emptied = !alive(seen);
         let mut sum = Crc32c::new();
         sum.update(KEY.as_bytes());
@@ -167,7 +167,7 @@ impl Image {
         }
     }
 
-    /// A setting without a bucket's name in front is none that etcd could have.
+    /// A setting without a bucket prefix has no equivalent in etcd.
     fn setting(&mut self, key: &Bytes, value: &Bytes) {
         let Some(at) = key.iter().position(|byte| *byte == b'/') else { return };
         let bucket = key.slice(..at);
@@ -177,14 +177,14 @@ impl Image {
     }
 }
 
-/// Whether any key is there after these changes.
+/// Whether any key exists after these changes.
 fn alive(entries: &[Entry]) -> bool {
     let mut later = BTreeSet::new();
     entries.iter().rev().any(|entry| later.insert(&entry.version.key) && !entry.deleted)
 }
 
 impl Versions {
-    /// Puts what was there at the compaction before what came after, and numbers the places.
+    /// Prepends the versions at the compaction, and assigns sub-revisions.
     fn begin_with(&mut self, base: impl Iterator<Item = KeyValue>) {
         let entry = |kv: KeyValue| Entry::new(kv.mod_revision, Bytes::new(), Some(kv));
         let mut base: Vec<Entry> = base.map(entry).collect();
@@ -233,7 +233,7 @@ impl Entry {
     }
 
     fn put_value(&self, out: &mut Vec<u8>) {
-        // A vector has room for everything.
+        // Encoding to a `Vec` cannot fail.
         let _ = self.version.encode(out);
     }
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use knarr_mvcc_core::{Item, KeyValue, LeaseId, Revision};
 use prost::Message;
 
-/// `mvccpb.KeyValue`; of a key that was deleted, nothing but the key.
+/// `mvccpb.KeyValue`. A tombstone has only the key.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Version {
     #[prost(bytes = "bytes", tag = "1")]
@@ -21,7 +21,7 @@ pub(crate) struct Version {
     lease: i64,
 }
 
-/// `leasepb.Lease`; what was left of it at some checkpoint is not asked for.
+/// `leasepb.Lease`, without the checkpointed remaining TTL.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Lease {
     #[prost(int64, tag = "1")]
@@ -57,7 +57,7 @@ impl From<Version> for KeyValue {
 }
 
 impl Version {
-    /// What is kept of a key's end.
+    /// A tombstone.
     pub(crate) fn deleted(key: Bytes) -> Self {
         Self { key, ..Self::default() }
     }

@@ -95,7 +95,7 @@ proptest! {
         cut in any::<prop::sample::Index>(),
     ) {
         let mut bytes = file(&buckets);
-        // Headers and tables are where it hurts, so half of the flips go there.
+        // Half of the flips go to page headers and element tables, where they matter most.
         for (place, flip) in flips {
             let place = place.index(2 * bytes.len());
             let head = place % bytes.len() / PAGE * PAGE + place % 64;
@@ -132,8 +132,8 @@ fn cyclic_branch_page_is_rejected() {
 #[test]
 fn branch_pages_with_shared_children_are_rejected() {
     let mut bytes = file(&Buckets::from([(b"key".to_vec(), Pairs::new())]));
-    // Forty branches, each of which leads to the next 200 times, and at last to an empty leaf: more
-    // ways than anybody could go, and no key on any of them.
+    // Forty branches, each pointing 200 times to the next and finally to an empty leaf:
+    // exponentially many paths, without any key.
     let first = bytes.len() / PAGE;
     for page in first..first + 40 {
         let mut branch = [&page.to_le_bytes()[..], &[1, 0, 200, 0, 0, 0, 0, 0]].concat();
@@ -147,14 +147,14 @@ fn branch_pages_with_shared_children_are_rejected() {
     let mut leaf = [&(first + 40).to_le_bytes()[..], &[2, 0, 0, 0, 0, 0, 0, 0]].concat();
     leaf.resize(PAGE, 0);
     bytes.extend(leaf);
-    // The bucket's root is the last page before; where it begins stands behind its name.
+    // The root bucket is the last original page, and a bucket's root follows its name.
     let root = (first - 1) * PAGE + 16 + 16 + 3;
     bytes[root..root + 8].copy_from_slice(&(first as u64).to_le_bytes());
     let refused = read(&bytes).unwrap_err();
     assert!(refused.contains("cyclic or too deep"), "{refused}");
 }
 
-/// A page of its own kind behind the others, and the bucket's root there.
+/// Appends a forged leaf, and makes it the bucket's root.
 fn with_leaf(mut bytes: Vec<u8>, elements: u16, room: usize) -> Vec<u8> {
     let page = bytes.len() / PAGE;
     let data = 16 + 16 * usize::from(elements);
@@ -165,7 +165,7 @@ fn with_leaf(mut bytes: Vec<u8>, elements: u16, room: usize) -> Vec<u8> {
     leaf[8] = 2;
     leaf[10..12].copy_from_slice(&elements.to_le_bytes());
     leaf[12..16].copy_from_slice(&more.to_le_bytes());
-    // The keys count up; each value is all that comes behind its key.
+    // The keys ascend, and each value overlaps the rest of the page.
     for n in 0..usize::from(elements) {
         let (entry, key) = (16 + 16 * n, data + 2 * n);
         let words = [0, key - entry, 2, size - key - 2].map(|word| u32::try_from(word).unwrap());
@@ -201,7 +201,7 @@ fn unsorted_keys_are_rejected() {
 #[test]
 fn newer_meta_page_is_used_unless_corrupt() {
     let mut bytes = file(&Buckets::from([(b"key".to_vec(), Pairs::new())]));
-    // The older state leads nowhere.
+    // Point the older meta page at a missing root.
     let root = 16 + 16;
     bytes[root..root + 8].copy_from_slice(&77_u64.to_le_bytes());
     let sum = fnv64a(&bytes[16..16 + 56]);

@@ -82,7 +82,7 @@ proptest! {
             keyspace.leases().map(|l| (l.id, l.ttl_secs, l.keys.clone())).collect()
         };
         prop_assert_eq!(leases(&after), leases(&before));
-        // What was read says what was written, down to etcd's sum of it.
+        // The round trip preserves etcd's hash.
         let again = Image::new(items);
         let first = Image::new(before.snapshot());
         for at in before.oldest_readable().0.max(1)..=before.revision().0 {
@@ -97,7 +97,7 @@ proptest! {
     ) {
         let mut bytes = file(&keyspace(&commands, None));
         for (place, flip) in flips {
-            // Most of a page is empty: what is written there begins it.
+            // Most of a page is empty, so flip only near its start.
             let place = place.index(bytes.len() / 4);
             let place = place / 1024 * 4096 + place % 1024;
             bytes[place] ^= flip;
@@ -118,7 +118,7 @@ fn settings_round_trip_through_the_auth_buckets() {
         setting("authUsers/alice", "a"),
         setting("authUsers/b/ob", "b"),
     ];
-    // Names of the buckets that have another meaning are not ours to fill.
+    // Settings must not be written to buckets with another meaning.
     let foreign = vec![setting("meta/consistent_index", "x"), setting("nowhere", "x")];
     let change = |entries| Command::Settings(Change { expect: 0, entries });
     let before = keyspace(&[change([foreign, entries.clone()].concat())], None);
@@ -128,7 +128,7 @@ fn settings_round_trip_through_the_auth_buckets() {
     assert_eq!(after.settings().version(), 1);
 }
 
-/// A file with one pair more, or another one.
+/// A copy of a file with one pair added or replaced.
 fn with(file: &[u8], bucket: &str, key: &str, value: Bytes) -> Vec<u8> {
     let mut buckets = Vec::new();
     for element in Database::open(file).unwrap().root().elements() {
@@ -147,7 +147,7 @@ fn with(file: &[u8], bucket: &str, key: &str, value: Bytes) -> Vec<u8> {
     Writer::new(buckets).flatten().collect()
 }
 
-/// Two names for one page say nothing that is wrong by itself.
+/// Each bucket is valid by itself.
 #[test]
 fn buckets_that_share_a_page_are_rejected() {
     let change = Change { expect: 0, entries: vec![("authUsers/a".into(), Some("x".into()))] };
@@ -155,7 +155,7 @@ fn buckets_that_share_a_page_are_rejected() {
     let user = Bytes::from(vec![b'u'; 100_000]);
     let mut file = with(&file, "authUsers", "a", user.clone());
     assert!(read(&file).is_ok());
-    // The name of a bucket, and where its tree begins, lie together: the other's leads there too.
+    // A bucket's root follows its name; point both at the same page.
     let at = |name: &str| file.windows(name.len()).rposition(|w| w == name.as_bytes()).unwrap();
     let (users, roles) = (at("authUsers") + 9, at("authRoles") + 9);
     file.copy_within(users..users + 8, roles);
@@ -169,7 +169,7 @@ fn scheduled_compaction_is_treated_as_finished() {
         Command::Txn(Txn { success: vec![put], ..Txn::default() })
     };
     let file = file(&keyspace(&[put("1"), put("2"), put("3")], None));
-    // What etcd has between the two marks: old versions, and only the first mark.
+    // An interrupted compaction: old versions, and only the scheduled mark.
     let mark = [&3_u64.to_be_bytes()[..], b"_", &[0; 8]].concat();
     let file = with(&file, "meta", "scheduledCompactRev", mark.into());
     let after = restored(read(&file).unwrap());

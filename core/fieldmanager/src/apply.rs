@@ -16,17 +16,17 @@ use crate::set::{self, Node};
 use crate::typed::Type;
 use crate::{FieldManager, last_applied, merge, set_managed_fields, strip, validate};
 
-/// Who owns what an object had when it was applied first.
+/// The manager of the fields that an object had before its first apply.
 const BEFORE_FIRST_APPLY: &str = "before-first-apply";
-/// Its users come from client-side apply.
+/// The manager whose users migrate from client-side apply.
 const KUBECTL: &str = "kubectl";
 
 /// How an apply handles conflicts with other managers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Conflicts refuse the request.
+    /// Conflicts fail the request.
     Fail,
-    /// Their owners lose them.
+    /// Conflicting fields are taken from their managers.
     Force,
 }
 
@@ -50,7 +50,7 @@ pub struct Conflict {
     pub field: String,
 }
 
-/// Conflicts by their owners.
+/// The conflicting fields, by manager.
 type Conflicts = Vec<(Entry, Node)>;
 
 impl FieldManager<'_> {
@@ -118,7 +118,7 @@ impl FieldManager<'_> {
         )))
     }
 
-    /// Does something with the type of a version, if it is served.
+    /// Runs `act` with the type of a version, if it is served.
     pub(crate) fn typed<T: Default>(&self, version: &str, act: impl FnOnce(Type<'_>) -> T) -> T {
         let shape = self.versions.kind_type(version).map(Shape::Ref);
         shape.map(|shape| act(Type::new(self.schema, &shape))).unwrap_or_default()
@@ -154,7 +154,8 @@ impl FieldManager<'_> {
         Ok((new, others))
     }
 
-    /// Removes what the manager applied last time, not this time, and nobody else owns.
+    /// Removes the fields that the manager applied last time but not now, unless another manager
+    /// owns them.
     fn prune(&self, merged: Value, last: &Entry, own: &Entry, others: &[Entry]) -> Value {
         let same_version = last.api_version == own.api_version;
         if last.fields.is_empty() || (same_version && is_within(&last.fields, &own.fields)) {
@@ -165,8 +166,8 @@ impl FieldManager<'_> {
         let last_fields = self.named(version, last.fields.clone());
         let mut pruned = merged.clone();
         self.typed(version, |ty| merge::remove(ty, &mut pruned, &last_fields));
-        // What others own comes back, in the words of each version; first in that of the removal,
-        // so that what a conversion needs is there.
+        // Add back the fields that others own, version by version. The pruned version comes first,
+        // so that conversions have the fields that they need.
         let mut owned: BTreeMap<(bool, &str), Node> = BTreeMap::new();
         for entry in others.iter().chain([own]) {
             let key = (entry.api_version != *version, entry.api_version.as_str());
@@ -175,7 +176,7 @@ impl FieldManager<'_> {
         for ((_, at), owned) in owned {
             pruned = self.with_owned(&merged, &pruned, (version, at), owned);
         }
-        // And so does what the manager never applied.
+        // Also add back the fields that the manager never applied.
         let mut gone = self.fields_at(version, &merged);
         set::subtract(&mut gone, &self.fields_at(version, &pruned));
         let gone = set::intersection(&gone, &last_fields);
@@ -187,8 +188,8 @@ impl FieldManager<'_> {
         }
     }
 
-    /// `merged` without what `pruned` has no more and nobody owns; objects of the first version,
-    /// fields of the second.
+    /// `merged` without the unowned fields that `pruned` lacks. The objects are in the first
+    /// version, and the fields in the second.
     fn with_owned(
         &self,
         merged: &Value,
@@ -218,7 +219,7 @@ impl FieldManager<'_> {
         fields
     }
 
-    /// Conflicts but for those with what `kubectl apply` wrote itself, before it applied here.
+    /// The conflicts, without those over fields that client-side `kubectl apply` wrote.
     fn left_by_client_side_apply(&self, live: &Value, conflicts: Conflicts) -> Conflicts {
         let allowed = self.typed(self.api_version, |ty| {
             last_applied::owned(ty, live, self.api_version).unwrap_or_default()

@@ -31,13 +31,13 @@ impl Comparison {
 /// Compares two values of a type, one of which may be absent.
 pub(crate) fn compare(ty: Type<'_>, old: Option<&Value>, new: Option<&Value>) -> Comparison {
     let mut out = Comparison::default();
-    // Most of an object is as it was, and its types need not be looked up.
+    // Most of an object is unchanged, so skip the type lookups.
     if old == new {
         return out;
     }
     let forms = [old, new].map(|value| value.map(|value| ty.form(value)));
     match forms {
-        // Without a schema, a map may have become something else.
+        // Without a schema, a map may have changed to another type.
         [Some(old_form @ Form::Map(_)), Some(new_form @ Form::Leaf)]
         | [Some(old_form @ Form::Leaf), Some(new_form @ Form::Map(_))] => {
             compare_as(ty, old_form, [old, new], &mut out);
@@ -50,7 +50,7 @@ pub(crate) fn compare(ty: Type<'_>, old: Option<&Value>, new: Option<&Value>) ->
 }
 
 fn compare_as(ty: Type<'_>, form: Form<'_>, values: [Option<&Value>; 2], out: &mut Comparison) {
-    // Nothing and emptiness are told apart, so both are leaves.
+    // Absent and empty values differ, so both are leaves.
     let is_leaf = match form {
         Form::Leaf => true,
         Form::Struct(_) | Form::Map(_) => values.iter().all(|value| entries(*value).is_none()),
@@ -100,7 +100,7 @@ fn compare_items(form: Form<'_>, values: [Option<&Value>; 2], out: &mut Comparis
     for (element, [old, new]) in pairs {
         let below = match (old.len(), new.len()) {
             (0 | 1, 0 | 1) => compare(inner, old.first().copied(), new.first().copied()),
-            // Items that are there more than once are owned as one.
+            // Duplicate items are owned as one.
             (2.., 2..) => {
                 let mut below = Comparison::default();
                 if old != new {
@@ -123,13 +123,13 @@ fn compare_items(form: Form<'_>, values: [Option<&Value>; 2], out: &mut Comparis
     }
 }
 
-/// Numbers are the same whether or not they were written with a fraction.
+/// Compares values, treating `1` and `1.0` as equal.
 fn same(old: &Value, new: &Value) -> bool {
     let floats = || old.is_f64() || new.is_f64();
     old == new || (old.is_number() && floats() && old.as_f64() == new.as_f64())
 }
 
-/// Every field that a value has.
+/// The set of all fields of a value.
 pub(crate) fn fields_of(ty: Type<'_>, value: &Value) -> Node {
     let mut out = Node::new();
     let form = ty.form(value);
@@ -148,7 +148,7 @@ pub(crate) fn fields_of(ty: Type<'_>, value: &Value) -> Node {
         Form::List(keys, inner) => {
             for item in items(Some(value)).into_iter().flatten() {
                 let Ok(element) = inner.element(keys, item) else { continue };
-                // An item that is there more than once is owned as one.
+                // Duplicate items are owned as one.
                 let twice = out.contains_key(&element);
                 let mut below = if twice { Node::new() } else { fields_of(inner, item) };
                 mark(&mut below);
@@ -159,7 +159,7 @@ pub(crate) fn fields_of(ty: Type<'_>, value: &Value) -> Node {
     out
 }
 
-/// Adds the fields on the way to members that are fields of a struct.
+/// Makes the struct fields on the path to each member members too.
 pub(crate) fn name_members(ty: Option<Type<'_>>, node: &mut Node) {
     let form = ty.map(|ty| (ty, ty.form(&Value::Null)));
     for (element, below) in node.iter_mut() {
@@ -178,7 +178,7 @@ pub(crate) fn name_members(ty: Option<Type<'_>>, node: &mut Node) {
     }
 }
 
-/// Makes one member of what is owned below a list or map that has become atomic since.
+/// Collapses the ownership below a list or map that has since become atomic.
 pub(crate) fn collapse_atomic(ty: Type<'_>, node: &mut Node) {
     let form = ty.form(&Value::Null);
     for (element, below) in node.iter_mut() {

@@ -42,9 +42,9 @@ pub use apply::{Conflict, Mode, Refusal};
 pub use patch::merge_patch;
 pub use scale::Scale;
 
-/// So many managers that update are kept apart in an object.
+/// The maximum number of separate `Update` managers per object.
 const MAX_UPDATE_MANAGERS: usize = 10;
-/// Fields of an object's metadata that nobody owns.
+/// The metadata fields that no manager owns.
 const METADATA: [&str; 9] = [
     "name",
     "namespace",
@@ -59,10 +59,10 @@ const METADATA: [&str; 9] = [
 
 /// The versions in which objects of a kind are known.
 pub trait Versions {
-    /// The type in a version (`apps/v1`); `None` when it is not served, or no longer.
+    /// The type of a version such as `apps/v1`; `None` if it is not served.
     fn kind_type(&self, api_version: &str) -> Option<TypeId>;
 
-    /// An object in another version. Both are served.
+    /// Converts an object between two served versions.
     fn convert(&self, object: &Value, from: &str, to: &str) -> Value;
 }
 
@@ -108,7 +108,7 @@ impl FieldManager<'_> {
         manager: &str,
     ) {
         let mut entries = self.entries(live, given);
-        // Objects from before there were managers stay without, until they are applied.
+        // An object without managed fields gets none until it is first applied.
         if !entries.is_empty() || live.is_none() {
             let empty;
             let live = match live {
@@ -123,7 +123,8 @@ impl FieldManager<'_> {
         set_managed_fields(new, entries);
     }
 
-    /// The managers before the request: those it sends, if they are sound, else those there are.
+    /// The managers before the request: those in the request if they are valid, or else the live
+    /// ones.
     fn entries(&self, live: Option<&Value>, given: Option<Value>) -> Vec<Entry> {
         let known = live.and_then(|live| live["metadata"].get("managedFields"));
         match given {
@@ -138,7 +139,7 @@ impl FieldManager<'_> {
         }
     }
 
-    /// What an object of nothing is.
+    /// An empty object of this type.
     fn empty(&self) -> Value {
         let mut empty = Value::Object(Map::new());
         if let Some(id) = self.versions.kind_type(self.api_version) {
@@ -147,7 +148,7 @@ impl FieldManager<'_> {
         empty
     }
 
-    /// Gives `manager` what differs between two objects, and takes it from the others.
+    /// Transfers the fields that differ between two objects to `manager`.
     fn note(&self, old: &Value, new: &Value, entries: &mut Vec<Entry>, manager: &str) {
         self.reconcile(entries);
         let Ok(comparison) = self.take(old, new, entries, Mode::Force) else { return };
@@ -164,7 +165,7 @@ impl FieldManager<'_> {
         managers::cap(entries, MAX_UPDATE_MANAGERS);
     }
 
-    /// An entry of who updates through this resource.
+    /// An `Update` entry for this resource.
     fn entry(&self, manager: &str, mut fields: Node, time: Option<String>) -> Entry {
         strip(&mut fields);
         Entry {
@@ -177,7 +178,8 @@ impl FieldManager<'_> {
         }
     }
 
-    /// Leaves out managers of versions that are gone, and fits the others to the types as they are.
+    /// Drops the managers of versions that are no longer served, and adapts the others to the
+    /// current types.
     fn reconcile(&self, entries: &mut Vec<Entry>) {
         entries.retain_mut(|entry| {
             let Some(id) = self.versions.kind_type(&entry.api_version) else { return false };
@@ -187,7 +189,7 @@ impl FieldManager<'_> {
         });
     }
 
-    /// Takes what differs between two objects from its owners, or tells who they are.
+    /// Removes the changed fields from their managers, or returns those managers as conflicts.
     fn take(
         &self,
         old: &Value,
@@ -221,7 +223,7 @@ impl FieldManager<'_> {
         Ok(known.remove(self.api_version).unwrap_or_default())
     }
 
-    /// What differs between two objects of this request in the words of some version.
+    /// Compares two objects of this request after converting them to a version.
     fn compare(&self, version: &str, old: &Value, new: &Value) -> Comparison {
         let Some(id) = self.versions.kind_type(version) else { return Comparison::default() };
         let shape = Shape::Ref(id);
@@ -254,7 +256,7 @@ impl ResetFields {
     }
 }
 
-/// Takes out what nobody owns.
+/// Removes the fields that no manager may own.
 fn strip(fields: &mut Node) {
     let nothing = || Value::Object(Node::new());
     let names = METADATA.iter().map(|name| (typed::field_element(name), nothing()));
@@ -295,7 +297,7 @@ pub fn restore_timestamps(live: &Value, new: &mut Value) {
     }
 }
 
-/// Whether two objects have the same entries, some aside.
+/// Whether two objects have the same entries, except the ignored ones.
 fn same_but(ignored: &[&str], one: &Value, other: &Value) -> bool {
     entries_but(ignored, one).eq(entries_but(ignored, other))
 }

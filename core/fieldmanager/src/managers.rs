@@ -11,15 +11,15 @@ use serde_json::{Map, Value};
 
 use crate::set::{self, Node};
 
-/// Who stands for the oldest ones beyond that.
+/// The manager into which the oldest updates beyond the limit are merged.
 const OLD_UPDATES_MANAGER: &str = "ancient-changes";
 const FORMAT: &str = "FieldsV1";
 
-/// What a manager owns.
+/// An entry of `managedFields`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Entry {
     pub(crate) manager: String,
-    /// By `Apply`, not by `Update`.
+    /// Whether the operation is `Apply`, not `Update`.
     pub(crate) applied: bool,
     pub(crate) api_version: String,
     pub(crate) subresource: String,
@@ -29,15 +29,15 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    /// Whether both are of the same manager: who applies is one whatever the version, who updates
-    /// is another one in each.
+    /// Whether both entries are of the same manager. An applier is one across versions; an updater
+    /// is separate in each.
     pub(crate) fn is(&self, other: &Self) -> bool {
         (self.applied, &self.manager, &self.subresource)
             == (other.applied, &other.manager, &other.subresource)
             && (self.applied || self.api_version == other.api_version)
     }
 
-    /// As messages name it.
+    /// The manager as error messages show it.
     pub(crate) fn shown(&self) -> String {
         let mut text = format!("{:?}", self.manager);
         if !self.subresource.is_empty() {
@@ -89,20 +89,20 @@ impl Entry {
     }
 }
 
-/// The order of managers where nothing else decides.
+/// The tie-breaking order of managers.
 pub(crate) fn by_name(one: &Entry, other: &Entry) -> Ordering {
     let order = one.manager.cmp(&other.manager).then_with(|| other.applied.cmp(&one.applied));
     let order = order.then_with(|| one.api_version.cmp(&other.api_version));
     order.then_with(|| one.subresource.cmp(&other.subresource))
 }
 
-/// Reads what this server wrote.
+/// Reads a list that this server wrote.
 pub(crate) fn trusted(list: Value) -> Vec<Entry> {
     let Value::Array(list) = list else { return Vec::new() };
     list.into_iter().filter_map(Entry::trusted).collect()
 }
 
-/// Reads what somebody sent.
+/// Parses and validates a list from a request.
 pub(crate) fn decode(list: &Value) -> Result<Vec<Entry>, String> {
     let mut out: Vec<Entry> = Vec::new();
     for (at, entry) in list.as_array().into_iter().flatten().enumerate() {
@@ -129,7 +129,7 @@ pub(crate) fn decode(list: &Value) -> Result<Vec<Entry>, String> {
     Ok(out)
 }
 
-/// Writes them in upstream's order: who applies comes first, then the oldest.
+/// Encodes entries in upstream's order: appliers first, then by age.
 pub(crate) fn encode(mut entries: Vec<Entry>) -> Value {
     entries.sort_by(|one, other| {
         let order = other.applied.cmp(&one.applied).then_with(|| one.time.cmp(&other.time));
@@ -138,7 +138,7 @@ pub(crate) fn encode(mut entries: Vec<Entry>) -> Value {
     entries.into_iter().map(Entry::into_value).collect()
 }
 
-/// Keeps `max` managers that update apart: the oldest of more are put together, by version.
+/// Limits the updaters to `max`, merging the oldest ones by version.
 pub(crate) fn cap(entries: &mut Vec<Entry>, max: usize) {
     let updates = entries.iter().filter(|entry| !entry.applied).count();
     if updates <= max {
@@ -149,7 +149,7 @@ pub(crate) fn cap(entries: &mut Vec<Entry>, max: usize) {
         order.then_with(|| by_name(one, other))
     });
     let (mut left, mut kept) = (updates, Vec::<Entry>::with_capacity(entries.len()));
-    // Where the entry that takes up those of a version stands.
+    // The index of the merged entry for each version.
     let mut buckets: BTreeMap<String, usize> = BTreeMap::new();
     for entry in entries.drain(..) {
         let bucket = buckets.get(&entry.api_version).copied();

@@ -10,14 +10,14 @@ use serde_json::{Map, Value};
 use crate::set::{Node, children, is_member};
 use crate::typed::{Form, Type, entries, items};
 
-/// The live value with everything that the applied one says. Removes nothing.
+/// Merges an applied value into the live one. Removes nothing.
 pub(crate) fn merge(ty: Type<'_>, live: &Value, applied: &Value) -> Value {
     let form = ty.form(applied);
     match form {
         Form::Struct(_) | Form::Map(_) => {
             match (entries(Some(live)), entries(Some(applied))) {
                 (Some(old), Some(new)) => merge_entries(ty, form, old, new).into(),
-                // Nothing is said about what is there.
+                // An empty applied value leaves the live one.
                 (Some(_), None) => live.clone(),
                 _ => applied.clone(),
             }
@@ -48,14 +48,14 @@ fn merge_entries(
     out
 }
 
-/// Items that both have stand in the order of the applied list, and those that only one has stay
-/// where they are between them.
+/// Shared items take the order of the applied list. Items of only one list keep their positions
+/// between them.
 fn merge_items(form: Form<'_>, old: &[Value], new: &[Value]) -> Vec<Value> {
     let Form::List(keys, inner) = form else { return new.to_vec() };
     let (old, new) = (elements(keys, inner, old), elements(keys, inner, new));
     let mut live: BTreeMap<&str, &Value> = BTreeMap::new();
     for (element, item) in &old {
-        // An item that is there more than once is replaced, not merged.
+        // A duplicate item is replaced, not merged.
         live.entry(element).and_modify(|item| *item = &Value::Null).or_insert(item);
     }
     let applied: BTreeSet<&str> = new.iter().map(|(element, _)| element.as_str()).collect();
@@ -104,7 +104,7 @@ fn elements<'v>(
     list.iter().filter_map(|item| Some((inner.element(keys, item).ok()?, item))).collect()
 }
 
-/// Removes the members of a set, with all that is in them. What becomes empty stays.
+/// Removes the members of a set with their contents. Containers that become empty stay.
 pub(crate) fn remove(ty: Type<'_>, value: &mut Value, set: &Node) {
     let form = ty.form(value);
     match (form, value) {

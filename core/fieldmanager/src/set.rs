@@ -14,11 +14,11 @@ use serde_json::{Map, Value};
 /// One level of a set.
 pub(crate) type Node = Map<String, Value>;
 
-/// Marks a node with children as a member itself. While a node is built, one without children has
-/// it, too: [`put`] brings it into its form.
+/// Marks a node with children as a member itself. Leaves also have it while they are built, until
+/// [`put`] normalizes them.
 pub(crate) const SELF: &str = ".";
 
-/// What is below a node.
+/// A node's children.
 pub(crate) fn children(node: &Node) -> impl Iterator<Item = (&String, &Node)> {
     let below = node.iter().filter(|(element, _)| *element != SELF);
     below.filter_map(|(element, child)| Some((element, child.as_object()?)))
@@ -32,7 +32,7 @@ pub(crate) fn mark(node: &mut Node) {
     node.insert(SELF.to_owned(), Value::Object(Node::new()));
 }
 
-/// Puts a node that was built below another; one without members is left out.
+/// Normalizes a node and adds it to its parent, unless it has no members.
 pub(crate) fn put(parent: &mut Node, element: String, mut node: Node) {
     if node.is_empty() {
         return;
@@ -43,8 +43,8 @@ pub(crate) fn put(parent: &mut Node, element: String, mut node: Node) {
     parent.insert(element, Value::Object(node));
 }
 
-/// Changes what is below an element, if there is anything. `change` is told whether the element
-/// is a member, gets its children, and says whether it stays one.
+/// Edits an element, if it exists. `change` gets whether it is a member and its children, and
+/// returns whether it stays a member.
 fn edit(parent: &mut Node, element: &str, change: impl FnOnce(bool, &mut Node) -> bool) {
     let Some(Value::Object(node)) = parent.get_mut(element) else { return };
     let member = node.is_empty() || node.remove(SELF).is_some();
@@ -69,7 +69,7 @@ pub(crate) fn union(into: &mut Node, other: &Node) {
     }
 }
 
-/// Removes the members of another set, but not what is below them.
+/// Removes the members of another set, but not their descendants.
 pub(crate) fn subtract(from: &mut Node, other: &Node) {
     for (element, theirs) in children(other) {
         edit(from, element, |member, ours| {
@@ -93,7 +93,7 @@ pub(crate) fn intersection(one: &Node, other: &Node) -> Node {
     out
 }
 
-/// Removes a field and all below it; the path is of names with dots between them.
+/// Removes a field and its descendants. `path` is dot-separated.
 pub(crate) fn remove_below(node: &mut Node, path: &str) {
     let (name, rest) = path.split_once('.').unwrap_or((path, ""));
     edit(node, &format!("f:{name}"), |member, below| {
@@ -106,7 +106,7 @@ pub(crate) fn remove_below(node: &mut Node, path: &str) {
     });
 }
 
-/// The part of a set that a path leads to, with the members on the way; `*` is any element.
+/// The part of a set under a path, with the members along it. `*` matches any element.
 pub(crate) fn only_below(node: &Node, path: &str) -> Node {
     let (name, rest) = path.split_once('.').unwrap_or((path, ""));
     let mut out = Node::new();
@@ -123,14 +123,14 @@ pub(crate) fn only_below(node: &Node, path: &str) -> Node {
     out
 }
 
-/// Whether the field of a path of names is a member.
+/// Whether the field at a path is a member.
 pub(crate) fn has(node: &Node, path: &[&str]) -> bool {
     let found = path.iter().try_fold(node, |at, name| at.get(&format!("f:{name}"))?.as_object());
     found.is_some_and(is_member)
 }
 
-/// Every member as it is written in messages (`.spec.ports[port=80].name`): those of a level come
-/// before those below them.
+/// Every member as messages show it (`.spec.ports[port=80].name`), each level before its
+/// descendants.
 pub(crate) fn paths(node: &Node) -> Vec<String> {
     let mut out = Vec::new();
     add_paths(node, "", &mut out);
@@ -145,7 +145,7 @@ fn add_paths(node: &Node, at: &str, out: &mut Vec<String>) {
     }
 }
 
-/// A path element as it is written in messages.
+/// A path element as messages show it.
 pub(crate) fn shown(element: &str) -> String {
     let (kind, text) = element.split_once(':').unwrap_or_default();
     match (kind, serde_json::from_str(text)) {
@@ -164,12 +164,12 @@ fn go_value(value: &Value) -> String {
     value.as_str().map_or_else(|| scalar(value), |text| format!("{text:?}"))
 }
 
-/// JSON as Go's encoder writes it; stored keys have to be the same whoever wrote them.
+/// JSON as Go encodes it, so that stored keys are the same from any writer.
 pub(crate) fn go_json(value: &Value) -> String {
     knarr_schema_core::go_escape(scalar(value))
 }
 
-/// A whole number has no fraction, however it was sent.
+/// Formats a whole number without a fraction, however it was sent.
 fn scalar(value: &Value) -> String {
     match value.as_f64() {
         Some(number) if value.is_f64() && number as i64 as f64 == number => {
@@ -179,7 +179,7 @@ fn scalar(value: &Value) -> String {
     }
 }
 
-/// The element of a list that has these keys.
+/// The path element of a list item with these keys.
 pub(crate) fn key_element<'k>(keys: impl Iterator<Item = (&'k str, Value)>) -> String {
     let keys: Map<String, Value> = keys.map(|(name, value)| (name.to_owned(), value)).collect();
     let keys = keys.iter().map(|(name, value)| {
@@ -188,8 +188,7 @@ pub(crate) fn key_element<'k>(keys: impl Iterator<Item = (&'k str, Value)>) -> S
     format!("k:{{{}}}", keys.collect::<Vec<_>>().join(","))
 }
 
-/// A set that somebody else wrote, in our form. What a later version may have added to the format
-/// is left out.
+/// Parses and normalizes a set from another writer. Unknown kinds of path element are dropped.
 pub(crate) fn read(node: &Node) -> Result<Node, String> {
     let mut out = Node::new();
     for (element, below) in node {

@@ -10,26 +10,26 @@ use serde_json::{Map, Value};
 
 use crate::set::{go_json, key_element};
 
-/// What no schema describes: maps merge by key, lists are atomic.
+/// The shape of values without a schema: maps merge by key, and lists are atomic.
 static UNTYPED: Shape = Shape::Json(JsonKind::Free);
 
-/// The type of a value where it stands: at a field, in a list, in a map.
+/// The type of a value in its context: a field, a list or a map.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Type<'s> {
     pub(crate) schema: &'s Schema,
     pub(crate) shape: &'s Shape,
-    /// Says how the value merges, if it is that of a field.
+    /// The field, if any, whose attributes say how the value merges.
     field: Option<&'s Field>,
 }
 
 /// How a value merges.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Form<'s> {
-    /// A scalar, or an atomic list or map: one leaf, whatever is in it.
+    /// A scalar, or an atomic list or map.
     Leaf,
-    /// Fields, each by itself.
+    /// A struct, merged field by field.
     Struct(&'s TypeDef),
-    /// Entries by their names.
+    /// A map, merged by key.
     Map(Type<'s>),
     /// Elements by these keys, or by their values if there are none (a set).
     List(&'s [Cow<'static, str>], Type<'s>),
@@ -44,7 +44,7 @@ impl<'s> Type<'s> {
         Self::new(self.schema, shape)
     }
 
-    /// How a value of this type merges; only where there is no schema that depends on the value.
+    /// How a value of this type merges. It depends on the value only without a schema.
     pub(crate) fn form(self, value: &Value) -> Form<'s> {
         match self.shape {
             _ if self.is_atomic() => Form::Leaf,
@@ -62,7 +62,7 @@ impl<'s> Type<'s> {
         }
     }
 
-    /// Whether the form of the value decides how it merges.
+    /// Whether it has no schema, so that the value decides how it merges.
     pub(crate) fn is_untyped(self) -> bool {
         match self.shape {
             Shape::Json(kind) => matches!(kind, JsonKind::Any | JsonKind::Free),
@@ -71,7 +71,7 @@ impl<'s> Type<'s> {
         }
     }
 
-    /// Whether the value is an atomic list or map, or would be.
+    /// Whether it is declared atomic.
     pub(crate) fn is_atomic(self) -> bool {
         let said = self.field.and_then(|field| field.extra.as_ref()?.map.as_deref());
         match (said, self.shape) {
@@ -81,13 +81,13 @@ impl<'s> Type<'s> {
         }
     }
 
-    /// The type of a field, as far as it is declared.
+    /// The type of a declared field.
     pub(crate) fn declared(self, def: &'s TypeDef, name: &str) -> Option<Self> {
         let field = def.field(name)?;
         Some(Self { schema: self.schema, shape: &field.shape, field: Some(field) })
     }
 
-    /// The type of what stands under a name.
+    /// The type of the field or map entry with this name.
     pub(crate) fn entry(self, form: Form<'s>, name: &str) -> Self {
         match form {
             Form::Struct(def) => self.declared(def, name).unwrap_or(self.inner(&UNTYPED)),

@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::set::shown;
 use crate::typed::{Form, Type, field_element};
 
-/// Everything that is wrong with a value, in upstream's words; `None` if it is as declared.
+/// All errors of a value, in upstream's words; `None` if it matches its type.
 pub(crate) fn validate(ty: Type<'_>, value: &Value) -> Option<String> {
     let mut errors = Vec::new();
     visit(ty, value, "", &mut errors);
@@ -49,7 +49,7 @@ fn visit(ty: Type<'_>, value: &Value, at: &str, errors: &mut Vec<String>) {
     }
 }
 
-/// The type of what stands under a name, atomic or not.
+/// The type of the field or map entry with this name, even inside an atomic value.
 pub(crate) fn entry<'s>(ty: Type<'s>, name: &str) -> Option<Type<'s>> {
     match ty.shape {
         Shape::Ref(id) => {
@@ -80,7 +80,7 @@ fn visit_items(ty: Type<'_>, inner: Type<'_>, list: &[Value], at: &str, errors: 
     }
 }
 
-/// Why a value is not of a type; Go prints the values as its own structs.
+/// The type mismatch of a value, formatted as Go prints upstream's structs.
 fn mismatch(shape: &Shape, value: &Value) -> Option<String> {
     let text = || value.as_str().map_or_else(|| format!("{value}"), str::to_owned);
     let debug = || format!("&value.valueUnstructured{{Value:{value}}}");

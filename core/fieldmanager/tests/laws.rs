@@ -92,7 +92,7 @@ fn written(writes: Vec<(usize, Write, Value)>) -> Object {
     object
 }
 
-/// Whether a value says all that an applied one does.
+/// Whether a value contains everything in an applied one.
 fn holds(live: &Value, applied: &Value) -> bool {
     let same_item = |item: &Value, other: &Value| match item.get("name") {
         Some(name) => other["name"] == *name,
@@ -109,8 +109,8 @@ fn holds(live: &Value, applied: &Value) -> bool {
     }
 }
 
-/// Without lists that have no items: such a list is nobody's, so it goes with the items that were
-/// there, and comes back when it is applied again. The laws are not about those.
+/// Removes empty lists. No manager owns one, so it disappears with its last item and returns on the
+/// next apply. The laws do not cover that.
 fn without_empty_lists(value: Value) -> Value {
     match value {
         Value::Object(fields) => {
@@ -122,7 +122,7 @@ fn without_empty_lists(value: Value) -> Value {
     }
 }
 
-/// The same fields, with a `.` in those that have nothing below them.
+/// The same fields, with an explicit `.` in each leaf.
 fn dotted(fields: &Value) -> Value {
     let Value::Object(fields) = fields else { return fields.clone() };
     let mut out = json!({});
@@ -147,7 +147,7 @@ proptest! {
         writes in vec((0..3_usize, write(), content()), 0..6),
         config in content(),
     ) {
-        // Who applies nothing owns nothing, and comes anew each time.
+        // A manager that applies nothing owns nothing, so its entry is new each time.
         prop_assume!(config != json!({}));
         let mut object = written(writes);
         object.apply(("ann", VERSION), config.clone(), Mode::Force).unwrap();

@@ -15,7 +15,7 @@ use crate::defaults::{MANDATORY, mandatory};
 /// The current FlowSchemas and priority levels.
 #[derive(Clone, Debug, Default)]
 pub struct Classes {
-    /// In the order in which they are tried.
+    /// In matching order.
     schemas: BTreeMap<(u32, String), Arc<FlowSchema>>,
     pub(crate) levels: BTreeMap<String, Arc<PriorityLevel>>,
 }
@@ -108,7 +108,7 @@ struct NonResourceRule {
     urls: Vec<String>,
 }
 
-/// A PriorityLevelConfiguration.
+/// The used fields of a PriorityLevelConfiguration.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct PriorityLevel {
@@ -138,19 +138,19 @@ struct LimitResponse {
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Queuing {
     pub(crate) queues: usize,
-    /// In how many of them a flow may be.
+    /// The number of queues that one flow may use.
     pub(crate) hand_size: usize,
     pub(crate) queue_length_limit: usize,
 }
 
 impl Limited {
-    /// `None`: who finds no seat is refused.
+    /// `None` means that requests without a seat are rejected.
     pub(crate) fn queuing(&self) -> Option<Queuing> {
         self.limit_response.queuing
     }
 }
 
-/// The spec of an object that is there, with its uid.
+/// The spec and the uid of an object, if it exists.
 fn read<T: for<'de> Deserialize<'de>>(tree: Option<&Value>) -> Option<(T, String)> {
     let tree = tree?;
     let uid = tree["metadata"]["uid"].as_str().unwrap_or_default().to_owned();
@@ -220,7 +220,7 @@ fn writes_node_lease(request: &RequestAttributes<'_>) -> bool {
         && matches!(request.verb, "create" | "update" | "patch")
 }
 
-/// Whether a list has a word, or nothing but a star.
+/// Whether a list contains a word, or is only `*`.
 fn has(list: &[String], word: &str) -> bool {
     matches!(list, [all] if all == "*") || list.iter().any(|item| item == word)
 }
@@ -251,7 +251,7 @@ impl Subject {
 }
 
 impl NonResourceRule {
-    /// A path stands for all below it, too.
+    /// A path also matches everything below it.
     fn leads_to(&self, path: &str) -> bool {
         self.urls.iter().any(|url| {
             let below = path.strip_prefix(url.trim_end_matches('*').trim_end_matches('/'));

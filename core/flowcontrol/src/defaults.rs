@@ -5,9 +5,9 @@ use alloc::vec::Vec;
 use serde_json::{Value, json};
 
 const TABLE: &str = include_str!("../data/defaults.txt");
-/// Their objects are kept as they are here, whatever becomes of them.
+/// The mandatory objects, whose specs are always restored.
 pub(crate) const MANDATORY: [&str; 2] = ["exempt", "catch-all"];
-/// Whether an object is kept as it is here; whoever changes it says `false`.
+/// The annotation that lets an object's spec be restored. Users who change one set it to `false`.
 const AUTO_UPDATE: &str = "apf.kubernetes.io/autoupdate-spec";
 
 /// The default objects in their initial form.
@@ -22,7 +22,7 @@ pub fn defaults() -> impl Iterator<Item = Value> {
     })
 }
 
-/// The object that holds while there is none of a mandatory name.
+/// The default that applies while a mandatory object is missing.
 pub(crate) fn mandatory(kind: &str, name: &str) -> Option<Value> {
     let is_meant = |object: &Value| object["kind"] == *kind && object["metadata"]["name"] == *name;
     if MANDATORY.contains(&name) { defaults().find(is_meant) } else { None }

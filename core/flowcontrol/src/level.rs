@@ -13,7 +13,7 @@ use crate::classes::{Flow, Limited, PriorityLevel, Queuing};
 use crate::seats::Ticket;
 use crate::work::Work;
 
-/// How long a request is taken to run before that is known, in seconds.
+/// The estimated duration of a request until it finishes, in seconds.
 const GUESS: f64 = 0.003;
 
 /// Why a request does not run.
@@ -43,40 +43,40 @@ struct Queue {
     waiting: VecDeque<(Ticket, u32)>,
     /// The sum of their seats.
     waiting_seats: u32,
-    /// Requests that run, and their seats.
+    /// The number of executing requests, and their seats.
     running: u32,
     seats: u32,
-    /// When its next request begins, in virtual time.
+    /// The virtual start time of its next request.
     next: f64,
 }
 
-/// A request that is here.
+/// A waiting or executing request.
 #[derive(Clone, Debug)]
 struct Guest {
     schema: String,
     work: Work,
     queue: Option<usize>,
-    /// Since when it runs.
+    /// When it started executing.
     since: Option<f64>,
-    /// It has its answer, and others have not heard of it yet.
+    /// It has been answered, but keeps its seats while its watch events are sent.
     lingers: bool,
 }
 
-/// A level's seats and who wants them.
+/// A priority level's seats and queues.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Level {
-    /// `None`: without limit.
+    /// `None` for an exempt level.
     pub(crate) limited: Option<Limited>,
-    /// How much of its own seats others may have, in percent.
+    /// The percentage of its seats that other levels may borrow.
     pub(crate) lendable_percent: u32,
-    /// Its own seats.
+    /// Its nominal seats.
     pub(crate) nominal: u32,
-    /// Seats taken.
+    /// The seats in use.
     pub(crate) taken: u32,
     pub(crate) waiting: usize,
     queues: Vec<Queue>,
     guests: BTreeMap<Ticket, Guest>,
-    /// The virtual time, and when it was so.
+    /// The virtual time, and the real time of its last update.
     virtual_time: f64,
     at: f64,
 }
@@ -88,14 +88,14 @@ impl Level {
         self.lendable_percent = lends.map_or(0, |lends| lends.lendable_percent);
         let queues =
             limited.as_ref().and_then(Limited::queuing).map_or(0, |queuing| queuing.queues);
-        // Whoever waits in a queue that goes still has its turn.
+        // Never remove queues, so that their waiting requests are still served.
         if queues > self.queues.len() {
             self.queues.resize(queues, Queue::default());
         }
         (self.limited, self.nominal) = (limited, nominal);
     }
 
-    /// Lets virtual time pass: the slower, the more queues share the seats.
+    /// Advances virtual time, more slowly when more queues share the seats.
     fn pass(&mut self, now: f64, limit: u32) {
         let busy = self.queues.iter().filter(|queue| !queue.is_idle());
         let (count, wanted) = busy.fold((0u32, 0u32), |(count, seats), queue| {
@@ -108,8 +108,8 @@ impl Level {
         self.at = now;
     }
 
-    /// Takes in a request, and says whether it runs at once; if not, it will be
-    /// [called](Level::call).
+    /// Admits a request, and returns whether it runs at once. If not, [`Level::call`] dispatches it
+    /// later.
     pub(crate) fn enter(
         &mut self,
         ticket: Ticket,
@@ -150,12 +150,12 @@ impl Level {
         has_place.then_some(shortest)
     }
 
-    /// A request for more seats than there are runs alone.
+    /// A request for more seats than the limit runs alone.
     fn has_room(&self, seats: u32, limit: u32) -> bool {
         self.taken == 0 || self.taken + seats <= limit
     }
 
-    /// The next request that may run now.
+    /// Dispatches the next request, if it fits.
     pub(crate) fn call(&mut self, now: f64, limit: u32) -> Option<Ticket> {
         if self.waiting == 0 {
             return None;
@@ -182,8 +182,8 @@ impl Level {
         Some(ticket)
     }
 
-    /// A request has ended, or does not want to wait any more. One that lingers keeps its seats for
-    /// so many seconds, and leaves once more.
+    /// Finishes or cancels a request. For one that lingers, returns the seconds after which to call
+    /// this again.
     pub(crate) fn leave(&mut self, ticket: Ticket, (now, limit): (f64, u32)) -> Option<f64> {
         self.pass(now, limit);
         let guest = self.guests.get_mut(&ticket)?;
@@ -217,7 +217,7 @@ impl Level {
         None
     }
 
-    /// Requests and seats by FlowSchema: of those that run, and of those that wait.
+    /// Reports the FlowSchema and the seats of each executing and waiting request.
     pub(crate) fn count(&self, mut see: impl FnMut(&str, bool, u32)) {
         self.guests
             .values()
@@ -235,12 +235,12 @@ impl Queue {
     }
 }
 
-/// The queues that a flow may be in: a hand of cards from a deck that its name has shuffled, so
-/// that two flows hardly ever share all of theirs.
+/// Shuffle sharding: the queues that a flow may use, drawn by its hash so that two flows rarely
+/// share all.
 pub(crate) fn hand(flow: &Flow, queues: usize, size: usize) -> Vec<usize> {
     let parts = [flow.schema.as_bytes(), b"\0", flow.distinguisher.as_bytes()];
     let mut hash = fnv64a(parts.into_iter().flatten());
-    // The low bits of this hash alone depend on little of the name.
+    // Mix the hash, because its low bits depend on little of the name.
     hash = (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     hash ^= hash >> 29;
     let mut deck: Vec<usize> = (0..queues).collect();

@@ -10,7 +10,7 @@ use crate::classes::{Classes, Flow, Limited};
 use crate::level::{Level, Refusal};
 use crate::work::Work;
 
-/// No request takes more of its level's seats than this share of them.
+/// The maximum percentage of its level's seats that one request takes.
 const MAX_PERCENT: u64 = 15;
 
 /// Identifies a request.
@@ -31,9 +31,9 @@ pub struct Figures {
 pub struct Seats {
     total: u32,
     levels: BTreeMap<String, Level>,
-    /// By the level that they are at.
+    /// The priority level of each request.
     guests: BTreeMap<Ticket, String>,
-    /// Those that nobody has been told of yet.
+    /// The dispatched requests that have not been reported yet.
     called: Vec<Ticket>,
     next: Ticket,
 }
@@ -70,14 +70,14 @@ impl Seats {
     /// The most seats that a request of a level may take: less than a flow's queues have together.
     pub fn widest(&self, level: &str) -> u32 {
         let Some(Level { limited, nominal, .. }) = self.levels.get(level) else { return 1 };
-        // Without queues there is no limit but that of all requests.
+        // Without queues, only the global limit applies.
         let Some(queuing) = limited.as_ref().and_then(Limited::queuing) else { return u32::MAX };
         let share = (u64::from(*nominal) * MAX_PERCENT).div_ceil(100) as u32;
         share.min(nominal / queuing.hand_size.max(1) as u32).max(1)
     }
 
-    /// Its own seats and those that others lend and do not need; none goes below what it keeps for
-    /// itself. Levels without limit lend and borrow like the others.
+    /// A level's current limit: its nominal seats plus the unused ones that others lend, and never
+    /// below its non-lendable share. Exempt levels lend and borrow too.
     fn limit(&self, name: &str) -> u32 {
         let Some(level) = self.levels.get(name) else { return 1 };
         let percent = |of: u32, part: u32| (u64::from(of) * u64::from(part) / 100) as u32;
@@ -214,7 +214,7 @@ mod tests {
         assert_eq!(seats.call(0.0), [&[other][..], &free].concat());
         seats.leave(first, 1.0);
         assert_eq!(seats.call(1.0), [second]);
-        // Whoever gives up waiting leaves its place.
+        // A cancelled request frees its place in the queue.
         let third = seats.arrive(&a, reads(1), 1.0).unwrap();
         seats.leave(third, 1.0);
         let fourth = seats.arrive(&a, reads(1), 1.0).unwrap();
@@ -243,7 +243,7 @@ mod tests {
         assert_eq!(write(9, 10), reads(1));
         assert_eq!(write(10, 10), Work { initial: 1, last: 1, lingers: 0.005 });
         assert_eq!(write(95, 10), Work { initial: 1, last: 10, lingers: 0.005 });
-        // What has less room takes longer.
+        // With fewer seats, the same work takes longer.
         assert_eq!(write(1000, 20), Work { initial: 1, last: 10, lingers: 0.05 });
         assert_eq!(write(1000, 5), Work { initial: 1, last: 5, lingers: 0.1 });
         let queuing = json!({"queues": 1, "handSize": 1, "queueLengthLimit": 9});
@@ -279,7 +279,7 @@ mod tests {
         assert_eq!(seats.figures()[&exempt].executing_requests, 6);
     }
 
-    /// Somebody who floods the server with long requests, and many who ask now and then.
+    /// One flow floods the server with long requests, while many others send occasional ones.
     #[test]
     fn flooding_flow_does_not_delay_other_flows() {
         let queuing = json!({"queues": 64, "handSize": 6, "queueLengthLimit": 50});
@@ -295,7 +295,7 @@ mod tests {
                 *end > now
             });
             for _ in 0..4 {
-                // Beyond its queues it is refused.
+                // Requests beyond its queues are rejected.
                 let _ = seats.arrive(&flow("a", "flood"), reads(1), now);
             }
             if tick % 20 == 0 {
@@ -340,7 +340,7 @@ mod tests {
         seats.configure(&classes);
         let nominal: Vec<String> =
             seats.nominal().map(|(name, seats)| format!("{name}={seats}")).collect();
-        // As upstream's `apiserver_flowcontrol_nominal_limit_seats` tells them.
+        // The values of upstream's `apiserver_flowcontrol_nominal_limit_seats`.
         assert_eq!(
             nominal.join(" "),
             "catch-all=13 exempt=0 global-default=49 leader-election=25 node-high=98 system=74 \

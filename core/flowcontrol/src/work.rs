@@ -1,21 +1,21 @@
 //! Estimates the cost of a request in seats (upstream's work estimator).
 
-/// So many watches take a seat for as long as an event is sent to them.
+/// The number of watches that take one seat while an event is sent to them.
 const WATCHES_PER_SEAT: u32 = 10;
-/// How long that is, in seconds.
+/// The time to send an event, in seconds.
 const EVENT_SECONDS: f64 = 0.005;
-/// The most seats of a write.
+/// The maximum seats of a write.
 const MAX_WRITE_SEATS: u32 = 10;
 
 /// The seats that a request occupies while it runs, and those for the work that it causes
 /// afterwards.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Work {
-    /// Seats while it runs.
+    /// The seats while it executes.
     pub(crate) initial: u32,
-    /// Seats while its events are sent.
+    /// The seats while its events are sent.
     pub(crate) last: u32,
-    /// For how many seconds that is, after the request has its answer.
+    /// The duration of that phase after the response, in seconds.
     pub(crate) lingers: f64,
 }
 
@@ -31,13 +31,13 @@ impl Work {
             return Self::read(1, most);
         }
         let seats = watches.div_ceil(WATCHES_PER_SEAT);
-        // Narrower, it takes as much longer.
+        // With fewer seats, it takes proportionally longer.
         let last = seats.min(MAX_WRITE_SEATS).min(most).max(1);
         let lingers = EVENT_SECONDS * f64::from(seats) / f64::from(last);
         Self { initial: 1, last, lingers }
     }
 
-    /// The seats that are kept for it all the time.
+    /// The seats that are reserved for its whole duration.
     pub(crate) fn seats(self) -> u32 {
         self.initial.max(self.last)
     }

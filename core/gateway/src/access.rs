@@ -13,7 +13,7 @@ pub(crate) const OPERATORS: [char; 10] = ['(', '[', '{', '*', '+', '?', '|', '^'
 /// The clients that a rule serves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Access {
-    /// All.
+    /// All clients.
     #[default]
     Open,
     /// Clients that pass the source lists.

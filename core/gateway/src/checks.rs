@@ -164,7 +164,7 @@ pub struct ExternalAuth {
     pub tls: Option<Arc<BackendTls>>,
     /// The method of the request to it.
     pub method: Box<str>,
-    /// Where clients are redirected after status 401.
+    /// The redirect target after status 401.
     pub sign_in: Option<Template>,
     /// The headers of its response that the backend gets.
     pub response_headers: Vec<Box<str>>,

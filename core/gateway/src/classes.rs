@@ -16,7 +16,7 @@ use crate::objects::{Metadata, Objects};
 use crate::status::{Condition, conditions};
 
 const BUNDLE_VERSION: &str = "gateway.networking.k8s.io/bundle-version";
-/// How the versions begin that are supported; others are served as well as possible.
+/// The prefix of the supported bundle versions. Others are served on a best-effort basis.
 const SUPPORTED: &str = "v1.6.";
 
 #[derive(Default, Deserialize)]
@@ -41,7 +41,7 @@ struct Version {
     served: bool,
 }
 
-/// What is read of a CustomResourceDefinition.
+/// The used fields of a CustomResourceDefinition.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Definition {
     is_supported: bool,
@@ -62,7 +62,7 @@ impl Definition {
     }
 }
 
-/// The definition of a kind of the Gateway API.
+/// The key of a Gateway API kind's CRD.
 pub(crate) fn definition(kind: Kind) -> Key {
     Key::new("", &format!("{}.{GROUP}", kind.resource().plural))
 }
@@ -73,7 +73,7 @@ pub(crate) fn is_served(kind: Kind, definitions: &Objects<Definition>) -> bool {
     definitions.get(&definition(kind)).is_some_and(|one| one.served.iter().any(|it| it == version))
 }
 
-/// None for the class of another controller.
+/// A GatewayClass's status; `None` for the class of another controller.
 pub(crate) fn status(class: &Class, definitions: &Objects<Definition>) -> Option<Value> {
     let accepted = match class.has_parameters {
         true => invalid_parameters(),

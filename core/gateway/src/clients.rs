@@ -20,29 +20,29 @@ pub struct ClientTls {
     pub is_required: bool,
 }
 
-/// What came of a listener's wish.
+/// The result of resolving a listener's client certificate validation.
 #[derive(Default)]
 pub(crate) struct Found {
     pub(crate) clients: Option<Arc<ClientTls>>,
-    /// The last reference that leads nowhere, as the condition `ResolvedRefs` has it.
+    /// The last unresolved reference, as the reason and message of `ResolvedRefs`.
     pub(crate) problem: Option<(&'static str, String)>,
 }
 
-/// What a Gateway wants at a port: the port's own word counts alone.
+/// A Gateway's client validation at a port. A per-port setting replaces the default.
 fn wanted(gateway: &Gateway, port: u16) -> Option<&ClientValidation> {
     let frontend = &gateway.spec.tls.frontend;
     let own = frontend.per_port.iter().find(|one| one.port == port).map(|one| &one.tls);
     own.unwrap_or(&frontend.default).validation.as_ref()
 }
 
-/// Whether a Gateway names authorities.
+/// Whether a Gateway configures client certificate validation.
 pub(crate) fn has_authorities(gateway: &Gateway) -> bool {
     let frontend = &gateway.spec.tls.frontend;
     let ports = frontend.per_port.iter().map(|one| &one.tls);
     ports.chain([&frontend.default]).any(|tls| tls.validation.is_some())
 }
 
-/// Whether a Gateway lets clients in whose certificates are nobody's.
+/// Whether a Gateway accepts clients with unverified certificates.
 pub(crate) fn is_insecure(gateway: &Gateway) -> bool {
     let frontend = &gateway.spec.tls.frontend;
     let all = frontend.per_port.iter().map(|one| &one.tls).chain([&frontend.default]);
@@ -53,7 +53,7 @@ fn is_required(validation: &ClientValidation) -> bool {
     validation.mode.as_deref() != Some("AllowInsecureFallback")
 }
 
-/// Looks up the authorities for a port.
+/// Resolves the CA certificates for a port.
 pub(crate) fn find<C: Clone + PartialEq>(
     gateway: &Gateway,
     port: u16,

@@ -86,7 +86,7 @@ impl Kind {
         }
     }
 
-    /// Whether the gateway says something about its objects.
+    /// Whether the gateway writes the status of this kind.
     pub(crate) fn has_status(self) -> bool {
         self >= Self::GatewayClass
     }
@@ -136,7 +136,7 @@ impl Kind {
     ];
 }
 
-/// An object.
+/// The kind and key of an object.
 pub(crate) type Id = (Kind, Key);
 
 #[derive(Default, Deserialize)]
@@ -146,10 +146,10 @@ struct RawClass {
     spec: ClassSpec,
 }
 
-/// A class of Ingresses or Gateways.
+/// An IngressClass or GatewayClass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Class {
-    /// The generation of one that is this gateway's.
+    /// Its generation, if it belongs to this controller.
     pub(crate) own_generation: Option<i64>,
     pub(crate) has_parameters: bool,
 }
@@ -169,9 +169,9 @@ impl Class {
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct ClassSpec {
-    /// An IngressClass calls it so,
+    /// The controller of an IngressClass.
     controller: String,
-    /// a GatewayClass so.
+    /// The controller of a GatewayClass.
     controller_name: String,
     parameters_ref: Option<IgnoredAny>,
 }
@@ -211,7 +211,7 @@ pub(crate) struct ConfigData {
 impl ConfigData {
     fn new(ConfigMap { data }: ConfigMap, has_certificate: HasCertificate) -> Self {
         let text = data.get("ca.crt").filter(|text| has_certificate(text));
-        // Others may follow, in a line of their own.
+        // End with a newline, because other certificates may be appended.
         let authorities = text.map(|text| format!("{}\n", text.trim_end()).into());
         let size: usize = data.iter().map(|(name, value)| name.len() + value.len()).sum();
         let headers = data.iter().map(|(name, value)| {
@@ -223,7 +223,7 @@ impl ConfigData {
     }
 }
 
-/// All that is known.
+/// The cache of all watched objects.
 #[derive(Debug)]
 pub(crate) struct Cluster<C> {
     read_key_pair: ReadKeyPair<C>,
@@ -241,9 +241,9 @@ pub(crate) struct Cluster<C> {
     pub(crate) gateways: Objects<Gateway>,
     pub(crate) listener_sets: Objects<ListenerSet>,
     pub(crate) routes: BTreeMap<Kind, Objects<Route>>,
-    /// What the listeners of this gateway's Gateways, and of ListenerSets for them, have come to.
+    /// The resolved listeners of this controller's Gateways and their ListenerSets.
     pub(crate) listeners: BTreeMap<Id, Vec<Listener<C>>>,
-    /// The ListenerSets that Gateways take.
+    /// The ListenerSets that Gateways accept.
     pub(crate) sets: TakenSets,
 }
 
@@ -273,7 +273,7 @@ impl<C: Clone + PartialEq> Cluster<C> {
         }
     }
 
-    /// Takes a watch item in; which objects are different now.
+    /// Applies a watch event. Returns the keys of the changed objects.
     pub(crate) fn apply(
         &mut self,
         kind: Kind,
@@ -309,7 +309,7 @@ impl<C: Clone + PartialEq> Cluster<C> {
         }
     }
 
-    /// Whether everything there is of a kind has been told once.
+    /// Whether the initial list of a kind is complete.
     pub(crate) fn is_synced(&self, kind: Kind) -> bool {
         match kind {
             Kind::Service | Kind::EndpointSlice => self.services.is_synced(),
@@ -330,8 +330,7 @@ impl<C: Clone + PartialEq> Cluster<C> {
         }
     }
 
-    /// The authorities of a ConfigMap, PEM, or why there are none, as the condition `ResolvedRefs`
-    /// has it.
+    /// A ConfigMap's CA certificates as PEM, or the reason and message for `ResolvedRefs`.
     pub(crate) fn authority(&self, key: &Key) -> Result<&str, (&'static str, String)> {
         let text = self.config_maps.get(key).and_then(|map| map.authorities.as_deref());
         text.ok_or_else(|| {
@@ -373,7 +372,7 @@ impl<C: Clone + PartialEq> Cluster<C> {
         })
     }
 
-    /// Whether a listener of a Gateway or a ListenerSet takes routes of a namespace.
+    /// Whether a listener of a Gateway or a ListenerSet allows routes from a namespace.
     pub(crate) fn allows(&self, (kind, parent): &Id, listener: &str, namespace: &str) -> bool {
         let specs = match kind {
             Kind::Gateway => self.gateways.get(parent).map(|gateway| &gateway.spec.listeners),
@@ -386,8 +385,8 @@ impl<C: Clone + PartialEq> Cluster<C> {
         })
     }
 
-    /// Whether a selection by somebody in the namespace `own` has another; `usual` is what it means
-    /// when it says nothing.
+    /// Whether a namespace selection of an object in `own` includes `namespace`. `usual` is the
+    /// default of `from`.
     pub(crate) fn selects(
         &self,
         selection: &NamespaceSelection,
@@ -407,7 +406,7 @@ impl<C: Clone + PartialEq> Cluster<C> {
         }
     }
 
-    /// The Gateway whose listeners somebody's are.
+    /// The Gateway of a listener's owner, which is a Gateway or a ListenerSet.
     pub(crate) fn gateway_of(&self, (kind, key): &Id) -> Option<Key> {
         match kind {
             Kind::ListenerSet => self.listener_sets.get(key).map(ListenerSet::gateway),
@@ -415,14 +414,14 @@ impl<C: Clone + PartialEq> Cluster<C> {
         }
     }
 
-    /// The listeners of the ListenerSets that a Gateway takes, by set.
+    /// The listeners of the ListenerSets that a Gateway accepts, by set.
     pub(crate) fn of_sets(&self, gateway: &Key) -> impl Iterator<Item = &Vec<Listener<C>>> {
         let sets = self.sets.of(gateway).map(|set| (Kind::ListenerSet, set.object.clone()));
         sets.filter_map(|id| self.listeners.get(&id))
     }
 
-    /// The listeners of a Gateway, and those of ListenerSets that are served: until then they take
-    /// no name away from others.
+    /// The listeners of a Gateway, and those of its ListenerSets that are served. Unserved ones
+    /// claim no hostname.
     pub(crate) fn merged(&self, gateway: &Key) -> impl Iterator<Item = &Listener<C>> {
         let own = self.listeners.get(&(Kind::Gateway, gateway.clone()));
         let of_sets = self.of_sets(gateway).flatten().filter(|listener| listener.is_served);

@@ -7,18 +7,18 @@ use crate::facts::ListenerSpec;
 use crate::listeners::spoken;
 use crate::router::Protocol;
 
-/// Listeners that may be compared with one more, however many they are.
+/// An index of listeners for conflict checks, whose cost does not grow with their number.
 #[derive(Default)]
 pub(crate) struct Listeners<'a>(BTreeMap<Place, BTreeMap<Wanted<'a>, usize>>);
 
-/// A port, and whether it is for datagrams.
+/// A port, and whether it is UDP.
 type Place = (u16, bool);
-/// What a listener speaks, and for which hosts.
+/// A listener's protocol and hostname.
 type Wanted<'a> = (Protocol, &'a str);
 
 impl<'a> Listeners<'a> {
-    /// A port, where datagrams disturb nobody else, and what is asked for there. None where the
-    /// gateway does not know the protocol.
+    /// A listener's port, protocol and hostname; `None` for an unknown protocol. UDP ports are
+    /// separate from TCP ones.
     fn place(spec: &ListenerSpec) -> Option<(Place, Wanted<'_>)> {
         let protocol = spoken(spec)?.protocol;
         let host = spec.hostname.as_deref().unwrap_or_default();
@@ -32,14 +32,14 @@ impl<'a> Listeners<'a> {
         }
     }
 
-    /// Adds those of an object that comes next. What it asks for in vain is in nobody's way.
+    /// Adds the listeners of the next object, except the conflicting ones.
     pub(crate) fn add(&mut self, specs: &'a [ListenerSpec]) {
         let all = specs.iter().zip(self.conflicts(specs));
         all.filter(|(_, conflict)| conflict.is_none()).for_each(|(spec, _)| self.insert(spec));
     }
 
-    /// Why listeners of an object that comes next cannot be told apart: from these, or from the
-    /// object's others that can.
+    /// The conflict of each listener of the next object, with the indexed listeners or with the
+    /// object's other listeners.
     pub(crate) fn conflicts(&self, specs: &[ListenerSpec]) -> Vec<Option<&'static str>> {
         let mut own = Listeners::default();
         let distinct = specs.iter().filter(|spec| self.conflict(spec, 0).is_none());
@@ -48,7 +48,8 @@ impl<'a> Listeners<'a> {
         specs.iter().map(conflict).collect()
     }
 
-    /// Why a listener cannot be told apart from these, of which so many are itself.
+    /// A listener's conflict with the indexed ones. `itself` is the number of times that it is
+    /// indexed itself.
     fn conflict(&self, spec: &ListenerSpec, itself: usize) -> Option<&'static str> {
         let (port, wanted) = Self::place(spec)?;
         let there = self.0.get(&port)?;

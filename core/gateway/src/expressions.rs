@@ -29,26 +29,26 @@ use crate::cluster::Id;
 use crate::facts::{GrpcMethod, MethodMatch, Route, RouteMatch, TextMatchSpec};
 use crate::steps::Steps;
 
-/// What the expressions of a route may take, in bytes.
+/// The memory limit for the regular expressions of one route, in bytes.
 const MAX_ROUTE: usize = 8 << 20;
-/// What those of all routes of a namespace may take.
+/// The same for all routes of a namespace.
 const MAX_NAMESPACE: usize = 32 << 20;
 const MAX_INGRESS_LENGTH: usize = 1 << 10;
 const MAX_INGRESS_GROUPS: usize = 16;
 const MAX_INGRESS_WEIGHT: usize = 1 << 20;
 
-/// What finding out may take whether an expression is at one place at a time, in bytes.
+/// The memory limit for testing whether an expression is one-pass, in bytes.
 const MAX_ONE_PASS: usize = 1 << 20;
 
-/// A text that others fit or do not, as a whole.
+/// A regular expression that must match a whole text.
 #[derive(Debug)]
 pub(crate) struct Expression {
     regex: Regex,
-    /// What every text begins with that fits.
+    /// The literal prefix of every match.
     prefix: Box<str>,
-    /// Whether case may not matter. The prefix is ASCII then.
+    /// Whether it may be case-insensitive. The prefix is ASCII then.
     folds: bool,
-    /// At how many places of it a letter may be looked for at once.
+    /// An upper bound of the NFA states that are active at once.
     places: usize,
     /// Its source.
     pub(crate) text: Box<str>,
@@ -61,7 +61,7 @@ impl PartialEq for Expression {
 }
 
 impl Expression {
-    /// Whether a text fits, if there are enough steps to find out.
+    /// Whether a text matches; false if the step budget is exhausted.
     pub(crate) fn fits(&self, text: &str, steps: &Steps) -> bool {
         let begins = steps.take(1) && self.may_have_prefix(text);
         begins && steps.take(self.places.saturating_mul(text.len())) && self.regex.is_match(text)
@@ -101,7 +101,7 @@ impl Expression {
     }
 }
 
-/// Whether each letter of a text leads to one place of an expression only, as in most.
+/// Whether an expression is one-pass: each input character leads to only one state.
 fn is_one_pass(whole: &str) -> bool {
     let nfa = NFA::config().which_captures(WhichCaptures::Implicit);
     let config = onepass::DFA::config().size_limit(Some(MAX_ONE_PASS));
@@ -109,7 +109,7 @@ fn is_one_pass(whole: &str) -> bool {
     built.is_ok()
 }
 
-/// Adds the letters that an expression begins with; whether it has no others.
+/// Appends an expression's literal prefix. Returns whether it is entirely literal.
 fn add_prefix(tree: &Ast, prefix: &mut String) -> bool {
     match tree {
         Ast::Literal(literal) => prefix.push(literal.c),
@@ -120,7 +120,7 @@ fn add_prefix(tree: &Ast, prefix: &mut String) -> bool {
     true
 }
 
-/// How many places there are in an expression.
+/// An upper bound of the NFA states of an expression.
 fn places(tree: &Ast) -> usize {
     let all = |trees: &[Ast]| trees.iter().map(places).fold(1, usize::saturating_add);
     match tree {
@@ -135,7 +135,7 @@ fn places(tree: &Ast) -> usize {
     }
 }
 
-/// When routes of a namespace were made, and what their expressions take.
+/// The creation time and the expression memory of each route in a namespace.
 type Weights = BTreeMap<Id, (Box<str>, usize)>;
 
 /// The expressions of all routes.
@@ -143,14 +143,14 @@ type Weights = BTreeMap<Id, (Box<str>, usize)>;
 pub(crate) struct Expressions {
     compiled: BTreeMap<Box<str>, Weak<Expression>>,
     weights: BTreeMap<String, Weights>,
-    /// Routes that cannot have theirs.
+    /// The routes whose expressions exceed a limit.
     refused: BTreeMap<String, BTreeSet<Id>>,
     /// Namespaces where something has changed.
     changed: BTreeSet<String>,
 }
 
 impl Expressions {
-    /// Takes in a route's creation time and expressions; `None` when it is gone.
+    /// Sets a route's creation time and expressions, or removes the route with `None`.
     pub(crate) fn set(&mut self, id: &Id, route: Option<(&str, BTreeSet<Cow<'_, str>>)>) {
         let namespace = &id.1.namespace;
         let mut weights = self.weights.remove(namespace).unwrap_or_default();
@@ -166,7 +166,7 @@ impl Expressions {
         }
     }
 
-    /// The routes that can have their expressions now and could not before, or the other way round.
+    /// Reapplies the limits. Returns the routes whose refusal has changed.
     pub(crate) fn settle(&mut self) -> BTreeSet<Id> {
         let mut news = BTreeSet::new();
         if !self.changed.is_empty() {
@@ -183,7 +183,7 @@ impl Expressions {
         news
     }
 
-    /// Why a route cannot have its expressions, if it cannot.
+    /// The reason why a route's expressions are refused, if they are.
     pub(crate) fn refusal(&self, id: &Id) -> Option<&'static str> {
         let namespace = &id.1.namespace;
         self.refused.get(namespace).filter(|refused| refused.contains(id))?;
@@ -205,7 +205,8 @@ impl Expressions {
     }
 }
 
-/// The routes of a namespace whose expressions are too large, or find no room beside older ones.
+/// The routes of a namespace whose expressions are too large, or do not fit beside those of older
+/// routes.
 fn beyond_limit(weights: &Weights) -> BTreeSet<Id> {
     let mut oldest: Vec<(&str, &Id, usize)> =
         weights.iter().map(|(id, (created, weight))| (&**created, id, *weight)).collect();
@@ -258,7 +259,7 @@ fn texts(spec: &RouteMatch) -> Vec<Cow<'_, str>> {
     texts.chain(method).collect()
 }
 
-/// The paths of a gRPC method, where neither one path nor a prefix says which.
+/// The expression for a gRPC method match that no exact path or prefix can express.
 pub(crate) fn of_method(method: &GrpcMethod) -> Option<String> {
     let GrpcMethod { kind, service, method } = method;
     match (kind.as_deref(), service.as_deref(), method.as_deref()) {
@@ -274,8 +275,7 @@ pub(crate) fn of_method(method: &GrpcMethod) -> Option<String> {
     }
 }
 
-/// What an expression takes at most, compiled: memory in bytes, and as much time as it takes to
-/// fill that.
+/// An upper bound of a compiled expression's memory in bytes, which also bounds its compile time.
 fn weight(tree: &Ast) -> usize {
     Scale { folds: folds(tree) }.weigh(tree).saturating_add(WHOLE)
 }
@@ -284,7 +284,7 @@ fn parse(text: &str) -> Result<Ast, String> {
     Parser::new().parse(text).map_err(|error| error.to_string())
 }
 
-/// Whether capitals are the same as small letters anywhere in an expression.
+/// Whether any part of an expression is case-insensitive.
 fn folds(tree: &Ast) -> bool {
     let has = |flags: &regex_syntax::ast::Flags| {
         let mut items = flags.items.iter();
@@ -300,13 +300,13 @@ fn folds(tree: &Ast) -> bool {
     }
 }
 
-/// Whatever is in an expression.
+/// The fixed cost of an expression.
 const WHOLE: usize = 2 << 10;
-/// A letter, or another single thing.
+/// The cost of a literal or another single item.
 const LETTER: usize = 64;
-/// A class of few ranges.
+/// The cost of a class with few ranges.
 const FEW: usize = 1 << 10;
-/// A class of letters in many places of Unicode.
+/// The cost of a class with many Unicode ranges.
 const MANY: usize = 32 << 10;
 
 struct Scale {
@@ -320,7 +320,7 @@ impl Scale {
             weights.fold(LETTER, usize::saturating_add)
         };
         match tree {
-            // It becomes a class, with letters of several bytes for some.
+            // A case-insensitive literal becomes a class, which may have multi-byte characters.
             Ast::Literal(_) if self.folds => 4 * LETTER,
             Ast::Empty(_) | Ast::Flags(_) | Ast::Literal(_) | Ast::Assertion(_) => LETTER,
             Ast::Dot(_) => FEW,
@@ -349,13 +349,13 @@ impl Scale {
 
     fn item(&self, item: &ClassSetItem) -> usize {
         match item {
-            // Each letter is looked up for its capital.
+            // Case folding visits each character of the range.
             ClassSetItem::Range(range) if self.folds => {
                 LETTER + 4 * (range.end.c as usize).saturating_sub(range.start.c as usize)
             }
             ClassSetItem::Perl(class) => perl(&class.kind),
             ClassSetItem::Unicode(_) => 2 * MANY,
-            // What is in brackets of its own is gone through once more.
+            // A nested class is processed again.
             ClassSetItem::Bracketed(class) => {
                 self.class(&class.kind).saturating_add(FEW).saturating_mul(2)
             }
@@ -376,7 +376,7 @@ fn perl(kind: &ClassPerlKind) -> usize {
     }
 }
 
-/// How many times something is there.
+/// The number of copies that a repetition expands to.
 fn times(kind: &RepetitionKind) -> usize {
     let times = match kind {
         RepetitionKind::Range(RepetitionRange::Exactly(times)) => *times,

@@ -12,10 +12,10 @@ use serde_json::Value;
 
 use crate::objects::Metadata;
 
-/// The group of the API.
+/// The API group of the Gateway API.
 pub(crate) const GROUP: &str = "gateway.networking.k8s.io";
 
-/// A reference to an object; what is not said depends on who refers.
+/// A reference to an object. The defaults depend on the referrer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct ObjectReference {
@@ -28,19 +28,18 @@ pub(crate) struct ObjectReference {
 }
 
 impl ObjectReference {
-    /// Whether it is to this kind, or, where it says none, to that of `default`.
+    /// Whether it refers to this group and kind. Missing fields are taken from `default`.
     pub(crate) fn is(&self, (group, kind): (&str, &str), default: (&str, &str)) -> bool {
         self.group.as_deref().unwrap_or(default.0) == group
             && self.kind.as_deref().unwrap_or(default.1) == kind
     }
 
-    /// Which object; `own` is the namespace of who refers.
+    /// The target's key. `own` is the referrer's namespace.
     pub(crate) fn key(&self, own: &str) -> Key {
         Key::new(self.namespace.as_deref().unwrap_or(own), &self.name)
     }
 }
 
-/// A Gateway.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct Gateway {
@@ -49,7 +48,7 @@ pub(crate) struct Gateway {
     pub(crate) status: GatewayStatus,
 }
 
-/// Where a Gateway has been reached so far.
+/// The addresses in a Gateway's status.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct GatewayStatus {
@@ -72,7 +71,7 @@ pub(crate) struct GatewaySpec {
     pub(crate) tls: GatewayTls,
 }
 
-/// Whose ListenerSets a Gateway takes.
+/// The namespaces whose ListenerSets a Gateway accepts.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct AllowedListeners {
@@ -87,7 +86,7 @@ pub(crate) struct GatewayTls {
     pub(crate) frontend: Frontend,
 }
 
-/// How clients are known that come to HTTPS listeners.
+/// Client certificate validation for HTTPS listeners.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Frontend {
@@ -135,7 +134,7 @@ pub(crate) struct ListenerSetSpec {
 }
 
 impl ListenerSet {
-    /// The Gateway that it is for.
+    /// Its parent Gateway.
     pub(crate) fn gateway(&self) -> Key {
         self.spec.parent_ref.key(&self.metadata.namespace)
     }
@@ -231,7 +230,7 @@ pub(crate) struct RouteRule {
     pub(crate) session_persistence: Option<RoutePersistence>,
 }
 
-/// A match by a text: `Exact`, or `RegularExpression`; paths also `PathPrefix`.
+/// A text match: `Exact` or `RegularExpression`, and for paths also `PathPrefix`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct TextMatchSpec {
@@ -390,7 +389,7 @@ pub(crate) struct CookieConfig {
     pub(crate) lifetime_type: Option<Box<str>>,
 }
 
-/// A ReferenceGrant: whom it lets refer to what in its namespace.
+/// A ReferenceGrant: the allowed referrers, and the targets in its namespace.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct Grant {
@@ -406,7 +405,6 @@ pub(crate) struct GrantSpec {
     pub(crate) to: Vec<ObjectReference>,
 }
 
-/// A BackendTLSPolicy.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct Policy {

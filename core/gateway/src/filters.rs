@@ -26,7 +26,7 @@ pub struct HeaderEdit {
 /// A path modifier.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PathEdit {
-    /// It is another one.
+    /// Replaces the whole path.
     Full(Box<str>),
     /// Replaces the matched prefix and keeps the rest.
     Prefix(Box<str>),
@@ -195,8 +195,8 @@ impl Cors {
         headers
     }
 
-    /// A list as a header says it. With credentials `*` is no wildcard, so what was asked for is
-    /// named instead.
+    /// A list as a header value. With credentials `*` is no wildcard, so the requested value is
+    /// echoed instead.
     fn list(&self, all: &[Box<str>], wanted: Option<&str>) -> Option<String> {
         let is_any = all.iter().any(|one| **one == *"*");
         match (is_any && self.credentials, wanted) {
@@ -206,8 +206,8 @@ impl Cors {
     }
 }
 
-/// Whether an origin (`https://a.example:8443`) is one of those that are allowed; `*` at the
-/// beginning of the host stands for everything before the rest.
+/// Whether an origin (`https://a.example:8443`) matches an allowed one. A leading `*` in the host
+/// matches any prefix.
 fn is_origin(allowed: &str, origin: &str) -> bool {
     if allowed == "*" {
         return true;

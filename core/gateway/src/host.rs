@@ -7,13 +7,13 @@ use alloc::borrow::ToOwned;
 use alloc::boxed::Box;
 use alloc::string::String;
 
-/// Reads what an object says.
+/// Normalizes a hostname: lower case, and a wildcard as a leading dot.
 pub(crate) fn hostname(text: &str) -> Box<str> {
     let text = text.strip_prefix('*').unwrap_or(text);
     text.to_ascii_lowercase().into()
 }
 
-/// Whether every name that `inner` stands for is one of `outer`'s.
+/// Whether `outer` matches every name that `inner` matches.
 pub(crate) fn covers(outer: &str, inner: &str) -> bool {
     match outer.starts_with('.') {
         true => inner.len() >= outer.len() && inner.ends_with(outer),
@@ -21,7 +21,7 @@ pub(crate) fn covers(outer: &str, inner: &str) -> bool {
     }
 }
 
-/// What both stand for.
+/// The hostname that matches what both match, if any.
 pub(crate) fn intersection(one: &str, other: &str) -> Option<Box<str>> {
     if covers(one, other) {
         return Some(other.into());
@@ -45,7 +45,7 @@ pub fn without_port(authority: &str) -> &str {
     }
 }
 
-/// The hostnames that stand for a name, the most specific first.
+/// The hostnames that match a name, the most specific first.
 pub(crate) fn candidates(host: &str) -> impl Iterator<Item = &str> {
     let dots = host.bytes().enumerate().filter(|(at, byte)| *byte == b'.' && *at > 0);
     core::iter::once(host).chain(dots.map(|(at, _)| &host[at..])).chain([""])

@@ -22,7 +22,7 @@ use crate::sets::MAX_SETS;
 use crate::status::{Condition, INSECURE, OVERLAPPING};
 use crate::table::Terms;
 
-/// What a protocol of listeners is to the gateway.
+/// A supported listener protocol.
 pub(crate) struct Spoken {
     name: &'static str,
     mode: &'static str,
@@ -42,30 +42,30 @@ const PROTOCOLS: [Spoken; 6] = [
     Spoken { name: "UDP", mode: "", protocol: Protocol::Udp, kinds: &[Kind::UdpRoute] },
 ];
 
-/// A listener as it was found to be.
+/// A resolved listener.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Listener<C> {
     pub(crate) name: Box<str>,
     pub(crate) hostname: Box<str>,
-    /// The address that the Gateway has to itself.
+    /// The Gateway's dedicated address.
     pub(crate) address: Option<IpAddr>,
-    /// As the Gateway says it.
+    /// The port in the Gateway's spec.
     pub(crate) port: u16,
     pub(crate) protocol: Option<Protocol>,
-    /// Routes that it takes.
+    /// The route kinds that it allows.
     pub(crate) kinds: Vec<Kind>,
-    /// Whether endpoints get the TLS connection as it is.
+    /// Whether it uses TLS passthrough.
     pub(crate) is_passthrough: bool,
     pub(crate) certificate: Option<C>,
-    /// Whose certificates clients have to have.
+    /// Its client certificate validation.
     pub(crate) clients: Option<Arc<ClientTls>>,
-    /// Whether requests are served by it, once it has its port.
+    /// Whether it serves requests once its port is bound.
     pub(crate) is_served: bool,
     pub(crate) conditions: Vec<Condition>,
 }
 
 impl<C> Listener<C> {
-    /// How names are served by it.
+    /// The TLS terms for its hostnames.
     pub(crate) fn terms(&self) -> Terms<C>
     where
         C: Clone,
@@ -79,12 +79,12 @@ impl<C> Listener<C> {
         }
     }
 
-    /// Whether it cannot be told apart from another one.
+    /// Whether it conflicts with another listener.
     pub(crate) fn is_conflicted(&self) -> bool {
         !self.fails("Conflicted")
     }
 
-    /// `OverlappingTLSConfig`, where it shares names with another of its Gateway's listeners.
+    /// `OverlappingTLSConfig`, if its hostname overlaps that of another listener of its Gateway.
     pub(crate) fn overlap(&self, all: &[&Self]) -> Option<Condition> {
         self.protocol.filter(|protocol| *protocol == Protocol::Tls)?;
         let own = &self.hostname;
@@ -101,13 +101,13 @@ impl<C> Listener<C> {
         self.conditions.iter().any(|condition| condition.kind == kind && !condition.is_true)
     }
 
-    /// Whether there is nothing that it would have to have.
+    /// Whether it is accepted and its references are resolved.
     pub(crate) fn is_valid(&self) -> bool {
         !self.fails("Accepted") && !self.fails("ResolvedRefs")
     }
 }
 
-/// Whose listeners they are, and for which Gateway.
+/// The owner of some listeners, and its Gateway.
 #[derive(Clone, Copy)]
 struct Owner<'a> {
     kind: Kind,
@@ -115,7 +115,7 @@ struct Owner<'a> {
     gateway: &'a Gateway,
 }
 
-/// A Gateway as it was found to be.
+/// A resolved Gateway.
 pub(crate) struct Found<C> {
     pub(crate) listeners: Vec<Listener<C>>,
     pub(crate) conditions: Vec<Condition>,
@@ -123,7 +123,7 @@ pub(crate) struct Found<C> {
     pub(crate) references: BTreeSet<Id>,
 }
 
-/// Looks at a Gateway of this gateway's class.
+/// Resolves a Gateway of this controller's class.
 pub(crate) fn find<C: Clone + PartialEq>(
     gateway: &Gateway,
     cluster: &Cluster<C>,
@@ -140,7 +140,7 @@ pub(crate) fn find<C: Clone + PartialEq>(
     let mut listeners: Vec<_> = listeners.collect();
     let (addresses, unusable) = addresses(gateway, config, own);
     let accepted = accepted(gateway, &listeners, cluster);
-    // A port that is taken stays wanted, so that it is tried again.
+    // A port that is in use stays wanted, so that binding it is retried.
     let is_refused = !matches!(accepted.reason, "Accepted" | "ListenersNotValid");
     for listener in &mut listeners {
         listener.address = own;
@@ -167,15 +167,15 @@ pub(crate) fn find<C: Clone + PartialEq>(
     Found { listeners, conditions, addresses, references }
 }
 
-/// A ListenerSet as it was found to be.
+/// A resolved ListenerSet.
 pub(crate) struct FoundSet<C> {
-    /// None where the Gateway does not take it.
+    /// Empty if the Gateway does not accept it.
     pub(crate) listeners: Vec<Listener<C>>,
     pub(crate) conditions: Vec<Condition>,
     pub(crate) references: BTreeSet<Id>,
 }
 
-/// Looks at a ListenerSet for a Gateway of this gateway's class: its listeners come after the
+/// Resolves a ListenerSet of one of this controller's Gateways. Its listeners rank after the
 /// Gateway's own, and after those of older ListenerSets.
 pub(crate) fn find_set<C: Clone + PartialEq>(
     set: &ListenerSet,
@@ -270,7 +270,7 @@ fn accepted<C: Clone + PartialEq>(
     Condition { is_true: bad.len() < listeners.len(), ..condition }
 }
 
-/// The addresses of a Gateway, and the first that it asks for in vain.
+/// A Gateway's addresses, and the first requested one that is unavailable.
 fn addresses(
     gateway: &Gateway,
     config: &Config,
@@ -287,7 +287,7 @@ fn addresses(
     (wanted.iter().filter_map(own).collect(), unusable.map(|text| String::from(*text)))
 }
 
-/// What a listener speaks, where the gateway does.
+/// A listener's protocol; `None` if it is unsupported.
 pub(crate) fn spoken(spec: &ListenerSpec) -> Option<&'static Spoken> {
     let mode = spec.tls.as_ref().and_then(|tls| tls.mode.as_deref());
     let usual = if matches!(&*spec.protocol, "HTTPS" | "TLS") { "Terminate" } else { "" };
@@ -360,7 +360,7 @@ fn listener<C: Clone + PartialEq>(
     }
 }
 
-/// Whether a listener could be served, whatever it refers to.
+/// A listener's `Accepted` condition, which does not depend on its references.
 fn accepted_listener(
     spec: &ListenerSpec,
     spoken: Option<&Spoken>,
@@ -404,7 +404,7 @@ fn is_taken(config: &Config, port: Port) -> bool {
     config.taken_ports.iter().any(|(_, taken)| *taken == port)
 }
 
-/// The kinds of routes that a listener takes, and whether it names others.
+/// The route kinds that a listener allows, and whether it lists unsupported ones.
 fn kinds(spec: &ListenerSpec, possible: &[Kind]) -> (Vec<Kind>, bool) {
     let wanted = &spec.allowed_routes.kinds;
     let names = |kind: &Kind, reference| -> bool {

@@ -25,7 +25,7 @@ pub(crate) fn table<C: Clone>(claims: &[&Claim<C>], all: &[&Claim<C>]) -> Option
     let terms = Terms {
         listener: own.iter().find_map(|claim| claim.terms.listener.clone()),
         certificate: own.iter().find_map(|claim| claim.terms.certificate.clone()),
-        // A claim that accepts every client does not do so for the others.
+        // A claim without required client certificates must not weaken the others.
         clients: (own.iter().filter_map(|claim| claim.terms.clients.clone()))
             .min_by_key(|clients| !clients.is_required),
         check: own.iter().find_map(|claim| claim.terms.check.clone()),

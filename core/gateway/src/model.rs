@@ -52,7 +52,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// The port of the machine for that of a listener.
+    /// The host port for a listener's port.
     pub(crate) fn port(&self, port: u16) -> u16 {
         match port {
             80 => self.http_port,
@@ -76,7 +76,7 @@ pub(crate) enum Role {
     Canary,
 }
 
-/// What an object asks for at a place.
+/// An object's claim on a hostname at a port.
 #[derive(Debug)]
 pub(crate) struct Claim<C> {
     pub(crate) claimant: Claimant,
@@ -92,16 +92,16 @@ impl<C> Claim<C> {
     }
 }
 
-/// All that an object asks for.
+/// All claims of one object.
 #[derive(Debug)]
 pub(crate) struct Offer<C> {
-    /// What it depends on.
+    /// The objects that it refers to.
     pub(crate) references: BTreeSet<Id>,
     pub(crate) claims: BTreeMap<Place, Claim<C>>,
     /// The names that it claims, served or not: a missing certificate does not free one.
     pub(crate) names: BTreeMap<Claimant, Arc<Origin>>,
     pub(crate) backends: BTreeSet<Box<str>>,
-    /// The listeners that it belongs to, with whose they are.
+    /// The listeners that it is attached to, with their owners.
     pub(crate) attached: BTreeSet<(Id, Box<str>)>,
     pub(crate) has_status: bool,
     /// Whether an Ingress serves no client.
@@ -139,21 +139,21 @@ pub struct Model<C> {
     offers: BTreeMap<Id, Offer<C>>,
     dependents: BTreeMap<Id, BTreeSet<Id>>,
     claimants: BTreeMap<Place, BTreeSet<Id>>,
-    /// Which ports of a Service rules lead to, and how many objects ask for each.
+    /// The Service ports that rules refer to, with reference counts.
     wanted: BTreeMap<Key, BTreeMap<Box<str>, usize>>,
-    /// How many routes belong to the listeners of a Gateway or a ListenerSet.
+    /// The number of routes attached to each listener of a Gateway or a ListenerSet.
     attached: BTreeMap<Id, BTreeMap<Box<str>, usize>>,
-    /// Gateways that have an address to themselves.
+    /// The dedicated addresses of Gateways.
     assigned: BTreeMap<Key, IpAddr>,
-    /// What has to be looked at again.
+    /// The objects to reconcile.
     changed: BTreeSet<Id>,
-    /// Gateways whose ListenerSets are others now.
+    /// The Gateways whose ListenerSets have changed.
     regrouped: BTreeSet<Key>,
     /// The kinds that annotations have referred to.
     referenced: BTreeSet<Kind>,
     /// The Ingresses that have an `auth-url`, with what their statuses report about it.
     auth_problems: BTreeMap<Key, Option<AuthProblem>>,
-    /// What is to be written.
+    /// The statuses to write.
     statuses: BTreeMap<Id, Value>,
     router: Router<C>,
 }
@@ -204,7 +204,7 @@ impl<C: Clone + PartialEq> Model<C> {
                     self.resolve(&key);
                     self.touch(&(kind, key));
                 }
-                // Who asks for leave asks all grants of a namespace.
+                // Referrers depend on all grants of a namespace, under an empty name.
                 Kind::ReferenceGrant => self.touch(&(kind, Key::new(&key.namespace, ""))),
                 _ => {
                     self.note_needs(&(kind, key.clone()));
@@ -269,8 +269,8 @@ impl<C: Clone + PartialEq> Model<C> {
         self.owners.is_synced() && self.kinds().all(|kind| self.cluster.is_synced(kind))
     }
 
-    /// Whether ConfigMaps are read, too: only BackendTLSPolicies name them, and Gateways whose
-    /// clients have certificates.
+    /// Whether ConfigMaps must be watched: only BackendTLSPolicies and Gateways with client
+    /// validation refer to them.
     fn needs_authorities(&self) -> bool {
         let mut gateways = self.cluster.gateways.iter();
         !self.cluster.policies.is_empty()
@@ -287,7 +287,7 @@ impl<C: Clone + PartialEq> Model<C> {
         is_news
     }
 
-    /// Has everything looked at again that depends on this.
+    /// Marks all dependents of an object for reconciliation.
     fn touch(&mut self, id: &Id) {
         self.changed.extend(self.dependents.get(id).into_iter().flatten().cloned());
     }
@@ -296,7 +296,7 @@ impl<C: Clone + PartialEq> Model<C> {
     pub fn router(&mut self) -> Router<C> {
         let mut places = BTreeSet::new();
         self.changed.extend(self.expressions.settle());
-        // What depends on an object is of a later kind.
+        // Dependents are of a later kind, so one pass in order is enough.
         while let Some(id) = self.next_changed() {
             let (mut offer, status) = self.offer(&id);
             let had_status = self.offers.get(&id).is_some_and(|offer| offer.has_status);
@@ -309,7 +309,7 @@ impl<C: Clone + PartialEq> Model<C> {
             places.extend(self.replace(&id, offer));
             match status {
                 Some(status) => drop(self.statuses.insert(id, status)),
-                // A route that has left this gateway is not spoken of any more.
+                // Clear the status of a route that no longer refers to this controller.
                 None if had_status && id.0 > Kind::ListenerSet => {
                     drop(self.statuses.insert(id, json!({"parents": []})))
                 }
@@ -346,8 +346,8 @@ impl<C: Clone + PartialEq> Model<C> {
         }
     }
 
-    /// What is to be looked at next. What depends on a Gateway's ListenerSets comes once, after all
-    /// of them and before any route.
+    /// The next object to reconcile. The dependents of a Gateway's ListenerSets are queued once,
+    /// after all sets and before any route.
     fn next_changed(&mut self) -> Option<Id> {
         if self.changed.first().is_none_or(|(kind, _)| *kind > Kind::ListenerSet) {
             for gateway in core::mem::take(&mut self.regrouped) {
@@ -359,7 +359,7 @@ impl<C: Clone + PartialEq> Model<C> {
         self.changed.pop_first()
     }
 
-    /// What an object asks for, and what its status says of that.
+    /// An object's claims and its status.
     fn offer(&mut self, (kind, key): &Id) -> (Offer<C>, Option<Value>) {
         let (cluster, config) = (&self.cluster, &self.config);
         match kind {
@@ -371,7 +371,7 @@ impl<C: Clone + PartialEq> Model<C> {
                     false => Offer::default(),
                 };
                 offer.references.insert((Kind::IngressClass, Key::new("", ingress.class())));
-                // It depends on other claims, which are still to come.
+                // The status depends on other claims, and is filled in later.
                 (offer, is_ours.then_some(Value::Null))
             }
             Kind::GatewayClass => {
@@ -398,7 +398,7 @@ impl<C: Clone + PartialEq> Model<C> {
         }
     }
 
-    /// Looks at a Gateway's listeners anew; its routes come after it.
+    /// Resolves a Gateway's listeners, and queues its routes.
     fn gateway(&mut self, key: &Key) -> (Offer<C>, Option<Value>) {
         self.cluster.listeners.remove(&(Kind::Gateway, key.clone()));
         self.touch(&(Kind::Gateway, key.clone()));
@@ -418,11 +418,11 @@ impl<C: Clone + PartialEq> Model<C> {
         offer.references.extend(found.references);
         self.claim(&mut offer, &found.listeners, &gateway.metadata, key);
         self.cluster.listeners.insert((Kind::Gateway, key.clone()), found.listeners);
-        // It counts routes, which are still to come.
+        // The status counts attached routes, and is filled in later.
         (offer, Some(Value::Null))
     }
 
-    /// Claims the names of listeners, for the namespace of whose they are.
+    /// Claims the listeners' hostnames for their owner's namespace.
     fn claim(&self, offer: &mut Offer<C>, all: &[Listener<C>], metadata: &Metadata, gateway: &Key) {
         let origin = metadata.origin();
         for listener in all.iter().filter(|listener| !listener.is_conflicted()) {
@@ -443,8 +443,8 @@ impl<C: Clone + PartialEq> Model<C> {
         }
     }
 
-    /// Looks at a ListenerSet anew. What others for its Gateway may have, and which names their
-    /// routes have, depends on it.
+    /// Resolves a ListenerSet. The other sets of its Gateway, and the hostnames of their routes,
+    /// depend on it.
     fn listener_set(&mut self, key: &Key) -> (Offer<C>, Option<Value>) {
         let id = (Kind::ListenerSet, key.clone());
         let before = (self.cluster.sets.remove(key), self.cluster.listeners.remove(&id));
@@ -452,7 +452,7 @@ impl<C: Clone + PartialEq> Model<C> {
         self.touch(&id);
         let now = (self.cluster.sets.get(key), self.cluster.listeners.get(&id));
         if (before.0.as_ref(), before.1.as_ref()) != now {
-            // One that no Gateway takes is nothing to others.
+            // A set that no Gateway accepts affects nothing else.
             let gateways = before.0.iter().chain(now.0).map(|(gateway, _)| gateway.clone());
             self.regrouped.extend(gateways);
         }
@@ -490,7 +490,7 @@ impl<C: Clone + PartialEq> Model<C> {
             "conditions": conditions(&found.conditions, generation)}))
     }
 
-    /// How many ListenerSets a Gateway has taken.
+    /// The number of ListenerSets that a Gateway has accepted.
     fn attached_sets(&self, gateway: &Key) -> usize {
         let sets = self.cluster.of_sets(gateway);
         sets.filter(|listeners| listeners.iter().any(Listener::is_valid)).count()
@@ -514,8 +514,7 @@ impl<C: Clone + PartialEq> Model<C> {
         listeners.collect()
     }
 
-    /// The address that a Gateway has to itself: the one that it asks for, that it has had, or the
-    /// next that nobody has.
+    /// A Gateway's dedicated address: the requested one, its previous one, or the next free one.
     fn own_address(&self, key: &Key) -> Option<IpAddr> {
         let gateway = self.cluster.gateways.get(key)?;
         let class = &gateway.spec.gateway_class_name;
@@ -553,8 +552,7 @@ impl<C: Clone + PartialEq> Model<C> {
             "conditions": conditions(&found.conditions, generation)}))
     }
 
-    /// Puts what an object asks for now in the place of what it asked for; which hostnames that
-    /// concerns.
+    /// Replaces an object's claims. Returns the affected hostnames.
     fn replace(&mut self, id: &Id, offer: Offer<C>) -> BTreeSet<Place> {
         let old = self.offers.remove(id).unwrap_or_default();
         let places = old.claims.keys().chain(offer.claims.keys()).cloned().collect();
@@ -607,7 +605,8 @@ impl<C: Clone + PartialEq> Model<C> {
                 self.resolve(&service.1);
             }
             if id.0 == Kind::BackendTlsPolicy || moves {
-                // Policies name the Gateways that use them, and whether an older one goes first.
+                // A policy's status names the Gateways that use it, and whether an older policy
+                // takes precedence.
                 let policies = self.policies(&service.1).map(|(key, _)| key.clone());
                 let policies: Vec<Key> = policies.collect();
                 let told = policies.into_iter().map(|key| (Kind::BackendTlsPolicy, key));
@@ -630,7 +629,7 @@ impl<C: Clone + PartialEq> Model<C> {
     fn policies(&self, service: &Key) -> impl Iterator<Item = (&Key, &Policy)> {
         let dependents = self.dependents.get(&(Kind::Service, service.clone()));
         let named = dependents.into_iter().flatten();
-        // They are the first of all that can depend on a Service.
+        // Policies sort first among a Service's dependents.
         named
             .take_while(|(kind, _)| *kind == Kind::BackendTlsPolicy)
             .filter_map(|(_, key)| Some((key, self.cluster.policies.get(key)?)))
@@ -656,7 +655,7 @@ impl<C: Clone + PartialEq> Model<C> {
         Some(policies::status(policy, is_used, &gateways, &self.cluster))
     }
 
-    /// Looks up again what is behind the wanted ports of a Service.
+    /// Resolves the backends of a Service's referenced ports again.
     fn resolve(&mut self, service: &Key) {
         for name in self.wanted.get(service).into_iter().flat_map(BTreeMap::keys) {
             let backend = self.backend(service, backend_key(name).1);
@@ -666,8 +665,8 @@ impl<C: Clone + PartialEq> Model<C> {
         }
     }
 
-    /// What is behind a port of a Service; `None` without such a port, and where its endpoints
-    /// cannot be spoken to as a policy wants it.
+    /// The backend for a Service port; `None` if there is no such port, or its BackendTLSPolicy
+    /// cannot be satisfied.
     fn backend(&self, key: &Key, port: &str) -> Option<Backend> {
         let service = self.cluster.services.get(key)?;
         let (port, protocol) = match port.strip_suffix("/udp") {
@@ -694,8 +693,8 @@ impl<C: Clone + PartialEq> Model<C> {
         })
     }
 
-    /// Makes the table of a hostname anew, from the claims of one namespace: of those that the
-    /// name's owner admits, the first that has rules.
+    /// Rebuilds a hostname's table from the claims of one namespace: the first with rules among
+    /// those that the hostname's owner admits.
     fn merge(&mut self, port: LocalPort, host: &str) {
         let place = (host.into(), port);
         let claimants = self.claimants.get(&place).into_iter().flatten();
@@ -753,7 +752,7 @@ fn leave<K: Ord>(table: &mut BTreeMap<K, BTreeSet<Id>>, key: &K, id: &Id) {
     }
 }
 
-/// Counts one more or one less; how many there are then.
+/// Increments or decrements a count, and returns the result.
 fn count(counts: &mut BTreeMap<Box<str>, usize>, name: &str, is_more: bool) -> usize {
     let count = counts.entry(name.into()).or_default();
     *count = if is_more { *count + 1 } else { count.saturating_sub(1) };
@@ -771,7 +770,7 @@ fn backend_key(name: &str) -> (Key, &str) {
     (Key::new(namespace, service), port)
 }
 
-/// The endpoints of a port that are ready; without any, those that end but still serve.
+/// The ready endpoints of a port, or else the terminating ones that still serve.
 fn endpoints(services: &Services, key: &Key, port: &str) -> Vec<SocketAddr> {
     let mut ready = BTreeSet::new();
     let mut ending = BTreeSet::new();

@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 
 use crate::rule::{Origin, RouteName};
 
-/// What is read of every object's metadata.
+/// The used fields of an object's metadata.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Metadata {
@@ -60,7 +60,7 @@ impl<T> Default for Objects<T> {
 }
 
 impl<T: PartialEq> Objects<T> {
-    /// Takes a watch item in; which objects are different now.
+    /// Applies a watch event. Returns the keys of the changed objects.
     pub(crate) fn apply<Raw: DeserializeOwned>(
         &mut self,
         change: &Change,

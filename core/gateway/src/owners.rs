@@ -30,19 +30,19 @@ pub const RECORD: (&str, &str) = ("kube-system", "gateway-hostnames");
 /// A ConfigMap holds 1 MiB.
 const MAX_RECORD: usize = 1_000_000;
 
-/// Who claims which name.
+/// A hostname and its claimant.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Claimant {
     /// A hostname; for rules without one their port, as in `:80/http`.
     name: Box<str>,
-    /// Of the Ingress or the listener, never of a route.
+    /// The namespace of the Ingress or the listener, never of a route.
     pub(crate) namespace: Box<str>,
     /// The Gateway of the listener.
     gateway: Option<Key>,
 }
 
 impl Claimant {
-    /// `port` is as the object says it, which is the same in all gateways.
+    /// `port` is the one in the object's spec, which is the same for all gateway instances.
     pub(crate) fn new(host: &str, port: Port, namespace: &str, gateway: Option<Key>) -> Self {
         let name = match host {
             "" => format!(":{}/{:?}", port.0, port.1).to_ascii_lowercase().into(),
@@ -67,8 +67,8 @@ impl Claimant {
 #[derive(Debug, PartialEq)]
 pub(crate) struct Owner {
     namespace: Box<str>,
-    /// The Gateways by which it claims the name. Among the listeners of one Gateway and its
-    /// ListenerSets the rules of the Gateway API decide.
+    /// The Gateways through which it claims the name. Among the listeners of one Gateway and its
+    /// ListenerSets, the Gateway API's rules decide.
     gateways: BTreeSet<Key>,
 }
 
@@ -80,12 +80,12 @@ impl Owner {
     }
 }
 
-/// The place of a claim among all: the least was first.
+/// The age of a claim. The lowest value is the oldest.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Seniority {
-    /// In the record; the maximum for one that is not recorded.
+    /// Its line in the record; the maximum if it is not recorded.
     line: usize,
-    /// Before which call of [`Owners::settle`] it was first seen.
+    /// The round of [`Owners::settle`] in which it was first seen.
     round: u64,
     origin: Arc<Origin>,
 }
@@ -93,14 +93,14 @@ pub(crate) struct Seniority {
 /// The claims of one namespace to one name.
 struct Claims {
     seniority: Seniority,
-    /// How many objects make one, by their Gateways.
+    /// The number of claiming objects, by Gateway.
     counts: BTreeMap<Option<Key>, usize>,
 }
 
 /// By name, then by namespace.
 type ByName<T> = BTreeMap<Box<str>, BTreeMap<Box<str>, T>>;
 
-/// What is read of the ConfigMap.
+/// The used fields of the ConfigMap that records claims.
 #[derive(PartialEq)]
 struct Record {
     resource_version: Value,
@@ -114,7 +114,7 @@ pub(crate) struct Owners {
     record: Objects<Record>,
     lines: ByName<usize>,
     round: u64,
-    /// Names whose owner may be another one now.
+    /// The names whose owner may have changed.
     changed: BTreeSet<Box<str>>,
     /// Whether the record may differ from the claims.
     pub(crate) is_unrecorded: bool,
@@ -129,7 +129,7 @@ impl Owners {
         self.record.get(&Key::new(RECORD.0, RECORD.1))
     }
 
-    /// Takes a watch item of the record in.
+    /// Applies a watch event of the record.
     pub(crate) fn apply(&mut self, change: &Change) -> Result<(), serde_json::Error> {
         self.record.apply(change, |map: Value| Record {
             resource_version: map["metadata"]["resourceVersion"].clone(),
@@ -140,7 +140,7 @@ impl Owners {
             for (namespace, claims) in all.iter_mut() {
                 claims.seniority.line = line(&self.lines, name, namespace);
             }
-            // Other names have nobody to change places with.
+            // The order matters only for contested names and for wildcard domains.
             if all.len() > 1 || is_domain(name) {
                 self.changed.insert(name.clone());
             }
@@ -161,7 +161,7 @@ impl Owners {
         *claims.counts.entry(gateway).or_default() += 1;
     }
 
-    /// Takes it back. The namespace keeps its place until [`Owners::settle`].
+    /// Releases an object's claim. The namespace keeps its seniority until [`Owners::settle`].
     pub(crate) fn release(&mut self, Claimant { name, namespace, gateway }: &Claimant) {
         let claims = self.claims.get_mut(name).and_then(|all| all.get_mut(namespace));
         let Some(claims) = claims else { return };
@@ -174,7 +174,7 @@ impl Owners {
         Some(&self.claims.get(&claimant.name)?.get(&claimant.namespace)?.seniority)
     }
 
-    /// Brings `owners` up to date; the hostnames whose tables have to be made anew.
+    /// Updates `owners`. Returns the hostnames whose tables must be rebuilt.
     pub(crate) fn settle(&mut self, owners: &mut Shards<Owner>) -> BTreeSet<Box<str>> {
         self.round += 1;
         let changed = core::mem::take(&mut self.changed);
@@ -208,7 +208,7 @@ impl Owners {
         }
     }
 
-    /// None for a name that nobody claims, and for a wildcard that reserves nothing.
+    /// `None` for an unclaimed name, and for a wildcard that reserves nothing.
     fn owner(&self, name: &str) -> Option<Owner> {
         self.claims.get(name)?;
         let names = candidates(name).filter(|name| !name.starts_with('.') || is_domain(name));
@@ -220,7 +220,7 @@ impl Owners {
         Some(Owner { namespace: namespace.clone(), gateways })
     }
 
-    /// The request that records the claims; `None` where they are recorded.
+    /// The request that writes the record; `None` if it is up to date.
     pub(crate) fn request(&mut self) -> Option<ApiRequest> {
         let text = self.text(MAX_RECORD);
         self.is_unrecorded = text != self.record().map_or("", |record| &record.text);

@@ -36,13 +36,13 @@ pub struct BackendTls {
 /// A subjectAltName.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum AltName {
-    /// A name of DNS.
+    /// A DNS name.
     Dns(Box<str>),
     /// A URI.
     Uri(Box<str>),
 }
 
-/// What a policy depends on: Services, and ConfigMaps with authorities.
+/// The objects that a policy refers to: Services, and ConfigMaps with CA certificates.
 pub(crate) fn references(policy: &Policy) -> BTreeSet<Id> {
     let own = &policy.metadata.namespace;
     let targets = policy.spec.target_refs.iter().map(|to| (Kind::Service, Key::new(own, &to.name)));
@@ -51,7 +51,7 @@ pub(crate) fn references(policy: &Policy) -> BTreeSet<Id> {
     targets.chain(authorities).collect()
 }
 
-/// The policy for a port of a Service: one that names the port goes first, then the oldest.
+/// The policy for a Service port: one that names the port wins, and then the oldest.
 pub(crate) fn of_port<'a>(
     policies: impl Iterator<Item = &'a Policy>,
     (service, port): (&Key, &ServicePort),
@@ -69,7 +69,7 @@ pub(crate) fn of_port<'a>(
     fits.min_by(|one, other| (one.0, &one.1).cmp(&(other.0, &other.1))).map(|(.., policy)| policy)
 }
 
-/// What a policy asks for, or why that cannot be had.
+/// A policy's TLS settings, or the reason and message of its failure.
 pub(crate) fn settings<C: Clone + PartialEq>(
     policy: &Policy,
     cluster: &Cluster<C>,

@@ -23,20 +23,20 @@ use crate::rule::{
 };
 use crate::status::{Condition, PARTIALLY_INVALID};
 
-/// Repetitions where a route only says that there are some.
+/// The default number of retries for a route that enables them.
 const ATTEMPTS: u32 = 2;
-/// The most that it may ask for: each multiplies what one request costs the gateway.
+/// The maximum number of retries, because each multiplies the cost of a request.
 const MAX_ATTEMPTS: u32 = 10;
-/// Headers that say where a message ends or what follows it. Connections are shared with the
-/// routes of others, so these are the gateway's alone.
+/// Headers that frame messages. Backend connections are shared between tenants' routes, so only the
+/// gateway may set these.
 const FRAMING: [&str; 4] = ["connection", "content-length", "transfer-encoding", "upgrade"];
-/// What a session's cookie or header is called, if a route does not say.
+/// The default name of a session's cookie or header.
 const SESSION: &str = "knarr-session";
 
-/// What the rules of a route have come to.
+/// The resolved rules of a route.
 pub(crate) struct Rules {
     pub(crate) entries: Vec<Arc<Entry>>,
-    /// Where a route that does not look into connections leads to.
+    /// The rule of a TCP, UDP or TLS route.
     pub(crate) stream: Option<Arc<Rule>>,
     pub(crate) backends: BTreeSet<Box<str>>,
     pub(crate) references: BTreeSet<Id>,
@@ -44,7 +44,7 @@ pub(crate) struct Rules {
     pub(crate) resolved: Condition,
     /// Why the route is not accepted at all.
     pub(crate) unsupported: Option<Condition>,
-    /// Which rules are dropped, where others are not.
+    /// The `PartiallyInvalid` condition, if only some rules are dropped.
     pub(crate) partially_invalid: Option<Condition>,
 }
 
@@ -92,8 +92,8 @@ impl Rules {
         rules
     }
 
-    /// Adds a rule of the route. The valid matches of an invalid one lead to no backend: its
-    /// requests get an error, and do not get past its filters by another rule.
+    /// Adds a rule. The valid matches of an invalid rule get no backend, so that its requests fail
+    /// instead of bypassing its filters through another rule.
     fn add<C: Clone + PartialEq>(
         &mut self,
         context: &Context<'_, C>,
@@ -171,7 +171,7 @@ impl Rules {
         Ok(WeightedBackend { name, weight: reference.weight.unwrap_or(1), filters, external: None })
     }
 
-    /// The name of a backend; empty where it cannot be had.
+    /// A backend's name; empty if the reference cannot be resolved.
     fn backend<C: Clone + PartialEq>(
         &mut self,
         context: &Context<'_, C>,
@@ -256,7 +256,7 @@ fn matched(
         let mut found: Vec<(Box<str>, TextMatch)> = Vec::new();
         for one in all {
             let name = if lower { one.name.to_ascii_lowercase().into() } else { one.name.clone() };
-            // Of several with one name only the first counts.
+            // Only the first match for each name counts.
             if !found.iter().any(|(known, _)| *known == name) {
                 found.push((name, text(one.kind.as_deref(), one.value.as_deref(), expressions)?));
             }
@@ -346,7 +346,7 @@ fn header_edit(spec: &HeaderFilter) -> Result<HeaderEdit, Unsupported> {
     Ok(HeaderEdit { set: pairs(&spec.set), add: pairs(&spec.add), remove: spec.remove.clone() })
 }
 
-/// The part of requests that is mirrored, of 2^32.
+/// The fraction of requests to mirror, scaled to 2^32.
 fn share(mirror: &MirrorFilter) -> u64 {
     let (part, whole) = match (&mirror.fraction, mirror.percent) {
         (Some(fraction), _) => (fraction.numerator, fraction.denominator.unwrap_or(100)),
@@ -387,14 +387,14 @@ fn cors(spec: &CorsFilter) -> Cors {
     }
 }
 
-/// A timeout of a rule. `0s` is "the longest possible value", as the specification has it: the
-/// gateway's own limit on silence does not count then.
+/// Parses a rule's timeout. By the specification `0s` is the longest possible value, and it also
+/// disables the gateway's idle timeout.
 fn timeout(text: Option<&str>) -> Result<Option<Duration>, Unsupported> {
     const LONGEST: Duration = Duration::from_hours(365 * 24);
     text.map(|text| Ok(duration(text)?.unwrap_or(LONGEST))).transpose()
 }
 
-/// A duration of the Gateway API, such as `1m30s`; none where it is 0.
+/// Parses a Gateway API duration such as `1m30s`; `None` for zero.
 fn duration(text: &str) -> Result<Option<Duration>, Unsupported> {
     let bad = || unsupported(format!("{text} is not a valid duration"));
     let mut rest = text;

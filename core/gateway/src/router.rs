@@ -31,7 +31,7 @@ pub enum Protocol {
     Tls,
     /// Opaque TCP.
     Tcp,
-    /// Datagrams.
+    /// UDP.
     Udp,
 }
 
@@ -138,7 +138,7 @@ pub struct Decision {
 /// Why a request cannot be routed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NoRoute {
-    /// No rule is for it.
+    /// No rule matches.
     NotFound,
     /// Matching would exceed the work budget: the request is too long for its host's regular
     /// expressions.
@@ -157,9 +157,9 @@ impl<C> Router<C> {
         self.ports.keys().map(place).collect()
     }
 
-    /// Who answers for a name at a port: that of the most specific hostname, whatever its paths.
-    /// At a port where its owner does not serve it, nobody else's wildcard or default does,
-    /// but for that of a Gateway at an address of its own.
+    /// The table of the most specific hostname that matches a name at a port, regardless of paths.
+    /// If the name's owner does not serve the port, no other namespace's wildcard or default does,
+    /// except that of a Gateway with a dedicated address.
     pub(crate) fn host(&self, port: LocalPort, host: &str) -> Option<&HostTable<C>> {
         let own = self.ports.get(&port).filter(|_| port.0.is_some());
         let hosts = own.or_else(|| self.ports.get(&(None, port.1)))?;
@@ -188,7 +188,7 @@ impl<C> Router<C> {
         }
         let found = table.find(head, &steps, &mut checks).map_err(NoRoute::Denied)?;
         let backend = found.and_then(|(rule, _)| rule.canary.as_ref()?.choose(head, &steps));
-        // What was not looked at to its end may have been the one that goes first.
+        // A rule whose match was cut short might have taken precedence.
         if !steps.are_left() {
             return Err(NoRoute::TooLong);
         }

@@ -20,7 +20,7 @@ use crate::route_rules::Rules;
 use crate::status::{Condition, conditions};
 use crate::table::Terms;
 
-/// A route among others, and what it is read from.
+/// A route and the cluster state that it is resolved against.
 pub(crate) struct Context<'a, C> {
     pub(crate) kind: Kind,
     pub(crate) route: &'a Route,
@@ -28,11 +28,11 @@ pub(crate) struct Context<'a, C> {
     pub(crate) config: &'a Config,
 }
 
-/// Listeners of a Gateway that a route belongs to, with the hostnames that it has there.
+/// The listeners that a route is attached to, each with the route's hostnames there.
 type Attached<'a, C> = Vec<(&'a Listener<C>, BTreeSet<Box<str>>)>;
 
 impl<C: Clone + PartialEq> Context<'_, C> {
-    /// What the route asks for, and its status; none where it names no Gateway of this gateway's.
+    /// The route's claims and status; no status if it names no Gateway of this controller.
     pub(crate) fn offer(&self, expressions: &mut Expressions) -> (Offer<C>, Option<Value>) {
         let own = &self.route.metadata.namespace;
         let rules = Rules::of(self, expressions);
@@ -76,7 +76,8 @@ impl<C: Clone + PartialEq> Context<'_, C> {
         self.route.metadata.generation
     }
 
-    /// The listeners that a parent reference leads to, or why there is none.
+    /// The listeners that a parent reference selects, or the condition that says why there are
+    /// none.
     fn attach<'a>(
         &self,
         parent: &ObjectReference,
@@ -119,8 +120,8 @@ impl<C: Clone + PartialEq> Context<'_, C> {
         }
     }
 
-    /// The hostnames that a route has at a listener: what both name, but for what a more specific
-    /// listener of the Gateway is there for.
+    /// A route's hostnames at a listener: the intersection of both, without those that a more
+    /// specific listener of the Gateway serves.
     fn hosts(&self, listener: &Listener<C>, all: &[&Listener<C>]) -> BTreeSet<Box<str>> {
         let own = &self.route.spec.hostnames;
         let own: Vec<Box<str>> = own.iter().map(|name| hostname(name)).collect();
@@ -136,7 +137,7 @@ impl<C: Clone + PartialEq> Context<'_, C> {
         shared.into_iter().filter(|host| !all.iter().any(|other| is_closer(other, host))).collect()
     }
 
-    /// Asks for hostnames at a listener's port, for the namespace of whose listener it is.
+    /// Claims hostnames at a listener's port, for the namespace of the listener's owner.
     fn claim(
         &self,
         offer: &mut Offer<C>,
@@ -168,7 +169,7 @@ impl<C: Clone + PartialEq> Context<'_, C> {
     }
 }
 
-/// A parent reference as the route has it.
+/// A parent reference as written in the route.
 fn written(parent: &ObjectReference) -> Value {
     let ObjectReference { group, kind, namespace, name, section_name, port } = parent;
     let mut fields = Map::new();

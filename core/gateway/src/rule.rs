@@ -38,14 +38,14 @@ pub struct RequestHead<'a> {
     pub header: &'a dyn Fn(&str) -> Option<Cow<'a, str>>,
 }
 
-/// Which paths.
+/// A path match.
 #[derive(Clone, Debug)]
 pub(crate) enum PathMatch {
-    /// This one.
+    /// An exact path.
     Exact(Box<str>),
-    /// All that begin with these elements; no slash at the end, so that the root is empty.
+    /// A prefix of whole path segments, without a trailing slash. The root is empty.
     Prefix(Box<str>),
-    /// All that fit as a whole.
+    /// A regular expression for the whole path.
     Regex(Arc<Expression>),
 }
 
@@ -70,12 +70,12 @@ impl PathMatch {
     }
 }
 
-/// Which text.
+/// A match of a header or a query parameter.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum TextMatch {
-    /// This one.
+    /// An exact value.
     Exact(Box<str>),
-    /// What fits as a whole.
+    /// A regular expression for the whole value.
     Regex(Arc<Expression>),
 }
 
@@ -88,17 +88,17 @@ impl TextMatch {
     }
 }
 
-/// What a request must have beside its host and path.
+/// The conditions of a match other than host and path.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Conditions {
     pub(crate) method: Option<Box<str>>,
-    /// By names in lower case.
+    /// With names in lower case.
     pub(crate) headers: Vec<(Box<str>, TextMatch)>,
     pub(crate) queries: Vec<(Box<str>, TextMatch)>,
 }
 
 impl Conditions {
-    /// Whether a request has all of it, if there are enough steps to find out.
+    /// Whether a request meets all conditions; false if the step budget is exhausted.
     pub(crate) fn fit(&self, head: &RequestHead<'_>, steps: &Steps) -> bool {
         let header = |(name, wanted): &(Box<str>, TextMatch)| {
             let value = (head.header)(name);
@@ -123,7 +123,7 @@ fn query<'a>(query: &'a str, name: &str) -> Option<Cow<'a, str>> {
         .map(|p| decode_query(p.1))
 }
 
-/// Where an entry is from: the oldest object goes first, then the first by name.
+/// The object that an entry comes from. Older objects take precedence, and then names decide.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Origin {
     /// `creationTimestamp`, which sorts as text.
@@ -131,16 +131,16 @@ pub(crate) struct Origin {
     pub(crate) object: Key,
 }
 
-/// Which of several entries for a path goes first: the least.
+/// The precedence of entries for one path. The lowest wins.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rank {
-    /// Whether it is only for what nothing else is for (`defaultBackend`).
+    /// Whether it is a `defaultBackend`.
     pub(crate) is_default: bool,
     any_method: bool,
     headers: Reverse<usize>,
     queries: Reverse<usize>,
     pub(crate) origin: Arc<Origin>,
-    /// Which rule of the object, and which match of it.
+    /// The indexes of the rule and of its match.
     at: (usize, usize),
 }
 

@@ -24,7 +24,7 @@ pub(crate) struct RawSecret {
     data: BTreeMap<String, String>,
 }
 
-/// What a Secret holds.
+/// A TLS Secret's parsed key pair.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Secret<C>(Result<C, String>);
 
@@ -36,7 +36,7 @@ impl<C: Clone> Secret<C> {
         Self(read(&part("tls.crt"), &part("tls.key")))
     }
 
-    /// Its certificate and key, or what is wrong with them.
+    /// Its certificate and key, or the parse error.
     pub(crate) fn key_pair(&self) -> Result<C, &str> {
         self.0.as_ref().cloned().map_err(String::as_str)
     }

@@ -8,13 +8,13 @@ use knarr_kube_proxy_core::Key;
 
 use crate::rule::Origin;
 
-/// The most ListenerSets that a Gateway takes.
+/// The maximum number of ListenerSets per Gateway.
 pub(crate) const MAX_SETS: usize = 100;
 
-/// A Gateway that has taken a set, and how old the set is.
+/// The Gateway that accepted a set, and the set's origin.
 pub(crate) type Taken = (Key, Arc<Origin>);
 
-/// The sets that Gateways have taken.
+/// The ListenerSets that Gateways have accepted.
 #[derive(Debug, Default)]
 pub(crate) struct TakenSets {
     of_gateways: BTreeMap<Key, BTreeSet<Arc<Origin>>>,
@@ -27,7 +27,7 @@ impl TakenSets {
         self.of_gateways.get(gateway).into_iter().flatten().map(|origin| &**origin)
     }
 
-    /// Whether a Gateway has a place for a set.
+    /// Whether a set is within its Gateway's limit.
     pub(crate) fn has_place(&self, gateway: &Key, set: &Origin) -> bool {
         let namespace = &set.object.namespace;
         let is_own = |other: &&Origin| other.object.namespace == *namespace;
@@ -43,7 +43,7 @@ impl TakenSets {
         before.nth(MAX_SETS - 1).is_none()
     }
 
-    /// Who has taken a set.
+    /// The Gateway that accepted a set.
     pub(crate) fn get(&self, set: &Key) -> Option<&Taken> {
         self.by_set.get(set)
     }

@@ -10,14 +10,14 @@ use knarr_api_core::{ApiRequest, ObjectKey, PatchType, Resource};
 use knarr_reconcile_core::{Event, EventKind};
 use serde_json::{Map, Value, json};
 
-/// Says that clients are let in whose certificates are nobody's.
+/// The condition that warns that unverified client certificates are accepted.
 pub(crate) const INSECURE: &str = "InsecureFrontendValidationMode";
 pub(crate) const OVERLAPPING: &str = "OverlappingTLSConfig";
 pub(crate) const PARTIALLY_INVALID: &str = "PartiallyInvalid";
 /// Conditions that are absent unless they are true.
 const ONLY_IF_TRUE: [&str; 3] = [INSECURE, OVERLAPPING, PARTIALLY_INVALID];
 
-/// A condition.
+/// A status condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Condition {
     pub(crate) kind: &'static str,
@@ -27,7 +27,7 @@ pub(crate) struct Condition {
 }
 
 impl Condition {
-    /// Where all is well, the reason is called like the condition.
+    /// A true condition, whose reason equals its type.
     pub(crate) fn good(kind: &'static str) -> Self {
         Self { kind, is_true: true, reason: kind, message: String::new() }
     }
@@ -41,7 +41,7 @@ impl Condition {
     }
 }
 
-/// Conditions as the API has them, without the times of their last transitions.
+/// Conditions as JSON, without `lastTransitionTime`.
 pub(crate) fn conditions(all: &[Condition], generation: i64) -> Value {
     let one = |condition: &Condition| {
         json!({"type": condition.kind, "status": if condition.is_true { "True" } else { "False" },
@@ -93,7 +93,7 @@ impl StatusUpdate {
     }
 }
 
-/// What tells an entry of a list from the others.
+/// The merge key of a status list's entry.
 fn identity<'a>(list: &str, entry: &'a Value) -> &'a Value {
     match list {
         "conditions" => &entry["type"],
@@ -122,7 +122,7 @@ fn merged(old: &Value, new: &Value, now: &str) -> Value {
     merged.into()
 }
 
-/// The new entries, each over the old one of its name, and others' old ones.
+/// Merges new entries over the old ones with the same key, and keeps other controllers' entries.
 fn list(name: &str, old: &Value, new: &Value, now: &str) -> Value {
     let none = Vec::new();
     let is = |one: &Value, other: &Value| identity(name, one) == identity(name, other);

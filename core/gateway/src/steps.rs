@@ -5,10 +5,10 @@
 
 use core::cell::Cell;
 
-/// As many take some milliseconds: one takes about ten nanoseconds.
+/// The matching budget of one request: a few milliseconds at about ten nanoseconds per step.
 const MAX_STEPS: usize = 1 << 19;
 
-/// The steps that are left for a request.
+/// The remaining matching budget of a request.
 #[derive(Debug)]
 pub(crate) struct Steps(Cell<Option<usize>>);
 
@@ -19,13 +19,13 @@ impl Default for Steps {
 }
 
 impl Steps {
-    /// Takes some, unless there are too few: then there are none from now on.
+    /// Spends steps. If too few remain, the budget is exhausted for good.
     pub(crate) fn take(&self, steps: usize) -> bool {
         self.0.set(self.0.get().and_then(|left| left.checked_sub(steps)));
         self.are_left()
     }
 
-    /// Whether there were enough so far.
+    /// Whether the budget is not exhausted.
     pub(crate) fn are_left(&self) -> bool {
         self.0.get().is_some()
     }

@@ -21,13 +21,13 @@ pub(crate) struct Terms<C> {
     /// The hostname of the Gateway's listener; none for an Ingress, whose wildcards stand for one
     /// label only.
     pub(crate) listener: Option<Box<str>>,
-    /// Who serves the name over TLS.
+    /// The serving certificate.
     pub(crate) certificate: Option<C>,
-    /// Whose certificates clients have to have.
+    /// The client certificate validation.
     pub(crate) clients: Option<Arc<ClientTls>>,
-    /// Whether endpoints get the TLS connection as it is.
+    /// Whether it uses TLS passthrough.
     pub(crate) is_passthrough: bool,
-    /// Where whole connections go.
+    /// The rule for whole connections.
     pub(crate) stream: Option<Arc<Rule>>,
     /// An Ingress's client certificate validation, which applies to the whole host.
     pub(crate) check: Option<Arc<Check>>,
@@ -43,7 +43,7 @@ impl<C> Default for Terms<C> {
     }
 }
 
-/// The most checks of one request.
+/// The maximum number of checks per request.
 const MAX_CHECKS: usize = 8;
 
 /// Denies a client that a rule does not serve, and collects the rule's checks.
@@ -67,10 +67,10 @@ fn add_check(check: &Arc<Check>, checks: &mut Vec<Arc<Check>>) -> Result<(), Den
 #[derive(Debug)]
 pub(crate) struct HostTable<C> {
     pub(crate) terms: Terms<C>,
-    /// Whose they are.
+    /// The owner of the rules.
     pub(crate) claimant: Claimant,
     exact: BTreeMap<Box<str>, Vec<Arc<Entry>>>,
-    /// Without slashes at the end.
+    /// Keyed by prefix, without a trailing slash.
     prefixes: BTreeMap<Box<str>, Vec<Arc<Entry>>>,
     regexes: Vec<Arc<Entry>>,
     /// The length of the longest prefix: no longer part of a path is looked up.
@@ -130,7 +130,7 @@ impl<C> HostTable<C> {
         table.guarded.retain(|entry| entry.guard.as_ref().is_some_and(applies));
         let buckets = table.exact.values_mut().chain(table.prefixes.values_mut());
         buckets.for_each(|bucket| bucket.sort_by(|one, other| one.rank.cmp(&other.rank)));
-        // The longest expression first, for want of a better measure.
+        // As a heuristic, the longest expression comes first.
         let length = |entry: &Entry| match &entry.path {
             PathMatch::Regex(regex) => entry.regex_length().unwrap_or(regex.text.len()),
             PathMatch::Exact(path) | PathMatch::Prefix(path) => path.len(),
@@ -205,7 +205,7 @@ impl<C> HostTable<C> {
     }
 }
 
-/// Where elements of a path end, the last one first; at last 0, where the root ends.
+/// The end offsets of a path's segments, last first, and finally 0 for the root.
 fn boundaries(path: &str) -> impl Iterator<Item = usize> {
     let slashes = path.bytes().enumerate().rev().filter(|(_, byte)| *byte == b'/');
     core::iter::once(path.len()).chain(slashes.map(|(at, _)| at))

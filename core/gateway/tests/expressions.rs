@@ -15,7 +15,7 @@ fn world() -> World {
     world
 }
 
-/// A route with a match for each path, which is an expression.
+/// A route with one regular expression match per path.
 fn route(name: &str, paths: impl Iterator<Item = String>) -> String {
     let path = |value| format!("{{path: {{type: RegularExpression, value: '{value}'}}}}");
     let matches: Vec<String> = paths.map(path).collect();
@@ -38,7 +38,7 @@ fn route_whose_regexes_exceed_the_memory_budget_is_refused() {
     let told = world.line(&route("a/r", (0..4224).map(|at| format!("a{{{}}}", 20_000 + at))));
     assert!(told.contains(REFUSED), "{told}");
     assert_eq!(world.line(&format!("GET http://h/{}", "a".repeat(20_000))), "=> 404\n");
-    // One text is one expression, however often it is there.
+    // Repeats of an expression count once.
     let told = world.line(&route("a/r", (0..4224).map(|_| "a{1000}".to_owned())));
     assert!(!told.contains(REFUSED), "{told}");
 }

@@ -32,7 +32,7 @@ fn routing_matches_golden_scripts() {
     golden::check_scripts(&test_path!("scripts"), run);
 }
 
-/// Whoever may make ListenerSets can make any number.
+/// Tenants can create any number of ListenerSets.
 #[test]
 fn gateway_accepts_only_the_oldest_100_listener_sets() {
     let mut world = World::new();
@@ -54,14 +54,14 @@ fn gateway_accepts_only_the_oldest_100_listener_sets() {
     for at in 0..100 {
         assert!(is_taken(&set(at), at), "{at}");
     }
-    // Their names say another order than their ages.
+    // Their names sort differently from their ages.
     for at in [100, 101] {
         let told = set(at);
         assert!(told.contains("Accepted=False(TooManyListenerSets)"), "{told}");
     }
     let told = world.line("delete set a/s50");
     assert!(is_taken(&told, 100) && !is_taken(&told, 101), "{told}");
-    // The first of another namespace comes before the hundredth of this one.
+    // Another namespace's first set ranks before this namespace's hundredth.
     let told = world.line(
         "set b/s {parentRef: {name: g, namespace: a}, listeners: [{name: l, port: 80, protocol: \
          HTTP, hostname: b}]}",

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use crate::world::World;
 
-/// A match: an element or none for each part.
+/// A match, in which each part is optional.
 #[derive(Clone, Debug)]
 struct Rule {
     host: &'static str,
@@ -30,7 +30,7 @@ fn rule() -> impl Strategy<Value = Rule> {
     })
 }
 
-/// How well a hostname fits: an exact one best, then the longest wildcard.
+/// The rank of a hostname match: exact first, and then the longest wildcard.
 fn host_rank(rule: &str, host: &str) -> Option<usize> {
     match rule.strip_prefix('*') {
         _ if rule.is_empty() => Some(0),
@@ -39,7 +39,7 @@ fn host_rank(rule: &str, host: &str) -> Option<usize> {
     }
 }
 
-/// How well a path fits: an exact one best, then the longest prefix of whole elements.
+/// The rank of a path match: exact first, and then the longest prefix of whole segments.
 fn path_rank((kind, rule): (&str, &str), path: &str) -> Option<usize> {
     if kind == "Exact" {
         return (rule == path).then_some(usize::MAX);
@@ -49,7 +49,7 @@ fn path_rank((kind, rule): (&str, &str), path: &str) -> Option<usize> {
     (rest.is_empty() || rest.starts_with('/')).then_some(rule.len())
 }
 
-/// Which rule a request is for: those for the best hostname only, whatever their paths.
+/// The reference matcher. Only the rules of the best hostname count, regardless of their paths.
 fn naive(rules: &[Rule], host: &str, path: &str, method: &str, header: &str) -> Option<usize> {
     let best = rules.iter().filter_map(|rule| host_rank(rule.host, host)).max()?;
     let fits = rules.iter().enumerate().filter_map(|(at, rule)| {
@@ -80,7 +80,7 @@ proptest! {
             .map(|at| format!("{{name: p{at}, port: {}, protocol: TCP}}", at + 1))
             .collect();
         world.line(&format!("service a/s [{}]", ports.join(", ")));
-        // Each rule is a route of its own; the older goes first.
+        // Each rule is its own route, and older ones take precedence.
         for (at, rule) in rules.iter().enumerate() {
             let host = Some(rule.host).filter(|host| !host.is_empty());
             let host = host.map_or(String::new(), |host| format!("\"{host}\""));

@@ -18,13 +18,13 @@ use crate::rules::Config;
 use crate::sets::{Role, Set};
 use knarr_api_core::ip::{Cidr, Family};
 
-/// The packet's mark that asks for masquerading; upstream's bit.
+/// The packet mark that requests masquerading; the same bit as upstream's.
 const MASQUERADE: u32 = 0x4000;
-/// Where numbers of endpoints for policy Local begin.
+/// The first endpoint number for traffic policy Local.
 pub(crate) const LOCAL_BASE: u32 = 1 << 16;
 const REJECT: &str = "refuse";
 
-/// What a packet was sent to.
+/// The kind of destination address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Frontend {
     /// An address of the Service.
@@ -38,10 +38,10 @@ pub(crate) enum Frontend {
 pub(crate) enum Shared {
     /// Chooses an endpoint.
     Pick(Pick),
-    /// Handles packets from outside: policy Cluster.
+    /// Handles external traffic with policy Cluster.
     Outside(Pick),
-    /// Handles packets from outside: policy Local, with the endpoints of the cluster for who is in
-    /// it, and this many of the node's.
+    /// Handles external traffic with policy Local and this many local endpoints. Clients inside the
+    /// cluster get all endpoints.
     OutsideLocal(Pick, u32),
 }
 
@@ -58,7 +58,7 @@ pub(crate) struct Pick {
     pub affinity: Option<u32>,
 }
 
-/// As [`Policy`], in order.
+/// [`Policy`] with an ordering.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Local {
     No,
@@ -119,9 +119,9 @@ impl Pick {
         }
     }
 
-    /// A client has the name of its endpoint, which leads on as long as the endpoint may be kept.
-    /// The name goes by way of the packet and not from one lookup to the next, since `nft` cannot
-    /// read a key that was looked up, and lists no table that has one.
+    /// Session affinity: maps a client to an endpoint's name, and that name to the endpoint while
+    /// it is eligible. The name passes through the packet instead of directly between the lookups,
+    /// because `nft` cannot list a table whose key is a lookup result.
     fn sticky(&self, choice: Vec<Load>, seconds: u32) -> Vec<Rule> {
         let set = |role| Set { role, family: self.family };
         let client = vec![
@@ -138,7 +138,7 @@ impl Pick {
             vec![Statement::Note(client.clone(), clients), remember.clone(), go.clone()],
             vec![Statement::Forget(client, clients)],
             vec![Statement::Note(choice, set(Role::Names)), remember],
-            // Where no more clients can be remembered, they are served all the same.
+            // If the affinity map is full, the client is served without affinity.
             vec![go],
         ]
     }
@@ -149,7 +149,7 @@ fn goto(shared: Shared) -> Statement {
 }
 
 impl Shared {
-    /// The chain to choose with, which this one sends to.
+    /// The endpoint selection chains that this one jumps to.
     pub(crate) fn sends_to(self) -> Vec<Self> {
         match self {
             Self::Pick(_) => Vec::new(),
@@ -162,7 +162,6 @@ impl Shared {
         }
     }
 
-    /// The chain itself.
     pub(crate) fn chain(self, config: &Config) -> Chain {
         let (family, rules) = match self {
             Self::Pick(pick) => (pick.family, pick.rules()),
@@ -175,14 +174,14 @@ impl Shared {
         chain(self.to_string(), family, rules)
     }
 
-    /// The verdict that sends to it.
+    /// The verdict that jumps to it.
     pub(crate) fn value(self) -> Value {
         Value::Verdict(Verdict::Goto(self.to_string()))
     }
 }
 
-/// Pods and the node itself are not "outside": the policy does not hold for them. The rest keeps
-/// its source and stays on this node.
+/// Policy Local does not apply to Pods and the node itself. Other clients keep their source address
+/// and stay on this node.
 fn outside_local(pick: Pick, here: u32, config: &Config) -> Vec<Rule> {
     let cluster = goto(Shared::Pick(pick));
     let inside = config
@@ -199,7 +198,7 @@ fn outside_local(pick: Pick, here: u32, config: &Config) -> Vec<Rule> {
     rules
 }
 
-/// The value of a Service that has nobody at all.
+/// The verdict for a Service without endpoints.
 pub(crate) fn refused() -> Value {
     Value::Verdict(Verdict::Goto(REJECT.to_string()))
 }
@@ -230,14 +229,14 @@ fn multicast(family: Family) -> Cidr {
     }
 }
 
-/// What the chains of one family have in common.
+/// The shared context of one address family's chains.
 struct Frame<'a> {
     config: &'a Config,
     family: Family,
 }
 
-/// Hooks, in order of the packet's way: name, purpose, hook, priority, whether only new
-/// connections matter, and the chains of each family it sends to.
+/// A base chain, in packet order: name, purpose, hook, priority, whether it sees only new
+/// connections, and the per-family chains that it jumps to.
 type HookRow = (&'static str, Purpose, Hook, i32, bool, &'static [&'static str]);
 
 const HOOKS: [HookRow; 8] = [
@@ -251,8 +250,8 @@ const HOOKS: [HookRow; 8] = [
     ("nat-postrouting", Purpose::Nat, Hook::Postrouting, 100, false, &["masquerade"]),
 ];
 
-/// A chain for packets of one family. Every rule says so again, since that is what `nft` needs to
-/// show its addresses as such.
+/// A chain for one address family. Every rule matches the family again, because `nft` needs that to
+/// print its addresses.
 fn chain(name: String, family: Family, rules: Vec<Rule>) -> Chain {
     let with_family = |mut rule: Rule| {
         rule.insert(0, Statement::Family(family));
@@ -261,7 +260,7 @@ fn chain(name: String, family: Family, rules: Vec<Rule>) -> Chain {
     Chain { name, base: None, rules: rules.into_iter().map(with_family).collect() }
 }
 
-/// The chains of every node, each after those it sends to.
+/// The static chains, each after the chains that it jumps to.
 pub(crate) fn frame(config: &Config) -> Vec<Chain> {
     let refuse = vec![vec![Statement::Reset], vec![Statement::Reject]];
     let mut chains = vec![Chain { name: REJECT.to_string(), base: None, rules: refuse }];
@@ -334,8 +333,8 @@ impl Frame<'_> {
         self.config.cidrs(self.family).map(move |c| Statement::Range(side, Sense::IsNot, c))
     }
 
-    /// The node's loopback addresses are for itself: CNI plugins that lead its ports to Pods let
-    /// others in there (`route_localnet`).
+    /// Drops external packets to loopback addresses, which CNI plugins with host ports let in
+    /// through `route_localnet`.
     fn loopback(&self) -> Vec<Rule> {
         let own = Statement::Range(Side::Destination, Sense::Is, loopback(self.family));
         vec![vec![Statement::FromOutside, own, Statement::Go(Verdict::Drop)]]
@@ -349,8 +348,8 @@ impl Frame<'_> {
         vec![vec![guarded, stranger, Statement::Go(Verdict::Drop)]]
     }
 
-    /// Who comes from outside the cluster to a cluster address is masqueraded, since its endpoint
-    /// may be on another node.
+    /// Clients outside the cluster are masqueraded on their way to a cluster IP, because the
+    /// endpoint may be on another node.
     fn services(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
         let outside: Vec<Statement> = self.outside_cluster(Side::Source).collect();
@@ -366,7 +365,7 @@ impl Frame<'_> {
         rules
     }
 
-    /// A port of the node: at its addresses, or those of them that were chosen.
+    /// Matches a node port on the node's addresses, or on the configured ones.
     fn node_port(&self, then: Statement) -> Vec<Rule> {
         let not_loopback = Statement::Range(Side::Destination, Sense::IsNot, loopback(self.family));
         let own = [Statement::LocalAddress(self.family, Side::Destination), not_loopback];
@@ -386,7 +385,7 @@ impl Frame<'_> {
         self.node_port(self.dispatch_node(Role::NoEndpoints))
     }
 
-    /// What is left for a cluster address here goes to a port that its Service does not have.
+    /// Rejects packets to a cluster IP on a port that its Service does not have.
     fn no_port(&self) -> Vec<Rule> {
         let cluster_ip = self.member(Side::Destination, Sense::Is, Role::ClusterIps);
         vec![vec![cluster_ip, Statement::Go(Verdict::Goto(REJECT.to_string()))]]
@@ -413,7 +412,7 @@ impl Frame<'_> {
         [marked, hairpin].into_iter().chain(egress).collect()
     }
 
-    /// Pods that leave the cluster take the node's address.
+    /// Masquerades Pod traffic that leaves the cluster.
     fn egress(&self, pods: Cidr) -> Rule {
         let mut rule = vec![Statement::Range(Side::Source, Sense::Is, pods)];
         rule.extend(self.outside_cluster(Side::Destination));
@@ -425,8 +424,8 @@ impl Frame<'_> {
     }
 }
 
-/// The chains that some shared ones need, themselves included, each after those it sends to.
+/// These shared chains and their jump targets, with targets first.
 pub(crate) fn with_targets(shared: impl IntoIterator<Item = Shared>) -> BTreeSet<Shared> {
-    // `Pick` sorts before both others, which is the order that the kernel wants.
+    // `Pick` sorts first, and the kernel needs a jump's target to exist.
     shared.into_iter().flat_map(|one| one.sends_to().into_iter().chain([one])).collect()
 }

@@ -24,7 +24,7 @@ pub struct Flow {
 
 type Frontends = BTreeMap<(Option<IpAddr>, u16), BTreeSet<(IpAddr, u16)>>;
 
-/// Everybody who would answer for a port, whatever the policies: flows that exist may go on.
+/// All serving endpoints of a port, regardless of traffic policy. Flows to them may continue.
 fn serving(services: &Services, key: &Key, port: &ServicePort) -> BTreeSet<(IpAddr, u16)> {
     let found = Family::ALL
         .into_iter()

@@ -17,13 +17,13 @@ use knarr_network_api_core::network_policy::PEERS;
 use knarr_network_api_core::source_ranges;
 
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
-/// Objects with one of these labels are not the proxy's.
+/// The proxy ignores objects with one of these labels.
 const UNPROXIED: [&str; 2] =
     ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"];
 /// The default of `sessionAffinityConfig.clientIP.timeoutSeconds`.
 const AFFINITY_SECONDS: u32 = 10_800;
 
-/// `null` is the same as nothing.
+/// Treats `null` as absent.
 fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
     from: D,
 ) -> Result<T, D::Error> {
@@ -197,8 +197,8 @@ impl RawSpec {
         }
     }
 
-    /// A range that holds a whole family allows everybody of it, so it says nothing: it and its
-    /// family's others are left out. A malformed list allows nobody.
+    /// The allowed source ranges. A family with a `/0` range is unrestricted, so its ranges are
+    /// left out. A malformed list allows no source.
     fn source_ranges(&self, annotation: &str) -> Vec<Cidr> {
         let parsed = match &self.load_balancer_source_ranges[..] {
             [] => source_ranges::parse(annotation),
@@ -215,7 +215,7 @@ impl RawSpec {
         (self.session_affinity == "ClientIP").then(|| seconds.unwrap_or(AFFINITY_SECONDS))
     }
 
-    /// Only where a load balancer has to be told.
+    /// Only a LoadBalancer with external traffic policy Local has one.
     fn health_check_node_port(&self) -> u16 {
         let asks = self.kind() == ServiceType::LoadBalancer
             && policy(self.external_traffic_policy.as_deref()) == Policy::Local;
@@ -233,13 +233,13 @@ fn service_port(raw: RawPort) -> ServicePort {
     ServicePort { name, protocol, port, node_port, app_protocol, target }
 }
 
-/// A Service.
 pub(crate) fn service(bytes: &[u8]) -> Result<(Key, Service), serde_json::Error> {
     let RawService { metadata, spec, status } = serde_json::from_slice(bytes)?;
     let vip = |ingress: &&RawIngress| ingress.ip_mode.as_deref().is_none_or(|mode| mode == "VIP");
     let ingress = status.load_balancer.ingress.iter().filter(vip);
     let kind = spec.kind();
-    // What is not for outside has no external policy, as the API's accessors say.
+    // As upstream's accessors, ignore the external policy of a Service that is not externally
+    // accessible.
     let external = match kind {
         ServiceType::NodePort | ServiceType::LoadBalancer => true,
         _ => !spec.external_ips.is_empty(),
@@ -370,7 +370,7 @@ pub(crate) fn slice(bytes: &[u8]) -> Result<(Key, Option<Slice>), serde_json::Er
     Ok((metadata.key(), slice))
 }
 
-/// A slice with the addresses of a network policy's peers.
+/// Decodes an EndpointSlice with the addresses of a network policy's peers.
 pub(crate) fn peers(bytes: &[u8]) -> Result<PeerSlice, serde_json::Error> {
     let RawSlice { metadata, endpoints, ports } = serde_json::from_slice(bytes)?;
     let id = metadata.labels.get(PEERS).cloned().unwrap_or_default();

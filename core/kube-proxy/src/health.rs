@@ -53,7 +53,7 @@ impl LocalEndpoints {
 /// Whether the kernel has the packet rules that the proxy wants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProxyHealth {
-    /// It has.
+    /// The rules are up to date.
     Healthy,
     /// The last change failed.
     Unhealthy,

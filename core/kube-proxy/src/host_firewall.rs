@@ -30,7 +30,7 @@ pub enum Accept {
 pub enum FilterRule {
     /// One of this instance's.
     Own(Accept),
-    /// It treats all remaining packets as refused.
+    /// A rule that rejects or drops all remaining packets.
     CatchAll,
     /// Any other.
     Other,
@@ -51,7 +51,7 @@ pub enum FilterEdit {
 pub enum Presence {
     /// Present wherever the firewall would drop Pod traffic.
     Present,
-    /// Nowhere.
+    /// Removed from every chain.
     Absent,
 }
 

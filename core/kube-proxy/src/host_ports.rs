@@ -69,7 +69,7 @@ pub fn host_ports(mappings: &str) -> Vec<HostPort> {
 }
 
 impl HostPort {
-    /// Whether it is there for a family.
+    /// Whether it applies to an address family.
     fn has(&self, family: Family) -> bool {
         self.address.is_none_or(|address| Family::of(address) == family)
     }
@@ -84,7 +84,7 @@ impl HostPort {
 /// The host ports of a node's Pods.
 #[derive(Debug, Default)]
 pub struct HostPorts {
-    /// Elements by sandbox, in order of age: of two that want the same port, the first has it.
+    /// Elements by sandbox, oldest first. The oldest sandbox wins a port conflict.
     sandboxes: Vec<(String, Vec<Element>)>,
 }
 
@@ -171,7 +171,7 @@ fn name(what: &str, family: Family) -> String {
     alloc::format!("{what}-{}", digit(family))
 }
 
-/// The chains, each after those it sends to.
+/// The static chains, each after the chains that it jumps to.
 fn frame(links: &str) -> Vec<Chain> {
     let mut chains = Vec::new();
     for family in Family::ALL {
@@ -202,21 +202,22 @@ fn frame(links: &str) -> Vec<Chain> {
     chains
 }
 
-/// The port at the address that the packet names, else at all of the node's.
+/// DNAT for host ports: first those bound to the destination address, then the wildcard ones.
 fn lead_to_pods(family: Family) -> Vec<Rule> {
     let own = Statement::LocalAddress(family, Side::Destination);
     let set = Set { role: Role::HostPorts, family };
     let at = |address| Statement::Translate(family, vec![address, Load::Protocol, Load::Port], set);
     let mut any = vec![own.clone()];
     if family == Family::V6 {
-        // Nothing with this source gets out of the node, whatever is set.
+        // The kernel never routes packets from the IPv6 loopback address out of the node.
         any.push(Statement::Range(Side::Destination, Sense::IsNot, loopback(family)));
     }
     any.push(at(Load::AnyAddress(family)));
     vec![vec![own, at(Load::Address(family, Side::Destination))], any]
 }
 
-/// Who could not be answered otherwise: the node's loopback address, and a Pod that reaches itself.
+/// Masquerades the clients that could not get a reply otherwise: loopback addresses, and hairpin
+/// traffic.
 fn masquerade(family: Family) -> Vec<Rule> {
     let address = |side| Load::Address(family, side);
     let itself =
@@ -233,7 +234,7 @@ fn masquerade(family: Family) -> Vec<Rule> {
     ]
 }
 
-/// Before any address is translated, no packet from a Pod has a loopback address rightly.
+/// Drops packets from Pods that have a loopback address before NAT, which is never legitimate.
 fn no_loopback_addresses(links: &str) -> Chain {
     let rule = |family, matches: Vec<Statement>| {
         let from_pod = [Statement::Family(family), Statement::FromLinks(links.to_string())];

@@ -133,8 +133,8 @@ pub enum LinkChange {
     Neighbour(IpAddr, Mac),
     /// Add or replace a host route.
     Route(IpAddr),
-    /// Leave the route alone and report it: this link of another instance has it, and each
-    /// instance would take it back for ever.
+    /// Leave the route alone and report it: this link of another instance has it, and the two
+    /// instances would keep replacing it.
     RouteConflict(IpAddr, String),
 }
 

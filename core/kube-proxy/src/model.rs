@@ -105,10 +105,10 @@ pub enum ServiceType {
 /// A traffic policy: the endpoints that are eligible.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Policy {
-    /// All of the cluster's.
+    /// All endpoints in the cluster.
     #[default]
     Cluster,
-    /// This node's only.
+    /// Only the endpoints on this node.
     Local,
 }
 
@@ -245,7 +245,7 @@ pub struct Services {
     services: BTreeMap<Key, Service>,
     /// By Service, then by the slice's own name.
     slices: BTreeMap<Key, BTreeMap<String, Slice>>,
-    /// Which Service a slice (by its own key) belongs to.
+    /// The Service of each slice, by the slice's key.
     owners: BTreeMap<Key, Key>,
     stale: [BTreeSet<Key>; 2],
     synced: [bool; 2],

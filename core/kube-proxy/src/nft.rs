@@ -54,7 +54,7 @@ impl Field {
     }
 }
 
-/// Bytes of the longest key: two addresses, a protocol and a port.
+/// The size of the longest key: two addresses, a protocol and a port.
 const LONGEST: usize = 40;
 
 /// An inline, zero-padded key or value, so that planning a large table needs no allocation per
@@ -145,7 +145,7 @@ pub fn show(fields: &[Field], mut bytes: &[u8]) -> String {
 /// An nftables verdict.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
-    /// It is dropped.
+    /// Drops the packet.
     Drop,
     /// Returns to the calling chain, or leaves this table's hook.
     Return,
@@ -178,9 +178,9 @@ pub enum Side {
 /// Whether a match is negated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sense {
-    /// It is.
+    /// The condition must hold.
     Is,
-    /// Its opposite is.
+    /// The condition is negated.
     IsNot,
 }
 
@@ -203,9 +203,9 @@ pub enum Load {
     Port,
     /// A random number from `base` to below `base + count`.
     Random {
-        /// How many.
+        /// The number of possible values.
         count: u32,
-        /// The smallest.
+        /// The smallest value.
         base: u32,
     },
     /// The value stored in the packet by [`Statement::Note`].
@@ -258,9 +258,9 @@ fn join(loads: &[Load]) -> String {
 /// One step of a rule: a match or an act.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Statement {
-    /// The packet is of a family.
+    /// Matches packets of an address family.
     Family(Family),
-    /// It opens a connection.
+    /// Matches the first packet of a connection.
     NewConnection,
     /// Matches packets in the reply direction.
     Reply,
@@ -272,17 +272,17 @@ pub enum Statement {
     FromLinks(String),
     /// Matches any input interface but loopback.
     FromOutside,
-    /// It is long enough to have a destination port, if its protocol has ports.
+    /// Matches packets that are long enough to have a destination port, if the protocol has ports.
     HasPort,
-    /// One of its addresses is this node's.
+    /// Matches if the address on this side is local.
     LocalAddress(Family, Side),
     /// Matches packets that fail the reverse path check.
     NoWayBack,
-    /// One of its addresses lies in a range.
+    /// Matches the address on this side against a range.
     Range(Side, Sense, Cidr),
-    /// The loaded key is in a set.
+    /// Looks up the loaded key in a set.
     Member(Vec<Load>, Sense, Set),
-    /// The loaded key's verdict.
+    /// Applies the verdict map's entry for the loaded key.
     Dispatch(Vec<Load>, Set),
     /// Matches if any of these mark bits is set.
     Marked(u32),
@@ -367,11 +367,11 @@ pub fn show_rule(rule: &Rule) -> String {
 pub enum Hook {
     /// Before routing.
     Prerouting,
-    /// On the way to this machine.
+    /// Packets to this machine.
     Input,
-    /// On the way through this machine.
+    /// Packets that this machine forwards.
     Forward,
-    /// From this machine.
+    /// Packets from this machine.
     Output,
     /// After routing.
     Postrouting,
@@ -393,7 +393,7 @@ impl Hook {
 /// The type of a base chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// To let pass or not.
+    /// Packet filtering.
     Filter,
     /// NAT. It sees only the first packet of a connection.
     Nat,

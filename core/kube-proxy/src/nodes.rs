@@ -22,10 +22,10 @@ pub(crate) struct Node {
     /// 0 until the node reports it.
     kubelet_port: u16,
     pub(crate) addresses: BTreeSet<IpAddr>,
-    /// In the order that the node names them.
+    /// In the order of the Node's status.
     pub(crate) internal: Vec<IpAddr>,
     pub(crate) pod_cidrs: Vec<Cidr>,
-    /// Packets for its Pods are to be encrypted for it.
+    /// The WireGuard key for traffic to its Pods.
     pub(crate) key: Option<PublicKey>,
     /// See [`crate::POD_ROUTERS`].
     pub(crate) routers: Vec<IpAddr>,
@@ -93,7 +93,7 @@ fn decode(bytes: &[u8]) -> Result<(String, Node), serde_json::Error> {
     let pod_cidrs = spec.pod_cidrs.unwrap_or_default();
     let pod_cidrs = pod_cidrs.iter().filter_map(|range| range.parse().ok()).collect();
     let zone = metadata.labels.and_then(|mut labels| labels.remove(ZONE)).unwrap_or_default();
-    // Host names among them are no addresses.
+    // Skip the host names.
     let addresses = addresses.iter().filter_map(|raw| raw.address.parse().ok()).collect();
     let RawAnnotations { key, routers } = metadata.annotations.unwrap_or_default();
     let key = key.and_then(|key| key.parse().ok());

@@ -103,7 +103,7 @@ impl NodeTable {
             plan.peers = node.key.map(|_| Vec::new());
         }
         let routers = self.pod_routers(own).unwrap_or_default();
-        // Two nodes that claim one range are not both right: the first by name has it.
+        // If two nodes claim one range, the first by name wins.
         let mut taken = BTreeSet::new();
         for (name, node) in self.iter() {
             for pods in &node.pod_cidrs {
@@ -116,7 +116,7 @@ impl NodeTable {
                         .map(Way::Gateway)
                         .or_else(|| endpoint(node, &plan.own).map(Way::Tunnel)),
                 };
-                // Who has not said yet where it is will do so in a moment.
+                // The node has not reported its addresses yet.
                 let Some(way) = way else { continue };
                 if matches!(way, Way::Tunnel(_) | Way::WireGuard) {
                     plan.far.extend(&node.addresses);
@@ -128,8 +128,8 @@ impl NodeTable {
     }
 }
 
-/// The first of a node's addresses that is a neighbour; else the first of this node's `routers`, if
-/// the other has one, too.
+/// The first on-link address of a node; otherwise the first of this node's `routers`, if that node
+/// has routers too.
 fn gateway(node: &Node, family: Family, links: &[Cidr], routers: &[IpAddr]) -> Option<IpAddr> {
     let of_family = |address: &IpAddr| Family::of(*address) == family;
     let routers = if node.routers.iter().any(of_family) { routers } else { &[] };
@@ -137,7 +137,7 @@ fn gateway(node: &Node, family: Family, links: &[Cidr], routers: &[IpAddr]) -> O
     all.find(|address| links.iter().any(|link| link.contains(*address)))
 }
 
-/// Where packets go that are wrapped: the first address of a family that both nodes have.
+/// A node's tunnel endpoint: its first address of a family that both nodes have.
 pub(crate) fn endpoint(node: &Node, own: &[IpAddr]) -> Option<IpAddr> {
     let has_family = |address: &&IpAddr| own.iter().any(|own| own.is_ipv4() == address.is_ipv4());
     node.internal.iter().find(has_family).or(node.internal.first()).copied()

@@ -65,7 +65,7 @@ impl Delta {
     }
 }
 
-/// Who wants an element, oldest first.
+/// The Services that claim an element, oldest first.
 type Claims = Vec<(u32, Value)>;
 
 /// The rules programmed in the kernel.
@@ -81,7 +81,7 @@ pub struct Rules {
     next: u32,
 }
 
-/// Claimant of what no Service asks for.
+/// The claimant of the elements that belong to no Service.
 const FRAME: u32 = 0;
 
 impl Rules {
@@ -94,7 +94,7 @@ impl Rules {
     pub fn everything(&self) -> Delta {
         let shared = self.chains.iter().map(|shared| shared.chain(&self.config));
         let mut chains = chains::frame(&self.config);
-        // Those who are sent to come first, and the frame sends to none of the shared ones.
+        // Jump targets must come first. The static chains never jump to shared ones.
         chains.extend(shared);
         let add = self
             .elements
@@ -111,7 +111,7 @@ impl Rules {
         self.replan(services, &keys, touched)
     }
 
-    /// Takes in what the nodes say; the Services that depend on it.
+    /// Applies changes of nodes. Returns the Services that depend on them.
     fn take_nodes(
         &mut self,
         nodes: Nodes,
@@ -185,7 +185,7 @@ impl Rules {
         delta
     }
 
-    /// Takes in what Services want now; the chains that they need.
+    /// Replans the changed Services. Returns the shared chains that they need.
     fn take<'a>(
         &mut self,
         services: &Services,
@@ -215,7 +215,7 @@ impl Rules {
         needed
     }
 
-    /// Replaces what one claimant wants; `touch` is told what counted before.
+    /// Replaces one claimant's elements. `touch` receives the previous value of each affected one.
     fn claim(
         &mut self,
         id: u32,
@@ -242,8 +242,8 @@ impl Rules {
                 Some((_, own)) if *own == value => continue,
                 Some((_, own)) => *own = value,
                 None => {
-                    // By age of the Service, not of the claim: all of one port's elements must
-                    // be the same Service's.
+                    // Ordered by the age of the Service, not of the claim, so that all elements of
+                    // a port belong to one Service.
                     let at = claims.partition_point(|(claimant, _)| *claimant < id);
                     claims.insert(at, (id, value));
                 }
@@ -252,7 +252,7 @@ impl Rules {
         }
     }
 
-    /// Compares what counted before with what counts now.
+    /// Compares the previous values of the touched elements with the current ones.
     fn settle(&self, mut touched: Vec<(ElementKey, Option<Value>)>) -> Delta {
         touched.sort_by_key(|(key, _)| *key);
         touched.dedup_by(|(later, _), (first, _)| later == first);
@@ -283,7 +283,7 @@ fn node_ip(address: &IpAddr) -> Element {
     (ElementKey { set, key: Bytes::default().address(address) }, Value::Member)
 }
 
-/// What one Service wants.
+/// The elements and chains that one Service needs.
 #[derive(Default)]
 struct ServicePlan {
     elements: Vec<Element>,
@@ -348,8 +348,8 @@ fn count(backends: &[Backend]) -> u32 {
     u32::try_from(backends.len()).unwrap_or(u32::MAX)
 }
 
-/// The name of an endpoint for the clients that keep it: FNV-1a of it, the same whoever else is
-/// there. Should two of a Service ever share one, their clients share the later.
+/// An endpoint's stable id for session affinity: its FNV-1a hash. If two endpoints of a Service
+/// collide, their clients share the later one.
 fn name(endpoint: &[u8]) -> u32 {
     fnv32a(endpoint)
 }
@@ -397,7 +397,7 @@ impl PortPlan<'_> {
         if policy == Policy::Local { &self.choice.local } else { &self.choice.cluster }
     }
 
-    /// Whether packets under a policy have somewhere to go; else what becomes of them.
+    /// The verdict for a traffic policy without usable endpoints; `None` if it has some.
     fn lost(&self, policy: Policy) -> Option<Value> {
         if !self.choice.anybody {
             Some(chains::refused())
@@ -419,8 +419,8 @@ impl PortPlan<'_> {
         self.numbers(cluster_ip, port, policy, plan);
     }
 
-    /// Packets from outside. Where only local endpoints count and there are none, those from
-    /// inside still have somewhere to go.
+    /// Plans external traffic. With policy Local and no local endpoints, clients inside the cluster
+    /// are still served.
     fn external(&self, at: Frontend, address: IpAddr, port: u16, plan: &mut ServicePlan) {
         let policy = self.service.external_policy;
         if let Some(value) = self.lost(policy) {
@@ -462,8 +462,8 @@ impl PortPlan<'_> {
         }
     }
 
-    /// Who may use the load balancer's addresses. Where this node may, so may the addresses
-    /// themselves: what the node sends there has them as its source.
+    /// Plans the source ranges of the load balancer's addresses. If this node is allowed, so are
+    /// those addresses, which the node uses as the source of its own packets to them.
     fn guard(&self, plan: &mut ServicePlan) {
         let own = |cidr: &&Cidr| cidr.family() == self.family;
         let mut sources: Vec<Cidr> =
@@ -489,7 +489,7 @@ impl PortPlan<'_> {
     }
 }
 
-/// Ranges without those that lie in others: the kernel wants no overlaps.
+/// Removes ranges that are contained in others, because the kernel rejects overlaps.
 fn outermost(mut ranges: Vec<Cidr>) -> Vec<Cidr> {
     ranges.sort_by_key(|range| (range.network(), range.prefix()));
     ranges.dedup_by(|next, kept| kept.contains(next.network()));

@@ -60,7 +60,7 @@ pub enum Role {
     AllowedBlocks,
     /// The peer lists that match every address.
     AllowedEverybody,
-    /// Isolated Pods with themselves.
+    /// Hairpin traffic of isolated Pods.
     Itself,
     /// The local Pods that ClusterNetworkPolicies apply to.
     Subjects,
@@ -74,7 +74,7 @@ pub enum Role {
     AdminEgress,
     /// The Baseline tier for connections from a class.
     BaselineIngress,
-    /// The same of that one.
+    /// The Baseline tier for connections to a class.
     BaselineEgress,
     /// The port tables: the verdict for each port.
     Decisions,
@@ -159,7 +159,7 @@ const ROLES: [(Role, &str); 34] = [
 /// Identifies one of knarr's nftables tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TableKind {
-    /// That of Services.
+    /// The Service table.
     Services,
     /// The `hostPort` table.
     HostPorts,
@@ -183,7 +183,7 @@ impl TableKind {
 
     /// The sets and maps of the table.
     pub fn sets(self) -> impl Iterator<Item = Set> {
-        // Those of Services come first, those of policies last.
+        // Roles are ordered by table, with Services first and policies last.
         let has = move |role: &Role| match self {
             Self::Services => *role < Role::HostPorts,
             Self::HostPorts => matches!(role, Role::HostPorts | Role::Hairpin),
@@ -222,7 +222,8 @@ impl Set {
             Role::IngressPorts | Role::EgressPorts | Role::PeerClasses => {
                 (&[address], &[Index], Shape::Map)
             }
-            // The kernel holds ranges of one field alone in another way.
+            // The protocol is in the key because the kernel stores single-field intervals
+            // differently.
             Role::NetworkClasses => (&[address, Protocol], &[Index], Shape::RangeMap),
             Role::AdminIngress
             | Role::AdminEgress

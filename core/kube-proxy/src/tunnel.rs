@@ -25,7 +25,7 @@ use crate::sets::{Role, Set};
 
 /// The tunnel's UDP port (the standard port of VXLAN-GPE).
 pub const TUNNEL_PORT: u16 = knarr_network_api_core::reserved_ports::VXLAN;
-/// The priority of rules that see packets as they come in.
+/// The priority of chains that run before connection tracking.
 const BEFORE_ALL: i32 = -300;
 
 /// The whole table of a node with this plan, whose Pods' links begin with `links`, and which has
@@ -41,7 +41,7 @@ pub fn tunnel_rules(plan: &RoutePlan, links: &str, wireguard: &str) -> Option<De
     let far = plan.far.iter().map(|address| {
         element(Role::FarNodes, Family::of(*address), Bytes::default().address(address))
     });
-    // In the kernel's order, each once.
+    // Sorted in the kernel's order, without duplicates.
     let add: BTreeMap<ElementKey, Value> = ports.into_iter().chain(far).collect();
     let add: Vec<Element> = add.into_iter().collect();
     Some(Delta { remove: Vec::new(), chains: chains(plan, links, wireguard), add })
@@ -73,7 +73,7 @@ fn chains(plan: &RoutePlan, links: &str, wireguard: &str) -> Vec<Chain> {
     chains
 }
 
-/// Drops what says that it is from another node's Pod and was not encrypted by that node.
+/// Drops unencrypted packets whose source is a Pod on another node.
 fn decrypted(plan: &RoutePlan, wireguard: &str, family: Family) -> Vec<Rule> {
     let from = |sense| move |pods: &Cidr| Statement::Range(Side::Source, sense, *pods);
     let of_family = |pods: &&Cidr| pods.family() == family;

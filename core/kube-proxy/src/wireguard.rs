@@ -58,8 +58,8 @@ pub struct Peer {
     pub allowed: Vec<Cidr>,
 }
 
-/// How packets for some of a node's Pods get there, and the node among the peers if they do. Of two
-/// nodes with one key the first has it.
+/// The route to a node's Pod range, which also adds the node to `peers`. If two nodes have the same
+/// key, the first wins.
 pub(crate) fn way(node: &Node, pods: Cidr, own: &[IpAddr], peers: &mut Vec<Peer>) -> Way {
     let (Some(key), Some(endpoint)) = (node.key, endpoint(node, own)) else {
         return Way::Unreachable;

@@ -46,7 +46,7 @@ fn port(word: &str) -> (Protocol, u16) {
 
 type Labels = BTreeMap<String, String>;
 
-/// A cluster, and what one node knows of it.
+/// A cluster, and one node's view of it.
 #[derive(Default)]
 struct World {
     node: Policies,
@@ -119,7 +119,7 @@ impl World {
         }
     }
 
-    /// Says which Pods and nodes the peers of all policies mean, as the controller does.
+    /// Publishes the peer slices of all policies, as the controller does.
     fn tell(&mut self) {
         let mut slices = BTreeMap::new();
         for policy in self.policies.values() {
@@ -252,7 +252,7 @@ fn cluster_policy_verdicts_match_golden_scripts() {
     golden::check_script(&test_path!("conformance.txt"), run);
 }
 
-/// A policy about everybody, with so many networks that it denies Pods to connect to.
+/// A policy for all Pods, with an egress rule for `count` networks.
 fn with_networks(count: u32, action: &str) -> (World, Delta) {
     let network = |at: u32| format!("{}/32", std::net::Ipv4Addr::from(0x0b00_0000 + 2 * at));
     let networks: Vec<String> = (0..count).map(network).collect();
@@ -271,7 +271,7 @@ fn with_networks(count: u32, action: &str) -> (World, Delta) {
 #[test]
 fn networks_are_programmed_once_and_too_many_fail_closed() {
     let (world, delta) = with_networks(1000, "Deny");
-    // Each of them, one table with a range, the Pod's number of it, and the Pod.
+    // One element per network, plus the port table's range, the Pod's table number, and the Pod.
     assert_eq!(delta.add.len(), 1000 + 3, "{}", show(&delta));
     assert_eq!(world.node.too_large().count(), 0);
     assert_eq!(world.attempt("a/one 11.0.0.1 tcp/80"), "=> tcp/80 passes\n");
@@ -283,8 +283,7 @@ fn networks_are_programmed_once_and_too_many_fail_closed() {
     }
 }
 
-/// A Pod that accepts connections at `ports` of a rule from Pods with its label, and Pods with all
-/// combinations of these labels.
+/// A Pod with one ingress rule per label, and peer Pods with all combinations of these labels.
 fn labelled(labels: u32, ports: impl Fn(u32) -> std::ops::Range<u32>) -> World {
     let mut world = World::default();
     let rules = (0..labels).map(|bit| {
@@ -309,7 +308,7 @@ fn labelled(labels: u32, ports: impl Fn(u32) -> std::ops::Range<u32>) -> World {
     world
 }
 
-/// Whoever labels Pods in ever new ways is denied in the end, and takes up no more room.
+/// Pods with ever new label combinations are denied instead of growing the table.
 #[test]
 fn pods_beyond_the_peer_class_limit_are_denied() {
     let world = labelled(11, |_| 40..41);
@@ -320,7 +319,7 @@ fn pods_beyond_the_peer_class_limit_are_denied() {
     assert_eq!(["p1", "p1024", "p1025"].map(passes), [true, true, false]);
 }
 
-/// The same where each of them would have other ports.
+/// The same when each combination has different ports.
 #[test]
 fn pods_beyond_the_port_limit_are_denied() {
     let world = labelled(9, |bit| 40 * bit + 1..40 * bit + 41);
@@ -333,7 +332,6 @@ fn pods_beyond_the_port_limit_are_denied() {
     assert_eq!(["p1", "p511"].map(passes), [true, false]);
 }
 
-/// A new version that names Pods which nobody has told of yet does not count before that.
 #[test]
 fn old_policy_applies_until_the_new_peers_are_published() {
     let deny = |name: &str| {
@@ -370,7 +368,6 @@ fn old_policy_applies_until_the_new_peers_are_published() {
     assert_eq!(tried(&world), [passes, denied]);
 }
 
-/// A Pod of the node itself is known by its labels at once, on both sides.
 #[test]
 fn local_pods_match_peers_without_waiting_for_the_controller() {
     let mut world = World::default();

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 struct World {
     services: Services,
     rules: Rules,
-    /// The same without asking what changes.
+    /// A second instance that only receives the changes, without planning deltas.
     learned: Rules,
     changed: BTreeSet<Key>,
     told: String,

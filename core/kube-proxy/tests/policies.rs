@@ -27,7 +27,7 @@ fn put(object: &Value) -> Change {
     Change::Put(Bytes::from(object.to_string()), 1)
 }
 
-/// A flow mapping at the beginning of a line, and the words behind it.
+/// Splits a line into its leading flow mapping and the remaining words.
 fn split(rest: &str) -> (Value, Vec<&str>) {
     let end = rest.rfind('}').unwrap() + 1;
     (yaml(&rest[..end]), rest[end..].split_whitespace().collect())
@@ -143,7 +143,7 @@ fn ports_times_peers_take_a_linear_number_of_elements() {
     let rule = json!([{"from": blocks(1000), "ports": ports(1000)}]);
     let mut policies = Policies::default();
     let told = with_rules(&mut policies, &rule).add.len();
-    // Both Pods share them, and have three of their own each.
+    // Both Pods share the ports and blocks, and each has three elements of its own.
     assert_eq!(told, 1000 + 1000 + 2 * 3);
     assert_eq!(policies.too_large().count(), 0);
 }
@@ -153,7 +153,7 @@ fn oversized_rule_allows_nothing() {
     let large = json!({"from": blocks(10_000), "ports": ports(10_000)});
     let mut policies = Policies::default();
     let delta = with_rules(&mut policies, &json!([large, {"ports": ports(1)}]));
-    // Isolated, and one port for everybody.
+    // The Pods are isolated, and one port is open to all.
     assert_eq!(delta.add.len(), 2 * 3 + 2, "{}", show(&delta));
     let key = Key::new("a", "p");
     assert_eq!(policies.too_large().collect::<Vec<_>>(), [(key, TooLarge::Rule)]);
@@ -161,7 +161,7 @@ fn oversized_rule_allows_nothing() {
     assert_eq!(policies.too_large().count(), 0);
 }
 
-/// A namespace with a Pod, and a policy with so many ranges.
+/// A namespace with a Pod, and a policy with `count` ranges.
 fn namespace(policies: &mut Policies, at: u8, count: u32) {
     let name = format!("n{at}");
     let policy = json!({"metadata": {"namespace": name, "name": "p"},
@@ -172,7 +172,6 @@ fn namespace(policies: &mut Policies, at: u8, count: u32) {
         .set_pod(&name, Some(LocalPod { namespace: name.clone(), addresses, ..<_>::default() }));
 }
 
-/// What the API says of NetworkPolicies, connection by connection.
 #[test]
 fn connection_verdicts_follow_network_policy_semantics() {
     let mut policies = Policies::default();
@@ -212,7 +211,7 @@ fn connection_verdicts_follow_network_policy_semantics() {
     }
 }
 
-/// How many blocks of addresses the kernel is told of.
+/// The number of programmed address blocks.
 fn told(policies: &Policies) -> usize {
     let all = policies.everything().add;
     all.iter().filter(|(key, _)| key.set.role == Role::AllowedBlocks).count()
@@ -231,7 +230,7 @@ fn largest_namespaces_are_dropped_over_the_node_range_limit() {
     let largest = (0..8).map(|at| (Key::new(&format!("n{at}"), "p"), TooLarge::Node));
     assert_eq!(refused, largest.collect::<Vec<_>>());
 
-    // Each change is told as a difference: what is left is what a new table would have.
+    // Applying all deltas must give the same table as planning from scratch.
     (1..8).for_each(|at| namespace(&mut policies, at, 10));
     let delta = policies.plan();
     assert_eq!(told(&policies), 92 * 60 + 7 * 10 + 8000);
@@ -240,7 +239,7 @@ fn largest_namespaces_are_dropped_over_the_node_range_limit() {
     assert!(policies.plan().add.is_empty());
 }
 
-/// Each of the ports is in more rules than the one before: each has peers of its own.
+/// The port ranges are nested, so each port needs a peer list of its own.
 #[test]
 fn rules_that_are_oversized_together_allow_nothing() {
     let rule = |at: u32| {

@@ -101,7 +101,7 @@ fn wireguard_mode_neither_sends_nor_accepts_plaintext() {
 }"#;
     assert_eq!(rules.chains.last().unwrap().to_string(), wanted);
 
-    // Others have no such rules, and a node alone has none at all.
+    // Other nodes have no such rules, and a single node has none at all.
     table.apply(&change("node a 10.0.0.1 10.42.0.0/24").unwrap()).unwrap();
     let mut plan = table.routes("a", &["10.0.0.0/24".parse().unwrap()]);
     plan.encrypt(&cluster);

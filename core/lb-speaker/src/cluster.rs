@@ -25,34 +25,34 @@ use crate::table::Table;
 /// The number of candidate nodes per address; if the first fails, the next takes over. As many
 /// formerly ready nodes are remembered.
 pub const MAX_CANDIDATES: usize = 3;
-/// Nodes that are no way into the cluster.
+/// The label that excludes a node from load balancers.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
-/// What is read of a Node.
+/// The used fields of a Node.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(from = "RawNode")]
 struct Node {
-    /// Whether the API hears of it that it works.
+    /// Whether its Ready condition is true.
     is_ready: bool,
-    /// Whether traffic may come in by it.
+    /// Whether it may receive load balancer traffic.
     is_entry: bool,
     labels: BTreeMap<String, String>,
     addresses: Vec<IpAddr>,
     pod_cidrs: Vec<Cidr>,
-    /// Where its agent takes heartbeats.
+    /// The address at which its agent receives heartbeats.
     peer: Option<Peer>,
 }
 
 /// How an address is announced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Announced {
-    /// By the first of these nodes that lives and is ready.
+    /// By the first of these nodes that is alive and ready.
     Layer2(Vec<String>),
-    /// By this node, with these words.
+    /// By this node, with these path attributes.
     Bgp(BgpPath),
 }
 
-/// The nodes where a Service is to be entered.
+/// The nodes that may receive a Service's traffic.
 enum Entries<'a> {
     All,
     These(BTreeSet<&'a str>),
@@ -75,7 +75,7 @@ pub struct Cluster {
     nodes: Table<Node>,
     pools: Table<IpPool>,
     routers: Table<BgpPeer>,
-    /// The load balancer addresses of each Service, and whose each is.
+    /// The load balancer addresses of each Service, and the Services of each address.
     addresses: BTreeMap<Key, Vec<IpAddr>>,
     owners: BTreeMap<IpAddr, BTreeSet<Key>>,
     announced: BTreeMap<IpAddr, Announced>,
@@ -201,7 +201,7 @@ impl Cluster {
         self.nodes.get(&self.own).map_or(&[], |node| &node.addresses)
     }
 
-    /// Notes which load balancer addresses a Service has; those that it had or has.
+    /// Updates a Service's load balancer addresses. Returns its old and new ones.
     fn note(&mut self, key: &Key) -> BTreeSet<IpAddr> {
         let balancer = self
             .services
@@ -236,10 +236,10 @@ impl Cluster {
         }
     }
 
-    /// Who announces an address, if anybody may.
+    /// How an address is announced, if any node may announce it.
     fn announcement(&self, address: IpAddr) -> Option<Announced> {
         let owners = self.owners.get(&address)?;
-        // A pool that was changed just now is used as before until it is judged.
+        // A pool that has just changed stays in use until its status is updated.
         let usable = |pool: &&IpPool| pool.ready != Some(false) && pool.contains(address);
         let pool = self.pools.iter().map(|(_, pool)| pool).find(usable)?;
         if self.nodes.iter().any(|(_, node)| node.addresses.contains(&address)) {
@@ -263,8 +263,8 @@ impl Cluster {
         Some(Announced::Layer2(names.collect()))
     }
 
-    /// The nodes that were to announce an address when they were last ready. What has changed since
-    /// they may not have heard, so nothing else of them counts.
+    /// The nodes that were assigned an address when they were last ready. They may have missed
+    /// later changes, so their current state is ignored.
     fn given_up(&self, address: IpAddr) -> impl Iterator<Item = &str> {
         let before = match self.announced.get(&address) {
             Some(Announced::Layer2(candidates)) => &**candidates,
@@ -274,9 +274,9 @@ impl Cluster {
         before.iter().map(String::as_str).filter(is_given_up)
     }
 
-    /// Where a Service is to be entered: at nodes with endpoints that are ready, if its traffic is
-    /// to stay on the node. Routers are told of no node while there is no endpoint at all, since
-    /// somebody else may have the address, too; neighbours who ask are refused by the node.
+    /// The nodes that may receive a Service's traffic: with policy Local, those with ready
+    /// endpoints. Without any endpoint, BGP announces nothing, because another site may have the
+    /// address too. At layer 2 a node still answers, and rejects connections.
     fn entries(&self, key: &Key, pool: &IpPool) -> Entries<'_> {
         let endpoints = self.services.slices(key).flat_map(|(_, slice)| &slice.endpoints);
         let mut ready = endpoints.filter(|endpoint| endpoint.ready);
@@ -292,7 +292,7 @@ impl Cluster {
     }
 }
 
-/// The nodes that suit an address best, with their weights.
+/// The nodes with the highest weights for an address.
 fn best<'a>(
     address: IpAddr,
     names: impl Iterator<Item = &'a str>,
@@ -302,15 +302,15 @@ fn best<'a>(
     ranked.into_iter().take(MAX_CANDIDATES)
 }
 
-/// How well a node suits an address (rendezvous hashing): when a node comes or goes, only the
-/// addresses move that it gets or had.
+/// A node's weight for an address (rendezvous hashing). When a node joins or leaves, only its own
+/// addresses move.
 fn weight(node: &str, address: IpAddr) -> u64 {
     let octets = match address {
         IpAddr::V4(v4) => v4.to_ipv6_mapped().octets(),
         IpAddr::V6(v6) => v6.octets(),
     };
     let hash = fnv64a(node.as_bytes().iter().chain(&octets));
-    // FNV alone leaves the last bytes in the low bits; the order needs all of them mixed.
+    // FNV leaves the last bytes in the low bits, so mix all bits for the ordering.
     let mixed = (hash ^ (hash >> 33)).wrapping_mul(0xFF51_AFD7_ED55_8CCD);
     let mixed = (mixed ^ (mixed >> 33)).wrapping_mul(0xC4CE_B9FE_1A85_EC53);
     mixed ^ (mixed >> 33)

@@ -10,48 +10,48 @@ pub type Mac = [u8; 6];
 const BROADCAST: Mac = [0xFF; 6];
 const ARP: [u8; 2] = [0x08, 0x06];
 const IPV6: [u8; 2] = [0x86, 0xDD];
-/// Ethernet, IPv4, and how long addresses of both are.
+/// The ARP header's hardware type (Ethernet), protocol type (IPv4) and address lengths.
 const ARP_KIND: [u8; 6] = [0, 1, 8, 0, 6, 4];
 const REQUEST: [u8; 2] = [0, 1];
 const REPLY: [u8; 2] = [0, 2];
 const ICMPV6: u8 = 58;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
-/// What a neighbour's message has as its hop limit: no router lets such a packet through.
+/// The hop limit of neighbour discovery, which proves that a packet was not routed.
 const NEAR: u8 = 255;
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xFF02, 0, 0, 0, 0, 0, 0, 1);
-/// Options: the Ethernet address of the sender, and of the target.
+/// The option types for the source and the target link-layer address.
 const SOURCE_MAC: u8 = 1;
 const TARGET_MAC: u8 = 2;
-/// Flags of advertisements: this is an answer; it replaces what was known.
+/// The Solicited and Override flags of an advertisement.
 const SOLICITED: u8 = 0x40;
 const OVERRIDE: u8 = 0x20;
 
-/// What a frame says about an address.
+/// An ARP or neighbour discovery message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Message {
-    /// Somebody asks who has it.
+    /// An ARP request or a neighbour solicitation.
     Question(Question),
-    /// A machine says that it is its own.
+    /// A machine announces the address as its own.
     Claim {
         /// The address.
         address: IpAddr,
-        /// The machine.
+        /// The machine's MAC.
         mac: Mac,
     },
 }
 
-/// Who has an address?
+/// A query for the MAC of an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Question {
-    /// The address.
+    /// The address to resolve.
     pub(crate) target: IpAddr,
-    /// Who asks; unspecified when it wants the address for itself.
+    /// The sender's address; unspecified in duplicate address detection.
     asker: IpAddr,
     asker_mac: Mac,
 }
 
-/// Takes the first bytes off.
+/// Takes the first `N` bytes.
 fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
     let (first, rest) = bytes.split_first_chunk()?;
     *bytes = rest;
@@ -59,7 +59,7 @@ fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
 }
 
 impl Message {
-    /// Reads an Ethernet frame; `None` for one about something else, or not well formed.
+    /// Parses an Ethernet frame; `None` for another protocol or a malformed frame.
     pub(crate) fn decode(mut frame: &[u8]) -> Option<Self> {
         let _to: Mac = take(&mut frame)?;
         let from = take(&mut frame)?;
@@ -139,7 +139,7 @@ fn mac_option(mut options: &[u8], wanted: u8) -> Option<Option<Mac>> {
     options.is_empty().then_some(found)
 }
 
-/// The checksum of an ICMPv6 message; 0 when one with its checksum in it is whole.
+/// The checksum of an ICMPv6 message. It is 0 for a valid message that includes its checksum.
 fn checksum(source: Ipv6Addr, destination: Ipv6Addr, message: &[u8]) -> u16 {
     let length = u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes();
     let header = [&source.octets()[..], &destination.octets(), &length, &[0, 0, 0, ICMPV6]];
@@ -153,7 +153,7 @@ fn checksum(source: Ipv6Addr, destination: Ipv6Addr, message: &[u8]) -> u16 {
 }
 
 impl Question {
-    /// The answer: the target is at `own`.
+    /// The reply that maps the target to `own`.
     pub(crate) fn answer(&self, own: Mac) -> Vec<u8> {
         match (self.target, self.asker) {
             (IpAddr::V4(target), IpAddr::V4(asker)) => {
@@ -163,14 +163,14 @@ impl Question {
                 let to = (self.asker_mac, asker);
                 advertisement(target, own, to, SOLICITED | OVERRIDE)
             }
-            // Who wants the address for itself has none to be answered at: all are told.
+            // Duplicate address detection has no source address to reply to, so reply to all.
             (target, _) => announcements(target, own).swap_remove(0),
         }
     }
 }
 
-/// What tells everybody on a link that an address is at `own`. Of ARP there are two, since some
-/// machines learn from requests only, and others from replies.
+/// Gratuitous ARP or an unsolicited advertisement that maps an address to `own`. ARP is sent as
+/// both a request and a reply, because some machines learn from only one.
 pub(crate) fn announcements(address: IpAddr, own: Mac) -> Vec<Vec<u8>> {
     match address {
         IpAddr::V4(v4) => [REQUEST, REPLY]
@@ -215,7 +215,7 @@ fn advertisement(target: Ipv6Addr, own: Mac, (mac, to): (Mac, Ipv6Addr), flags: 
     [header.concat(), message].concat()
 }
 
-/// The Ethernet address of an IPv6 group.
+/// The MAC of an IPv6 multicast group.
 fn group_mac(group: Ipv6Addr) -> Mac {
     let [.., a, b, c, d] = group.octets();
     [0x33, 0x33, a, b, c, d]

@@ -15,7 +15,7 @@ use crate::Time;
 
 /// The interval between heartbeats.
 pub const INTERVAL: Duration = Duration::from_millis(150);
-/// Who is silent for so long is dead: four heartbeats lost, or a machine stalled.
+/// A node is considered dead after this time: four lost heartbeats, or a stall.
 const SILENCE: Duration = Duration::from_millis(700);
 /// The first bytes of each heartbeat.
 const MAGIC: [u8; 7] = *b"knarr/1";
@@ -59,7 +59,7 @@ impl Heartbeat {
 /// Tracks the liveness of nodes by their heartbeats.
 #[derive(Clone, Debug, Default)]
 pub struct Peers {
-    /// When each was last heard, and what it said.
+    /// The time and content of each peer's last heartbeat.
     heard: BTreeMap<IpAddr, (Time, Heartbeat)>,
 }
 

@@ -11,11 +11,11 @@ use crate::cluster::Cluster;
 use crate::frames::{self, Mac, Message, Question};
 use crate::heartbeat::{Peer, Peers};
 
-/// A new address is announced so often, since frames may be lost.
+/// The number of announcements of a new address, because frames may be lost.
 const REPEATS: u8 = 3;
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// What is still to be told about an address.
+/// The pending announcements of an address.
 #[derive(Clone, Copy, Debug)]
 struct Telling {
     left: u8,
@@ -76,7 +76,7 @@ pub enum Reaction {
     Claimed {
         /// The address.
         address: IpAddr,
-        /// The machine.
+        /// The machine's MAC.
         mac: Mac,
     },
 }

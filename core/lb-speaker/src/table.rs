@@ -7,7 +7,7 @@ use knarr_reconcile_core::Change;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-/// What is read of the objects of a cluster-wide kind.
+/// The parsed objects of a cluster-scoped kind.
 #[derive(Clone, Debug)]
 pub(crate) struct Table<T> {
     rows: BTreeMap<String, T>,
@@ -32,7 +32,7 @@ struct Metadata {
 }
 
 impl<T: DeserializeOwned + PartialEq> Table<T> {
-    /// Takes a watch item in; whether something that counts is different now.
+    /// Applies a watch event, and returns whether anything relevant changed.
     pub(crate) fn apply(&mut self, change: &Change) -> Result<bool, serde_json::Error> {
         let name = |bytes: &[u8]| Ok(serde_json::from_slice::<Object>(bytes)?.metadata.name);
         Ok(match change {

@@ -84,7 +84,8 @@ fn routes_are_announced_and_withdrawn() {
     assert_eq!(told(&mut session), [hex(gone_v4), hex(gone_v6)]);
 }
 
-/// RFC 4271, 4.3 and 5.1.5: a prefix has the octets that it covers; LOCAL_PREF stays in the AS.
+/// RFC 4271, 4.3 and 5.1.5: a prefix has only its significant octets, and LOCAL_PREF is for iBGP
+/// only.
 #[test]
 fn ibgp_updates_carry_local_pref() {
     let mut session = Session::new(Speaker { asn: 64512, ..speaker() }, Time::ZERO);
@@ -136,7 +137,7 @@ fn graceful_restart_keeps_routes_only_if_both_sides_support_it() {
     session.leave();
     assert_eq!(told(&mut session), [""; 0]);
 
-    // A router that does not keep them is told, and so is any without the wish.
+    // A NOTIFICATION is sent if either side lacks graceful restart.
     let farewell = [hex("0015 03 06 02")];
     for (own, open) in [(own, open()), (speaker(), open_that_keeps_routes())] {
         let mut session = Session::new(own, Time::ZERO);

@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 #[derive(Default)]
 struct World {
     views: BTreeMap<String, Cluster>,
-    /// Nodes that hear nothing of the API.
+    /// The nodes that are cut off from the API.
     cut: BTreeSet<String>,
     history: Vec<(Resource, Change)>,
     peers: Peers,
@@ -44,7 +44,7 @@ impl World {
         self.history.push((resource, change));
     }
 
-    /// What a new node is told first is everything there is.
+    /// Adds a node, whose view starts with all past events.
     fn join(&mut self, name: &str) {
         let history = &self.history;
         self.views.entry(name.to_owned()).or_insert_with(|| {
@@ -118,7 +118,7 @@ impl World {
         }
     }
 
-    /// Who announces what, as each node decides for itself.
+    /// The announcements of all nodes, each from its own view.
     fn answer(&self) -> String {
         let mut by_arp = BTreeMap::<IpAddr, BTreeSet<&str>>::new();
         let mut by_bgp = BTreeMap::<IpAddr, BTreeSet<&str>>::new();
@@ -198,7 +198,7 @@ fn announcer_sends_heartbeats_to_a_not_ready_successor() {
     assert_eq!(told, ["192.0.2.1".parse::<IpAddr>().unwrap()]);
 }
 
-/// A node dies just after a heartbeat; the next looks once an interval, at whichever moment of it.
+/// A node dies just after a heartbeat, and the next one checks at any phase of its interval.
 #[test]
 fn next_node_announces_the_address_within_a_second() {
     let mut world = World::default();

@@ -8,10 +8,10 @@ use crate::command::Command;
 use crate::keyspace::{Keyspace, weight, weight_of};
 use crate::model::{Op, Txn};
 
-/// The share of the budget on top of it, for changes of what is there.
+/// Updates of existing keys may exceed the budget by the budget divided by this.
 const RESERVE: usize = 16;
 
-/// What a command may add to the newest versions, in bytes.
+/// An upper bound of the bytes that a command adds to the latest versions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Growth {
     bytes: usize,
@@ -28,7 +28,7 @@ impl Keyspace {
     /// Whether a command fits in a quota of `budget` bytes, given `pending` bytes that are admitted
     /// but not yet applied. Adds the command's size to `pending`.
     pub fn admits(&self, command: &Command, budget: usize, pending: &mut usize) -> bool {
-        // Most of the time there is room even if every key were new: nothing is looked up then.
+        // Fast path without key lookups: the command fits even if every key is new.
         let most = growth(command, &fresh).map_or(0, |growth| growth.bytes);
         let taken = self.held_bytes().saturating_add(*pending);
         if taken.saturating_add(most) <= budget {
@@ -52,12 +52,12 @@ impl Keyspace {
     }
 }
 
-/// What a put adds where its key is not there.
+/// The growth from a put of a new key.
 fn fresh(key: &[u8], len: usize) -> Option<Growth> {
     Some(Growth { bytes: weight_of(key.len(), len), fresh: true })
 }
 
-/// What a command adds if each of its puts does what `grows` says; `None` when that is nothing.
+/// A command's growth, given that of each put by `grows`; `None` if it adds nothing.
 fn growth(command: &Command, grows: &impl Fn(&[u8], usize) -> Option<Growth>) -> Option<Growth> {
     match command {
         Command::Txn(txn) => growth_of(txn, grows),
@@ -67,7 +67,7 @@ fn growth(command: &Command, grows: &impl Fn(&[u8], usize) -> Option<Growth>) ->
     }
 }
 
-/// What every put of a transaction adds, whichever branches it will take.
+/// The growth from the puts in all branches of a transaction.
 fn growth_of(txn: &Txn, grows: &impl Fn(&[u8], usize) -> Option<Growth>) -> Option<Growth> {
     let each = txn.success.iter().chain(&txn.failure).filter_map(|op| match op {
         Op::Put { key, value, .. } | Op::Amend { key, value: Some(value), .. } => {

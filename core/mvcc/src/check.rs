@@ -46,7 +46,7 @@ impl Txn {
     pub fn check(&self) -> Result<(), Refusal> {
         check_shape(self, 1)?;
         for ops in [&self.success, &self.failure] {
-            // Most have one operation, which meets no other.
+            // A single operation cannot conflict with another.
             if ops.len() > 1 || matches!(ops.first(), Some(Op::Txn(_))) {
                 check_branch(ops)?;
             }

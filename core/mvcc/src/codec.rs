@@ -22,18 +22,18 @@ use crate::snapshot::{Item, Meta};
 use crate::time::Mark;
 use crate::version::Version;
 
-/// The version this build writes, the first byte of everything.
+/// The format version, which is the first byte of every encoded command and item.
 const VERSION: u8 = 1;
 
-/// Room for what is small.
+/// The buffer capacity to reserve for tags and numbers, in bytes.
 const ROOM: usize = 32;
 
-/// Why bytes are not a command or an item.
+/// An error in decoding a command or an item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CodecError {
     /// Written in this unsupported format version.
     Version(u8),
-    /// They end too early.
+    /// The input is truncated.
     Truncated,
     /// There are trailing bytes.
     Trailing,
@@ -44,7 +44,7 @@ pub enum CodecError {
 }
 
 impl Command {
-    /// The command as bytes.
+    /// Encodes the command.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.room());
         out.push(VERSION);
@@ -87,7 +87,7 @@ impl Command {
         out
     }
 
-    /// Room for its bytes, most of the time.
+    /// An estimate of the encoded size, for preallocation.
     fn room(&self) -> usize {
         match self {
             Self::Txn(txn) => {
@@ -127,14 +127,14 @@ impl Command {
 }
 
 impl Item {
-    /// The item as bytes.
+    /// Encodes the item.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         self.encode_to(&mut out);
         out
     }
 
-    /// Adds the item's bytes to others.
+    /// Appends the encoded item to `out`.
     pub fn encode_to(&self, out: &mut Vec<u8>) {
         out.push(VERSION);
         match self {
@@ -252,8 +252,7 @@ fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// What is written of a version: key, value, and the revision of its creation, its own, its number
-/// and its lease.
+/// The encoded fields of a version: key, value, create revision, mod revision, version and lease.
 pub(crate) struct Parts<'a>(pub(crate) &'a [u8], pub(crate) &'a [u8], pub(crate) [u64; 4]);
 
 impl<'a> Parts<'a> {
@@ -269,7 +268,7 @@ fn put_kv(out: &mut Vec<u8>, Parts(key, value, numbers): &Parts<'_>) {
     put_numbers(out, numbers);
 }
 
-/// Adds what follows the format's version in an [`Item::Past`].
+/// Appends the body of an [`Item::Past`], without the format version.
 fn put_past(
     out: &mut Vec<u8>,
     revision: Revision,
@@ -284,7 +283,7 @@ fn put_past(
     put_option(out, old.as_ref(), put_kv);
 }
 
-/// Adds the bytes of an [`Item::Past`].
+/// Appends an encoded [`Item::Past`].
 pub(crate) fn encode_past(
     out: &mut Vec<u8>,
     revision: Revision,
@@ -342,7 +341,7 @@ fn put_op(out: &mut Vec<u8>, op: &Op) {
             out.push(1);
             put_range(out, range);
         }
-        // The plain one is shorter, and older.
+        // A query without options keeps the older, shorter encoding.
         Op::Range(query) if *query == plain(query.range.clone(), query.limit) => {
             out.push(2);
             put_range(out, &query.range);
@@ -373,7 +372,7 @@ const ORDERS: [OrderBy; 5] =
     [OrderBy::Key, OrderBy::Version, OrderBy::Create, OrderBy::Mod, OrderBy::Value];
 const PARTS: [Part; 3] = [Part::Whole, Part::Keys, Part::Count];
 
-/// The number of a word: its place in the table, which only grows at its end.
+/// The code of an enum value: its index in the table, which must only be appended to.
 fn place<T: PartialEq>(table: &[T], word: &T) -> u8 {
     table.iter().position(|entry| entry == word).map_or(u8::MAX, |at| at as u8)
 }
@@ -411,7 +410,7 @@ fn put_txn(out: &mut Vec<u8>, txn: &Txn) {
     put_list(out, &txn.failure, put_op);
 }
 
-/// What is left to read.
+/// The unread input.
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
@@ -472,7 +471,7 @@ impl<'a> Reader<'a> {
         self.word(&[false, true])
     }
 
-    /// The word whose number comes next.
+    /// Reads a code and looks it up in `table`.
     fn word<T: Copy>(&mut self, table: &[T]) -> Result<T, CodecError> {
         table.get(usize::from(self.byte()?)).copied().ok_or(CodecError::Invalid)
     }
@@ -516,7 +515,7 @@ impl<'a> Reader<'a> {
         &mut self,
         mut read: impl FnMut(&mut Self) -> Result<T, CodecError>,
     ) -> Result<Vec<T>, CodecError> {
-        // Nothing is allocated ahead, and every entry takes at least a byte: a lie ends soon.
+        // No preallocation, and each entry takes at least a byte, so a forged count is harmless.
         (0..self.number()?).map(|_| read(self)).collect()
     }
 
@@ -540,7 +539,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// A key-value in the one place where it is to stay.
+    /// Decodes a key-value directly into its final allocation.
     fn version(&mut self) -> Result<Version, CodecError> {
         let (key, value) = (self.slice()?, self.slice()?);
         let numbers = [self.number()?, self.number()?, self.number()?, self.number()?];

@@ -19,7 +19,7 @@ pub enum Command {
         /// The oldest revision that stays readable.
         revision: Revision,
     },
-    /// Makes a lease.
+    /// Grants a lease.
     LeaseGrant {
         /// The wanted id; 0 lets the keyspace choose one.
         id: LeaseId,
@@ -33,11 +33,11 @@ pub enum Command {
         /// The lease id.
         id: LeaseId,
     },
-    /// Changes the few facts beside the keys.
+    /// Changes the settings.
     Settings(Change),
     /// A command that applies only if the settings still have the version that authorized it.
     Under {
-        /// Their version.
+        /// The expected settings version.
         settings: u64,
         /// The guarded command; not another `Under`.
         command: Box<Command>,
@@ -62,7 +62,7 @@ pub enum Answer {
     Txn(TxnResponse),
     /// The keyspace is compacted; the revision did not move.
     Compact(Revision),
-    /// The lease exists.
+    /// The lease was granted.
     LeaseGrant {
         /// Its id.
         id: LeaseId,
@@ -71,11 +71,11 @@ pub enum Answer {
     },
     /// The lease and its keys were deleted. Holds the resulting revision.
     LeaseRevoke(Revision),
-    /// The settings are changed; their version.
+    /// The settings were changed. Holds their new version.
     Settings(u64),
-    /// The time is noted.
+    /// The time was recorded.
     Time,
-    /// Revisions go on from here.
+    /// The revision was advanced to this one.
     Advance(Revision),
 }
 

@@ -7,35 +7,35 @@ use crate::model::Revision;
 /// The retention policy of auto-compaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AutoCompaction {
-    /// Everything; the budgets aside.
+    /// No auto-compaction; the memory budgets still apply.
     #[default]
     Off,
     /// Keeps the history of this many milliseconds.
     Periodic(u64),
-    /// So many revisions.
+    /// Keeps this many revisions.
     Revisions(u64),
 }
 
 const HOUR: u64 = 3_600_000;
-/// How often the number of revisions is looked at.
+/// The interval between checks in revision mode, in milliseconds.
 const REVISION_INTERVAL: u64 = 300_000;
-/// A period is sampled this many times (an hour of it, when it is longer).
+/// Samples per retention period, or per hour if the period is longer.
 const SAMPLES: u64 = 10;
 
-/// The decision, driven by a clock in milliseconds.
+/// Schedules auto-compaction, driven by a clock in milliseconds.
 #[derive(Clone, Debug)]
 pub struct Compactor {
     mode: AutoCompaction,
-    /// Revisions at the samples, oldest first; of a period's length.
+    /// The sampled revisions of one retention period, oldest first.
     samples: VecDeque<Revision>,
     next: u64,
-    /// From when on the next compaction is due.
+    /// The earliest time for the next compaction.
     due: u64,
     last: Revision,
 }
 
 impl Compactor {
-    /// Begins to count at `now`.
+    /// Starts the first period at `now`.
     pub fn new(mode: AutoCompaction, now: u64, revision: Revision) -> Self {
         let due = if let AutoCompaction::Periodic(period) = mode {
             now.saturating_add(period)
@@ -76,7 +76,7 @@ impl Compactor {
         (wanted > Revision(0) && wanted != self.last).then_some(wanted)
     }
 
-    /// The revision of a period ago, when it is time for it.
+    /// Records a sample. Returns the revision of one period ago, if a compaction is due.
     fn sample(&mut self, period: u64, now: u64, revision: Revision) -> Option<Revision> {
         let oldest = self.samples.front().copied();
         self.samples.push_back(revision);

@@ -19,17 +19,16 @@ const SCAN_LIMIT: usize = 65_536;
 /// How many changes a piece for the archive spans, selected or not.
 const PIECE_CHANGES: usize = 4096;
 
-/// All changes with a revision above the floor (and, of the revision at the floor, what has not
-/// gone with the rest of it: nobody reads it any more).
+/// All changes above the floor revision. Leftover changes at the floor itself are never read.
 #[derive(Clone, Debug)]
 pub(crate) struct History {
     changes: VecDeque<Change>,
-    /// The number of the oldest of them; numbers begin with 1.
+    /// The sequence number of the oldest change. Numbers start at 1.
     first: u64,
     floor: Revision,
-    /// The floor may rise up to here.
+    /// The floor must not rise above this revision.
     hold: Revision,
-    /// And no further than the least of these, where somebody reads.
+    /// Revisions pinned by readers. The floor must not rise above the lowest.
     readers: Vec<Revision>,
     /// The weight of the changes that are not cached.
     bytes: usize,
@@ -43,11 +42,11 @@ pub(crate) struct History {
 #[derive(Clone, Debug)]
 pub struct Change {
     revision: Revision,
-    /// What came; maybe a deletion.
+    /// The new version, or a tombstone.
     pub(crate) new: Version,
-    /// What there was before the revision.
+    /// The version before this revision.
     old: Option<Version>,
-    /// The number of the change of this key before this one.
+    /// The sequence number of the key's previous change.
     before: u64,
 }
 
@@ -194,20 +193,20 @@ impl History {
         self.floor
     }
 
-    /// Revision of the newest change held.
     pub(crate) fn newest(&self) -> Revision {
         self.changes.back().map_or(Revision(0), |change| change.revision)
     }
 
-    /// The number of the oldest change held, or of the next.
+    /// The sequence number of the oldest change, or of the next one if there is none.
     pub(crate) fn first(&self) -> u64 {
         self.first
     }
 
-    /// Adds what made `new` of `old`, whose own change has the number `before`; its number.
+    /// Appends a change and returns its sequence number. `before` is that of the key's previous
+    /// change.
     pub(crate) fn push(&mut self, new: Version, old: Option<Version>, before: u64) -> u64 {
         let revision = new.revision();
-        // Watchers see a revision whole: what was before it, not what was within it.
+        // Watchers see a revision atomically, so `old` is the version before the revision.
         let within = self.get(before).filter(|change| change.revision == revision);
         let old = within.map_or(old, |change| change.old.clone());
         let change = Change { revision, new, old, before };
@@ -220,7 +219,7 @@ impl History {
         self.changes.get(usize::try_from(number.checked_sub(self.first)?).ok()?)
     }
 
-    /// What a key was at a revision that is held, unless it was not there.
+    /// A key's version at a retained revision; `None` if the key did not exist then.
     pub(crate) fn at<'a>(&'a self, key: &'a Key, at: Revision) -> Option<&'a Version> {
         let Some(mut change) = self.get(key.change) else { return key.live() };
         while change.revision > at {
@@ -232,8 +231,8 @@ impl History {
         Some(&change.new).filter(|version| version.is_live())
     }
 
-    /// Whether the oldest change outside the cache is to move there: it is at or below `wanted`,
-    /// or there are more than `budget` bytes; and nobody holds it.
+    /// Whether the oldest uncached change should move to the cache: it is at or below `wanted` or
+    /// the history exceeds `budget` bytes, and it is not pinned.
     pub(crate) fn due(&self, wanted: Revision, budget: usize) -> bool {
         let Some(oldest) = self.changes.get(self.cached) else { return false };
         let wanted = oldest.revision <= wanted || self.bytes > budget;
@@ -241,7 +240,7 @@ impl History {
         wanted && held.all(|held| oldest.revision <= *held)
     }
 
-    /// The floor that a budget would leave, if nobody read what is below it.
+    /// The floor after trimming to `budget` bytes, ignoring pinned revisions.
     pub(crate) fn floor_within(&self, budget: usize) -> Revision {
         if budget >= self.bytes + self.cached_bytes {
             return self.floor;
@@ -267,7 +266,7 @@ impl History {
         is_due
     }
 
-    /// As [`Self::due`], whether the oldest change is to leave the cache.
+    /// As [`Self::due`], for evicting the oldest change from the cache.
     pub(crate) fn is_evictable(&self, wanted: Revision, budget: usize) -> bool {
         let Some(oldest) = self.changes.front().filter(|_| self.cached > 0) else { return false };
         (oldest.revision <= wanted || self.cached_bytes > budget)
@@ -408,7 +407,7 @@ impl Event {
     }
 }
 
-/// What a change costs that superseded a value of length `old`.
+/// The memory cost of a change that superseded a value of length `old`.
 fn weight_of(key: usize, live: bool, old: Option<usize>) -> usize {
     let gone = if live { 0 } else { weight(key, 0) };
     mem::size_of::<Change>() + gone + old.map_or(0, |value| weight(key, value))

@@ -12,16 +12,16 @@ use core::mem;
 
 use crate::version::Version;
 
-/// A key as it stands.
+/// A key's entry in the index.
 #[derive(Clone, Debug)]
 pub(crate) struct Key {
-    /// Its newest version; maybe a deletion.
+    /// The latest version, or a tombstone.
     pub(crate) newest: Version,
-    /// The number of the change that made it; 0 when that is before the history.
+    /// The sequence number of its last change; 0 if that predates the history.
     pub(crate) change: u64,
 }
 
-/// What a key costs beside its newest version.
+/// The memory overhead of a key, excluding its latest version.
 pub(crate) const FRAME: usize = mem::size_of::<Key>() + mem::size_of::<u64>();
 
 impl Key {
@@ -31,9 +31,9 @@ impl Key {
     }
 }
 
-/// What stands in order.
+/// An item of a sorted block.
 trait Ordered {
-    /// The key it stands by.
+    /// The sort key.
     fn bytes(&self) -> &[u8];
 }
 
@@ -49,19 +49,19 @@ impl<T> Ordered for Block<T> {
     }
 }
 
-/// A block is split where it would have more items.
+/// The maximum number of items in a block.
 const FULL: usize = 64;
-/// The room of a block grows by so many.
+/// A block's capacity grows by this many items.
 const STEP: usize = 8;
 
-/// Items that follow each other: keys, or blocks of them.
+/// A sorted run of keys, or of blocks of keys.
 #[derive(Clone, Debug)]
 struct Block<T> {
-    /// No key is before it.
+    /// A lower bound of its keys.
     low: Box<[u8]>,
-    /// So much of it do the keys of all items begin with.
+    /// The length of the prefix of `low` that all its keys share.
     common: usize,
-    /// What follows that in each: eight bytes, zeros where it ends.
+    /// For each item, the eight bytes after the common prefix, padded with zeros.
     next: Vec<u64>,
     items: Vec<T>,
 }
@@ -69,12 +69,12 @@ struct Block<T> {
 /// All keys, in order.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Keys {
-    /// No block in any is empty.
+    /// No inner block is empty.
     blocks: Vec<Block<Block<Key>>>,
     len: usize,
 }
 
-/// Where a key is, or would be: at a place of an inner block of an outer one.
+/// A position in the index: outer block, inner block and item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
     outer: usize,
@@ -95,7 +95,7 @@ impl Keys {
         self.len
     }
 
-    /// Where a key is, or else would be.
+    /// The position of a key, or its insertion point as the error.
     pub(crate) fn find(&self, key: &[u8]) -> Result<Place, Place> {
         let outer = self.blocks.partition_point(|block| *block.low <= *key).saturating_sub(1);
         let Some(block) = self.blocks.get(outer) else { return Err(Place::FIRST) };
@@ -104,17 +104,17 @@ impl Keys {
         block.items[inner].find(key).map(place).map_err(place)
     }
 
-    /// The place of the first key that is not before this one.
+    /// The position of the first key at or after `key`.
     pub(crate) fn from(&self, key: &[u8]) -> Place {
         self.find(key).unwrap_or_else(|place| place)
     }
 
-    /// The place of the first key after this one.
+    /// The position of the first key after `key`.
     pub(crate) fn after(&self, key: &[u8]) -> Place {
         self.find(key).map_or_else(|place| place, Place::next)
     }
 
-    /// The place behind the last key.
+    /// The position after the last key.
     pub(crate) fn end(&self) -> Place {
         Place { outer: self.blocks.len(), ..Place::FIRST }
     }
@@ -124,12 +124,12 @@ impl Keys {
         Some(&self.blocks[outer].items[inner].items[at])
     }
 
-    /// The key at a place where one is.
+    /// The key at an occupied position.
     pub(crate) fn at_mut(&mut self, Place { outer, inner, at }: Place) -> &mut Key {
         &mut self.blocks[outer].items[inner].items[at]
     }
 
-    /// The keys from one place to another.
+    /// The keys between two positions.
     pub(crate) fn between(
         &self,
         from: Place,
@@ -149,7 +149,7 @@ impl Keys {
         })
     }
 
-    /// Adds a key where it belongs.
+    /// Inserts a key at its insertion point.
     pub(crate) fn insert(&mut self, mut place: Place, key: Key) {
         self.len += 1;
         if self.blocks.is_empty() {
@@ -169,7 +169,7 @@ impl Keys {
         }
     }
 
-    /// Splits the inner block of a place where a key will be, and the outer one if need be.
+    /// Splits the inner block at an insertion point, and the outer block if that is full.
     fn split(&mut self, Place { mut outer, inner, at }: Place, key: &[u8]) {
         let rest = self.blocks[outer].items[inner].split_off(kept(at), key);
         let mut at = inner + 1;
@@ -184,7 +184,7 @@ impl Keys {
         self.blocks[outer].insert(at, rest);
     }
 
-    /// Removes the key at a place where one is.
+    /// Removes the key at an occupied position.
     pub(crate) fn remove(&mut self, Place { outer, inner, at }: Place) {
         self.len -= 1;
         let blocks = &mut self.blocks[outer];
@@ -198,14 +198,14 @@ impl Keys {
     }
 }
 
-/// How many items stay in a full block that is split for one at a place. Keys that come in order
-/// leave full blocks behind.
+/// The number of items that stay in a full block that is split for an insertion at `at`. Ascending
+/// insertions leave full blocks behind.
 fn kept(at: usize) -> usize {
     if at == FULL { FULL } else { FULL / 2 }
 }
 
-/// After a block has lost an item: one that is empty goes, and two that are small together become
-/// one. Whether a block is gone.
+/// After a removal, drops an empty block or merges two small ones. Returns whether a block was
+/// removed.
 fn settle<T: Ordered>(blocks: &mut Vec<Block<T>>, at: usize) -> bool {
     let (len, next) = (blocks[at].items.len(), at + 1);
     if len == 0 {
@@ -222,7 +222,7 @@ fn settle<T: Ordered>(blocks: &mut Vec<Block<T>>, at: usize) -> bool {
 }
 
 impl<T: Ordered> Block<T> {
-    /// A block that begins with its first item, or where that will be.
+    /// A block whose lower bound is its first item, or `first` if it is empty.
     fn of(items: Vec<T>, first: &[u8]) -> Self {
         let low = items.first().map_or(first, T::bytes).into();
         let mut block = Self { low, common: 0, next: Vec::new(), items };
@@ -230,7 +230,7 @@ impl<T: Ordered> Block<T> {
         block
     }
 
-    /// Finds out what the keys have in common, and what follows that.
+    /// Recomputes the common prefix and `next`.
     fn measure(&mut self) {
         let ends = self.items.first().zip(self.items.last());
         if let Some((first, _)) = ends.filter(|(first, _)| *first.bytes() < *self.low) {
@@ -250,7 +250,7 @@ impl<T: Ordered> Block<T> {
             return Err(if key < prefix { 0 } else { self.items.len() });
         };
         let wanted = next(rest);
-        // Counted, not searched for: no step waits for the memory that the one before it asked for.
+        // A linear count instead of a binary search, so that no load depends on the previous one.
         let count =
             |of: Ordering| self.next.iter().filter(|next| (**next).cmp(&wanted) == of).count();
         let (from, same) = (count(Ordering::Less), count(Ordering::Equal));
@@ -272,7 +272,7 @@ impl<T: Ordered> Block<T> {
         }
     }
 
-    /// Takes the items from a place on; if there are none, `first` will be.
+    /// Splits off the items from `at` on. If there are none, the new block starts at `first`.
     fn split_off(&mut self, at: usize, first: &[u8]) -> Self {
         let rest = Self::of(self.items.split_off(at), first);
         self.items.shrink_to(at + STEP);
@@ -282,12 +282,12 @@ impl<T: Ordered> Block<T> {
     }
 }
 
-/// How many bytes two keys begin with together.
+/// The length of the common prefix of two keys.
 fn common(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
-/// The next eight bytes as a number of the same order, zeros where there are fewer.
+/// The first eight bytes as a big-endian number, padded with zeros.
 fn next(bytes: &[u8]) -> u64 {
     let mut next = [0; 8];
     let len = bytes.len().min(8);

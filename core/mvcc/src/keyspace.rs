@@ -29,9 +29,9 @@ pub struct Keyspace {
     pub(crate) leases: Leases,
     pub(crate) settings: Settings,
     pub(crate) marks: Marks,
-    /// What the newest versions weigh.
+    /// The memory cost of the latest versions.
     pub(crate) live_bytes: usize,
-    /// How often it was replaced by another state.
+    /// The number of times that the state was replaced by a snapshot.
     pub(crate) replaced: u64,
 }
 
@@ -106,12 +106,12 @@ impl Keyspace {
         }
     }
 
-    /// The few facts beside the keys.
+    /// The settings, which are stored apart from the keys.
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// Bytes the newest versions weigh.
+    /// The memory cost of the latest versions, in bytes.
     pub fn live_bytes(&self) -> usize {
         self.live_bytes
     }
@@ -214,8 +214,8 @@ impl Keyspace {
         self.meta().resolve(at)
     }
 
-    /// At most `limit` keys after a key, and those of them that were there at a revision the caller
-    /// knows to be held; the last key looked at.
+    /// Scans up to `limit` keys after `after`. Returns their versions at `at`, which must be
+    /// retained, and the last key scanned.
     pub(crate) fn part(
         &self,
         after: Option<&Bytes>,
@@ -236,7 +236,7 @@ impl Keyspace {
         self.versions_at(range, at).take(limit).map(Version::kv).collect()
     }
 
-    /// The keys of a range; an upside-down range is empty.
+    /// The keys of a range. An inverted range is empty.
     fn keys_of(&self, range: &KeyRange) -> impl DoubleEndedIterator<Item = &Key> + use<'_> {
         let start: &[u8] = &range.start;
         let (from, to) = match (&range.end, self.keys.find(start)) {
@@ -250,7 +250,7 @@ impl Keyspace {
         self.keys.between(from, to)
     }
 
-    /// The versions of a range at a revision the caller knows to be held.
+    /// The versions of a range at a revision, which must be retained.
     pub(crate) fn versions_at(
         &self,
         range: &KeyRange,
@@ -269,14 +269,14 @@ impl Keyspace {
         self.keys.get(key).and_then(Key::live)
     }
 
-    /// The one place where a key changes: the key, its lease and the history move together.
-    /// `make` gets the live version and gives the new one. Returns the version before.
+    /// The only function that changes a key: it updates the key, its lease and the history
+    /// together. `make` maps the live version to the new one. Returns the previous version.
     pub(crate) fn write(
         &mut self,
         key: &[u8],
         make: impl FnOnce(Option<&Version>) -> Version,
     ) -> Option<Version> {
-        // The key is looked up once: in a large keyspace that is what a write costs.
+        // One lookup only: it dominates the cost of a write in a large keyspace.
         let (new, old) = match self.keys.find(key) {
             Ok(place) => {
                 let key = self.keys.at_mut(place);
@@ -304,7 +304,7 @@ impl Keyspace {
         old
     }
 
-    /// A key as it stood when the history began.
+    /// Inserts a key's version at the floor revision.
     pub(crate) fn begin_with(&mut self, version: Version) {
         self.leases.attach(version.lease(), version.key());
         self.live_bytes += weight(&version);
@@ -345,7 +345,7 @@ impl Keyspace {
         let expired = expired.max(wanted);
         for _ in 0..limit {
             let Some(change) = self.history.evict(expired, cache_bytes) else { break };
-            // Who was deleted, and did not come back, is held for no longer than that is known.
+            // Drop a tombstone once its deletion has left the history.
             if !change.new.is_live()
                 && let Ok(place) = self.keys.find(change.new.key())
                 && self.keys.at_mut(place).change < self.history.first()
@@ -357,7 +357,7 @@ impl Keyspace {
         self.history.due(wanted, limits.budget) || self.history.is_evictable(expired, cache_bytes)
     }
 
-    /// [`Keyspace::forget`] to the end.
+    /// Runs [`Keyspace::forget`] until nothing is left to trim.
     pub fn trim(&mut self, budget: usize) {
         self.forget(budget, usize::MAX);
     }
@@ -394,12 +394,12 @@ impl Keyspace {
     }
 }
 
-/// What holding a version as the newest costs.
+/// The memory cost of a key with this latest version.
 pub(crate) fn weight(version: &Version) -> usize {
     FRAME + version.weight()
 }
 
-/// What a key-value of these lengths weighs as the newest.
+/// As [`weight`], from the lengths of the key and the value.
 pub(crate) fn weight_of(key: usize, value: usize) -> usize {
     FRAME + version::weight(key, value)
 }

@@ -10,7 +10,7 @@ use crate::command::Refusal;
 use crate::keyspace::Keyspace;
 use crate::model::LeaseId;
 
-/// A lease as it stands.
+/// The current state of a lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lease {
     /// Its id.
@@ -23,7 +23,7 @@ pub struct Lease {
     pub keys: BTreeSet<Bytes>,
 }
 
-/// All leases, and the order in which they end.
+/// All leases, indexed by id and by expiry.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Leases {
     by_id: BTreeMap<LeaseId, Lease>,
@@ -70,7 +70,7 @@ impl Keyspace {
 }
 
 impl Leases {
-    /// Makes a lease. Id 0 takes the log index, or the next free number above.
+    /// Creates a lease. Id 0 takes the log index, or the next free number above it.
     pub(crate) fn grant(
         &mut self,
         id: LeaseId,
@@ -113,7 +113,7 @@ impl Leases {
         }
     }
 
-    /// Whether a key may name this lease; "none" always works.
+    /// Whether a key may be attached to this lease. Id 0 means no lease and is always valid.
     pub(crate) fn attachable(&self, id: LeaseId) -> bool {
         id == LeaseId(0) || self.by_id.contains_key(&id)
     }

@@ -38,7 +38,7 @@ pub struct KeyValue {
     pub mod_revision: Revision,
     /// 1 at creation, plus one with each put.
     pub version: u64,
-    /// The lease this key ends with.
+    /// The lease that the key is attached to.
     pub lease: LeaseId,
 }
 
@@ -307,7 +307,7 @@ impl KeyRange {
     }
 }
 
-/// The first key after all keys that begin with `prefix`; `None` when there is none.
+/// The first key after all keys with this prefix; `None` if there is none.
 fn prefix_end(prefix: &[u8]) -> Option<Bytes> {
     let last = prefix.iter().rposition(|&b| b != 0xff)?;
     let mut end = prefix[..=last].to_vec();

@@ -30,12 +30,12 @@ impl Omitted {
 #[derive(Clone, Debug)]
 pub struct Undo {
     range: KeyRange,
-    /// Of each key what its first change replaced.
+    /// For each key, the version that its first change replaced.
     before: BTreeMap<Bytes, Option<KeyValue>>,
 }
 
 impl Undo {
-    /// Nothing seen yet.
+    /// Starts without changes.
     pub fn new(range: KeyRange) -> Self {
         Self { range, before: BTreeMap::new() }
     }

@@ -14,7 +14,7 @@ impl Query {
         self.answer_with(found, KeyValue::clone)
     }
 
-    /// The same from what `read` makes key-values of.
+    /// As [`Self::answer`], converting each found item with `read`.
     pub(crate) fn answer_with<'a, V: 'a>(
         &self,
         mut found: impl Iterator<Item = &'a V>,

@@ -23,7 +23,8 @@ impl Revision {
         if wall_ms >= EARLIEST_MS && micros > self.0 {
             return Self(micros);
         }
-        // The clock is wrong, or was at an earlier recovery. It still tells recoveries apart.
+        // The clock is wrong, or was wrong at an earlier recovery. It still varies between
+        // recoveries, so it keeps their revisions apart.
         Self(self.0.saturating_add(BUMP + micros % MAX_SPREAD))
     }
 }
@@ -33,7 +34,7 @@ mod tests {
     use super::*;
 
     const NOW: u64 = 1_800_000_000_000;
-    /// More than a store makes in a second.
+    /// An upper bound of a store's writes per second.
     const WRITES: u64 = 500_000;
 
     #[test]

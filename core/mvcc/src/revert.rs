@@ -28,7 +28,7 @@ pub trait RevertPolicy {
     fn is_same(&self, now: &[u8], then: &[u8]) -> bool;
 }
 
-/// A key that is written, and when its object came into being: what owns others is older.
+/// A key to write, with its object's creation revision. Owners are older than their dependents.
 struct Put {
     created: Revision,
     kv: KeyValue,
@@ -67,7 +67,7 @@ impl Keyspace {
     }
 }
 
-/// More than an operation takes besides its key and its value.
+/// An upper bound of an encoded operation's size, excluding its key and value.
 const ROOM: usize = 32;
 
 fn deletion(kv: &KeyValue) -> Op {
@@ -120,7 +120,8 @@ mod tests {
     use super::*;
     use crate::command::Command;
 
-    /// Values are of one object if they begin with the same byte; `~` keys are about the present.
+    /// Values with the same first byte are the same object. Keys that start with `~` are not
+    /// reverted.
     struct FirstByte;
 
     impl RevertPolicy for FirstByte {
@@ -170,7 +171,7 @@ mod tests {
         let before = now.revision();
         let revert = now.revert(&then, &FirstByte, 1 << 20);
         assert_eq!((revert.created, revert.changed, revert.deleted), (2, 2, 1));
-        // What another object was goes first, and what owns others comes before them.
+        // Replaced objects are deleted first, and owners are restored before their dependents.
         let keys: Vec<Vec<Op>> = revert.txns.iter().map(|txn| txn.success.clone()).collect();
         let back =
             vec![put("z-owner", "o1"), put("a-owned", "p1"), put("other", "x1"), put("same", "y1")];

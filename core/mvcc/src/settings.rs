@@ -13,14 +13,14 @@ use bytes::Bytes;
 
 use crate::command::Refusal;
 
-/// The facts, by key.
+/// The settings, by key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     version: u64,
     entries: BTreeMap<Bytes, Bytes>,
 }
 
-/// A change of some facts.
+/// A change of some settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
     /// The settings version that it was validated against.
@@ -40,7 +40,7 @@ impl Settings {
         self.entries.get(key)
     }
 
-    /// The facts whose keys begin with `prefix`, in key order.
+    /// The settings whose keys begin with `prefix`, in key order.
     pub fn iter<'a>(&'a self, prefix: &'a [u8]) -> impl Iterator<Item = (&'a Bytes, &'a Bytes)> {
         let bounds = (Bound::Included(prefix), Bound::Unbounded);
         let from = self.entries.range::<[u8], _>(bounds);

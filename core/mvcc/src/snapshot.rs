@@ -18,7 +18,7 @@ use crate::past::Omitted;
 use crate::time::Mark;
 use crate::version::Version;
 
-/// The numbers of a state.
+/// The metadata of a snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Meta {
     /// Index of the last applied log entry.
@@ -34,7 +34,7 @@ pub struct Meta {
 /// One piece of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Item {
-    /// The numbers; first.
+    /// The metadata. It is the first item.
     Meta(Meta),
     /// A lease without its keys (they follow from the key-values).
     Lease {
@@ -59,7 +59,7 @@ pub enum Item {
     Base(Version),
     /// A change after the floor, in order of revision.
     Change {
-        /// When.
+        /// The revision of the change.
         revision: Revision,
         /// The key.
         key: Bytes,
@@ -79,14 +79,14 @@ pub enum Item {
 #[derive(Clone, Debug)]
 pub struct Walk {
     meta: Meta,
-    /// Which of a keyspace's states it is through.
+    /// The keyspace's generation when the walk began.
     replaced: u64,
     stage: Stage,
 }
 
 #[derive(Clone, Debug)]
 enum Stage {
-    /// What has to be of one moment, and is small.
+    /// The small items that must be captured at one instant.
     Head(Vec<Item>),
     /// The keys after this one.
     Base(Option<Bytes>),
@@ -94,9 +94,9 @@ enum Stage {
     Changes(Revision),
 }
 
-/// How many keys a piece of a snapshot looks at.
+/// The number of keys scanned per batch of a snapshot.
 const PIECE_KEYS: usize = 1024;
-/// What the changes of a piece weigh.
+/// The size of one batch of changes, in bytes.
 const PIECE_BYTES: usize = 256 << 10;
 
 /// Rebuilds a state out of items.
@@ -110,7 +110,7 @@ pub struct Restore {
 pub enum RestoreError {
     /// The metadata item is not first, or appears twice.
     Meta,
-    /// A key-value contradicts the numbers or the order.
+    /// A key-value contradicts the metadata or is out of order.
     Order,
 }
 
@@ -143,7 +143,6 @@ impl Keyspace {
         }
     }
 
-    /// The numbers of the state.
     pub(crate) fn meta(&self) -> Meta {
         let (index, revision) = (self.index, self.revision);
         Meta { index, revision, compacted: self.compacted, floor: self.floor() }

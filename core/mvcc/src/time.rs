@@ -54,7 +54,7 @@ impl Marks {
         self.0.get(later).map(|mark| mark.revision)
     }
 
-    /// Drops what says nothing about revisions from `floor` on.
+    /// Drops the marks that date only revisions before `floor`.
     pub(crate) fn forget(&mut self, floor: Revision) {
         while self.0.get(1).is_some_and(|second| second.revision < floor) {
             self.0.pop_front();

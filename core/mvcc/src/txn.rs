@@ -14,7 +14,7 @@ use crate::model::{
 };
 use crate::version::Version;
 
-/// Which branch each transaction takes, in the order they run.
+/// The branch that each nested transaction takes, in execution order.
 type Path = Vec<bool>;
 
 impl Keyspace {
@@ -32,7 +32,8 @@ impl Keyspace {
         Ok(response)
     }
 
-    /// Judges the guards along the way the transaction will take, and refuses what would fail.
+    /// Evaluates the guards along the transaction's path, and refuses it if an operation would
+    /// fail.
     fn decide(&self, txn: &Txn, path: &mut Path) -> Result<(), Refusal> {
         let holds = txn.compare.iter().all(|compare| self.holds(compare));
         path.push(holds);
@@ -48,8 +49,8 @@ impl Keyspace {
         })
     }
 
-    /// Whether a revision can be read, as far as the log says so: what memory holds besides is
-    /// different on each member and after each start, and must not decide what is written.
+    /// Checks that a revision is readable, using only replicated state. The history in memory
+    /// differs between members and restarts, so it must not affect a write.
     fn settled(&self, at: Revision) -> Result<(), Refusal> {
         match at {
             at if at > self.revision => Err(Refusal::FutureRevision(self.revision)),
@@ -149,8 +150,8 @@ impl Keyspace {
         TxnResponse { revision: self.revision, succeeded, responses }
     }
 
-    /// Answers a query that [`Keyspace::decide`] found readable; the newest versions are those
-    /// written before it in its transaction.
+    /// Runs a query that [`Keyspace::decide`] has validated. It sees the earlier writes of its
+    /// transaction.
     fn read_inside(&self, query: &Query) -> RangeResult {
         match query.at {
             Revision(0) => query.answer_with(self.live(&query.range), Version::kv),
@@ -173,7 +174,7 @@ fn branch(txn: &Txn, succeeded: bool) -> &[Op] {
     if succeeded { &txn.success } else { &txn.failure }
 }
 
-/// Writes the final revision into the answer and the answers nested in it.
+/// Sets the final revision in a response and in its nested responses.
 fn stamp(response: &mut TxnResponse, revision: Revision) {
     response.revision = revision;
     for nested in &mut response.responses {
@@ -184,7 +185,7 @@ fn stamp(response: &mut TxnResponse, revision: Revision) {
 }
 
 impl Compare {
-    /// Judges one key; `None` is a missing one.
+    /// Evaluates the comparison for one key; `None` is a missing key.
     fn holds_for(&self, found: Option<&Version>) -> bool {
         let ordering = match (&self.target, found) {
             (CompareTarget::Value(_), None) => return false,

@@ -13,9 +13,9 @@ use bytes::{Buf as _, Bytes};
 use crate::codec::Parts;
 use crate::model::{KeyValue, LeaseId, Revision};
 
-/// What stands before the key.
+/// The size of the header that precedes the key.
 const HEAD: usize = 36;
-/// What an allocation costs beside what is in it: two counts, and the allocator's part.
+/// The overhead of an allocation: two reference counts and the allocator's metadata.
 const ALLOCATION: usize = 24;
 
 /// A version of a key, or a tombstone. Clones share it.
@@ -33,7 +33,7 @@ impl Version {
         Self::new([revision.0, 0, 0, 0], key, &[])
     }
 
-    /// The version that a put makes of the one that is there.
+    /// The version that a put creates on top of `old`.
     pub(crate) fn put(
         revision: Revision,
         old: Option<&Self>,
@@ -75,7 +75,7 @@ impl Version {
         Revision(self.number(0))
     }
 
-    /// The revision at which the key came into being (again).
+    /// The key's create revision.
     pub(crate) fn created(&self) -> Revision {
         Revision(self.number(1))
     }
@@ -117,7 +117,7 @@ impl Version {
         }
     }
 
-    /// The version of these [`Version::parts`].
+    /// The inverse of [`Version::parts`].
     pub(crate) fn from_parts(
         Parts(key, value, [create, revision, count, lease]): &Parts<'_>,
     ) -> Self {
@@ -134,7 +134,7 @@ impl Version {
     }
 }
 
-/// What holding a version costs, beside the handles of it.
+/// The memory cost of a version, excluding the pointers to it.
 pub(crate) fn weight(key: usize, value: usize) -> usize {
     ALLOCATION + HEAD + key + value
 }

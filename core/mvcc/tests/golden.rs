@@ -117,7 +117,7 @@ impl Script {
         self.apply(Command::Txn(txn))
     }
 
-    /// `settings VERSION KEY=VALUE KEY= …`: a change; without a version: what they are.
+    /// `settings VERSION KEY=VALUE KEY= …` changes settings. Without a version, it prints them.
     fn settings(&mut self, line: &str) -> String {
         let mut words = line.split_whitespace().skip(1);
         let Some(expect) = words.next() else {
@@ -150,7 +150,7 @@ impl Script {
         }
     }
 
-    /// `auto off|periodic MS|revisions N`: begins to count at 0.
+    /// `auto off|periodic MS|revisions N`: starts a compactor at time 0.
     fn auto(&mut self, line: &str) -> String {
         let mode = match line.split_whitespace().nth(1).unwrap() {
             "periodic" => AutoCompaction::Periodic(number(line, 2)),
@@ -171,7 +171,7 @@ impl Script {
         format!("compact {:?}, next {:?}\n", wanted.map(|at| at.0), self.compactor.deadline())
     }
 
-    /// `admit BUDGET OPERATION`: judged with bytes beyond those held.
+    /// `admit BUDGET OPERATION`: the budget is in addition to the bytes in use.
     fn admit(&mut self, words: &mut Words<'_>) -> String {
         let room: usize = words.nth(1).unwrap().parse().unwrap();
         let txn = match op(words) {
@@ -199,7 +199,7 @@ impl Script {
         }
     }
 
-    /// Through a snapshot and its bytes; what can be seen must not change.
+    /// Round-trips the state through an encoded snapshot.
     fn restart(&mut self) -> String {
         let mut restore = Restore::new();
         for item in self.keyspace.snapshot() {

@@ -7,7 +7,7 @@ use knarr_mvcc_core::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-/// Long beginnings in common, short differences, ends at any place, zeros.
+/// Keys with long common prefixes, short differences, any length and zero bytes.
 fn key() -> impl Strategy<Value = Bytes> {
     let registry = (0..3u8, 0..400u32).prop_map(|(kind, n)| format!("/registry/{kind}s/{n:04}"));
     let short = vec(prop_oneof![Just(0u8), Just(b'a'), Just(0xff)], 1..12);
@@ -17,7 +17,7 @@ fn key() -> impl Strategy<Value = Bytes> {
 #[derive(Clone, Debug)]
 enum Step {
     Put(Bytes),
-    /// So many keys after one another.
+    /// A run of this many consecutive keys.
     Run(Bytes, u32),
     Delete(KeyRange),
     Forget,

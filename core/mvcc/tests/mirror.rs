@@ -19,7 +19,7 @@ fn mirror_ignores_replayed_events() {
     for (index, line) in (1..).zip(ALL.lines()) {
         let txn = script::txn(&mut script::words(line));
         original.apply(index, &Command::Txn(txn)).unwrap();
-        // From the beginning each time: what it knows already must not count twice.
+        // Replays from the start each time: known events must not be applied twice.
         let told = original.events(&all, start, original.revision(), usize::MAX).unwrap().events;
         for step in told.chunk_by(|a, b| a.revision == b.revision) {
             let changes = step.iter().map(|event| (event.key.clone(), event.new.clone()));

@@ -89,7 +89,7 @@ enum Step {
     Compact(u64),
     Trim(usize),
     Forget(usize, usize),
-    /// With so many bytes of history, and that above a revision in any case.
+    /// A restart that keeps this many bytes of history, and all history above this revision.
     Restart(usize, u64),
 }
 

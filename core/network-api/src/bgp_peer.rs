@@ -64,7 +64,7 @@ struct Spec {
     node_selector: Selector,
 }
 
-/// What a selector selects, where none selects everything.
+/// A label selector. An absent one selects everything.
 struct Selector(Option<LabelSelector>);
 
 impl Default for Selector {
@@ -80,12 +80,12 @@ fn selector<'de, D: Deserializer<'de>>(from: D) -> Result<Selector, D::Error> {
     })
 }
 
-/// BGP's own.
+/// The standard BGP port.
 fn port() -> u16 {
     179
 }
 
-/// With a sign of life every three seconds, as is usual inside data centres.
+/// Gives a keep-alive every three seconds, as is usual inside data centres.
 fn hold_seconds() -> u16 {
     9
 }

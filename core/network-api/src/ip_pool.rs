@@ -17,7 +17,7 @@ use knarr_api_core::{LabelSelector, Resource};
 
 /// The resource.
 pub const IP_POOLS: Resource = Resource::new("network.knarr.io/v1", "ippools");
-/// Blocks with addresses that nobody can have; [`Class::unusable`] says why.
+/// The ranges that cannot be assigned; [`Class::unusable`] gives the reason.
 const UNUSABLE: [&str; 8] = [
     "0.0.0.0/8",
     "127.0.0.0/8",
@@ -80,7 +80,7 @@ impl AddressRange {
 
     /// Whether an address is in it.
     pub fn contains(&self, address: IpAddr) -> bool {
-        // Addresses of different families never lie between each other.
+        // All IPv4 addresses sort before all IPv6 ones, so families never mix in a range.
         (self.first..=self.last).contains(&address)
     }
 
@@ -259,7 +259,7 @@ impl From<Object> for IpPool {
         let communities = communities.filter_map(read).collect();
         let local_preference =
             spec.bgp.local_preference.unwrap_or(BgpPath::default().local_preference);
-        // A selector that cannot be read must not count as one that selects everything.
+        // An invalid selector must not select everything.
         let mut selector = |name: &str, selector: &Value| match selector {
             Value::Null => LabelSelector::default(),
             selector => LabelSelector::from_object(selector).unwrap_or_else(|| {

@@ -48,7 +48,7 @@ pub struct Rule {
 pub enum Peer {
     /// Pods.
     Pods(PodPeers),
-    /// A range of addresses, without some.
+    /// A CIDR with exceptions.
     Block(Cidr, Vec<Cidr>),
 }
 
@@ -79,7 +79,7 @@ pub struct Port {
 /// Numbers of ports.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Numbers {
-    /// From the first to the last.
+    /// An inclusive port range.
     Range(u16, u16),
     /// A named port, resolved on the destination Pod.
     Named(Box<str>),
@@ -153,8 +153,8 @@ impl From<RawRule> for Rule {
     }
 }
 
-/// A port that has a name is a Pod's: a rule of egress without peers that has such ports allows
-/// them with all Pods, and its other ports with everybody.
+/// Named ports exist only on Pods. So an egress rule without peers is split: its named ports apply
+/// to all Pods, and its other ports to all addresses.
 fn to_pods(rule: Rule) -> Vec<Rule> {
     let is_named = |port: &Port| matches!(port.numbers, Numbers::Named(_));
     if !rule.peers.is_empty() || !rule.ports.iter().any(is_named) {
@@ -172,7 +172,7 @@ impl Peer {
             let range = |text: &Value| text.as_str()?.parse::<Cidr>().ok();
             let except = peer["ipBlock"]["except"].as_array().into_iter().flatten();
             let except: Option<Vec<Cidr>> = except.map(range).collect();
-            // What cannot be read allows nobody.
+            // An invalid block allows nothing.
             let nobody = || Cidr::new(Ipv4Addr::UNSPECIFIED.into(), 32).expect("32 bits");
             return match range(&peer["ipBlock"]["cidr"]).zip(except) {
                 Some((cidr, except)) => Self::Block(cidr, except),
@@ -192,8 +192,8 @@ impl Peer {
     }
 }
 
-/// The same for what is the same. By FNV-1a: whoever makes two of their own peers the same has only
-/// themselves to blame.
+/// A stable id: the FNV-1a hash of the JSON. A deliberate collision affects only its author's own
+/// peers.
 pub(crate) fn id(said: &Value) -> String {
     format!("{:016x}", fnv64a(said.to_string().as_bytes()))
 }

@@ -28,7 +28,7 @@ impl<A: Clone + PartialEq> AddressBook<A> {
         self.announced.insert(member, addresses);
     }
 
-    /// A member's connection has ended.
+    /// Forgets the advertised addresses when a member disconnects.
     pub fn withdraw(&mut self, member: MemberId) {
         self.announced.remove(&member);
     }

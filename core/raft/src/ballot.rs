@@ -7,26 +7,26 @@
 use crate::message::{Body, Campaign, Message};
 use crate::term::{MemberId, Millis, Position, Term};
 
-/// A voter's promises.
+/// A voter's election state.
 #[derive(Clone, Debug)]
 pub(crate) struct Ballot {
     pub(crate) id: MemberId,
     pub(crate) term: Term,
-    /// Who has this term's vote.
+    /// The candidate that it voted for in this term.
     pub(crate) vote: Option<MemberId>,
-    /// Who leads this term, as far as is known.
+    /// The leader of this term, if known.
     pub(crate) leader: Option<MemberId>,
-    /// When a leader was last heard of, and which member it was.
+    /// The time of the last message from a leader, and that leader.
     pub(crate) heard_at: Millis,
     pub(crate) heard_from: Option<MemberId>,
-    /// Of which term it was, and how many transfers it had given up.
+    /// That leader's term, and its number of abandoned transfers.
     heard_of: (Term, u64),
     election_timeout: Millis,
 }
 
 impl Ballot {
-    /// A voter that starts. What it promised before is forgotten, so it takes the most that it may
-    /// have promised: that a leader was heard of just now.
+    /// A voter at startup. It may have granted a lease before the restart, so it acts as if it had
+    /// just heard from a leader.
     pub(crate) fn new(
         id: MemberId,
         (term, vote): (Term, Option<MemberId>),
@@ -44,7 +44,7 @@ impl Ballot {
         (self.term, self.vote, self.leader) = (term, None, None);
     }
 
-    /// Hears of this term's leader.
+    /// Records a message from this term's leader.
     pub(crate) fn hear(&mut self, now: Millis, leader: MemberId, transfers: Option<u64>) {
         (self.leader, self.heard_from) = (Some(leader), Some(leader));
         self.heard_at = now;
@@ -52,7 +52,7 @@ impl Ballot {
         self.heard_of = (self.term, transfers.unwrap_or(before));
     }
 
-    /// Whether the promise to a leader forbids a vote.
+    /// Whether the lease granted to a leader forbids a vote.
     pub(crate) fn is_bound(&self, now: Millis, term: Term, transfer: Option<u64>) -> bool {
         let (led, transfers) = self.heard_of;
         let is_released = transfer.is_some_and(|given_up| {
@@ -61,8 +61,8 @@ impl Ballot {
         now < self.heard_at + self.election_timeout && !is_released
     }
 
-    /// Answers a request for a vote. `last` is the end of the voter's own log. A granted vote must
-    /// be durable before the answer leaves.
+    /// Answers a vote request. `last` is the end of the voter's log. A granted vote must be durable
+    /// before the response is sent.
     pub(crate) fn answer(
         &mut self,
         now: Millis,
@@ -90,7 +90,7 @@ impl Ballot {
         if granted && campaign == Campaign::Vote {
             self.vote = Some(request.from);
         }
-        // A pre-vote is for a term that nobody is in yet; a refusal tells the candidate of ours.
+        // A granted pre-vote echoes the hypothetical term; a rejection carries the current one.
         let term = if granted { request.term } else { self.term };
         Some(Message {
             from: self.id,

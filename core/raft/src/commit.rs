@@ -69,8 +69,8 @@ impl Raft {
         self.lead.progress.get(&id).map_or(0, |progress| progress.match_index)
     }
 
-    /// Whether a member keeps up, judged by what a majority has answered: a leader that hears
-    /// nobody is cut off itself, and takes nobody for lost.
+    /// Whether a member is in sync. Time is measured up to the last contact with a quorum, so that
+    /// a partitioned leader considers no member lost.
     pub(crate) fn is_synced(&self, id: MemberId) -> bool {
         let limit = self.heard_by_majority().saturating_sub(self.config.election_timeout);
         self.lead.progress.get(&id).is_some_and(|progress| {
@@ -79,7 +79,7 @@ impl Raft {
         })
     }
 
-    /// Since when a majority has not been heard of.
+    /// The time of the last contact with a quorum.
     pub(crate) fn heard_by_majority(&self) -> Millis {
         self.agreed(|progress| progress.heard_at)
     }
@@ -90,7 +90,7 @@ impl Raft {
         id == self.config.id || self.lead.progress.get(&id).is_some_and(is_heard)
     }
 
-    /// Whether it has answered this leader, not long ago.
+    /// Whether a member has recently responded to this leader.
     pub(crate) fn answers(&self, id: MemberId) -> bool {
         let has_answered = |peer: &Progress| peer.beat.round > 0;
         let answered = self.lead.progress.get(&id).is_some_and(has_answered);
@@ -116,9 +116,8 @@ impl Raft {
         self.membership().halves().map(agreed).min().unwrap_or(0)
     }
 
-    /// The highest index that enough data voters have. This leader always counts as in sync: what
-    /// is not on its disk may be on that of one member alone, which can be lost before anybody
-    /// notices.
+    /// The highest index that enough data voters have persisted. The leader always counts as in
+    /// sync: an entry that it lacks may be on a single member, whose loss could go unnoticed.
     pub(crate) fn copied(&self) -> u64 {
         let copied = |half: &Members| {
             let is_synced = |id: &MemberId| *id == self.config.id || self.is_synced(*id);
@@ -129,10 +128,10 @@ impl Raft {
         self.membership().halves().map(copied).min().unwrap_or(0)
     }
 
-    /// Commits what may be, and does what waited for it.
+    /// Advances the commit index, and runs the work that waited for it.
     pub(crate) fn advance_commit(&mut self) {
         let index = self.agreed(|progress| progress.match_index).min(self.copied());
-        // An entry of an earlier term may still be replaced, however many have it (§3.6.2).
+        // An entry of an earlier term may still be overwritten, even if a quorum has it (§3.6.2).
         if index > self.commit && self.log.term(index) == Some(self.term()) {
             let committed = self.log.slice(self.commit + 1, index, usize::MAX);
             let bytes = committed.iter().map(|entry| entry.payload.len()).sum();
@@ -146,8 +145,8 @@ impl Raft {
         self.advance_witnesses();
     }
 
-    /// Ends a joint change once it is committed. A leader that is no voter any more then hands over
-    /// (see [`Raft::tick`]).
+    /// Leaves joint consensus once the change is committed. A leader that is no longer a voter then
+    /// transfers leadership (see [`Raft::tick`]).
     fn leave_joint(&mut self) {
         let (since, membership) = self.log.membership();
         if since <= self.commit && membership.is_joint() {
@@ -168,7 +167,7 @@ impl Raft {
         let answering = || remaining().filter(|id| self.answers(*id));
         let candidates = answering().filter(|id| membership.may_lead(*id));
         let best = candidates.map(|id| self.matched(id)).max().unwrap_or(0);
-        // Only an entry of this term stands above whatever others may have left over.
+        // Only an entry of the current term beats every stale entry in an election.
         let is_best = best >= self.commit && self.log.term(best) == Some(self.term());
         let votes = |id: MemberId| match self.lead.progress.get(&id).map(|peer| &peer.state) {
             Some(ProgressState::Witness { told, .. }) => self.matched(id) > 0 && *told <= best,

@@ -13,7 +13,7 @@ pub enum ReadMode {
     /// Holds the tolerated clock drift in percent. Unsafe if a clock stops, as on a suspended
     /// machine.
     Lease {
-        /// The bound.
+        /// The tolerated clock drift, in percent.
         drift_percent: u8,
     },
 }
@@ -67,7 +67,7 @@ impl Config {
         Window { messages: self.inflight_messages, bytes: self.inflight_bytes }
     }
 
-    /// How long a leader may answer reads after it sent a heartbeat that a majority answered.
+    /// The duration of a leader lease, counted from sending a heartbeat that a quorum answered.
     pub(crate) fn lease(&self) -> Option<Millis> {
         let ReadMode::Lease { drift_percent } = self.reads else { return None };
         let drift = Millis::from(drift_percent.min(99));

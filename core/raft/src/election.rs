@@ -8,15 +8,15 @@ use crate::raft::{Raft, State};
 use crate::term::MemberId;
 
 impl Raft {
-    /// Whether it may lead, in an epoch that goes on. The newest membership may leave it out, and
-    /// yet only its log has that: then it leads until the others have it too (§4.2.2).
+    /// Whether it may campaign: it is not fenced, and is a voter in some open membership. One that
+    /// an uncommitted change removes must still lead until that change is committed (§4.2.2).
     pub(crate) fn may_campaign(&self) -> bool {
         let epoch = self.membership().epochs.last().map_or(0, |start| start.term.epoch());
         let mut open = self.log.open_memberships(self.commit);
         open.any(|membership| membership.may_lead(self.config.id)) && epoch == self.term().epoch()
     }
 
-    /// Asks everybody for a vote, itself too.
+    /// Requests votes from all voters, including itself.
     pub(crate) fn campaign(&mut self, campaign: Campaign, transfer: Option<u64>) {
         self.put_off_campaign();
         self.votes.clear();
@@ -36,7 +36,8 @@ impl Raft {
         let voters = self.others();
         for to in voters {
             let request = Message { term: next, ..self.message(to, request.clone()) };
-            // A candidate that forgets its term in a crash could vote in it for somebody else.
+            // The term must be durable first, or after a crash the candidate could vote twice in
+            // it.
             match campaign {
                 Campaign::PreVote => self.send(request),
                 Campaign::Vote => self.send_durable(request),
@@ -48,10 +49,10 @@ impl Raft {
         }
     }
 
-    /// Answers a candidate.
+    /// Answers a vote request.
     pub(crate) fn answer_request(&mut self, request: &Message) {
         if self.state == State::Leader {
-            // A leader hears of itself all the time.
+            // A leader is bound by its own lease.
             self.ballot.hear(self.now, self.config.id, Some(self.lead.transfers));
         }
         let term = self.term();
@@ -88,7 +89,7 @@ impl Raft {
         }
     }
 
-    /// The leader hands over.
+    /// Handles `TimeoutNow`: campaigns at once, unless the transfer was abandoned.
     pub(crate) fn take_over(&mut self, transfers: u64) {
         let is_void = self.ballot.is_bound(self.now, self.term().next(), Some(transfers));
         if self.state == State::Follower && self.may_campaign() && !is_void {
@@ -96,8 +97,8 @@ impl Raft {
         }
     }
 
-    /// Leads, and appends an entry at once: nothing of an earlier term is committed but through one
-    /// of this term.
+    /// Becomes the leader and appends an entry at once: entries of earlier terms commit only
+    /// through one of the current term.
     pub(crate) fn become_leader(&mut self, first: Payload) {
         let previous = (self.ballot.heard_from, self.ballot.heard_at);
         self.state = State::Leader;

@@ -78,8 +78,8 @@ impl Restored {
     /// atomically. It never fails, even for a removed or fenced member.
     pub fn force(self, own: MemberId) -> (HardState, Entry) {
         let mut raft = Raft::new(Config::new(own, 0), self, 0);
-        // After a force without a new epoch, equal positions may name different entries: the
-        // others must keep nothing of their logs.
+        // After a forced start without a new epoch, equal positions may name different entries, so
+        // the other members must discard their whole logs.
         match raft.membership().is_only(own) && raft.membership().epochs.is_empty() {
             true => raft.begin_epoch(0, Position::default()),
             false => raft.begin_epoch(raft.commit, raft.log.last()),
@@ -100,14 +100,14 @@ impl Raft {
         self.epoch
     }
 
-    /// A member that has nothing belongs to whoever speaks to it first.
+    /// An empty member adopts the epoch of the first message that it receives.
     pub(crate) fn join_epoch(&mut self) {
         if self.log.last().index == 0 && self.membership().members.is_empty() {
             self.epoch = self.term().epoch();
         }
     }
 
-    /// Finds out where the newer epoch parted from this member's log.
+    /// Finds the index at which the newer epoch diverged from this member's log.
     pub(crate) fn learn_fence(&mut self, epochs: &[EpochStart]) {
         let own = &self.membership().epochs;
         let theirs = epochs.iter().filter(|start| !own.contains(start));
@@ -115,7 +115,7 @@ impl Raft {
             true => start.last.index,
             false => start.committed.min(self.commit),
         });
-        // Two members may have been promoted, and this is the one that yields.
+        // After two concurrent promotions, this member's own epoch may have diverged earlier.
         let ours = own.iter().filter(|start| !epochs.contains(start)).map(|start| start.committed);
         let shared = theirs.chain(ours).min().unwrap_or(0).min(self.log.last().index);
         let fork = shared.min(self.applied);

@@ -8,7 +8,7 @@ use crate::ready::ReceivedPiece;
 use crate::term::{MemberId, Position};
 
 impl Raft {
-    /// Takes a message that only the leader of this term can send.
+    /// Handles a message that only the leader of this term can send.
     pub(crate) fn obey(&mut self, message: Message) {
         let from = message.from;
         let transfers = match &message.body {
@@ -45,7 +45,7 @@ impl Raft {
         self.leader_commit = self.leader_commit.max(commit);
         let index = entries.last().map_or(prev.index, |entry| entry.position.index);
         if prev.index < self.commit {
-            // An old message: what is committed is never looked at again.
+            // A stale message: committed entries are never compared again.
             return self.reply(from, Body::Matched { index: self.commit });
         }
         if !self.log.holds(prev) {
@@ -61,7 +61,7 @@ impl Raft {
         self.commit = self.commit.max(index);
     }
 
-    /// Takes a piece of a snapshot if it is the next one, and says which one is.
+    /// Accepts a snapshot chunk if it is the next one, and replies with the offset to send next.
     fn receive(&mut self, from: MemberId, piece: SnapshotPiece) {
         let position = piece.snapshot.position;
         if position.index <= self.commit {
@@ -94,7 +94,7 @@ impl Raft {
         );
     }
 
-    /// The log goes on after the snapshot.
+    /// Replaces the log with a completely received snapshot.
     fn install(&mut self, piece: &SnapshotPiece) {
         let index = piece.snapshot.position.index;
         self.received = None;
@@ -103,7 +103,7 @@ impl Raft {
         (self.commit, self.applied) = (index, index);
     }
 
-    /// A reply to nobody's heartbeat, which only says the term.
+    /// Answers a leader of an earlier term with the current term, so that it steps down.
     pub(crate) fn answer_late(&mut self, message: &Message) {
         if matches!(message.body, Body::Append { .. } | Body::Heartbeat { .. } | Body::Snapshot(_))
         {

@@ -12,21 +12,21 @@ use crate::raft::{Raft, State};
 use crate::read::Read;
 use crate::term::{MemberId, Millis, Position};
 
-/// After an attempt to hand over, so many election timeouts pass before the next; twice as many
-/// after each that failed, as writes wait meanwhile.
+/// Election timeouts between automatic leadership transfers. The interval doubles after each
+/// failure, because a transfer blocks writes.
 const HANDOVER_REST: Millis = 5;
 
-/// What only a leader has.
+/// The leader's volatile state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Leadership {
     pub(crate) progress: BTreeMap<MemberId, Progress>,
     pub(crate) heartbeat_at: Millis,
     pub(crate) round: u64,
-    /// To whom it hands over, and when it gives that up.
+    /// The target and the deadline of the leadership transfer in progress.
     pub(crate) transfer: Option<(MemberId, Millis)>,
-    /// How many transfers it has given up.
+    /// The number of abandoned transfers.
     pub(crate) transfers: u64,
-    /// When it may hand over of its own accord.
+    /// The earliest time for the next automatic transfer.
     handover_at: Millis,
     pub(crate) reads: Vec<Read>,
     pub(crate) uncommitted_bytes: usize,
@@ -38,8 +38,9 @@ impl Raft {
         self.membership().ids().filter(|id| *id != self.config.id).collect()
     }
 
-    /// Keeps a [`Progress`] of everybody in the newest membership. A voter has the benefit of the
-    /// doubt for an election timeout, except the leader `before`, whose silence began earlier.
+    /// Keeps a [`Progress`] for each member of the latest membership. A new one counts as
+    /// responsive for an election timeout, except the previous leader `before`, which was last
+    /// heard earlier.
     pub(crate) fn meet_members(&mut self, before: (Option<MemberId>, Millis)) {
         let (now, last) = (self.now, self.log.last().index);
         let membership = self.log.membership().1;
@@ -57,7 +58,7 @@ impl Raft {
         self.lead.handover_at = now + HANDOVER_REST * self.config.election_timeout;
     }
 
-    /// Appends an entry, and sends it without waiting for its own disk.
+    /// Appends an entry and replicates it without waiting for the local disk.
     pub(crate) fn append_own(&mut self, payload: Payload) {
         let position = Position { term: self.term(), index: self.log.last().index + 1 };
         self.lead.uncommitted_bytes += payload.len();
@@ -93,7 +94,7 @@ impl Raft {
         }
     }
 
-    /// Tells witnesses how far the log reaches on the disks of enough data members, and no further.
+    /// Advances the witnesses to the last position that enough data members have persisted.
     pub(crate) fn advance_witnesses(&mut self) {
         let index = self.copied();
         let last = Position { term: self.term(), index };
@@ -120,7 +121,7 @@ impl Raft {
         self.send_piece(to);
     }
 
-    /// Asks the shell for the next piece of a member's snapshot, if it is due.
+    /// Asks the shell to send a member the next snapshot chunk, if one is due.
     fn send_piece(&mut self, to: MemberId) {
         let (now, timeout) = (self.now, self.config.election_timeout);
         if let Some(progress) = self.lead.progress.get_mut(&to)
@@ -142,7 +143,7 @@ impl Raft {
         }
     }
 
-    /// What is due with each heartbeat.
+    /// Runs the leader's periodic work, once per heartbeat interval.
     pub(crate) fn tick(&mut self) {
         let (now, last) = (self.now, self.log.last().index);
         if let Some(own) = self.lead.progress.get_mut(&self.config.id) {
@@ -181,11 +182,11 @@ impl Raft {
         self.begin_reads();
     }
 
-    /// Takes an answer.
+    /// Handles a follower's message as the leader.
     pub(crate) fn lead(&mut self, message: Message) {
         let (from, now, last) = (message.from, self.now, self.log.last().index);
         let Some(progress) = self.lead.progress.get_mut(&from) else { return };
-        // Questions arrive also from where this leader is not heard.
+        // A member that cannot hear the leader may still send ReadIndex, so that proves no contact.
         if !matches!(message.body, Body::ReadIndex { .. }) {
             progress.heard_at = now;
         }
@@ -232,9 +233,9 @@ impl Raft {
         }
     }
 
-    /// Hands over to the voter of the highest priority; to any when its own disk no longer keeps
-    /// up, or when it is no voter any more. Then it leads until one has taken over: its log may be
-    /// the only one that all who are left would elect.
+    /// Transfers leadership to the voter with the highest priority, or to any voter if the local
+    /// disk lags or this member is no longer a voter. It keeps leading until then, because its log
+    /// may be the only one that the remaining voters would elect.
     fn hand_over(&mut self) {
         let (since, membership) = self.log.membership();
         let has_left = !membership.may_lead(self.config.id) && since <= self.commit;
@@ -280,7 +281,7 @@ impl Raft {
         may
     }
 
-    /// Tells the next leader to campaign once it has the whole log.
+    /// Sends `TimeoutNow` to the transfer target once it has the whole log.
     fn continue_transfer(&mut self) {
         let Some((to, _)) = self.lead.transfer else { return };
         let last = self.log.last().index;

@@ -8,23 +8,23 @@ use crate::membership::Membership;
 use crate::message::{Entry, Payload, Snapshot};
 use crate::term::{Position, Term};
 
-/// Entries after `before`. Only their end ever changes.
+/// The log entries after position `before`. Only the tail changes.
 #[derive(Clone, Debug)]
 pub(crate) struct Log {
     before: Position,
     entries: VecDeque<Entry>,
-    /// Handed out to be written, up to this index.
+    /// The last index that was handed out for persisting.
     saved: u64,
-    /// Durable up to this index.
+    /// The last index that is durable.
     pub(crate) durable: u64,
-    /// Counts truncations: what was durable before one says nothing about what came after.
+    /// The number of truncations. A write that completes across one does not advance `durable`.
     pub(crate) truncations: u64,
-    /// Memberships by the index they came with, oldest first; the first one is that of `before`.
+    /// Memberships with their log indexes, oldest first. The first is the one in force at `before`.
     memberships: Vec<(u64, Membership)>,
 }
 
 impl Log {
-    /// A log that was read from a disk.
+    /// Restores the log from persisted state.
     pub(crate) fn restore(snapshot: Snapshot, entries: Vec<Entry>) -> Self {
         let mut log = Self {
             before: snapshot.position,
@@ -40,7 +40,7 @@ impl Log {
         log
     }
 
-    /// Begins anew after a snapshot, which is still to be written.
+    /// Restarts the log after a snapshot that is not yet persisted.
     pub(crate) fn reset(&mut self, snapshot: Snapshot) {
         let truncations = self.truncations + 1;
         *self = Self { truncations, durable: 0, ..Self::restore(snapshot, Vec::new()) };
@@ -50,7 +50,7 @@ impl Log {
         self.entries.back().map_or(self.before, |entry| entry.position)
     }
 
-    /// The term of an entry, or of the one before the first.
+    /// The term at an index, including that of `before`.
     pub(crate) fn term(&self, index: u64) -> Option<Term> {
         if index == self.before.index {
             return Some(self.before.term);
@@ -71,7 +71,7 @@ impl Log {
         self.entries.get(usize::try_from(at).ok()?)
     }
 
-    /// Entries from one index to another, both among them: at least one, then up to `bytes`.
+    /// The entries in `from..=to` up to a total of `bytes`, but at least one.
     pub(crate) fn slice(&self, from: u64, to: u64, mut bytes: usize) -> Vec<Entry> {
         let entries = (from..=to).map_while(|index| self.get(index));
         let fits = |entry: &&Entry| {
@@ -82,7 +82,6 @@ impl Log {
         entries.take_while(fits).cloned().collect()
     }
 
-    /// Adds an entry at the end.
     pub(crate) fn push(&mut self, entry: Entry) {
         debug_assert_eq!(entry.position.index, self.last().index + 1, "the log has no gap");
         if let Payload::Membership(membership) = &entry.payload {
@@ -91,8 +90,8 @@ impl Log {
         self.entries.push_back(entry);
     }
 
-    /// Adds a leader's entries, which begin after one that is here. What contradicts them goes;
-    /// what is here already stays, as the message may be an old one.
+    /// Appends a leader's entries after a matching one. Conflicting entries are truncated. Matching
+    /// ones stay, because the message may be stale.
     pub(crate) fn merge(&mut self, entries: Vec<Entry>) {
         for entry in entries {
             if self.holds(entry.position) {
@@ -113,19 +112,19 @@ impl Log {
         self.truncations += 1;
     }
 
-    /// Whether there are entries that nobody was told to write.
+    /// Whether some entries were not yet handed out for persisting.
     pub(crate) fn has_unsaved(&self) -> bool {
         self.saved < self.last().index
     }
 
-    /// Entries to write; each is given once.
+    /// Returns the entries to persist, each only once.
     pub(crate) fn take_unsaved(&mut self) -> Vec<Entry> {
         let entries = self.slice(self.saved + 1, self.last().index, usize::MAX);
         self.saved = self.last().index;
         entries
     }
 
-    /// Forgets entries up to an index.
+    /// Discards the entries up to an index.
     pub(crate) fn compact(&mut self, to: u64) {
         let Some(before) = self.position(to) else { return };
         let gone = (to - self.before.index) as usize;
@@ -135,27 +134,27 @@ impl Log {
         self.memberships.drain(..newer.saturating_sub(1));
     }
 
-    /// The newest membership, which counts, and the index it came with.
+    /// The latest membership, which is in force even if uncommitted, and its log index.
     pub(crate) fn membership(&self) -> (u64, &Membership) {
         let (index, membership) = self.memberships.last().expect("there is always one");
         (*index, membership)
     }
 
-    /// The memberships that may count for somebody: the last committed one, and those after it.
+    /// The memberships that some member may be using: the last committed one and all later ones.
     pub(crate) fn open_memberships(&self, commit: u64) -> impl Iterator<Item = &Membership> {
         let settled = self.memberships.partition_point(|(index, _)| *index <= commit);
         self.memberships[settled.saturating_sub(1)..].iter().map(|(_, membership)| membership)
     }
 
-    /// The snapshot that the state after an index is.
+    /// The snapshot metadata for the state after an index.
     pub(crate) fn snapshot(&self, index: u64) -> Option<Snapshot> {
         let position = self.position(index)?;
         let at = self.memberships.partition_point(|(since, _)| *since <= index).checked_sub(1)?;
         Some(Snapshot { position, membership: self.memberships[at].1.clone() })
     }
 
-    /// The last position that may be in a log in which `limit` is the next to be tried: not after
-    /// it, and not of a later term.
+    /// The last position whose index and term do not exceed `limit`'s: the best candidate for a
+    /// match.
     pub(crate) fn last_up_to(&self, limit: Position) -> Position {
         let mut index = limit.index.min(self.last().index);
         while index > self.before.index && self.term(index) > Some(limit.term) {

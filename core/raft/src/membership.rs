@@ -11,11 +11,11 @@ use crate::term::{MemberId, Position, Term};
 /// The member's role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Has everything, votes, and may lead.
+    /// Replicates the log, votes, and may lead.
     Voter,
     /// Votes and keeps the log's position, but no commands. It never leads.
     Witness,
-    /// Has everything and is never counted: a member to be, or the follower in another city.
+    /// Replicates the log but counts in no quorum: a joining member, or a follower at another site.
     Learner,
 }
 
@@ -65,7 +65,7 @@ pub struct Membership {
 pub struct Damaged;
 
 impl Membership {
-    /// A group as it begins.
+    /// An initial membership.
     pub fn new(members: Members) -> Self {
         Self { members, ..Self::default() }
     }
@@ -115,7 +115,7 @@ impl Membership {
             && halves.all(|half| voters(half).filter(|id| agrees(*id)).count() >= quorum(half))
     }
 
-    /// Whether a change from one set of members to another needs both majorities for a while.
+    /// Whether a change to these members needs joint consensus.
     pub(crate) fn needs_joint(&self, members: &Members) -> bool {
         !voters(&self.members).eq(voters(members))
     }
@@ -182,7 +182,7 @@ pub(crate) fn data_voters(half: &Members) -> impl Iterator<Item = MemberId> {
     half.iter().filter(|(_, member)| member.role == Role::Voter).map(|(id, _)| *id)
 }
 
-/// How many voters are a majority.
+/// The size of a majority of the voters.
 pub(crate) fn quorum(half: &Members) -> usize {
     voters(half).count() / 2 + 1
 }

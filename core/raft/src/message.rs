@@ -95,7 +95,7 @@ pub struct Snapshot {
 pub enum Body {
     /// Requests a vote or pre-vote.
     RequestVote {
-        /// Whether it counts.
+        /// Pre-vote or real election.
         campaign: Campaign,
         /// The end of the candidate's log.
         last: Position,
@@ -103,18 +103,18 @@ pub enum Body {
         /// before. It releases voters from the leader's lease.
         transfer: Option<u64>,
     },
-    /// Answers it.
+    /// The response to `RequestVote`.
     Vote {
         /// The campaign that this answers.
         campaign: Campaign,
         /// Whether the candidate has the vote.
         granted: bool,
     },
-    /// Entries for a log.
+    /// AppendEntries.
     Append {
         /// The entry before them.
         prev: Position,
-        /// May be none: a probe, or news of the commit index.
+        /// Empty in a probe, or to announce the commit index.
         entries: Vec<Entry>,
         /// The leader's commit index.
         commit: u64,
@@ -137,7 +137,7 @@ pub enum Body {
         /// The last position of the follower's log that may match.
         hint: Position,
     },
-    /// The leader lives.
+    /// A leader's heartbeat.
     Heartbeat {
         /// The heartbeat round.
         beat: Beat,
@@ -148,7 +148,7 @@ pub enum Body {
         /// The starts of the group's epochs.
         epochs: Vec<EpochStart>,
     },
-    /// Answers it.
+    /// The response to `Heartbeat`.
     HeartbeatResponse {
         /// The heartbeat round.
         beat: Beat,
@@ -169,12 +169,12 @@ pub enum Body {
     },
     /// A follower requests a read index for a linearizable read.
     ReadIndex {
-        /// Names the request.
+        /// The request's id.
         context: u64,
     },
-    /// Answers it.
+    /// The response to `ReadIndex`.
     ReadIndexResponse {
-        /// Names the request.
+        /// The request's id.
         context: u64,
         /// The state after this index may be read.
         index: u64,

@@ -5,36 +5,35 @@ use alloc::collections::VecDeque;
 use crate::message::{Beat, Snapshot};
 use crate::term::Millis;
 
-/// How a member is sent entries.
+/// The replication mode of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ProgressState {
-    /// Nobody knows what it has: one message, then its answer is waited for.
+    /// Its match index is unknown, so only one message is in flight at a time.
     Probe {
-        /// Whether one is on the way.
+        /// Whether that message is in flight.
         is_sent: bool,
     },
-    /// Entries are sent ahead of its answers.
+    /// Entries are pipelined.
     Replicate,
-    /// It is behind the log.
+    /// It is behind the start of the log, and receives a snapshot.
     Snapshot {
-        /// What it is sent.
+        /// The snapshot being sent.
         snapshot: Snapshot,
-        /// What it has of that.
+        /// The number of bytes that it has acknowledged.
         offset: u64,
-        /// When it was sent the piece after that, which it should answer within an election
-        /// timeout.
+        /// When the next chunk was sent. It is resent after an election timeout.
         sent_at: Option<Millis>,
     },
-    /// It is a witness, and told positions instead.
+    /// A witness receives positions instead of entries.
     Witness {
-        /// The last one it was told: it may have that, whether it answered or not.
+        /// The last index sent. The witness may have stored it even without a response.
         told: u64,
-        /// Whether that should have been answered by now.
+        /// Whether the response is overdue.
         is_lost: bool,
     },
 }
 
-/// How much may be on the way.
+/// The limits on messages in flight.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Window {
     pub(crate) messages: usize,
@@ -44,26 +43,26 @@ pub(crate) struct Window {
 /// A leader's view of one member.
 #[derive(Clone, Debug)]
 pub(crate) struct Progress {
-    /// It has everything up to here, durably.
+    /// The highest index that it has persisted.
     pub(crate) match_index: u64,
-    /// What it is sent next.
+    /// The next index to send.
     pub(crate) next_index: u64,
     pub(crate) state: ProgressState,
-    /// Messages on the way: the last index and the bytes of each.
+    /// The last index and the size of each message in flight.
     inflight: VecDeque<(u64, usize)>,
     inflight_bytes: usize,
-    /// When it last answered.
+    /// The time of its last response.
     pub(crate) heard_at: Millis,
-    /// The newest heartbeat it answered.
+    /// The latest heartbeat that it answered.
     pub(crate) beat: Beat,
-    /// The log's end at a moment. When the member has that, it had everything at that moment.
+    /// A sample of the leader's last index and its time. A member that reaches the index was in
+    /// sync at that time.
     mark: (u64, Millis),
-    /// The last moment of which it has everything, if there was one.
+    /// The last time at which it was in sync, if any.
     pub(crate) synced_at: Option<Millis>,
 }
 
 impl Progress {
-    /// A member that was last heard of, and taken for up to date, at these moments.
     pub(crate) fn new(
         state: ProgressState,
         mark: (u64, Millis),
@@ -83,7 +82,7 @@ impl Progress {
         }
     }
 
-    /// Whether nothing may be sent before an answer comes.
+    /// Whether sending must wait for a response.
     pub(crate) fn is_paused(&self, window: Window) -> bool {
         match self.state {
             ProgressState::Probe { is_sent } => is_sent,
@@ -94,7 +93,7 @@ impl Progress {
         }
     }
 
-    /// Notes that entries up to `last` are on the way.
+    /// Records that entries up to `last` are in flight.
     pub(crate) fn sent(&mut self, last: u64, bytes: usize) {
         match &mut self.state {
             ProgressState::Probe { is_sent } => *is_sent = true,
@@ -116,7 +115,8 @@ impl Progress {
         }
     }
 
-    /// An answer to a heartbeat says that messages before it arrived, or never will.
+    /// A heartbeat response means that earlier messages have arrived or are lost, so sending
+    /// resumes.
     pub(crate) fn resume(&mut self) {
         match &mut self.state {
             ProgressState::Probe { is_sent } => *is_sent = false,
@@ -129,7 +129,7 @@ impl Progress {
         }
     }
 
-    /// The member has everything up to an index. Whether that is news.
+    /// Records an acknowledged index. Returns whether the match index advanced.
     pub(crate) fn matched(&mut self, index: u64) -> bool {
         let is_news = index > self.match_index;
         self.match_index = self.match_index.max(index);
@@ -147,7 +147,8 @@ impl Progress {
         is_news
     }
 
-    /// The entry before `rejected + 1` is not there; `hint` may be. Whether that is news.
+    /// Records that the member lacks entry `rejected` but may have `hint`. Returns false if the
+    /// rejection is stale.
     pub(crate) fn rejected(&mut self, rejected: u64, hint: u64) -> bool {
         let is_news = match self.state {
             ProgressState::Probe { .. } => rejected + 1 == self.next_index,
@@ -161,7 +162,7 @@ impl Progress {
         is_news
     }
 
-    /// Whether a witness is to be told this position. Then it was.
+    /// Whether this index must be sent to a witness. If so, records it as sent.
     pub(crate) fn notify_witness(&mut self, index: u64) -> bool {
         let ProgressState::Witness { told, is_lost } = &mut self.state else { return false };
         let is_due = index > *told || *is_lost && index > self.match_index;
@@ -171,20 +172,20 @@ impl Progress {
         is_due
     }
 
-    /// Sends one message at a time from now on.
+    /// Switches to probe mode.
     pub(crate) fn probe(&mut self) {
         self.state = ProgressState::Probe { is_sent: false };
         self.inflight.clear();
         self.inflight_bytes = 0;
     }
 
-    /// Sends a snapshot from now on.
+    /// Switches to snapshot mode.
     pub(crate) fn send_snapshot(&mut self, snapshot: Snapshot) {
         self.probe();
         self.state = ProgressState::Snapshot { snapshot, offset: 0, sent_at: None };
     }
 
-    /// Looks whether the member has the marked end of the log, and marks the present one.
+    /// Updates `synced_at` if the member has reached `mark`, and then takes a new sample.
     pub(crate) fn observe(&mut self, last_index: u64, now: Millis) {
         if self.match_index >= self.mark.0 {
             self.synced_at = self.synced_at.max(Some(self.mark.1));

@@ -19,7 +19,7 @@ pub enum ProposeError {
     NotLeader(Option<MemberId>),
     /// The leader is handing over: try again in a moment.
     Transferring,
-    /// Too much waits to be committed: try again later.
+    /// Too much is uncommitted: try again later.
     Busy,
     /// The last change of the membership is under way, or the leader is new: try again later.
     Changing,
@@ -86,8 +86,8 @@ impl Raft {
     /// Whether the newest membership is committed, and no change is under way.
     pub fn is_settled(&self) -> bool {
         let (since, membership) = self.log.membership();
-        // Without an entry of its own term committed, the leader may not know of a change that an
-        // earlier one has committed: two majorities could miss each other.
+        // Until it commits an entry of its own term, the leader may not know of a change that an
+        // earlier leader committed, and two quorums might not intersect.
         let knows = self.log.term(self.commit) == Some(self.term());
         knows && since <= self.commit && !membership.is_joint()
     }

@@ -56,22 +56,22 @@ pub struct Raft {
     pub(crate) config: Config,
     pub(crate) now: Millis,
     pub(crate) ballot: Ballot,
-    /// The epoch it belongs to. In terms of a later one it stands still.
+    /// The member's epoch. It is fenced once its term belongs to a later one.
     pub(crate) epoch: u32,
     pub(crate) fence: Option<Fence>,
     pub(crate) log: Log,
     pub(crate) commit: u64,
-    /// Entries up to here were given out to be applied.
+    /// The last index that was handed out for applying.
     pub(crate) applied: u64,
     pub(crate) state: State,
     pub(crate) votes: BTreeMap<MemberId, bool>,
-    /// Without news of a leader it campaigns then.
+    /// The election deadline.
     pub(crate) campaign_at: Millis,
     pub(crate) lead: Leadership,
-    /// The newest durable one: what members behind the log are sent.
+    /// The latest durable snapshot, which is sent to members that are behind the start of the log.
     pub(crate) snapshot: Snapshot,
     pub(crate) received: Option<Received>,
-    /// The newest commit index that a leader spoke of.
+    /// The highest commit index received from a leader.
     pub(crate) leader_commit: u64,
     pub(crate) outbox: Outbox,
     /// Members that should not lead; see [`Raft::avoid_as_leaders`].
@@ -107,7 +107,7 @@ impl Raft {
             random: config.seed,
             config,
         };
-        // Who is alone has nobody to wait for.
+        // A sole voter campaigns at once.
         if !raft.is_alone() {
             raft.put_off_campaign();
         }
@@ -118,7 +118,7 @@ impl Raft {
         self.membership().has_quorum(|id| id == self.config.id)
     }
 
-    /// Chooses anew when to campaign: between one election timeout from now and two.
+    /// Resets the election deadline to a random time, one to two election timeouts from now.
     pub(crate) fn put_off_campaign(&mut self) {
         // SplitMix64.
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -148,7 +148,7 @@ impl Raft {
         } else if self.may_campaign() {
             self.campaign(Campaign::PreVote, None);
         } else {
-            // Whoever led has fallen silent.
+            // The leader has timed out.
             self.ballot.leader = None;
             self.put_off_campaign();
         }
@@ -197,12 +197,12 @@ impl Raft {
         self.put_off_campaign();
     }
 
-    /// A message of this term.
+    /// A message with the current term.
     pub(crate) fn message(&self, to: MemberId, body: Body) -> Message {
         Message { from: self.config.id, to, term: self.term(), body }
     }
 
-    /// Answers, once all that the answer may speak of is durable.
+    /// Sends a response once the current state is durable.
     pub(crate) fn reply(&mut self, to: MemberId, body: Body) {
         let message = self.message(to, body);
         self.send_durable(message);
@@ -263,7 +263,7 @@ impl Raft {
     }
 }
 
-/// Whether a message is of a term that nobody is in yet: the only kind that moves no term.
+/// Whether a message is a granted pre-vote. Its term is hypothetical, so it must not be adopted.
 fn is_pre_vote(message: &Message) -> bool {
     matches!(message.body, Body::Vote { campaign: Campaign::PreVote, granted: true })
 }

@@ -6,12 +6,12 @@ use crate::raft::{Raft, State};
 use crate::ready::ReadState;
 use crate::term::MemberId;
 
-/// A read that waits for the leader to know that it still leads.
+/// A linearizable read that waits for the leader to confirm its leadership.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Read {
     from: MemberId,
     context: u64,
-    /// The round of heartbeats that will tell, and what was committed when it began.
+    /// The heartbeat round that confirms it, and the commit index at the start of that round.
     round: Option<(u64, u64)>,
 }
 
@@ -34,14 +34,14 @@ impl Raft {
         if self.has_lease() {
             self.begin_reads();
         } else if is_first {
-            // Others that come until it is answered share the next round.
+            // Reads that arrive during this round share the next one.
             self.beat();
         }
     }
 
-    /// Reads that came before this round of heartbeats are answered with it.
+    /// Assigns the waiting reads to this heartbeat round.
     pub(crate) fn begin_reads(&mut self) {
-        // Before it has committed something itself, a leader does not know what is committed.
+        // A leader knows the commit index only after committing an entry of its own term.
         if self.log.term(self.commit) == Some(self.term()) {
             let round = (self.lead.round, self.commit);
             self.lead.reads.iter_mut().for_each(|read| _ = read.round.get_or_insert(round));
@@ -75,8 +75,7 @@ impl Raft {
         }
     }
 
-    /// Whether a majority is bound to this leader at this moment. Who is being handed over to is
-    /// not.
+    /// Whether the leader holds a lease from a quorum. The target of a transfer does not count.
     fn has_lease(&self) -> bool {
         let Some(lease) = self.config.lease() else { return false };
         let (me, transfers) = (self.config.id, self.lead.transfers);

@@ -26,7 +26,7 @@ pub struct HardState {
 /// A read that may be answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadState {
-    /// Names the request.
+    /// The request's id.
     pub context: u64,
     /// The read index: answer from a state that has applied at least this.
     pub index: u64,
@@ -77,26 +77,26 @@ impl Ready {
     }
 }
 
-/// What waits to leave.
+/// Outgoing messages and pending writes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Outbox {
     messages: Vec<Message>,
-    /// Messages that say something about the disk, with the [`Ready`] they wait for.
+    /// Messages that must wait for the disk, each with the number of its [`Ready`].
     held: VecDeque<(u64, Message)>,
     pub(crate) pieces: Vec<ReceivedPiece>,
     pub(crate) reads: Vec<ReadState>,
     pub(crate) fence: Option<Fence>,
     pub(crate) amnesia: Option<u64>,
-    /// The last [`Ready`] with something to persist, and the last that is durable.
+    /// The numbers of the last [`Ready`] with writes, and of the last durable one.
     number: u64,
     persisted: u64,
-    /// The end of the log in each that is not, and how often it had been truncated.
+    /// For each pending write: its [`Ready`], the last log position and the truncation count.
     writes: VecDeque<(u64, Position, u64)>,
     saved: HardState,
 }
 
 impl Outbox {
-    /// Nothing waits, and this is on the disk.
+    /// An empty outbox; `saved` is the persisted hard state.
     pub(crate) fn new(saved: HardState) -> Self {
         Self { saved, ..Self::default() }
     }
@@ -108,11 +108,11 @@ impl Raft {
         self.outbox.messages.push(message);
     }
 
-    /// Sends a message once everything is durable that is known now. One to the member itself is
-    /// how it counts its own vote and its own log.
+    /// Sends a message once the current state is durable. The member counts its own vote and its
+    /// own log through messages to itself.
     pub(crate) fn send_durable(&mut self, message: Message) {
         let waits_for = self.outbox.number + u64::from(self.is_dirty());
-        // A disk that is full may keep them for days: the newest answer to heartbeats is enough.
+        // A full disk may hold messages back for days, so keep only the latest heartbeat response.
         let is_beat = |body: &Body| matches!(body, Body::HeartbeatResponse { .. });
         let is_older = |(since, held): &mut (u64, Message)| {
             (*since, held.to) == (waits_for, message.to)
@@ -125,8 +125,8 @@ impl Raft {
 
     fn hard_state(&self) -> HardState {
         let (term, vote) = (self.ballot.term, self.ballot.vote);
-        // Of what is written together a power cut may leave the beginning: a number that came to
-        // the disk without its entries would stand for others, which these were to replace.
+        // A power cut may persist the hard state without the entries written with it. The commit
+        // index would then cover the old entries that they were to replace.
         let commit = self.commit.min(self.log.durable);
         HardState { term, vote, commit, epoch: self.epoch }
     }
@@ -176,7 +176,7 @@ impl Raft {
         self.release();
     }
 
-    /// Lets go of the messages that no longer wait.
+    /// Sends the held messages whose writes are durable.
     fn release(&mut self) {
         let persisted = self.outbox.persisted;
         while let Some((_, message)) =

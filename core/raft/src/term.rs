@@ -14,8 +14,8 @@ pub type Millis = u64;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Term(pub u64);
 
-/// Bits of an epoch that say who was promoted: two promotions that did not know of each other are
-/// two epochs, and one of them yields.
+/// The bits of an epoch that identify the promoted member. Concurrent promotions thus have
+/// different epochs, and the lower one is fenced.
 const PROMOTED_BITS: u32 = 20;
 
 impl Term {

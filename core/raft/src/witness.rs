@@ -62,7 +62,7 @@ impl Witness {
                 self.last = self.last.max(last);
             }
         }
-        // To a leader of an earlier term the answer says that it is none any more.
+        // The term in the response makes a stale leader step down.
         Some(Message { from: self.ballot.id, to: message.from, term: self.ballot.term, body })
     }
 }

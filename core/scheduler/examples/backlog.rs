@@ -11,9 +11,9 @@ use jiff::Timestamp;
 use knarr_scheduler_core::{Action, BindingOutcome, Configuration, Kind, Scheduler};
 use serde_json::{Value, json};
 
-/// How many bindings are on their way at the same time.
+/// The number of concurrent bindings.
 const IN_FLIGHT: usize = 64;
-/// Pods come from so many templates, in turn.
+/// The number of Pod templates, used round-robin.
 const TEMPLATES: usize = 10;
 
 fn node(number: usize) -> Value {
@@ -27,7 +27,7 @@ fn node(number: usize) -> Value {
         "status": {"capacity": capacity, "allocatable": capacity}})
 }
 
-/// A Pod as a ReplicaSet's are stored.
+/// A Pod as a ReplicaSet would create it.
 fn pod(number: usize) -> Value {
     let template = number % TEMPLATES;
     let name = format!("web-{template}-{number}");
@@ -65,7 +65,7 @@ fn bytes(tree: &Value) -> Vec<u8> {
     serde_json::to_vec(tree).expect("a tree has a JSON form")
 }
 
-/// The Pod as it is on its node.
+/// The Pod after binding.
 fn bound(waiting: &[u8], node: &str) -> Vec<u8> {
     let text = std::str::from_utf8(waiting).expect("JSON is text");
     text.replacen("\"priority\":0", &format!("\"nodeName\":\"{node}\",\"priority\":0"), 1).into()

@@ -97,7 +97,7 @@ impl NodeAdmission {
         victims
     }
 
-    /// Judges a Pod, and removes those that go for it.
+    /// Admits a Pod, and removes the Pods that must be preempted for it.
     fn make_room(&mut self, pod: &Pod, name: &str) -> Result<Vec<String>, AdmissionFailure> {
         let at = self.cache.find(name).ok_or_else(|| AdmissionFailure {
             reason: "InvalidNodeInfo".into(),
@@ -157,7 +157,7 @@ impl NodeAdmission {
         AdmissionFailure { reason: format!("OutOf{name}"), message }
     }
 
-    /// Whether the node suits the Pod, room aside.
+    /// Checks the node's predicates other than resources.
     fn check(
         &self,
         key: &ObjectKey,
@@ -182,7 +182,8 @@ impl NodeAdmission {
         }
     }
 
-    /// What the node has too little of. Extended resources that it does not know are not its own.
+    /// The resources that the node lacks. Extended resources that it does not advertise are
+    /// ignored.
     fn lacking(&self, pod: &PodInfo, node: &NodeInfo) -> Vec<InsufficientResource> {
         let mut lacking = insufficient_resources(pod, node);
         let extended = |id| self.cache.resources.name(id).contains('/');

@@ -28,7 +28,7 @@ use crate::pod_info::PodInfo;
 /// Upstream's bounds: in clusters smaller than this all nodes are scored, and never fewer.
 const MIN_FEASIBLE_NODES: usize = 100;
 const MIN_FEASIBLE_NODES_PERCENTAGE: usize = 5;
-/// Signatures whose results are kept: a few templates make up most of a backlog.
+/// The number of Pod signatures with cached results. A few templates make up most of a backlog.
 const MAX_SIGNATURES: usize = 16;
 
 const SCORES: usize = count_scores();
@@ -42,7 +42,7 @@ const fn count_scores() -> usize {
     count
 }
 
-/// What all plugins say about a node: their scores before normalising, or why not.
+/// The cached plugin results for a node: raw scores, or the rejection.
 struct NodeResult {
     generation: u64,
     verdict: Result<[i64; SCORES], Rejection>,
@@ -54,23 +54,23 @@ impl NodeResult {
 
 /// Why no node was chosen.
 pub(crate) enum Unplaced {
-    /// None will do.
+    /// No node is feasible.
     Unfit(Arc<FitError>),
-    /// An extender is to be asked, or has failed.
+    /// An extender must be called, or has failed.
     Interrupted(Interruption),
 }
 
-/// Stands for a plugin where an extender refuses a node.
+/// The plugin index that stands for an extender's rejection.
 const EXTENDER: usize = PLUGINS.len();
 
-/// Why a Pod fitted nowhere. It holds for all Pods of the same information while nothing changes.
+/// A cached scheduling failure. It holds for all identical Pods until the cluster changes.
 struct Failure {
     info: u64,
     generation: u64,
     error: Arc<FitError>,
 }
 
-/// What is known about nodes for all Pods of one signature.
+/// The cached node results for all Pods with one signature.
 #[derive(Default)]
 struct SharedResults {
     epoch: u64,
@@ -80,7 +80,7 @@ struct SharedResults {
 }
 
 impl SharedResults {
-    /// Asks the plugins about a node, unless they have been asked since it changed.
+    /// Runs the filter plugins on a node, unless the cached result is current.
     fn feasible(&mut self, state: &CycleState<'_>, at: NodeIndex) -> bool {
         let generation = state.cache.generation_of(at);
         let result = &mut self.nodes[at];
@@ -104,7 +104,7 @@ fn run_plugins(state: &CycleState<'_>, at: NodeIndex) -> Result<[i64; SCORES], R
     Ok(scores)
 }
 
-/// How many feasible nodes are enough: the more there are, the smaller a part of them.
+/// The number of feasible nodes to find. The percentage falls as the cluster grows.
 fn num_feasible_nodes_to_find(nodes: usize, percentage: Option<u64>) -> usize {
     let percentage = match percentage {
         Some(percentage @ 1..) => percentage.min(100) as usize,
@@ -138,7 +138,7 @@ impl SchedulingAlgorithm {
         let start = self.next_start;
         let found = self.find(key, pod, cache, conversation);
         if let Some(interruption) = conversation.interruption() {
-            // The next attempt looks at the same nodes.
+            // The next attempt must consider the same nodes.
             self.next_start = start;
             return Err(Unplaced::Interrupted(interruption));
         }
@@ -171,7 +171,7 @@ impl SchedulingAlgorithm {
         };
         if let Err(error) = &found {
             let failure = Failure { info: pod.id, generation, error: error.clone() };
-            // What is said of a nominated Pod, and whom it has evicted, is its own.
+            // A result with a nomination or victims is specific to this Pod.
             let shareable =
                 matches!(error.nomination, Nomination::None) && cache.extenders.is_empty();
             shared.failure = shareable.then_some(failure);
@@ -205,7 +205,7 @@ impl SchedulingAlgorithm {
             Ok(named) => named,
             Err(Rejection { plugin, status }) => {
                 let why = alloc::format!("{}.", status.reasons.join(", "));
-                // No eviction makes up for it; only of claims for devices there is more to say.
+                // Preemption cannot help. Only DynamicResources has a PostFilter to run.
                 let post_filter = match PLUGINS[plugin].name {
                     "DynamicResources" => self.post_filter(state, &[]),
                     _ => PostFilterResult {
@@ -227,7 +227,7 @@ impl SchedulingAlgorithm {
             None => state.cache.order(),
         };
         let mut search = Search::new(state, shared);
-        // Room is being made there, so it is the only one to fit, most likely.
+        // Try the nominated node first: it is most likely the only one that fits.
         let nominated = state.cache.nominated_node(state.key);
         if let Some(at) = nominated.filter(|at| nodes.contains(at) && search.feasible(*at))
             && !search.pass_extenders(Vec::from([at]), true).is_empty()
@@ -298,7 +298,7 @@ impl SchedulingAlgorithm {
         let mut plugins = PluginSet::default();
         for (_, rejection) in &rejections {
             match rejection.plugin {
-                // Nobody knows what may help.
+                // Any event might change an extender's answer.
                 EXTENDER => plugins = PluginSet::ALL,
                 plugin => plugins.insert(plugin),
             }
@@ -357,7 +357,7 @@ impl SchedulingAlgorithm {
     }
 }
 
-/// Tells each plugin's scores for nodes that will do, 0..=100.
+/// Calls `tell` with each plugin's scores for the feasible nodes, in 0..=100.
 fn run_scores(
     state: &CycleState<'_>,
     shared: &SharedResults,
@@ -388,7 +388,7 @@ struct Search<'a> {
     state: &'a CycleState<'a>,
     shared: &'a mut SharedResults,
     has_cluster_filters: bool,
-    /// Nodes that would do, but for Pods elsewhere or to come.
+    /// Nodes rejected only because of Pods on other nodes, or of nominated Pods.
     rejected: BTreeMap<NodeIndex, Rejection>,
 }
 
@@ -426,7 +426,7 @@ impl<'a> Search<'a> {
     }
 }
 
-/// The only nodes that come into question, and who said so.
+/// The candidate nodes that PreFilter plugins named, and those plugins.
 pub(crate) struct NamedNodes {
     pub(crate) names: BTreeSet<String>,
     pub(crate) plugin: usize,

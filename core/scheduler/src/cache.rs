@@ -20,44 +20,44 @@ use crate::pod_info::{Pod, PodInfo, Termination};
 use crate::profile::Profiles;
 use crate::resources::ResourceNames;
 
-/// Which node: its place in the cache, which a later one may get when it is gone.
+/// A node's slot in the cache. It may be reused after the node is removed.
 pub(crate) type NodeIndex = usize;
 
-/// A Pod that takes room on a node.
+/// A Pod that is bound or assumed on a node.
 pub(crate) struct CachedPod {
     pub(crate) uid: String,
     pub(crate) revision: u64,
     pub(crate) generation: Option<i64>,
     pub(crate) info: Arc<PodInfo>,
-    /// When it began to run; `MAX` if it has not.
+    /// Its start time; `MAX` if it has not started.
     pub(crate) started: Timestamp,
     pub(crate) termination: Termination,
     node: NodeIndex,
     assumed: bool,
 }
 
-/// What came of an update of a Pod on a node.
+/// The effect of an update of an assigned Pod.
 pub(crate) enum PodChange {
-    /// It takes room now, or other room than before, which is free again.
+    /// It is new on the node, or its requests have changed. Holds the previous information.
     Placed(Option<Arc<PodInfo>>),
-    /// It is on its way out now.
+    /// It has started terminating.
     Terminating,
-    /// Nothing that plugins know of.
+    /// Nothing that plugins use has changed.
     Unchanged,
 }
 
-/// What came of an update of a node.
+/// The effect of a node update.
 pub(crate) enum NodeChange {
     Added,
     Updated(Arc<Node>),
-    /// Nothing that plugins know of.
+    /// Nothing that plugins use has changed.
     Unchanged,
 }
 
 struct Slot {
     info: NodeInfo,
     pods: BTreeSet<Arc<ObjectKey>>,
-    /// Pods may be known before their node, and after it.
+    /// Whether the Node object exists. Its Pods may be seen before or after it.
     present: bool,
 }
 
@@ -68,11 +68,11 @@ pub(crate) struct Cache {
     pub(crate) resources: ResourceNames,
     strings: Interner,
     slots: Vec<Slot>,
-    /// When each node last changed, in a row of its own since all of them are looked at each time.
+    /// Each node's generation, in a separate array because every cycle scans them all.
     generations: Vec<u64>,
     free: Vec<NodeIndex>,
     by_name: BTreeMap<Arc<str>, NodeIndex>,
-    /// All nodes, a zone after the other in turn, so that any part of them is spread over zones.
+    /// All nodes, interleaved by zone, so that any window of them is spread over zones.
     order: Vec<NodeIndex>,
     order_is_stale: bool,
     /// How many nodes have an image.
@@ -86,23 +86,22 @@ pub(crate) struct Cache {
 }
 
 impl Cache {
-    /// Something changed that no node shows.
+    /// Records a change that belongs to no node.
     pub(crate) fn note_change(&mut self) {
         self.generation += 1;
     }
 
-    /// What plugins said about nodes holds no longer.
+    /// Invalidates all cached plugin results.
     pub(crate) fn forget_results(&mut self) {
         self.generation += 1;
         self.epoch = self.generation;
     }
 
-    /// How many nodes there are.
     pub(crate) fn len(&self) -> usize {
         self.order.len()
     }
 
-    /// How many places for nodes there are, those of past nodes included.
+    /// The number of slots, including those of removed nodes.
     pub(crate) fn slots(&self) -> usize {
         self.slots.len()
     }
@@ -175,7 +174,7 @@ impl Cache {
         }
     }
 
-    /// Takes up a Node object.
+    /// Adds or updates a Node.
     pub(crate) fn update_node(&mut self, bytes: &[u8]) -> Option<(NodeIndex, NodeChange)> {
         let node = Node::read(bytes, &mut self.strings, &mut self.resources)?;
         let at = self.slot(&node.name);
@@ -222,7 +221,7 @@ impl Cache {
         }
     }
 
-    /// Puts the nodes in order, if their set has changed: to be called before a cycle.
+    /// Recomputes the node order if the set of nodes has changed. Call it before each cycle.
     pub(crate) fn refresh_order(&mut self) {
         if !core::mem::take(&mut self.order_is_stale) {
             return;
@@ -239,7 +238,7 @@ impl Cache {
         self.order = numbered.into_iter().map(|(_, at)| at).collect();
     }
 
-    /// The uid of a Pod that takes room.
+    /// The uid of a bound or assumed Pod.
     pub(crate) fn uid_of(&self, pod: &ObjectKey) -> Option<&str> {
         self.pods.get(pod).map(|pod| &*pod.uid)
     }
@@ -263,7 +262,7 @@ impl Cache {
         self.by_name.iter().filter(|(_, at)| self.slots[**at].present).map(|(name, _)| name)
     }
 
-    /// Counts a Pod on the node that was chosen for it.
+    /// Assumes a Pod on the node that was chosen for it.
     pub(crate) fn assume_pod(
         &mut self,
         key: Arc<ObjectKey>,
@@ -284,7 +283,7 @@ impl Cache {
         self.insert(key, pod);
     }
 
-    /// Counts a Pod on the node where a watch shows it.
+    /// Adds a Pod that a watch reports as bound.
     pub(crate) fn add_pod(&mut self, pod: Pod, node: &str) -> PodChange {
         let Pod { key, uid, revision, generation, info, started, termination, .. } = pod;
         let mut pod = CachedPod {
@@ -301,7 +300,7 @@ impl Cache {
             && *self.slots[known.node].info.node.name == *node
             && known.info.id == pod.info.id
         {
-            // A watch may be behind an eviction.
+            // The watch may lag behind an eviction.
             pod.termination = known.termination;
             pod.node = known.node;
             *known = pod;
@@ -313,7 +312,7 @@ impl Cache {
         PodChange::Placed(old)
     }
 
-    /// Notes that a Pod is on its way out, if it is.
+    /// Records that a Pod is terminating, if it is.
     pub(crate) fn terminate(&mut self, key: &ObjectKey, termination: Termination) -> PodChange {
         match self.pods.get(key).map(|pod| pod.termination) {
             Some(known) if known < termination => {
@@ -349,12 +348,12 @@ impl Cache {
         self.pods.get(key)
     }
 
-    /// Frees what the Pod took.
+    /// Removes a Pod and frees its resources.
     pub(crate) fn remove_pod(&mut self, key: &ObjectKey) -> Option<Arc<PodInfo>> {
         self.take_pod(key).map(|pod| pod.info)
     }
 
-    /// The same; while its node is there, [`Cache::insert`] puts it back.
+    /// The same, returning the Pod, which [`Cache::insert`] can put back while its node exists.
     pub(crate) fn take_pod(&mut self, key: &ObjectKey) -> Option<CachedPod> {
         let pod = self.pods.remove(key)?;
         let slot = &mut self.slots[pod.node];
@@ -366,7 +365,7 @@ impl Cache {
         Some(pod)
     }
 
-    /// Keeps room on a node for a Pod that is to go there, and nowhere else.
+    /// Nominates a node for a Pod, replacing any earlier nomination.
     pub(crate) fn nominate(&mut self, key: Arc<ObjectKey>, info: Arc<PodInfo>, node: &str) {
         let at = self.slot(node);
         let old = self.nominator.remove(&key);
@@ -377,7 +376,7 @@ impl Cache {
         }
     }
 
-    /// Keeps no room for the Pod any more; what was kept, and where.
+    /// Removes a Pod's nomination, and returns it.
     pub(crate) fn withdraw(&mut self, pod: &ObjectKey) -> Option<(NodeIndex, Arc<PodInfo>)> {
         let (node, info) = self.nominator.remove(pod)?;
         self.generation += 1;

@@ -16,14 +16,14 @@ use crate::profile::{DEFAULT_SCHEDULER, Profile};
 /// The scheduler's configuration. The default matches upstream's.
 #[derive(Clone, Debug, Default)]
 pub struct Configuration {
-    /// None: the default one.
+    /// Empty means the default profile.
     pub(crate) profiles: Vec<Profile>,
     /// The scheduler extenders.
     pub extenders: Vec<Extender>,
     pub(crate) backoff: Backoff,
 }
 
-/// How long a Pod waits after an attempt, in seconds: twice as long after each.
+/// The back-off between scheduling attempts, in seconds. It doubles after each.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Backoff {
     pub(crate) initial: i64,

@@ -11,14 +11,14 @@ use crate::plugins::node_resources_fit::InsufficientResource;
 use crate::pod_info::PodInfo;
 use crate::resources::{CPU, MEMORY, PODS, ResourceId, ResourceNames};
 
-/// Priorities from here on are those of Pods that a node or the cluster cannot do without.
+/// The lowest priority of system-critical Pods.
 const SYSTEM_CRITICAL_PRIORITY: i64 = 2_000_000_000;
 
 pub(crate) fn is_critical(pod: &PodInfo) -> bool {
     pod.meta.priority >= SYSTEM_CRITICAL_PRIORITY
 }
 
-/// How much a Pod was promised.
+/// A Pod's QoS class.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 pub(crate) enum QosClass {
     #[default]
@@ -27,7 +27,7 @@ pub(crate) enum QosClass {
     Guaranteed,
 }
 
-/// A Pod that may be ended.
+/// A Pod that may be preempted.
 #[derive(Clone, Copy)]
 pub(crate) struct Candidate<'a> {
     pub(crate) pod: &'a CachedPod,
@@ -39,7 +39,7 @@ impl Candidate<'_> {
         if id == PODS { 1 } else { self.pod.info.requests.get(id) }
     }
 
-    /// How much of what is wanted it does not free, each resource counting the same.
+    /// The distance from freeing all of `wanted`, with all resources weighted equally.
     fn distance(&self, wanted: &[Requirement]) -> f64 {
         let part = |(id, amount): &Requirement| {
             let left = (amount - self.request(*id)).max(0) as f64 / *amount as f64;
@@ -49,10 +49,10 @@ impl Candidate<'_> {
     }
 }
 
-/// How much of a resource is to be freed.
+/// An amount of a resource to free.
 type Requirement = (ResourceId, i64);
 
-/// What is still wanted when these Pods are gone.
+/// The requirements that remain after these Pods are preempted.
 fn without(wanted: &[Requirement], gone: &[Candidate<'_>]) -> Vec<Requirement> {
     let left = wanted.iter().map(|(id, amount)| {
         (*id, amount - gone.iter().map(|candidate| candidate.request(*id)).sum::<i64>())
@@ -60,7 +60,7 @@ fn without(wanted: &[Requirement], gone: &[Candidate<'_>]) -> Vec<Requirement> {
     left.filter(|(_, amount)| *amount > 0).collect()
 }
 
-/// Takes the Pod that frees most of what is wanted, the smallest of several, until it is enough.
+/// Greedily picks the Pod that frees the most, preferring smaller Pods, until enough is free.
 fn choose<'a>(mut pods: Vec<Candidate<'a>>, mut wanted: Vec<Requirement>) -> Vec<Candidate<'a>> {
     let mut chosen = Vec::new();
     while !wanted.is_empty() && !pods.is_empty() {
@@ -76,7 +76,7 @@ fn choose<'a>(mut pods: Vec<Candidate<'a>>, mut wanted: Vec<Requirement>) -> Vec
     chosen
 }
 
-/// The Pods to end, or why that does not help.
+/// The Pods to preempt, or why preemption cannot help.
 pub(crate) fn pods_to_preempt<'a>(
     pods: Vec<Candidate<'a>>,
     lacking: &[InsufficientResource],

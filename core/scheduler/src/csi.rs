@@ -9,23 +9,21 @@ use knarr_api_core::quantity::Quantity;
 use serde::Deserialize;
 use serde_json::Value;
 
-/// A CSINode.
 #[derive(Deserialize)]
 #[serde(from = "NodeObject")]
 pub(crate) struct CsiNode {
-    /// How many volumes of a driver the node may have, by the driver's name.
+    /// The node's volume limit for each driver.
     pub(crate) volume_limits: BTreeMap<String, usize>,
 }
 
-/// A CSIDriver.
 #[derive(Deserialize)]
 #[serde(from = "DriverObject")]
 pub(crate) struct CsiDriver {
-    /// Whether it says where there is room for volumes.
+    /// Whether the driver publishes CSIStorageCapacity objects.
     pub(crate) storage_capacity: bool,
 }
 
-/// A CSIStorageCapacity: how large a volume of a class can be near some nodes.
+/// The capacity for volumes of one class in a topology segment.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct CsiStorageCapacity {
@@ -36,7 +34,7 @@ pub(crate) struct CsiStorageCapacity {
 }
 
 impl CsiStorageCapacity {
-    /// Whether a volume of that size can be made near a node with these labels.
+    /// Whether a volume of this size can be provisioned for a node with these labels.
     pub(crate) fn has_room<'a>(
         &self,
         class: &str,

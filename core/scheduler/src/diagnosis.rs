@@ -17,22 +17,22 @@ pub(crate) struct FitError {
     /// The reason of the Pod's condition.
     pub(crate) reason: &'static str,
     pub(crate) message: String,
-    /// Who has to change its mind before another attempt makes sense.
+    /// The plugins that rejected the Pod. Their queueing hints decide about a retry.
     pub(crate) plugins: PluginSet,
     pub(crate) nomination: Nomination,
-    /// Devices to take back, as they keep the Pod from other nodes.
+    /// The claims to deallocate, because they keep the Pod from other nodes.
     pub(crate) deallocation: Vec<PreBindRequest>,
 }
 
 impl FitError {
     pub(crate) fn no_nodes() -> Self {
-        // Whatever comes may help.
+        // Any event may help.
         let (plugins, nomination) = (PluginSet::ALL, Nomination::None);
         let message = NO_NODES_AVAILABLE.into();
         Self { reason: "SchedulerError", message, plugins, nomination, deallocation: Vec::new() }
     }
 
-    /// From what is wrong with the nodes, a sentence, and what can be done about it.
+    /// Builds the error from the summary of node rejections and the PostFilter result.
     pub(crate) fn new(
         nodes: usize,
         why: &str,
@@ -49,7 +49,7 @@ impl FitError {
     }
 }
 
-/// How many nodes are out of the question for which reason.
+/// Summarizes the number of nodes rejected for each reason.
 pub(crate) fn histogram<'a>(reasons: impl Iterator<Item = &'a str>) -> String {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     reasons.for_each(|reason| *counts.entry(reason).or_default() += 1);

@@ -16,9 +16,9 @@ pub(crate) struct DraManager {
     slices: ResourceSlices,
     pub(crate) classes: Classes,
     pub(crate) claims: BTreeMap<ObjectKey, ResourceClaim>,
-    /// By claims that do not say so yet.
+    /// Assumed allocations that the claims do not show yet.
     pending: BTreeMap<ObjectKey, Allocation>,
-    /// What both have.
+    /// The devices of both stored and assumed allocations.
     allocated: AllocatedState,
     /// Whether devices have become free.
     has_freed: bool,
@@ -74,14 +74,14 @@ impl DraManager {
         }
     }
 
-    /// Counts devices as a claim's until a watch says so.
+    /// Assumes a claim's allocation until a watch confirms it.
     pub(crate) fn assume(&mut self, claim: ObjectKey, allocation: Allocation) {
         self.forget(&claim);
         self.allocated.insert(&allocation);
         self.pending.insert(claim, allocation);
     }
 
-    /// The claim will not get them, or has them by now.
+    /// Drops an assumed allocation, after it has failed or was confirmed.
     pub(crate) fn forget(&mut self, claim: &ObjectKey) {
         if let Some(allocation) = self.pending.remove(claim) {
             self.allocated.remove(&allocation);
@@ -99,12 +99,12 @@ impl DraManager {
         all.find(|(_, claim)| claim.extended_for.as_deref() == Some(&*pod.name))
     }
 
-    /// Whether a DeviceClass stands for a resource.
+    /// Whether a DeviceClass provides an extended resource.
     pub(crate) fn has_class_of(&self, resource: &str) -> bool {
         is_extended_resource(resource) && class_of_resource(&self.classes, resource).is_some()
     }
 
-    /// Whether devices have become free since this was last asked.
+    /// Whether devices were freed since the last call.
     pub(crate) fn take_freed(&mut self) -> bool {
         core::mem::take(&mut self.has_freed)
     }

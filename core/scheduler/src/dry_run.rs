@@ -34,8 +34,8 @@ impl<'a> DryRun<'a> {
         self.state.count_pod(&pod.info, node, PodCount::one(pod.termination).negated());
     }
 
-    /// Whether the Pod may run there: with the Pods that the node is nominated for and that are as
-    /// important, and without them, since its affinity may be to one that never comes.
+    /// Runs the filters twice: with the nominated Pods of equal or higher priority, and without
+    /// them, because the Pod's affinity may depend on one that never arrives.
     pub(crate) fn filter(&self) -> Result<(), Rejection> {
         let CycleState { key, pod, cache, .. } = self.state;
         let nominated = cache

@@ -87,7 +87,7 @@ fn objections(
     unnamed.into_iter().chain(PLUGINS.iter().flat_map(|row| plugin(state, node, row))).collect()
 }
 
-/// What one plugin has against a node.
+/// One plugin's objections to a node.
 fn plugin(state: &CycleState<'_>, node: &NodeInfo, row: &Plugin) -> Vec<Objection> {
     match row.name {
         "NodeResourcesFit" => {
@@ -104,7 +104,7 @@ fn plugin(state: &CycleState<'_>, node: &NodeInfo, row: &Plugin) -> Vec<Objectio
         }
         "TaintToleration" => {
             let taints = node.node.taints.iter().filter(|taint| taint.forbids());
-            // A plugin of its own tells of that one.
+            // The NodeUnschedulable plugin reports that taint.
             let taints = taints.filter(|taint| *taint.key != *CORDONED);
             let taints = taints.filter(|taint| !state.pod.tolerates(taint));
             taints.map(|taint| Objection::UntoleratedTaint(text(taint))).collect()
@@ -118,7 +118,7 @@ fn plugin(state: &CycleState<'_>, node: &NodeInfo, row: &Plugin) -> Vec<Objectio
     }
 }
 
-/// An amount as people write it; of bytes, whole mebibytes that are enough.
+/// Formats an amount for people. Bytes are rounded up to whole mebibytes.
 fn amount(resource: &str, missing: i64) -> String {
     let is_bytes = matches!(resource, "memory" | "ephemeral-storage");
     match resource {

@@ -95,7 +95,7 @@ impl Extender {
         Ok(all)
     }
 
-    /// Resources that nodes are not judged by, as the extender sees to them.
+    /// The extended resources that the scheduler ignores, because the extender manages them.
     pub(crate) fn ignored_resources(&self) -> impl Iterator<Item = &str> {
         let ignored = self.managed_resources.iter().filter(|one| one.ignored_by_scheduler);
         ignored.map(|one| &*one.name)
@@ -123,10 +123,10 @@ impl Extender {
     }
 }
 
-/// What an extender is asked about a Pod.
+/// The verb of an extender call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Topic {
-    /// Filter, but of the one node that room is made on.
+    /// Filter, for the nominated node only.
     Nominated,
     Filter,
     Prioritize,
@@ -160,7 +160,7 @@ pub struct ExtenderCall {
     uid: String,
     topic: Topic,
     subject: Subject,
-    /// Whether the extender knows objects by their names.
+    /// Whether the extender takes node names instead of objects (`nodeCacheCapable`).
     is_terse: bool,
 }
 
@@ -218,7 +218,7 @@ impl ExtenderCall {
     }
 }
 
-/// A field of an answer; as in Go, upper and lower case are the same.
+/// A field of a response. As in Go, the name is case-insensitive.
 pub(crate) fn field<'a>(tree: &'a Value, name: &str) -> &'a Value {
     let mut fields = tree.as_object().into_iter().flatten();
     fields.find(|(key, _)| key.eq_ignore_ascii_case(name)).map_or(&Value::Null, |(_, value)| value)
@@ -233,13 +233,13 @@ pub(crate) enum Interruption {
 
 type Answer = Result<Value, String>;
 
-/// What extenders have said in an attempt to place a Pod.
+/// The extenders' responses within one scheduling attempt.
 #[derive(Default)]
 pub(crate) struct Conversation {
     uid: String,
     answers: BTreeMap<(usize, Topic), Answer>,
     interruption: RefCell<Option<Interruption>>,
-    /// Which state of the cluster it began with, once anybody has been asked.
+    /// The cache generation at the first extender call.
     pub(crate) since: Option<u64>,
 }
 
@@ -257,9 +257,8 @@ impl Conversation {
         self.interruption.borrow().clone()
     }
 
-    /// The answers of all that are concerned, with their weights, until one is still to be asked or
-    /// has failed that cannot be done without. `take` is told each, and gives what the next one is
-    /// asked about.
+    /// Passes the response of each interested extender to `take`, which returns the subject for the
+    /// next one. Stops at an extender that is yet to be called, or has failed and is not ignorable.
     fn ask(
         &self,
         state: &CycleState<'_>,
@@ -291,7 +290,7 @@ impl Conversation {
             let taken = taken.and_then(|answer| take(own, answer, subject.clone()));
             match taken {
                 Ok(next) => subject = next,
-                // Who only says how good nodes are can be done without, too.
+                // A failure of Prioritize is always ignorable.
                 Err(_) if own.ignorable || topic == Topic::Prioritize => {}
                 Err(why) => {
                     *self.interruption.borrow_mut() = Some(Interruption::Failure(why));
@@ -301,7 +300,7 @@ impl Conversation {
         }
     }
 
-    /// What is wrong with each of the nodes, if anything is.
+    /// The extenders' rejection of each node, if any.
     pub(crate) fn filter(
         &self,
         state: &CycleState<'_>,
@@ -335,7 +334,7 @@ impl Conversation {
         nodes.iter().map(|at| refused.remove(&*state.cache.node(*at).node.name)).collect()
     }
 
-    /// What extenders add to the scores of nodes.
+    /// The extenders' weighted scores of the nodes.
     pub(crate) fn prioritize(&self, state: &CycleState<'_>, nodes: &[NodeIndex]) -> Vec<i64> {
         let name = |at: &NodeIndex| state.cache.node(*at).node.name.to_string();
         let names: Vec<String> = nodes.iter().map(name).collect();
@@ -356,7 +355,7 @@ impl Conversation {
         totals
     }
 
-    /// Where Pods may be evicted, and which.
+    /// The preemption candidates that the extenders leave.
     pub(crate) fn preempt(
         &self,
         state: &CycleState<'_>,
@@ -387,7 +386,7 @@ impl Conversation {
     }
 }
 
-/// The names of the nodes that an answer lets pass.
+/// The names of the nodes that passed an extender's filter.
 fn passed(answer: &Value) -> BTreeSet<&str> {
     let names = field(answer, "NodeNames").as_array().into_iter().flatten();
     let nodes = field(field(answer, "Nodes"), "items").as_array().into_iter().flatten();
@@ -407,7 +406,7 @@ fn on_node(state: &CycleState<'_>, node: &str, uid: &str) -> Result<(ObjectKey, 
     })
 }
 
-/// Has the extender bind a Pod that does this.
+/// The bind call, if an extender binds this Pod.
 pub(crate) fn binding(
     cache: &Cache,
     (pod, uid, info): (&ObjectKey, &str, &PodInfo),

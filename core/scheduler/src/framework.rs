@@ -48,14 +48,14 @@ impl Status {
     }
 }
 
-/// What the first plugin that objects says.
+/// The first rejection of a node, with its plugin.
 #[derive(Clone, Debug)]
 pub(crate) struct Rejection {
     pub(crate) plugin: usize,
     pub(crate) status: Status,
 }
 
-/// What plugins may look at while one Pod is scheduled.
+/// The state that plugins may read during one scheduling cycle.
 #[derive(Clone)]
 pub(crate) struct CycleState<'a> {
     pub(crate) key: &'a ObjectKey,
@@ -64,11 +64,11 @@ pub(crate) struct CycleState<'a> {
     pub(crate) spread: pod_topology_spread::PreFilterState<'a>,
     pub(crate) affinity: inter_pod_affinity::PreFilterState<'a>,
     pub(crate) volumes: volume_restrictions::PreFilterState,
-    /// How many devices may still be looked at.
+    /// The remaining budget of device allocation steps.
     pub(crate) device_steps: Cell<u64>,
-    /// Whether some node was refused as devices that the Pod has are elsewhere.
+    /// Whether a node was rejected because the Pod's devices are allocated elsewhere.
     pub(crate) has_misplaced_claim: Cell<bool>,
-    /// What extenders say, if there are any.
+    /// The extenders' responses, if there are extenders.
     pub(crate) conversation: Option<&'a Conversation>,
 }
 
@@ -97,7 +97,8 @@ impl<'a> CycleState<'a> {
         self.cache.profiles.get(self.pod.meta.profile)
     }
 
-    /// Upstream's AddPod and RemovePod: what would be if there were more or fewer Pods on a node.
+    /// Upstream's AddPod and RemovePod: updates the state as if a Pod were added to or removed from
+    /// a node.
     pub(crate) fn count_pod(&mut self, other: &'a PodInfo, node: &'a Node, change: PodCount) {
         self.spread.count_pod(self.pod, other, node, change);
         self.affinity.count_pod(self.pod, other, node, change, &self.cache.listers);
@@ -105,7 +106,7 @@ impl<'a> CycleState<'a> {
     }
 }
 
-/// What happened in the cluster that may help Pods which were rejected.
+/// A cluster event that may make rejected Pods schedulable.
 pub(crate) enum ClusterEvent<'a> {
     NodeAdd(&'a Node),
     NodeUpdate {
@@ -113,17 +114,17 @@ pub(crate) enum ClusterEvent<'a> {
         new: &'a Node,
     },
     NodeDelete(&'a Node),
-    /// A Pod is on a node, or will be.
+    /// A Pod was bound or assumed.
     AssignedPodAdd(&'a PodInfo),
-    /// A Pod on a node is on its way out.
+    /// An assigned Pod has started terminating.
     AssignedPodTerminating(&'a PodInfo),
-    /// A Pod has left its node, or will not come to it.
+    /// A Pod has left its node, or is no longer assumed there.
     AssignedPodDelete(&'a PodInfo),
     /// A claim of this name has changed, or, without one, any volume or class.
     VolumeUpdate(Option<&'a str>),
     /// A ResourceSlice or a DeviceClass.
     DeviceUpdate,
-    /// A ResourceClaim; maybe it gave its devices back.
+    /// A ResourceClaim has changed, and may have freed devices.
     ResourceClaimUpdate {
         claim: &'a str,
         has_freed: bool,
@@ -147,12 +148,12 @@ impl QueueingHint {
     }
 }
 
-/// The names of the nodes that come into question; `None`: all do.
+/// Returns the names of the candidate nodes; `None` means all.
 pub(crate) type PreFilter = fn(&CycleState<'_>) -> Result<Option<BTreeSet<String>>, Status>;
 pub(crate) type Filter = fn(&CycleState<'_>, &NodeInfo) -> Result<(), Status>;
-/// The scores of some nodes, 0..=100; `None`: they are all the same.
+/// Returns the nodes' scores in 0..=100; `None` means that they are all equal.
 pub(crate) type ClusterScore = fn(&CycleState<'_>, &[NodeIndex]) -> Option<Vec<i64>>;
-/// From what is wrong with each node, and a random number.
+/// Gets each node's rejection code and a random number.
 pub(crate) type PostFilter =
     fn(&CycleState<'_>, &[(NodeIndex, Code)], random: u64) -> PostFilterResult;
 
@@ -163,20 +164,20 @@ pub(crate) struct Candidate {
     pub(crate) victims: Vec<Arc<ObjectKey>>,
 }
 
-/// Which node is to be nominated for a Pod that fits nowhere.
+/// The node to nominate for an unschedulable Pod.
 #[derive(Debug)]
 pub(crate) enum Nomination {
-    /// The one that is.
+    /// Keep the current nomination.
     Unchanged,
     None,
     Candidate(Candidate),
 }
 
-/// What can be done about a Pod that fits nowhere.
+/// The result of the PostFilter plugins.
 #[derive(Debug)]
 pub(crate) struct PostFilterResult {
     pub(crate) nomination: Nomination,
-    /// Why nothing can be done.
+    /// Why they cannot help.
     pub(crate) message: String,
 }
 
@@ -189,11 +190,11 @@ pub(crate) struct PostFilterResult {
 pub(crate) struct Plugin {
     /// Upstream's name.
     pub(crate) name: &'static str,
-    /// How much its score counts.
+    /// The weight of its score.
     pub(crate) weight: i64,
     /// Whether the Pod may enter the queue at all.
     pub(crate) pre_enqueue: Option<fn(&Pod) -> bool>,
-    /// Which nodes are looked at.
+    /// Narrows the candidate nodes.
     pub(crate) pre_filter: Option<PreFilter>,
     /// Whether the Pod may run on the node.
     pub(crate) filter: Option<Filter>,
@@ -201,9 +202,9 @@ pub(crate) struct Plugin {
     /// Whether `cluster_filter` passes every node for this Pod, like upstream's `Skip` status.
     pub(crate) skips: fn(&CycleState<'_>) -> bool,
     pub(crate) post_filter: Option<PostFilter>,
-    /// How good the node is.
+    /// The node's raw score.
     pub(crate) score: Option<fn(&CycleState<'_>, &NodeInfo) -> i64>,
-    /// Brings the scores of all nodes to 0..=100, if they are not.
+    /// Scales the raw scores to 0..=100, if necessary.
     pub(crate) normalize_score: Option<fn(&mut [i64])>,
     pub(crate) cluster_score: Option<ClusterScore>,
     /// Which events may help a Pod that this plugin rejected.
@@ -211,7 +212,7 @@ pub(crate) struct Plugin {
 }
 
 impl Plugin {
-    /// A plugin without a say, to be completed.
+    /// A plugin without any extension point.
     pub(crate) const fn new(name: &'static str) -> Self {
         Self {
             name,
@@ -235,7 +236,7 @@ impl Plugin {
     }
 }
 
-/// Asks the plugins whether the Pod may run on a node; `of` picks their functions.
+/// Runs the filter plugins on a node; `of` selects the extension point.
 pub(crate) fn run_filters(
     state: &CycleState<'_>,
     node: &NodeInfo,
@@ -260,13 +261,13 @@ pub(crate) fn normalize(scores: &mut [i64]) {
     }
 }
 
-/// The same the other way round: the lowest is the best.
+/// The same in reverse: the lowest score becomes the best.
 pub(crate) fn normalize_reversed(scores: &mut [i64]) {
     normalize(scores);
     scores.iter_mut().for_each(|score| *score = MAX_NODE_SCORE - *score);
 }
 
-/// A set of plugins, by their place in the table.
+/// A set of plugins, by their index in the table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PluginSet(u64);
 

@@ -83,7 +83,7 @@ impl Kind {
     }
 }
 
-/// How many Pods of some may be evicted.
+/// The used fields of a PodDisruptionBudget.
 #[derive(Default)]
 pub(crate) struct PodDisruptionBudget {
     selector: LabelSelector,
@@ -138,7 +138,7 @@ struct Status {
 }
 
 impl Listers {
-    /// Takes up an object, and gives its key.
+    /// Adds or updates an object, and returns its key.
     pub(crate) fn put(&mut self, kind: Kind, bytes: &[u8]) -> Option<ObjectKey> {
         let Object { metadata, spec, status } = serde_json::from_slice(bytes).ok()?;
         let key = ObjectKey { namespace: metadata.namespace, name: metadata.name };
@@ -237,8 +237,8 @@ impl Listers {
         selector.matches_with(|key| labels?.get(key).map(String::as_str))
     }
 
-    /// What Pods have in common that are one application's: the selectors of the Services in front
-    /// of this one and of its workload. No selector: nothing is known of its like.
+    /// The default selectors for topology spread: those of the Pod's Services and of its
+    /// controller. Empty if it has neither.
     pub(crate) fn default_selector(&self, pod: &PodMeta) -> Vec<&LabelSelector> {
         let first = (Kind::Service, ObjectKey::new(&*pod.namespace, ""));
         let services = self.selectors.range(first..).take_while(|((kind, key), _)| {

@@ -12,11 +12,11 @@ use serde::Deserialize;
 use crate::pod_info::{HostPort, PodInfo};
 use crate::resources::{PODS, ResourceId, ResourceNames, Resources, amounts};
 
-/// Strings that many nodes have in common, such as labels: each is kept once.
+/// Interns the strings that many nodes share, such as labels.
 #[derive(Default)]
 pub(crate) struct Interner {
     strings: BTreeSet<Arc<str>>,
-    /// How many there may be before those that nobody uses any more are forgotten.
+    /// The size at which unused strings are dropped.
     limit: usize,
 }
 
@@ -35,7 +35,6 @@ impl Interner {
     }
 }
 
-/// A mark that keeps Pods off.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Taint {
     pub(crate) key: Arc<str>,
@@ -44,7 +43,7 @@ pub(crate) struct Taint {
 }
 
 impl Taint {
-    /// Whether it keeps Pods off, rather than being one more reason against a node.
+    /// Whether it is a hard constraint, not only a preference.
     pub(crate) fn forbids(&self) -> bool {
         matches!(&*self.effect, "NoSchedule" | "NoExecute")
     }
@@ -53,11 +52,11 @@ impl Taint {
 pub(crate) const HOSTNAME: &str = "kubernetes.io/hostname";
 pub(crate) const ZONE: &str = "topology.kubernetes.io/zone";
 
-/// What plugins know of a Node object.
+/// The fields of a Node that plugins use.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Node {
     pub(crate) name: Arc<str>,
-    /// In order of their keys.
+    /// Sorted by key.
     labels: Vec<(Arc<str>, Arc<str>)>,
     /// The values of [`HOSTNAME`] and [`ZONE`]. The default spread constraints read them for every
     /// node that is scored, and a search in `labels` misses the CPU cache.
@@ -67,9 +66,9 @@ pub(crate) struct Node {
     pub(crate) allocatable: Resources,
     /// Names of images that it has, and their sizes.
     pub(crate) images: BTreeMap<Arc<str>, i64>,
-    /// What its agent can do that not every one can.
+    /// The node's `status.declaredFeatures`.
     pub(crate) declared_features: Vec<Arc<str>>,
-    /// How many bytes there are for volumes that it makes of folders, if it says so.
+    /// The free bytes for local volumes, if the node reports them.
     pub(crate) local_volumes_available: Option<i64>,
 }
 
@@ -155,7 +154,7 @@ impl Node {
         })
     }
 
-    /// A node of which nothing but its Pods are known.
+    /// A placeholder for a node that is known only from its Pods.
     pub(crate) fn unknown(name: Arc<str>) -> Self {
         Self { name, ..Self::default() }
     }
@@ -190,7 +189,7 @@ fn take_one<T: PartialEq>(from: &mut Vec<T>, it: &T) {
 pub(crate) struct NodeInfo {
     pub(crate) node: Arc<Node>,
     pub(crate) requested: Resources,
-    /// As `requested`, with defaults for containers that do not say.
+    /// As `requested`, with defaults for containers without requests.
     pub(crate) non_zero_requested: Resources,
     pub(crate) pods: i64,
     pub(crate) used_ports: Vec<HostPort>,

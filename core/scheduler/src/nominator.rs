@@ -36,7 +36,7 @@ impl Nominator {
         self.nodes.get(pod).copied()
     }
 
-    /// The Pods that wait for room on a node.
+    /// The Pods nominated to a node.
     pub(crate) fn on_node(
         &self,
         node: NodeIndex,

@@ -17,7 +17,7 @@ use crate::pod_info::{PodInfo, Termination};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PodCount {
     pub(crate) all: i64,
-    /// Those of them that are not on their way out.
+    /// The Pods that are not terminating.
     pub(crate) staying: i64,
 }
 
@@ -31,7 +31,7 @@ impl PodCount {
     }
 }
 
-/// Pods that no selector tells apart.
+/// Pods that no selector can tell apart.
 pub(crate) struct PodsAlike {
     pub(crate) info: Arc<PodInfo>,
     pub(crate) nodes: BTreeMap<NodeIndex, PodCount>,
@@ -41,7 +41,7 @@ pub(crate) struct PodsAlike {
 pub(crate) struct PodIndex {
     alike: BTreeMap<u64, PodsAlike>,
     by_namespace: BTreeMap<String, BTreeSet<u64>>,
-    /// Pods with affinity to or against Pods of a namespace; of any, by the empty name.
+    /// The Pods with affinity terms for each namespace. The empty name stands for any.
     by_affinity: BTreeMap<String, BTreeSet<u64>>,
     by_claim: BTreeMap<String, BTreeSet<u64>>,
 }
@@ -63,7 +63,7 @@ fn remove(index: &mut BTreeMap<String, BTreeSet<u64>>, name: &str, id: u64) {
 }
 
 impl PodIndex {
-    /// Counts Pods on a node, or no longer.
+    /// Adds Pods to a node's count, or subtracts them.
     pub(crate) fn count(&mut self, info: &Arc<PodInfo>, node: NodeIndex, change: PodCount) {
         let alike = self.alike.entry(info.id).or_insert_with(|| {
             insert(&mut self.by_namespace, &info.meta.namespace, info.id);
@@ -103,12 +103,12 @@ impl PodIndex {
         self.get(self.by_namespace.get(namespace).into_iter().flatten().copied())
     }
 
-    /// Whether any Pod has a PersistentVolumeClaim.
+    /// Whether any Pod uses this PersistentVolumeClaim.
     pub(crate) fn has_claim(&self, claim: &ObjectKey) -> bool {
         !self.by_claim.is_empty() && self.by_claim.contains_key(&claim.to_string())
     }
 
-    /// Pods that this one's affinity may be about, or whose affinity may be about it.
+    /// The Pods that this Pod's affinity may match, or whose affinity may match it.
     pub(crate) fn related(&self, pod: &PodInfo) -> impl Iterator<Item = &PodsAlike> {
         let by_affinity = |name| self.by_affinity.get(name).into_iter().flatten();
         let mut ids: BTreeSet<u64> =

@@ -29,10 +29,10 @@ use crate::plugins::pod_topology_spread::TopologySpreadConstraint;
 use crate::profile::Profiles;
 use crate::resources::{Amounts, ResourceNames, Resources, amounts};
 
-/// What counts for a container that asks for nothing, when nodes are scored: 100m, 200 MiB.
+/// The requests assumed for scoring when a container has none: 100m CPU and 200 MiB.
 const NON_ZERO_REQUESTS: [(&str, i64); 2] = [("cpu", 100), ("memory", 200 << 20)];
 
-/// The reason of the condition DisruptionTarget of who has to make room.
+/// The reason of a preempted Pod's `DisruptionTarget` condition.
 pub(crate) const PREEMPTION_BY_SCHEDULER: &str = "PreemptionByScheduler";
 
 /// The fields of a Pod's spec that plugins read.
@@ -75,7 +75,7 @@ pub(crate) struct PodSpec {
 #[derive(Default, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Container {
-    // Not part of the signature: it only says which status is the container's.
+    // Not part of the signature: it only links the container to its status.
     #[serde(skip_serializing)]
     name: String,
     /// The same, if devices may be for it.
@@ -125,7 +125,7 @@ pub(crate) struct Affinity {
     pub(crate) pod_anti_affinity: Value,
 }
 
-/// Of volumes only images and claims count.
+/// Only image volumes and claims matter for scheduling.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
 struct Volume {
@@ -143,12 +143,12 @@ struct Volume {
 #[serde(rename_all = "camelCase", default)]
 struct ClaimVolume {
     claim_name: String,
-    /// Whether it is made for the Pod.
+    /// Whether the claim belongs to a generic ephemeral volume.
     #[serde(skip_deserializing)]
     is_ephemeral: bool,
 }
 
-/// An entry of `spec.resourceClaims`, with what the Pod's status says of it.
+/// An entry of `spec.resourceClaims`, resolved with the Pod's status.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct PodResourceClaim {
@@ -156,16 +156,15 @@ pub(crate) struct PodResourceClaim {
     /// `None`: there is none yet, or none is needed.
     pub(crate) resource_claim_name: Option<String>,
     resource_claim_template_name: Option<String>,
-    /// Whether it is still to be made.
+    /// Whether the claim is yet to be created.
     #[serde(skip_deserializing)]
     pub(crate) is_pending: bool,
-    /// The Pod's.
     #[serde(skip_deserializing)]
     pub(crate) pod_uid: String,
 }
 
 impl PodResourceClaim {
-    /// Whether it was made for the Pod.
+    /// Whether the claim is generated from a template for this Pod.
     pub(crate) fn is_own(&self) -> bool {
         self.resource_claim_template_name.is_some()
     }
@@ -180,10 +179,10 @@ struct ImageVolume {
 #[derive(Deserialize)]
 struct SchedulingGate {}
 
-/// A port on the node itself.
+/// A host port.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct HostPort {
-    /// The address; `0.0.0.0` is every one.
+    /// The host IP; `0.0.0.0` means all.
     pub(crate) ip: String,
     pub(crate) protocol: String,
     pub(crate) port: i64,
@@ -198,19 +197,19 @@ impl HostPort {
     }
 }
 
-/// What tells Pods of one signature apart: what other objects' selectors see, and its importance.
+/// The fields that differ between Pods of one signature: what selectors match, and the priority.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PodMeta {
     /// Unique among all signatures of this process.
     pub(crate) signature: u64,
-    /// Of its scheduler, by its place among the profiles.
+    /// The index of its scheduler profile.
     pub(crate) profile: usize,
     pub(crate) namespace: String,
     pub(crate) labels: BTreeMap<String, String>,
-    /// The workload that it belongs to, if that has a selector.
+    /// Its controller, if that kind has a selector.
     pub(crate) controller: Option<(Kind, String)>,
     pub(crate) priority: i64,
-    /// Whether others may be evicted for it.
+    /// Whether it may preempt other Pods.
     pub(crate) preempts: bool,
 }
 
@@ -220,10 +219,10 @@ pub(crate) struct PodInfo {
     pub(crate) id: u64,
     pub(crate) meta: Arc<PodMeta>,
     pub(crate) requests: Resources,
-    /// The same with defaults for containers that do not say (upstream's NonZeroRequested).
+    /// The same with defaults for containers without requests (upstream's NonZeroRequested).
     pub(crate) non_zero_requests: Resources,
-    /// What NodeResourcesFit scores nodes by. As upstream has it, what is requested for the Pod as
-    /// a whole does not count there.
+    /// The requests that NodeResourcesFit scores with. As upstream, Pod-level requests do not
+    /// count.
     pub(crate) scored_requests: Resources,
     pub(crate) host_ports: Vec<HostPort>,
     pub(crate) tolerations: Vec<Toleration>,
@@ -233,12 +232,12 @@ pub(crate) struct PodInfo {
     pub(crate) containers: usize,
     /// The names of its PersistentVolumeClaims.
     pub(crate) claims: Vec<String>,
-    /// Those of them that are made for it.
+    /// The claims of its generic ephemeral volumes.
     pub(crate) ephemeral_claims: Vec<String>,
-    /// Whether one container's end may have all of them begin anew.
+    /// Whether it has a `RestartAllContainers` rule.
     pub(crate) restarts_all_containers: bool,
     pub(crate) resource_claims: Vec<PodResourceClaim>,
-    /// Containers that request what DeviceClasses may stand for.
+    /// The containers that request extended resources, which a DeviceClass may provide.
     pub(crate) extended_requests: Vec<ExtendedRequests>,
     pub(crate) affinity: PodAffinity,
     pub(crate) spread: Vec<TopologySpreadConstraint>,
@@ -247,7 +246,7 @@ pub(crate) struct PodInfo {
 impl PodInfo {
     fn new(id: u64, meta: Arc<PodMeta>, spec: &PodSpec, names: &mut ResourceNames) -> Self {
         let requests = spec.total(Container::requests);
-        // Of what the Pod as a whole asks for no container has to say anything.
+        // Containers get no default for a resource that has a Pod-level request.
         let whole = spec.resources.as_ref().is_some_and(|own| own.requests.is_some());
         let missing = NON_ZERO_REQUESTS.into_iter();
         let missing = missing.filter(|(name, _)| !whole || !requests.contains_key(*name));
@@ -291,7 +290,7 @@ impl PodInfo {
         }
     }
 
-    /// Its ResourceClaims, as far as there are any.
+    /// The keys of its ResourceClaims that exist.
     pub(crate) fn resource_claim_keys(&self) -> impl Iterator<Item = ObjectKey> {
         let names = self.resource_claims.iter().filter_map(|one| one.resource_claim_name.as_ref());
         names.map(|name| ObjectKey::new(&*self.meta.namespace, &**name))
@@ -307,7 +306,7 @@ impl PodInfo {
         self.tolerations.iter().any(|toleration| toleration.tolerates(key, value, effect))
     }
 
-    /// Whether the taint keeps it off even when it is on the node already.
+    /// Whether a taint would evict it from the node.
     pub(crate) fn is_evicted_by(&self, taint: &Taint) -> bool {
         &*taint.effect == "NoExecute" && !self.tolerates(taint)
     }
@@ -318,13 +317,13 @@ impl Container {
         amounts(self.resources.requests.iter().flatten())
     }
 
-    /// A sidecar is an init container that goes on.
+    /// Whether it is a restartable init container.
     fn is_sidecar(&self) -> bool {
         self.restart_policy.as_deref() == Some("Always")
     }
 }
 
-/// Raises each amount to the one of the same name.
+/// Raises each amount to at least the one in `other`.
 fn raise(this: &mut RequestList, other: &RequestList) {
     let amount = |text: &str| text.parse::<Quantity>().unwrap_or_default();
     for (name, text) in other {
@@ -350,8 +349,8 @@ fn at_least(this: &mut Amounts, other: &Amounts) {
 }
 
 impl PodSpec {
-    /// Has each container, and the Pod as a whole, request what it was promised and has, too, while
-    /// it is resized; what its node will never give it does not count (upstream's
+    /// During a resize, uses the maximum of the desired, allocated and actual requests, for each
+    /// container and for the Pod. Infeasible desired requests do not count (upstream's
     /// `determineEffectiveRequests`).
     fn count_status(&mut self, status: &PodStatus) {
         let infeasible = |condition: &PodCondition| {
@@ -407,7 +406,7 @@ impl PodSpec {
         sum
     }
 
-    /// What is asked for the Pod as a whole overrides what its containers add up to.
+    /// Pod-level requests override the sum of the containers.
     fn total(&self, of: impl Fn(&Container) -> Amounts) -> Amounts {
         let mut sum = self.total_of_containers(of);
         let overhead = amounts(self.overhead.iter().flatten());
@@ -434,7 +433,7 @@ impl PodSpec {
         taken.collect()
     }
 
-    /// Gives ephemeral volumes the claims that are made for the Pod of this name.
+    /// Sets the claim names of generic ephemeral volumes, which derive from the Pod's name.
     fn name_ephemeral_claims(&mut self, pod: &str) {
         for volume in self.volumes.iter_mut().flatten().filter(|it| it.ephemeral.is_some()) {
             let claim_name = ephemeral_claim(pod, &volume.name);
@@ -442,7 +441,7 @@ impl PodSpec {
         }
     }
 
-    /// Gives claims from templates the names that the Pod's status has for them.
+    /// Takes the names of claims generated from templates from the Pod's status.
     fn name_resource_claims(&mut self, status: &PodStatus, uid: &str) {
         for claim in &mut self.resource_claims {
             claim.pod_uid = uid.to_owned();
@@ -498,19 +497,19 @@ impl PodSpec {
     }
 }
 
-/// An image's name as nodes report it: without a tag it is the latest.
+/// An image name as nodes report it, with `:latest` if it has no tag.
 fn with_tag(image: &str) -> String {
     let tagged = image.rfind(':') > image.rfind('/');
     if tagged { image.to_owned() } else { alloc::format!("{image}:latest") }
 }
 
-/// The information about Pods, each kept once.
+/// Interns [`PodInfo`]s.
 #[derive(Default)]
 pub(crate) struct PodInfos {
     signatures: BTreeMap<Box<[u8]>, u64>,
     infos: BTreeMap<Arc<PodMeta>, Arc<PodInfo>>,
     last: u64,
-    /// How many there may be before those that no Pod has any more are forgotten.
+    /// The size at which unused entries are dropped.
     limit: usize,
 }
 
@@ -552,7 +551,7 @@ impl PodInfos {
     }
 }
 
-/// A condition of a Pod; kept is PodScheduled, as far as it says that the Pod waits.
+/// A Pod condition. Only a false `PodScheduled` is kept.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct PodCondition {
@@ -575,26 +574,26 @@ impl PodCondition {
 /// Whether and where a Pod runs.
 #[derive(Debug, PartialEq)]
 pub(crate) enum SchedulingState {
-    /// Waits for this scheduler to name a node.
+    /// Waits for this scheduler.
     Unscheduled,
-    /// Waits, but for another scheduler, or is on its way out.
+    /// Unassigned, but for another scheduler or terminating.
     Ignored,
     /// Is on this node.
     Assigned(String),
-    /// Neither runs nor will run: it takes nothing any more.
+    /// In a terminal phase, so it uses no resources.
     Terminated,
 }
 
-/// Whether a Pod on a node is on its way out.
+/// Whether an assigned Pod is terminating.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Termination {
     None,
     Terminating,
-    /// To make room for one that is more important.
+    /// It was preempted.
     Preempted,
 }
 
-/// One Pod as a watch shows it.
+/// A Pod as received from a watch.
 pub(crate) struct Pod {
     pub(crate) key: ObjectKey,
     pub(crate) uid: String,
@@ -603,9 +602,9 @@ pub(crate) struct Pod {
     pub(crate) state: SchedulingState,
     pub(crate) gated: bool,
     pub(crate) condition: Option<PodCondition>,
-    /// The node where it is to go once there is room; empty: none.
+    /// Its `nominatedNodeName`, or empty.
     pub(crate) nominated_node: String,
-    /// When it began to run; `MAX` if it has not.
+    /// Its start time; `MAX` if it has not started.
     pub(crate) started: Timestamp,
     pub(crate) termination: Termination,
     pub(crate) info: Arc<PodInfo>,

@@ -39,21 +39,21 @@ pub struct PreBindRequest {
     pub body: Value,
 }
 
-/// How far claims of a Pod are that was given a node.
+/// The binding progress of an assumed Pod's claims.
 pub(crate) enum Progress {
     Bound,
-    /// The others are asked for.
+    /// The remaining claims have been requested.
     Asked,
     Unasked,
     Failed(String),
 }
 
-/// A Pod on whose node something is being made ready for it.
+/// An assumed Pod that waits for its volumes or devices.
 pub(crate) struct PreBindWait {
     binding: BindingCycle,
-    /// By the plugins, volumes first: when they give up.
+    /// The deadlines for volumes and for devices.
     until: [Timestamp; 2],
-    /// Whether their claims were seen to be asked for.
+    /// For volumes and devices: whether a watch has shown the requests.
     is_asked: [bool; 2],
     /// The claim that is made for the Pod's extended resources.
     new_claim: Option<ObjectKey>,
@@ -103,7 +103,7 @@ impl Scheduler {
         }
     }
 
-    /// Something came, changed or went that a Pod may need on its node.
+    /// Handles a change of an object that Pods may depend on, such as a claim or a volume.
     pub(crate) fn listers_changed(&mut self, kind: Kind, key: &ObjectKey) {
         let event = match kind {
             Kind::PersistentVolumeClaim => ClusterEvent::VolumeUpdate(Some(&key.name)),
@@ -127,7 +127,7 @@ impl Scheduler {
         self.queue.move_all_to_active_or_backoff(&event);
     }
 
-    /// Binds Pods whose claims have got what they need, and gives up where they will not.
+    /// Binds the Pods whose claims are ready, and fails those whose claims will not be.
     pub(crate) fn check_pre_bind(&mut self, now: Timestamp) {
         let mut over: Vec<(ObjectKey, Option<(usize, String)>)> = Vec::new();
         for (key, wait) in &mut self.pre_bind_waits {
@@ -179,8 +179,8 @@ impl Scheduler {
         }
     }
 
-    /// Has the API take back what was not bound in time. Devices that no watch shows yet as given
-    /// may be so all the same: nobody else gets them.
+    /// Deallocates the devices that were not bound in time. Assumed allocations stay reserved,
+    /// because they may have been written without a watch showing it yet.
     fn release_claims(&mut self, binding: &BindingCycle, new: Option<&ObjectKey>) {
         let (pod, devices) = (&binding.pod, &self.cache.listers.devices);
         let requests = dynamic_resources::give_up(devices, (&*pod.info, &*pod.uid), new);
@@ -213,6 +213,6 @@ impl Scheduler {
 
 const PRE_BIND: [&str; 2] =
     ["PreBind plugin \"VolumeBinding\"", "PreBind plugin \"DynamicResources\""];
-/// What is said when claims are asked for no longer.
+/// The error messages for volumes and devices whose request was withdrawn.
 const LOST: [&str; 2] =
     ["provisioning failed for the selected node", "claims are not reserved for the pod any more"];

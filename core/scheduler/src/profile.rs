@@ -19,12 +19,13 @@ use crate::resources::{CPU, MEMORY, ResourceId, ResourceNames};
 
 /// The scheduler of Pods that name none.
 pub const DEFAULT_SCHEDULER: &str = "default-scheduler";
-/// Upstream's, which are no plugins here: what they do is always done, or is not there yet.
+/// Upstream's plugins that are accepted but have no row here: their function is built in, or not
+/// implemented.
 const WITHOUT_EFFECT: [&str; 4] = ["PrioritySort", "DefaultBinder", "NodeName", "SchedulingGates"];
-/// What a search for devices may take in [`FILTER_TIMEOUT`], upstream's default in seconds.
+/// The allocation steps that correspond to [`FILTER_TIMEOUT`], upstream's default in seconds.
 const DEVICE_STEPS: u64 = 500_000;
 const FILTER_TIMEOUT: f64 = 10.0;
-/// Extension points where plugins can be switched, and whether that is about scores.
+/// The extension points at which plugins can be enabled or disabled.
 const POINTS: [(&str, Point); 5] = [
     ("multiPoint", Point::Every),
     ("score", Point::Score),
@@ -41,14 +42,14 @@ enum Point {
     Score,
 }
 
-/// How a node is liked by how full it is (NodeResourcesFit).
+/// The scoring strategy of NodeResourcesFit.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum ScoringStrategy {
     /// The emptier the better.
     LeastAllocated,
     /// The fuller the better.
     MostAllocated,
-    /// Points of a line: use in percent, and score.
+    /// The points of the score function: utilization in percent, and score.
     RequestedToCapacityRatio(Vec<(i64, i64)>),
 }
 
@@ -57,37 +58,37 @@ pub(crate) enum ScoringStrategy {
 pub struct Profile {
     /// The `schedulerName` of its Pods.
     pub(crate) name: String,
-    /// Of each plugin's score, 0 for none.
+    /// The weight of each plugin's score; 0 disables it.
     pub(crate) weights: Vec<i64>,
     pub(crate) filters: PluginSet,
     pub(crate) preempts: bool,
     pub(crate) strategy: ScoringStrategy,
-    /// What it looks at, and how much each counts.
+    /// The resources that NodeResourcesFit scores, with their weights.
     pub(crate) resources: Vec<(String, i64)>,
     resource_ids: Vec<(ResourceId, i64)>,
-    /// What NodeResourcesBalancedAllocation looks at.
+    /// The resources that NodeResourcesBalancedAllocation scores.
     balanced: Vec<String>,
     balanced_ids: Vec<ResourceId>,
-    /// For Pods without constraints of their own; `None`: upstream's.
+    /// The default constraints for Pods without their own; `None` means the system defaults.
     pub(crate) spread: Option<Arc<[TopologySpreadConstraint]>>,
-    /// How many of the nodes that will do are enough; `None`, 0: by the size of the cluster.
+    /// `percentageOfNodesToScore`; `None` or 0 adapts it to the cluster's size.
     pub(crate) percentage_of_nodes: Option<u64>,
-    /// What NodeResourcesFit does not look at.
+    /// The resources that NodeResourcesFit ignores.
     pub(crate) ignored_resources: Vec<String>,
     ignored_groups: Vec<String>,
-    /// What all its Pods say of their nodes, too.
+    /// The node affinity that is added to all its Pods.
     pub(crate) added_affinity: Option<Arc<NodeConstraints>>,
-    /// How much a Pod that must be near another one attracts it.
+    /// The score weight of an existing Pod's required affinity.
     pub(crate) hard_pod_affinity_weight: i64,
-    /// Whether Pods that prefer no others are left alone by what these prefer.
+    /// `ignorePreferredTermsOfExistingPods`.
     pub(crate) ignores_preferences_of_others: bool,
-    /// How many nodes are enough to choose victims from: percent of them, and a number.
+    /// The minimum number of preemption candidates: as a percentage of nodes, and absolute.
     pub(crate) candidates: [usize; 2],
-    /// How long a Pod keeps its place while its volumes are bound, in seconds.
+    /// The timeout for binding volumes, in seconds.
     pub(crate) bind_timeout: i64,
     /// The same for devices.
     pub(crate) device_timeout: i64,
-    /// How many devices are looked at for one Pod, on all nodes together.
+    /// The budget of device allocation steps for one Pod, across all nodes.
     pub(crate) device_steps: u64,
 }
 
@@ -118,14 +119,14 @@ impl Profile {
         }
     }
 
-    /// Whether NodeResourcesFit does not look at a resource.
+    /// Whether NodeResourcesFit ignores a resource.
     pub(crate) fn ignores(&self, resource: &str) -> bool {
         let group = resource.split_once('/').map_or("", |(group, _)| group);
         let is_group = self.ignored_groups.iter().any(|ignored| ignored == group);
         is_group || self.ignored_resources.iter().any(|ignored| ignored == resource)
     }
 
-    /// An entry of `profiles` in a KubeSchedulerConfiguration, which is `at` there.
+    /// Parses an entry of `profiles` in a KubeSchedulerConfiguration. `at` is its field path.
     pub(crate) fn read(tree: &Value, at: &str) -> Result<Self, String> {
         let mut profile = Self::new(tree["schedulerName"].as_str().unwrap_or(DEFAULT_SCHEDULER));
         profile.percentage_of_nodes = tree["percentageOfNodesToScore"].as_u64();
@@ -143,7 +144,7 @@ impl Profile {
         Ok(profile)
     }
 
-    /// Upstream's order: what is disabled goes first, then what is enabled comes.
+    /// As upstream, applies `disabled` first and then `enabled`.
     fn switch(&mut self, point: Point, set: &Value, at: &str) -> Result<(), String> {
         for (list, is_enabled) in [("disabled", false), ("enabled", true)] {
             for entry in set[list].as_array().into_iter().flatten() {
@@ -260,8 +261,8 @@ impl Profile {
         Ok(())
     }
 
-    /// A search for devices ends after the same steps on every machine: `filterTimeout` has more or
-    /// fewer of them.
+    /// Converts `filterTimeout` to a number of steps, so that allocation gives the same result on
+    /// every machine.
     fn allocate_by(&mut self, args: &Value, at: &str) -> Result<(), String> {
         let duration = |name: &str, shortest: i64| {
             let Some(text) = args[name].as_str() else { return Ok(None) };
@@ -295,7 +296,7 @@ impl Profile {
     }
 }
 
-/// Names of resources and how much each counts.
+/// Parses resource names with their weights.
 fn weighted(resources: &Value) -> Vec<(String, i64)> {
     let resources = resources.as_array().into_iter().flatten();
     let resources = resources.filter_map(|resource| {
@@ -340,7 +341,8 @@ impl Profiles {
         &self.0[at]
     }
 
-    /// Whether Services and workloads have a say in where Pods may go.
+    /// Whether a profile has hard default spread constraints, so that Services and controllers
+    /// affect feasibility.
     pub(crate) fn has_hard_defaults(&self) -> bool {
         let defaults = self.0.iter().filter_map(|profile| profile.spread.as_deref()).flatten();
         defaults.into_iter().any(TopologySpreadConstraint::is_hard)

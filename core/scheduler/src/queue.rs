@@ -24,36 +24,36 @@ const MAX_IN_UNSCHEDULABLE_PODS: SignedDuration = SignedDuration::from_mins(5);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Order {
     priority: Reverse<i64>,
-    /// Counts up with each time that a Pod enters the queue.
+    /// A sequence number, assigned each time that a Pod enters the queue.
     entered: u64,
 }
 
-/// Where a Pod is.
+/// The sub-queue that a Pod is in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Place {
     Active,
     Backoff(Timestamp),
     ErrorBackoff(Timestamp),
-    /// Since when.
+    /// Unschedulable since this time.
     Unschedulable(Timestamp),
     /// A PreEnqueue plugin keeps it out.
     Gated,
 }
 
-/// A Pod that waits, and what came of the attempts to schedule it.
+/// A queued Pod and the results of its scheduling attempts.
 pub(crate) struct QueuedPodInfo {
     pub(crate) key: Arc<ObjectKey>,
     pub(crate) uid: String,
     pub(crate) revision: u64,
     pub(crate) generation: Option<i64>,
     pub(crate) info: Arc<PodInfo>,
-    /// The condition that says why it waits, as it is or was last written.
+    /// Its `PodScheduled` condition, as last seen or written.
     pub(crate) condition: Option<PodCondition>,
-    /// The node that its status names, as a watch showed it last.
+    /// Its `nominatedNodeName`, as last seen by the watch.
     pub(crate) nominated_node: String,
     order: Order,
     place: Place,
-    /// Who rejected it last.
+    /// The plugins that rejected it in the last attempt.
     rejected_by: PluginSet,
     unschedulable_count: u32,
     consecutive_errors: u32,
@@ -66,8 +66,7 @@ pub(crate) struct QueuedPodInfo {
 }
 
 impl QueuedPodInfo {
-    /// Until when the next attempt is put off. Whole seconds, so that Pods of about the same time
-    /// come out by priority.
+    /// The end of its back-off, in whole seconds so that Pods with similar times pop by priority.
     fn backoff(&self, Backoff { initial, max }: Backoff) -> Timestamp {
         let count = match self.consecutive_errors {
             0 => self.unschedulable_count,
@@ -107,7 +106,7 @@ pub(crate) struct SchedulingQueue {
     backoff: BTreeMap<(Timestamp, Order), Arc<ObjectKey>>,
     error_backoff: BTreeMap<(Timestamp, Order), Arc<ObjectKey>>,
     unschedulable: BTreeMap<Group, BTreeSet<Arc<ObjectKey>>>,
-    /// The same Pods, by how long they are there.
+    /// The same Pods, by the time at which they became unschedulable.
     unschedulable_since: BTreeMap<(Timestamp, Order), Arc<ObjectKey>>,
     gated: usize,
     entered: u64,
@@ -145,7 +144,7 @@ impl SchedulingQueue {
         Order { priority: Reverse(priority), entered: self.entered }
     }
 
-    /// Takes up a waiting Pod as a watch shows it.
+    /// Adds or updates an unscheduled Pod.
     pub(crate) fn update(&mut self, pod: Pod) {
         let gated = PLUGINS.iter().filter_map(|row| row.pre_enqueue).any(|allows| !allows(&pod));
         let Pod { key, uid, revision, generation, condition, nominated_node, info, .. } = pod;
@@ -215,7 +214,7 @@ impl SchedulingQueue {
         }
     }
 
-    /// When [`SchedulingQueue::pop`] is next worth calling although nothing happens.
+    /// The next time at which [`SchedulingQueue::pop`] may return a Pod without any event.
     pub(crate) fn deadline(&self) -> Option<Timestamp> {
         let error = self.error_backoff.first_key_value().map(|((at, _), _)| *at);
         let oldest = self.unschedulable_since.first_key_value().map(|((at, _), _)| *at);
@@ -223,7 +222,7 @@ impl SchedulingQueue {
         error.into_iter().chain(oldest).min()
     }
 
-    /// Puts a Pod back that plugins rejected.
+    /// Requeues a Pod that plugins rejected.
     pub(crate) fn add_unschedulable(
         &mut self,
         mut pod: QueuedPodInfo,
@@ -236,7 +235,7 @@ impl SchedulingQueue {
         self.insert(pod);
     }
 
-    /// Puts a Pod back whose binding failed.
+    /// Requeues a Pod whose binding failed.
     pub(crate) fn add_after_error(&mut self, mut pod: QueuedPodInfo, now: Timestamp) {
         pod.order = self.order(pod.order.priority.0);
         (pod.rejected_by, pod.tried) = (PluginSet::default(), now);
@@ -245,7 +244,7 @@ impl SchedulingQueue {
         self.insert(pod);
     }
 
-    /// Has another look at the unschedulable Pods that the event may help.
+    /// Requeues the unschedulable Pods that the event may help.
     pub(crate) fn move_all_to_active_or_backoff(&mut self, event: &ClusterEvent<'_>) {
         let helped = self.unschedulable.iter().filter(|(group, pods)| {
             let first = pods.first().and_then(|key| self.pods.get(key));
@@ -311,7 +310,7 @@ fn group(pod: &QueuedPodInfo) -> Group {
     Group { info: pod.info.id, rejected_by: pod.rejected_by }
 }
 
-/// Whether one of the plugins that rejected a Pod may come to another result after this.
+/// Whether the event may change the result of a plugin that rejected the Pod.
 fn hint(rejected_by: PluginSet, pod: &PodInfo, event: &ClusterEvent<'_>) -> QueueingHint {
     let rejectors = PLUGINS.iter().enumerate().filter(|(at, _)| rejected_by.contains(*at));
     let mut hints = rejectors.map(|(_, plugin)| (plugin.queueing_hint)(pod, event));

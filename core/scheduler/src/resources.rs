@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::quantity::Quantity;
 
-/// Which resource: its place in every [`Resources`].
+/// A resource's index in every [`Resources`].
 pub(crate) type ResourceId = usize;
 
 pub(crate) const CPU: ResourceId = 0;
@@ -16,12 +16,12 @@ pub(crate) const PODS: ResourceId = 2;
 const EPHEMERAL_STORAGE: ResourceId = 3;
 const FIRST: [&str; 4] = ["cpu", "memory", "pods", "ephemeral-storage"];
 
-/// Whether nodes are scored by a resource for Pods, too, that request none of it.
+/// Whether a resource is scored even for Pods that do not request it.
 pub(crate) fn is_used_by_all(id: ResourceId) -> bool {
     matches!(id, CPU | MEMORY | EPHEMERAL_STORAGE)
 }
 
-/// Amounts as objects have them, by name: thousandths of a CPU, whole units of everything else.
+/// Amounts by resource name: millicores for CPU, and whole units otherwise.
 pub(crate) type Amounts = BTreeMap<String, i64>;
 
 /// Reads a `ResourceList`.
@@ -34,7 +34,7 @@ pub(crate) fn amounts<'a>(list: impl IntoIterator<Item = (&'a String, &'a String
     parsed.collect()
 }
 
-/// The names of all resources met so far. There are few, and none is forgotten.
+/// Interns resource names. There are few, so none is ever removed.
 pub(crate) struct ResourceNames(Vec<Arc<str>>);
 
 impl Default for ResourceNames {
@@ -69,7 +69,7 @@ impl ResourceNames {
     }
 }
 
-/// An amount per resource; what lies beyond the end is zero.
+/// An amount per resource. Missing entries are zero.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Resources(Vec<i64>);
 
@@ -85,7 +85,7 @@ impl Resources {
         &mut self.0[id]
     }
 
-    /// Those that are not zero.
+    /// The nonzero amounts.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (ResourceId, i64)> + '_ {
         self.0.iter().copied().enumerate().filter(|(_, amount)| *amount != 0)
     }

@@ -113,19 +113,19 @@ pub(crate) struct BindingCycle {
     uncertain: bool,
 }
 
-/// A Pod that has to make room.
+/// A pending eviction of a preemption victim.
 struct Eviction {
     preemptor: Arc<ObjectKey>,
-    /// That of the preemptor.
+    /// The preemptor's profile.
     profile: usize,
     message: String,
 }
 
-/// How far the watch of a kind is.
+/// The sync state of one kind's watch.
 #[derive(Default)]
 struct Progress {
     synced: bool,
-    /// What the watch has not told of since it began anew.
+    /// The objects that the current relist has not delivered yet.
     stale: BTreeSet<ObjectKey>,
 }
 
@@ -145,10 +145,10 @@ pub struct Scheduler {
     pub(crate) algorithm: SchedulingAlgorithm,
     bindings: BTreeMap<ObjectKey, BindingCycle>,
     pub(crate) pre_bind_waits: BTreeMap<ObjectKey, PreBindWait>,
-    /// By the victims.
+    /// Keyed by victim.
     evictions: BTreeMap<ObjectKey, Eviction>,
     pub(crate) actions: VecDeque<Action>,
-    /// By the numbers of the kinds.
+    /// Indexed by kind.
     watches: [Progress; Kind::ALL.len()],
     attempts: Attempts,
     pub(crate) intervals: Vec<(Interval, Timestamp)>,
@@ -172,7 +172,7 @@ fn key_of(bytes: &[u8]) -> Option<ObjectKey> {
     Some(ObjectKey { namespace: metadata.namespace, name: metadata.name })
 }
 
-/// A time as objects have it.
+/// Formats a time as the API does, in whole seconds.
 pub(crate) fn seconds(at: Timestamp) -> String {
     at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
@@ -215,7 +215,7 @@ impl Scheduler {
     /// A relist begins: objects not seen before [`Scheduler::handle_synced`] are removed.
     pub fn handle_restarted(&mut self, kind: Kind) {
         if kind == Kind::Pod {
-            // It is told anew if it is there.
+            // The relist delivers the Pod again if it still exists.
             self.interrupted = None;
         }
         let stale = match kind {
@@ -303,7 +303,7 @@ impl Scheduler {
             self.forget(&key);
         }
         match core::mem::replace(&mut pod.state, SchedulingState::Ignored) {
-            // The watch is behind its own binding.
+            // The watch lags behind this scheduler's own binding.
             SchedulingState::Unscheduled if self.cache.uid_of(&key).is_some() => {}
             SchedulingState::Unscheduled => self.put_unscheduled(pod),
             SchedulingState::Assigned(node) => {
@@ -317,11 +317,11 @@ impl Scheduler {
     }
 
     fn put_unscheduled(&mut self, pod: Pod) {
-        // It is another one by now, or is told anew.
+        // The Pod has changed or was relisted, so drop its interrupted attempt.
         self.interrupted.take_if(|attempt| *attempt.pod.key == pod.key);
         let (key, info, node) = (pod.key.clone(), pod.info.clone(), pod.nominated_node.clone());
         let old = self.queue.get(&key).map_or("", |old| &old.nominated_node);
-        // A watch may be behind a nomination, so what it tells counts only when it changes.
+        // The watch may lag behind a nomination, so its value counts only when it changes.
         let changed = old != node;
         self.queue.update(pod);
         match &*node {
@@ -358,7 +358,7 @@ impl Scheduler {
         self.free(key);
     }
 
-    /// Keeps no room for a Pod any more, wherever it was nominated for.
+    /// Removes a Pod's nomination, and requeues the Pods that this may help.
     fn withdraw(&mut self, key: &ObjectKey) {
         if let Some((_, info)) = self.cache.withdraw(key) {
             let event = ClusterEvent::AssignedPodDelete(&info);
@@ -366,7 +366,7 @@ impl Scheduler {
         }
     }
 
-    /// Gives back what a Pod took of its node.
+    /// Removes a Pod from the cache, and requeues the Pods that this may help.
     fn free(&mut self, key: &ObjectKey) {
         if let Some(freed) = self.cache.remove_pod(key) {
             let event = ClusterEvent::AssignedPodDelete(&freed);
@@ -436,7 +436,7 @@ impl Scheduler {
         self.record(&binding.pod, EventKind::Normal, "Scheduled", message);
     }
 
-    /// Frees what the Pod took, and tries again; `why` begins with who refused.
+    /// Forgets an assumed Pod after a failed binding, and requeues it with the plugin's error.
     pub(crate) fn refused(
         &mut self,
         binding: BindingCycle,
@@ -446,7 +446,7 @@ impl Scheduler {
         self.attempts.error += 1;
         self.end_attempt(&binding.pod, "error");
         let BindingCycle { mut pod, .. } = binding;
-        // A watch that shows the Pod on a node knows better.
+        // The watch has already shown the Pod as bound.
         if !self.cache.is_assumed(&pod.key) {
             return;
         }
@@ -576,14 +576,14 @@ impl Scheduler {
                 self.explain(&mut pod, error.reason, &error.message, nominated, now);
                 self.queue.add_unschedulable(pod, error.plugins, now);
                 if is_late {
-                    // What happened while extenders were asked may help.
+                    // Events during the extender calls may have made it schedulable.
                     self.queue.move_to_backoff(&key);
                 }
             }
         }
     }
 
-    /// Counts the Pod on its node, and binds it there, or first its claims to volumes and devices.
+    /// Assumes the Pod on its node, and starts PreBind or the binding.
     fn assume(&mut self, pod: QueuedPodInfo, node: NodeIndex, now: Timestamp) {
         let name = self.cache.node(node).node.name.to_string();
         self.withdraw(&pod.key);
@@ -593,8 +593,8 @@ impl Scheduler {
         self.pre_bind(binding, now);
     }
 
-    /// Evicts Pods, so that this one fits on their node, whose name it gives. Until they are gone,
-    /// nobody less important gets the room.
+    /// Evicts the victims and nominates their node, whose name it returns. The nomination keeps
+    /// Pods of lower priority from taking the room.
     fn preempt(&mut self, pod: &QueuedPodInfo, candidate: &Candidate, now: Timestamp) -> String {
         let node = self.cache.node(candidate.node).node.name.to_string();
         for key in &candidate.victims {
@@ -617,7 +617,7 @@ impl Scheduler {
         node
     }
 
-    /// Counts a Pod as on its way out, and sees to it, unless it is already.
+    /// Marks a victim as terminating and evicts it, unless it is already terminating.
     fn evict(&mut self, key: &ObjectKey, eviction: Eviction, now: Timestamp) {
         let Some(CachedPod { uid, revision, generation, info, termination, .. }) =
             self.cache.pod(key)
@@ -695,8 +695,7 @@ impl Scheduler {
         self.actions.push_back(Action::Record(event));
     }
 
-    /// Notes on the Pod why it waits, and which node is nominated for it if that is known to have
-    /// changed, unless it says so already.
+    /// Patches the Pod's `PodScheduled` condition and nominated node, if they have changed.
     fn explain(
         &mut self,
         pod: &mut QueuedPodInfo,

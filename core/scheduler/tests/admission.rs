@@ -46,7 +46,7 @@ fn node_admission_rejects_pods_that_do_not_fit() {
                used: 0, capacity: 1"
         )
     );
-    // Nobody knows where such a resource is; not here.
+    // An extended resource that the node does not advertise is ignored.
     assert_eq!(ask("c", json!({"example.com/b": "2"}), json!({"port": 0})), Ok(()));
     assert_eq!(
         ask("d", json!({}), json!({"port": 80})),
@@ -65,7 +65,7 @@ fn node_admission_rejects_pods_that_do_not_fit() {
         ask("f", json!({}), json!({"port": 0})),
         lacks("pods: Node didn't have enough resource: pods, requested: 1, used: 3, capacity: 3")
     );
-    // Another Pod by the same name frees nothing.
+    // Removing a Pod with the same name but another uid frees nothing.
     admission.remove_pod(&ObjectKey::new("x", "a"), "other");
     assert!(admission.admit(&pod("f", json!({}), json!({"port": 0}))).is_err());
     admission.remove_pod(&ObjectKey::new("x", "a"), "a");
@@ -83,7 +83,7 @@ fn resize_admission_excludes_the_current_requests_of_the_pod() {
     assert_eq!(ask("a", "1500m"), Ok(()));
     let full = "Node didn't have enough resource: cpu, requested: 2500, used: 0, capacity: 2000";
     assert_eq!(ask("a", "2500m"), Err(full.to_owned()));
-    // It still has what it had.
+    // It keeps its previous allocation.
     let mut other = |cpu: &str| {
         let bytes = pod("b", json!({"cpu": cpu}), json!({"port": 0}));
         admission.admit(&bytes).is_ok()
@@ -105,7 +105,7 @@ fn critical_pod_preempts_other_pods() {
     assert_eq!(ask("promised", "1", "Guaranteed", 0), Ok(vec![]));
     assert_eq!(ask("small", "200m", "Burstable", 0), Ok(vec![]));
     assert_eq!(ask("large", "800m", "Burstable", 0), Ok(vec![]));
-    // One is enough, and it is not the one that was promised all it has.
+    // One victim is enough, and it is not the Guaranteed Pod.
     assert_eq!(ask("first", "500m", "Burstable", critical), Ok(vec!["large".to_owned()]));
     assert_eq!(
         ask("second", "1500m", "Burstable", critical),

@@ -15,26 +15,26 @@ use serde_json::Value;
 
 use crate::cluster::Cluster;
 
-/// How the API server takes bindings.
+/// How the fake API server handles bindings.
 enum Api {
     Answers,
     Refuses(String),
-    /// Does what it is asked and says nothing.
+    /// It binds the Pod, but does not respond.
     CarriesOutSilently,
-    /// Says nothing and does nothing.
+    /// It drops the request.
     Loses,
 }
 
 struct Script {
     cluster: Cluster,
     api: Api,
-    /// What extenders answer, by verb; who has none cannot be reached.
+    /// The extenders' responses by verb. A verb without one is unreachable.
     extenders: BTreeMap<String, Value>,
     log: String,
 }
 
 impl Script {
-    /// Runs until there is nothing to do; what comes of each action is told by the watches at once.
+    /// Runs until idle, delivering the watch events of each action at once.
     fn settle(&mut self) {
         self.cluster.deliver_all();
         let mut left = 200;
@@ -211,7 +211,7 @@ fn merge(target: &mut Value, change: &Value) {
     }
 }
 
-/// Plays one script; what it answers is the script with its answers.
+/// Runs one script, and returns it with its output.
 fn play(text: &str) -> String {
     let mut out = String::new();
     let mut script = Script {

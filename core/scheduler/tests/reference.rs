@@ -7,7 +7,7 @@ use knarr_scheduler_core::{Action, BindingOutcome, Kind};
 use crate::cluster::random::Random;
 use crate::cluster::{Cluster, naive};
 
-/// Carries out what there is to do; the node that the Pod went to.
+/// Runs the pending actions, and returns the node that the Pod was bound to.
 fn settle(cluster: &mut Cluster, random: &mut Random) -> Option<String> {
     let mut chosen = None;
     while let Some(action) = cluster.scheduler.poll(cluster.now) {
@@ -56,7 +56,7 @@ fn compare(seed: u64) {
             }
             None => assert!(names.is_empty(), "seed {seed}: none of {names:?} for {pod}"),
         }
-        // So that room comes free, and whoever waits does not take it before the next.
+        // Free some room, and keep waiting Pods from taking it before the next one.
         cluster.remove(Kind::Pod, &ObjectKey::new("x", format!("p{number}")));
         if !random.one_in(4) {
             let mut kept = pod;

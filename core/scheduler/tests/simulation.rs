@@ -16,8 +16,7 @@ use crate::cluster;
 use crate::cluster::random::Random;
 use crate::cluster::{Cluster, naive};
 
-/// A binding that the API server has and does not answer. It is carried out before the next one for
-/// that Pod, or never.
+/// A binding without a response. It takes effect before the next one for that Pod, or never.
 struct Lost {
     pod: PodRef,
     binding: Value,
@@ -27,12 +26,12 @@ struct Simulation {
     seed: u64,
     random: Random,
     cluster: Cluster,
-    /// Requests on their way, in any order.
+    /// The requests in flight, which complete in any order.
     requests: Vec<Action>,
     lost: Vec<Lost>,
-    /// Nodes whose object is gone for now; their Pods stay.
+    /// Temporarily deleted Nodes, whose Pods remain.
     away: Vec<Value>,
-    /// Whether anything goes wrong.
+    /// Whether fault injection is off.
     calm: bool,
     created: u64,
     log: String,
@@ -68,7 +67,7 @@ impl Simulation {
         self.random.pick(&nodes).clone()
     }
 
-    /// Nodes are done with the Pods that were on their way out.
+    /// Removes the terminating Pods, as their kubelets would.
     fn finish_terminating(&mut self) {
         let pods = self.cluster.all(Kind::Pod);
         let ended = pods.filter(|(_, pod)| pod["metadata"]["deletionTimestamp"].is_string());
@@ -76,7 +75,7 @@ impl Simulation {
         ended.iter().for_each(|key| self.cluster.remove(Kind::Pod, key));
     }
 
-    /// Something happens in the cluster.
+    /// Makes a random change to the cluster.
     fn disturb(&mut self) {
         match self.random.below(20) {
             0..=9 => {
@@ -88,7 +87,7 @@ impl Simulation {
                 if let Some(key) = self.any_pod() {
                     let (pod, _) = self.cluster.get(Kind::Pod, &key).unwrap().clone();
                     self.cluster.remove(Kind::Pod, &key);
-                    // Now and then another one comes by the same name.
+                    // Sometimes recreate a Pod with the same name.
                     if self.random.one_in(3) {
                         let mut again = self.random.pod(0);
                         again["metadata"]["name"] = pod["metadata"]["name"].clone();
@@ -206,12 +205,12 @@ impl Simulation {
         }
     }
 
-    /// Lets everything come to rest.
+    /// Stops the faults and runs until idle.
     fn settle(&mut self) {
         self.calm = true;
         std::mem::take(&mut self.away).into_iter().for_each(|node| self.cluster.put(node));
         for kind in [Kind::Pod, Kind::Node] {
-            // Whatever was in the middle of a list gets to its end.
+            // Completes any list in progress.
             self.cluster.relist(kind);
         }
         for _ in 0..60 {

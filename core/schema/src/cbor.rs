@@ -12,9 +12,9 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use jiff::Timestamp;
 use serde_json::{Map, Number, Value};
 
-/// The tag that tells CBOR from everything else.
+/// The self-described CBOR tag.
 const SELF_DESCRIBED: [u8; 3] = [0xd9, 0xd9, 0xf7];
-/// How deep values may lie in each other; JSON's limit, too.
+/// The maximum nesting depth, as for JSON.
 const MAX_DEPTH: usize = 127;
 
 const BYTES: u8 = 2;
@@ -54,7 +54,7 @@ fn put(out: &mut Vec<u8>, value: &Value) {
         Value::Object(fields) => {
             head(out, MAP, fields.len() as u64);
             let mut fields: Vec<_> = fields.iter().collect();
-            // As their bytes are, which begin with the length.
+            // Sorted by encoded key, which starts with its length.
             fields.sort_by_key(|(key, _)| (key.len(), key.as_str()));
             for (key, value) in fields {
                 put_text(out, key);
@@ -77,7 +77,7 @@ fn put_number(out: &mut Vec<u8>, number: &Number) {
     }
 }
 
-/// A float in as few bytes as hold it.
+/// Encodes a float in the shortest exact form.
 fn put_float(out: &mut Vec<u8>, value: f64) {
     let single = value as f32;
     if f64::from(single) != value {
@@ -96,7 +96,7 @@ fn put_float(out: &mut Vec<u8>, value: f64) {
     }
 }
 
-/// The 16 bits of a float, if they hold it.
+/// The half-precision form of a float, if it is exact.
 fn half(value: f32) -> Option<u16> {
     let bits = value.to_bits();
     let sign = ((bits >> 16) & 0x8000) as u16;
@@ -107,7 +107,7 @@ fn half(value: f32) -> Option<u16> {
     }
     let (kept, lost) = match exponent {
         -14..=15 => ((((exponent + 15) as u32) << 10) | (fraction >> 13), fraction & 0x1fff),
-        // Smaller ones have no leading one.
+        // Subnormal numbers have no implicit leading one.
         -24..=-15 => {
             let (all, shift) = (fraction | 0x80_0000, (-exponent - 1) as u32);
             (all >> shift, all & ((1 << shift) - 1))
@@ -151,7 +151,7 @@ pub fn from_cbor(bytes: &[u8]) -> Result<Value, String> {
     }
 }
 
-/// How bytes are to be written as a text (tags 21 to 23).
+/// The expected text encoding of byte strings (tags 21 to 23).
 #[derive(Clone, Copy)]
 enum Later {
     None,
@@ -176,11 +176,11 @@ struct Reader<'a> {
     depth: usize,
 }
 
-/// The beginning of a data item.
+/// The head of a data item.
 struct Head {
     major: u8,
     info: u8,
-    /// `None`: its end is marked.
+    /// `None` for an indefinite length.
     argument: Option<u64>,
 }
 
@@ -208,7 +208,7 @@ impl<'a> Reader<'a> {
         Ok(Head { major, info, argument })
     }
 
-    /// Whether a list of unknown length ends here.
+    /// Consumes the break code that ends an indefinite-length item, if it is next.
     fn ends(&mut self) -> bool {
         let ends = self.rest.first() == Some(&0xff);
         self.rest = if ends { &self.rest[1..] } else { self.rest };
@@ -254,7 +254,7 @@ impl<'a> Reader<'a> {
 
     fn array(&mut self, length: Option<u64>, later: Later) -> Result<Value, String> {
         let mut items = Vec::new();
-        // What is told of its length is not believed before it is there.
+        // No preallocation, because the length is untrusted.
         while length.map_or_else(|| !self.ends(), |length| (items.len() as u64) < length) {
             items.push(self.value(later)?);
         }
@@ -348,7 +348,7 @@ mod tests {
         from_cbor(&bytes(hex)).map_or_else(|why| why, |value| value.to_string())
     }
 
-    /// Appendix A of RFC 8949, as far as JSON can say it.
+    /// The examples of RFC 8949, Appendix A, that JSON can represent.
     #[test]
     fn rfc_8949_examples_are_decoded() {
         for (hex, expected) in [

@@ -22,7 +22,7 @@ use crate::table::{
 };
 use crate::validation::Validator;
 
-/// Properties inside properties; what lies deeper is kept as it is.
+/// The maximum nesting of properties. Deeper fields are preserved unchanged.
 const MAX_DEPTH: usize = 50;
 const PRESERVE: &str = "x-kubernetes-preserve-unknown-fields";
 const METADATA: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
@@ -126,7 +126,7 @@ impl Builder {
         def.index();
     }
 
-    /// Declares an object type, ahead of the types of its fields.
+    /// Declares an object type before the types of its fields.
     fn declare(&mut self, name: &str, schema: &Value, depth: usize) -> TypeId {
         let id = TypeId { table: self.number, index: self.table.types.len() as u32 };
         self.table.types.push(TypeDef::default());
@@ -165,7 +165,7 @@ impl Builder {
         match schema["type"].as_str().unwrap_or_default() {
             "array" => {
                 let mut items = schema["items"].clone();
-                // What a list preserves, its elements do.
+                // A list's `x-kubernetes-preserve-unknown-fields` applies to its items.
                 if schema[PRESERVE] == true && items.is_object() {
                     items[PRESERVE] = true.into();
                 }
@@ -184,7 +184,7 @@ impl Builder {
                 let inner = self.shape(name, &schema["additionalProperties"], depth + 1);
                 Shape::Map(Box::new(inner))
             }
-            // Values that are objects are pruned by no schema: nothing is left in them.
+            // Object values have no schema, so pruning empties them.
             Value::Bool(_) if schema[PRESERVE] != true => {
                 Shape::Map(Box::new(Shape::Ref(self.declare(name, &Value::Null, depth))))
             }
@@ -193,7 +193,7 @@ impl Builder {
     }
 }
 
-/// What a schema says about how its values merge in server-side apply.
+/// A schema's merge semantics for server-side apply.
 fn merging(schema: &Value) -> Option<Extra> {
     let text = |key: &str| schema[key].as_str().map(|text| Text::from(text.to_owned()));
     let keys = schema["x-kubernetes-list-map-keys"].as_array().into_iter().flatten();

@@ -76,7 +76,7 @@ impl Schema {
         if !self.get(id).custom {
             return self.decode_shape(&Shape::Ref(id), json);
         }
-        // Of a custom object every key that comes twice is told, also in what is unknown.
+        // For a custom resource, duplicate keys are reported even inside unknown fields.
         let sent = self.decode_any(json)?;
         let mut decoded = self.decode_value(id, &sent.tree)?;
         let unknown = core::mem::replace(&mut decoded.issues, sent.issues);
@@ -108,7 +108,7 @@ impl Schema {
     }
 }
 
-/// Where a syntax error was found, by the start of our parser's words and the end of Go's.
+/// Maps the start of our parser's message to the end of Go's.
 const SYNTAX: [(&str, &str); 7] = [
     ("trailing characters", "after top-level value"),
     ("expected value", "looking for beginning of value"),
@@ -119,7 +119,7 @@ const SYNTAX: [(&str, &str); 7] = [
     ("expected `,` or `]`", "after array element"),
 ];
 
-/// Go's words for a syntax error.
+/// Go's message for a syntax error.
 fn syntax(error: &serde_json::Error, json: &[u8]) -> DecodeError {
     let ours = error.to_string();
     if error.is_eof() {
@@ -138,7 +138,7 @@ fn syntax(error: &serde_json::Error, json: &[u8]) -> DecodeError {
     })
 }
 
-/// Where decoding stands and what it has found.
+/// The decoder's current path and the issues found.
 struct Cx<'s> {
     schema: &'s Schema,
     issues: Vec<(Finder, FieldIssue)>,
@@ -149,11 +149,11 @@ struct Cx<'s> {
     fields: Vec<&'s str>,
     /// Name of the innermost struct.
     owner: &'s str,
-    /// Whether that is declared at run time.
+    /// Whether that struct belongs to a custom resource.
     custom: bool,
 }
 
-/// Who finds fields of custom objects that are unknown, one after the other.
+/// The passes that find unknown fields in a custom resource, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Finder {
     Metadata,
@@ -211,7 +211,7 @@ impl<'s> Cx<'s> {
         )
     }
 
-    /// A value its own parser refuses: Go stops there.
+    /// Records a value that its own parser rejects. Go stops decoding there.
     fn refuse(&mut self, text: String) {
         if !self.error.as_ref().is_some_and(|e| e.fatal) {
             self.error = Some(Found { text, fatal: true });
@@ -253,7 +253,7 @@ enum Step<'a> {
     Index(usize),
 }
 
-/// One value to decode: its shape, and Go's name for it where the shape does not tell.
+/// One value to decode: its shape, and its Go type name if the shape does not imply it.
 struct Seed<'c, 's, 'a> {
     cx: &'c mut Cx<'s>,
     shape: &'a Shape,
@@ -275,7 +275,7 @@ impl Seed<'_, '_, '_> {
         })
     }
 
-    /// Whether a value that does not fit is kept for validation.
+    /// Whether a value of the wrong type is kept for validation to report.
     fn keeps(&self) -> bool {
         self.cx.custom
             && match self.shape {
@@ -301,8 +301,8 @@ impl Seed<'_, '_, '_> {
         if fits { number.into() } else { self.misfit(&format!("number {number}")) }
     }
 
-    /// A value that the shape does not take; `value` is Go's word for it. What decodes itself in
-    /// Go complains about the type inside and stops there.
+    /// Handles a value of the wrong type; `value` is Go's name for its kind. A type with its own Go
+    /// decoder reports its inner type, and stops decoding.
     fn misfit(self, value: &str) -> Value {
         let inside = match self.shape {
             Shape::IntOrString => "int32",
@@ -500,8 +500,8 @@ fn object<'de, A: MapAccess<'de>>(
     Ok(Value::Object(entries))
 }
 
-/// Feature gates that are off by default in v1.36: upstream drops what they guard without a word.
-/// The API server's strategies drop the fields that need more than that.
+/// The feature gates that are off by default in v1.36. Upstream silently drops their fields. The
+/// API server's strategies drop the fields that need more logic.
 const GATES_OFF: [&str; 7] = [
     "CoordinatedLeaderElection",
     "DRAListTypeAttributes",
@@ -532,7 +532,7 @@ fn any_map<'de, A: MapAccess<'de>>(map: A) -> Result<Value, A::Error> {
     serde::Deserialize::deserialize(serde::de::value::MapAccessDeserializer::new(map))
 }
 
-/// Go's name of a type that has no name of its own.
+/// Go's name for an unnamed type.
 fn go_type(schema: &Schema, shape: &Shape) -> String {
     match shape {
         Shape::String => "string".into(),

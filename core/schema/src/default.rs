@@ -43,7 +43,7 @@ impl Schema {
         } else if let Shape::Ref(id) = &field.shape
             && !matches!(field.presence, Presence::Pointer | Presence::Nullable | Presence::Given)
         {
-            // Go has the struct whether or not it was given.
+            // A Go struct value exists even if it is absent, so it gets its defaults.
             let mut implicit = Map::new();
             self.default_object(*id, &mut implicit, added);
             if !implicit.is_empty() {
@@ -66,7 +66,7 @@ impl Schema {
     }
 }
 
-/// Nothing finer than a thousandth is counted in a list of resources.
+/// Rounds the quantities of a ResourceList up to thousandths.
 fn round_to_milli(list: Option<&mut Value>) {
     for value in list.and_then(Value::as_object_mut).into_iter().flat_map(Map::values_mut) {
         let Some(mut quantity) = value.as_str().and_then(|t| t.parse::<Quantity>().ok()) else {

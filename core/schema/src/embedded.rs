@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use knarr_api_core::{Cause, names};
 use serde_json::Value;
 
-/// What is wrong with those in a value, which stands at `path`.
+/// Validates the embedded resources in the value at `path`.
 pub(crate) fn validate(schema: &Value, value: &Value, path: &str, out: &mut Vec<Cause>) {
     match value {
         Value::Object(entries) => {

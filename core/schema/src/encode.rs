@@ -39,7 +39,7 @@ pub fn encode(kind: &str, api_version: &str, tree: &Value) -> Vec<u8> {
     out
 }
 
-/// The entries with a comma between them, but for those named in `without`.
+/// Writes comma-separated entries, except those named in `without`.
 fn write_entries(out: &mut Vec<u8>, entries: Option<&Map<String, Value>>, without: &[&str]) {
     let mut first = true;
     for (key, value) in entries.into_iter().flatten() {

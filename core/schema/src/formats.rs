@@ -67,7 +67,7 @@ const FORMATS: [(&str, Format); 26] = [
     ("uuid5", Function(|text| is_uuid(text, '5'))),
 ];
 
-/// A format of strings, if it is one that is checked.
+/// A string format by name, if it is validated.
 pub(crate) fn format_of(name: &str) -> Option<Format> {
     let name = name.replace('-', "");
     FORMATS.iter().find(|(known, _)| *known == name).map(|(_, format)| *format)
@@ -97,7 +97,7 @@ fn is_moment(text: &str) -> bool {
     moment(&text.to_uppercase(), Precision::Seconds).is_some()
 }
 
-/// RFC 1034 with digits in front, and letters of all languages.
+/// RFC 1034, also allowing leading digits and Unicode letters.
 fn is_hostname(text: &str) -> bool {
     let letter = |c: char| c.is_alphanumeric() || !c.is_ascii() && !c.is_whitespace();
     let is_label = |label: &str| {
@@ -136,7 +136,7 @@ fn is_isbn13(text: &str) -> bool {
     plain.len() == 13 && digits(&plain).count() == 13 && sum.is_multiple_of(10)
 }
 
-/// One of the known issuers, with the sum that is right.
+/// A number of a known issuer with a valid Luhn checksum.
 fn is_credit_card(text: &str) -> bool {
     let plain: String = text.chars().filter(char::is_ascii_digit).collect();
     let doubled = |n: u32| if n > 4 { 2 * n - 9 } else { 2 * n };
@@ -147,7 +147,7 @@ fn is_credit_card(text: &str) -> bool {
     go_regex(CREDIT_CARD).is_ok_and(|issuers| issuers.is_match(&plain)) && sum.is_multiple_of(10)
 }
 
-/// Names of units, what longer names begin with, and nanoseconds.
+/// Each unit's names, the prefix of its long names, and its nanoseconds.
 const UNITS: [(&[&str], &str, i64); 8] = [
     (&["ns"], "nano", 1),
     (&["us", "µs"], "micro", 1000),
@@ -159,7 +159,7 @@ const UNITS: [(&[&str], &str, i64); 8] = [
     (&["w", "wk"], "week", 604_800_000_000_000),
 ];
 
-/// Nanoseconds of a duration of Go's, or of one of Scala's such as `22 seconds`.
+/// Parses a Go duration, or a Scala one such as `22 seconds`, to nanoseconds.
 pub(crate) fn duration(text: &str) -> Option<i64> {
     parse_nanos(text).or_else(|| {
         let (mut total, mut rest) = (None, text);

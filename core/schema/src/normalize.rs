@@ -24,7 +24,7 @@ impl Schema {
         }
     }
 
-    /// What is written for a field, if anything.
+    /// The value to serialize for a field, if any.
     fn written(&self, field: &Field, value: Option<Value>) -> Option<Value> {
         if field.presence == Presence::Given && value.as_ref().is_none_or(Value::is_null) {
             return value;
@@ -85,7 +85,7 @@ fn implicit(field: &Field) -> Value {
     }
 }
 
-/// Whether Go's `omitempty` leaves the value out: never for what is a struct there.
+/// Whether Go's `omitempty` omits the value. It never omits a struct.
 fn is_empty(shape: &Shape, value: &Value) -> bool {
     match shape {
         Shape::String | Shape::Bytes => value.is_null() || value == "",

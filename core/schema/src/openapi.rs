@@ -22,16 +22,16 @@ pub use merge::{filter_paths, merge_document};
 pub use older::openapi_v2;
 
 const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
-/// The kind whose first fields are described as those of any other.
+/// The kind whose descriptions of `apiVersion`, `kind` and `metadata` are used for all others.
 const MODEL: &str = "io.k8s.api.core.v1.Pod";
 const APIEXTENSIONS: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1";
 
 /// Whether objects of a kind live in a namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// One set for the whole cluster.
+    /// Cluster-scoped.
     Cluster,
-    /// One set in each namespace.
+    /// Namespaced.
     Namespaced,
 }
 
@@ -134,7 +134,7 @@ pub fn describe<'d>(document: &mut Value, lookup: impl Fn(&str, Option<&str>) ->
         return;
     };
     for (name, component) in components {
-        // Lists and custom kinds say the same of these as every kind does.
+        // Lists and custom kinds share the standard descriptions of these fields.
         let is_kind = component.get("x-kubernetes-group-version-kind").is_some();
         let shared = |field: &str| is_kind && ["apiVersion", "kind", "metadata"].contains(&field);
         if let Some(Value::Object(properties)) = component.get_mut("properties") {
@@ -148,7 +148,7 @@ pub fn describe<'d>(document: &mut Value, lookup: impl Fn(&str, Option<&str>) ->
     }
 }
 
-/// Says what a schema is for; a reference has to be wrapped, since nothing may stand beside it.
+/// Adds a description. A reference is wrapped in `allOf`, because `$ref` allows no siblings.
 fn add_description(schema: &mut Value, text: Option<&str>) {
     let (Some(text), Value::Object(object)) = (text, schema) else { return };
     if let Some(reference) = object.remove("$ref") {
@@ -323,7 +323,7 @@ fn special_component(shape: &Shape) -> (String, Value) {
     }
 }
 
-/// What a field says beyond its type: list and map semantics, merge keys, default.
+/// A field's extensions: list and map semantics, merge keys and default.
 fn extensions(field: &Field) -> Map<String, Value> {
     let mut out = Map::new();
     let mut add = |key: &str, value: Option<Value>| {

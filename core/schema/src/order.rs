@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::go_text::{go_fmt, go_type_of};
 use crate::patch::PatchError;
 
-/// Arranges `merged` by the patch's order and the order before.
+/// Orders `merged` by the patch's order and the previous order.
 pub(crate) fn arrange(
     merged: Vec<Value>,
     patch_order: &[Value],
@@ -48,7 +48,7 @@ fn position(order: &[Value], item: &Value, merge_key: &str) -> Result<Option<usi
     find(order, merge_key, key)
 }
 
-/// Every value of both lists once.
+/// The union of both lists, without duplicates.
 pub(crate) fn union(old: &[Value], new: &[Value]) -> Vec<Value> {
     let mut out: Vec<Value> = vec![];
     for value in old.iter().chain(new) {
@@ -59,7 +59,7 @@ pub(crate) fn union(old: &[Value], new: &[Value]) -> Vec<Value> {
     out
 }
 
-/// Where the element with this key stands.
+/// The index of the element with this merge key.
 pub(crate) fn find(
     items: &[Value],
     merge_key: &str,
@@ -76,7 +76,7 @@ pub(crate) fn find(
     Ok(None)
 }
 
-/// Whether two elements are the same one.
+/// Whether two elements have the same merge key.
 pub(crate) fn same_key(left: &Value, right: &Value, merge_key: &str) -> Result<bool, PatchError> {
     if merge_key.is_empty() {
         return Ok(left == right);
@@ -90,7 +90,7 @@ pub(crate) fn same_key(left: &Value, right: &Value, merge_key: &str) -> Result<b
     Ok(key(left)? == key(right)?)
 }
 
-/// The one Go type of all elements.
+/// The Go type that all elements must share.
 pub(crate) fn element_type(lists: &[&[Value]]) -> Result<&'static str, PatchError> {
     let mut types = lists.iter().copied().flatten().map(go_type_of);
     let Some(first) = types.next() else {
@@ -107,13 +107,13 @@ pub(crate) fn element_type(lists: &[&[Value]]) -> Result<&'static str, PatchErro
     Ok(first)
 }
 
-/// An element without the key that its list is merged by.
+/// The error for an element without its list's merge key.
 pub(crate) fn no_merge_key(item: &Value, merge_key: &str) -> PatchError {
     let map = go_fmt(item);
     PatchError::Internal(format!("map: {map} does not contain declared merge key: {merge_key}"))
 }
 
-/// A value of another type than its place asks for.
+/// The error for a value of the wrong type.
 pub(crate) fn wrong_type(wanted: &str, found: &Value) -> PatchError {
     PatchError::Internal(format!("expected a {wanted}, but received a {}", go_type_of(found)))
 }

@@ -12,7 +12,7 @@ pub const MAX_OPERATIONS: usize = 10_000;
 /// The maximum nesting depth after a JSON patch. Each copy or move could double the depth, and
 /// later tree walks are recursive.
 pub const MAX_DEPTH: usize = 512;
-/// What no parsed document or patch exceeds: the JSON parser's own limit.
+/// The JSON parser's depth limit, which no parsed document or patch exceeds.
 const PARSED_DEPTH: usize = 128;
 /// How much one JSON patch may grow an object by copying, in bytes of JSON.
 pub const MAX_COPY_BYTES: usize = 3 * 1024 * 1024;
@@ -30,7 +30,7 @@ pub enum PatchError {
     Internal(String),
 }
 
-/// How the text of a `test` that did not hold ends.
+/// The end of the message for a failed `test` operation.
 const TEST_FAILED: &str = "failed: test failed";
 
 impl PatchError {
@@ -72,7 +72,7 @@ pub fn json_patch(doc: &Value, patch: &Value) -> Result<Value, PatchError> {
     Ok(doc)
 }
 
-/// What the operations of one patch share.
+/// The limits that the operations of one patch share.
 struct Budget {
     /// Bytes copied so far.
     copied: usize,
@@ -168,7 +168,7 @@ fn replace(doc: &mut Value, path: &str, value: Value) -> Result<(), String> {
     let (target, key) = find(doc, path).ok_or_else(|| {
         format!("replace operation does not apply: doc is missing path: {path}: missing value")
     })?;
-    // What an object does not have is added, other than the RFC says.
+    // Contrary to the RFC, replacing a missing member adds it.
     if let Value::Object(entries) = target {
         entries.insert(key, value);
         return Ok(());
@@ -251,7 +251,7 @@ fn get<'a>(target: &'a mut Value, key: &str) -> Option<&'a mut Value> {
     }
 }
 
-/// What an object does not have is null.
+/// A missing member reads as null.
 fn read<'a>(target: &'a Value, key: &str) -> Result<&'a Value, String> {
     match target {
         Value::Array(items) => Ok(&items[index(key, items.len())?]),

@@ -36,7 +36,7 @@ pub enum ProtobufError {
     WireType(u8),
     /// A text that is not UTF-8.
     Utf8,
-    /// Messages inside messages without end.
+    /// Messages are nested too deeply.
     Depth,
     /// A value that its parser rejected (quantity, time, embedded JSON), with that parser's
     /// message.
@@ -129,8 +129,7 @@ impl Schema {
         Ok(tree.to_string().into_bytes())
     }
 
-    /// The type that an envelope means: the options of requests and their answers belong to every
-    /// group and version.
+    /// Resolves an envelope's type. Request options and `Status` belong to every group and version.
     fn enveloped_type(&self, api_version: &str, kind: &str) -> Result<TypeId, ProtobufError> {
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
         let own = self.kind_type(group, version, kind);
@@ -141,7 +140,7 @@ impl Schema {
 
 const LIST_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ListMeta";
 
-/// An error with the path of the field in front would cost a path per field; the type is enough.
+/// The error has no field path, because tracking one would cost an allocation per field.
 fn refused(why: impl fmt::Display) -> ProtobufError {
     ProtobufError::Value(format!("{why}"))
 }

@@ -16,7 +16,7 @@ const DEFAULTS: &str = include_str!("../data/defaults.txt");
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rules {
     by_type: BTreeMap<TypeId, Vec<Rule>>,
-    /// By type: whether defaulting it can change anything, itself or something inside.
+    /// By type: whether it or a nested type has defaults.
     reach: Vec<bool>,
 }
 
@@ -50,12 +50,12 @@ enum Source {
     Copy(Path),
 }
 
-/// Whether a zero value counts as nothing: so it is where Go has no pointer.
+/// Whether a zero value counts as unset, as it does for Go fields that are not pointers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Zero {
     IsNothing,
     IsValue,
-    /// Null is one, too, where it was given.
+    /// An explicit null counts as unset too.
     NullToo,
 }
 
@@ -166,7 +166,7 @@ fn reach(schema: &Schema, by_type: &BTreeMap<TypeId, Vec<Rule>>) -> Vec<bool> {
 /// Go's type whose quantities are rounded up to thousandths when defaulted.
 pub(crate) const RESOURCE_LIST: &str = "v1.ResourceList";
 
-/// The type at the bottom of lists and maps.
+/// The innermost element type of lists and maps.
 pub(crate) fn inner_type(shape: &Shape) -> Option<TypeId> {
     match shape {
         Shape::Ref(id) => Some(*id),
@@ -255,7 +255,7 @@ fn parse_path(text: &'static str) -> Path {
 }
 
 impl Schema {
-    /// Whether zero is nothing at the end of a path; panics on a path that the table lacks.
+    /// Whether a zero value counts as unset at a path. Panics on a path that the table lacks.
     fn zero_at(&self, id: TypeId, path: &Path) -> Zero {
         let mut shape = Shape::Ref(id);
         let mut zero = Zero::IsValue;

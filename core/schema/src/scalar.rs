@@ -12,8 +12,8 @@ use serde_json::{Map, Value};
 use crate::table::Shape;
 use crate::time::{Precision, canonical_time};
 
-/// What Go holds in a field that was never set, as it is written; structs come out empty and get
-/// their own zero values from `normalize`.
+/// The serialized zero value of a Go field. Structs are empty, and get their fields' zero values
+/// from `normalize`.
 pub(crate) fn zero(shape: &Shape) -> Value {
     match shape {
         Shape::String => Value::from(""),

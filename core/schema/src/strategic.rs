@@ -42,13 +42,13 @@ struct Merger<'s> {
     schema: &'s Schema,
 }
 
-/// A merged list, and the order in which its old elements are taken to have stood.
+/// A merged list, and the assumed previous order of its elements.
 struct Merged {
     list: Vec<Value>,
     before: Vec<Value>,
 }
 
-/// What the table says about merging one field.
+/// A field's patch strategy and merge key.
 struct Meta<'s> {
     shape: &'s Shape,
     merge_key: &'s str,
@@ -149,7 +149,7 @@ impl<'s> Merger<'s> {
         let (old, new) = list_directives(old, new, meta.merge_key)?;
         let kept = old.clone();
         let merged = self.merge_elements(old, &new, meta)?;
-        // Upstream appends in place: a new element may take the place a deleted one had.
+        // Upstream appends in place, so a new element may take the position of a deleted one.
         let before = merged.iter().take(places).cloned().collect();
         let list = order::arrange(merged, &new, &kept, meta.merge_key)?;
         Ok(Merged { list, before })
@@ -253,7 +253,7 @@ impl<'s> Merger<'s> {
         let meta = self.struct_meta(shape, key)?;
         match meta.shape {
             Shape::List(element) => Ok(Meta { shape: element, ..meta }),
-            // Through a pointer upstream's reflection takes a struct for the element.
+            // For a pointer field, upstream's reflection takes the struct as the element.
             Shape::Ref(_) if meta.is_pointer => Ok(meta),
             _ => {
                 let text = "expected slice or array type, but got: struct";
@@ -391,7 +391,8 @@ fn check_order(new: &[Value], wanted: &[Value], merge_key: &str) -> Result<(), P
     )))
 }
 
-/// A new value without what carries a `$patch` directive; `None` if that is the value itself.
+/// Removes the objects with a `$patch` directive from a new value; `None` if the value is one
+/// itself.
 fn without_directives(value: Value) -> Option<Value> {
     match value {
         Value::Object(entries) if entries.contains_key(DIRECTIVE) => None,

@@ -16,7 +16,7 @@ use crate::validation::Validator;
 
 const TYPES: &str = include_str!("../data/types.txt");
 
-/// Text that is part of the program, or was read at run time.
+/// A static or an owned string.
 pub(crate) type Text = Cow<'static, str>;
 
 /// Identifies a type in a [`Schema`].
@@ -69,11 +69,11 @@ pub struct TypeDef {
     pub open: bool,
     /// Declared at run time: values of the wrong type are kept for [`Schema::validate`].
     pub custom: bool,
-    /// What judges objects of a kind declared at run time.
+    /// The validator of a custom kind.
     pub(crate) validator: Option<Arc<Validator>>,
     /// Server-side apply treats values of this type as one leaf.
     pub atomic: bool,
-    /// Indices of the fields that protobuf has, in the order of their numbers.
+    /// The indexes of the fields that protobuf has, by field number.
     pub(crate) wire: Vec<u16>,
     /// Group and version when this is a kind of its own.
     pub gvk: Option<(Text, Text)>,
@@ -248,7 +248,7 @@ impl Schema {
 }
 
 impl TypeDef {
-    /// Brings the fields in order, once all are there.
+    /// Sorts and indexes the fields, after all were added.
     pub(crate) fn index(&mut self) {
         self.fields.sort_by(|a, b| a.name.cmp(&b.name));
         let numbered = self.fields.iter().zip(0_u16..).filter(|(field, _)| field.proto[0] != 0);
@@ -275,7 +275,7 @@ impl TypeDef {
 }
 
 impl Field {
-    /// Go's name of the field's type, where the shape does not tell it.
+    /// The feature gate that guards the field.
     pub(crate) fn gate(&self) -> Option<&str> {
         self.extra.as_ref()?.gate.as_deref()
     }
@@ -336,7 +336,7 @@ fn parse(text: &'static str) -> Schema {
     Schema { builtin, custom: BTreeMap::new(), custom_by_name: BTreeMap::new() }
 }
 
-/// Ids in the order of the text, so that fields may refer to later types.
+/// Assigns type ids in file order first, so that fields may refer to later types.
 fn declare(text: &str) -> BTreeMap<String, TypeId> {
     let mut names = BTreeMap::new();
     let mut package = "";

@@ -4,7 +4,7 @@ use alloc::string::{String, ToString};
 
 use serde_json::Value;
 
-/// How much of a second is written.
+/// The precision of a timestamp.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Precision {
     /// metav1.Time
@@ -28,12 +28,12 @@ pub(crate) fn canonical_time(text: &str, precision: Precision) -> Result<Option<
     Ok(format_time(seconds, micros, precision))
 }
 
-/// Seconds since 1970 and microseconds of what `canonical_time` would take.
+/// Parses a timestamp to seconds since 1970 and microseconds.
 pub(crate) fn moment(text: &str, precision: Precision) -> Option<(i64, u32)> {
     parse(text, precision).ok()
 }
 
-/// The text of a moment, if its year has four digits.
+/// Formats a timestamp, if its year has four digits.
 pub(crate) fn text_of(seconds: i64, micros: u32, precision: Precision) -> Option<Value> {
     let years = days_since_epoch(0, 1, 1) * 86_400..days_since_epoch(10_000, 1, 1) * 86_400;
     let text = years.contains(&seconds).then(|| format_time(seconds, micros, precision))?;

@@ -19,9 +19,9 @@ use crate::cel::Rules;
 use crate::embedded;
 use crate::formats::{Format, format_of};
 
-/// The field of a finding that is about no field.
+/// The field path of an error that concerns no field.
 pub(crate) const NO_FIELD: &str = "<nil>";
-/// After findings of these kinds no rules are applied.
+/// Errors of these types prevent CEL rules from running.
 const BLOCKING: [&str; 5] = [
     "FieldValueNotSupported",
     "FieldValueRequired",
@@ -30,31 +30,30 @@ const BLOCKING: [&str; 5] = [
     "FieldValueTypeInvalid",
 ];
 
-/// A schema, ready to judge.
+/// A custom resource's schema, prepared for validation.
 #[derive(Debug)]
 pub(crate) struct Validator {
-    /// The schema as JSON. It is read when an object comes: of many kinds there is none.
+    /// The schema as JSON text. It is parsed on first use, because many kinds have no objects.
     text: Box<str>,
     schema: Once<Value>,
-    /// Its `pattern`s, and those of formats, compiled when they are first needed; `None` if one is
-    /// wrong.
+    /// Its `pattern`s and those of formats, compiled on first use; `None` for an invalid one.
     patterns: Once<BTreeMap<String, Once<Option<Regex>>>>,
-    /// Its `x-kubernetes-validations`, compiled when an object comes.
+    /// Its `x-kubernetes-validations`, compiled on first use.
     rules: Once<Option<Rules>>,
 }
 
-/// Whether they judge by the same schema.
+/// Validators are equal if their schemas are.
 impl PartialEq for Validator {
     fn eq(&self, other: &Self) -> bool {
         self.text == other.text
     }
 }
 
-/// What came of one value.
+/// The result of validating one value.
 #[derive(Debug, Default)]
 struct Outcome {
     causes: Vec<Cause>,
-    /// How much was right: of several schemas, the one that fits best says what is wrong.
+    /// The number of passed checks. Of several alternatives, the best match reports its errors.
     matches: u32,
 }
 
@@ -69,7 +68,7 @@ impl Outcome {
     }
 }
 
-/// A value, what it was before, and where it is.
+/// A value, its previous value, and its path.
 #[derive(Clone, Copy)]
 struct Place<'a> {
     value: &'a Value,
@@ -84,7 +83,7 @@ impl Validator {
         Self { text, schema, patterns, rules }
     }
 
-    /// What it judges by, for whoever wants to know that only once.
+    /// Parses the schema without caching it, for one-time use.
     pub(crate) fn read_schema(&self) -> Value {
         serde_json::from_str(&self.text).expect("it was written by this crate")
     }
@@ -101,7 +100,7 @@ impl Validator {
         })
     }
 
-    /// What is wrong with an object and was not so before.
+    /// Validates an object, ignoring errors in unchanged values (ratcheting).
     pub(crate) fn validate(&self, tree: &Value, old: Option<&Value>) -> Vec<Cause> {
         self.all(self.schema(), Place { value: tree, old, path: "" }, "")
     }
@@ -113,8 +112,8 @@ impl Validator {
         self.all(&self.schema()["properties"]["status"], Place { value, old, path: "" }, "status")
     }
 
-    /// Applies the rules that are expressions, unless something is wrong already, and gives the
-    /// warnings about what is as it was.
+    /// Evaluates the CEL rules unless there are blocking errors. Returns warnings for unchanged
+    /// values.
     pub(crate) fn apply_rules(
         &self,
         tree: &Value,
@@ -134,13 +133,13 @@ impl Validator {
         findings.warnings
     }
 
-    /// What is wrong with a default value for what the schema describes.
+    /// Validates a default value against the schema.
     fn validate_default(&self, value: &Value, path: &str) -> Vec<Cause> {
         let mut causes = self.judge(self.schema(), Place { value, old: None, path: "" }).causes;
         causes.iter_mut().for_each(|cause| cause.field = joined(path, &cause.field));
         let is_resource = self.schema()["x-kubernetes-embedded-resource"] == true;
         if let Some(rules) = Rules::new(self.schema(), is_resource).filter(|_| causes.is_empty()) {
-            // It may come with an update, or be new.
+            // A default may apply on an update or on creation.
             for old in [Some(value), None] {
                 if causes.is_empty() {
                     causes = rules.validate(self.schema(), value, old, path).causes;
@@ -225,7 +224,7 @@ impl Validator {
             Cause::invalid(NO_FIELD, &"".into(), &why)
         };
         let best = |outcomes: Vec<Outcome>| {
-            // The first of those that fit best.
+            // The first of the best matches.
             outcomes.into_iter().rev().max_by_key(|outcome| outcome.matches)
         };
         let any = results("anyOf");
@@ -350,7 +349,7 @@ impl Validator {
     }
 }
 
-/// A field below another place.
+/// Joins a path prefix and a field.
 fn joined(prefix: &str, field: &str) -> String {
     if field == NO_FIELD {
         return field.to_owned();
@@ -379,7 +378,8 @@ pub fn validate_defaults(schema: &Value, path: &str) -> Vec<Cause> {
     causes
 }
 
-/// Whether pruning would take something away; `keeps`: not from the elements of this list.
+/// Whether pruning would remove a field. `keeps` is set for the items of a list that preserves
+/// unknown fields.
 fn has_unknown(schema: &Value, value: &Value, keeps: bool) -> bool {
     let keeps = keeps || schema["x-kubernetes-preserve-unknown-fields"] == true;
     let is_resource = schema["x-kubernetes-embedded-resource"] == true;
@@ -398,7 +398,7 @@ fn has_unknown(schema: &Value, value: &Value, keeps: bool) -> bool {
     }
 }
 
-/// Finds the patterns of a schema and all in it.
+/// Collects the patterns of a schema and of its nested schemas.
 fn collect(schema: &Value, patterns: &mut BTreeMap<String, Once<Option<Regex>>>) {
     let format = schema.get("format").and_then(Value::as_str).and_then(format_of);
     let of_format = match format {
@@ -483,16 +483,16 @@ pub(crate) fn keys_of(schema: &Value, entry: &Value) -> Value {
     Value::Object(keys.collect())
 }
 
-/// Where the entries of a list are whose type is `map`, by their keys.
+/// The indexes of the entries of a list of type `map`, by their keys.
 pub(crate) fn entries_by_key(schema: &Value, list: &Value) -> BTreeMap<String, usize> {
     let is_map = schema["x-kubernetes-list-type"] == "map";
     let entries = list.as_array().filter(|_| is_map).map_or(&[][..], Vec::as_slice);
-    // The first of several counts.
+    // The first duplicate wins.
     let entries = entries.iter().enumerate().rev();
     entries.map(|(at, entry)| (keys_of(schema, entry).to_string(), at)).collect()
 }
 
-/// Entries that lists of the types `set` and `map` have twice.
+/// Reports duplicate entries in lists of type `set` and `map`.
 fn repeated(schema: &Value, value: &Value, path: &str, out: &mut Vec<Cause>) {
     match value {
         Value::Array(items) => {
@@ -506,7 +506,7 @@ fn repeated(schema: &Value, value: &Value, path: &str, out: &mut Vec<Cause>) {
                 let Some(identity) = identity(item) else { break };
                 let count = counts.entry(identity.to_string()).or_default();
                 *count += 1;
-                // The second of several is told, and only that.
+                // Only the second occurrence is reported.
                 if *count == 2 {
                     out.push(Cause::duplicate(format!("{path}[{at}]"), &identity));
                 }

@@ -12,7 +12,7 @@ fn declared(described: &Value) -> (Schema, TypeId) {
     (schema, id)
 }
 
-/// Schemas, most of them sane.
+/// Random schemas, most of them valid.
 fn described() -> impl Strategy<Value = Value> {
     let leaf = prop_oneof![
         Just(json!({"type": "string", "default": "x"})),
@@ -88,7 +88,7 @@ fn crd_cannot_override_a_built_in_type() {
     assert_eq!(schema.type_id(name), SCHEMA.type_id(name));
 }
 
-/// What lies deeper than fifty properties is kept as it is.
+/// The limit is fifty levels of properties.
 #[test]
 fn fields_beyond_the_schema_depth_limit_are_preserved() {
     let nested = |open: &str, inner: &str, close: &str, times| {

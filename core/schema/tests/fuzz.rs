@@ -81,7 +81,7 @@ fn check_protobuf(input: &[u8]) -> bool {
     let decoded = with_memory_limit(memory_limit(input), || SCHEMA.decode_envelope(input));
     let Ok(tree) = decoded else { return false };
     assert!(depth(&tree) <= MAX_DEPTH);
-    // As for a request body, the JSON decoder has the last word.
+    // As for a request body, the JSON decoder validates the result.
     let json = tree.to_string();
     let Ok(encoded) = SCHEMA.json_to_protobuf(json.as_bytes()) else { return false };
     // Absent structs are written as empty ones, so decoding adds members and changes none.

@@ -185,7 +185,6 @@ proptest! {
         );
     }
 
-    /// Defaulting what is defaulted changes nothing.
     #[test]
     fn defaults_are_idempotent((id, tree) in object()) {
         let mut once = SCHEMA.decode_value(id, &tree).unwrap().tree;
@@ -195,7 +194,6 @@ proptest! {
         prop_assert_eq!(once, twice);
     }
 
-    /// Bytes and trees decode alike.
     #[test]
     fn bytes_and_trees_decode_alike((id, tree) in object()) {
         let by_bytes = SCHEMA.decode(id, tree.to_string().as_bytes()).unwrap();
@@ -203,7 +201,7 @@ proptest! {
         prop_assert_eq!(by_bytes.tree, by_tree.tree);
     }
 
-    /// The resourceVersion goes in without parsing and comes out by parsing.
+    /// The resourceVersion is inserted without parsing, and a parser finds it.
     #[test]
     fn resource_version_is_spliced_into_encoded_bytes(
         (_, tree) in object(), revision in any::<u64>(),
@@ -235,7 +233,6 @@ proptest! {
         let _ = merge_patch(&mut merged, patch);
     }
 
-    /// A merge patch applied twice is applied once.
     #[test]
     fn merge_patches_are_idempotent(doc in any_json(), patch in any_json()) {
         let mut once = doc;

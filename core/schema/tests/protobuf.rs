@@ -16,7 +16,7 @@ fn there_and_back(id: TypeId, tree: &Value) -> Value {
     back
 }
 
-/// Protobuf cannot tell an empty list or map from none, and has kind and apiVersion elsewhere.
+/// Normalizes what protobuf cannot represent: empty lists and maps, `kind` and `apiVersion`.
 fn blurred(id: TypeId, mut tree: Value) -> Value {
     lose(&Shape::Ref(id), &mut tree);
     blur(&mut tree);
@@ -188,7 +188,6 @@ fn unknown_protobuf_fields_are_skipped() {
     assert_eq!(SCHEMA.encode_protobuf(context, &wanted)[..6], [0x20, 1, 0x20, 2, 0x20, 3]);
 }
 
-/// A message that comes twice is merged, a scalar replaced.
 #[test]
 fn duplicate_message_fields_merge_and_scalars_are_replaced() {
     let scale = kind("autoscaling", "v1", "Scale");
@@ -267,7 +266,6 @@ fn custom_resources_cannot_be_encoded_as_protobuf() {
     assert!(schema.json_to_protobuf(list.to_string().as_bytes()).is_err());
 }
 
-/// An object may stand as protobuf where any JSON may.
 #[test]
 fn embedded_protobuf_objects_are_decoded() {
     let revision = kind("apps", "v1", "ControllerRevision");

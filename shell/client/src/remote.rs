@@ -30,13 +30,14 @@ const ONLY: Timeouts = Timeouts {
     read_idle: Duration::from_secs(30),
     ping: Duration::from_secs(15),
 };
-/// For one of several: it is left well before leases of nodes and controllers run out.
+/// For one of several servers: short enough to fail over well before node and controller leases
+/// expire.
 const SEVERAL: Timeouts = Timeouts {
     connect: Duration::from_secs(2),
     read_idle: Duration::from_secs(2),
     ping: Duration::from_secs(3),
 };
-/// An answer takes no longer than a server may work on a request, and its way.
+/// The response timeout: the server's request timeout plus a margin for the network.
 const ANSWER: Duration = Duration::from_secs(65);
 
 #[derive(Clone, Copy)]
@@ -50,8 +51,7 @@ impl Headers<'_> {
     const DEFAULT: Self = Self { accept: JSON, content_type: JSON, agent: AGENT };
 }
 
-/// Servers somewhere that share their state. One of them is asked at a time, as long as it can be
-/// reached.
+/// A set of API servers of one cluster. Requests go to one until it is unreachable.
 pub(crate) struct Remote {
     pub(crate) servers: Servers,
     session: Mutex<Arc<Session<Connections>>>,
@@ -89,12 +89,12 @@ impl Remote {
         Self { servers, session: Mutex::new(Arc::new(session)), pacer: WatchPacer::new() }
     }
 
-    /// Has further requests use other credentials; those under way go on.
+    /// Switches new requests to other credentials. Those in flight continue.
     pub(crate) fn set_session(&self, session: Session<Connections>) {
         *lock(&self.session) = Arc::new(session);
     }
 
-    /// Asks the current server, and others when it cannot be reached; the answer, and whose it is.
+    /// Sends a request, failing over between servers. Returns the response and its server.
     async fn request(
         &self,
         method: Method,
@@ -110,7 +110,7 @@ impl Remote {
             crate::metrics::record(&server.url, method, code, began);
             let is_unavailable =
                 |it: &http::Response<_>| it.status() == StatusCode::SERVICE_UNAVAILABLE;
-            // A 503 to a read may be that of an aggregated API, which other servers cannot help.
+            // A 503 to a read may come from an aggregated API, and then a failover does not help.
             let is_in_doubt = server.among > 1 && answer.as_ref().is_ok_and(is_unavailable);
             if answer.is_err()
                 || is_in_doubt && (method != Method::Get || !self.is_ready(&server).await)
@@ -119,7 +119,7 @@ impl Remote {
             }
             match answer {
                 Ok(answer) => return Ok((answer, server)),
-                // It has not heard of the request, or nothing changes when another hears it, too.
+                // The request was not sent, or is safe to repeat.
                 Err((_, true)) if asked < server.among => asked += 1,
                 Err((error, _)) => return Err(error),
             }
@@ -131,7 +131,7 @@ impl Remote {
         answer.is_ok_and(|answer| answer.status().is_success())
     }
 
-    /// Asks a server. An error comes with whether another one may be asked the same.
+    /// Sends a request to one server. An error includes whether it may be retried on another.
     async fn ask(
         &self,
         server: &Current,

@@ -2,16 +2,16 @@
 
 use tokio::sync::watch;
 
-/// URLs of servers that share their state; the first is asked. Clones share the list.
+/// The URLs of one cluster's API servers. The first is current. Clones share the list.
 #[derive(Clone, Debug)]
 pub(crate) struct Servers(watch::Sender<Vec<String>>);
 
-/// The server that is asked now.
+/// The current server.
 #[derive(Debug)]
 pub(crate) struct Current {
     servers: Servers,
     pub(crate) url: String,
-    /// How many there were to choose from.
+    /// The number of servers when it was chosen.
     pub(crate) among: usize,
 }
 
@@ -20,12 +20,12 @@ fn parse(urls: &str) -> Vec<String> {
 }
 
 impl Servers {
-    /// Of URLs with commas between them.
+    /// Parses comma-separated URLs.
     pub(crate) fn new(urls: &str) -> Self {
         Self(watch::Sender::new(parse(urls)))
     }
 
-    /// Replaces the list; the current server stays so if it is in it.
+    /// Replaces the list, keeping the current server if it is in it.
     pub(crate) fn set(&self, urls: &str) {
         self.0.send_modify(|known| {
             let mut new = parse(urls);
@@ -42,7 +42,7 @@ impl Servers {
 }
 
 impl Current {
-    /// Goes on to the next server, unless another request has done that already.
+    /// Switches to the next server, unless another request has already done so.
     pub(crate) fn fail_over(&self) {
         self.servers.0.send_modify(|known| {
             if known[0] == self.url {
@@ -51,7 +51,7 @@ impl Current {
         });
     }
 
-    /// Returns when a server that was the only one is so no more.
+    /// Completes when a list of one server gains others.
     pub(crate) async fn gets_alternatives(&self) {
         let mut known = self.servers.0.subscribe();
         known.wait_for(|known| self.among == 1 && known.len() > 1).await.ok();

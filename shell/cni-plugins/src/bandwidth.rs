@@ -25,7 +25,7 @@ const ROOT: u32 = 0xffff_ffff;
 const INGRESS: u32 = 0xffff_fff1;
 /// `ffff:`
 const INGRESS_HANDLE: u32 = 0xffff_0000;
-/// `ETH_P_ALL` in network order, behind priority 1.
+/// Priority 1, and `ETH_P_ALL` in network order.
 const ALL_PACKETS: u32 = 1 << 16 | (3_u16.to_be() as u32);
 
 /// `struct tcmsg`
@@ -62,15 +62,15 @@ fn put_limit(host: &mut Space, dev: &Link, limit: &Limit) -> Result<(), Failure>
     made.map_err(during("create qdisc"))
 }
 
-/// Sends all that comes in by a link to another one.
+/// Redirects a link's ingress traffic to another link.
 fn redirect(host: &mut Space, from: &Link, to: &Link) -> Result<(), Failure> {
     let kind = |out: &mut Messages| out.text(1, "ingress");
     let ingress = header(from, INGRESS_HANDLE, INGRESS, 0);
     let made = host.exchange((NEW_QDISC, F_CREATE | F_EXCL), &ingress, kind, |_| {});
     made.map_err(during("create ingress qdisc"))?;
-    // `struct tc_mirred`: steal the packet, and have it leave by the other link.
+    // `struct tc_mirred`: steal the packet and redirect it to the other link's egress.
     let mirred = [0, 0, 4, 0, 0, 1, to.index].map(u32::to_ne_bytes).concat();
-    // `struct tc_u32_sel` with one key that fits everything; the last.
+    // `struct tc_u32_sel`: terminal, with one key that matches everything.
     let mut selector = vec![0; 32];
     (selector[0], selector[2]) = (1, 1);
     let fill = |out: &mut Messages| {
@@ -115,7 +115,7 @@ fn add(call: &Call) -> Result<Success, Failure> {
         let size = |out: &mut Messages| {
             out.put(link::MAC, &mac);
             out.put(link::MTU, &outer.mtu.to_ne_bytes());
-            // Packets wait in the bucket, not before it.
+            // No transmit queue, so that packets wait only in the token bucket.
             out.put(link::QUEUE, &[0; 4]);
         };
         let made = host.make((&name, "ifb"), link::UP, size, |_| {});

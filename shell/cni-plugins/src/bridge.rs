@@ -34,7 +34,7 @@ const DEFAULT_VLAN: u16 = 39;
 /// Flags of a bridge's port.
 const HAIRPIN: u16 = 4;
 const ISOLATED: u16 = 33;
-/// How long a port may take to forward packets.
+/// The timeout for a bridge port to start forwarding.
 const PATIENCE: Duration = Duration::from_millis(2500);
 const STEP: Duration = Duration::from_millis(5);
 
@@ -67,7 +67,7 @@ fn add(call: &Call) -> Result<Success, Failure> {
     if !config.disable_container_interface {
         wait_for_port(&mut host, &outer.name)?;
     }
-    // The bridge's may have changed with its first port.
+    // The bridge's MAC may have changed with its first port.
     let (bridge, outer) = (host.link(&config.bridge)?, host.link(&outer.name)?);
     result.interfaces = vec![
         result_interface(&bridge, ""),
@@ -105,12 +105,12 @@ fn plug(
     vlans.iter().try_for_each(|vlan| host.add_vlan(port, *vlan))
 }
 
-/// The name of the host's own link into the VLAN.
+/// The name of the host's link in the VLAN.
 fn vlan_link(config: &BridgeConfig) -> String {
     format!("{}.{}", config.bridge, config.vlan)
 }
 
-/// That link, made if there is none: it is the gateway, as the bridge itself is in no VLAN.
+/// Creates that link if necessary. It is the gateway, because the bridge itself is in no VLAN.
 fn ensure_vlan_link(
     host: &mut Space,
     config: &BridgeConfig,
@@ -126,7 +126,7 @@ fn ensure_vlan_link(
     host.link(&name)
 }
 
-/// The bridge, made if there is none.
+/// Creates the bridge if necessary.
 fn ensure_bridge(host: &mut Space, config: &BridgeConfig) -> Result<Link, Failure> {
     let (name, mtu) = (&*config.bridge, config.link.mtu);
     let mac = crate::container::new_mac()?;
@@ -156,7 +156,7 @@ fn ensure_bridge(host: &mut Space, config: &BridgeConfig) -> Result<Link, Failur
     Ok(found)
 }
 
-/// Gives both ends their addresses.
+/// Assigns addresses to the container's link and, as the gateway, to the bridge.
 fn connect(
     call: &Call,
     (config, bridge): (&BridgeConfig, &Link),
@@ -181,7 +181,7 @@ fn connect(
     Ok(result)
 }
 
-/// Sees to it that the bridge is the gateway. It has one IPv4 address, and IPv6 addresses of
+/// Gives the bridge the gateway address. It may have one IPv4 address, and IPv6 addresses of
 /// different networks.
 fn ensure_address(
     host: &mut Space,
@@ -205,11 +205,11 @@ fn ensure_address(
         }
     }
     if let Err(failure) = host.add_address(bridge, net) {
-        // Another container's call may have been faster.
+        // A concurrent call may have added it.
         let is_there = host.addresses(bridge)?.iter().any(|address| address.net == net);
         return if is_there { Ok(()) } else { Err(failure) };
     }
-    // What it had before it had ports: else it is the lowest of theirs, and changes with them.
+    // Pin the MAC. Otherwise a bridge takes the lowest of its ports', which changes with them.
     let mac = read_mac(&bridge.mac)?;
     host.change(bridge, (0, 0), |out| out.put(link::MAC, &mac))
 }

@@ -14,22 +14,22 @@ use crate::iptables::Iptables;
 use crate::netns::{Space, during};
 use crate::route::{Known, Link, link, read_mac};
 
-/// How long a link's addresses may take to be of use.
+/// The timeout for a link's addresses to become usable.
 const SETTLING: Duration = Duration::from_secs(5);
 const STEP: Duration = Duration::from_millis(10);
-/// What encloses a container's name in the comments of its masquerading rules.
+/// The text before the network's name in the comments of masquerading rules.
 const COMMENT: &str = "name: ";
 
-/// Whether others may have a new link's IPv6 addresses.
+/// Whether to run duplicate address detection on a new link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Duplicates {
-    /// They are looked for.
+    /// It is enabled.
     Sought,
-    /// There can be none.
+    /// It is disabled.
     None,
 }
 
-/// A pair of links with one end in a container, where it has this name: the host's, and the
+/// Creates a veth pair whose container end is called `name`. Returns the host's end and the
 /// container's.
 pub(crate) fn make_veth(
     name: &str,
@@ -77,13 +77,13 @@ pub(crate) fn new_mac() -> Result<Vec<u8>, Failure> {
     knarr_net::random_mac().map(Vec::from).map_err(|error| error.to_string().into())
 }
 
-/// A name that no link has, most likely.
+/// A random link name.
 pub(crate) fn random_name() -> Result<String, Failure> {
     let number = getrandom::u32().map_err(during("failed to generate random veth name"))?;
     Ok(format!("veth{number:08x}"))
 }
 
-/// As results have a link.
+/// A link as an interface of a CNI result.
 pub(crate) fn result_interface(link: &Link, sandbox: &str) -> Interface {
     let (name, mac) = (link.name.clone(), link.mac.clone());
     Interface { name, mac, sandbox: sandbox.into(), ..Interface::default() }
@@ -126,7 +126,8 @@ pub(crate) fn configure(
     Ok(())
 }
 
-/// Waits until IPv6 addresses are of use: routes with them as source cannot be made before.
+/// Waits until IPv6 addresses are no longer tentative, because routes cannot use them as a source
+/// before.
 fn settle(space: &mut Space, dev: &Link) -> Result<(), Failure> {
     let end = Instant::now() + SETTLING;
     while space.is_settling(dev)? {
@@ -140,7 +141,7 @@ fn settle(space: &mut Space, dev: &Link) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Lets the host forward packets of these families.
+/// Enables IP forwarding for the result's families.
 pub(crate) fn forward(host: &Space, result: &Success) -> Result<(), Failure> {
     let has = |family| result.ips.iter().any(|ip| Family::of(ip.address.address) == family);
     let keys = [(Family::V4, "ipv4/ip_forward"), (Family::V6, "ipv6/conf/all/forwarding")];
@@ -150,13 +151,13 @@ pub(crate) fn forward(host: &Space, result: &Success) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Has what leaves the container's network leave with the host's address.
+/// Masquerades traffic that leaves the container's network.
 pub(crate) fn set_up_masquerade(call: &Call, result: &Success) -> Result<(), Failure> {
     let ips: Vec<IpNet> = result.ips.iter().map(|ip| ip.address).collect();
     Iptables::open()?.ensure(&masquerade(&ips, &call.network, &call.container))
 }
 
-/// Undoes an ADD, however far it came.
+/// Undoes a complete or partial ADD.
 pub(crate) fn remove(call: &Call) -> Result<(), Failure> {
     ipam::release_with_link(call, || match Space::left(&call.netns)? {
         Some(mut space) => space.delete(&call.interface),
@@ -172,7 +173,7 @@ fn masquerades(call: &Call) -> bool {
     call.config.get("ipMasq").and_then(serde_json::Value::as_bool) == Some(true)
 }
 
-/// Undoes what was done for containers that are no more.
+/// Removes the rules and addresses of containers that no longer exist.
 pub(crate) fn collect_garbage(call: &Call) -> Result<(), Failure> {
     let valid = call.valid()?;
     if masquerades(call) {
@@ -191,7 +192,7 @@ pub(crate) fn status(call: &Call) -> Result<(), Failure> {
     Ipam::of(call).map_or(Ok(()), |ipam| ipam.act(Command::Status))
 }
 
-/// Whether a container's link is as a result says; `kind` is what it has to be.
+/// Checks that a container's link is of `kind` and matches the previous result.
 pub(crate) fn check(call: &Call, kind: &str) -> Result<(), Failure> {
     if let Some(ipam) = Ipam::of(call) {
         ipam.act(Command::Check)?;

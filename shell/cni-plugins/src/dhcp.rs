@@ -37,12 +37,12 @@ pub(crate) const PLUGIN: Plugin = Plugin {
 
 /// The daemon's default socket path.
 pub const SOCKET: &str = "/run/cni/dhcp.sock";
-/// How long a container that ends waits for the daemon.
+/// How long DEL waits for the daemon.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Before a lease that was not renewed is asked for again, at least.
+/// The minimum delay before a failed renewal is retried.
 const SHORTEST: Duration = Duration::from_secs(1);
 
-/// Containers end whatever comes of it: a daemon sees that one is gone when it renews the lease.
+/// DEL never fails: the daemon notices a missing container at the next renewal.
 fn del(call: &Call) -> Result<(), Failure> {
     if let Err(failure) = pass(call) {
         warn!(container = call.container, why = failure.msg, "failed to release a DHCP lease");
@@ -54,7 +54,7 @@ fn socket(config: &DhcpConfig) -> &str {
     if config.socket.is_empty() { SOCKET } else { &config.socket }
 }
 
-/// Has the daemon do what the plugin is called for.
+/// Forwards the call to the daemon.
 fn pass(call: &Call) -> Result<Success, Failure> {
     let config = DhcpConfig::read(call)?;
     let path = socket(&config);
@@ -77,7 +77,7 @@ fn pass(call: &Call) -> Result<Success, Failure> {
     answer.map_err(|_| format!("the process listening on {path} is not knarr's DHCP daemon"))?
 }
 
-/// A lease, whose it is, and since when by the machine's uptime.
+/// A lease, its owner, and its start as system uptime.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Record {
     call: Call,
@@ -90,7 +90,7 @@ impl Record {
         self.since + self.lease.lasts
     }
 
-    /// How long to wait before it is renewed, or tried again.
+    /// The time until the next renewal or retry.
     fn pause(&self, now: Duration) -> Duration {
         match (self.since + self.lease.renew_after).checked_sub(now) {
             Some(pause) => pause,
@@ -99,7 +99,7 @@ impl Record {
     }
 }
 
-/// A lease that is kept: for as long as the sender is there.
+/// A lease that is renewed until the sender is dropped.
 struct Held {
     record: Record,
     _stop: Sender<()>,
@@ -111,7 +111,7 @@ struct Keeper {
     leases: Mutex<BTreeMap<String, Held>>,
 }
 
-/// Time that passes while the machine sleeps, too.
+/// The uptime, which includes time in suspend.
 fn uptime() -> Duration {
     let text = fs::read_to_string("/proc/uptime").unwrap_or_default();
     let seconds = text.split(' ').next().and_then(|seconds| seconds.parse().ok());
@@ -155,7 +155,7 @@ impl Keeper {
         lock(&self.leases)
     }
 
-    /// Goes on with what an earlier daemon kept.
+    /// Resumes the leases of an earlier daemon.
     fn resume(self: &Arc<Self>) -> io::Result<()> {
         for entry in fs::read_dir(&self.dir)? {
             let path = entry?.path();
@@ -206,7 +206,7 @@ impl Keeper {
         Ok(answer)
     }
 
-    /// Gives leases back.
+    /// Releases the matching leases.
     fn release(&self, whose: impl Fn(&Call) -> bool) {
         let gone: Vec<Held> = {
             let mut leases = self.leases();
@@ -217,7 +217,7 @@ impl Keeper {
         };
         for Held { record: Record { call, lease, .. }, .. } in gone {
             fs::remove_file(self.file(&call)).ok();
-            // Where the link is gone nobody can tell the server: the lease ends by itself.
+            // Without the link, the server cannot be told, and the lease expires by itself.
             let told = open(&call).and_then(|(socket, asking)| {
                 socket.send(&asking.release(lease).say()).map_err(during("release"))
             });
@@ -230,7 +230,7 @@ impl Keeper {
         self.dir.join(hash(32, "", &client_id(call)))
     }
 
-    /// Keeps a lease from now on.
+    /// Records a lease and starts renewing it.
     fn hold(self: &Arc<Self>, record: Record) {
         let (stop, stopped) = channel();
         let (keeper, id) = (self.clone(), client_id(&record.call));
@@ -248,7 +248,7 @@ impl Keeper {
         }
     }
 
-    /// Renews a lease until nobody wants it any more, or it ends.
+    /// Renews a lease until it is released or expires.
     fn maintain_lease(&self, id: &str, stopped: &Receiver<()>) {
         loop {
             let Some(record) = self.leases().get(id).map(|held| held.record.clone()) else {
@@ -277,7 +277,8 @@ impl Keeper {
         }
     }
 
-    /// The address may be somebody else's from now on: the link goes down, and CHECK says why.
+    /// The address may now be leased to another host, so take the link down. CHECK reports the
+    /// reason.
     fn lose(&self, call: &Call) {
         fs::remove_file(self.file(call)).ok();
         let down = || -> Result<(), Failure> {
@@ -292,7 +293,7 @@ impl Keeper {
     }
 }
 
-/// A link to speak on, and what to say there.
+/// Opens a DHCP socket on the container's link, and builds the request.
 fn open(call: &Call) -> Result<(DhcpSocket, Asking), Failure> {
     let config = DhcpConfig::read(call)?;
     let mut space = Space::open(&call.netns)?;
@@ -305,7 +306,7 @@ fn open(call: &Call) -> Result<(DhcpSocket, Asking), Failure> {
     Ok((socket, Asking::new(config, mac, &client_id(call), transaction)))
 }
 
-/// Asks servers until one answers; `None` when it refuses.
+/// Retries a request until a server answers; `None` for a NAK.
 fn ask(call: &Call, what: impl FnOnce(Asking) -> Asking) -> Result<Option<Lease>, Failure> {
     let (socket, asking) = open(call)?;
     let mut asking = what(asking);

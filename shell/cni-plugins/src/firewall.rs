@@ -26,7 +26,8 @@ fn add(call: &Call) -> Result<Success, Failure> {
 fn del(call: &Call) -> Result<(), Failure> {
     match firewall(call, &call.previous()?.unwrap_or_default()) {
         Ok([own, _]) => Iptables::open()?.remove(&own),
-        // ADD refused that, too, and made no rules. The plugins before this one are undone next.
+        // ADD failed on this too and made no rules. Succeed, so that the earlier plugins are
+        // undone.
         Err(_) => Ok(()),
     }
 }

@@ -25,7 +25,7 @@ pub(crate) const PLUGIN: Plugin = Plugin {
 
 const PCI: &str = "/sys/bus/pci/devices";
 const AUXILIARY: &str = "/sys/bus/auxiliary/devices";
-/// Programs speak to the device themselves: there is no link.
+/// Drivers that give a device to user space, so that it has no link.
 const USERSPACE_DRIVERS: [&str; 3] = ["vfio-pci", "uio_pci_generic", "igb_uio"];
 
 fn is_without_link(config: &DeviceConfig) -> bool {
@@ -79,7 +79,7 @@ fn add(call: &Call) -> Result<Success, Failure> {
         let mut host = Space::host()?;
         let dev = find(&mut host, &config).map_err(during("failed to find host device"))?;
         let fd = space.fd();
-        // One step: it is never in the container by its old name.
+        // Move and rename in one step, so that the old name never appears in the container.
         host.change(&dev, (link::UP, 0), |out| {
             out.put(link::NETNS, &fd.to_ne_bytes());
             out.text(link::NAME, &call.interface);

@@ -24,16 +24,16 @@ pub(crate) const PLUGIN: Plugin = Plugin {
 };
 
 const DATA_DIR: &str = "/var/lib/cni/networks";
-/// Behind it is the number of a set of ranges.
+/// The file name prefix, followed by the index of a range set.
 const LAST: &str = "last_reserved_ip.";
 
-/// The folder of a network, while nobody else changes it.
+/// The locked directory of a network.
 struct Store {
     dir: PathBuf,
     _lock: File,
 }
 
-/// What a file of an address says of who has it. Old ones have no link.
+/// The possible contents of a reservation file. Old ones lack the interface name.
 fn owner(container: &str, interface: &str) -> [String; 2] {
     [format!("{container}\r\n{interface}"), container.to_owned()]
 }
@@ -54,7 +54,7 @@ impl Store {
         Ok(Self { dir, _lock: lock })
     }
 
-    /// Addresses with what is written of each.
+    /// All reserved addresses with their owners.
     fn all(&self) -> Result<Vec<(IpAddr, String)>, Failure> {
         let entries = fs::read_dir(&self.dir).map_err(during("list addresses"))?;
         let addresses = entries.flatten().filter_map(|entry| {
@@ -64,7 +64,7 @@ impl Store {
         Ok(addresses.collect())
     }
 
-    /// The addresses that a container's link has.
+    /// The addresses reserved for a container's interface.
     fn of(&self, call: &Call) -> Result<Vec<IpAddr>, Failure> {
         let all = self.all()?;
         for wanted in owner(&call.container, &call.interface) {
@@ -89,7 +89,7 @@ impl Store {
         Ok(())
     }
 
-    /// Writes down who has an address; false when somebody has.
+    /// Reserves an address; false if it is taken.
     fn reserve(&self, call: &Call, ip: IpAddr, set: usize) -> Result<bool, Failure> {
         let write = |path: PathBuf, new: bool, text: &str| -> io::Result<()> {
             let mut options = OpenOptions::new();
@@ -111,7 +111,7 @@ impl Store {
         fs::read_to_string(self.dir.join(format!("{LAST}{set}"))).ok()?.trim().parse().ok()
     }
 
-    /// An address of a set of ranges: the one that was asked for, or the next that is free.
+    /// Allocates from a range set: the requested address, or the next free one.
     fn take(&self, call: &Call, from: &mut Addresses, set: usize) -> Result<Offer, Failure> {
         if let Some(wanted) = from.take_requested(set)? {
             let ip = wanted.address.address;
@@ -169,7 +169,7 @@ fn add(call: &Call) -> Result<Success, Failure> {
     Ok(Success { ips, routes: from.routes, dns, ..Success::default() })
 }
 
-/// What a `resolv.conf` says.
+/// Parses a `resolv.conf`.
 fn resolver(text: &str) -> Dns {
     let mut dns = Dns::default();
     let lines = text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';']));
@@ -186,7 +186,7 @@ fn resolver(text: &str) -> Dns {
     dns
 }
 
-/// Only the folder counts: what ADD refuses for its ranges has to be undone, too.
+/// Reads only `dataDir`, so that DEL also works after ADD refused the ranges.
 fn store(call: &Call) -> Result<Store, Failure> {
     let dir = call.config.get("ipam").and_then(|ipam| ipam.get("dataDir"));
     Store::open(call, dir.and_then(serde_json::Value::as_str).unwrap_or_default())

@@ -15,8 +15,8 @@ pub(crate) struct Ipam<'a> {
     kind: &'a str,
 }
 
-/// Takes a container's link and its addresses: the link first, so that nobody gets an address in
-/// use, unless a server is told by way of it.
+/// Removes a container's link and releases its addresses. The link goes first, so that no address
+/// in use is reallocated, except with DHCP, which needs the link for the release.
 pub(crate) fn release_with_link(
     call: &Call,
     remove_link: impl FnOnce() -> Result<(), Failure>,
@@ -31,13 +31,13 @@ pub(crate) fn release_with_link(
 }
 
 impl<'a> Ipam<'a> {
-    /// None where the network has no addresses.
+    /// `None` if the network has no IPAM.
     pub(crate) fn of(call: &'a Call) -> Option<Self> {
         let kind = call.config.get("ipam")?.get("type")?.as_str()?;
         (!kind.is_empty()).then_some(Self { call, kind })
     }
 
-    /// The plugin, if it is built in. One that makes links would ask itself for addresses.
+    /// The plugin, if it is built in. An interface plugin is refused, because it would call itself.
     fn own(&self) -> Result<Option<&'static Plugin>, Failure> {
         let own = find(self.kind.as_ref());
         match own.is_some_and(|own| !["dhcp", "host-local", "static"].contains(&own.name)) {
@@ -46,7 +46,7 @@ impl<'a> Ipam<'a> {
         }
     }
 
-    /// Asks for addresses.
+    /// Runs ADD.
     pub(crate) fn add(&self) -> Result<Success, Failure> {
         let result = match self.own()? {
             Some(own) => (own.add)(&self.call_for(Command::Add))?,
@@ -58,7 +58,7 @@ impl<'a> Ipam<'a> {
         }
     }
 
-    /// Anything else.
+    /// Runs a command other than ADD.
     pub(crate) fn act(&self, command: Command) -> Result<(), Failure> {
         let Some(own) = self.own()? else { return self.run(command).map(drop) };
         let act = match command {
@@ -74,7 +74,7 @@ impl<'a> Ipam<'a> {
         Call { command, ..self.call.clone() }
     }
 
-    /// Runs somebody else's plugin: no shell, and the environment of this one.
+    /// Runs an external plugin, without a shell and with this process's environment.
     fn run(&self, command: Command) -> Result<Success, Failure> {
         let plain = !self.kind.contains('/') && self.kind != "." && self.kind != "..";
         let mut paths = self.call.path.split(':').map(|dir| Path::new(dir).join(self.kind));
@@ -89,7 +89,7 @@ impl<'a> Ipam<'a> {
         let mut child = program.spawn().map_err(failed)?;
         if let Some(mut stdin) = child.stdin.take() {
             let config = serde_json::to_vec(&self.call.config).expect("keys are strings");
-            // Who does not listen may answer all the same.
+            // A plugin that does not read its input may still respond.
             let _ = stdin.write_all(&config);
         }
         let done = child.wait_with_output().map_err(failed)?;

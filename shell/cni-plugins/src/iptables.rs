@@ -26,16 +26,16 @@ pub(crate) const NEW_RULE: u16 = 6;
 pub(crate) const GET_RULE: u16 = 7;
 pub(crate) const DELETE_RULE: u16 = 8;
 const GET_GENERATION: u16 = 16;
-/// `ERESTART`: the rules are no longer what they were when the transaction was begun.
+/// `ERESTART`: the ruleset changed since the transaction's generation.
 const CHANGED: i32 = 85;
-/// How often that may happen: each time somebody else got on.
+/// The retry limit. Each retry means that another program's transaction succeeded.
 const ATTEMPTS: u32 = 1000;
 
 /// The first register, and that of verdicts.
 const REGISTER: u32 = 1;
 const VERDICT: u32 = 0;
 
-/// The chains that packets come to by themselves: name, hook, priority.
+/// A base chain: name, hook and priority.
 type Base = (&'static str, u32, i32);
 
 fn base(table: Table) -> (&'static str, &'static str, &'static [Base]) {
@@ -60,11 +60,11 @@ fn number(family: Family) -> u8 {
     if family == Family::V4 { 2 } else { 10 }
 }
 
-/// A rule that the kernel has.
+/// A rule read from the kernel.
 struct Known {
     chain: String,
     handle: [u8; 8],
-    /// Names and attributes of its expressions, but for counters.
+    /// The names and attributes of its expressions, without counters.
     expressions: Vec<(String, Vec<u8>)>,
 }
 
@@ -78,7 +78,7 @@ impl Iptables {
         Ok(Self { socket: Socket::open().map_err(during("open netfilter"))? })
     }
 
-    /// Sees to it that chains are there and have their rules.
+    /// Creates missing chains and rules.
     pub(crate) fn ensure(&mut self, chains: &[Chain]) -> Result<(), Failure> {
         for (family, table, chains) in groups(chains) {
             self.transact((family, table), |known, batch| {
@@ -113,7 +113,7 @@ impl Iptables {
         Ok(())
     }
 
-    /// Says which rule is missing, if one is.
+    /// Fails with the first missing rule.
     pub(crate) fn check(&mut self, chains: &[Chain]) -> Result<(), Failure> {
         for (family, table, chains) in groups(chains) {
             let known = self.rules(family, table).map_err(during("list rules"))?;
@@ -132,7 +132,8 @@ impl Iptables {
         Ok(())
     }
 
-    /// Removes chains of the table `nat`, and what leads to them; those that are gone are fine.
+    /// Removes chains of the `nat` table, and the rules that jump to them. Missing chains are
+    /// ignored.
     pub(crate) fn forget(&mut self, names: &[String]) -> Result<(), Failure> {
         for family in Family::ALL {
             self.transact((family, Table::Nat), |known, batch| {
@@ -152,8 +153,8 @@ impl Iptables {
         Ok(())
     }
 
-    /// Containers that have a chain of their own here, by the comments of the rules that lead
-    /// there: what `before` and `behind` leave of each.
+    /// The containers that have a chain, from the comments of its jump rules: the text between
+    /// `before` and `behind`.
     pub(crate) fn commented(&mut self, before: &str, behind: &str) -> Result<Vec<String>, Failure> {
         let mut found = Vec::new();
         for family in Family::ALL {
@@ -169,7 +170,7 @@ impl Iptables {
         Ok(found)
     }
 
-    /// One transaction on what is known, again while somebody else was faster.
+    /// Builds and commits a transaction from the current rules, retrying on concurrent changes.
     fn transact(
         &mut self,
         (family, table): (Family, Table),
@@ -184,7 +185,7 @@ impl Iptables {
             batch.out.end();
             fill(&known, &mut batch);
             if batch.count == 0 {
-                // A list that was read while others changed rules may lack some.
+                // A dump during concurrent changes may miss rules.
                 let now = self.generation().map_err(during("read the ruleset generation"))?;
                 if now == generation {
                     return Ok(());
@@ -254,7 +255,7 @@ fn attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
 }
 
 impl Known {
-    /// The chain that it leads to.
+    /// The chain that it jumps to.
     fn jump(&self) -> Option<String> {
         let (_, verdict) = self.expressions.iter().find(|(name, _)| name == "immediate")?;
         Some(text(attribute(attribute(attribute(verdict, 2)?, 2)?, 2)?))
@@ -268,12 +269,13 @@ impl Known {
     }
 }
 
-/// Attributes that hold others: those of an expression, and those of the verdict in one.
+/// Whether an attribute of an expression or a verdict is nested.
 fn nested(name: &str, kind: u16) -> bool {
     matches!((name, kind), ("cmp", 3) | ("bitwise", 4 | 5) | ("immediate" | "verdict", 2))
 }
 
-/// Whether the kernel's rule is the wanted one. The kernel says more of some expressions.
+/// Whether the kernel's rule matches the wanted one. The kernel reports extra attributes for some
+/// expressions.
 fn covers(known: &[(String, Vec<u8>)], wanted: &[(String, Vec<u8>)]) -> bool {
     let mut pairs = known.iter().zip(wanted);
     known.len() == wanted.len()
@@ -306,7 +308,7 @@ impl Batch {
         self.out.text(1, base(self.table).0);
     }
 
-    /// The table with its own chains, and those of ours that are not there.
+    /// Creates the table, its base chains, and our missing chains.
     fn make(&mut self, chains: &[Chain]) {
         let (_, purpose, hooks) = base(self.table);
         self.begin(NEW_TABLE, F_CREATE);
@@ -335,7 +337,7 @@ impl Batch {
         self.out.text(2, &chain.name);
         self.out.nest(4, |out| {
             let mut all = expressions(self.family, rule);
-            // `iptables` shows how often a rule was met.
+            // `iptables` expects a counter in every rule.
             let target = all.pop();
             all.push(("counter".into(), Vec::new()));
             Expressions(all.into_iter().chain(target).collect()).write(out);
@@ -345,7 +347,7 @@ impl Batch {
             _ => None,
         });
         if let Some(protocol) = protocol {
-            // Some of `iptables`' own matches want to know.
+            // Some xtables matches need the protocol (`NFTA_RULE_COMPAT`).
             self.out.nest(5, |out| {
                 out.number(1, protocol.into());
                 out.number(2, 0);
@@ -425,7 +427,7 @@ impl Expressions {
         });
     }
 
-    /// Whole bytes are compared as they are, others behind a mask.
+    /// A prefix of whole bytes is compared directly, and others through a mask.
     fn address(&mut self, sense: Sense, offset: u32, net: IpNet) {
         let network = octets(net.network().network());
         let length = usize::from(net.prefix).div_ceil(8);
@@ -444,7 +446,7 @@ impl Expressions {
         }
     }
 
-    /// One of `iptables`' own matches or targets, in its own form: multiples of eight bytes.
+    /// An xtables match or target. Its data is padded to a multiple of eight bytes.
     fn extension(&mut self, (kind, name, revision): (&str, &str, u32), mut data: Vec<u8>) {
         data.resize(data.len().next_multiple_of(8), 0);
         self.put(kind, |out| {
@@ -488,7 +490,7 @@ impl Expressions {
             }
             Match::Ports(ports) => self.extension(("match", "multiport", 1), multiport(ports)),
             Match::ToLocal => {
-                // Kinds of sources and destinations, as bits; `RTN_LOCAL` is 2.
+                // Bit masks of source and destination address types; `RTN_LOCAL` is 2.
                 let data = [0, 0, 0, 0, 0, 0, 0, 0_u8];
                 let mut data = data.to_vec();
                 data[2..4].copy_from_slice(&(1_u16 << 2).to_ne_bytes());
@@ -517,7 +519,7 @@ impl Expressions {
             Target::Return => self.verdict(-5, None),
             Target::Jump(chain) => self.verdict(-3, Some(chain)),
             Target::Masquerade => {
-                // One range (IPv4 has a list of them) of no address and no port.
+                // One empty NAT range. IPv4 has a list of ranges, preceded by their count.
                 let data = match family {
                     Family::V4 => [&1_u32.to_ne_bytes()[..], &[0; 16]].concat(),
                     Family::V6 => vec![0; 40],

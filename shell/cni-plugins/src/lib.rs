@@ -37,7 +37,7 @@ use knarr_cni_plugins_core::{Call, Command, Failure, Success, VERSIONS};
 /// The longest configuration that is read, in bytes.
 const MAX_CONFIG: u64 = 1 << 20;
 
-/// What a plugin does at a command that makes nothing.
+/// A plugin's handler for a command without a result.
 type Act = fn(&Call) -> Result<(), Failure>;
 
 /// A built-in plugin; each has its own module.
@@ -46,7 +46,7 @@ pub struct Plugin {
     pub name: &'static str,
     /// A short description.
     pub about: &'static str,
-    /// The first version of the specification that it speaks.
+    /// The first specification version that it supports.
     since: &'static str,
     add: fn(&Call) -> Result<Success, Failure>,
     del: Act,
@@ -61,7 +61,7 @@ impl std::fmt::Debug for Plugin {
     }
 }
 
-/// There is nothing to do.
+/// A handler that does nothing.
 fn nothing(_: &Call) -> Result<(), Failure> {
     Ok(())
 }
@@ -86,7 +86,7 @@ pub static PLUGINS: &[Plugin] = &[
     vrf::PLUGIN,
 ];
 
-/// What plugins are unless they say otherwise.
+/// The defaults for a plugin's row.
 const PLAIN: Plugin = Plugin {
     name: "",
     about: "",
@@ -110,7 +110,7 @@ impl Plugin {
         let variable = |name: &str| std::env::var(name).unwrap_or_default();
         let mut stdin = Vec::new();
         let told = match &*variable("CNI_COMMAND") {
-            // A person, who is told what this is.
+            // Run by hand, without a command: print what this is.
             "" => {
                 let versions = knarr_cni_plugins_core::supported(self.since).join(", ");
                 let text =
@@ -130,7 +130,7 @@ impl Plugin {
             Ok(Some(answer)) => (serde_json::to_string_pretty(&answer), ExitCode::SUCCESS),
             Err(failure) => (serde_json::to_string_pretty(&failure), ExitCode::FAILURE),
         };
-        // Nobody else could be told.
+        // A write error cannot be reported anywhere.
         let _ = writeln!(std::io::stdout(), "{}", text.expect("keys are strings"));
         code
     }

@@ -15,7 +15,7 @@ pub(crate) const PLUGIN: Plugin = Plugin {
     ..PLAIN
 };
 
-/// Whatever the caller calls it.
+/// The link's name, regardless of `CNI_IFNAME`.
 const NAME: &str = "lo";
 
 fn add(call: &Call) -> Result<Success, Failure> {

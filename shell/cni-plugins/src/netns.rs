@@ -19,10 +19,10 @@ pub(crate) struct Space {
 /// The namespace of this process, as a path.
 const OWN: &str = "/proc/thread-self/ns/net";
 
-/// The file system that namespaces are of, as `statfs` tells it.
+/// `NSFS_MAGIC`, as `statfs` reports it.
 const NSFS: i64 = 0x6e73_6673;
 
-/// Refuses to make a container's link where the host's are.
+/// Refuses the host's own network namespace as a container's.
 pub(crate) fn refuse_own(path: &str) -> Result<(), Failure> {
     let id = |path: &str| fs::metadata(path).map(|meta| (meta.dev(), meta.ino())).ok();
     let own = id(OWN);
@@ -35,19 +35,19 @@ pub(crate) fn refuse_own(path: &str) -> Result<(), Failure> {
     }
 }
 
-/// Names what was being done.
+/// Adds the failed operation to an error.
 pub(crate) fn during<E: std::fmt::Display>(what: impl Into<String>) -> impl FnOnce(E) -> Failure {
     let what = what.into();
     move |error| format!("{what}: {error}").into()
 }
 
 impl Space {
-    /// The one of this process.
+    /// The namespace of this process.
     pub(crate) fn host() -> Result<Self, Failure> {
         Self::open(OWN)
     }
 
-    /// The one that a path names.
+    /// Opens the namespace at a path.
     pub(crate) fn open(path: &str) -> Result<Self, Failure> {
         Self::try_open(path).map_err(during(format!("failed to open netns {path:?}")))
     }
@@ -58,8 +58,7 @@ impl Space {
         Ok(Self { file, socket })
     }
 
-    /// The one that a path names; none where it is gone, as it may be when something is undone:
-    /// what it was mounted on may still be there.
+    /// As [`Self::open`]; `None` if the namespace is gone, although its mount point may remain.
     pub(crate) fn left(path: &str) -> Result<Option<Self>, Failure> {
         match rustix::fs::statfs(path).is_ok_and(|found| found.f_type == NSFS) {
             true => Self::open(path).map(Some),
@@ -67,7 +66,7 @@ impl Space {
         }
     }
 
-    /// By which links are moved into it.
+    /// The descriptor for moving links into it.
     pub(crate) fn fd(&self) -> RawFd {
         self.file.as_raw_fd()
     }
@@ -77,7 +76,7 @@ impl Space {
         knarr_net::inside(&self.file, job).map_err(during("enter a network namespace"))
     }
 
-    /// Writes a kernel setting of the network (`ipv4/ip_forward`), unless it is so already.
+    /// Sets a network sysctl such as `ipv4/ip_forward`, unless it has that value.
     pub(crate) fn set(&self, key: &str, value: &str) -> Result<(), Failure> {
         let path = format!("/proc/sys/net/{key}");
         let write = || match fs::read_to_string(&path)?.trim() == value {
@@ -87,8 +86,7 @@ impl Space {
         self.run(write)?.map_err(during::<io::Error>(format!("write {path}")))
     }
 
-    /// Asks the kernel, or tells it something; what it answers goes to `each`, with the header of
-    /// the family.
+    /// Sends a netlink request. `each` gets every response, starting at the family's header.
     pub(crate) fn exchange(
         &mut self,
         (kind, flags): (u16, u16),

@@ -25,14 +25,14 @@ fn add(call: &Call) -> Result<Success, Failure> {
     if let Some(ip) = planned.local {
         let mut host = Space::host()?;
         if let Some(link) = host.way_to(ip)? {
-            // Else packets from 127.0.0.1 do not leave the host.
+            // Otherwise packets from 127.0.0.1 cannot leave the host.
             host.set(&format!("ipv4/conf/{}/route_localnet", link.name), "1")?;
         }
     }
     Ok(previous)
 }
 
-/// A flow goes on where it went, whatever the rules say.
+/// Deletes the conntrack entries of these UDP ports, because existing flows ignore new rules.
 fn forget_flows(ports: &[u16]) -> Result<(), knarr_net::NetfilterError> {
     if ports.is_empty() {
         return Ok(());

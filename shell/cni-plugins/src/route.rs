@@ -22,13 +22,13 @@ const GET_ROUTE: u16 = 26;
 const NEW_RULE: u16 = 32;
 const DELETE_RULE: u16 = 33;
 const GET_RULE: u16 = 34;
-/// The family of what is a bridge's.
+/// `AF_BRIDGE`.
 const BRIDGE: u8 = 7;
-/// The routing table that all look into.
+/// `RT_TABLE_MAIN`.
 pub(crate) const MAIN: u32 = 254;
-/// Who makes routes when a link is set up (`RTPROT_BOOT`).
+/// `RTPROT_BOOT`, the protocol of routes that these plugins add.
 pub(crate) const BOOT: u8 = 3;
-/// Routes that lead to one place, unlike those to all.
+/// `RTN_UNICAST`.
 const UNICAST: u8 = 1;
 
 /// Attributes of links (`IFLA_…`).
@@ -60,19 +60,19 @@ const SCOPE_NOWHERE: u8 = 255;
 const TENTATIVE: u32 = 0x40;
 const FAILED: u32 = 0x08;
 
-/// A link as it is.
+/// A link read from the kernel.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Link {
     pub(crate) index: u32,
     pub(crate) name: String,
-    /// What it was called before, as `host-device` notes it.
+    /// Its alias, in which `host-device` records the original name.
     pub(crate) alias: String,
     pub(crate) kind: String,
-    /// What only its kind has.
+    /// Its kind-specific attributes (`IFLA_INFO_DATA`).
     pub(crate) data: Vec<u8>,
     pub(crate) mac: String,
     pub(crate) mtu: u32,
-    /// The link that it is on, or the other end of a veth.
+    /// Its parent link, or the peer of a veth.
     pub(crate) peer: u32,
     pub(crate) master: u32,
     pub(crate) flags: u32,
@@ -88,15 +88,15 @@ pub(crate) struct Address {
     pub(crate) flags: u32,
 }
 
-/// A route as it is.
+/// A route read from the kernel.
 #[derive(Clone, Debug)]
 pub(crate) struct Known {
     pub(crate) route: Route,
-    /// The link it leaves by.
+    /// The output link.
     pub(crate) dev: u32,
-    /// The address that packets get that have none.
+    /// The preferred source address.
     pub(crate) source: Option<IpAddr>,
-    /// Who made it.
+    /// The routing protocol that added it.
     pub(crate) protocol: u8,
 }
 
@@ -181,7 +181,7 @@ impl Space {
             .map_err(during(format!("failed to lookup {name:?}")))
     }
 
-    /// A link by its number.
+    /// A link by its index.
     pub(crate) fn link_at(&mut self, index: u32) -> Result<Option<Link>, Failure> {
         self.find_by(index, |_| {}).map_err(during(format!("failed to lookup link {index}")))
     }
@@ -199,7 +199,6 @@ impl Space {
         }
     }
 
-    /// All links.
     pub(crate) fn links(&mut self) -> Result<Vec<Link>, Failure> {
         let mut found = Vec::new();
         let each = |bytes: &[u8]| found.extend(read_link(bytes));
@@ -208,12 +207,12 @@ impl Space {
         Ok(found)
     }
 
-    /// A link that has to be there.
+    /// A link that must exist.
     pub(crate) fn link(&mut self, name: &str) -> Result<Link, Failure> {
         self.find(name)?.ok_or_else(|| format!("failed to lookup {name:?}: Link not found").into())
     }
 
-    /// Makes a link of a kind; `data` is what only this kind has.
+    /// Creates a link. `data` adds the kind-specific attributes.
     pub(crate) fn make(
         &mut self,
         (name, kind): (&str, &str),
@@ -270,7 +269,7 @@ impl Space {
     fn vlan(&mut self, command: u16, port: &Link, id: u16, flags: u16) -> Result<(), Errno> {
         let fill = |out: &mut Messages| {
             out.nest(link::OF_FAMILY, |out| {
-                // `BRIDGE_FLAGS_MASTER`: the bridge's business, not the link's own.
+                // `BRIDGE_FLAGS_MASTER`: the request is for the bridge, not for the link itself.
                 out.put(0, &1_u16.to_ne_bytes());
                 out.put(2, &[flags.to_ne_bytes(), id.to_ne_bytes()].concat());
             });
@@ -303,7 +302,7 @@ impl Space {
                 return;
             }
             let get = |kind| attributes(rest).find(|(k, _)| *k == kind).map(|(_, value)| value);
-            // Of a link to one peer the second is the other's.
+            // Prefer IFA_LOCAL: on a point-to-point link IFA_ADDRESS is the peer's address.
             let address = get(2).or_else(|| get(1)).and_then(read_ip);
             let flags = get(8).map_or(u32::from(header[2]), word);
             let net = address.map(|address| IpNet { address, prefix: header[1] });
@@ -333,13 +332,13 @@ impl Space {
         added.map_err(during(format!("failed to add IP addr {net} to {:?}", to.name)))
     }
 
-    /// Takes a link's address.
+    /// Removes an address from a link.
     pub(crate) fn delete_address(&mut self, of: &Link, net: IpNet) -> Result<(), Failure> {
         let gone = self.address((DELETE_ADDRESS, 0), of, net);
         gone.map_err(during(format!("could not remove IP address from {:?}", of.name)))
     }
 
-    /// Whether an IPv6 address of a link is not yet of use; one that somebody else has is an error.
+    /// Whether an IPv6 address of a link is still tentative. A duplicate address is an error.
     pub(crate) fn is_settling(&mut self, of: &Link) -> Result<bool, Failure> {
         let all = self.addresses(of)?;
         let mut v6 = all.iter().filter(|address| address.net.address.is_ipv6());
@@ -359,7 +358,7 @@ impl Space {
     ) -> Result<(), Errno> {
         let (dst, table) = (route.dst, route.table.unwrap_or(MAIN));
         let scope = route.scope.unwrap_or(0);
-        // Tables beyond a byte have an attribute.
+        // Table numbers above 255 go in an attribute.
         let short = u8::try_from(table).unwrap_or(0);
         let (protocol, kind) = if command.0 == DELETE_ROUTE { (0, 0) } else { (protocol, UNICAST) };
         let header =
@@ -377,12 +376,12 @@ impl Space {
 
     /// Adds a route.
     pub(crate) fn add_route(&mut self, dev: &Link, route: &Route) -> Result<(), Failure> {
-        // Without "exclusive" a second gateway shares the work with the first.
+        // Without `NLM_F_EXCL`, a second gateway is added beside the first.
         let added = self.route((NEW_ROUTE, F_CREATE), dev, route, (None, BOOT));
         added.map_err(during(format!("failed to add route to {} dev {}", route.dst, dev.name)))
     }
 
-    /// Adds a route that was known elsewhere, in the place of another like it.
+    /// Adds a route that was read earlier, replacing any with the same destination.
     pub(crate) fn replace_route(&mut self, dev: &Link, known: &Known) -> Result<(), Failure> {
         let Known { route, source, protocol, .. } = known;
         let added = self.route((NEW_ROUTE, F_CREATE | F_REPLACE), dev, route, (*source, *protocol));
@@ -407,7 +406,7 @@ impl Space {
         }
     }
 
-    /// Has a whole network reached by its gateway, which is on the link, instead of directly.
+    /// Replaces a network's on-link route with one through its gateway.
     pub(crate) fn route_by(
         &mut self,
         dev: &Link,
@@ -427,7 +426,7 @@ impl Space {
         Ok(())
     }
 
-    /// The link by which packets leave for an address.
+    /// The output link for an address.
     pub(crate) fn way_to(&mut self, to: IpAddr) -> Result<Option<Link>, Failure> {
         let mut header = [0; 12];
         (header[0], header[1]) = (family(to), IpNet::host(to).prefix);
@@ -443,7 +442,7 @@ impl Space {
         }
     }
 
-    /// All routes of a family to others than this host.
+    /// All non-local routes of a family.
     pub(crate) fn routes(&mut self, of: Family) -> Result<Vec<Known>, Failure> {
         let mut found = Vec::new();
         let mut header = [0; 12];
@@ -454,13 +453,13 @@ impl Space {
         Ok(found)
     }
 
-    /// Has packets from an address look into a routing table.
+    /// Adds a policy rule that selects a routing table by source address.
     pub(crate) fn add_rule(&mut self, from: IpAddr, table: u32) -> Result<(), Failure> {
         let added = self.rule((NEW_RULE, F_CREATE | F_EXCL), from, table);
         added.map_err(during("Failed to add rule"))
     }
 
-    /// Undoes that.
+    /// Removes such a rule.
     pub(crate) fn delete_rule(&mut self, from: IpAddr, table: u32) -> Result<(), Failure> {
         let gone = self.rule((DELETE_RULE, 0), from, table);
         gone.map_err(during("Failed to delete rule"))
@@ -477,7 +476,7 @@ impl Space {
         self.exchange(command, &header, fill, |_| {})
     }
 
-    /// Which table packets of which source look into; nothing where it does not go by the source.
+    /// The policy rules, as their source address, if any, and their table.
     pub(crate) fn rules(&mut self, of: Family) -> Result<Vec<(Option<IpAddr>, u32)>, Failure> {
         let mut found = Vec::new();
         let mut header = [0; 12];

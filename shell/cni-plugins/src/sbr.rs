@@ -16,7 +16,7 @@ pub(crate) const PLUGIN: Plugin =
 
 const FIRST_TABLE: u32 = 100;
 
-/// Nobody else chooses tables of this container meanwhile.
+/// Locks the container's namespace, so that concurrent calls choose different routing tables.
 fn lock(call: &Call) -> Result<File, Failure> {
     let open = || {
         let file = File::open(&call.netns)?;
@@ -61,7 +61,7 @@ fn add(call: &Call) -> Result<Success, Failure> {
     Ok(result)
 }
 
-/// Fills the table of an address.
+/// Adds the rule and the routing table for one source address.
 fn own_table(
     space: &mut Space,
     dev: &Link,
@@ -90,7 +90,7 @@ fn own_table(
     Ok(())
 }
 
-/// Takes the link's routes from the table that all look into.
+/// Removes the link's routes from the main table.
 fn tidy_main(
     space: &mut Space,
     dev: &Link,
@@ -110,7 +110,7 @@ fn tidy_main(
 }
 
 fn del(call: &Call) -> Result<(), Failure> {
-    // ADD refused that, too.
+    // ADD failed on this too, so there is nothing to undo.
     let Ok(config) = call.decode::<SourceRoutingConfig>() else { return Ok(()) };
     let Some(mut space) = Space::left(&call.netns)? else { return Ok(()) };
     let _lock = lock(call)?;

@@ -19,7 +19,7 @@ const BRIDGE: u8 = 7;
 const TABLE: &str = "nat";
 const ENTRY: &str = "PREROUTING";
 const PRIORITY: i32 = -300;
-/// The longest name of a link.
+/// `IFNAMSIZ`.
 const NAME: usize = 16;
 
 /// A container's chains, and the comment of its rules.
@@ -33,7 +33,7 @@ impl Names {
     fn of(call: &Call) -> Self {
         let id = format!("{}-{}", call.container, call.interface);
         let chain = format!("cni-br-iface-{id}");
-        // As `nft` keeps comments: their kind (0), length and text.
+        // `nft`'s comment format: type (0), length and text.
         let text = format!("macspoofchk-{id}\0");
         let length = u8::try_from(text.len()).unwrap_or(u8::MAX);
         let comment = [&[0, length], &text.as_bytes()[..length.into()]].concat();
@@ -86,7 +86,7 @@ const JUMP: i32 = -3;
 const RETURN: i32 = -5;
 const DROP: i32 = 0;
 
-/// Drops what comes in by a port with another address.
+/// Drops frames from a port whose source is not the container's MAC.
 pub(crate) fn set_up(call: &Call, port: &str, mac: &str) -> Result<(), Failure> {
     let (names, mac) = (Names::of(call), read_mac(mac)?);
     let mut batch = Batch::new();
@@ -120,7 +120,7 @@ pub(crate) fn set_up(call: &Call, port: &str, mac: &str) -> Result<(), Failure> 
     batch.commit()
 }
 
-/// Undoes that; what is gone is fine.
+/// Removes a container's rules. Missing ones are ignored.
 pub(crate) fn remove(call: &Call) -> Result<(), Failure> {
     let names = Names::of(call);
     let (mut batch, mut is_there) = (Batch::new(), false);

@@ -10,7 +10,7 @@ use crate::netns::{Space, during};
 use crate::route::{Link, link, read_mac};
 use crate::{PLAIN, Plugin};
 
-/// Modes by name, and their numbers; the first is meant where none is named.
+/// Mode names with their kernel numbers. The first is the default.
 type Modes = &'static [(&'static str, u32)];
 
 const MACVLAN_MODES: Modes = &[("bridge", 4), ("private", 1), ("vepa", 2), ("passthru", 8)];
@@ -52,7 +52,7 @@ pub(crate) const VLAN: Plugin = Plugin {
     ..ALL
 };
 
-/// Tells the kernel what only one kind has.
+/// Writes the kind-specific link attributes.
 type Tell = fn(&UpperConfig, &mut Messages) -> Result<(), Failure>;
 
 fn mode(kind: &str, modes: Modes, name: &str) -> Result<u32, Failure> {
@@ -80,7 +80,7 @@ fn add(call: &Call, kind: &str, tell: Tell) -> Result<Success, Failure> {
     let mut data = Messages::default();
     tell(&config, &mut data)?;
     let ipam = Ipam::of(call);
-    // `ipvlan` may have its addresses, and the link below, from the plugin before it.
+    // `ipvlan` may take its addresses and its parent link from the previous result.
     let previous = if kind == "ipvlan" { call.previous()? } else { None };
     if kind != "macvlan" && ipam.is_none() && previous.is_none() {
         return Err(format!("{kind} needs an IPAM plugin").into());
@@ -100,7 +100,7 @@ fn add(call: &Call, kind: &str, tell: Tell) -> Result<Success, Failure> {
     Ok(result)
 }
 
-/// Makes the link beside the one below, and moves it into the container.
+/// Creates the link in its parent's namespace, and moves it into the container.
 fn make(
     call: &Call,
     kind: &str,
@@ -140,7 +140,7 @@ fn make(
     let made = near.make((&name, kind), 0, fill, |out| out.raw(data.bytes()));
     made.map_err(during(format!("failed to create {kind}")))?;
     let dev = space.link(&name)?;
-    // Its name may be that of a link of the host.
+    // Rename it only now, because its name may be in use on the host.
     let named = space.change(&dev, (0, 0), |out| out.text(link::NAME, &call.interface));
     named.inspect_err(|_| drop(space.delete(&name)))?;
     space.link(&call.interface)
@@ -170,7 +170,7 @@ fn connect(
     result.ips.iter_mut().for_each(|ip| ip.interface = Some(0));
     result.dns = Dns::default();
     if kind != "vlan" && !result.ips.is_empty() {
-        // Neighbours hear at once who has the address now.
+        // Announce the address to neighbours at once.
         let name = &call.interface;
         for key in
             [format!("ipv4/conf/{name}/arp_notify"), format!("ipv6/conf/{name}/ndisc_notify")]

@@ -21,7 +21,7 @@ pub(crate) const PLUGIN: Plugin = Plugin {
 };
 
 const DATA_DIR: &str = "/run/cni/tuning";
-/// Regular expressions of the settings that may be changed; all when there is none.
+/// The file with regular expressions of the allowed sysctls. Without it, all are allowed.
 const ALLOWED: &str = "/etc/cni/tuning/allowlist.conf";
 
 fn backup(call: &Call, tuning: &Tuning) -> PathBuf {
@@ -66,7 +66,7 @@ fn add(call: &Call) -> Result<Success, Failure> {
     Ok(result)
 }
 
-/// How a link is, as far as it is to be changed.
+/// The link's current values of the settings that are to be changed.
 fn was(dev: &Link, wanted: &Wanted) -> Wanted {
     Wanted {
         mac: wanted.mac.as_ref().map(|_| dev.mac.clone()),
@@ -95,7 +95,7 @@ fn change(space: &mut Space, dev: &Link, wanted: &Wanted) -> Result<(), Failure>
 }
 
 fn del(call: &Call) -> Result<(), Failure> {
-    // ADD refused that, too.
+    // ADD failed on this too, so there is nothing to undo.
     let Ok(tuning) = Tuning::read(call) else { return Ok(()) };
     let path = backup(call, &tuning);
     let Ok(text) = fs::read(&path) else { return Ok(()) };

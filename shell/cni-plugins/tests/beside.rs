@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 const REFERENCE: &str = "/usr/lib/cni";
 
-/// Whose plugins are called.
+/// The implementation to call: ours or the reference.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Whose {
     Reference,
@@ -53,7 +53,7 @@ fn on_host<R: Send>(job: impl FnOnce(&Host) -> R + Send) -> R {
     done.expect("the job ends well")
 }
 
-/// Whether an IPv6 address is of use yet depends on the moment, else.
+/// Disables duplicate address detection, which would make the state depend on timing.
 fn use_addresses_at_once() {
     for link in ["all", "default"] {
         fs::write(format!("/proc/sys/net/ipv6/conf/{link}/accept_dad"), "0").unwrap();
@@ -73,7 +73,7 @@ impl Host {
         self.dir.path().join(name)
     }
 
-    /// Calls a plugin; what it answers, or how it refuses.
+    /// Calls a plugin, and returns its result or its error.
     fn call(&self, whose: Whose, command: &str, config: &Value) -> Answer {
         self.call_for("c1", whose, command, config)
     }
@@ -105,7 +105,7 @@ impl Host {
         }
     }
 
-    /// Adds a container to a network: each plugin is told what the one before it said.
+    /// Runs ADD for a chain of plugins, passing each result on as `prevResult`.
     fn add(&self, whose: Whose, plugins: &[Value]) -> Vec<Value> {
         let mut said = Vec::<Value>::new();
         for plugin in plugins {
@@ -113,7 +113,7 @@ impl Host {
             said.last().into_iter().for_each(|previous| config["prevResult"] = previous.clone());
             said.push(self.call(whose, "ADD", &config).unwrap());
             config["prevResult"] = said.last().unwrap().clone();
-            // Debian's own fails on what it made for two families.
+            // Debian's plugin fails CHECK on its own dual-stack result.
             if config["cniVersion"] != "0.3.1" {
                 let checked = self.call(Ours, "CHECK", &config);
                 assert_eq!(checked, Ok(Value::Null), "{whose:?} {config}");
@@ -130,7 +130,7 @@ impl Host {
         }
     }
 
-    /// All that the kernel and the disk know, without what is random.
+    /// The state of the kernel and the disk, without random parts.
     fn state(&self) -> String {
         let inside = format!("--net={}", self.container.path().display());
         let inside = |args: &str| said("nsenter", &format!("{inside} {args}"));
@@ -146,7 +146,7 @@ impl Host {
             let name = link.file_name().into_string().unwrap();
             if name.starts_with("veth") {
                 let filters = said("tc", &format!("filter show dev {name} parent ffff:"));
-                // The reference plugin redirects twice; the second time never comes.
+                // The reference plugin adds a second redirect action, which is never reached.
                 all += filters.split("action order 2").next().unwrap().trim_end();
                 all += "\n";
             }
@@ -161,7 +161,7 @@ impl Host {
     }
 }
 
-/// Puts words in the place of what differs from run to run.
+/// Replaces the values that differ between runs with placeholders.
 fn plain(text: &str) -> String {
     let mut lines: Vec<String> = Vec::new();
     let is_random = |word: &str| {
@@ -170,19 +170,19 @@ fn plain(text: &str) -> String {
             || word.starts_with("8000.")
             || word.parse::<f64>().is_ok_and(|_| word.contains('.'))
     };
-    // The kernel gives links their own IPv6 addresses when it gets round to it.
+    // The kernel adds link-local addresses asynchronously.
     let is_link_local = |line: &str| line.contains(" fe80:") || line.contains(" ff00::/8");
     let is_link_local = |line: &str| is_link_local(line) || line.starts_with("fe80:");
     let lines_of = text.lines().filter(|line| !line.starts_with('#') && !is_link_local(line));
     for line in lines_of {
-        // Without a gateway nobody waits until the kernel has looked for others with an address.
+        // Without a gateway, the plugins do not wait for duplicate address detection.
         let line = line.replace("qlen 1000", "").replace(" tentative ", " ");
         let words = line.split_whitespace().map(|word| {
             let name = word.split('@').next().unwrap().trim_end_matches([':', '\\']);
             match word {
                 word if is_random(word) => "RANDOM",
                 _ if name.starts_with("veth") && name.len() == 12 => "VETH",
-                // The other end of a link, and the name in a rule.
+                // The random names of veth peers, also in rules.
                 word => match word.find("veth") {
                     Some(at) => &word[..at],
                     None => word,
@@ -191,7 +191,7 @@ fn plain(text: &str) -> String {
         });
         lines.push(words.collect::<Vec<_>>().join(" "));
     }
-    // Tables of local routes are in the order of random addresses.
+    // Local routes are ordered by random addresses.
     lines.retain(|line| !line.is_empty());
     lines.sort();
     lines.join("\n")
@@ -218,7 +218,7 @@ fn plugins(host: &Host, network: &Value) -> Vec<Value> {
     plugins
 }
 
-/// Answers and state of a network, and what is left when it is undone.
+/// A network's results, its state after ADD, and its state after DEL.
 fn run(network: &Value, adds: Whose, undoes: Whose) -> [String; 3] {
     on_host(|host| {
         let plugins = plugins(host, network);
@@ -227,12 +227,12 @@ fn run(network: &Value, adds: Whose, undoes: Whose) -> [String; 3] {
         let said = host.add(adds, &plugins);
         let answers = serde_json::to_string_pretty(&said).unwrap().replace([',', '"'], " ");
         let answers = answers.replace(&*host.dir.path().to_string_lossy(), "DIR");
-        // It does not depend on who undoes it.
+        // This state does not depend on which implementation runs DEL.
         let state = if adds == undoes { host.state() } else { String::new() };
         host.del(undoes, &plugins, said.last().unwrap());
-        // A bridge without ports goes down when the kernel gets round to it.
+        // A bridge without ports goes down asynchronously.
         let left = host.state();
-        // And who looks into a table of `iptables` makes it.
+        // Listing an `iptables` table creates it.
         let empty = |line: &str| {
             line == "COMMIT" || line.starts_with('*') || line.contains(" ACCEPT [0:0]")
         };
@@ -252,7 +252,7 @@ fn links_needing_kernel_modules_match_the_reference_plugins() {
     are_like_the_reference(&serde_json::from_str::<Vec<_>>(include_str!("modules.json")).unwrap());
 }
 
-/// As the reference plugin has it since its version 1.8; Debian's knows no trunks.
+/// The reference plugin's behaviour since version 1.8; Debian's has no trunks.
 #[test]
 #[ignore = "needs VLANs of bridges, as the one before"]
 fn bridge_port_is_only_in_its_configured_vlans() {
@@ -283,7 +283,7 @@ fn bridge_port_is_only_in_its_configured_vlans() {
     assert_eq!(vlans(json!({"vlan": 5, "preserveDefaultVlan": true})), both);
 }
 
-/// As the reference plugin does since its version 1.4; older ones lose them.
+/// The reference plugin's behaviour since version 1.4; older ones lose the routes.
 #[test]
 #[ignore = "needs vrf, as the one before"]
 fn routes_move_into_the_vrf_with_their_link() {
@@ -313,7 +313,7 @@ fn is_like_the_reference(network: &Value) {
     assert_same(&format!("{about}: answers"), &answers, &wanted);
     assert_same(&format!("{about}: state"), &own_state, &state);
     assert_same(&format!("{about}: left"), &own_left, &left);
-    // A host may change over, and back, with containers running.
+    // A host may switch implementations in either direction while containers run.
     for (adds, undoes) in [(Reference, Ours), (Ours, Reference)] {
         let [.., mixed] = run(network, adds, undoes);
         assert_same(&format!("{about}: {undoes:?} undoes {adds:?}"), &mixed, &left);
@@ -362,7 +362,7 @@ fn gc_removes_addresses_and_rules_of_stale_attachments() {
         assert!(host.call(Ours, "GC", &plugins[0]).is_err(), "nobody said which are valid");
         assert_eq!(known(), before);
         collect(json!([{"containerID": "c2", "ifname": "eth0"}]));
-        // The three that all containers share.
+        // Only the three chains that all containers share remain.
         assert_eq!(known(), (0, 3));
     });
 }

@@ -13,7 +13,7 @@ use knarr_net::Namespace;
 use serde_json::{Value, json};
 
 const REFERENCE: &str = "/usr/lib/cni";
-/// How this program is told that it is a daemon, and where.
+/// The variable that makes this program the daemon, with its socket path.
 const DAEMON: &str = "KNARR_TEST_DHCP_SOCKET";
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -87,7 +87,7 @@ impl Host {
         self.dir.path().join("dhcp.sock")
     }
 
-    /// Waits until the server says something that has all these words.
+    /// Waits for a server log line with all these words.
     fn hear(&mut self, words: &[&str]) -> String {
         let says = |line: &String| words.iter().all(|word| line.contains(word));
         let found = self.log.by_ref().map_while(Result::ok).find(says);
@@ -166,7 +166,7 @@ fn daemon() {
     knarr_cni_plugins::dhcp::serve(Path::new(&socket)).unwrap();
 }
 
-/// What an ADD answered, but for links and their random names.
+/// The addresses and routes of an ADD result, without the randomly named links.
 fn addresses(answer: &Value) -> Value {
     json!({"ips": answer["ips"], "routes": answer["routes"]})
 }

@@ -10,7 +10,7 @@ fn kernel_module_dependent_tests_pass_in_a_guest() {
         guest.program(format!("/usr/sbin/{program}"));
     }
     guest.program("/usr/bin/nsenter");
-    // Who asks for a module that another thread has just asked for does not wait for it.
+    // Load modules up front: the kernel does not wait for one that another thread is loading.
     for module in ["8021q", "bridge", "ipvlan", "macvlan", "nf_tables", "veth", "vrf"] {
         guest.module(module);
     }

@@ -33,10 +33,10 @@ pub const PATIENCE: Duration = Duration::from_secs(120);
 pub const NOT_INITIALIZED: &str = "cni plugin not initialized";
 /// For STATUS and GC, which the node's heartbeat and its start wait for.
 const BRIEF_PATIENCE: Duration = Duration::from_secs(10);
-/// The binary that runs.
+/// The running binary.
 const OWN: &str = "/proc/self/exe";
-/// Lost connections with one further network, more than a node has Pods. Each attempt to start a
-/// Pod may leave one where a definition is wrong, and all are tried again and again.
+/// The maximum number of undeletable attachments per secondary network; more than a node has Pods.
+/// With a wrong definition, each start attempt may leave one, and all are retried.
 const MAX_STUCK: usize = 128;
 
 /// Directories and settings for CNI.
@@ -277,7 +277,7 @@ impl Cni {
         said.map_err(failed)
     }
 
-    /// Where plugins look for those that they delegate to (`CNI_PATH`).
+    /// The `CNI_PATH`, in which plugins find their delegates.
     fn search_path(&self, dirs: &[String]) -> Vec<String> {
         dirs.iter().cloned().chain([self.built_in.display().to_string()]).collect()
     }
@@ -323,7 +323,7 @@ impl Cni {
     }
 }
 
-/// A plugin's program; this one where it is built in and nobody installed another.
+/// A plugin's program: an installed one, or else this binary if it is built in.
 fn find(kind: &str, dirs: &[String]) -> Result<PathBuf, String> {
     let mut paths = dirs.iter().map(|dir| Path::new(dir).join(kind));
     let own = || knarr_cni_plugins::find(kind.as_ref()).map(|_| PathBuf::from(OWN));
@@ -336,12 +336,12 @@ fn given(known: &Attachment) -> Vec<IpAddr> {
     result.map(|result| addresses(result, &known.wanted.interface)).unwrap_or_default()
 }
 
-/// Whether the sandbox's network namespace is no more.
+/// Whether the sandbox's network namespace is gone.
 fn is_lost(known: &Attachment) -> bool {
     inode(&known.wanted.netns) != known.netns_inode
 }
 
-/// Which namespace a path names; 0 for none.
+/// The inode of the namespace at a path; 0 if there is none.
 fn inode(netns: &str) -> u64 {
     fs::metadata(netns).map_or(0, |meta| meta.ino())
 }

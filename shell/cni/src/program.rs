@@ -6,10 +6,10 @@ use std::time::Duration;
 use knarr_cni_core::failure;
 use tokio::process::Command;
 
-/// Where plugins find iptables and the like.
+/// The `PATH` in which plugins find iptables and similar programs.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Its standard output, or what it says about its failure. It is called by a name of its own: a
+/// Runs a plugin, and returns its output or its error message. `name` is its `argv[0]`, because one
 /// binary may be several plugins.
 pub(crate) async fn run(
     (program, name): (&Path, &str),

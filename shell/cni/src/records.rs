@@ -12,14 +12,14 @@ use knarr_cni_core::{Attachment, Wanted};
 
 use crate::CniError;
 
-/// What is connected, by sandbox and network.
+/// The attachments, by sandbox and network.
 #[derive(Debug)]
 pub(crate) struct Records {
     dir: PathBuf,
     known: BTreeMap<String, Attachment>,
 }
 
-/// What a connection is called: its sandbox, and the link unless that is of the Pod's own network.
+/// An attachment's key: its sandbox, and for a secondary network also its interface.
 fn key(wanted: &Wanted) -> String {
     match &*wanted.network {
         "" => wanted.sandbox.clone(),
@@ -37,7 +37,7 @@ impl Records {
         let mut known = BTreeMap::new();
         for entry in fs::read_dir(dir).map_err(at(dir))? {
             let path = entry.map_err(at(dir))?.path();
-            // Others are what was being written when somebody died.
+            // Other files are left from interrupted writes.
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             if name.ends_with(".json") && !name.starts_with('.') {
                 let content = fs::read(&path).map_err(at(&path))?;
@@ -84,12 +84,12 @@ impl Records {
         Ok(())
     }
 
-    /// The connection of a sandbox with the Pod's own network.
+    /// A sandbox's attachment to the primary network.
     pub(crate) fn first(&self, sandbox: &str) -> Option<&Attachment> {
         self.known.get(sandbox)
     }
 
-    /// All connections of a sandbox, its own network's before the others.
+    /// All attachments of a sandbox, the primary one first.
     pub(crate) fn of<'a>(&'a self, sandbox: &'a str) -> impl Iterator<Item = &'a Attachment> {
         self.all().filter(move |known| known.wanted.sandbox == sandbox)
     }

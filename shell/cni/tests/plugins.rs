@@ -112,7 +112,7 @@ async fn plugins_are_added_in_order_and_deleted_in_reverse_after_restart() {
     assert_eq!(connect(&place.cni(60)).await.unwrap(), "10.9.0.2 fd09::2");
     assert_eq!(place.calls(), ["ADD first after nothing", "ADD second after first"]);
 
-    // Another agent, and another configuration: what was done is undone by what it was done with.
+    // After a restart with another configuration, DEL uses the recorded one.
     fs::remove_file(place.path().join("net.d/10-net.conflist")).unwrap();
     let cni = place.cni_with(&[], 60);
     assert_eq!(cni.addresses("box").len(), 2);
@@ -144,7 +144,7 @@ async fn failed_plugin_stops_the_chain_and_all_plugins_are_deleted() {
     undo(&place.cni(60)).await.unwrap();
     assert_eq!(place.calls(), ["DEL second after nothing", "DEL first after nothing"]);
 
-    // One that cannot be undone stays known.
+    // An attachment whose DEL fails stays recorded.
     place.plugin("first", "[ $CNI_COMMAND = ADD ] && echo no >&2; exit 3");
     let why = connect(&cni).await.unwrap_err();
     assert_eq!(why, r#"plugin type="first" failed (add): netplugin failed: "no\n""#);
@@ -185,7 +185,7 @@ async fn secondary_networks_are_recorded_before_add_and_reported() {
     let undone = ["DEL second after second", "DEL second after second", "DEL first after second"];
     assert_eq!((place.calls(), cni.sandboxes()), (undone.map(str::to_owned).into(), vec![]));
 
-    // What was never begun is not to be undone: no plugin is called when one is missing.
+    // If a plugin is missing, none is called, so there is nothing to undo.
     fs::remove_file(place.path().join("bin/second")).unwrap();
     let why = connect(&cni).await.unwrap_err();
     assert!(why.contains(r#"failed (add): failed to find plugin "second" in path ["#), "{why}");
@@ -237,7 +237,8 @@ async fn plugin_gets_only_the_cni_environment() {
     );
     assert_eq!(told, want);
     place.calls();
-    // Before 0.4.0 nobody is told the result; a path that names another namespace is not given.
+    // Before 0.4.0, DEL gets no `prevResult`. A path that now names another namespace is not
+    // passed.
     let record = place.path().join("state/box.json");
     let text = fs::read_to_string(&record).unwrap();
     let mut known: Value = serde_json::from_str(&text).unwrap();

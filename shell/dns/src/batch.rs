@@ -10,15 +10,15 @@ use rustix::net::{MMsgHdr, SendAncillaryBuffer, SendFlags, sendmmsg};
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
-/// How many at a time.
+/// The maximum number of datagrams per batch.
 const SIZE: usize = 32;
-/// The longest that is read whole.
+/// The buffer size per datagram.
 const LONGEST: usize = 4_096;
 
-/// Room for what comes together.
+/// The buffers for one batch of datagrams.
 pub(crate) struct Batch {
     room: Vec<u8>,
-    /// Length and sender of each.
+    /// The length and the sender of each datagram.
     received: Vec<(usize, SocketAddr)>,
 }
 
@@ -27,7 +27,7 @@ impl Batch {
         Self { room: vec![0; SIZE * LONGEST], received: Vec::with_capacity(SIZE) }
     }
 
-    /// Waits for a datagram, and takes those that have come with it.
+    /// Waits for a datagram, and receives all that are queued.
     pub(crate) async fn receive(&mut self, socket: &UdpSocket) -> io::Result<()> {
         socket.async_io(Interest::READABLE, || self.take(socket)).await
     }
@@ -55,8 +55,7 @@ fn sender(address: Option<SockaddrStorage>) -> SocketAddr {
     v4().or_else(v6).unwrap_or(SocketAddr::new(IpAddr::from([0; 4]), 0))
 }
 
-/// Sends datagrams, each to its address. What does not fit into the socket's buffer is lost, as it
-/// may be on its way.
+/// Sends datagrams to their addresses. Those that do not fit the socket's buffer are dropped.
 pub(crate) fn send(socket: &UdpSocket, datagrams: &[(Vec<u8>, SocketAddr)]) {
     let parts = datagrams
         .iter()
@@ -67,7 +66,7 @@ pub(crate) fn send(socket: &UdpSocket, datagrams: &[(Vec<u8>, SocketAddr)]) {
     let mut messages: Vec<_> = messages.collect();
     let mut rest = &mut messages[..];
     while !rest.is_empty() {
-        // An error is that of the first.
+        // An error refers to the first datagram, so skip it.
         let done = sendmmsg(socket, rest, SendFlags::DONTWAIT).unwrap_or(1).max(1);
         rest = &mut rest[done..];
     }

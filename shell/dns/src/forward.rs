@@ -18,26 +18,26 @@ use crate::resolvers::{Resolvers, Server};
 use crate::tcp;
 use crate::tls::TlsServers;
 
-/// How long one server is given for an answer where there is no old one.
+/// The timeout per upstream server when there is no stale answer.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// The list of servers is gone through so often then.
+/// The number of passes over the servers in that case.
 const ROUNDS: usize = 2;
-/// Answers that are remembered.
+/// The maximum number of cached answers.
 const MAX_CACHED: usize = 10_000;
-/// No answer is remembered for longer, in seconds.
+/// The maximum TTL in the cache, in seconds.
 const MAX_LIFE: u32 = 300;
-/// So old may an answer be that is given for want of another, in seconds.
+/// The maximum age of a stale answer that may be served, in seconds.
 const MAX_STALE: u32 = 86_400;
-/// How long it is good for then, in seconds. Nobody is asked again before.
+/// The TTL of a stale answer, in seconds. Upstream is not queried again before it ends.
 const STALE_LIFE: u32 = 30;
-/// How long others are given for another one, all together.
+/// The total timeout for all servers before a stale answer is served.
 const STALE_PATIENCE: Duration = Duration::from_millis(1_800);
-/// So many questions, none of them this long after the one before, make a name popular.
+/// A name is popular after this many queries, each within this time of the previous one.
 const POPULAR: u32 = 5;
 const POPULAR_GAP: Duration = Duration::from_secs(60);
-/// Which part of its life is left to an answer when it is asked for anew; a second at least.
+/// A popular answer is prefetched when its TTL divided by this remains, but at least a second.
 const RENEWED_AT: u32 = 10;
-/// Questions on their way at a time; more wait.
+/// The maximum number of upstream queries in flight. Further ones wait.
 const MAX_ASKING: usize = 1_000;
 const MAX_MESSAGE: usize = 4_096;
 const TRUNCATED: u8 = 0x02;
@@ -50,17 +50,17 @@ type Message = Arc<Vec<u8>>;
 #[derive(Clone)]
 struct Cached {
     message: Message,
-    /// When somebody said it.
+    /// When upstream gave this answer.
     said: Instant,
-    /// Since when it is good for its life.
+    /// The start of its current TTL.
     at: Instant,
     life: u32,
     asked: Frequency,
-    /// Whether it is being asked for anew.
+    /// Whether a prefetch is in progress.
     is_renewed: bool,
 }
 
-/// How often somebody wanted to know.
+/// The query frequency of a name.
 #[derive(Clone, Copy)]
 struct Frequency {
     times: u32,
@@ -75,12 +75,12 @@ impl Frequency {
     }
 }
 
-/// What is remembered.
+/// A cache hit.
 struct Known {
     message: Message,
     /// In seconds.
     age: u32,
-    /// Whether it is to be asked for anew.
+    /// Whether it is due for a prefetch.
     is_due: bool,
 }
 
@@ -103,7 +103,7 @@ impl Cache {
         Some(Known { message: cached.message.clone(), age, is_due })
     }
 
-    /// An answer that has ended, if it is not too old to be of use.
+    /// An expired answer, if it is recent enough to serve.
     fn stale(&self, key: &QuestionKey, now: Instant) -> Option<Cached> {
         let cached = self.answers.get(key)?;
         (seconds(now, cached.said) < MAX_STALE).then(|| cached.clone())
@@ -138,7 +138,7 @@ fn is_failure(message: &[u8]) -> bool {
 /// Forwards queries to upstream servers and caches the answers.
 pub struct Forwarder {
     pub(crate) resolvers: Resolvers,
-    /// `None` where none is asked so.
+    /// `None` if no server uses TLS.
     tls: Option<TlsServers>,
     cache: Mutex<Cache>,
     asking: Mutex<HashMap<QuestionKey, Arc<OnceCell<Option<Message>>>>>,
@@ -182,7 +182,7 @@ impl Forwarder {
         found.map(|message| query.adopt(&message))
     }
 
-    /// Asks others, or waits with those who do already.
+    /// Queries upstream, or joins an identical query in flight.
     async fn ask_once(&self, query: &Query, key: &QuestionKey) -> Option<Message> {
         let cell = lock(&self.asking).entry(key.clone()).or_default().clone();
         let found = cell.get_or_init(|| self.renew(query, key)).await.clone();
@@ -190,7 +190,7 @@ impl Forwarder {
         found
     }
 
-    /// What others say now; what they said before, where they do not.
+    /// Queries upstream, and falls back to the stale answer.
     async fn renew(&self, query: &Query, key: &QuestionKey) -> Option<Message> {
         let old = lock(&self.cache).stale(key, Instant::now());
         let servers = self.resolvers.servers_for(&query.name);
@@ -198,7 +198,7 @@ impl Forwarder {
             let asked = servers.iter().cycle().take(servers.len() * ROUNDS);
             return self.fetch(query, key, asked, PATIENCE).await;
         };
-        // Each has its share: one that is silent does not keep the others from being asked.
+        // Split the timeout, so that a silent server does not keep the others from being queried.
         let share = STALE_PATIENCE / u32::try_from(servers.len().max(1)).unwrap_or(u32::MAX);
         let found = self.fetch(query, key, servers.iter(), share);
         let found = timeout(STALE_PATIENCE, found).await.ok().flatten();
@@ -214,7 +214,7 @@ impl Forwarder {
         Some(old.message)
     }
 
-    /// Asks one server after the other, each for so long.
+    /// Queries the servers in turn, each with this timeout.
     async fn fetch<'a>(
         &self,
         query: &Query,
@@ -243,7 +243,7 @@ impl Forwarder {
         last
     }
 
-    /// Asks one server, by a number of its own: that makes answers hard to forge (RFC 5452).
+    /// Queries one server with a random id, which makes answers hard to forge (RFC 5452).
     async fn exchange(
         &self,
         query: &Query,
@@ -264,7 +264,7 @@ impl Forwarder {
     }
 }
 
-/// Asks by UDP, each time from another port, and by TCP where the answer is too long for that.
+/// Queries over UDP from a new port each time, and over TCP if the answer is truncated.
 async fn in_the_clear(query: &Query, server: SocketAddr, patience: Duration) -> Option<Vec<u8>> {
     let answered = timeout(patience, by_udp(query, server)).await.ok()?.ok()?;
     if answered[2] & TRUNCATED == 0 {

@@ -39,7 +39,7 @@ pub use resolved::reachable_resolv_conf;
 pub use resolvers::{Resolvers, Server, StubDomain};
 pub use server::{Answerer, Counters, Ports, Threads};
 
-/// Watch items waiting for the zone.
+/// The capacity of the queue of watch events.
 const MAX_ITEMS: usize = 1024;
 /// The port that resolvers of the host compete for.
 const STANDARD_PORT: u16 = 53;
@@ -129,7 +129,7 @@ pub async fn run(
     let (synced, mut ready) = watch::channel(false);
     tasks.spawn(learn(known.clone(), items, synced));
     tokio::select! {
-        // Nobody is told "no such name" because it has not been heard of yet.
+        // Serve only after the initial sync, so that no existing name gets NXDOMAIN.
         _ = ready.wait_for(|ready| *ready) => {}
         _ = drain.wait_for(|drain| *drain) => return Ok(()),
     }
@@ -171,7 +171,7 @@ fn listen_beside_resolvers(
     }
 }
 
-/// Brings what is known up to date.
+/// Applies watch events to the zone.
 async fn learn(
     known: Arc<RwLock<Known>>,
     mut items: mpsc::Receiver<(Resource, Change)>,

@@ -12,7 +12,7 @@ use rustls_pki_types::ServerName;
 use crate::DnsConfig;
 
 const PORT: u16 = 53;
-/// Of DNS over TLS (RFC 7858).
+/// The port of DNS over TLS (RFC 7858).
 const TLS_PORT: u16 = 853;
 
 /// An upstream server and its transport.
@@ -33,8 +33,8 @@ impl From<SocketAddr> for Server {
 impl std::str::FromStr for Server {
     type Err = String;
 
-    /// `192.0.2.1`, `192.0.2.1:5353`, or by TLS `tls://192.0.2.1#dns.example`; without a name its
-    /// certificate has to be for the address.
+    /// Parses `192.0.2.1`, `192.0.2.1:5353` or `tls://192.0.2.1#dns.example`. Without a name, the
+    /// certificate must be for the address.
     fn from_str(text: &str) -> Result<Self, String> {
         let wrong = || format!("{text:?} is not a valid server address");
         let (rest, port) = match text.strip_prefix("tls://") {
@@ -57,7 +57,7 @@ impl std::str::FromStr for Server {
     }
 }
 
-/// As it is read.
+/// The format that `from_str` parses.
 impl fmt::Display for Server {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.tls {
@@ -79,7 +79,7 @@ pub struct StubDomain {
 impl std::str::FromStr for StubDomain {
     type Err = String;
 
-    /// `corp.example=192.0.2.1,192.0.2.2:5353`; the domain `.` is every other one.
+    /// Parses `corp.example=192.0.2.1,192.0.2.2:5353`. The domain `.` matches all others.
     fn from_str(text: &str) -> Result<Self, String> {
         let (domain, servers) = text.split_once('=').ok_or("must be DOMAIN=SERVER[,SERVER]")?;
         let servers = servers.split(',').map(str::parse).collect::<Result<_, _>>()?;
@@ -90,7 +90,7 @@ impl std::str::FromStr for StubDomain {
     }
 }
 
-/// As it is read.
+/// The format that `from_str` parses.
 impl fmt::Display for StubDomain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let servers: Vec<String> = self.servers.iter().map(ToString::to_string).collect();
@@ -119,7 +119,7 @@ impl Resolvers {
     /// The resolvers of a configuration.
     pub fn new(config: &DnsConfig) -> Self {
         let mut stubs = config.stub_domains.clone();
-        // The longest domain that fits is the one that counts.
+        // The longest matching domain wins.
         stubs.sort_by_key(|stub| std::cmp::Reverse(stub.domain.len()));
         Self {
             path: config.resolv_conf.clone(),
@@ -141,7 +141,7 @@ impl Resolvers {
         }
     }
 
-    /// Whether some are asked by TLS.
+    /// Whether any server uses TLS.
     pub(crate) fn use_tls(&self) -> bool {
         self.stubs.iter().flat_map(|stub| &stub.servers).any(|server| server.tls.is_some())
     }
@@ -151,7 +151,7 @@ impl Resolvers {
         self.host(|host| host.search.clone())
     }
 
-    /// Reads the file anew when it has changed.
+    /// Passes the host's resolver configuration to `read`, reloading the file if it has changed.
     fn host<R>(&self, read: impl FnOnce(&Host) -> R) -> R {
         let mut host = lock(&self.host);
         let changed = std::fs::metadata(&self.path).and_then(|found| found.modified()).ok();
@@ -163,7 +163,7 @@ impl Resolvers {
     }
 }
 
-/// Reads a `resolv.conf`; whoever names us as the node's resolver is not asked again.
+/// Parses a `resolv.conf`, skipping our own addresses to avoid a loop.
 pub(crate) fn parse(text: &str, own: &[IpAddr]) -> Host {
     let mut host = Host::default();
     for line in text.lines() {

@@ -19,11 +19,11 @@ use crate::batch::{self, Batch};
 use crate::forward::Forwarder;
 use crate::{Known, tcp};
 
-/// Names that stand for names are followed so often.
+/// The maximum length of a CNAME chain.
 const MAX_ALIASES: usize = 8;
-/// Questions for others that wait at a time; more are dropped, and the client asks again.
+/// The maximum number of pending forwarded queries. More are dropped, and the client retries.
 const MAX_WAITING: usize = 4_096;
-/// One answers more than 100,000 questions a second.
+/// One thread answers more than 100,000 queries a second.
 const MAX_THREADS: usize = 4;
 const BACKLOG: i32 = 512;
 const SOCKET_BUFFER: usize = 1 << 20;
@@ -47,14 +47,14 @@ pub struct Answerer {
     pub counters: Counters,
 }
 
-/// What the zone alone makes of a question.
+/// The result of looking up a query in the zone.
 enum First {
     Reply(Vec<u8>),
-    /// Whatever others say.
+    /// It must be forwarded.
     Forward,
-    /// The name stands for another one, which others know.
+    /// The name is a CNAME for an external one.
     Alias(String),
-    /// It is not there under this name: these come next.
+    /// The name does not exist; try these from the search path.
     Path(Vec<String>),
 }
 
@@ -98,7 +98,7 @@ impl Answerer {
         Query::parse(message)
     }
 
-    /// What can be said without asking anybody.
+    /// Answers a query as far as possible without forwarding.
     fn first(&self, query: &Query, client: IpAddr, limit: usize) -> First {
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
         self.known(|known| {
@@ -128,7 +128,7 @@ impl Answerer {
         search_path(&query.name, namespace, known.zone.domain(), &outer)
     }
 
-    /// What others have to say first.
+    /// Completes a query that needs upstream servers.
     async fn rest(&self, query: &Query, first: First, limit: usize) -> Vec<u8> {
         let fail = |code| Reply::new(query, code, limit).finish();
         match first {
@@ -162,8 +162,7 @@ impl Answerer {
         self.forwarder.ask(query).await
     }
 
-    /// The addresses of a name, wherever it is known: `None` when nobody could say, `Some(None)`
-    /// when it is not there.
+    /// Resolves a name in the zone or upstream. `None` is a failure, and `Some(None)` is NXDOMAIN.
     async fn addresses(&self, name: &str, wanted: u16) -> Option<Option<Vec<IpAddr>>> {
         let mut name = name.to_owned();
         for _ in 0..MAX_ALIASES {
@@ -199,7 +198,8 @@ fn address(record: &Record) -> Option<IpAddr> {
     }
 }
 
-/// Somebody's answer that is too long for this client: it has to ask by TCP.
+/// Replaces a reply that is too long for this client with a truncated one, so that it retries over
+/// TCP.
 fn fit(query: &Query, reply: Vec<u8>, limit: usize) -> Vec<u8> {
     if reply.len() <= limit {
         return reply;
@@ -263,7 +263,7 @@ impl Drop for Threads {
 fn receiving(address: SocketAddr) -> io::Result<Arc<UdpSocket>> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
     socket.set_reuse_port(true)?;
-    // A smaller buffer than wished for is still one.
+    // A smaller buffer than requested is acceptable.
     socket.set_recv_buffer_size(SOCKET_BUFFER).ok();
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
@@ -283,7 +283,7 @@ async fn receive(answerer: Arc<Answerer>, socket: Arc<UdpSocket>) {
     let mut batch = Batch::new();
     let mut replies = Vec::new();
     loop {
-        // An error here is an ICMP message about an answer that nobody waited for.
+        // An error here is an ICMP message about an earlier reply.
         if batch.receive(&socket).await.is_err() {
             continue;
         }
@@ -305,7 +305,7 @@ async fn receive(answerer: Arc<Answerer>, socket: Arc<UdpSocket>) {
     }
 }
 
-/// Answers when others have.
+/// Replies in the background, once upstream has answered.
 fn wait(
     answerer: &Arc<Answerer>,
     socket: &Arc<UdpSocket>,

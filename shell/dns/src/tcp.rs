@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use crate::server::Answerer;
 
-/// A client that says nothing for so long is left.
+/// The idle timeout of a client connection.
 const IDLE: Duration = Duration::from_secs(10);
 const MAX_CONNECTIONS: usize = 512;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -35,14 +35,14 @@ pub(crate) async fn write(
     stream.write_all(&framed).await
 }
 
-/// Asks a server.
+/// Queries a server over TCP.
 pub(crate) async fn exchange(query: &Query, server: SocketAddr) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(server).await?;
     write(&mut stream, &query.bytes()).await?;
     read(&mut stream).await
 }
 
-/// Answers those who come by TCP.
+/// Serves TCP clients.
 pub(crate) async fn serve(answerer: Arc<Answerer>, listener: TcpListener) {
     let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
@@ -51,12 +51,12 @@ pub(crate) async fn serve(answerer: Arc<Answerer>, listener: TcpListener) {
             Ok((stream, client)) => {
                 let answerer = answerer.clone();
                 drop(tokio::spawn(async move {
-                    // A client that breaks off is nobody's error.
+                    // A client that disconnects is not an error.
                     converse(&answerer, stream, client).await.ok();
                     drop(slot);
                 }));
             }
-            // Out of descriptors, most likely: connections have to end first.
+            // Most likely out of file descriptors, so wait for connections to close.
             Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
         }
     }

@@ -16,17 +16,17 @@ use tokio_rustls::rustls::ClientConfig;
 use crate::resolvers::Server;
 use crate::tcp;
 
-/// A connection that nobody has asked by for so long is closed, as CoreDNS does.
+/// The idle timeout of a connection, as in CoreDNS.
 const IDLE: Duration = Duration::from_secs(10);
-/// Connections that wait for questions.
+/// The maximum number of idle connections.
 const MAX_IDLE: usize = 64;
 
 type Stream = TlsStream<TcpStream>;
 
-/// Their connections.
+/// The connection pool for DNS over TLS.
 pub(crate) struct TlsServers {
     connector: TlsConnector,
-    /// With whom, and since when. The last one was used last.
+    /// Each idle connection with its server and its last use, most recent last.
     idle: Mutex<Vec<(Server, Instant, Stream)>>,
 }
 
@@ -35,14 +35,14 @@ impl TlsServers {
         Self { connector: config.into(), idle: Mutex::default() }
     }
 
-    /// Asks a server whose certificate is for this name.
+    /// Queries a server, whose certificate must be for `name`.
     pub(crate) async fn exchange(
         &self,
         query: &Query,
         server: &Server,
         name: &ServerName<'static>,
     ) -> io::Result<Vec<u8>> {
-        // One that the server has closed meanwhile says nothing of the server.
+        // The server may have closed an idle connection, so a failure on one is retried.
         while let Some(stream) = self.idle(server) {
             if let Ok(answer) = self.ask(query, server, stream).await {
                 return Ok(answer);

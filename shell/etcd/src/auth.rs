@@ -15,7 +15,7 @@ impl EtcdServer {
         self.edit(&caller, edit).await
     }
 
-    /// A password as it is kept. Hashing takes its time on purpose, so it has a thread of its own.
+    /// Hashes a password on a blocking thread, because bcrypt is slow.
     async fn hashed(&self, password: String) -> Result<Bytes, Status> {
         let cost = self.config.bcrypt_cost;
         let hashed = tokio::task::spawn_blocking(move || bcrypt::hash(password, cost)).await;
@@ -25,7 +25,7 @@ impl EtcdServer {
         }
     }
 
-    /// What a new or changed password comes to: hashed here, or by the client (base64).
+    /// The hash of a new password: computed here, or given by the client in base64.
     async fn password(&self, password: String, hashed: String) -> Result<Bytes, Status> {
         if hashed.is_empty() {
             return self.hashed(password).await;
@@ -54,14 +54,14 @@ impl EtcdServer {
         self.tokens.issue(name, auth.revision())
     }
 
-    /// Who may look at a role or user: administrators, and those whom it is about.
+    /// A role or user may be read by administrators, and by the user that it concerns.
     fn may_see(&self, caller: &Caller, theirs: bool) -> Result<(), Status> {
         if theirs { Ok(()) } else { self.administrates(&self.auth(), caller) }
     }
 }
 
-/// Whether a password is right. One for which there is no hash is compared with a hash all the
-/// same, so that the time it takes does not tell which names there are.
+/// Verifies a password. Without a stored hash, a dummy is verified, so that timing does not reveal
+/// which users exist.
 fn is_right(hash: Option<String>, cost: u32, verify: impl FnOnce(&str) -> bool) -> bool {
     let known = hash.is_some();
     let hash = hash.unwrap_or_else(|| format!("$2b${cost:02}${}", ".".repeat(53)));

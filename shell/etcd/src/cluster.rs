@@ -20,14 +20,14 @@ use tonic::{Request, Response, Status};
 use crate::errors::failed;
 use crate::server::{EtcdServer, Named};
 
-/// Before those that say where a member stands.
+/// The prefix of the settings that record members' sites.
 const SITES: &str = "sites/";
-/// Before those of members that have no room for more.
+/// The prefix of the settings that mark members as out of space.
 const FULL: &str = "full/";
-/// Between two attempts to take part in a group.
+/// The pause between attempts to join a group.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// How it stands with a group, as a member of it knows.
+/// A member's view of its group.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct GroupNow {
     pub(crate) leader: Option<u64>,
@@ -69,7 +69,7 @@ fn setting(of: &str, id: u64) -> Bytes {
     format!("{of}{id:016x}").into()
 }
 
-/// What is to be noted of a member and its place; nothing of one that is none any more.
+/// The settings that record a member and its site, or that delete them for `None`.
 fn facts(id: u64, told: Option<(&pb::Member, &str)>) -> Vec<Fact> {
     let member = told.map(|(member, _)| member.encode_to_vec().into());
     let site = told.map(|(_, site)| Bytes::copy_from_slice(site.as_bytes()));
@@ -81,7 +81,7 @@ fn facts(id: u64, told: Option<(&pb::Member, &str)>) -> Vec<Fact> {
         .collect()
 }
 
-/// A setting and its value, if it is to have one.
+/// A setting's key and value; `None` deletes it.
 type Fact = (Bytes, Option<Bytes>);
 
 impl EtcdServer {
@@ -109,7 +109,7 @@ impl EtcdServer {
         self.store.group()
     }
 
-    /// How it stands with the group; alone this member leads.
+    /// The group's status. A standalone store is its own leader.
     pub(crate) fn group_now(&self) -> GroupNow {
         let own = self.store.identity().member;
         let Some(group) = self.store.group() else {
@@ -184,7 +184,7 @@ impl EtcdServer {
         self.members().into_iter().chain(self.former()).collect()
     }
 
-    /// Notes what is known of a member, or that it is none.
+    /// Writes settings, unless they already have these values.
     async fn note(&self, facts: Vec<Fact>) -> Result<(), StoreError> {
         loop {
             let (expect, entries) = self.store.read(|keyspace, _| {
@@ -203,7 +203,7 @@ impl EtcdServer {
         }
     }
 
-    /// The members that have said that they have no room for more.
+    /// The members that have reported that they are out of space.
     pub(crate) fn full_members(&self) -> Vec<u64> {
         let members = self.members();
         let is_full = |id: &u64| {
@@ -298,7 +298,7 @@ impl EtcdServer {
         match is_known() {
             // A member that has not replayed its log yet asks without knowing its name and site.
             true if has_joined && own.name.is_empty() => return Ok(()),
-            // Whoever leads hears what has changed; until then the others are told all the same.
+            // Record changes once there is a leader. Until then, the peers get them directly.
             true if has_joined => {
                 let facts = facts(id, Some((&own, &site)));
                 if self.group_now().leader.is_some() {
@@ -318,13 +318,13 @@ impl EtcdServer {
         Ok(())
     }
 
-    /// Whether a member keeps up, as the leader knows.
+    /// Whether the leader considers a member in sync.
     async fn answers(&self, id: u64) -> Result<bool, String> {
         let standing = self.store.standing(Vec::new()).await.map_err(|error| error.to_string())?;
         Ok(standing.members.iter().any(|member| member.id == id && !member.is_late))
     }
 
-    /// Removes those who had the URLs of a new member, unless they vote on data and answer.
+    /// Removes the members that have a new member's URLs, unless they are responsive data voters.
     async fn make_room(&self, new: &pb::Member) -> Result<(), String> {
         let Some(group) = self.store.group() else {
             return Err(
@@ -368,7 +368,7 @@ impl EtcdServer {
             Err(refusal @ StoreError::Group(_)) => {
                 self.note(vec![(setting(LEAVING, id), None)]).await.and(Err(refusal))
             }
-            // It may still happen.
+            // The change may still take effect.
             Err(error) => Err(error),
         }
     }
@@ -378,7 +378,7 @@ impl EtcdServer {
         self.administrates(&self.auth(), &caller)
     }
 
-    /// Refuses URLs that a member has, but for one of them.
+    /// Refuses URLs that a member other than `but` already has.
     fn check_free(&self, urls: &[String], but: Option<u64>) -> Result<(), Status> {
         let members = self.members().into_iter().filter(|member| Some(member.id) != but);
         match members.flat_map(|member| member.peer_ur_ls).any(|url| urls.contains(&url)) {
@@ -393,7 +393,7 @@ impl EtcdServer {
     }
 }
 
-/// What a member has said of itself.
+/// A member's published attributes.
 fn published_member(store: &Store, id: u64) -> Option<pb::Member> {
     store.read(|keyspace, _| record(keyspace, id))
 }
@@ -430,7 +430,8 @@ impl Cluster for EtcdServer {
         let id = u64::from_le_bytes(id);
         let member = pb::Member { id, peer_ur_ls, is_learner, ..pb::Member::default() };
         self.note(facts(id, Some((&member, "")))).await.map_err(failed)?;
-        // It votes once it has caught up: until then it would only be missing.
+        // It is promoted once it has caught up. As a voter before that, it would only weaken the
+        // quorum.
         let learner = Member { role: Role::Learner, priority: u8::from(!is_learner) };
         self.store.change_member(id, Some(learner)).await.map_err(failed)?;
         let (header, members) = (self.header_now(), self.members());
@@ -483,7 +484,7 @@ impl Cluster for EtcdServer {
         if request.get_ref().linearizable {
             self.fresh().await?;
         }
-        // Members have no revision; etcd says so by none.
+        // As in etcd, the header of a member list has revision 0.
         let (header, members) = (Some(self.header(Revision(0))), self.members());
         Ok(Response::new(pb::MemberListResponse { header, members }))
     }

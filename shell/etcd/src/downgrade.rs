@@ -50,7 +50,7 @@ impl EtcdServer {
         }
     }
 
-    /// Reads a target that a new job may have.
+    /// Parses and validates a downgrade's target version.
     fn target(&self, text: &str) -> Result<u32, Status> {
         let parts: Option<Vec<u32>> = text.split('.').map(|part| part.parse().ok()).collect();
         let Some(&[major, minor] | &[major, minor, _]) = parts.as_deref() else {

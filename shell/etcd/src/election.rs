@@ -20,12 +20,12 @@ use crate::lock::Waiting;
 use crate::server::{Caller, EtcdServer};
 use crate::wire::{Asked, key_value, revision, signed};
 
-/// The service needs to outlive a call for its streams.
+/// Holds an `Arc`, because streams outlive their call.
 #[derive(Clone, Debug)]
 pub(crate) struct Elections(pub(crate) Arc<EtcdServer>);
 
 impl EtcdServer {
-    /// Who leads below a name: the oldest key, as of now.
+    /// The leader of an election: the oldest key under its name.
     fn leader(&self, name: &Bytes) -> Result<(Revision, Option<KeyValue>), Status> {
         let query = Query {
             order: Some(Order { by: OrderBy::Create, descending: false }),
@@ -36,7 +36,7 @@ impl EtcdServer {
         Ok((now, found.map_err(unreadable)?.kvs.pop()))
     }
 
-    /// Does something with a leader's key, if it still leads.
+    /// Runs an operation on a leader's key, if it is still the leader.
     async fn as_leader(
         &self,
         caller: &Caller,
@@ -81,7 +81,7 @@ impl Election for Elections {
         };
         let mut waiting = Waiting::new(server.clone(), caller.clone(), place);
         if !new {
-            // Whoever campaigns again says something new from the same place.
+            // A repeated campaign keeps its key and proclaims the new value.
             server
                 .as_leader(&caller, Some(leader.clone()), |leader| proclaimed(leader, value))
                 .await?;
@@ -154,12 +154,12 @@ fn proclaimed(leader: &pb::LeaderKey, value: Bytes) -> Op {
     Op::Put { key: leader.key.clone(), value, lease: LeaseId(leader.lease) }
 }
 
-/// Follows who leads and what they say.
+/// Follows an election's leader and its value.
 struct Observer {
     server: Arc<EtcdServer>,
     name: Bytes,
     watch: Watch,
-    /// The revision of what was told last.
+    /// The revision of the last value sent.
     told: Option<Revision>,
 }
 
@@ -176,7 +176,8 @@ impl Observer {
                 }
                 Ok(_) => {}
             }
-            // The store is closed, or the watch fell off: the stream ends, and is begun anew.
+            // The store is closed or the watch was compacted. The stream ends, and the client
+            // reopens it.
             self.watch.next().await.ok()?;
         }
     }

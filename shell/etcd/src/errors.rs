@@ -5,7 +5,7 @@ use knarr_mvcc_core::{ReadError, Refusal};
 use knarr_store::{PastError, StoreError};
 use tonic::{Code, Status};
 
-/// What this server refuses before the store is asked.
+/// Requests that are rejected before they reach the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Malformed {
     ValueProvided,
@@ -29,7 +29,7 @@ impl From<Malformed> for Status {
     }
 }
 
-/// A refusal of the keyspace.
+/// The status for a refusal of the keyspace.
 pub(crate) fn refused(refusal: Refusal) -> Status {
     let (code, text) = match refusal {
         Refusal::EmptyKey => return Malformed::EmptyKey.into(),
@@ -48,12 +48,12 @@ pub(crate) fn refused(refusal: Refusal) -> Status {
     Status::new(code, format!("etcdserver: {text}"))
 }
 
-/// A revision that cannot be read.
+/// The status for an unreadable revision.
 pub(crate) fn unreadable(error: ReadError) -> Status {
     refused(error.into())
 }
 
-/// A revision that cannot be read from disk either.
+/// The status for a failed historical read.
 pub(crate) fn untold(error: PastError) -> Status {
     match error {
         PastError::Gone { oldest, .. }
@@ -64,7 +64,7 @@ pub(crate) fn untold(error: PastError) -> Status {
     }
 }
 
-/// A write that did not happen, or may not have.
+/// The status for a failed write.
 pub(crate) fn failed(error: StoreError) -> Status {
     match error {
         StoreError::Refused(refusal) => refused(refusal),
@@ -78,7 +78,7 @@ pub(crate) fn failed(error: StoreError) -> Status {
         StoreError::NoLeader => Status::unavailable("etcdserver: no leader"),
         StoreError::Corrupt => Status::data_loss("etcdserver: corrupt cluster"),
         StoreError::Group(why) => Status::failed_precondition(format!("etcdserver: {why}")),
-        // This server has a log of its own behind it.
+        // These do not occur with a local log.
         StoreError::Encryption(why)
         | StoreError::Etcd(why)
         | StoreError::Unreachable(why)
@@ -86,7 +86,7 @@ pub(crate) fn failed(error: StoreError) -> Status {
     }
 }
 
-/// A refusal of the rules about users and roles.
+/// The status for an authentication or authorization error.
 pub(crate) fn denied(error: AuthError) -> Status {
     let code = match error {
         AuthError::UserEmpty

@@ -81,7 +81,7 @@ const PATHS: &[(&str, &str)] = &[
     ("election/resign", "v3electionpb.Election/Resign"),
 ];
 
-/// The definitions.
+/// The protobuf descriptors.
 static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(knarr_etcdpb::DESCRIPTION).expect("made when building")
 });
@@ -94,7 +94,7 @@ pub(crate) fn methods() -> impl Iterator<Item = String> {
     })
 }
 
-/// The methods by their paths here.
+/// The gRPC methods by HTTP path.
 static METHODS: LazyLock<HashMap<&'static str, MethodDescriptor>> = LazyLock::new(|| {
     let pool = &*POOL;
     let find = |name: &str| {
@@ -116,12 +116,12 @@ pub(crate) fn page((code, content_type, text): Page) -> Response<Body> {
     response
 }
 
-/// The answer where there is no page.
+/// The 404 response.
 pub(crate) fn nothing() -> Response<Body> {
     page((404, "text/plain; charset=utf-8", "404 page not found\n".to_owned()))
 }
 
-/// Answers a request for JSON.
+/// Handles a JSON gateway request.
 pub(crate) async fn answer(services: &Services, request: Request<Body>) -> Response<Body> {
     let path = request.uri().path();
     let method = path.strip_prefix("/v3/").and_then(|path| METHODS.get(path.trim_end_matches('/')));
@@ -136,7 +136,7 @@ pub(crate) async fn answer(services: &Services, request: Request<Body>) -> Respo
     }
     let limit = services.server.config.max_request_bytes * 2;
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
-    // As with a gateway that stands before a server: what goes between them is counted.
+    // As with etcd's gateway, count the gRPC bytes between the gateway and the server.
     let came = services.server.metrics.calls(&path).cloned().unwrap_or_default();
     let went = came.clone();
     let count = move |frame: &Bytes| came.received(frame.len() - PREFIX);
@@ -161,7 +161,7 @@ pub(crate) async fn answer(services: &Services, request: Request<Body>) -> Respo
     }
 }
 
-/// Of the headers only what says who asks.
+/// Forwards only the credential headers.
 fn pass_on(from: &HeaderMap, to: &mut HeaderMap) {
     to.insert(CONTENT_TYPE, http::HeaderValue::from_static("application/grpc"));
     for name in ["authorization", "token", "grpc-metadata-token"] {
@@ -179,7 +179,7 @@ fn too_large() -> Status {
     malformed("http: request body too large")
 }
 
-/// A body with one message, as a frame; no body is a message without fields.
+/// Converts a unary JSON body to a gRPC frame. An empty body is an empty message.
 async fn whole(input: &MessageDescriptor, body: Body, limit: usize) -> Result<Bytes, Status> {
     let body = http_body_util::Limited::new(body, limit).collect().await;
     let body = body.map_err(|_| too_large())?.to_bytes();
@@ -190,8 +190,8 @@ async fn whole(input: &MessageDescriptor, body: Body, limit: usize) -> Result<By
     framed(&message)
 }
 
-/// A body's messages as frames, as they come: they follow each other without a comma, none longer
-/// than `limit`. What is no message ends them.
+/// Converts a stream of JSON messages, each at most `limit` bytes, to gRPC frames. An invalid
+/// message ends it.
 fn frames(
     input: MessageDescriptor,
     body: Body,
@@ -219,7 +219,7 @@ fn frames(
     })
 }
 
-/// Takes the first whole message off what was read, if there is one.
+/// Takes the first complete JSON message from the buffer, if there is one.
 fn first(input: &MessageDescriptor, read: &mut BytesMut) -> Result<Option<DynamicMessage>, Status> {
     let mut values =
         serde_json::Deserializer::from_slice(read).into_iter::<&serde_json::value::RawValue>();
@@ -248,12 +248,12 @@ fn json(output: &MessageDescriptor, message: Bytes) -> Result<String, Status> {
     String::from_utf8(text.into_inner()).map_err(|error| internal(&error))
 }
 
-/// The status in a head or at an end.
+/// The error status in headers or trailers.
 fn status(headers: &HeaderMap) -> Option<Status> {
     Status::from_header_map(headers).filter(|status| status.code() != Code::Ok)
 }
 
-/// Takes the first whole frame off what was read, if there is one.
+/// Takes the first complete gRPC frame from the buffer, if there is one.
 fn unframe(read: &mut BytesMut) -> Option<Bytes> {
     let len = u32::from_be_bytes(read.get(1..5)?.try_into().ok()?) as usize;
     if read.len() < 5 + len {
@@ -295,7 +295,7 @@ fn streamed(
     response
 }
 
-/// The messages of an answer, and its status last unless it is "OK".
+/// The messages of a response, followed by its status unless that is OK.
 fn messages(response: Response<Body>) -> impl Stream<Item = Result<Bytes, Status>> + Send {
     let (head, body) = response.into_parts();
     let state = (status(&head.headers), Some(body), BytesMut::new());
@@ -334,7 +334,7 @@ fn refusal(code: u16, status: &Status) -> Response<Body> {
     page((code, "application/json", problem(status).to_string()))
 }
 
-/// The code of HTTP that says the same.
+/// The HTTP status for a gRPC code.
 fn http_code(code: Code) -> u16 {
     match code {
         Code::Ok => 200,

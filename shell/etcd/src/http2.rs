@@ -31,13 +31,13 @@ use crate::serve::{Broken, Services};
 use crate::server::PeerName;
 use crate::unary;
 
-/// What may be on its way to this server: of one call, and of one connection.
+/// The receive windows: per stream and per connection.
 const WINDOWS: (u32, u32) = (1 << 20, 4 << 20);
-/// The largest headers of a call, in bytes.
+/// The maximum header size of a call, in bytes.
 const HEADERS: u32 = 16 << 10;
-/// What waits to be sent before a connection is held up, in bytes.
+/// The output buffer size at which a connection is backpressured, in bytes.
 const OUTBOX: usize = 64 << 10;
-/// How often a connection's task looks for more to do before it lets others have their turn.
+/// The number of polling rounds before a connection's task yields.
 const ROUNDS: usize = 32;
 
 /// Serves one connection until it ends; once `drained`, calls in flight are finished.
@@ -79,7 +79,7 @@ pub(crate) async fn serve(
                 }
                 calls.push(call(services.clone(), request, respond));
             }
-            // All calls that can go on do so before anything is sent.
+            // Poll all calls before writing, so that their responses share one write.
             let (mut again, committed) = services.server.store.together(|| {
                 let mut again = false;
                 while let Poll::Ready(Some(_)) = calls.poll_next_unpin(cx) {
@@ -93,25 +93,25 @@ pub(crate) async fn serve(
                 return Poll::Pending;
             }
         }
-        // Others want to have their turn.
+        // Yield to other tasks.
         cx.waker().wake_by_ref();
         Poll::Pending
     }));
     let served = tokio::select! {
         biased;
         served = served => served,
-        // No last words: nobody takes them.
+        // The peer is dead, so skip the final flush.
         nobody = services.server.config.keepalive.silence(&pulse, pings) => return Err(nobody),
     };
-    // The last words, to a client that may have gone.
+    // Flush the remaining output; the client may be gone.
     let rest = mem::take(&mut *outbox.held());
     let _ = write.write_all(&rest).await;
     let _ = write.shutdown().await;
     served
 }
 
-/// Hears that a connection's task has something to do. While the task is at work nobody needs to
-/// wake it: most of it comes from what it does itself.
+/// The waker of a connection's task. While the task runs it only sets a flag, because most wake-ups
+/// come from the task itself.
 #[derive(Default)]
 struct Ear {
     task: AtomicWaker,
@@ -123,12 +123,12 @@ const AT_WORK: u8 = 1;
 const CALLED: u8 = 2;
 
 impl Ear {
-    /// All that was heard is looked after now.
+    /// Marks the task as running, and clears pending wake-ups.
     fn attend(&self) {
         self.state.store(AT_WORK, Ordering::SeqCst);
     }
 
-    /// Whether nothing was heard meanwhile; from now on the task is woken.
+    /// Marks the task as idle. Returns false if it was woken meanwhile.
     fn rest(&self) -> bool {
         let (order, otherwise) = (Ordering::SeqCst, Ordering::SeqCst);
         self.state.compare_exchange(AT_WORK, RESTING, order, otherwise).is_ok()
@@ -147,8 +147,8 @@ impl Wake for Ear {
     }
 }
 
-/// What a connection has to say, until all calls have had their turn: then it goes in one piece,
-/// where h2 alone would send every message by itself.
+/// Buffers a connection's output until all calls were polled, so that it goes in one write. h2
+/// alone would write each message separately.
 #[derive(Clone, Default)]
 struct Outbox(Arc<Mutex<BytesMut>>);
 
@@ -157,7 +157,7 @@ impl Outbox {
         lock(&self.0)
     }
 
-    /// Sends what the other side takes. Whether all of that went, and somebody was held up.
+    /// Writes as much as the socket takes. Returns whether a full buffer was drained.
     fn poll_send(
         &self,
         write: &mut (impl AsyncWrite + Unpin),
@@ -172,7 +172,7 @@ impl Outbox {
                 Poll::Pending => return Ok(false),
             }
         }
-        // What cannot be flushed now will be before more is written.
+        // A pending flush completes before the next write.
         if let Poll::Ready(flushed) = Pin::new(write).poll_flush(cx) {
             flushed?;
         }
@@ -181,7 +181,7 @@ impl Outbox {
 }
 
 impl AsyncWrite for Outbox {
-    /// Nobody is woken when there is room again: the one who makes it goes on by itself.
+    /// Registers no waker: the task that drains the buffer polls again itself.
     fn poll_write(
         self: Pin<&mut Self>,
         _: &mut Context<'_>,
@@ -208,7 +208,7 @@ impl AsyncWrite for Outbox {
     }
 }
 
-/// Answers one call. An error is the client's: it has gone, or does not want the answer any more.
+/// Handles one call. An error means that the client has disconnected or cancelled it.
 async fn call(
     services: Arc<Services>,
     request: Request<RecvStream>,
@@ -226,7 +226,7 @@ async fn call(
             Err(status) => respond.send_response(status.into_http(), true).map(drop),
         };
     }
-    // Boxed: it is large, and the quick ones would carry the room for it.
+    // Boxed, because its size would otherwise add to the future of every fast call.
     Box::pin(call_slowly(services, request, respond)).await
 }
 
@@ -246,7 +246,7 @@ async fn call_slowly(
     if ends { Ok(()) } else { send(body, out, calls).await }
 }
 
-/// Sends a body, each piece when there is room for the one before.
+/// Sends a body, respecting flow control.
 async fn send(
     mut body: Body,
     mut out: SendStream<Bytes>,
@@ -274,7 +274,7 @@ async fn send(
     }
 }
 
-/// The next piece of a body, once the client takes more.
+/// The next frame of a body, once the send window has capacity.
 fn poll_next(
     body: &mut Body,
     out: &mut SendStream<Bytes>,
@@ -293,7 +293,7 @@ fn poll_next(
     })
 }
 
-/// What was waited for, or that the client has left the call meanwhile.
+/// Returns the awaited result, or an error if the client has reset the stream.
 fn unless_left<T>(
     waited: Poll<T>,
     left: impl FnOnce() -> Poll<Result<h2::Reason, h2::Error>>,
@@ -304,7 +304,7 @@ fn unless_left<T>(
     }
 }
 
-/// The body of a request, as it comes; its messages are counted where it is a call's.
+/// A request body that counts its gRPC messages for the metrics.
 struct Received(RecvStream, Option<(Arc<Calls>, Meter)>);
 
 impl http_body::Body for Received {

@@ -9,20 +9,20 @@ use crate::server::EtcdServer;
 
 /// The etcd API version served; clients use it to select features.
 pub const ETCD_VERSION: &str = "3.6.6";
-/// The same, without what only mends.
+/// The same, without the patch version.
 pub(crate) const ETCD_CLUSTER_VERSION: &str = "3.6.0";
 
-/// A page: code, content type, text.
+/// An HTTP response: status code, content type and body.
 pub(crate) type Page = (u16, &'static str, String);
 
-/// A check of `/livez` or `/readyz`: what is wrong, if anything.
+/// A named check of `/livez` or `/readyz`, which returns its failure, if any.
 type Check = (&'static str, fn(&EtcdServer) -> Option<String>);
 
-/// Whether writes can be answered.
+/// Whether the disk accepts writes.
 const WRITES: Check = ("disk_writes", EtcdServer::failed);
-/// Whether there is room for them. It comes back without a restart, so `/livez` does not ask.
+/// Whether the disk has space. That recovers without a restart, so `/livez` omits it.
 const DISK_ROOM: Check = ("disk_room", EtcdServer::without_room);
-/// A read needs nobody else's consent here, and is always answered.
+/// A serializable read needs no quorum, and always succeeds.
 const LOCAL_READ: Check = ("serializable_read", |_| None);
 
 const LIVEZ: &[Check] = &[WRITES, LOCAL_READ];
@@ -60,7 +60,7 @@ impl EtcdServer {
         })
     }
 
-    /// Why no write is answered any more.
+    /// The disk failure that stopped writes, if any.
     fn failed(&self) -> Option<String> {
         self.store.failure().map(|why| format!("the disk failed: {why}"))
     }
@@ -81,7 +81,7 @@ impl EtcdServer {
         let alarms = alarms.map(|alarm| alarm.as_str_name());
         let mut alarms = alarms.filter(|name| !values(query, "exclude").any(|word| word == *name));
         let reason = self.failed().or_else(|| alarms.next().map(|name| format!("ALARM {name}")));
-        // Who asks for a serializable read needs no leader.
+        // A serializable check needs no leader.
         let needs_leader = values(query, "serializable").all(|word| word != "true");
         let reason = reason.or_else(|| self.without_leader().filter(|_| needs_leader));
         let ill = usize::from(reason.is_some());
@@ -91,7 +91,7 @@ impl EtcdServer {
         ([200, 503][ill], "application/json", body.to_string())
     }
 
-    /// All checks but those excluded, or the one that is named. What is wrong is always said.
+    /// Runs all checks but the excluded ones, or only the named one. Failures are always listed.
     fn checked(&self, checks: &[Check], named: &str, query: &str) -> Option<Page> {
         let excluded = |name: &str| match named {
             "" => values(query, "exclude").any(|word| word == name),
@@ -115,7 +115,7 @@ impl EtcdServer {
     }
 }
 
-/// The values of a word of a query.
+/// The values of a query parameter.
 fn values<'a>(query: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
     let pairs = query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     pairs.filter(move |(word, _)| *word == name).map(|(_, value)| value)

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::serve::Broken;
 
-/// How long a TCP connection is silent before the kernel asks, and how often it asks then.
+/// The TCP keep-alive idle time and interval.
 const TCP_SILENCE: Duration = Duration::from_secs(30);
 
 /// Keepalive ping settings. The defaults are gRPC's.
@@ -38,7 +38,7 @@ impl Default for Keepalive {
     }
 }
 
-/// What is to be done about a silent connection.
+/// The next keep-alive action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Due {
     Ask,
@@ -46,7 +46,7 @@ enum Due {
 }
 
 impl Keepalive {
-    /// What is due, and when, by when something was heard last, and asked.
+    /// The next action and its time, given the times of the last received data and the last ping.
     fn due(self, last: Duration, asked: Option<Duration>) -> (Duration, Due) {
         match asked.filter(|asked| *asked > last) {
             None => (last + self.interval, Due::Ask),
@@ -54,7 +54,7 @@ impl Keepalive {
         }
     }
 
-    /// Ends when nobody is there.
+    /// Completes when the peer has missed a keep-alive ping.
     pub(crate) async fn silence(self, pulse: &Pulse, mut pings: PingPong) -> Broken {
         let mut asked = None;
         loop {
@@ -64,12 +64,12 @@ impl Keepalive {
                 Due::Ask if early => sleep_until(pulse.began + at).await,
                 Due::Ask => {
                     asked = Some(pulse.now());
-                    // Where one is on its way still, that is as good.
+                    // This fails if a ping is still in flight, which serves as well.
                     let _ = pings.send_ping(Ping::opaque());
                 }
                 Due::End if early => {
                     let pong = poll_fn(|cx| pings.poll_pong(cx));
-                    // With it something was heard.
+                    // A pong counts as received data.
                     let _ = timeout_at(pulse.began + at, pong).await;
                 }
                 Due::End => return "keepalive ping timed out".into(),
@@ -78,11 +78,11 @@ impl Keepalive {
     }
 }
 
-/// The time since a connection began, and when something was heard last.
+/// A connection's start time, and the time of its last received data.
 #[derive(Debug)]
 pub(crate) struct Pulse {
     began: Instant,
-    /// In nanoseconds after it began.
+    /// In nanoseconds since `began`.
     last: AtomicU64,
 }
 
@@ -107,7 +107,7 @@ impl Pulse {
     }
 }
 
-/// What is read, and that it is.
+/// A reader that records its activity in a [`Pulse`].
 pub(crate) struct Heard<R>(pub(crate) R, pub(crate) Arc<Pulse>);
 
 impl<R: AsyncRead + Unpin> AsyncRead for Heard<R> {
@@ -122,7 +122,6 @@ impl<R: AsyncRead + Unpin> AsyncRead for Heard<R> {
     }
 }
 
-/// Lets the kernel ask whether the other side of a socket is there.
 pub(crate) fn enable_tcp_keepalive(stream: &TcpStream) -> io::Result<()> {
     let times = TcpKeepalive::new().with_time(TCP_SILENCE).with_interval(TCP_SILENCE);
     SockRef::from(stream).set_tcp_keepalive(&times)

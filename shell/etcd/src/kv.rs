@@ -13,7 +13,7 @@ use crate::server::{Caller, EtcdServer};
 use crate::wire::{Asked, op_response, query, range_response, revision, txn_response};
 
 impl EtcdServer {
-    /// Judges a transaction and runs it; off the log where it only reads.
+    /// Authorizes and runs a transaction. A read-only one bypasses the log.
     pub(crate) async fn run(&self, caller: &Caller, asked: Asked) -> Result<TxnResponse, Status> {
         let Asked { txn, needs, leases } = asked;
         if txn.only_reads() {
@@ -23,7 +23,7 @@ impl EtcdServer {
             return self.store.read(|keyspace, _| keyspace.read_txn(&txn)).map_err(refused);
         }
         let judge = |auth: &_| {
-            // Whoever puts a key under a lease could end its other keys with it.
+            // Attaching a key to a lease needs write permission on the lease's other keys.
             let held = leases.iter().flat_map(|id| self.lease_needs(*id, Right::Write));
             let all: Vec<Need> = needs.iter().cloned().chain(held).collect();
             self.judge(auth, caller, &all)
@@ -58,7 +58,7 @@ impl Kv for EtcdServer {
         let (revision, found) =
             self.store.read(|keyspace, revision| (revision, keyspace.query(&query)));
         let found = match found {
-            // Memory does not go back so far; the disk may.
+            // The revision is no longer in memory, but may be on disk.
             Err(ReadError::Compacted(_)) => self.store.query(query).await.map_err(untold)?,
             found => found.map_err(unreadable)?,
         };
@@ -104,7 +104,7 @@ impl Kv for EtcdServer {
     ) -> Result<Response<pb::CompactionResponse>, Status> {
         let caller = self.caller(&request)?;
         let revision = revision(request.get_ref().revision);
-        // Whoever can log in may, as with etcd.
+        // As in etcd, any authenticated user may compact.
         let judge = |auth: &_| self.judge(auth, &caller, &[]);
         self.commit(&caller, Command::Compact { revision }, judge).await?;
         Ok(Response::new(pb::CompactionResponse { header: self.header_now() }))

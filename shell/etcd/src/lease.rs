@@ -13,7 +13,7 @@ use crate::errors::failed;
 use crate::server::EtcdServer;
 use crate::wire::signed;
 
-/// The shortest life of a lease, in seconds: less than an election takes makes no sense.
+/// The minimum lease TTL in seconds, which must outlast an election.
 const MIN_TTL: i64 = 2;
 
 impl EtcdServer {
@@ -23,7 +23,7 @@ impl EtcdServer {
     }
 }
 
-/// The service needs to outlive a call for its streams.
+/// Holds an `Arc`, because streams outlive their call.
 #[derive(Clone, Debug)]
 pub(crate) struct Leases(pub(crate) Arc<EtcdServer>);
 

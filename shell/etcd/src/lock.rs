@@ -19,10 +19,10 @@ use crate::errors::unreadable;
 use crate::server::{Caller, EtcdServer};
 use crate::wire::Asked;
 
-/// How long a lease lives that nobody named, in seconds.
+/// The TTL of the lease granted to a caller without one, in seconds.
 const SESSION_TTL: i64 = 60;
 
-/// A place in the queue for a name.
+/// A key in the queue of a lock or an election.
 #[derive(Clone, Debug)]
 pub(crate) struct Place {
     pub(crate) prefix: Bytes,
@@ -31,13 +31,13 @@ pub(crate) struct Place {
     pub(crate) lease: LeaseId,
 }
 
-/// The service needs to outlive a call for leases that nobody named.
+/// Holds an `Arc`, because cleanup outlives a cancelled call.
 #[derive(Clone, Debug)]
 pub(crate) struct Locks(pub(crate) Arc<EtcdServer>);
 
 impl EtcdServer {
-    /// Takes a place below `name`: the one this lease has already, or a new one at the end.
-    /// The value is written where the place is new. Whether it was, comes along.
+    /// Finds this lease's key under `name`, or creates it with `value` at the end of the queue.
+    /// Also returns whether it was created.
     pub(crate) async fn queue_up(
         &self,
         caller: &Caller,
@@ -74,7 +74,7 @@ impl EtcdServer {
         Ok((Place { prefix, key, created, lease }, answer.succeeded))
     }
 
-    /// A lease for somebody who named none.
+    /// Grants a lease for a caller without one.
     async fn session(&self, caller: &Caller) -> Result<LeaseId, Status> {
         let command =
             Command::LeaseGrant { id: LeaseId(0), ttl_secs: SESSION_TTL, now: self.store.now() };
@@ -103,7 +103,7 @@ impl EtcdServer {
         }
     }
 
-    /// Waits until a key of somebody ahead is deleted, or the own one is.
+    /// Waits until the key ahead, or the caller's own key, is deleted.
     async fn gone(&self, ahead: &KeyValue, place: &Place, now: Revision) -> Result<(), Status> {
         let deleted = async |key: Bytes| {
             let mut watch = self.store.watch(KeyRange::single(key), now);
@@ -124,7 +124,7 @@ impl EtcdServer {
     }
 }
 
-/// The youngest of those that are older.
+/// The query for the key directly ahead in the queue.
 fn older_than(place: &Place) -> Query {
     Query {
         created: (Revision(0), place.created.previous()),
@@ -145,7 +145,7 @@ impl Lock for Locks {
         let pb::LockRequest { name, lease } = request.into_inner();
         let (place, _) = server.queue_up(&caller, &name, lease, Bytes::new()).await?;
         let key = place.key.clone();
-        // A caller that leaves gives its place up.
+        // A cancelled call deletes its key.
         let mut waiting = Waiting::new(server.clone(), caller, place);
         let revision = server.first_in_line(waiting.place()).await?;
         waiting.done();
@@ -172,7 +172,7 @@ impl EtcdServer {
     }
 }
 
-/// Gives a place up when nobody waits at it any more.
+/// A guard that deletes the queued key when the call is cancelled.
 pub(crate) struct Waiting {
     server: Arc<EtcdServer>,
     caller: Caller,
@@ -189,7 +189,7 @@ impl Waiting {
         &self.held
     }
 
-    /// The place was reached: it stays.
+    /// Disarms the guard, because the lock was acquired.
     pub(crate) fn done(&mut self) {
         self.place = None;
     }

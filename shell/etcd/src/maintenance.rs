@@ -20,14 +20,14 @@ use crate::http_endpoints::ETCD_VERSION;
 use crate::server::EtcdServer;
 use crate::wire::{revision, signed};
 
-/// How many pieces of a snapshot wait for its reader.
+/// The number of snapshot chunks buffered for the reader.
 const PIECES_AHEAD: usize = 4;
-/// An alarm that is disarmed has so many pauses to end in: what was just deleted has to leave the
-/// memory, and members tell each other once a second.
+/// The number of pauses that disarming waits for an alarm to clear: deleted keys must be trimmed,
+/// and members report once a second.
 const DISARM_PAUSES: usize = 30;
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The service needs to outlive a call for its streams.
+/// Holds an `Arc`, because streams outlive their call.
 #[derive(Clone, Debug)]
 pub(crate) struct Keeper(pub(crate) Arc<EtcdServer>);
 
@@ -135,7 +135,7 @@ impl Maintenance for Keeper {
 }
 
 impl EtcdServer {
-    /// What is wrong right now, here or with another member; alarms end by themselves.
+    /// The active alarms of all members. They clear by themselves.
     pub(crate) fn alarms(&self) -> Vec<pb::AlarmMember> {
         let (weights, own) = (self.store.weights(), self.store.identity().member);
         let is_full = weights.is_full() || weights.disk_full;
@@ -149,7 +149,7 @@ impl EtcdServer {
             .collect()
     }
 
-    /// Ends an alarm, and names it if it was on. Refused while its cause lasts.
+    /// Disarms an alarm, and returns it if it was active. Refused while its cause lasts.
     async fn disarm(&self, alarm: pb::AlarmMember) -> Result<Vec<pb::AlarmMember>, Status> {
         if !self.alarms().contains(&alarm) {
             return Ok(Vec::new());
@@ -216,13 +216,13 @@ impl EtcdServer {
         Ok(pb::HashKvResponse {
             header: self.header_now(),
             hash,
-            // As etcd has it while nothing was compacted.
+            // etcd reports -1 before the first compaction.
             compact_revision: if compacted == Revision(0) { -1 } else { signed(compacted.0) },
             hash_revision: signed(at.0),
         })
     }
 
-    /// The state as it is now, as etcd's own file; a slow reader holds nobody up.
+    /// Streams the current state as an etcd snapshot. A slow reader does not block writes.
     fn snapshot(
         self: Arc<Self>,
     ) -> impl futures_util::Stream<Item = Result<pb::SnapshotResponse, Status>> {

@@ -18,7 +18,7 @@ use crate::unary::PREFIX;
 /// Codes of gRPC: 0 to 16.
 const CODES: i32 = 17;
 
-/// The methods that stream, and how; all others do not.
+/// The streaming methods and their types. All others are unary.
 const STREAMS: &[(&str, &str)] = &[
     ("Watch", "bidi_stream"),
     ("LeaseKeepAlive", "bidi_stream"),
@@ -39,26 +39,26 @@ const ALONE: &[(&Metric, u64)] = &[
 /// Counters of one server.
 #[derive(Debug)]
 pub(crate) struct Metrics {
-    /// By the path of a method.
+    /// By method path.
     calls: BTreeMap<String, Arc<Calls>>,
-    /// Questions for health that were answered well, and not.
+    /// The numbers of successful and of failed health checks.
     pub(crate) healthy: [AtomicU64; 2],
 }
 
-/// How often a method was called, and how its calls ended.
+/// The counters of one method.
 #[derive(Debug, Default)]
 pub(crate) struct Calls {
     started: AtomicU64,
     handled: [AtomicU64; CODES as usize],
-    /// Messages that came, and their bytes.
+    /// The number of received messages, and their bytes.
     received: [AtomicU64; 2],
-    /// Messages that went, and their bytes.
+    /// The number of sent messages, and their bytes.
     sent: [AtomicU64; 2],
-    /// How long they took, where that is measured.
+    /// The call latency, if it is measured.
     took: Option<Histogram>,
 }
 
-/// A call whose end is waited for to know how long it took.
+/// A guard that records a call's duration when it is dropped.
 pub(crate) struct Timed(Arc<Calls>, Instant);
 
 impl Drop for Timed {
@@ -67,16 +67,16 @@ impl Drop for Timed {
     }
 }
 
-/// Finds the messages in a stream of bytes: each has its length before it.
+/// Finds the length-prefixed messages in a byte stream.
 #[derive(Debug, Default)]
 pub(crate) struct Meter {
     prefix: Vec<u8>,
-    /// What is to come of the message.
+    /// The remaining bytes of the current message.
     left: usize,
 }
 
 impl Meter {
-    /// Takes up more of the stream; tells the length of each message that begins there.
+    /// Consumes more of the stream, and calls `tell` with the length of each new message.
     pub(crate) fn take(&mut self, mut data: &[u8], mut tell: impl FnMut(usize)) {
         while !data.is_empty() {
             let part = self.left.min(data.len());
@@ -94,14 +94,14 @@ impl Meter {
 }
 
 impl Metrics {
-    /// Nothing has been called; whether it is to be measured how long calls take.
+    /// `timed` enables the latency histograms.
     pub(crate) fn new(timed: bool) -> Self {
         let calls = || Calls { took: timed.then(Histogram::default), ..Calls::default() };
         let calls = methods().map(|path| (path, Arc::new(calls()))).collect();
         Self { calls, healthy: Default::default() }
     }
 
-    /// The counters of a method; there are none for what does not exist.
+    /// The counters of a method; `None` for an unknown one.
     pub(crate) fn calls(&self, path: &str) -> Option<&Arc<Calls>> {
         self.calls.get(path)
     }
@@ -163,7 +163,7 @@ fn read(counter: &AtomicU64) -> u64 {
     counter.load(Ordering::Relaxed)
 }
 
-/// One of the two ways that messages go.
+/// Selects the counters of one direction.
 type Way = fn(&Calls) -> &[AtomicU64; 2];
 
 fn add([messages, sum]: &[AtomicU64; 2], bytes: usize) {
@@ -180,12 +180,12 @@ impl Calls {
         &self.sent
     }
 
-    /// A message of so many bytes came.
+    /// Counts a received message.
     pub(crate) fn received(&self, bytes: usize) {
         add(&self.received, bytes);
     }
 
-    /// A message of so many bytes goes.
+    /// Counts a sent message.
     pub(crate) fn sent(&self, bytes: usize) {
         add(&self.sent, bytes);
     }
@@ -194,7 +194,7 @@ impl Calls {
         self.started.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Where that is measured, measures how long what comes takes until this is dropped.
+    /// Starts timing a call, if latency is measured.
     pub(crate) fn timed(self: &Arc<Self>) -> Option<Timed> {
         self.took.as_ref().map(|_| Timed(self.clone(), Instant::now()))
     }

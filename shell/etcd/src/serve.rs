@@ -48,16 +48,16 @@ use crate::tls::TlsKeeper;
 use crate::unary::{PREFIX, Quick};
 use crate::watch::Watches;
 
-/// A client that does not finish the handshake or its headers in this time is let go.
+/// The timeout for the TLS handshake and for request headers.
 const HANDSHAKE: Duration = Duration::from_secs(10);
-/// After a connection could not be accepted.
+/// The pause after a failed accept.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// What a connection of HTTP/2 begins with (RFC 9113, 3.4).
+/// The HTTP/2 connection preface (RFC 9113, 3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// What a message may be larger than the request in it.
+/// The allowed size of a gRPC message beyond the request limit.
 const OVERHEAD: usize = 512 << 10;
 
-/// Why a connection ended before it was to.
+/// The error that ended a connection.
 pub(crate) type Broken = Box<dyn Error + Send + Sync>;
 
 /// A client listener.
@@ -101,7 +101,7 @@ async fn accept_all(services: Services, listener: Listener, mut drain: watch::Re
                 tokio::spawn(connection(services.clone(), stream, None, drain.clone()));
             }
             Err(error) => {
-                // Out of descriptors, most likely: connections have to end first.
+                // Most likely out of file descriptors, so wait for connections to close.
                 warn!(%error, "failed to accept a connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
@@ -152,7 +152,7 @@ async fn secured(
     }
 }
 
-/// Serves one connection in the version of HTTP that its first bytes are of.
+/// Serves one connection, detecting the HTTP version from its first bytes.
 async fn connection<S>(
     services: Arc<Services>,
     mut stream: S,
@@ -182,7 +182,7 @@ async fn connection<S>(
     }
 }
 
-/// What a connection begins with, as far as it takes to know whether that is [`PREFACE`].
+/// Reads just enough of a connection to tell whether it starts with [`PREFACE`].
 async fn begun(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let mut begun = Vec::with_capacity(PREFACE.len());
     while begun.len() < PREFACE.len() && PREFACE.starts_with(&begun) {
@@ -219,7 +219,7 @@ async fn http1(
     }
 }
 
-/// The largest message that is taken, in bytes.
+/// The maximum message size, in bytes.
 fn largest(server: &EtcdServer) -> usize {
     server.config.max_request_bytes + OVERHEAD
 }
@@ -235,7 +235,7 @@ pub(crate) struct Services {
     auth: AuthServer<EtcdServer>,
     lock: LockServer<Locks>,
     election: ElectionServer<Elections>,
-    /// Whether there are only pages here.
+    /// Whether this listener serves only the health and metrics endpoints.
     pages_only: bool,
 }
 
@@ -266,17 +266,17 @@ impl Services {
         match self.server.page(path, query) {
             Some(page) if !self.pages_only || path != "/version" => gateway::page(page),
             _ if self.pages_only || !self.server.config.gateway => gateway::nothing(),
-            // Boxed: it is large, and every call would carry the room for it.
+            // Boxed, because its size would otherwise add to every call's future.
             _ => Box::pin(gateway::answer(self, request)).await,
         }
     }
 
-    /// Whether a request is one of the calls that make the load.
+    /// The method of a request, if it has a fast path.
     pub(crate) fn quick_method<T>(&self, request: &Request<T>) -> Option<Quick> {
         Quick::of(request).filter(|_| !self.pages_only)
     }
 
-    /// Answers one of the calls that make the load.
+    /// Handles a call on the fast path.
     pub(crate) async fn quick(
         &self,
         method: Quick,
@@ -320,7 +320,7 @@ impl Services {
             }
         };
         let Ok(response) = response;
-        // A call that failed says so in its head; one that did not has sent it and is under way.
+        // A failed call has its status in the headers. Without one, it has succeeded so far.
         let code = response.headers().get("grpc-status");
         let code = code.map_or(Code::Ok, |code| Code::from_bytes(code.as_bytes()));
         if let Some(calls) = calls {
@@ -328,7 +328,7 @@ impl Services {
         }
         match timed {
             None => response,
-            // It has ended when its answer has.
+            // The call ends when its response body does.
             Some(timed) => response.map(|body| {
                 Body::new(body.map_frame(move |frame| {
                     let _until_dropped = &timed;

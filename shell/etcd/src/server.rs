@@ -88,7 +88,7 @@ impl Default for EtcdConfig {
 #[derive(Clone, Debug)]
 pub(crate) struct PeerName(pub(crate) Arc<str>);
 
-/// Who asks: nobody, or a user with the revision of users and roles that its token was made at.
+/// The authenticated user, if any, with the auth revision of its token.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Caller(Option<(String, Option<u64>)>);
 
@@ -118,7 +118,7 @@ impl EtcdServer {
         }))
     }
 
-    /// Users and roles as they are now.
+    /// The current users and roles.
     pub(crate) fn auth(&self) -> Arc<Auth> {
         let known = self.auth.load_full();
         if known.settings() == self.store.settings_version() {
@@ -129,7 +129,7 @@ impl EtcdServer {
         fresh
     }
 
-    /// Who sent a request: by its token, or else by the certificate of its connection.
+    /// Authenticates a request by its token, or else by its client certificate.
     pub(crate) fn caller<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
         let auth = self.auth();
         if !auth.enabled() {
@@ -145,19 +145,19 @@ impl EtcdServer {
         Ok(Caller(name.map(|name| (name.0.to_string(), None))))
     }
 
-    /// Waits until reads here show what anybody was told before.
+    /// Waits until reads are linearizable.
     pub(crate) async fn fresh(&self) -> Result<(), Status> {
         if self.store.is_shared() { self.store.fresh().await.map_err(failed) } else { Ok(()) }
     }
 
-    /// Judges whether somebody may do all of this.
+    /// Authorizes a caller for all of `needs`.
     pub(crate) fn judge(&self, auth: &Auth, caller: &Caller, needs: &[Need]) -> Result<(), Status> {
         self.refuse_if_corrupt()?;
         self.unprotected(needs)?;
         auth.permits(caller.name(auth)?, needs).map_err(denied)
     }
 
-    /// A member that a majority disagrees with shows nothing of its state.
+    /// A member that a majority disagrees with serves none of its state.
     pub(crate) fn refuse_if_corrupt(&self) -> Result<(), Status> {
         if self.store.is_corrupt() { Err(failed(StoreError::Corrupt)) } else { Ok(()) }
     }
@@ -176,12 +176,12 @@ impl EtcdServer {
         )))
     }
 
-    /// Judges whether somebody may administrate.
+    /// Checks that a caller is an administrator.
     pub(crate) fn administrates(&self, auth: &Auth, caller: &Caller) -> Result<(), Status> {
         auth.administrates(caller.name(auth)?).map_err(denied)
     }
 
-    /// Judges a command by users and roles, and runs it on exactly those.
+    /// Authorizes a command, and runs it only if users and roles have not changed since.
     pub(crate) async fn commit(
         &self,
         caller: &Caller,
@@ -218,7 +218,7 @@ impl EtcdServer {
         }
     }
 
-    /// What touching all keys of a lease needs.
+    /// The permissions needed for all keys of a lease.
     pub(crate) fn lease_needs(&self, id: LeaseId, right: Right) -> Vec<Need> {
         let need = |key: &Bytes| Need { right, range: KeyRange::single(key.clone()) };
         self.store.read(|keyspace, _| {
@@ -226,7 +226,7 @@ impl EtcdServer {
         })
     }
 
-    /// The head of an answer at a revision.
+    /// A response header at a revision.
     pub(crate) fn header(&self, revision: Revision) -> ResponseHeader {
         let identity = self.store.identity();
         ResponseHeader {
@@ -237,14 +237,14 @@ impl EtcdServer {
         }
     }
 
-    /// The head of an answer as of now.
+    /// A response header at the current revision.
     pub(crate) fn header_now(&self) -> Option<ResponseHeader> {
         Some(self.header(self.store.durable()))
     }
 }
 
 impl Caller {
-    /// The name to judge by.
+    /// The user name to authorize, unless its token is outdated.
     fn name(&self, auth: &Auth) -> Result<Option<&str>, Status> {
         let Some((name, revision)) = &self.0 else { return Ok(None) };
         if auth.enabled() && revision.is_some_and(|revision| revision < auth.revision()) {
@@ -264,7 +264,7 @@ impl Caller {
     }
 }
 
-/// Whether two ranges have a key in common.
+/// Whether two ranges overlap.
 fn meet(a: &KeyRange, b: &KeyRange) -> bool {
     starts_before_end(&a.start, b) && starts_before_end(&b.start, a)
 }

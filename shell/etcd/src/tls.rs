@@ -41,7 +41,7 @@ pub struct TlsKeeper {
     current: Mutex<(Stamps, Arc<ServerConfig>)>,
 }
 
-/// What changes when a file does: device, inode, size, and time of change.
+/// The identity of each file, to detect changes: device, inode, size and change time.
 type Stamps = Vec<(u64, u64, u64, i64, i64)>;
 
 impl TlsKeeper {

@@ -38,7 +38,7 @@ pub enum TokenKind {
 #[derive(Debug)]
 pub struct TokenError(String);
 
-/// Makes and knows tokens.
+/// Issues and verifies tokens.
 pub(crate) enum Tokens {
     Simple { ttl: Duration, sessions: Mutex<HashMap<[u8; 32], Session>> },
     Jwt(Box<Jwt>),
@@ -85,7 +85,7 @@ impl Tokens {
         })
     }
 
-    /// A new token for somebody whose password was right.
+    /// Issues a token for an authenticated user.
     pub(crate) fn issue(&self, user: &str, revision: u64) -> Result<String, AuthError> {
         match self {
             Self::Simple { ttl, sessions } => {
@@ -103,11 +103,11 @@ impl Tokens {
         }
     }
 
-    /// The user of a token, and the revision it was made at where it says so.
+    /// A token's user, and its auth revision if it has one.
     pub(crate) fn user(&self, token: &str) -> Result<(String, Option<u64>), AuthError> {
         match self {
             Self::Simple { ttl, sessions } => {
-                // Found by its hash, so that no comparison tells how much of a guess was right.
+                // Look it up by hash, so that timing does not reveal how much of a guess is right.
                 let digest: [u8; 32] = Sha256::digest(token).into();
                 let now = Instant::now();
                 let mut sessions = lock(sessions);
@@ -120,7 +120,7 @@ impl Tokens {
         }
     }
 
-    /// Forgets what a user was given. Words that speak for themselves know the revision instead.
+    /// Revokes a user's simple tokens. JWTs are invalidated by the auth revision instead.
     pub(crate) fn revoke(&self, user: &str) {
         if let Self::Simple { sessions, .. } = self {
             let mut sessions = lock(sessions);
@@ -128,7 +128,7 @@ impl Tokens {
         }
     }
 
-    /// Forgets everything.
+    /// Revokes all simple tokens.
     pub(crate) fn revoke_all(&self) {
         if let Self::Simple { sessions, .. } = self {
             lock(sessions).clear();
@@ -155,7 +155,7 @@ impl Jwt {
     }
 }
 
-/// The family an algorithm's keys are of, by its name.
+/// The key type of an algorithm.
 fn family(algorithm: Algorithm) -> &'static str {
     match algorithm {
         Algorithm::HS256 | Algorithm::HS384 | Algorithm::HS512 => "HS",

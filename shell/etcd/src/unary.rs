@@ -15,7 +15,7 @@ use tonic::metadata::MetadataMap;
 
 use crate::server::EtcdServer;
 
-/// What stands before a message: whether it is compressed, and its length.
+/// The size of a gRPC message's prefix: the compression flag and the length.
 pub(crate) const PREFIX: usize = 5;
 
 /// A method of the KV service.
@@ -41,7 +41,7 @@ impl Quick {
         }
     }
 
-    /// Answers a call with a message as the wire has it.
+    /// Handles a call, and returns the encoded response.
     pub(crate) async fn answer(
         self,
         server: &EtcdServer,
@@ -74,7 +74,7 @@ async fn whole(body: &mut RecvStream, limit: usize) -> Result<Bytes, Status> {
         if read.is_empty()
             && let Some(end) = end(&data, limit)?
         {
-            // Nearly always it is all there at once.
+            // Fast path: the message almost always arrives in one frame.
             return Ok(data.slice(PREFIX..end));
         }
         read.extend_from_slice(&data);
@@ -85,7 +85,7 @@ async fn whole(body: &mut RecvStream, limit: usize) -> Result<Bytes, Status> {
     Err(Status::internal("Missing request message."))
 }
 
-/// Where the message at the beginning of what was read ends, once it is whole.
+/// The end offset of the first message, once it is complete.
 fn end(read: &[u8], limit: usize) -> Result<Option<usize>, Status> {
     let Some((prefix, rest)) = read.split_first_chunk::<PREFIX>() else { return Ok(None) };
     let [compressed, len @ ..] = *prefix;
@@ -111,7 +111,7 @@ fn decoded<T: Message + Default>(
     Ok(tonic::Request::from_parts(metadata, extensions, message))
 }
 
-/// A message as it goes over the wire.
+/// Encodes a message with its gRPC prefix.
 pub(crate) fn framed(message: &impl Message) -> Result<Bytes, Status> {
     let len = message.encoded_len();
     let mut out = BytesMut::with_capacity(PREFIX + len);
@@ -121,14 +121,14 @@ pub(crate) fn framed(message: &impl Message) -> Result<Bytes, Status> {
     Ok(out.freeze())
 }
 
-/// The head of an answer that has a message.
+/// The headers of a successful response.
 pub(crate) fn head() -> Response<()> {
     let mut head = Response::new(());
     head.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     head
 }
 
-/// The end of an answer that has a message.
+/// The trailers of a successful response.
 pub(crate) fn trailers() -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));

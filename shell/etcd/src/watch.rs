@@ -27,12 +27,12 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::server::{Caller, EtcdServer};
 use crate::wire::{key_value, revision, signed};
 
-/// The id in answers that are about no watch, or about all.
+/// The watch id of responses that concern no watch, or all of them.
 const NO_WATCH: i64 = -1;
-/// Answers that wait for a slow client.
+/// The number of responses buffered for a slow client.
 const ROOM: usize = 4;
 
-/// The service needs to outlive a call for its streams.
+/// Holds an `Arc`, because streams outlive their call.
 #[derive(Clone, Debug)]
 pub(crate) struct Watches(pub(crate) Arc<EtcdServer>);
 
@@ -58,12 +58,12 @@ impl Service for Watches {
     }
 }
 
-/// What is sent by something that runs whenever somebody listens. It needs no task of its own: to
-/// wake that would cost as much as an event does.
+/// A stream of what `run` sends, which also polls `run`. A task of its own would cost a wake-up per
+/// event.
 fn driven<T>(run: impl Future<Output = ()>, mut sent: mpsc::Receiver<T>) -> impl Stream<Item = T> {
     let mut run = Box::pin(run.fuse());
     stream::poll_fn(move |cx| {
-        // When it has ended, so has what it sends.
+        // When `run` ends, its sender is dropped and the stream ends too.
         let _ = run.as_mut().poll(cx);
         sent.poll_recv(cx)
     })
@@ -82,17 +82,17 @@ struct Session {
 /// One watch of a stream.
 struct Watched {
     watch: Watch,
-    /// Where it begins; 0 is with the next change.
+    /// The start revision; 0 means the next change.
     from: Revision,
     prev_kv: bool,
     fragment: bool,
     no_put: bool,
     no_delete: bool,
-    /// When it is told how far it has come, if it wants to be.
+    /// The time of its next progress notification, if it wants them.
     progress_at: Option<Instant>,
 }
 
-/// The client is gone, or the store is: there is nobody to tell.
+/// The client has disconnected, or the store is closed.
 struct Gone;
 
 impl Session {
@@ -103,13 +103,13 @@ impl Session {
             let done = tokio::select! {
                 request = requests.next(), if open => match request {
                     Some(Ok(request)) => self.handle(request).await,
-                    // Who has said everything may go on listening.
+                    // A client that has closed its side may keep receiving.
                     None => {
                         open = false;
                         Ok(())
                     }
                     Some(Err(status)) => {
-                        // It may be the client's connection that is broken.
+                        // This fails if the client's connection is broken.
                         let _ = self.out.send(Err(status)).await;
                         Err(Gone)
                     }
@@ -155,7 +155,7 @@ impl Session {
         }
     }
 
-    /// The id of a watch that may be made, or the reason why it may not.
+    /// Authorizes a watch and assigns its id, or returns the reason for refusing it.
     fn admit(&mut self, request: &pb::WatchCreateRequest) -> Result<i64, String> {
         let range = watched_range(request);
         let need = Need { right: Right::Read, range };
@@ -213,7 +213,7 @@ impl Session {
         }
     }
 
-    /// Sends what the watches that rang have to tell.
+    /// Sends the events of the notified watches.
     async fn deliver(&mut self, tokens: Vec<u64>) -> Result<(), Gone> {
         if tokens.is_empty() {
             return Err(Gone);
@@ -254,8 +254,8 @@ impl Session {
         .await
     }
 
-    /// Answers a request for progress: every watch of the stream has told all up to here. While one
-    /// waits for the future there is no answer, as with etcd.
+    /// Answers a progress request with the revision that all watches of the stream have reached. As
+    /// in etcd, there is no response while one waits for a future revision.
     async fn progress_of_all(&mut self) -> Result<(), Gone> {
         for token in self.watches.keys().copied().collect::<Vec<_>>() {
             self.drain(token).await?;
@@ -268,7 +268,7 @@ impl Session {
         self.send(pb::WatchResponse { header, watch_id: NO_WATCH, ..Default::default() }).await
     }
 
-    /// Tells the watches that want it, and have been quiet, how far they have come.
+    /// Sends progress notifications to the idle watches that want them.
     async fn notify_progress(&mut self) -> Result<(), Gone> {
         let now = Instant::now();
         let due = |watched: &Watched| watched.progress_at.is_some_and(|at| at <= now);
@@ -293,13 +293,13 @@ impl Session {
 }
 
 impl Watched {
-    /// How far it has come; nothing while it waits for a revision that is not there yet.
+    /// The revision that it has reached; `None` while it waits for a future one.
     fn progress(&self) -> Option<Revision> {
         Some(self.watch.progress()).filter(|reached| *reached >= self.from)
     }
 
-    /// A batch as the watch wants it: filtered, with or without what was before, in one piece or in
-    /// pieces that a request may be large.
+    /// Converts a batch to responses, applying the watch's filters, `prev_kv` and `fragment`
+    /// options.
     fn responses(
         &mut self,
         token: u64,
@@ -350,7 +350,7 @@ impl Watched {
     }
 }
 
-/// Events in pieces of about `limit` bytes; an event larger than that is a piece of its own.
+/// Splits events into fragments of about `limit` bytes. A larger event gets its own.
 fn pieces(events: Vec<mvccpb::Event>, limit: usize) -> Vec<Vec<mvccpb::Event>> {
     let mut pieces = vec![Vec::new()];
     let mut size = 0;
@@ -368,7 +368,7 @@ fn pieces(events: Vec<mvccpb::Event>, limit: usize) -> Vec<Vec<mvccpb::Event>> {
     pieces
 }
 
-/// What a request watches; without a key, everything.
+/// The range of a watch request. An empty key is treated as `\0`.
 fn watched_range(request: &pb::WatchCreateRequest) -> knarr_mvcc_core::KeyRange {
     let key = match request.key.is_empty() {
         true => Bytes::from_static(&[0]),

@@ -14,12 +14,12 @@ use pb::response_op::Response;
 
 use crate::errors::Malformed;
 
-/// A transaction and what its sender must be allowed.
+/// A transaction and the permissions that it needs.
 #[derive(Debug, Default)]
 pub(crate) struct Asked {
     pub(crate) txn: Txn,
     pub(crate) needs: Vec<Need>,
-    /// Leases that keys are put under: their other keys must be writable too.
+    /// The leases that it attaches keys to. Their other keys must be writable too.
     pub(crate) leases: Vec<LeaseId>,
 }
 
@@ -32,8 +32,8 @@ impl Asked {
         Ok(asked)
     }
 
-    /// A transaction of at most `limit` operations in each list, of which those nested have what is
-    /// left.
+    /// Converts a transaction with at most `limit` operations per list. Nested ones share the
+    /// remainder.
     pub(crate) fn many(txn: &pb::TxnRequest, limit: usize) -> Result<Self, Malformed> {
         let mut asked = Self::default();
         asked.txn = asked.txn(txn, limit)?;
@@ -129,7 +129,7 @@ impl Asked {
     }
 }
 
-/// The right-hand side that fits the named target; one that does not is as none.
+/// The comparison's operand. One that does not match the target counts as zero.
 fn target(compare: &pb::Compare) -> CompareTarget {
     use pb::compare::{CompareTarget as Named, TargetUnion as Given};
     let given = compare.target_union.as_ref();
@@ -179,7 +179,7 @@ pub(crate) fn query(request: &pb::RangeRequest) -> Result<Query, Malformed> {
     })
 }
 
-/// The order of the answer; key-values come by key, ascending, by themselves.
+/// The requested sort order; `None` for the natural one, ascending by key.
 fn order(request: &pb::RangeRequest) -> Result<Option<Order>, Malformed> {
     use pb::range_request::{SortOrder, SortTarget};
     let invalid = |_| Malformed::InvalidSortOption;
@@ -195,7 +195,7 @@ fn order(request: &pb::RangeRequest) -> Result<Option<Order>, Malformed> {
     Ok((by != OrderBy::Key || descending).then_some(Order { by, descending }))
 }
 
-/// A revision of a request; what is below zero means the same as zero.
+/// A request's revision. A negative one means zero.
 pub(crate) fn revision(number: i64) -> Revision {
     Revision(unsigned(number))
 }
@@ -204,12 +204,11 @@ fn unsigned(number: i64) -> u64 {
     u64::try_from(number).unwrap_or(0)
 }
 
-/// A number as the wire has it.
+/// Converts a number to the protocol's signed type.
 pub(crate) fn signed(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-/// A key-value as the wire has it.
 pub(crate) fn key_value(kv: KeyValue) -> mvccpb::KeyValue {
     mvccpb::KeyValue {
         key: kv.key,
@@ -221,7 +220,6 @@ pub(crate) fn key_value(kv: KeyValue) -> mvccpb::KeyValue {
     }
 }
 
-/// The answer to a read.
 pub(crate) fn range_response(header: pb::ResponseHeader, found: RangeResult) -> pb::RangeResponse {
     pb::RangeResponse {
         header: Some(header),
@@ -231,14 +229,14 @@ pub(crate) fn range_response(header: pb::ResponseHeader, found: RangeResult) -> 
     }
 }
 
-/// The answer to a transaction, by what was asked.
+/// Builds the response to a transaction request.
 pub(crate) fn txn_response(
     header: pb::ResponseHeader,
     request: &pb::TxnRequest,
     answer: TxnResponse,
 ) -> pb::TxnResponse {
     let asked = if answer.succeeded { &request.success } else { &request.failure };
-    // What is nested says only at which revision.
+    // Nested headers carry only the revision.
     let inner = pb::ResponseHeader { revision: header.revision, ..Default::default() };
     let answers = asked.iter().zip(answer.responses);
     let responses = answers.filter_map(|(asked, answer)| {
@@ -252,7 +250,7 @@ pub(crate) fn txn_response(
     }
 }
 
-/// The answer to one operation, by what was asked: previous key-values only where they were.
+/// Builds the response to one operation, with previous key-values only if they were requested.
 pub(crate) fn op_response(
     header: pb::ResponseHeader,
     request: &Request,
@@ -272,7 +270,8 @@ pub(crate) fn op_response(
         }
         (Request::RequestTxn(asked), OpResponse::Txn(answer)) => {
             let answer = txn_response(header, asked, answer);
-            // Of a nested transaction only the operations have a head that says something.
+            // A nested transaction has an empty header; only its operations have one with a
+            // revision.
             Response::ResponseTxn(pb::TxnResponse { header: Some(Default::default()), ..answer })
         }
         (_, OpResponse::Range(found)) => Response::ResponseRange(range_response(header, found)),

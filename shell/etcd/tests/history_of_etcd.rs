@@ -53,7 +53,7 @@ use tonic::{Code, Request, Streaming};
 /// A server of a store, and a connection to it.
 struct Served {
     channel: Channel,
-    /// While it lives the server is served.
+    /// Dropping it stops the server.
     _drain: watch::Sender<bool>,
 }
 
@@ -120,7 +120,7 @@ impl Watching {
         self.answers.message().await.unwrap().unwrap()
     }
 
-    /// Watches everything; the answer to that.
+    /// Watches all keys, and returns the creation response.
     async fn create(&mut self, request: pb::WatchCreateRequest) -> pb::WatchResponse {
         let all = pb::WatchCreateRequest { key: bytes("\0"), range_end: bytes("\0"), ..request };
         self.ask(RequestUnion::CreateRequest(all)).await;
@@ -136,7 +136,7 @@ impl Watching {
         self.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await;
     }
 
-    /// The next so many events, or a few more.
+    /// Reads at least `count` events.
     async fn events(&mut self, count: usize) -> Vec<String> {
         let mut told = Vec::new();
         while told.len() < count {
@@ -169,8 +169,8 @@ fn describe(event: &mvccpb::Event) -> String {
     }
 }
 
-/// Small files, so that little work has segments end and checkpoints made; and no history on disk,
-/// so that what memory forgets is gone.
+/// Small files, so that segments roll over and checkpoints are written. No archive, so that trimmed
+/// history is gone.
 fn config() -> StoreConfig {
     let (segment_bytes, checkpoint_bytes) = (4096, 2000);
     let archive = ArchiveConfig::OFF;
@@ -190,7 +190,7 @@ fn txn(success: Vec<Op>) -> Txn {
     Txn { success, ..Txn::default() }
 }
 
-/// A store that is driven by hand, on a disk that the power can be cut from.
+/// A manually stepped store on a disk that can lose power.
 struct Machine {
     disk: SimDisk,
     store: Store,
@@ -212,7 +212,7 @@ impl Machine {
         Self::start(self.disk)
     }
 
-    /// Sends commands at once, and works until there is no more to do; where they were done.
+    /// Sends commands concurrently and runs until idle. Returns their revisions.
     async fn all(&mut self, commands: Vec<Command>) -> Vec<Result<Revision, StoreError>> {
         let send = |command| {
             let store = self.store.clone();
@@ -258,10 +258,10 @@ async fn crash_under_load_keeps_writes_and_revisions_13766() {
         let before = machine.store.durable();
         let machine = machine.power_cut(seed);
         for (key, value) in &answered {
-            // A later one that was not answered may be there too.
+            // A later, unacknowledged write may have survived too.
             assert!(machine.value(key).unwrap() >= value, "seed {seed}: {key} fell back");
         }
-        // Each revision was made by one put: none is counted twice, or left out.
+        // Each revision has exactly one put.
         let (revision, held) = machine.store.read(|keyspace, revision| {
             let all = KeyRange::prefix("");
             (revision, keyspace.events(&all, Revision(1), revision, usize::MAX).unwrap().events)
@@ -292,8 +292,7 @@ async fn acknowledged_writes_survive_a_power_cut_14370() {
     }
 }
 
-/// Users and roles are as they were after a restart, and who may write is decided at the write's
-/// place in the log, not by what was known when it came.
+/// A write is authorized at its position in the log, not when it arrives.
 #[tokio::test]
 async fn auth_survives_a_restart_and_applies_in_log_order_14571() {
     let disk = SimDisk::default();
@@ -340,7 +339,7 @@ async fn make_users(served: &Served) {
     auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
 }
 
-/// Somebody with a token.
+/// A client with a token.
 struct LoggedIn(KvClient<Channel>, String);
 
 impl LoggedIn {
@@ -369,7 +368,8 @@ async fn defragmentation_writes_nothing_14685() {
     assert_eq!((store.durable(), disk.trace()), before);
 }
 
-/// Every revision has an event for this watch, so that what progress says can be compared.
+/// Every revision has an event for this watch, so progress notifications can be checked against
+/// them.
 #[tokio::test]
 async fn progress_notification_follows_its_events_15220() {
     let served = Arc::new(Served::new(&Store::in_memory()).await);
@@ -409,7 +409,7 @@ async fn transaction_events_are_delivered_once_17247() {
     assert_eq!(watching.events(3).await, ["@2 a=x", "@2 b=x", "@3 a=y"]);
 }
 
-/// A client that reads only when far more is to be told than any buffer takes.
+/// The client reads only after far more events than any buffer holds.
 #[tokio::test]
 async fn slow_watch_stream_loses_no_events_17529() {
     let store = Store::in_memory();
@@ -429,8 +429,7 @@ async fn slow_watch_stream_loses_no_events_17529() {
     }
 }
 
-/// All keys are deleted and compacted away, so that nothing left names the revision. Whenever the
-/// power goes, it does not become smaller.
+/// All keys are deleted and compacted, so that nothing else records the revision.
 #[tokio::test]
 async fn revision_never_decreases_after_compaction_and_crash_17780() {
     for fuse in 1..40 {
@@ -443,7 +442,7 @@ async fn revision_never_decreases_after_compaction_and_crash_17780() {
         machine.disk.crash_after(fuse);
         let compact = Command::Compact { revision: newest };
         let compacted = machine.all(vec![compact]).await.remove(0).is_ok();
-        // What is refused leaves its mark in the log, and has checkpoints made.
+        // Refused commands are logged too, and so trigger checkpoints.
         for _ in 0..20 {
             let _ = machine.all(vec![Command::Compact { revision: Revision(1) }]).await;
         }
@@ -475,14 +474,14 @@ async fn watch_can_start_at_the_compacted_revision_19179() {
     let mut watching = served.stream().await;
     watching.create(from(deleted)).await;
     assert_eq!(watching.events(1).await, ["@3 a gone"]);
-    // One revision earlier it is told that this is gone, and where it can begin.
+    // A watch from one revision earlier is cancelled with the compact revision.
     assert!(!watching.create(from(deleted - 1)).await.canceled);
     let answer = watching.next().await;
     assert!(answer.canceled);
     assert_eq!((answer.watch_id, answer.compact_revision), (1, deleted));
 }
 
-/// Memory may have forgotten what nobody compacted: that must not decide what is written.
+/// Memory may have trimmed history that was never compacted.
 #[tokio::test]
 async fn transaction_result_is_independent_of_in_memory_history_18667() {
     let disk = SimDisk::default();
@@ -500,8 +499,7 @@ async fn transaction_result_is_independent_of_in_memory_history_18667() {
     assert!(matches!(refused, StoreError::Refused(Refusal::Compacted(Revision(3)))));
     let before = state(&store);
     store.close().await;
-    // Without memory for history the same log leads to the same state; and so it does the other
-    // way round, when less was known while it was written.
+    // Replaying the log without history in memory gives the same state, and vice versa.
     let store = open(&disk, 0);
     assert_eq!(state(&store), before);
     store.txn(txn(vec![write("a", "z")])).await.unwrap();
@@ -518,7 +516,7 @@ async fn watch_on_a_future_revision_gets_no_early_progress_20221() {
     served.put("a", "1").await;
     let mut watching = served.stream().await;
     watching.create(pb::WatchCreateRequest { progress_notify: true, ..from(5) }).await;
-    // While it waits nobody is told of its progress, not even who asks.
+    // While it waits, it gets no progress notification, even on request.
     watching.request_progress().await;
     let other = pb::WatchCreateRequest { progress_notify: true, ..from(0) };
     let all = pb::WatchCreateRequest { key: bytes("a"), ..other };
@@ -543,9 +541,8 @@ async fn watch_on_a_future_revision_gets_no_early_progress_20221() {
     while watching.next().await.watch_id != -1 {}
 }
 
-/// A start reads every file that it needs, and says where one is damaged; it never goes on with
-/// what it did not expect. (Of the last batch, before the mark of a clean end, nobody can say
-/// whether its sync returned.)
+/// Startup reads every file that it needs and reports any damage. The exception is the last batch
+/// before a clean shutdown's marker, which may never have been synced.
 #[tokio::test]
 async fn corrupt_file_is_rejected_at_startup_20271() {
     let mut machine = Machine::new();
@@ -553,7 +550,7 @@ async fn corrupt_file_is_rejected_at_startup_20271() {
         machine.put(&format!("k{number}"), &".".repeat(200)).await.unwrap();
     }
     let (disk, mut refused) = (machine.disk.clone(), 0);
-    // What is not finished has no name yet, and goes with the first start.
+    // Temporary files are removed at the next start.
     let named = disk.files().into_iter().filter(|(name, _)| !name.starts_with("tmp-"));
     for (name, len) in named {
         for offset in (0..len).step_by(97) {
@@ -570,7 +567,7 @@ async fn corrupt_file_is_rejected_at_startup_20271() {
     assert!(refused > 10, "only {refused} flips were seen");
 }
 
-/// Not in the table: a lease that has ended is not kept alive, even before its keys are gone.
+/// Not in the table: an expired lease cannot be renewed, even before its keys are deleted.
 #[tokio::test]
 async fn expired_lease_cannot_be_kept_alive() {
     let clock = Arc::<SimClock>::default();
@@ -592,8 +589,8 @@ async fn expired_lease_cannot_be_kept_alive() {
     assert_eq!(watching.events(1).await, ["@3 a gone"]);
 }
 
-/// Not in the table: a revision that is too large for one message comes in pieces, all of it,
-/// before anything else.
+/// Not in the table: a revision too large for one message is fragmented, and is complete before the
+/// next one.
 #[tokio::test]
 async fn fragmented_revision_is_delivered_completely_and_in_order() {
     let store = Store::in_memory();
@@ -615,7 +612,7 @@ async fn fragmented_revision_is_delivered_completely_and_in_order() {
         told.extend(response.events.into_iter().map(|event| event.kv.unwrap()));
         assert_eq!(response.fragment, told.len() < 45);
     }
-    // As large as a request may be, and no smaller.
+    // Fragments are as large as a request may be.
     assert!(pieces == 2 && told.iter().all(|kv| kv.mod_revision == 2));
     assert!(told.is_sorted_by_key(|kv| kv.key.clone()));
 }

@@ -19,13 +19,13 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::timeout;
 
-/// Nothing here takes long unless it hangs.
+/// A timeout that only a hang reaches.
 const PATIENCE: Duration = Duration::from_secs(60);
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
 const PING: u8 = 6;
 
-/// A server that is served until `drain` says so.
+/// A server that runs until `drain` is signalled.
 struct Served {
     store: Store,
     address: std::net::SocketAddr,
@@ -50,7 +50,7 @@ impl Served {
         Self { store, address, drain, serving }
     }
 
-    /// A connection on which each call may be sent `window` bytes before it says that it read them.
+    /// Connects with a stream window of `window` bytes.
     async fn connect(&self, window: u32) -> SendRequest<Bytes> {
         let stream = TcpStream::connect(self.address).await.unwrap();
         let mut builder = h2::client::Builder::new();
@@ -69,7 +69,7 @@ impl Served {
     }
 }
 
-/// A message as it goes over the wire.
+/// Encodes a message with its gRPC prefix.
 fn framed(message: &impl Message) -> Bytes {
     prefixed(0, message.encoded_len(), &message.encode_to_vec())
 }
@@ -93,8 +93,7 @@ async fn open(
     send.ready().await.unwrap().send_request(request, false).unwrap()
 }
 
-/// Sends one message in `pieces`; the answer's message without its prefix, and what the server said
-/// at the end.
+/// Sends one message in `pieces`. Returns the response without its prefix, and the trailers.
 async fn call(
     mut send: SendRequest<Bytes>,
     method: &str,
@@ -135,7 +134,8 @@ async fn large_responses_reach_slow_readers_intact() {
     for number in 0..20 {
         served.put(&format!("k{number}"), value(number)).await;
     }
-    // Of each answer a hundredth fits: all of them wait for their readers, and for the socket.
+    // The window is a hundredth of each response, so all are blocked by flow control and by the
+    // socket.
     let send = served.connect(2_000).await;
     let mut calls = JoinSet::new();
     for number in 0..100 {
@@ -150,14 +150,14 @@ async fn large_responses_reach_slow_readers_intact() {
     }
 }
 
-/// Who lets everything come and reads late holds up the answers that come after it, not for ever.
+/// A client with large windows that reads late delays later responses, but loses none.
 #[tokio::test]
 async fn full_socket_buffer_delays_responses_without_loss() {
     let served = Served::new().await;
     served.put("k", Bytes::from(vec![7; 1 << 20])).await;
     let (mut reader, writer) = tokio::io::duplex(1 << 20);
     let mut stream = TcpStream::connect(served.address).await.unwrap();
-    // All that the server sends waits here until it is let through.
+    // A proxy that holds back the server's output until it is opened.
     let (open, mut opened) = watch::channel(false);
     tokio::spawn(async move {
         let (mut from, mut to) = stream.split();
@@ -193,7 +193,7 @@ async fn full_socket_buffer_delays_responses_without_loss() {
     }
 }
 
-/// A connection takes more than what may be on its way at once.
+/// The requests add up to more than the connection's window.
 #[tokio::test]
 async fn flow_control_window_is_released_for_requests() {
     let served = Served::new().await;
@@ -251,7 +251,6 @@ async fn malformed_grpc_message_fails_its_call_but_not_the_connection() {
     assert_eq!(end["grpc-status"], "0");
 }
 
-/// What is to be known of a connection is in its first bytes, in however many pieces they come.
 #[tokio::test]
 async fn http1_and_http2_are_detected_from_single_byte_writes() {
     let served = Served::new().await;
@@ -271,7 +270,6 @@ async fn http1_and_http2_are_detected_from_single_byte_writes() {
     }
 }
 
-/// A call that nobody waits for any more is let go, and the connection with it.
 #[tokio::test]
 async fn cancelled_calls_do_not_block_the_connection() {
     let served = Served::new().await;
@@ -287,7 +285,6 @@ async fn cancelled_calls_do_not_block_the_connection() {
     assert_eq!(end["grpc-status"], "0");
 }
 
-/// Who is served when the server drains gets the answer; then the connection ends.
 #[tokio::test]
 async fn draining_completes_in_flight_calls() {
     let served = Served::new().await;
@@ -306,13 +303,13 @@ async fn draining_completes_in_flight_calls() {
     }
     assert!(len > 1 << 20, "{len}");
     assert_eq!(answer.trailers().await.unwrap().unwrap()["grpc-status"], "0");
-    // No more calls: the connection is at its end.
+    // The connection accepts no more calls.
     assert!(send.ready().await.is_err());
     let all = KeyRange::prefix(Bytes::new());
     assert_eq!(served.store.read(|keyspace, _| keyspace.count(&all, Revision(0))).unwrap(), 1);
 }
 
-/// The next frame: its kind, its flags, its payload; none at the end.
+/// The next frame's type, flags and payload; `None` at the end.
 async fn frame(stream: &mut TcpStream) -> Option<(u8, u8, Vec<u8>)> {
     let mut head = [0; 9];
     timeout(PATIENCE, stream.read_exact(&mut head)).await.unwrap().ok()?;
@@ -329,7 +326,7 @@ async fn next_ping(stream: &mut TcpStream) -> Option<Vec<u8>> {
     }
 }
 
-/// Who begins more calls than a connection may have is told so, and that they were not begun.
+/// They are refused with `REFUSED_STREAM`, so the client knows that they were not started.
 #[tokio::test]
 async fn calls_beyond_max_concurrent_streams_are_refused() {
     let served = Served::told(EtcdConfig { max_streams: 2, ..EtcdConfig::default() }).await;
@@ -352,7 +349,7 @@ async fn calls_beyond_max_concurrent_streams_are_refused() {
     }
 }
 
-/// A client that answers is kept, and asked again; one that does not is let go.
+/// A client that answers stays connected, and is pinged again.
 #[tokio::test]
 async fn client_that_ignores_keepalive_pings_is_disconnected() {
     let [interval, timeout] = [20, 1_000].map(Duration::from_millis);
@@ -373,12 +370,11 @@ async fn client_that_ignores_keepalive_pings_is_disconnected() {
     assert!(heard.elapsed() >= interval + timeout);
 }
 
-/// Where nothing is asked for long the kernel asks.
 #[tokio::test]
 async fn accepted_sockets_have_tcp_keepalive() {
     let served = Served::new().await;
     let silent = TcpStream::connect(served.address).await.unwrap();
-    // Who came later has been answered: the first was taken up.
+    // A later connection was served, so the first has been accepted.
     call(served.connect(65_535).await, "KV/Range", vec![framed(&range("k"))]).await;
     let port = |address: std::net::SocketAddr| format!("0100007F:{:04X}", address.port());
     let ends = [served.address, silent.local_addr().unwrap()].map(port).join(" ");

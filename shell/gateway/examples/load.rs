@@ -23,13 +23,13 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-/// As the server has it.
+/// The same allocator as the server's.
 #[global_allocator]
 static ALLOCATOR: knarr_allocator::ByRole = knarr_allocator::ByRole("pod-shim");
 
 const CONNECTIONS: usize = 64;
 const ROUND: Duration = Duration::from_secs(3);
-/// The endpoint, then HTTP and HTTPS of each proxy.
+/// The ports of the endpoint, and of HTTP and HTTPS for each proxy.
 const ENDPOINT: u16 = 18000;
 const OURS: [u16; 2] = [18001, 18002];
 const THEIRS: [u16; 2] = [18003, 18004];
@@ -40,7 +40,7 @@ const TICKS: f64 = 100.0;
 
 type Outcome<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// A process that ends with this, and its children.
+/// A process that is killed with its children when this is dropped.
 struct Server(Child);
 
 impl Drop for Server {
@@ -51,7 +51,7 @@ impl Drop for Server {
 }
 
 impl Server {
-    /// Seconds of the processors that it and its children have had.
+    /// The CPU seconds of it and its children.
     fn time(&self) -> f64 {
         let own = self.0.id().to_string();
         let children = fs::read_to_string(format!("/proc/{own}/task/{own}/children"));
@@ -128,7 +128,7 @@ fn serve(dir: &Path) -> Outcome<()> {
     Ok(())
 }
 
-/// Asks on a connection until the time is over; how long each request took.
+/// Sends requests on a connection until `end`, and returns their latencies.
 async fn ask<S: AsyncRead + AsyncWrite + Unpin>(
     mut stream: S,
     end: Instant,

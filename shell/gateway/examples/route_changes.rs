@@ -17,7 +17,7 @@ use knarr_gateway_core::Kind;
 use serde_json::json;
 use world::{Gateway, echo, read_answer};
 
-/// As the server has it.
+/// The same allocator as the server's.
 #[global_allocator]
 static ALLOCATOR: knarr_allocator::ByRole = knarr_allocator::ByRole("pod-shim");
 
@@ -41,7 +41,7 @@ fn ask(connection: &mut BufReader<TcpStream>, at: usize) -> String {
     answer
 }
 
-/// Asks in turn for the route that is being changed and for another one; how often.
+/// Alternates requests between the changing route and another one. Returns their number.
 fn load(stream: TcpStream) -> usize {
     let (mut connection, mut asked) = (BufReader::new(stream), 0);
     while let at @ ..ROUTES = CHANGING.load(Ordering::Relaxed) {

@@ -23,7 +23,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::keys;
 
-/// What an endpoint is trusted by; the same while it is the same value of the router's.
+/// A backend's TLS settings, compared by pointer.
 #[derive(Clone, Debug)]
 pub(crate) struct Trust(pub(crate) Arc<BackendTls>);
 
@@ -41,12 +41,12 @@ impl Hash for Trust {
     }
 }
 
-/// The settings of connections, made once.
+/// A cache of TLS client configurations.
 #[derive(Default)]
 pub(crate) struct Trusts(Mutex<HashMap<(Trust, bool), Arc<ClientConfig>>>);
 
 impl Trusts {
-    /// Begins TLS with an endpoint.
+    /// Performs the TLS handshake with an endpoint.
     pub(crate) async fn connect(
         &self,
         trust: &Trust,
@@ -66,7 +66,7 @@ impl Trusts {
         if let Some(config) = known.get(&(trust.clone(), is_http2)) {
             return Ok(config.clone());
         }
-        // Those that the router has no more are of no use.
+        // Drop the entries that the router no longer refers to.
         known.retain(|(trust, _), _| Arc::strong_count(&trust.0) > 1);
         let provider = Arc::new(default_provider());
         let verifier = Verifier::new(&trust.0, provider.clone());
@@ -88,7 +88,7 @@ impl Trusts {
     }
 }
 
-/// Takes certificates of the policy's authorities that have one of its names.
+/// Accepts certificates from the policy's CAs that have one of its names.
 #[derive(Debug)]
 struct Verifier {
     roots: Roots,

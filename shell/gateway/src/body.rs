@@ -15,18 +15,18 @@ use crate::upload::{Phase, Upload};
 
 pub(crate) type Error = Box<dyn std::error::Error + Send + Sync>;
 
-/// Parts of a body that wait for who gets a copy; one who is slower gets none.
+/// The number of body chunks buffered per mirror. A slower mirror is dropped.
 const MAX_PARTS: usize = 64;
 
-/// A body without a deadline is cut when nothing more of it comes for so long.
+/// The idle timeout of a body without a deadline.
 const IDLE: Duration = Duration::from_secs(300);
 
-/// The body of a client or an endpoint, which fails when its time is over.
+/// A client's or an endpoint's body, with a timeout.
 pub(crate) struct TimedBody {
     pub(crate) body: LingeringBody,
-    /// When all of it has to be there.
+    /// The deadline for the whole body.
     deadline: Option<Instant>,
-    /// The longest pause, if there is no deadline.
+    /// The idle timeout, if there is no deadline.
     pub(crate) idle: Duration,
     silent_until: Option<Pin<Box<Sleep>>>,
     /// Follows a request body.
@@ -40,7 +40,7 @@ impl From<LingeringBody> for TimedBody {
 }
 
 impl TimedBody {
-    /// Of several deadlines the earliest counts.
+    /// Sets a deadline, unless an earlier one is set.
     pub(crate) fn end_by(&mut self, deadline: Instant) {
         self.deadline = Some(self.deadline.map_or(deadline, |other| other.min(deadline)));
     }
@@ -81,18 +81,18 @@ impl TimedBody {
 
 /// A request's body.
 pub(crate) enum RequestBody {
-    /// As it comes from the client.
+    /// Streamed from the client.
     Stream(TimedBody),
-    /// The same, and others get it too.
+    /// The same, and copied to mirrors.
     Shared(TimedBody, Vec<mpsc::Sender<Bytes>>),
-    /// What others get.
+    /// A mirror's copy.
     Copy(mpsc::Receiver<Bytes>),
-    /// All of it.
+    /// Fully buffered.
     Whole(Bytes),
 }
 
 impl RequestBody {
-    /// The same body again, if it is known.
+    /// A copy for a retry, if the body is buffered or empty.
     pub(crate) fn again(&self) -> Option<Self> {
         match self {
             Self::Whole(bytes) => Some(Self::Whole(bytes.clone())),
@@ -100,7 +100,7 @@ impl RequestBody {
         }
     }
 
-    /// So many copies that come with the original.
+    /// Creates `count` copies for mirrors, which are fed as the original is read.
     pub(crate) fn copies(&mut self, count: usize) -> Vec<Self> {
         if let Some(known) = self.again() {
             return (0..count).filter_map(|_| known.again()).collect();

@@ -31,37 +31,37 @@ use crate::proxy::{Handshake, Proxy};
 use crate::query_escaping::{Escaping, Position};
 use crate::{Current, drained};
 
-/// A client that does not finish the handshake in this time is let go.
+/// The timeout for the TLS handshake.
 const HANDSHAKE: Duration = Duration::from_secs(10);
-/// So is one that sends no request, or not the whole of its headers.
+/// The timeout for a request's headers.
 const HEADERS: Duration = Duration::from_secs(60);
 /// The largest headers of a request.
 const MAX_HEADERS: usize = 64 << 10;
-/// Requests at the same time on a connection of HTTP/2.
+/// The maximum number of concurrent HTTP/2 streams.
 const MAX_STREAMS: u32 = 250;
 
-/// A connection as it came in.
+/// An accepted connection.
 pub(crate) struct Arrival {
     pub(crate) port: LocalPort,
     pub(crate) client: SocketAddr,
-    /// Whether a load balancer says first whose connection it is.
+    /// Whether it starts with a PROXY protocol header.
     pub(crate) is_balanced: bool,
     pub(crate) current: Current,
     pub(crate) pool: Arc<Pool>,
     pub(crate) open: Open,
 }
 
-/// A connection counts while somebody has this.
+/// A guard that counts a connection as open.
 #[derive(Clone)]
 pub(crate) struct Open {
     pub(crate) drain: watch::Receiver<bool>,
-    /// Told whenever requests are judged by another router.
+    /// Notified whenever the router is replaced.
     pub(crate) routed: watch::Receiver<()>,
     pub(crate) _permit: Arc<OwnedSemaphorePermit>,
 }
 
 impl Open {
-    /// Joins two streams until one ends, or the gateway does.
+    /// Proxies between two streams until one ends or the gateway stops.
     pub(crate) async fn join<A, B>(mut self, mut client: A, mut endpoint: B)
     where
         A: AsyncRead + AsyncWrite + Unpin,
@@ -134,7 +134,7 @@ impl Arrival {
         }
     }
 
-    /// Joins the connection with an endpoint of the port, or of a name there.
+    /// Proxies the connection to an endpoint of the port, or of a server name at it.
     async fn join<S: AsyncRead + AsyncWrite + Unpin>(self, name: &str, stream: S) {
         let Some(endpoints) = self.endpoints(name) else { return };
         for target in endpoints {
@@ -143,7 +143,7 @@ impl Arrival {
         }
     }
 
-    /// The endpoints for a whole connection, the one whose turn it is first.
+    /// The endpoints for a whole connection, starting with the next in rotation.
     fn endpoints(&self, name: &str) -> Option<Vec<Target>> {
         let router = self.current.load();
         let (rule, _) = router.stream(self.port, name)?;
@@ -213,9 +213,9 @@ impl Arrival {
     }
 }
 
-/// A connection to a TLS port whose client has said for whom it is.
+/// A connection to a TLS port, after its SNI was read.
 enum Begun {
-    /// Its TLS is the endpoint's.
+    /// TLS passthrough.
     Closed(String, Replayed),
     Open(Handshake, Box<tokio_rustls::server::TlsStream<Replayed>>),
 }

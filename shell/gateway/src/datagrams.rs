@@ -20,7 +20,7 @@ use crate::Current;
 use crate::dial::Target;
 use crate::pool::Pool;
 
-/// A client that is quiet for so long may get another endpoint.
+/// The idle timeout of a flow. Afterwards the client may get another endpoint.
 const IDLE: Duration = Duration::from_secs(60);
 const MAX_DATAGRAM: usize = 64 << 10;
 
@@ -35,13 +35,13 @@ struct Flow {
     client: SocketAddr,
     endpoint: SocketAddr,
     socket: UdpSocket,
-    /// Told when the client has sent something.
+    /// Notified when the client sends a datagram.
     used: Notify,
     _permit: OwnedSemaphorePermit,
 }
 
-/// Passes datagrams on until it is dropped. Each flow has a permit of `budget`; datagrams of
-/// clients that get none are lost, as they may be.
+/// Forwards datagrams until it is dropped. Each flow takes a permit of `budget`; without one, a
+/// client's datagrams are dropped.
 pub(crate) async fn serve(
     socket: UdpSocket,
     port: LocalPort,
@@ -89,7 +89,7 @@ pub(crate) async fn serve(
     }
 }
 
-/// A port takes no more than it leaves to others.
+/// One port takes at most as many permits as remain for the others.
 fn permit(budget: &Arc<Semaphore>, taken: usize) -> Option<OwnedSemaphorePermit> {
     (taken < budget.available_permits()).then(|| budget.clone().try_acquire_owned().ok())?
 }
@@ -103,7 +103,7 @@ fn endpoint(current: &Current, port: LocalPort, pool: &Pool) -> Option<Target> {
     backend.endpoints.get(at as usize).map(|address| Target::new(backend, *address))
 }
 
-/// Passes an endpoint's answers back until the flow is idle or refused; its client.
+/// Forwards an endpoint's replies until the flow is idle or refused. Returns its client.
 async fn answer(flow: Arc<Flow>, listener: Arc<Listener>) -> SocketAddr {
     let pass = || {
         let mut answer = lock(&listener.answer);

@@ -12,9 +12,9 @@ use tracing::warn;
 
 const DEFINITIONS: Resource = Resource::new("apiextensions.k8s.io/v1", "customresourcedefinitions");
 const GROUP: &str = "gateway.networking.k8s.io";
-/// Which release a definition is of.
+/// The pointer to a CRD's bundle version.
 const BUNDLE: &str = "/metadata/annotations/gateway.networking.k8s.io~1bundle-version";
-/// How long a new definition takes at most to be served.
+/// The number of polls until a new CRD must be served.
 const TRIES: usize = 50;
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -48,7 +48,7 @@ async fn define(client: &Client) -> Result<(), ClientError> {
     let there = there["items"].as_array().into_iter().flatten();
     let there: Vec<&Value> = there.filter(|one| one["spec"]["group"] == GROUP).collect();
     let bundle = own[0].pointer(BUNDLE);
-    // What is there of this release may be the half of an earlier start.
+    // Existing CRDs of this release may be from an interrupted earlier start.
     if there.iter().all(|one| one.pointer(BUNDLE) == bundle) {
         for definition in &own {
             created(client.create(DEFINITIONS, "", definition).await)?;

@@ -22,9 +22,9 @@ use crate::pool::{Answer, Endpoint, Pool};
 use crate::proxy::Refusal;
 use crate::sessions;
 
-/// Endpoints that are tried for a request.
+/// The maximum number of endpoints tried for one request.
 const MAX_ENDPOINTS: usize = 5;
-/// Larger bodies are not kept for another try.
+/// Larger bodies are not buffered for retries.
 const MAX_KEPT: u64 = 64 << 10;
 
 pub(crate) const TIMED_OUT: Refusal =
@@ -33,14 +33,14 @@ pub(crate) const TIMED_OUT: Refusal =
 /// The endpoint that answered, and its answer.
 type Answered = Result<(SocketAddr, Response<Answer>), Refusal>;
 
-/// Where a request goes, and how.
+/// The forwarding of one request to a backend.
 pub(crate) struct Exchange<'a> {
     pub(crate) pool: &'a Arc<Pool>,
     pub(crate) backend: &'a Backend,
     pub(crate) rule: &'a Rule,
-    /// Of 2^32: which endpoint is the first.
+    /// A fraction of 2^32 that selects the first endpoint.
     pub(crate) turn: u32,
-    /// What the client said of the endpoint that it stays with.
+    /// The client's session persistence token.
     pub(crate) stays: Option<String>,
 }
 
@@ -77,12 +77,12 @@ impl Exchange<'_> {
         within(self.rule.backend_timeout, pin!(self.send(request))).await
     }
 
-    /// Whether the client stays with this endpoint already.
+    /// Whether the client's session is already bound to this endpoint.
     pub(crate) fn stayed(&self, endpoint: SocketAddr) -> bool {
         self.stays.as_ref().is_some_and(|told| sessions::is(endpoint, told))
     }
 
-    /// Sends a request to an endpoint; to the next one, if the first does not take it.
+    /// Sends a request to an endpoint, and tries the next if it does not accept it.
     async fn send(&self, mut request: Request<RequestBody>) -> Answered {
         let all = &self.backend.endpoints;
         let drawn = ((u64::from(self.turn) * all.len() as u64) >> 32) as usize;
@@ -109,7 +109,7 @@ impl Exchange<'_> {
         Err((StatusCode::BAD_GATEWAY, "no endpoint is reachable\n"))
     }
 
-    /// Sends a request to one endpoint; it comes back if another one may have it.
+    /// Sends a request to one endpoint. The error returns the request if it can be retried.
     async fn send_to(
         &self,
         endpoint: Endpoint,
@@ -133,7 +133,7 @@ impl Exchange<'_> {
                     }
                 }
             };
-            // An endpoint may close an idle connection just when it is asked again.
+            // An endpoint may close an idle connection just as it is reused.
             let may_repeat = was_idle && request.method().is_idempotent();
             let copy = may_repeat.then(|| again(&request)).flatten();
             match sender.send(addressed(request, &endpoint)).await {
@@ -154,7 +154,7 @@ impl Exchange<'_> {
     }
 }
 
-/// Waits for an answer; the timeout goes on to the end of its body.
+/// Waits for a response. The timeout also covers its body.
 async fn within(timeout: Option<Duration>, answer: impl Future<Output = Answered>) -> Answered {
     let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
     let Some(deadline) = deadline else { return answer.await };
@@ -164,7 +164,7 @@ async fn within(timeout: Option<Duration>, answer: impl Future<Output = Answered
     Ok((endpoint, response))
 }
 
-/// The same request again, if its body is known.
+/// A copy of a request, if its body is buffered.
 fn again(request: &Request<RequestBody>) -> Option<Request<RequestBody>> {
     let mut copy = Request::new(request.body().again()?);
     copy.method_mut().clone_from(request.method());
@@ -173,7 +173,7 @@ fn again(request: &Request<RequestBody>) -> Option<Request<RequestBody>> {
     Some(copy)
 }
 
-/// A request as the endpoint's protocol words it: HTTP/2 has the host beside the path.
+/// Adapts a request to the endpoint's protocol: HTTP/2 has the host in the URI.
 fn addressed(mut request: Request<RequestBody>, endpoint: &Endpoint) -> Request<RequestBody> {
     if !endpoint.is_http2 {
         *request.version_mut() = Version::HTTP_11;

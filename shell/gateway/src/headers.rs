@@ -11,7 +11,7 @@ use http::header::{
 };
 use knarr_gateway_core::HeaderEdit;
 
-/// Those that are about one connection only, beside the ones that `Connection` names.
+/// The hop-by-hop headers, in addition to those that `Connection` names.
 static HOP_BY_HOP: [HeaderName; 10] = [
     CONNECTION,
     EXPECT,
@@ -41,8 +41,8 @@ const PROXY_ONLY: [&str; 6] = [
 static IDENTITY: [HeaderName; 5] =
     [FORWARDED_FOR, FORWARDED_HOST, FORWARDED_PORT, FORWARDED_PROTO, REAL_IP];
 
-/// What an endpoint is told about the client. It comes from the connection: whatever the client
-/// says of itself is left out.
+/// The forwarding headers for an endpoint. They come from the connection, never from the client's
+/// own headers.
 pub(crate) struct Forwarded {
     client: HeaderValue,
     port: HeaderValue,
@@ -60,7 +60,7 @@ impl Forwarded {
         self.scheme
     }
 
-    /// Tells an endpoint about the client and the host that it asked for.
+    /// Sets the forwarding headers, replacing any that the client sent.
     pub(crate) fn put(&self, headers: &mut HeaderMap, host: &HeaderValue) {
         remove_where(headers, |name| {
             let mut known = PROXY_ONLY.into_iter().chain(IDENTITY.iter().map(HeaderName::as_str));
@@ -76,8 +76,8 @@ impl Forwarded {
     }
 }
 
-/// Removes what is about one connection only; the protocol that is to be upgraded to, if any.
-/// That is only ever WebSocket: after `h2c` a client would send requests that no rule has seen.
+/// Removes the hop-by-hop headers, and returns the requested upgrade, if any. Only WebSocket is
+/// allowed: after `h2c`, a client could send requests that bypass the rules.
 pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) -> Option<HeaderValue> {
     let mut upgrades = false;
     if headers.get_all(CONNECTION).iter().any(|value| value != "keep-alive") {
@@ -87,7 +87,7 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) -> Option<HeaderValue> 
             .filter_map(|name| name.trim().parse().ok())
             .collect();
         upgrades = names.contains(&UPGRADE);
-        // Nobody has the host or the length forgotten.
+        // `Connection` must not remove `Host` or `Content-Length`.
         for name in names.iter().filter(|name| **name != HOST && **name != CONTENT_LENGTH) {
             if *name != UPGRADE {
                 headers.remove(name);
@@ -144,7 +144,7 @@ fn join_cookies(headers: &mut HeaderMap) {
     }
 }
 
-/// Changes headers as a rule says. What is no header is left out.
+/// Applies a rule's header filter. Invalid headers are skipped.
 pub(crate) fn edit(headers: &mut HeaderMap, edit: &HeaderEdit) {
     for name in &edit.remove {
         headers.remove(&**name);
@@ -160,7 +160,7 @@ pub(crate) fn edit(headers: &mut HeaderMap, edit: &HeaderEdit) {
     }
 }
 
-/// Puts these in the place of what was there.
+/// Sets these headers, replacing existing values.
 pub(crate) fn put_all(headers: &mut HeaderMap, all: Vec<(&'static str, String)>) {
     for (name, value) in all {
         if let Ok(value) = HeaderValue::try_from(value) {

@@ -15,8 +15,8 @@ use tracing::warn;
 
 use crate::KeyPair;
 
-/// Before each write: changes are written together, and a claim that another gateway has recorded
-/// has time to arrive here before it is taken for released.
+/// The delay before each write. It batches changes, and lets a claim that another gateway has
+/// recorded arrive here before it is considered released.
 const DELAY: Duration = Duration::from_secs(1);
 
 /// The watch of the record, and its next write.
@@ -24,7 +24,7 @@ pub(crate) struct Recorder {
     client: Client,
     items: mpsc::Receiver<(Resource, Change)>,
     _reflector: JoinSet<()>,
-    /// At most one.
+    /// At most one write is in flight.
     writes: JoinSet<()>,
     due: Option<Instant>,
 }
@@ -65,7 +65,7 @@ impl Recorder {
 
 async fn write(client: Client, request: ApiRequest) {
     match client.request(&request).await {
-        // Another gateway was faster.
+        // Another gateway wrote it first.
         Err(error) if error.is(Reason::Conflict) || error.is(Reason::AlreadyExists) => {}
         Err(error) => warn!(%error, "failed to write the hostname claims; will retry"),
         Ok(_) => {}

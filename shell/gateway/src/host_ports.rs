@@ -15,20 +15,20 @@ use tracing::warn;
 
 const NAMESPACE: &str = "kube-system";
 const NAME: &str = "gateway";
-/// After the Service could not be written.
+/// The delay after a failed write of the Service.
 const RETRY: Duration = Duration::from_secs(5);
 
 /// Ports with their transport protocols: `(80, "TCP")`.
 pub(crate) type HostPorts = BTreeSet<(u16, &'static str)>;
 
-/// The ports of the nodes that the gateway listens at.
+/// The host ports that the gateway listens on.
 pub(crate) fn of(ports: &BTreeSet<LocalPort>) -> HostPorts {
     let transport = |protocol| if protocol == Protocol::Udp { "UDP" } else { "TCP" };
     ports.iter().map(|(_, (port, protocol))| (*port, transport(*protocol))).collect()
 }
 
-/// Keeps the Service as `ports` says, which is `None` until that is known; clients find the gateway
-/// at `addresses`.
+/// Keeps the Service in sync with `ports`, which is `None` until they are known. `addresses` are
+/// the gateway's.
 pub(crate) async fn sync_service(
     client: Client,
     addresses: Vec<IpAddr>,
@@ -64,8 +64,8 @@ async fn write(
     client.patch(services, &key, "status", PatchType::Merge, &status).await.map(drop)
 }
 
-/// It has a class, so that nobody gives it addresses, and another proxy, so that no packet rules
-/// are made of it.
+/// The load balancer class keeps other controllers from assigning addresses, and the proxy name
+/// keeps kube-proxy from making rules.
 fn service(ports: &HostPorts) -> Value {
     let port = |(port, protocol): &(u16, &str)| {
         let name = format!("{}-{port}", protocol.to_lowercase());

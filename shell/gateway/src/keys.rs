@@ -59,7 +59,7 @@ impl ResolvesServerCert for Chosen {
     }
 }
 
-/// Lets in whoever has the key of the certificate that it shows, or none.
+/// Accepts any client certificate whose key the client has, or none.
 #[derive(Debug)]
 struct Anybody(Arc<CryptoProvider>);
 
@@ -104,7 +104,7 @@ impl ClientCertVerifier for Anybody {
     }
 }
 
-/// Who lets clients in, as a Gateway wants it.
+/// The client certificate verifier for a Gateway's settings.
 fn verifier(clients: &ClientTls) -> Result<Arc<dyn ClientCertVerifier>, String> {
     if !clients.is_required {
         return Ok(Arc::new(Anybody(Arc::new(default_provider()))));
@@ -116,9 +116,9 @@ fn verifier(clients: &ClientTls) -> Result<Arc<dyn ClientCertVerifier>, String> 
 /// The TLS settings of a port.
 pub(crate) struct Tls {
     settings: ServerConfig,
-    /// Those for clients that have certificates, made once. Sessions are not shared with others.
+    /// The cached configurations with client validation. They do not share sessions.
     validating: Mutex<HashMap<Arc<ClientTls>, ServerConfig>>,
-    /// For names that nobody has a certificate for.
+    /// The default certificate, for names without one.
     own: KeyPair,
 }
 
@@ -154,7 +154,7 @@ impl Tls {
         if let Some(settings) = known.get(clients) {
             return Ok(settings.clone());
         }
-        // Those that the router has no more are of no use.
+        // Drop the entries that the router no longer refers to.
         known.retain(|clients, _| Arc::strong_count(clients) > 1);
         let settings = settings(&self.own, verifier(clients)?)?;
         known.insert(clients.clone(), settings.clone());

@@ -56,18 +56,17 @@ pub use sockets::Sockets;
 use host_claims::Recorder;
 use statuses::Statuses;
 
-/// Watch items waiting for the gateway.
+/// The capacity of the queue of watch events.
 const MAX_ITEMS: usize = 1024;
 
 /// The current routing table.
 pub type Current = Arc<ArcSwap<Router<KeyPair>>>;
 
-/// Waits until everybody is to finish.
+/// Waits for the shutdown signal.
 async fn drained(drain: &mut watch::Receiver<bool>) {
     drain.wait_for(|drain| *drain).await.ok();
 }
 
-/// What is watched.
 struct Watches {
     client: Client,
     send: mpsc::Sender<(Kind, Change)>,

@@ -24,14 +24,15 @@ use crate::dial::Target;
 use crate::limits::Permit;
 use crate::resolver::Resolver;
 
-/// Shorter than endpoints usually wait themselves, so that none closes while it is asked.
+/// Shorter than the usual idle timeouts of endpoints, so that none closes a connection as it is
+/// reused.
 const IDLE: Duration = Duration::from_secs(20);
-/// Idle connections to an endpoint.
+/// The maximum number of idle connections per endpoint.
 const MAX_IDLE: usize = 256;
 /// The most headers of an HTTP/1 message.
 pub(crate) const MAX_HEADER_COUNT: usize = 256;
 
-/// An endpoint, and what it speaks.
+/// An endpoint and its protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Endpoint {
     pub(crate) target: Target,
@@ -49,7 +50,7 @@ pub(crate) enum Sender {
 type Sent = Result<Response<Incoming>, TrySendError<Request<RequestBody>>>;
 
 impl Sender {
-    /// Sends a request; it comes back if it was not sent.
+    /// Sends a request. The error returns it if it was not sent.
     pub(crate) async fn send(&mut self, request: Request<RequestBody>) -> Sent {
         match self {
             Self::Http1(sender) => sender.try_send_request(request).await,
@@ -88,10 +89,10 @@ pub(crate) struct Pool {
 }
 
 impl Pool {
-    /// The next of a row of pairs that are spread evenly, however few there are.
+    /// The next pair of a low-discrepancy sequence.
     pub(crate) fn draw(&self) -> (u32, u32) {
         let turn = self.turns.fetch_add(1, Ordering::Relaxed);
-        // The row R2 of Martin Roberts, in parts of 2^32.
+        // Martin Roberts's R2 sequence, scaled to 2^32.
         (turn.wrapping_mul(0xc13f_a9a9), turn.wrapping_mul(0x91e1_0da5))
     }
 
@@ -99,7 +100,7 @@ impl Pool {
         lock(&self.idle)
     }
 
-    /// A connection to an endpoint that is there already.
+    /// Takes an existing connection to an endpoint.
     pub(crate) fn take(&self, endpoint: &Endpoint) -> Option<Sender> {
         let mut idle = self.idle();
         let all = idle.get_mut(endpoint)?;
@@ -113,7 +114,7 @@ impl Pool {
         Some(all.swap_remove(at).sender)
     }
 
-    /// Keeps a connection that can take a request.
+    /// Returns a usable connection to the pool.
     pub(crate) fn put(self: &Arc<Self>, endpoint: Endpoint, sender: Sender) {
         if sender.is_closed() {
             return;
@@ -167,7 +168,7 @@ impl Pool {
     }
 }
 
-/// Closes connections that nobody needs, while there are any.
+/// Closes idle connections periodically, until the pool is empty.
 async fn sweep(pool: Arc<Pool>) {
     loop {
         tokio::time::sleep(IDLE).await;
@@ -182,7 +183,7 @@ async fn sweep(pool: Arc<Pool>) {
     }
 }
 
-/// The body of an endpoint's answer; at its end the connection is free again.
+/// An endpoint's response body. At its end, the connection returns to the pool.
 pub(crate) struct Answer {
     pub(crate) timed: TimedBody,
     lease: Option<(Arc<Pool>, Endpoint, Sender)>,
@@ -192,7 +193,7 @@ pub(crate) struct Answer {
 
 impl Answer {
     pub(crate) fn new(body: Incoming, pool: Arc<Pool>, endpoint: Endpoint, sender: Sender) -> Self {
-        // One for many requests is in the pool all the time.
+        // An HTTP/2 connection stays in the pool while it is in use.
         let lease = matches!(sender, Sender::Http1(_)).then_some((pool, endpoint, sender));
         let timed = LingeringBody::disabled(body).into();
         let mut answer = Self { timed, lease, permits: Vec::new() };

@@ -11,9 +11,9 @@ use tokio::io::{AsyncReadExt, Chain, Join, join};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
-/// The most that is read before it is known who goes on: the largest first message of a TLS client.
+/// The maximum number of bytes read before routing: the largest TLS ClientHello.
 const MAX_OPENING: usize = 16 << 10;
-/// Room for what comes at once, mostly.
+/// The read size, usually enough for the first packet.
 const ROOM: usize = 2 << 10;
 
 /// A connection from its first byte on.
@@ -30,13 +30,13 @@ impl Opening {
         Self { stream, read: BytesMut::new() }
     }
 
-    /// The connection as if nothing had been read but what [`Opening::balanced_client`] took.
+    /// The connection with all read bytes replayed, except a PROXY protocol header.
     pub(crate) fn replay(self) -> Replayed {
         let (reader, writer) = self.stream.into_split();
         join(AsyncReadExt::chain(Cursor::new(self.read), reader), writer)
     }
 
-    /// Waits until there is more; `None` at the end, and when it would be too much.
+    /// Reads more bytes; `None` at the end of the stream or at the size limit.
     async fn read_more(&mut self) -> Option<()> {
         let room = MAX_OPENING - self.read.len();
         self.read.reserve(room.min(ROOM));
@@ -44,7 +44,7 @@ impl Opening {
         (count > 0).then_some(())
     }
 
-    /// Takes the header in which a load balancer names the client; none, if it names none.
+    /// Consumes the PROXY protocol header, and returns its client address, if it has one.
     pub(crate) async fn balanced_client(&mut self) -> Option<Option<SocketAddr>> {
         loop {
             self.read_more().await?;
@@ -59,7 +59,7 @@ impl Opening {
         }
     }
 
-    /// The name that a TLS client asks for, empty for none.
+    /// The SNI of a TLS client; empty if there is none.
     pub(crate) async fn server_name(&mut self) -> Option<String> {
         let mut acceptor = Acceptor::default();
         let mut seen = 0;

@@ -39,10 +39,10 @@ use crate::pool::{Answer, Pool};
 use crate::sessions;
 use crate::upload::Upload;
 
-/// The answer to a client: an endpoint's, or the gateway's own.
+/// A response body: an endpoint's, or the gateway's own.
 pub(crate) type ResponseBody = Either<Answer, Full<Bytes>>;
 
-/// Why a request is not answered by an endpoint.
+/// The status and message of a request that is not forwarded.
 pub(crate) type Refusal = (StatusCode, &'static str);
 
 /// What a connection's requests have in common.
@@ -52,37 +52,37 @@ pub(crate) struct Proxy {
     pub(crate) client: IpAddr,
     /// None without TLS.
     pub(crate) handshake: Option<Handshake>,
-    /// Told when the connection is to end after the requests that it has.
+    /// Notified when the connection must close after its current requests.
     pub(crate) outdated: Arc<Notify>,
     pub(crate) forwarded: Forwarded,
     pub(crate) pool: Arc<Pool>,
     pub(crate) open: Open,
 }
 
-/// What a client has begun TLS for.
+/// The parameters of a connection's TLS handshake.
 #[derive(Clone)]
 pub(crate) struct Handshake {
-    /// The name that it asked for.
+    /// The SNI.
     pub(crate) name: String,
-    /// Whose certificates clients had to have.
+    /// The client certificate validation at the time of the handshake.
     pub(crate) clients: Option<Arc<ClientTls>>,
     /// The client's chain, which the handshake has validated only if `clients` requires one.
     pub(crate) certificates: Arc<[CertificateDer<'static>]>,
 }
 
 impl Handshake {
-    /// Whether other clients are let in by now.
+    /// Whether the client certificate validation has changed since.
     fn is_outdated(&self, router: &Router<KeyPair>, port: LocalPort) -> bool {
         router.clients(port, &self.name) != self.clients.as_ref()
     }
 }
 
-/// What was decided about a request.
+/// The routing decision for a request.
 pub(crate) struct Verdict {
     pub(crate) host: HeaderValue,
     pub(crate) decision: Decision,
     pub(crate) turn: u32,
-    /// Which of the rule's backends; none where it has none, or redirects.
+    /// The index of the chosen backend; `None` if the rule has none, or redirects.
     pub(crate) chosen: Option<usize>,
     /// Its endpoints, unless it is an external name.
     pub(crate) backend: Result<Arc<Backend>, Refusal>,
@@ -263,11 +263,12 @@ impl Proxy {
         }
     }
 
-    /// Whether a request for a host belongs on this connection, as things are now.
+    /// Rejects misdirected requests, and connections whose client certificate validation has
+    /// changed.
     fn check_handshake(&self, router: &Router<KeyPair>, host: &str) -> Result<(), Refusal> {
         let Some(handshake) = &self.handshake else { return Ok(()) };
         if handshake.is_outdated(router, self.port) {
-            // Not every client makes another connection of its own accord.
+            // Close the connection, because not every client reconnects after a 421.
             self.outdated.notify_one();
             let why = "client certificate validation changed; reconnect\n";
             return Err((StatusCode::MISDIRECTED_REQUEST, why));
@@ -278,7 +279,7 @@ impl Proxy {
         Ok(())
     }
 
-    /// The answer of a filter that asks no endpoint: a redirect, or that to a browser's preflight.
+    /// The response of a filter that needs no endpoint: a redirect or a CORS preflight.
     fn own_answer(
         &self,
         verdict: &Verdict,
@@ -392,7 +393,8 @@ impl Proxy {
         Ok(())
     }
 
-    /// An endpoint's answer as the client gets it. After an upgrade the two are joined.
+    /// Prepares an endpoint's response for the client. After an upgrade, it proxies between the
+    /// two.
     fn finish(
         &self,
         mut response: Response<Answer>,
@@ -423,7 +425,7 @@ impl Proxy {
         Ok(response.map(Either::Left))
     }
 
-    /// Waits until other clients are let in than when the connection began.
+    /// Completes when the connection's client certificate validation changes.
     fn outdated(&self) -> impl Future<Output = ()> + use<> {
         let (handshake, port, current) = (self.handshake.clone(), self.port, self.current.clone());
         let mut routed = self.open.routed.clone();
@@ -431,14 +433,14 @@ impl Proxy {
             let Some(handshake) = handshake else { return std::future::pending().await };
             while !handshake.is_outdated(&current.load(), port) {
                 if routed.changed().await.is_err() {
-                    // The gateway ends, and its connections by themselves.
+                    // The gateway is shutting down, which closes the connection anyway.
                     return std::future::pending().await;
                 }
             }
         }
     }
 
-    /// Sends copies to the rule's mirrors; nobody waits for them.
+    /// Sends copies to the rule's mirrors in the background.
     fn mirror(&self, verdict: &Verdict, request: &mut Request<RequestBody>) {
         let router = self.current.load();
         let wanted = verdict.filters().flat_map(|filters| &filters.mirrors);
@@ -474,7 +476,7 @@ fn joined<'a>(headers: &'a HeaderMap, name: &str) -> Option<Cow<'a, str>> {
     }))
 }
 
-/// The one host that a request is for.
+/// A request's host; `None` if it is missing or ambiguous.
 fn host(request: &Request<LingeringBody>) -> Option<HeaderValue> {
     let mut named = request.headers().get_all(HOST).iter();
     let first = named.next();
@@ -487,7 +489,7 @@ fn host(request: &Request<LingeringBody>) -> Option<HeaderValue> {
     }
 }
 
-/// Brings the path into the form that rules and endpoints both see.
+/// Normalizes the path, so that rules and endpoints see the same one.
 fn normalise(uri: &mut Uri) -> Result<(), Refusal> {
     let ambiguous = (StatusCode::BAD_REQUEST, "ambiguous request path\n");
     let path = normalised_path(uri.path()).ok_or(ambiguous)?;

@@ -8,7 +8,8 @@ use http::header::{COOKIE, HeaderMap, HeaderValue, SET_COOKIE};
 use knarr_gateway_core::Session;
 use knarr_gostd_core::fnv::fnv64a;
 
-/// An endpoint as clients see it: not its address, and the same on every gateway (FNV-1a).
+/// An endpoint's session token: a hash (FNV-1a), which hides its address and is the same on every
+/// gateway.
 fn token(endpoint: SocketAddr) -> u64 {
     fnv64a(endpoint.to_string().as_bytes())
 }
@@ -17,7 +18,7 @@ fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
-/// What a client says of its session, if that has not ended.
+/// A request's session token, unless it has expired.
 pub(crate) fn read_token<'a>(session: &Session, headers: &'a HeaderMap) -> Option<&'a str> {
     let value = if session.in_header {
         headers.get(&*session.name)?.to_str().ok()?
@@ -32,12 +33,12 @@ pub(crate) fn read_token<'a>(session: &Session, headers: &'a HeaderMap) -> Optio
     (!ended).then_some(token)
 }
 
-/// Whether that is this endpoint.
+/// Whether a token names this endpoint.
 pub(crate) fn is(endpoint: SocketAddr, told: &str) -> bool {
     u64::from_str_radix(told, 16) == Ok(token(endpoint))
 }
 
-/// Tells a client which endpoint it is to stay with.
+/// Sets the session token of an endpoint on a response.
 pub(crate) fn write_token(session: &Session, endpoint: SocketAddr, headers: &mut HeaderMap) {
     let end = session.timeout.map(|timeout| format!("-{:x}", now() + timeout.as_secs()));
     let mut value = format!("{:016x}{}", token(endpoint), end.unwrap_or_default());

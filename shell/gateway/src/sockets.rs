@@ -19,13 +19,13 @@ use crate::keys::Tls;
 use crate::workers::Workers;
 use crate::{Current, datagrams};
 
-/// After a port could not be had.
+/// The delay after a failed bind.
 const RETRY: Duration = Duration::from_secs(5);
-/// After a connection could not be accepted.
+/// The pause after a failed accept.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// How long requests in flight may take at the end.
+/// How long requests in flight may take at shutdown.
 const DRAIN: Duration = Duration::from_secs(10);
-/// Connections at the same time, where the process may have so many files.
+/// The maximum number of connections, if the file limit allows.
 const MAX_CONNECTIONS: u64 = 1 << 16;
 
 /// The gateway's listening sockets.
@@ -33,16 +33,16 @@ pub struct Sockets {
     current: Current,
     balancers: Arc<[Cidr]>,
     workers: Option<Arc<Workers>>,
-    /// Who listens; that ends when it is dropped.
+    /// The listener tasks of each port. Dropping them closes it.
     open: BTreeMap<LocalPort, JoinSet<()>>,
     taken: BTreeSet<LocalPort>,
     retry: Option<Instant>,
     drain: watch::Sender<bool>,
     routed: watch::Sender<()>,
-    /// Each connection has one.
+    /// One permit per connection.
     permits: Arc<Semaphore>,
     max_connections: u32,
-    /// Each flow of datagrams has one. Their sources can be forged, so they take none of `permits`.
+    /// One permit per UDP flow. UDP sources can be forged, so flows do not use `permits`.
     flows: Arc<Semaphore>,
 }
 
@@ -50,7 +50,7 @@ impl Sockets {
     /// Starts without sockets. Connections from `balancers` begin with a PROXY protocol header.
     pub fn new(current: Current, balancers: &[Cidr]) -> Self {
         let ((drain, _), (routed, _)) = (watch::channel(false), watch::channel(()));
-        // The API server may be in this process, and needs some, too.
+        // The API server may be in this process, and needs file descriptors too.
         let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let max_connections = (files / 4).clamp(1, MAX_CONNECTIONS) as u32;
         let permits = Arc::new(Semaphore::new(max_connections as usize));
@@ -69,7 +69,7 @@ impl Sockets {
         }
     }
 
-    /// Waits until a port is to be tried again.
+    /// Waits until a failed bind is due for a retry.
     pub(crate) async fn retry(&self) {
         match self.retry {
             Some(at) => tokio::time::sleep_until(at).await,
@@ -154,7 +154,7 @@ impl Sockets {
     }
 }
 
-/// An address, or all: of both IP families, or only IPv4 where there is no other.
+/// Binds an address, or else the dual-stack wildcard, falling back to IPv4.
 async fn bind<T>(
     address: Option<IpAddr>,
     port: u16,
@@ -171,7 +171,7 @@ async fn bind<T>(
     }
 }
 
-/// Where connections come in.
+/// A listening port.
 struct Place {
     port: Port,
     tls: Option<Arc<Tls>>,
@@ -188,12 +188,12 @@ impl Place {
             let Ok(permit) = self.permits.clone().acquire_owned().await else { return };
             let (stream, client) = match listener.accept().await.and_then(|(stream, client)| {
                 stream.set_nodelay(true)?;
-                // The thread that gets it has another reactor.
+                // The worker thread that gets the stream has its own reactor.
                 Ok((stream.into_std()?, client))
             }) {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    // Out of descriptors, most likely: connections have to end first.
+                    // Most likely out of file descriptors, so wait for connections to close.
                     warn!(%error, "failed to accept a connection");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                     continue;

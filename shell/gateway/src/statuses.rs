@@ -13,13 +13,13 @@ use knarr_reconcile_core::EventSource;
 use tokio::task::{Id, JoinSet};
 use tracing::debug;
 
-/// Statuses written at the same time.
+/// The maximum number of concurrent status writes.
 const MAX_REQUESTS: usize = 8;
-/// After nobody answered.
+/// The delay after a request without a response.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// What is to be written, by paths. One at a time for each, so that what is tried again does not
-/// come after what is newer.
+/// The pending writes by path. One runs at a time per path, so that a retry cannot overwrite a
+/// newer status.
 #[derive(Debug)]
 struct Waiting<T> {
     waiting: BTreeMap<String, T>,
@@ -33,7 +33,7 @@ impl<T> Waiting<T> {
         self.waiting.remove_entry(&path)
     }
 
-    /// One is done with, or has to be tried again.
+    /// Finishes a write, and requeues `again` unless a newer one is waiting.
     fn finish(&mut self, path: String, again: Option<T>) {
         self.written.remove(&path);
         if let Some(again) = again {
@@ -42,7 +42,7 @@ impl<T> Waiting<T> {
     }
 }
 
-/// Statuses on their way.
+/// The writer of statuses.
 pub(crate) struct Statuses {
     client: Client,
     recorder: Recorder,
@@ -66,7 +66,7 @@ impl Statuses {
         }
     }
 
-    /// Has these written.
+    /// Queues status updates.
     pub(crate) fn write(&mut self, updates: Vec<StatusUpdate>) {
         let path = |update: &StatusUpdate| update.resource.object_path(&update.object, "");
         self.waiting.waiting.extend(updates.into_iter().map(|update| (path(&update), update)));
@@ -79,7 +79,7 @@ impl Statuses {
         }
     }
 
-    /// Waits until one is written, and goes on with the next.
+    /// Waits for one write to finish, and starts the next.
     pub(crate) async fn next(&mut self) {
         let Some(done) = self.requests.join_next_with_id().await else {
             return std::future::pending().await;
@@ -92,7 +92,7 @@ impl Statuses {
     }
 }
 
-/// Writes one over the status that is there; it comes back if it has to be tried again.
+/// Merges a status into the live object. Returns the update if it must be retried.
 async fn write(client: Client, recorder: Recorder, update: StatusUpdate) -> Option<StatusUpdate> {
     let written = async {
         let live = client.get(update.resource, &update.object).await?;

@@ -10,14 +10,14 @@ use tokio::sync::watch;
 
 use crate::pool::Pool;
 
-/// One thread.
+/// A worker thread.
 struct Worker {
     runtime: Handle,
     pool: Arc<Pool>,
     thread: JoinHandle<()>,
 }
 
-/// All of them.
+/// The worker threads.
 pub(crate) struct Workers {
     all: Vec<Worker>,
     next: AtomicUsize,
@@ -25,7 +25,7 @@ pub(crate) struct Workers {
 }
 
 impl Workers {
-    /// One for each processor.
+    /// Starts one thread per CPU.
     pub(crate) fn start() -> std::io::Result<Self> {
         let count = std::thread::available_parallelism().map_or(1, usize::from);
         let (stop, stopped) = watch::channel(false);
@@ -43,7 +43,7 @@ impl Workers {
         Ok(Self { all, next: AtomicUsize::new(0), stop })
     }
 
-    /// Has the next thread do something, with its connections to endpoints.
+    /// Runs a task on the next thread, with that thread's connection pool.
     pub(crate) fn spawn<F>(&self, task: impl FnOnce(Arc<Pool>) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -53,7 +53,7 @@ impl Workers {
         worker.runtime.spawn(task(worker.pool.clone()));
     }
 
-    /// Ends the threads, and whatever they still do.
+    /// Stops the threads, cancelling their tasks.
     pub(crate) fn end(self) {
         self.stop.send_replace(true);
         for worker in self.all {

@@ -56,7 +56,6 @@ fn forwarding_headers_are_replaced_and_hop_by_hop_headers_removed() {
     }
 }
 
-/// From the address of a load balancer, which speaks for a client.
 #[test]
 fn proxy_protocol_sets_the_client_only_from_trusted_addresses() {
     let gateway = Gateway::new();
@@ -89,7 +88,7 @@ fn ambiguous_requests_cannot_be_smuggled() {
         assert!(answer.is_empty() || answer.starts_with("HTTP/1.1 400"), "{lines}: {answer}");
     }
     assert!(gateway.ask("GET / HTTP/1.1\r\nConnection: close\r\n\r\n").starts_with("HTTP/1.1 400"));
-    // Of two lengths an endpoint hears the one that counts.
+    // With both length headers, the endpoint gets only the one that applies.
     let asked = gateway.ask(
         "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\nTransfer-Encoding: chunked\r\n\
          Connection: close\r\n\r\n0\r\n\r\nGET /smuggled HTTP/1.1\r\nHost: a\r\n\r\n",
@@ -98,7 +97,7 @@ fn ambiguous_requests_cannot_be_smuggled() {
     assert!(!asked.contains("smuggled"), "{asked}");
 }
 
-/// What rules do with `GET /foo/bar?q`: the rule, and lines of the answer.
+/// Each rule, with the expected response lines for `GET /foo/bar?q`.
 const RULES: &[(&str, &[&str])] = &[
     (
         "matches: [{path: {value: /foo}}], filters: [{type: URLRewrite, urlRewrite: {hostname: \
@@ -243,7 +242,7 @@ fn session_cookie_pins_a_client_to_its_endpoint() {
 const UPGRADE: &str =
     "GET / HTTP/1.1\r\nHost: h\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
 
-/// An endpoint that sends back what it gets once a connection is upgraded.
+/// An endpoint that echoes after an upgrade.
 fn websocket() -> SocketAddr {
     endpoint(|stream| {
         let head = world::read_head(stream);
@@ -327,7 +326,7 @@ fn tcp_and_udp_routes_forward_to_endpoints() {
     }
 }
 
-/// So many routes, each for a host of its own; how long a change takes is a benchmark.
+/// Each route has its own host. The latency of a change is measured by a benchmark.
 #[test]
 fn route_change_takes_effect_immediately_among_1000_routes() {
     const ROUTES: usize = 1000;
@@ -358,8 +357,8 @@ fn route_change_takes_effect_immediately_among_1000_routes() {
     drop(TcpStream::connect(("127.0.0.1", gateway.port("http"))).unwrap());
 }
 
-/// Makes an authority and, by its name in this folder, the certificate and key of a client of it;
-/// the authority, PEM.
+/// Creates a CA, writes a client's certificate and key to the file `client`, and returns the CA as
+/// PEM.
 fn authority(dir: &Path, client: &str) -> String {
     let (key, client_key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
     let mut params = CertificateParams::default();
@@ -371,11 +370,11 @@ fn authority(dir: &Path, client: &str) -> String {
     authority
 }
 
-/// Certificates that cannot be read: no certificate, and no base64.
+/// Damaged certificates: one is not DER, and one is not base64.
 const DAMAGED: &str = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n\
                        -----BEGIN CERTIFICATE-----\n!\n-----END CERTIFICATE-----\n";
 
-/// Has the host `h` served over TLS, with a certificate that comes back.
+/// Serves the host `h` over TLS, and returns its certificate.
 fn serve_tls(gateway: &Gateway) -> CertificateDer<'static> {
     gateway.service("echo", &[echo()]);
     let own = rcgen::generate_simple_self_signed(["h".to_owned()]).unwrap();
@@ -386,7 +385,7 @@ fn serve_tls(gateway: &Gateway) -> CertificateDer<'static> {
     own.cert.der().clone()
 }
 
-/// Says at which port, and whether clients need a certificate of `friends`.
+/// Sets the listener's port, and its validation mode for client certificates from `friends`.
 fn demand(gateway: &Gateway, port: u16, mode: Option<&str>) {
     let validation = mode.map(|mode| {
         json!({"mode": mode,
@@ -428,7 +427,7 @@ fn frontend_tls_validation_requires_a_trusted_client_certificate() {
 
 type Client = BufReader<StreamOwned<ClientConnection, TcpStream>>;
 
-/// A client without a certificate, and the port that asks for none yet.
+/// A connected client without a certificate, and the port, which does not require one yet.
 fn before_a_demand(gateway: &Gateway) -> (Client, u16) {
     let dir = tempfile::tempdir().unwrap();
     let friends = authority(dir.path(), "friend");
@@ -457,7 +456,7 @@ fn enabling_client_validation_closes_upgraded_connections() {
         stream.read_exact(&mut back).unwrap();
     };
     echo(&mut stream);
-    // Another change is nothing to it.
+    // An unrelated change does not affect the connection.
     gateway.service("other", &[]);
     echo(&mut stream);
     demand(&gateway, port, Some("AllowValidOnly"));
@@ -482,7 +481,7 @@ fn enabling_client_validation_gives_421_on_open_connections() {
     demand(&gateway, port, Some("AllowValidOnly"));
     let answer = ask();
     assert!(answer.starts_with("HTTP/1.1 421"), "{answer}");
-    // Whoever knows no 421 gets a new connection all the same.
+    // The connection is closed, for clients that do not handle 421.
     assert_eq!(stream.fill_buf().unwrap(), b"");
 }
 

@@ -17,13 +17,13 @@ use tokio::task::JoinSet;
 pub(crate) const HEALTHZ: &str = "/healthz";
 pub(crate) const METRICS: &str = "/metrics";
 
-/// Connections served at the same time; more wait.
+/// The maximum number of concurrent connections. Further ones wait.
 const MAX_CONNECTIONS: usize = 16;
-/// Who does not send a request in this time is let go.
+/// The timeout for a client's request.
 const PATIENCE: Duration = Duration::from_secs(10);
 const MAX_REQUEST: usize = 8 << 10;
 
-/// What a proxy tells about itself.
+/// The proxy's health and metrics.
 #[derive(Debug, Default)]
 pub(crate) struct Told {
     last: AtomicU64,
@@ -34,7 +34,7 @@ pub(crate) struct Told {
 }
 
 impl Told {
-    /// A commit went well.
+    /// Records a successful sync.
     pub(crate) fn synced(&self, took: Duration) {
         observe(kube_proxy::kubeproxy_sync_proxy_rules_duration_seconds, &[], took.as_secs_f64());
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -42,13 +42,13 @@ impl Told {
         self.healthy.store(true, Ordering::Relaxed);
     }
 
-    /// A commit did not.
+    /// Records a failed sync.
     pub(crate) fn failed(&self) {
         self.failures.fetch_add(1, Ordering::Relaxed);
         self.healthy.store(false, Ordering::Relaxed);
     }
 
-    /// A Service, or else an EndpointSlice, came in.
+    /// Counts a change of a Service, or else of an EndpointSlice.
     pub(crate) fn count_change(&self, service: bool) {
         let count = if service { &self.service_changes } else { &self.endpoint_changes };
         count.fetch_add(1, Ordering::Relaxed);
@@ -75,16 +75,16 @@ impl Told {
     }
 }
 
-/// What a listener tells about.
+/// What a listener reports on.
 #[derive(Clone)]
 pub(crate) enum Subject {
-    /// The proxy: the one path that is served.
+    /// The proxy itself, at the one path that is served.
     Proxy(&'static str, Arc<Told>),
-    /// A Service's endpoints on this node, whatever the path.
+    /// A Service's local endpoints, at any path.
     Service(watch::Receiver<LocalEndpoints>, Arc<Told>),
 }
 
-/// Status, more headers, and text of a path, for a client of this family.
+/// The status, extra headers and body for a path, for a client of this family.
 fn page(subject: &Subject, path: &str, family: Family) -> (u16, String, String) {
     match subject {
         Subject::Proxy(HEALTHZ, told) if [HEALTHZ, "/livez", "/readyz"].contains(&path) => {

@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 pub use knarr_net::NetfilterError;
 pub use sync_loop::Proxy;
 
-/// Watch items waiting for the proxy.
+/// The capacity of the queue of watch events.
 const MAX_ITEMS: usize = 1024;
 
 /// kube-proxy's configuration.
@@ -74,7 +74,7 @@ impl fmt::Display for ProxyError {
     }
 }
 
-/// Waits until everybody is to finish.
+/// Waits for the shutdown signal.
 async fn drained(drain: &mut watch::Receiver<bool>) {
     drain.wait_for(|drain| *drain).await.ok();
 }

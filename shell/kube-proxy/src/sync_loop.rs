@@ -22,10 +22,10 @@ use crate::ProxyConfig;
 use crate::health_server::{self, Told};
 use crate::latency::TriggerTimes;
 
-/// After a failed commit.
+/// The delay after a failed commit.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// A port where a load balancer asks for a Service's local endpoints.
+/// A Service's health check node port.
 struct HealthPort {
     send: watch::Sender<LocalEndpoints>,
     server: AbortHandle,
@@ -47,7 +47,7 @@ pub struct Proxy {
     conntrack: Conntrack,
     changed: BTreeSet<Key>,
     nodes_changed: bool,
-    /// Whether the kernel has the rules as they are.
+    /// Whether the kernel has the current rules.
     loaded: bool,
     /// The reserved ports whose captured flows have been removed.
     released: Option<ReservedPorts>,
@@ -106,12 +106,12 @@ impl Proxy {
         self.commit().await;
     }
 
-    /// What it tells about itself.
+    /// Its health and metrics.
     pub(crate) fn status(&self) -> Arc<Told> {
         self.told.clone()
     }
 
-    /// When to commit again although nothing comes in.
+    /// The time of the next retry.
     pub(crate) fn retry_at(&self) -> Option<tokio::time::Instant> {
         self.retry
     }
@@ -164,7 +164,7 @@ impl Proxy {
         }
     }
 
-    /// Plans and carries out; whether there was something to do.
+    /// Plans and commits the changes. Returns whether there were any.
     fn sync(&mut self) -> Result<bool, NetfilterError> {
         if self.loaded && self.changed.is_empty() && !self.nodes_changed {
             return Ok(false);
@@ -212,9 +212,9 @@ impl Proxy {
         }
     }
 
-    /// Keeps a port open for every Service whose load balancer asks, with a fresh answer.
+    /// Serves the current answer on the health check node port of each Service that has one.
     async fn sync_health_checks(&mut self, changed: &BTreeSet<Key>) {
-        // A port that goes from one Service to another stays open.
+        // A port that moves from one Service to another stays open.
         let mut unused: BTreeSet<u16> =
             changed.iter().filter_map(|key| self.health_ports.remove(key)).collect();
         for key in changed {
@@ -238,7 +238,7 @@ impl Proxy {
         }
         let all = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
         let listener = match TcpListener::bind(all).await {
-            // A machine may be without IPv6.
+            // The host may not have IPv6.
             Err(_) => TcpListener::bind(("0.0.0.0", port)).await,
             bound => bound,
         };

@@ -38,8 +38,8 @@ impl World {
             ip("addr add 192.0.2.1/32 dev lo");
             ip("addr add 2001:db8:1::1/128 dev lo");
             ip("route add default dev kxout");
-            // What comes from outside for a Service without endpoints would leave where it came
-            // from; the redirect for that uses up what the kernel allows in ICMP errors.
+            // External packets for a Service without endpoints would leave by their input link, and
+            // the ICMP redirects for that would exhaust the kernel's ICMP rate limit.
             for link in ["all", "kxout"] {
                 let path = format!("/proc/sys/net/ipv4/conf/{link}/send_redirects");
                 std::fs::write(path, "0").expect("set");
@@ -162,7 +162,7 @@ fn service_without_endpoints_refuses_udp_datagrams() {
             socket.recv(&mut [0]).expect_err("nobody answers").kind()
         })
     };
-    // The node's own are stopped before they are sent, which is another error.
+    // The node's own packets are rejected on output, which gives another error.
     for from in [&world.one, &world.outside] {
         assert_eq!(refusal(from), ErrorKind::ConnectionRefused);
     }
@@ -214,7 +214,7 @@ fn client_ip_affinity_keeps_clients_on_their_endpoint() {
     }
 }
 
-/// How long the map of clients still has the only one it has.
+/// The remaining timeout of the only entry in the affinity map.
 fn kept_for(node: &Namespace) -> Duration {
     let listed = node.run(|| nft("list map inet knarr-test clients-4"));
     let (_, rest) = listed.split_once("timeout 1m expires ").expect("there is a client");
@@ -324,7 +324,7 @@ fn udp_flows_move_off_removed_endpoints() {
     assert_eq!(ask(), "two 192.0.2.1", "the same socket, another endpoint");
 }
 
-/// The status and the number of endpoints that a load balancer hears at port 31000.
+/// The status and the endpoint count at health check port 31000.
 async fn health(host: &str) -> Option<String> {
     let mut stream = tokio::net::TcpStream::connect((host, 31000)).await.ok()?;
     stream.write_all(b"GET /healthz HTTP/1.1\r\n\r\n").await.ok()?;

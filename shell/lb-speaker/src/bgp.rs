@@ -21,22 +21,22 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 
-/// How long a router may take to answer or to take what it is told.
+/// The timeout for connecting and writing to a router.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Before a router is connected with again.
+/// The delay before reconnecting to a router.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// For how long a router keeps the routes of a node where knarr restarts.
+/// The graceful restart time: how long a router keeps a restarting node's routes.
 const RESTART_SECONDS: u16 = 120;
 const SECRETS: Resource = Resource::new("v1", "secrets");
 
-/// What is told to a router.
+/// A command for a router's session.
 #[derive(Clone, Debug, PartialEq)]
 enum Told {
     Routes(Routes),
-    /// This node has no more to do with it: it is to drop the routes at once.
+    /// End the session, so that the router drops the routes at once.
     Farewell,
-    /// This node stops: it may keep the routes for a while, if that was agreed.
+    /// This node is stopping. With graceful restart, the router keeps the routes for a while.
     Restart,
 }
 
@@ -46,16 +46,16 @@ impl Told {
     }
 }
 
-/// Where passwords are.
+/// The source of BGP passwords.
 #[derive(Clone)]
 pub(crate) struct Passwords {
     pub(crate) client: Client,
-    /// Where the client works.
+    /// The runtime that the client runs on.
     pub(crate) runtime: Handle,
 }
 
 impl Passwords {
-    /// The password under a key, as it is now.
+    /// Reads the current password under a key.
     async fn get(&self, key: String) -> io::Result<Vec<u8>> {
         let client = self.client.clone();
         let read = async move {
@@ -71,23 +71,23 @@ impl Passwords {
 /// The routers, by name, to which this node's Pod CIDRs are advertised over an established session.
 pub type PodRouters = watch::Sender<BTreeMap<String, IpAddr>>;
 
-/// The routers that this node speaks with.
+/// This node's BGP sessions.
 pub(crate) struct Speakers {
     passwords: Passwords,
     pod_routers: PodRouters,
     speakers: BTreeMap<String, Speaking>,
-    /// Those that take leave, by the router's name.
+    /// The sessions that are closing, by router name.
     leaving: BTreeMap<String, Speaking>,
 }
 
-/// The task that speaks with a router.
+/// The task of one router's session.
 struct Speaking {
     router: Router,
     told: watch::Sender<Told>,
     task: JoinSet<()>,
 }
 
-/// A router, and who speaks with it.
+/// A router, and this node's settings for it.
 #[derive(Clone, Debug)]
 struct Router {
     name: String,
@@ -101,13 +101,13 @@ impl Speakers {
         Self { passwords, pod_routers, speakers: BTreeMap::new(), leaving: BTreeMap::new() }
     }
 
-    /// Speaks with the routers there are, and tells them what there is to tell.
+    /// Starts and stops sessions to match the routers, and updates their routes.
     pub(crate) fn follow(&mut self, cluster: &Cluster) {
         if !cluster.is_synced() {
             return;
         }
         let wanted: BTreeMap<&str, &BgpPeer> = cluster.routers().collect();
-        // A router that has changed is another: its connection ends, and its routes with it.
+        // A changed router gets a new session. The old one ends, and its routes with it.
         let gone = self.speakers.extract_if(.., |name, speaking| {
             wanted.get(&**name).is_none_or(|peer| **peer != speaking.router.peer)
                 || speaking.router.own != cluster.addresses()
@@ -146,7 +146,8 @@ impl Speakers {
 }
 
 impl Router {
-    /// Speaks with it once who did before has taken leave: routers take one connection of a node.
+    /// Starts a session once the previous one has closed, because routers accept one connection per
+    /// node.
     fn start(self, before: Option<Speaking>, passwords: Passwords) -> Speaking {
         let (told, hear) = watch::channel(Told::Routes(Routes::new()));
         let speaks = self.clone().speak(hear, passwords);
@@ -170,7 +171,7 @@ impl Router {
                 Ok(password) => self.converse(&mut told, password.as_deref()).await,
                 Err(error) => Err(error),
             };
-            // A node that stops changes its routes no more, so others must not change theirs.
+            // A stopping node no longer changes its routes, so other nodes must not change theirs.
             if *told.borrow() != Told::Restart {
                 self.pod_routers.send_if_modified(|all| all.remove(&self.name).is_some());
             }
@@ -187,7 +188,7 @@ impl Router {
         }
     }
 
-    /// One connection, from its beginning to its end.
+    /// Runs one connection to its end.
     async fn converse(
         &self,
         told: &mut watch::Receiver<Told>,
@@ -246,8 +247,8 @@ impl Router {
         }
     }
 
-    /// This side of a connection from an address of its own. Routes lead there, and for the other
-    /// family to the node's first address of that.
+    /// The local speaker of a connection from `local`. That is the next hop, and for the other
+    /// family the node's first address is.
     fn speaker(&self, local: IpAddr) -> Speaker {
         let other = self.own.iter().find(|ip| ip.is_ipv4() != local.is_ipv4());
         let next_hops: Vec<IpAddr> = [local].into_iter().chain(other.copied()).collect();
@@ -266,7 +267,7 @@ impl Router {
     }
 }
 
-/// Lets packets from routers be forwarded to Pods: they come in by the link with this address.
+/// Enables forwarding on the link with this address, by which packets from routers arrive.
 async fn let_in(local: IpAddr) -> Result<(), NetError> {
     let network = Network::open()?;
     let links = network.ethernet_links().await?;
@@ -274,7 +275,7 @@ async fn let_in(local: IpAddr) -> Result<(), NetError> {
     link.map_or(Ok(()), |link| network.forward_from(&link.name))
 }
 
-/// An identifier for a node without IPv4: the end of its address, which tells it from neighbours.
+/// The BGP identifier. Without IPv4, it is the end of the IPv6 address.
 fn identifier(address: IpAddr) -> Ipv4Addr {
     match address {
         IpAddr::V4(v4) => v4,

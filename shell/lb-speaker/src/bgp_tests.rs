@@ -15,7 +15,7 @@ use knarr_reconcile_core::Change;
 
 use super::*;
 
-/// Waits for sessions of the node, which are signed.
+/// BIRD's configuration: it waits for the node's session, with TCP MD5.
 const BIRD: &str = "router id 192.0.2.1;
 protocol device {}
 protocol direct { ipv4; }
@@ -79,7 +79,7 @@ impl Bird {
         self.dir.path().join("socket")
     }
 
-    /// Speaks with it as a node does, until something is done; then it is told the last thing.
+    /// Runs a session until `done` completes, and then sends it `last`.
     fn speak(&self, graceful_restart: bool, done: impl Future<Output = ()> + Send, last: Told) {
         let text = r#"{"spec": {"peerAddress": "192.0.2.1", "peerASN": 64512, "myASN": 64513}}"#;
         let peer: BgpPeer = serde_json::from_str(text).unwrap();
@@ -97,7 +97,7 @@ impl Bird {
                 let (tell, mut told) = watch::channel(Told::Routes(Routes::from([route])));
                 let speaks = async {
                     while !told.borrow().is_last() {
-                        // BIRD listens a moment after it has begun.
+                        // BIRD starts listening a moment after it starts.
                         router.converse(&mut told, Some(b"knock")).await.ok();
                         tokio::time::sleep(Duration::from_millis(50)).await;
                     }
@@ -144,7 +144,7 @@ fn password_protected_peer_keeps_routes_during_graceful_restart() {
     bird.speak(true, meets(), Told::Restart);
     runtime.block_on(until("the end of the session", || !has_session(&socket)));
     assert!(has_route(&socket), "{}", ask(&socket, "show protocols all node"));
-    // Nor does it keep what is taken back for good.
+    // Routes are dropped after a farewell, and without graceful restart.
     for (graceful_restart, last) in [(true, Told::Farewell), (false, Told::Restart)] {
         bird.speak(graceful_restart, meets(), last);
         runtime.block_on(until("no route", || !has_route(&socket)));
@@ -154,7 +154,7 @@ fn password_protected_peer_keeps_routes_during_graceful_restart() {
 const ROUTER: &str = r#"{"metadata": {"name": "bird"}, "spec": {"peerAddress": "192.0.2.1",
     "peerASN": 64512, "myASN": 64513, "gracefulRestart": true}}"#;
 
-/// What a node knows that is to speak with the router.
+/// A node's view of a cluster with this router.
 fn cluster() -> Cluster {
     let mut cluster = Cluster::new("node");
     let pool = r#"{"metadata": {"name": "public"},
@@ -170,7 +170,7 @@ fn cluster() -> Cluster {
     cluster
 }
 
-/// A client of nobody: there is no password to ask for.
+/// A client that is never used, because there is no password to read.
 fn client(dir: &Path) -> Client {
     let ca = Authority::load_or_create(dir).unwrap().certificate().to_owned();
     Client::connect(&Kubeconfig::new("https://127.0.0.1:1", ca)).unwrap()

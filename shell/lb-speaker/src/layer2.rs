@@ -13,18 +13,18 @@ use tracing::{info, warn};
 
 use crate::port::{Frame, Port};
 
-/// Frames waiting to be answered.
+/// The capacity of the queue of received frames.
 const MAX_FRAMES: usize = 256;
-/// How often links are looked at: they come and go, and get other addresses.
+/// The interval at which links and their addresses are read again.
 const LOOK: Duration = Duration::from_secs(5);
 
-/// What happened.
+/// An input of the announcer.
 pub(crate) enum Event {
-    /// A frame came in.
+    /// A frame was received.
     Frame(Frame),
-    /// A node told that it lives, or leaves.
+    /// A node's heartbeat.
     Heartbeat(IpAddr, Heartbeat),
-    /// It is time to look at everything.
+    /// The next reconciliation is due.
     Tick,
 }
 
@@ -37,9 +37,9 @@ pub(crate) struct Announcer {
     ports: BTreeMap<u32, Port>,
     frames: (mpsc::Sender<Frame>, mpsc::Receiver<Frame>),
     heartbeats: Option<(Peer, NearSocket)>,
-    /// When everything is looked at next.
+    /// The time of the next reconciliation.
     next: Option<Instant>,
-    /// When links were looked at.
+    /// When links were last read.
     looked: Option<Instant>,
 }
 
@@ -62,12 +62,12 @@ impl Announcer {
         self.began.elapsed()
     }
 
-    /// Looks at everything at once: the cluster has changed.
+    /// Schedules a reconciliation now, because the cluster has changed.
     pub(crate) fn look_again(&mut self) {
         self.next = Some(Instant::now());
     }
 
-    /// What happens next. Nothing is lost when it is dropped.
+    /// The next event. Safe to cancel.
     pub(crate) async fn next(&mut self) -> Event {
         let next = self.next;
         let tick = async {
@@ -102,7 +102,7 @@ impl Announcer {
         }
     }
 
-    /// Tells the nodes that take over that this one leaves.
+    /// Tells the successors that this node is leaving.
     pub(crate) fn leave(&self) {
         self.send_heartbeat(Heartbeat::Leaving);
     }
@@ -110,12 +110,12 @@ impl Announcer {
     fn send_heartbeat(&self, heartbeat: Heartbeat) {
         let Some((_, socket)) = &self.heartbeats else { return };
         for peer in &self.duties.successors {
-            // Nobody there is no news: the API knows it, too.
+            // An unreachable peer is not an error: its Node's status shows that.
             socket.send(&heartbeat.encode(), SocketAddr::new(peer.address, peer.port)).ok();
         }
     }
 
-    /// Does what there is to do now, and says when to look again.
+    /// Reconciles the announcements, and schedules the next run.
     async fn look(&mut self, cluster: &Cluster) {
         self.next = None;
         if !cluster.is_synced() {
@@ -124,7 +124,7 @@ impl Announcer {
         self.catch_up();
         let now = self.now();
         if !cluster.is_ready(cluster.own()) {
-            // Others wait until it is silent, since it may not know.
+            // Stop announcing and say so: the others wait for this node to fall silent.
             self.leave();
         }
         let duties = Duties::of(cluster, &self.peers, now);
@@ -151,7 +151,7 @@ impl Announcer {
         self.next = Some(Instant::now() + self.pause(now));
     }
 
-    /// How long nothing has to be done, unless something happens.
+    /// The time until the next reconciliation without an event.
     fn pause(&self, now: Time) -> Duration {
         let is_alone = self.duties.successors.is_empty() && self.duties.predecessors.is_empty();
         let due = self.ports.values().filter_map(Port::deadline).min();
@@ -159,8 +159,8 @@ impl Announcer {
         if is_alone { due.min(LOOK) } else { due.min(INTERVAL) }
     }
 
-    /// Takes in what has been said while this process had no time to listen: it must not take
-    /// others for dead because it was late itself.
+    /// Reads the queued heartbeats first, so that this process's own delay does not make peers seem
+    /// dead.
     fn catch_up(&mut self) {
         let now = self.now();
         let mut buffer = [0; 16];
@@ -173,7 +173,7 @@ impl Announcer {
         }
     }
 
-    /// Brings the addresses to the links where they belong.
+    /// Assigns the addresses to their links.
     async fn look_at_links(&mut self, cluster: &Cluster, now: Time) {
         let links = match self.network.ethernet_links().await {
             Ok(links) => links,
@@ -206,7 +206,7 @@ impl Announcer {
         }
     }
 
-    /// Listens for heartbeats where other nodes send them.
+    /// Listens for heartbeats on this node's peer address.
     fn listen(&mut self, own: Option<Peer>, links: &[EthernetLink]) {
         if self.heartbeats.as_ref().map(|(peer, _)| *peer) == own {
             return;
@@ -225,7 +225,7 @@ async fn hear(socket: Option<&(Peer, NearSocket)>) -> (IpAddr, Heartbeat) {
     let Some((_, socket)) = socket else { return std::future::pending().await };
     let mut buffer = [0; 16];
     loop {
-        // Errors are about datagrams that were sent.
+        // An error refers to a datagram that was sent earlier.
         if let Ok((length, from)) = socket.receive(&mut buffer).await
             && let Some(heartbeat) = Heartbeat::decode(&buffer[..length])
         {
@@ -234,7 +234,7 @@ async fn hear(socket: Option<&(Peer, NearSocket)>) -> (IpAddr, Heartbeat) {
     }
 }
 
-/// The link where an address is a neighbour's, or else the one with the node's own address.
+/// The link whose subnet has an address, or else the link with the node's own address.
 fn home<'a>(
     links: &'a [EthernetLink],
     own: &[IpAddr],

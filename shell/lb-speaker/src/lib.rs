@@ -28,7 +28,7 @@ use layer2::Announcer;
 pub use virtual_ip::{VirtualIp, VirtualIpError};
 
 const NODES: Resource = Resource::new("v1", "nodes");
-/// Watch items waiting.
+/// The capacity of the queue of watch events.
 const MAX_ITEMS: usize = 1024;
 
 /// The speaker's configuration.
@@ -40,7 +40,7 @@ pub struct AnnounceConfig {
     pub pod_routers: PodRouters,
 }
 
-/// How much more of the processor its thread gets than others, as `nice` has it.
+/// The `nice` value of its thread.
 const PRIORITY: i32 = -10;
 
 /// Why the speaker cannot start.
@@ -64,11 +64,11 @@ impl fmt::Display for AnnounceError {
     }
 }
 
-/// What the API says, from watches of what has to be known by now.
+/// The watches of the resources that the cluster view needs so far.
 struct Watches {
     cluster: Cluster,
     informers: Informers,
-    /// Where the client works.
+    /// The runtime that the client runs on.
     runtime: Handle,
     send: mpsc::Sender<(Resource, Change)>,
     items: mpsc::Receiver<(Resource, Change)>,
@@ -84,7 +84,7 @@ impl Watches {
         Self { cluster, informers, runtime, send, items, watched, subscriptions }
     }
 
-    /// Waits for changes, and takes them in.
+    /// Waits for watch events and applies them.
     async fn changed(&mut self) {
         for resource in self.cluster.resources() {
             if self.watched.insert(resource) {
@@ -106,7 +106,7 @@ impl Watches {
     }
 }
 
-/// Waits until everybody is to finish.
+/// Waits for the shutdown signal.
 async fn drained(drain: &mut watch::Receiver<bool>) {
     drain.wait_for(|drain| *drain).await.ok();
 }
@@ -131,13 +131,13 @@ pub async fn run(
     let (send, done) = oneshot::channel();
     let thread = std::thread::Builder::new().name("announce".into());
     let thread = thread.spawn(move || {
-        // Of this thread only. Without the right to it the node works as well.
+        // It applies to this thread only, and is optional.
         rustix::process::setpriority_process(None, PRIORITY).ok();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let announced = runtime
             .map_err(AnnounceError::Thread)
             .and_then(|runtime| runtime.block_on(announce(watches, config.pod_routers, drain)));
-        // Nobody waits any more when the caller was dropped.
+        // The caller may have been cancelled.
         send.send(announced).ok();
     });
     thread.map_err(AnnounceError::Thread)?;

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tracing::warn;
 
-/// A frame, and the link that it came in by.
+/// A frame, and the index of its input link.
 pub(crate) type Frame = (u32, Vec<u8>);
 
 /// A socket, and the task that reads it.
@@ -35,13 +35,13 @@ impl Reader {
         Ok(Self { socket, task })
     }
 
-    /// Whether it still reads: not when its link went down.
+    /// Whether the task still runs. It ends when its link goes down.
     fn works(&mut self) -> bool {
         self.task.try_join_next().is_none() && !self.task.is_empty()
     }
 }
 
-/// The groups at which neighbours ask for IPv6 addresses. Links pass on only what was joined.
+/// The joined solicited-node multicast groups. A link delivers solicitations only for those.
 struct Groups {
     socket: UdpSocket,
     joined: BTreeSet<Ipv6Addr>,
@@ -50,7 +50,7 @@ struct Groups {
 impl Groups {
     fn set(&mut self, link: u32, wanted: &BTreeSet<Ipv6Addr>) -> io::Result<()> {
         for group in self.joined.difference(wanted) {
-            // One that is gone already is gone.
+            // The membership may already be gone with its link.
             self.socket.leave_multicast_v6(group, link).ok();
         }
         self.joined.retain(|group| wanted.contains(group));
@@ -78,7 +78,7 @@ impl Port {
         Self { link, layer2: Layer2::default(), arp: None, ndp: None, groups: None }
     }
 
-    /// Answers for these addresses from now on, and for no others.
+    /// Sets the addresses that it answers for.
     pub(crate) fn set(
         &mut self,
         addresses: &BTreeSet<IpAddr>,
@@ -124,12 +124,12 @@ impl Port {
         }
     }
 
-    /// When there is something to announce next.
+    /// The time of the next announcement.
     pub(crate) fn deadline(&self) -> Option<Time> {
         self.layer2.deadline()
     }
 
-    /// Announces what is due.
+    /// Sends the announcements that are due.
     pub(crate) fn announce(&mut self, now: Time) {
         for address in self.layer2.due(now) {
             for frame in Layer2::announcements(address, self.link.mac) {

@@ -12,10 +12,10 @@ use tracing::{info, warn};
 
 use crate::port::{Frame, Port};
 
-/// Frames waiting to be answered.
+/// The capacity of the queue of received frames.
 const MAX_FRAMES: usize = 16;
-/// So many seconds after it was last renewed, the kernel takes it away: a process that was killed,
-/// or that hangs, does not keep it from the next one.
+/// The address's lifetime in seconds. The kernel removes it unless it is renewed, so a killed or
+/// hung process does not keep it.
 const LASTS: u32 = 2;
 
 /// Why a machine cannot hold a virtual IP.
@@ -53,11 +53,11 @@ impl fmt::Display for VirtualIpError {
 pub struct VirtualIp {
     address: IpAddr,
     network: Network,
-    /// Where it is, while it is here.
+    /// Its link, while this node holds it.
     port: Option<Port>,
     frames: (mpsc::Sender<Frame>, mpsc::Receiver<Frame>),
     began: Instant,
-    /// Why it is not here though it should be.
+    /// The last error in assigning it.
     trouble: String,
 }
 

@@ -49,14 +49,16 @@ pub fn read(volume: &Path, path: &str, max: u64) -> std::io::Result<String> {
         let why = format!("not a regular file of at most {max} bytes");
         return Err(std::io::Error::new(std::io::ErrorKind::InvalidData, why));
     }
-    // Opened only now: a container may have put a device there.
+    // Opened for reading only after the type check, because a container may have put a device
+    // there.
     let file = std::fs::File::open(format!("/proc/self/fd/{}", found.as_raw_fd()))?;
     let mut text = String::new();
     std::io::Read::read_to_string(&mut std::io::Read::take(file, max), &mut text)?;
     Ok(text)
 }
 
-/// How often the kernel is asked to resolve a path while the machine renames and mounts.
+/// The number of attempts to resolve a path while concurrent renames and mounts make the kernel
+/// fail it.
 const MAX_ASKED: usize = 1_000;
 
 fn root(volume: &Path) -> Result<OwnedFd, Errno> {
@@ -112,7 +114,7 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::{PermissionsExt, symlink};
 
-    /// A volume beside a folder that its paths must not reach.
+    /// A volume beside a directory that its paths must not reach.
     fn volume() -> (tempfile::TempDir, std::path::PathBuf) {
         let dir = tempfile::tempdir().expect("a folder");
         let volume = dir.path().join("volume");

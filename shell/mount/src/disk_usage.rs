@@ -9,9 +9,9 @@ use rustix::io::Errno;
 
 use crate::walk::{self, Passes, Walk};
 
-/// Most hard links that are remembered while measuring.
+/// The maximum number of hard links tracked while measuring.
 const MAX_LINKS: usize = 1_000_000;
-/// How often it is tried while folders are moved.
+/// The number of attempts while directories are being moved.
 const MAX_TRIES: usize = 3;
 
 /// The disk usage of a directory.
@@ -24,7 +24,7 @@ pub struct DiskUsage {
 }
 
 impl DiskUsage {
-    /// More than any limit.
+    /// A usage above any limit.
     const BOUNDLESS: DiskUsage = DiskUsage { bytes: i64::MAX, inodes: i64::MAX };
 
     fn add(&mut self, file: &Stat) {
@@ -108,7 +108,7 @@ mod tests {
         let DiskUsage { bytes: taken, inodes } = disk_usage(&inside).expect("measured");
         assert!((1 << 16..1 << 17).contains(&taken), "{taken}");
         assert_eq!(inodes, 3, "a folder, a file with two names, and a link");
-        // Deeper than any path may be long, as a container can make it.
+        // Deeper than the path length limit, as a container can make it.
         let (deep, flags) = (make_deep(&inside, 5_000), OFlags::CREATE | OFlags::WRONLY);
         let file = rustix::fs::openat(deep, "file", flags, Mode::RWXU).expect("a file");
         fs::File::from(file).write_all(&[1; 1 << 20]).expect("written");

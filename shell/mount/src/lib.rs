@@ -36,7 +36,7 @@ pub fn unmount_below(dir: &Path) -> io::Result<()> {
     ours.reverse();
     ours.iter().try_for_each(|point| {
         match rustix::mount::unmount(point, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW) {
-            // Somebody else has unmounted it meanwhile.
+            // It was unmounted concurrently.
             Err(Errno::INVAL | Errno::NOENT) => Ok(()),
             done => Ok(done?),
         }

@@ -15,7 +15,7 @@ use rustix::io::Errno;
 
 use crate::walk::{Passes, Walk};
 
-/// What is made in such a folder belongs to the group, too (the set-group-id bit).
+/// The set-group-ID bit, so that new files inherit the group, and search permission.
 const FOLDER_MODE: u32 = 0o2110;
 
 /// Sets a directory's group, and grants at least these file permissions.
@@ -59,7 +59,7 @@ pub fn relabel_all(path: &Path, context: &str) -> io::Result<()> {
     }
 }
 
-/// Changes a folder and all in it; the change says what a file is.
+/// Applies `change` to a directory and everything in it. `change` returns the file's type.
 fn change_all(top: OwnedFd, change: impl Fn(&OwnedFd) -> io::Result<FileType>) -> io::Result<()> {
     let mut walk = Walk::new(top.try_clone()?, Passes::One)?;
     while let Some(entry) = walk.next()? {
@@ -78,24 +78,25 @@ fn change_all(top: OwnedFd, change: impl Fn(&OwnedFd) -> io::Result<FileType>) -
     change(&top).map(drop)
 }
 
-/// The path of a volume is the node's; it may be a link.
+/// A volume's own path is trusted, and may be a symlink.
 fn open_top(path: &Path) -> Result<OwnedFd, Errno> {
     rustix::fs::openat(CWD, path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
 }
 
-/// Gives one file or folder to a group; what it is.
+/// Changes one file's group and mode, and returns its type.
 fn give(file: &OwnedFd, group: u32, files: u32) -> io::Result<FileType> {
     let group = Some(Gid::from_raw(group));
     rustix::fs::chownat(file, c"", None, group, AtFlags::EMPTY_PATH)?;
     let found = rustix::fs::fstat(file)?;
     let kind = FileType::from_raw_mode(found.st_mode);
     let more = match kind {
-        // It has no permissions of its own.
+        // A symlink has no mode.
         FileType::Symlink => return Ok(kind),
         FileType::Directory => files | FOLDER_MODE,
         _ => files,
     };
-    // fchmod refuses descriptors that are for no reading; this name is the descriptor, not a path.
+    // fchmod refuses `O_PATH` descriptors. This name refers to the descriptor, so no path is
+    // resolved.
     let own = format!("/proc/self/fd/{}", file.as_raw_fd());
     std::fs::set_permissions(own, Permissions::from_mode(found.st_mode & 0o7777 | more))?;
     Ok(kind)

@@ -26,7 +26,7 @@ struct Attributes {
     padding: [u8; 8],
 }
 
-/// `struct if_dqblk`: sizes in KiB, but what is used in bytes.
+/// `struct if_dqblk`. Limits are in KiB, and the usage is in bytes.
 #[repr(C)]
 #[derive(Clone, Copy, Default)]
 struct Quota {
@@ -48,7 +48,7 @@ const GET_QUOTA: libc::c_uint = 0x80_0007 << 8 | 2;
 const SET_QUOTA: libc::c_uint = 0x80_0008 << 8 | 2;
 /// `QIF_BLIMITS`.
 const SIZES: u32 = 1;
-/// Where the kubelet's projects begin, too: people give theirs small numbers.
+/// The first project id, as in upstream's kubelet. Administrators use small ones.
 const FIRST_PROJECT: u32 = 0x10_0000;
 
 /// Limits a directory to `bytes`, if its file system supports project quotas. A directory that was
@@ -101,7 +101,7 @@ fn is_unsupported(error: &io::Error) -> bool {
     Errno::from_io_error(error).is_some_and(|error| known.contains(&error))
 }
 
-/// A folder's project, if it has not just that of the folder where it is.
+/// A directory's project, unless it is inherited from its parent.
 fn own_project(path: &Path, folder: &File) -> io::Result<Option<u32>> {
     let project = attributes(folder)?.project;
     let above = File::open(path.parent().unwrap_or(path))?;
@@ -109,7 +109,7 @@ fn own_project(path: &Path, folder: &File) -> io::Result<Option<u32>> {
     Ok(is_own.then_some(project))
 }
 
-/// Gives a folder a project that nobody has.
+/// Assigns an unused project to a directory.
 fn give_project(folder: &File) -> io::Result<u32> {
     static CHOICE: Mutex<()> = Mutex::new(());
     let _alone = lock(&CHOICE);

@@ -33,8 +33,8 @@ pub fn remove_dir_all_at(parent: impl AsFd, path: &Path) -> io::Result<()> {
     }
 }
 
-/// Removes all in a folder. What lies too deep for one walk is removed first, and the rest when
-/// this is called again.
+/// Removes a directory's contents. If they are too deep for one walk, the deepest part is removed,
+/// and the caller must repeat.
 fn remove_contents(folder: OwnedFd) -> Result<(), Errno> {
     let mut walk = Walk::new(folder, Passes::UntilNoneIsEntered)?;
     while let Some(entry) = walk.next()? {
@@ -48,10 +48,10 @@ fn remove_contents(folder: OwnedFd) -> Result<(), Errno> {
     Ok(())
 }
 
-/// Goes on with what is in a folder.
+/// Descends into a directory.
 fn enter(walk: &mut Walk, name: &CStr) -> Result<(), Errno> {
     match walk.subfolder(name).and_then(|folder| walk.enter(folder)) {
-        // The kernel removes it if this has been its turn before.
+        // At the depth limit. The directory is empty if an earlier walk has handled it.
         Err(Errno::NAMETOOLONG) => match remove_dir(walk, name) {
             Err(Errno::NOTEMPTY | Errno::EXIST) => {
                 *walk = Walk::new(walk.subfolder(name)?, Passes::UntilNoneIsEntered)?;
@@ -68,8 +68,8 @@ fn remove_dir(walk: &Walk, name: &CStr) -> Result<(), Errno> {
     rustix::fs::unlinkat(walk.here()?, name, AtFlags::REMOVEDIR)
 }
 
-/// Removes a file, or a folder that is empty. It is not even tried with a folder that nobody has
-/// emptied: the kernel goes through all that it knows below first, which takes time for each level.
+/// Removes a file or an empty directory. A directory is not tried before it was emptied, because
+/// the kernel first scans all cached entries below it, at every level.
 fn remove(walk: &Walk, name: &CStr) -> Result<(), Errno> {
     match rustix::fs::unlinkat(walk.here()?, name, AtFlags::empty()) {
         Err(Errno::ISDIR) if walk.pass() == Pass::First => Err(Errno::NOTEMPTY),
@@ -84,7 +84,7 @@ mod tests {
     use crate::walk::tests::{in_memory, make_deep};
     use std::fs;
 
-    /// Runs on a stack that is small for a test, to be quick; calls for each level overflow it.
+    /// Runs on a small stack, which one call per level would overflow even in a quick test.
     fn on_a_small_stack(work: impl FnOnce() + Send + 'static) {
         let thread = std::thread::Builder::new().stack_size(256 * 1024);
         thread.spawn(work).expect("a thread").join().expect("it ended well");
@@ -100,8 +100,8 @@ mod tests {
         for number in 0..2_000 {
             fs::create_dir_all(tree.join(format!("wide/{number}/more"))).expect("made");
         }
-        // More than one walk takes.
-        // While somebody holds it open, the kernel takes long to remove what is above.
+        // Deeper than one walk. No descriptor stays open, which would slow down the removal of its
+        // ancestors.
         rustix::fs::symlinkat(&outside, make_deep(&tree, 15_000), "link").expect("linked");
         rustix::fs::symlinkat(&outside, walk::open(CWD, &tree).expect("open"), "link")
             .expect("linked");

@@ -12,18 +12,18 @@ use std::path::Path;
 use rustix::fs::{Dir, DirEntry, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 
-/// Folders that stay open while their subfolders are visited.
+/// The number of directories that stay open while their subdirectories are visited.
 const MAX_OPEN: usize = 32;
-/// How deep a walk goes.
+/// The maximum depth of a walk.
 const MAX_DEPTH: usize = if cfg!(test) { 6_000 } else { 200_000 };
 
 const FOLDER: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// How often a folder is read.
+/// How often a directory is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Passes {
     One,
-    /// Again after its subfolders have been visited, so that they can be removed then.
+    /// Again after its subdirectories have been visited, so that they can be removed.
     UntilNoneIsEntered,
 }
 
@@ -33,7 +33,7 @@ pub(crate) enum Pass {
     Later,
 }
 
-/// A folder that is found again.
+/// An ancestor directory that was closed, and is reopened on the way back.
 struct Closed {
     device: u64,
     inode: u64,
@@ -41,20 +41,20 @@ struct Closed {
     pass: Pass,
 }
 
-/// A position in a tree of folders. Links are not followed, and other mounts are not entered.
+/// A position in a directory tree. It follows no symlinks, and crosses no mounts.
 pub(crate) struct Walk {
     open: Vec<Dir>,
     closed: Vec<Closed>,
     here: Dir,
-    /// Where the next entry is.
+    /// The offset of the next entry.
     next: i64,
-    /// Whether a subfolder was entered in this pass over the folder.
+    /// Whether a subdirectory was entered in this pass.
     entered: bool,
     pass: Pass,
     passes: Passes,
 }
 
-/// Opens the folder that a walk begins at.
+/// Opens the root of a walk.
 pub(crate) fn open(parent: impl AsFd, path: &Path) -> Result<OwnedFd, Errno> {
     rustix::fs::openat(parent, path, FOLDER, Mode::empty())
 }
@@ -65,12 +65,12 @@ impl Walk {
         Ok(Walk { open, closed, here, next: 0, entered: false, pass: Pass::First, passes })
     }
 
-    /// The folder whose entries are read.
+    /// The current directory.
     pub(crate) fn here(&self) -> Result<BorrowedFd<'_>, Errno> {
         self.here.fd()
     }
 
-    /// Which pass over that folder this is.
+    /// The current pass over that directory.
     pub(crate) fn pass(&self) -> Pass {
         self.pass
     }
@@ -89,7 +89,7 @@ impl Walk {
                     }
                 }
                 None if self.entered && self.passes == Passes::UntilNoneIsEntered => {
-                    // Opened anew: on ext4, one that was read and rewound may seem to be empty.
+                    // Reopen it: on ext4, a directory that was read and rewound may appear empty.
                     self.here = Dir::new(open(self.here()?, Path::new("."))?)?;
                     (self.entered, self.pass) = (false, Pass::Later);
                 }
@@ -99,7 +99,7 @@ impl Walk {
         }
     }
 
-    /// Opens a subfolder of the folder that is read.
+    /// Opens a subdirectory of the current directory.
     pub(crate) fn subfolder(&self, name: &CStr) -> Result<OwnedFd, Errno> {
         let limit = ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
         rustix::fs::openat2(self.here()?, name, FOLDER, Mode::empty(), limit)
@@ -124,7 +124,7 @@ impl Walk {
         Ok(())
     }
 
-    /// Goes back to the folder above; false at the top.
+    /// Returns to the parent directory; false at the root.
     fn leave(&mut self) -> Result<bool, Errno> {
         let Some(above) = self.closed.pop() else { return Ok(false) };
         self.here = match self.open.pop_if(|_| self.closed.len() < MAX_OPEN) {
@@ -152,12 +152,13 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// A folder in memory: elsewhere it takes minutes to remove so many.
+    /// A directory on tmpfs. On a disk, removing so many directories takes minutes.
     pub(crate) fn in_memory() -> tempfile::TempDir {
         tempfile::tempdir_in("/dev/shm").expect("a folder")
     }
 
-    /// Makes folders in each other, as a container does by `mkdir` and `chdir`; the innermost.
+    /// Creates nested directories, as a container can with `mkdir` and `chdir`. Returns the
+    /// innermost.
     pub(crate) fn make_deep(top: &Path, depth: usize) -> OwnedFd {
         let mut at = open(CWD, top).expect("opened");
         for _ in 0..depth {

@@ -63,9 +63,9 @@ impl Network {
         up(&self.host, link).await
     }
 
-    /// Lets a frame leave by the port that it came in by. Where packet rules hold for bridges
-    /// (`net.bridge.bridge-nf-call-iptables`), a Pod that asks for a node port of the first node is
-    /// sent on within the bridge, and the endpoint may be on the Pod's own node.
+    /// Enables hairpin mode on a bridge port. With `net.bridge.bridge-nf-call-iptables`, a Pod's
+    /// connection to a node port of the first node is forwarded within the bridge, and its endpoint
+    /// may be on the Pod's own node.
     pub(crate) async fn reflect(&self, port: u32, link: &str) -> Result<(), NetError> {
         let hairpin = LinkBridgePort::new(port).hairpin(true).build();
         let set = self.host.link().set_port(hairpin).execute().await;

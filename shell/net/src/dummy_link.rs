@@ -24,7 +24,7 @@ impl Network {
         self.manage_bridge(link, LinkSpec { addresses, ..LinkSpec::default() }).await
     }
 
-    /// Takes away the addresses of an earlier life.
+    /// Removes the addresses that an earlier run left.
     async fn drop_addresses(&self, index: u32, kept: &[IpAddr]) -> Result<(), NetError> {
         let mut found = self.host.address().get().set_link_index_filter(index).execute();
         while let Some(message) = found.try_next().await.map_err(during("list addresses"))? {

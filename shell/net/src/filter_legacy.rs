@@ -50,7 +50,7 @@ fn get(socket: &Socket, family: Family, option: libc::c_int, buffer: &mut [u8]) 
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Bytes that change when a rule is added or removed, or a policy is set; empty without a table.
+/// A fingerprint that changes with any rule or policy; empty without a table.
 pub(crate) fn fingerprint(family: Family) -> io::Result<Vec<u8>> {
     if !exists(family) {
         return Ok(Vec::new());
@@ -93,7 +93,7 @@ fn run(family: Family, args: &[&str]) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&done.stdout).into_owned())
 }
 
-/// Edits one chain; whether it had to. Blocks.
+/// Edits one chain, and returns whether it changed. Blocks.
 pub(crate) fn edit(
     (family, chain): (Family, FilterChain),
     links: &str,
@@ -111,7 +111,7 @@ pub(crate) fn edit(
     };
     for edit in &edits {
         match *edit {
-            // By its text: a position may be another program's rule by now.
+            // Delete by text, because another program may have shifted the positions.
             FilterEdit::Delete(at) => match rules[at].own() {
                 Some(accept) => change(&["-D", name], accept)?,
                 None => continue,

@@ -25,7 +25,8 @@ pub(crate) fn protocol(family: Family) -> u8 {
     if family == Family::V4 { 2 } else { 10 }
 }
 
-/// Edits one chain; whether it had to. Nothing is written if the ruleset changed since it was read.
+/// Edits one chain, and returns whether it changed. Nothing is written if the ruleset has changed
+/// since it was read.
 pub(crate) fn edit(
     socket: &mut Socket,
     (family, chain): (Family, FilterChain),

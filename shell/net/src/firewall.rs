@@ -24,11 +24,11 @@ const NEW_CHAIN: u16 = SUBSYSTEM << 8 | 3;
 /// The host's firewall, as far as it concerns one instance's links.
 #[derive(Clone, Debug)]
 pub struct HostFirewall {
-    /// What the names of the links begin with.
+    /// The name prefix of the Pods' links.
     links: String,
 }
 
-/// What one pass over the firewall did, and what stands in Pods' way.
+/// The result of one pass over the firewall: the edits, and whatever still blocks Pod traffic.
 #[derive(Default)]
 struct Pass {
     edited: Vec<String>,
@@ -103,7 +103,7 @@ impl HostFirewall {
         found
     }
 
-    /// Adds the rules where they are missing; whether some were, and warnings for the Node.
+    /// Adds the missing rules. Returns whether it added any, and warnings for the Node.
     fn admit(&self) -> (bool, BTreeSet<String>) {
         let (pass, links) = (self.edit(Presence::Present), &self.links);
         for chain in &pass.edited {

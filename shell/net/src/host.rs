@@ -17,9 +17,9 @@ use tracing::warn;
 
 use crate::links::KeptLink;
 
-/// How often state is compared although no notification asked for it.
+/// The interval of comparisons without a notification.
 const DEFAULT_RESYNC_PERIOD: Duration = Duration::from_secs(30);
-/// Notices waiting to become Events.
+/// The maximum number of notices waiting to become Events.
 const MAX_NOTICES: usize = 256;
 
 /// Something about the node's network that an administrator should know.
@@ -88,7 +88,7 @@ impl HostNetwork {
     /// Logs a warning and has it recorded as an Event on the Node.
     pub fn warn(&self, reason: &'static str, message: String) {
         warn!("{message}");
-        // Without a receiver the log line is all there is.
+        // Without a receiver, only the log line remains.
         self.notices.send(Notice { reason, message }).ok();
     }
 

@@ -57,7 +57,7 @@ impl fmt::Display for Subnet {
 }
 
 impl Subnet {
-    /// How many addresses may be given out, bounded.
+    /// The number of allocatable addresses, capped at 65,536.
     fn size(&self) -> u32 {
         let bits = if self.base.is_ipv4() { 32 } else { 128 } - self.prefix;
         1_u32.checked_shl(u32::from(bits.min(16))).unwrap_or(1 << 16)
@@ -75,7 +75,7 @@ impl Subnet {
 #[derive(Debug)]
 pub struct Pool {
     dir: PathBuf,
-    /// One of each family at most, with the place of the address that was given last.
+    /// At most one subnet per family, with the offset of the last allocated address.
     subnets: Vec<(Subnet, u32)>,
     used: BTreeMap<IpAddr, String>,
 }
@@ -93,7 +93,7 @@ impl Pool {
             let entry = entry.map_err(io)?;
             if let Ok(address) = entry.file_name().to_string_lossy().parse() {
                 match fs::read_to_string(entry.path()) {
-                    // A crash or a power cut came before the owner was written: no Pod has it.
+                    // A crash came before the owner was written, so no Pod has this address.
                     Ok(owner) if owner.is_empty() => fs::remove_file(entry.path()).map_err(io)?,
                     owner => drop(used.insert(address, owner.unwrap_or_default())),
                 }

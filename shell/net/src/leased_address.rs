@@ -30,7 +30,8 @@ impl Network {
     pub async fn take_back(&self, address: IpAddr) -> Result<(), NetError> {
         let mut found = self.host.address().get().set_address_filter(address).execute();
         while let Some(message) = found.try_next().await.map_err(during("list addresses"))? {
-            // Nobody is to send from it: so it is with no other address that a machine goes by.
+            // Only our own leased addresses are deprecated, so that they are never used as a
+            // source.
             if message.header.flags.contains(AddressHeaderFlags::Deprecated) {
                 let gone = self.host.address().del(message).execute().await;
                 gone.map_err(during(format!("remove address {address}")))?;

@@ -28,7 +28,7 @@ const IPV6_METRIC: u32 = 1024;
 /// What to do when a link is gone.
 #[derive(Clone, Debug, Default)]
 pub(crate) enum Origin {
-    /// Forget it: it is somebody else's, or its owner recreates it.
+    /// Forget it: it belongs to another program, or its owner recreates it.
     #[default]
     Other,
     /// Recreate it as a bridge.
@@ -93,7 +93,7 @@ pub(crate) fn host_prefix(address: IpAddr) -> u8 {
     if address.is_ipv4() { 32 } else { 128 }
 }
 
-/// A link's name, the index of its bridge, and the state that the link message has.
+/// Parses a link message: its name, the index of its bridge, and its state.
 pub(crate) fn read_link(link: &LinkMessage) -> (String, Option<u32>, LinkState) {
     let (index, up) = (link.header.index, link.header.flags.contains(LinkFlags::Up));
     let (mut name, mut bridge) = (String::new(), None);
@@ -110,7 +110,7 @@ pub(crate) fn read_link(link: &LinkMessage) -> (String, Option<u32>, LinkState) 
     (name, bridge, state)
 }
 
-/// The destination and link of a route in the place where a Pod's would be.
+/// The destination and link of a route that could conflict with a Pod's host route.
 fn host_route(route: &RouteMessage) -> Option<(IpAddr, u32)> {
     let (mut destination, mut link, mut metric) = (None, None, 0);
     for attribute in &route.attributes {
@@ -270,7 +270,7 @@ impl Network {
         self.host.link().add(bridge).execute().await.map_err(during(format!("create link {name}")))
     }
 
-    /// Repairs one link; what had to be restored.
+    /// Repairs one link, and returns a description of the repair, if any.
     async fn repair(
         &self,
         (name, link): (&str, &KeptLink),
@@ -282,7 +282,7 @@ impl Network {
             let changes: Vec<String> = changes.iter().map(ToString::to_string).collect();
             return Ok((!changes.is_empty()).then(|| format!("{name} ({})", changes.join(", "))));
         }
-        // A dump can miss a link while others come and go.
+        // A dump can miss a link while others are added or removed.
         if find(&self.host, name).await?.is_some() {
             return Ok(None);
         }
@@ -378,7 +378,7 @@ impl Network {
     }
 }
 
-/// What one comparison found.
+/// The result of one comparison.
 #[derive(Default)]
 struct Outcome {
     restored: Vec<String>,

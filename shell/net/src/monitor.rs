@@ -49,7 +49,7 @@ impl Subscription {
         fd.map(Self).map_err(errno).map_err(NetfilterError::Socket)
     }
 
-    /// Reads all that has arrived. `each` is told whether anything was lost so far.
+    /// Reads all queued notifications. `each` also gets whether any were lost so far.
     pub(crate) fn drain(&self, mut each: impl FnMut(&Message<'_>, Delivery)) -> Delivery {
         let (mut buffer, mut delivery) = ([0; 16 << 10], Delivery::Complete);
         loop {
@@ -105,7 +105,7 @@ impl Backoff {
     }
 }
 
-/// A notification, as far as it takes to decide whether it matters.
+/// The parts of a notification that decide whether it is relevant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum KernelChange {
     Link,
@@ -187,12 +187,12 @@ impl Monitor {
         }
     }
 
-    /// Something had to be repaired.
+    /// Records a repair, for the back-off.
     pub(crate) fn count_repair(&mut self) {
         self.backoff.count_repair();
     }
 
-    /// A repair failed and is to be tried again.
+    /// Schedules a retry after a failed repair.
     pub(crate) fn retry(&mut self) {
         self.due = self.due.min(Instant::now() + Backoff::LONGEST);
     }

@@ -9,7 +9,7 @@ use std::process::{Child, Command};
 use nix::mount::MsFlags;
 use nix::sched::CloneFlags;
 
-/// The file system that namespaces are of, as `statfs` tells it.
+/// `NSFS_MAGIC`, as `statfs` reports it.
 const NSFS: i64 = 0x6e73_6673;
 
 /// A network namespace with a name in the file system.
@@ -38,7 +38,7 @@ impl Namespace {
 
     fn make(&self) -> io::Result<()> {
         let path = self.path.clone();
-        // A thread of its own has a namespace of its own.
+        // `unshare` affects only the calling thread.
         on_thread(move || {
             nix::sched::unshare(CloneFlags::CLONE_NEWNET)?;
             let own = Path::new("/proc/thread-self/ns/net");
@@ -95,7 +95,7 @@ pub fn inside<R: Send>(space: &File, job: impl FnOnce() -> R + Send) -> io::Resu
     done.map_err(|_| io::Error::other("a thread panicked"))?
 }
 
-/// A thread that has entered a namespace is of no use to anybody else.
+/// Runs a job on a new thread, which is discarded because it may have entered a namespace.
 fn on_thread<R: Send + 'static>(
     job: impl FnOnce() -> io::Result<R> + Send + 'static,
 ) -> io::Result<R> {

@@ -13,12 +13,12 @@ use rustix::net::{
     netlink, recv, send, socket_with, sockopt,
 };
 
-/// Length of a message's header, and of netfilter's own behind it.
+/// The lengths of the netlink header and of the netfilter header after it.
 const HEADER: usize = 16;
 const FAMILY_HEADER: usize = 4;
-/// Room for the answers of one request.
+/// The socket's receive buffer, for all responses to one request.
 const ANSWERS: usize = 4 << 20;
-/// Room for one of them: a refusal repeats the message.
+/// The buffer for one response. An error response includes the request.
 const ANSWER: usize = 128 << 10;
 
 const F_REQUEST: u16 = 1;
@@ -204,7 +204,7 @@ pub(crate) struct Message<'a> {
     sequence: u32,
     /// In a notification, the port of the socket whose request caused it.
     pub(crate) port: u32,
-    /// What follows the header.
+    /// The payload after the header.
     pub(crate) body: &'a [u8],
 }
 
@@ -306,7 +306,7 @@ impl Socket {
         }
     }
 
-    /// Reads until something is answered; false when there is nothing more.
+    /// Reads until a response arrives; false if there is nothing more.
     fn receive(
         &self,
         buffer: &mut [u8],

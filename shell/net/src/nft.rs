@@ -13,9 +13,9 @@ use crate::table_watch::{TableWatch, Transaction};
 pub(crate) const SUBSYSTEM: u16 = 10;
 /// `NFPROTO_INET`: both families in one table.
 pub(crate) const INET: u8 = 1;
-/// Elements of one message stay below what an attribute's length can say.
+/// The maximum size of a message's element list, which must fit an attribute's 16-bit length.
 const MAX_LIST: usize = 60 << 10;
-/// Clients that are remembered at the same time, in each family.
+/// The maximum number of session affinity entries per family.
 const MAX_CLIENTS: u32 = 1 << 18;
 
 const NEW_TABLE: u16 = 0;
@@ -31,14 +31,14 @@ const SET_MAP: u32 = 8;
 const SET_TIMEOUT: u32 = 0x10;
 const SET_EVAL: u32 = 0x20;
 const SET_CONCAT: u32 = 0x80;
-/// What `nft` keeps with a set for itself: data's byte order (1), in four bytes, the host's (1).
+/// The set's user data for `nft`: type 1 (data byte order), length 4, value 1 (host order).
 const DATA_IN_HOST_ORDER: [u8; 6] = {
     let host = 1_u32.to_ne_bytes();
     [1, 4, host[0], host[1], host[2], host[3]]
 };
 const VERDICT_TYPE: u32 = 0xffff_ff00;
 
-/// The first register of four bytes.
+/// `NFT_REG32_00`.
 const R0: u32 = 8;
 const VERDICT_REGISTER: u32 = 0;
 
@@ -141,7 +141,7 @@ struct Batch<'a> {
     sets: u32,
 }
 
-/// Flags and number of an `nft` type; its own numbers for the types, so that it can list tables.
+/// Encodes a key type with `nft`'s own type numbers, so that `nft` can list the table.
 fn type_number(fields: &[Field]) -> u32 {
     fields.iter().fold(0, |number, field| {
         number << 6
@@ -219,7 +219,7 @@ impl Batch<'_> {
         self.elements(NEW_ELEMENTS, F_CREATE, &delta.add);
     }
 
-    /// Elements, those of one set next to each other in as few messages as hold them.
+    /// Encodes elements, packing those of one set into as few messages as possible.
     fn elements(&mut self, kind: u16, flags: u16, elements: &[Element]) {
         let mut rest = elements.iter().peekable();
         while let Some((first, _)) = rest.peek() {
@@ -316,7 +316,7 @@ fn meta(out: &mut Messages, key: u32, to: u32) {
     });
 }
 
-/// What a packet has becomes the first register's content.
+/// Sets a packet's meta key from the first register.
 fn set_meta(out: &mut Messages, key: u32) {
     expression(out, "meta", |out| {
         out.number(2, key);
@@ -374,12 +374,12 @@ fn bitwise(out: &mut Messages, at: u32, mask: &[u8], xor: &[u8]) {
     });
 }
 
-/// Loads a key into registers from `at` on; the register behind it.
+/// Loads a key into the registers from `at` on, and returns the next free register.
 fn load(out: &mut Messages, key: &[Load], mut at: u32) -> u32 {
     for one in key {
         match one {
             Load::Address(family, side) => payload(out, address(*family, *side), at),
-            // A constant would do, but `nft` knows no type for one.
+            // A constant would do, but `nft` cannot infer a type for one.
             Load::AnyAddress(family) => {
                 let nothing = vec![0; one.field().size()];
                 payload(out, address(*family, Side::Destination), at);
@@ -400,7 +400,7 @@ fn load(out: &mut Messages, key: &[Load], mut at: u32) -> u32 {
     at
 }
 
-/// Looks the key at a register up; what is found goes to a register, if there is one.
+/// Looks up the key in register `from`, and stores the result in `to`, if given.
 fn lookup(out: &mut Messages, set: Set, from: u32, to: Option<u32>, sense: Sense) {
     expression(out, "lookup", |out| {
         out.text(1, set);
@@ -412,7 +412,7 @@ fn lookup(out: &mut Messages, set: Set, from: u32, to: Option<u32>, sense: Sense
     });
 }
 
-/// Translates the destination to the address and port at a register.
+/// DNAT to the address and port in register `at`.
 fn translate(out: &mut Messages, family: Family, at: u32) {
     let address = Field::Address(family);
     expression(out, "nat", |out| {
@@ -429,8 +429,8 @@ enum Write {
     Delete = 2,
 }
 
-/// Writes what is noted to a map, under the loaded key. Deleting needs no data, but the kernel
-/// wants every write to a map to name some.
+/// Writes the noted value to a map under the loaded key. A deletion needs no data, but the kernel
+/// requires a data register anyway.
 fn write(out: &mut Messages, how: Write, key: &[Load], set: Set, seconds: Option<u32>) {
     let noted = load(out, key, R0);
     load(out, &[Load::Noted], noted);
@@ -514,7 +514,7 @@ fn put_statement(out: &mut Messages, statement: &Statement) {
     }
 }
 
-/// Any port will do.
+/// The load fails for a packet without a port; the comparison is always true.
 fn has_port(out: &mut Messages) {
     load(out, &[Load::Port], R0);
     compare(out, Compare::AtLeast, &[0; 2]);
@@ -542,7 +542,7 @@ fn connection_key(out: &mut Messages, key: u32) {
     });
 }
 
-/// Some of the bits of a connection's state (0) or status (2) are set.
+/// Matches if any of these bits of the connection's state (0) or status (2) is set.
 fn connection(out: &mut Messages, key: u32, bits: u32) {
     connection_key(out, key);
     bitwise(out, R0, &bits.to_ne_bytes(), &[0; 4]);
@@ -555,13 +555,13 @@ fn local(out: &mut Messages, side: Side) {
     compare(out, Compare::Equal, &2_u32.to_ne_bytes());
 }
 
-/// The link by which the source is reached, if that is the one that the packet came in by, is none.
+/// Matches if the source is not routed through the input link (`fib saddr . iif oif 0`).
 fn no_way_back(out: &mut Messages) {
     route(out, 1, 1 | 8);
     compare(out, Compare::Equal, &[0; 4]);
 }
 
-/// What the routes say (`NFTA_FIB_RESULT`) of what `flags` name.
+/// A `fib` lookup with these flags. `result` is the `NFTA_FIB_RESULT`.
 fn route(out: &mut Messages, result: u32, flags: u32) {
     expression(out, "fib", |out| {
         out.number(1, R0);

@@ -21,11 +21,11 @@ use tokio::net::UdpSocket;
 
 use crate::veth::{NetError, Network, during};
 
-/// The longest frame that is of interest: neighbour discovery with a few options.
+/// The capture length: enough for neighbour discovery with a few options.
 const MAX_FRAME: usize = 512;
 /// Servers do not send more unless asked to.
 const MAX_DHCP_FRAME: usize = 1514;
-/// What a neighbour's packet has as its TTL or hop limit (RFC 5082): each router takes one off.
+/// The TTL or hop limit of a packet from a direct neighbour (RFC 5082).
 const NEAR: i32 = 255;
 
 /// An Ethernet link.
@@ -122,8 +122,8 @@ impl Resolution {
         }
     }
 
-    /// What the kernel lets through, as it stands in classic BPF: of IPv6 only solicitations and
-    /// advertisements of neighbours, so that no other packet is copied.
+    /// The socket's classic BPF filter. For IPv6 it passes only neighbour solicitations and
+    /// advertisements, so that no other packet is copied.
     fn filter(self) -> Vec<SockFilter> {
         const LOAD_BYTE: u16 = 0x30;
         const JUMP_IF_EQUAL: u16 = 0x15;
@@ -155,7 +155,7 @@ impl ResolutionSocket {
     /// # Errors
     /// When the kernel refuses, because CAP_NET_RAW or the link is missing.
     pub fn open(link: u32, kind: Resolution) -> io::Result<Self> {
-        // Without a protocol nothing arrives before the filter is there.
+        // With no protocol, nothing is received before the filter is attached.
         let socket = Socket::new(Domain::PACKET, Type::RAW, None)?;
         socket.attach_filter(&kind.filter())?;
         socket.bind(&link_address(link, kind.ether_type()))?;
@@ -218,7 +218,7 @@ impl DhcpSocket {
     /// # Errors
     /// When the link is gone or down.
     pub fn receive(&self, patience: Duration) -> io::Result<Option<Vec<u8>>> {
-        // Zero would be for ever.
+        // A zero timeout would block forever.
         self.0.set_read_timeout(Some(patience.max(Duration::from_millis(1))))?;
         let mut frame = vec![0; MAX_DHCP_FRAME];
         match (&self.0).read(&mut frame) {
@@ -314,8 +314,8 @@ impl NearSocket {
     }
 }
 
-/// What came of sending without waiting. Not by way of tokio, which learns only later that a new
-/// socket has room.
+/// Ignores `WouldBlock` from a non-blocking send. Sends bypass tokio, which learns only later that
+/// a new socket is writable.
 fn sent(result: io::Result<usize>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
@@ -323,7 +323,7 @@ fn sent(result: io::Result<usize>) -> io::Result<()> {
     }
 }
 
-/// Reads a datagram; `None` for one that is no neighbour's.
+/// Reads a datagram; `None` if its TTL shows that it was routed.
 fn read_near(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<Option<(usize, IpAddr)>> {
     let mut parts = [io::IoSliceMut::new(buffer)];
     let mut control = nix::cmsg_space!(libc::c_int);

@@ -23,7 +23,7 @@ use crate::{tunnel, wireguard};
 
 /// The protocol number of our routes (`ip route show proto 107`): `k`.
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(b'k');
-/// Routes of people, which have smaller metrics, come first.
+/// Administrators' routes have lower metrics, and take precedence.
 const FIRST_METRIC: u32 = 1024;
 
 /// The result of a route update.
@@ -70,7 +70,7 @@ impl RouteWatch {
     }
 }
 
-/// The instance's letters as a number.
+/// A route metric derived from the instance's name.
 fn metric(instance: &str) -> u32 {
     FIRST_METRIC + u32::from_str_radix(instance, 36).unwrap_or(0)
 }
@@ -84,7 +84,7 @@ impl Network {
         Ok(self.links_of_ranges().await?.into_iter().map(|(_, range)| range).collect())
     }
 
-    /// The ranges that links lead to, each with the link's index.
+    /// The on-link ranges, each with its link's index.
     pub(crate) async fn links_of_ranges(&self) -> Result<Vec<(u32, Cidr)>, NetError> {
         let mut ranges = Vec::new();
         let mut all = self.host.address().get().execute();
@@ -115,7 +115,7 @@ impl Network {
         let mut done = RoutesChanged::default();
         let present = self.pod_routes(metric, links).await?;
         let present: BTreeSet<PodRoute> = present.into_iter().map(|(route, _)| route).collect();
-        // Each in the place of the one that there was: packets have a way all the while.
+        // Replace routes in place, so that packets are never without one.
         for route in wanted.difference(&present) {
             self.put_route(route, metric, links).await?;
             done.added += 1;
@@ -146,8 +146,8 @@ impl Network {
         Ok(plan.routes.symmetric_difference(&present).copied().collect())
     }
 
-    /// The MTUs of the way out of this machine, for the families of these addresses. The kernel is
-    /// asked for the route to an arbitrary address, so that a VPN's routing rules count.
+    /// The uplink MTUs for the families of these addresses. The kernel is asked for the route to an
+    /// arbitrary address, so that a VPN's routing rules count.
     pub(crate) async fn uplink_mtus(&self, addresses: &[IpAddr]) -> Vec<u32> {
         let mut mtus = Vec::new();
         for address in addresses {
@@ -160,7 +160,7 @@ impl Network {
                     .destination_prefix(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1), bits)
                     .build(),
             };
-            // An error means that the family has no way out.
+            // An error means that the family has no default route.
             let Ok(Some(route)) = self.host.route().get(request).execute().try_next().await else {
                 continue;
             };
@@ -190,7 +190,7 @@ impl Network {
             let route = PodRoute { pods: *pods, way: Way::Unreachable };
             self.put_route(&route, metric, links).await?;
         }
-        // Without their link's index, routes that encrypt are not among those that are found.
+        // Without the WireGuard link's index, its routes are not listed.
         let is_closed = |route: &PodRoute| route.way == Way::Unreachable;
         self.remove_routes(metric, links, is_closed).await.map(drop)
     }
@@ -201,7 +201,7 @@ impl Network {
         added.map_err(during(format!("add the route {route}")))
     }
 
-    /// Removes those that are not to stay; how many.
+    /// Removes the routes that fail `stays`, and returns their number.
     async fn remove_routes(
         &self,
         metric: u32,
@@ -271,7 +271,7 @@ impl Network {
     }
 }
 
-/// The MTU that a route has of its own.
+/// A route's own MTU metric.
 fn route_mtu(route: &RouteMessage) -> Option<u32> {
     let metrics = route.attributes.iter().filter_map(|attribute| match attribute {
         RouteAttribute::Metrics(metrics) => Some(metrics),
@@ -283,7 +283,7 @@ fn route_mtu(route: &RouteMessage) -> Option<u32> {
     })
 }
 
-/// The links by which a route leaves.
+/// The output links of a route.
 fn links_of(route: &RouteMessage) -> impl Iterator<Item = u32> {
     route.attributes.iter().flat_map(|attribute| match attribute {
         RouteAttribute::Oif(link) => vec![*link],
@@ -292,7 +292,7 @@ fn links_of(route: &RouteMessage) -> impl Iterator<Item = u32> {
     })
 }
 
-/// Links that wrap packets for other nodes, by their indexes.
+/// The indexes of the tunnel links to other nodes.
 #[derive(Clone, Copy)]
 struct Links {
     tunnel: Option<u32>,

@@ -40,8 +40,8 @@ pub(crate) struct ChainHeader {
     pub(crate) drops: bool,
 }
 
-/// Asks for objects by names, which are attributes 1, 2, … of the request. What does not exist is
-/// an empty answer.
+/// Gets objects by names, which are attributes 1, 2, … of the request. A missing object gives an
+/// empty result.
 fn get(
     socket: &mut Socket,
     (kind, flags, family): (u16, u16, u8),

@@ -19,7 +19,7 @@ use crate::ruleset::{self, number, text};
 /// `NFT_MSG_NEWGEN`: the last notification of a transaction.
 const NEW_GENERATION: u16 = SUBSYSTEM << 8 | 15;
 
-/// A transaction of the table's owner.
+/// A transaction by the table's owner.
 #[derive(Clone, Copy)]
 pub(crate) enum Transaction<'a> {
     Replace(&'a Delta),
@@ -45,7 +45,7 @@ struct Watch {
 
 #[derive(Debug)]
 enum Expected {
-    /// The owner has yet to write the whole table, and knows it.
+    /// The owner has yet to write the whole table.
     Unknown,
     Absent,
     Present(TableSummary),
@@ -140,7 +140,7 @@ impl Watch {
         Ok(())
     }
 
-    /// When to look again; `None` if the owner has to repair the table now.
+    /// The time of the next check; `None` if the owner must repair the table now.
     fn poll(&self) -> Option<Instant> {
         let state = &mut *lock(&self.state);
         self.receive(state);

@@ -18,7 +18,7 @@ use crate::table_watch::TableWatch;
 use crate::veth::{NetError, Network, during, find, lost};
 use crate::wireguard;
 
-/// What it takes to wrap a packet: IPv6, UDP and VXLAN headers.
+/// The encapsulation overhead: IPv6, UDP and VXLAN headers.
 const OVERHEAD: u32 = 40 + 8 + 8;
 
 pub(crate) fn link_name(instance: &str) -> String {
@@ -36,7 +36,7 @@ impl Network {
         watch.map_err(during("watch the tunnel's rules"))
     }
 
-    /// Changes the table of packet rules that guard the link.
+    /// Changes the nftables table that guards the tunnel.
     fn tunnel_rules(
         &self,
         instance: &str,
@@ -60,7 +60,7 @@ impl Network {
         plan: &RoutePlan,
     ) -> Result<Option<u32>, NetError> {
         let (name, links) = (link_name(instance), self.host.link());
-        // Nobody may use it before the rules that guard it are in force, nor after.
+        // The link may exist only while the rules that guard it are in force.
         let guard = tunnel_rules(plan, &format!("kn{instance}"), &wireguard::link_name(instance));
         if let Some(guard) = &guard {
             self.tunnel_rules(instance, |table| table.replace(guard))?;
@@ -81,7 +81,7 @@ impl Network {
         self.bring_up(&name, OVERHEAD, plan).await.map(Some)
     }
 
-    /// Has a link take packets that it wraps with so many bytes; its index.
+    /// Brings a tunnel link up, with its MTU reduced by `overhead`. Returns its index.
     pub(crate) async fn bring_up(
         &self,
         name: &str,

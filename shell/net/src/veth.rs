@@ -24,10 +24,10 @@ use crate::links::{KeptLink, Origin, host_prefix, random_mac, read_link, router_
 use crate::namespace::enter;
 use crate::nft::Table;
 
-/// The gateways that Pods believe in; no machine has them.
+/// The link-local gateways of Pods. No interface has these addresses.
 const GATEWAY_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
 const GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
-/// The name of a link in a Pod, or in a further node.
+/// The name of the link inside a Pod or a child node.
 pub(crate) const INSIDE: &str = "eth0";
 
 /// A failed network operation and its cause.
@@ -51,7 +51,7 @@ impl fmt::Display for NetError {
 
 type Source = Box<dyn std::error::Error + Send + Sync>;
 
-/// Names what was being done.
+/// Adds the failed operation to an error.
 pub(crate) fn during<E: Into<Source>>(what: impl Into<String>) -> impl FnOnce(E) -> NetError {
     let what = what.into();
     move |error| NetError { what, source: error.into() }
@@ -298,15 +298,14 @@ pub(crate) async fn find(handle: &Handle, name: &str) -> Result<Option<LinkState
     }
 }
 
-/// ENODEV, as netlink reports a link that is not there.
+/// ENODEV, which netlink reports for a missing link.
 fn libc_enodev() -> i32 {
     rustix::io::Errno::NODEV.raw_os_error()
 }
 
 pub(crate) type Job<T> = std::pin::Pin<Box<dyn Future<Output = Result<T, NetError>>>>;
 
-/// Runs a job with netlink inside a network namespace: on a thread of its own, since a thread that
-/// has entered a namespace is of no use to anybody else.
+/// Runs a netlink job inside a network namespace, on a new thread that is discarded afterwards.
 pub(crate) async fn within<T: Send + 'static>(
     netns: File,
     job: impl FnOnce(Handle) -> Job<T> + Send + 'static,
@@ -326,7 +325,7 @@ pub(crate) async fn within<T: Send + 'static>(
                 job(handle).await
             })
         };
-        // Nobody waits any more when the caller was dropped.
+        // The caller may have been cancelled.
         let _ = send.send(run());
     });
     done.await.map_err(during("wait for a network namespace"))?
@@ -358,7 +357,7 @@ fn gateway(address: IpAddr) -> IpAddr {
     if address.is_ipv4() { GATEWAY_V4.into() } else { GATEWAY_V6.into() }
 }
 
-/// Gives a link an address, at once of use.
+/// Adds an address that is usable immediately.
 pub(crate) async fn add_address(
     handle: &Handle,
     link: u32,
@@ -369,17 +368,17 @@ pub(crate) async fn add_address(
     request.execute().await.map_err(during(format!("add address {address}")))
 }
 
-/// The request for that.
+/// Builds that request.
 pub(crate) fn adding(handle: &Handle, link: u32, address: IpAddr, prefix: u8) -> AddressAddRequest {
     let mut request = handle.address().add(link, address, prefix).replace();
     if address.is_ipv6() {
-        // Nobody else has it: looking for duplicates would keep it unusable for seconds.
+        // The address is unique, and duplicate address detection would delay its use by seconds.
         request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
     }
     request
 }
 
-/// Names the MAC behind an address for good, so that nobody ever has to ask for it.
+/// Adds a permanent neighbour entry, so that no ARP or NDP is needed.
 pub(crate) async fn neighbour(
     handle: &Handle,
     link: u32,

@@ -12,12 +12,12 @@ use rustix::io::Errno;
 use crate::nfnetlink::{F_ACK, F_DUMP, Messages, NetfilterError, Socket, attributes};
 use crate::veth::{NetError, Network, during, find};
 
-/// What it takes to encrypt a packet: IPv6, UDP and WireGuard's own headers.
+/// The encapsulation overhead: IPv6, UDP and WireGuard headers.
 const OVERHEAD: u32 = 40 + 8 + 32;
-/// So many peers fit into one message, whatever they are allowed.
+/// The number of peers that always fit into one message.
 const MAX_PEERS: usize = 64;
 
-/// `GENL_ID_CTRL`, which knows other families' numbers, and what it is asked.
+/// `GENL_ID_CTRL`, which resolves generic netlink families, and its command.
 const CONTROL: u16 = 0x10;
 const GET_FAMILY: u8 = 3;
 const FAMILY_ID: u16 = 1;
@@ -43,7 +43,7 @@ mod peer {
     pub(super) const REPLACE_ALLOWED: u32 = 2;
 }
 
-/// The kernel's WireGuard, as netlink has it.
+/// A WireGuard link, configured through generic netlink.
 struct Device {
     socket: Socket,
     family: u16,
@@ -75,7 +75,7 @@ impl Device {
         self.socket.exchange(&tell, |_| {})
     }
 
-    /// The link's own key, if it has one, and its peers'.
+    /// The link's public key, if it has one, and those of its peers.
     fn keys(&mut self) -> Result<(Option<PublicKey>, Vec<PublicKey>), NetfilterError> {
         let mut ask = Messages::default();
         ask.begin_with(self.family, F_ACK | F_DUMP, &[GET_DEVICE, 1, 0, 0]);
@@ -97,7 +97,7 @@ impl Device {
         Ok((own, peers))
     }
 
-    /// Its key, which is made when it has none.
+    /// Its public key. A private key is generated if it has none.
     fn own_key(&mut self) -> Result<PublicKey, NetfilterError> {
         if let (Some(key), _) = self.keys()? {
             return Ok(key);
@@ -111,7 +111,7 @@ impl Device {
         self.keys()?.0.ok_or(NetfilterError::Unanswered)
     }
 
-    /// Has these peers and no others. Connections with those that stay go on.
+    /// Replaces the set of peers. Sessions with the remaining ones continue.
     fn set_peers(&mut self, peers: &[Peer]) -> Result<(), NetfilterError> {
         let (_, known) = self.keys()?;
         let gone = known.iter().filter(|key| peers.iter().all(|peer| peer.key != **key));

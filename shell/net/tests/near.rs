@@ -16,7 +16,7 @@ async fn packets_with_a_ttl_below_255_are_dropped() {
         let address = free(ip);
         let socket = NearSocket::bind(address, "lo").unwrap();
         let (near, far) = (NearSocket::bind(free(ip), "lo").unwrap(), UdpSocket::bind((ip, 0)));
-        // Sent first, and with the TTL that everybody's packets have.
+        // Sent first, with the default TTL.
         far.unwrap().send_to(b"far", address).unwrap();
         near.send(b"near", address).unwrap();
         let mut buffer = [0; 16];

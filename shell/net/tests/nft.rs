@@ -31,7 +31,7 @@ fn nft(args: &str) -> String {
     String::from_utf8_lossy(&done.stdout).into_owned()
 }
 
-/// What is listed, in an order that is not the hash's.
+/// Sorts a listing, whose element order depends on hashing.
 fn sorted(listed: &str) -> String {
     let mut parts: Vec<&str> = listed.split([',', '\n', '{', '}']).map(str::trim).collect();
     parts.retain(|part| !part.is_empty());
@@ -158,7 +158,7 @@ fn kernel_accepts_network_policy_rules() {
             policies.set_pod("uid", Some(LocalPod { namespace: "a".to_owned(), ..pod }));
             (policies.plan(), policies.everything())
         };
-        // `nft` shows the numbers of lists from right to left where a set has ranges.
+        // `nft` prints list numbers byte-swapped in interval sets.
         let mut table = Table::open("test", TableKind::Policies).expect("netfilter");
         table.replace(&policy(r#"{"port":80,"endPort":90}"#, "192.0.2.64/26").1).expect("loaded");
         let listed = nft("list ruleset");

@@ -50,7 +50,7 @@ fn by(gateways: [&str; 2]) -> RoutePlan {
     plan(gateways.map(|gateway| Way::Gateway(gateway.parse().unwrap())))
 }
 
-/// What there is, without links and metrics.
+/// knarr's routes, without links and metrics.
 fn routes() -> Vec<String> {
     let all = ip("route show proto 107") + &ip("-6 route show proto 107");
     let words = |line: &str| line.split(' ').take(3).collect::<Vec<_>>().join(" ");
@@ -78,7 +78,7 @@ fn pod_routes_are_unreachable_until_the_first_route_plan() {
         let near = by(["10.0.0.2", "fd00::2"]);
         network.set_pod_routes(INSTANCE, &near).await.unwrap();
         let cluster: [Cidr; 2] = CLUSTER.map(|range| range.parse().unwrap());
-        // Once more, as when knarr starts again.
+        // Twice, as after a restart.
         for _ in 0..2 {
             network.close_pod_routes(INSTANCE, &cluster).await.unwrap();
             let routes = routes();
@@ -86,13 +86,13 @@ fn pod_routes_are_unreachable_until_the_first_route_plan() {
             assert!(routes[1].starts_with("unreachable fd42::/48"), "{routes:?}");
             assert_eq!(routes.len(), 2, "{routes:?}");
         }
-        // It ends with the first plan of a node that does not encrypt.
+        // The first plan without encryption removes the unreachable routes.
         let done = network.set_pod_routes(INSTANCE, &near).await.unwrap();
         assert_eq!(done, RoutesChanged { added: 2, removed: 2 });
     });
 }
 
-/// Makes the node `own` of two, whose addresses begin with `wire`, with a tunnel to the other; its
+/// Sets up node `own` of two, with addresses in `wire` and a tunnel to the other node. Returns its
 /// Pod.
 fn tunnel_end(node: &namespaces::Namespace, own: u8, wire: &str) -> namespaces::Namespace {
     let pod = namespaces::Namespace::new();

@@ -16,7 +16,7 @@ fn nft(command: &str) {
     assert!(done.status.success(), "nft {command}: {}", String::from_utf8_lossy(&done.stderr));
 }
 
-/// A table with so many set elements.
+/// A table with `count` set elements.
 fn rules(count: u32) -> Delta {
     let far = (0..count).map(|n| Ipv4Addr::from(0x0a00_0001 + n).into()).collect();
     tunnel_rules(&RoutePlan { far, ..RoutePlan::default() }, "kn0", "kn0wg").unwrap()

@@ -11,7 +11,7 @@ use std::thread;
 use knarr_net::{Attachment, Network};
 use rustix::thread::UnshareFlags;
 
-/// A thread in a new network namespace; runs what it is sent.
+/// A thread in a new network namespace that runs the jobs sent to it.
 struct Namespace {
     path: PathBuf,
     jobs: mpsc::Sender<Box<dyn FnOnce() + Send>>,
@@ -89,7 +89,7 @@ fn node_and_pods_reach_each_other_without_nat() {
     assert_eq!(two.run(fetch), "hello");
     assert_eq!(peers.join().expect("served"), ["192.0.2.1", "10.88.0.3"], "no NAT");
 
-    // Nothing comes from a Pod by the address of another.
+    // A Pod cannot spoof another Pod's address.
     let heard = one.run(|| UdpSocket::bind("10.88.0.2:53").expect("a port"));
     two.run(|| {
         ip("addr add 10.88.0.9/32 dev lo");

@@ -47,7 +47,7 @@ fn run<R>(job: impl Future<Output = R>) -> R {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(job)
 }
 
-/// What everybody knows of the nodes.
+/// The node table with these WireGuard keys.
 fn nodes(keys: [Option<PublicKey>; 2]) -> NodeTable {
     let mut table = NodeTable::default();
     for (name, at, key) in [("a", 1, keys[0]), ("b", 2, keys[1])] {
@@ -77,7 +77,7 @@ fn follow(table: &NodeTable) {
     }
 }
 
-/// Sends from one node's Pods to the other's, and back; who it came from.
+/// Sends a datagram from one node's Pods to the other's and back. Returns the source address seen.
 fn say(what: &str, address: &str) -> String {
     let server = at("b", || UdpSocket::bind((address, 9000)).unwrap());
     server.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
@@ -93,7 +93,7 @@ fn say(what: &str, address: &str) -> String {
     from.ip().to_string()
 }
 
-/// All that has passed on the wire since it was last asked.
+/// The frames captured since the last call.
 fn overheard(mut wire: &Socket) -> Vec<Vec<u8>> {
     let (mut frames, mut frame) = (Vec::new(), [0; 4096]);
     loop {
@@ -130,7 +130,7 @@ fn pod_traffic_between_nodes_is_encrypted_on_the_wire() {
     assert!(frames.len() >= 6 && !shows(&frames, "a secret"), "{frames:?}");
     assert!(shell("ip -n a link show kntestwg").contains("mtu 1420"));
 
-    // Nor is anything said to a node that cannot decrypt it.
+    // Nothing is sent to a node without a key either.
     follow(&nodes([Some(keys[0]), None]));
     let client = at("a", || UdpSocket::bind("0.0.0.0:0").unwrap());
     assert!(client.send_to(b"a secret", "10.42.2.0:9000").is_err());
@@ -138,7 +138,7 @@ fn pod_traffic_between_nodes_is_encrypted_on_the_wire() {
     assert!(shell("ip -n b route show proto 107").contains("via 10.0.0.1"));
     assert!(!shows(&overheard(&wire), "a secret"));
 
-    // Who encrypts takes nothing in the clear that says it is from a Pod of another node.
+    // An encrypting node drops unencrypted packets whose source is a Pod on another node.
     let server = at("a", || UdpSocket::bind("10.42.1.0:9000").unwrap());
     server.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     for (from, what) in [("10.42.2.0:9000", "forged"), ("10.0.0.2:9000", "from a node")] {
@@ -150,7 +150,7 @@ fn pod_traffic_between_nodes_is_encrypted_on_the_wire() {
     assert_eq!(&heard[..length], b"from a node");
     assert!(shows(&overheard(&wire), "forged"), "it was never sent");
 
-    // And nothing is left of it where nobody wants it any more.
+    // Disabling encryption removes the link.
     follow(&nodes([None, None]));
     assert_eq!(shell("ip -n a -o link show type wireguard"), "");
     say("for everybody", "10.42.2.0");

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 const PODS: usize = 1_000;
 const POLICIES: usize = 10_000;
 const NAMESPACES: usize = 100;
-/// Pods that a policy is for, and those that it lets in, have one of so many labels.
+/// The number of different `app` labels that policies select and admit.
 const APPS: usize = 10;
 const CHANGES: usize = 100;
 
@@ -37,10 +37,10 @@ fn address(pod: usize) -> String {
     format!("10.88.{}.{}", pod / 250, pod % 250 + 1)
 }
 
-/// What a node knows that has every `share`th Pod.
+/// The policy state of a node that has every `share`th Pod.
 fn filled(share: usize) -> Policies {
     let mut policies = Policies::default();
-    // Pods of a namespace have all labels in turn.
+    // A namespace's Pods cycle through all labels.
     let app = |pod: usize| pod / NAMESPACES % APPS;
     for pod in (0..PODS).filter(|pod| (pod / NAMESPACES + pod).is_multiple_of(share)) {
         let local = LocalPod {
@@ -80,7 +80,7 @@ fn main() {
         table.replace(&policies.everything()).expect("the kernel takes it");
         let mut times: Vec<Duration> = Vec::new();
         for change in 0..CHANGES {
-            // One for the first Pod, which is always here.
+            // Change a policy of the first Pod, which is always local.
             let object = policy(0, 0, 9001 + change);
             let began = Instant::now();
             policies.apply(NETWORK_POLICIES, &put(&object)).expect("a policy");

@@ -35,9 +35,9 @@ use tracing::{info, warn};
 use pods::Pods;
 
 const PODS: Resource = Resource::new("v1", "pods");
-/// Watch items waiting to be taken in.
+/// The capacity of the queue of watch events.
 const MAX_ITEMS: usize = 1024;
-/// After a failed commit.
+/// The delay after a failed commit.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// A Pod that has its addresses, and whose containers wait for the rules.
@@ -156,7 +156,7 @@ fn note_addresses(pods: &mut BTreeMap<Option<String>, BTreeSet<IpAddr>>, change:
     };
 }
 
-/// Tells people of policies that allow less than they say.
+/// Reports the policies that allow less than they specify.
 struct Complaints {
     client: Client,
     source: EventSource,
@@ -190,18 +190,18 @@ impl Complaints {
     }
 }
 
-/// What the kernel has.
+/// The state of the kernel's table.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Loaded {
-    /// Perhaps a table of an agent before this one.
+    /// There may be a table from an earlier run.
     Unknown,
-    /// None.
+    /// There is no table.
     Nothing,
-    /// The table as it is planned.
+    /// The table matches the plan.
     Table,
 }
 
-/// What is known, and what the kernel has of it.
+/// The policy state, and the kernel's table for it.
 struct Enforcer {
     policies: Policies,
     table: Table,
@@ -249,7 +249,7 @@ impl Enforcer {
         HostNetwork::current().note_bridge_failure(self.bridges.failure());
     }
 
-    /// Brings the kernel up to date, once everything there is has been told.
+    /// Updates the kernel, once all watches have synced.
     fn commit(&mut self) {
         if !self.policies.is_synced() || !self.pods.is_synced() {
             return;
@@ -274,7 +274,7 @@ impl Enforcer {
             let is_done = |(addresses, ready): &mut (Vec<IpAddr>, oneshot::Sender<()>)| {
                 ready.is_closed() || addresses.iter().all(|it| self.bridges.is_filtered(*it))
             };
-            // One whose worker has given up waits for nothing.
+            // Sending fails harmlessly if the Pod's worker has given up.
             let done = self.waiting.extract_if(.., is_done);
             done.for_each(|(_, ready)| ready.send(()).unwrap_or_default());
         }

@@ -12,29 +12,29 @@ use knarr_kube_proxy_core::{LocalPod, Policies};
 use knarr_reconcile_core::Change;
 use knarr_typed_core::{Pod, Typed};
 
-/// Who still knows a Pod; it is told to [`Policies`] while somebody does.
+/// The sources that still report a Pod. [`Policies`] has it while either does.
 #[derive(Clone, Copy, Debug, Default)]
 struct Known {
-    /// The API, as one that has not ended.
+    /// The API has it in a non-terminal phase.
     to_api: bool,
-    /// The agent: its sandbox has not stopped.
+    /// Its sandbox has not stopped.
     to_agent: bool,
 }
 
-/// All of them, by uid.
+/// The node's Pods, by uid.
 #[derive(Debug, Default)]
 pub(crate) struct Pods {
     known: BTreeMap<String, Known>,
-    /// Those that the watch has not told of since it began anew.
+    /// The Pods that the current relist has not delivered yet.
     stale: BTreeSet<String>,
     synced: bool,
-    /// Addresses of new Pods until the API knows them.
+    /// The addresses of new Pods, until the API reports them.
     early: BTreeMap<String, Vec<IpAddr>>,
     addresses: BTreeMap<String, BTreeSet<IpAddr>>,
 }
 
 impl Pods {
-    /// Whether everything there is has been told once.
+    /// Whether the initial list is complete.
     pub(crate) fn is_synced(&self) -> bool {
         self.synced
     }
@@ -44,7 +44,7 @@ impl Pods {
         self.addresses.values().flatten().copied().collect()
     }
 
-    /// Takes in what the API says.
+    /// Applies a watch event.
     pub(crate) fn apply(&mut self, change: &Change, policies: &mut Policies) {
         match change {
             Change::Put(bytes, _) | Change::Deleted(bytes, _) => {
@@ -65,19 +65,19 @@ impl Pods {
         }
     }
 
-    /// A Pod has a network from now on.
+    /// Records that a Pod's network is set up.
     pub(crate) fn start(&mut self, pod: &Pod, addresses: Vec<IpAddr>, policies: &mut Policies) {
         self.early.insert(uid(pod), addresses);
         self.put(pod, policies);
         self.known.entry(uid(pod)).or_default().to_agent = true;
     }
 
-    /// A Pod has no network any more.
+    /// Records that a Pod's network is torn down.
     pub(crate) fn stop(&mut self, uid: &str, policies: &mut Policies) {
         self.forget(uid, |known| known.to_agent = false, policies);
     }
 
-    /// The API does not have a Pod any more, or as one that has ended.
+    /// Records that a Pod is deleted or terminal in the API.
     fn give_up(&mut self, uid: &str, policies: &mut Policies) {
         self.stale.remove(uid);
         self.forget(uid, |known| known.to_api = false, policies);
@@ -103,7 +103,7 @@ impl Pods {
             self.early.remove(&uid);
         }
         local.addresses.extend(early);
-        // One with addresses when it is first heard of was begun by an agent before this one.
+        // A Pod that already has addresses when it is first seen was started by an earlier run.
         let begun = Known { to_api: true, to_agent: !local.addresses.is_empty() };
         self.known.entry(uid.clone()).or_insert(begun).to_api = true;
         self.addresses.insert(uid.clone(), local.addresses.clone());

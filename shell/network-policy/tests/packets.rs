@@ -29,7 +29,7 @@ struct World {
 }
 
 impl World {
-    /// A node with Pods 10.88.0.2 and 10.88.0.3, each in a namespace that is called as it is, and
+    /// A node with Pods 10.88.0.2 and 10.88.0.3, each in a namespace of its own name, and
     /// 203.0.113.5 outside.
     fn new() -> Self {
         let [node, one, two, outside] = [(); 4].map(|()| Namespace::new());
@@ -90,7 +90,7 @@ impl World {
         self.policies.apply(resource, &change).expect("it is well formed");
     }
 
-    /// A policy for the Pod `one`, and all that it knows of others.
+    /// A ClusterNetworkPolicy for the Pod `one`, with its peer slices.
     fn policy(&mut self, name: &str, tier: &str, rules: &Value) {
         let mut spec = json!({"tier": tier, "priority": 1,
             "subject": {"namespaces": {"matchLabels": {"name": "one"}}}});
@@ -138,14 +138,14 @@ fn new_deny_rule_blocks_established_connections() {
     // Short timeout: a dropped packet shows only as silence.
     stream.set_read_timeout(Some(Duration::from_millis(700))).expect("set");
     stream.write_all(b"x").expect("sent");
-    // Who is reached would close it.
+    // If the data arrived, the server would close the connection.
     assert!(stream.read(&mut [0]).is_err(), "the connection from before goes on");
     assert_eq!(world.one.ask("10.88.0.3:8080").expect("the other way"), "two 10.88.0.2");
     let listed = world.node.run(|| nft("list ruleset"));
     assert!(listed.contains("th dport >= 0 goto ingress-4-namespaces"), "{listed}");
 }
 
-/// Admin, NetworkPolicies, baseline: each decides where those before it do not.
+/// Each tier decides only where the earlier ones do not.
 #[test]
 fn tiers_apply_in_the_order_admin_network_policy_baseline() {
     let mut world = World::new();
@@ -166,7 +166,7 @@ fn tiers_apply_in_the_order_admin_network_policy_baseline() {
     assert!(!reached(&world));
 }
 
-/// The kernel has a map for ports, one for ranges of them, and one for all others.
+/// The kernel has separate maps for single ports, for ranges and for all other ports.
 #[test]
 fn single_ports_port_ranges_and_all_ports_are_allowed() {
     let mut world = World::new();
@@ -196,11 +196,11 @@ fn egress_deny_rule_blocks_a_network() {
     assert!(world.one.ask("10.88.0.3:8080").is_ok(), "and another network");
 }
 
-/// A protocol that nobody knows (RFC 3692).
+/// An experimental protocol number (RFC 3692).
 const UNKNOWN: i32 = 253;
 const SCTP: i32 = 132;
 
-/// Packets of a protocol, which come as they were sent.
+/// A raw socket for a protocol.
 fn raw(protocol: i32) -> UdpSocket {
     let socket =
         Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(protocol))).expect("root");
@@ -209,7 +209,7 @@ fn raw(protocol: i32) -> UdpSocket {
     std::os::fd::OwnedFd::from(socket).into()
 }
 
-/// A rule for a port cannot tell what such a packet is; nothing may leave by that.
+/// A port rule cannot classify such a packet, so it must be dropped.
 #[test]
 fn packet_too_short_for_ports_does_not_bypass_a_port_rule() {
     let mut world = World::new();
@@ -234,7 +234,7 @@ fn sctp_init(port: u16) -> Vec<u8> {
     packet
 }
 
-/// By raw sockets: not every kernel has those of SCTP.
+/// It uses raw sockets, because not every kernel has SCTP sockets.
 #[test]
 fn sctp_is_matched_only_by_sctp_ports() {
     let mut world = World::new();

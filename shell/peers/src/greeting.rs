@@ -28,21 +28,21 @@ use crate::{
 
 const PROTOCOL: &[u8; 8] = b"knarrgp2";
 
-/// What the one who is called says.
+/// The callee's reply to a greeting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reply {
     Welcome,
-    /// Another group, or another member of it.
+    /// The caller has reached another group, or another member.
     WrongNumber,
-    /// The caller is no member, as far as is known here.
+    /// The callee does not know the caller as a member.
     Stranger,
-    /// It cannot take part in the group; a reason follows.
+    /// The caller cannot take part in the group; a reason follows.
     Refused,
-    /// The group went on without it, and takes it in again as somebody new.
+    /// A newer epoch began without the caller, which may rejoin under a new id.
     Superseded,
 }
 
-/// What one is told who asks.
+/// The response to a new member that asks for its identity.
 #[derive(Debug)]
 pub(crate) struct Introduced {
     pub(crate) own: LocalMember,
@@ -52,10 +52,10 @@ pub(crate) struct Introduced {
     pub(crate) others: Vec<(MemberId, String)>,
 }
 
-/// The most that a member's URLs may have, or another text, in bytes.
+/// The maximum size of a member's URLs or another text, in bytes.
 const LONGEST: u32 = 16 << 10;
 
-/// Who calls whom.
+/// The first message of a connection, which names the caller and the callee.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Greeting {
     pub(crate) from: LocalMember,
@@ -64,7 +64,7 @@ pub(crate) struct Greeting {
 }
 
 impl Greeting {
-    /// Says it, and waits for the answer.
+    /// Sends the greeting and waits for the reply.
     pub(crate) async fn call(
         &self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
@@ -85,7 +85,8 @@ impl Greeting {
         say_text(&self.caller.urls.join("\n"), stream).await
     }
 
-    /// Asks who has the caller's URLs: that, who answers, and the others with their URLs.
+    /// Asks for the id of the member with the caller's URLs. The response also has the callee's id,
+    /// and the other members with their URLs.
     pub(crate) async fn ask(
         caller: Caller,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
@@ -96,12 +97,12 @@ impl Greeting {
         Introduced::hear(stream).await
     }
 
-    /// Whether the caller wants to know who it is.
+    /// Whether the caller asks for its identity.
     pub(crate) fn asks(&self) -> bool {
         self.from == LocalMember { cluster: 0, member: 0 } && self.to == 0
     }
 
-    /// Whether the caller says what it is to be in the group.
+    /// Whether the caller requests to join.
     pub(crate) fn joins(&self) -> bool {
         self.from.member != 0 && self.to == 0
     }
@@ -155,7 +156,7 @@ impl Admitted {
 }
 
 impl Newcomer {
-    /// Says what it is to be, and hears who the others are.
+    /// Sends the join request, and reads the list of members.
     pub(crate) async fn say(
         &self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
@@ -170,7 +171,7 @@ impl Newcomer {
         Ok((Introduced::hear(stream).await?, Admitted::hear(stream).await?))
     }
 
-    /// Hears the rest of what it says after its greeting.
+    /// Reads the rest of a join request after its greeting.
     pub(crate) async fn hear(
         Greeting { from: own, caller, .. }: Greeting,
         stream: &mut (impl AsyncRead + Unpin),
@@ -178,7 +179,7 @@ impl Newcomer {
         let role = match stream.read_u8().await? {
             1 => Role::Witness,
             2 => Role::Learner,
-            // Who votes on data has to have it first.
+            // A data voter must join as a learner and catch up first.
             _ => return Err(io::Error::other("invalid role for a joining member")),
         };
         let member = Member { role, priority: stream.read_u8().await? };
@@ -207,7 +208,7 @@ async fn say_bytes(bytes: &[u8], stream: &mut (impl AsyncWrite + Unpin)) -> io::
     stream.write_all(bytes).await
 }
 
-/// The URLs of a member, a line each, or another text.
+/// Reads a text, such as a member's URLs on separate lines.
 async fn text(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<String> {
     String::from_utf8(bytes(stream).await?).map_err(io::Error::other)
 }

@@ -20,11 +20,11 @@ use crate::greeting::{Greeting, Reply, say_text};
 use crate::outgoing::lines;
 use crate::{Address, Caller, LocalMember, MemberId, Newcomer, Outsider, Peers, Refusal, TakenIn};
 
-/// A caller who has not said who it is by then is let go.
+/// The timeout for a caller's greeting.
 const GREETING: Duration = Duration::from_secs(5);
-/// After a connection could not be accepted.
+/// The pause after a failed accept.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// The largest frame: a command has to fit.
+/// The maximum frame size, which must fit a command.
 const LARGEST: u32 = 256 << 20;
 
 /// The receiver of frames from other members.
@@ -92,7 +92,7 @@ async fn greeted(
     let greeting = greeting.map_err(|_| io::ErrorKind::TimedOut)??;
     let fit = peers.fit(greeting.caller.versions);
     if greeting.joins() {
-        // All of it is heard, so that the answer is not lost with the rest.
+        // Read the whole request first: closing with unread data could lose the reply.
         let newcomer = timeout(GREETING, Newcomer::hear(greeting, &mut stream)).await;
         let newcomer = newcomer.map_err(|_| io::ErrorKind::TimedOut)??;
         return match fit {
@@ -125,7 +125,7 @@ async fn greeted(
             None => Reply::Stranger,
         },
     };
-    // A member that dials the wrong address for another one is no outsider.
+    // A known member that dialled the wrong address is not an outsider.
     let is_foreign = from.cluster != peers.own.cluster;
     if is_foreign || !peers.lock().links.contains_key(&from.member) {
         peers.note_outsider(Outsider { urls: caller.urls, is_foreign });
@@ -156,7 +156,7 @@ async fn welcome(
     listen(inbox, from, stream).await
 }
 
-/// Has somebody belong to the group, or says why not.
+/// Admits a joining member, or sends the reason for refusing it.
 async fn admit(
     peers: &Peers,
     newcomer: Newcomer,
@@ -178,7 +178,7 @@ async fn admit(
     stream.flush().await
 }
 
-/// Tells a new member who it is.
+/// Sends a new member its identity.
 async fn introduce(
     peers: &Peers,
     caller: &Caller,
@@ -193,7 +193,7 @@ async fn introduce(
     send_addresses(peers, *member, stream).await
 }
 
-/// Tells a member of itself and the others.
+/// Sends a member its own id and the other members' addresses.
 async fn send_addresses(
     peers: &Peers,
     member: MemberId,
@@ -222,7 +222,7 @@ async fn listen(
         if len > LARGEST {
             return Err(io::Error::other(format!("a frame of {len} bytes is too large")));
         }
-        // Room is made as the bytes come: the length may be a lie.
+        // Grow the buffer as bytes arrive, because the length is untrusted.
         let mut frame = Vec::with_capacity((len as usize).min(1 << 20));
         (&mut stream).take(len.into()).read_to_end(&mut frame).await?;
         if frame.len() < len as usize {

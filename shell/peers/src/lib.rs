@@ -35,7 +35,7 @@ pub use outgoing::{Introduction, introduce, is_superseded, is_there, join};
 /// A member's id.
 pub type MemberId = u64;
 
-/// Where a member listens for the others.
+/// A member's peer address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Address {
     /// A host name or IP address.
@@ -124,14 +124,13 @@ impl fmt::Display for Refusal {
 
 impl std::error::Error for Refusal {}
 
-/// So many may want to join at a time.
+/// The maximum number of concurrent join requests.
 const JOINING: usize = 16;
 
-/// How long somebody who belongs to the group no longer is still spoken with: that it is so may
-/// have to be agreed on with them.
+/// How long a removed member is still served, because committing its removal may need its vote.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// So many outsiders are remembered, each for so long after its last call.
+/// The number of outsiders that are remembered, and for how long after their last call.
 const OUTSIDERS: usize = 16;
 const OUTSIDER_SILENCE: Duration = Duration::from_secs(10);
 
@@ -153,58 +152,57 @@ pub struct Peers {
     tls: Arc<dyn Tls>,
     known: Mutex<Known>,
     hints: Hints,
-    /// The versions of those whose connections are there.
+    /// The supported versions of the connected members.
     versions: watch::Sender<BTreeMap<MemberId, Versions>>,
-    /// Who decides about those who want to join.
+    /// The receiver that decides on join requests.
     joining: Mutex<Option<mpsc::Sender<Joining>>>,
-    /// Somebody called who is no member as far as this one knows.
+    /// Notified when an unknown member calls.
     met: Notify,
 }
 
 #[derive(Debug, Default)]
 struct Known {
     links: BTreeMap<MemberId, Link>,
-    /// Since when these are no members.
+    /// The removed members, with the time of their removal.
     gone: BTreeMap<MemberId, Instant>,
-    /// Who has taken part in the group.
+    /// The members that have taken part in the group.
     begun: BTreeSet<MemberId>,
-    /// Who leads, as far as this member hears, if it can tell.
+    /// This member's view of the leader, if it has one.
     leader: Option<Heard>,
     /// The version that the group has agreed on.
     agreed: Option<u32>,
     /// The newest connection of each caller.
     calls: BTreeMap<MemberId, Call>,
-    /// How many callers were taken in so far.
+    /// The number of callers accepted so far.
     taken_in: u64,
-    /// Callers who are no members as far as this one knows, and may lead all the same. They are
-    /// spoken with for as long as their connections last.
+    /// Unknown callers that may be the leader. They are served while their connections last.
     guests: BTreeSet<MemberId>,
-    /// Where the last one is that called and was not known.
+    /// The URLs of the last unknown caller.
     stranger: Vec<String>,
     admits_strangers: bool,
-    /// When each has called last.
+    /// The time of each outsider's last call.
     outsiders: BTreeMap<Outsider, Instant>,
 }
 
-/// What a member hears of a leader.
+/// The leader that a member knows of, if any.
 #[derive(Clone, Copy, Debug)]
 struct Heard(Option<MemberId>);
 
-/// The connection of a caller, which ends with this.
+/// A caller's connection. Dropping this closes it.
 #[derive(Debug)]
 struct Call {
-    /// No other connection had it.
+    /// The connection's unique number.
     number: u64,
     #[expect(dead_code, reason = "it is dropped")]
     end: oneshot::Sender<()>,
 }
 
-/// A caller that was taken in.
+/// An accepted caller.
 #[derive(Debug)]
 struct TakenIn {
     from: MemberId,
     number: u64,
-    /// Ends when the connection has to.
+    /// Completes when the connection must close.
     ended: oneshot::Receiver<()>,
 }
 
@@ -291,7 +289,7 @@ impl Peers {
     /// this member. `name` and `site` describe this member.
     pub async fn is_superseded_by(&self, other: &Address, name: String, site: String) -> bool {
         let (own, caller) = (self.own, self.caller.clone());
-        // What it is for is known where it belongs to the group.
+        // The role does not matter: the group knows it if this is already a member.
         let member = Member { role: Role::Learner, priority: 0 };
         let newcomer = Newcomer { own, caller, member, name, site };
         let told = join(other, &newcomer, &*self.tls).await;
@@ -357,8 +355,8 @@ impl Peers {
         )
     }
 
-    /// Takes a caller in. `None` if it is no member, as far as is known here, and cannot be one
-    /// that this member has not heard of yet.
+    /// Accepts a caller. `None` if it is unknown and cannot be a member that this one has yet to
+    /// learn of.
     fn take_in(&self, from: MemberId, caller: &Caller) -> Option<TakenIn> {
         let mut known = self.lock();
         let announced: Option<Vec<Address>> =
@@ -381,7 +379,7 @@ impl Peers {
         Some(TakenIn { from, number, ended })
     }
 
-    /// A connection has ended by itself. The caller may have called again by now, which counts.
+    /// Handles the end of a connection, unless the caller has already reconnected.
     fn let_go(&self, from: MemberId, number: u64) {
         let mut known = self.lock();
         if known.calls.get(&from).is_some_and(|call| call.number != number) {
@@ -395,7 +393,7 @@ impl Peers {
         self.versions.send_modify(|versions| _ = versions.remove(&from));
     }
 
-    /// The others, each with its URLs, a line each.
+    /// The other members, each with its URLs on separate lines.
     fn all(&self) -> Vec<(MemberId, String)> {
         let known = self.lock();
         let is_member = |id| !known.gone.contains_key(id) && !known.guests.contains(id);
@@ -407,7 +405,7 @@ impl Peers {
         self.lock().begun.contains(&member)
     }
 
-    /// Refuses who does not know the group's version.
+    /// Refuses a member that does not support the group's version.
     fn fit(&self, versions: Versions) -> Result<(), VersionError> {
         versions.fit(self.lock().agreed)
     }
@@ -418,13 +416,13 @@ impl Peers {
 }
 
 impl Known {
-    /// Whether a stranger may be the leader: nobody else is.
+    /// Whether an unknown caller may be the leader, because no other leader is known.
     fn may_lead(&self, stranger: MemberId) -> bool {
         self.leader.is_some_and(|Heard(leader)| leader.is_none_or(|leader| leader == stranger))
     }
 
-    /// Lets go of those who have been gone for long. One that still calls has to greet again: it
-    /// may have joined later than all that is known here.
+    /// Drops the removed members after the grace period. One that still calls must greet again: it
+    /// may have rejoined later than this member knows.
     fn forget(&mut self) {
         let Self { links, calls, .. } = self;
         self.gone.retain(|id, since| {

@@ -22,19 +22,19 @@ use tokio_rustls::TlsConnector;
 use crate::greeting::{Greeting, Introduced};
 use crate::{Address, Admitted, Caller, LocalMember, MemberId, Newcomer, Refusal, Tls};
 
-/// Frames that wait to be written.
+/// The capacity of the queue of outgoing frames.
 const WAITING: usize = 4096;
-/// How long it may take until another member has answered the greeting.
+/// The timeout for connecting and greeting.
 const CONNECTING: Duration = Duration::from_secs(2);
-/// The group has to agree on who joins it.
+/// The timeout for a join request, which the group must commit.
 const ADMITTING: Duration = Duration::from_secs(15);
-/// Between two attempts.
+/// The pause between connection attempts.
 const PAUSE: Duration = Duration::from_millis(100);
-/// When nothing that was sent has arrived for so long, the connection is made anew. The kernel
-/// would try for a quarter of an hour, more and more rarely.
+/// The connection is reopened when sent data stays unacknowledged for this long. The kernel alone
+/// would retry for about 15 minutes.
 const SILENCE: Duration = Duration::from_secs(3);
 
-/// The way to one member.
+/// The outgoing connection to one member.
 #[derive(Debug)]
 pub(crate) struct Link {
     addresses: Vec<Address>,
@@ -101,7 +101,7 @@ impl Dialer {
                     Err(error) => error.to_string(),
                 };
                 let was_connected = is_connected.swap(false, Ordering::AcqRel);
-                // What was meant for the connection that broke.
+                // Discard the frames that were queued for the broken connection.
                 while frames.try_recv().is_ok() {}
                 if was_connected || told.get(&at) != Some(&error) {
                     let member = self.greeting.to;
@@ -128,7 +128,8 @@ impl Dialer {
         loop {
             let mut next = tokio::select! {
                 frame = frames.recv() => frame,
-                // Nothing comes this way. Who has little to say would notice only by its loss.
+                // The peer never writes, so a read returns only at a close. A mostly idle sender
+                // would otherwise notice only by losing a frame.
                 _ = stream.read_u8() => return Err(io::ErrorKind::ConnectionReset.into()),
             };
             if next.is_none() {
@@ -232,7 +233,7 @@ fn introduction(address: &Address, told: Introduced) -> Introduction {
     Introduction { own, has_begun, others, admitted: Admitted::default() }
 }
 
-/// Addresses as one text, whatever their order.
+/// Addresses as sorted lines.
 pub(crate) fn lines(addresses: &[Address]) -> String {
     let mut lines: Vec<String> = addresses.iter().map(Address::to_string).collect();
     lines.sort_unstable();

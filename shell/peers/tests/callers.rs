@@ -38,7 +38,7 @@ impl Inbox for Heard {
     }
 }
 
-/// A member that serves, where that is, and what it hears.
+/// Starts a member, and returns it with its address and its received frames.
 async fn member(
     member: MemberId,
     versions: Versions,
@@ -52,7 +52,7 @@ async fn member(
     (peers, url.parse().unwrap(), heard)
 }
 
-/// Waits until a member is connected with another one that calls it.
+/// Waits until a member has an incoming connection from another.
 async fn hears(peers: &Peers, from: MemberId) {
     peers.versions().wait_for(|versions| versions.contains_key(&from)).await.unwrap();
 }
@@ -70,7 +70,7 @@ async fn leaderless_member_accepts_an_unknown_peer() {
     behind.follow(None);
     hears(&behind, 2).await;
     assert_eq!(behind.guests(), [[its_address.to_string()]]);
-    // The answers find their way, though nobody has said where the leader is.
+    // Responses reach the leader although its address was never configured.
     hears(&leader, 1).await;
     while !leader.send(1, "entries".into()) {
         tokio::task::yield_now().await;
@@ -80,7 +80,7 @@ async fn leaderless_member_accepts_an_unknown_peer() {
         tokio::task::yield_now().await;
     }
     assert_eq!(answers.recv().await.unwrap(), (1, "taken".into()));
-    // Once its log says who that is, it is a member like the others.
+    // Once the log has the leader's membership, it is no longer a guest.
     behind.set(BTreeMap::from([(2, vec![its_address])]), []);
     assert!(behind.guests().is_empty());
     assert!(behind.send(2, "more".into()), "the connection stays");

@@ -39,7 +39,7 @@ async fn fill(store: &Store, writes: usize, keys: usize, len: usize) {
     clients.join_all().await;
 }
 
-/// One client, one put after the other, for as long as `go` says.
+/// Measures sequential puts from one client while `go` returns true.
 async fn puts(what: &str, store: &Store, mut go: impl FnMut(usize) -> bool) {
     let mut took: Vec<Duration> = Vec::new();
     while go(took.len()) {

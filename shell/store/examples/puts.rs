@@ -25,7 +25,7 @@ fn open(dir: &Path, config: StoreConfig) -> Store {
     Store::open(disk, Arc::new(SystemClock::default()), config).unwrap()
 }
 
-/// Keys come in no order, as those of etcd's benchmark.
+/// Keys are in random order, as in etcd's benchmark.
 fn put(number: usize, keys: usize) -> Txn {
     let key = format!("/bench/{:08}", number.wrapping_mul(7_368_787) % keys).into();
     let value = Bytes::from(vec![number as u8; VALUE]);
@@ -45,7 +45,7 @@ async fn fill(store: &Store, clients: usize, writes: usize, keys: usize) {
     running.join_all().await;
 }
 
-/// Nanoseconds on a processor so far, by the name of the thread.
+/// CPU time in nanoseconds, by thread name.
 fn processor() -> BTreeMap<String, u64> {
     let mut used = BTreeMap::new();
     for task in fs::read_dir("/proc/self/task").unwrap() {
@@ -79,7 +79,7 @@ fn resident() -> usize {
     line.split_whitespace().nth(1).unwrap().parse::<usize>().unwrap() * 1024
 }
 
-/// One client, one put after the other, for as long as `go` says.
+/// Measures sequential puts from one client while `go` returns true.
 async fn alone(what: &str, store: &Store, mut go: impl FnMut(usize) -> bool) {
     let mut took: Vec<Duration> = Vec::new();
     while go(took.len()) {
@@ -97,7 +97,7 @@ async fn compaction(dir: &Path) {
     let config = StoreConfig { history_bytes: 4 << 30, ..StoreConfig::default() };
     let store = open(dir, config);
     fill(&store, 512, REVISIONS, 1000).await;
-    // What the log let go of is written down first: it is no part of what is measured.
+    // Let the pending history be archived first, so that it is not measured.
     tokio::time::sleep(Duration::from_secs(5)).await;
     alone("idle", &store, |done| done < IDLE_PUTS).await;
     let compacted = store.durable();

@@ -6,23 +6,23 @@ use std::io;
 
 use crate::disk::{BLOCK, DiskFile};
 
-/// Memory that is kept for what comes next.
+/// The buffer capacity that is kept between writes.
 const KEPT: usize = 64 << 10;
 
 /// Appends to a file.
 #[derive(Debug)]
 pub(crate) struct Appender {
     file: Box<dyn DiskFile>,
-    /// Where the next byte goes.
+    /// The offset of the next byte.
     end: u64,
-    /// Writes begin and end at multiples of this.
+    /// The alignment of writes.
     block: usize,
-    /// What the last block has, and what is not written yet.
+    /// The last partial block, followed by the unwritten bytes.
     buffer: Vec<u8>,
 }
 
 impl Appender {
-    /// Appends at an offset; behind it the file has nothing but zeros.
+    /// Starts appending at offset `end`. The file must contain only zeros after it.
     pub(crate) fn open(mut file: Box<dyn DiskFile>, end: u64) -> io::Result<Self> {
         let mut buffer = vec![0; (end % BLOCK as u64) as usize];
         file.read_at(end - buffer.len() as u64, &mut buffer)?;
@@ -31,20 +31,20 @@ impl Appender {
         Ok(Self { file, end, block, buffer })
     }
 
-    /// Makes an empty file of allocated zeros, of so many bytes or the next whole blocks: how many
-    /// that is.
+    /// Fills an empty file with `len` zeros, rounded up to whole blocks. Returns the rounded
+    /// length.
     pub(crate) fn preallocate(&mut self, len: u64) -> io::Result<u64> {
         let len = len.next_multiple_of(self.block as u64);
         self.file.preallocate(len)?;
         Ok(len)
     }
 
-    /// Where the next byte goes.
+    /// The offset of the next byte.
     pub(crate) fn end(&self) -> u64 {
         self.end
     }
 
-    /// How much was put and not written.
+    /// The number of unwritten bytes.
     pub(crate) fn pending(&self) -> usize {
         self.buffer.len() - self.partial_block_len()
     }
@@ -53,12 +53,12 @@ impl Appender {
         (self.end % self.block as u64) as usize
     }
 
-    /// What is to be written: bytes may be added to it.
+    /// The write buffer, to append to.
     pub(crate) fn put(&mut self) -> &mut Vec<u8> {
         &mut self.buffer
     }
 
-    /// Writes what was put. Returns how many bytes that is.
+    /// Writes the buffered bytes, and returns their number.
     pub(crate) fn write(&mut self) -> io::Result<u64> {
         let (kept, len, written) =
             (self.partial_block_len(), self.buffer.len(), self.pending() as u64);

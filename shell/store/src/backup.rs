@@ -22,7 +22,7 @@ use crate::record::{FileHeader, Magic};
 use crate::recovery::recover;
 use crate::store::read_lock;
 
-/// Pieces are at least this long, but for the last two.
+/// The minimum size of a chunk, except for the last two.
 const PIECE: usize = 64 << 10;
 /// Length of a sha256.
 const SUM: usize = 32;
@@ -79,7 +79,7 @@ pub enum HashCheck {
 /// # Errors
 /// [`BackupError`].
 pub fn read_etcd_snapshot(file: &[u8], check: HashCheck) -> Result<Vec<Item>, BackupError> {
-    // Pages are multiples of 512 bytes; a rest of 32 can only be the sum.
+    // Page sizes are multiples of 512, so 32 extra bytes can only be the checksum.
     let database = match file.split_last_chunk::<SUM>() {
         Some((database, sum)) if file.len() % 512 == SUM => {
             if check == HashCheck::Required && Sha256::digest(database)[..] != sum[..] {
@@ -134,7 +134,7 @@ pub fn restore(
     Ok(read.keyspace)
 }
 
-/// No log begins with the first entry then: so a lost checkpoint never looks like a new store.
+/// Sets the index to at least 1, so that a store that lost its checkpoint never looks new.
 fn began(item: Item) -> Item {
     match item {
         Item::Meta(mut meta) => {
@@ -145,7 +145,7 @@ fn began(item: Item) -> Item {
     }
 }
 
-/// The log comes last: without it the checkpoint is not opened.
+/// Writes the log last, because a checkpoint without a log is not opened.
 fn write(
     disk: &Arc<dyn Disk>,
     config: &StoreConfig,

@@ -30,7 +30,7 @@ const STEPS: usize = 128;
 /// How many threads read the archive for watches.
 const READERS: usize = 2;
 
-/// What the watches that are behind share.
+/// The caches that lagging watches share.
 #[derive(Debug)]
 pub(crate) struct CatchUp {
     caches: Mutex<Caches>,
@@ -40,10 +40,10 @@ pub(crate) struct CatchUp {
 /// Keys begin with the keyspace's generation.
 #[derive(Debug, Default)]
 struct Caches {
-    /// By the revision after which each begins.
+    /// Keyed by the revision after which each begins.
     segments: BTreeMap<(u64, Revision), Arc<Segment>>,
     index_bytes: usize,
-    /// By the first revision that each covers.
+    /// Keyed by the first revision that each covers.
     batches: BTreeMap<(u64, KeyHash, Revision), Arc<(KeyRange, EventBatch)>>,
     batch_bytes: usize,
     /// Set by the first [`CatchUp::expire`] after their last use.
@@ -106,7 +106,7 @@ impl Store {
         if after.next() >= compacted {
             return Ok(());
         }
-        // The disk may go back further than memory, from where a watch can go on.
+        // The archive may reach further back than memory, so report where a watch can resume.
         Err(WatchError::Compacted(Compacted { oldest: compacted.max(self.past().oldest().next()) }))
     }
 
@@ -136,7 +136,7 @@ struct Read<'a> {
     past: &'a Past,
     range: &'a KeyRange,
     upto: Revision,
-    /// The keyspace's numbers when the read began.
+    /// The keyspace's generation and revisions when the read began.
     generation: u64,
     floor: Revision,
     newest: Revision,

@@ -26,15 +26,15 @@ use crate::record::{FILE_HEADER, FileHeader, Magic, RECORD_HEADER, Record};
 const CHECKPOINT: &str = "checkpoint-";
 /// A record is closed once its payload is this long.
 const CHUNK: usize = 64 << 10;
-/// A file is read in pieces of this size.
+/// The read size, in bytes.
 const PIECE: usize = 1 << 20;
 
-/// Name of the checkpoint after an index.
+/// The file name of the checkpoint at an index.
 pub(crate) fn checkpoint_name(index: u64) -> String {
     format!("{CHECKPOINT}{index:016x}")
 }
 
-/// The index a checkpoint's name says.
+/// Parses the index from a checkpoint's file name.
 pub(crate) fn parse_checkpoint(name: &str) -> Option<u64> {
     parse_indexed(name, CHECKPOINT)
 }
@@ -73,7 +73,7 @@ impl CheckpointJob {
             self.disk.sync_dir()
         });
         if done.is_err() {
-            // The space matters more than a second error.
+            // Best effort, to free the space. The first error is the one reported.
             let _ = self.disk.remove(&temporary);
         }
         done.map(|()| index)
@@ -117,12 +117,12 @@ pub(crate) fn write_item(payload: &mut Vec<u8>, encode: impl FnOnce(&mut Vec<u8>
     payload[start - 4..start].copy_from_slice(&len.to_le_bytes());
 }
 
-/// A file that is written in pieces.
+/// A checkpoint file that is written in throttled pieces.
 struct Output {
     file: Appender,
-    /// So much of it is durable.
+    /// The number of durable bytes.
     synced: u64,
-    /// When the next piece was begun.
+    /// The start time of the current piece.
     start: Instant,
 }
 
@@ -131,7 +131,7 @@ impl Output {
         Ok(Self { file: Appender::open(file, 0)?, synced: 0, start: Instant::now() })
     }
 
-    /// Writes a piece and rests, once there is one.
+    /// Once a full piece is buffered, writes it and pauses for throttling.
     fn rest(&mut self, pace: &Pace) -> io::Result<()> {
         if self.file.pending() >= pace.piece() {
             self.file.write()?;
@@ -146,7 +146,7 @@ impl Output {
     }
 }
 
-/// What a checkpoint held.
+/// The content of a checkpoint.
 #[derive(Debug)]
 pub(crate) struct Loaded {
     pub(crate) keyspace: Keyspace,
@@ -154,10 +154,10 @@ pub(crate) struct Loaded {
     pub(crate) term: u64,
 }
 
-/// Reads a checkpoint back, a record at a time: it may be as large as the memory.
+/// Loads a checkpoint one record at a time, because it may be as large as the memory.
 pub(crate) fn load(disk: &dyn Disk, index: u64, config: &StoreConfig) -> Result<Loaded, OpenError> {
     let budget = config.memory_bytes;
-    // What was let in under this budget fits again, and so does history that waits for its archive.
+    // Allow for everything that this budget admits, and for history that awaits archiving.
     let limit = budget.saturating_add(budget / 8).saturating_add(8 * config.history_bytes);
     let name = checkpoint_name(index);
     let failed = |source| OpenError::Io { file: name.clone(), source };
@@ -193,10 +193,10 @@ pub(crate) fn load(disk: &dyn Disk, index: u64, config: &StoreConfig) -> Result<
     unreachable!("a file has an end")
 }
 
-/// A file that is read from the front.
+/// A buffered sequential reader of a file.
 struct Input {
     pieces: Ahead,
-    /// What was read, from `at` on not taken yet, which is at `offset` in the file.
+    /// The read buffer. `bytes[at..]` is unconsumed, and starts at `offset` in the file.
     bytes: Vec<u8>,
     at: usize,
     offset: u64,
@@ -215,7 +215,7 @@ impl Input {
         Ok(Self { pieces, bytes: Vec::new(), at: 0, offset: 0 })
     }
 
-    /// The next `len` bytes, fewer where the file ends. They are not passed.
+    /// The next `len` bytes, or fewer at the end of the file. Does not advance.
     fn peek(&mut self, len: usize) -> io::Result<&[u8]> {
         while self.bytes.len() - self.at < len {
             let Some(piece) = self.pieces.next()? else { break };
@@ -250,7 +250,7 @@ fn read_items(
     split_items(payload, |item| take(Item::decode(item).map_err(|error| error.to_string())?))
 }
 
-/// Passes on the encoded items of a payload.
+/// Calls `take` with each encoded item of a payload.
 pub(crate) fn split_items(
     mut payload: &[u8],
     mut take: impl FnMut(&[u8]) -> Result<(), String>,

@@ -81,7 +81,7 @@ impl Default for ArchiveConfig {
 }
 
 impl ArchiveConfig {
-    /// Nothing is kept.
+    /// Disables the archive.
     pub const OFF: Self = Self { bytes: 0, age: Duration::ZERO, renewals: None };
 
     /// The limits of the files that hold renewals.
@@ -98,7 +98,7 @@ impl ArchiveConfig {
         u64::try_from(self.age.as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// When a file is long enough: what is over the limits goes file by file.
+    /// The size at which a new file is started. Retention removes whole files.
     pub(crate) fn file_bytes(&self) -> u64 {
         (self.bytes / 16).min(64 << 20)
     }
@@ -109,8 +109,7 @@ impl ArchiveConfig {
 }
 
 impl StoreConfig {
-    /// The same with a history that leaves most of the memory to what it is the history of: what
-    /// was deleted must not keep the room that it had.
+    /// Limits the history to a quarter of the memory budget, so that deleting keys frees space.
     pub(crate) fn fitted(self) -> Self {
         Self { history_bytes: self.history_bytes.min(self.memory_bytes / 4), ..self }
     }

@@ -72,9 +72,9 @@ pub struct RealDisk {
 
 /// The file that holds the lock; it has no state.
 pub(crate) const LOCK: &str = "LOCK";
-/// Zeros are written in pieces of this size.
+/// The size of one write of zeros.
 const ZEROS: usize = 256 << 10;
-/// Memory that a file keeps for what it writes.
+/// The buffer capacity that a file keeps between writes.
 const KEPT: usize = 64 << 10;
 
 impl RealDisk {
@@ -98,7 +98,7 @@ impl RealDisk {
             Ok(()) => {}
             Err(Errno::WOULDBLOCK) => {
                 let mut pid = String::new();
-                // Without a pid the message is shorter.
+                // The pid is only for the error message.
                 let _ = lock.read_to_string(&mut pid);
                 let pid = pid.trim().parse().ok();
                 return Err(OpenError::Locked { dir: dir.display().to_string(), pid });
@@ -111,7 +111,7 @@ impl RealDisk {
     }
 }
 
-/// Makes a directory, and what is missing above it, so that a power cut does not take it back.
+/// Creates a directory and its missing parents durably.
 fn create_durably(dir: &Path) -> io::Result<()> {
     let missing: Vec<&Path> = dir.ancestors().take_while(|dir| !dir.exists()).collect();
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
@@ -210,7 +210,7 @@ fn list(dir: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Memory that begins at a block, as direct reads and writes want it.
+/// A block-aligned buffer for direct I/O.
 #[derive(Debug, Default)]
 pub(crate) struct Aligned {
     memory: Vec<u8>,
@@ -218,7 +218,7 @@ pub(crate) struct Aligned {
 }
 
 impl Aligned {
-    /// Room for so many bytes, whatever they are.
+    /// Returns an aligned slice of `len` bytes with arbitrary content.
     pub(crate) fn room(&mut self, len: usize) -> &mut [u8] {
         self.len = len;
         if self.memory.len() < len + BLOCK {
@@ -228,7 +228,7 @@ impl Aligned {
         &mut self.memory[start..start + len]
     }
 
-    /// The bytes that room was made for last.
+    /// The slice that [`Self::room`] last returned.
     pub(crate) fn bytes(&self) -> &[u8] {
         &self.memory[self.start()..self.start() + self.len]
     }
@@ -238,13 +238,12 @@ impl Aligned {
     }
 }
 
-/// A file of this machine.
 #[derive(Debug)]
 struct RealFile {
     file: File,
-    /// Whether reads and writes pass the page cache.
+    /// Whether reads and writes bypass the page cache.
     is_direct: bool,
-    /// Where what is written lies as the device can take it.
+    /// The buffer for direct writes.
     aligned: Aligned,
 }
 

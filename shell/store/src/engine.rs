@@ -27,18 +27,18 @@ use crate::spawn::Aside;
 use crate::store::{read_lock, write_lock};
 use hash::HashJob;
 
-/// History may weigh so many times its budget while it is written down.
+/// While it is being archived, history may grow to this multiple of its budget.
 const HISTORY_LIMIT: usize = 2;
-/// History that cannot be written down may weigh so many times its budget before it is given up.
+/// History that cannot be archived is discarded at this multiple of its budget.
 const HISTORY_OVERHANG: usize = 4;
-/// On a full disk every so many refused batches ask for a checkpoint, the first one too.
+/// On a full disk, the first refused batch and every this many after it request a checkpoint.
 const STARVED_EVERY: u32 = 64;
 /// How often failing probes of a full disk delete old history, in milliseconds. Slowly, because
 /// something else may be filling the disk.
 const SHED_EVERY: u64 = 60_000;
 
-/// How many changes are forgotten with a batch beside twice its own number: compactions are
-/// worked off, and no batch waits for more than that.
+/// Each batch trims this many changes plus twice its own length, which spreads the work of a
+/// compaction and bounds the latency.
 const FORGET_PIECE: usize = 64;
 
 /// A command and its encoding.
@@ -56,20 +56,20 @@ pub struct Engine {
     keyspace: Arc<RwLock<Keyspace>>,
     log: Log,
     config: StoreConfig,
-    /// Bytes of log that the newest checkpoint does not have.
+    /// The size of the log after the latest checkpoint.
     log_bytes: u64,
     checkpoint: Checkpoint,
     archive: Option<Arc<Archive>>,
     archiving: Archiving,
     pace: Pace,
-    /// Batches refused for want of space since the last that was not.
+    /// The number of consecutive batches refused for lack of disk space.
     refused: u32,
     /// When a probe of the full disk next deletes old history.
     shed_at: Option<u64>,
-    /// Whether a checkpoint should make space.
+    /// Whether a checkpoint is needed to free disk space.
     starved: bool,
     failed: Failure,
-    /// A checkpoint of a member of a group, which the group's log does not know of yet.
+    /// The index of a member's finished checkpoint that Raft has not been told of yet.
     saved: Option<u64>,
     hashing: Hashing,
 }
@@ -82,7 +82,7 @@ struct Hashing {
     done: Option<HashReport>,
 }
 
-/// Why nothing is written any more, once that is so.
+/// The error that made the store reject all writes, once there is one.
 pub(crate) type Failure = Arc<OnceLock<Arc<str>>>;
 
 /// Whether a checkpoint is being written.
@@ -93,10 +93,10 @@ enum Checkpoint {
     Running(u64),
 }
 
-/// Whether history is being written down.
+/// Whether history is being archived.
 #[derive(Debug, PartialEq, Eq)]
 enum Archiving {
-    /// No; and after a failure not before history weighs so much.
+    /// Not running. After a failure, the next attempt waits until the history has this size.
     Idle(usize),
     Running,
 }
@@ -119,7 +119,7 @@ impl Engine {
         Ok(Self::new(recovered, config))
     }
 
-    /// Goes on from what a start has made of the files.
+    /// Builds the engine from the recovered state.
     pub(crate) fn new(recovered: Recovered, config: StoreConfig) -> Self {
         let mut engine = Self {
             archive: recovered.archive,
@@ -154,7 +154,7 @@ impl Engine {
         self.failed.clone()
     }
 
-    /// Tells the history how far it may forget: what is on disk.
+    /// Pins the history that is not archived yet.
     fn hold(&mut self) {
         let archived = self.archive.as_ref().map_or(Revision(u64::MAX), |archive| archive.end());
         write_lock(&self.keyspace).hold(archived);
@@ -264,7 +264,7 @@ impl Engine {
         self.log.next
     }
 
-    /// The number of the oldest record that the log may have.
+    /// The number of the first record in the oldest segment.
     pub(crate) fn first_record(&self) -> u64 {
         self.log.segments[0]
     }
@@ -277,7 +277,7 @@ impl Engine {
         &self.config
     }
 
-    /// Whether something reads the whole state, or writes its past down.
+    /// Whether a checkpoint, archive or hash job is reading the keyspace.
     pub(crate) fn is_read(&self) -> bool {
         self.checkpoint != Checkpoint::Idle
             || self.archiving == Archiving::Running
@@ -308,29 +308,31 @@ impl Engine {
         let outcomes: Vec<Outcome> = outcomes.collect();
         let budget = self.config.history_bytes;
         keyspace.forget_within(self.config.history_limits(), FORGET_PIECE + 2 * outcomes.len());
-        // What cannot be forgotten yet waits for the work in the background.
+        // Stop throttling background jobs when the history that waits for them grows too large.
         let over = keyspace.history_bytes() > budget + budget / 2;
         self.pace.set(if over { Tempo::Hurried } else { Tempo::Calm });
         outcomes
     }
 
-    /// What has to end before more history is made, which weighs more than it may: it is to be
-    /// written down, or held by a checkpoint.
+    /// The background job that must finish before more writes are accepted, because the history
+    /// that it pins is over the limit.
     pub(crate) fn awaits(&self) -> Option<Aside> {
         let keyspace = read_lock(&self.keyspace);
         let limit = HISTORY_LIMIT * self.config.history_bytes;
         let over = |limit| keyspace.history_bytes() > limit;
-        // Also what was written, and was not said to be: that may come behind many writes.
+        // Ask the keyspace, not `archiving`: a finished job's result may be queued behind many
+        // writes.
         if over(limit) && keyspace.is_at_hold() {
             return Some(Aside::Archive);
         }
-        // Half as much as the state, of a large one a quarter: a start reads as much of the log.
+        // A checkpoint may pin half the state's size, or a quarter for a large state. A restart
+        // replays as much log.
         let live = keyspace.live_bytes();
         let held = (live / 4).max(self.config.checkpoint_bytes.min(live / 2));
         over(limit + held).then_some(Aside::Checkpoint)
     }
 
-    /// Whether more history has to wait for work that is under way.
+    /// Whether writes must wait for a running background job.
     pub(crate) fn holds_back(&self) -> bool {
         match self.awaits() {
             Some(Aside::Archive) => self.archiving == Archiving::Running,
@@ -390,7 +392,7 @@ impl Engine {
         Some(job)
     }
 
-    /// Whether there is much log behind the checkpoint.
+    /// Whether the log has grown enough for a new checkpoint.
     fn log_is_long(&self) -> bool {
         let StoreConfig { checkpoint_bytes, checkpoint_percent, .. } = self.config;
         let state = || read_lock(&self.keyspace).live_bytes() as u64;
@@ -444,24 +446,24 @@ impl Engine {
     /// Handles the result of a checkpoint, and removes the files that it replaces.
     pub fn end_checkpoint(&mut self, result: io::Result<u64>) {
         if let Checkpoint::Running(covered) = self.checkpoint {
-            // After a failure the next one is due only when as much log has come again.
+            // After a failure, the next checkpoint is due only after the same amount of log again.
             self.log_bytes -= covered;
         }
         self.checkpoint = Checkpoint::Idle;
         match result {
-            // Its index is not one of this log, whose owner has to know of it first.
+            // The index is Raft's, not a record number, and Raft must compact its log first.
             Ok(index) if self.log.magic == Magic::GroupLog => self.saved = Some(index),
             Ok(index) => self.retire(index, index, |_| false),
             Err(error) => tracing::warn!(%error, "failed to write a checkpoint"),
         }
     }
 
-    /// The checkpoint of a group's member that was written since this was asked last.
+    /// Takes the index of a member's checkpoint that finished since the last call.
     pub(crate) fn take_saved(&mut self) -> Option<u64> {
         self.saved.take()
     }
 
-    /// Asks for a hash of the state as it is now, in place of one that has not begun.
+    /// Requests a hash of the current state, replacing a request that has not started.
     pub(crate) fn request_hash(&mut self, position: Position) {
         self.hashing.due = Some(HashJob::new(self.keyspace.clone(), position));
     }
@@ -518,7 +520,8 @@ impl Engine {
         disk.sync_dir()
     }
 
-    /// What a write beside the log has come to, after which it is tried again or never.
+    /// Maps the error of a write outside the log: a full disk is temporary, and anything else is
+    /// fatal.
     pub(crate) fn failure_of(&self, error: &io::Error) -> StoreError {
         match error.kind() {
             io::ErrorKind::StorageFull => self.full(),
@@ -526,7 +529,6 @@ impl Engine {
         }
     }
 
-    /// The disk has no room.
     pub(crate) fn full(&self) -> StoreError {
         StoreError::Full(self.log.disk.path().into())
     }
@@ -535,7 +537,7 @@ impl Engine {
         self.give_up(error.to_string())
     }
 
-    /// Takes no more writes.
+    /// Fails the store permanently.
     pub(crate) fn give_up(&self, why: String) -> StoreError {
         tracing::error!(why, "the store failed and rejects all writes");
         StoreError::Failed(self.failed.get_or_init(|| why.into()).clone())

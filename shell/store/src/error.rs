@@ -310,7 +310,7 @@ impl std::error::Error for PastError {}
 impl From<PastError> for WatchError {
     fn from(error: PastError) -> Self {
         match error {
-            // Of the oldest state that is known the changes that led to it are not.
+            // The changes that led to the oldest known state are not retained.
             PastError::Gone { oldest, .. } | PastError::RenewalsExpired { oldest } => {
                 Self::Compacted(Compacted { oldest: oldest.next() })
             }
@@ -320,7 +320,7 @@ impl From<PastError> for WatchError {
     }
 }
 
-/// A moment, as RFC 3339 has it.
+/// Formats a time as RFC 3339.
 fn wall(ms: u64) -> String {
     let moment = i64::try_from(ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
     moment.map_or_else(|| format!("{ms} ms after 1970"), |moment| moment.to_string())

@@ -8,22 +8,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Instant;
 
-/// How much is written between two rests, in bytes; more in a hurry.
+/// The bytes written between two pauses when throttled.
 const PIECE: usize = 32 << 10;
 const LARGE_PIECE: usize = 256 << 10;
-/// How much is sent to the disk before it is made durable, in bytes: a file that grows costs three
-/// writes a sync.
+/// The bytes written between two syncs. Syncing a growing file costs three writes.
 pub(crate) const SYNC_EVERY: u64 = 4 << 20;
 
-/// The pace of one store's work in the background.
+/// The throttle of one store's background jobs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Pace(Arc<AtomicBool>);
 
-/// How such work is done.
+/// Whether background jobs are throttled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Tempo {
     Calm,
-    /// Somebody waits for the end, or memory fills up meanwhile.
+    /// Unthrottled: something waits for the job, or memory is filling up.
     Hurried,
 }
 
@@ -36,12 +35,12 @@ impl Pace {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// How much is to be sent at once, in bytes.
+    /// The size of one write, in bytes.
     pub(crate) fn piece(&self) -> usize {
         if self.is_hurried() { LARGE_PIECE } else { PIECE }
     }
 
-    /// Rests for as long as the piece took that began at `start`.
+    /// Sleeps for as long as has passed since `start`, unless unthrottled.
     pub(crate) fn rest(&self, start: Instant) {
         if !self.is_hurried() {
             thread::sleep(start.elapsed());

@@ -18,7 +18,7 @@ pub struct Items {
 }
 
 impl Items {
-    /// With so many bytes of history.
+    /// With up to `history_bytes` of history.
     pub(crate) fn new(keyspace: Arc<RwLock<Keyspace>>, history_bytes: usize) -> Self {
         let walk = write_lock(&keyspace).begin_walk(history_bytes);
         Self { keyspace, walk, read: vec::IntoIter::default() }

@@ -12,10 +12,10 @@ use crate::config::Identity;
 use crate::disk::{Disk, DiskFile};
 use crate::record::{FILE_HEADER, FileHeader, Magic, Record};
 
-/// While a file is written it has this prefix; a start removes leftovers.
+/// The prefix of files that are being written. Leftovers are removed at startup.
 pub(crate) const TEMPORARY: &str = "tmp-";
 const SEGMENT: &str = "log-";
-/// Segments that have no name yet: one that is needed, and one that will be.
+/// The temporary names of a segment that is needed now, and of a preallocated one.
 pub(crate) const MADE: &str = "tmp-log";
 pub(crate) const SPARE: &str = "tmp-spare";
 
@@ -24,7 +24,7 @@ pub(crate) fn segment_name(first: u64) -> String {
     format!("{SEGMENT}{first:016x}")
 }
 
-/// The first index a segment's name says.
+/// Parses the first index from a segment's file name.
 pub(crate) fn parse_segment(name: &str) -> Option<u64> {
     parse_indexed(name, SEGMENT)
 }
@@ -39,7 +39,7 @@ pub(crate) fn parse_indexed(name: &str, prefix: &str) -> Option<u64> {
 #[derive(Debug)]
 pub(crate) struct Log {
     pub(crate) disk: Arc<dyn Disk>,
-    /// What its records are.
+    /// The kind of log.
     pub(crate) magic: Magic,
     pub(crate) identity: Identity,
     pub(crate) segment_bytes: u64,
@@ -47,20 +47,20 @@ pub(crate) struct Log {
     pub(crate) segments: Vec<u64>,
     /// The last segment.
     pub(crate) segment: Segment,
-    /// The one after it.
+    /// The preallocated next segment.
     pub(crate) spare: Spare,
     /// The next record's index.
     pub(crate) next: u64,
     pub(crate) term: u64,
 }
 
-/// The segment that will be needed next. To make one takes as long as some dozen commits.
+/// The state of the next segment. Creating one takes as long as dozens of commits.
 #[derive(Debug)]
 pub(crate) enum Spare {
-    /// It is made once the present one is half full.
+    /// It is preallocated once the current one is half full.
     Due,
     Making,
-    /// It could not be made: it is not tried again before it is needed.
+    /// Preallocation failed, and is not retried until the segment is needed.
     Refused,
     Ready(Segment),
 }
@@ -86,7 +86,7 @@ impl SegmentJob {
 #[derive(Debug)]
 pub struct Segment {
     file: Appender,
-    /// Bytes of the file.
+    /// The file size in bytes.
     size: u64,
 }
 
@@ -102,7 +102,7 @@ impl Segment {
         make().inspect_err(|_| discard(disk, temporary))
     }
 
-    /// Gives it its header, its first records and its name, durably.
+    /// Writes the header and the first records, and renames the file durably.
     fn begin(
         mut self,
         disk: &dyn Disk,
@@ -206,7 +206,7 @@ impl Log {
         Ok(written)
     }
 
-    /// The next segment, when it is time to make it.
+    /// The job that preallocates the next segment, if it is due.
     pub(crate) fn begin_segment(&mut self) -> Option<SegmentJob> {
         if !matches!(self.spare, Spare::Due) || self.segment.file.end() < self.segment.size / 2 {
             return None;
@@ -215,7 +215,7 @@ impl Log {
         Some(SegmentJob { disk: self.disk.clone(), bytes: self.segment_bytes })
     }
 
-    /// Takes it.
+    /// Handles that job's result.
     pub(crate) fn end_segment(&mut self, result: io::Result<Segment>) {
         match result {
             Ok(segment) => self.spare = Spare::Ready(segment),
@@ -226,7 +226,7 @@ impl Log {
         }
     }
 
-    /// Removes the segments that hold nothing after an index, which a checkpoint has.
+    /// Removes the segments that a checkpoint at `index` covers completely.
     pub(crate) fn retire(&mut self, index: u64) -> io::Result<()> {
         let needed = self.segments.partition_point(|&first| first <= index + 1).saturating_sub(1);
         for first in &self.segments[..needed] {
@@ -237,7 +237,7 @@ impl Log {
     }
 }
 
-/// Gives up a file that failed; the space matters more than a second error.
+/// Removes a temporary file after a failure. Best effort: the first error is the one reported.
 fn discard(disk: &dyn Disk, temporary: &str) {
     let _ = disk.remove(temporary);
 }

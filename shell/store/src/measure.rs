@@ -13,7 +13,7 @@ use crate::disk::{Disk, DiskFile};
 use crate::error::StoreError;
 use crate::log::{MADE, SPARE, parse_segment};
 
-/// The upper ends of a histogram's buckets but the last, which has none: doubling from 1 ms.
+/// The number of finite buckets. Their upper bounds double from 1 ms.
 const BUCKETS: usize = 14;
 
 /// A histogram of durations.
@@ -100,7 +100,7 @@ pub struct Measures {
     ended: Counter,
 }
 
-/// Counts a command as ended, however its call ends.
+/// A guard that counts a command as finished when it is dropped.
 pub(crate) struct UnderWay<'a>(&'a Measures);
 
 impl Drop for UnderWay<'_> {
@@ -112,7 +112,7 @@ impl Drop for UnderWay<'_> {
 impl Measures {
     /// Commands that wait for their answer.
     pub fn pending(&self) -> u64 {
-        // In this order, so that what ends in between does not make it less than none.
+        // Read `ended` first, so that a command that finishes in between cannot cause an underflow.
         let ended = self.ended.get();
         self.begun.get() - ended
     }
@@ -158,7 +158,7 @@ pub(crate) struct MeasuredDisk {
 
 impl MeasuredDisk {
     fn file(&self, name: &str, file: Box<dyn DiskFile>) -> Box<dyn DiskFile> {
-        // A segment is made under another name; whoever needs it waits for that too.
+        // Segments under a temporary name count as the log, because writes wait for them too.
         let made = [MADE, SPARE].contains(&name);
         let (is_log, measures) = (made || parse_segment(name).is_some(), self.measures.clone());
         Box::new(MeasuredFile { file, is_log, measures })

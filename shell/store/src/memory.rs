@@ -2,7 +2,7 @@
 
 use std::fs;
 
-/// When nothing can be found out, as etcd's largest recommended quota.
+/// The memory size to assume if it cannot be read: etcd's largest recommended quota.
 const FALLBACK: u64 = 8 << 30;
 
 /// Half of the machine's memory, or of the cgroup's limit where that is less.
@@ -19,7 +19,7 @@ fn total(meminfo: &str) -> Option<u64> {
     line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 
-/// `memory.max` of this process's group and of those above it.
+/// The `memory.max` of this process's cgroup and of its ancestors.
 fn cgroup_limits() -> Vec<u64> {
     let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let path = own.lines().find_map(|line| line.strip_prefix("0::")).unwrap_or_default();

@@ -23,7 +23,7 @@ use crate::recovery::{Opened, read};
 use crate::sim::SimDisk;
 use crate::store::read_lock;
 
-/// How often files are read again that their owner was changing.
+/// The number of attempts to read a directory that its owner is changing.
 const ATTEMPTS: usize = 5;
 /// How many bytes of changes are undone at a time.
 const BATCH: usize = 1 << 20;
@@ -58,7 +58,7 @@ impl Past {
         let mut attempts = 1;
         loop {
             match Self::open_once(disk.clone()) {
-                // Files come and go while their owner is at work.
+                // The owner creates and removes files while it runs.
                 Err(OpenError::Corrupt { .. } | OpenError::Io { .. }) if attempts < ATTEMPTS => {
                     attempts += 1;
                 }
@@ -111,8 +111,7 @@ impl Past {
         Ok(Self { keyspace: Arc::new(RwLock::new(keyspace)), archive })
     }
 
-    /// The names of the files of history that memory does not have, oldest first. Files of
-    /// renewals are left out.
+    /// The names of the history archive's files, oldest first, without those of renewals.
     pub fn files(&self) -> Vec<String> {
         self.archive.iter().flat_map(|archive| archive.names()).collect()
     }
@@ -136,7 +135,8 @@ impl Past {
     }
 
     /// The same, with all history in memory regardless of compaction. That history begins where the
-    /// archive [files](Self::files) end.
+    /// archive [files](Self::files) end. On a running store, read the files afterwards, or there
+    /// may be a gap.
     pub fn etcd_snapshot_with_history(&self) -> EtcdSnapshot {
         let whole = |item| match item {
             Item::Meta(meta) => Item::Meta(Meta { compacted: meta.floor, ..meta }),
@@ -322,7 +322,7 @@ impl Past {
             let archive = self.archive.as_ref().filter(|archive| archive.oldest().is_some());
             match archive {
                 Some(archive) => found = archive.before(wall_ms)?,
-                // Nobody knows what was before the first mark, unless nothing was.
+                // Revisions before the first mark have no known time, unless the store began there.
                 None if since.is_none() || floor > BEGINNING => return gone(floor),
                 None => {}
             }

@@ -31,7 +31,7 @@ pub fn purge_history(
     disk: &Arc<dyn Disk>,
     config: &StoreConfig,
 ) -> Result<Option<Keyspace>, OpenError> {
-    // History files are looked for even if none are written any more.
+    // Look for history files even if the archive is now disabled.
     let config = StoreConfig { archive: ArchiveConfig::default(), ..config.clone() }.fitted();
     let (recovered, index, records) = match group::owner(&**disk)? {
         Owner::Nobody | Owner::Witness(_) => return Ok(None),

@@ -13,12 +13,12 @@ use knarr_sync::lock;
 use crate::error::StoreError;
 use crate::writer::{Job, Message};
 
-/// So many messages are enough to begin with, though more may follow.
+/// The writer is woken at this many messages, even if a sender has more.
 const MANY: usize = 32;
-/// Who does something else more often than this between two commands has other work.
+/// A thread that does more than this many other things between two commands is busy.
 const FEW: u32 = 4;
 
-/// Messages in order, from many threads to one.
+/// The writer's queue: many producers, one consumer.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
     waiting: Mutex<Waiting>,
@@ -28,14 +28,14 @@ pub(crate) struct Queue {
 #[derive(Debug, Default)]
 struct Waiting {
     messages: VecDeque<Message>,
-    /// How many are not done sending.
+    /// The number of active [`Sending`] guards.
     senders: usize,
-    /// How often something else was done since something was sent.
+    /// The number of turns of other work since the last command.
     turns: u32,
     closed: bool,
 }
 
-/// Somebody is sending messages that belong together.
+/// A guard that delays waking the writer while a batch of messages is sent.
 #[derive(Debug)]
 pub(crate) struct Sending<'a>(&'a Queue);
 
@@ -54,7 +54,7 @@ impl Queue {
         lock(&self.waiting)
     }
 
-    /// Adds a message; the writer is told unless more are to follow.
+    /// Adds a message, and wakes the writer unless more are to follow.
     pub(crate) fn send(&self, message: Message) -> Result<(), StoreError> {
         let mut waiting = self.lock();
         if waiting.closed {
@@ -67,14 +67,14 @@ impl Queue {
         Ok(())
     }
 
-    /// More messages will follow, for as long as the answer lives.
+    /// Starts a batch, which ends when the guard is dropped.
     pub(crate) fn begin(&self) -> Sending<'_> {
         self.lock().senders += 1;
         Sending(self)
     }
 
-    /// The only command that waits, if it is of somebody who does little else, and what is
-    /// `at_hand` for it, if there is something. The caller `did` something, to send or else.
+    /// Takes the only queued command, with the result of `at_hand`, if its sender is not busy.
+    /// `did` says whether the caller did any work in this turn.
     pub(crate) fn lone<T>(
         &self,
         did: bool,
@@ -99,17 +99,17 @@ impl Queue {
         self.lock().messages.pop_front()
     }
 
-    /// Waits until there is a message, or for so long.
+    /// Waits for a message, at most for `longest`.
     pub(crate) fn wait(&self, longest: Option<Duration>) {
         let empty = |waiting: &mut Waiting| waiting.messages.is_empty();
-        // A panic elsewhere does not damage a list of messages.
+        // Lock poisoning is ignored: a panic elsewhere cannot corrupt the queue.
         match longest {
             None => drop(self.news.wait_while(self.lock(), empty)),
             Some(time) => drop(self.news.wait_timeout_while(self.lock(), time, empty)),
         }
     }
 
-    /// From now on nobody takes messages; who waits for an answer is told so.
+    /// Rejects further messages and drops the queued ones, which fails their waiters.
     pub(crate) fn close(&self) {
         let mut waiting = self.lock();
         waiting.closed = true;

@@ -8,17 +8,17 @@ use std::thread::{self, JoinHandle};
 
 use crate::disk::Aligned;
 
-/// A thread that reads the next piece while the last one is taken in. It ends with this.
+/// A thread that reads the next buffer while the previous one is processed. Dropping this joins it.
 #[derive(Debug)]
 pub(crate) struct Ahead {
-    /// Pieces that were read, and those that were taken in.
+    /// The channels for filled buffers and for returning used ones.
     ends: Option<(Receiver<io::Result<Aligned>>, Sender<Aligned>)>,
     piece: Option<Aligned>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Ahead {
-    /// Begins with pieces that `read` makes, until it has no more.
+    /// Starts the thread, which calls `read` until that returns `None`.
     pub(crate) fn begin(
         mut read: impl FnMut(&mut Aligned) -> Option<io::Result<()>> + Send + 'static,
     ) -> io::Result<Self> {
@@ -27,7 +27,7 @@ impl Ahead {
         let work = move || {
             for mut piece in [Aligned::default(), Aligned::default()].into_iter().chain(free) {
                 let Some(done) = read(&mut piece) else { return };
-                // Who has read enough does not listen any more.
+                // The consumer may stop early.
                 if tell.send(done.map(|()| piece)).is_err() {
                     return;
                 }
@@ -37,11 +37,11 @@ impl Ahead {
         Ok(Self { ends: Some((pieces, taken)), piece: None, thread: Some(thread) })
     }
 
-    /// The next piece, if there is one; the one before is taken in then.
+    /// The next buffer, if any. The previous one is recycled.
     pub(crate) fn next(&mut self) -> io::Result<Option<&[u8]>> {
         let Some((pieces, taken)) = &self.ends else { return Ok(None) };
         if let Some(piece) = self.piece.take() {
-            // At the end nobody reads any more.
+            // The thread has exited at the end of the input.
             let _ = taken.send(piece);
         }
         self.piece = pieces.recv().ok().transpose()?;
@@ -49,12 +49,12 @@ impl Ahead {
     }
 }
 
-/// What it reads is let go of, and with that the lock on a directory.
+/// Joins the thread, so that it releases its files and the directory lock.
 impl Drop for Ahead {
     fn drop(&mut self) {
         self.ends = None;
         if let Some(thread) = self.thread.take() {
-            // A panic was told where it happened.
+            // A panic has already been reported.
             let _ = thread.join();
         }
     }

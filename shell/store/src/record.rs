@@ -24,13 +24,13 @@ pub(crate) const FILE_HEADER: usize = 64;
 /// Size of a record without its payload.
 pub(crate) const RECORD_HEADER: usize = 40;
 
-/// What a file is.
+/// The kind of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Magic {
     Log,
     /// The log of a member of a group: its records are not commands.
     GroupLog,
-    /// The log of a witness: what it has promised.
+    /// The log of a witness: its term, vote and position.
     Witness,
     Checkpoint,
     History,
@@ -54,7 +54,6 @@ impl Magic {
     }
 }
 
-/// The opening of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FileHeader {
     pub(crate) magic: Magic,
@@ -62,7 +61,7 @@ pub(crate) struct FileHeader {
     pub(crate) index: u64,
 }
 
-/// Why a file's opening is not acceptable.
+/// Why a file header is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HeaderError {
     /// The oldest format that may read it.
@@ -138,7 +137,7 @@ impl<'a> Record<'a> {
         Self::seal(out, start, self.index, self.term, self.committed);
     }
 
-    /// Makes room for a record's header; the payload is added after it. Where the record begins.
+    /// Reserves a record's header, to be followed by the payload. Returns the record's offset.
     pub(crate) fn begin(out: &mut Vec<u8>) -> usize {
         let start = out.len();
         out.resize(start + RECORD_HEADER, 0);

@@ -19,7 +19,7 @@ use crate::log::{Log, Segment, Spare, TEMPORARY, parse_segment, segment_name};
 use crate::read_ahead::Ahead;
 use crate::record::{FILE_HEADER, FileHeader, HeaderError, Magic, Record};
 
-/// What a start begins with.
+/// The result of recovery.
 #[derive(Debug)]
 pub(crate) struct Recovered {
     pub(crate) keyspace: Keyspace,
@@ -29,7 +29,7 @@ pub(crate) struct Recovered {
     pub(crate) log_bytes: u64,
 }
 
-/// What the files say, without a change to them (but for the end of the archive).
+/// A data directory that was read without changes, except for cutting the archive's torn tail.
 #[derive(Debug)]
 pub(crate) struct Opened {
     pub(crate) keyspace: Keyspace,
@@ -38,7 +38,7 @@ pub(crate) struct Opened {
     leftovers: Vec<String>,
 }
 
-/// Where the log goes on.
+/// The position at which appending resumes.
 #[derive(Debug)]
 pub(crate) struct LogEnd {
     pub(crate) records: Records,
@@ -46,14 +46,14 @@ pub(crate) struct LogEnd {
     pub(crate) end: End,
 }
 
-/// The files by their meaning, indexes ascending.
+/// The directory's files by kind, with ascending indexes.
 pub(crate) struct Files {
     pub(crate) segments: Vec<u64>,
     pub(crate) checkpoints: Vec<u64>,
     pub(crate) leftovers: Vec<String>,
 }
 
-/// Reads a directory back, or begins a new one.
+/// Recovers or initializes a data directory.
 pub(crate) fn recover(disk: Arc<dyn Disk>, config: &StoreConfig) -> Result<Recovered, OpenError> {
     let opened = read(&disk, config, Access::Owner)?;
     let segment_bytes = config.segment_bytes as u64;
@@ -72,7 +72,7 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, config: &StoreConfig) -> Result<Recov
     Ok(Recovered { keyspace: opened.keyspace, archive: opened.archive, log, log_bytes })
 }
 
-/// Reads a directory back.
+/// Reads a data directory.
 pub(crate) fn read(
     disk: &Arc<dyn Disk>,
     config: &StoreConfig,
@@ -93,10 +93,10 @@ pub(crate) fn read(
     replay.keyspace.hold(archive.as_ref().map_or(Revision(u64::MAX), |archive| archive.end()));
     let Replay { mut records, mut keyspace } = replay;
     let end = records.read(disk, segments, |record| {
-        // An empty one is a mark without a command.
+        // An empty record is only a marker.
         if !record.payload.is_empty() {
             let command = Command::decode(record.payload).map_err(|error| error.to_string())?;
-            // What was refused then is refused again; nobody waits for the answer.
+            // Replay is deterministic: a refused command is refused again.
             let _ = keyspace.apply(record.index, &command);
             keyspace.forget_within(config.history_limits(), REPLAY_PIECE);
         }
@@ -132,7 +132,7 @@ pub(crate) fn refuse_newer(disk: &dyn Disk) -> Result<(), OpenError> {
         parse_segment(name).or(parse_checkpoint(name)).is_some() || is_history_file(name)
     };
     for name in disk.list().map_err(io_error("the data directory"))?.into_iter().filter(is_ours) {
-        // Any other fault of a file is judged, and reported, by whoever needs that file.
+        // Other errors are reported by the code that needs the file.
         if let Err(error @ OpenError::TooNew { .. }) = read_header(disk, &name) {
             return Err(error);
         }
@@ -162,7 +162,7 @@ pub(crate) fn survey(disk: &dyn Disk) -> io::Result<Files> {
     Ok(Files { segments, checkpoints, leftovers })
 }
 
-/// Leftovers cost only space: a failure here is told, not fatal.
+/// Removes leftover files. A failure costs only space, so it is only logged.
 pub(crate) fn clean(log: &Log, leftovers: &[String]) {
     for name in leftovers {
         if let Err(error) = log.disk.remove(name) {
@@ -171,7 +171,7 @@ pub(crate) fn clean(log: &Log, leftovers: &[String]) {
     }
 }
 
-/// Where in the log a segment stands.
+/// Whether a segment is the last one of the log.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Place {
     Inner,
@@ -192,7 +192,7 @@ pub(crate) struct End {
     torn: Torn,
 }
 
-/// How much is forgotten for each command that is read.
+/// The maximum number of changes trimmed per replayed command.
 const REPLAY_PIECE: usize = 1024;
 
 /// The state while the log is read.
@@ -201,11 +201,11 @@ struct Replay {
     records: Records,
 }
 
-/// What is known of the log's records while they are read.
+/// The state of record validation while the log is read.
 #[derive(Debug)]
 pub(crate) struct Records {
     pub(crate) magic: Magic,
-    /// The first file read says who wrote them all.
+    /// Taken from the first file read. All others must match.
     pub(crate) identity: Option<Identity>,
     pub(crate) term: u64,
     /// Index of the last record read or known to be in the checkpoint.
@@ -254,8 +254,8 @@ impl Records {
         self.last + 1
     }
 
-    /// Reads segments and gives each record that is not known yet to `take`, which says what is
-    /// wrong with it; where the last one ends.
+    /// Reads segments and passes each new record to `take`, which may reject it. Returns the end of
+    /// the last one.
     pub(crate) fn read(
         &mut self,
         disk: &Arc<dyn Disk>,
@@ -272,7 +272,7 @@ impl Records {
         Ok(end)
     }
 
-    /// Who wrote the files: the checkpoint says it, or the first segment that is read.
+    /// The store's identity, from the checkpoint or else from the first segment.
     pub(crate) fn identify(&mut self, disk: &dyn Disk, first: u64) -> Result<Identity, OpenError> {
         if let Some(identity) = self.identity {
             return Ok(identity);
@@ -286,7 +286,7 @@ impl Records {
         Ok(header.identity)
     }
 
-    /// Reads one segment; where its records end.
+    /// Reads one segment, and returns the end of its records.
     fn segment(
         &mut self,
         bytes: &[u8],
@@ -296,7 +296,7 @@ impl Records {
     ) -> Result<End, OpenError> {
         let name = segment_name(first);
         self.check_header(&name, bytes, first)?;
-        // The first segment may begin before the checkpoint ends; later ones must join.
+        // The first segment may overlap the checkpoint; later ones must be contiguous.
         if first > self.next() {
             return Err(OpenError::corrupt(&name, 0, "the log has a gap before this segment"));
         }
@@ -377,7 +377,8 @@ impl LogEnd {
     }
 }
 
-/// Judges what follows the last valid record; `expected` is the index that should be there.
+/// Classifies the bytes after the last valid record as zeros, a torn write or corruption.
+/// `expected` is the next index.
 fn judge_tail(tail: &[u8], expected: u64, place: Place) -> Result<Torn, &'static str> {
     if tail.iter().all(|&byte| byte == 0) {
         return Ok(Torn::No);

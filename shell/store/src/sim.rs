@@ -99,20 +99,20 @@ pub enum Fault {
 
 #[derive(Debug)]
 struct Platter {
-    /// What the running system sees.
+    /// The directory as the running system sees it.
     names: BTreeMap<String, u64>,
-    /// What a power cut leaves for sure.
+    /// The directory entries that survive a power cut.
     durable_names: BTreeMap<String, u64>,
     dir_changes: Vec<DirChange>,
     inodes: BTreeMap<u64, Inode>,
     next_inode: u64,
     capacity: u64,
     fault: Fault,
-    /// Changes left until the power goes.
+    /// The number of changes until the scheduled power cut.
     fuse: Option<u64>,
-    /// Files opened before the last power cut are dead.
+    /// The number of power cuts. Files opened before the last one are invalid.
     boots: u64,
-    /// How long an fdatasync takes, in milliseconds, on which clock.
+    /// The clock that each fdatasync advances, and by how many milliseconds.
     slow: Option<(Arc<SimClock>, u64)>,
     /// fdatasyncs so far.
     syncs: u64,
@@ -177,7 +177,7 @@ impl SimDisk {
         let mut rng = Rng::new(seed);
         let mut platter = self.lock();
         platter.note("crash", &[seed], &[]);
-        // How much gets through: nothing, about half, or nearly all.
+        // The share of unsynced data that survives: none, about half, or nearly all.
         let odds = [1, 2, 8][rng.below(3) as usize];
         platter.boots += 1;
         platter.fuse = None;
@@ -283,7 +283,7 @@ impl Platter {
         }
     }
 
-    /// Counts a change against the fuse.
+    /// Counts a change towards the scheduled power cut.
     fn spend(&mut self) -> io::Result<()> {
         match &mut self.fuse {
             None => Ok(()),
@@ -367,7 +367,7 @@ impl Inode {
     }
 }
 
-/// A write cut where the disk's sectors end.
+/// Splits a write at sector boundaries.
 fn sectors(mut offset: usize, mut data: &[u8]) -> Vec<(usize, &[u8])> {
     let mut pieces = Vec::new();
     while !data.is_empty() {
@@ -538,7 +538,7 @@ pub struct Pump {
     aside: Arc<Later>,
 }
 
-/// Work that waits until it is told to run.
+/// Background jobs that run only when stepped.
 #[derive(Default)]
 struct Later(Mutex<VecDeque<Work>>);
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::thread;
 
-/// What is done beside the writer, one of each at a time.
+/// The kinds of background job. At most one of each runs at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Aside {
     Archive,
@@ -24,19 +24,18 @@ impl Aside {
     }
 }
 
-/// Something to do once.
 pub(crate) type Work = Box<dyn FnOnce() + Send>;
 
-/// Runs work beside the one who asks.
+/// Runs background jobs.
 pub(crate) trait Spawn: Send + Sync {
-    /// Sees to it that work is done, at some time.
+    /// Schedules a job.
     fn spawn(&self, what: Aside, work: Work) -> io::Result<()>;
 
-    /// Somebody is about to wait for all of it.
+    /// Called before waiting for all jobs.
     fn awaited(&self) {}
 }
 
-/// A thread for each.
+/// Runs each job on its own thread.
 pub(crate) struct Threads;
 
 impl Spawn for Threads {

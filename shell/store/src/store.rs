@@ -37,7 +37,7 @@ pub struct Store {
     shared: Arc<Shared>,
 }
 
-/// What handles share.
+/// The state that all handles share.
 #[derive(Debug)]
 struct Shared {
     keyspace: Arc<RwLock<Keyspace>>,
@@ -51,28 +51,28 @@ struct Shared {
     backend: Backend,
 }
 
-/// Where writes go.
+/// The local log or an external etcd.
 #[derive(Debug)]
 enum Backend {
     Log(Log),
     External(External),
 }
 
-/// The way to the log's writer.
+/// The handle of the log's writer.
 #[derive(Debug)]
 struct Log {
-    /// What is known of the group, if this is a member of one.
+    /// The Raft group's status, if the store is a member of one.
     group: Option<watch::Receiver<GroupStatus>>,
-    /// What it knows from the group's corruption checks.
+    /// The status of the group's corruption checks.
     checks: Option<watch::Receiver<CheckStatus>>,
     /// One permit per KiB of frames that other members have sent.
     frames: Arc<Semaphore>,
     /// One permit per KiB of queued commands.
     room: Arc<Semaphore>,
     queue: Arc<Queue>,
-    /// Where the writer is, if senders may use it.
+    /// The shared writer, if senders may commit their own commands.
     desk: Option<Arc<Desk>>,
-    /// The writer's; a closed store lets its files go.
+    /// Owned by the writer, so that closing the store releases the files.
     archive: Weak<Archive>,
     usage: Arc<Usage>,
     failure: Failure,
@@ -108,7 +108,7 @@ impl Store {
         Self::begin(disk, clock, config, Some(group), Arc::new(Threads), run)
     }
 
-    /// The same, with a writer that is run somehow.
+    /// Opens a store; `run` starts its writer.
     pub(crate) fn begin(
         disk: Arc<dyn Disk>,
         clock: Arc<dyn Clock>,
@@ -225,9 +225,8 @@ impl Store {
         }
     }
 
-    /// Whether a majority of the group disagrees with this member's state. It must serve no
-    /// clients then: [`Store::fresh`] and [`Store::command`] fail, and who reads without them asks
-    /// here.
+    /// Whether a majority of the group disagrees with this member's state. It must serve no clients
+    /// then: [`Store::fresh`] and [`Store::command`] fail, and other readers must check this.
     pub fn is_corrupt(&self) -> bool {
         self.checks().is_some_and(|checks| self.is_corrupt_by(&checks.borrow()))
     }
@@ -342,7 +341,7 @@ impl Store {
         let Backend::Log(log) = &self.shared.backend else { return };
         let weight = kib(frame.len()).min(kib(self.shared.config.queue_bytes));
         if let Ok(room) = log.frames.acquire_many(weight).await {
-            // The writer gives it back. A closed store has no use for the frame.
+            // The writer returns the permits. A closed store drops the frame.
             room.forget();
             let _ = log.queue.send(Message::Group(group::Input::Frame(from, frame, weight)));
         }
@@ -529,7 +528,7 @@ impl Store {
     pub fn past(&self) -> Past {
         let archive = match &self.shared.backend {
             Backend::Log(log) => log.archive.upgrade(),
-            // What etcd no longer has is gone.
+            // There is no archive: history ends at etcd's compaction.
             Backend::External(_) => None,
         };
         Past { keyspace: self.shared.keyspace.clone(), archive }
@@ -593,7 +592,7 @@ impl Store {
         self.shared.hub.watchers()
     }
 
-    /// What may be taken, and what was refused.
+    /// The memory budget, and the usage of a local store.
     pub(crate) fn budget(&self) -> (usize, Option<&Usage>) {
         let usage = match &self.shared.backend {
             Backend::Log(log) => Some(&*log.usage),
@@ -640,7 +639,7 @@ impl Store {
         let result = match &self.shared.backend {
             Backend::Log(_) if self.is_corrupt() => Err(StoreError::Corrupt),
             Backend::Log(log) => log.submit(command, &self.shared.config).await,
-            // Boxed: it is large, and writes to a log would carry the room for it.
+            // Boxed, because its size would otherwise add to every local write's future.
             Backend::External(external) => Box::pin(external.submit(command)).await,
         };
         measures.note(&result);
@@ -665,7 +664,7 @@ impl Log {
         }
         let weight = kib(bytes.len()).min(kib(config.queue_bytes));
         let room = self.room.acquire_many(weight).await.map_err(|_| StoreError::Closed)?;
-        // The writer gives it back.
+        // The writer returns the permits.
         room.forget();
         let (reply, answer) = oneshot::channel();
         let job = Job { command, bytes, reply, room: weight };
@@ -674,7 +673,7 @@ impl Log {
         outcome.map_err(StoreError::Refused)
     }
 
-    /// Asks the member something.
+    /// Sends a request to the member and awaits the response.
     async fn ask<T>(
         &self,
         question: impl FnOnce(Asker<T>) -> group::Input,
@@ -702,18 +701,18 @@ impl Log {
     async fn close(&self) {
         let (done, finished) = oneshot::channel();
         if self.queue.send(Message::Close(done)).is_ok() {
-            // An error means the writer is gone, which is what was asked for.
+            // An error means that the writer has already stopped.
             let _ = finished.await;
         }
         let thread = self.writer.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(thread) = thread {
-            // It has answered above and only unwinds its stack; panics abort the process.
+            // The thread has replied and is exiting, so this is brief. Panics abort the process.
             let _ = thread.join();
         }
     }
 }
 
-/// The last handle closes the store; nobody is left to wait for it.
+/// Dropping the last handle closes the store without waiting.
 impl Drop for Log {
     fn drop(&mut self) {
         let (done, _) = oneshot::channel();

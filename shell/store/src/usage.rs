@@ -8,15 +8,15 @@ use crate::store::Store;
 #[derive(Debug, Default)]
 pub(crate) struct Usage {
     refused: AtomicU64,
-    /// What the store weighed at the last refusal.
+    /// The store's size at the last refusal.
     refused_at: AtomicUsize,
     disk_full: AtomicBool,
-    /// What the store weighed when another member of the group said that it has no room; else 0.
+    /// The store's size when another member reported that it is full; otherwise 0.
     crowded_at: AtomicUsize,
 }
 
 impl Usage {
-    /// What others have room for.
+    /// The size limit that other members impose.
     pub(crate) fn limit(&self) -> usize {
         match self.crowded_at.load(Ordering::Relaxed) {
             0 => usize::MAX,
@@ -29,7 +29,7 @@ impl Usage {
         self.refused.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Whether it was before.
+    /// Returns the previous value.
     pub(crate) fn set_disk_full(&self, full: bool) -> bool {
         self.disk_full.swap(full, Ordering::Relaxed)
     }

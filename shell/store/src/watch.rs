@@ -29,7 +29,7 @@ pub struct WatchNotifier {
 
 #[derive(Debug, Default)]
 struct Rung {
-    /// The first touching revision since the watch last looked, by the watch's token.
+    /// For each watch token, the first matching revision since the watch last read.
     first: BTreeMap<u64, Revision>,
     closed: bool,
 }
@@ -61,16 +61,16 @@ impl WatchNotifier {
     }
 }
 
-/// Who watches what.
+/// The index of all watches, which notifies them of changes.
 #[derive(Debug, Default)]
 pub(crate) struct Hub {
     watched: Mutex<Watched>,
     pub(crate) catch_up: CatchUp,
-    /// Everything up to this revision has rung.
+    /// Watches have been notified of everything up to this revision.
     published: AtomicU64,
     /// The version of the settings that was published.
     settings: AtomicU64,
-    /// The revisions between these two were skipped last.
+    /// The bounds of the last range of skipped revisions.
     skipped_after: AtomicU64,
     skipped_to: AtomicU64,
 }
@@ -83,11 +83,11 @@ struct Watched {
     directories: HashMap<Bytes, Listeners>,
     /// Watches of other ranges, by start and end. Each change scans these.
     ranges: BTreeMap<(Bytes, Option<Bytes>), Listeners>,
-    /// The watches are over.
+    /// Whether all watches have ended.
     closed: bool,
 }
 
-/// By the notifier's address and the token.
+/// Keyed by the notifier's address and the token.
 type Listeners = BTreeMap<(usize, u64), Listener>;
 
 #[derive(Debug)]
@@ -118,8 +118,8 @@ impl Hub {
         lock(&self.watched).change(range, |listeners| listeners.remove(&id));
     }
 
-    /// Says which revision is the newest, and then rings for every change that has not rung yet:
-    /// whoever hears of a change finds it.
+    /// Publishes the latest revision, and then notifies the watches of new changes, so that a woken
+    /// watch can always read its change.
     pub(crate) fn publish(&self, keyspace: &Keyspace, announce: &watch::Sender<Revision>) {
         let revision = keyspace.revision();
         announce.send_if_modified(|seen| std::mem::replace(seen, revision) != revision);
@@ -127,15 +127,15 @@ impl Hub {
         let watched = lock(&self.watched);
         match keyspace.touched(after) {
             Ok(touched) => touched.for_each(|(revision, key)| watched.ring(revision, key)),
-            // Forgotten already: whoever watches has to find out for themselves.
+            // The changes were already trimmed, so wake all watches.
             Err(_) => watched.all().for_each(|listener| listener.ring(after.next())),
         }
         self.settings.store(keyspace.settings().version(), Ordering::Release);
         self.published.store(revision.0, Ordering::Release);
     }
 
-    /// Has a state published that skipped revisions. Watches that wait at one of these know it from
-    /// a state that is lost: they end. All others go on.
+    /// Publishes a state that skipped revisions. A watch at a skipped revision has seen a lost
+    /// state, and ends. All others continue.
     pub(crate) fn skip(&self, to: Revision, publish: impl FnOnce()) {
         self.skipped_after.store(self.published().0, Ordering::Release);
         self.skipped_to.store(to.0, Ordering::Release);
@@ -226,7 +226,7 @@ pub struct Watch {
     store: Store,
     range: KeyRange,
     cursor: Revision,
-    /// Everything up to the cursor has been handed out, and what touches the range later rings.
+    /// Everything up to the cursor has been delivered, and later changes of the range notify it.
     level: bool,
     bell: Arc<WatchNotifier>,
     token: u64,
@@ -264,13 +264,13 @@ impl Watch {
     /// # Errors
     /// [`WatchError`]; the watch has then ended.
     pub async fn try_next(&mut self) -> Result<Option<EventBatch>, WatchError> {
-        // Read before the bell: all that touches the range up to here has rung.
+        // Read before the notifier: all matching changes up to this revision have been signalled.
         let published = self.store.hub().published();
         {
             let mut rung = lock(&self.bell.rung);
             self.level &= !self.store.hub().has_skipped(self.cursor);
             match rung.first.remove(&self.token) {
-                // Nothing before it touched the range: there is no need to look there.
+                // No earlier change matches the range, so skip ahead.
                 Some(first) if self.level => self.cursor = self.cursor.max(first.previous()),
                 Some(_) => {}
                 None if rung.closed => return Err(WatchError::Closed),
@@ -282,11 +282,12 @@ impl Watch {
             }
         }
         self.level = false;
-        // What is there already, but was not announced yet, rings later.
+        // A change that is applied but not yet published is signalled later.
         let newest = self.store.durable();
         while self.cursor < newest {
             let batch = match self.store.events(&self.range, self.cursor, newest).await {
-                // With the store its files are closed: what they hold is not gone.
+                // The read failed because the store's files are closed, not because history is
+                // gone.
                 Err(_) if lock(&self.bell.rung).closed => return Err(WatchError::Closed),
                 batch => batch?,
             };

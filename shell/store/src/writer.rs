@@ -28,43 +28,42 @@ use crate::store::read_lock;
 use crate::usage::Usage;
 use crate::watch::Hub;
 
-/// How long ended leases wait after the disk refused their end, in milliseconds.
+/// The back-off after a failed write of lease revocations, in milliseconds.
 const EXPIRY_RETRY: u64 = 5_000;
-/// How often a disk that is full is asked for room, in milliseconds.
+/// The interval at which a full disk is probed for space, in milliseconds.
 const PROBE_EVERY: u64 = 5_000;
-/// How often the time is noted, in milliseconds.
+/// The interval between time marks, in milliseconds.
 pub(crate) const MARK_EVERY: u64 = 1_000;
-/// How long a leader that is closed waits for the next one, in milliseconds.
+/// How long a closing leader waits for its successor, in milliseconds.
 const HANDOVER: u64 = 1_000;
-/// How many leases end with one sync.
+/// The maximum number of lease revocations per sync.
 const EXPIRY_BATCH: usize = 256;
-/// A disk that makes batches durable in this time, so many in a row, may be waited for by threads
-/// that have other work.
+/// Senders may commit their own commands after this many consecutive syncs within this time.
 const PROMPT: Duration = Duration::from_millis(1);
 const PROMPT_STREAK: u32 = 8;
 
-/// What the writer is told.
+/// A message to the writer.
 #[derive(Debug)]
 pub(crate) enum Message {
-    /// Commit this.
+    /// A command to commit.
     Write(Box<Job>),
-    /// Look at the clock: something may be due.
+    /// A timer may be due.
     Wake,
-    /// This work beside the writer is done, which has a number.
+    /// The background job with this number has finished.
     Done(Aside, u64),
-    /// What only a member of a group is told.
+    /// An input for a member of a group.
     Group(group::Input),
-    /// Finish and answer.
+    /// Shut down, and then reply.
     Close(oneshot::Sender<()>),
 }
 
-/// A command on its way.
+/// A queued command.
 #[derive(Debug)]
 pub(crate) struct Job {
     pub(crate) command: Command,
     pub(crate) bytes: Vec<u8>,
     pub(crate) reply: Reply,
-    /// Its share of the queue, free again when it is answered.
+    /// Its share of the queue's capacity, released when it is answered.
     pub(crate) room: u32,
 }
 
@@ -72,7 +71,7 @@ pub(crate) struct Job {
 pub(crate) struct Writer {
     pub(crate) engine: Engine,
     pub(crate) queue: Arc<Queue>,
-    /// What is free of the queue.
+    /// The queue's free capacity.
     pub(crate) room: Arc<Semaphore>,
     pub(crate) announce: watch::Sender<Revision>,
     pub(crate) hub: Arc<Hub>,
@@ -80,31 +79,32 @@ pub(crate) struct Writer {
     /// The message that did not fit into the last batch.
     pub(crate) held: Option<Message>,
     pub(crate) workers: Arc<dyn Spawn>,
-    /// What is under way there, with its number: waits for the result, and takes it.
+    /// The running background jobs: each one's number, and a closure that awaits and handles its
+    /// result.
     pub(crate) aside: BTreeMap<Aside, (u64, End)>,
-    /// How much was begun there.
+    /// The number of background jobs started so far.
     pub(crate) begun: u64,
     pub(crate) compactor: Compactor,
-    /// When the time is noted again.
+    /// The time of the next time mark.
     pub(crate) mark_at: u64,
-    /// Whether there is history to be forgotten.
+    /// Whether history is due for trimming.
     pub(crate) untidy: bool,
     pub(crate) usage: Arc<Usage>,
-    /// Before this moment ended leases are not tried again.
+    /// Revoking expired leases is not retried before this time.
     pub(crate) retry_at: u64,
-    /// When a disk that is full is asked for room.
+    /// The next time to probe a full disk.
     pub(crate) probe_at: u64,
-    /// Batches in a row that the disk took promptly.
+    /// The number of consecutive fast syncs.
     pub(crate) prompt: u32,
-    /// Who decides what is committed, if not this writer alone.
+    /// The Raft member, if the store is replicated.
     pub(crate) group: Option<Member>,
-    /// What is free for frames of other members.
+    /// The free capacity for frames from other members.
     pub(crate) frames: Arc<Semaphore>,
-    /// Who wants it closed, and until when it may hand over what it leads.
+    /// The waiter of a shutdown, and the deadline of the leadership transfer.
     pub(crate) leaving: Option<(oneshot::Sender<()>, u64)>,
 }
 
-/// Where the writer is found: by its thread, and by a caller with a lone command.
+/// The writer, shared between its thread and senders that commit a lone command.
 pub(crate) struct Desk(Mutex<Option<Writer>>);
 
 impl Desk {
@@ -141,25 +141,25 @@ impl Desk {
         }
     }
 
-    /// The writer, if nobody has it and it does not keep a caller long.
+    /// Locks the writer, if it is free and the disk has been fast.
     pub(crate) fn at_hand(&self) -> Option<AtHand<'_>> {
         let held = self.0.try_lock().ok()?;
         held.as_ref().is_some_and(Writer::is_prompt).then_some(AtHand(held))
     }
 }
 
-/// The writer in the hands of a caller.
+/// The writer, locked by a sender.
 pub(crate) struct AtHand<'a>(MutexGuard<'a, Option<Writer>>);
 
 impl AtHand<'_> {
-    /// Commits a job. What is left to do then is the thread's, which sleeps as long as it knew.
+    /// Commits a job, and wakes the writer's thread if that leaves it work to do.
     pub(crate) fn commit(mut self, job: Box<Job>) {
         let writer = self.0.as_mut().expect("it was there");
         let sleeps_until = writer.wake_at();
         or_abort(|| writer.turn(Message::Write(job)));
         writer.untidy = writer.engine.forget();
         if writer.held.is_some() || writer.untidy || writer.wake_at() != sleeps_until {
-            // A queue that is closed has nobody to be woken.
+            // A closed queue has no thread to wake.
             let _ = writer.queue.send(Message::Wake);
         }
     }
@@ -171,7 +171,7 @@ impl fmt::Debug for Desk {
     }
 }
 
-/// Does something that must not be left half done.
+/// Runs `work`, and aborts the process if it panics.
 fn or_abort<R>(work: impl FnOnce() -> R) -> R {
     catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|_| {
         tracing::error!("the log writer panicked; aborting, a restart recovers from the log");
@@ -180,7 +180,7 @@ fn or_abort<R>(work: impl FnOnce() -> R) -> R {
 }
 
 impl Writer {
-    /// Takes one message, and does what is due. Whoever wants the writer closed comes back.
+    /// Handles one message and the due timers. Returns the waiter of a shutdown.
     pub(crate) fn turn(&mut self, message: Message) -> Option<oneshot::Sender<()>> {
         match message {
             Message::Write(job) if self.group.is_some() => self.submit(*job),
@@ -212,7 +212,7 @@ impl Writer {
         self.prompt >= PROMPT_STREAK
     }
 
-    /// Starts what is due and takes long: it has a thread, and writes go on meanwhile.
+    /// Starts the background jobs that are due.
     fn begin(&mut self) {
         if let Some(job) = self.engine.begin_checkpoint() {
             self.aside(Aside::Checkpoint, || job.run(), Engine::end_checkpoint);
@@ -228,7 +228,7 @@ impl Writer {
         }
     }
 
-    /// Has work done beside this thread; `end` takes the result.
+    /// Runs a background job; `end` handles its result on the writer.
     fn aside<T: Send + 'static>(
         &mut self,
         what: Aside,
@@ -238,7 +238,7 @@ impl Writer {
         self.begun += 1;
         let (queue, (tell, result), number) = (self.queue.clone(), mpsc::channel(), self.begun);
         let work = move || {
-            // A writer that is closing waits for the result itself, and one that is gone for none.
+            // A closing writer waits for the result directly, and a stopped one needs none.
             let _ = tell.send(job());
             let _ = queue.send(Message::Done(what, number));
         };
@@ -252,7 +252,7 @@ impl Writer {
         self.aside.insert(what, (number, Box::new(end)));
     }
 
-    /// What has the number may have been waited for already.
+    /// Handles a finished job, unless the writer has already waited for it.
     fn end_of(&mut self, what: Aside, number: u64) {
         if self.aside.get(&what).is_some_and(|(begun, _)| *begun == number) {
             self.end(what);
@@ -265,7 +265,7 @@ impl Writer {
         }
     }
 
-    /// Waits where history is made faster than it can go: memory has an end.
+    /// Backpressure: waits for background jobs while history grows faster than they release it.
     fn hold_back(&mut self) {
         while let Some(what) = self.engine.awaits().filter(|what| self.aside.contains_key(what)) {
             self.workers.awaited();
@@ -275,7 +275,7 @@ impl Writer {
         }
     }
 
-    /// Lets everything go before it answers, the lock on the directory included.
+    /// Releases everything, including the directory lock, before it replies.
     pub(crate) fn close(mut self, done: oneshot::Sender<()>) {
         self.engine.hurry();
         self.workers.awaited();
@@ -286,11 +286,11 @@ impl Writer {
             tracing::warn!(%error, "failed to seal the log on close");
         }
         drop(self);
-        // The one who asked may have left.
+        // The caller may have been cancelled.
         let _ = done.send(());
     }
 
-    /// The next message if there is one, without waiting for it; else a piece of history goes.
+    /// The next message, without waiting. If there is none, trims a batch of history.
     pub(crate) fn poll(&mut self) -> Option<Message> {
         let sent = self.held.take().or_else(|| self.queue.take());
         if sent.is_none() && self.untidy {
@@ -299,7 +299,7 @@ impl Writer {
         sent.or_else(|| (self.wake_at()? <= self.clock.now()).then_some(Message::Wake))
     }
 
-    /// When something is due that nobody will send a message for.
+    /// The next timer deadline.
     fn wake_at(&self) -> Option<u64> {
         if self.group.is_some() {
             return self.wakes_member_at();
@@ -310,7 +310,7 @@ impl Writer {
         expiry.into_iter().chain(self.compactor.deadline()).chain(probe).min()
     }
 
-    /// Commits a job and everything that waits behind it and fits.
+    /// Commits a job together with the queued ones that fit into its batch.
     fn commit(&mut self, first: Job) {
         let jobs = self.batch(first);
         let taken = jobs.iter().map(|job| job.room as usize).sum();
@@ -334,9 +334,8 @@ impl Writer {
         self.room.add_permits(taken);
     }
 
-    /// A job and what waits behind it and fits beside it. The next one is not refused beside what
-    /// waits to be applied, which may make room or weigh less than it might: it is held, and judged
-    /// again when it is the first.
+    /// Collects a batch that starts with `first`. A job that exceeds the memory budget only with
+    /// the pending ones is not refused, because they may free memory: it starts the next batch.
     fn batch(&mut self, first: Job) -> Vec<Job> {
         let (mut room, mut pending) = (self.engine.batch_bytes(), 0);
         let (mut jobs, mut next) = (Vec::new(), self.admitted(first, &mut pending));
@@ -348,7 +347,7 @@ impl Writer {
         jobs
     }
 
-    /// A job, unless there is no room in memory for what it adds.
+    /// Returns the job, or refuses it if it would exceed the memory budget.
     pub(crate) fn admitted(&self, job: Job, pending: &mut usize) -> Option<Job> {
         if self.engine.admits(&job.command, pending) {
             return Some(job);
@@ -359,7 +358,7 @@ impl Writer {
         None
     }
 
-    /// Commits entries; once a second the time goes in front of them.
+    /// Commits entries, preceded by a time mark at most once a second.
     fn log(&mut self, mut entries: Vec<Entry>) -> Result<Vec<Outcome>, StoreError> {
         let now = self.clock.now();
         if now < self.mark_at {
@@ -395,7 +394,7 @@ impl Writer {
         }
     }
 
-    /// Whether the disk has room: one that was full is asked again.
+    /// Whether the disk has space. A full one is probed again.
     pub(crate) fn has_room(&mut self) -> bool {
         if self.usage.disk_full() {
             let found = self.engine.finds_room(self.clock.now());
@@ -404,19 +403,19 @@ impl Writer {
         !self.usage.disk_full()
     }
 
-    /// A disk that was full is looked after: who is told that it is may write no more.
+    /// Probes a full disk periodically, because clients that were refused may stop writing.
     fn probe(&mut self) {
         if self.clock.now() >= self.probe_at {
             self.has_room();
         }
     }
 
-    /// Compacts when that is due.
+    /// Runs auto-compaction if it is due.
     fn compact(&mut self) {
         let now = self.clock.now();
         let Some(revision) = self.compactor.tick(now, self.engine.revision()) else { return };
         match self.log(vec![Entry::new(Command::Compact { revision })]) {
-            // That somebody else compacted as far already is as good.
+            // A refusal means that a client has already compacted as far.
             Ok(_) => {
                 self.compactor.done(now, revision);
                 tracing::info!(revision = revision.0, "compacted the store");
@@ -440,7 +439,7 @@ impl Writer {
         }
     }
 
-    /// Revokes the leases that have ended.
+    /// Revokes the expired leases.
     fn expire(&mut self) {
         let now = self.clock.now();
         let ended = read_lock(&self.engine.keyspace()).expired(now);
@@ -464,7 +463,7 @@ impl Writer {
     }
 }
 
-/// However the thread ends, nobody waits for it any more.
+/// Releases all waiters, however the thread ends.
 impl Drop for Writer {
     fn drop(&mut self) {
         self.hub.close();
@@ -475,7 +474,7 @@ impl Drop for Writer {
 type End = Box<dyn FnOnce(&mut Engine) + Send>;
 pub(crate) type Reply = oneshot::Sender<Result<Outcome, StoreError>>;
 
-/// A caller that no longer waits is no error.
+/// Sends each result to its caller, if that still waits.
 fn answer(replies: Vec<Reply>, results: Result<Vec<Outcome>, StoreError>) {
     match results {
         Ok(outcomes) => {

@@ -55,7 +55,7 @@ fn snapshot_is_restored_under_a_new_cluster_identity() {
     let contents = read_etcd_snapshot(&saved(&before), HashCheck::Required).unwrap();
     let disk = SimDisk::default();
     restore(Arc::new(disk.clone()), &config(2), contents).unwrap();
-    // What it said is durable is so.
+    // The restored state survives a crash.
     disk.crash(1);
     let mut after = Engine::open(Arc::new(disk), config(3)).unwrap();
     assert_eq!(after.identity().cluster, 2);
@@ -70,7 +70,7 @@ fn snapshot_is_restored_under_a_new_cluster_identity() {
         changes.into_iter().filter(late).collect()
     };
     assert_eq!(since(values(&new)), since(values(&old)));
-    // And it goes on.
+    // The restored store accepts writes.
     let put = Op::Put { key: "more".into(), value: "x".into(), lease: LeaseId(7) };
     let more = Entry::new(Command::Txn(Txn { success: vec![put], ..Txn::default() }));
     after.commit(&[more]).unwrap().remove(0).unwrap();
@@ -99,7 +99,7 @@ fn interrupted_restore_never_opens_as_a_partial_store() {
         disk.crash(seed);
         let named = disk.list().unwrap().iter().any(|name| !name.starts_with("tmp-"));
         match Engine::open(Arc::new(disk), config(3)) {
-            // Nothing of it, or all of it.
+            // The restore is atomic.
             Ok(engine) if named => assert_eq!(items(&engine), items_after(&whole), "seed {seed}"),
             Ok(engine) => assert_eq!(engine.revision(), Revision(1), "seed {seed}"),
             Err(_) => assert!(done.is_err(), "seed {seed}"),
@@ -117,7 +117,7 @@ fn restored_store_with_a_corrupt_checkpoint_is_refused() {
     restore(Arc::new(disk.clone()), &config(2), state).unwrap();
     let checkpoint = disk.list().unwrap().into_iter().find(|name| name.contains("checkpoint"));
     disk.flip(&checkpoint.unwrap(), 200, 1);
-    // An empty store in its place would be the worst answer.
+    // It must not open as an empty store.
     assert!(Engine::open(Arc::new(disk), config(3)).is_err());
 }
 

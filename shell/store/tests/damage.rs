@@ -37,7 +37,7 @@ fn write(engine: &mut Engine, numbers: std::ops::Range<u64>) {
     }
 }
 
-/// A closed store with a checkpoint and several segments, and what it holds.
+/// A closed store with a checkpoint and several segments, and its contents.
 fn filled() -> (SimDisk, RangeResult) {
     let disk = SimDisk::default();
     let mut engine = open(&disk).unwrap();
@@ -69,7 +69,7 @@ fn any_flipped_byte_is_refused_or_harmless() {
         for offset in (0..bytes.len()).step_by(7) {
             disk.flip(name, offset, 0x20);
             match open(&disk) {
-                // Only the log's closing mark, which holds no command, and an unused rest.
+                // Damage is harmless only in the log's closing marker and in unused space.
                 Ok(engine) => {
                     let mark = if Some(name) == names.last() { MARK } else { 0 };
                     let rest = &bytes[bytes.len().min(offset + mark)..];
@@ -101,7 +101,7 @@ fn corruption_error_names_the_file_and_offset() {
     );
 }
 
-/// Whoever looks again, as when the damage is undone, is not told that somebody else is there.
+/// Otherwise a retry after a repair would fail on the directory lock.
 #[test]
 fn failed_open_releases_the_disk() {
     let (disk, _) = filled();
@@ -114,7 +114,7 @@ fn failed_open_releases_the_disk() {
     }
 }
 
-/// All but the last segment: a log without its end looks like a shorter log.
+/// Except the last segment: without it, the log only looks shorter.
 #[test]
 fn missing_store_file_is_refused() {
     let (disk, _) = filled();
@@ -162,7 +162,7 @@ fn newer_format_is_refused_with_the_required_version() {
     assert_eq!(error, format!("{name} needs a knarr that reads format 9 or newer"));
 }
 
-/// A record that was never acknowledged goes, and its remains never come back behind later ones.
+/// An unacknowledged record is dropped, and its remains never reappear after later records.
 #[test]
 fn torn_log_tail_is_truncated_permanently() {
     for seed in 0..300 {
@@ -185,7 +185,7 @@ fn torn_log_tail_is_truncated_permanently() {
     }
 }
 
-/// A disk without room for another segment, but for a checkpoint: the log makes way by itself.
+/// The disk has room for a checkpoint but not for another segment.
 #[test]
 fn checkpoint_frees_space_on_a_full_disk() {
     let disk = SimDisk::default();
@@ -207,8 +207,7 @@ fn checkpoint_frees_space_on_a_full_disk() {
     assert_eq!(all(&open(&disk).unwrap()).count, held.count + 1);
 }
 
-/// Whoever commits does not wait for zeros to be written, but where the disk had no room for the
-/// next segment: then one is made when it is needed.
+/// A commit does not wait for preallocation, unless the disk was too full for it earlier.
 #[test]
 fn next_log_segment_is_preallocated() {
     let disk = SimDisk::default();
@@ -237,8 +236,8 @@ fn next_log_segment_is_preallocated() {
             write(&mut engine, 0..1);
             changes = disk.changes() - begun;
         }
-        // A record is written and synced, before it the header, the name and the directory; and
-        // what was not made ahead is a file, with its zeros and their sync.
+        // Six changes begin the segment and write the record. Without preallocation, creating,
+        // zeroing and syncing the file add three.
         assert_eq!(changes, if can_be_made { 6 } else { 9 });
     }
     let held = all(&engine);
@@ -246,7 +245,7 @@ fn next_log_segment_is_preallocated() {
     assert_eq!(all(&open(&disk).unwrap()), held);
 }
 
-/// A large state is not written down again for a little log.
+/// A short log does not trigger a checkpoint of a large state.
 #[test]
 fn checkpoint_interval_grows_with_the_state_size() {
     let mut due = Vec::new();
@@ -300,7 +299,6 @@ fn reordered_checkpoint_records_are_refused() {
     }
 }
 
-/// Whatever a file holds, a start ends with a state or an error.
 #[test]
 fn opening_garbage_files_does_not_panic() {
     for seed in 0..200 {
@@ -325,7 +323,7 @@ fn copy(from: &SimDisk, source: &str, to: &SimDisk, target: &str) {
     to.create(target).unwrap().write_at(0, &read(from, source)).unwrap();
 }
 
-/// Damage to files of the past costs history only, and what is told of it is never wrong.
+/// A damaged archive loses only history, and never returns wrong data.
 #[test]
 fn corrupt_history_file_is_reported_or_harmless() {
     let config = StoreConfig {
@@ -392,7 +390,7 @@ fn forge(disk: &SimDisk, name: &str, change: impl Fn(&mut [u8])) {
 fn file_in_a_newer_format_is_refused_before_any_write() {
     for prefix in ["log-", "checkpoint-", "hist-"] {
         let (disk, _) = filled();
-        // It is not needed to open the store, so it would be passed over, and deleted later.
+        // The store opens without this file, so recovery could skip it and delete it later.
         let name = format!("{prefix}{:016x}", 1);
         let mut header = [0; 64];
         header[..8].copy_from_slice(match prefix {

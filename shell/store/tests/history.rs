@@ -101,7 +101,7 @@ impl Rig {
         self.model.events(range, after, self.model.revision(), usize::MAX).unwrap().events
     }
 
-    /// Reads a watch up to the newest revision. Whatever it delivers must be right.
+    /// Reads a watch up to the latest revision, and checks each event against the model.
     async fn watch(&self, range: &KeyRange, after: Revision) -> Result<usize, WatchError> {
         let (mut watch, expected) =
             (self.store.watch(range.clone(), after), self.expected(range, after));
@@ -337,7 +337,7 @@ fn history_cache_is_bounded_by_store_size_and_age() {
     churn(&mut rig, 0..0, 1000);
     let held = rig.store.read(|keyspace, now| now.0 - keyspace.floor().0);
     assert!((59..=61).contains(&held), "{held} revisions, one a second");
-    // Every write is accepted: the cache gives way.
+    // Every write is accepted, because the cache shrinks.
     let full = churn(&mut rig, 1000..1850, 0);
     assert!(full.live + full.history + full.cached <= memory_bytes, "{full:?}");
 }
@@ -346,7 +346,7 @@ fn history_cache_is_bounded_by_store_size_and_age() {
 async fn watches_that_resume_after_a_crash_share_the_catch_up() {
     const REVISIONS: u64 = 30 * Segment::LEN;
     const NODES: u64 = 200;
-    // All in memory, and nearly all on disk.
+    // First with all history in memory, and then with nearly all on disk.
     for history_bytes in [64 << 20, 100_000] {
         let config = StoreConfig { history_bytes, checkpoint_bytes: 2 << 20, ..config() };
         let (mut rig, mut rng) = (Rig::new(config.clone()), Rng::new(1));

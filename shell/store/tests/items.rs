@@ -9,7 +9,7 @@ use knarr_store::mvcc::{Item, KeyRange, LeaseId, Op, Txn};
 use knarr_store::sim::{Pump, SimClock, SimDisk};
 use knarr_store::{ArchiveConfig, Store, StoreConfig};
 
-/// More than one step reads.
+/// More keys than one step reads.
 const KEYS: usize = 3000;
 const AT_ONCE: usize = 500;
 
@@ -25,7 +25,7 @@ async fn put_all(store: &Store, value: &'static str) {
     }
 }
 
-/// Lets everything happen until something is done.
+/// Pumps the store until a future completes.
 async fn until<T>(pump: &mut Pump, done: impl Future<Output = T>) -> T {
     let mut done = pin!(done);
     loop {
@@ -68,7 +68,7 @@ async fn incremental_snapshot_is_consistent_during_writes() {
     assert!(store.read(|keyspace, _| keyspace.floor()) > floor.next(), "nothing is held");
 }
 
-/// While nobody writes, history goes, piece by piece.
+/// Lets an idle store trim its history.
 fn forget(pump: &mut Pump) {
     for _ in 0..100 {
         assert!(!pump.step(), "nobody writes");

@@ -37,22 +37,22 @@ struct Run {
     rng: Rng,
     disk: SimDisk,
     engine: Engine,
-    /// What every acknowledged command leads to.
+    /// The state after all acknowledged commands.
     reference: Keyspace,
-    /// Commands whose commit failed: a prefix of them may turn up again.
+    /// Commands whose commit failed. A prefix of them may reappear after a restart.
     in_doubt: Vec<Command>,
     shown: Revision,
     job: Option<CheckpointJob>,
     archive: Option<ArchiveJob>,
     segment: Option<SegmentJob>,
-    /// History that could not be written down may have been given up.
+    /// Whether history may have been discarded because archiving failed.
     given_up: bool,
-    /// What happens besides power cuts.
+    /// The disk's fault in addition to power cuts.
     lies: Fault,
     seen: Seen,
 }
 
-/// That the interesting things do happen.
+/// Counts the rare events, to check that the runs cover them.
 #[derive(Debug, Default)]
 struct Seen {
     cuts: u64,
@@ -133,7 +133,7 @@ impl Run {
         }
     }
 
-    /// A reader looks: what it sees must be acknowledged, and stays.
+    /// Checks that readers see only acknowledged writes, and records what they saw.
     fn look(&mut self) {
         let revision = self.engine.keyspace().read().unwrap().revision();
         assert_eq!(revision, self.reference.revision(), "shown before it was durable");
@@ -176,8 +176,7 @@ impl Run {
         }
     }
 
-    /// Every state and every change as far as the past goes back, compared with the reference,
-    /// which forgets nothing.
+    /// Compares all retained states and changes with the reference, which keeps everything.
     fn look_back(&mut self) {
         let past = self.engine.past();
         let (oldest, newest, all) = (past.oldest(), past.newest(), KeyRange::prefix(""));
@@ -205,7 +204,7 @@ impl Run {
         let expected = self.reference.marks().before(wall).unwrap_or(newest);
         match past.before(wall) {
             Ok(found) => assert_eq!(found, expected, "before {wall}"),
-            // Before the first time that was ever noted.
+            // The time is before the first mark.
             Err(_) if self.reference.marks().iter().next().is_none_or(|m| m.wall_ms > wall) => {}
             Err(_) => assert!(expected <= oldest, "before {wall}: {expected:?}"),
         }
@@ -323,7 +322,7 @@ fn command(rng: &mut Rng) -> Command {
         0 => Command::Compact { revision: Revision(rng.below(60)) },
         1 => Command::LeaseGrant { id: lease, ttl_secs: 10, now: 0 },
         2 => Command::LeaseRevoke { id: lease },
-        // Back, now and then.
+        // The wall clock sometimes goes back.
         3 => Command::Time { wall_ms: rng.below(100_000) },
         _ => Command::Txn(txn(rng)),
     }
@@ -403,7 +402,7 @@ fn simulation_is_deterministic_per_seed() {
     assert_ne!(seed(0).0, seed(1).0);
 }
 
-/// The checker itself: on a disk whose syncs do nothing the same runs must fail.
+/// A test of the checker: with a disk that ignores syncs, the same runs must fail.
 #[test]
 fn simulation_detects_a_disk_that_ignores_fsync() {
     let found = (0..20).filter(|&number| {

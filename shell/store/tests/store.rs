@@ -137,7 +137,7 @@ async fn writers_share_a_sync_and_readers_do_not_wait_for_it() {
     assert!(disk.syncs() - before <= 2, "{} syncs for 100 writes", disk.syncs() - before);
 }
 
-/// Sends puts together; whether the sender committed one, and all answers.
+/// Sends puts as one batch. Returns whether the sender committed one, and their revisions.
 async fn send_together(store: &Store, keys: &[&str]) -> (bool, Vec<Revision>) {
     let mut puts: Vec<_> = keys.iter().map(|key| Box::pin(store.txn(put(key, b"x")))).collect();
     let mut begun = Vec::new();
@@ -148,7 +148,7 @@ async fn send_together(store: &Store, keys: &[&str]) -> (bool, Vec<Revision>) {
     let mut revisions = Vec::new();
     for (mut put, begun) in puts.into_iter().zip(begun) {
         let answer = match begun {
-            // The writer's thread was awake still.
+            // The writer's thread was still awake.
             Poll::Ready(answer) => answer,
             Poll::Pending if committed => match poll_once(&mut put) {
                 Poll::Ready(answer) => answer,
@@ -168,7 +168,7 @@ async fn lone_command_on_a_fast_disk_is_committed_by_its_sender() {
     let config = StoreConfig { senders_commit: true, ..small() };
     let store = Store::open(Arc::new(disk), Arc::new(SimClock::default()), config).unwrap();
     assert!(!send_together(&store, &["a"]).await.0, "nobody knows the disk yet");
-    // The writer's thread may still be at it; how long that takes is nobody's business.
+    // The writer's thread may still be busy for an unknown time, so retry.
     let lone = async |keys: &'static [&str]| send_together(&store, keys).await;
     while !lone(&["a"]).await.0 {}
     let (committed, revisions) = lone(&["b", "c"]).await;
@@ -216,7 +216,6 @@ async fn senders_do_not_commit_unless_configured() {
     }
 }
 
-/// The writer's thread learns what there is to do after commands that their senders committed.
 #[tokio::test]
 async fn sender_commits_still_trigger_lease_expiry_and_history_trimming() {
     let clock = Arc::new(SystemClock::default());
@@ -235,7 +234,7 @@ async fn sender_commits_still_trigger_lease_expiry_and_history_trimming() {
     };
     let mut id = LeaseId(1);
     while !leased(id).await {
-        // The thread must know of no other.
+        // The writer's thread must have no other lease to wake up for.
         store.lease_revoke(id).await.unwrap();
         id.0 += 1;
     }
@@ -245,7 +244,7 @@ async fn sender_commits_still_trigger_lease_expiry_and_history_trimming() {
         let mut events = watch.next().await.unwrap().events.into_iter();
         ended = events.any(|event| event.new.is_none() && event.old.unwrap().lease == id);
     }
-    // More history than goes with a command.
+    // More history than one command trims.
     let op = |number| put(&format!("{number}"), b"x").success.remove(0);
     loop {
         store.txn(Txn { success: (0..900).map(op).collect(), ..Txn::default() }).await.unwrap();
@@ -255,7 +254,7 @@ async fn sender_commits_still_trigger_lease_expiry_and_history_trimming() {
         let mut delete = Box::pin(store.txn(txn));
         match store.together(|| poll_once(&mut delete).is_ready()) {
             (_, true) => break,
-            // The writer's thread was awake still.
+            // The writer's thread was still awake.
             (true, false) => {}
             (false, false) => drop(delete.await.unwrap()),
         }
@@ -320,13 +319,13 @@ async fn leases_expire_by_the_clock_unless_kept_alive() {
     store.close().await;
 }
 
-/// Nothing beside the writer runs here unless it waits: for history to be written down, and for the
-/// checkpoint that holds it.
+/// Here, background jobs run only when the writer waits for them: for the archive, and for a
+/// checkpoint that pins history.
 #[test]
 fn writes_wait_when_history_grows_faster_than_it_is_archived() {
     let history_bytes = 50_000;
-    // Without checkpoints; with them, and so much state in values of 10 kB, of which so much more
-    // may be held: half, as far as checkpoints are smaller than that, or a quarter.
+    // Each case has the checkpoint size, the number of 10 kB values, and the extra history that a
+    // checkpoint may pin.
     let cases =
         [(1 << 30, 0, 0), (100 << 10, 0, 0), (100 << 10, 10, 50_000), (100 << 10, 80, 200_000)];
     for (checkpoint_bytes, values, held) in cases {
@@ -335,7 +334,8 @@ fn writes_wait_when_history_grows_faster_than_it_is_archived() {
             Store::simulated(&SimDisk::default(), &Arc::default(), config).unwrap();
         let mut write = |txns: Vec<Txn>| {
             let mut heaviest = 0;
-            // What is told to be done comes behind them, when the next of its kind is under way.
+            // A job's completion is queued behind these writes, and arrives when the next job of
+            // its kind runs.
             let mut puts: Vec<_> = txns.into_iter().map(|txn| Box::pin(store.txn(txn))).collect();
             puts.iter_mut().for_each(|put| assert!(poll_once(put).is_pending()));
             while pump.step() {
@@ -354,7 +354,7 @@ fn writes_wait_when_history_grows_faster_than_it_is_archived() {
     }
 }
 
-/// A lease that cannot end now is tried again after a while, not at every turn.
+/// A failed revocation is retried after a back-off, not in every turn.
 #[tokio::test]
 async fn lease_expiry_on_a_full_disk_backs_off_and_resumes() {
     let (disk, clock) = (SimDisk::default(), Arc::new(SimClock::default()));
@@ -363,7 +363,7 @@ async fn lease_expiry_on_a_full_disk_backs_off_and_resumes() {
     store.txn(put_with("a", b"1", id)).await.unwrap();
     disk.set_capacity(disk.used());
     while store.txn(put("k", &[0; 100])).await.is_ok() {}
-    // Down to the last bytes: ending a lease needs fewer than a put.
+    // Fill the last bytes: a revocation is smaller than a put.
     while !matches!(store.lease_revoke(LeaseId(9)).await, Err(StoreError::Full(_))) {}
     clock.advance(2_000);
     for _ in 0..2 {
@@ -434,7 +434,6 @@ async fn failed_sync_stops_writes_but_not_reads() {
     store.close().await;
 }
 
-/// Many writers on many threads while the power goes: what was answered is there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn acknowledged_concurrent_writes_survive_a_power_cut() {
     let mut answered = 0;
@@ -498,14 +497,14 @@ async fn invalid_transactions_are_rejected_before_the_log() {
     assert_eq!(disk.trace(), before);
 }
 
-/// So little history in memory that nearly all of it is read from disk.
+/// A store with so little history in memory that nearly all of it is read from disk.
 fn forgetful(disk: &SimDisk, clock: &Arc<SimClock>) -> Store {
     let archive = ArchiveConfig { bytes: 1 << 20, ..ArchiveConfig::default() };
     let config = StoreConfig { history_bytes: 2000, watch_batch_bytes: 500, archive, ..small() };
     Store::open(Arc::new(disk.clone()), clock.clone(), config).unwrap()
 }
 
-/// Writes so long that memory begins after what was written first, and how far it goes.
+/// Writes until the first revisions are evicted from memory. Returns the latest revision.
 async fn fill(store: &Store, clock: &SimClock) -> Revision {
     let mut number = 0;
     loop {
@@ -536,7 +535,8 @@ async fn watch_starts_from_disk_history_and_continues_in_memory() {
     store.close().await;
 }
 
-/// As etcd: what was compacted is gone, though looking back still finds it, after a restart too.
+/// As in etcd, compacted revisions are refused. Historical reads still find them, also after a
+/// restart.
 #[tokio::test]
 async fn compaction_hides_revisions_only_from_queries_and_watches() {
     let (disk, clock) = (SimDisk::default(), Arc::new(SimClock::default()));
@@ -591,7 +591,7 @@ async fn saved_history_is_complete_despite_compaction() {
     store.close().await;
 }
 
-/// Beside the owner, without its lock, and without a change to its files.
+/// The reader takes no lock and changes no file.
 #[tokio::test]
 async fn history_is_readable_beside_a_running_store() {
     let dir = tempfile::tempdir().unwrap();
@@ -625,7 +625,7 @@ async fn growth_beyond_the_budget_is_refused_until_there_is_room() {
     };
     assert_eq!(refused.to_string(), "mvcc: database space exceeded");
     assert!((100..200).contains(&number), "{number} writes");
-    // Down to the last bytes.
+    // Fill the last bytes.
     while store.txn(put(&format!("s{number}"), b"x")).await.is_ok() {
         number += 1;
     }
@@ -634,7 +634,7 @@ async fn growth_beyond_the_budget_is_refused_until_there_is_room() {
     assert!(matches!(store.txn(put("new", b"x")).await, Err(StoreError::NoSpace)));
     assert_eq!(index(), before, "refused before the log");
     assert_eq!(store.weights().refused, 3);
-    // What is there may be changed, and deleted.
+    // Existing keys may still be updated and deleted.
     store.txn(put("k1", &[1; 1010])).await.unwrap();
     let delete = Op::Delete { range: KeyRange::single("k2") };
     store.txn(Txn { success: vec![delete], ..Txn::default() }).await.unwrap();
@@ -643,7 +643,7 @@ async fn growth_beyond_the_budget_is_refused_until_there_is_room() {
         tokio::task::yield_now().await;
     }
     store.close().await;
-    // The same budget holds it again, a smaller one refuses before it hurts.
+    // The store reopens with the same budget. A smaller one is refused before memory runs out.
     Store::open(Arc::new(disk.clone()), clock.clone(), config.clone()).unwrap().close().await;
     assert!(disk.list().unwrap().iter().any(|name| name.starts_with("checkpoint-")));
     let small = StoreConfig { memory_bytes: 2_000, ..config };
@@ -651,7 +651,7 @@ async fn growth_beyond_the_budget_is_refused_until_there_is_room() {
     assert!(matches!(error, OpenError::TooLarge { budget: 2_000, .. }), "{error}");
 }
 
-/// What waits in front of a command may make the room that it needs, or need less than it might.
+/// Earlier commands in a batch may free memory, or need less than their upper bound.
 #[test]
 fn memory_budget_accounts_for_earlier_commands_in_the_batch() {
     let (disk, clock) = (SimDisk::default(), Arc::new(SimClock::default()));
@@ -671,12 +671,12 @@ fn memory_budget_accounts_for_earlier_commands_in_the_batch() {
         };
         waiting.iter_mut().map(fits).collect::<Vec<_>>()
     };
-    // The same key again and again; there is no room for as many keys.
+    // Repeated puts of one key fit, although as many distinct keys would not.
     assert_eq!(together(vec![put("a", &[0; 1500]); 4]), [true; 4]);
     assert_eq!(together(vec![put("b", &[0; 1500]), put("c", &[0; 1500])]), [true, false]);
     let instead = vec![put("c", &[0; 1500]), delete("b"), put("c", &[0; 1500])];
     assert_eq!(together(instead), [false, true, true]);
-    // Two guards of which one must fail, then what fits beside one.
+    // One of the two guarded puts must fail, which leaves room for the next command.
     let target = CompareTarget::Version(0);
     let absent = Compare { range: KeyRange::single("d"), op: CompareOp::Equal, target };
     let create = Txn { compare: vec![absent], ..put("d", &[0; 200]) };
@@ -696,14 +696,14 @@ async fn periodic_auto_compaction_advances() {
         store.wake();
         store.txn(put("k", b"v")).await.unwrap();
     }
-    // Whoever is answered has seen the turn before.
+    // Once this write is answered, the previous turn has finished.
     store.txn(put("k", b"v")).await.unwrap();
     let compacted = store.read(|keyspace, _| keyspace.compacted());
     assert!((8..=13).contains(&compacted.0), "{compacted:?}");
     store.close().await;
 }
 
-/// A clock on the wall that goes back dates nothing before what came before.
+/// Even if the wall clock goes back.
 #[tokio::test]
 async fn revision_timestamps_never_decrease() {
     let (disk, clock) = (SimDisk::default(), Arc::new(SimClock::default()));
@@ -719,7 +719,7 @@ async fn revision_timestamps_never_decrease() {
     store.close().await;
 }
 
-/// Whoever hears of a change finds it, though others have not heard yet.
+/// A notified watcher can read its change even before the others are notified.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watched_revision_is_already_readable() {
     let store = simulated(&SimDisk::default(), &Arc::default());

@@ -21,11 +21,11 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
 use tracing::debug;
 
-/// How long a client may take to close what is over.
+/// How long a client may take to close a finished session.
 const CLOSING: Duration = Duration::from_secs(10);
-/// Most bytes on their way within the process.
+/// The buffer size of an in-process connection.
 const PAIR_BUFFER: usize = 64 << 10;
-/// Most bytes of a frame that are held at a time.
+/// The maximum bytes of a frame that are buffered at a time.
 const MAX_PIECE: u64 = 64 << 10;
 /// The largest message from a client that is expected to send none.
 const MAX_IGNORED: usize = 4 << 10;
@@ -194,7 +194,7 @@ pub async fn copy_frames(
             _ => {}
         }
         if second & 0x80 != 0 {
-            // The mask is data to whoever passes it on.
+            // When a frame is relayed, its mask counts as payload.
             left = left.saturating_add(4);
         }
         loop {
@@ -222,7 +222,7 @@ mod tests {
 
     use super::*;
 
-    /// Keeps each write by itself.
+    /// Records each write separately.
     #[derive(Default)]
     struct Writes(Vec<Vec<u8>>);
 

@@ -10,9 +10,9 @@ use std::sync::LazyLock;
 use bytes::{Buf, Bytes, BytesMut};
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
 
-/// Most bytes of a frame; clients send 32 KiB at a time.
+/// The maximum frame size. Clients send 32 KiB at a time.
 const MAX_FRAME: usize = 1 << 20;
-/// Most bytes of a header block.
+/// The maximum size of a header block.
 const MAX_HEADERS: usize = 64 << 10;
 const HEAD: usize = 8;
 /// Version 3, marked as a control frame.
@@ -94,7 +94,7 @@ const WORDS: &[&str] = &[
     "origin",
 ];
 
-/// What follows the words.
+/// The rest of the dictionary.
 const TAIL: &str = "100101201202205206300302303304305306307402405406407408409410411412413414415416\
     417502504505203 Non-Authoritative Information204 No Content301 Moved Permanently400 Bad \
     Request401 Unauthorized403 Forbidden404 Not Found500 Internal Server Error501 Not \
@@ -114,13 +114,13 @@ static DICTIONARY: LazyLock<Vec<u8>> = LazyLock::new(|| {
 /// A received frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame {
-    /// It opens a stream; names are lower-case.
+    /// The peer opens a stream. Header names are in lower case.
     Open {
         /// The stream.
         stream: u32,
-        /// What it is for.
+        /// The stream's headers.
         headers: BTreeMap<String, String>,
-        /// It will not write to it.
+        /// Whether the peer's direction is already closed.
         last: bool,
     },
     /// The server accepts a stream. Its headers are not decoded.
@@ -131,16 +131,16 @@ pub enum Frame {
         stream: u32,
         /// The bytes.
         bytes: Bytes,
-        /// No more will come.
+        /// Whether this is the stream's last frame.
         last: bool,
     },
-    /// It has no interest in a stream any more.
+    /// The peer resets a stream.
     Reset(u32),
-    /// To be sent back.
+    /// A ping, which must be echoed.
     Ping(u32),
-    /// It opens no more streams.
+    /// The peer opens no more streams.
     GoAway,
-    /// What needs no answer.
+    /// A frame that needs no response.
     Other,
 }
 
@@ -151,7 +151,7 @@ pub enum SpdyError {
     Version,
     /// A frame or header block is too long.
     TooLong,
-    /// A frame contradicts itself, or its header block does not unpack.
+    /// A frame is malformed, or its header block cannot be decompressed.
     Broken,
 }
 
@@ -243,7 +243,7 @@ impl Reader {
         (0..count).map(|_| Ok((word()?.to_ascii_lowercase(), word()?))).collect()
     }
 
-    /// Unpacks a header block; the state goes on from one to the next.
+    /// Decompresses a header block. The zlib state carries over between blocks.
     fn unpacked(&mut self, block: &[u8]) -> Result<Vec<u8>, SpdyError> {
         let mut plain = Vec::with_capacity(MAX_HEADERS);
         let begin = self.inflate.total_in();
@@ -382,7 +382,7 @@ mod tests {
         assert_eq!(data(1, b"", true)[..], *b"\0\0\0\x01\x01\0\0\0");
         assert_eq!(pong(7)[..], *b"\x80\x03\0\x06\0\0\0\x04\0\0\0\x07");
         assert_eq!(reset(3)[..], *b"\x80\x03\0\x03\0\0\0\x08\0\0\0\x03\0\0\0\x05");
-        // The first block says which dictionary it needs.
+        // The first block has the dictionary's checksum.
         let reply = Writer::default().reply(1);
         assert_eq!(reply[..4], *b"\x80\x03\0\x02");
         assert_eq!(reply[14..18], 0xe3c6_a7c2_u32.to_be_bytes());
@@ -401,7 +401,7 @@ mod tests {
         assert_eq!(refused(b"\x80\x03\0\x01\0\0\0\x0c\0\0\0\x01\0\0\0\0\0\0xx"), SpdyError::Broken);
     }
 
-    /// Data frames as they are meant and as they are written.
+    /// Random data frames: stream, payload and FIN flag.
     fn pieces() -> impl Strategy<Value = Vec<(u32, Vec<u8>, bool)>> {
         let bytes = prop::collection::vec(any::<u8>(), 0..80);
         prop::collection::vec((1u32..9, bytes, any::<bool>()), 0..8)

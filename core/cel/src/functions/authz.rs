@@ -79,7 +79,7 @@ pub(super) const ROWS: &[Row] = &[
 const BOOL: &[&str] = &["kubernetes.authorization.Decision.() bool"];
 const TEXT: &[&str] = &["kubernetes.authorization.Decision.() string"];
 
-/// What is asked so far, with one more thing known.
+/// Returns the authorizer check with one more attribute set.
 fn narrowed(args: &[Value], to: Scope, field: fn(&mut Attributes) -> &mut String) -> Outcome {
     let [Value::Extension(asked), Value::String(text)] = args else { return unsupported() };
     let Extension::Authorizer(_, asked) = &**asked else { return unsupported() };

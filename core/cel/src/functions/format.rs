@@ -10,12 +10,12 @@ use crate::error::Error;
 use crate::types::{Generic, Type};
 use crate::value::{Key, Value};
 
-/// What a clause does: `%.3f` is `('f', Some(3))`.
+/// A formatting clause: `%.3f` is `('f', Some(3))`.
 type Clause = (char, Option<usize>);
 
 const MAX_PRECISION: usize = 1000;
 
-/// A text in pieces.
+/// A piece of a format string.
 enum Piece<'a> {
     Text(&'a str),
     Clause(Clause),
@@ -86,7 +86,7 @@ fn clause(text: &str) -> Result<(Clause, &str), Error> {
     Ok(((kind, precision), &rest[kind.len_utf8()..]))
 }
 
-/// What a clause takes, and what it says of anything else.
+/// The types that a clause accepts, and its error for others.
 fn taken(kind: char) -> (&'static [Type], &'static str) {
     const NUMBERS: &[Type] = &[Type::Int, Type::Uint];
     match kind {
@@ -151,7 +151,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A double, or the sign or word for one that is no number.
+/// A double, or the text for NaN or an infinity.
 fn double(value: &Value) -> Option<Result<f64, &'static str>> {
     let value = match value {
         Value::Double(value) => *value,
@@ -195,7 +195,7 @@ fn scientific(text: &str) -> String {
     format!("{digits}\u{202f}\u{d7}\u{202f}10{sign}{}", exponent.collect::<String>())
 }
 
-/// What `%s` writes; `None` for what has no text.
+/// The output of `%s`; `None` for an unsupported value.
 fn text_of(value: &Value) -> Option<String> {
     match value {
         Value::List(list) => {
@@ -215,7 +215,7 @@ fn text_of(value: &Value) -> Option<String> {
     }
 }
 
-/// A value within a list or a map is written so that its type is seen.
+/// Formats a value inside a list or a map, so that its type is visible.
 fn inner(value: &Value) -> Option<String> {
     let text = text_of(value)?;
     Some(match value {
@@ -229,8 +229,8 @@ fn inner(value: &Value) -> Option<String> {
     })
 }
 
-/// What is wrong with a call of `format` whose text and arguments are written out: the index of the
-/// argument, if it is about one, and the message.
+/// Checks a `format` call with a literal string and arguments. The error has the argument's index,
+/// if any, and the message.
 pub(crate) fn check(text: &str, args: &[&Type]) -> Result<(), (Option<usize>, String)> {
     let mut used = 0;
     for piece in pieces(text) {

@@ -141,7 +141,7 @@ pub(super) const ROWS: &[Row] = &[
     ("format.datetime", ONE, Run::Plain(|_| format_at(12)), FORMAT),
 ];
 
-/// Named formats with their names in expressions.
+/// The named formats, with their CEL names.
 static FORMATS: [(&str, Format); 13] = [
     ("dns1123Label", format_of("DNS1123Label", names::dns1123_label, 30)),
     ("dns1123Subdomain", format_of("DNS1123Subdomain", names::dns1123_subdomain, 60)),
@@ -197,7 +197,7 @@ fn validate(args: &[Value]) -> Outcome {
     })
 }
 
-/// What a generated name begins with may end with a dash.
+/// Masks the trailing dash that a `generateName` prefix may have.
 fn prefix(text: &str) -> String {
     match text.strip_suffix('-') {
         Some(rest) if !rest.is_empty() => rest[..rest.len() - 1].to_owned() + "a",
@@ -249,7 +249,7 @@ fn is(args: &[Value], read: fn(&str) -> Result<Extension, String>) -> Outcome {
     }
 }
 
-/// A key as it stands in the path of a JSON patch.
+/// Escapes a key for a JSON Patch path.
 fn escape_key(args: &[Value]) -> Outcome {
     match args {
         [Value::String(key)] => Ok(key.replace('~', "~0").replace('/', "~1").into()),
@@ -420,7 +420,7 @@ fn cidr(text: &str) -> Result<Extension, String> {
     parse_cidr(text).map(Extension::Cidr)
 }
 
-/// The address with only the bits of the network.
+/// Masks an address to its network.
 fn network(address: IpAddr, prefix: u8) -> IpAddr {
     match address {
         IpAddr::V4(v4) => {

@@ -132,7 +132,7 @@ fn is_sorted(args: &[Value]) -> Outcome {
     Ok(true.into())
 }
 
-/// Of an empty list it is an `int`: nothing says what its elements would be.
+/// The sum of an empty list is an `int`, because its element type is unknown.
 fn sum(args: &[Value]) -> Outcome {
     let add = STANDARD.iter().find_map(|(name, _, run, _)| match run {
         Run::Plain(run) if *name == "_+_" => Some(run),
@@ -144,7 +144,7 @@ fn sum(args: &[Value]) -> Outcome {
     items.try_fold(first, |sum, item| add(&[sum, item.clone()]))
 }
 
-/// The element that no other one is `better` than.
+/// The minimum or the maximum, as `better` selects.
 fn end(args: &[Value], name: &str, better: Ordering) -> Outcome {
     let mut items = list(args)?.items.iter();
     let first = items.next().ok_or_else(|| Error::from(format!("{name} called on empty list")))?;
@@ -154,7 +154,7 @@ fn end(args: &[Value], name: &str, better: Ordering) -> Outcome {
     best.cloned()
 }
 
-/// Where an element or a part of a text is; in a text from an offset on.
+/// The index of an element, or of a substring from an offset on.
 pub(super) fn index_of(args: &[Value]) -> Outcome {
     match args {
         [Value::List(list), item] => Ok(place(list.items.iter().position(|other| other == item))),
@@ -164,7 +164,7 @@ pub(super) fn index_of(args: &[Value]) -> Outcome {
     }
 }
 
-/// The last of them; in a text from an offset backwards.
+/// The last such index. A string is searched backwards from the offset.
 pub(super) fn last_index_of(args: &[Value]) -> Outcome {
     match args {
         [Value::List(list), item] => Ok(place(list.items.iter().rposition(|other| other == item))),
@@ -182,7 +182,7 @@ fn place(at: Option<usize>) -> Value {
     Value::Int(at.map_or(-1, |at| at as i64))
 }
 
-/// Counted in characters.
+/// Finds a substring. Indexes count characters.
 fn in_text(args: &[Value], from: i64, backwards: bool) -> Outcome {
     let [Value::String(text), Value::String(part), ..] = args else { return unsupported() };
     if part.is_empty() {
@@ -241,7 +241,7 @@ fn flatten(args: &[Value]) -> Outcome {
     Ok(items.into())
 }
 
-/// The elements of one list in the order of those of another one.
+/// Sorts one list by the keys in another.
 fn sort(args: &[Value], keys: &[Value]) -> Outcome {
     let (list, keys) = (list(args)?, list(keys)?);
     let (count, wanted) = (list.items.len(), keys.items.len());

@@ -29,21 +29,22 @@ pub(crate) use standard::{append, insert};
 
 pub(crate) type Outcome = Result<Value, Error>;
 
-/// How a function is run.
+/// How a function is evaluated.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Run {
     Plain(fn(&[Value]) -> Outcome),
     /// The second argument is a pattern.
     Pattern(fn(&Regex, &[Value]) -> Outcome),
-    /// Asks the authorizer.
+    /// Calls the authorizer.
     Authorize(fn(&dyn Activation, &[Value]) -> Outcome),
-    /// Leads into a value: `a.?b`, `a[b]`, `a[?b]`, `a ? b : c`.
+    /// An attribute operator: `a.?b`, `a[b]`, `a[?b]`, `a ? b : c`.
     Attribute,
-    /// Goes on until a term is this value.
+    /// Short-circuits when a term has this value.
     Logic(bool),
     /// An error counts as true.
     NotStrictlyFalse,
-    /// The second argument is for when the first one has no value; `true`: and is one itself.
+    /// The second argument is the fallback for an empty optional. `true` means that it is an
+    /// optional too.
     OptionalOr(bool),
 }
 
@@ -58,10 +59,10 @@ pub(crate) struct Function {
     pub(crate) overloads: Vec<Overload>,
 }
 
-/// A signature.
+/// A function's signature.
 #[derive(Debug)]
 pub(crate) struct Overload {
-    /// Whether the function is called on its first argument.
+    /// Whether the first argument is the receiver.
     pub(crate) member: bool,
     pub(crate) args: Vec<Type>,
     pub(crate) result: Type,
@@ -112,7 +113,7 @@ pub(crate) fn find(name: &str) -> Option<&'static Function> {
     FUNCTIONS.call_once(all).get(name)
 }
 
-/// When no signature is there for the types of the arguments.
+/// The error for argument types without an overload.
 fn unsupported() -> Outcome {
     Err(Error::NoSuchOverload)
 }

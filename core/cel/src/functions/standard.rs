@@ -212,8 +212,7 @@ fn add(args: &[Value]) -> Outcome {
     }
 }
 
-/// A list with the elements of another one behind its own. It is changed in place if nobody else
-/// has it.
+/// Concatenates two lists, in place if the first is not shared.
 pub(crate) fn append(list: Value, more: &List) -> Value {
     let Value::List(mut list) = list else { return list };
     Arc::make_mut(&mut list).append(more);
@@ -323,7 +322,7 @@ fn no_conversion(value: &Value, to: &Type) -> Outcome {
     Err(format!("type conversion error from '{}' to '{to}'", from.name()).into())
 }
 
-/// What `text` is read as, or why it is none.
+/// A parsed value, or the conversion error for `text`.
 fn read(text: &Value, to: &Type, value: Option<impl Into<Value>>) -> Outcome {
     value.map_or_else(|| no_conversion(text, to), |value| Ok(value.into()))
 }
@@ -433,7 +432,7 @@ pub(super) fn to_string(args: &[Value]) -> Outcome {
     Ok(text.into())
 }
 
-/// A map of texts, for libraries.
+/// A map with string keys.
 pub(super) fn map_of<V: Into<Value>>(entries: Vec<(String, V)>) -> Value {
     let entry = |(key, value): (String, V)| (Key::String(key.into()), value.into());
     entries.into_iter().map(entry).collect::<Map>().into()

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use crate::call::{Call, Failure, parse};
 use crate::result::nullable;
 
-/// Options that have names, as the reference plugin has them; others are numbers.
+/// The options that the reference plugin accepts by name. Others are given by number.
 const NAMES: [(&str, u8); 6] = [
     ("subnet-mask", 1),
     ("routers", 3),
@@ -18,12 +18,12 @@ const NAMES: [(&str, u8); 6] = [
     ("dhcp-client-identifier", 61),
     ("user-class", 77),
 ];
-/// What is wanted unless the configuration says `skipDefault`: the mask and the gateway.
+/// The options requested unless `skipDefault` is set: subnet mask and router.
 const WANTED: [u8; 2] = [1, 3];
 /// The longest value of an option.
 const MAX_VALUE: usize = 255;
 
-/// `ipam` of a network with `dhcp`.
+/// The `ipam` section of a network with `dhcp`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Raw {
@@ -57,9 +57,9 @@ struct RawRequest {
 pub struct DhcpConfig {
     /// The socket of the lease daemon; empty for the default.
     pub socket: String,
-    /// Options for the server.
+    /// The options sent to the server.
     pub(super) provide: Vec<(u8, Vec<u8>)>,
-    /// Options that are wanted from it.
+    /// The options requested from it.
     pub(super) request: Vec<u8>,
 }
 

@@ -11,11 +11,11 @@ const CLIENT_PORT: u16 = 68;
 const SERVER_PORT: u16 = 67;
 const REQUEST: u8 = 1;
 const REPLY: u8 = 2;
-/// Begins the options.
+/// The magic cookie that precedes the options.
 const MAGIC: [u8; 4] = [99, 130, 83, 99];
-/// From the end of the hardware address to the options: names of servers and files.
+/// The size of the hardware address padding, `sname` and `file`.
 const NAMES: usize = 10 + 64 + 128;
-/// Where the header of a BOOTP message ends.
+/// The offset of the options.
 const OPTIONS: usize = 240;
 const ANSWERS_TO_ALL: u16 = 0x8000;
 const END: u8 = 255;
@@ -37,13 +37,13 @@ pub(super) mod option {
     pub(crate) const ROUTES: u8 = 121;
 }
 
-/// What a client says.
+/// A client message.
 pub(super) struct Say<'a> {
     pub(super) mac: [u8; 6],
     pub(super) transaction: u32,
-    /// The address it has.
+    /// The client's current address (`ciaddr`).
     pub(super) own: Ipv4Addr,
-    /// Whether to answer to all: some links get nothing else.
+    /// Requests broadcast replies, because some links receive no others.
     pub(super) to_all: bool,
     pub(super) options: &'a [(u8, Vec<u8>)],
 }
@@ -91,16 +91,16 @@ fn checksum(header: &[u8]) -> u16 {
     !((sum & 0xFFFF) + (sum >> 16)) as u16
 }
 
-/// What a server answers.
+/// A server's reply.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Answer {
-    /// The address it gives.
+    /// The offered address (`yiaddr`).
     pub(super) address: Option<Ipv4Addr>,
     options: Vec<(u8, Vec<u8>)>,
 }
 
 impl Answer {
-    /// Reads a frame; `None` for any that is no answer to this transaction of this link.
+    /// Parses a frame; `None` unless it is a reply to this transaction and link.
     pub(super) fn decode(frame: &[u8], mac: [u8; 6], transaction: u32) -> Option<Self> {
         let packet = frame.get(14..).filter(|_| frame[12..14] == IPV4)?;
         let header = usize::from(packet.first()? & 0x0F) * 4;
@@ -118,7 +118,7 @@ impl Answer {
         is_ours.then(|| Self { address, options: options(&message[OPTIONS..]) })
     }
 
-    /// An option; one that came in parts is whole (RFC 3396).
+    /// An option's value, with split parts concatenated (RFC 3396).
     pub(super) fn get(&self, number: u8) -> Option<Vec<u8>> {
         let parts = self.options.iter().filter(|(known, _)| *known == number);
         let parts: Vec<&[u8]> = parts.map(|(_, value)| &**value).collect();

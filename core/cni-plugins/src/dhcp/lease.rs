@@ -21,7 +21,7 @@ pub const PAUSES: [Duration; 5] = [
     Duration::from_secs(8),
     Duration::from_secs(8),
 ];
-/// Kinds of messages.
+/// The DHCP message types.
 const DISCOVER: u8 = 1;
 const OFFER: u8 = 2;
 const REQUEST: u8 = 3;
@@ -83,7 +83,7 @@ fn ip(octets: &[u8; 4]) -> Option<Ipv4Addr> {
     Some(Ipv4Addr::from(*octets)).filter(|ip| !ip.is_unspecified())
 }
 
-/// Routes with prefixes, where there are some, count alone (RFC 3442).
+/// Classless static routes, if present, replace all others (RFC 3442).
 fn routes(answer: &Answer, gateway: Option<Ipv4Addr>) -> Vec<Route> {
     let exact = answer.get(option::ROUTES).and_then(|list| exact_routes(&list));
     if let Some(exact) = exact.filter(|exact| !exact.is_empty()) {
@@ -110,7 +110,7 @@ fn route(to: Ipv4Addr, prefix: u8, by: Option<Ipv4Addr>) -> Route {
     Route { gw: by.map(IpAddr::from), ..Route::to(IpNet { address: to.into(), prefix }) }
 }
 
-/// Of each network only the bytes that its prefix covers are there.
+/// Parses classless static routes, which encode only the significant bytes of each network.
 fn exact_routes(mut list: &[u8]) -> Option<Vec<Route>> {
     let mut found = Vec::new();
     while let [prefix, rest @ ..] = list {
@@ -131,13 +131,13 @@ pub enum Heard {
     Nothing,
     /// An offer arrived: send the next message immediately.
     Offer,
-    /// The address is the link's.
+    /// The lease was acknowledged.
     Lease(Lease),
     /// The server refused or revoked the lease (NAK).
     Refusal,
 }
 
-/// What the client wants at the moment.
+/// The client's current request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Wants {
     Any,
@@ -160,7 +160,7 @@ pub struct Asking {
 impl Asking {
     /// Starts to acquire an address. `transaction` is a random number.
     pub fn new(config: DhcpConfig, mac: [u8; 6], client: &str, transaction: u32) -> Self {
-        // Zero: it is no hardware address.
+        // Type 0: the client identifier is not a hardware address.
         let client = [&[0], client.as_bytes()].concat();
         Self { config, mac, client, transaction, wants: Wants::Any, said: 0 }
     }

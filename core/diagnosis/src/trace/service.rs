@@ -14,8 +14,8 @@ use crate::snapshot::Unknown;
 use crate::{Finding, Object, traffic};
 
 impl Client<'_> {
-    /// Where the node sends a connection to a Service's address; nowhere when it ends there, `None`
-    /// when no Service has the address.
+    /// The endpoints to which the node sends a connection to a Service address. Empty if the
+    /// connection ends there; `None` if no Service has the address.
     pub(super) fn translate(
         &self,
         to: IpAddr,

@@ -7,7 +7,7 @@ use knarr_gostd_core::fnv::fnv64a;
 
 use super::{BRANCH, ELEMENT, Fault, HEADER, LEAF, MAGIC, META, NESTED, VERSION};
 
-/// How deep a tree may be. Two elements on each page of a file of 2^48 bytes need less.
+/// The maximum tree depth. A file of 2^48 bytes with two elements per page needs less.
 const MAX_DEPTH: usize = 48;
 
 /// A whole database file.
@@ -25,7 +25,7 @@ pub struct Bucket<'a> {
     root: Root<'a>,
 }
 
-/// Where a bucket's tree begins.
+/// The root of a bucket's tree.
 #[derive(Clone, Copy, Debug)]
 enum Root<'a> {
     Page(u64),
@@ -46,9 +46,9 @@ pub enum Element<'a> {
 #[derive(Debug)]
 pub struct Elements<'a> {
     database: Database<'a>,
-    /// Pages from the root down, each with the element that comes next.
+    /// The pages from the root down, each with the index of its next element.
     path: Vec<(Page<'a>, usize)>,
-    /// How many pages may still be read, and how many bytes of elements.
+    /// The remaining budgets of pages and of element bytes.
     unread: usize,
     room: usize,
     last: Option<&'a [u8]>,
@@ -64,7 +64,7 @@ struct Page<'a> {
     bytes: &'a [u8],
 }
 
-/// What of a meta page is needed.
+/// The used fields of a meta page.
 struct Meta {
     page_size: usize,
     root: u64,
@@ -77,7 +77,8 @@ impl<'a> Database<'a> {
     /// # Errors
     /// [`Fault`] when no meta page is valid.
     pub fn open(bytes: &'a [u8]) -> Result<Self, Fault> {
-        // Where the second one is depends on the size of pages, which the first may not tell.
+        // The second meta page's offset depends on the page size, and the first page may be
+        // damaged.
         let places = core::iter::once(0).chain((9..=16).map(|power| 1 << power));
         let metas = places.filter_map(|at| Meta::at(bytes, at));
         let meta = metas.max_by_key(|meta| meta.transaction);
@@ -196,7 +197,7 @@ impl<'a> Elements<'a> {
             return Err(page.fault("has its keys out of order"));
         }
         self.last = Some(key);
-        // Elements may lie about where they lie, so that one piece of the file is all of theirs.
+        // Forged offsets could make elements overlap, so limit their total size.
         let rest = self.room.checked_sub(ELEMENT + key.len() + value.len());
         self.room = rest.ok_or(page.fault("holds more data than the file"))?;
         if flags & NESTED == 0 {

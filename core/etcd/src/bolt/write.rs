@@ -13,15 +13,15 @@ use knarr_gostd_core::fnv::fnv64a;
 
 use super::{BRANCH, ELEMENT, FREE, HEADER, LEAF, MAGIC, METAS, NESTED, PAGE, VERSION};
 
-/// Two meta pages and the list of free pages, which is empty.
+/// The number of leading pages: two meta pages and an empty freelist.
 const FRONT: u64 = 3;
 
 /// Key-value pairs in ascending key order. It is iterated several times and must always yield the
 /// same.
 pub trait Source: Send + Sync {
-    /// How many pairs.
+    /// The number of pairs.
     fn count(&self) -> usize;
-    /// How long a pair's key and value are.
+    /// The lengths of a pair's key and value.
     fn sizes(&self, at: usize) -> (usize, usize);
     /// Writes a key.
     fn key(&self, at: usize, out: &mut Vec<u8>);
@@ -49,16 +49,16 @@ impl Source for Vec<(Bytes, Bytes)> {
 
 /// Streams a database as chunks of several pages.
 pub struct Writer {
-    /// The last one is the bucket of buckets.
+    /// The last one is the root bucket.
     buckets: Vec<Box<dyn Source>>,
     nodes: Vec<Node>,
-    /// How many pages there are.
+    /// The total number of pages.
     pages: u64,
-    /// The next node to write; `None` when the front is.
+    /// The next node to write; `None` before the leading pages.
     next: Option<usize>,
 }
 
-/// A branch or leaf that has its place.
+/// A branch or leaf with its assigned page.
 struct Node {
     page: u64,
     pages: u64,
@@ -79,7 +79,7 @@ impl Writer {
         let mut roots: Vec<(Bytes, Bytes)> = Vec::new();
         for (name, source) in buckets {
             let root = writer.plan(source);
-            // The page where it begins, and the last of the numbers it gave away.
+            // A bucket's header: its root page and its sequence.
             let value = [root.to_le_bytes(), [0; 8]].concat();
             roots.push((name, value.into()));
         }
@@ -93,7 +93,7 @@ impl Writer {
         self.pages * PAGE as u64
     }
 
-    /// Places a bucket; the page where it begins.
+    /// Lays out a bucket, and returns its root page.
     fn plan(&mut self, source: Box<dyn Source>) -> u64 {
         let bucket = self.buckets.len();
         let leaves = pack(source.count(), 1, |at| {
@@ -113,7 +113,7 @@ impl Writer {
         self.nodes[level.start].page
     }
 
-    /// Gives nodes their pages; which nodes they are.
+    /// Assigns pages to nodes, and returns the nodes' indexes.
     fn place(
         &mut self,
         runs: Vec<(Range<usize>, usize)>,
@@ -128,7 +128,7 @@ impl Writer {
         first..self.nodes.len()
     }
 
-    /// The first pair below a node, whose key a branch has for it.
+    /// The first pair under a node, whose key its parent stores.
     fn first_pair(&self, node: usize) -> (usize, usize) {
         match &self.nodes[node].content {
             Content::Leaf(bucket, pairs) => (*bucket, pairs.start),
@@ -144,7 +144,8 @@ impl Writer {
             let words = [MAGIC, VERSION, PAGE as u32, 0];
             out.extend(words.into_iter().flat_map(u32::to_le_bytes));
             let root = self.nodes.last().map_or(0, |node| node.page);
-            // The root and its number, the free pages, where pages end, the transaction.
+            // The root page, its sequence, the freelist page, the high-water mark and the
+            // transaction id.
             let words = [root, 0, FRONT - 1, self.pages, page];
             out.extend(words.into_iter().flat_map(u64::to_le_bytes));
             let sum = fnv64a(&out[start..]);
@@ -205,8 +206,8 @@ impl Iterator for Writer {
     }
 }
 
-/// Divides `count` things into runs that fill a page each, as well as they can while every run has
-/// at least `least` of them; with each run the size it makes. Nothing is one empty run.
+/// Splits `count` items into runs that fill a page, with at least `least` items each, and returns
+/// them with their sizes. No items give one empty run.
 fn pack(count: usize, least: usize, size: impl Fn(usize) -> usize) -> Vec<(Range<usize>, usize)> {
     let mut runs = Vec::from([(0..0, HEADER)]);
     for at in 0..count {
@@ -231,7 +232,7 @@ fn put_header(out: &mut Vec<u8>, page: u64, what: u16, count: usize, pages: u64)
     out.extend(((pages - 1) as u32).to_le_bytes());
 }
 
-/// Numbers in a table of elements have 32 bits: no value here is as long as that.
+/// Element fields have 32 bits, which no value here exceeds.
 fn put_numbers<const N: usize>(out: &mut Vec<u8>, numbers: [usize; N]) {
     out.extend(numbers.into_iter().flat_map(|number| (number as u32).to_le_bytes()));
 }

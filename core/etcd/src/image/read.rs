@@ -25,7 +25,7 @@ pub enum ReadError {
     Twice,
 }
 
-/// The key of a version: its revision, and whether it is a deletion.
+/// A parsed revision key: its revision, and whether it is a tombstone.
 struct VersionKey {
     revision: Revision,
     deleted: bool,
@@ -52,7 +52,7 @@ pub fn read(file: &[u8]) -> Result<Vec<Item>, ReadError> {
     Ok(items)
 }
 
-/// The numbers, but for the newest revision.
+/// The metadata, except the latest revision.
 fn numbers(bucket: Bucket<'_>) -> Result<Meta, ReadError> {
     let mut meta = Meta::default();
     for pair in bucket.pairs() {
@@ -61,7 +61,7 @@ fn numbers(bucket: Bucket<'_>) -> Result<Meta, ReadError> {
             let index = value.first_chunk().ok_or(ReadError::Entry(META))?;
             meta.index = u64::from_be_bytes(*index);
         }
-        // A compaction that was under way is etcd's to finish at its next start; here it is done.
+        // etcd would finish an interrupted compaction at its next start, so treat it as finished.
         if key == FINISHED.as_bytes() || key == SCHEDULED.as_bytes() {
             let key = VersionKey::parse(value).ok_or(ReadError::Entry(META))?;
             meta.compacted = meta.compacted.max(key.revision);
@@ -71,7 +71,7 @@ fn numbers(bucket: Bucket<'_>) -> Result<Meta, ReadError> {
     Ok(meta)
 }
 
-/// What was there at the compaction by key, and what changed since.
+/// The versions at the compaction in key order, and the changes since.
 fn versions(
     bucket: Bucket<'_>,
     compacted: Revision,
@@ -106,13 +106,13 @@ fn leases(bucket: Bucket<'_>) -> Result<Vec<Item>, ReadError> {
     bucket.pairs().map(read).collect()
 }
 
-/// Whether a bucket holds settings: what is neither the keyspace nor about a cluster's members.
+/// Whether a bucket holds settings: any but those of the keyspace and of the membership.
 pub(super) fn is_setting(bucket: &[u8]) -> bool {
     let other = [KEY, META, LEASE, "alarm", "cluster", "members", "members_removed"];
     !other.iter().any(|other| other.as_bytes() == bucket)
 }
 
-/// Settings, which together are not longer than `room`, as each bucket is by itself.
+/// Reads the settings, whose total size must not exceed `room`.
 fn settings(root: Bucket<'_>, mut room: usize) -> Result<Vec<Item>, ReadError> {
     let mut settings = Vec::new();
     for element in root.elements() {
@@ -132,7 +132,7 @@ fn settings(root: Bucket<'_>, mut room: usize) -> Result<Vec<Item>, ReadError> {
 }
 
 impl VersionKey {
-    /// Eight bytes of revision, `_`, eight bytes of the place in it, and a mark of deletions.
+    /// Eight bytes of revision, `_`, eight bytes of sub-revision, and an optional tombstone mark.
     fn parse(bytes: &[u8]) -> Option<Self> {
         let (revision, rest) = bytes.split_first_chunk()?;
         let revision = u64::from_be_bytes(*revision);

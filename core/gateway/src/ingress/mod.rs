@@ -39,7 +39,7 @@ pub(crate) use status::{outcome, status};
 /// The entries of an Ingress by hostname.
 type Hosts = BTreeMap<Box<str>, Vec<Arc<Entry>>>;
 
-/// What is read of an Ingress.
+/// The used fields of an Ingress.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct Ingress {
@@ -133,7 +133,7 @@ impl Ingress {
         paths.chain(header.map(rules::header_pattern)).map(Cow::Owned).collect()
     }
 
-    /// What it asks for.
+    /// The claims that it makes on hosts and ports.
     pub(crate) fn offer<C: Clone + PartialEq>(
         &self,
         config: &Config,
@@ -219,7 +219,7 @@ impl Ingress {
         })
     }
 
-    /// The secret for a hostname: one that names no hosts is for all.
+    /// The TLS entry for a hostname. One without hosts applies to all.
     fn tls(&self, host: &str) -> Option<&Tls> {
         let is_for = |tls: &&Tls| {
             tls.hosts.is_empty() || tls.hosts.iter().any(|name| covers(&hostname(name), host))
@@ -233,7 +233,8 @@ impl Ingress {
         self.spec.rules.len() * tls_hosts > 4096 * 4096
     }
 
-    /// Its rules. The default backend is behind those of each host, and serves unnamed hosts.
+    /// Its rules by host. The default backend comes after each host's rules, and also serves all
+    /// other hosts.
     fn entries<C: Clone + PartialEq>(
         &self,
         origin: &Arc<Origin>,

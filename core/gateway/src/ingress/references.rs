@@ -29,7 +29,7 @@ pub(crate) fn referenced_kinds(settings: &Settings) -> impl Iterator<Item = Kind
     secrets.into_iter().chain(settings.custom_headers.is_some().then_some(Kind::ConfigMap))
 }
 
-/// The cluster as one Ingress sees it.
+/// Resolves the references of one Ingress.
 pub(super) struct Lookup<'a, C> {
     pub(super) metadata: &'a Metadata,
     pub(super) cluster: &'a Cluster<C>,

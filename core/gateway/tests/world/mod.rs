@@ -35,18 +35,18 @@ const KINDS: [(&str, Kind); 19] = [
     ("udp", Kind::UdpRoute),
 ];
 
-/// Of every object.
+/// The generation of every object.
 const GENERATION: i64 = 7;
 
 /// The model, and the router of the moment.
 pub struct World {
     model: Model<String>,
     router: Router<String>,
-    /// The address that questions come in at; none for one that is nobody's own.
+    /// The dedicated address that requests arrive at; `None` for a shared one.
     at: Option<IpAddr>,
-    /// When objects were made, by their kinds and names.
+    /// The creation order of objects, by kind and name.
     ages: BTreeMap<String, usize>,
-    /// What the model was told, for a restart.
+    /// All watch events so far, to replay after a restart.
     history: Vec<(Kind, Change)>,
     record: Option<Change>,
 }
@@ -62,7 +62,7 @@ fn has_certificate(text: &str) -> bool {
     text.contains("-----BEGIN CERTIFICATE-----")
 }
 
-/// The object that a line says.
+/// The object that a script line describes.
 fn object(kind: Kind, name: &str, rest: &str) -> Value {
     let yaml = || serde_saphyr::from_str::<Value>(rest).unwrap();
     match kind {
@@ -91,7 +91,7 @@ fn object(kind: Kind, name: &str, rest: &str) -> Value {
     }
 }
 
-/// `10.0.0.1`, `10.0.0.2!` (not ready), `10.0.0.3~` (ends, but serves).
+/// `10.0.0.1`, `10.0.0.2!` (not ready), `10.0.0.3~` (terminating but serving).
 fn endpoint(word: &str) -> Value {
     let address = word.trim_end_matches(['!', '~']);
     let ends = word.ends_with('~');
@@ -100,7 +100,7 @@ fn endpoint(word: &str) -> Value {
     json!({"addresses": [address], "conditions": conditions})
 }
 
-/// Conditions in a line, each with its reason where that says more.
+/// Formats conditions in one line, with the reason if it differs from the type.
 fn conditions(all: &Value) -> String {
     let one = |condition: &Value| {
         assert_eq!(condition["observedGeneration"], GENERATION, "{condition}");
@@ -159,7 +159,7 @@ impl World {
         Self::with(Vec::new())
     }
 
-    /// A cluster with addresses for single Gateways.
+    /// A cluster with a pool of dedicated Gateway addresses.
     fn with(own_addresses: Vec<IpAddr>) -> Self {
         let addresses = vec!["192.0.2.1".parse().unwrap()];
         let config = Config {
@@ -201,7 +201,7 @@ impl World {
                 *self = Self::with(rest.split(' ').map(|ip| ip.parse().unwrap()).collect());
                 String::new()
             }
-            // A port of HTTP that cannot be had; whether it is still wanted.
+            // Marks an HTTP port as in use, and prints whether it is still wanted.
             "taken" => {
                 let port = (None, (rest.parse().unwrap(), Protocol::Http));
                 self.model.set_taken_ports([port].into());
@@ -281,8 +281,8 @@ impl World {
         }
     }
 
-    /// Which clients are let in that ask for a name, and whether they may ask for another on that
-    /// connection.
+    /// Prints the client certificates accepted for a server name, and whether the connection may be
+    /// reused for another name.
     fn clients(&self, line: &str) -> String {
         let port = (self.at, (443, Protocol::Tls));
         let (name, other) = line.split_once(' ').unwrap_or((line, line));
@@ -328,7 +328,7 @@ impl World {
         }
     }
 
-    /// Who answers `http://HOST[:PORT]/PATH?QUERY name=value…`; `client=ADDRESS` says who asks.
+    /// Routes `http://HOST[:PORT]/PATH?QUERY name=value…`; `client=ADDRESS` sets the source.
     pub fn ask(&self, method: &str, url: &str) -> String {
         let mut words = url.split(' ');
         let (scheme, rest) = words.next().unwrap().split_once("://").unwrap();

@@ -44,7 +44,7 @@ impl Policies {
         before.or_else(of_namespaces).or_else(behind).unwrap_or(Access::NotIsolated)
     }
 
-    /// What a tier of ClusterNetworkPolicies decides.
+    /// The verdict of one tier of ClusterNetworkPolicies.
     fn decision(
         &self,
         tier: Tier,
@@ -70,7 +70,7 @@ impl Policies {
         }
     }
 
-    /// What NetworkPolicies make of a connection, if they are about this end.
+    /// The verdict of NetworkPolicies, if any isolates this end of the connection.
     fn of_namespaces(&self, direction: Direction, connection: &Connection) -> Option<Access> {
         let Connection { from, to, protocol, port } = connection;
         let (own, other) = direction.ends(connection);
@@ -98,14 +98,14 @@ impl Policies {
         peer.map(|_| Access::Allowed).or(denied)
     }
 
-    /// What a set or map has for a key.
+    /// Looks up a key in a set or map.
     fn find(&self, set: Set, key: &Bytes) -> Option<Value> {
         let mut elements = self.elements().filter(|(element, _)| element.set == set);
         elements.find(|(element, value)| holds(element, value, key)).map(|(_, value)| value)
     }
 }
 
-/// Whether an element is for a key: in ranges, each field counts for itself.
+/// Whether an element matches a key. In an interval set, each field is a range of its own.
 fn holds(first: &ElementKey, value: &Value, key: &Bytes) -> bool {
     let last = match value {
         Value::Until(last) | Value::UntilIndex(last, _) | Value::UntilVerdict(last, _) => last,

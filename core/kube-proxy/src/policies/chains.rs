@@ -14,18 +14,18 @@ use crate::chains::digit;
 use crate::nft::{Chain, Hook, Load, Purpose, Rule, Sense, Side, Statement, Verdict};
 use crate::sets::{Role, Set};
 
-/// After destinations were translated, before the Services' own chains refuse anything.
+/// After DNAT, and before the Service chains reject packets.
 const PRIORITY: i32 = -5;
 /// The bit of the packet mark that the gateway sets on its sockets. kube-proxy and CNI's portmap
 /// use the three bits above it.
 pub const GATEWAY_MARK: u32 = 0x1000;
-/// The chain for packets that nobody forbids at one end.
+/// The chain for packets that are allowed at one end.
 pub(super) const LET_PASS: &str = "let-pass";
 
-/// The chains, each after those it sends to.
+/// The static chains, each after the chains that it jumps to.
 pub(super) fn frame() -> Vec<Chain> {
     let let_pass = vec![
-        // All packets come here, and queues may ask for their priority.
+        // Every packet passes here, so clear the priority, which queueing disciplines may read.
         Statement::Unnote,
         Statement::Go(Verdict::Return),
     ];
@@ -70,7 +70,7 @@ pub(super) fn frame() -> Vec<Chain> {
     chains
 }
 
-/// For packets of isolated Pods to themselves.
+/// Matches an isolated Pod's packets to itself.
 fn itself(family: Family, verdict: Verdict) -> Rule {
     let both = [Side::Source, Side::Destination].map(|side| Load::Address(family, side));
     vec![
@@ -80,8 +80,8 @@ fn itself(family: Family, verdict: Verdict) -> Rule {
     ]
 }
 
-/// The chains for packets of Pods that ClusterNetworkPolicies are about, with what NetworkPolicies
-/// say between the tiers.
+/// The chains for Pods that ClusterNetworkPolicies select: the Admin tier, NetworkPolicies, and the
+/// Baseline tier.
 fn tiers(name: &str, direction: Direction, family: Family) -> Vec<Chain> {
     let goto = |chain: &str| Verdict::Goto(chain.to_string());
     let (namespaces, baseline) = (format!("{name}-namespaces"), format!("{name}-baseline"));
@@ -99,8 +99,8 @@ fn tiers(name: &str, direction: Direction, family: Family) -> Vec<Chain> {
     chains
 }
 
-/// The chains of a tier: by the class of the other side and the Pod to a table of ports; `next` is
-/// where packets go that it does not decide on.
+/// The chains of a tier, which map the peer's class and the Pod to a port table. Undecided packets
+/// go to `next`.
 fn tier(
     name: &str,
     (tier, direction, family): (Tier, Direction, Family),
@@ -126,7 +126,7 @@ fn tier(
     let key = vec![Load::Noted, Load::Protocol, Load::Port];
     let by_port = vec![
         vec![Statement::Dispatch(key, Set { role: Role::Decisions, family })],
-        // What is too short to have a port may be what a rule forbids.
+        // Drop a packet that is too short to have a port, because a rule might deny it.
         vec![Statement::HasPort, next],
         vec![Statement::Go(Verdict::Drop)],
     ];
@@ -136,12 +136,12 @@ fn tier(
     ]
 }
 
-/// The chains for packets of isolated Pods: by the Pod to its ports, by the port to its peers.
+/// The chains for isolated Pods, which map the Pod to its port list, and the port to its peer list.
 fn allowed(name: &str, direction: Direction, family: Family) -> [Chain; 2] {
     let [_, ports] = direction.roles().map(|role| Set { role, family });
     let [pod, other] = direction.sides().map(|side| Load::Address(family, side));
     let peers = format!("{name}-peers");
-    // Some sets are about the number of a list alone.
+    // Some sets are keyed by the list number only.
     let key = |set: Set, all: &[Load]| all[..set.row().key.len()].to_vec();
     let at_port = |role| {
         let set = Set { role, family };

@@ -45,14 +45,14 @@ use crate::nft::{Element, Side};
 use crate::rules::Delta;
 use crate::sets::Role;
 
-/// What all namespaces may have together: a new table is in force before a new Pod gives up waiting
-/// for it.
+/// The limit for all namespaces together, so that a table is programmed before a new Pod's start
+/// times out.
 const MAX_NODE_SIZE: Size = Size { ranges: 2 * MAX_SIZE.ranges, single: 4 * MAX_SIZE.single };
 
-/// Addresses of Pods on the other side, and the ports that all of them have names for.
+/// The addresses of peer Pods that share the same named ports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PeerSlice {
-    /// Which peers of its namespace's policies they are.
+    /// The id of the peer selector within its namespace.
     pub(crate) id: String,
     pub(crate) addresses: Vec<IpAddr>,
     pub(crate) ports: BTreeSet<NamedPort>,
@@ -65,9 +65,9 @@ pub struct Policies {
     slices: BTreeMap<Key, PeerSlice>,
     cluster: ClusterPolicies,
     pods: OwnPods,
-    /// What the kernel has been told, by namespace; only of those that need something.
+    /// The programmed plan of each namespace that needs elements.
     told: BTreeMap<String, NamespacePlan>,
-    /// How much the namespaces want that need something.
+    /// The size that each of those namespaces needs.
     wanted: BTreeMap<String, Size>,
     numbers: ListNumbers,
     /// Namespaces where something has changed.
@@ -76,7 +76,7 @@ pub struct Policies {
     synced: [bool; 4],
 }
 
-/// What is watched.
+/// The watched kinds.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Source {
     Policies,
@@ -232,7 +232,7 @@ impl Policies {
         delta
     }
 
-    /// Plans a namespace anew, and keeps in `before` what the kernel has of it; its size.
+    /// Replans a namespace and returns its size. The previous plan is saved in `before`.
     fn plan_namespace(
         &mut self,
         namespace: &str,
@@ -247,7 +247,7 @@ impl Policies {
         size
     }
 
-    /// What is different from before.
+    /// The differences from the previous plans.
     fn changes(&mut self, before: BTreeMap<String, NamespacePlan>) -> Delta {
         let mut delta = Delta::default();
         for (namespace, old) in before {
@@ -261,7 +261,7 @@ impl Policies {
         delta
     }
 
-    /// All that the kernel has been told.
+    /// All programmed elements.
     fn elements(&self) -> impl Iterator<Item = Element> {
         let of_namespaces = self.told.values().flat_map(|plan| plan.elements.iter().cloned());
         of_namespaces.chain(self.cluster.elements())
@@ -298,8 +298,8 @@ impl Policies {
     }
 }
 
-/// How much of something a namespace can have when all together want more than a node takes: those
-/// that want less have all of theirs. It halves, so that it seldom changes.
+/// The limit per namespace when their total exceeds the node's. Smaller namespaces are unaffected.
+/// It moves by halving, so that it seldom changes.
 fn fair_share(wanted: &BTreeMap<String, Size>, node: Size, of: fn(&Size) -> usize) -> usize {
     let fits = |share: &usize| {
         let all = wanted.values().map(|size| of(size).min(*share));
@@ -309,7 +309,7 @@ fn fair_share(wanted: &BTreeMap<String, Size>, node: Size, of: fn(&Size) -> usiz
     { shares }.find(fits).unwrap_or_default()
 }
 
-/// What some elements have that others do not; both are in order.
+/// The elements of `these` that `others` lacks. Both must be sorted.
 fn difference<'a>(these: &'a [Element], others: &'a [Element]) -> impl Iterator<Item = Element> {
     these.iter().filter(|one| others.binary_search(one).is_err()).cloned()
 }
@@ -326,9 +326,9 @@ fn within<'a, T>(
 /// Ingress or egress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Direction {
-    /// The other side.
+    /// Connections to the Pod.
     Ingress,
-    /// The Pod.
+    /// Connections from the Pod.
     Egress,
 }
 
@@ -340,7 +340,7 @@ impl Direction {
         }
     }
 
-    /// The set of isolated Pods, and the map to what is allowed them.
+    /// The set of isolated Pods, and the map to their allowed ports.
     fn roles(self) -> [Role; 2] {
         match self {
             Self::Ingress => [Role::IsolatedIngress, Role::IngressPorts],
@@ -348,7 +348,7 @@ impl Direction {
         }
     }
 
-    /// The address of the Pod, and that of the other side.
+    /// The addresses of the Pod and of its peer.
     fn ends(self, connection: &Connection) -> (&IpAddr, &IpAddr) {
         match self {
             Self::Ingress => (&connection.to, &connection.from),
@@ -356,7 +356,7 @@ impl Direction {
         }
     }
 
-    /// Where a packet has the address of the Pod, and where that of the other side.
+    /// The packet sides of the Pod and of its peer.
     fn sides(self) -> [Side; 2] {
         match self {
             Self::Ingress => [Side::Destination, Side::Source],

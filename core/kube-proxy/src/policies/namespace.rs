@@ -21,15 +21,15 @@ use crate::model::Protocol;
 use crate::nft::{Bytes, Element, ElementKey, Value};
 use crate::sets::{Role, Set};
 
-/// Ranges of ports and addresses: the kernel takes a second for so many, and four times as long
-/// for twice as many.
+/// The limit on port and address ranges. The kernel needs a second for this many, and its time is
+/// quadratic.
 pub(super) const MAX_RANGES: usize = 1 << 13;
-/// Single ports, and addresses of Pods on the other side.
+/// The limit on single ports and peer Pod addresses.
 const MAX_SINGLE: usize = 1 << 18;
-/// What is looked at to work all of it out.
+/// The limit on planning steps.
 const MAX_STEPS: usize = 1 << 21;
 
-/// How much policies come to, or may.
+/// The size of a plan, or a limit on it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Size {
     pub(super) ranges: usize,
@@ -37,7 +37,7 @@ pub(super) struct Size {
     pub(super) single: usize,
 }
 
-/// What one namespace may have.
+/// The limit for one namespace.
 pub(super) const MAX_SIZE: Size = Size { ranges: MAX_RANGES, single: MAX_SINGLE };
 
 /// The size limit that makes a policy allow less than it specifies.
@@ -79,7 +79,7 @@ impl Display for TooLarge {
     }
 }
 
-/// Numbers for lists.
+/// Allocates list numbers.
 #[derive(Debug, Default)]
 pub(super) struct ListNumbers {
     last: u32,
@@ -87,7 +87,7 @@ pub(super) struct ListNumbers {
 }
 
 impl ListNumbers {
-    /// One that no list has, and none had lately.
+    /// Allocates a number that is unused and was not used recently.
     pub(super) fn next(&mut self) -> u32 {
         loop {
             self.last = self.last.wrapping_add(1);
@@ -97,7 +97,7 @@ impl ListNumbers {
         }
     }
 
-    /// Has others take the numbers from before that are not there now.
+    /// Frees the numbers that are in `before` but not in `now`.
     pub(super) fn release<'a>(
         &mut self,
         before: impl IntoIterator<Item = &'a u32>,
@@ -110,7 +110,7 @@ impl ListNumbers {
     }
 }
 
-/// Peers of a rule: all, or those Pods among them that have a port of this name and number.
+/// A rule's peers: all of them, or only the Pods with this named port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Source {
     policy: String,
@@ -119,14 +119,14 @@ struct Source {
     with: Option<NamedPort>,
 }
 
-/// Protocols, ports of each, and the number of the peers that are allowed there.
+/// A protocol range, a port range, and the number of the peer list that is allowed there.
 type AllowedPorts = ((u8, u8), (u16, u16), u32);
 
-/// The numbers of lists. A list keeps its number while it is about the same.
+/// The numbers of lists. A list keeps its number while its key is unchanged.
 #[derive(Debug, Default)]
 struct Lists {
     sources: BTreeMap<Source, u32>,
-    /// By the sources of their peers.
+    /// Keyed by the sources of their peers.
     peers: BTreeMap<(Family, Vec<u32>), u32>,
     ports: BTreeMap<(Family, Vec<AllowedPorts>), u32>,
 }
@@ -137,7 +137,7 @@ impl Lists {
     }
 }
 
-/// The number of a list: the one that it had before, if it was there.
+/// The number of a list, reusing its previous one if it had one.
 pub(super) fn number<K: Ord>(
     key: K,
     (before, now): (&BTreeMap<K, u32>, &mut BTreeMap<K, u32>),
@@ -149,45 +149,44 @@ pub(super) fn number<K: Ord>(
     number
 }
 
-/// What the kernel is told of a namespace.
+/// The elements to program for a namespace.
 #[derive(Debug, Default)]
 pub(super) struct NamespacePlan {
-    /// In order.
+    /// Sorted.
     pub(super) elements: Vec<Element>,
-    /// Policies that allow less than they say.
+    /// The policies that allow less than they specify, because of a size limit.
     pub(super) too_large: BTreeMap<String, TooLarge>,
-    /// How much it could have.
+    /// The limit that it was planned with.
     pub(super) limit: Size,
-    /// How much it has.
     pub(super) size: Size,
     lists: Lists,
 }
 
 impl NamespacePlan {
-    /// Has others take the numbers of lists that the next plan does not have any more.
+    /// Frees the list numbers that the next plan no longer uses.
     pub(super) fn release(&self, next: &Self, numbers: &mut ListNumbers) {
         numbers.release(self.lists.numbers(), next.lists.numbers());
     }
 }
 
-/// Addresses on the other side, of one family.
+/// Peer addresses of one family.
 #[derive(Debug, Default)]
 struct Peers {
     pods: BTreeSet<IpAddr>,
     blocks: Vec<Range>,
 }
 
-/// What may still be planned.
+/// The remaining planning budget.
 struct Limits {
     ranges: usize,
     single: usize,
     steps: usize,
 }
 
-/// Whose rules a list of ports is made of.
+/// The key of a port list: direction, family, the selecting policies and the Pod's named ports.
 type Selected<'a> = (Direction, Family, Vec<usize>, &'a [NamedPort]);
 
-/// The numbers that Pods have for the name of a port.
+/// The port numbers for each named port.
 type PortNumbers<'a> = BTreeMap<(Protocol, &'a str), BTreeSet<u16>>;
 
 fn add_numbers<'a>(numbers: &mut PortNumbers<'a>, ports: impl IntoIterator<Item = &'a NamedPort>) {
@@ -196,12 +195,12 @@ fn add_numbers<'a>(numbers: &mut PortNumbers<'a>, ports: impl IntoIterator<Item 
     }
 }
 
-/// A plan in the making.
+/// A plan being built.
 pub(super) struct Planner<'a> {
     policies: Vec<(&'a str, &'a NetworkPolicy)>,
-    /// Pods on the other side with their ports that have names, by the peers' id.
+    /// The peer Pods with their named ports, by peer id.
     pods: BTreeMap<&'a str, BTreeMap<IpAddr, BTreeSet<&'a NamedPort>>>,
-    /// Of Pods on the other side.
+    /// The named ports of peer Pods.
     named: PortNumbers<'a>,
     before: &'a Lists,
     numbers: &'a mut ListNumbers,
@@ -243,7 +242,7 @@ impl<'a> Planner<'a> {
         self.plan
     }
 
-    /// Plans a Pod with the addresses that are its own.
+    /// Plans a Pod for the addresses that it owns.
     pub(super) fn pod(&mut self, pod: &'a LocalPod, addresses: &[IpAddr]) {
         for direction in [Direction::Ingress, Direction::Egress] {
             let selects = |(_, policy): &(&str, &NetworkPolicy)| {
@@ -276,8 +275,8 @@ impl<'a> Planner<'a> {
         self.plan.elements.push((ElementKey { set: Set { role, family }, key }, value));
     }
 
-    /// The number of the list of ports for Pods that the same policies select; `None` where they
-    /// allow nothing.
+    /// The number of the port list for Pods that the same policies select; `None` if they allow
+    /// nothing.
     fn ports(&mut self, selected: Selected<'a>) -> Option<u32> {
         if let Some(known) = self.ports.get(&selected) {
             return *known;
@@ -300,7 +299,7 @@ impl<'a> Planner<'a> {
         self.plan.too_large.insert(self.policies[policy].0.to_string(), why);
     }
 
-    /// Makes the list of what some policies allow; `None` where that is too much.
+    /// Builds the port list that these policies allow; `None` if it exceeds the budget.
     fn port_list(&mut self, selected: &Selected<'a>) -> Option<Option<u32>> {
         let family = selected.1;
         let (sources, lists): (Vec<u32>, Vec<Vec<Range>>) =
@@ -344,7 +343,7 @@ impl<'a> Planner<'a> {
         Some(Some(list))
     }
 
-    /// The peers of all rules, each with its ports as numbers (see [`line`]).
+    /// The peer source of each rule, with its port ranges (see [`line`]).
     fn sources(&mut self, selected: &Selected<'a>) -> Option<Vec<(u32, Vec<Range>)>> {
         let (direction, family, policies, own) = selected;
         let mut numbers = PortNumbers::new();
@@ -367,7 +366,7 @@ impl<'a> Planner<'a> {
         Some(sources)
     }
 
-    /// The ports of a rule, by those that its peers must have.
+    /// A rule's port ranges, grouped by the named port that a peer must have.
     fn rule_ports(
         &self,
         direction: Direction,
@@ -391,7 +390,7 @@ impl<'a> Planner<'a> {
                 }
                 Numbers::Named(name) => name,
             };
-            // Each Pod on the other side may have another number for it.
+            // In egress rules, each peer Pod may resolve the name to a different number.
             let of_peers = direction == Direction::Egress;
             let numbers = if of_peers { &self.named } else { own };
             for number in numbers.get(&(protocol, &**name)).into_iter().flatten().copied() {
@@ -402,7 +401,7 @@ impl<'a> Planner<'a> {
         all
     }
 
-    /// The number of a rule's peers; their addresses are worked out once.
+    /// The number of a rule's peer source. Its addresses are computed only once.
     fn source(&mut self, source: Source, rule: &Rule, family: Family) -> Option<u32> {
         let (with, direction) = (source.with.clone(), source.direction);
         let known = (&self.before.sources, &mut self.plan.lists.sources);
@@ -414,7 +413,7 @@ impl<'a> Planner<'a> {
         Some(number)
     }
 
-    /// The addresses of a rule's peers, or of those Pods among them that have a certain port.
+    /// The addresses of a rule's peers, or only of the Pods with this named port.
     fn addresses(
         &mut self,
         direction: Direction,
@@ -449,8 +448,8 @@ impl<'a> Planner<'a> {
         Some(Peers { pods, blocks: union(blocks) })
     }
 
-    /// The number of a list of the peers from some sources, or that there are none; `None` where
-    /// they are too many.
+    /// The number of the peer list made of these sources. `Some(None)` if it is empty, and `None`
+    /// if it exceeds the budget.
     fn peer_list(&mut self, family: Family, sources: Vec<u32>) -> Option<Option<u32>> {
         let about = (family, sources);
         if let Some(known) = self.plan.lists.peers.get(&about) {
@@ -485,7 +484,7 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// Where the kernel finds ports of a list.
+/// The set that holds this kind of port range.
 fn role(((first, last), (from, to), _): &AllowedPorts) -> Role {
     match (line(*first, *from), line(*last, *to)) {
         ALL_PORTS => Role::AllowedOtherPorts,
@@ -494,7 +493,7 @@ fn role(((first, last), (from, to), _): &AllowedPorts) -> Role {
     }
 }
 
-/// The ranges that a rule may come to.
+/// An upper bound of the ranges that a rule needs.
 fn size(rule: &Rule) -> usize {
     let peers = rule.peers.iter().map(|peer| match peer {
         Peer::Block(_, except) => 1 + except.len(),
@@ -503,7 +502,7 @@ fn size(rule: &Rule) -> usize {
     rule.ports.len() + peers.sum::<usize>()
 }
 
-/// All ports of all protocols in one line.
+/// Maps a protocol and a port to one number line.
 pub(super) const fn line(protocol: u8, port: u16) -> u128 {
     ((protocol as u128) << 16) | port as u128
 }
@@ -513,10 +512,10 @@ fn everybody(family: Family) -> Range {
     (0, u128::MAX >> (128 - u32::from(family.bits())))
 }
 
-/// The whole line.
+/// All ports of all protocols.
 const ALL_PORTS: Range = (0, line(u8::MAX, u16::MAX));
 
-/// A part of that line as protocols with the same ports.
+/// Splits a range of that line into pairs of a protocol range and a port range.
 pub(super) fn boxes((first, last): Range) -> impl Iterator<Item = ((u8, u8), (u16, u16))> {
     let at = |place: u128| {
         let [.., protocol, high, low] = place.to_be_bytes();
@@ -526,7 +525,7 @@ pub(super) fn boxes((first, last): Range) -> impl Iterator<Item = ((u8, u8), (u1
     let boxes = if from == until {
         [Some(((from, from), (first, last))), None, None]
     } else {
-        // The first and the last protocol may be there in part.
+        // The first and the last protocol may be only partly covered.
         let whole = (from + u8::from(first > 0), until - u8::from(last < u16::MAX));
         [
             (first > 0).then_some(((from, from), (first, u16::MAX))),

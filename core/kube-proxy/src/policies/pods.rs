@@ -60,18 +60,17 @@ impl LocalPod {
     }
 }
 
-/// All of them.
+/// The Pods on this node.
 #[derive(Debug, Default)]
 pub(super) struct OwnPods {
     /// By uid.
     pods: BTreeMap<String, LocalPod>,
-    /// Whose an address is: of several Pods that say so, the one that did last.
+    /// The owner of each address: the last Pod that reported it.
     owners: BTreeMap<IpAddr, String>,
 }
 
 impl OwnPods {
-    /// Takes in what a Pod is like now; `None` when it is gone. The Pods that this changes, as they
-    /// were and are; none when nothing has changed.
+    /// Sets or removes a Pod. Returns the old and new states of all affected Pods.
     pub(super) fn set(&mut self, uid: &str, pod: Option<LocalPod>) -> Vec<LocalPod> {
         if self.pods.get(uid) == pod.as_ref() {
             return Vec::new();
@@ -94,12 +93,12 @@ impl OwnPods {
         changed
     }
 
-    /// Whose an address is.
+    /// The Pod that owns an address.
     pub(super) fn at(&self, address: &IpAddr) -> Option<&LocalPod> {
         self.pods.get(self.owners.get(address)?)
     }
 
-    /// All Pods with the addresses that are their own.
+    /// All Pods, with the addresses that they own.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&LocalPod, Vec<IpAddr>)> {
         self.pods.iter().map(|(uid, pod)| {
             let is_own =

@@ -3,16 +3,16 @@
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-/// The first and the last of some numbers.
+/// An inclusive range.
 pub(crate) type Range = (u128, u128);
 
-/// A part of all numbers, and which of some lists it is in.
+/// A range, and the indexes of the lists that contain it.
 pub(crate) type Piece = (Range, Vec<usize>);
 
-/// The parts that lists cut each other into, in order; `None` where they are in more lists than
-/// `steps` can still name. Of each list, ranges do not overlap.
+/// Splits the lists into disjoint pieces, in order; `None` if that exceeds the budget of `steps`.
+/// The ranges within one list must not overlap.
 pub(crate) fn pieces(lists: &[Vec<Range>], steps: &mut usize) -> Option<Vec<Piece>> {
-    // What is behind the last number of all is 0, and beyond everything.
+    // The end of a range that reaches the maximum overflows to 0, so a flag sorts it last.
     let ends = |(list, ranges): (usize, &Vec<Range>)| {
         let ends = ranges.iter().flat_map(|(first, last)| {
             let (behind, is_beyond) = last.overflowing_add(1);
@@ -38,7 +38,7 @@ pub(crate) fn pieces(lists: &[Vec<Range>], steps: &mut usize) -> Option<Vec<Piec
     Some(pieces)
 }
 
-/// Ranges that neither overlap nor touch.
+/// Merges overlapping and adjacent ranges.
 pub(crate) fn union(mut ranges: Vec<Range>) -> Vec<Range> {
     ranges.sort_unstable();
     let mut out: Vec<Range> = Vec::with_capacity(ranges.len());
@@ -51,7 +51,7 @@ pub(crate) fn union(mut ranges: Vec<Range>) -> Vec<Range> {
     out
 }
 
-/// A range without some others.
+/// Subtracts `holes` from a range.
 pub(crate) fn without(whole: Range, holes: Vec<Range>) -> Vec<Range> {
     let mut out = Vec::new();
     let mut at = Some(whole.0);

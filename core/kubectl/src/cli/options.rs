@@ -12,7 +12,7 @@ use crate::{Error, Result};
 /// `--dry-run`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DryRun {
-    /// The request is carried out.
+    /// The request is executed.
     None,
     /// No request is sent.
     Client,

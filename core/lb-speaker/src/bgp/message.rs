@@ -18,19 +18,19 @@ const NOTIFICATION: u8 = 3;
 const KEEPALIVE: u8 = 4;
 const ROUTE_REFRESH: u8 = 5;
 const VERSION: u8 = 4;
-/// The one optional parameter that is in use, and what may be in it.
+/// The Capabilities optional parameter, and the capability codes.
 const CAPABILITIES: u8 = 2;
 const MULTIPROTOCOL: u8 = 1;
 const REFRESH: u8 = 2;
 const GRACEFUL_RESTART: u8 = 64;
 const FOUR_OCTETS: u8 = 65;
-/// This side has restarted: nobody is to wait for its routes before telling their own.
+/// Graceful restart's Restart State bit: the peer must not wait for our End-of-RIB.
 const RESTARTED: u16 = 0x8000;
-/// The kernel has forwarded packets all the while.
+/// Graceful restart's Forwarding State bit: the kernel kept forwarding.
 const FORWARDED: u8 = 0x80;
-/// Stands for an AS number that has no room in two octets.
+/// The placeholder for an AS number that does not fit two octets.
 const AS_TRANS: u16 = 23_456;
-/// So many routes fit into one message, whatever else is in it.
+/// The number of routes that always fit into one message.
 const MAX_ROUTES: usize = 200;
 
 /// The error code and subcode of a NOTIFICATION.
@@ -51,33 +51,33 @@ impl Problem {
     pub const SHUTDOWN: Self = Self(6, 2);
 }
 
-/// What the other side says of itself.
+/// The peer's OPEN message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Open {
     pub(super) asn: u32,
     pub(super) hold_seconds: u16,
-    /// Whether it reads AS numbers of four octets.
+    /// Whether it supports four-octet AS numbers.
     pub(super) four_octets: bool,
-    /// Whether it takes IPv4 and IPv6 routes.
+    /// Whether it accepts IPv4 and IPv6 routes.
     pub(super) takes: [bool; 2],
-    /// Whether it keeps routes of a side that restarts.
+    /// Whether it supports graceful restart.
     pub(super) keeps_routes: bool,
 }
 
-/// A message of the other side.
+/// A message from the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Message {
     Open(Open),
-    /// Routes of others.
+    /// An UPDATE, whose routes are ignored.
     Update,
-    /// The connection ends.
+    /// A NOTIFICATION, which ends the session.
     Notification(Problem),
     Keepalive,
-    /// It wants to hear all routes again.
+    /// A request to resend all routes.
     RouteRefresh,
 }
 
-/// Takes the first message off what has come in; `None` while it is not whole.
+/// Takes the first message from the buffer; `None` while it is incomplete.
 pub(super) fn next(received: &mut Vec<u8>) -> Result<Option<Message>, Problem> {
     let Some((header, _)) = received.split_first_chunk::<HEADER>() else { return Ok(None) };
     if header[..16] != [0xFF; 16] {
@@ -141,7 +141,7 @@ impl Open {
                 Ok(())
             })
         })?;
-        // Who says nothing speaks of IPv4.
+        // Without a multiprotocol capability, the peer supports IPv4.
         open.takes[0] |= !says_families;
         Ok(open)
     }
@@ -166,17 +166,17 @@ fn message(kind: u8, body: &[u8]) -> Vec<u8> {
     [&[0xFF; 16][..], &length.to_be_bytes(), &[kind], body].concat()
 }
 
-/// The longest restart that there is room for.
+/// The largest restart time that fits its 12 bits.
 const MAX_RESTART: u16 = 0x0FFF;
 
-/// Says that all routes of both families have been told (End-of-RIB).
+/// The End-of-RIB markers of both families.
 pub(super) fn end_of_routes() -> Vec<u8> {
     let v4 = Attributes::default().update(&[], &[]);
     let v6 = Attributes::default().put(OPTIONAL, 15, &[0, 2, 1]).update(&[], &[]);
     [v4, v6].concat()
 }
 
-/// What this side says of itself.
+/// Our OPEN message.
 pub(super) fn open(speaker: &Speaker) -> Vec<u8> {
     let mut capabilities = [
         &[MULTIPROTOCOL, 4, 0, 1, 0, 1][..],
@@ -212,7 +212,7 @@ pub(super) fn notification(Problem(code, subcode): Problem) -> Vec<u8> {
     message(NOTIFICATION, &[code, subcode])
 }
 
-/// Prefixes as they stand in a message: the length, and the octets that it covers.
+/// Encodes prefixes as NLRI: the length and the significant octets.
 fn routes(prefixes: &[Cidr]) -> Vec<u8> {
     let route = |prefix: &Cidr| {
         let octets = usize::from(prefix.prefix().div_ceil(8));
@@ -224,11 +224,11 @@ fn routes(prefixes: &[Cidr]) -> Vec<u8> {
     prefixes.iter().flat_map(route).collect()
 }
 
-/// Attributes of a path, in the order of their numbers.
+/// Path attributes, in the order of their type codes.
 #[derive(Default)]
 struct Attributes(Vec<u8>);
 
-/// Flags of attributes: everybody knows it; it is passed on; its length has two octets.
+/// Attribute flags: well-known, optional transitive, and extended length.
 const WELL_KNOWN: u8 = 0x40;
 const OPTIONAL: u8 = 0x80;
 const TRANSITIVE: u8 = 0x40;
@@ -251,7 +251,7 @@ impl Attributes {
     }
 }
 
-/// Messages that take routes of one family back.
+/// The messages that withdraw routes of one family.
 pub(super) fn withdraw(prefixes: &[Cidr]) -> Vec<Vec<u8>> {
     let message = |prefixes: &[Cidr]| match prefixes {
         [first, ..] if first.family() == Family::V4 => {
@@ -265,18 +265,18 @@ pub(super) fn withdraw(prefixes: &[Cidr]) -> Vec<Vec<u8>> {
     prefixes.chunks(MAX_ROUTES).map(message).collect()
 }
 
-/// How a path is to be told.
+/// The session parameters for encoding a path.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Telling<'a> {
     pub(super) speaker: &'a Speaker,
-    /// Whether the other side is of the same AS.
+    /// Whether the peer is in the same AS (iBGP).
     pub(super) internal: bool,
     pub(super) four_octets: bool,
 }
 
 impl Telling<'_> {
-    /// Messages that announce routes of one family, which lead to this speaker; none where it has
-    /// no address of that family.
+    /// The messages that announce routes of one family through this speaker. Empty if it has no
+    /// next hop of that family.
     pub(super) fn announce(&self, prefixes: &[Cidr], path: &BgpPath) -> Vec<Vec<u8>> {
         let Some(first) = prefixes.first() else { return Vec::new() };
         let next_hop =
@@ -297,7 +297,7 @@ impl Telling<'_> {
     ) -> Attributes {
         let asn = self.speaker.asn;
         let short = u16::try_from(asn).unwrap_or(AS_TRANS).to_be_bytes();
-        // One sequence of one AS number; within an AS the path is empty.
+        // An AS_SEQUENCE with our AS number. For iBGP the path is empty.
         let as_path = match (self.internal, self.four_octets) {
             (true, _) => Vec::new(),
             (false, true) => [&[2, 1][..], &asn.to_be_bytes()].concat(),
@@ -326,7 +326,7 @@ impl Telling<'_> {
     }
 }
 
-/// Whether the other side takes routes of a family.
+/// Whether the peer accepts routes of a family.
 pub(super) fn takes(open: &Open, family: Family) -> bool {
     open.takes[usize::from(family == Family::V6)]
 }

@@ -12,9 +12,9 @@ use super::Speaker;
 use super::message::{self, Message, Open, Problem, Telling};
 use crate::Time;
 
-/// How long the other side may take to say who it is.
+/// The timeout for the peer's OPEN.
 const OPENING: Duration = Duration::from_secs(60);
-/// A hold time must be 0 (no timer) or so many seconds.
+/// The minimum hold time in seconds, other than 0 for no timer.
 const LEAST_HOLD: u16 = 3;
 
 /// Routes, by prefix.
@@ -49,12 +49,12 @@ impl fmt::Display for Ended {
     }
 }
 
-/// How far the two sides are.
+/// The session's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// The other side has not said who it is.
+    /// Waiting for the peer's OPEN.
     OpenSent,
-    /// It has not agreed to what this side said.
+    /// Waiting for the peer's KEEPALIVE.
     OpenConfirm(Open),
     Established(Open),
 }
@@ -66,14 +66,14 @@ pub struct Session {
     state: State,
     received: Vec<u8>,
     output: Vec<u8>,
-    /// After so much silence the other side is dead; `None` for never.
+    /// The hold time; `None` disables the timer.
     hold: Option<Duration>,
     heard: Time,
     spoken: Time,
-    /// `None` until somebody has said what is to be announced.
+    /// The routes to announce; `None` until they are known.
     wanted: Option<Routes>,
     told: Routes,
-    /// Whether the other side knows that it has heard all there was at first.
+    /// Whether End-of-RIB has been sent.
     has_ended: bool,
 }
 
@@ -178,7 +178,7 @@ impl Session {
         self.spoken = now;
     }
 
-    /// A third of the hold time, as everybody has it.
+    /// The keep-alive interval: a third of the hold time, by convention.
     fn pause(&self) -> Option<Duration> {
         self.hold.filter(|_| self.state != State::OpenSent).map(|hold| hold / 3)
     }
@@ -203,7 +203,7 @@ impl Session {
         Ok(())
     }
 
-    /// Tells the difference between what was told and what is wanted.
+    /// Sends the difference between the announced and the wanted routes.
     fn update(&mut self) {
         let State::Established(open) = self.state else { return };
         let Some(mut wanted) = self.wanted.clone() else { return };

@@ -11,7 +11,7 @@ use knarr_mvcc_core::*;
 /// The key-values at one revision.
 pub type State = BTreeMap<Bytes, KeyValue>;
 
-/// Every state by revision, every change, and what is beside the keys.
+/// The reference model: the state at every revision, all changes, leases and settings.
 #[derive(Clone)]
 pub struct Model {
     states: Vec<(Revision, State)>,
@@ -19,7 +19,7 @@ pub struct Model {
     pub aside: Aside,
 }
 
-/// What a command may change without a new revision.
+/// The state that a command may change without a new revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Aside {
     pub compacted: Revision,
@@ -28,7 +28,7 @@ pub struct Aside {
     settings: (u64, BTreeMap<Bytes, Bytes>),
 }
 
-/// Where a model can go back to.
+/// A savepoint of the model.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Mark {
     states: usize,
@@ -43,7 +43,7 @@ impl Model {
         Self { states: vec![(Revision(1), State::new())], events: vec![], aside }
     }
 
-    /// Goes on from a keyspace, with all the states that can be read there.
+    /// Builds a model from all readable revisions of a keyspace.
     pub fn of(keyspace: &Keyspace) -> Self {
         let state = |at| {
             let kvs = keyspace.iter(&KeyRange::prefix(""), Revision(at)).unwrap();
@@ -162,7 +162,7 @@ impl Model {
         Ok(response)
     }
 
-    /// What reading a revision answers.
+    /// The result of a range request.
     pub fn query(&self, query: &Query) -> Result<RangeResult, ReadError> {
         let (now, _) = self.now();
         match query.at {
@@ -197,7 +197,7 @@ impl Run<'_> {
         (succeeded, if succeeded { &txn.success } else { &txn.failure })
     }
 
-    /// The first operation on the way that cannot be done refuses all.
+    /// The first operation that would fail refuses the whole transaction.
     fn refuse(&self, txn: &Txn) -> Result<(), Refusal> {
         for op in self.branch(txn).1 {
             match op {
@@ -271,13 +271,13 @@ impl Run<'_> {
             Some(kv) => self.now.insert(key.clone(), kv.clone()),
             None => self.now.remove(key),
         };
-        // A revision is one step: what was before it, not what was within it.
+        // A revision is atomic, so `old` is the version before the revision.
         let old = self.before.get(key).cloned();
         self.events.push(Event { revision: self.next, key: key.clone(), new, old });
     }
 }
 
-/// What of a state is in a range.
+/// The key-values of a state within a range.
 pub fn within(state: &State, range: &KeyRange) -> Vec<KeyValue> {
     state.values().filter(|kv| range.contains(&kv.key)).cloned().collect()
 }

@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use bytes::Bytes;
 use knarr_mvcc_core::*;
 
-/// What is left of a line.
+/// The remaining words of a line.
 pub type Words<'a> = std::iter::Peekable<std::vec::IntoIter<&'a str>>;
 
 /// The words of a line.
@@ -15,7 +15,7 @@ pub fn words(line: &str) -> Words<'_> {
     line.split_whitespace().collect::<Vec<_>>().into_iter().peekable()
 }
 
-/// A transaction; any other operation is one of its own.
+/// Parses a transaction. Any other operation is wrapped in one.
 pub fn txn(words: &mut Words<'_>) -> Txn {
     match op(words) {
         Op::Txn(txn) => txn,

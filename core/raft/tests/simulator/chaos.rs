@@ -7,14 +7,14 @@ use knarr_raft_core::{Loss, Member, MemberId, Members, Raft, ReadMode, Role, Sta
 use super::random::Random;
 use super::world::{ELECTION, Event, Trace, World, members};
 
-/// So long everything goes wrong.
+/// The duration of fault injection.
 const TROUBLE: u64 = 30 * ELECTION;
-/// So long after everything is well again, a write must have succeeded.
+/// A write must succeed within this time after the faults end.
 const RECOVERY: u64 = 12 * ELECTION;
-/// So long it takes at most until all members have everything.
+/// The time limit for all members to converge.
 const CONVERGENCE: u64 = 60 * ELECTION;
 
-/// What a run came to.
+/// The statistics of a run.
 #[derive(Debug)]
 pub struct Summary {
     pub writes: u64,
@@ -25,15 +25,15 @@ pub struct Summary {
     pub millis: u64,
 }
 
-/// What is possible in a run, drawn from its seed.
+/// The faults enabled in a run, drawn from its seed.
 struct Faults {
-    /// Clocks may jump: then leases prove nothing.
+    /// Whether clocks may jump, which invalidates leader leases.
     jumps: bool,
     drift: u64,
     promotions: bool,
-    /// Who is promoted.
+    /// The role of the members that may be promoted.
     promoted: Role,
-    /// How often something happens, in milliseconds.
+    /// The interval between faults, in milliseconds.
     every: u64,
 }
 
@@ -82,11 +82,11 @@ fn first_members(random: &mut Random) -> Members {
     }
 }
 
-/// A client does something at any member.
+/// Sends a client request to a random member.
 fn client(world: &mut World, random: &mut Random) {
     let ids: Vec<MemberId> = world.members.keys().copied().collect();
     let any = random.pick(&ids).expect("there are members");
-    // Who thinks that it leads, perhaps wrongly, is the most interesting.
+    // Prefer members that believe they lead, including stale leaders.
     let rafts = world.members.values().filter_map(|member| member.raft());
     let leaders = rafts.filter(|raft| raft.state() == State::Leader).map(Raft::id);
     let leader = random.pick(&leaders.collect::<Vec<_>>());
@@ -123,7 +123,7 @@ fn trouble(world: &mut World, random: &mut Random, faults: &Faults) {
         12 => {
             let (now, clock) = (world.now, &mut world.members.get_mut(&one).expect("it").clock);
             let jump = if faults.jumps { random.below(3 * ELECTION) } else { 0 };
-            // Two clocks differ by no more than the drift.
+            // Clock rates differ by at most the configured drift.
             let rate = 1000 - random.below(faults.drift * 10 / 2 + 1);
             clock.change(now, jump, rate);
             world.pump(one);
@@ -140,14 +140,14 @@ fn cut(world: &mut World, random: &mut Random, one: MemberId, other: MemberId) {
     let ids: Vec<MemberId> = world.members.keys().copied().collect();
     let mut links = BTreeSet::new();
     match random.below(4) {
-        // One way only.
+        // A one-way partition.
         0 => drop(links.insert((one, other))),
-        // Both ways, most often from the leader.
+        // A two-way partition, usually of the leader.
         1 => {
             let one = world.leader().unwrap_or(one);
             links.extend([(one, other), (other, one)]);
         }
-        // One is alone: nothing reaches it, nothing comes from it, or both.
+        // Isolates one member: inbound, outbound or both.
         2 => {
             let (hears, speaks) =
                 random.pick(&[(true, false), (false, true), (false, false)]).expect("some");
@@ -194,7 +194,7 @@ pub fn hand_over(world: &mut World, to: MemberId) {
     }
 }
 
-/// Somebody joins, leaves, or becomes something else.
+/// Proposes a random membership change.
 fn change(world: &mut World, random: &mut Random) {
     let lost: Vec<_> = world.members.values().filter(|member| member.is_lost).collect();
     let lost: Vec<MemberId> = lost.iter().map(|member| member.id).collect();
@@ -227,8 +227,8 @@ fn change(world: &mut World, random: &mut Random) {
     }
 }
 
-/// Whether a leader is the only one, and has heard of the last loss. What it says of the next is as
-/// old as its news: an election timeout.
+/// Whether a leader is the only one and has detected the last lost member. Its view of member
+/// health may be an election timeout old.
 fn is_settled(world: &World, leader: &Raft) -> bool {
     if world.now < world.lost_at + 2 * ELECTION {
         return false;
@@ -242,7 +242,7 @@ fn is_settled(world: &World, leader: &Raft) -> bool {
         && leader.position(leader.commit()).is_some_and(|last| last.term == leader.term())
 }
 
-/// A member is lost with its disk, if the group says that it can stand that.
+/// Destroys a member and its disk, if the leader reports that the group tolerates that.
 fn destroy(world: &mut World, id: MemberId) {
     let Some(leader) = world.leader() else { return };
     let raft = world.members[&leader].raft().expect("it leads");
@@ -254,7 +254,7 @@ fn destroy(world: &mut World, id: MemberId) {
     }
 }
 
-/// A member is gone, and its disk too.
+/// Destroys a member and its disk.
 pub fn lose(world: &mut World, id: MemberId) {
     world.note(|| format!("{id} is lost for good"));
     let member = world.members.get_mut(&id).expect("it exists");
@@ -263,7 +263,7 @@ pub fn lose(world: &mut World, id: MemberId) {
     world.lost_at = world.now;
 }
 
-/// A member loses sight of everybody, and a person promotes it.
+/// Isolates a member and promotes it, as an operator would.
 fn promote(world: &mut World, random: &mut Random, promoted: Role) {
     let ids: Vec<MemberId> = world.members.keys().copied().collect();
     let role = |raft: &Raft| raft.membership().role(raft.id());
@@ -293,8 +293,7 @@ pub fn begin_epoch(world: &mut World, id: MemberId) {
     }
 }
 
-/// A promotion that a crash tore leaves a member in an epoch that nobody can lead: it is promoted
-/// again.
+/// Repeats a promotion that a crash interrupted, which leaves an epoch without a possible leader.
 fn promote_again(world: &mut World) {
     let rafts = world.members.values().filter_map(|member| member.raft());
     let newest = rafts.max_by_key(|raft| (raft.epoch(), raft.last()));
@@ -305,7 +304,7 @@ fn promote_again(world: &mut World) {
     }
 }
 
-/// Everything is well again: the group must notice.
+/// Heals all faults and checks that the group recovers.
 fn recover(world: &mut World, random: &mut Random) {
     heal(world);
     (world.network.loss_percent, world.network.repeat_percent) = (0, 0);
@@ -325,7 +324,7 @@ fn recover(world: &mut World, random: &mut Random) {
     }
 }
 
-/// Some client succeeds to write.
+/// Waits until a write succeeds.
 fn await_write(world: &mut World, random: &mut Random) {
     let newest = |world: &World| world.check.histories.keys().max().copied().unwrap_or(0);
     let written = |world: &World| world.check.histories[&newest(world)].written;
@@ -338,7 +337,7 @@ fn await_write(world: &mut World, random: &mut Random) {
     }
 }
 
-/// What the group says that it can do without goes, or half goes, which is worse: writes go on.
+/// Checks that writes continue after losing members that the group reports it can tolerate.
 fn stand_loss(world: &mut World, random: &mut Random) {
     world.run_until(world.now + 3 * ELECTION);
     let ids: Vec<MemberId> = world.members.keys().copied().collect();
@@ -355,7 +354,7 @@ fn stand_loss(world: &mut World, random: &mut Random) {
     heal(world);
 }
 
-/// Makes all that still exist members.
+/// Adds all surviving members to the group.
 fn invite_all(world: &mut World) {
     let exists = |id: &MemberId| !world.members[id].is_lost;
     let all: Vec<MemberId> = world.members.keys().copied().filter(exists).collect();
@@ -371,7 +370,7 @@ fn invite_all(world: &mut World) {
     }
 }
 
-/// Whether all have applied the same, and all that leader knows.
+/// Whether all members have applied the leader's whole log.
 fn has_converged(world: &World) -> bool {
     let machines = world.members.values().filter(|member| member.id < 8 && !member.is_lost);
     let states: BTreeSet<_> = machines

@@ -12,7 +12,7 @@ use super::random::digest;
 pub struct History {
     /// Each applied entry and the state after it.
     pub applied: Vec<(Position, u64)>,
-    /// Whatever begins now sees at least the state after this index.
+    /// A request that starts now must see at least this index.
     pub floor: u64,
     /// How many writes were acknowledged.
     pub written: u64,
@@ -22,7 +22,7 @@ pub struct History {
 pub struct Check {
     leaders: BTreeMap<Term, MemberId>,
     votes: BTreeMap<(MemberId, Term), MemberId>,
-    /// Every entry that ever was in a log, with the one before it.
+    /// Every entry that was ever in a log, with the position of its predecessor.
     entries: BTreeMap<Position, (Position, u64)>,
     pub histories: BTreeMap<u32, History>,
     pub writes: u64,
@@ -30,7 +30,7 @@ pub struct Check {
 }
 
 impl Check {
-    /// One vote a term, of witnesses too.
+    /// Checks that each member, including witnesses, votes once per term.
     pub fn sent(&mut self, message: &Message) {
         if let Body::Vote { campaign: Campaign::Vote, granted: true } = message.body {
             let (voter, term) = (message.from, message.term);
@@ -39,7 +39,7 @@ impl Check {
         }
     }
 
-    /// One leader a term, and it has everything that is committed. Whether it is new.
+    /// Checks election safety and leader completeness. Returns whether the leader is new.
     pub fn leads(&mut self, raft: &Raft) -> bool {
         let (id, term) = (raft.id(), raft.term());
         if let Some(first) = self.leaders.get(&term) {
@@ -72,7 +72,7 @@ impl Check {
         assert_eq!(seen, (position, machine.digest), "{id} applies another entry {}", at + 1);
     }
 
-    /// A promotion that did not come to the disk never was: nobody else has heard of it.
+    /// Discards an epoch whose promotion was never persisted, so no other member saw it.
     pub fn forget(&mut self, epoch: u32) {
         self.histories.remove(&epoch);
         self.leaders.retain(|term, _| term.epoch() != epoch);
@@ -83,7 +83,7 @@ impl Check {
         self.histories.entry(epoch).or_default().floor
     }
 
-    /// Real time order: what ends before something else begins is seen by it.
+    /// Checks real-time order: a request sees every request that completed before it began.
     pub fn completed(&mut self, epoch: u32, begun_at: u64, sees: u64, what: &str) {
         assert!(sees >= begun_at, "a {what} sees {sees}, but {begun_at} was told before it began");
         let history = self.histories.entry(epoch).or_default();

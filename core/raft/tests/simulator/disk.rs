@@ -9,7 +9,7 @@ use knarr_raft_core::{
 
 use super::random::{Random, digest, mix};
 
-/// The state machine: it knows how many entries it has applied, and which.
+/// The state machine: a count and a digest of the applied entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Machine {
     pub index: u64,
@@ -38,7 +38,7 @@ impl Machine {
     }
 }
 
-/// An entry's payload as a disk has it.
+/// An entry's encoded payload.
 pub fn bytes(entry: &Entry) -> Vec<u8> {
     match &entry.payload {
         Payload::Command(command) => command.to_vec(),
@@ -51,7 +51,7 @@ pub fn bytes(entry: &Entry) -> Vec<u8> {
     }
 }
 
-/// What a disk holds.
+/// The durable state of a member.
 #[derive(Clone, Debug, Default)]
 pub struct Stored {
     pub hard_state: HardState,
@@ -62,7 +62,7 @@ pub struct Stored {
     pub witness: WitnessState,
 }
 
-/// Something that is written in one piece.
+/// A record that is written atomically.
 #[derive(Clone, Debug)]
 pub enum Part {
     HardState(HardState),
@@ -72,7 +72,7 @@ pub enum Part {
     Witness(WitnessState),
 }
 
-/// What is written and synced together. `replies` wait for it.
+/// Records that are synced together, and the replies that wait for them.
 #[derive(Clone, Debug, Default)]
 pub struct Write {
     pub number: u64,
@@ -84,9 +84,9 @@ pub struct Write {
 pub struct Disk {
     pub stored: Stored,
     pub pending: VecDeque<Write>,
-    /// Every write takes up to so long.
+    /// The maximum latency of a write.
     pub latency: u64,
-    /// Nothing is written any more.
+    /// Whether the disk is full, so that no write completes.
     pub is_full: bool,
 }
 
@@ -152,21 +152,21 @@ impl Disk {
         stored.snapshot().1
     }
 
-    /// The oldest write is durable.
+    /// Completes the oldest pending write.
     pub fn finish(&mut self) -> Option<Write> {
         let write = self.pending.pop_front()?;
         write.parts.iter().cloned().for_each(|part| self.stored.take(part));
         Some(write)
     }
 
-    /// A power cut: of what was not synced, any beginning may have come to the disk.
+    /// A power cut: a random prefix of the unsynced records is persisted.
     pub fn crash(&mut self, random: &mut Random) {
         let parts = self.pending.drain(..).flat_map(|write| write.parts).collect::<Vec<_>>();
         let kept = random.below(parts.len() as u64 + 1) as usize;
         parts.into_iter().take(kept).for_each(|part| self.stored.take(part));
     }
 
-    /// The first record of what is being written comes to the disk, and nothing else.
+    /// A torn write: only the first pending record is persisted.
     pub fn tear(&mut self) {
         let first = self.pending.drain(..).flat_map(|write| write.parts).next();
         first.into_iter().for_each(|part| self.stored.take(part));

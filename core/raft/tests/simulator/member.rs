@@ -8,7 +8,7 @@ use knarr_raft_core::{
 
 use super::disk::{Disk, Machine, Part, Write};
 
-/// After so many entries a snapshot is written, and so many stay in the log.
+/// The number of entries between snapshots, and of entries kept after compaction.
 const SNAPSHOT_EVERY: u64 = 12;
 const KEPT: u64 = 5;
 
@@ -23,18 +23,18 @@ pub enum Core {
 pub struct Clock {
     since: u64,
     shown: Millis,
-    /// Milliseconds that it shows for each thousand.
+    /// The clock's milliseconds per 1,000 real ones.
     pub rate: u64,
 }
 
-/// What is lost in a crash.
+/// A member's volatile state.
 #[derive(Debug)]
 pub struct Running {
     pub core: Core,
     pub machine: Machine,
-    /// Commands that a client waits for: term, and what the client had seen before.
+    /// Pending proposals, with their term and the index that the client had seen.
     pub proposals: BTreeMap<u64, (knarr_raft_core::Term, u64)>,
-    /// Reads that clients wait for: what each had seen before.
+    /// Pending reads, with the index that the client had seen.
     pub asked: BTreeMap<u64, u64>,
     /// Reads that wait for the state machine.
     pub reads: Vec<ReadState>,
@@ -49,7 +49,7 @@ pub struct Member {
     pub disk: Disk,
     pub clock: Clock,
     pub running: Option<Running>,
-    /// Counts starts: what was scheduled before a crash is void.
+    /// The number of starts. Events scheduled before a crash are ignored.
     pub boots: u64,
     /// The disk is gone for good.
     pub is_lost: bool,
@@ -64,7 +64,7 @@ impl Clock {
         self.shown + (now - self.since) * self.rate / 1000
     }
 
-    /// When it will show a time.
+    /// The simulated time at which this clock shows `shown`.
     pub fn when(&self, shown: Millis) -> u64 {
         self.since + (shown.saturating_sub(self.shown) * 1000).div_ceil(self.rate)
     }
@@ -107,7 +107,7 @@ impl Member {
         }
     }
 
-    /// The core and the time that its clock shows.
+    /// The Raft core and its clock's time.
     pub fn raft_mut(&mut self, now: u64) -> Option<(&mut Raft, Millis)> {
         match &mut self.running.as_mut()?.core {
             Core::Raft(raft) => Some((raft, self.clock.at(now))),
@@ -115,7 +115,7 @@ impl Member {
         }
     }
 
-    /// A witness's answer waits for its state; messages to be sent at once are returned.
+    /// Steps a witness. Returns the response unless it must wait for the disk.
     pub fn step_witness(&mut self, now: u64, message: &Message) -> Option<Message> {
         let now = self.clock.at(now);
         let Core::Witness(witness) = &mut self.running.as_mut()?.core else { return None };
@@ -132,7 +132,7 @@ impl Member {
         None
     }
 
-    /// Begins to write what a [`Ready`] wants written.
+    /// Starts the writes of a [`Ready`].
     pub fn write(&mut self, ready: &Ready) {
         if !ready.must_persist() {
             return;
@@ -149,7 +149,7 @@ impl Member {
         }
     }
 
-    /// Applies an entry, and saves the state now and then.
+    /// Applies an entry, and takes periodic snapshots.
     pub fn apply(&mut self, entry: &Entry) -> Machine {
         let running = self.running.as_mut().expect("it is ready");
         running.machine.apply(entry);
@@ -167,7 +167,7 @@ impl Member {
         machine
     }
 
-    /// The oldest write is durable. What may be sent now is returned.
+    /// Completes the oldest write, and returns the messages that waited for it.
     pub fn written(&mut self, now: u64) -> Vec<Message> {
         let now = self.clock.at(now);
         let (Some(running), Some(write)) = (&mut self.running, self.disk.finish()) else {

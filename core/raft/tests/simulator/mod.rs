@@ -28,7 +28,7 @@ fn show(message: &Message) -> String {
     }
 }
 
-/// So many failures are enough to look at.
+/// A run stops after this many failed seeds.
 const ENOUGH: usize = 10;
 
 /// Runs many seeds, and names those that fail.
@@ -58,7 +58,7 @@ fn seeds(from: u64, to: u64) {
     assert!(sum.0 > 20 * (to - from), "clients get something done");
 }
 
-/// What a panic said.
+/// A panic's message.
 fn text(why: &dyn Any) -> &str {
     let text = why.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| why.downcast_ref::<&str>().copied()).unwrap_or_default()
@@ -84,7 +84,7 @@ fn raft_invariants_hold_for_seeds_1500_to_1999() {
     seeds(1500, 2000);
 }
 
-/// Longer runs failed with these.
+/// These seeds failed in longer runs.
 #[test]
 fn raft_invariants_hold_for_regression_seeds() {
     for seed in [14_258, 61_169] {

@@ -15,7 +15,7 @@ impl Random {
         self.next() % end.max(1)
     }
 
-    /// A number from one to another, both among them.
+    /// A number in `from..=to`.
     pub fn between(&mut self, from: u64, to: u64) -> u64 {
         from + self.below(to + 1 - from)
     }
@@ -36,7 +36,7 @@ pub fn mix(number: u64) -> u64 {
     number ^ (number >> 31)
 }
 
-/// A digest of bytes that goes on from another one.
+/// Extends the digest `from` with more bytes.
 pub fn digest(from: u64, bytes: &[u8]) -> u64 {
     bytes.iter().fold(mix(from + 1), |sum, byte| mix(sum ^ u64::from(*byte)))
 }

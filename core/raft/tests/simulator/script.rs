@@ -26,7 +26,7 @@ use knarr_test_runner::{golden, test_path};
 use super::chaos;
 use super::world::{Held, Trace, World};
 
-/// Runs a script and returns it with what happened.
+/// Runs a script and returns it with its output.
 pub fn run(script: &str) -> String {
     let (mut out, mut world, mut reads) = (String::new(), None, ReadMode::Index);
     for line in script.lines().filter(|line| line.starts_with(['>', '#']) || line.is_empty()) {
@@ -69,7 +69,7 @@ fn members<'a>(words: impl Iterator<Item = &'a str>) -> Members {
     words.map(member).collect()
 }
 
-/// `1>2` one way, `1-2` both.
+/// Parses links: `1>2` is one direction, and `1-2` is both.
 fn links(words: &[&str]) -> Vec<(MemberId, MemberId)> {
     let number = |text: &str| text.parse().expect("a member has a number");
     let link = |word: &&str| match (word.split_once('>'), word.split_once('-')) {

@@ -17,7 +17,7 @@ use super::random::Random;
 
 pub const ELECTION: u64 = 100;
 const HEARTBEAT: u64 = 20;
-/// A snapshot is sent in pieces of so many bytes.
+/// The size of a snapshot chunk, in bytes.
 const PIECE: usize = 24;
 
 #[derive(Clone, Debug)]
@@ -28,17 +28,17 @@ pub enum Event {
     Restart(MemberId),
 }
 
-/// What the network does to messages.
+/// The network's faults.
 #[derive(Clone, Debug)]
 pub struct Network {
-    /// From whom nothing comes to whom.
+    /// The cut links, as (sender, recipient).
     pub cut: BTreeSet<(MemberId, MemberId)>,
     pub loss_percent: u64,
     pub repeat_percent: u64,
     pub delay: (u64, u64),
 }
 
-/// Messages of a kind, from one to another, that a script keeps back.
+/// Messages of one kind on one link that a script holds back.
 #[derive(Debug)]
 pub struct Held {
     kind: String,
@@ -57,7 +57,7 @@ impl Held {
     }
 }
 
-/// What happened, in lines. It outlives a run that fails.
+/// The event log. It survives a panic of the run.
 pub type Trace = Rc<RefCell<String>>;
 
 #[derive(Debug)]
@@ -74,7 +74,7 @@ pub struct World {
     /// When a member was last lost for good.
     pub lost_at: u64,
     pub held: Vec<Held>,
-    /// Nothing is by chance, and messages are not noted.
+    /// In a script there are no random faults, and messages are not traced.
     pub is_scripted: bool,
 }
 
@@ -143,7 +143,7 @@ impl World {
         self.queue.insert((at.max(self.now), self.events), event);
     }
 
-    /// Lets events happen until a moment.
+    /// Runs events until the time `end`.
     pub fn run_until(&mut self, end: u64) {
         while let Some(entry) = self.queue.first_entry()
             && entry.key().0 <= end
@@ -246,7 +246,7 @@ impl World {
         }
     }
 
-    /// Does all that a member's core wants done.
+    /// Processes all of a member's pending [`Ready`] batches.
     pub fn pump(&mut self, id: MemberId) {
         loop {
             let member = self.members.get_mut(&id).expect("it exists");
@@ -314,7 +314,7 @@ impl World {
         }
     }
 
-    /// Answers reads whose state is there.
+    /// Answers the reads whose index has been applied.
     fn answer_reads(&mut self, id: MemberId) {
         let member = self.members.get_mut(&id).expect("it exists");
         let epoch = member.raft().expect("it reads").epoch();
@@ -360,14 +360,14 @@ impl World {
         }
     }
 
-    /// Delivers what was kept back.
+    /// Delivers the held messages.
     pub fn release(&mut self) {
         for message in std::mem::take(&mut self.held).into_iter().flat_map(|held| held.messages) {
             self.schedule(self.now, Event::Deliver(message));
         }
     }
 
-    /// A client writes through a member. Whether it was taken.
+    /// Proposes a write at a member. Returns whether it was accepted.
     pub fn write(&mut self, id: MemberId, command: Vec<u8>) -> bool {
         let now = self.now;
         let Some(member) = self.members.get_mut(&id) else { return false };
@@ -401,7 +401,7 @@ impl World {
         leaders.max_by_key(|raft| raft.term()).map(|raft| raft.id())
     }
 
-    /// A member of an older epoch gives up what it committed alone, and starts again.
+    /// Restarts a fenced member, discarding the entries that only its old epoch committed.
     fn rejoin(&mut self, id: MemberId, fence: Fence) {
         let Fence { fork, received, .. } = fence;
         self.note(|| format!("{id} is fenced after {received}, and starts from {fork}"));
@@ -422,7 +422,7 @@ impl World {
         {
             assert_eq!(here, *there, "the new epoch has what it received");
         }
-        // Its log is the newer one's up to what that received: it may go on from there, too.
+        // Its log matches the new epoch's up to `received`, so it may also resume from there.
         let start =
             raft.position(received).filter(|start| start.index > index && received % 2 == 0);
         let there = start.and_then(|start| Some((start, newer.get(start.index as usize - 1)?)));

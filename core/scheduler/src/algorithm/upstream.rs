@@ -33,7 +33,7 @@ use crate::scheduler::Scheduler;
 const EXPECTED: &str = include_str!("../../tests/data/upstream_decisions.txt");
 const CLUSTERS: u64 = 500;
 
-/// Plugins that score, and what they are called in the file.
+/// The score plugins, with their names in the recorded file.
 const SCORERS: [(&str, &str); 9] = [
     ("TaintToleration", "T"),
     ("NodeAffinity", "A"),
@@ -46,8 +46,8 @@ const SCORERS: [(&str, &str); 9] = [
     ("ImageLocality", "I"),
 ];
 
-/// Where upstream's accounts of topology spread go wrong: a Pod that is on its way to a node counts
-/// for an empty selector, which counts no other, and evicting one that is on its way out helps.
+/// Cases in which upstream's topology spread counts are wrong: a nominated Pod counts for an empty
+/// selector, which matches no other Pod, and evicting a terminating Pod lowers the count.
 const SLIPS: [(&str, &str); 3] = [("194", "new4"), ("228", "new1"), ("376", "new0")];
 
 /// FNV-1a.
@@ -77,7 +77,7 @@ fn load(objects: &[Value]) -> Scheduler {
     scheduler
 }
 
-/// The words of the file by their numbers, and the other way round.
+/// The recorded file's dictionary of phrases and their numbers.
 struct Words<'a>(BTreeMap<&'a str, &'a str>);
 
 impl Words<'_> {
@@ -92,7 +92,7 @@ fn reason(words: &Words<'_>, rejection: &Rejection) -> String {
     words.number(&format!("{plugin} {:?}: {reasons}", status.code))
 }
 
-/// What there is to say of a Pod, as the file has it.
+/// Schedules a Pod, and formats the result as in the recorded file.
 fn judge(scheduler: &mut Scheduler, pod: &Value, words: &Words<'_>) -> String {
     let cache = &mut scheduler.cache;
     let bytes = pod.to_string();
@@ -168,7 +168,7 @@ fn failure(cache: &Cache, error: &FitError, words: &Words<'_>) -> String {
     }
 }
 
-/// Whether they are the same, but for a draw among equals.
+/// Whether two results agree, allowing for a random choice among equals.
 fn agree(ours: &str, expected: &str) -> bool {
     match (ours.split_once(" preempt "), expected.split_once(" preempt ")) {
         (Some((reasons, own)), Some((expected, all))) => {
@@ -184,7 +184,8 @@ fn scheduling_decisions_match_upstream() {
         return write_clusters(&path);
     }
     let words = EXPECTED.lines().filter_map(|line| line.strip_prefix("= ")?.split_once(' '));
-    // Where a plugin's PreFilter refuses, another one's PostFilter misses its own: "not found".
+    // After a PreFilter rejection, upstream appends " not found" from a PostFilter that lacks its
+    // state.
     let text = |text: &'static str| {
         text.strip_suffix(" not found").filter(|it| it.ends_with('.')).unwrap_or(text)
     };

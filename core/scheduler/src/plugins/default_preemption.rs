@@ -81,12 +81,12 @@ fn importance((_, pod): &PodOnNode<'_>) -> impl Ord + use<> {
 struct Victims<'a> {
     node: NodeIndex,
     pods: Vec<PodOnNode<'a>>,
-    /// How many evictions no disruption budget allows.
+    /// The number of evictions that violate a PodDisruptionBudget.
     violations: usize,
 }
 
 impl Victims<'_> {
-    /// The less, the better to choose.
+    /// The ordering key of candidates. The lowest is chosen.
     fn loss(&self) -> impl Ord + use<> {
         let priorities = || self.pods.iter().map(|(_, pod)| pod.info.meta.priority);
         let highest = priorities().next();
@@ -98,7 +98,7 @@ impl Victims<'_> {
     }
 }
 
-/// The best node of those that evictions may help on, or why each of them stays as it is.
+/// The best preemption candidate, or the reason why preemption fails on each node.
 fn find_candidate<'a>(
     state: &CycleState<'a>,
     nodes: &[NodeIndex],
@@ -121,7 +121,7 @@ fn find_candidate<'a>(
     found.into_iter().min_by_key(Victims::loss).ok_or(statuses)
 }
 
-/// Leaves out nodes and Pods that extenders do not want evictions of.
+/// Lets the extenders narrow the candidates and their victims.
 fn as_extenders_say<'a>(state: &CycleState<'a>, found: Vec<Victims<'a>>) -> Vec<Victims<'a>> {
     let Some(conversation) = state.conversation else { return found };
     let candidates = found.iter().map(|Victims { node, pods, violations }| {
@@ -170,7 +170,7 @@ fn select_victims_on_node<'a>(
     let violations = reprieve(violating);
     reprieve(others);
     if victims.pods.is_empty() {
-        // An extender refuses the node, whoever is there.
+        // An extender rejected the node regardless of its Pods.
         let name = &state.cache.node(node).node.name;
         let why = alloc::format!("expected at least one victim pod on node {name:?}");
         return Err(Status::unresolvable(why));
@@ -180,8 +180,7 @@ fn select_victims_on_node<'a>(
     Ok(victims)
 }
 
-/// Those whose eviction no disruption budget allows once the ones before them are evicted; and the
-/// others.
+/// Splits Pods into those whose eviction, in order, violates a PodDisruptionBudget, and the rest.
 fn by_disruption_budgets<'a>(
     state: &CycleState<'a>,
     pods: Vec<PodOnNode<'a>>,

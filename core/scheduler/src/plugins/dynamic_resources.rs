@@ -60,7 +60,7 @@ fn claims<'a>(
     Ok(claims)
 }
 
-/// Why the Pod can go nowhere yet.
+/// PreFilter: checks that the Pod's claims exist and are usable.
 fn check(state: &CycleState<'_>) -> Result<(), Status> {
     let devices = &state.cache.listers.devices;
     let claims = claims(devices, state.key, state.pod).map_err(Status::unresolvable)?;
@@ -80,7 +80,7 @@ fn check(state: &CycleState<'_>) -> Result<(), Status> {
     Ok(())
 }
 
-/// What claims get on a node that have no devices yet.
+/// Allocates devices on a node for the unallocated claims.
 fn allocate(
     devices: &DraManager,
     claims: &Claims<'_>,
@@ -106,7 +106,7 @@ fn is_there(claim: &ResourceClaim, node: &Node) -> bool {
     selector.into_iter().all(|selector| selector.matches(&node))
 }
 
-/// The claim of an earlier attempt that has to go before the next one.
+/// The extended resource claim of an earlier attempt, which must be deleted first.
 fn leftover<'a>(state: &CycleState<'a>) -> Option<(ObjectKey, &'a ResourceClaim)> {
     let devices = &state.cache.listers.devices;
     let found = is_concerned(devices, state.pod).then(|| devices.extended_claim(state.key));
@@ -124,7 +124,7 @@ fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
     let new = new_claim(devices, &state.cache.resources, (state.key, state.pod), node, "");
     let mut claims = claims(devices, state.key, state.pod).map_err(Status::unresolvable)?;
     claims.extend(new.iter().map(|NewClaim { key, claim, .. }| (key.clone(), claim)));
-    // No node uses up what others need.
+    // Limit the steps per node, so that one node cannot exhaust the budget.
     let left = state.device_steps.get();
     let own = left.min(state.profile().device_steps / 8);
     let mut steps = own;
@@ -143,7 +143,7 @@ fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
     Err(Status::unresolvable(why))
 }
 
-/// Nodes are better where requests get what they named first.
+/// Prefers nodes that satisfy earlier `firstAvailable` subrequests.
 fn score(state: &CycleState<'_>, nodes: &[NodeIndex]) -> Option<Vec<i64>> {
     let devices = &state.cache.listers.devices;
     let claims = claims(devices, state.key, state.pod).ok()?;
@@ -176,7 +176,7 @@ fn preference(devices: &DraManager, claim: &ObjectKey, allocation: &Value) -> i6
     first.map(|at| MAX_ALTERNATIVES - at as i64).sum()
 }
 
-/// A claim of the Pod whose devices are elsewhere, and that nobody else uses.
+/// A claim that is allocated on another node and that only this Pod uses.
 fn misplaced<'a>(state: &CycleState<'a>) -> Option<(ObjectKey, &'a ResourceClaim)> {
     let cache = state.has_misplaced_claim.get().then_some(state.cache)?;
     let claims = claims(&cache.listers.devices, state.key, state.pod).ok()?;
@@ -188,7 +188,7 @@ fn misplaced<'a>(state: &CycleState<'a>) -> Option<(ObjectKey, &'a ResourceClaim
     })
 }
 
-/// What is said of a Pod that fits nowhere.
+/// The PostFilter message.
 pub(crate) fn post_filter(state: &CycleState<'_>) -> &'static str {
     match misplaced(state) {
         _ if leftover(state).is_some() => "deletion of ResourceClaim completed",
@@ -202,7 +202,7 @@ pub(crate) fn post_filter(state: &CycleState<'_>) -> &'static str {
     }
 }
 
-/// Takes the devices from a claim that keep its Pod from all nodes.
+/// The requests that deallocate a claim which keeps its Pod from all nodes.
 pub(crate) fn deallocation(state: &CycleState<'_>) -> Vec<PreBindRequest> {
     if let Some((key, claim)) = leftover(state) {
         return removal(deallocate(key, claim));
@@ -271,7 +271,7 @@ pub(crate) fn requests(
     Ok(requests)
 }
 
-/// How far the claims of a Pod are that was given a node.
+/// The binding progress of an assumed Pod's claims.
 pub(crate) fn progress(
     devices: &DraManager,
     (pod, uid): (&PodInfo, &str),
@@ -292,7 +292,7 @@ pub(crate) fn progress(
     progress
 }
 
-/// Takes devices back that were not bound in time, so that others are tried.
+/// Deallocates devices whose binding conditions timed out, so that others are tried.
 pub(crate) fn give_up(
     devices: &DraManager,
     (pod, uid): (&PodInfo, &str),
@@ -318,7 +318,7 @@ fn queueing_hint(pod: &PodInfo, event: &ClusterEvent<'_>) -> QueueingHint {
     QueueingHint::queue_if(match event {
         ClusterEvent::NodeAdd(_) | ClusterEvent::NodeUpdate { .. } => true,
         ClusterEvent::DeviceUpdate => true,
-        // What was made for extended resources is known by no name.
+        // The Pod does not name its extended resource claim, so any claim may be it.
         ClusterEvent::ResourceClaimUpdate { claim, has_freed } => {
             *has_freed || uses(claim) || !pod.extended_requests.is_empty()
         }

@@ -20,23 +20,24 @@ use crate::pod_info::PodInfo;
 use crate::pre_bind::{PreBindRequest, Verb};
 use crate::resources::ResourceNames;
 
-/// How long what is put before the random end of a claim's name may be.
+/// The maximum length of a claim's name before its random suffix.
 const MAX_BASE_NAME: usize = 58;
 
-/// A claim that a Pod would get on a node.
+/// The extended resource claim that a Pod would get on a node.
 pub(super) struct NewClaim {
     pub(super) key: ObjectKey,
     pub(super) claim: ResourceClaim,
     written: ExtendedClaim,
 }
 
-/// Whether a DeviceClass stands for something that the Pod requests.
+/// Whether the Pod requests an extended resource that a DeviceClass provides.
 pub(super) fn is_concerned(devices: &DraManager, pod: &PodInfo) -> bool {
     let mut resources = pod.extended_requests.iter().flat_map(|one| &one.resources);
     resources.any(|(name, (_, count))| *count > 0 && devices.has_class_of(name))
 }
 
-/// The claim for what the node has no device plugin for. `suffix` makes its name unique.
+/// The claim for the requested resources that no device plugin of the node provides. `suffix` makes
+/// its name unique.
 pub(super) fn new_claim(
     devices: &DraManager,
     names: &ResourceNames,
@@ -62,7 +63,7 @@ pub(super) fn new_claim(
 }
 
 impl NewClaim {
-    /// What makes the claim, and tells the Pod's node of it.
+    /// The requests that create the claim and record it in the Pod's status.
     pub(super) fn requests(&self, (pod, uid): (&ObjectKey, &str)) -> [PreBindRequest; 2] {
         let Self { key, written: ExtendedClaim { requests, mappings }, .. } = self;
         let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": pod.name, "uid": uid,
@@ -88,7 +89,7 @@ impl NewClaim {
     }
 }
 
-/// What removes a claim that no node is bound with.
+/// The requests that deallocate and delete the claim of a Pod that was not bound.
 pub(super) fn removal(deallocation: PreBindRequest) -> Vec<PreBindRequest> {
     let body = json!({"preconditions": {"uid": deallocation.body["metadata"]["uid"]}});
     let (key, subresource) = (deallocation.key.clone(), "");

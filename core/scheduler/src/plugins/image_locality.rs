@@ -6,7 +6,7 @@ use crate::node_info::NodeInfo;
 
 pub(super) const PLUGIN: Plugin = Plugin { score: Some(score), ..Plugin::new("ImageLocality") };
 
-/// Less than this counts as nothing, and more than this per container as all.
+/// Image sizes below the minimum score 0, and sizes above the maximum per container score 100.
 const MIN_THRESHOLD: i64 = 23 << 20;
 const MAX_CONTAINER_THRESHOLD: i64 = 1000 << 20;
 

@@ -25,7 +25,7 @@ pub(super) const PLUGIN: Plugin = Plugin {
     ..Plugin::new("InterPodAffinity")
 };
 
-/// Which Pods a term is about, and what near means.
+/// A Pod affinity term: its selectors and its topology key.
 struct AffinityTerm {
     topology_key: String,
     namespaces: BTreeSet<String>,
@@ -62,7 +62,7 @@ impl AffinityTerm {
                 || self.namespace_selector.as_ref().is_some_and(selected))
     }
 
-    /// Whether it matches if the Pod's namespace has the right labels.
+    /// Whether it matches, assuming that any namespace selector does.
     fn may_match(&self, pod: &PodMeta) -> bool {
         self.selects(pod)
             && (self.namespaces.contains(&pod.namespace) || self.namespace_selector.is_some())
@@ -75,7 +75,7 @@ struct WeightedAffinityTerm {
     term: AffinityTerm,
 }
 
-/// What a Pod says about other Pods.
+/// A Pod's affinity and anti-affinity terms.
 pub(crate) struct PodAffinity {
     required: Vec<AffinityTerm>,
     required_anti: Vec<AffinityTerm>,
@@ -104,7 +104,7 @@ impl PodAffinity {
         Self { required: required(near), required_anti: required(far), preferred: all }
     }
 
-    /// The namespaces that terms are about; the empty name for those that a selector picks.
+    /// The namespaces of all terms. The empty name stands for a namespace selector.
     pub(crate) fn namespaces(&self) -> impl Iterator<Item = &str> {
         let preferred = self.preferred.iter().map(|weighted| &weighted.term);
         let terms = self.required.iter().chain(&self.required_anti).chain(preferred);
@@ -114,18 +114,18 @@ impl PodAffinity {
         })
     }
 
-    /// Whether this Pod is one that all required terms ask for.
+    /// Whether a Pod matches all required affinity terms.
     fn is_satisfied_by(&self, pod: &PodMeta, listers: &Listers) -> bool {
         !self.required.is_empty() && self.required.iter().all(|term| term.matches(pod, listers))
     }
 }
 
-/// What another Pod means to the one that is scheduled.
+/// The relation of an existing Pod to the incoming one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Relation {
     Affinity,
     AntiAffinity,
-    /// The other one's anti-affinity is about it.
+    /// The existing Pod's anti-affinity matches the incoming Pod.
     ExistingAntiAffinity,
 }
 
@@ -146,7 +146,7 @@ fn relations<'a>(
     relations
 }
 
-/// How many Pods of each relation there are, by topology key and value.
+/// The number of Pods per relation, topology key and value.
 #[derive(Clone, Default)]
 pub(crate) struct PreFilterState<'a>(BTreeMap<(Relation, &'a str, &'a str), i64>);
 
@@ -191,13 +191,13 @@ impl<'a> PreFilterState<'a> {
         first.is_some_and(|((found, ..), _)| *found == relation)
     }
 
-    /// Whether there are such Pods in a domain of the node.
+    /// Whether the node's topology domain has a Pod with this relation.
     fn near(&self, relation: Relation, node: &Node, key: &str) -> bool {
         node.label(key).is_some_and(|value| self.0.contains_key(&(relation, key, value)))
     }
 }
 
-/// A Pod that is to be near its like may be the first of them.
+/// Whether the Pod is the first of a group with affinity to itself, which may go anywhere.
 fn is_first(state: &CycleState<'_>) -> bool {
     !state.affinity.any(Relation::Affinity)
         && state.pod.affinity.is_satisfied_by(&state.pod.meta, &state.cache.listers)
@@ -223,7 +223,7 @@ fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
     Ok(())
 }
 
-/// By how much the Pod is drawn to another one's domains.
+/// The score weights between the Pod and an existing one, by topology key.
 fn weights<'a>(
     pod: &'a PodInfo,
     other: &'a PodInfo,
@@ -271,7 +271,7 @@ fn queueing_hint(pod: &PodInfo, event: &ClusterEvent<'_>) -> QueueingHint {
     QueueingHint::queue_if(match event {
         ClusterEvent::NodeAdd(_) => true,
         ClusterEvent::NodeUpdate { old, new } => !old.labels().eq(new.labels()),
-        // It may be the first of its like now.
+        // It may now be the first Pod of its group.
         ClusterEvent::NodeDelete(_) => !required.is_empty(),
         ClusterEvent::AssignedPodAdd(new) => required.iter().any(|term| term.may_match(&new.meta)),
         ClusterEvent::AssignedPodDelete(gone) => {

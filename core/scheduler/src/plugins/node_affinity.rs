@@ -26,7 +26,7 @@ struct PreferredSchedulingTerm {
     preference: NodeSelectorTerm,
 }
 
-/// What a Pod says about its node.
+/// A Pod's node selector and node affinity.
 #[derive(Debug)]
 pub(crate) struct NodeConstraints {
     required: RequiredNodeAffinity,
@@ -51,7 +51,7 @@ impl NodeConstraints {
         Self { required, preferred: preferred.collect() }
     }
 
-    /// The nodes that the terms name, if each of them names some.
+    /// The nodes that the terms select by name, if every term does.
     fn node_names(&self) -> Result<Option<BTreeSet<String>>, Status> {
         let Some(terms) = self.required.terms.as_ref().filter(|terms| !terms.is_empty()) else {
             return Ok(None);
@@ -94,7 +94,7 @@ fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
 
 fn queueing_hint(pod: &PodInfo, event: &ClusterEvent<'_>) -> QueueingHint {
     let constraints = &pod.node_constraints;
-    // What its profile adds may have kept the Pod off, whatever it says itself.
+    // The profile's `addedAffinity` may have rejected the Pod, regardless of its own terms.
     QueueingHint::queue_if(match event {
         ClusterEvent::NodeAdd(node) => constraints.matches(node),
         ClusterEvent::NodeUpdate { old, new } if !old.labels().eq(new.labels()) => {

@@ -5,7 +5,7 @@ use crate::node_info::{Node, NodeInfo};
 use crate::pod_info::PodInfo;
 
 pub(super) const PLUGIN: Plugin = Plugin {
-    // After the others, as upstream has it.
+    // Runs after the other filters, as upstream.
     cluster_filter: Some(filter),
     skips: |state| !state.pod.restarts_all_containers,
     queueing_hint,

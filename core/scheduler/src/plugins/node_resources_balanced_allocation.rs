@@ -8,7 +8,7 @@ use crate::resources::{Resources, is_used_by_all};
 pub(super) const PLUGIN: Plugin =
     Plugin { score: Some(score), ..Plugin::new("NodeResourcesBalancedAllocation") };
 
-/// A Pod that requests nothing changes nothing.
+/// A Pod without requests scores 0.
 fn score(state: &CycleState<'_>, node: &NodeInfo) -> i64 {
     let requests = &state.pod.requests;
     if state.profile().balanced_resources().iter().all(|id| requests.get(*id) == 0) {
@@ -18,8 +18,8 @@ fn score(state: &CycleState<'_>, node: &NodeInfo) -> i64 {
     MAX_NODE_SCORE / 2 + (MAX_NODE_SCORE / 2 + gain) / 2
 }
 
-/// How even the node's use is with this in addition: 100 without the standard deviation of the
-/// shares in use.
+/// The balance of the node's usage with `extra` added: 100 minus the standard deviation of the used
+/// percentages.
 fn balance(state: &CycleState<'_>, node: &NodeInfo, extra: &Resources) -> i64 {
     let shares = state.profile().balanced_resources().iter().filter_map(|id| {
         let capacity = node.allocatable(*id);
@@ -43,7 +43,7 @@ fn standard_deviation(shares: impl Iterator<Item = f64> + Clone) -> f64 {
     }
 }
 
-/// Of a number up to 1 (Newton's method, from above), which `core` lacks.
+/// The square root of a number up to 1, by Newton's method. `core` has none.
 fn square_root(x: f64) -> f64 {
     if x <= 0.0 {
         return 0.0;

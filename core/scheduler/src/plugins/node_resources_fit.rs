@@ -19,7 +19,7 @@ pub(super) const PLUGIN: Plugin = Plugin {
     ..Plugin::new("NodeResourcesFit")
 };
 
-/// What a node has too little of.
+/// A resource that a node lacks.
 pub(crate) struct InsufficientResource {
     pub(crate) id: ResourceId,
     pub(crate) requested: i64,
@@ -45,8 +45,7 @@ pub(crate) fn insufficient_resources(pod: &PodInfo, node: &NodeInfo) -> Vec<Insu
     lacking.collect()
 }
 
-/// The same, without what others see to: where no device plugin provides a resource, a DeviceClass
-/// may stand for it.
+/// The same, without the resources that extenders or a DeviceClass provide.
 pub(crate) fn lacking(state: &CycleState<'_>, node: &NodeInfo) -> Vec<InsufficientResource> {
     let mut lacking = insufficient_resources(state.pod, node);
     let (devices, names) = (&state.cache.listers.devices, &state.cache.resources);
@@ -66,7 +65,7 @@ fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
         PODS => "Too many pods".into(),
         id => format!("Insufficient {}", state.cache.resources.name(id)).into(),
     };
-    // No eviction makes a node larger.
+    // Preemption cannot help if the request exceeds the node's capacity.
     let hopeless = |resource: &InsufficientResource| {
         resource.id != PODS && resource.requested > resource.capacity
     };
@@ -80,7 +79,7 @@ fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
 fn score(state: &CycleState<'_>, node: &NodeInfo) -> i64 {
     let profile = state.profile();
     let is_basic = |id| matches!(id, CPU | MEMORY);
-    // Others count for Pods that ask for them.
+    // Other resources count only for Pods that request them.
     let known = profile.scored_resources().iter().filter(|(id, _)| {
         node.allocatable(*id) > 0 && (is_used_by_all(*id) || state.pod.scored_requests.get(*id) > 0)
     });
@@ -90,7 +89,7 @@ fn score(state: &CycleState<'_>, node: &NodeInfo) -> i64 {
         let score = profile
             .strategy
             .score(all.get(*id) + state.pod.scored_requests.get(*id), node.allocatable(*id));
-        // Upstream leaves out what scores nothing by such a line.
+        // With RequestedToCapacityRatio, upstream skips resources that score 0.
         if score > 0 || !matches!(profile.strategy, ScoringStrategy::RequestedToCapacityRatio(_)) {
             sum += score * weight;
             weights += weight;
@@ -98,14 +97,14 @@ fn score(state: &CycleState<'_>, node: &NodeInfo) -> i64 {
     }
     match profile.strategy {
         _ if weights == 0 => 0,
-        // Rounded, and not cut off.
+        // Rounded, not truncated.
         ScoringStrategy::RequestedToCapacityRatio(_) => (2 * sum + weights) / (2 * weights),
         _ => sum / weights,
     }
 }
 
 impl ScoringStrategy {
-    /// Of a resource, when so much of it will be in use.
+    /// The score of a resource at this usage.
     fn score(&self, used: i64, capacity: i64) -> i64 {
         match self {
             Self::LeastAllocated if used > capacity => 0,
@@ -118,7 +117,7 @@ impl ScoringStrategy {
     }
 }
 
-/// The height of a line at a place; it goes on level beyond its ends.
+/// Interpolates a piecewise linear function, which is constant beyond its ends.
 fn between(shape: &[(i64, i64)], at: i64) -> i64 {
     let next = shape.iter().position(|(place, _)| at <= *place);
     match next {
@@ -137,7 +136,7 @@ fn fits_empty(pod: &PodInfo, node: &Node) -> bool {
         && pod.requests.iter().all(|(id, wanted)| wanted <= node.allocatable.get(id))
 }
 
-/// Whether the node got more of what the Pod requests.
+/// Whether the node's allocatable amount of a requested resource has grown.
 fn grew(pod: &PodInfo, old: &Node, new: &Node) -> bool {
     let more = |id| new.allocatable.get(id) > old.allocatable.get(id);
     more(PODS) || pod.requests.iter().any(|(id, _)| more(id))

@@ -17,7 +17,7 @@ pub(super) const PLUGIN: Plugin = Plugin {
     ..Plugin::new("NodeVolumeLimits")
 };
 
-/// The driver of a claim's volume, and the volume; a claim without one counts as one to come.
+/// The driver and the handle of a claim's volume. An unbound claim counts as one future volume.
 fn volume(listers: &Listers, key: &ObjectKey) -> Option<(String, String)> {
     let claim = listers.claims.get(key)?;
     if let Some(volume) = listers.volumes.get(&*claim.volume) {

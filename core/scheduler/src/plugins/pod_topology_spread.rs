@@ -38,7 +38,7 @@ enum UnsatisfiableConstraintAction {
     ScheduleAnyway,
 }
 
-/// Whether nodes that a Pod may not run on count.
+/// Whether nodes that the Pod cannot run on count for spreading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum NodeInclusionPolicy {
     Honor,
@@ -97,7 +97,7 @@ impl TopologySpreadConstraint {
         }
     }
 
-    /// Reads those of a profile, which select by what Services and workloads say.
+    /// Parses a profile's default constraints, whose selectors come from Services and controllers.
     pub(crate) fn read_defaults(list: &Value) -> Result<Vec<Self>, String> {
         let list = list.as_array().into_iter().flatten().enumerate();
         let read = |(at, tree): (usize, &Value)| {
@@ -121,7 +121,7 @@ impl TopologySpreadConstraint {
         list.map(read).collect()
     }
 
-    /// Whether no node will do that breaks it.
+    /// Whether it is `DoNotSchedule`.
     pub(crate) fn is_hard(&self) -> bool {
         self.when_unsatisfiable == UnsatisfiableConstraintAction::DoNotSchedule
     }
@@ -130,7 +130,7 @@ impl TopologySpreadConstraint {
         self.selector.as_ref().is_some_and(|selector| selector.matches_map(&pod.labels))
     }
 
-    /// Whether another Pod counts; as upstream has it, an empty selector counts none.
+    /// Whether another Pod counts. As upstream, an empty selector matches none.
     fn counts(&self, pod: &PodMeta, other: &PodMeta) -> bool {
         let empty = self.selector.as_ref().is_none_or(LabelSelector::is_empty);
         !empty && pod.namespace == other.namespace && self.selects(other)
@@ -144,10 +144,10 @@ impl TopologySpreadConstraint {
     }
 }
 
-/// The constraints of one kind that a Pod is judged by: its own, or else those of its profile.
+/// A Pod's hard or soft constraints: its own, or else its profile's defaults.
 struct Constraints<'a> {
     all: Vec<&'a TopologySpreadConstraint>,
-    /// Those of a profile count the Pods that all of these select.
+    /// For default constraints: the selectors that a counted Pod must all match.
     selectors: Option<Vec<&'a LabelSelector>>,
 }
 
@@ -176,7 +176,7 @@ fn matches_all(selectors: &[&LabelSelector], pod: &PodMeta) -> bool {
     selectors.iter().all(|selector| selector.matches_map(&pod.labels))
 }
 
-/// A Pod's own constraints that must hold.
+/// A Pod's own hard constraints.
 fn hard(pod: &PodInfo) -> impl Iterator<Item = &TopologySpreadConstraint> + Clone {
     pod.spread.iter().filter(|constraint| constraint.is_hard())
 }
@@ -193,7 +193,7 @@ fn has_all_keys<'a>(
 struct Domains<'a> {
     constraint: &'a TopologySpreadConstraint,
     pods: BTreeMap<&'a str, i64>,
-    /// The least of all, which the others are compared with.
+    /// The lowest count of any domain, against which the skew is measured.
     global_minimum: i64,
 }
 
@@ -205,11 +205,11 @@ impl Domains<'_> {
     }
 }
 
-/// What the constraints that must hold are judged by.
+/// The counts for the hard constraints.
 #[derive(Clone, Default)]
 pub(crate) struct PreFilterState<'a> {
     domains: Vec<Domains<'a>>,
-    /// As [`Constraints`] has them.
+    /// See [`Constraints`].
     selectors: Option<Vec<&'a LabelSelector>>,
 }
 
@@ -293,7 +293,7 @@ fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
     Ok(())
 }
 
-/// A constraint that is a matter of score, and the Pods that it counts.
+/// A `ScheduleAnyway` constraint, and the Pods that it counts.
 struct SoftConstraint<'a> {
     constraint: &'a TopologySpreadConstraint,
     pods: Vec<&'a PodsAlike>,
@@ -358,7 +358,7 @@ fn score(state: &CycleState<'_>, nodes: &[NodeIndex]) -> Option<Vec<i64>> {
         return None;
     }
     let node = |at: NodeIndex| &*state.cache.node(at).node;
-    // Upstream's defaults judge nodes without a zone, too; those of a profile do not.
+    // The system defaults also score nodes without the topology key; a profile's defaults do not.
     let needs_no_key = state.pod.spread.is_empty() && state.profile().spread.is_none();
     let judged =
         |at: NodeIndex| needs_no_key || has_all_keys(node(at), soft.iter().map(|s| s.constraint));
@@ -377,7 +377,7 @@ fn score(state: &CycleState<'_>, nodes: &[NodeIndex]) -> Option<Vec<i64>> {
     Some(nodes.iter().map(score).collect())
 }
 
-/// The fewer, the better.
+/// Lower sums get higher scores.
 fn normalize(sums: Vec<i64>) -> Vec<i64> {
     let least = sums.iter().copied().min().unwrap_or(0);
     let most = sums.iter().copied().max().unwrap_or(0);
@@ -388,7 +388,7 @@ fn normalize(sums: Vec<i64>) -> Vec<i64> {
     sums.into_iter().map(score).collect()
 }
 
-/// The natural logarithm of a number from 1 on, which `core` lacks.
+/// The natural logarithm of a number of at least 1. `core` has none.
 fn ln(mut x: f64) -> f64 {
     let mut doublings = 0.0;
     while x >= 2.0 {
@@ -404,7 +404,7 @@ fn ln(mut x: f64) -> f64 {
 }
 
 fn queueing_hint(pod: &PodInfo, event: &ClusterEvent<'_>) -> QueueingHint {
-    // The constraints of its profile are not seen here, nor whom they count.
+    // The profile's default constraints and their selectors are not available here.
     let by_default = pod.spread.is_empty();
     let keyed = |node: &Node| has_all_keys(node, hard(pod));
     let moved = |old: &Node, new: &Node| {

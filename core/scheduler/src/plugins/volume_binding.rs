@@ -34,14 +34,14 @@ const BIND_CONFLICT: &str = "node(s) didn't find available persistent volumes to
 const NOT_ENOUGH_SPACE: &str = "node(s) did not have enough free storage";
 const NO_VOLUME: &str = "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)";
 
-/// How far a claim is.
+/// A claim's binding state.
 enum Binding<'a> {
     Bound(&'a PersistentVolume),
-    /// Its volume is not there.
+    /// It is bound to a volume that does not exist.
     Dangling,
-    /// It waits for its first Pod.
+    /// It waits for its first consumer.
     Delayed(&'a StorageClass),
-    /// It does not get a volume yet.
+    /// It is unbound, with binding mode `Immediate`.
     Immediate,
 }
 
@@ -71,12 +71,12 @@ fn claims<'a>(
     })
 }
 
-/// Why the Pod can go nowhere yet.
+/// PreFilter: checks that the Pod's claims exist and can be bound.
 fn check(state: &CycleState<'_>) -> Result<(), Status> {
     for (key, claim) in claims(state) {
         let name = &key.name;
         let Some(claim) = claim else {
-            // VolumeRestrictions has looked for the others.
+            // VolumeRestrictions has already checked the other claims.
             return Err(Status::unresolvable(format!(
                 "waiting for ephemeral volume controller to create the persistentvolumeclaim \
                  {name:?}"
@@ -122,16 +122,16 @@ fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
     }
 }
 
-/// What a claim gets that waits for its first Pod.
+/// The volume for a `WaitForFirstConsumer` claim.
 struct Choice<'a> {
     key: ObjectKey,
     claim: &'a PersistentVolumeClaim,
     class: &'a StorageClass,
-    /// Its name, and itself; `None`: a new one.
+    /// The existing volume with its name; `None` means that one is provisioned.
     volume: Option<(&'a str, &'a PersistentVolume)>,
 }
 
-/// What the claims of a Pod get on a node, the smallest first.
+/// Chooses volumes on a node for a Pod's unbound claims, smallest claim first.
 fn choose_volumes<'a>(
     listers: &'a Listers,
     (pod, info): (&ObjectKey, &PodInfo),
@@ -146,7 +146,7 @@ fn choose_volumes<'a>(
     let mut choices: Vec<Choice<'a>> = waiting.collect();
     choices.sort_by_key(|choice| choice.claim.terms.size);
     let mut taken = Vec::new();
-    // Somebody makes one already for those that have a node.
+    // A claim with a selected node is already being provisioned.
     for choice in choices.iter_mut().filter(|choice| choice.claim.selected_node.is_empty()) {
         choice.volume = volume_on(listers, (&choice.key, choice.claim), node, &taken);
         taken.extend(choice.volume.map(|(name, _)| name));
@@ -168,7 +168,7 @@ fn objection(listers: &Listers, choices: &[Choice<'_>], node: &Node) -> Option<&
     })
 }
 
-/// Whether somebody makes volumes of a class for a node.
+/// Whether a class can provision volumes for a node.
 fn can_make(class: &StorageClass, node: &Node) -> bool {
     let holds = |expression: &Value| {
         let label = expression["key"].as_str().and_then(|key| node.label(key));
@@ -183,8 +183,8 @@ fn can_make(class: &StorageClass, node: &Node) -> bool {
         && (class.allowed_topologies.is_empty() || topologies.any(|holds| holds))
 }
 
-/// Whether there is room for a new volume near a node, if somebody says where there is some: the
-/// node itself of its own, and a driver of others.
+/// Whether a new volume fits, if capacity is published: by the node for local-path volumes, or else
+/// by the CSI driver.
 fn has_capacity(
     listers: &Listers,
     (claim, class): (&PersistentVolumeClaim, &StorageClass),
@@ -202,8 +202,7 @@ fn has_capacity(
     !is_known || listers.capacities.values().any(has_room)
 }
 
-/// The volume that a claim would get on a node: one that is kept for it, or the smallest that is
-/// free.
+/// The volume for a claim on a node: one that is pre-bound to it, or the smallest available one.
 fn volume_on<'a>(
     listers: &'a Listers,
     (key, claim): (&ObjectKey, &PersistentVolumeClaim),
@@ -215,7 +214,7 @@ fn volume_on<'a>(
     let is_own = |volume: &PersistentVolume| {
         volume.claim.as_ref().is_some_and(|own| own.means(key, &claim.uid))
     };
-    // Wherever it is, the claim gets no other.
+    // A pre-bound claim gets no other volume, even if the node cannot reach this one.
     if let Some(own) = volumes.clone().find(|(_, volume)| is_own(volume)) {
         return Some(own).filter(|(_, volume)| reaches(volume, node));
     }
@@ -228,7 +227,7 @@ fn request(kind: Kind, key: ObjectKey, body: Value) -> PreBindRequest {
     PreBindRequest { verb: Verb::Patch, kind, key, subresource: "", body }
 }
 
-/// What has to happen before a Pod can be bound to a node; `None`: all its claims have volumes.
+/// The requests to send before binding the Pod; `None` if all its claims are bound.
 pub(crate) fn requests(
     listers: &Listers,
     (pod, info): (&ObjectKey, &PodInfo),
@@ -240,7 +239,7 @@ pub(crate) fn requests(
     }
     let requests =
         choices.into_iter().filter_map(|Choice { key, claim, volume, .. }| match volume {
-            // Whoever binds goes on from there.
+            // Already pre-bound: the PersistentVolume controller completes the binding.
             Some((_, volume)) if volume.claim.is_some() => None,
             Some((volume, _)) => {
                 let reference = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
@@ -259,7 +258,7 @@ pub(crate) fn requests(
     Some(requests.collect())
 }
 
-/// How far the claims of a Pod are that was given a node.
+/// The binding progress of an assumed Pod's claims.
 pub(crate) fn progress(
     listers: &Listers,
     (pod, info): (&ObjectKey, &PodInfo),

@@ -21,7 +21,7 @@ pub(super) const PLUGIN: Plugin = Plugin {
     ..Plugin::new("VolumeRestrictions")
 };
 
-/// Claims that only one Pod may have, and how often others have them.
+/// The Pod's `ReadWriteOncePod` claims, and the number of other Pods that use them.
 #[derive(Clone, Default)]
 pub(crate) struct PreFilterState {
     claims: BTreeSet<ObjectKey>,

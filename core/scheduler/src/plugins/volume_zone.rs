@@ -17,7 +17,7 @@ pub(super) const PLUGIN: Plugin = Plugin {
     ..Plugin::new("VolumeZone")
 };
 
-/// Labels of volumes, each with the one of nodes that stands for the same.
+/// The topology labels of volumes, each with the equivalent node label.
 const LABELS: [(&str, &str); 4] = [
     ("failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"),
     ("failure-domain.beta.kubernetes.io/region", "topology.kubernetes.io/region"),
@@ -39,7 +39,7 @@ fn check(state: &CycleState<'_>) -> Result<(), Status> {
     }
 }
 
-/// A label may have several values, `__` between them.
+/// Whether a volume's topology matches a node. A label may have several values, separated by `__`.
 fn is_there(volume: &PersistentVolume, node: &Node) -> bool {
     LABELS.into_iter().all(|(label, of_node)| {
         let values: Option<&String> = volume.labels.get(label);
@@ -53,7 +53,7 @@ fn is_there(volume: &PersistentVolume, node: &Node) -> bool {
 fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
     let node = &*node.node;
     let mut found = volumes(state).filter_map(|name| state.cache.listers.volumes.get(name));
-    // A cluster without zones has no labels for them.
+    // A node without zone labels passes, as in a cluster without zones.
     if state.pod.claims.is_empty()
         || LABELS.into_iter().all(|(label, _)| node.label(label).is_none())
         || found.all(|volume| is_there(volume, node))

@@ -11,7 +11,7 @@ use knarr_api_core::ObjectKey;
 use knarr_scheduler_core::{Configuration, Kind, PodRef, PreBindRequest, Scheduler, Verb};
 use serde_json::{Value, json};
 
-/// What a watch has to tell.
+/// A watch event.
 pub enum Item {
     Restarted,
     Put(Value, u64),
@@ -22,7 +22,7 @@ pub enum Item {
 pub struct Cluster {
     pub scheduler: Scheduler,
     pub objects: BTreeMap<(Kind, ObjectKey), (Value, u64)>,
-    /// What the watches have not told yet.
+    /// The undelivered watch events.
     pub watches: BTreeMap<Kind, VecDeque<Item>>,
     pub now: Timestamp,
     revision: u64,

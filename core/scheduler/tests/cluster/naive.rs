@@ -18,7 +18,7 @@ fn request(pod: &Value, resource: &str) -> i64 {
     quantity(&pod["spec"]["containers"][0]["resources"]["requests"][resource]).unwrap_or(0)
 }
 
-/// With what counts for a container that does not say.
+/// The request with the scoring default for a container without one.
 fn non_zero(pod: &Value, resource: &str) -> i64 {
     let request = &pod["spec"]["containers"][0]["resources"]["requests"][resource];
     let default = if resource == "cpu" { 100 } else { (200 << 20) * 1000 };
@@ -37,7 +37,7 @@ fn untolerated(pod: &Value, node: &Value, effect: &str) -> bool {
     pod["spec"]["tolerations"].is_null() && node["spec"]["taints"][0]["effect"] == effect
 }
 
-/// What is wrong with a node that has these Pods.
+/// The resource that these Pods overcommit on a node, if any.
 pub fn overcommitted(node: &Value, pods: &[&Value]) -> Option<&'static str> {
     let sum = |resource: &str| pods.iter().map(|pod| request(pod, resource)).sum::<i64>();
     let over = |resource: &&&str| sum(resource) > capacity(node, resource);
@@ -189,7 +189,7 @@ fn balanced_allocation(pod: &Value, node: &Value, pods: &[&Value]) -> i64 {
     50 + (50 + balance(node, &with) - balance(node, pods)) / 2
 }
 
-/// By the size of the one image that Pods have, and by how many of all nodes have it.
+/// The score from the size of the Pods' only image, and the share of nodes that have it.
 fn image_locality(node: &Value, all: &[&Value]) -> i64 {
     let size = |node: &Value| node["status"]["images"][0]["sizeBytes"].as_i64().unwrap_or(0);
     let spread = all.iter().filter(|node| size(node) > 0).count() as f64 / all.len() as f64;
@@ -198,7 +198,7 @@ fn image_locality(node: &Value, all: &[&Value]) -> i64 {
     100 * (sum - least) / (most - least)
 }
 
-/// How much Pods of the node's domains attract this one.
+/// The inter-Pod affinity score of a node, before normalizing.
 fn attraction(pod: &Value, node: &Value, nodes: &Nodes<'_>) -> i64 {
     let weighted = |pod, kind, sign| {
         let terms = list(pod, &format!("/affinity/{kind}/{PREFERRED}"));

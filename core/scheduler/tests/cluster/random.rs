@@ -91,7 +91,7 @@ impl Random {
             "spec": spec})
     }
 
-    /// Something about other Pods.
+    /// Adds a random inter-Pod constraint.
     fn constrain(&mut self, spec: &mut Value) {
         let key = self.pick(&["kubernetes.io/hostname", "topology.kubernetes.io/zone"]);
         let selector = json!({"matchLabels": {"app": self.pick(&["a", "b"])}});

@@ -19,20 +19,20 @@ use spin::Once;
 use super::{MAX_REQUEST, Rule};
 use crate::formats::duration;
 
-/// The longest text, without its quotation marks.
+/// The maximum length of a string, without its quotes.
 const MAX_TEXT: u64 = MAX_REQUEST - 2;
 
 /// The type that a schema has in expressions (upstream's `DeclType`).
 #[derive(Debug)]
 pub(super) struct Declaration {
     pub(super) ty: Type,
-    /// How many elements, characters or bytes there can be.
+    /// The maximum number of elements, characters or bytes.
     max_elements: u64,
-    /// How short it can be as JSON.
+    /// Its minimum size as JSON.
     pub(super) min_size: u64,
     pub(super) inner: Inner,
     pub(super) rules: Vec<Rule>,
-    /// Here or inside.
+    /// Whether it or a nested schema has rules.
     pub(super) has_rules: bool,
 }
 
@@ -41,12 +41,12 @@ pub(super) enum Inner {
     Scalar,
     List(Box<Declaration>, Merge),
     Map(Box<Declaration>),
-    /// Fields and their names in JSON, by their names in expressions ([`field_key`]).
+    /// The fields with their JSON names, keyed by their CEL names ([`field_key`]).
     Object(BTreeMap<Arc<str>, (String, Declaration)>),
 }
 
 impl Declaration {
-    /// Declares what a schema describes; `None`: expressions do not see it.
+    /// The CEL type of a schema; `None` if it is not visible to expressions.
     pub(super) fn new(
         schema: &Json,
         name: &str,
@@ -133,7 +133,7 @@ impl Declaration {
         Self { inner: Inner::Object(fields), ..Self::scalar(ty, 0, min_size) }
     }
 
-    /// How large a value can be, by the way that leads to it from a variable.
+    /// The size estimate of the value at a path from a variable.
     pub(super) fn size(&self, path: &[Arc<str>]) -> Option<Estimate> {
         let (_, steps) = path.split_first()?;
         let mut declaration = self;
@@ -148,7 +148,8 @@ impl Declaration {
         Some(Estimate { min: 0, max: declaration.max_elements })
     }
 
-    /// A part of an object as expressions see it. What does not fit its schema is taken as it is.
+    /// Converts JSON to a CEL value. A part that does not match its schema is converted without a
+    /// type.
     pub(super) fn value(&self, json: &Json) -> Value {
         match (&self.inner, json) {
             (Inner::List(element, merge), Json::Array(items)) => {
@@ -166,7 +167,7 @@ impl Declaration {
                     let key = field_key(name);
                     match fields.get(&key) {
                         Some((_, field)) => (Key::String(key), field.value(value)),
-                        // What is not declared counts when objects are compared, and only then.
+                        // Undeclared fields count only in comparisons of objects.
                         None => (Key::String(format!("\0{name}").into()), value.into()),
                     }
                 };
@@ -178,7 +179,7 @@ impl Declaration {
     }
 }
 
-/// Values whose type says more than their JSON.
+/// Converts the values whose CEL type differs from their JSON type.
 fn read(ty: &Type, json: &Json) -> Option<Value> {
     match ty {
         Type::Double => json.as_f64().map(Value::Double),
@@ -209,7 +210,7 @@ fn merge(schema: &Json) -> Merge {
     }
 }
 
-/// A field's name in expressions. It begins with NUL if they have none for it.
+/// A field's CEL name. It starts with NUL if the field has no valid one.
 pub(super) fn field_key(name: &str) -> Arc<str> {
     knarr_cel_core::escape(name).unwrap_or_else(|| format!("\0{name}")).into()
 }

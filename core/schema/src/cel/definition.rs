@@ -12,11 +12,11 @@ use serde_json::{Value as Json, json};
 use super::declaration::{Declaration, Inner, field_key};
 use super::{MAX_REQUEST, RULES, Rule, Rules, paths};
 
-/// What one rule may cost at most, as often as it can apply to an object.
+/// The estimated cost limit of one rule, times the number of values that it can apply to.
 const RULE_LIMIT: u64 = 10_000_000;
-/// What all rules of a schema may cost together.
+/// The estimated cost limit of all rules of a schema.
 const TOTAL_LIMIT: u64 = 100_000_000;
-/// So many of the most expensive rules are named when the total is too high.
+/// The number of most expensive rules that are named when the total is too high.
 const MAX_NAMED: usize = 4;
 
 /// Validates the CEL rules of an otherwise valid schema at `path`.
@@ -34,13 +34,13 @@ struct Check {
     causes: Vec<Cause>,
     /// The estimated costs of all expressions.
     total: u64,
-    /// Costs that matter, and whose they are.
+    /// The significant costs, each with its rule's path.
     expensive: Vec<(u64, String)>,
 }
 
 impl Check {
-    /// `times`: how often the schema can apply to one object, if that is limited; `apart`: the
-    /// list around it whose elements have no old values.
+    /// `times` is the maximum number of values per object that the schema applies to, if bounded.
+    /// `apart` is the enclosing list whose elements cannot be correlated with old values.
     fn visit(
         &mut self,
         schema: &Json,
@@ -80,7 +80,7 @@ impl Check {
         }
     }
 
-    /// Rules on what expressions do not see.
+    /// Reports rules on a schema that is not visible to expressions.
     fn undeclared(&mut self, schema: &Json, path: &str) {
         let message = "Internal error: internal error: failed to construct type information for \
                        x-kubernetes-validations rules: unable to convert structural schema to CEL \
@@ -159,7 +159,7 @@ fn exceeds(what: &str, cost: u64, limit: u64) -> String {
     )
 }
 
-/// The rule is shown with all its fields, as Go's `json.Marshal` has them.
+/// Shows the rule with all its fields, as Go's `json.Marshal` does.
 fn invalid(field: String, rule: &Rule, why: &str) -> Cause {
     let names = [
         ("Rule", "rule", json!("")),

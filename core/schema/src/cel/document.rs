@@ -26,10 +26,9 @@ pub fn declare_kind(document: &Json, kind: &Json, environment: &mut Environment)
     Some(declaration.map_or(Type::Dyn, |declaration| declaration.ty))
 }
 
-/// A schema with what is referred to in the place of references. One that leads back to itself ends
-/// in an object without fields.
+/// Inlines a schema's references. A recursive one ends in an object without fields.
 fn resolve(schema: &Json, schemas: &Map<String, Json>, path: &mut Vec<String>) -> Json {
-    // One with a description is wrapped, since nothing may stand beside it.
+    // A reference with a description is wrapped in `allOf`, because `$ref` allows no siblings.
     let reference = schema["$ref"].as_str().or_else(|| schema["allOf"][0]["$ref"].as_str());
     let Some(name) = reference.and_then(|reference| reference.strip_prefix(REFERENCE)) else {
         return resolve_parts(schema, schemas, path);
@@ -58,7 +57,7 @@ fn resolve_parts(schema: &Json, schemas: &Map<String, Json>, path: &mut Vec<Stri
         };
         resolved.insert(key.clone(), value);
     }
-    // Quantities, and what is a number or a percentage.
+    // Quantity and IntOrString.
     if schema["type"].is_null() && schema["oneOf"].is_array() {
         resolved.insert(EITHER.into(), true.into());
     }

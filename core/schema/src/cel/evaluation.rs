@@ -15,26 +15,26 @@ use super::declaration::{Declaration, Inner};
 use super::{Expression, Rule, Rules};
 use crate::validation::{NO_FIELD, entries_by_key, keys_of};
 
-/// What one expression may cost.
+/// The runtime cost limit of one expression.
 const PER_CALL_LIMIT: u64 = 1_000_000;
-/// What all rules may cost for one object.
+/// The runtime cost limit of all rules for one object.
 const BUDGET: u64 = 10_000_000;
 const MAX_MESSAGE: usize = 5 * 1024;
 
-/// What rules say of one object.
+/// The results of all rules for one object.
 #[derive(Debug)]
 pub(crate) struct Findings {
     pub(crate) causes: Vec<Cause>,
-    /// About parts that are as they were.
+    /// The violations in unchanged values, which ratcheting allows.
     pub(crate) warnings: Vec<String>,
-    /// What is left to be spent.
+    /// The remaining cost budget.
     budget: u64,
 }
 
 /// A part of an object.
 struct Part<'a> {
     json: &'a Json,
-    /// As expressions see it, from the first one on.
+    /// Its CEL value, converted when a rule first needs it.
     value: Option<Value>,
 }
 
@@ -61,11 +61,12 @@ impl<'a> Part<'a> {
     }
 }
 
-/// A part now and before, and where it is.
+/// The new and the old value at a path.
 struct Place<'a> {
     now: Part<'a>,
     old: Option<Part<'a>>,
-    /// Now and before: this part, or the nearest one around it that was there.
+    /// The new and the old value for ratcheting: of this path, or of its nearest ancestor that
+    /// existed.
     compared: Option<[&'a Json; 2]>,
     path: String,
 }
@@ -80,7 +81,7 @@ impl<'a> Place<'a> {
         self.compared.is_some_and(|[now, old]| now == old)
     }
 
-    /// The field of a finding here, or of one below.
+    /// The field path for an error here or below.
     fn field(&self, below: Option<&str>) -> String {
         match (self.path.as_str(), below) {
             ("", None) => NO_FIELD.to_string(),
@@ -94,14 +95,14 @@ fn child(path: &str, name: &str) -> String {
     if path.is_empty() { name.to_string() } else { format!("{path}.{name}") }
 }
 
-/// Why an expression has no value.
+/// Why an expression failed.
 enum Failure {
     OutOfBudget,
     Failed(Error),
 }
 
 impl Rules {
-    /// Applies all rules to an object, which stands at `path`.
+    /// Evaluates all rules for an object at `path`.
     pub(crate) fn validate(
         &self,
         schema: &Json,
@@ -238,7 +239,7 @@ impl Findings {
         flow
     }
 
-    /// Says that an object does not follow a rule.
+    /// Reports a violated rule.
     fn broken(
         &mut self,
         rule: &Rule,
@@ -311,14 +312,14 @@ impl Findings {
 }
 
 impl Rule {
-    /// As findings name it.
+    /// The rule's name in error messages.
     fn name(&self) -> &str {
         let message = self.text("message");
         if message.is_empty() { self.text("rule").trim() } else { message.trim() }
     }
 }
 
-/// With the reason that a rule gives; objects and lists are not shown.
+/// An error with the rule's `reason`. Objects and lists are not shown.
 fn cause(reason: &str, field: String, value: Option<&Json>, detail: &str) -> Cause {
     match (reason, value) {
         ("FieldValueForbidden", _) => Cause::forbidden(field, detail),

@@ -32,7 +32,7 @@ pub fn field_path(text: &str, mut schema: &Json) -> Option<String> {
     Some(path)
 }
 
-/// A dot, a bracket, a text in quotation marks, or what stands between them.
+/// The next token: a dot, a bracket, a quoted string, or a name.
 fn token<'a>(rest: &mut &'a str) -> Option<&'a str> {
     let quoted = |text: &str| {
         let ends = text.match_indices('\'').skip(1);

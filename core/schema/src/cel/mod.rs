@@ -23,7 +23,7 @@ pub use definition::validate_rules;
 pub use document::declare_kind;
 pub use field_path::field_path;
 
-/// What a request may have, in bytes.
+/// The maximum request size in bytes.
 const MAX_REQUEST: u64 = 3 * 1024 * 1024;
 const RULES: &str = "x-kubernetes-validations";
 
@@ -32,7 +32,7 @@ const RULES: &str = "x-kubernetes-validations";
 pub(crate) struct Rules(Declaration);
 
 impl Rules {
-    /// `None`: the schema has none that could be compiled.
+    /// `None` if the schema has no rules that can be compiled.
     pub(crate) fn new(schema: &Json, is_resource: bool) -> Option<Self> {
         if paths(schema, "").is_empty() {
             return None;
@@ -44,7 +44,7 @@ impl Rules {
     }
 }
 
-/// An expression, ready to be run.
+/// A compiled expression.
 #[derive(Debug)]
 struct Expression {
     program: Program,
@@ -59,13 +59,13 @@ enum Purpose {
     Message,
 }
 
-/// A rule with the expression for its message.
+/// A rule with its message expression.
 #[derive(Debug)]
 struct Rule {
     source: Json,
     expression: Result<Expression, String>,
     message: Option<Result<Expression, String>>,
-    /// The field that it is about, below its own place.
+    /// The rule's `fieldPath`, relative to its schema.
     field: Option<String>,
 }
 
@@ -80,7 +80,7 @@ impl Rule {
 }
 
 impl Declaration {
-    /// Compiles the rules of a schema and of all in it.
+    /// Compiles the rules of a schema and of its nested schemas.
     fn compile(&mut self, schema: &Json, environment: &mut Environment) {
         let sources = schema[RULES].as_array().into_iter().flatten();
         self.rules = sources.map(|source| self.rule(source, schema, environment)).collect();
@@ -138,7 +138,7 @@ impl Declaration {
     }
 }
 
-/// Where a schema has rules.
+/// The paths of all rules in a schema.
 fn paths(schema: &Json, path: &str) -> Vec<String> {
     let mut found = Vec::new();
     if schema[RULES].as_array().is_some_and(|rules| !rules.is_empty()) {

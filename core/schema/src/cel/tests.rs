@@ -148,7 +148,7 @@ fn rules_are_limited_by_per_call_and_total_cost_budgets() {
     let object = json!({"f": alloc::vec![1; 725]});
     let found = judge(&with_rule(list.clone(), json!({"rule": rule})), &object, None);
     assert!(found[0].contains("call cost exceeds limit for rule: self.all"), "{found:?}");
-    // Each keeps to its own limit, and all of them together do not.
+    // Each rule is within its own limit, but the total is not.
     let mut schema = with_rule(list, json!({"rule": "self.map(x, self.map(y, y)).size() > 0"}));
     let rules = schema["properties"]["f"]["x-kubernetes-validations"].as_array_mut();
     let rules = rules.expect("it has rules");

@@ -12,15 +12,15 @@ const EITHER: &str = "x-kubernetes-int-or-string";
 const CONVENTIONS: &str =
     "https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md";
 
-/// For which document a component is. In the older one, kubectl takes a field without a type for
-/// free, and wants to know all fields where it knows one.
+/// The OpenAPI version of a component. In v2, kubectl accepts anything for a field without a type,
+/// and rejects unknown fields of an object with properties.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Form {
     V2,
     V3,
 }
 
-/// The component of a kind; its description and those of what all objects have come later.
+/// The component of a kind. Descriptions are added later.
 pub(super) fn component(schema: &Value, form: Form) -> Value {
     let is_free = schema[PRESERVE] == true && form == Form::V2;
     if is_free || !schema.is_object() {
@@ -56,7 +56,7 @@ fn nested(schema: &Value, form: Form) -> Value {
     Value::Object(out)
 }
 
-/// Leaves out what OpenAPI v2 or kubectl cannot have (upstream's `ToStructuralOpenAPIV2`).
+/// Removes what OpenAPI v2 or kubectl does not support (upstream's `ToStructuralOpenAPIV2`).
 fn older(schema: &Value, out: &mut Map<String, Value>) {
     let mut leave_out = |names: &[&str]| names.iter().for_each(|name| drop(out.remove(*name)));
     leave_out(&["allOf", "anyOf", "oneOf", "not", "default", "nullable"]);
@@ -81,7 +81,7 @@ fn older(schema: &Value, out: &mut Map<String, Value>) {
     }
 }
 
-/// Says in OpenAPI's words that a value is an integer or a string.
+/// Expresses `x-kubernetes-int-or-string` as `anyOf`.
 fn unfold(out: &mut Map<String, Value>) {
     let either = json!([{"type": "integer"}, {"type": "string"}]);
     let first = out.get("allOf").and_then(|all| all.get(0)).map(|first| &first["anyOf"]);
@@ -98,7 +98,7 @@ fn unfold(out: &mut Map<String, Value>) {
     }
 }
 
-/// Gives a schema what objects have.
+/// Adds `apiVersion`, `kind` and `metadata` to a schema.
 fn embed(out: &mut Map<String, Value>) {
     let more = |text: &str, at: &str| format!("{text} More info: {CONVENTIONS}#{at}");
     let version = "apiVersion defines the versioned schema of this representation of an object.";

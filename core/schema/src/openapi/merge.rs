@@ -25,7 +25,7 @@ pub fn filter_paths(document: &mut Value, prefix: &str) {
     }
 }
 
-/// The types that the paths of a document refer to, directly or by other types.
+/// The definitions that a document's paths refer to, directly or indirectly.
 fn used(document: &Value) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     let mut rest = Vec::from([&document["paths"]]);
@@ -78,7 +78,7 @@ fn taken(document: &mut Value, field: &str) -> Map<String, Value> {
     }
 }
 
-/// New names for types of theirs that are others of ours; a type that was renamed before keeps its
+/// New names for their definitions that conflict with ours. One that was renamed before keeps its
 /// name.
 fn rename(ours: &Value, theirs: &Map<String, Value>) -> BTreeMap<String, String> {
     let mut renamed = BTreeMap::new();
@@ -96,7 +96,7 @@ fn rename(ours: &Value, theirs: &Map<String, Value>) -> BTreeMap<String, String>
     renamed
 }
 
-/// Whether two types are the same but for the kinds that they are.
+/// Whether two definitions are equal apart from their group, version and kind.
 fn is_same(a: &Value, b: &Value) -> bool {
     let but_kinds = |schema: &Value| {
         let mut fields = schema.as_object().cloned().unwrap_or_default();
@@ -106,7 +106,7 @@ fn is_same(a: &Value, b: &Value) -> bool {
     but_kinds(a) == but_kinds(b)
 }
 
-/// Has references follow the new names.
+/// Rewrites references to the new names.
 fn refer(value: &mut Value, renamed: &BTreeMap<String, String>) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(|item| refer(item, renamed)),
@@ -122,7 +122,7 @@ fn refer(value: &mut Value, renamed: &BTreeMap<String, String>) {
     }
 }
 
-/// A type is all the kinds that either says.
+/// Merges the `x-kubernetes-group-version-kind` lists of two definitions.
 fn merge_kinds(own: &mut Value, other: &Value) {
     let Some(more) = other[KINDS].as_array() else { return };
     let mut all = own[KINDS].as_array().cloned().unwrap_or_default();
@@ -180,7 +180,7 @@ mod tests {
                 "Options": {"type": "object", KINDS: [kind("v1"), kind("v2")]},
                 "New": {"items": {"$ref": "#/definitions/Meta_v2"}}}});
         assert_eq!(ours, expected);
-        // Another server's type of that name has the name of the first, if it is the same.
+        // An equal definition from a third server reuses the first new name.
         let mut more = theirs;
         more["paths"] = json!({"/c": reference("Meta")});
         more["definitions"] = json!({"Meta": more["definitions"]["Meta"]});

@@ -29,7 +29,8 @@ fn path_item(item: &Value) -> Value {
     item.as_object().into_iter().flatten().map(older).collect()
 }
 
-/// One operation: media types stand beside its bodies, and the request's is a parameter.
+/// Converts an operation: media types become `consumes` and `produces`, and the request body a
+/// parameter.
 fn operation(newer: &Value) -> Value {
     let mut out = newer.clone();
     let body = out["requestBody"].take();
@@ -71,8 +72,8 @@ fn parameters(newer: &Value) -> Vec<Value> {
     newer.as_array().into_iter().flatten().map(flat).collect()
 }
 
-/// One schema: a reference stands beside what is said of it, and of two types the one in which all
-/// values can be written counts.
+/// Converts a schema: a wrapped reference is unwrapped, and of two types the one that can represent
+/// all values is kept.
 fn older(schema: &Value) -> Value {
     let Value::Object(fields) = schema else { return schema.clone() };
     let mut out = Map::new();

@@ -17,9 +17,9 @@ const PATCH_TYPES: [&str; 4] = [
     "application/apply-patch+yaml",
 ];
 
-/// One operation on a path: the HTTP method and what it takes and gives.
+/// An operation on a path: its HTTP method, request and response.
 struct Verb {
-    /// As RBAC says it.
+    /// The RBAC verb.
     name: &'static str,
     method: &'static str,
     /// `x-kubernetes-action`
@@ -29,7 +29,7 @@ struct Verb {
     parameters: &'static [&'static str],
 }
 
-/// Of a successful answer, with its description.
+/// The status code of a successful response, with its description.
 struct Code(&'static str, &'static str);
 
 const OK: Code = Code("200", "OK");
@@ -61,7 +61,7 @@ enum Answer {
     List,
     Status,
     Event,
-    /// What a Pod, a Service or a node says.
+    /// A stream from a Pod, a Service or a node.
     Stream,
 }
 
@@ -132,7 +132,8 @@ static LOG: Verb = verb(["get", "get", "get"], Body::None, Answer::Stream, &[]);
 const fn connect(name: &'static str, method: &'static str) -> Verb {
     verb([name, method, "connect"], Body::None, Answer::Stream, &[])
 }
-/// Two-way streams; the first two are for all of them, the rest for proxies.
+/// The connect operations. All streaming subresources have the first two, and proxies also the
+/// rest.
 static CONNECT: [Verb; 7] = [
     connect("get", "get"),
     connect("create", "post"),
@@ -163,7 +164,7 @@ struct Target<'a> {
     names: &'a [&'a str],
     gvk: (&'a str, &'a str, &'a str),
     subresource: &'a str,
-    /// Whose fields are parameters of a stream.
+    /// The options type whose fields are a stream's query parameters.
     options: Option<TypeId>,
 }
 
@@ -210,7 +211,7 @@ pub(super) fn add(
 }
 
 impl<'a> Served<'a> {
-    /// Adds the paths of a subresource of what `item` is.
+    /// Adds the paths of a subresource of `item`.
     fn add_subresource(
         &self,
         ApiSubresource { name, gvk: (group, version, kind), verbs }: &'a ApiSubresource,
@@ -301,7 +302,7 @@ impl<'a> Served<'a> {
             Body::Object => content(&["*/*"], &self.component(target.gvk, "")),
             Body::DeleteOptions => content(&["*/*"], &format!("{META}.DeleteOptions")),
             Body::Patch => {
-                // Nobody has said how to merge the lists of custom kinds.
+                // Custom resources have no strategic merge patch.
                 let is_known = |media: &&&str| {
                     self.kind.custom.is_none() || !media.contains("strategic-merge")
                 };

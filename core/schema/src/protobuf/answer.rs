@@ -80,7 +80,7 @@ impl<'de> Visitor<'de> for Answer<'_> {
         let mut tree = Map::new();
         let mut items = None;
         while let Some(key) = fields.next_key::<String>()? {
-            // What a list is of mostly stands in front of its items.
+            // A list's `kind` usually comes before its items.
             let word = |key: &str| tree.get(key).and_then(Value::as_str).unwrap_or_default();
             match word("kind").strip_suffix("List").filter(|_| key == "items") {
                 Some(kind) => {

@@ -65,7 +65,8 @@ fn put_response(out: &mut Vec<u8>, response: &Value) {
     }
 }
 
-/// A body has numbers of its own; those of a name in the path are one less than a query's.
+/// A body parameter has its own field numbers. Those of a path parameter are one less than a query
+/// parameter's.
 fn put_parameters(out: &mut Vec<u8>, number: u16, parameters: &Value) {
     for parameter in parameters.as_array().into_iter().flatten() {
         let is_required = u64::from(parameter["required"] == true);
@@ -93,14 +94,14 @@ fn put_parameters(out: &mut Vec<u8>, number: u16, parameters: &Value) {
     }
 }
 
-/// A text, or all of a list.
+/// Encodes a string, or each string of a list.
 fn put_texts(out: &mut Vec<u8>, number: u16, texts: &Value) {
     let texts = texts.as_array().map_or(core::slice::from_ref(texts), Vec::as_slice);
     let texts = texts.iter().filter_map(Value::as_str);
     texts.for_each(|text| put_bytes(out, number, text.as_bytes()));
 }
 
-/// What begins with `x-`, each with any value.
+/// Encodes the vendor extensions (`x-…`).
 fn put_extensions(out: &mut Vec<u8>, number: u16, of: &Value) {
     let fields = of.as_object().into_iter().flatten();
     for (name, value) in fields.filter(|(name, _)| name.starts_with("x-")) {
@@ -142,14 +143,14 @@ fn put_schema(out: &mut Vec<u8>, schema: &Value) {
                 put_message(out, 23, |out| put_message(out, 1, |out| put_schema(out, schema)));
             }
             ("properties", schemas) => put_message(out, 25, |out| put_named(out, schemas)),
-            // Ours say nothing else; what those of other servers say besides is left out.
+            // Our documents have no other keys, and those of aggregated servers are dropped.
             _ => {}
         }
     }
     put_extensions(out, 31, schema);
 }
 
-/// A value as YAML, of which JSON is a part.
+/// Encodes a value as YAML, of which JSON is a subset.
 fn put_any(out: &mut Vec<u8>, value: &Value) {
     put_bytes(out, 2, value.to_string().as_bytes());
 }

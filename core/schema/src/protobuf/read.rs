@@ -13,7 +13,7 @@ use crate::scalar;
 use crate::table::{Field, Presence, Schema, Shape, TypeDef, TypeId};
 use crate::time::{Precision, text_of};
 
-/// Messages inside messages; only schemas and embedded objects nest further than a dozen.
+/// The maximum nesting of messages. Only schemas and embedded objects go deeper than a dozen.
 const MAX_DEPTH: usize = 100;
 
 type Result<T> = core::result::Result<T, ProtobufError>;
@@ -44,7 +44,7 @@ fn enveloped(schema: &Schema, bytes: &[u8], depth: usize) -> Result<Value> {
     Ok(tree.into())
 }
 
-/// Where in the data a message is read.
+/// The context in which a message is decoded.
 #[derive(Clone, Copy)]
 struct Message<'s> {
     schema: &'s Schema,
@@ -52,10 +52,10 @@ struct Message<'s> {
     depth: usize,
 }
 
-/// What a number stands for.
+/// The meaning of a field number.
 enum Found<'s> {
     Field(&'s Field),
-    /// A Go struct that JSON does not show; the path to it.
+    /// A Go struct that is inlined in JSON, with its path.
     Inlined([u16; 3]),
 }
 
@@ -100,7 +100,7 @@ impl Message<'_> {
         Ok(())
     }
 
-    /// The value behind a tag; `old` is what the tree has by now.
+    /// Decodes a field's value, merging it into `old`.
     fn value(self, shape: &Shape, wire: Wire<'_>, old: Value) -> Result<Value> {
         match shape {
             Shape::List(element) => {
@@ -129,7 +129,7 @@ impl Message<'_> {
         Ok(tree.into())
     }
 
-    /// One element, or all of them packed.
+    /// Decodes one element, or a packed run of them.
     fn items(self, element: &Shape, wire: Wire<'_>, items: &mut Vec<Value>) -> Result<()> {
         let is_fixed = *element == Shape::Float64;
         let is_varint = matches!(element, Shape::Bool | Shape::Int32 | Shape::Int64);
@@ -164,7 +164,7 @@ impl Message<'_> {
         Ok((key.into(), value))
     }
 
-    /// A list where protobuf wants a message: the value of a map.
+    /// Decodes a list that is wrapped in a message, because it is a map's value.
     fn wrapped(self, element: &Shape, bytes: &[u8]) -> Result<Value> {
         let (mut items, mut reader) = (Vec::new(), Reader(bytes));
         while let Some((number, wire)) = reader.next()? {
@@ -175,7 +175,7 @@ impl Message<'_> {
         Ok(items.into())
     }
 
-    /// A schema, or what may stand in its place.
+    /// Decodes a union of a schema and a list or a boolean.
     fn schema_or(self, shape: &Shape, id: TypeId, bytes: &[u8]) -> Result<Value> {
         let (mut schema, mut items, mut allows) = (Value::Null, Vec::new(), false);
         let mut reader = Reader(bytes);
@@ -199,7 +199,7 @@ impl Message<'_> {
         })
     }
 
-    /// The one field `raw` of what holds any JSON; an object may stand there as protobuf.
+    /// Decodes the `raw` field of a JSON value, which may also hold an object in protobuf.
     fn json(self, bytes: &[u8]) -> Result<Value> {
         match only_field(bytes)? {
             Some(wire) if wire.bytes()?.starts_with(MAGIC) => {
@@ -212,7 +212,7 @@ impl Message<'_> {
     }
 }
 
-/// What an element of a list or map is when nothing is said of it.
+/// The zero value of a list or map element.
 fn zero_element(shape: &Shape) -> Value {
     match shape {
         Shape::Bytes => "".into(),

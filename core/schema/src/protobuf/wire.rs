@@ -3,10 +3,10 @@ use alloc::vec::Vec;
 
 use super::ProtobufError;
 
-/// Groups inside groups that a skip follows; nothing upstream writes has any.
+/// The maximum nesting of skipped groups. Upstream writes none.
 const MAX_GROUPS: usize = 100;
 
-/// What stands behind a tag.
+/// A field's value by wire type.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Wire<'a> {
     Varint(u64),
@@ -55,7 +55,7 @@ impl<'a> Wire<'a> {
 pub(super) struct Reader<'a>(pub(super) &'a [u8]);
 
 impl<'a> Reader<'a> {
-    /// The next field; groups are skipped, as nothing of ours is one.
+    /// The next field. Groups are skipped, because no known field is one.
     pub(super) fn next(&mut self) -> Result<Option<(u32, Wire<'a>)>, ProtobufError> {
         let mut groups = 0_usize;
         while !self.0.is_empty() {
@@ -72,7 +72,7 @@ impl<'a> Reader<'a> {
         if groups > 0 { Err(ProtobufError::Truncated) } else { Ok(None) }
     }
 
-    /// The value behind a tag; none where a group begins or ends.
+    /// Reads the value after a tag; `None` at the start or end of a group.
     fn wire(&mut self, wire_type: u8) -> Result<Option<Wire<'a>>, ProtobufError> {
         Ok(Some(match wire_type {
             0 => Wire::Varint(self.varint()?),

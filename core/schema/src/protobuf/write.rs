@@ -100,7 +100,7 @@ impl Schema {
         }
     }
 
-    /// The inside of what Go marshals by hand.
+    /// Encodes the content of a type that has custom marshalling in Go.
     fn put_special(&self, shape: &Shape, value: &Value, out: &mut Vec<u8>) {
         let text = value.as_str();
         match shape {

@@ -90,7 +90,7 @@ fn first_of_list(object: &mut Object, [single, list]: [&str; 2], key: Option<&st
     object.insert(name.into(), value);
 }
 
-/// A volume of no kind is an emptyDir.
+/// A volume without a source defaults to emptyDir.
 fn empty_dir(volume: &mut Object) {
     if volume.keys().all(|key| key == "name") {
         volume.insert("emptyDir".into(), json!({}));

@@ -11,7 +11,7 @@ pub fn every_kind() -> Vec<TypeId> {
     SCHEMA.type_ids().filter(|id| SCHEMA.get(*id).gvk.is_some()).collect()
 }
 
-/// A tree that fits a shape, grown from a list of choices.
+/// Generates a value of a shape from a sequence of choices.
 fn grow(shape: &Shape, depth: usize, choices: &mut dyn Iterator<Item = u8>) -> Value {
     let choice = choices.next().unwrap_or(0);
     match shape {

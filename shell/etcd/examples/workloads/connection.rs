@@ -18,15 +18,15 @@ const ACK: u8 = 1;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 
-/// What the server may send before it is told that more is welcome: on a stream, and in all.
+/// The flow control windows: per stream and per connection.
 const STREAM_WINDOW: u32 = 1 << 20;
 const WINDOW: u32 = 1 << 30;
 
-/// The fields of a request whose server keeps those of the first in its table, the last one first:
-/// POST, http, and four of the table (RFC 7541, section 2.3.3).
+/// The headers of every request after the first: POST, http, and four entries of the dynamic table,
+/// newest first (RFC 7541, section 2.3.3).
 const REPEATED: &[u8] = &[0x83, 0x86, 0x80 | 65, 0x80 | 64, 0x80 | 63, 0x80 | 62];
 
-/// What is heard on a stream: a part of its messages, or that it ended.
+/// An event on a stream: message data, or its end.
 pub enum Heard {
     Data(u32, Bytes),
     End(u32),
@@ -37,13 +37,13 @@ pub struct Connection {
     stream: TcpStream,
     read: BytesMut,
     write: BytesMut,
-    /// The fields of the next request.
+    /// The header block of the next request.
     fields: Bytes,
     next: u32,
-    /// Bytes of messages that the server still takes, and what waits for more of them.
+    /// The remaining send window, and the data that waits for it.
     window: usize,
     waiting: VecDeque<Bytes>,
-    /// Bytes heard since the server was told that more are welcome.
+    /// The bytes received since the last window update.
     heard: u32,
 }
 
@@ -163,7 +163,8 @@ fn welcome(out: &mut BytesMut, stream: u32, bytes: u32) {
     out.put_u32(bytes);
 }
 
-/// The fields of the first request, for the server's table (RFC 7541, section 6.2.1).
+/// The header block of the first request, which fills the server's dynamic table (RFC 7541, section
+/// 6.2.1).
 fn first(method: &str) -> Bytes {
     let path = format!("/{method}");
     let mut out = BytesMut::from(&REPEATED[..2]);

@@ -23,7 +23,7 @@ use futures_util::future::join_all;
 use knarr_etcdpb::etcdserverpb as pb;
 use prost::Message;
 
-/// Clients of one connection.
+/// The number of clients per connection.
 const PER_CONNECTION: usize = 100;
 /// Keys that are put and read.
 const KEYS: u64 = 100_000;
@@ -75,7 +75,7 @@ async fn main() {
     );
 }
 
-/// Processor time of a process, in microseconds; a tick is 10 ms.
+/// A process's CPU time in microseconds. A tick is 10 ms.
 fn cpu_micros(pid: &str) -> u64 {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
     let words: Vec<&str> = text.rsplit(')').next().unwrap().split_whitespace().collect();
@@ -120,7 +120,7 @@ impl Load {
     /// Sends an operation.
     fn operation(&self, number: u64, to: &mut Connection) -> u32 {
         use pb::request_op::Request;
-        // Keys in an order that is not theirs.
+        // Scatter the keys.
         let number = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 20;
         let stream = to.call();
         match self.workload.as_str() {
@@ -135,7 +135,7 @@ impl Load {
     }
 }
 
-/// Clients that each call again as soon as they are answered.
+/// Runs closed-loop clients.
 async fn unary(load: &Load) -> Vec<u64> {
     let connections = load.clients.div_ceil(PER_CONNECTION);
     let clients = |at| PER_CONNECTION.min(load.clients - at * PER_CONNECTION);
@@ -148,8 +148,8 @@ async fn some_clients(load: &Load, connection: u64, clients: usize) -> Vec<u64> 
     let mut to = Connection::open(&load.address, load.method()).await;
     let mut next = connection << 32;
     let mut took = Vec::new();
-    // The calls on their way: when they began, and whether a message answered them. What went
-    // wrong is told by fields alone.
+    // The calls in flight: their start time, and whether a message has arrived. Errors come as
+    // headers only.
     let mut calls = HashMap::new();
     for _ in 0..clients {
         next += 1;
@@ -175,8 +175,7 @@ async fn some_clients(load: &Load, connection: u64, clients: usize) -> Vec<u64> 
     took
 }
 
-/// Watches of single keys, spread over streams; puts to these keys, and how long each takes to be
-/// seen.
+/// Watches single keys across several streams, and measures the latency from a put to its event.
 async fn watch(load: &Load) -> Vec<u64> {
     let per_stream = (load.clients / STREAMS).max(1);
     let streams = load.clients.min(STREAMS);
@@ -188,7 +187,7 @@ async fn watch(load: &Load) -> Vec<u64> {
         tokio::spawn(async move {
             loop {
                 for _ in 0..watcher.hear().await {
-                    // Nobody listens any more at the end.
+                    // The receiver is gone at the end of the run.
                     let _ = news.send(());
                 }
             }
@@ -208,7 +207,7 @@ async fn watch(load: &Load) -> Vec<u64> {
         tokio::join!(ended(&mut to), heard.recv());
         took.push(began.elapsed().as_micros() as u64);
         if load.workload == "watch-latency" {
-            // A put every two milliseconds: nothing waits behind anything.
+            // One put every two milliseconds, so that nothing queues.
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     }
@@ -227,7 +226,7 @@ struct Watcher {
 }
 
 impl Watcher {
-    /// Returns when all watches stand.
+    /// Returns when all watches are established.
     async fn open(load: &Load, keys: std::ops::Range<u64>) -> Self {
         let mut from = Connection::open(&load.address, "etcdserverpb.Watch/Watch").await;
         let stream = from.call();

@@ -45,7 +45,7 @@ const PATHS: [&str; 8] = [
     "nothing",
 ];
 
-/// JSON that is nearly what a path takes: known names, and whatever as their values.
+/// Almost valid requests: known field names with arbitrary values.
 fn nearly() -> impl Strategy<Value = String> {
     let name = prop_oneof![
         Just("key"),
@@ -87,7 +87,7 @@ fn nearly() -> impl Strategy<Value = String> {
     value.prop_map(|value| value.to_string())
 }
 
-/// What may come over the wire.
+/// Arbitrary request bodies.
 fn body() -> impl Strategy<Value = Vec<u8>> {
     let cut = |(text, at): (String, prop::sample::Index)| {
         let mut bytes = text.into_bytes();
@@ -104,7 +104,7 @@ fn body() -> impl Strategy<Value = Vec<u8>> {
     ]
 }
 
-/// A transaction in transactions.
+/// Nested transactions.
 fn nested(depth: usize) -> String {
     let open = r#"{"success":[{"request_txn":"#.repeat(depth);
     format!("{open}{{}}{}", "}]}".repeat(depth))
@@ -122,7 +122,7 @@ proptest! {
             let mut answer = served.client().post(path, body).await.unwrap();
             (answer.code, answer.rest().await)
         });
-        // Refused clearly, or done; never its own fault.
+        // A request succeeds or is rejected, but never causes an internal error.
         prop_assert!(matches!(code, 200 | 400 | 404 | 501) , "{code} {text}");
         if code == 400 {
             let told: Value = serde_json::from_str(&text).unwrap();
@@ -181,7 +181,7 @@ async fn transaction_nesting_is_limited() {
     }
 }
 
-/// Also where many messages may come: what never ends is not kept.
+/// A message that never ends must not be buffered without limit.
 #[tokio::test]
 async fn message_size_is_limited_also_in_streams() {
     let config = EtcdConfig { max_request_bytes: 500, ..quick() };
@@ -195,7 +195,7 @@ async fn message_size_is_limited_also_in_streams() {
     let many = r#"{"ID":"1"}"#.repeat(200);
     let mut answer = served.client().post("lease/keepalive", many).await.unwrap();
     assert_eq!(answer.rest().await.lines().count(), 200, "together they may be longer");
-    // By gRPC there is half a megabyte of room for what is around the request.
+    // gRPC allows half a megabyte of overhead.
     let channel = Channel::from_shared(format!("http://{}", served.address)).unwrap();
     let mut kv = KvClient::new(channel.connect().await.unwrap());
     let mut put = async |len| {
@@ -224,7 +224,7 @@ async fn gateway_accepts_only_post_and_status_pages_accept_get() {
     assert_eq!(send("GET", "/readyz").await, (200, "ok\n".into()));
     assert!(send("GET", "/livez?verbose").await.1.ends_with("[+]serializable_read ok\nok\n"));
     assert!(send("GET", "/version").await.1.contains(r#""etcdserver":"3."#));
-    // What was called is counted, by its code.
+    // Calls are counted by status code.
     let client: Client = served.client();
     client.ask("kv/range", &json!({"key": "YQ=="})).await;
     client.ask("kv/range", &json!({})).await;
@@ -239,7 +239,7 @@ async fn gateway_accepts_only_post_and_status_pages_accept_get() {
     }
 }
 
-/// What a path answers that nothing was sent to.
+/// Sends a GET request.
 async fn get(served: &Served, path: &str) -> (u16, String) {
     let request = Request::get(path).header("host", "etcd").body(Full::default()).unwrap();
     let mut answer = served.client().send(request).await.unwrap();
@@ -262,7 +262,7 @@ async fn disabled_gateway_still_serves_status_pages_and_grpc() {
     kv.put(pb::PutRequest { key: "a".into(), ..Default::default() }).await.unwrap();
 }
 
-/// The value of a row of the metrics.
+/// The value of a metric's series.
 async fn metric(served: &Served, row: &str) -> f64 {
     let (_, text) = get(served, "/metrics").await;
     let value = text.lines().find_map(|line| line.strip_prefix(row)).expect(row);
@@ -300,7 +300,7 @@ async fn gateway_requests_are_counted_in_grpc_metrics() {
     }
 }
 
-/// How long calls take is measured on demand: that of a stream until it ends.
+/// A stream's latency lasts until it ends.
 #[tokio::test]
 async fn grpc_latency_is_measured_only_when_enabled() {
     let served = Served::new(&Store::in_memory(), quick(), None).await;
@@ -352,7 +352,7 @@ async fn store_over_its_quota_is_unhealthy() {
     assert_eq!(health().await, (503, r#"{"health":"false","reason":"ALARM NOSPACE"}"#.into()));
 }
 
-/// And it is again by itself: nobody writes to a store that is said to be full.
+/// It must recover by itself, because clients stop writing to a store that is reported full.
 #[tokio::test]
 async fn store_on_a_full_disk_is_unhealthy_until_space_is_freed() {
     let mut hand = ByHand::new(StoreConfig { segment_bytes: 64 << 10, ..StoreConfig::default() });
@@ -376,7 +376,7 @@ async fn store_on_a_full_disk_is_unhealthy_until_space_is_freed() {
     );
     let excluded = ["/health?exclude=NOSPACE", "/readyz?exclude=disk_room", "/livez"];
     assert_eq!(codes(excluded).await, [200; 3]);
-    // A look that is in vain; then there is room, and nobody has looked yet; then somebody has.
+    // A failed probe; then space is free but not yet probed; then the next probe finds it.
     for (capacity, millis, code) in [(0, 7_000, 503), (u64::MAX, 4_999, 503), (u64::MAX, 1, 200)] {
         hand.disk.set_capacity(capacity);
         hand.clock.advance(millis);
@@ -385,7 +385,6 @@ async fn store_on_a_full_disk_is_unhealthy_until_space_is_freed() {
     }
 }
 
-/// Who has said everything may go on listening.
 #[tokio::test]
 async fn gateway_watch_continues_after_its_request_body_ends() {
     let store = Store::in_memory();
@@ -397,7 +396,7 @@ async fn gateway_watch_continues_after_its_request_body_ends() {
         served.client().ask("kv/put", &json!({"key": "YQ=="})).await;
         assert!(watched.line().await.unwrap().contains("events"));
     }
-    // And ends with the store.
+    // The watch ends when the store closes.
     store.close().await;
     assert_eq!(watched.line().await, None);
 }

@@ -35,7 +35,7 @@ async fn history_evicted_from_memory_is_served_from_disk() {
             next += 1;
         }
     }
-    // What was compacted is gone for clients of etcd, wherever it lies.
+    // etcd clients cannot read compacted revisions, even if they are on disk.
     hand.until(store.compact(Revision(10))).await.unwrap();
     assert_eq!(read(9).await.0, 400);
     assert_eq!(read(10).await, (200, json!("10"), json!("39")));

@@ -14,7 +14,7 @@ use super::served::{ByHand, Client, Served, quick};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A queue for the name "q", where each of leases 1 to 4 may stand.
+/// The queue of the name "q", with leases 1 to 4.
 struct Queue {
     store: Store,
     served: Served,
@@ -49,7 +49,7 @@ impl Queue {
         answer
     }
 
-    /// Begins to wait in the queue, and comes back once it stands there.
+    /// Starts waiting in the queue, and returns once the key exists.
     async fn stand(&self, path: &'static str, lease: u64, value: &str) -> JoinHandle<(u16, Value)> {
         let key = format!("q/{lease}");
         let mut watch = self.store.watch(KeyRange::single(key.clone()), self.store.durable());
@@ -95,7 +95,7 @@ async fn lock_is_granted_in_fifo_order() {
         assert!(revision(&got) >= freed, "{key} was there before it was free");
         holder = key;
     }
-    // Whoever holds it may ask again.
+    // The holder may lock again.
     let again = queue.ask("lock/lock", json!({"name": b64("q"), "lease": 1})).await;
     assert_eq!(again["key"], b64("q/1"));
 }
@@ -148,7 +148,7 @@ async fn recreated_lock_key_expires_the_waiting_session() {
     let waiting = tokio::spawn(lock(1));
     let mut stands = store.watch(KeyRange::single("q/1"), store.durable());
     hand.until(stands.next()).await.unwrap();
-    // Both at once, so that nobody sees the key gone.
+    // Both in one batch, so that the key is never seen missing.
     let (gone, anew) = hand.until(async { tokio::join!(txn(gone), txn(anew)) }).await;
     assert_eq!(anew.unwrap().revision, gone.unwrap().revision.next());
     let (code, answer) = hand.until(timeout(PATIENCE, waiting)).await.unwrap().unwrap();
@@ -177,12 +177,12 @@ async fn first_candidate_leads_until_it_resigns() {
     assert_eq!(value().await, b64("one"));
     queue.ask("election/proclaim", json!({"leader": leader, "value": b64("more")})).await;
     assert_eq!(told().await, b64("more"));
-    // Campaigning again from the same place says something new.
+    // A repeated campaign proclaims a new value.
     let again = json!({"name": b64("q"), "lease": 1, "value": b64("again")});
     let again = queue.ask("election/campaign", again).await;
     assert_eq!(again["leader"], leader);
     assert_eq!(told().await, b64("again"));
-    // Who does not lead cannot speak, and who leads no more cannot resign for others.
+    // Only the leader can proclaim, and a former leader cannot resign for its successor.
     let mut stale = leader.clone();
     stale["rev"] = json!("1");
     let body = json!({"leader": stale, "value": b64("lie")});
@@ -199,14 +199,14 @@ async fn first_candidate_leads_until_it_resigns() {
     assert_eq!(value().await, b64("two"));
 }
 
-/// The name is not a prefix of names: "q" and "qq" are two queues.
+/// "q" and "qq" are separate queues.
 #[tokio::test]
 async fn lock_names_do_not_match_by_prefix() {
     let queue = Queue::new().await;
     answered(queue.stand("lock/lock", 1, "").await).await;
     let other = queue.ask("lock/lock", json!({"name": b64("qq"), "lease": 2})).await;
     assert_eq!(other["key"], b64("qq/2"));
-    // Without a lease one gets one of its own, for a minute.
+    // A caller without a lease gets one with a TTL of a minute.
     let own = queue.ask("lock/lock", json!({"name": b64("own")})).await;
     let key = BASE64_STANDARD.decode(own["key"].as_str().unwrap()).unwrap();
     let id = String::from_utf8(key).unwrap();

@@ -42,7 +42,7 @@ async fn log_in(client: &Client, name: &str, password: &str) -> Result<Client, S
     Ok(Client { token: Some(token.to_owned()), ..client.clone() })
 }
 
-/// What a call answers that was judged before a change of rights, and comes after it.
+/// The result of a call that is authorized before a permission change, and applied after it.
 async fn behind<T: Send + 'static>(
     hand: &mut ByHand,
     edit: Edit,
@@ -53,11 +53,11 @@ async fn behind<T: Send + 'static>(
     let change = Command::Settings(auth.edit(edit).unwrap().unwrap());
     let store = hand.store.clone();
     let mut changing = pin!(store.command(change));
-    // It waits in the queue.
+    // The change is queued.
     assert!(changing.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
     let calling = tokio::spawn(call);
     yield_now().await;
-    // What is asked later on the same connection is read later: the call waits behind.
+    // Requests on one connection are read in order, so the call is queued by now.
     KvClient::new(channel.clone()).range(pb::RangeRequest::default()).await.unwrap_err();
     assert!(!calling.is_finished());
     hand.until(calling).await.unwrap().map(drop).map_err(|status| status.code())
@@ -85,14 +85,14 @@ async fn write_is_authorized_at_its_position_in_the_log() {
         let (mut kv, put) = (KvClient::new(channel.clone()), by(&ann, put));
         async move { kv.put(put).await }
     };
-    // Somebody else's rights: it happens all the same.
+    // A change of other users' permissions does not fail it.
     let other = Edit::RoleAdd("other".into());
     assert_eq!(behind(&mut hand, other, &channel, put()).await, Ok(()));
     assert_eq!(store.durable(), Revision(2));
     let hers = Edit::UserRevoke("ann".into(), "some".into());
     assert_eq!(behind(&mut hand, hers, &channel, put()).await, Err(Code::PermissionDenied));
     assert_eq!(store.durable(), Revision(2), "nothing was written");
-    // Changes of rights are judged anew as well.
+    // Permission changes are authorized again too.
     let add = |name: &str| {
         let add = by(&root, pb::AuthRoleAddRequest { name: name.into() });
         let mut auth = AuthClient::new(channel.clone());
@@ -130,7 +130,8 @@ async fn jwt_works_across_servers_and_auth_revisions() {
     assert_eq!(ann.ask("kv/put", &put).await.0, 200);
     let bearer = Client { token: ann.token.as_ref().map(|t| format!("Bearer {t}")), ..ann.clone() };
     assert_eq!(bearer.ask("kv/put", &put).await.0, 200);
-    // Another server of the same store and secret knows them; one without a key gives none.
+    // Another server with the same store and secret accepts the tokens. Without a private key it
+    // issues none.
     let other = Served::new(&store, jwt(false, 60), None).await;
     let there = Client { address: other.address, ..ann.clone() };
     assert_eq!(there.ask("kv/put", &put).await.0, 200);
@@ -153,7 +154,6 @@ async fn jwt_works_across_servers_and_auth_revisions() {
     assert_eq!(there.ask("kv/put", &put).await.0, 200, "nobody asks for them any more");
 }
 
-/// A password can be hashed where it is made up.
 #[tokio::test]
 async fn pre_hashed_password_is_stored_unchanged() {
     let store = Store::in_memory();

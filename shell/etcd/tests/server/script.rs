@@ -27,7 +27,7 @@ use serde_json::Value;
 use super::etcd::Etcd;
 use super::served::{Client, Served, quick};
 
-/// Names of fields that are bytes.
+/// The fields of type bytes.
 const BYTES: &[&str] = &["key", "value", "range_end"];
 
 #[tokio::test(flavor = "multi_thread")]
@@ -80,7 +80,7 @@ async fn play(path: &PathBuf, mut played: Played, judge: bool) {
     assert!(text == out, "{}: {differing:?} in\n{out}", path.display());
 }
 
-/// What a script is played on.
+/// The server that a script runs against.
 struct Played {
     address: SocketAddr,
     tokens: HashMap<String, String>,
@@ -105,7 +105,7 @@ impl Own {
 }
 
 impl Own {
-    /// Past the server: a key under a lease.
+    /// Writes a key with a lease directly to the store.
     async fn write(&self, what: &str) -> String {
         let (key, lease) = what.split_once(" lease=").unwrap();
         let lease = LeaseId(lease.parse().unwrap());
@@ -146,7 +146,7 @@ impl Played {
                 let own = self.own.as_ref().unwrap();
                 own.clock.advance(rest.parse().unwrap());
                 own.store.wake();
-                // Whatever is due now comes before the answer to this.
+                // Work that is due now runs before this request is answered.
                 own.store.compact(Revision(0)).await.unwrap_err();
                 return "advanced".to_owned();
             }
@@ -245,7 +245,7 @@ impl Played {
     }
 }
 
-/// One answer: where it was, and what it says.
+/// Formats a response with its revision.
 fn show(code: u16, text: &str) -> String {
     let Ok(answer) = serde_json::from_str::<Value>(text) else {
         return format!("{code} {}", text.trim_end());
@@ -261,7 +261,7 @@ fn show(code: u16, text: &str) -> String {
     let revision = answer["header"]["revision"].as_str().unwrap_or("0").to_owned();
     strip(&mut answer);
     if let Some(Value::String(why)) = answer.get_mut("cancel_reason") {
-        // etcd 3.4 says more.
+        // etcd 3.4 adds a prefix.
         *why = why.rsplit(" desc = ").next().unwrap().to_owned();
     }
     each_bytes(&mut answer, "", &|text| {
@@ -270,7 +270,7 @@ fn show(code: u16, text: &str) -> String {
     format!("@{revision} {answer}")
 }
 
-/// Without what is different each time.
+/// Removes the fields that vary between runs.
 fn strip(answer: &mut Value) {
     match answer {
         Value::Object(fields) => {
@@ -282,7 +282,7 @@ fn strip(answer: &mut Value) {
     }
 }
 
-/// Turns every field that is bytes.
+/// Converts every field of type bytes.
 fn each_bytes(value: &mut Value, path: &str, turn: &impl Fn(&str) -> String) {
     let queue = path.starts_with("lock/") || path.starts_with("election/");
     match value {

@@ -28,7 +28,7 @@ pub struct Served {
     _until_dropped: watch::Sender<bool>,
 }
 
-/// Who asks, and where.
+/// A client of the server.
 #[derive(Clone)]
 pub struct Client {
     pub address: SocketAddr,
@@ -36,7 +36,7 @@ pub struct Client {
     pub token: Option<String>,
 }
 
-/// A store that writes when it is told.
+/// A manually stepped store.
 pub struct ByHand {
     pub store: Store,
     pub disk: SimDisk,
@@ -69,7 +69,7 @@ impl ByHand {
     }
 }
 
-/// What came back.
+/// A response.
 pub struct Answer {
     pub code: u16,
     body: Incoming,

@@ -37,7 +37,7 @@ impl Place {
         self.dir.path().join(name)
     }
 
-    /// Puts a server's certificate of an authority where it is looked for.
+    /// Writes a server certificate from this CA to the configured files.
     fn server(&self, authority: &Authority) {
         let identity = Identity { dns: vec!["localhost".into()], ..named("etcd") };
         let signed = authority.issue(&identity, Usage::Server).unwrap();
@@ -63,20 +63,20 @@ fn named(name: &str) -> Identity {
     Identity { name: name.into(), ..Identity::default() }
 }
 
-/// As a rotation does it: another file under the same name.
+/// Replaces a file by renaming, as a rotation does.
 fn replace(path: &Path, text: &str) {
     let new = path.with_extension("new");
     fs::write(&new, text).unwrap();
     fs::rename(new, path).unwrap();
 }
 
-/// Who trusts one authority and shows a certificate of another.
+/// A client that trusts one CA and presents this certificate.
 fn who(served: &Served, trusted: &Authority, shown: Option<&Signed>) -> Client {
     let tls = client_config(Trust::Authority(trusted.certificate()), shown).unwrap();
     Client { tls: Some(tls), ..served.client() }
 }
 
-/// Whether somebody is let in.
+/// Whether a client is accepted.
 async fn enters(client: &Client) -> bool {
     client.post("maintenance/status", "{}").await.is_ok()
 }
@@ -106,7 +106,7 @@ async fn missing_foreign_or_expired_client_certificate_is_rejected() {
     assert!(!enters(&who(&served, &place.ours, Some(&server))).await);
 }
 
-/// A certificate of ours whose time is over.
+/// An expired certificate from our CA.
 fn expired(place: &Place) -> Signed {
     let pem = fs::read_to_string(place.path("ours").join("ca.key")).unwrap();
     let key = rcgen::KeyPair::from_pem(&pem).unwrap();
@@ -146,7 +146,7 @@ async fn certificate_common_name_is_the_etcd_user() {
     assert_eq!((put(&ann, "YQ==").await, put(&ann, "Yg==").await), (200, 403));
     assert_eq!((put(&root, "YQ==").await, put(&root, "Yg==").await), (200, 200));
     assert_eq!(put(&ghost, "YQ==").await, 403);
-    // So it is by gRPC.
+    // The same over gRPC.
     let call = async |name: &str, key: &'static str| {
         let shown = place.ours.issue(&named(name), Usage::Client).unwrap();
         let tls = ClientTlsConfig::new()
@@ -162,7 +162,7 @@ async fn certificate_common_name_is_the_etcd_user() {
     assert_eq!(call("ann", "b").await, Err(Code::PermissionDenied));
     assert_eq!(call("root", "b").await, Ok(()));
     assert_eq!(call("ghost", "a").await, Err(Code::PermissionDenied));
-    // A token says more than a certificate, and a wrong one is not made good by it.
+    // A token takes precedence over a certificate, even if it is invalid.
     let body = json!({"name": "ann", "password": "a"});
     let (_, answer): (_, Value) = root.ask("auth/authenticate", &body).await;
     let token = Some(answer["token"].as_str().unwrap().to_owned());
@@ -182,11 +182,11 @@ async fn new_connections_use_rotated_tls_files() {
     place.server(&place.theirs);
     assert!(!enters(&who(&served, &place.ours, Some(&ours))).await);
     assert!(enters(&who(&served, &place.theirs, Some(&ours))).await);
-    // The authority of clients too.
+    // The client CA is reloaded too.
     replace(&place.path("client-ca.crt"), place.theirs.certificate());
     assert!(!enters(&who(&served, &place.theirs, Some(&ours))).await);
     assert!(enters(&who(&served, &place.theirs, Some(&theirs))).await);
-    // What is half there, of no use, or gone, changes nothing, until it is whole.
+    // A partial, invalid or missing file is ignored until it is valid.
     let whole = fs::read_to_string(place.path("server.crt")).unwrap();
     for broken in [&whole[..whole.len() / 2], "", "no certificate"] {
         replace(&place.path("server.crt"), broken);

@@ -157,7 +157,7 @@ fn mirror_gets_its_percentage_of_requests() {
         let (send, copies) = mpsc::channel();
         gateway.service("mirror", &[endpoint(move |stream| drop(send.send(read_head(stream))))]);
         many(&gateway);
-        // 40 are due; the last ones may be on their way.
+        // 40 copies are expected; the last ones may still be in flight.
         (0..30).for_each(|_| drop(copies.recv_timeout(PATIENCE).unwrap()));
         assert!(copies.try_iter().count() <= 20, "{share}");
     }

@@ -37,7 +37,7 @@ impl Identity {
         Self { authority, certificate, key }
     }
 
-    /// Its own authority, as `openssl req -x509` makes it.
+    /// A self-signed certificate, as `openssl req -x509` makes it.
     fn self_signed() -> Self {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(["h".to_owned()]).unwrap();
@@ -50,7 +50,7 @@ impl Identity {
         secret(&self.certificate.pem(), &self.key)
     }
 
-    /// An endpoint that shows it.
+    /// An endpoint that serves with it.
     fn endpoint(&self) -> SocketAddr {
         let chain = vec![self.certificate.der().clone()];
         let key = PrivateKeyDer::Pkcs8(self.key.serialize_der().into());
@@ -65,7 +65,7 @@ impl Identity {
         })
     }
 
-    /// A client that trusts nothing else.
+    /// A client that trusts only its CA.
     fn client(&self, port: u16) -> Client {
         let mut roots = RootCertStore::empty();
         roots.add(self.authority.der().clone()).unwrap();
@@ -170,7 +170,7 @@ fn certificate_from_another_namespace_cannot_hijack_a_listener() {
     let (gateway, port) = https(&own);
     let stolen = secret(&own.certificate.pem(), &hostile.key);
     for secret in [hostile.secret(), stolen, secret(DAMAGED, &hostile.key)] {
-        // Its namespace comes first by name.
+        // This namespace sorts first.
         gateway.tell_in("0", Kind::Secret, "own", secret);
         for host in ["h", "other", ""] {
             gateway.tell_in("0", Kind::Gateway, "g", listener(port, host, "HTTPS", "Terminate"));

@@ -21,7 +21,7 @@ use tokio::runtime::Runtime;
 
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What the gateway knows, and what it serves.
+/// The gateway's model and its router.
 struct State {
     model: Model<KeyPair>,
     sockets: Sockets,
@@ -158,7 +158,7 @@ impl Gateway {
     }
 }
 
-/// Sends a request; all that comes back until the connection ends.
+/// Sends a request, and reads until the connection closes.
 fn answer(mut stream: TcpStream, request: &str) -> String {
     stream.write_all(request.as_bytes()).unwrap();
     let mut answer = Vec::new();

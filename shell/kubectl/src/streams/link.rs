@@ -93,7 +93,8 @@ impl Link {
     }
 }
 
-// In both pumps a failed write does not end the session: the server's last words may be unread.
+// In both pumps a failed write does not end the session, because the server's last messages may
+// still be unread.
 
 async fn pump_messages(
     connection: impl AsyncRead + AsyncWrite + Unpin,

@@ -18,7 +18,7 @@ use crate::store::read_lock;
 pub struct ArchiveJob {
     pub(crate) archive: Arc<Archive>,
     pub(crate) keyspace: Arc<RwLock<Keyspace>>,
-    /// How much of it stays in memory only.
+    /// The bytes of history that stay in memory without being archived.
     pub(crate) budget: usize,
     pub(crate) pace: Pace,
 }
@@ -64,7 +64,7 @@ impl ArchiveJob {
     }
 }
 
-/// Adds the marks that date changes, and the changes; when the first was made.
+/// Encodes a piece's time marks and changes. Returns the time of its first change.
 fn write_piece(
     keyspace: &Keyspace,
     after: Revision,

@@ -80,7 +80,7 @@ impl Archive {
         Ok(Self { config, changes, renewals })
     }
 
-    /// Everything up to this revision is durable here, or gone.
+    /// All history up to this revision is archived or expired.
     pub(crate) fn end(&self) -> Revision {
         let end = self.changes.end();
         self.config.renewals.map_or(end, |_| end.min(self.renewals.end()))
@@ -101,7 +101,7 @@ impl Archive {
         self.changes.bytes() + self.renewals.bytes()
     }
 
-    /// Deletes all files: history begins anew after `floor`.
+    /// Deletes all files. History restarts after `floor`.
     pub(crate) fn reset(&self, floor: Revision) -> io::Result<()> {
         // Both are reset even if one fails.
         self.renewals.reset(floor).and(self.changes.reset(floor))
@@ -118,17 +118,17 @@ impl Archive {
         self.changes.names()
     }
 
-    /// As much of one of these files as is durable; `None` when it is gone.
+    /// The durable part of one of these files; `None` if it was removed.
     pub(crate) fn bytes_of(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
         self.changes.bytes_of(name)
     }
 
-    /// The newest revision made before a moment, as far as the files know.
+    /// The latest archived revision before a time.
     pub(crate) fn before(&self, wall_ms: u64) -> Result<Option<Revision>, PastError> {
         self.changes.before(wall_ms)
     }
 
-    /// When a revision was made, as far as the files know.
+    /// The time of an archived revision.
     pub(crate) fn time_of(&self, revision: Revision) -> Result<Option<u64>, PastError> {
         let chunk = self.changes.chunks(revision)?.read(&mut |_, _| false)?;
         Ok(chunk.and_then(|chunk| chunk.marks.time_of(revision)))

@@ -20,7 +20,7 @@ use crate::io_throttle::SYNC_EVERY;
 use crate::log::{TEMPORARY, parse_indexed};
 use crate::record::{FILE_HEADER, FileHeader, Magic, RECORD_HEADER, Record};
 
-/// The bytes between two entries of a file's offset table, at least.
+/// The minimum distance between entries of a file's offset table, in bytes.
 const OFFSET_EVERY: u64 = 128 << 10;
 
 /// Decides by revision and key whether a change is decoded.
@@ -47,32 +47,31 @@ pub(super) struct Series {
 struct Files {
     /// Oldest first, without gaps between them.
     entries: Vec<HistoryFile>,
-    /// Everything up to here is in them, or gone.
+    /// All history up to this revision is in the files, or expired.
     end: Revision,
 }
 
-/// One file.
 #[derive(Clone, Debug)]
 struct HistoryFile {
     prefix: &'static str,
     /// It begins after this revision.
     after: Revision,
-    /// When its first change was made, if that is known.
+    /// The time of its first change, if known.
     begins: Option<u64>,
     len: u64,
-    /// For some records, the revision after which each begins, and its offset.
+    /// A sparse index of records: the revision after which each begins, and its offset.
     offsets: Arc<Vec<(Revision, u64)>>,
 }
 
-/// Some consecutive changes.
+/// The decoded changes of one record.
 #[derive(Debug, Default)]
 pub(super) struct Chunk {
     pub(super) upto: Revision,
     pub(super) marks: Marks,
-    /// The changes that were wanted.
+    /// The changes that passed the filter.
     pub(super) events: Vec<Event>,
     pub(super) omitted: Option<Omitted>,
-    /// The revision of its first change, wanted or not.
+    /// The revision of its first change, before filtering.
     first: Option<Revision>,
 }
 
@@ -125,8 +124,8 @@ impl Series {
         Ok(archive)
     }
 
-    /// Reads how far a file goes, and how much of something else follows. Of the last one every
-    /// byte is checked.
+    /// Returns a file's entry, its last revision and the length of its torn tail. Only in the last
+    /// file is every byte verified.
     fn scan(
         &self,
         first: Revision,
@@ -155,7 +154,7 @@ impl Series {
         Ok((HistoryFile { begins, len: offset, ..entry }, end, torn))
     }
 
-    /// Zeroes a write that never ended, so that its remains never look valid behind later ones.
+    /// Zeroes a torn write, so that its remains cannot look valid after later records.
     fn cut(&self, entry: &HistoryFile, torn: u64) -> io::Result<()> {
         let (file, offset) = (entry.name(), entry.len);
         tracing::warn!(file, offset, "truncating the history archive; the rest will be rewritten");
@@ -165,7 +164,7 @@ impl Series {
         file.sync_data()
     }
 
-    /// The first revision of one of its files.
+    /// Parses the first revision from a file name.
     fn parse(&self, name: &str) -> Option<Revision> {
         parse_indexed(name, self.prefix).map(Revision)
     }
@@ -174,7 +173,7 @@ impl Series {
         lock(&self.files)
     }
 
-    /// Everything up to this revision is durable here, or gone.
+    /// All history up to this revision is archived or expired.
     pub(super) fn end(&self) -> Revision {
         self.lock().end
     }
@@ -207,8 +206,7 @@ impl Series {
         self.remove_before(Revision(u64::MAX))
     }
 
-    /// Makes the next changes durable with one sync: those that `next` adds to records, one after
-    /// the other.
+    /// Appends the records that `next` fills, and makes them durable with one sync.
     pub(super) fn append(
         &self,
         mut next: impl FnMut(Revision, &mut Vec<u8>) -> Option<Added>,
@@ -247,7 +245,7 @@ impl Series {
         entry.len > self.config.file_bytes()
     }
 
-    /// The file to go on in; a new one when the last is long or old enough.
+    /// The file to append to: a new one if the last has reached its size or age limit.
     fn current(&self, begins: Option<u64>, after: Revision) -> io::Result<HistoryFile> {
         let last = self.lock().entries.last().cloned();
         let age = |v: &HistoryFile| begins.unwrap_or(0).saturating_sub(v.begins.unwrap_or(0));
@@ -293,7 +291,8 @@ impl Series {
         self.remove_before(keep)
     }
 
-    /// A full disk: the oldest file goes, if it is not the only one; whether there was one.
+    /// Frees disk space by removing the oldest file, unless it is the only one. Returns whether it
+    /// did.
     pub(super) fn shed(&self) -> io::Result<bool> {
         let mut files = self.lock();
         if files.entries.len() < 2 {
@@ -325,7 +324,7 @@ impl Series {
         self.lock().entries.iter().map(HistoryFile::name).collect()
     }
 
-    /// As much of a file as is durable; `None` when it is gone.
+    /// The durable part of a file; `None` if it was removed.
     pub(super) fn bytes_of(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
         let entry = self.lock().entries.iter().find(|entry| entry.name() == name).cloned();
         let Some(entry) = entry else { return Ok(None) };
@@ -354,13 +353,13 @@ impl Series {
         Ok(Chunks { series: self, entries: entries.into_iter(), reader: None, after })
     }
 
-    /// The newest revision made before a moment, as far as the files know.
+    /// The latest archived revision before a time.
     pub(super) fn before(&self, wall_ms: u64) -> Result<Option<Revision>, PastError> {
         let entries = self.lock().entries.clone();
         let begun = |v: &HistoryFile| v.begins.is_some_and(|begins| begins <= wall_ms);
         let Some(first) = entries.first() else { return Ok(None) };
         let entry = entries.iter().rfind(|v| begun(v)).unwrap_or(first);
-        // Nobody knows what was before the first mark, unless nothing was.
+        // Revisions before the first mark have no known time, unless the store began there.
         let mut known = entry.after <= BEGINNING;
         let mut found = None;
         let mut chunks = self.chunks(entry.after)?;
@@ -377,7 +376,7 @@ impl Series {
 }
 
 impl Files {
-    /// Adds the next file; what lies before a gap is of no use.
+    /// Adds the next file. Files before a gap are dropped.
     fn join(&mut self, entry: HistoryFile, end: Revision) {
         if !self.entries.is_empty() && entry.after != self.end {
             if let Some(last) = self.entries.last() {
@@ -415,7 +414,7 @@ impl HistoryFile {
 }
 
 impl Chunk {
-    /// When its first change was made.
+    /// The time of its first change.
     fn began(&self, after: Revision) -> Option<u64> {
         let firsts = self.first.into_iter().chain(self.omitted.as_ref().map(|it| it.first));
         self.marks.time_of(firsts.min().unwrap_or(after.next()))
@@ -441,7 +440,7 @@ impl Chunks<'_> {
                 self.reader = Some(Reader { offset, ..self.series.reader(entry)? });
             }
             let Some(reader) = &mut self.reader else { return Ok(None) };
-            // What ends before the cursor is passed over unread.
+            // Skip the records that end before the cursor, without reading their payload.
             while let Some((covers, size)) =
                 reader.peek_header()?.filter(|(c, _)| c.1 <= self.after)
             {
@@ -456,7 +455,7 @@ impl Chunks<'_> {
     }
 }
 
-/// One file that is read from the front.
+/// A sequential reader of one file.
 #[derive(Debug)]
 struct Reader {
     file: Box<dyn DiskFile>,
@@ -465,7 +464,7 @@ struct Reader {
     bytes: Vec<u8>,
 }
 
-/// Between which revisions a chunk lies: above the first, up to the second.
+/// A chunk's revision range: above the first, up to and including the second.
 type Covers = (Revision, Revision);
 
 impl Reader {
@@ -490,7 +489,7 @@ impl Reader {
         header.ok().filter(fits).map(drop).ok_or_else(|| self.damaged(0))
     }
 
-    /// What the next record covers and its size, from its first bytes alone; `None` at the end.
+    /// The next record's revision range and size, from its header; `None` at the end.
     fn peek_header(&mut self) -> Result<Option<(Covers, u64)>, PastError> {
         let left = self.entry.len.saturating_sub(self.offset);
         if left < RECORD_HEADER as u64 {
@@ -503,7 +502,7 @@ impl Reader {
         Ok(fits.then_some(((Revision(term), Revision(index)), size as u64)))
     }
 
-    /// The next record, if it is whole; it is not passed.
+    /// The next record, if it is intact. Does not advance.
     fn record(&mut self) -> Result<Option<Record<'_>>, PastError> {
         let Some((_, size)) = self.peek_header()? else { return Ok(None) };
         self.fill(self.offset, size)?;
@@ -550,6 +549,6 @@ impl Reader {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Added {
     pub(super) upto: Revision,
-    /// When the first of them was made, if that is known.
+    /// The time of the first of them, if known.
     pub(super) began: Option<u64>,
 }

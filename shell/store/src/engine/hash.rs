@@ -82,7 +82,7 @@ mod tests {
         Command::Txn(Txn { success: vec![op], ..Txn::default() })
     }
 
-    /// A state, made by a member whose clock shows `now`.
+    /// A state built by a member whose clock shows `now`.
     fn state(now: u64) -> Arc<RwLock<Keyspace>> {
         let entries = vec![("s".into(), Some("t".into()))];
         let commands = [

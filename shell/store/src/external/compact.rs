@@ -15,20 +15,20 @@ use tokio::time::sleep;
 use crate::error::StoreError;
 use crate::external::{Link, wire::Scope};
 
-/// Upstream's key; its value is the revision compacted to, its version counts the turns.
+/// Upstream's key. Its value is the compacted revision, and its version counts the rounds.
 const KEY: Bytes = Bytes::from_static(b"compact_rev_key");
 
-/// What one server knows of the agreement.
+/// One server's view of the compaction protocol.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Turn {
     /// The key's version when last seen.
     version: u64,
-    /// etcd's revision then.
+    /// etcd's revision at that time.
     revision: Revision,
 }
 
 impl Turn {
-    /// Counts the key up if nobody did since.
+    /// The transaction that increments the key's version, if no other server has.
     fn bid(self) -> Txn {
         let value = Bytes::from(self.revision.0.to_string());
         let target = CompareTarget::Version(self.version);
@@ -40,7 +40,7 @@ impl Turn {
         }
     }
 
-    /// What follows from the answer: the next turn, and where to compact to.
+    /// Returns the next state, and the revision to compact to if this server won the round.
     fn judge(self, answer: &TxnResponse) -> (Self, Option<Revision>) {
         let revision = answer.revision;
         if answer.succeeded {
@@ -55,9 +55,9 @@ impl Turn {
     }
 }
 
-/// Takes part in the agreement for good.
+/// Runs the compaction protocol forever.
 pub(crate) async fn run(link: Link, every: Duration) {
-    // The key is outside everybody's prefix.
+    // The key is outside every server's prefix.
     let link = Link { scope: Scope::everything(), ..link };
     let mut turn = Turn::default();
     loop {
@@ -84,7 +84,8 @@ mod tests {
 
     use super::*;
 
-    /// Servers at one etcd: each line a turn of a server; what it compacts to.
+    /// Simulates servers that share one etcd. `turns` lists the server of each round; returns each
+    /// round's compaction.
     fn play(servers: usize, turns: &[usize]) -> Vec<Option<u64>> {
         let mut etcd = Keyspace::new();
         let mut known = vec![Turn::default(); servers];
@@ -97,7 +98,7 @@ mod tests {
             let (next, compact) = known[*turn].judge(&apply(known[*turn].bid()));
             known[*turn] = next;
             done.push(compact.map(|revision| revision.0));
-            // Somebody writes between two turns.
+            // A client writes between two rounds.
             let (key, value) = (Bytes::from_static(b"a"), Bytes::new());
             let success = vec![Op::Put { key, value, lease: LeaseId(0) }];
             apply(Txn { success, ..Txn::default() });
@@ -112,7 +113,7 @@ mod tests {
 
     #[test]
     fn second_server_takes_over_compaction_when_the_first_stops() {
-        // 0 and 1 take turns: 1 sees that 0 was there. Then 0 is gone, and 1 goes on alone.
+        // Server 1 sees that 0 has compacted, and skips. Then 0 stops, and 1 takes over.
         assert_eq!(play(2, &[0, 1, 0, 1, 1, 1]), [None, None, Some(2), None, Some(6), Some(8)]);
     }
 }

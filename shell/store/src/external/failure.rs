@@ -8,18 +8,18 @@ use tonic::{Code, ConnectError, Status};
 
 use crate::error::StoreError;
 
-/// What became of a call that failed.
+/// The outcome of a failed call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
-    /// etcd looked at it and said no.
+    /// etcd rejected the request.
     Refused,
-    /// Nothing happened; another member may do better.
+    /// It had no effect, and may be retried on another member.
     Undone,
-    /// It may have happened, or may yet.
+    /// It may have been applied, or may still be.
     Unknown,
 }
 
-/// What members say before they begin.
+/// etcd's errors for requests that it has not started.
 const BEFORE: [&str; 4] = [
     "etcdserver: no leader",
     "etcdserver: too many requests",
@@ -27,7 +27,7 @@ const BEFORE: [&str; 4] = [
     "etcdserver: rpc not supported for learner",
 ];
 
-/// etcd's refusals that are ours too; the texts are the same.
+/// The refusals that have the same message in etcd and here.
 const REFUSALS: [Refusal; 9] = [
     Refusal::EmptyKey,
     Refusal::DuplicateKey,
@@ -35,7 +35,7 @@ const REFUSALS: [Refusal; 9] = [
     Refusal::LeaseNotFound,
     Refusal::LeaseExists,
     Refusal::LeaseTtlTooLarge,
-    // Which revision it is, etcd does not say.
+    // etcd's message does not include the revision.
     Refusal::Compacted(Revision(0)),
     Refusal::FutureRevision(Revision(0)),
     Refusal::TooDeep,
@@ -67,7 +67,7 @@ fn never_sent(status: &Status) -> bool {
     })
 }
 
-/// A refusal in our words.
+/// Converts etcd's rejection to a store error.
 pub(crate) fn refusal(status: &Status) -> StoreError {
     let text = status.message();
     if text == "etcdserver: mvcc: database space exceeded" {
@@ -81,7 +81,7 @@ pub(crate) fn refusal(status: &Status) -> StoreError {
     }
 }
 
-/// An error with what is behind it.
+/// Formats an error with its chain of causes.
 pub(crate) fn chain(error: &(dyn Error + 'static)) -> String {
     let mut text = String::new();
     for error in causes(error) {

@@ -14,16 +14,15 @@ use crate::error::StoreError;
 use crate::external::{Link, at};
 use crate::store::{read_lock, write_lock};
 
-/// How many are answered with one question.
+/// The maximum number of waiters that share one request to etcd.
 const TOGETHER: usize = 1024;
 
 /// The error of a request that etcd answers from behind the mirror.
 pub(crate) const RESTORED: &str = "etcd was restored to an earlier revision";
 
-/// One who wants to know.
+/// A waiter for etcd's current revision.
 pub(crate) type Asker = oneshot::Sender<Result<Revision, StoreError>>;
 
-/// The way to ask.
 pub(crate) fn queue() -> (mpsc::Sender<Asker>, mpsc::Receiver<Asker>) {
     mpsc::channel(TOGETHER)
 }
@@ -36,19 +35,19 @@ pub(crate) struct Freshness {
 }
 
 impl Freshness {
-    /// Answers those who ask, until nobody can.
+    /// Answers waiters in batches, until all senders are dropped.
     pub(crate) async fn run(self, mut inbox: mpsc::Receiver<Asker>) {
         let mut askers = Vec::new();
         while inbox.recv_many(&mut askers, TOGETHER).await > 0 {
             let answer = self.checked_revision().await;
             for asker in askers.drain(..) {
-                // Who left does not want to know any more.
+                // The waiter may have been cancelled.
                 let _ = asker.send(answer.clone());
             }
         }
     }
 
-    /// etcd's revision, unless it is behind the mirror's: nothing may be read from that.
+    /// etcd's revision, or an error if it is behind the mirror's, which must then not be read.
     async fn checked_revision(&self) -> Result<Revision, StoreError> {
         let seen = *self.durable.borrow();
         match self.revision().await {
@@ -60,7 +59,7 @@ impl Freshness {
         }
     }
 
-    /// etcd's revision. What it has compacted is not read here either from then on.
+    /// etcd's revision. Also applies etcd's compaction to the mirror.
     async fn revision(&self) -> Result<Revision, StoreError> {
         let oldest = read_lock(&self.keyspace).oldest_readable();
         match ask(&self.link, oldest).await {
@@ -70,14 +69,14 @@ impl Freshness {
         let now = ask(&self.link, Revision(0)).await?;
         let compacted = search(&self.link, oldest, now).await?;
         let mut keyspace = write_lock(&self.keyspace);
-        // What the mirror does not have yet, it is told of the next time.
+        // A compaction beyond the mirror's revision is completed by a later call.
         let revision = compacted.min(keyspace.revision());
         let _ = keyspace.apply(0, &Command::Compact { revision });
         Ok(now)
     }
 }
 
-/// The oldest revision that etcd has: after one that is `gone`, at the latest one that it `has`.
+/// Binary search for etcd's oldest readable revision, above `gone` and at most `has`.
 async fn search(link: &Link, gone: Revision, has: Revision) -> Result<Revision, StoreError> {
     let (mut gone, mut has) = (gone.0, has.0);
     while gone + 1 < has {

@@ -17,16 +17,16 @@ const MAX_PAGE: usize = 10_000;
 /// The size that a page aims for.
 const PAGE_BYTES: usize = 16 << 20;
 
-/// Everything of ours, as of one revision.
+/// All keys under the prefix, at one revision.
 pub(crate) struct Loaded {
     pub(crate) keyspace: Keyspace,
     pub(crate) header: pb::ResponseHeader,
-    /// The newest of the keys, as etcd has it.
+    /// The most recently modified key, in etcd's form.
     pub(crate) anchor: Option<mvccpb::KeyValue>,
 }
 
 pub(crate) async fn load(link: &Link) -> Result<Loaded, StoreError> {
-    // A small question finds out whether a member hangs, sooner than a large one.
+    // A small request detects a hung member sooner than a large one.
     fresh::ask(link, Revision(0)).await?;
     loop {
         match load_once(link).await {

@@ -37,12 +37,12 @@ use crate::external::wire::{self, Scope, named, signed};
 use crate::store::{read_lock, write_lock};
 use crate::watch::Hub;
 
-/// What keeps the keyspace as etcd is.
+/// The task that keeps the keyspace in sync with etcd.
 pub(crate) struct Mirror {
     pub(crate) link: Link,
     /// Whether etcd's user may read only our prefix.
     pub(crate) is_limited: bool,
-    /// The newest write that was seen, as etcd has it.
+    /// The latest write seen, in etcd's form.
     pub(crate) anchor: Option<mvccpb::KeyValue>,
     pub(crate) cluster: u64,
     pub(crate) keyspace: Arc<RwLock<Keyspace>>,
@@ -52,18 +52,18 @@ pub(crate) struct Mirror {
     pub(crate) clock: SystemClock,
 }
 
-/// However following ends, nobody waits for it any more.
+/// Releases all waiters, however the mirror stops.
 impl Drop for Mirror {
     fn drop(&mut self) {
         self.hub.close();
     }
 }
 
-/// Why following ended.
+/// The reason why a watch of etcd ended.
 enum End {
-    /// Another member may do better.
+    /// The connection failed; try another member.
     Broken(String),
-    /// What comes next is no longer there.
+    /// The next revision has been compacted.
     Compacted,
     /// The member is of another cluster, which has this id.
     Foreign(u64),
@@ -71,7 +71,7 @@ enum End {
     RolledBack,
 }
 
-/// A revision and what it changed.
+/// A revision and its changes.
 type Step = (Revision, Vec<(Bytes, Option<KeyValue>)>);
 
 impl Mirror {
@@ -119,7 +119,8 @@ impl Mirror {
         self.link.range(ours).await.is_ok_and(|answer| answer.count > 0)
     }
 
-    /// Follows one member, from the mirror's revision on, until that or its turn ends.
+    /// Watches one member from the mirror's revision, until the watch ends or the client fails
+    /// over.
     async fn follow(&mut self, turn: usize, channel: Channel) -> End {
         let peers = self.link.peers.clone();
         let left = peers.left(turn);
@@ -187,7 +188,7 @@ impl Mirror {
         }
     }
 
-    /// Opens the watch. A member that has lost the others ends it, which it else would not.
+    /// Opens the watch with `require_leader`, so that a partitioned member ends it.
     async fn open(&self, channel: Channel) -> Result<Streaming<pb::WatchResponse>, Status> {
         let (key, range_end) = named(&match self.is_limited {
             true => self.link.scope.range(),
@@ -208,7 +209,7 @@ impl Mirror {
         Ok({ client }.max_decoding_message_size(usize::MAX).watch(request).await?.into_inner())
     }
 
-    /// Takes an answer of the watch; one that came in pieces counts when its last is there.
+    /// Handles a watch response. A fragmented one is applied when its last fragment arrives.
     fn take(&mut self, answer: pb::WatchResponse, pieces: &mut Vec<mvccpb::Event>) -> Option<End> {
         if answer.compact_revision > 0 {
             return Some(End::Compacted);
@@ -240,12 +241,12 @@ impl Mirror {
         self.hub.catch_up.expire(self.clock.now());
     }
 
-    /// Tells watchers and those who wait for a revision.
+    /// Wakes watchers and the waiters for a revision.
     pub(crate) fn publish(&self) {
         self.hub.publish(&read_lock(&self.keyspace), &self.announce);
     }
 
-    /// Loads everything anew. Watchers that have not seen what was missed are told that it is gone.
+    /// Reloads all keys. Watchers behind the new revision get a compaction error.
     async fn reload(&mut self) {
         tracing::warn!("etcd has compacted revisions that the mirror needs; reloading all keys");
         let fresh = loop {
@@ -258,12 +259,12 @@ impl Mirror {
         self.anchor = fresh.anchor;
         let old = std::mem::replace(&mut *write_lock(&self.keyspace), fresh.keyspace);
         self.publish();
-        // A large one takes long to fall apart.
+        // Dropping a large keyspace is slow.
         tokio::task::spawn_blocking(move || drop(old));
     }
 }
 
-/// Events as the revisions they are of.
+/// Groups events by revision.
 fn steps(scope: &Scope, events: Vec<mvccpb::Event>) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     for event in events {

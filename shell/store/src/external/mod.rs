@@ -46,7 +46,7 @@ use crate::watch::Hub;
 
 pub use tls::Tls;
 
-/// How long a watch of our prefix gets to deliver a revision before a write moves it on.
+/// How long to wait for a prefix watch to deliver a revision, before a write forces progress.
 const DELIVERY: Duration = Duration::from_millis(10);
 
 /// The connection to an external etcd, and the keys used in it.
@@ -62,7 +62,7 @@ pub struct ExternalConfig {
     pub compact_every: Duration,
 }
 
-/// The way to etcd, for those who write.
+/// A client of etcd, limited to a key scope.
 #[derive(Clone, Debug)]
 pub(crate) struct Link {
     peers: Arc<Peers>,
@@ -77,12 +77,12 @@ pub(crate) struct External {
     durable: watch::Receiver<Revision>,
     fresh: mpsc::Sender<fresh::Asker>,
     rolled_back: watch::Receiver<bool>,
-    /// With a watch of our prefix only: the revision of the last write that moved it on.
+    /// With a prefix watch only: the revision of the last write that forced progress.
     synced: Option<tokio::sync::Mutex<Revision>>,
     tasks: Mutex<JoinSet<()>>,
 }
 
-/// What the handle needs of a mirror.
+/// The mirror's state that the store handle shares.
 pub(crate) struct Connected {
     pub(crate) keyspace: Arc<RwLock<Keyspace>>,
     pub(crate) durable: watch::Receiver<Revision>,
@@ -92,7 +92,7 @@ pub(crate) struct Connected {
 }
 
 impl External {
-    /// Loads the mirror and begins to follow.
+    /// Loads the mirror and starts watching etcd.
     pub(crate) async fn connect(
         config: ExternalConfig,
         history: HistoryLimits,
@@ -148,15 +148,15 @@ impl External {
         self.rolled_back.clone()
     }
 
-    /// Waits until the mirror has everything that anybody was told before this call.
+    /// Waits until the mirror has every write that was acknowledged before this call.
     pub(crate) async fn fresh(&self) -> Result<(), StoreError> {
         let (asker, answer) = oneshot::channel();
         self.fresh.send(asker).await.map_err(|_| StoreError::Closed)?;
         self.reached(answer.await.map_err(|_| StoreError::Closed)??).await
     }
 
-    /// Waits until the mirror has a revision that etcd has. If that takes long, the member that is
-    /// followed may be cut off, and another is.
+    /// Waits until the mirror reaches a revision. On a timeout it fails over, because the watched
+    /// member may be partitioned.
     async fn reached(&self, revision: Revision) -> Result<(), StoreError> {
         let mut durable = self.durable.clone();
         self.advance_limited_watch(revision).await?;
@@ -193,7 +193,7 @@ impl External {
         Ok(())
     }
 
-    /// Carries a command to etcd; answers once the mirror shows what it did.
+    /// Sends a command to etcd, and returns once the mirror reflects it.
     pub(crate) async fn submit(&self, command: Command) -> Result<Answer, StoreError> {
         let (answer, at) = match command {
             Command::Txn(txn) => {
@@ -208,7 +208,7 @@ impl External {
             Command::Compact { revision } => {
                 let at = self.link.compact(revision).await?;
                 self.reached(at).await?;
-                // What etcd no longer shows is not shown here either.
+                // Apply the compaction to the mirror too.
                 let _ = write_lock(&self.keyspace).apply(0, &Command::Compact { revision });
                 (Answer::Compact(at), at)
             }
@@ -227,7 +227,7 @@ impl External {
                 return Err(StoreError::Etcd(why.into()));
             }
         };
-        // It is written, but the caller could not read it.
+        // The write succeeded, but the caller could not read it back.
         self.reached(at).await.map_err(|error| StoreError::Unknown(error.to_string().into()))?;
         Ok(answer)
     }
@@ -244,7 +244,7 @@ impl External {
         Ok(Some(answer.ttl).filter(|ttl| *ttl > 0))
     }
 
-    /// Lets go of etcd.
+    /// Stops the background tasks.
     pub(crate) async fn close(&self) {
         let mut tasks = std::mem::take(&mut *lock(&self.tasks));
         tasks.shutdown().await;

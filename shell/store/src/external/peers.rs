@@ -20,38 +20,37 @@ use crate::error::StoreError;
 use crate::external::failure::{Failure, chain, refusal};
 use crate::external::tls::{SECURE, Tls};
 
-/// How long a member may take to answer what can be asked of another: whoever waits for one that
-/// hangs has been answered by the next within a second.
-/// It grows while every member is slower ([`Peers::answer_within`]).
+/// The initial timeout of a small read, short enough to fail over from a hung member within a
+/// second. It grows while every member is slower ([`Peers::answer_within`]).
 pub(crate) const ANSWER: Duration = Duration::from_millis(600);
-/// The same where the answer is large.
+/// The timeout of a read with a large response.
 const LARGE: Duration = Duration::from_secs(5);
-/// How long a connection may take to come about.
+/// The connect timeout.
 const CONNECTION: Duration = Duration::from_secs(1);
-/// How long is asked around before giving up; upstream's requests may take longer.
+/// The total time for retries. It is below upstream's request timeout.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
-/// The pause when all were asked in vain.
+/// The pause after all members have failed.
 const PAUSE: Duration = Duration::from_millis(100);
 const PING_EVERY: Duration = Duration::from_secs(6);
 
-/// The members.
+/// The members of the external etcd, with failover between them.
 #[derive(Debug)]
 pub(crate) struct Peers {
     list: Vec<(String, Mutex<Channel>)>,
     tls: Tls,
-    /// Counts up; which member's it is, is its rest.
+    /// The number of failovers so far. Modulo the member count, it selects the current member.
     turn: watch::Sender<usize>,
     answer_within: Mutex<Duration>,
 }
 
-/// Whether a question may be asked again when nobody knows what became of it.
+/// Whether a request with an unknown outcome may be retried.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Repeat {
-    /// It only reads.
+    /// A read: always retried.
     Always,
-    /// It only reads, and much.
+    /// A read with a large response: always retried, with a longer timeout.
     Large,
-    /// It writes: only when it certainly did not happen.
+    /// A write: retried only if it certainly had no effect.
     Undone,
 }
 
@@ -79,14 +78,14 @@ impl Peers {
         *timeout = next(*timeout).clamp(ANSWER, LARGE);
     }
 
-    /// The turn, and the member whose it is.
+    /// The current turn, with its member's name and channel.
     pub(crate) fn current(&self) -> (usize, &str, Channel) {
         let turn = *self.turn.borrow();
         let (name, channel) = &self.list[turn % self.list.len()];
         (turn, name, lock(channel).clone())
     }
 
-    /// Ends a turn, if it lasts.
+    /// Fails over to the next member, unless another task has already ended this turn.
     pub(crate) fn leave(&self, turn: usize) {
         self.turn.send_if_modified(|now| {
             let lasts = *now == turn;
@@ -98,8 +97,7 @@ impl Peers {
         });
     }
 
-    /// The member may not answer because certificates were changed, or the timeouts are too short:
-    /// the next connection uses the current ones.
+    /// Recreates a failed member's channel, to pick up rotated certificates and a longer timeout.
     fn renew(&self, turn: usize) {
         let (name, old) = &self.list[turn % self.list.len()];
         let timeout = self.answer_within();
@@ -117,18 +115,17 @@ impl Peers {
         }
     }
 
-    /// Waits for the end of a turn.
+    /// Waits for the next failover after this turn.
     pub(crate) async fn left(&self, turn: usize) {
-        // The sender is here.
+        // Cannot fail: `self` holds the sender.
         let _ = self.turn.subscribe().wait_for(|now| *now != turn).await;
     }
 
-    /// How many there are.
     pub(crate) fn count(&self) -> usize {
         self.list.len()
     }
 
-    /// Asks one member after the other until one answers.
+    /// Sends a request to each member in turn until one answers.
     pub(crate) async fn ask<T, F>(
         &self,
         repeat: Repeat,
@@ -183,7 +180,7 @@ impl Peers {
     }
 }
 
-/// A connection whose ping is not answered in time is given up, with the writes on it unknown.
+/// A keep-alive timeout closes the connection, which leaves the outcome of its writes unknown.
 fn channel(name: &str, tls: &Tls, answer_within: Duration) -> Result<Channel, String> {
     let timeout = CONNECTION.max(answer_within * 3 / 2);
     tls.channel(name, timeout, |endpoint| {

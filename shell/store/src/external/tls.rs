@@ -15,7 +15,7 @@ use tonic::transport::{Channel, Endpoint, Uri};
 
 use crate::external::failure::chain;
 
-/// What the address of a member with TLS begins with.
+/// The scheme of an endpoint with TLS.
 pub(crate) const SECURE: &str = "https://";
 
 /// The PEM files for mutual TLS with etcd, reloaded when a member stops responding. Without a CA,

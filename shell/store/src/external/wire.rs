@@ -44,22 +44,22 @@ impl Scope {
         Self { ours: Bytes::new(), theirs: Bytes::new(), canonical: same.clone(), outgoing: same }
     }
 
-    /// Everything of ours in etcd.
+    /// The range of all our keys in etcd.
     pub(crate) fn range(&self) -> KeyRange {
         KeyRange::prefix(self.theirs.clone())
     }
 
-    /// The key that is written to move a watch of our prefix on. It is hidden.
+    /// A hidden key that is written to force progress of a prefix watch.
     pub(crate) fn sync_key(&self) -> Bytes {
         [&self.theirs[..], b"knarr-sync"].concat().into()
     }
 
-    /// One of our keys as it is in etcd.
+    /// Maps a local key to its key in etcd.
     fn out(&self, key: &Bytes) -> Bytes {
         rename(key, &self.ours, &self.theirs).unwrap_or_else(|| key.clone())
     }
 
-    /// A key of etcd as it is here, if it is ours.
+    /// Maps a key in etcd to the local key, if it is in scope.
     pub(crate) fn key(&self, key: &Bytes) -> Option<Bytes> {
         let is_hidden = key.ends_with(b"knarr-sync") && *key == self.sync_key();
         rename(key, &self.theirs, &self.ours).filter(|_| !is_hidden)
@@ -82,7 +82,7 @@ impl Scope {
         kvs.into_iter().filter_map(|kv| self.key_value(kv)).collect()
     }
 
-    /// A range as etcd names it: key and end. A range over all that is ours stays within it.
+    /// A range as etcd's `key` and `range_end`. An unbounded range is limited to our prefix.
     fn bounds(&self, range: &KeyRange) -> (Bytes, Bytes) {
         let all = KeyRange::prefix(self.ours.clone()).end;
         let end = match &range.end {
@@ -208,7 +208,7 @@ impl Scope {
         self.done_at(answer, at)
     }
 
-    /// etcd leaves the revision out of nested answers; it is that of the whole.
+    /// etcd omits the revision in nested responses, so they get the outer one.
     fn done_at(&self, answer: pb::TxnResponse, at: Revision) -> TxnResponse {
         let responses = answer.responses.into_iter().filter_map(|op| op.response);
         let responses = responses.map(|response| match response {
@@ -248,7 +248,7 @@ pub fn signed(n: u64) -> i64 {
     i64::try_from(n).unwrap_or(i64::MAX)
 }
 
-/// A key with another beginning.
+/// Replaces a key's prefix.
 fn rename(key: &Bytes, from: &Bytes, to: &Bytes) -> Option<Bytes> {
     let rest = key.strip_prefix(&from[..])?;
     if from == to {

@@ -4,11 +4,11 @@
 use bytes::{Buf as _, Bytes};
 use knarr_raft_core::{Entry, Membership, Payload, Position, Snapshot, Term};
 
-/// Bytes on their way out.
+/// An encoder.
 #[derive(Debug, Default)]
 pub(super) struct Output(pub(super) Vec<u8>);
 
-/// Bytes that are read from the front. `None` is the answer to bytes that mean nothing.
+/// A decoder. Its methods return `None` for malformed input.
 #[derive(Debug)]
 pub(super) struct Input(pub(super) Bytes);
 
@@ -61,7 +61,7 @@ impl Input {
         }
     }
 
-    /// Shares the bytes that it is read from.
+    /// Does not copy: the result shares the input buffer.
     pub(super) fn string(&mut self) -> Option<Bytes> {
         let len = usize::try_from(self.number()?).ok()?;
         (len <= self.0.len()).then(|| self.0.split_to(len))
@@ -71,7 +71,7 @@ impl Input {
         &mut self,
         mut take: impl FnMut(&mut Self) -> Option<T>,
     ) -> Option<Vec<T>> {
-        // Nothing is reserved: the number may be a lie, and every item takes some bytes.
+        // No preallocation, because the count is untrusted. Each item takes at least a byte.
         let mut items = Vec::new();
         for _ in 0..self.number()? {
             items.push(take(self)?);
@@ -101,7 +101,7 @@ impl Input {
         Some(Entry { position, payload })
     }
 
-    /// The value, if nothing comes after it.
+    /// Returns the value only if the input is exhausted.
     pub(super) fn finish<T>(self, value: T) -> Option<T> {
         self.0.is_empty().then_some(value)
     }

@@ -19,10 +19,10 @@ pub const MEMBERS: &str = "members/";
 pub const LEAVING: &str = "leaving/";
 /// The setting that holds the agreed cluster version.
 pub const VERSION: Bytes = Bytes::from_static(b"version");
-/// Before the terms that began with a promotion, each with the last revision from before it.
+/// The prefix of the settings that map each promotion's term to the last revision before it.
 const EPOCHS: &str = "epochs/";
-/// Before the same terms, each with the revision that it advances to. Release 0.2.0 has none, and
-/// advances by [`BUMP`].
+/// The prefix of the settings that map each promotion's term to the revision that it advances to.
+/// Release 0.2.0 has none, and advances by [`BUMP`].
 const ADVANCES: &str = "advances/";
 
 fn number<T: std::str::FromStr>(text: &Bytes) -> Option<T> {
@@ -80,8 +80,8 @@ pub(crate) fn is_promotion_record(key: &[u8]) -> bool {
     [EPOCHS, ADVANCES].iter().any(|prefix| key.starts_with(prefix.as_bytes()))
 }
 
-/// What a promoted member, which is alone, has yet to apply before it serves. `shared` is the last
-/// revision that the old group is known to have committed.
+/// The commands that a promoted member must apply before it serves. `shared` is the last revision
+/// that the old group is known to have committed.
 pub(super) fn first_commands(
     state: &Keyspace,
     start: &EpochStart,

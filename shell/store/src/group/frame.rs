@@ -11,18 +11,18 @@ use crate::group::ClusterStatus;
 use crate::group::codec::{Input, Output};
 use crate::group::waiting::{Proposal, Question, Told};
 
-/// One thing that is said.
+/// A message between members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Frame {
-    /// A message of consensus.
+    /// A Raft message.
     Raft(Message),
-    /// Commands for a leader.
+    /// Commands forwarded to the leader.
     Propose(Proposal),
-    /// It does not: these tickets were not taken.
+    /// The commands with these tickets were not appended.
     Declined(Term, Vec<u64>),
-    /// A question for the leader, with its ticket.
+    /// A request to the leader, with its ticket.
     Ask(u64, Question),
-    /// The answer.
+    /// The leader's response.
     Tell(u64, Told),
     /// The sender's state hash. Since version 3.
     Hash(HashReport),
@@ -78,7 +78,7 @@ impl Frame {
         input.finish(frame)
     }
 
-    /// Who says it, if it says so itself.
+    /// The sender, if the frame names one.
     pub(super) fn sender(&self) -> Option<MemberId> {
         match self {
             Self::Raft(message) => Some(message.from),
@@ -390,8 +390,8 @@ mod tests {
         }
     }
 
-    /// Members of different builds exchange these bytes, and entries are stored in this form. The
-    /// order of an enum's variants, for one, must not change them.
+    /// Members of different builds exchange these bytes, and entries are stored in this form, so
+    /// refactoring, such as reordering variants, must not change them.
     #[test]
     fn frame_encoding_matches_its_pinned_bytes() {
         let numbers = |frame: Frame| -> Vec<u64> {

@@ -5,7 +5,7 @@ use std::io;
 
 use crate::disk::Disk;
 
-/// A fact about a member.
+/// A marker file in a member's data directory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Marker {
     /// Its previous start had `--force-new-cluster`.
@@ -26,7 +26,7 @@ impl Marker {
         Ok(disk.list()?.iter().any(|name| name == self.name()))
     }
 
-    /// Records the fact, or its end, durably.
+    /// Creates or removes the marker durably.
     pub(crate) fn set(self, disk: &dyn Disk, is_so: bool) -> io::Result<()> {
         match (self.is_set(disk)?, is_so) {
             (false, true) => disk.create(self.name())?.sync_data()?,

@@ -34,9 +34,9 @@ use crate::store::{read_lock, write_lock};
 use crate::writer::Reply;
 use corruption::{Checker, is_marker};
 
-/// Bytes of commands that go to the leader in one frame, or into its log at once.
+/// The maximum bytes of commands per forwarded frame or per append.
 const TOGETHER: usize = 1 << 20;
-/// After a leader has declined commands, it is left alone for so many milliseconds.
+/// The back-off after a leader has declined commands, in milliseconds.
 const REST: u64 = 20;
 
 /// A member of a group.
@@ -50,37 +50,37 @@ pub(crate) struct Member {
     pub(super) commands: Commands,
     pub(super) reads: Reads,
     pub(super) questions: Questions,
-    /// The change of the membership that this leader has under way.
+    /// The membership change that this leader has in progress.
     change: Option<Request>,
-    /// Until then no commands are sent.
+    /// No commands are sent before this time.
     pub(super) rests_until: u64,
-    /// What it has appended for others while it leads in a term.
+    /// The commands that this leader has appended for other members in a term, for deduplication.
     taken: (Term, Taken),
-    /// The term of the last entry that is applied, and its index.
+    /// The term and the index of the last applied entry.
     applied: (Term, u64),
-    /// Ended leases whose end is on its way.
+    /// Expired leases whose revocation has been proposed.
     revoking: BTreeSet<LeaseId>,
-    /// When a leader last said how far it is.
+    /// When a leader last reported its commit index.
     heard_at: Option<u64>,
     versions: Versions,
     /// The revision at the last entry that was known to be committed when the epoch began.
     shared: Revision,
     /// The wall clock at the start of this turn, in milliseconds since 1970.
     pub(super) wall_ms: u64,
-    /// When former members are fenced again.
+    /// The next time to fence former members.
     fence_at: u64,
     checker: Checker,
 }
 
-/// What is to be written, and what the log has.
+/// The pending and the completed writes of the Raft log.
 #[derive(Debug, Default)]
 struct Writes {
-    /// By the number of the [`Ready`] that wanted it.
+    /// The pending writes, with the number of their [`Ready`].
     waiting: VecDeque<(u64, VecDeque<Write>)>,
     hard_state: HardState,
     /// For each batch of records the highest index of its entries, and the first record's number.
     written: VecDeque<(u64, u64)>,
-    /// Index of the newest checkpoint that the log knows of.
+    /// The index of the latest checkpoint recorded in the log.
     checkpoint: u64,
 }
 
@@ -90,18 +90,19 @@ enum Write {
     Piece(ReceivedPiece),
 }
 
-/// What a turn has come to. Who waited is answered once everybody can see what was done.
+/// The results of one turn. Waiters are answered only after the changes are published.
 #[derive(Debug, Default)]
 pub(super) struct Done {
     pub(super) answers: Vec<(Reply, Result<Outcome, StoreError>)>,
-    /// Those who waited to read.
+    /// The waiters of linearizable reads that may proceed.
     pub(super) readers: Vec<Asker<()>>,
-    /// What they free of the queue.
+    /// The queue capacity that the answered commands release.
     pub(super) room: usize,
     pub(super) has_applied: bool,
     /// Revisions were skipped up to this one.
     pub(super) skipped_to: Option<Revision>,
-    /// The turn has ended before a sync, which these answers need not wait for: another one is due.
+    /// The turn stopped before a sync, so that these answers need not wait for it. Another turn is
+    /// due.
     pub(super) is_partial: bool,
     /// The disk had no space.
     pub(super) is_full: bool,
@@ -115,7 +116,7 @@ impl Done {
 }
 
 impl Member {
-    /// Opens a member's directory, or begins a new one.
+    /// Opens or initializes a member's data directory.
     pub(crate) fn open(
         disk: Arc<dyn Disk>,
         config: StoreConfig,
@@ -186,15 +187,14 @@ impl Member {
         self.raft.state() == State::Leader && self.applied.0 == self.raft.term()
     }
 
-    /// When there is something to do without news. Questions are asked again, and given up, when
-    /// the core has something to do.
+    /// The next timer deadline. Retries and timeouts of requests run on Raft's timer.
     pub(super) fn wake_at(&self) -> u64 {
         let has_unsent = self.commands.has_unsent() && self.raft.leader().is_some();
         let rest = has_unsent.then_some(self.rests_until);
         rest.into_iter().fold(self.raft.poll_timeout(), u64::min)
     }
 
-    /// Takes a frame of another member.
+    /// Handles a frame from another member.
     pub(super) fn hear(&mut self, now: u64, from: MemberId, frame: Frame, engine: &Engine) {
         if frame.sender().is_some_and(|sender| sender != from) {
             return tracing::warn!("ignoring a message from member {from:x}: sender ID mismatch");
@@ -220,7 +220,7 @@ impl Member {
         }
     }
 
-    /// Appends what another member was given, unless it is here already.
+    /// Appends commands that another member forwarded, skipping duplicates.
     fn append_for(&mut self, now: u64, from: MemberId, proposal: Proposal, engine: &Engine) {
         let Proposal { term, session, .. } = proposal;
         if mem::replace(&mut self.taken.0, self.raft.term()) != self.raft.term() {
@@ -244,7 +244,7 @@ impl Member {
         self.network.send(from, Frame::Declined(term, tickets).encode());
     }
 
-    /// Does all that can be done now.
+    /// Runs all work that is ready.
     pub(super) fn turn(&mut self, now: u64, engine: &mut Engine, can_write: bool) -> Done {
         let mut done = Done { is_full: !can_write, ..Done::default() };
         self.raft.handle_timeout(now);
@@ -260,7 +260,8 @@ impl Member {
         done
     }
 
-    /// Does what the core wants, until that is nothing or somebody is to be answered before a sync.
+    /// Processes Raft's [`Ready`] batches until none is left, or until waiters can be answered
+    /// before a sync.
     fn advance(
         &mut self,
         now: u64,
@@ -268,13 +269,14 @@ impl Member {
         done: &mut Done,
     ) -> Result<(), StoreError> {
         loop {
-            // A failure is kept by the engine.
+            // The engine records any other failure.
             if !done.is_full
                 && let Err(StoreError::Full(_)) = self.write(now, engine, done)
             {
                 done.is_full = true;
             }
-            // What was applied may have made a command lost, or this member the leader.
+            // Applying entries may have shown a command to be lost, or completed this member's
+            // election.
             self.finish_promotion(now, engine);
             self.ask(now, engine);
             self.send_commands(now, engine);
@@ -293,7 +295,8 @@ impl Member {
         }
     }
 
-    /// What is committed is durable here already: it is applied before what is newer is written.
+    /// Handles one [`Ready`]. Its committed entries are already durable, so they are applied before
+    /// the new ones are written.
     fn take(
         &mut self,
         now: u64,
@@ -324,7 +327,7 @@ impl Member {
         self.network.send(to, Frame::Raft(message).encode());
     }
 
-    /// Makes durable what waits for it, in order.
+    /// Persists the pending writes in order.
     fn write(&mut self, now: u64, engine: &mut Engine, done: &mut Done) -> Result<(), StoreError> {
         while let Some((number, mut writes)) = self.disk.waiting.pop_front() {
             let result = self.write_all(now, engine, &mut writes, done);
@@ -354,7 +357,8 @@ impl Member {
                     self.disk.written.push_back((highest, first));
                     batch.len()
                 }
-                // Once the state is not read any more, somebody comes back.
+                // The snapshot replaces the state, so wait until no job reads it. The job's end
+                // triggers another turn.
                 Write::Piece(piece) if piece.piece.is_last && engine.is_read() => return Ok(()),
                 Write::Piece(piece) => {
                     let written = self.snapshots.write(engine.disk(), piece);
@@ -370,7 +374,7 @@ impl Member {
         Ok(())
     }
 
-    /// Goes on from a checkpoint that has come whole.
+    /// Installs a completely received snapshot.
     fn install(
         &mut self,
         now: u64,
@@ -395,7 +399,7 @@ impl Member {
         Ok(())
     }
 
-    /// Applies what is committed, and answers who waits for it.
+    /// Applies committed entries, and answers their waiters.
     fn apply(
         &mut self,
         now: u64,
@@ -438,7 +442,7 @@ impl Member {
                 continue;
             }
             done.has_applied = true;
-            // What it reads may be forgotten since it was sent.
+            // The history that a command reads may have been trimmed since it was proposed.
             let told: Vec<bool> =
                 commands.iter().map(|(_, command, _)| engine.recalls(command).is_ok()).collect();
             let outcomes =
@@ -457,7 +461,7 @@ impl Member {
         Ok(())
     }
 
-    /// A command of the log, and who waits for it here.
+    /// Decodes an entry's command, and takes its local waiter, if any.
     fn command(
         &mut self,
         now: u64,
@@ -478,14 +482,14 @@ impl Member {
         Some((command, waiting))
     }
 
-    /// The first entry of a term is applied, and with it all that there is of earlier ones.
+    /// Runs when the first entry of a term is applied, which implies all entries of earlier terms.
     fn begin_term(&mut self, now: u64, engine: &Engine) {
         self.commands.begin_term(self.applied.0);
         self.revoking.clear();
         self.change = None;
         if self.leads() {
             tracing::info!(term = %self.applied.0, "this member became the leader");
-            // Nobody else knew when leases were renewed.
+            // Only the previous leader knew when leases were renewed.
             write_lock(&engine.keyspace()).renew_all(now);
             let first = self.first_commands(engine);
             if !first.is_empty() {
@@ -494,13 +498,13 @@ impl Member {
         }
     }
 
-    /// Whether callers' commands may be appended. Once it leads, an epoch's first ones are in front
-    /// of them.
+    /// Whether clients' commands may be appended. Once the member leads, an epoch's first commands
+    /// are already ahead of them.
     fn takes_commands(&self, engine: &Engine) -> bool {
         !engine.holds_back() && (self.leads() || self.first_commands(engine).is_empty())
     }
 
-    /// Gives the leader what it does not have yet.
+    /// Forwards unsent and overdue commands to the leader.
     fn send_commands(&mut self, now: u64, engine: &Engine) {
         if now < self.rests_until {
             return;
@@ -534,7 +538,7 @@ impl Member {
         }
     }
 
-    /// Appends commands of the leader's own.
+    /// Proposes commands that originate in the leader itself.
     pub(super) fn propose(&mut self, now: u64, commands: &[Command]) -> bool {
         let payload = |command: &Command| waiting::payload(0, 0, &command.encode());
         let is_taken = self.raft.propose(now, commands.iter().map(payload).collect()).is_ok();
@@ -544,7 +548,7 @@ impl Member {
         is_taken
     }
 
-    /// Ended leases whose end is not on its way yet.
+    /// The expired leases whose revocation has not been proposed yet.
     pub(super) fn to_revoke(&self, ended: Vec<LeaseId>) -> Vec<LeaseId> {
         ended.into_iter().filter(|id| !self.revoking.contains(id)).collect()
     }
@@ -557,7 +561,7 @@ impl Member {
         self.revoking.extend(ids);
     }
 
-    /// Lets the log go up to a new checkpoint.
+    /// Records a new checkpoint in the log, and compacts the log.
     fn save(&mut self, now: u64, engine: &mut Engine) {
         let Some(index) = engine.take_saved() else { return };
         let Some(snapshot) = self.raft.snapshot(index) else { return };
@@ -568,7 +572,8 @@ impl Member {
         if let Err(error) = engine.write(records.iter().map(|record| &record[..])) {
             return tracing::warn!(%error, "failed to record the checkpoint in the log");
         }
-        // The log in memory keeps what the one before did not have: for who is a little behind.
+        // Keep the entries since the previous checkpoint in memory, for followers that lag
+        // slightly.
         self.raft.compact(snapshot, mem::replace(&mut self.disk.checkpoint, index));
         let first = engine.next_record() - records.len() as u64;
         while self.disk.written.front().is_some_and(|(highest, _)| *highest <= index) {
@@ -578,7 +583,8 @@ impl Member {
         engine.retire(needed - 1, index, |checkpoint| self.snapshots.is_sent(now, checkpoint));
     }
 
-    /// Tells those who have waited too long, or everybody when nothing goes on.
+    /// Fails the waiters that have timed out, or all of them if the store has failed or its disk is
+    /// full.
     fn give_up(&mut self, now: u64, engine: &Engine, done: &mut Done) {
         if let Some(why) = engine.failure().get() {
             let why = StoreError::Failed(why.clone());
@@ -586,7 +592,7 @@ impl Member {
             self.reads.give_up(u64::MAX, &why);
             self.questions.give_up(u64::MAX, &why);
         } else if done.is_full {
-            // The others may commit what they were given: it is not seen here.
+            // The other members may still commit a forwarded command, but this one cannot apply it.
             let why = || StoreError::Unknown("this member's disk is full".into());
             for waiting in self.commands.drain() {
                 let error = if waiting.is_sent() { why() } else { engine.full() };
@@ -601,7 +607,7 @@ impl Member {
         self.questions.give_up(now, &StoreError::NoLeader);
     }
 
-    /// Says what the group is like now.
+    /// Publishes the group's status.
     fn publish_status(&self, now: u64, engine: &Engine) {
         let settings = read_lock(&engine.keyspace()).settings().version();
         let (raft, applied) = (&self.raft, self.applied.1);
@@ -626,7 +632,7 @@ impl Member {
         });
     }
 
-    /// Lets a learner vote that has caught up, if it was added for that.
+    /// Promotes a learner that was added as a future voter, once it has caught up.
     fn promote(&mut self, now: u64) {
         if !self.leads() {
             return;
@@ -642,8 +648,8 @@ impl Member {
         }
     }
 
-    /// Hands over to another voter before this member leaves: to the one that is to lead, or has
-    /// the most. Whether there is one.
+    /// Before shutdown, transfers leadership to the preferred or most up-to-date voter. Returns
+    /// whether there is one.
     pub(super) fn resign(&mut self, now: u64) -> bool {
         let is_other = |id: &MemberId| *id != self.raft.id();
         let voters = self.raft.members().into_iter().filter(|member| member.role == Role::Voter);
@@ -700,7 +706,7 @@ fn batch(writes: &VecDeque<Write>, mut room: usize) -> Vec<(u64, &[u8])> {
     records.take_while(fits).collect()
 }
 
-/// Why the core has stopped.
+/// The reason why Raft has stopped, if it has.
 fn stopped(ready: &Ready) -> Option<String> {
     let amnesia = |index: u64| {
         format!("the disk has lost entries up to {index}: remove this member, and add it again")

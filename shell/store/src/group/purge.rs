@@ -11,8 +11,8 @@ use crate::group::record::Record;
 use crate::group::{restore, waiting};
 use crate::recovery::Recovered;
 
-/// Applies a member's entries as far as it knows them to be committed. Returns that state, its
-/// index, and the records of a log that goes on from a checkpoint of it.
+/// Applies a member's entries up to its commit index. Returns that state, its index, and the log
+/// records that follow a checkpoint of it.
 pub(crate) fn committed(
     disk: &Arc<dyn Disk>,
     config: &StoreConfig,
@@ -23,7 +23,7 @@ pub(crate) fn committed(
     let count = restored.entries.partition_point(|it| it.position.index <= hard_state.commit);
     let uncommitted = restored.entries.split_off(count);
     for (index, command) in restored.entries.iter().filter_map(waiting::command) {
-        // What was refused then is refused again.
+        // Replay is deterministic: a refused command is refused again.
         let _ = recovered.keyspace.apply(index, &command);
     }
     let position = restored.entries.last().map_or(restored.snapshot.position, |it| it.position);

@@ -13,24 +13,24 @@ use crate::group::waiting::{Asker, Question, Reader, Told};
 use crate::store::read_lock;
 use crate::writer::{Job, MARK_EVERY, Message, Writer};
 
-/// So many messages are taken at once: one sync of the disk serves them all.
+/// The maximum number of messages per batch, which share one disk sync.
 const TOGETHER: usize = 1024;
 
-/// What a member is told besides commands.
+/// A member's inputs other than commands.
 #[derive(Debug)]
 pub(crate) enum Input {
-    /// Another member says something, which takes up so much room.
+    /// A frame from another member, with the queue capacity that it holds.
     Frame(MemberId, Bytes, u32),
-    /// Somebody waits until everything can be seen that anybody was told before.
+    /// A linearizable read.
     Fresh(Asker<()>),
-    /// Somebody wants something of the leader.
+    /// A request to the leader.
     Ask(Question, Asker<Told>),
-    /// Somebody wants this member to go on alone.
+    /// A request to promote this member to a group of one.
     Promote(Asker<Revision>),
 }
 
 impl Writer {
-    /// Takes what else there is, and then does all that can be done.
+    /// Drains a batch of messages, and then runs the member.
     pub(crate) fn step_raft(&mut self) {
         for _ in 0..TOGETHER {
             match self.held.take().or_else(|| self.queue.take()) {
@@ -47,7 +47,7 @@ impl Writer {
         while self.take_turn(now) {}
     }
 
-    /// Has the member do what it can, and answers who waited. Whether there is more.
+    /// Runs one turn of the member and answers its waiters. Returns whether another turn is due.
     fn take_turn(&mut self, now: u64) -> bool {
         let can_write = !self.usage.disk_full();
         let Some(member) = &mut self.group else { return false };
@@ -62,7 +62,7 @@ impl Writer {
             None => {}
         }
         for reader in done.readers {
-            // Who left does not want to know any more.
+            // The reader may have been cancelled.
             let _ = reader.send(Ok(()));
         }
         for (reply, result) in done.answers {
@@ -73,7 +73,7 @@ impl Writer {
         done.is_partial
     }
 
-    /// Takes a command, which some leader will append.
+    /// Admits a command and queues it for the leader.
     pub(crate) fn submit(&mut self, job: Job) {
         let Some(job) = self.admitted(job, &mut 0) else { return };
         let (now, has_room) = (self.clock.now(), self.has_room());
@@ -93,7 +93,7 @@ impl Writer {
         self.room.add_permits(job.room as usize);
     }
 
-    /// Whether another member has no room for what a command adds.
+    /// Whether a command would exceed the memory budget of another member.
     fn is_crowded(&self, command: &Command) -> bool {
         let limit = self.usage.limit();
         !read_lock(&self.engine.keyspace()).admits(command, limit, &mut 0)
@@ -112,12 +112,12 @@ impl Writer {
             }
             Input::Fresh(answer) => member.reads.add(now, Reader::Caller(answer)),
             Input::Ask(question, asker) => member.questions.add(now, question, asker),
-            // Who does not wait for the answer sees it by who leads.
+            // A caller that stopped waiting can see the result in the group's status.
             Input::Promote(answer) => drop(answer.send(member.begin_epoch(now, &self.engine))),
         }
     }
 
-    /// What the leader sees to: the time, ended leases, compaction.
+    /// Runs the leader's duties: time marks, lease expiry and compaction.
     fn lead(&mut self, now: u64) {
         let Some(member) = self.group.as_mut().filter(|member| member.leads()) else { return };
         if now >= self.mark_at && member.commands.are_waiting() {
@@ -141,29 +141,29 @@ impl Writer {
         }
     }
 
-    /// Before it is closed, a leader hands over: whether there is somebody.
+    /// Starts a leadership transfer before shutdown. Returns whether there is a target.
     pub(crate) fn resigns(&mut self) -> bool {
         let now = self.clock.now();
         self.leaving.is_none() && self.group.as_mut().is_some_and(|member| member.resign(now))
     }
 
-    /// Who waits for the end, once nothing is left to hand over.
+    /// Takes the waiter of a shutdown, once the leadership transfer has ended or timed out.
     pub(crate) fn leave(&mut self) -> Option<oneshot::Sender<()>> {
         let leads = self.group.as_ref().is_some_and(Member::is_leader);
         let now = self.clock.now();
         self.leaving.take_if(|(_, until)| !leads || *until <= now).map(|(done, _)| done)
     }
 
-    /// When a member has something to do without news.
+    /// The member's next timer deadline.
     pub(crate) fn wakes_member_at(&self) -> Option<u64> {
         let member = self.group.as_ref()?;
         let now = self.clock.now();
         let expiry = read_lock(&self.engine.keyspace()).next_expiry();
-        // Those that have ended already are on their way.
+        // The revocation of leases that have already expired is in progress.
         let is_due = |at: &u64| member.leads() && (*at > now || !member.is_revoking());
         let expiry = expiry.filter(is_due);
         let compaction = self.compactor.deadline().filter(|_| member.leads());
-        // A leader that hands over appends nothing.
+        // A leader appends nothing during a transfer.
         let due = expiry.into_iter().chain(compaction).min().map(|at| at.max(member.rests_until));
         let probe = self.usage.disk_full().then_some(self.probe_at);
         let own = Some(member.wake_at());

@@ -6,16 +6,16 @@ use knarr_raft_core::{Entry, HardState, Snapshot, Term};
 
 use crate::group::codec::{Input, Output};
 
-/// A record.
+/// A record of a member's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Record {
     /// Term and vote.
     HardState(HardState),
-    /// An entry that may come to be committed.
+    /// A log entry, possibly uncommitted.
     Entry(Entry),
-    /// The checkpoint of this index is whole: the state is in it, up to there.
+    /// The checkpoint at this index is complete.
     Checkpoint(Snapshot),
-    /// The same, and the leader sent it: nothing that this log says before it counts.
+    /// A checkpoint received from the leader is complete. It invalidates all earlier entries.
     Received(Snapshot),
 }
 

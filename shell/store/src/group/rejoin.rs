@@ -44,7 +44,7 @@ pub fn copy_shared_state(
     config: &StoreConfig,
     epochs: &[EpochStart],
 ) -> Result<Option<Kept>, OpenError> {
-    // An earlier attempt may have ended in the middle.
+    // An earlier attempt may have been interrupted.
     clear(&**new)?;
     let kept = copy_shared(old, new, config, epochs);
     kept.or_else(|error| {
@@ -53,7 +53,7 @@ pub fn copy_shared_state(
     })
 }
 
-/// A checkpoint without a log is nobody's.
+/// Removes checkpoints that have no log.
 fn clear(disk: &dyn Disk) -> Result<(), OpenError> {
     for index in survey(disk).map_err(io_error("the data directory"))?.checkpoints {
         let name = checkpoint_name(index);
@@ -82,11 +82,11 @@ fn copy_shared(
         match waiting::command(entry) {
             _ if entry.position.index > fence.received => break,
             Some((index, command)) => {
-                // What was refused then is refused again.
+                // Replay is deterministic: a refused command is refused again.
                 let _ = keyspace.apply(index, &command);
                 fork = entry.position;
             }
-            // Of another version: the others know what it means.
+            // A command of an unknown version: copy the state from the other members instead.
             None if is_command => return Ok(None),
             None => {}
         }
@@ -109,11 +109,11 @@ fn has_command(entry: &Entry) -> bool {
     matches!(&entry.payload, Payload::Command(command) if !command.is_empty())
 }
 
-/// Where the core says that the newer group parted from this log; `None` if the log begins later.
+/// Asks the Raft core where the newer epoch diverged from this log; `None` if the log begins later.
 fn fence(mut restored: Restored, epochs: &[EpochStart]) -> Option<Fence> {
     let (own, newer) = (1, 2);
     let term = epochs.iter().map(|epoch| epoch.term).max()?;
-    // It may have heard of later terms, which say nothing of its log.
+    // The member may have seen later terms, which say nothing about its log.
     let last = restored.entries.last().map_or(restored.snapshot.position, |entry| entry.position);
     restored.hard_state.term = last.term;
     let mut raft = Raft::new(Config::new(own, 0), restored, 0);

@@ -20,7 +20,7 @@ use crate::recovery::{
     LogEnd, Records, Recovered, clean, io_error, open_archive, read_header, refuse_newer, survey,
 };
 
-/// What the records say, taken together.
+/// The Raft state that the log's records add up to.
 #[derive(Debug, Default)]
 struct Journal {
     hard_state: HardState,
@@ -50,12 +50,12 @@ impl Journal {
         }
     }
 
-    /// Takes what a log says, which has at least one segment; where it ends.
+    /// Reads a log of at least one segment, and returns its end.
     fn read(&mut self, disk: &Arc<dyn Disk>, segments: Vec<u64>) -> Result<LogEnd, OpenError> {
         let (magic, last) = (Magic::GroupLog, segments[0] - 1);
         let mut records = Records { magic, identity: None, term: 1, last, log_bytes: 0 };
         let end = records.read(disk, &segments, |record| {
-            // An empty one is a mark.
+            // An empty record is only a marker.
             if !record.payload.is_empty() {
                 let record = Record::decode(Bytes::copy_from_slice(record.payload));
                 self.take(record.ok_or("the record is invalid")?);
@@ -127,7 +127,7 @@ fn take_obsolete(disk: &dyn Disk, segments: &mut Vec<u64>) -> Result<Vec<u64>, O
     Ok(obsolete)
 }
 
-/// Reads what a member's log says, without a change to the directory.
+/// Reads a member's log without changing the directory.
 pub(super) fn journal(disk: &Arc<dyn Disk>) -> Result<(Identity, Restored), OpenError> {
     refuse_newer(&**disk)?;
     let mut segments = survey(&**disk).map_err(io_error("the data directory"))?.segments;
@@ -156,7 +156,7 @@ fn command(entry: &Entry) -> Result<Option<Command>, OpenError> {
 pub(super) fn replay(state: &mut Keyspace, entries: &[Entry]) -> Result<(), OpenError> {
     for entry in entries {
         if let Some(command) = command(entry)? {
-            // What was refused then is refused again.
+            // Replay is deterministic: a refused command is refused again.
             let _ = state.apply(entry.position.index, &command);
         }
     }
@@ -177,8 +177,8 @@ fn refuse_version(
     versions.fit(agreed.version).map_err(|error| OpenError::Unusable(error.to_string()))
 }
 
-/// Reads the state in a member's directory without a change to that. All that the log has counts:
-/// its last entries may still be replaced.
+/// Reads a member's state without changing its directory. It includes uncommitted entries, which
+/// may still be overwritten.
 pub(crate) fn read(
     disk: &Arc<dyn Disk>,
     config: &StoreConfig,
@@ -203,8 +203,8 @@ pub(super) fn state(
     }
 }
 
-/// Reads a member's directory back, or begins a new one. `first` are a new group's members. Nothing
-/// is changed before all of it is known to be readable, by a member with these `versions`.
+/// Recovers or initializes a member's directory. `first` are a new group's members. Nothing is
+/// changed until all of it is known to be readable with these `versions`.
 pub(crate) fn recover(
     disk: Arc<dyn Disk>,
     config: &StoreConfig,
@@ -261,7 +261,7 @@ mod tests {
         Snapshot { position: Position { term: Term(1), index }, ..Snapshot::default() }
     }
 
-    /// Terms and indexes of the entries, after which checkpoint, and whom the member voted for.
+    /// Returns the entries' terms and indexes, the checkpoint's index, and the vote.
     fn read(records: Vec<Record>) -> (Vec<(u64, u64)>, u64, Option<u64>) {
         let mut journal = Journal::default();
         for record in records {

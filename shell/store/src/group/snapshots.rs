@@ -11,22 +11,22 @@ use crate::disk::{Disk, DiskFile};
 use crate::engine::Engine;
 use crate::log::TEMPORARY;
 
-/// A checkpoint that a member has not asked for in so many milliseconds may go.
+/// A checkpoint may be deleted once no member has requested a chunk for this many milliseconds.
 const ABANDONED: u64 = 30_000;
 
-/// What comes, and what is sent.
+/// The incoming and outgoing snapshot transfers.
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
     incoming: Option<Box<dyn DiskFile>>,
-    /// The checkpoint that has come whole: its last piece may be written again.
+    /// The index of the completely received checkpoint. Its last chunk may be written again.
     whole: Option<u64>,
-    /// Which checkpoint a member is sent, and when it was last sent a piece.
+    /// For each member, the checkpoint being sent and the time of the last chunk.
     outgoing: BTreeMap<MemberId, (u64, u64)>,
 }
 
 impl Snapshots {
-    /// Completes a piece that is to be sent: as much as one batch of the log may have. An error
-    /// says that its checkpoint is gone.
+    /// Fills an outgoing chunk with at most one log batch's size. An error means that the
+    /// checkpoint is gone.
     pub(super) fn read(
         &mut self,
         now: u64,
@@ -45,7 +45,7 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Whether somebody is being sent a checkpoint.
+    /// Whether a checkpoint is being sent to a member.
     pub(super) fn is_sent(&self, now: u64, checkpoint: u64) -> bool {
         let is_sent = |(index, at): &(u64, u64)| *index == checkpoint && at + ABANDONED > now;
         self.outgoing.values().any(is_sent)

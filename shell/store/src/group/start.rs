@@ -115,7 +115,7 @@ fn found(disk: &Arc<dyn Disk>, config: &StoreConfig) -> Result<(), OpenError> {
     let job = CheckpointJob::new(disk.clone(), log.identity, 1, items, pace);
     let index = job.run().map_err(io_error("a checkpoint"))?;
     let own = (log.identity.member, Member { role: Role::Voter, priority: 0 });
-    // Nothing is before the first entry, of any term.
+    // Index 0 has no term.
     let position = if index == 0 { Position::default() } else { Position { term, index } };
     let snapshot = Snapshot { position, membership: Membership::new(Members::from([own])) };
     let hard_state = HardState { term, ..HardState::default() };

@@ -13,21 +13,21 @@ use crate::error::StoreError;
 use crate::group::ClusterStatus;
 use crate::writer::{Job, Reply};
 
-/// How long a leader is waited for, in milliseconds: longer than an election takes.
+/// How long a request waits for a leader, in milliseconds. It is longer than an election.
 const PATIENCE: u64 = 10_000;
-/// After so long a question is asked again, in milliseconds: it may be lost with its leader.
+/// The retry interval in milliseconds: a request may be lost with its leader.
 const ASK_AGAIN: u64 = 500;
 
-/// A command whose outcome somebody waits for.
+/// A pending command and its waiter.
 #[derive(Debug)]
 pub(super) struct Waiting {
     pub(super) command: Command,
     pub(super) reply: Reply,
     pub(super) room: u32,
-    /// As it goes into the log.
+    /// The encoded log payload.
     payload: Bytes,
     until: u64,
-    /// To whom it was given. It is in no other log.
+    /// The leader that it was sent to. It is in no other leader's log.
     sent: Option<Sent>,
 }
 
@@ -38,12 +38,12 @@ impl Waiting {
     }
 }
 
-/// The leader of a term has a command, or may have it.
+/// Records that a command was sent to the leader of a term.
 #[derive(Clone, Copy, Debug)]
 struct Sent {
     term: Term,
     at: u64,
-    /// It was sent twice. That one of the two was declined says nothing about the other.
+    /// It was sent twice, so one refusal does not prove that it was not appended.
     again: bool,
 }
 
@@ -59,29 +59,30 @@ pub(super) struct Commands {
     waiting: BTreeMap<u64, Waiting>,
     unsent: VecDeque<u64>,
     next: u64,
-    /// When it is looked again what the leader may not have got.
+    /// The next time to check for overdue commands.
     look_at: u64,
 }
 
 /// Commands on their way to the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Proposal {
-    /// The leader's term: to another one they mean nothing.
+    /// The leader's term. A leader of another term ignores the proposal.
     pub(super) term: Term,
-    /// The first ticket that this member has given since it was started.
+    /// The sender's first ticket since its start.
     pub(super) session: u64,
-    /// How many after that are no longer waited for.
+    /// The number of tickets from `session` on that the sender no longer waits for.
     pub(super) done: u64,
-    /// As they go into the log.
+    /// The encoded log payloads.
     pub(super) commands: Vec<Bytes>,
 }
 
-/// What a leader has appended for others in its term: what comes again is not appended again.
+/// The tickets that a leader has appended in its term, by member and session, to drop resent
+/// commands.
 #[derive(Debug, Default)]
 pub(super) struct Taken(BTreeMap<(MemberId, u64), (u64, BTreeSet<u64>)>);
 
 impl Taken {
-    /// The commands that are new.
+    /// Returns the commands that are not duplicates, and records their tickets.
     pub(super) fn new_ones(&mut self, from: MemberId, proposal: Proposal) -> Vec<Bytes> {
         let Proposal { session, done, commands, .. } = proposal;
         let (known_done, taken) = self.0.entry((from, session)).or_default();
@@ -94,20 +95,20 @@ impl Taken {
         commands.into_iter().filter(is_new).collect()
     }
 
-    /// Commands that were not appended after all.
+    /// Forgets the tickets of commands that failed to append, so that a resend is no duplicate.
     pub(super) fn give_back(&mut self, from: MemberId, session: u64, tickets: &[u64]) {
         if let Some((_, taken)) = self.0.get_mut(&(from, session)) {
             tickets.iter().for_each(|ticket| _ = taken.remove(&ticket.wrapping_sub(session)));
         }
     }
 
-    /// Another term has begun.
+    /// Resets it for a new term.
     pub(super) fn clear(&mut self) {
         self.0.clear();
     }
 }
 
-/// A command in the log: whose it is, its ticket there, and its bytes.
+/// Encodes a log payload: the proposing member, its ticket and the command.
 pub(super) fn payload(member: MemberId, ticket: u64, command: &[u8]) -> Bytes {
     let head = [member.to_le_bytes(), ticket.to_le_bytes()];
     [head.as_flattened(), command].concat().into()
@@ -120,7 +121,7 @@ pub(super) fn command(entry: &Entry) -> Option<(u64, Command)> {
     Some((entry.position.index, Command::decode(command).ok()?))
 }
 
-/// Whose a command is, its ticket, and its bytes.
+/// Splits a log payload into member, ticket and command.
 pub(super) fn parts(payload: &[u8]) -> Option<(MemberId, u64, &[u8])> {
     let (member, rest) = payload.split_first_chunk()?;
     let (ticket, command) = rest.split_first_chunk()?;
@@ -152,7 +153,7 @@ impl Commands {
         !self.unsent.is_empty()
     }
 
-    /// Commands that no leader has, up to so many bytes, but at least one.
+    /// The unsent commands up to a total of `bytes`, but at least one.
     pub(super) fn unsent(&self, bytes: usize) -> Vec<Bytes> {
         let mut left = bytes;
         let payloads = self.unsent.iter().filter_map(|ticket| self.waiting.get(ticket));
@@ -165,7 +166,7 @@ impl Commands {
         payloads.take_while(fits).collect()
     }
 
-    /// Commands as another member is given them that leads in a term.
+    /// Builds the proposal for the leader of a term.
     pub(super) fn proposal(&self, term: Term, commands: Vec<Bytes>) -> Proposal {
         let session = self.session;
         let oldest = self.waiting.keys().map(|ticket| ticket.wrapping_sub(session)).min();
@@ -173,7 +174,7 @@ impl Commands {
         Proposal { term, session, done, commands }
     }
 
-    /// What the leader of a term should have answered by now: it may not have come there.
+    /// The commands to resend because the leader of a term has not answered in time.
     pub(super) fn overdue(&mut self, now: u64, term: Term) -> Vec<Bytes> {
         if now < self.look_at || self.waiting.is_empty() {
             return Vec::new();
@@ -190,7 +191,7 @@ impl Commands {
         .collect()
     }
 
-    /// The leader of a term has the first `count` of the unsent ones.
+    /// Marks the first `count` unsent commands as sent to the leader of a term.
     pub(super) fn sent(&mut self, now: u64, count: usize, term: Term) {
         let mut left = count;
         while left > 0
@@ -203,7 +204,7 @@ impl Commands {
         }
     }
 
-    /// The leader of a term did not take a command.
+    /// Requeues a command that the leader of a term has declined.
     pub(super) fn declined(&mut self, term: Term, ticket: u64) {
         if let Some(waiting) = self.waiting.get_mut(&ticket)
             && waiting.sent.is_some_and(|sent| sent.term == term && !sent.again)
@@ -213,7 +214,8 @@ impl Commands {
         }
     }
 
-    /// An entry of a term is applied: what only earlier leaders had is lost.
+    /// Requeues the commands sent to earlier leaders: once an entry of this term is applied, they
+    /// are lost.
     pub(super) fn begin_term(&mut self, term: Term) {
         for (ticket, waiting) in &mut self.waiting {
             if waiting.sent.is_some_and(|sent| sent.term < term) {
@@ -223,12 +225,12 @@ impl Commands {
         }
     }
 
-    /// A command of this ticket is applied.
+    /// Takes the waiter of an applied command.
     pub(super) fn take(&mut self, ticket: u64) -> Option<Waiting> {
         self.waiting.remove(&ticket)
     }
 
-    /// Those that are not waited for any longer.
+    /// Takes the commands that have timed out.
     pub(super) fn late(&mut self, now: u64) -> Vec<(Waiting, StoreError)> {
         let late = self.waiting.extract_if(.., |_, waiting| waiting.until <= now);
         let error = |waiting: &Waiting| match waiting.sent {
@@ -248,23 +250,23 @@ impl Commands {
         late
     }
 
-    /// Those that a state may have in it which this member was sent: nobody can tell.
+    /// Takes the sent commands after a snapshot was installed. Their outcome is unknown.
     pub(super) fn passed_over(&mut self) -> Vec<Waiting> {
         let sent = self.waiting.extract_if(.., |_, waiting| waiting.sent.is_some());
         sent.map(|(_, waiting)| waiting).collect()
     }
 
-    /// All of them: the member has stopped.
+    /// Takes all commands, because the member has stopped.
     pub(super) fn drain(&mut self) -> impl Iterator<Item = Waiting> {
         self.unsent.clear();
         mem::take(&mut self.waiting).into_values()
     }
 }
 
-/// Where an answer goes.
+/// The reply channel of a request.
 pub(crate) type Asker<T> = oneshot::Sender<Result<T, StoreError>>;
 
-/// A question that has come to the leader, from another member or from itself.
+/// A request that the leader has received, from another member or from itself.
 #[derive(Debug)]
 pub(super) struct Request {
     pub(super) from: MemberId,
@@ -272,7 +274,7 @@ pub(super) struct Request {
     pub(super) question: Question,
 }
 
-/// Who waits for a linearizable read.
+/// A waiter of a linearizable read.
 #[derive(Debug)]
 pub(super) enum Reader {
     Caller(Asker<()>),
@@ -281,7 +283,7 @@ pub(super) enum Reader {
 }
 
 impl Reader {
-    /// A request is asked again by its member.
+    /// A `Request` needs no error: its member retries it.
     fn fail(self, why: &StoreError) {
         if let Self::Caller(asker) = self {
             let _ = asker.send(Err(why.clone()));
@@ -289,18 +291,17 @@ impl Reader {
     }
 }
 
-/// Who waits, and until when.
+/// Waiters with their deadlines.
 type Waiters = Vec<(u64, Reader)>;
 
-/// Those who wait until this member shows all that anybody was told before. Who comes while a
-/// leader is asked waits for the next answer, together with others.
+/// The pending linearizable reads. Reads that arrive during a ReadIndex request share the next one.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
     next: Waiters,
-    /// Those who are asked for, by which number, and since when.
+    /// The ReadIndex request in flight: its context, its time and its waiters.
     asked: Option<(u64, u64, Waiters)>,
     contexts: u64,
-    /// Those who wait for an index to be applied.
+    /// The waiters whose read index is not applied yet.
     applying: Vec<(u64, Waiters)>,
 }
 
@@ -314,7 +315,7 @@ impl Reads {
         self.next.push((now + PATIENCE, reader));
     }
 
-    /// What the leader is to be asked now.
+    /// The context of the ReadIndex request to send now, if any.
     pub(super) fn question(&mut self, now: u64) -> Option<u64> {
         match &mut self.asked {
             Some((context, since, _)) if *since + ASK_AGAIN <= now => {
@@ -337,13 +338,13 @@ impl Reads {
         }
     }
 
-    /// Those who can read what they want once everything up to an index is announced.
+    /// Takes the waiters whose read index is at most `index`.
     pub(super) fn applied(&mut self, index: u64) -> Vec<Reader> {
         let applied = self.applying.extract_if(.., |(wanted, _)| *wanted <= index);
         applied.flat_map(|(_, askers)| askers).map(|(_, asker)| asker).collect()
     }
 
-    /// Nothing is applied for a while.
+    /// Fails the waiters of an index, because applying has stalled.
     pub(super) fn give_up_applying(&mut self, why: &StoreError) {
         for (_, reader) in self.applying.drain(..).flat_map(|(_, askers)| askers) {
             reader.fail(why);
@@ -361,29 +362,28 @@ impl Reads {
     }
 }
 
-/// What only the leader can tell, or see to.
+/// A request that only the leader can handle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Question {
-    /// How long a lease lives on, after it was renewed if that is wanted.
+    /// A lease's remaining TTL, after renewing it if `renew` is set.
     Lease { id: LeaseId, renew: bool },
-    /// Another member is to lead.
+    /// Transfers leadership to this member.
     MoveLeader(MemberId),
-    /// A member is to belong to the group in this way, or not any more.
+    /// Adds or changes a member, or removes it with `None`.
     Member(MemberId, Option<Member>),
-    /// How the group stands, and what the loss of each of these sets of members would cost.
+    /// The group's status, and the effect of losing each of these sets of members.
     ClusterStatus(Vec<Vec<MemberId>>),
 }
 
-/// What it says.
+/// The leader's response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Told {
-    /// Milliseconds that the lease lives on, and the seconds that it was granted.
+    /// The lease's remaining milliseconds, and its granted TTL in seconds.
     Lease(Option<(u64, i64)>),
-    /// How the group stands.
     ClusterStatus(ClusterStatus),
-    /// It is so.
+    /// The request succeeded.
     Done,
-    /// It cannot be.
+    /// The request was refused, for this reason.
     Refused(String),
 }
 
@@ -392,11 +392,11 @@ struct Asked {
     question: Question,
     asker: Asker<Told>,
     until: u64,
-    /// When the leader was asked last.
+    /// When the request was last sent.
     at: Option<u64>,
 }
 
-/// Questions for the leader, by ticket.
+/// The pending requests to the leader, by ticket.
 #[derive(Debug, Default)]
 pub(super) struct Questions {
     waiting: BTreeMap<u64, Asked>,
@@ -420,7 +420,7 @@ impl Questions {
         !self.waiting.is_empty()
     }
 
-    /// What the leader is to be asked now.
+    /// The requests to send or resend now.
     pub(super) fn due(&mut self, now: u64) -> Vec<(u64, Question)> {
         let is_due = |asked: &Asked| asked.at.is_none_or(|at| at + ASK_AGAIN <= now);
         let due = self.waiting.iter_mut().filter(|(_, asked)| is_due(asked));
@@ -437,7 +437,8 @@ impl Questions {
         }
     }
 
-    /// Passes the answers on, once the group's status shows what they speak of.
+    /// Delivers the responses. Call it after publishing the group's status, which must reflect
+    /// them.
     pub(super) fn pass_on(&mut self) {
         for (asker, told) in self.answered.drain(..) {
             let _ = asker.send(Ok(told));
@@ -458,8 +459,7 @@ mod tests {
     const FIRST: Term = Term(1);
     const NEXT: Term = Term(2);
 
-    /// Commands of member 7 whose tickets begin with 100, of which the leader of the first term was
-    /// sent one.
+    /// Member 7's commands with tickets from 100 on, one of which was sent to the leader of term 1.
     fn sent() -> Commands {
         let mut commands = Commands::new(7, 100);
         let command = Command::LeaseRevoke { id: LeaseId(1) };

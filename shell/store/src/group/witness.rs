@@ -26,11 +26,11 @@ use crate::log::{Log, segment_name};
 use crate::record::{FileHeader, Magic};
 use crate::recovery::{LogEnd, Records, clean, io_error, refuse_newer, survey};
 
-/// Room for some ten thousand changes.
+/// The segment size: enough for about ten thousand changes.
 const SEGMENT: u64 = 1 << 20;
-/// So many frames are taken at once: one sync of the disk serves them all.
+/// The maximum number of frames per batch, which share one disk sync.
 const TOGETHER: usize = 256;
-/// Frames that wait; more are lost, as on a network.
+/// The queue's capacity. Further frames are dropped, as on a network.
 const WAITING: usize = 4096;
 
 /// A witness and its disk.
@@ -39,7 +39,7 @@ pub struct WitnessStore {
     witness: Witness,
     identity: Identity,
     log: Log,
-    /// What the disk has.
+    /// The persisted state.
     durable: WitnessState,
 }
 
@@ -107,7 +107,7 @@ impl WitnessStore {
     ) -> io::Result<Vec<(MemberId, Bytes)>> {
         let messages = frames.into_iter().filter_map(|(from, frame)| match Frame::decode(frame) {
             Some(Frame::Raft(message)) if message.from == from => Some(message),
-            // Only who has data can do anything else for others.
+            // Only data members handle the other frames.
             _ => None,
         });
         let answers = messages.filter_map(|message| self.witness.step(now, &message));
@@ -162,7 +162,7 @@ impl WitnessStore {
                         }
                     }
                     Err(error) => {
-                        // Who does not want to know is leaving.
+                        // The receiver is gone only during shutdown.
                         let _ = tell.send(error);
                         return;
                     }
@@ -205,7 +205,7 @@ mod tests {
     use crate::sim::SimDisk;
 
     const OWN: Identity = Identity { cluster: 7, member: 3 };
-    /// After this nobody is bound to a leader of before.
+    /// A time at which every earlier leader lease has expired.
     const LATER: u64 = 1000;
 
     fn open(disk: &SimDisk) -> WitnessStore {
@@ -216,7 +216,7 @@ mod tests {
         Position { term: Term(term), index }
     }
 
-    /// What the witness answers a member that says this in a term.
+    /// The witness's response to a member's message in a term.
     fn answer(witness: &mut WitnessStore, from: MemberId, term: u64, body: Body) -> Option<Body> {
         let message = Message { from, to: OWN.member, term: Term(term), body };
         let frame = Frame::Raft(message).encode();
@@ -251,7 +251,7 @@ mod tests {
     fn witness_with_a_full_disk_neither_votes_nor_acknowledges() {
         let disk = SimDisk::default();
         let mut witness = open(&disk);
-        // The room that the log has made before is used up.
+        // Fill the space that the log has preallocated.
         let mut index = 0;
         disk.set_capacity(disk.used());
         let mut advance = |witness: &mut WitnessStore| {

@@ -16,7 +16,7 @@ pub struct Etcd {
     _dir: TempDir,
 }
 
-/// How one member is started, and its process while it runs.
+/// One member's command line, and its process while it runs.
 struct Member {
     command: Command,
     endpoint: String,
@@ -29,7 +29,7 @@ impl Etcd {
         Self::of(1).await
     }
 
-    /// Starts one of so many members and waits until all answer.
+    /// Starts a cluster of `count` members and waits until all answer.
     pub async fn of(count: usize) -> Self {
         let dir = tempfile::tempdir_in("/var/tmp").unwrap();
         let urls: Vec<(String, String)> = (0..count).map(|_| (free(), free())).collect();
@@ -54,12 +54,12 @@ impl Etcd {
         etcd
     }
 
-    /// Where its members are.
+    /// The client URLs of all members.
     pub fn endpoints(&self) -> Vec<String> {
         self.members.iter().map(|member| member.endpoint.clone()).collect()
     }
 
-    /// Where its first member is.
+    /// The client URL of the first member.
     pub fn endpoint(&self) -> &str {
         &self.members[0].endpoint
     }
@@ -105,8 +105,8 @@ impl Drop for Etcd {
     }
 }
 
-/// A URL that nobody listens at, nor will: not one of the ports that the kernel gives to whoever
-/// asks for any, and of this process's own share of the others.
+/// A URL with a free port: outside the ephemeral range, and in this process's own share of the
+/// rest.
 pub fn free() -> String {
     static TAKEN: AtomicU16 = AtomicU16::new(0);
     let share = u16::try_from(std::process::id() % 1200).unwrap() * 10;

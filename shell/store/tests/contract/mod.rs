@@ -29,10 +29,10 @@ use etcd::Etcd;
 use oracle::Oracle;
 use script::*;
 
-/// How long a watch may take to bring what has happened.
+/// The timeout for a watch to deliver an event.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What a script runs on.
+/// The implementation that a script runs against.
 enum Subject {
     Store(Store),
     Etcd(Oracle),
@@ -84,7 +84,7 @@ fn embedded() -> Store {
     Store::open(disk, clock, StoreConfig::default()).unwrap()
 }
 
-/// Where a store of its own is served as etcd, while the sender lives.
+/// Serves a new store through the etcd API, until the sender is dropped.
 async fn server() -> (String, watch::Sender<bool>) {
     let server = EtcdServer::new(embedded(), EtcdConfig::default()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -104,7 +104,7 @@ async fn external(endpoint: &str) -> Store {
     Store::connect(external, StoreConfig::default()).await.unwrap()
 }
 
-/// Runs every script on a store of its own, and on what serves it as long as it lives.
+/// Runs every script against a new subject, keeping its server alive meanwhile.
 async fn judge<Server>(name: &str, new: impl AsyncFn() -> (Subject, Server)) {
     let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/contract/golden");
     let mut scripts: Vec<_> = fs::read_dir(&dir).unwrap().map(|e| e.unwrap().path()).collect();
@@ -131,7 +131,7 @@ async fn play(subject: &mut Subject, text: &str) -> String {
     for line in text.lines() {
         if let Some(command) = line.strip_prefix("> ") {
             let answer = subject.run(command).await;
-            // What comes after is which revision it was, which etcd does not say.
+            // Cut off the revision, which etcd's message does not include.
             let answer = answer.unwrap_or_else(|why| {
                 format!("refused: {}\n", why.split(" (").next().unwrap_or_default())
             });
@@ -170,7 +170,7 @@ impl Subject {
         Ok(show_txn(&response))
     }
 
-    /// A store reads its keyspace, as the API server does; by transaction it must find the same.
+    /// Reads the keyspace directly, as the API server does, and checks that a transaction agrees.
     async fn get(&mut self, words: &mut Words<'_>) -> Result<String, String> {
         let Op::Range(query) = op(words) else { panic!("not a read") };
         assert_eq!(words.next(), None, "words left over");
@@ -190,8 +190,8 @@ impl Subject {
         Ok(show_found(&found))
     }
 
-    /// `watch RANGE after=N until=M [alone]`: what changed after N, up to the change at M; `alone`
-    /// leaves out what was before.
+    /// `watch RANGE after=N until=M [alone]`: the changes after N up to M. `alone` omits the
+    /// previous values.
     async fn watch(&mut self, line: &str) -> Result<String, String> {
         let option = |name: &str| {
             let word = line.split_whitespace().find_map(|word| word.strip_prefix(name)).unwrap();

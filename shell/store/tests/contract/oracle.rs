@@ -108,7 +108,7 @@ impl Oracle {
     }
 }
 
-/// A refusal as our own errors put it.
+/// etcd's error message without its prefixes.
 fn text(status: Status) -> String {
     status.message().trim_start_matches("etcdserver: ").trim_start_matches("mvcc: ").to_owned()
 }

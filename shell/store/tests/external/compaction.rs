@@ -16,7 +16,7 @@ async fn compacting(endpoints: Vec<String>) -> Store {
     Store::connect(external, StoreConfig::default()).await.unwrap()
 }
 
-/// What etcd itself says of a revision; 0 is now.
+/// Reads from etcd directly at a revision; 0 is the current one.
 async fn ask(etcd: &Etcd, member: usize, revision: Revision) -> Result<i64, String> {
     let mut kv = KvClient::connect(etcd.endpoints()[member].clone()).await.unwrap();
     let revision = i64::try_from(revision.0).unwrap();
@@ -25,7 +25,7 @@ async fn ask(etcd: &Etcd, member: usize, revision: Revision) -> Result<i64, Stri
     Ok(answer.into_inner().header.unwrap().revision)
 }
 
-/// Turns as they come: at which revision of the key, and to where etcd is compacted.
+/// Watches the compaction rounds: the key's revision, and the compacted revision.
 struct Turns(knarr_store::Watch);
 
 impl Turns {
@@ -63,25 +63,25 @@ async fn servers_compact_once_per_interval() {
             etcd.kill(2);
         }
     }
-    // Whoever takes a turn has waited since the one before.
+    // Rounds are at least one interval apart.
     assert!(start.elapsed() >= EVERY * 4, "{:?} for six turns", start.elapsed());
-    // The first turns compact to nothing, or to what was before all writes.
+    // The first rounds compact nothing, or only revisions before the writes.
     assert!(last > first, "{last:?}");
     compacted(&etcd, last).await;
-    // A watch that was there has seen it all.
+    // An existing watch has missed nothing.
     let mut told = Vec::new();
     while told.last() < written.last() {
         told.extend(seen.next().await.unwrap().events.into_iter().map(|event| event.revision));
     }
     assert!(told.is_sorted() && written.iter().all(|at| told.contains(at)), "{told:?} {written:?}");
-    // Who comes after it can neither watch nor read from before.
+    // A new server can neither watch nor read compacted revisions.
     let late = compacting(etcd.endpoints()).await;
     assert!(matches!(late.watch(KeyRange::single("a"), first).next().await,
         Err(WatchError::Compacted(gone)) if gone.oldest > first));
     let old = Query { at: first, ..Query::one("a") };
     let answer = late.read(|keyspace, _| keyspace.query(&old));
     assert!(matches!(answer, Err(ReadError::Compacted(_))), "{answer:?}");
-    // A server that goes leaves its turns to the others.
+    // The other servers take over from one that stops.
     servers[0].close().await;
     for _ in 0..2 {
         let (_, upto) = turns.next().await;
@@ -91,7 +91,7 @@ async fn servers_compact_once_per_interval() {
     compacted(&etcd, last).await;
 }
 
-/// Whoever compacts: a server that has the past answers as etcd does, though it has held it.
+/// A mirror refuses compacted revisions as etcd does, even though it still has them.
 #[tokio::test(flavor = "multi_thread")]
 async fn mirror_honours_compaction_by_other_clients() {
     let etcd = Etcd::of(1).await;
@@ -121,7 +121,7 @@ async fn mirror_honours_compaction_by_other_clients() {
     assert!(matches!(gone, Err(WatchError::Compacted(gone)) if gone.oldest == newest), "{gone:?}");
 }
 
-/// Waits until etcd has done what was agreed on.
+/// Waits until etcd has compacted to a revision.
 async fn compacted(etcd: &Etcd, upto: Revision) {
     let gone = futures_util::stream::repeat(()).then(|()| ask(etcd, 0, upto.previous()));
     let gone = gone.skip_while(|answer| std::future::ready(answer.is_ok()));

@@ -60,8 +60,8 @@ async fn write_on_one_server_is_immediately_readable_on_another() {
     }
 }
 
-/// Writers at two servers, a watcher at each; the member that both hang on dies twice and comes
-/// back. Every acknowledged write is there, and the watchers saw each revision once and in order.
+/// Two servers each have a writer and a watcher, and the member that both use is killed twice.
+/// Every acknowledged write survives, and the watchers see each revision once and in order.
 #[tokio::test(flavor = "multi_thread")]
 async fn member_failure_under_load_loses_and_duplicates_nothing() {
     let mut etcd = Etcd::of(3).await;
@@ -78,7 +78,7 @@ async fn member_failure_under_load_loses_and_duplicates_nothing() {
         tokio::time::sleep(Duration::from_millis(500)).await;
         etcd.kill(member);
         let killed = Instant::now();
-        // A write that is answered is one that the watch has brought.
+        // An acknowledged write proves that the watch has recovered.
         stores[0].fresh().await.unwrap();
         stores[0].txn(put("after", "")).await.unwrap();
         println!("member {member} killed; written and shown after {:?}", killed.elapsed());
@@ -102,15 +102,15 @@ async fn member_failure_under_load_loses_and_duplicates_nothing() {
     println!("{} writes acknowledged, {} revisions", acknowledged.len(), last.0 - start.0);
 }
 
-/// Writes until told to stop; what was acknowledged.
+/// Writes until `stop` is set, and returns the acknowledged writes.
 async fn write(store: &Store, key: &str, stop: &AtomicBool) -> Vec<(Revision, String, String)> {
     let mut acknowledged = Vec::new();
     for n in 0.. {
         if stop.load(Ordering::Relaxed) {
             break;
         }
-        // As the API server does. It keeps writes from a member whose leader died unnoticed, which
-        // would lose them and say so only after 5 s.
+        // As the API server does. It avoids writing to a member whose leader died unnoticed, which
+        // would fail only after 5 s.
         store.fresh().await.unwrap();
         match store.txn(put(key, &n.to_string())).await {
             Ok(response) => acknowledged.push((response.revision, key.to_owned(), n.to_string())),
@@ -121,7 +121,7 @@ async fn write(store: &Store, key: &str, stop: &AtomicBool) -> Vec<(Revision, St
     acknowledged
 }
 
-/// Everything by revision, until "last" is written.
+/// Collects all changes by revision, until the key "last" is written.
 async fn follow(store: Store, after: Revision) -> BTreeMap<u64, (String, String)> {
     let mut watch = store.watch(KeyRange::prefix(Bytes::new()), after);
     let mut seen = BTreeMap::new();
@@ -145,7 +145,7 @@ async fn follow(store: Store, after: Revision) -> BTreeMap<u64, (String, String)
 async fn write_with_a_lost_response_is_not_retried() {
     let etcd = Etcd::of(1).await;
     let road = Road::to(etcd.endpoint()).await;
-    // The second way is open: a write that is sent again would get through.
+    // The second endpoint works, so a resent write would be applied twice.
     let cut = store(vec![road.endpoint.clone(), etcd.endpoint().to_owned()]).await;
     let judge = store(etcd.endpoints()).await;
     cut.txn(put("a", "1")).await.unwrap();
@@ -180,12 +180,11 @@ async fn client_fails_over_from_a_hanging_member() {
     hanging.txn(put("a", "2")).await.unwrap();
     println!("a hanging member is left after {:?}", start.elapsed());
     assert_eq!(get(&hanging, "a").unwrap().value, "2");
-    // One who comes now does not hang on it either.
+    // A new client fails over too.
     let late = store(vec![road.endpoint.clone(), etcd.endpoint().to_owned()]).await;
     assert_eq!(get(&late, "a").unwrap().value, "2");
 }
 
-/// All keys come in large answers; whoever is slow with them does not hang.
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_initial_load_is_not_treated_as_a_hang() {
     let etcd = Etcd::of(1).await;
@@ -245,7 +244,7 @@ async fn key_prefixes_isolate_stores_but_share_revisions() {
     assert!(get(&raw, "/other/a").is_some() && get(&raw, "/one/a").is_none());
 }
 
-/// At loading, by watch, and in answers: what others wrote is shown as we would have written it.
+/// Values of other writers are converted to our canonical form.
 #[tokio::test(flavor = "multi_thread")]
 async fn values_are_canonicalized_in_loads_watches_and_responses() {
     let etcd = Etcd::of(1).await;

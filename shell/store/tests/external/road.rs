@@ -9,13 +9,13 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// How the road is.
+/// The fault that the proxy injects.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     Open,
-    /// What is sent arrives; answers do not.
+    /// Requests arrive, but responses are dropped.
     LosesAnswers,
-    /// Answers take long if they are large.
+    /// Low bandwidth for responses.
     Narrow,
     /// Every answer takes longer than the first timeout.
     Slow,
@@ -70,7 +70,7 @@ impl Road {
     }
 }
 
-/// Carries both ways until the road is cut.
+/// Proxies a connection until it is cut.
 async fn carry(here: TcpStream, target: String, state: Arc<watch::Sender<State>>) {
     let there = TcpStream::connect(target).await.unwrap();
     let ((from, back), (answers, to)) = (here.into_split(), there.into_split());
@@ -83,7 +83,7 @@ async fn carry(here: TcpStream, target: String, state: Arc<watch::Sender<State>>
 }
 
 impl State {
-    /// How long a byte of an answer takes, if it arrives.
+    /// The delay per response byte; `None` if responses are dropped.
     fn takes(self) -> Option<Duration> {
         match self {
             Self::Open | Self::Slow | Self::Cut => Some(Duration::ZERO),

@@ -10,14 +10,14 @@ use tempfile::TempDir;
 
 use super::*;
 
-/// An etcd that speaks TLS only, to clients of its authority.
+/// An etcd that requires client certificates from its CA.
 struct Secured {
     dir: TempDir,
     endpoint: String,
     process: Child,
 }
 
-/// Everybody's certificates, all of a new authority.
+/// Issues all certificates from a new CA.
 fn certify(dir: &Path) {
     let authority = tempfile::tempdir_in("/var/tmp").unwrap();
     let authority = Authority::load_or_create(authority.path()).unwrap();
@@ -88,13 +88,13 @@ async fn rotated_client_certificates_are_reloaded() {
     let first = store.txn(put("a", "1")).await.unwrap().revision;
     let mut watch = store.watch(KeyRange::single("a"), first);
     etcd.stop();
-    // Nobody knows the old ones any more, nor do they know anybody.
+    // After this, old and new certificates do not trust each other.
     certify(etcd.dir.path());
     etcd.process = run(etcd.dir.path(), &etcd.endpoint);
     store.fresh().await.unwrap();
     let second = store.txn(put("a", "2")).await.unwrap().revision;
     assert_eq!(watch.next().await.unwrap().events[0].revision, second);
-    // What is not there, or of no use, is named.
+    // The error names a missing or invalid file.
     fs::write(etcd.file("client.crt"), "no certificate").unwrap();
     etcd.connect().await.unwrap_err();
     fs::remove_file(etcd.file("client.crt")).unwrap();

@@ -36,9 +36,9 @@ impl Seen {
 struct Run {
     world: World,
     clients: Clients,
-    /// What the operator waits for.
+    /// The operator's pending request.
     change: Option<(&'static str, Pending<()>)>,
-    /// Frames that come much later than they were sent.
+    /// Frames that are delivered with a long delay.
     late: Vec<(u64, u64, Bytes)>,
     /// The machines of this epoch, members or not.
     current: Vec<u64>,
@@ -74,7 +74,7 @@ pub fn run(seed: u64) -> (u64, Seen) {
     (hasher.finish(), seen)
 }
 
-/// Has a new group agree on the version that compares states; the state after that.
+/// Raises a new group to the version with corruption checks, and returns the resulting state.
 fn begin_checks(world: &mut World) -> Model {
     let entries = vec![(VERSION, Some(KNOWS_HASHES.to_string().into()))];
     let store = world.store(1);
@@ -160,7 +160,7 @@ impl Run {
                 node.busy_until = world.now + amount;
                 "pauses"
             }
-            // Reads by lease trust the clocks.
+            // Lease reads depend on clocks, so those jump only with ReadIndex.
             5 | 6 if world.reads == ReadMode::Index => {
                 node.clock.advance(amount);
                 node.clock.set_wall(world.rng.below(1 << 40));
@@ -182,7 +182,7 @@ impl Run {
         self.note(what, id);
     }
 
-    /// A member does not hear, is not heard, or both: by all others, or by some.
+    /// Partitions a member from some or all others, in one direction or both.
     fn partition(&mut self, id: u64) {
         let world = &mut self.world;
         let (ways, is_whole) = (world.rng.below(3) as usize, world.rng.one_in(2));
@@ -194,7 +194,7 @@ impl Run {
         }
     }
 
-    /// The operator changes the group, one thing at a time.
+    /// Makes a random membership change, one at a time.
     fn operate(&mut self) {
         if let Some((what, change)) = &mut self.change {
             let std::task::Poll::Ready(done) = poll(change.as_mut()) else { return };
@@ -222,7 +222,7 @@ impl Run {
             }
             _ => ("removals", id, None),
         };
-        // A witness never becomes something else under its id.
+        // A witness cannot change its role under the same id.
         if what != "new roles" || self.world.data().contains(&id) {
             self.begin(what, id, Box::pin(async move { store.change_member(id, member).await }));
         }
@@ -235,7 +235,7 @@ impl Run {
         self.change = poll(change.as_mut()).is_pending().then_some((what, change));
     }
 
-    /// Starts a new machine, with what a member of the epoch before had, if there is one.
+    /// Starts a new machine, reusing the data of a member of the previous epoch if there is one.
     fn build(&mut self, role: Role, asked: &Store) -> u64 {
         let (id, status) = (self.world.build(role), asked.group().unwrap().borrow().clone());
         let is_newest = status.epochs.len() == self.promotions;
@@ -249,8 +249,8 @@ impl Run {
         id
     }
 
-    /// A member loses sight of the others and is promoted or forced, while they run on. One history
-    /// ends, and another one begins with what that member has.
+    /// Isolates a member and promotes or forces it while the others keep running. This ends one
+    /// history and starts another from that member's state.
     fn promote(&mut self) {
         let id = self.world.pick(&self.world.data());
         self.mend(id);
@@ -279,7 +279,7 @@ impl Run {
             return self.force(id, newest);
         }
         assert_eq!(self.world.wait(store.promote()).unwrap(), shared);
-        // What waited there for a leader is carried out.
+        // Let the commands that waited for a leader complete.
         self.world.settle(ELECTION);
         assert_eq!(store.read(|keyspace, _| promoted_after(keyspace)), Some(shared));
         assert!(store.read(|keyspace, _| keyspace.compacted()) > newest, "revisions come again");
@@ -303,7 +303,7 @@ impl Run {
         self.clients.pass(self.world.now);
     }
 
-    /// A machine runs, and has no fault.
+    /// Clears a machine's faults and starts it.
     fn mend(&mut self, id: u64) {
         let is_full = self.world.running(id).is_some_and(|store| store.weights().disk_full);
         let node = self.world.node(id);
@@ -314,8 +314,8 @@ impl Run {
         self.world.start(id);
     }
 
-    /// Everything is mended, and all lose their power once: the group writes, and all members have
-    /// the same state, which is the one that the history comes to.
+    /// Heals all faults and restarts every member. The group must accept writes, and all members
+    /// must reach the history's final state.
     fn end(&mut self) {
         self.world.cut.clear();
         self.current.clone().into_iter().for_each(|id| self.mend(id));

@@ -26,9 +26,9 @@ enum Client {
 /// A lease of one second that is granted once, and then renewed.
 #[derive(Default)]
 struct Held {
-    /// Its holder was told that it lives until then.
+    /// The expiry time that its holder was promised.
     promised: u64,
-    /// When a member first ended it.
+    /// When a member first revoked it.
     ended: Option<u64>,
     /// The first entry after which a member had it.
     since: Option<u64>,
@@ -40,12 +40,12 @@ pub struct Clients {
     pub calls: Vec<Call>,
     told: Vec<Told>,
     clients: [Option<Client>; CLIENTS],
-    /// Each with its place in `told`.
+    /// Each watch with its index in `told`.
     watchers: Vec<(Watch, usize)>,
-    /// When each lease that was asked for may end.
+    /// The earliest expiry time of each requested lease.
     expiries: Vec<(u64, LeaseId)>,
     held: BTreeMap<LeaseId, Held>,
-    /// Grants and renewals of these: since when, and whether the lease lives.
+    /// Pending grants and renewals: the lease, the request time, and whether the lease is alive.
     renewals: Vec<(LeaseId, u64, Pending<bool>)>,
     pub seen: Seen,
 }
@@ -102,7 +102,7 @@ impl Clients {
         if self.clients[at].is_some() {
             return self.look(at);
         }
-        // Too many commands of which nobody hears again are too many ways for the checker.
+        // Many commands with an unknown outcome would make the checker's search too large.
         if store.group().unwrap().borrow().leader.is_none() && !world.rng.one_in(8) {
             return;
         }
@@ -116,7 +116,8 @@ impl Clients {
             });
             Client::Reads(self.tick(), query, reading)
         } else {
-            // Each lease may have ended at any time after its own: few of them are enough.
+            // Keep leases rare: each may expire at any point after its TTL, which widens the
+            // search.
             let mut command = traffic::command(rng, revision, store.now());
             while matches!(command, Command::LeaseGrant { .. }) && !rng.one_in(4) {
                 command = traffic::command(rng, revision, store.now());
@@ -157,7 +158,7 @@ impl Clients {
                 self.seen.count("writes of unknown outcome");
                 return;
             }
-            // All others say that nothing happened.
+            // Every other error means that the command had no effect.
             Err(_) => {
                 self.calls[call].until = 0;
                 return;
@@ -228,7 +229,7 @@ impl Clients {
                 let Told { range, upto, .. } = &self.told[self.watchers[at].1];
                 self.watchers[at].0 = store.watch(range.clone(), *upto);
             }
-            // The member was sent a state, or what it watched was compacted.
+            // The member installed a snapshot, or the watched revisions were compacted.
             Err(WatchError::Compacted(_)) => drop(self.watchers.swap_remove(at)),
             Err(error) => panic!("{error}"),
         }
@@ -244,7 +245,7 @@ impl Clients {
         Ok(())
     }
 
-    /// Takes the answers that are there, and checks all that was told. The newest revision of it.
+    /// Collects the available responses, checks the history, and returns its latest revision.
     pub fn check(&mut self) -> Revision {
         (0..CLIENTS).for_each(|at| self.look(at));
         (0..self.watchers.len()).for_each(|at| _ = self.drain(at));
@@ -263,7 +264,7 @@ impl Clients {
     }
 }
 
-/// What a watch has now.
+/// A watch's next batch, without waiting.
 pub fn next(watch: &mut Watch) -> Result<Option<EventBatch>, WatchError> {
     let Poll::Ready(news) = poll(pin!(watch.try_next())) else { panic!("no history is on disk") };
     news

@@ -28,7 +28,7 @@ pub struct Machine {
     pub force: bool,
     /// `--follower`.
     pub is_follower: bool,
-    /// It cannot reach the others, nor they it.
+    /// Whether it is partitioned from all other machines.
     pub is_isolated: bool,
     /// The data that was set aside, and where the newer epoch may be.
     pub superseded: Option<(SimDisk, Vec<String>)>,
@@ -41,12 +41,12 @@ pub struct Process {
     pump: Pump,
     wire: Wire,
     book: AddressBook<String>,
-    /// The URLs of the others that it was given at its start.
+    /// The peer URLs that it was configured with.
     told: BTreeMap<u64, Vec<String>>,
     /// The machine that its connection to each member leads to.
     routes: BTreeMap<u64, usize>,
     publishing: Option<Pending<()>>,
-    /// The URL of a caller that it does not know, and that says that it is superseded.
+    /// The URL of an unknown peer that reported this member as superseded.
     superseded_by: Option<String>,
 }
 
@@ -58,7 +58,7 @@ pub struct Fleet {
     pub clock: Arc<SimClock>,
 }
 
-/// Who a starting member is, whom it begins a group with, and the URLs of the others.
+/// A starting member's identity, its initial members, and their URLs.
 type Admission = (Identity, Members, BTreeMap<u64, Vec<String>>);
 
 impl Process {
@@ -70,7 +70,7 @@ impl Process {
         let known = self.server.members_and_former().into_iter();
         let known = known.filter(|member| !member.peer_ur_ls.is_empty());
         let recorded: BTreeMap<_, _> = known.map(|it| (it.id, it.peer_ur_ls)).collect();
-        // A new member has only what it was told until it has caught up.
+        // Until it has caught up, a new member has only the configured URLs.
         self.told.clone().into_iter().chain(recorded).collect()
     }
 
@@ -173,7 +173,7 @@ impl Fleet {
         Some(start)
     }
 
-    /// Whether a force is refused.
+    /// Whether a forced start would be refused because of rivals.
     fn has_rivals(&self, at: usize) -> bool {
         let preview = match preview_force(&shared(&self.machines[at].disk), &config(0)) {
             Ok(Some(preview)) => preview,
@@ -185,14 +185,15 @@ impl Fleet {
         rivals.flat_map(|rival| rival.peer_urls).any(|url| self.dial(at, &url).is_some())
     }
 
-    /// Asks members at these URLs to take a machine in, and keeps what its old data shares.
+    /// Asks the members at these URLs to admit a machine, and reuses the shared part of its old
+    /// data.
     fn admit(&mut self, at: usize, urls: &[String]) -> Option<Admission> {
         let (id, machine) = (self.rng.draw(), &self.machines[at]);
         let named = Named { name: format!("n{at}"), peer_urls: vec![machine.url.clone()] };
         let member = Member { priority: u8::from(!machine.is_follower), ..JOINER };
         let joiner = Joiner { id, has_joined: false, member, named, site: String::new() };
         urls.iter().find_map(|url| {
-            // One without a leader refuses too, but takes ten seconds for it.
+            // Skip a member without a leader, which would take ten seconds to refuse.
             let asked =
                 self.dial(at, url).filter(|at| self.process(*at).status().leader.is_some())?;
             let server = self.process(asked).server.clone();
@@ -241,7 +242,7 @@ impl Fleet {
         machine.process.insert(process).publish();
     }
 
-    /// Makes the connections that can be made now.
+    /// Establishes all possible connections.
     fn connect(&mut self) {
         let known: BTreeMap<usize, _> =
             self.running().map(|(at, it)| (at, it.recorded())).collect();
@@ -285,7 +286,7 @@ impl Fleet {
         }
     }
 
-    /// Lets a process do what it can. Whether there was anything.
+    /// Steps a process. Returns whether it did any work.
     fn pump(&mut self, at: usize) -> bool {
         let Some(process) = &mut self.machines[at].process else { return false };
         let did = process.pump.step() | process.pump.work();
@@ -313,7 +314,7 @@ impl Fleet {
         did
     }
 
-    /// A member that has heard of a newer epoch ends, and sets its data aside.
+    /// Stops the members that a newer epoch has superseded, and sets their data aside.
     fn end_superseded(&mut self) {
         for machine in &mut self.machines {
             if let Some(process) = machine
@@ -331,7 +332,7 @@ impl Fleet {
         }
     }
 
-    /// Lets so many milliseconds pass.
+    /// Runs the simulation for `millis` milliseconds.
     pub fn settle(&mut self, millis: u64) {
         for _ in 0..millis.div_ceil(20) {
             self.clock.advance(20);
@@ -350,7 +351,7 @@ impl Fleet {
         self.wait_for(20 * ELECTION, asked)
     }
 
-    /// The same for so many milliseconds, after which the call is cancelled.
+    /// The same with a timeout, after which the call is cancelled.
     pub fn wait_for<T>(&mut self, millis: u64, asked: impl Future<Output = T>) -> Option<T> {
         let mut asked = pin!(asked);
         for _ in 0..millis / 20 {

@@ -23,7 +23,7 @@ use std::panic::catch_unwind;
 use crate::linearizable::{check, naive, traffic};
 use chaos::{Seen, run};
 
-/// So many kinds of things are counted in [`Seen`].
+/// The number of event kinds that [`Seen`] counts.
 const KINDS: usize = 26;
 const OPERATOR_KINDS: usize = 16;
 const ROTATION_KINDS: usize = 10;
@@ -32,7 +32,7 @@ fn from_env(name: &str) -> Option<u64> {
     Some(std::env::var(name).ok()?.parse().expect("a number"))
 }
 
-/// Whether one seed is shown to a person.
+/// Whether a single seed is being replayed.
 fn is_replay() -> bool {
     from_env("KNARR_SIM_FROM").is_some() && from_env("KNARR_SIM_TO").is_none()
 }

@@ -31,12 +31,12 @@ const MACHINES: usize = 4;
 pub const START: u64 = 1_800_000_000_000;
 const DAY: u64 = 86_400_000;
 
-/// A cluster id and an epoch of it.
+/// A cluster id and one of its epochs.
 type Epoch = (u64, u64);
 
 struct Run {
     fleet: Fleet,
-    /// The cluster that the operator looks after: a restore begins another.
+    /// The operator's current cluster. A restore starts a new one.
     cluster: u64,
     /// The keys that each epoch must have.
     acknowledged: BTreeMap<Epoch, Vec<Bytes>>,
@@ -159,7 +159,7 @@ impl Run {
         }
     }
 
-    /// The members of the operator's cluster that run.
+    /// The running members of the operator's cluster.
     fn members(&self) -> impl Iterator<Item = (usize, &Process)> {
         self.fleet.running().filter(|(_, it)| it.store.identity().cluster == self.cluster)
     }
@@ -192,7 +192,7 @@ impl Run {
         }
     }
 
-    /// The others are lost, or only look so, or the operator has not looked.
+    /// The other members crash, are partitioned, or keep running.
     fn lose_others(&mut self, at: usize) {
         match self.fleet.rng.below(5) {
             0 => {}
@@ -247,7 +247,7 @@ impl Run {
         }
     }
 
-    /// The epoch that a machine has begun must keep what that had.
+    /// Records that a machine's new epoch must keep these keys.
     fn inherit(&mut self, at: usize, had: &[KeyValue]) {
         let Some(process) = &self.fleet.machines[at].process else { return };
         let keys = self.acknowledged.entry(epoch(process)).or_default();
@@ -304,7 +304,8 @@ impl Run {
         if is_newer || is_member(&group.server, identity) {
             return;
         }
-        // Its removal may not be committed yet. In another cluster, its id means somebody else.
+        // Its removal may not be committed yet. In another cluster, its id means a different
+        // member.
         let is_out = identity.cluster != self.cluster
             || matches!(
                 self.fleet.try_wait(store.change_member(identity.member, None)),
@@ -341,7 +342,7 @@ impl Run {
         }
     }
 
-    /// Everything is mended and started, with the addresses of all.
+    /// Heals all faults and starts every machine, with the addresses of all members.
     fn end(&mut self) {
         self.fleet.machines.iter_mut().for_each(|it| it.is_isolated = false);
         self.fleet.names_addresses = true;

@@ -41,7 +41,7 @@ fn forced() -> Fleet {
     fleet
 }
 
-/// Starts machines, which are superseded, and again to rejoin.
+/// Starts machines twice: first they find that they are superseded, and then they rejoin.
 fn bring_back(fleet: &mut Fleet, machines: &[usize]) {
     for expected in [Start::Resume, Start::Rejoin] {
         machines.iter().for_each(|at| assert_eq!(fleet.start(*at, None), Some(expected)));
@@ -68,7 +68,7 @@ fn force_flag_left_enabled_loses_no_writes() {
     fleet.start(0, None);
     write(&mut fleet, 2, "z");
     assert_eq!(keys(&fleet, 2), ["after", "before", "while it was away", "z"]);
-    // After a start without it, it counts again.
+    // The flag takes effect again after a start without it.
     fleet.crash(0);
     for (force, expected) in [(false, Start::Resume), (true, Start::Force)] {
         fleet.crash(2);
@@ -170,7 +170,7 @@ fn corrupt(disk: &SimDisk, from: &[u8], to: &[u8]) {
     assert!(found);
 }
 
-/// A group of so many voters, of which the first has a key that the others have not.
+/// A group of `voters` members, in which the first has a key that the others lack.
 fn diverged(voters: usize) -> Fleet {
     let mut fleet = Fleet::new(0, voters, voters);
     write(&mut fleet, 0, "precious");
@@ -191,7 +191,7 @@ fn corrupt_member_stops_serving_but_still_votes() {
     let store = fleet.process(0).store.clone();
     assert!(matches!(fleet.wait(store.fresh()), Err(StoreError::Corrupt)));
     assert!(matches!(fleet.wait(store.command(put("k"))), Err(StoreError::Corrupt)));
-    // It does not keep the lead, whatever its priority.
+    // It gives up leadership despite its priority.
     let (own, healthy) = (id(&fleet, 0), fleet.process(1).store.clone());
     let preferred = Member { role: Role::Voter, priority: 9 };
     fleet.wait(healthy.change_member(own, Some(preferred))).unwrap();

@@ -151,7 +151,6 @@ impl Run {
         (0..SERVERS).filter(is_up).collect()
     }
 
-    /// Whether the status that a server reports has absent members.
     fn has_absent_members(&mut self, at: usize) -> bool {
         let store = self.fleet.process(at).store.clone();
         let standing =

@@ -18,24 +18,24 @@ use super::clients::next;
 use super::traffic;
 use super::world::{ELECTION, JOINER, World, config, poll};
 
-/// The follower, in groups that have one.
+/// The id of the learner, in groups that have one.
 const FAR: u64 = 4;
 
-/// A group that has a leader, and has written.
+/// A group with a leader and one committed write.
 fn group(seed: u64, roles: &[Role]) -> World {
     let mut world = World::new(seed, roles, ReadMode::Index);
     world.write(1).unwrap();
     world
 }
 
-/// Three voters, with who leads and one who does not.
+/// Three voters. Returns the leader and one follower.
 fn three() -> (World, u64, u64) {
     let world = group(0, &[Voter; 3]);
     let leader = world.leader();
     (world, leader, leader % 3 + 1)
 }
 
-/// The follower has lost sight of the others, which have written on.
+/// A group whose learner is partitioned while the others keep writing.
 fn apart(seed: u64) -> World {
     let mut world = group(seed, &[Voter, Voter, Voter, Learner]);
     for id in world.ids() {
@@ -49,13 +49,14 @@ fn apart(seed: u64) -> World {
     world
 }
 
-/// The follower goes on alone, and meets the others again. Whether one of these kept what both had.
+/// Promotes the learner and heals the partition. Returns whether an old member reused the shared
+/// data.
 fn part(seed: u64) -> bool {
     let mut world = apart(seed);
     let far = world.store(FAR);
     let (last, shared) = far.read(|keyspace, at| (at, keyspace.index()));
     assert_eq!(world.wait(far.promote()).unwrap(), last);
-    // Whoever said that the others are off was wrong: until they meet there are two.
+    // The others still run, so there are two clusters until the partition heals.
     world.write(FAR).unwrap();
     world.write(1).unwrap();
     world.cut.clear();
@@ -158,7 +159,7 @@ fn deposed_leader_renews_no_lease() {
     let (mut world, leader, other) = three();
     let old = world.store(leader);
     let (lease, _) = world.wait(old.lease_grant(LeaseId(0), 1)).unwrap();
-    // Its machine is suspended, while the others end the lease.
+    // The leader's machine is suspended while the others revoke the lease.
     world.isolate(leader);
     world.node(leader).drift = 100;
     world.settle(2000);
@@ -167,7 +168,7 @@ fn deposed_leader_renews_no_lease() {
     assert!(matches!(world.wait(old.lease_keep_alive(lease)), Err(StoreError::NoLeader)));
 }
 
-/// `etcdctl member remove`, of the leader and of another one, asked of either.
+/// `etcdctl member remove` of the leader and of a follower, sent to either.
 #[test]
 fn any_member_can_remove_any_member() {
     for (removed, asked) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
@@ -223,7 +224,7 @@ fn lease_read_needs_no_quorum_round_trip() {
     }
 }
 
-/// Notes how often a disk was synced when a caller is woken.
+/// Records a disk's sync count at the moment when a caller is woken.
 struct SyncsAtWake(SimDisk, OnceLock<u64>);
 
 impl Wake for SyncsAtWake {
@@ -246,12 +247,12 @@ fn write_waits_only_for_its_own_sync() {
         world.pump(id);
         while world.deliver() {}
     }
-    // The follower's answer and the next write are taken in one turn.
+    // The follower's response and the next write are handled in one turn.
     assert!(poll(pin!(store.command(traffic::marker()))).is_pending());
     world.pump(leader);
     assert!(matches!(poll(first), Poll::Ready(Ok(_))));
     assert_eq!(woken.1.get(), Some(&(before[0] + 1)));
-    // That the two are committed costs a follower no sync.
+    // Advancing the commit index costs a follower no sync.
     for id in [other, leader, other] {
         while world.deliver() {}
         world.pump(id);

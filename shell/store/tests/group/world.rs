@@ -30,7 +30,7 @@ pub const JOINER: Member = Member { role: Role::Learner, priority: 1 };
 /// A call under way.
 pub type Pending<T> = Pin<Box<dyn Future<Output = Result<T, StoreError>>>>;
 
-/// What is on its way, with whom it is from and for.
+/// The frames in transit, with sender and recipient.
 pub type Wire = Arc<Mutex<Vec<(u64, u64, Bytes)>>>;
 
 #[derive(Debug)]
@@ -48,7 +48,7 @@ impl Network for Line {
 
 pub enum Process {
     Store(Store, Pump),
-    /// With what has come for it.
+    /// A witness with its queued frames.
     Witness(WitnessStore, Vec<(u64, Bytes)>),
 }
 
@@ -56,19 +56,19 @@ pub enum Process {
 pub struct Node {
     pub disk: SimDisk,
     pub clock: Arc<SimClock>,
-    /// Its clock is so many percent slow.
+    /// How slow its clock runs, in percent.
     pub drift: u64,
-    /// Each sync keeps it from other work for so many milliseconds.
+    /// The duration of each sync, in milliseconds.
     pub sync_millis: u64,
     /// Until then its process does nothing.
     pub busy_until: u64,
     /// Whether it was sent a piece of a state.
     pub was_sent_state: bool,
     is_witness: bool,
-    /// Whom it begins its group with.
+    /// Its initial membership.
     first: Members,
     process: Option<Process>,
-    /// Who ever had a witness's vote in a term.
+    /// The candidate that a witness voted for in each term.
     votes: BTreeMap<u64, u64>,
 }
 
@@ -80,7 +80,7 @@ pub struct World {
     pub wire: Wire,
     /// Milliseconds. No member's clock goes faster.
     pub now: u64,
-    /// Who led each term.
+    /// The leader of each term.
     pub leaders: BTreeMap<u64, u64>,
     /// The members, as the newest leader has them.
     pub members: Members,
@@ -193,7 +193,7 @@ impl World {
         self.store(id).group().unwrap().borrow().clone()
     }
 
-    /// Who led last.
+    /// The leader of the latest term.
     pub fn leader(&self) -> u64 {
         *self.leaders.last_key_value().unwrap().1
     }
@@ -225,7 +225,7 @@ impl World {
             return true;
         }
         let node = self.node(to);
-        // A message of consensus, its sender, its receiver, its term, and what it says.
+        // Byte 0 is the frame kind (Raft), and byte 32 the message kind (snapshot).
         node.was_sent_state |= frame[0] == 0 && frame[32] == 8;
         match &mut node.process {
             Some(Process::Store(store, _)) => {
@@ -258,7 +258,7 @@ impl World {
         stepped
     }
 
-    /// Notes who leads. A process whose disk has lost its power ends.
+    /// Records the leader, and stops a process whose disk has lost power.
     fn observe(&mut self, id: u64) {
         let Some(store) = self.running(id) else { return };
         let group = store.group().unwrap();
@@ -276,7 +276,7 @@ impl World {
         }
     }
 
-    /// A witness takes what has come, and answers.
+    /// Lets a witness process its queued frames.
     fn vote(&mut self, id: u64) {
         let Node { process, votes, clock, disk, .. } = self.node(id);
         let Some(Process::Witness(store, frames)) = process else { return };
@@ -337,7 +337,7 @@ impl World {
         Ok(Process::Store(store, pump))
     }
 
-    /// Lets everybody do what there is to do, while no time passes.
+    /// Runs all pending work without advancing time.
     pub fn quiesce(&mut self) {
         for _ in 0..2000 {
             while self.deliver() {}
@@ -349,7 +349,7 @@ impl World {
         panic!("members spin without time passing: {busy:?}");
     }
 
-    /// The same, for so many milliseconds.
+    /// The same, while advancing time by `millis`.
     pub fn settle(&mut self, millis: u64) {
         for _ in 0..millis / 10 {
             self.advance(10);

@@ -37,7 +37,7 @@ fn put(key: &str, value: &str) -> Command {
     Command::Txn(Txn { success: vec![write(key, value)], ..Txn::default() })
 }
 
-/// Puts a key that must not be there yet.
+/// Puts a key if it does not exist.
 fn create(key: &str, value: &str) -> Command {
     let (range, op) = (KeyRange::single(key.to_owned()), CompareOp::Equal);
     let target = CompareTarget::Version(0);
@@ -46,7 +46,7 @@ fn create(key: &str, value: &str) -> Command {
     Command::Txn(Txn { compare, success: vec![write(key, value)], failure: vec![read] })
 }
 
-/// A put that made a revision.
+/// A successful put at revision `at`.
 fn wrote(called: u64, until: u64, key: &str, value: &str, at: u64, old: Option<KeyValue>) -> Call {
     call(
         called,
@@ -95,9 +95,9 @@ fn checker_rejects_a_stale_read() {
     let write = wrote(0, 1, "a", "x", 2, None);
     holds(&[write.clone(), read(2, 3, "a", 2, vec![kv("a", "x", 2, 2, 1)])], &[]);
     fails(&[write.clone(), read(2, 3, "a", 1, vec![])], &[]);
-    // While the write runs either is right.
+    // A read concurrent with the write may see either state.
     holds(&[wrote(0, 4, "a", "x", 2, None), read(2, 3, "a", 1, vec![])], &[]);
-    // But not in this order.
+    // But not the new state and then the old one.
     let (new, old) = (read(1, 2, "a", 2, vec![kv("a", "x", 2, 2, 1)]), read(3, 4, "a", 1, vec![]));
     fails(&[wrote(0, 5, "a", "x", 2, None), new, old], &[]);
 }
@@ -109,7 +109,7 @@ fn checker_rejects_a_lost_write() {
     holds(&[first.clone(), wrote(2, 3, "a", "y", 3, Some(x.clone()))], &[]);
     fails(&[first.clone(), wrote(2, 3, "a", "y", 2, None)], &[]);
     fails(&[first.clone(), wrote(2, 3, "a", "y", 3, None)], &[]);
-    // Counted, but somebody else's previous value.
+    // The revision is right, but the previous value is wrong.
     fails(&[first, wrote(2, 3, "a", "y", 4, Some(x))], &[]);
 }
 
@@ -123,7 +123,7 @@ fn checker_rejects_two_winners_of_a_conditional_create() {
     holds(&[won(0, "x", 2), call(1, 9, lost.clone())], &[]);
     fails(&[won(0, "x", 2), won(1, "y", 3)], &[]);
     fails(&[won(0, "x", 2), won(1, "y", 2)], &[]);
-    // Nobody can lose before there is a winner.
+    // A conflict cannot precede the write that causes it.
     fails(&[call(0, 1, lost), won(2, "x", 2)], &[]);
 }
 
@@ -133,7 +133,7 @@ fn checker_rejects_a_resurrected_or_undone_write() {
     let present = |from| read(from, from + 1, "a", 2, vec![kv("a", "x", 2, 2, 1)]);
     holds(&[unknown(0, 9, "a", "x"), absent(1), present(3)], &[]);
     holds(&[unknown(0, 9, "a", "x"), absent(1)], &[]);
-    // The server that had it died at 2.
+    // The server that received it died at time 2.
     holds(&[unknown(0, 2, "a", "x"), present(3)], &[]);
     fails(&[unknown(0, 2, "a", "x"), absent(3), present(5)], &[]);
     fails(&[unknown(0, FOREVER, "a", "x"), present(1), absent(3)], &[]);
@@ -155,7 +155,7 @@ fn checker_rejects_a_watch_with_a_gap_or_duplicate() {
     let (first, second) = ((2, "a", Some(x), None), (3, "b", Some(kv("b", "y", 3, 3, 1)), None));
     holds(&calls, &[told(&[first.clone(), second.clone()], 3)]);
     holds(&calls, &[told(from_ref(&first), 2)]);
-    // Progress says that there is nothing more up to 3.
+    // A progress notification claims that nothing else happened up to revision 3.
     fails(&calls, &[told(from_ref(&first), 3)]);
     fails(&calls, &[told(from_ref(&second), 3)]);
     fails(&calls, &[told(&[first.clone(), first, second], 3)]);
@@ -219,7 +219,7 @@ fn checker_rejects_a_compaction_error_without_a_compaction() {
     };
     let with = |last| [&calls[..], &[last]].concat();
     holds(&with(gone(6, 1, 3)), &[]);
-    // Before it was asked for; of what is left; at a revision nobody named.
+    // Compacted before the request; a revision that remains; a compaction that was never requested.
     fails(&with(gone(3, 1, 3)), &[]);
     fails(&with(gone(6, 2, 3)), &[]);
     fails(&with(gone(6, 0, 2)), &[]);
@@ -254,11 +254,11 @@ fn checker_rejects_a_wrong_historical_read() {
         |at, kvs: &[KeyValue]| with(What::Old(KeyRange::single("a"), Revision(at), kvs.to_vec()));
     holds(&old(2, from_ref(&x)), &[]);
     holds(&old(1, &[]), &[]);
-    // Of another revision; forgotten; of the future.
+    // The state of another revision; a missing key; a future revision.
     fails(&old(3, from_ref(&x)), &[]);
     fails(&old(2, &[]), &[]);
     fails(&old(4, &[kv("a", "y", 2, 3, 2)]), &[]);
-    // Nothing was to be lost.
+    // No history may be lost in this mode.
     fails(&with(What::Lost(Revision(2), Revision(3))), &[]);
 }
 
@@ -291,9 +291,9 @@ fn checker_rejects_a_no_space_error_within_the_budget() {
     };
     fails(&full("b", "y", 2 * one, 3), &[]);
     holds(&full("b", "y", 2 * one - 1, 3), &[]);
-    // With the history of the first write there was not.
+    // With the history of the first write, the budget is exceeded.
     holds(&full("b", "y", 2 * one, 2), &[]);
-    // What is there may grow beyond.
+    // An existing key may exceed the budget by a sixteenth.
     fails(&full("a", "xyz", one, 3), &[]);
     holds(&full("a", "x and a sixteenth more", one, 3), &[]);
 }

@@ -14,8 +14,7 @@ use knarr_store::mvcc::*;
 use super::naive::{Model, within};
 use super::room;
 
-/// A history that is true is explained much sooner; the search for one that is not could go on for
-/// ever.
+/// Bounds the search. A linearizable history needs far fewer steps; another could take forever.
 const MOST_TRIED: usize = 20_000;
 
 /// A time that never comes.
@@ -24,9 +23,10 @@ pub const FOREVER: u64 = u64::MAX;
 /// A call, or something a client learned.
 #[derive(Clone, Debug)]
 pub struct Call {
-    /// When it began.
+    /// The invocation time.
     pub called: u64,
-    /// When it ended; of a write that was never answered, when it could no longer happen.
+    /// The response time. For a write without a response, the last time at which it could take
+    /// effect.
     pub until: u64,
     pub what: What,
 }
@@ -35,34 +35,34 @@ pub struct Call {
 pub enum What {
     /// A command and what it answered; `None` is unknown: it may have happened or not.
     Write(Command, Option<Outcome>),
-    /// A query, its answer, and the revision the store said it was at.
+    /// A query, its result, and the revision that the store reported.
     Read(Query, Result<RangeResult, ReadError>, Revision),
-    /// What a range was at a revision, whatever was compacted since.
+    /// A historical read of a range, which ignores compaction.
     Old(KeyRange, Revision, Vec<KeyValue>),
-    /// There is no telling any more what was before the second: the first was asked for.
+    /// A read at the first revision failed, because history begins at the second.
     Lost(Revision, Revision),
-    /// The store may have compacted by itself, when the revision was so much further on.
+    /// A possible auto-compaction to this revision, once the store was this many revisions further.
     Auto(Revision, Option<u64>),
-    /// The leases there are, with their times to live.
+    /// The existing leases, with their TTLs.
     Leases(Vec<(LeaseId, i64)>),
-    /// A lease was or was not there to be kept alive.
+    /// A keep-alive, and whether the lease existed.
     Alive(LeaseId, bool),
-    /// Watchers were told everything up to here.
+    /// A watcher has seen everything up to this revision.
     Saw(Revision),
-    /// What comes after the first was compacted away; the second can still be read.
+    /// A watch after the first revision failed as compacted; the second is still readable.
     Gone(Revision, Revision),
-    /// A command found no room in so many bytes, beside the state and what came from a revision on.
+    /// A command exceeded this budget, given the state and the history from this revision on.
     NoRoom(Command, usize, Revision),
 }
 
-/// What the watcher of a range was told.
+/// The events that the watcher of a range received.
 #[derive(Clone, Debug)]
 pub struct Told {
     pub range: KeyRange,
     /// It began to watch after this revision.
     pub after: Revision,
     pub events: Vec<Event>,
-    /// It was told that it has been told everything up to here.
+    /// The revision of its last progress notification.
     pub upto: Revision,
 }
 
@@ -94,7 +94,7 @@ impl Told {
         Ok(())
     }
 
-    /// Whether these are the changes of a revision, as far as it was told of it.
+    /// Whether the received events of a revision equal `events` within the watched range.
     fn agrees(&self, revision: Revision, events: &[Event]) -> bool {
         let told = self.events.iter().filter(|event| event.revision == revision);
         revision <= self.after
@@ -106,15 +106,15 @@ impl Told {
 /// How strict a history is about compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Past {
-    /// Only what was compacted is gone.
+    /// Only compacted history is lost.
     Kept,
-    /// What memory has let go is on disk. Only transactions look no further than memory.
+    /// History evicted from memory is on disk. Only transactions are limited to memory.
     OnDisk,
-    /// More may be gone.
+    /// Any history may be lost.
     Short,
 }
 
-/// Finds an order; what everything came to in the end.
+/// Finds a linearization, and returns the final state.
 pub fn check(calls: &[Call], told: &[Told], past: Past) -> Result<Model, String> {
     check_from(Model::new(), calls, told, past)
 }
@@ -139,20 +139,20 @@ struct Search<'a> {
     past: Past,
     model: Model,
     done: Vec<bool>,
-    /// All that is in the order so far was in time for a call that began here.
+    /// The latest invocation time of the calls linearized so far.
     begun: u64,
     tried: HashSet<(Vec<bool>, u64)>,
-    /// The most calls that could be put in order, and what was in the way then.
+    /// The longest linearized prefix, and why it could not be extended.
     best: (usize, String),
 }
 
-/// What taking a call as the next comes to.
+/// The result of trying a call as the next one.
 enum Step {
-    /// It cannot be the next.
+    /// It cannot be next.
     No,
-    /// It can, and nothing is different after it.
+    /// It can be next, and leaves the model unchanged.
     Idle,
-    /// It can, and the model has moved.
+    /// It can be next, and changes the model.
     Moved,
 }
 
@@ -166,8 +166,8 @@ impl Search<'_> {
         false
     }
 
-    /// Takes everything that changes nothing and fits here: to wait with it gains nothing, unless
-    /// a doubtful call cannot come after it. False when something has come too late.
+    /// Linearizes every call that fits here and changes nothing. Deferring one never helps, unless
+    /// it would exclude a call with an unknown outcome. Returns false if a call is overdue.
     fn settle(&mut self) -> bool {
         let horizon = self.horizon();
         for at in 0..self.calls.len() {
@@ -183,7 +183,7 @@ impl Search<'_> {
         late.is_none()
     }
 
-    /// Tries each call that may come next: first those that say that they belong here.
+    /// Tries each call that may come next, starting with those whose revision says so.
     fn branch(&mut self) -> bool {
         let tried = (self.done.clone(), self.fingerprint());
         if self.tried.len() == MOST_TRIED || !self.tried.insert(tried) {
@@ -239,7 +239,7 @@ impl Search<'_> {
         !matches!(self.calls[at].what, What::Write(_, None) | What::Auto(..))
     }
 
-    /// Before this every call that comes next must have begun.
+    /// The next call must have been invoked before this time.
     fn horizon(&self) -> u64 {
         let waiting = (0..self.calls.len()).filter(|&at| !self.done[at] && self.must(at));
         waiting.map(|at| self.calls[at].until).min().unwrap_or(FOREVER)
@@ -250,7 +250,7 @@ impl Search<'_> {
         !self.done[at] && call.called < horizon && call.until > self.begun
     }
 
-    /// Whether after this call one is too late of which nobody knows whether it happened.
+    /// Whether taking this call would exclude a call with an unknown outcome.
     fn closes(&self, at: usize) -> bool {
         let called = self.calls[at].called;
         let mut calls = self.calls.iter().enumerate();
@@ -259,7 +259,7 @@ impl Search<'_> {
         })
     }
 
-    /// A call that should have come before, because it says at which revision.
+    /// A pending call whose response names a revision that has already passed.
     fn late(&self) -> Option<usize> {
         let (now, _) = self.model.now();
         let passed = |what: &What| match what {
@@ -272,7 +272,7 @@ impl Search<'_> {
         (0..self.calls.len()).find(late)
     }
 
-    /// Takes a call as the next, if its answer is right here.
+    /// Linearizes a call next, if its response matches the model.
     fn take(&mut self, at: usize) -> Step {
         let (now, _) = self.model.now();
         let aside = &self.model.aside;
@@ -337,8 +337,8 @@ impl Search<'_> {
         }
     }
 
-    /// Whether a command answers this; a read of a forgotten revision may be refused when memory
-    /// was short.
+    /// Whether a command has this outcome in the model. A read of a trimmed revision may also be
+    /// refused.
     fn right(&mut self, command: &Command, outcome: &Outcome) -> bool {
         match outcome {
             Err(Refusal::Compacted(oldest)) if self.past != Past::Kept => {
@@ -348,7 +348,7 @@ impl Search<'_> {
         }
     }
 
-    /// Whether those who watch were told of what came after a revision.
+    /// Whether the watchers' events agree with the changes after a revision.
     fn seen(&self, before: Revision) -> bool {
         let (now, _) = self.model.now();
         let first = self.model.events.partition_point(|event| event.revision <= before);

@@ -59,7 +59,7 @@ fn simulation_is_deterministic_per_seed() {
     assert_ne!(seed(0).0, seed(1).0);
 }
 
-/// The runs themselves: on a disk whose syncs do nothing they must fail.
+/// A test of the checker: with a disk that ignores syncs, runs must fail.
 #[test]
 fn checker_detects_a_disk_that_ignores_fsync() {
     let found = (0..20).filter(|&number| {

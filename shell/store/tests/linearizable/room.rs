@@ -5,8 +5,8 @@ use knarr_store::mvcc::*;
 
 use super::naive::{Model, State};
 
-/// Whether there is room for a command in so many bytes, beside a model's state and all that came
-/// from a revision on. A key that is there may grow a sixteenth beyond.
+/// Whether a command fits in `budget`, given a model's state and its history from a revision on. An
+/// existing key may exceed the budget by a sixteenth.
 pub fn fits(model: &Model, command: &Command, budget: usize, floor: Revision) -> bool {
     let (_, state) = model.now();
     let live: usize = state.values().map(|kv| weight(&kv.key, &kv.value)).sum();
@@ -16,7 +16,7 @@ pub fn fits(model: &Model, command: &Command, budget: usize, floor: Revision) ->
     taken + adds <= if fresh { budget } else { budget + budget / 16 }
 }
 
-/// What a key-value weighs: what is there beside key and value, a store says.
+/// The memory cost of a key-value. The overhead is measured on a real keyspace.
 fn weight(key: &[u8], value: &[u8]) -> usize {
     let (name, lease) = (Bytes::from_static(b"k"), LeaseId(0));
     let put = Op::Put { key: name.clone(), value: Bytes::new(), lease };

@@ -33,29 +33,29 @@ pub struct Run {
     clock: Arc<SimClock>,
     config: StoreConfig,
     past: Past,
-    /// What the clock said, and the revision that was reached then.
+    /// Samples of the clock and of the revision at that time.
     reached: Vec<(u64, Revision)>,
-    /// How far it was compacted when last seen, and when the writer was last let work.
+    /// The last observed compaction, and the time at which the writer last ran.
     compacted: Revision,
     stepped: u64,
-    /// Reads of the past ask for a thread that may block; it is waited for at once.
+    /// For historical reads, which need a blocking thread. They are awaited at once.
     runtime: Runtime,
-    /// What the disk does wrong besides power cuts.
+    /// The disk's fault in addition to power cuts.
     lies: Fault,
-    /// The process, when it runs.
+    /// The running store.
     store: Store,
     pump: Pump,
-    /// The disk has failed: somebody will restart it.
+    /// The disk has failed, so a restart is due.
     broken: bool,
     time: u64,
     calls: Vec<Call>,
     told: Vec<Told>,
     clients: Vec<Option<(usize, Answering)>>,
-    /// Where memory began when they asked.
+    /// The floor revision at the time of each client's request.
     floors: [Revision; CLIENTS],
     bells: Vec<Arc<WatchNotifier>>,
     watchers: Vec<Watcher>,
-    /// Where watches of a process that is gone want to go on.
+    /// The watches to resume after a restart.
     resume: Vec<(KeyRange, Revision)>,
     leases: BTreeMap<LeaseId, Ends>,
     pub seen: Seen,
@@ -116,21 +116,21 @@ impl Seen {
 struct Watcher {
     watch: Watch,
     told: usize,
-    /// The bell it shares and its token there, if it has none of its own.
+    /// The shared notifier and its token there, unless it has its own.
     shared: Option<(usize, u64)>,
 }
 
-/// When a lease may end at the earliest.
+/// The earliest expiry of a lease.
 struct Ends {
     at: u64,
     ttl_millis: u64,
-    /// How often it was asked for since: it may come and end as often.
+    /// The number of grants since. The lease may expire once per grant.
     grants: u64,
-    /// The calls that stand for its ends, once they may come.
+    /// The calls that represent its possible expiries.
     calls: Vec<usize>,
 }
 
-/// Looks at a future once.
+/// Polls a future once.
 fn poll<F: Future + ?Sized>(future: Pin<&mut F>) -> Poll<F::Output> {
     future.poll(&mut Context::from_waker(Waker::noop()))
 }
@@ -189,7 +189,7 @@ impl Run {
         }
     }
 
-    /// Plays it to the end, and checks it; a hash of all that was answered, told and written.
+    /// Runs to the end and checks the history. Returns a hash of all responses, events and writes.
     pub fn play(mut self) -> (u64, Seen) {
         for _ in 0..STEPS {
             self.step();
@@ -232,7 +232,7 @@ impl Run {
         self.time
     }
 
-    /// Something a client learned at once.
+    /// Records an observation as an instantaneous call.
     fn learn(&mut self, what: What) {
         let called = self.tick();
         let until = self.tick();
@@ -242,7 +242,7 @@ impl Run {
     fn client(&mut self) {
         let at = self.rng.below(CLIENTS as u64) as usize;
         match self.clients[at].take() {
-            // Who waits no longer may still get what it asked for.
+            // An abandoned request may still take effect.
             Some(_) if self.rng.one_in(30) => self.seen.unknown += 1,
             Some((call, answering)) => self.poll(at, call, answering),
             None => {
@@ -283,7 +283,7 @@ impl Run {
                 *what = What::NoRoom(command.clone(), budget, floor);
                 return;
             }
-            // All others say that nothing happened.
+            // Every other error means that the command had no effect.
             Err(_) => {
                 self.seen.full += 1;
                 self.calls[call].until = 0;
@@ -296,7 +296,7 @@ impl Run {
         *answered = Some(outcome);
     }
 
-    /// A lease may end when its time is over, counted from before it was asked for.
+    /// Records a lease's earliest expiry, counted from before the grant was requested.
     fn granting(&mut self, command: &Command, now: u64) {
         let Command::LeaseGrant { id, ttl_secs, .. } = command else { return };
         let ttl_millis = *ttl_secs as u64 * 1000;
@@ -325,7 +325,7 @@ impl Run {
         stepped
     }
 
-    /// Whoever compacts by itself does so now and then, and never too much.
+    /// Records an auto-compaction, and checks that it respects the retention.
     fn notice_compaction(&mut self) {
         let compacted = self.store.read(|keyspace, _| keyspace.compacted());
         if compacted == std::mem::replace(&mut self.compacted, compacted) {
@@ -355,7 +355,7 @@ impl Run {
         self.config.archive.bytes > 0
     }
 
-    /// Reads how it was, whatever was compacted and forgotten since.
+    /// Makes a historical read, which ignores compaction.
     fn look_back(&mut self) {
         let (range, past) = (traffic::range(&mut self.rng), self.store.past());
         let at = Revision(1 + self.rng.below(past.newest().0));
@@ -385,7 +385,7 @@ impl Run {
         let query = traffic::query(&mut self.rng, self.store.durable());
         let (mut answer, at) = self.store.read(|keyspace, at| (keyspace.query(&query), at));
         if answer.is_err() && self.archives() {
-            // Memory does not go back so far; the disk may.
+            // The revision is no longer in memory, but may be on disk.
             answer = match self.runtime.block_on(self.store.query(query.clone())) {
                 Ok(found) => Ok(found),
                 Err(PastError::Future(newest)) => Err(ReadError::FutureRevision(newest)),
@@ -418,7 +418,7 @@ impl Run {
             if alive {
                 self.seen.kept_alive += 1;
                 ends.at = now + ends.ttl_millis;
-                // It did not end, nor will it before then.
+                // The lease is alive, so it did not expire before this time.
                 ends.grants += ends.calls.len() as u64;
                 ends.calls.drain(..).for_each(|call| self.calls[call].until = time);
             }
@@ -445,11 +445,11 @@ impl Run {
             Some((bell, token)) => self.store.watch_with(range, after, &self.bells[bell], token),
         };
         self.watchers.push(Watcher { watch, told, shared });
-        // As everybody does: what is there already is read without a bell.
+        // As real callers do, read the existing events before waiting for a notification.
         self.drain(self.watchers.len() - 1);
     }
 
-    /// Somebody who waits for watches looks up.
+    /// Polls a random notifier or watch.
     fn watch(&mut self) {
         let pick = self.rng.below(BELLS as u64 + 2) as usize;
         if pick < BELLS {
@@ -463,7 +463,7 @@ impl Run {
         }
     }
 
-    /// Reads what the watches that rang have to tell; false when none did.
+    /// Reads the watches that a notifier signalled. Returns false if there are none.
     fn answer_bell(&mut self, bell: usize) -> bool {
         let waiting = self.bells[bell].clone();
         let Poll::Ready(tokens) = poll(Box::pin(waiting.wait()).as_mut()) else { return false };
@@ -478,7 +478,7 @@ impl Run {
         found
     }
 
-    /// Reads a watch to its end, as one does whose bell rang.
+    /// Reads all available events of a watch.
     fn drain(&mut self, at: usize) {
         loop {
             match self.runtime.block_on(self.watchers[at].watch.try_next()) {
@@ -489,8 +489,8 @@ impl Run {
         }
     }
 
-    /// Reads the next batch of a watch with a bell of its own. When there is none it would wait,
-    /// and to give up waiting loses nothing.
+    /// Reads the next batch of a watch with its own notifier. Without one, checks that cancelling
+    /// the wait loses nothing.
     fn next(&mut self, at: usize) {
         match self.runtime.block_on(self.watchers[at].watch.try_next()) {
             Ok(Some(batch)) => self.batch(at, batch),
@@ -515,7 +515,7 @@ impl Run {
         self.saw(told);
     }
 
-    /// Whoever was told of a revision knows that it is there; who waits for a later one was not.
+    /// Records that a watcher has seen a revision, unless it is still at its start.
     fn saw(&mut self, told: usize) {
         let upto = self.told[told].upto;
         if upto > self.told[told].after {
@@ -551,7 +551,7 @@ impl Run {
     }
 
     fn trouble(&mut self) {
-        // On a full or broken disk history gives way.
+        // A full or failing disk may lose history.
         let gentle = self.past == Past::OnDisk;
         match self.rng.below(5) {
             0 => self.disk.crash_after(1 + self.rng.below(12)),
@@ -564,7 +564,7 @@ impl Run {
         }
     }
 
-    /// The power goes.
+    /// Simulates a power cut.
     fn cut(&mut self) {
         self.seen.cuts += 1;
         self.clients.fill_with(|| None);
@@ -572,7 +572,7 @@ impl Run {
         self.start();
     }
 
-    /// The process is closed in peace, if the disk lets it.
+    /// Restarts the store gracefully, if the disk allows it.
     fn restart(&mut self) {
         self.disk.set_capacity(FOREVER);
         let store = self.store.clone();
@@ -595,7 +595,7 @@ impl Run {
                 assert!(rung, "a closed store leaves a watch waiting");
             }
         }
-        // What is left to tell comes first, then the end.
+        // Watches deliver their remaining events before they end.
         for _ in 0..2 {
             (0..self.watchers.len()).rev().for_each(|at| self.drain(at));
         }
@@ -610,10 +610,10 @@ impl Run {
         self.start();
     }
 
-    /// One bit rots while nothing runs. It is found, or it does not matter.
+    /// Flips one bit while the store is stopped. That must be detected, or be harmless.
     fn flip(&mut self) {
         let files = self.disk.files();
-        // Rot in files of the past costs no start, but history: `damage` is about that.
+        // Damaged history files do not fail a start; the `damage` tests cover them.
         let flips = |(name, len): &(String, u64)| *len > 0 && !name.starts_with("hist-");
         let files: Vec<_> = files.into_iter().filter(flips).collect();
         let (name, len) = &files[self.rng.below(files.len() as u64) as usize];
@@ -629,7 +629,7 @@ impl Run {
         }
     }
 
-    /// Starts a process on what the disk has. What was not answered until now never happens later.
+    /// Starts the store from the disk. Unanswered commands can no longer take effect.
     fn start(&mut self) {
         let now = self.tick();
         self.calls.iter_mut().for_each(|call| call.until = call.until.min(now));
@@ -659,7 +659,7 @@ impl Run {
         }
         self.reached.push((self.clock.now(), self.store.durable()));
         self.notice_compaction();
-        // A new process gives every lease its whole time again.
+        // A restart resets every lease to its full TTL.
         let now = self.clock.now();
         for ends in self.leases.values_mut() {
             ends.at = now + ends.ttl_millis;
@@ -674,7 +674,7 @@ impl Run {
         }
     }
 
-    /// A command that nothing can refuse.
+    /// Runs a command that cannot be refused.
     fn finish(&mut self, command: Command) {
         let (call, called) = (self.calls.len(), self.tick());
         self.calls.push(Call { called, until: FOREVER, what: What::Write(command.clone(), None) });
@@ -687,14 +687,14 @@ impl Run {
         assert!(answered, "{:?} was refused", self.calls[call]);
     }
 
-    /// Everybody gets an answer, every watch catches up, every lease ends, and all is read again.
+    /// Completes all requests, lets watches catch up and leases expire, and reads everything again.
     fn end(&mut self) {
         self.restart();
         self.disk.crash_after(FOREVER);
         while self.watchers.len() < 6 {
             self.open_watch();
         }
-        // A full store can be emptied, and takes new keys then.
+        // A full store can be emptied, and then accepts new keys.
         self.finish(traffic::nothing());
         self.clock.advance(1 << 40);
         self.idle();
@@ -709,7 +709,7 @@ impl Run {
         }
         for at in (0..self.watchers.len()).rev() {
             match self.watchers[at].shared {
-                // Its bell is silent, so it has nothing to tell.
+                // It was not notified, so it has no events.
                 Some(_) => self.progress(at),
                 None => self.drain(at),
             }

@@ -64,7 +64,7 @@ pub fn marker() -> Command {
     Command::Txn(Txn { success: vec![put], ..Txn::default() })
 }
 
-/// Different each time; now and then a long one, so that files fill up.
+/// A unique value, sometimes a long one so that files fill up.
 fn value(rng: &mut Rng) -> Bytes {
     let mut value = format!("{:x}", rng.draw()).into_bytes();
     if rng.one_in(3) {

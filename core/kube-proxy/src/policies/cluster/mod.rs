@@ -27,9 +27,9 @@ use crate::nft::{Bytes, Element, ElementKey, Value, Verdict};
 use crate::rules::Delta;
 use crate::sets::{Role, Set};
 
-/// Each Pod of the node may have a table for each class, and whoever labels Pods makes classes.
+/// Each local Pod may need a table per class, and tenants create classes by labelling Pods.
 const MAX_CLASSES: usize = 1 << 10;
-/// The label that a namespace has for its name.
+/// The label that holds a namespace's name.
 const NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
 const TIERS: [(Tier, Direction); 4] = [
@@ -39,7 +39,7 @@ const TIERS: [(Tier, Direction); 4] = [
     (Tier::Baseline, Direction::Egress),
 ];
 
-/// The map to the tables of a tier.
+/// The map from class and Pod to a tier's port table.
 pub(super) fn tables(tier: Tier, direction: Direction) -> Role {
     match (tier, direction) {
         (Tier::Admin, Direction::Ingress) => Role::AdminIngress,
@@ -49,31 +49,32 @@ pub(super) fn tables(tier: Tier, direction: Direction) -> Role {
     }
 }
 
-/// All of them, and what the kernel is told.
+/// All ClusterNetworkPolicies, and the elements programmed for them.
 #[derive(Debug, Default)]
 pub(super) struct ClusterPolicies {
-    /// Those in force.
+    /// The policies in force.
     policies: BTreeMap<String, ClusterNetworkPolicy>,
-    /// New versions with peers whose addresses have not been told: the old ones count until then.
+    /// New versions whose peers' addresses are not published yet. The old versions apply until
+    /// then.
     pending: BTreeMap<String, ClusterNetworkPolicy>,
     /// Labels of namespaces.
     namespaces: BTreeMap<String, BTreeMap<String, String>>,
     slices: BTreeMap<Arc<Key>, PeerSlice>,
-    /// Which slices an address is in.
+    /// The slices that contain each address.
     places: BTreeSet<(IpAddr, Arc<Key>)>,
-    /// Addresses that may be of another class now.
+    /// The addresses whose class may have changed.
     moved: BTreeSet<IpAddr>,
-    /// Whether policies, namespaces or own Pods are others now.
+    /// Whether policies, namespaces or local Pods have changed.
     changed: bool,
     scope: Scope,
     classes: BTreeMap<Class, u32>,
-    /// The class of each Pod's and node's address, as the kernel knows it.
+    /// The programmed class of each Pod or node address.
     addresses: BTreeMap<IpAddr, u32>,
-    /// By family.
+    /// The numbers of the port tables, by address family.
     tables: [BTreeMap<PortTable, u32>; 2],
-    /// What the kernel knows beside the addresses, in order.
+    /// The programmed elements other than `addresses`, sorted.
     elements: Vec<Element>,
-    /// Policies that are kept in part.
+    /// The policies that are only partly enforced because of the size limit.
     too_large: BTreeSet<String>,
 }
 
@@ -109,7 +110,7 @@ impl ClusterPolicies {
         self.slices.insert(key, slice);
     }
 
-    /// A Pod of this node was, or is now, like this.
+    /// Records a change of a local Pod. Call it with the old and the new state.
     pub(super) fn pod_changed(&mut self, pod: &LocalPod) {
         self.changed = true;
         self.moved.extend(&pod.addresses);
@@ -130,18 +131,19 @@ impl ClusterPolicies {
         self.slices.keys().map(|key| &**key)
     }
 
-    /// Policies with rules that there is no room for: those accept nobody, or deny everybody.
+    /// The policies with rules beyond the size limit. Those rules accept nothing or deny
+    /// everything.
     pub(super) fn too_large(&self) -> impl Iterator<Item = &String> {
         self.too_large.iter()
     }
 
-    /// What the kernel has been told.
+    /// The programmed elements.
     pub(super) fn elements(&self) -> impl Iterator<Item = Element> {
         let addresses = self.addresses.iter().map(|(address, class)| of_class(address, *class));
         self.elements.iter().cloned().chain(addresses)
     }
 
-    /// Brings all of it up to date, and says what is different for the kernel.
+    /// Recomputes the plan, and adds the differences to `delta`.
     pub(super) fn plan(&mut self, pods: &OwnPods, numbers: &mut ListNumbers, delta: &mut Delta) {
         if self.names().next().is_none() && self.elements.is_empty() {
             self.moved.clear();
@@ -153,7 +155,7 @@ impl ClusterPolicies {
             self.select(pods, numbers);
         }
         if self.classes.contains_key(&Class::default()) {
-            // There may be room for them now.
+            // Addresses that exceeded the class limit may fit now.
             self.moved.extend(self.addresses.keys());
         }
         for address in mem::take(&mut self.moved) {
@@ -176,7 +178,7 @@ impl ClusterPolicies {
         }
     }
 
-    /// Puts policies in force whose peers have all been told.
+    /// Activates the pending policies whose peers are all published.
     fn adopt(&mut self) {
         if self.pending.is_empty() {
             return;
@@ -192,7 +194,7 @@ impl ClusterPolicies {
         self.policies.extend(known);
     }
 
-    /// Looks anew which policies are about Pods of this node.
+    /// Recomputes which policies select local Pods.
     fn select(&mut self, pods: &OwnPods, numbers: &mut ListNumbers) {
         let selects = |peers: &PodPeers, pod: &LocalPod| self.selects(peers, pod);
         let (scope, too_large) =
@@ -205,22 +207,22 @@ impl ClusterPolicies {
         (self.scope, self.too_large) = (scope, too_large);
     }
 
-    /// Whether Pods like these include one of this node.
+    /// Whether a Pod selector matches a local Pod.
     fn selects(&self, peers: &PodPeers, pod: &LocalPod) -> bool {
         let selects = |labels| peers.namespaces.as_ref().is_some_and(|all| all.matches_map(labels));
         let in_namespace = match self.namespaces.get(&pod.namespace) {
             Some(labels) => selects(labels),
-            // One that has gone while its Pod still runs had this at least.
+            // The namespace is gone while its Pod still runs, so only its name label is known.
             None => selects(&[(NAME_LABEL.to_string(), pod.namespace.clone())].into()),
         };
         in_namespace && peers.pods.matches_map(&pod.labels)
     }
 
-    /// The class of an address, if it is that of a Pod or node whom rules name.
+    /// The class of a Pod or node address, if some rule selects it.
     fn class_at(&self, address: &IpAddr, pods: &OwnPods) -> Option<Class> {
         let (scope, mut class) = (&self.scope, Class::default());
         if let Some(pod) = pods.at(address) {
-            // Of the node's own Pods nobody has to tell.
+            // Local Pods are matched directly, without the controller's slices.
             for (peer, lists) in scope.peers.values() {
                 if matches!(peer, Peer::Pods(peers) if self.selects(peers, pod)) {
                     class.lists.extend(lists);
@@ -254,12 +256,12 @@ impl ClusterPolicies {
         })
     }
 
-    /// All but the classes of Pods and nodes.
+    /// All elements except the classes of Pod and node addresses.
     fn plan_elements(&mut self, numbers: &mut ListNumbers) -> Vec<Element> {
         let mut elements = self.plan_networks(numbers);
         let mut tables = Tables { left: MAX_RANGES, ..Tables::default() };
         mem::swap(&mut tables.before, &mut self.tables);
-        // Where there is not room for all, the newest have none.
+        // If not all classes fit, the newest get no table.
         let by_age: BTreeMap<u32, &Class> =
             self.classes.iter().map(|(class, number)| (*number, class)).collect();
         for ((policies, ports), own) in &self.scope.subjects {
@@ -289,7 +291,7 @@ impl ClusterPolicies {
         elements
     }
 
-    /// The classes of networks; those that nothing is of any more go.
+    /// The classes of networks. Unused classes are dropped.
     fn plan_networks(&mut self, numbers: &mut ListNumbers) -> Vec<Element> {
         let mut used: BTreeSet<u32> = self.addresses.values().copied().collect();
         let mut elements = Vec::new();
@@ -319,19 +321,19 @@ fn of_class(address: &IpAddr, class: u32) -> Element {
     element(Family::of(*address), Role::PeerClasses, Bytes::default().address(address), value)
 }
 
-/// Tables of ports in the making, by family.
+/// The port tables being built, by address family.
 #[derive(Default)]
 struct Tables {
     before: [BTreeMap<PortTable, u32>; 2],
     now: [BTreeMap<PortTable, u32>; 2],
-    /// How many more ranges of ports there may be.
+    /// The remaining budget of port ranges.
     left: usize,
     elements: Vec<Element>,
 }
 
 impl Tables {
-    /// Says which table counts between a class and a Pod; false where there is no room for it:
-    /// everything is denied then.
+    /// Assigns the port table for a class and a Pod. Returns false if it does not fit, and then
+    /// denies everything.
     fn put(
         &mut self,
         role: Role,
@@ -348,7 +350,7 @@ impl Tables {
         found.is_some()
     }
 
-    /// The number of a table; `None` where there is no room for it.
+    /// The number of a table; `None` if it exceeds the budget.
     fn number(
         &mut self,
         family: Family,

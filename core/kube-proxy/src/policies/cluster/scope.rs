@@ -19,9 +19,9 @@ use crate::policies::namespace::{ListNumbers, MAX_RANGES, line, number};
 use crate::policies::pods::{LocalPod, NamedPort, OwnPods};
 use crate::policies::ranges::{Range, pieces, union};
 
-/// Peers of a rule: the ids of those that come as slices, and networks.
+/// A rule's peers: the ids of those published as slices, and networks.
 type PeerList = (BTreeSet<String>, BTreeSet<Cidr>);
-/// Ports of protocols (see [`line`]), and what becomes of connections there.
+/// Ranges of protocols and ports (see [`line`]), each with its action.
 pub(super) type PortTable = Vec<(Range, Action)>;
 
 /// The table that denies everything.
@@ -29,48 +29,49 @@ pub(super) fn closed() -> PortTable {
     vec![((0, line(u8::MAX, u16::MAX)), Action::Deny)]
 }
 
-/// Addresses that no rule tells from each other. The class without lists is that of all addresses
-/// for whose own there is no room: they are denied.
+/// An equivalence class of addresses under all rules. The class without lists holds the addresses
+/// beyond the class limit, which are denied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Class {
-    /// The numbers of the lists of peers that they are in.
+    /// The numbers of the peer lists that contain them.
     pub(super) lists: BTreeSet<u32>,
-    /// Their ports that have names which rules use.
+    /// Their named ports that rules refer to.
     pub(super) ports: BTreeSet<NamedPort>,
 }
 
-/// A rule that is about Pods of this node.
+/// A rule that applies to local Pods.
 #[derive(Debug)]
 pub(super) struct OwnRule {
     tier: Tier,
     direction: Direction,
     action: Action,
-    /// The number of its list.
+    /// The number of its peer list.
     peers: u32,
     ports: Vec<Port>,
 }
 
-/// All of that.
+/// The ClusterNetworkPolicies that apply to this node's Pods.
 #[derive(Debug, Default)]
 pub(super) struct Scope {
-    /// The policies with their names, in the order in which they count.
+    /// The policies with their names, in order of precedence.
     pub(super) policies: Vec<(String, Vec<OwnRule>)>,
-    /// The addresses of Pods that are the same to policies: which of these are about them, and
-    /// their ports that have names which rules use.
+    /// The addresses of local Pods, grouped by the policies that select them and by their named
+    /// ports that rules refer to.
     pub(super) subjects: BTreeMap<(Vec<usize>, Vec<NamedPort>), Vec<IpAddr>>,
     /// The numbers of lists of peers.
     pub(super) lists: BTreeMap<PeerList, u32>,
-    /// Peers that come as slices, by id, with the lists that they are in.
+    /// The peers published as slices, by id, with the lists that contain them.
     pub(super) peers: BTreeMap<String, (Peer, BTreeSet<u32>)>,
-    /// Networks cut into parts, by their first address: the last, and the lists that it is in.
+    /// Disjoint address ranges by their first address: the last address, and the lists that contain
+    /// the range.
     pub(super) networks: BTreeMap<(Family, u128), (u128, BTreeSet<u32>)>,
     /// The names of ports that rules use.
     pub(super) names: BTreeSet<Box<str>>,
 }
 
 impl Scope {
-    /// What policies say to these Pods, and which say more than there is room for. Lists keep the
-    /// numbers that they had before.
+    /// Computes the scope for these Pods, and the policies that exceed the size limit. Lists keep
+    /// their previous numbers.
     pub(super) fn new(
         policies: &BTreeMap<String, ClusterNetworkPolicy>,
         pods: &OwnPods,
@@ -148,7 +149,7 @@ impl Scope {
         }
     }
 
-    /// The lists that an address is in as one of a network.
+    /// The lists that contain an address through a network.
     pub(super) fn networks_at(&self, address: &IpAddr) -> impl Iterator<Item = u32> {
         let (family, at) = (Family::of(*address), ip::number(*address));
         let mut before = self.networks.range((family, 0)..=(family, at));
@@ -156,7 +157,7 @@ impl Scope {
         found.into_iter().flat_map(|(_, (_, lists))| lists.iter().copied())
     }
 
-    /// The rules of some policies, in the order in which they count.
+    /// The rules of these policies, in order of precedence.
     pub(super) fn rules(
         &self,
         policies: &[usize],
@@ -189,13 +190,13 @@ fn network(peer: &Peer) -> Option<Cidr> {
     }
 }
 
-/// The ranges that a rule may come to.
+/// An upper bound of the ranges that a rule needs.
 fn size(rule: &Rule) -> usize {
     rule.ports.len() + rule.peers.iter().filter_map(network).count()
 }
 
-/// What rules say of connections with a class, where Pods of this node have these ports with names;
-/// `None` if nothing.
+/// The port table for connections between a class and local Pods with these named ports; `None` if
+/// no rule matches.
 pub(super) fn port_table<'a>(
     mut rules: impl Iterator<Item = &'a OwnRule>,
     own: &[NamedPort],
@@ -219,7 +220,7 @@ pub(super) fn port_table<'a>(
     for (ports, inside) in pieces(&lists, &mut { usize::MAX }).into_iter().flatten() {
         decided.entry(actions[inside[0]]).or_default().push(ports);
     }
-    // What is passed is met by nothing, as in the next tier.
+    // Passed ports get no entry, so they fall through to the next tier.
     decided.remove(&Action::Pass);
     let decided = decided
         .into_iter()
@@ -228,7 +229,7 @@ pub(super) fn port_table<'a>(
 }
 
 impl OwnRule {
-    /// Its ports as numbers.
+    /// Its port ranges, with named ports resolved.
     fn ranges(&self, own: &[NamedPort], class: &Class) -> Vec<Range> {
         if self.ports.is_empty() {
             return vec![(0, line(u8::MAX, u16::MAX))];

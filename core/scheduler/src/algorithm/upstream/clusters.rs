@@ -13,7 +13,7 @@ const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 const APPS: [&str; 3] = ["a", "b", "c"];
 
-/// What there is, and Pods that are each to be placed as if they were alone.
+/// A cluster's objects, and Pods that are each scheduled independently.
 pub(super) struct Cluster {
     pub(super) objects: Vec<Value>,
     pub(super) pods: Vec<Value>,
@@ -72,8 +72,8 @@ impl Random {
         node
     }
 
-    /// Classes, volumes and claims. Those of number 0 to 2 are bound, the last of them for one Pod
-    /// only; the volume of number 8 is gone, and there is no number 9.
+    /// StorageClasses, volumes and claims. Claims 0 to 2 are bound, the last for one Pod only. The
+    /// volume of claim 8 is missing, and claim 9 does not exist.
     fn storage(&mut self, nodes: u64) -> Vec<Value> {
         let class = |name: &str, provisioner: &str, mode: &str| {
             json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass",
@@ -151,7 +151,7 @@ impl Random {
         claim
     }
 
-    /// Namespaces, Services, budgets: what selects Pods.
+    /// The objects with selectors: Namespaces, Services and PodDisruptionBudgets.
     fn selecting(&mut self) -> Vec<Value> {
         let mut objects = Vec::new();
         for name in ["x", "y"] {
@@ -175,10 +175,10 @@ impl Random {
         objects
     }
 
-    /// On a node, or on its way there.
+    /// Binds or nominates a Pod to a node.
     fn place(&mut self, pod: &mut Value, nodes: u64) {
         let node = format!("n{}", self.below(nodes));
-        // Upstream forgets the anti-affinity of one that is on its way, and lets others in there.
+        // Upstream ignores the anti-affinity of nominated Pods, so do not generate those.
         if self.one_in(12) && pod["spec"]["affinity"]["podAntiAffinity"].is_null() {
             pod["status"] = json!({"phase": "Pending", "nominatedNodeName": node});
             return;

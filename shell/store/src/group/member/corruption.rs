@@ -71,7 +71,7 @@ pub(super) fn is_marker(entry: &Entry) -> bool {
 }
 
 impl Member {
-    /// Follows what this member knows from the checks.
+    /// Subscribes to the status of the corruption checks.
     pub(crate) fn watch_checks(&self) -> watch::Receiver<CheckStatus> {
         self.checker.status.subscribe()
     }
@@ -91,7 +91,7 @@ impl Member {
         }
     }
 
-    /// Takes another member's hash.
+    /// Records another member's hash.
     pub(super) fn take_report(&mut self, from: MemberId, report: HashReport) {
         if self.raft.membership().members.contains_key(&from) {
             self.checker.record(from, report);

@@ -9,13 +9,12 @@ use crate::error::StoreError;
 use crate::group::epoch::{self, KNOWS_ADVANCE};
 use crate::store::read_lock;
 
-/// How often former members are told of the newer epoch, in milliseconds.
+/// The interval at which former members are fenced, in milliseconds.
 const FENCE_INTERVAL: u64 = 500;
 
 impl Member {
-    /// Makes this member a group of its own, as a person wants who knows that the others are
-    /// gone. What it has up to the revision that this answers was committed; what comes after it
-    /// here may be something else elsewhere.
+    /// Promotes this member to a group of one, on an operator's request. Returns the last revision
+    /// known to be committed; later ones may differ from the old group's.
     pub(crate) fn begin_epoch(
         &mut self,
         now: u64,
@@ -31,7 +30,7 @@ impl Member {
         let revision = engine.revision();
         let begun = self.raft.promote(now);
         begun.map_err(|error| StoreError::Group(error.to_string().into()))?;
-        // They were meant for the old group.
+        // The pending requests were meant for the old group.
         self.questions.give_up(u64::MAX, &StoreError::NoLeader);
         tracing::warn!(
             term = %self.raft.term(),
@@ -40,7 +39,7 @@ impl Member {
         Ok(revision)
     }
 
-    /// What has to be applied after a promotion before anybody is served, or joins.
+    /// The commands to apply after a promotion, before any client is served or any member joins.
     pub(super) fn first_commands(&self, engine: &Engine) -> Vec<Command> {
         let membership = self.raft.membership();
         let is_alone = || membership.is_only(self.raft.id());

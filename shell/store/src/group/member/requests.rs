@@ -14,7 +14,7 @@ use crate::group::waiting::{Question, Reader, Request, Told};
 use crate::store::{read_lock, write_lock};
 
 impl Member {
-    /// Asks the leader what is to be asked.
+    /// Sends the due requests and ReadIndex queries to the leader.
     pub(super) fn ask(&mut self, now: u64, engine: &Engine) {
         let from = self.raft.id();
         if let Some(leader) = self.raft.leader().filter(|_| self.questions.are_waiting()) {
@@ -27,13 +27,13 @@ impl Member {
             }
         }
         if let Some(context) = self.reads.question(now) {
-            // Without a leader it is asked again.
+            // Without a leader, it is retried later.
             self.raft.read_index(now, context);
         }
     }
 
-    /// A question about a lease waits for a linearizable read. Renewals are not in the log: one
-    /// holds only if every later leader, which renews all leases, begins after it was asked for.
+    /// A lease request first waits for a linearizable read. Renewals are not logged, so one is
+    /// valid only if every later leader, which renews all leases, is elected after the request.
     pub(super) fn take_request(&mut self, now: u64, engine: &Engine, request: Request) {
         match request.question {
             Question::Lease { .. } if self.is_leader() => {
@@ -43,7 +43,7 @@ impl Member {
         }
     }
 
-    /// Answers who has waited for a read, or for a change of the membership.
+    /// Answers the waiters of reads and of a membership change.
     pub(super) fn answer_waiting(&mut self, now: u64, engine: &Engine, done: &mut Done) {
         if !self.first_commands(engine).is_empty() {
             return;
@@ -54,7 +54,7 @@ impl Member {
                 Reader::Request(request) => self.answer(now, engine, request),
             }
         }
-        // A member that has removed itself could not ask again.
+        // Answer at once: a member that has removed itself could not retry.
         if let Some(request) = self.change.take_if(|_| self.raft.is_settled()) {
             self.answer(now, engine, request);
         }
@@ -69,7 +69,7 @@ impl Member {
         }
     }
 
-    /// Sees to what only a leader can. Without an answer it is asked again, or somebody else is.
+    /// Handles a request as the leader. With `None`, the sender retries.
     fn see_to(&mut self, now: u64, engine: &Engine, request: Request) -> Option<Told> {
         if !self.leads() {
             return None;
@@ -120,7 +120,7 @@ impl Member {
                         self.change = Some(request);
                         None
                     }
-                    // It is under way, or others are.
+                    // This change or another is in progress.
                     Err(_) => None,
                 }
             }
@@ -128,7 +128,7 @@ impl Member {
     }
 }
 
-/// What the leader knows of a lease.
+/// Optionally renews a lease. Returns its remaining milliseconds and its granted TTL in seconds.
 fn look_at_lease(now: u64, engine: &Engine, id: LeaseId, renew: bool) -> Option<(u64, i64)> {
     let keyspace = engine.keyspace();
     if renew {
