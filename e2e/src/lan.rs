@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use crate::{Outcome, Running};
 
-/// The link that all have in common.
+/// The name of the shared link.
 const LINK: &str = "lan";
-/// A relay's second device, until that is in its namespace.
+/// The temporary name of a relay's inner device, before it moves to its namespace.
 const INNER: &str = "inner";
 
 /// One of them, at 10.9.0.N.
 pub struct Neighbour {
     name: String,
     space: Running,
-    /// What delays its frames.
+    /// The process that delays frames.
     _relay: Option<Running>,
 }
 

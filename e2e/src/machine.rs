@@ -18,7 +18,7 @@ pub struct Machine {
     knarr: PathBuf,
     pub(crate) kubectl: PathBuf,
     before: Snapshot,
-    /// Who has the containers of its nodes, where the test is about that.
+    /// The containerd for this machine's nodes, in tests that use one.
     containerd: Option<Mutex<Option<Containerd>>>,
 }
 
@@ -44,7 +44,7 @@ impl Machine {
         self.path("admin.kubeconfig")
     }
 
-    /// What was there before the test did anything.
+    /// The snapshot from before the test.
     pub fn before(&self) -> &Snapshot {
         &self.before
     }
@@ -69,7 +69,7 @@ impl Machine {
         self.containerd.is_some()
     }
 
-    /// Does something with the containerd of this machine, if its nodes have one.
+    /// Calls `call` with this machine's containerd, if it has one.
     fn containerd<R>(&self, call: impl FnOnce(&Containerd) -> R) -> Option<R> {
         let mut own = self.containerd.as_ref()?.lock().unwrap();
         Some(call(own.get_or_insert_with(|| Containerd::start(self))))
@@ -87,7 +87,7 @@ impl Machine {
         command
     }
 
-    /// Whoever types this has a home of their own, without a kubeconfig.
+    /// Gives a command an empty home directory, without a kubeconfig.
     fn at_home<'a>(&self, command: &'a mut Command) -> &'a mut Command {
         command.env("HOME", self.path("home")).env_remove("KUBECONFIG").env_remove("SUDO_UID")
     }
@@ -253,8 +253,8 @@ impl Machine {
         processes.iter().filter(|line| line.contains("pod-shim")).count()
     }
 
-    /// Leaves word of this test's control groups, which no namespace takes along, for whoever
-    /// cleans up after it: those with a process of this machine in them.
+    /// Records the cgroups that hold this machine's processes, for cleanup: they outlive the
+    /// namespaces.
     pub fn note_cgroups(&self) {
         let mut clusters = self.clusters();
         for pid in Snapshot::pids() {
@@ -280,10 +280,10 @@ impl Machine {
     }
 }
 
-/// Where a test notes the names of its clusters.
+/// The file that lists a test's cluster names.
 const CLUSTERS: &str = "clusters";
 
-/// The names of a test's clusters, as control groups carry them.
+/// A test's cluster names, as used in cgroup paths.
 pub(crate) fn noted_clusters(dir: &Path) -> BTreeSet<String> {
     let text = fs::read_to_string(dir.join(CLUSTERS)).unwrap_or_default();
     text.lines().map(str::to_owned).collect()
@@ -325,7 +325,7 @@ fn kubectl() -> PathBuf {
     set("KUBECTL").unwrap_or_else(|| cached("kubectl"))
 }
 
-/// The archive of an image, made once and again whenever the chore that makes it is newer.
+/// The archive of a test image, rebuilt when xtask is newer.
 fn archive(word: &str) -> PathBuf {
     let xtask = built("xtask");
     let archive = built(&format!("{word}.oci.tar"));

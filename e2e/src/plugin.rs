@@ -83,7 +83,7 @@ impl Plugin {
         tokio::select! {
             served = service.serve_with_incoming(serving) => served.unwrap(),
             served = register.serve_with_incoming(registering) => served.unwrap(),
-            // Whose socket is gone is not registered any more.
+            // Removing the socket unregisters the plugin.
             _ = end.recv() => fs::remove_file(socket).unwrap(),
         }
     }

@@ -35,7 +35,7 @@ impl Snapshot {
         self.0[sort].clone()
     }
 
-    /// What differs in a later look, one line each.
+    /// The differences to a later snapshot, one per line.
     pub fn changes(&self, later: &Self) -> Vec<String> {
         let mut lines = Vec::new();
         for (sort, before) in &self.0 {
@@ -83,7 +83,7 @@ fn namespaces() -> BTreeSet<String> {
     Snapshot::pids().into_iter().flat_map(of).map(|path| path.display().to_string()).collect()
 }
 
-/// The control groups of clusters, innermost first.
+/// The clusters' cgroups, innermost first.
 pub(crate) fn cgroups(clusters: &BTreeSet<String>) -> impl Iterator<Item = String> {
     let mut found = Vec::new();
     for top in fs::read_dir("/sys/fs/cgroup").into_iter().flatten().flatten() {
@@ -98,7 +98,7 @@ pub(crate) fn cgroups(clusters: &BTreeSet<String>) -> impl Iterator<Item = Strin
     found.into_iter().rev()
 }
 
-/// What programs like this one leave in the places of all.
+/// Files in system directories such as `/run` and `/etc`.
 fn files() -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for place in ["/run", "/var/lib", "/etc", "/var/log", "/dev/shm", "/opt"] {

@@ -189,7 +189,7 @@ spec:
   insecureSkipTLSVerify: true
 ";
 
-/// Starts the server, which takes connections of the cluster's API server only.
+/// Starts the extension server, which accepts only the API server's client certificate.
 fn extension(machine: &Machine) -> (Running, String) {
     let authentication = "configmap/extension-apiserver-authentication -n kube-system";
     let ca = machine.value(authentication, r".data.requestheader-client-ca-file");
@@ -225,7 +225,7 @@ spec:
         let groups = machine.value("flunders", ".items[0].metadata.annotations.groups");
         assert_eq!(groups, "system:masters,system:authenticated");
         machine.kubectl_with("create --validate=false -f -", FLUNDER);
-        // What it says of its types is in the document for all groups.
+        // Its schemas are merged into the OpenAPI v2 document.
         let name = "com.example.wardle.v1alpha1.Flunder";
         let end = Instant::now() + PATIENCE;
         let document = loop {

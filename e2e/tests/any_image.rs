@@ -88,7 +88,8 @@ fn busybox() -> Vec<u8> {
     found.expect("scripts/setup installs busybox")
 }
 
-/// Logs are links to the standard streams, and everything is its user's; the port is below 1024.
+/// Logs are symlinks to the standard streams, a non-root user owns the files, and the port is below
+/// 1024.
 fn nginx_unprivileged(machine: &Machine) {
     let script = "#!/bin/sh\nid -u\necho access >/var/log/nginx/access.log\n\
                   echo error >/var/log/nginx/error.log\ntouch /var/cache/nginx/x && echo cache\n\
@@ -130,7 +131,7 @@ fn distroless(machine: &Machine) {
     import(machine, "distroless", &config, &layers);
 }
 
-/// Absolute names, absolute hard links in a store of read-only folders, and nothing beside it.
+/// Absolute paths and hard links, in a store of read-only directories.
 fn nix(machine: &Machine) {
     let layers = [layer(vec![
         dir("/nix", 0o755, 0),
@@ -145,7 +146,7 @@ fn nix(machine: &Machine) {
     import(machine, "nix", &config, &layers);
 }
 
-/// Made for any user and a read-only root: what it writes to is a volume, with the image's content.
+/// Runs as any user with a read-only root. It writes to an image volume that has initial content.
 fn bitnami(machine: &Machine) {
     let script = "id -u; cat /bitnami/app/conf; echo x >/bitnami/app/new && echo written; \
                   pwd; echo x >/etc/x";
@@ -162,7 +163,7 @@ fn bitnami(machine: &Machine) {
     import(machine, "bitnami", &config, &layers);
 }
 
-/// A layer for each step, which names only what it changed.
+/// One layer per step, each listing only its changes.
 fn kaniko(machine: &Machine) {
     let layers = [
         layer(vec![
@@ -191,7 +192,7 @@ const BITNAMI: &str = "1001\nkept\nwritten\n/opt/bitnami/app\n/bin/sh: can't cre
                        Read-only file system\n";
 const KANIKO: &str = "1777 0\n755 7\n4755 0\nwritten\n";
 
-/// A Pod of an image as it is.
+/// A Pod that runs an image with its default command.
 fn pod(image: &str, read_only: bool) -> String {
     format!(
         "apiVersion: v1
@@ -225,7 +226,7 @@ fn images_from_different_builders_run_unmodified() {
         for (image, expected) in
             [("nginx-unprivileged", NGINX), ("nix", NIX), ("bitnami", BITNAMI), ("kaniko", KANIKO)]
         {
-            // What is written to two streams has no order.
+            // Lines of stdout and stderr have no defined order.
             let sorted = |text: &str| text.lines().map(str::to_owned).collect::<BTreeSet<_>>();
             assert_eq!(sorted(&output(image)), sorted(expected), "{image}");
         }

@@ -6,7 +6,7 @@ use std::fs;
 use knarr_e2e::{Machine, Outcome, alone};
 use serde_json::Value;
 
-/// A Deployment of so many replicas of an image, in a file.
+/// Writes a Deployment manifest and returns its path.
 fn deployment(machine: &Machine, replicas: u8, image: &str) -> String {
     let text = format!(
         "apiVersion: apps/v1
@@ -29,7 +29,7 @@ fn file(machine: &Machine, name: &str, text: &str) -> String {
     path.display().to_string()
 }
 
-/// `manager operation` of all who own fields of an object.
+/// `MANAGER OPERATION` for each `managedFields` entry of an object.
 fn managers(machine: &Machine, object: &str) -> Vec<String> {
     let object = machine.json(&format!("get {object} --show-managed-fields"));
     let word = |entry: &Value, key: &str| entry[key].as_str().unwrap().to_owned();
@@ -58,7 +58,7 @@ fn server_side_apply_reports_conflicts_unless_forced() {
         let image = ".spec.template.spec.containers[0].image";
         assert_eq!(machine.value("deployment/web", image), "a:2");
 
-        // Replicas that somebody scales are no longer the file's.
+        // Scaling takes ownership of `replicas` from the applier.
         machine.kubectl("scale deployment/web --replicas=1");
         let conflict = machine.try_kubectl(&other).failure();
         let scaled = "conflicts with \"kubectl\" with subresource \"scale\" using apps/v1";
@@ -102,7 +102,7 @@ fn objects_migrate_between_client_side_and_server_side_apply() {
 
         machine.kubectl(&format!("apply --server-side -f {}", config("{one: '3', two: '2'}")));
         assert_eq!(data(), r#"{"one":"3","two":"2"}"#);
-        // kubectl made its fields those of who applies here, so that they go with the file's.
+        // Client-side apply's fields were migrated to this manager, so omitted ones are removed.
         machine.kubectl(&format!("apply --server-side -f {}", config("{one: '3'}")));
         assert_eq!(data(), r#"{"one":"3"}"#);
         let left = managers(machine, "configmap/a");

@@ -47,14 +47,14 @@ spec:
     resources: {limits: {memory: 16Mi}}
 ";
 
-/// What a line of shell says in a container.
+/// The output of a shell script in a container.
 #[track_caller]
 fn inside(machine: &Machine, container: &str, script: &str) -> String {
     let mut kubectl = machine.kubectl_command(&format!("exec app -c {container} --"));
     Outcome::of(kubectl.args(["sh", "-c", script])).success().trim().to_owned()
 }
 
-/// The memory limit that the kernel has for a container.
+/// A container's cgroup memory limit.
 fn memory_limit(machine: &Machine, container: &str) -> String {
     let files = "/sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes";
     inside(machine, container, &format!("cat {files} 2> /dev/null; true"))
@@ -77,7 +77,7 @@ fn running_pod_supports_ephemeral_containers_and_in_place_resize() {
         machine.apply(POD);
         machine.wait("pod/app", "condition=Ready");
 
-        // containerd 2.1 knows no parts of images, and shows all of it.
+        // containerd 2.1 ignores an image volume's subPath.
         let busybox = if machine.is_on_containerd() { "bin/busybox" } else { "busybox" };
         let script = format!("test -s /tools/{busybox} && echo there");
         assert_eq!(inside(machine, "main", &script), "there");
@@ -111,7 +111,7 @@ fn running_pod_supports_ephemeral_containers_and_in_place_resize() {
         machine.wait("pod/app", &format!("jsonpath={memory}=80Mi"));
         assert_eq!(memory_limit(machine, "main"), (80 << 20).to_string());
 
-        // The same image by another name is another definition.
+        // Another name for the same image still restarts the container.
         machine.kubectl("set image pod/app main=docker.io/library/busybox:1");
         let count = "{.status.containerStatuses[?(@.name==\"main\")].restartCount}";
         machine.wait("pod/app", &format!("jsonpath={count}=1"));
@@ -120,7 +120,7 @@ fn running_pod_supports_ephemeral_containers_and_in_place_resize() {
     });
 }
 
-/// The memory limit that the kernel has for all containers of a Pod, in MiB, with that of the shim.
+/// The Pod cgroup's memory limit in MiB, which includes the shim's share.
 fn pod_limit(machine: &Machine) -> u64 {
     let uid = machine.value("pod/app", ".metadata.uid");
     // `find` fails when other tests remove their cgroups during the search.
@@ -144,7 +144,7 @@ fn pod_level_limits_are_enforced_and_resizable() {
         assert_eq!(memory_limit(machine, "small"), (16 << 20).to_string());
         assert_eq!(inside(machine, "main", "echo $LIMIT"), "64");
         assert_eq!(pod_limit(machine), 64);
-        // Who keeps more in memory is ended by the kernel.
+        // A process over the limit is OOM-killed.
         let hold = "head -c 100000000 /dev/zero | tail > /dev/null; echo $?";
         assert_eq!(inside(machine, "main", hold), "137");
 

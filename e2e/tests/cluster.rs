@@ -16,7 +16,7 @@ fn with_web(machine: &Machine) -> Running {
     up
 }
 
-/// What must not change when knarr does: which Pods, which containers, restarted how often.
+/// What a restart of knarr must preserve: Pod UIDs, IPs, container IDs and restart counts.
 fn identities(machine: &Machine) -> Vec<String> {
     let row = "{.metadata.uid}/{.status.podIP}/{.status.containerStatuses[0].containerID}\
                /{.status.containerStatuses[0].restartCount}/{.status.phase}";
@@ -73,7 +73,7 @@ fn sigkill_loses_neither_pods_nor_acknowledged_writes() {
         let kept = machine.kubectl("get configmaps -o name");
         let lost: Vec<_> = told.iter().filter(|name| !kept.lines().any(|k| k == **name)).collect();
         assert!(lost.is_empty(), "acknowledged, and gone: {lost:?}");
-        // A change that goes all the way round shows that the node has looked at its Pods.
+        // A completed scale-up shows that the kubelet has synced its Pods.
         machine.kubectl("scale deployment/web --replicas=4");
         machine.wait("deployment/web", "jsonpath={.status.readyReplicas}=4");
         let after = identities(machine);
@@ -217,7 +217,7 @@ fn images_are_imported_listed_and_removed() {
     });
 }
 
-/// kubectl checks a list itself, by the older OpenAPI document: the server has no such kind.
+/// kubectl validates a `List` client-side with OpenAPI v2, because the server has no such kind.
 #[test]
 fn kubectl_validates_and_creates_a_list_of_objects() {
     alone(|machine| {

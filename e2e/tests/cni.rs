@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::manifests::busybox;
 
-/// Both families on one bridge, and ports of the node.
+/// A dual-stack bridge with host ports.
 fn bridge(machine: &Machine) -> String {
     let dir = machine.path("addresses");
     format!(
@@ -26,7 +26,7 @@ fn bridge(machine: &Machine) -> String {
     )
 }
 
-/// Puts a configuration where nodes look for it.
+/// Writes a CNI configuration into the node's `net.d`.
 fn configure(machine: &Machine, file: &str, content: &str) {
     let dir = machine.path("root/etc/cni/net.d");
     fs::create_dir_all(&dir).unwrap();
@@ -68,7 +68,7 @@ fn said(program: &str, args: &str) -> String {
     String::from_utf8(done.stdout).unwrap()
 }
 
-/// What plugins have of Pods: addresses, links, rules; and what the node knows of it.
+/// The leftover network state of Pods: addresses, links, rules and the node's records.
 fn connected(machine: &Machine) -> Vec<String> {
     let names = |dir: &Path| -> Vec<String> {
         let entries = fs::read_dir(dir).into_iter().flatten().flatten();
@@ -86,7 +86,7 @@ fn connected(machine: &Machine) -> Vec<String> {
     found
 }
 
-/// Removes what plugins keep for the next Pod, and what the test wrote.
+/// Removes the bridge, the rules and the test's configuration.
 fn tidy(machine: &Machine) {
     said("ip", "link del cnitest");
     said("nft", "flush ruleset");
@@ -134,7 +134,7 @@ fn cni_plugins_connect_pods_and_clean_up() {
     });
 }
 
-/// A plugin that refuses, and does not undo while a file is there.
+/// A plugin whose ADD fails, and whose DEL fails while a marker file exists.
 fn broken(machine: &Machine) {
     let marker = machine.path("stuck").display().to_string();
     fs::write(&marker, "").unwrap();
@@ -146,7 +146,7 @@ fn broken(machine: &Machine) {
     plugin(machine, "broken", &script);
 }
 
-/// Makes a plugin of a few lines of shell.
+/// Installs a shell script as a plugin.
 fn plugin(machine: &Machine, name: &str, script: &str) {
     let path = machine.path("bin").join(name);
     fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -154,7 +154,7 @@ fn plugin(machine: &Machine, name: &str, script: &str) {
     fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
 }
 
-/// A Pod on the built-in network asks for another, whose plugins nobody installed.
+/// A Pod on the built-in network requests a secondary network, with no plugins installed.
 fn further_networks(machine: &Machine) {
     let config = r#"{"cniVersion": "1.0.0", "type": "bridge", "bridge": "cnitest",
         "capabilities": {"ips": true}, "ipam": {"type": "static"}}"#;

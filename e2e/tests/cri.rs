@@ -12,7 +12,7 @@ fn up(machine: &Machine, containerd: &Containerd) -> Running {
     up
 }
 
-/// Runs until a file says that it is to end, or a signal; keeps a part of a volume.
+/// Runs until a file appears or a signal arrives. Mounts a subPath.
 const POD: &str = "
 apiVersion: v1
 kind: Pod
@@ -54,7 +54,7 @@ fn pod_lifecycle_works_on_containerd() {
         let failed = machine.try_kubectl("exec p -- sh -c 'exit_7'").failure();
         assert!(failed.contains("exit code 127"), "{failed}");
 
-        // It ends by itself and begins again, with what it left in the volume.
+        // The container exits and restarts, and keeps the volume's content.
         machine.kubectl("exec p -- touch /part/end");
         machine.wait("pod/p", "jsonpath={.status.containerStatuses[0].restartCount}=1");
         machine.wait("pod/p", "condition=Ready");
@@ -64,7 +64,7 @@ fn pod_lifecycle_works_on_containerd() {
         assert_eq!(machine.kubectl("exec p -- cat /part/runs"), "x\nx\n");
         assert_eq!(machine.kubectl("logs p --previous"), "hello\n");
 
-        // Another agent finds it as it is.
+        // A restarted agent adopts the Pod unchanged.
         assert!(up.end(Signal::TERM).success());
         let mut up = self::up(machine, &containerd);
         machine.wait("pod/p", "condition=Ready");
@@ -79,7 +79,7 @@ fn pod_lifecycle_works_on_containerd() {
         let pods = machine.path("root/var/lib/kubelet/pods");
         assert_eq!(std::fs::read_dir(pods).unwrap().count(), 0);
 
-        // What runs when all is removed is removed, too.
+        // `reset` removes running Pods too.
         machine.apply(POD);
         machine.wait("pod/p", "jsonpath={.status.phase}=Running");
         assert!(up.end(Signal::TERM).success());
@@ -88,8 +88,8 @@ fn pod_lifecycle_works_on_containerd() {
     });
 }
 
-/// What a client sees that knows CRI by its numbers alone: those of upstream's `api.proto`. Its
-/// arguments are the socket and a Pod's uid.
+/// A CRI client that uses only the field numbers of upstream's `api.proto`. Its arguments are the
+/// socket and a Pod's UID.
 const CLIENT: &str = r#"
 import sys, grpc, websocket
 

@@ -15,7 +15,7 @@ fn registry(machine: &Machine) -> PathBuf {
     machine.path("root/var/lib/kubelet/plugins_registry")
 }
 
-/// Starts the driver on the node, as a program; it serves the volume `one`.
+/// Starts the driver as a host process, serving the volume `one`.
 fn driver(machine: &Machine) -> Running {
     let dir = machine.path("driver");
     fs::create_dir_all(dir.join("volumes/one")).unwrap();
@@ -27,14 +27,14 @@ fn registered(driver: &Running) {
     driver.line("that it is registered", |line| line == "registered true ");
 }
 
-/// Has the driver's next call of a method go wrong.
+/// Injects a fault into the driver's next call of a method.
 fn fault(machine: &Machine, method: &str, how: &str) -> PathBuf {
     let path = machine.path("driver/faults").join(method);
     fs::write(&path, how).unwrap();
     path
 }
 
-/// The driver's object, and a volume of it with its claim.
+/// A CSIDriver, a PersistentVolume and its claim.
 fn objects(attach_required: bool) -> String {
     format!(
         "apiVersion: storage.k8s.io/v1
@@ -98,7 +98,7 @@ fn until_written(file: &Path) {
 
 const CLAIM: &str = "persistentVolumeClaim: {claimName: data}";
 
-/// Nothing is mounted by a driver or written down of it any more.
+/// Asserts that no CSI mounts or records remain.
 fn assert_unmounted(machine: &Machine) {
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap();
     let is_drivers = |line: &&str| line.contains("/kubelet/plugins/") || line.contains("~csi/");
@@ -108,7 +108,8 @@ fn assert_unmounted(machine: &Machine) {
     assert_eq!(fs::read_dir(staged).map_or(0, Iterator::count), 0);
 }
 
-/// And nothing is left of Pods. An orphan's directory is removed after its volumes are released.
+/// Also asserts that no Pod directories remain. An orphan's is removed after its volumes are
+/// released.
 fn assert_gone(machine: &Machine) {
     let pods = machine.path("root/var/lib/kubelet/pods");
     let is_empty = || fs::read_dir(&pods).unwrap().count() == 0;
@@ -116,7 +117,7 @@ fn assert_gone(machine: &Machine) {
     assert_unmounted(machine);
 }
 
-/// What the driver's own controller does: it attaches the volume, and says so.
+/// Acts as external-attacher: marks the VolumeAttachment as attached.
 fn attach(machine: &Machine) {
     let name = format!("csi-{:x}", Sha256::digest(format!("one{NAME}node-1")));
     machine.wait(&format!("volumeattachment/{name}"), "create");
@@ -166,7 +167,7 @@ fn csi_volume_keeps_its_data_across_pods() {
         assert_gone(machine);
         machine.kubectl("wait --for=delete volumeattachments --all --timeout=60s");
 
-        // One that has ended lets go of it before it is deleted.
+        // A completed Pod releases its volume before it is deleted.
         let once = pod("cat /v/file", CLAIM).replace("spec:", "spec:\n  restartPolicy: Never");
         machine.apply(&once);
         attach(machine);
@@ -192,7 +193,7 @@ fn volume_of_a_deleted_node_stays_attached_until_unmounted() {
         let since = "{.metadata.annotations.attach-detach\\.knarr\\.io/unmount-awaited-since}";
         machine.wait("volumeattachments --all", &format!("jsonpath={since}"));
         driver.line("unstage", |line| line == "NodeUnstageVolume one");
-        // The next agent tells of a new Node that nothing is mounted there.
+        // The restarted agent reports on the new Node that no volume is in use.
         up.end(Signal::KILL);
         let _up = machine.up();
         machine.kubectl("wait --for=delete volumeattachments --all --timeout=60s");
@@ -255,7 +256,7 @@ fn agent_recovers_from_a_kill_between_stage_and_publish() {
         machine.kubectl("delete pod p --timeout=60s");
         assert_gone(machine);
 
-        // The same with a Pod that nobody knows any more when the agent is back.
+        // The same with a Pod that is deleted while the agent is down.
         let late = fault(machine, "NodePublishVolume", "late");
         machine.apply(&pod(SLEEP, CLAIM));
         driver.line("that it publishes", |line| line == "NodePublishVolume waits");
@@ -268,8 +269,7 @@ fn agent_recovers_from_a_kill_between_stage_and_publish() {
     });
 }
 
-/// What the driver's own controller does (external-resizer): the volume is larger, and its node is
-/// to do the rest.
+/// Acts as external-resizer: expands the volume and leaves the file system resize to the node.
 fn grow(machine: &Machine) {
     let size = "{\"storage\":\"3Gi\"}";
     machine.kubectl(&format!("patch pv one -p {{\"spec\":{{\"capacity\":{size}}}}}"));
@@ -309,7 +309,7 @@ fn csi_volume_is_expanded_online() {
     });
 }
 
-/// A driver that has no sidecars, a class of it, and a claim `data` with its Pod.
+/// A driver without sidecars, its StorageClass, and a claim `data` with a Pod.
 fn without_sidecars() -> String {
     let secret = "csi.storage.k8s.io/provisioner-secret";
     let class = format!(
@@ -370,7 +370,7 @@ fn driver_without_sidecars_provisions_expands_and_deletes_volumes() {
         assert_eq!(volumes(machine), [&*name]);
         until_written(&machine.path("driver/volumes").join(&name).join("file"));
 
-        // A size that cannot be, and one that can.
+        // An impossible size, then a possible one.
         let ask = |size: &str| {
             let resources = format!("{{\"requests\":{{\"storage\":\"{size}\"}}}}");
             machine
@@ -422,7 +422,7 @@ fn controller_killed_during_create_volume_leaks_no_volume() {
         machine.kubectl("delete pod/p pvc/data --timeout=60s");
         machine.kubectl("wait pv --all --for=delete --timeout=60s");
 
-        // The same with a claim that is deleted meanwhile: nobody knows of a volume for it.
+        // The same with a claim that is deleted during CreateVolume, which orphans the volume.
         let late = fault(machine, "CreateVolume", "late");
         machine.apply(&without_sidecars());
         driver.line("that it is made", |line| line == "CreateVolume waits");
@@ -462,7 +462,7 @@ fn csi_block_volume_is_exposed_as_a_device() {
         assert_eq!(machine.kubectl("exec p -- head -c 5 /dev/disk"), "word\n");
         machine.kubectl("delete pod p --timeout=60s");
         assert_gone(machine);
-        // A folder is not to be had of it.
+        // A block volume cannot be mounted as a directory.
         machine.apply(&mounted);
         let events = machine.follow("events --for pod/p --watch");
         let why = "volume v has volumeMode Block, but is specified in volumeMounts";
@@ -473,7 +473,7 @@ fn csi_block_volume_is_exposed_as_a_device() {
 #[test]
 fn csi_driver_in_a_pod_mounts_volumes_for_other_pods() {
     alone(|machine| {
-        // As systemd has it; the test's own mounts are private.
+        // Make mounts shared, as systemd does; the test's are private.
         let shared = Command::new("mount").args(["--make-rshared", "/"]).status();
         assert!(shared.unwrap().success());
         let _up = machine.up();
@@ -494,8 +494,8 @@ fn csi_driver_in_a_pod_mounts_volumes_for_other_pods() {
     });
 }
 
-/// The driver as people deploy it: privileged, with the kubelet's folder shared both ways. Its
-/// libraries are the node's.
+/// The driver deployed as usual: privileged, with bidirectional propagation of the kubelet
+/// directory. It uses the node's libraries.
 fn driver_pod(machine: &Machine) -> String {
     let program = machine.program("csi-driver");
     let (kubelet, dir) = (machine.path("root/var/lib/kubelet"), machine.path("driver"));

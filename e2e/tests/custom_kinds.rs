@@ -87,7 +87,7 @@ fn kubectl_explains_and_validates_a_new_crd_immediately() {
             let refused = machine.try_kubectl(&format!("apply -f {}", file.display())).failure();
             assert!(refused.contains(why), "{refused}");
         }
-        // Its objects go with it.
+        // Deleting the CRD deletes its objects.
         machine.kubectl("delete crd foos.example.com --timeout=60s");
         let gone = machine.try_kubectl("get foos").failure();
         assert!(gone.contains("could not find the requested resource"), "{gone}");
@@ -178,15 +178,15 @@ fn conversion_webhook_converts_between_versions() {
     });
 }
 
-/// An operator as people write them with kube-rs: for each Site a ConfigMap that belongs to it, and
-/// one in another namespace, which goes only if the operator removes it.
+/// A typical kube-rs operator. Each Site gets an owned ConfigMap, and one in another namespace that
+/// only the operator deletes.
 struct Operator {
     client: Client,
     kind: ApiResource,
 }
 
 impl Operator {
-    /// Runs one for a version of the kind, until the runtime is dropped.
+    /// Runs the operator for one version of the kind, until the runtime is dropped.
     fn start(machine: &Machine, version: &str) -> Runtime {
         let runtime = Runtime::new().unwrap();
         let file = Kubeconfig::read_from(machine.kubeconfig()).unwrap();
@@ -278,7 +278,7 @@ fn operator_is_installed_upgraded_and_removed() {
             ["v1", "v2"]
         );
 
-        // Whoever removes the kind removes its objects, and the operator what belongs to them.
+        // Deleting the CRD deletes its objects, and the operator cleans up after them.
         machine.kubectl("delete crd sites.example.com");
         assert!(machine.try_kubectl("get configmap a -n kube-public").err.contains("not found"));
         machine.wait("configmap/a", "delete");

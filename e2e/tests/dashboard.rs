@@ -10,10 +10,9 @@ use crate::manifests::busybox;
 
 const SHOP: &str = include_str!("dashboard/shop.yaml");
 
-/// A running dashboard.
 pub(crate) struct Dashboard {
     _process: Running,
-    /// With the secret.
+    /// The login URL, with the secret.
     link: String,
     /// `http://127.0.0.1:PORT`.
     origin: String,

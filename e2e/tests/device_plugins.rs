@@ -23,7 +23,7 @@ fn up(machine: &Machine) -> Running {
     up
 }
 
-/// A Pod that the node refuses fails for good, with this reason and words.
+/// Asserts that the kubelet rejects a Pod with this reason and message.
 fn assert_refused(machine: &Machine, name: &str, count: u32, reason: &str, message: &str) {
     machine.apply(&pod(name, count).replace("limits: {test.io/thing", "limits: {test.io/odd"));
     machine.wait(&format!("pod/{name}"), "jsonpath={.status.phase}=Failed");
@@ -49,7 +49,7 @@ spec:
     )
 }
 
-/// Waits until the node says that it has so many devices, and so many that work.
+/// Waits until the Node reports this capacity and allocatable count.
 pub(crate) fn offered(machine: &Machine, capacity: u32, allocatable: u32) {
     for (field, count) in [("capacity", capacity), ("allocatable", allocatable)] {
         let path = format!("jsonpath={{.status.{field}.test\\.io/thing}}={count}");
@@ -57,7 +57,7 @@ pub(crate) fn offered(machine: &Machine, capacity: u32, allocatable: u32) {
     }
 }
 
-/// What the Pod resources API tells: Pods with their devices.
+/// Pods and their devices, from the PodResources API.
 fn listed(machine: &Machine) -> Vec<String> {
     let socket = machine.path("root/var/lib/kubelet/pod-resources/kubelet.sock");
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -111,7 +111,7 @@ fn device_plugin_devices_are_allocated_to_containers() {
         let why = machine.follow("events --for pod/c --watch");
         why.line("that there is none left", |line| line.contains("Insufficient test.io/thing"));
 
-        // A device that breaks is shown where it is used.
+        // An unhealthy device is shown in the status of the container that uses it.
         let health = |id: &str, health: &str| {
             let device = format!(r#"?(@.resourceID=="{id}")"#);
             let status = ".status.containerStatuses[0].allocatedResourcesStatus[0].resources";
@@ -124,7 +124,7 @@ fn device_plugin_devices_are_allocated_to_containers() {
         set_broken(machine, "broken");
         health(first, "Healthy");
 
-        // Of these one cannot be made ready, and the other is near no memory of this machine.
+        // Allocating `refused` fails, and `far` is on a NUMA node that does not exist.
         let _odd = plugin(machine, "odd", &["far", "refused"]);
         machine.wait("node/node-1", "jsonpath={.status.allocatable.test\\.io/odd}=2");
         let why = "Pod was rejected: Allocate failed due to rpc error: code = Internal desc = \
@@ -133,7 +133,7 @@ fn device_plugin_devices_are_allocated_to_containers() {
         let why = "Pod was rejected: Resources cannot be allocated with Topology locality";
         assert_refused(machine, "e", 2, "TopologyAffinityError", why);
 
-        // Both sides begin anew: who has a device keeps it.
+        // Allocations survive a restart of the kubelet and a new registration.
         assert!(up.end(Signal::TERM).success());
         let _up = self::up(machine);
         things.line("that it registers again", |line| line == "registered");

@@ -39,14 +39,14 @@ const PAGES: [&str; 28] = [
     "traffic",
     "troubleshooting",
 ];
-/// Pages for those who work on knarr, not with it.
+/// Pages for contributors.
 const INSIDE: [&str; 4] = ["benchmarks", "conformance", "feature-tests", "tour"];
 
 fn docs() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("docs")
 }
 
-/// The blocks of a page with this mark.
+/// A page's code blocks with this language tag.
 fn blocks(page: &str, mark: &str) -> Vec<String> {
     let text = fs::read_to_string(docs().join(format!("{page}.md"))).unwrap();
     let (mut blocks, mut open) = (Vec::new(), None::<(bool, String)>);
@@ -64,7 +64,7 @@ fn blocks(page: &str, mark: &str) -> Vec<String> {
     blocks
 }
 
-/// Gives the machine the places that knarr uses by default, all its own.
+/// Gives the machine private copies of knarr's default directories.
 fn furnish(machine: &Machine) {
     let at = |name: &str| machine.path(name).display().to_string();
     let kubectl = machine.kubectl_command("").get_program().to_owned();
@@ -87,7 +87,7 @@ fn furnish(machine: &Machine) {
     Outcome::of(Command::new("sh").args(["-ec", &script]).arg(kubectl)).success();
 }
 
-/// Runs a script as whoever reads the page types it.
+/// Runs a script in bash, as a reader would.
 fn typed(machine: &Machine, script: &str) -> Outcome {
     let path = format!("{}:{}", machine.path("bin").display(), std::env::var("PATH").unwrap());
     let mut command = Command::new("bash");
@@ -96,7 +96,7 @@ fn typed(machine: &Machine, script: &str) -> Outcome {
     Outcome::of(command.env_remove("KUBECONFIG").env_remove("SUDO_UID").stdin(Stdio::null()))
 }
 
-/// Runs the blocks of a page, one after the other, as somebody who follows it.
+/// Runs a page's code blocks in order.
 fn follow(machine: &Machine, page: &str) {
     furnish(machine);
     let images = machine.archive("nginx");
@@ -171,7 +171,7 @@ fn troubleshooting_page_commands_succeed() {
     alone(|machine| follow(machine, "troubleshooting"));
 }
 
-/// The command lines of knarr's in a script, each up to its end.
+/// The knarr command lines in a script.
 fn lines(script: &str) -> Vec<String> {
     let joined = script.replace("\\\n", " ");
     let parts = joined.lines().flat_map(|line| {
@@ -189,7 +189,7 @@ fn documented_commands_that_are_not_run_are_parsed() {
         let mut count = 0;
         for page in PAGES {
             for line in blocks(page, "sh parsed").iter().flat_map(|block| lines(block)) {
-                // Whoever asks for help gets it, if everything before is right.
+                // `--help` succeeds only if the arguments before it are valid.
                 typed(machine, &format!("ssh() {{ echo x; }}; {line} --help")).success();
                 count += 1;
             }

@@ -11,7 +11,7 @@ use tonic::transport::Endpoint;
 
 const NAME: &str = "test.dra";
 
-/// Starts the driver on the node, as a program.
+/// Starts the driver as a host process.
 fn driver(machine: &Machine) -> Running {
     let mut command = Command::new(machine.program("dra-driver"));
     command.env("KUBECTL", machine.kubectl_command("").get_program());
@@ -24,8 +24,7 @@ fn driver(machine: &Machine) -> Running {
     driver
 }
 
-/// What the driver publishes of the node: two devices, and a class for them. Then what people make:
-/// a template for claims of one device that is large enough.
+/// Two devices and their DeviceClass, and a template for claims of one sufficiently large device.
 const OBJECTS: &str = r#"
 apiVersion: resource.k8s.io/v1
 kind: ResourceSlice
@@ -83,7 +82,7 @@ spec:
     )
 }
 
-/// What the Pod resources API tells of claims: whose they are, and their devices.
+/// Claims with their owners and devices, from the PodResources API.
 fn claimed(machine: &Machine) -> Vec<String> {
     let socket = machine.path("root/var/lib/kubelet/pod-resources/kubelet.sock");
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -94,7 +93,7 @@ fn claimed(machine: &Machine) -> Vec<String> {
     });
     let containers = pods.into_iter().flat_map(|pod| pod.containers);
     let claims = containers.flat_map(|own| own.dynamic_resources).flat_map(|claim| {
-        // Its name ends with what makes it the only one.
+        // Strip the generated suffix.
         let name = claim.claim_name.rsplit_once('-').unwrap().0.to_owned();
         let devices = claim.claim_resources.into_iter();
         devices.map(move |own| {
@@ -105,7 +104,7 @@ fn claimed(machine: &Machine) -> Vec<String> {
     claims.collect()
 }
 
-/// No device is prepared on the node, and nothing is written down of one.
+/// Asserts that no device is prepared and no record remains.
 fn assert_let_go(machine: &Machine) {
     assert_eq!(fs::read_dir(machine.path("root/var/run/cdi")).unwrap().count(), 0);
     assert_eq!(fs::read_dir(machine.path("root/var/lib/kubelet/pods")).unwrap().count(), 0);

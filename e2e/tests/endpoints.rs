@@ -30,7 +30,7 @@ impl<'a> Server<'a> {
         self.process = start(self.machine, &self.place, self.name, &self.flags);
     }
 
-    /// Whether it has the address.
+    /// Whether the address is assigned to this server's machine.
     fn has(&self, address: &str) -> bool {
         self.place.run("ip -o address show").contains(&format!(" {address}/"))
     }
@@ -61,7 +61,7 @@ fn three<'a>(machine: &'a Machine, flags: &str) -> [Server<'a>; 3] {
     servers
 }
 
-/// What the member of a folder says of its group.
+/// The output of `knarr sites` for the member with this data directory.
 fn sites(machine: &Machine, data: &str) -> Value {
     let dir = machine.path(data);
     let told = machine.knarr(&format!("sites --data-dir={} -o json", dir.display())).success();
@@ -103,7 +103,7 @@ fn virtual_ip_follows_the_leader() {
             holders.first().copied()
         };
 
-        // It is killed, and its kernel takes back what it had on its link.
+        // The holder is killed, and the kernel removes the virtual IP.
         let lost = holder(&servers).unwrap();
         servers[lost].process.end(Signal::KILL);
         failover("create configmap without-one");
@@ -112,7 +112,7 @@ fn virtual_ip_follows_the_leader() {
         servers[lost].restart();
         eventually(PATIENCE, "one has the address", || holder(&servers).is_some());
 
-        // Its machine is cut off: it finds out by itself.
+        // The holder is partitioned, and releases the virtual IP itself.
         let lost = holder(&servers).unwrap();
         servers[lost].place.cut_off();
         failover("create configmap without-another");
@@ -123,7 +123,7 @@ fn virtual_ip_follows_the_leader() {
         eventually(PATIENCE, "all are there", || sites(machine, "a")["copies"] == 3);
         holder(&servers).unwrap();
 
-        // Who is stopped gives it up before the end.
+        // A server that is stopped releases the virtual IP before it exits.
         let leads = holder(&servers).unwrap();
         servers[leads].process.end(Signal::TERM);
         assert!(!servers[leads].has(SHARED));
@@ -136,7 +136,7 @@ fn dns_name_with_all_server_addresses_survives_any_server_loss() {
     alone(|machine| {
         let mut servers = three(machine, "--tls-san api.example.org");
         let client = Neighbour::build("client", 9);
-        // Of this test's mount namespace only.
+        // `/etc/hosts` is replaced in this test's mount namespace only.
         let hosts = machine.path("hosts");
         fs::write(&hosts, [1, 2, 3].map(|n| format!("10.9.0.{n} api.example.org\n")).concat())
             .unwrap();
@@ -165,7 +165,7 @@ fn up(machine: &Machine) -> Running {
     up
 }
 
-/// The folder of the server that leads on this machine.
+/// The leader's data directory.
 fn leader(machine: &Machine) -> String {
     match sites(machine, "data")["leader"].as_str().unwrap() {
         "server-1" => "data".to_owned(),

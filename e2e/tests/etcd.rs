@@ -36,7 +36,7 @@ fn etcdctl(args: &str) -> String {
     etcdctl_fed(args, b"")
 }
 
-/// Runs etcdctl, `''` being the empty argument; what `txn` and `put` read comes from a file.
+/// Runs etcdctl with `input` on standard input. `''` is an empty argument.
 #[track_caller]
 fn etcdctl_fed(args: &str, input: &[u8]) -> String {
     let stdin = tempfile::NamedTempFile::new().unwrap();
@@ -59,7 +59,7 @@ fn restored(items: impl IntoIterator<Item = Item>) -> Keyspace {
     restore.finish().unwrap()
 }
 
-/// All key-values at a revision, as etcdctl would tell them.
+/// All key-values at a revision, in etcdctl's JSON format.
 fn told(keyspace: &Keyspace, at: u64) -> Value {
     let text = |bytes: &Bytes| json!(BASE64_STANDARD.encode(bytes));
     let all = keyspace.range(&KeyRange::prefix(""), Revision(at), 0).unwrap();
@@ -81,7 +81,7 @@ fn told(keyspace: &Keyspace, at: u64) -> Value {
     kvs.collect()
 }
 
-/// The running etcd and a state of ours say the same, at every revision and in sum.
+/// Asserts that the running etcd and the keyspace match at every revision and in their hash.
 #[track_caller]
 fn agree(keyspace: &Keyspace) {
     let newest = answer("get x");
@@ -136,7 +136,7 @@ fn etcd_snapshot_is_read_with_history_leases_and_users() {
         let keyspace = restored(items);
         assert_eq!(keyspace.compacted(), Revision(7));
         agree(&keyspace);
-        // And etcd goes on from what was read, with the same users.
+        // etcd also restores from the imported state, with the same users.
         let users = || ["user get alice", "role get reader"].map(etcdctl);
         let before = users();
         drop(running);
@@ -147,19 +147,19 @@ fn etcd_snapshot_is_read_with_history_leases_and_users() {
     });
 }
 
-/// Lets etcdctl make a data directory of a state of ours.
+/// Restores an etcd data directory from the keyspace with etcdctl.
 fn restore(machine: &Machine, keyspace: &Keyspace, dir: &str) {
     let file: Vec<Bytes> = EtcdSnapshot::new(keyspace.snapshot()).collect();
     let path = machine.path("ours");
     fs::write(&path, file.concat()).unwrap();
-    // bbolt's own check of all pages is part of this.
+    // `snapshot status` runs bbolt's consistency check.
     let status = answer(&format!("snapshot status {}", path.display()));
     assert_eq!(status["revision"], json!(keyspace.revision().0));
     let dir = machine.path(dir);
     etcdctl(&format!("snapshot restore {} --data-dir={}", path.display(), dir.display()));
 }
 
-/// More than one page of everything: branches, values over several pages, empty values.
+/// A keyspace that needs branch pages and overflow pages, with empty values too.
 fn history() -> Keyspace {
     let mut keyspace = Keyspace::new();
     let mut commands = vec![
@@ -200,7 +200,7 @@ fn etcd_restores_a_snapshot_written_from_a_keyspace() {
             "--rev=4499",
         ]));
         assert!(compacted.failure().contains("required revision has been compacted"));
-        // Its pages are taken apart again.
+        // Make etcd rewrite its pages.
         etcdctl("put more x");
         etcdctl("del --prefix key-");
         etcdctl(&format!("compact {}", keyspace.revision().0 + 2));
@@ -241,7 +241,7 @@ fn etcd_restores_a_snapshot_saved_from_knarr_etcd() {
         drop(etcd);
         let migrated = etcdctl(&format!("migrate --data-dir={}", dir.display()));
         assert!(migrated.contains("finished transforming keys"), "{migrated}");
-        // And knarr goes on from it as well.
+        // knarr restores from it too.
         machine.knarr(&format!("store restore {file} --data-dir @again")).success();
         let knarr = machine.start(&line.replace("@data", "--data-dir @again"));
         knarr.line("that it serves", |line| line.starts_with("Ready"));
@@ -255,7 +255,7 @@ fn protobuf(schema: &Schema, object: &Value) -> Vec<u8> {
     schema.json_to_protobuf(object.to_string().as_bytes()).unwrap()
 }
 
-/// What upstream's API server would have in its etcd.
+/// Objects as upstream's API server stores them.
 fn upstream() -> Vec<(&'static str, Value)> {
     let meta = |name: &str| {
         let uid = format!("00000000-0000-4000-8000-{:012}", name.len());
@@ -378,7 +378,7 @@ fn cluster_is_imported_from_a_running_etcd() {
         );
         assert_eq!(machine.value("-n shop boat/knarr", ".spec.oars"), "8");
         assert_eq!(machine.value("-n shop service/front", ".spec.clusterIP"), "10.43.0.77");
-        // The address and the port are taken: the one by the controller, the other by the import.
+        // The cluster IP is allocated by the controller, and the node port by the import.
         machine.wait("ipaddress/10.43.0.77", "create");
         let taken = machine.try_kubectl("create service nodeport other --tcp=80 --node-port=30123");
         assert!(taken.failure().contains("provided port is already allocated"));

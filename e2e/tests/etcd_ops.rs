@@ -24,7 +24,7 @@ fn etcdctl(line: &str) -> Outcome {
     Outcome::of(Command::new("etcdctl").env("ETCDCTL_API", "3").args(line.split_whitespace()))
 }
 
-/// The code and the body of a page.
+/// The status code and body of a URL.
 fn page(url: &str) -> (u16, String) {
     let mut command = Command::new("curl");
     let out = Outcome::of(command.args(["-s", "-m", "5", "-w", "\n%{http_code}", url])).out;
@@ -105,7 +105,7 @@ fn invalid_or_unsafe_to_ignore_etcd_flags_are_rejected() {
     });
 }
 
-/// What a server says to one who begins to speak HTTP/2 and is silent then, until it ends that.
+/// The frames that a server sends to an idle HTTP/2 client until it closes the connection.
 fn told_in_silence() -> Vec<u8> {
     let mut stream = TcpStream::connect("127.0.0.1:2379").unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -166,7 +166,7 @@ fn kubeadm_etcd_static_pod_command_runs_and_passes_probes() {
         secured.current_dir(&pki).env("ETCDCTL_API", "3").args(tls);
         secured.args(["--endpoints", "https://198.51.100.10:2379", "put", "a", "1"]);
         Outcome::of(&mut secured).success();
-        // What is shown to everybody is the pages, and never a key.
+        // The unauthenticated listener serves metrics and health, never keys.
         assert!(page("http://127.0.0.1:2381/metrics").1.contains("\netcd_server_has_leader 1\n"));
         assert_eq!(page("http://127.0.0.1:2381/health").0, 200);
         assert_eq!(page("http://127.0.0.1:2381/v3/kv/range").0, 404);
@@ -208,7 +208,7 @@ fn env_vars_config_file_and_log_outputs_work_like_etcd() {
     });
 }
 
-/// Metrics of a page: by name their kind and the names of their labels.
+/// The type and label names of each metric family.
 fn metrics(page: &str) -> BTreeMap<String, (String, BTreeSet<String>)> {
     let mut metrics: BTreeMap<String, (String, BTreeSet<String>)> = BTreeMap::new();
     for line in page.lines() {
@@ -225,7 +225,7 @@ fn metrics(page: &str) -> BTreeMap<String, (String, BTreeSet<String>)> {
     metrics
 }
 
-/// What the documentation says is not there, with `*` for the rest of a name.
+/// Whether the docs list a metric as missing; `*` matches the rest of a name.
 fn said_to_be_missing(name: &str) -> bool {
     let text = include_str!("../../docs/etcd.md");
     let table = text.split("| not there | because |").nth(1).unwrap().split("\n\n").next().unwrap();
@@ -237,7 +237,7 @@ fn said_to_be_missing(name: &str) -> bool {
     })
 }
 
-/// What the alerts and dashboards of etcd's own mixin read.
+/// The metrics that the alerts and dashboards of etcd's mixin use.
 const MIXIN: &[&str] = &[
     "etcd_disk_backend_commit_duration_seconds",
     "etcd_disk_wal_fsync_duration_seconds",
@@ -301,7 +301,7 @@ fn metric_names_types_and_labels_match_etcd() {
             ("etcd_disk_wal_fsync_duration_seconds_count ", 2.0, 9.0),
             ("etcd_disk_wal_fsync_duration_seconds_bucket{le=\"+Inf\"} ", 2.0, 9.0),
             ("etcd_disk_wal_fsync_duration_seconds_sum ", 1e-9, 60.0),
-            // How long an answer is depends on the random numbers of cluster and member in it.
+            // The response size varies with the random cluster and member IDs.
             ("etcd_network_client_grpc_sent_bytes_total ", 60.0, 200.0),
             ("process_open_fds ", 5.0, 1000.0),
             ("process_start_time_seconds ", 1.7e9, 1e11),

@@ -13,7 +13,7 @@ use serde_json::Value;
 const URL: &str = "http://127.0.0.1:2379";
 const URL_TLS: &str = "https://127.0.0.1:2379";
 
-/// One of the two that have to be the same.
+/// The server under comparison.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Which {
     Etcd,
@@ -57,7 +57,7 @@ fn words(line: &str) -> Vec<&str> {
     line.split_whitespace().map(|word| if word == "''" { "" } else { word }).collect()
 }
 
-/// What one line of a script gives: standard output, and errors without what only logs say.
+/// The output of one script line, without client log lines.
 fn answer(line: &str) -> String {
     if let Some(rest) = line.strip_prefix("curl ") {
         return curl(rest);
@@ -78,11 +78,11 @@ fn curl(rest: &str) -> String {
     Outcome::of(&mut command).out
 }
 
-/// What differs between any two servers is replaced: identities, terms, sizes and times, and lease
-/// IDs by the order in which they appear.
+/// Normalizes what differs between servers: IDs, terms, sizes and times. Lease IDs are numbered in
+/// order of appearance.
 fn plain(text: &str, leases: &mut Vec<String>) -> String {
     let mut json = |line: &str| match serde_json::from_str::<Value>(line) {
-        // The gateway of later versions answers 400 where that of 3.4 did 412.
+        // Later gateways answer 400 where 3.4's answered 412.
         Ok(value) if value == 412 => "400".to_owned(),
         Ok(mut value) => {
             blank(&mut value, leases);
@@ -90,7 +90,7 @@ fn plain(text: &str, leases: &mut Vec<String>) -> String {
         }
         Err(_) => line.to_owned(),
     };
-    // Of binary answers the end, which is the last key and value; the head says who answers.
+    // Of a binary response keep only the last key and value; the header identifies the server.
     let text = text.rsplit('\u{12}').next().unwrap_or_default();
     let hidden = [
         "\"ClusterID\"",
@@ -138,7 +138,7 @@ fn blank(value: &mut Value, leases: &mut Vec<String>) {
                     | "raftIndex" | "raftAppliedIndex" | "dbSize" | "dbSizeInUse" | "took" => {
                         *value = Value::Null;
                     }
-                    // What the store chose itself is large; what a client chose is told as it is.
+                    // Generated lease IDs are large; those that a client chose are kept.
                     "ID" | "id" | "lease" => {
                         let number = value.to_string();
                         let number = number.trim_matches('"');
@@ -155,7 +155,7 @@ fn blank(value: &mut Value, leases: &mut Vec<String>) {
     }
 }
 
-/// Plays a script on both; every answer must be the same.
+/// Runs a script against both servers and compares every answer.
 fn compare(machine: &Machine, script: &str, flags: &str) {
     let play = |which: Which, name: &str| {
         let mut running = serve(machine, which, name, flags);
@@ -208,7 +208,7 @@ fn json_gateway_responses_match_etcd() {
     alone(|machine| compare(machine, include_str!("etcdctl/curl.txt"), ""));
 }
 
-/// Starts an etcdctl that goes on by itself.
+/// Starts etcdctl in the background.
 fn follow(line: &str) -> Running {
     let mut command = Command::new("etcdctl");
     command.args(words(line)).env("ETCDCTL_API", "3").stdin(Stdio::null());
@@ -238,7 +238,7 @@ fn watch_output_matches_etcd() {
             must("put end 1");
             old.line("what came later", |line| line == "4");
             all.line("what came later", |line| line == "end");
-            // It leaves once it has read everything, whether that is answered or not.
+            // `etcdctl watch -i` exits at EOF, even with answers pending.
             let mut asks = Command::new("sh");
             asks.args(["-c", "(printf 'watch a\nprogress\n'; sleep 30) | etcdctl watch -i"]);
             let asks = Running::start("watch -i", asks.env("ETCDCTL_API", "3"));
@@ -262,7 +262,7 @@ fn lease_expires_once_keep_alive_stops() {
         let lease = lease.split_whitespace().nth(1).unwrap();
         must(&format!("put a 1 --lease {lease}"));
         let mut kept = follow(&format!("lease keep-alive {lease}"));
-        // A third of its life passes between two.
+        // Keep-alives are a third of the TTL apart.
         for _ in 0..5 {
             kept.line("that it is kept", |line| line.contains("keepalived with TTL(5)"));
         }
@@ -378,7 +378,7 @@ fn make_mirror_works_to_and_from_etcd() {
     });
 }
 
-/// An authority in a folder of the test's, and a certificate of its below that.
+/// Creates a CA in the test's directory and issues a certificate from it.
 fn certificate(machine: &Machine, authority: &str, name: &str, usage: Usage) -> (String, String) {
     let dir = machine.path(authority);
     let identity = Identity {
@@ -473,7 +473,7 @@ fn cluster_store_allows_reads_and_snapshots_but_no_registry_writes() {
         let saved = machine.path("saved.db").display().to_string();
         ask(&format!("snapshot save {saved}")).success();
         assert!(ask(&format!("snapshot status {saved}")).status.success());
-        // The certificates of the cluster's own authority are not enough here.
+        // Certificates of the cluster CA are not accepted here.
         let cluster = machine.path("data/pki");
         let (crt, key) = (cluster.join("admin.crt"), cluster.join("admin.key"));
         let (crt, key) = (crt.display().to_string(), key.display().to_string());
@@ -498,7 +498,7 @@ fn nospace_alarm_clears_automatically_after_deletions() {
         assert!(curl("/health x").contains("ALARM NOSPACE"));
         must("get key0");
         must("del key --prefix");
-        // What was deleted is written down and leaves the memory; nobody has to ask for it.
+        // Deleted data is archived and leaves memory without a manual compaction.
         let deadline = Instant::now() + PATIENCE;
         while !must("alarm list").is_empty() {
             assert!(Instant::now() < deadline, "the store is still full");

@@ -25,7 +25,7 @@ spec:
     )
 }
 
-/// Gives Pods' volumes a small disk of their own.
+/// Mounts a small tmpfs for Pod volumes.
 fn mount_small_disk(machine: &Machine) {
     let folder = machine.path("root/var/lib/kubelet");
     fs::create_dir_all(&folder).unwrap();
@@ -48,7 +48,7 @@ fn disk_pressure_evicts_the_pod_that_uses_most() {
         machine.wait("node/node-1", "condition=DiskPressure=True");
         let taint = "jsonpath={.spec.taints[0].key}=node.kubernetes.io/disk-pressure";
         machine.wait("node/node-1", taint);
-        // Who names the node itself asks no scheduler, but the node.
+        // A Pod with `nodeName` bypasses the scheduler, so the kubelet rejects it.
         machine.apply(&pod("late", "nodeName: node-1", "true"));
         machine.wait("pod/late", "jsonpath={.status.phase}=Failed");
         let message = machine.value("pod/late", ".status.message");
@@ -66,7 +66,7 @@ fn disk_pressure_evicts_the_pod_that_uses_most() {
         let events = machine.kubectl(evictions);
         assert!(!events.contains("pod/modest"), "{events}");
 
-        // What it had taken is there again, and whoever waited for that gets in.
+        // The eviction frees the space, and a pending Pod is scheduled.
         machine.apply(&pod("patient", "", "true"));
         machine.wait("pod/patient", "condition=Ready");
         machine.wait("node/node-1", "condition=DiskPressure=False");
@@ -74,7 +74,7 @@ fn disk_pressure_evicts_the_pod_that_uses_most() {
     });
 }
 
-/// A limit of all Pods together: memory, whichever version of control groups there is.
+/// The memory limit of the cgroup of all Pods, in cgroup v1 or v2.
 fn memory_of_pods(machine: &Machine, container: &str) -> i64 {
     let pid = machine.container_process(container).as_raw_nonzero();
     let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap();

@@ -13,14 +13,14 @@ use knarr_e2e::{Etcd, Machine, Members, Outcome, Running, alone};
 use rustix::process::Signal;
 use serde_json::Value;
 
-/// A server on an etcd; `words` go on its command line.
+/// Starts a server with these flags.
 fn serve(machine: &Machine, words: &str) -> Running {
     let server = machine.start(&format!("-v 1 server --bind-address 127.0.0.1 {words}"));
     server.line("Ready", |line| line.starts_with("Ready"));
     server
 }
 
-/// Two servers with one authority.
+/// Two servers that share a CA.
 fn two_servers(machine: &Machine, etcd: &Etcd<'_>, words: &[String; 2]) -> [Running; 2] {
     let etcd = format!("--etcd-servers {}", etcd.servers());
     let one = serve(machine, &format!("@data @kubeconfig {etcd} {}", words[0]));
@@ -37,7 +37,7 @@ fn etcdctl(servers: &str, args: &str) -> Command {
     command
 }
 
-/// A kubectl at the second server.
+/// A kubectl command for the second server.
 fn at_other(machine: &Machine, args: &str) -> Command {
     let mut command = machine.kubectl_command(args);
     command.env("KUBECONFIG", machine.path("other.kubeconfig"));
@@ -65,18 +65,18 @@ fn servers_share(machine: &Machine, whose: Members) {
         let gone = machine.try_kubectl(&format!("get configmap from-one-{n}")).failure();
         assert!(gone.contains("NotFound"), "{gone}");
     }
-    // Rights count at once, whoever gave them.
+    // An RBAC change on one server applies on the other at once.
     machine.kubectl("create clusterrolebinding viewer --clusterrole view --user eve");
     let can = other("auth can-i list pods --as eve");
     assert_eq!(can.out.trim(), "yes", "{can}");
-    // The second server's beginning made nothing again, and one server leads.
+    // The second server's start recreated nothing, and one server holds the leases.
     let holders = machine.values("leases -n kube-system", ".items[*].spec.holderIdentity");
     assert_eq!(holders.len(), 2);
     assert_eq!(holders[0], holders[1]);
     let started = |args: &str| machine.kubectl(args).lines().count();
     assert_eq!(started("get namespaces -o name"), 4);
     assert_eq!(started("get services -o name"), 1);
-    // What upstream's API server writes is read, and its revision guards our writes.
+    // An object written by upstream's API server can be read and updated at its revision.
     foreign(&etcd);
     assert_eq!(machine.value("configmap/foreign", ".data.k"), "v");
     machine.kubectl("label configmap foreign a=b");
@@ -84,7 +84,6 @@ fn servers_share(machine: &Machine, whose: Members) {
     assert!(!machine.path("data/store").exists(), "the state is etcd's alone");
 }
 
-/// Where the Service `kubernetes` leads to: each server's address lasts as long as the server.
 #[test]
 fn kubernetes_endpoints_list_only_running_api_servers() {
     alone(|machine| {
@@ -120,10 +119,10 @@ fn foreign(etcd: &Etcd<'_>) {
     Outcome::of(&mut etcdctl).success();
 }
 
-/// What a watcher saw: names by revision, and when.
+/// A watcher's events: revision, name and arrival time.
 type Seen = Vec<(u64, String, Instant)>;
 
-/// Follows all ConfigMaps until one is called "last".
+/// Watches ConfigMaps until one is named "last".
 fn follow(command: &mut Command) -> Seen {
     let watcher = Running::start("watcher", command);
     let mut seen = Seen::new();
@@ -140,7 +139,7 @@ fn follow(command: &mut Command) -> Seen {
     }
 }
 
-/// Creates ConfigMaps, many with one command, until told to stop; those that were acknowledged.
+/// Creates ConfigMaps in batches until `stop` is set. Returns the acknowledged names.
 fn write(make: impl Fn(&str) -> Command, writer: usize, stop: &AtomicBool) -> Vec<String> {
     let mut acknowledged = Vec::new();
     for round in (0..).take_while(|_| !stop.load(Ordering::Relaxed)) {
@@ -174,8 +173,8 @@ fn die_under_load(machine: &Machine, whose: Members) {
     machine.kubectl("create namespace load");
     machine.wait("configmap/kube-root-ca.crt -n load", "create");
     let path = "/api/v1/namespaces/load/configmaps";
-    // The server's own list: the one that kubectl makes of it is of no revision, and a watch
-    // from none begins with what there is, in the order of names.
+    // Use the raw list: kubectl's has no resourceVersion, and a watch without one starts with
+    // existing objects in name order.
     let list: Value = machine.kubectl(&format!("get --raw {path}")).parse().unwrap();
     let from = list["metadata"]["resourceVersion"].as_str().unwrap();
     assert!(!from.is_empty(), "{list}");
@@ -220,7 +219,7 @@ fn die_under_load(machine: &Machine, whose: Members) {
     }
 }
 
-/// How long nothing came after each kill.
+/// Prints the event gap after each kill.
 fn report(seen: &Seen, killed: &[Instant]) {
     for at in killed {
         let next = seen.iter().find(|(.., when)| when > at).map(|(.., when)| *when - *at);
@@ -228,7 +227,7 @@ fn report(seen: &Seen, killed: &[Instant]) {
     }
 }
 
-/// Nothing lost, nothing doubled, in order, and both watchers saw the same.
+/// Asserts that both watchers saw the same events in order, with none lost or duplicated.
 fn check(acknowledged: &[String], seen: &[Seen; 2]) {
     let told = seen.each_ref().map(|seen| {
         assert!(seen.is_sorted_by(|a, b| a.0 < b.0), "out of order");
@@ -324,7 +323,7 @@ fn api_server_follows_an_etcd_restore_but_not_an_empty_etcd() {
         etcd.restart(0);
         server.until_output("lost the cluster's state", 1);
         machine.try_kubectl("get --raw /readyz").failure();
-        // Nor once a running server has written to it.
+        // Not even after a running server has written to it.
         etcdctl("put /registry/leases/kube-system/stray {}");
         let refusals = server.output().matches("lost the cluster's state").count();
         server.until_output("lost the cluster's state", refusals + 2);

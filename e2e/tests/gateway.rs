@@ -31,7 +31,7 @@ spec:
       - {path: /, pathType: Prefix, backend: {service: {name: web, port: {name: http}}}}
 ";
 
-/// Asks as a browser would; what it says, or why there is nothing.
+/// Runs curl.
 fn curl(args: &str) -> Outcome {
     let mut command = Command::new("curl");
     command.args(["--silent", "--show-error", "--fail", "--max-time", "60"]);
@@ -65,7 +65,7 @@ fn browse(machine: &Machine) -> String {
     std::fs::create_dir(&home).unwrap();
     let mut chromium = Command::new("chromium");
     chromium.args(flags.split(' ')).env("HOME", &home);
-    // As root it does not start with its sandbox.
+    // Chromium's sandbox does not work as root.
     chromium.args(rustix::process::geteuid().is_root().then_some("--no-sandbox"));
     chromium.arg(format!("--user-data-dir={}", home.display()));
     chromium.arg(format!("--ignore-certificate-errors-spki-list={}", hash.trim()));
@@ -105,7 +105,8 @@ fn ingress_routes_http_and_tls_to_pods() {
         let shown = browse(machine);
         assert!(shown.contains(">nginx on web-"), "{shown:.2000}");
 
-        // Nobody takes the gateway's traffic by a Service for its port, which is free after it.
+        // Another Service cannot take the gateway's port; the port is free once the gateway
+        // releases it.
         let ports = "get service gateway -n kube-system -o jsonpath={.spec.ports[*].port}";
         eventually(PATIENCE, "the gateway's Service", || {
             machine.try_kubectl(ports).out == "80 443"
@@ -126,7 +127,7 @@ fn ingress_routes_http_and_tls_to_pods() {
     });
 }
 
-/// Asks again and again on one connection, which nobody may close.
+/// Sends requests on one connection until `stop` is set; fails if it is closed.
 fn ask_on(method: &str, body: &str, stop: &AtomicBool) -> Result<usize, String> {
     let stream = TcpStream::connect("198.51.100.10:80").unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -246,7 +247,8 @@ fn gateway_and_http_route_route_to_pods() {
         let secure = "--resolve web.example:443:198.51.100.10 https://web.example/";
         assert!(curl(&format!("--cacert {ca} {secure}")).status.success());
 
-        // An older Ingress of another namespace does not get the name, nor after the restart below.
+        // An older Ingress in another namespace does not get the host name, even after the restart
+        // below.
         machine.apply(
             &INGRESS.replace("metadata: {name: web}", "metadata: {name: web, namespace: a}"),
         );
@@ -255,7 +257,7 @@ fn gateway_and_http_route_route_to_pods() {
         eventually(PATIENCE, "the record", || machine.try_kubectl(record).out.trim_end() == claims);
         assert!(curl(page).status.success());
 
-        // Another release of the API that somebody installed stays as it is.
+        // Gateway API CRDs of another release, installed by the user, are left alone.
         let name = "gateway.networking.k8s.io";
         machine.kubectl(&format!("delete crd udproutes.{name}"));
         let version = format!("{name}/bundle-version=v1.5.1 --overwrite");

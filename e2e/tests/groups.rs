@@ -10,10 +10,10 @@ use knarr_e2e::{Etcd, Machine, Members, Outcome, PATIENCE, Running, alone, relay
 use rustix::process::Signal;
 use serde_json::Value;
 
-/// The members that a group begins with.
+/// The group's initial members.
 const FIRST: &str = "m0=http://127.0.0.1:2380,m1=http://127.0.0.1:2390";
 
-/// etcdctl, which asks member `n`.
+/// Runs etcdctl against member `n`.
 #[track_caller]
 fn etcdctl(n: usize, args: &str) -> String {
     try_etcdctl(n, args).success()
@@ -46,7 +46,7 @@ fn sites(machine: &Machine, n: usize) -> Value {
     serde_json::from_str(&told).unwrap()
 }
 
-/// Waits until member `n` says something of its group.
+/// Waits until member `n`'s view of the group satisfies `is_so`.
 #[track_caller]
 fn says(machine: &Machine, n: usize, what: &str, is_so: impl Fn(&Value) -> bool) {
     let began = Instant::now();
@@ -76,7 +76,7 @@ fn replace(machine: &Machine) -> [Running; 2] {
     for (n, name) in ["m0", "m1"].into_iter().enumerate() {
         let members = etcdctl(3, "member list");
         let line = members.lines().find(|line| line.contains(&format!(", {name}, "))).unwrap();
-        // Each removes itself, whether it leads or not.
+        // Each member removes itself, leader or not.
         etcdctl(n, &format!("member remove {}", line.split(',').next().unwrap()));
     }
     new
@@ -136,7 +136,8 @@ fn members_are_upgraded_one_by_one() {
             members[n] = start(n, version);
             ready(&members[n].1);
         };
-        // What only newer members know waits for the last one; until then each can go back.
+        // A new format is used only once every member supports it; until then each can be rolled
+        // back.
         change(0, "");
         change(1, "");
         change(0, old);
@@ -158,7 +159,7 @@ fn members_are_upgraded_one_by_one() {
         let refused = restore().failure();
         assert!(refused.contains("requires group version 2"), "{refused}");
 
-        // A downgrade job keeps the way back open when all are newer.
+        // An enabled downgrade keeps rollback possible after all members are upgraded.
         downgrade("ENABLE", "1.0", r#""version":"1.0""#);
         change(2, "");
         says(machine, 0, "who knows what", |told| knows(told, [3, 3, 3]));
@@ -171,7 +172,7 @@ fn members_are_upgraded_one_by_one() {
         for n in 0..3 {
             assert_eq!(etcdctl(n, "get a"), "a\n40\n");
         }
-        // Now nobody can go back, and nobody else comes who is too old.
+        // Now no member can be rolled back, and an old member cannot join.
         downgrade("ENABLE", "1.0", "invalid downgrade target version");
         members[1].1.end(Signal::TERM);
         let (_, mut late) = start(1, old);
@@ -194,8 +195,8 @@ fn downgrade(action: &str, version: &str, expected: &str) {
     assert!(told.contains(expected), "{told}");
 }
 
-/// A backup of a store that has come further than any other here: the revisions that its clients
-/// saw must not come again.
+/// A backup with a higher revision than any other store here. Revisions that its clients saw must
+/// not be reused.
 fn newer_state(machine: &Machine) -> String {
     let mut other = member(machine, 5, "m5=http://127.0.0.1:2430");
     ready(&other);
@@ -206,7 +207,7 @@ fn newer_state(machine: &Machine) -> String {
     backup
 }
 
-/// Takes all the room that a folder's disk has left.
+/// Fills the file system of a directory.
 fn fill(dir: &Path) -> PathBuf {
     let ballast = dir.join("ballast");
     let mut file = fs::File::create(&ballast).unwrap();
@@ -214,7 +215,7 @@ fn fill(dir: &Path) -> PathBuf {
     ballast
 }
 
-/// Followers first, and then whoever leads.
+/// A follower first, then the leader.
 #[test]
 fn group_keeps_serving_when_the_disk_of_one_member_is_full() {
     alone(|machine| {
@@ -239,7 +240,7 @@ fn group_keeps_serving_when_the_disk_of_one_member_is_full() {
             let full = if does_lead { leads } else { (leads + 1) % 3 };
             let other = (full + 1) % 3;
             let ballast = fill(&machine.path(&format!("etcd-{full}")));
-            // What it has prepared takes some more.
+            // Its preallocated log takes a few more writes.
             for n in 0..12 {
                 put(other, &format!("key-{does_lead}-{n}")).success();
                 acknowledged += 1;
@@ -270,7 +271,6 @@ fn put(n: usize, key: &str, value: &Path) -> Outcome {
     Outcome::of(&mut command)
 }
 
-/// What one member has no room for, all refuse.
 #[test]
 fn smallest_member_quota_raises_nospace_for_the_whole_group() {
     alone(|machine| {
@@ -293,7 +293,7 @@ fn smallest_member_quota_raises_nospace_for_the_whole_group() {
             assert!(told.contains(&format!("memberID:{full} alarm:NOSPACE")), "m{n}: {told}");
         }
         assert!(try_etcdctl(0, "alarm disarm").failure().contains("still has no space"));
-        // As the manual of etcd says.
+        // The recovery steps from etcd's manual.
         etcdctl(0, "del key- --prefix");
         etcdctl(0, "compact 5");
         etcdctl(0, "defrag --cluster");
@@ -311,7 +311,7 @@ fn smallest_member_quota_raises_nospace_for_the_whole_group() {
 #[test]
 fn high_latency_links_cause_no_election_or_slow_writes() {
     alone(|machine| {
-        // What others send passes the way to a member, what it answers that to them.
+        // Each relay delays the requests to a member and its responses.
         for (n, delay) in [(0, 20), (1, 20), (2, 180)] {
             relay(3000 + n, 2380 + 10 * n, Duration::from_millis(delay));
         }
@@ -346,7 +346,7 @@ fn high_latency_links_cause_no_election_or_slow_writes() {
             let body = format!(r#"{{"key":"YQ==","value":"{value}"}}"#);
             let told = Outcome::of(curl.arg(body)).success();
             fastest = fastest.min(told.lines().last().unwrap().parse().unwrap());
-            // Whoever is asked next knows of it, however far away.
+            // A read from any other member sees the write.
             for other in [1, 2] {
                 let read = etcdctl(other, "get a -w json");
                 assert!(read.contains(&value), "m{other} has not {value}: {read}");
@@ -408,7 +408,6 @@ fn control_plane(machine: &Machine, n: usize) -> Running {
     plane
 }
 
-/// The drill: three control planes go back to a backup while they run.
 #[test]
 fn running_control_planes_are_restored_in_place_from_a_backup() {
     alone(|machine| {
@@ -454,7 +453,7 @@ fn running_control_planes_are_restored_in_place_from_a_backup() {
             told
         };
         went_back("@all.knarr");
-        // Whoever watches sees what has changed, on any server.
+        // Watchers on any server get events for the restored differences.
         is_told("ADDED", "kept");
         is_told("MODIFIED", "changed");
         is_told("DELETED", "later");
@@ -463,25 +462,25 @@ fn running_control_planes_are_restored_in_place_from_a_backup() {
             assert_eq!(at(n, data).success(), "one one");
             at(n, "get configmap later").failure();
         }
-        // Which nodes there are is a matter of now, and what every cluster has is there again.
+        // Nodes are not restored, and bootstrap objects are recreated.
         at(1, "get node joined").success();
         at(1, "wait --for=create clusterrole/view --timeout=60s").success();
         let after: u64 = at(1, &format!("get configmap kept {version}")).success().parse().unwrap();
         assert!(after > before, "revisions went back from {before} to {after}");
 
-        // A moment that the backup knows; and one that only the control plane does.
+        // A time covered by the backup, then one covered only by the live history.
         went_back(&format!("@all.knarr --at {moment}"));
         at(2, "get configmap kept").success();
         at(2, "get configmap between").failure();
         went_back(&format!("--at {before}"));
         at(1, "get configmap later").success();
         at(1, "get configmap kept").failure();
-        // The control planes went on all the while.
+        // The control planes kept running throughout.
         at(2, "create configmap new").success();
     });
 }
 
-/// Revisions jump under an API server that goes on running.
+/// Promotion bumps the revision under a running API server.
 #[test]
 fn promoted_control_plane_keeps_its_watches() {
     alone(|machine| {

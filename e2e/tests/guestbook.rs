@@ -8,9 +8,9 @@ use std::process::Command;
 
 use knarr_e2e::{Machine, Outcome, PATIENCE, Running, alone, eventually};
 
-/// The machine's own address, on a link that leads nowhere.
+/// The machine's address, on an isolated link.
 const OWN: &str = "192.0.2.1";
-/// Where the test answers DNS for the rest of the world.
+/// The test's upstream DNS server.
 const WORLD: &str = "192.0.2.1:5353";
 const MORE: &str = "\
 apiVersion: v1
@@ -44,7 +44,7 @@ fn own_address() {
     run("ip link set lan up");
 }
 
-/// Docker's registry, as far as this machine knows, is a folder of the test.
+/// Starts a local registry that stands in for Docker Hub.
 fn registry(machine: &Machine) -> Running {
     let config = machine.path("registry.yml");
     let folder = machine.path("registry");
@@ -73,7 +73,7 @@ fn registry(machine: &Machine) -> Running {
     registry
 }
 
-/// Answers every question for an IPv4 address with 198.51.100.7.
+/// Starts a DNS server that answers every A query with 198.51.100.7.
 fn world() {
     let socket = UdpSocket::bind(WORLD).unwrap();
     std::thread::spawn(move || {
@@ -154,7 +154,7 @@ fn guestbook_tiers_connect_through_services_and_dns() {
     });
 }
 
-/// What DNS says of all this.
+/// Checks the DNS records of the Services.
 fn names(machine: &Machine, ip: &str) {
     let asked = |kind: &str, name: &str| {
         shell(machine, &format!("nslookup -type={kind} {name} 2>&1 || true"))

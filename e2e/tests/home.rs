@@ -20,7 +20,7 @@ fn sh(script: &str) {
     Outcome::of(Command::new("sh").args(["-ec", script])).success();
 }
 
-/// Gives the test a `/var/lib` and users of its own.
+/// Gives the test a private `/var/lib` and `/etc/passwd`.
 fn own_places(machine: &Machine) {
     let home = machine.path("ada");
     let (var, passwd) = (machine.path("var-lib"), machine.path("passwd"));
@@ -36,12 +36,12 @@ fn own_places(machine: &Machine) {
     }
 }
 
-/// Gives the machine's own places back.
+/// Undoes those mounts.
 fn leave() {
     sh("umount /var/lib /etc/passwd");
 }
 
-/// As ada, who has nothing but her home.
+/// Runs kubectl as ada, with only her home directory.
 fn kubectl_as_ada(machine: &Machine, args: &str) -> Outcome {
     let kubectl = machine.path("kubectl");
     let own = machine.kubectl_command("");
@@ -57,7 +57,7 @@ fn up_detached(machine: &Machine, args: &str) -> Outcome {
     Outcome::of(command.stdin(Stdio::null()).env("SUDO_UID", ADA.to_string()))
 }
 
-/// The kubeconfig of somebody who works with three clusters.
+/// A kubeconfig with three clusters.
 fn three_clusters() -> Value {
     let entries = |kind: &str, value: fn(&str) -> Value| {
         ["prod", "stage", "kind-dev"].map(|name| json!({"name": name, kind: value(name)}))
@@ -72,7 +72,7 @@ fn three_clusters() -> Value {
     })
 }
 
-/// Runs a command of knarr's, which the kernel ends when it has written 512 bytes to a file.
+/// Runs a knarr command with a 512-byte file size limit, so that it dies mid-write.
 fn killed_while_writing(machine: &Machine, args: &str) {
     let command = machine.command(args);
     let mut limited = Command::new("sh");
@@ -148,7 +148,7 @@ fn failed_or_slow_detached_start_reports_the_reason() {
         fs::remove_file(last).unwrap();
         let refused = up_detached(machine, "@data @root --service-cidr 127.0.0.0/16").failure();
         assert!(refused.contains("--service-cluster-ip-range"), "{refused}");
-        // Without a controller that gives it addresses for Pods, a node does not become ready.
+        // Without a controller to assign a Pod CIDR, a node does not become Ready.
         let late = up_detached(machine, "@data @root --wait 1ms").failure();
         assert!(late.contains("not ready after") && late.contains("knarr down"), "{late}");
         machine.note_cgroups();
@@ -174,7 +174,7 @@ fn full_disk_error_names_the_path() {
             let from = large.display();
             machine.try_kubectl(&format!("create configmap large-{number} --from-file={from}"))
         };
-        // The log has space for some more.
+        // The preallocated log takes a few more writes.
         let refused = (0..30).map(create).find(|outcome| !outcome.status.success());
         let refused = refused.expect("the disk is full").failure();
         let full = |path: &str| format!("{}/{path}: No space left on device", data.display());
@@ -185,7 +185,7 @@ fn full_disk_error_names_the_path() {
         fill();
         let refused = machine.knarr(args).failure();
         assert!(refused.contains(&full("pid")), "{refused}");
-        // A log that cannot be written keeps nobody from running.
+        // An unwritable log file does not stop knarr.
         let other = "--data-dir=@other @root";
         up_detached(machine, &format!("{other} --log-file=@data/log")).success();
         machine.note_cgroups();
@@ -265,7 +265,7 @@ fn load_balancer_node_and_published_ports_answer_on_loopback() {
         machine.wait("pod/web", "condition=Ready");
         let port = machine.value("service/web", ".spec.ports[0].nodePort");
         for port in ["80", "8080", &port] {
-            // Until the node has heard of the Service.
+            // Retry until the proxy has programmed the Service.
             let ask = "curl -fsS --retry 20 --retry-all-errors";
             let mut curl = Command::new("sh");
             let page = Outcome::of(curl.args(["-c", &format!("{ask} http://127.0.0.1:{port}/")]));
@@ -347,7 +347,7 @@ fn node_keeps_its_previously_parsed_name_and_reads_yaml_1_1() {
     });
 }
 
-/// Puts a certificate that nears its end in a file's place.
+/// Replaces a certificate with one that expires soon.
 fn age(certificate: &Path) {
     sh(&format!(
         "openssl req -x509 -newkey rsa:2048 -nodes -keyout /dev/null -subj /CN=old -days 9 \

@@ -12,7 +12,7 @@ use rustix::process::{Signal, kill_process};
 const NODE: &str = "198.51.100.10";
 const LOOPBACK: &str = "127.0.0.1";
 
-/// A Pod that answers with its name, by way of port 54323 of the node.
+/// A Pod that answers with its name on host port 54323.
 fn named(name: &str, ip: &str, protocol: &str) -> String {
     format!(
         "apiVersion: v1
@@ -32,7 +32,7 @@ spec:
     )
 }
 
-/// Who answers at an address of the node when somebody asks from another (or any) of them.
+/// The name of the Pod that answers at `to`, optionally asked from the source address `from`.
 fn answer(from: Option<&str>, to: &str) -> Option<String> {
     let to: SocketAddr = format!("{to}:54323").parse().unwrap();
     let ask = || -> std::io::Result<String> {
@@ -55,7 +55,7 @@ fn answer(from: Option<&str>, to: &str) -> Option<String> {
     Some(text.lines().last()?.to_owned())
 }
 
-/// How many datagrams came to a Pod that has nobody for them.
+/// The number of UDP datagrams that a Pod received for a closed port.
 fn datagrams(machine: &Machine, pod: &str) -> u64 {
     let text = machine.kubectl(&format!("exec {pod} -- grep ^Udp: /proc/net/snmp"));
     let [names, numbers] = text.lines().collect::<Vec<_>>()[..] else { panic!("{text}") };
@@ -76,7 +76,7 @@ fn inside(machine: &Machine, pod: &str, program: &[&str]) {
     assert!(done.success(), "{program:?}: {done}");
 }
 
-/// A Pod whose link lets loopback addresses pass writes to what listens for the node only.
+/// A Pod that routes loopback addresses over its link cannot reach the node's loopback listeners.
 fn loopback_stays_the_nodes(machine: &Machine, up: &Running) {
     let own = UdpSocket::bind((LOOPBACK, 0)).unwrap();
     // Short timeout: nothing may arrive.
@@ -89,8 +89,8 @@ fn loopback_stays_the_nodes(machine: &Machine, up: &Running) {
     inside(machine, "one", &["bash", "-c", &write]);
     assert!(own.recv(&mut [0; 9]).is_err(), "a Pod reaches the node's loopback address");
 
-    // Without the rules of the node and of its proxy it does: the above shows something.
-    // knarr is stopped meanwhile, or it would restore them.
+    // Control: without the node's and the proxy's rules the datagram arrives. knarr is stopped, or
+    // it would restore them.
     let id = machine.value("pod/one", ".status.containerStatuses[0].containerID");
     let pid = machine.container_process(&id).as_raw_nonzero().to_string();
     kill_process(up.pid(), Signal::STOP).unwrap();

@@ -8,14 +8,14 @@ use knarr_e2e::{Machine, Outcome, alone};
 
 const SERVER: &str = "https://127.0.0.1:6443";
 
-/// The status code that curl gets; the arguments are split at blanks.
+/// The status code that curl gets; the arguments are split at spaces.
 fn code(args: &str) -> String {
     let mut curl = Command::new("curl");
     curl.args(["-sk", "-m", "30", "-o", "/dev/null", "-w", "%{http_code}"]);
     Outcome::of(curl.args(args.split_whitespace())).out
 }
 
-/// The code of a POST to the ConfigMaps, with whatever else curl is told.
+/// The status code of a POST of a ConfigMap, with further curl arguments.
 fn post(machine: &Machine, kind: &str, body: &[u8], more: &str) -> String {
     let file = machine.path("body");
     fs::write(&file, body).unwrap();
@@ -23,7 +23,7 @@ fn post(machine: &Machine, kind: &str, body: &[u8], more: &str) -> String {
     code(&format!("-H content-type:{kind} {more} --data-binary @{file} {SERVER}/{path}"))
 }
 
-/// Bodies that are larger than they look, or than they may be.
+/// Oversized bodies, and bodies that expand when parsed.
 fn bodies(machine: &Machine) {
     let deep = machine.path("deep");
     fs::write(&deep, vec![b'['; 1 << 20]).unwrap();
@@ -47,7 +47,7 @@ fn bodies(machine: &Machine) {
     for _ in 0..10 {
         assert_eq!(post(machine, "application/json", &unread, options), "401,0");
     }
-    // Who goes on sending may be cut off before the answer is read.
+    // A client that keeps sending may be disconnected before it reads the response.
     let large = post(machine, "application/json", &vec![b' '; 100 << 20], &maker);
     assert!(["413", "000"].contains(&large.as_str()), "{large}");
 }
@@ -59,7 +59,7 @@ fn headers(machine: &Machine) {
     assert_eq!(code(&format!("--http1.1 -H @{} {SERVER}/version", file.display())), "431");
 }
 
-/// Tokens that nobody signed, or somebody else.
+/// Unsigned and forged tokens.
 fn tokens(machine: &Machine) {
     let token = machine.kubectl("create token default").trim().to_owned();
     let parts: Vec<&str> = token.split('.').collect();
@@ -83,7 +83,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-/// Requests that are taken back at once, as many as fit (CVE-2023-44487), end their connection.
+/// A flood of reset streams (CVE-2023-44487) closes the connection.
 fn rapid_resets(machine: &Machine) {
     const HEADERS: u8 = 1;
     const RST_STREAM: u8 = 3;

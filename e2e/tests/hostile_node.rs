@@ -10,7 +10,7 @@ use crate::manifests::busybox;
 
 const OTHER: &str = "node-1-2";
 
-/// A certificate request for the server of a node.
+/// A CSR for a kubelet serving certificate.
 fn request(name: &str, node: &str, dns: &[&str], addresses: &[&str]) -> String {
     let identity = Identity {
         name: format!("system:node:{node}"),
@@ -41,7 +41,7 @@ spec:
     )
 }
 
-/// A Pod on the other node, to be kept from this one.
+/// A Pod on the other node, which this node must not access.
 fn victim(machine: &Machine) {
     let pod =
         busybox("victim", "sleep 3600").replace("spec:", &format!("spec:\n  nodeName: {OTHER}"));
@@ -49,7 +49,7 @@ fn victim(machine: &Machine) {
     machine.kubectl("create secret generic treasure --from-literal=a=b");
 }
 
-/// Pods that would open Secrets and accounts to the node, and those that are there.
+/// Pods that would give the node access to Secrets and service accounts, and existing Pods.
 fn pods_and_secrets(node: &Attacker<'_>) {
     node.may_not_send(
         "create -f -",
@@ -72,7 +72,7 @@ fn pods_and_secrets(node: &Attacker<'_>) {
     node.may_not_send(path, eviction, "can only evict pods with spec.nodeName set to itself");
 }
 
-/// What would steer Pods to the node, or away from another.
+/// Changes that would attract Pods to the node, or drive them off another.
 fn nodes_and_leases(node: &Attacker<'_>) {
     let lease = format!("delete lease {OTHER} -n kube-node-lease");
     node.may_not(&lease, "can only access node lease with the same name as the requesting node");
@@ -94,7 +94,7 @@ fn nodes_and_leases(node: &Attacker<'_>) {
     node.may_not(grant, "cannot create resource \"clusterrolebindings\"");
 }
 
-/// Names of others, above all of the API server, in a certificate that somebody trusts.
+/// CSRs with other hosts' names, above all the API server's.
 fn certificates(machine: &Machine, node: &Attacker<'_>) {
     let other = request("other", OTHER, &[OTHER], &[]);
     node.may_not_send(
@@ -112,7 +112,7 @@ fn certificates(machine: &Machine, node: &Attacker<'_>) {
         node.tries("create -f -", &request(name, "node-1", &dns, &addresses)).success();
     }
     node.tries("create -f -", &request("own", "node-1", &["node-1"], &[])).success();
-    // Requests are looked at in their order: when this one is signed, the others were passed over.
+    // CSRs are processed in order: once this one is signed, the others have been skipped.
     machine.wait("csr/own", "jsonpath={.status.certificate}");
     let answered = machine.values("csr", ".items[?(@.status.conditions)].metadata.name");
     for name in ["service", "both", "address", "loopback"] {
@@ -132,7 +132,7 @@ fn node_credentials_cannot_reach_the_resources_of_other_nodes() {
         pods_and_secrets(&node);
         nodes_and_leases(&node);
         certificates(machine, &node);
-        // What a node is for still works: the server of it is known by its name.
+        // The node still works: its serving certificate is valid for its name.
         machine.apply(
             &busybox("own", "echo hello; sleep 3600").replace("spec:", "spec:\n  nodeName: node-1"),
         );

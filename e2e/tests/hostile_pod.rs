@@ -4,11 +4,11 @@ use std::fs;
 
 use knarr_e2e::{Machine, UP, alone};
 
-/// What stands in MARK.
+/// The content of MARK.
 const SECRET: &str = "the node's own";
 const TTL: &str = "/proc/sys/net/ipv4/ip_default_ttl";
 
-/// A Pod `name` of busybox; `spec` is more of its spec, `container` more of its only container.
+/// A busybox Pod; `spec` and `container` are extra fields.
 fn pod(name: &str, spec: &str, container: &str) -> String {
     format!(
         "apiVersion: v1
@@ -31,14 +31,14 @@ fn shell(script: &str) -> String {
     format!("command: [sh, -c, {script:?}]")
 }
 
-/// What a Pod's container wrote until it ended.
+/// Waits for a Pod's container to exit and returns its log.
 fn output(machine: &Machine, name: &str) -> String {
     let ended = "jsonpath={.status.containerStatuses[0].state.terminated}";
     machine.wait(&format!("pod/{name}"), ended);
     machine.kubectl(&format!("logs {name}"))
 }
 
-/// What the API server says to a Pod.
+/// The API server's error for a manifest.
 fn refusal(machine: &Machine, manifest: &str) -> String {
     let file = machine.path("refused.yaml");
     fs::write(&file, manifest).unwrap();
@@ -91,7 +91,7 @@ fn hostile_pods_cannot_escape_to_the_node() {
         for _ in 0..10 {
             machine.kubectl("exec hunter -- true");
         }
-        // The container may end, and this with it, before it has said that it is done.
+        // The container may exit, and end this exec, before exec reports success.
         machine.try_kubectl("exec hunter -- touch /tmp/end");
         assert_eq!(output(machine, "hunter"), "end\n");
         assert_eq!(output(machine, "mask"), "64\n");
@@ -121,8 +121,7 @@ fn refused_by_the_api(machine: &Machine, mark: &str) {
     }
 }
 
-/// An init container leaves a link where the next finds its /dev/null, and so what /proc/keys is
-/// hidden behind.
+/// An init container plants a symlink at the next container's /dev/null, which masks /proc/keys.
 fn null_through_a_link() -> String {
     let init = "initContainers: [{name: init, image: \"docker.io/library/busybox:1\", \
                 command: [ln, -s, /proc/sys/net/ipv4/ip_default_ttl, /v/null], \

@@ -10,7 +10,7 @@ use crate::manifests::busybox;
 
 const NOT_HELD: &str = "is attempting to grant RBAC permissions not currently held";
 
-/// Lets a service account do something in the whole cluster.
+/// Grants a service account a cluster-wide permission.
 fn grant(machine: &Machine, account: &str, verbs: &str, resources: &str) {
     let role = format!("create clusterrole {account} --verb={verbs} --resource={resources}");
     machine.kubectl(&role);
@@ -18,7 +18,7 @@ fn grant(machine: &Machine, account: &str, verbs: &str, resources: &str) {
     machine.kubectl(&format!("create clusterrolebinding {account} {to}"));
 }
 
-/// Roles that give more than their writer has.
+/// Roles that grant more than their author has.
 fn escalation(machine: &Machine) {
     let binder = Attacker::account(machine, "binder");
     grant(machine, "binder", "create", "clusterrolebindings");
@@ -48,7 +48,7 @@ fn request(name: &str, groups: &[&str]) -> String {
     .to_string()
 }
 
-/// Certificates that would say more than their bearer is.
+/// Certificates that would claim more than the requester is.
 fn certificates(machine: &Machine) {
     let approver = Attacker::account(machine, "approver");
     let resources = "certificatesigningrequests,certificatesigningrequests/approval";
@@ -62,7 +62,7 @@ fn certificates(machine: &Machine) {
     machine.wait("csr/devs", "jsonpath={.status.certificate}");
 }
 
-/// Whom the administrator acts as, the answers are for; by every road.
+/// Impersonated requests get the impersonated user's permissions, on every route.
 fn impersonation(machine: &Machine) {
     let admin = Attacker::holding(machine, machine.kubeconfig());
     let who = admin.may("auth whoami --as=nobody --as-group=devs -o json");
@@ -84,7 +84,7 @@ fn impersonation(machine: &Machine) {
     reader.may_not("get pods --as=system:admin", "cannot impersonate-on:user-info:list");
 }
 
-/// Pods that name what is not there, or how important they are.
+/// Pods that name a missing class, or set their own priority.
 fn classes(machine: &Machine) {
     let admin = Attacker::holding(machine, machine.kubeconfig());
     let pod = |field: &str| busybox("odd", "true").replace("spec:", &format!("spec:\n  {field}"));

@@ -23,7 +23,7 @@ enum Readers {
     User,
 }
 
-/// Starts a registry on a port of the loopback.
+/// Starts a registry on a loopback port.
 fn registry(machine: &Machine, port: u16, readers: Readers) -> Running {
     serve(machine, &format!("127.0.0.1:{port}"), readers, "")
 }
@@ -52,7 +52,7 @@ fn serve(machine: &Machine, address: &str, readers: Readers, tls: &str) -> Runni
     running
 }
 
-/// Puts an image of the tests into a registry.
+/// Pushes a test image to a registry.
 fn push(machine: &Machine, word: &str, to: &str) {
     let mut skopeo = Command::new("skopeo");
     skopeo.args([
@@ -87,7 +87,7 @@ spec:
     )
 }
 
-/// Follows the events of a Pod until each text was told.
+/// Watches a Pod's events until each text has appeared.
 #[track_caller]
 fn assert_told(machine: &Machine, pod: &str, mut texts: Vec<&str>) {
     let events = machine.follow(&format!("events --for pod/{pod} --watch"));
@@ -144,14 +144,14 @@ fn private_image_needs_a_pull_secret() {
         );
         machine.apply(&web(image, "imagePullSecrets: [{name: pull}]"));
         machine.wait("deployment/web", "condition=Available");
-        // The image is here now, and still not for a Pod without the secret.
+        // The image is cached now, but a Pod without the secret still cannot use it.
         let thief = web(image, "").replace("web", "thief");
         machine.apply(&thief);
         machine.wait("pod -l app=thief", "create");
         let thief = machine.value("pods -l app=thief", ".items[0].metadata.name");
         machine.wait(&format!("pod/{thief}"), &format!("{waiting}=ErrImagePull"));
         machine.kubectl("delete deployment thief --cascade=foreground --timeout=60s");
-        // A service account's secrets are its Pods'.
+        // Pods inherit their service account's pull secrets.
         machine.kubectl("delete deployment web --cascade=foreground --timeout=60s");
         let patch = "{\"imagePullSecrets\":[{\"name\":\"pull\"}]}";
         machine.kubectl(&format!("patch serviceaccount default -p {patch}"));
@@ -164,7 +164,7 @@ fn private_image_needs_a_pull_secret() {
 #[test]
 fn node_docker_config_provides_credentials_for_all_pods() {
     alone(|machine| {
-        // With TLS on the loopback, by an authority that nobody knows.
+        // TLS on loopback, with an untrusted CA.
         let _registry = serve(machine, "127.0.0.1:5000", Readers::User, &certificates(machine));
         let image = "localhost:5000/private/busybox:1";
         push(machine, "busybox", image);
@@ -221,7 +221,7 @@ fn unknown_tag_backs_off_like_upstream_until_the_image_changes() {
     });
 }
 
-/// An authority of the test's own, and what it signed for the machine's address.
+/// Creates a test CA and a certificate for the machine's address.
 fn certificates(machine: &Machine) -> String {
     let path = |name: &str| machine.path(name).display().to_string();
     let script = format!(
@@ -237,7 +237,7 @@ fn certificates(machine: &Machine) -> String {
     format!(", tls: {{certificate: {}, key: {}}}", path("tls.crt"), path("tls.key"))
 }
 
-/// Has the node trust the test's authority for a registry.
+/// Makes the node trust the test CA for a registry.
 fn trust(machine: &Machine, registry: &str) {
     let folder = machine.path("root/etc/knarr/certs.d").join(registry);
     fs::create_dir_all(&folder).unwrap();
@@ -288,7 +288,7 @@ fn image_gc_removes_unused_images_on_a_full_disk() {
         for word in ["busybox", "nginx"] {
             machine.import(word);
         }
-        // With thresholds of nothing every disk is full.
+        // With thresholds of 0 every disk counts as full.
         let full = "--image-gc-high-threshold 0 --image-gc-low-threshold 0 \
                     --minimum-image-ttl-seconds 0";
         let up = machine.start(&format!("{} {full}", UP));
@@ -300,7 +300,7 @@ fn image_gc_removes_unused_images_on_a_full_disk() {
     });
 }
 
-/// An HTTP proxy that knows one host, and tells what it is asked for.
+/// An HTTP proxy that resolves one host and reports the requests it gets.
 fn proxy(address: &str, host: &'static str) -> Receiver<String> {
     let listener = TcpListener::bind(address).unwrap();
     let (send, asked) = channel();
@@ -335,7 +335,7 @@ fn node_pulls_through_a_proxy_and_reports_its_images() {
         let asked = proxy("198.51.100.10:3128", direct);
         push(machine, "busybox", &format!("{direct}/busybox:1"));
         trust(machine, direct);
-        // Nobody but the proxy knows this name.
+        // Only the proxy resolves this name.
         trust(machine, "registry.example");
         let mut command = machine.command(UP);
         command.env("HTTPS_PROXY", "http://198.51.100.10:3128").env("NO_PROXY", "198.51.100.0/24");
@@ -354,7 +354,7 @@ fn node_pulls_through_a_proxy_and_reports_its_images() {
     });
 }
 
-/// What the plugin below is asked for, and which nodes may ask tokens for it.
+/// The credential provider configuration for the plugin below.
 const PROVIDERS: &str = "apiVersion: kubelet.config.k8s.io/v1
 kind: CredentialProviderConfig
 providers:
@@ -382,7 +382,7 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: vault}
 subjects: [{apiGroup: rbac.authorization.k8s.io, kind: Group, name: 'system:nodes'}]
 ";
 
-/// Puts a plugin in place that notes what it reads, and answers with the password.
+/// Installs a credential provider that logs its input and returns the password.
 fn plugin(machine: &Machine) {
     let program = machine.path("vault");
     let script = format!(
@@ -432,7 +432,7 @@ fn credential_provider_authenticates_pulls_per_service_account() {
         let token = told["serviceAccountToken"].as_str().unwrap();
         let logged = up.output();
         assert!(!logged.contains("secret") && !logged.contains(token), "a secret is logged");
-        // The image is here, and only for Pods of that account.
+        // The cached image is usable only by Pods of that service account.
         machine.kubectl("create serviceaccount other");
         machine.apply(&web(image, "serviceAccountName: other").replace("web", "thief"));
         machine.wait("pod -l app=thief", "create");
@@ -441,7 +441,7 @@ fn credential_provider_authenticates_pulls_per_service_account() {
     });
 }
 
-/// A Pod on each node that pulls nothing.
+/// A DaemonSet that never pulls.
 fn offline(image: &str, args: &str) -> String {
     format!(
         "apiVersion: apps/v1
@@ -465,7 +465,7 @@ fn image_archives_are_imported_at_startup_and_when_added() {
         fs::create_dir_all(&folder).unwrap();
         fs::write(folder.join("z-damaged.tar"), "this is none").unwrap();
         fs::copy(machine.archive("busybox"), folder.join("busybox.tar")).unwrap();
-        // No image gets into the first node's store until this is gone.
+        // This lock blocks imports into the first node's store.
         fs::create_dir_all(machine.path("root/var/lib/knarr/images")).unwrap();
         let lock = File::create(machine.path("root/var/lib/knarr/images/lock")).unwrap();
         lock.lock().unwrap();
@@ -480,12 +480,12 @@ fn image_archives_are_imported_at_startup_and_when_added() {
         assert!(!events.contains("ErrImageNeverPull"), "a Pod did not wait: {events}");
         let told = "z-damaged.tar: bad image archive";
         assert!(events.contains("FailedImageImport") && events.contains(told), "{events}");
-        // As somebody copies it.
+        // Copy under a hidden name and rename, as rsync does.
         fs::copy(machine.archive("nginx"), folder.join(".nginx")).unwrap();
         fs::rename(folder.join(".nginx"), folder.join("nginx.tar")).unwrap();
         machine.apply(&offline("nginx:1", ""));
         machine.kubectl("rollout status daemonset/web --timeout=60s");
-        // A start reads again what was refused, and nothing else.
+        // A restart retries only the failed imports.
         up.end(Signal::TERM);
         let up = machine.start(UP);
         up.line("Ready", |line| line.starts_with("Ready"));
@@ -495,7 +495,8 @@ fn image_archives_are_imported_at_startup_and_when_added() {
     });
 }
 
-/// Passes connections on to a registry, but no more than the beginning of what it sends until told.
+/// A TCP proxy to a registry that stalls responses after their first bytes, until the returned flag
+/// is set.
 fn slow(address: &str, registry: &'static str) -> Arc<AtomicBool> {
     const BEGINNING: usize = 100_000;
     let (listener, open) = (TcpListener::bind(address).unwrap(), Arc::<AtomicBool>::default());
@@ -586,10 +587,10 @@ fn node_fetches_image_layers_from_a_peer_node() {
         machine.wait("node/node-1", "jsonpath={.status.images[0].sizeBytes}");
         machine.apply(&on("second", "node-1-2"));
         machine.wait("pod/second", "condition=Ready");
-        // The configuration, which is no layer.
+        // One extra request is for the image config.
         assert_eq!(layers() - pushed - first, 1, "{}", registry.output());
         assert!(first > 1, "nobody fetched a layer: {}", registry.output());
-        // Whoever is no node gets none.
+        // Only nodes may fetch blobs.
         let address = machine.value("node/node-1", ".status.addresses[0].address");
         let url = &format!("https://{address}:10250/images/blobs/x");
         let mut curl = Command::new("curl");

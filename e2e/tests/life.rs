@@ -20,7 +20,7 @@ fn pod(name: &str, more: &str, containers: &[String]) -> String {
     )
 }
 
-/// Runs until it is told to end.
+/// Runs until SIGTERM.
 const RUN: &str = "trap 'exit 0' TERM; sleep 1000 & wait";
 
 fn cluster(machine: &Machine) -> Running {
@@ -33,7 +33,7 @@ fn state(machine: &Machine, pod: &str, path: &str) -> String {
     machine.value(&format!("pod/{pod}"), &format!(".status.containerStatuses[0]{path}"))
 }
 
-/// Waits for an event of a Pod with these words.
+/// Waits for a Pod's event that contains these words.
 fn event(machine: &Machine, pod: &str, words: &str) {
     let events = machine.follow(&format!("events --for pod/{pod} --watch"));
     events.line(words, |line| line.contains(words));
@@ -231,7 +231,7 @@ fn service_links_are_injected_into_the_environment() {
     });
 }
 
-/// Two containers of a Pod that are ready.
+/// Creates a Pod with two containers and waits until it is Ready.
 fn pair(machine: &Machine, more: &str, first: &str, fields: &str) {
     let two = [container("one", first, fields), container("two", RUN, fields)];
     machine.apply(&pod("pair", more, &two));

@@ -14,13 +14,13 @@ fn etcdctl(args: &str) -> String {
     Outcome::of(command.env("ETCDCTL_API", "3").args(args.split_whitespace())).success()
 }
 
-/// What each endpoint says of itself.
+/// The status of each endpoint.
 fn statuses(servers: &str) -> Vec<Value> {
     let told = etcdctl(&format!("--endpoints {servers} endpoint status -w json"));
     serde_json::from_str(&told).unwrap()
 }
 
-/// A member beside those that there are, which serves at another port.
+/// Starts an additional member on its own ports.
 fn another(machine: &Machine, n: u16, flags: &str) -> Running {
     let (client, peer) = (2379 + 10 * n, 2380 + 10 * n);
     machine.start(&format!(
@@ -50,7 +50,7 @@ fn member_is_added_made_leader_and_removed() {
         let members = etcdctl("member list");
         assert_eq!(members.lines().count(), 4, "{members}");
         assert!(members.contains(&format!("{id}, started, m3, ")), "{members}");
-        // It leads once it is told to, and somebody else when it is gone.
+        // It becomes leader by a transfer, and another member leads after it is removed.
         let all = format!("{servers},http://127.0.0.1:2409");
         let leader = || {
             let told = statuses(&all);
@@ -64,7 +64,7 @@ fn member_is_added_made_leader_and_removed() {
         etcdctl(&format!("member remove {id}"));
         assert_eq!(etcdctl("member list").lines().count(), 3);
         etcdctl(&format!("--endpoints {servers} put greeting again"));
-        // Who comes back with nothing must not vote as if it had promised nothing.
+        // A member that lost its data must not vote: it has forgotten its earlier votes.
         etcd.kill(2);
         fs::remove_dir_all(machine.path("etcd-2")).unwrap();
         let wiped = another(machine, 2, &format!("--initial-cluster {cluster}"));
@@ -72,8 +72,8 @@ fn member_is_added_made_leader_and_removed() {
     });
 }
 
-/// What is said of members to etcd and to knarr; `@4` is the id of the fourth. With `!` it is said
-/// until it is done.
+/// Member commands run against etcd and knarr. `@4` is the fourth member's ID; `!` retries until
+/// success.
 const ADMINISTERED: &str = "\
 ! member add m3 --learner --peer-urls http://127.0.0.1:2410
 member add m4 --peer-urls http://127.0.0.1:2410,http://127.0.0.1:2420
@@ -100,8 +100,8 @@ endpoint hashkv --cluster
 member remove @4
 member list";
 
-/// What etcdctl says, in any order and with `@4` for the id of a fourth member: members are listed
-/// by ids, which are others in each group.
+/// etcdctl's output lines, sorted and with `@4` for the fourth member's ID: the order follows IDs,
+/// which differ per group.
 fn said(outcome: &Outcome, id: &str) -> Vec<String> {
     let line = |line: &str| {
         let line = line.split(" took = ").next().unwrap_or_default();
@@ -111,7 +111,7 @@ fn said(outcome: &Outcome, id: &str) -> Vec<String> {
         let is_id = |word: &str| word.len() > 12 && word.bytes().all(|b| b.is_ascii_hexdigit());
         words.retain(|word| !word.is_empty() && !is_id(word));
         if words.len() > 7 && words[0].starts_with("http") {
-            // Versions, sizes, who leads and how far the log is: all but whether it is a learner.
+            // Keep only the learner column: versions, sizes, leader and log index differ.
             words = vec![words[0].clone(), words[5].clone()];
         }
         words.sort();
@@ -147,7 +147,8 @@ fn member_commands_match_etcd() {
                         command.args(["--endpoints", &servers]);
                     }
                     let outcome = Outcome::of(&mut command);
-                    // etcd wants to know its members for a while before it changes them.
+                    // etcd refuses membership changes until its members have been connected for a
+                    // while.
                     if !wanted || outcome.status.success() {
                         break outcome;
                     }
@@ -196,7 +197,7 @@ fn standalone_store_becomes_a_group_with_force_new_cluster() {
     });
 }
 
-/// A control plane of three; its port is 6443 and up.
+/// Starts one of three control planes, on port 6443 + `n`.
 fn control_plane(machine: &Machine, n: u16) -> Running {
     let peer = |n: u16| format!("https://127.0.0.1:{}", 2380 + n);
     let all = [0, 1, 2].map(|n| format!("s{n}={}", peer(n))).join(",");
@@ -213,7 +214,7 @@ fn three_control_planes_share_state_and_survive_failures() {
     alone(|machine| {
         let first = control_plane(machine, 0);
         first.line("what the others need", |line| line.contains("each member needs a copy of"));
-        // With certificates of its own nobody is let in.
+        // A server with another CA cannot join.
         let stranger = control_plane(machine, 1);
         stranger.line("why", |line| {
             line.contains("failed to connect to a member") && line.contains("certificate")
@@ -240,7 +241,7 @@ fn three_control_planes_share_state_and_survive_failures() {
         let node =
             machine.start(&format!("-v 1 agent --server {servers} --token {} @root", token.trim()));
         node.line("that it joined", |line| line.starts_with("Joined"));
-        // Whoever leads is among those that die, and nobody has to ask twice.
+        // Each server is killed in turn, the leader included, and no request needs a retry.
         for (dies, plane) in planes.iter_mut().enumerate() {
             plane.take().unwrap().end(Signal::KILL);
             let (one, other) = ((dies + 1) % 3, (dies + 2) % 3);
@@ -277,7 +278,7 @@ fn servers_join_with_the_server_token() {
         ready(&first);
         at(0, "create configmap kept").success();
         let token = fs::read_to_string(machine.path("s0/server-token")).unwrap();
-        // Nodes have another one, by which nobody gets the keys.
+        // The node token is different, and does not give access to the keys.
         let nodes = fs::read_to_string(machine.path("s0/token")).unwrap();
         let join = |token: &str| format!("--join https://127.0.0.1:6443 --token {}", token.trim());
         let mut thief = start(1, &join(&nodes));
@@ -296,12 +297,12 @@ fn servers_join_with_the_server_token() {
         assert!(!machine.path("s2/pki/ca.key").exists(), "a witness has the cluster's keys");
         first.end(Signal::KILL);
         at(1, "create configmap without-the-first").success();
-        // They know each other without whom they joined by.
+        // The members find each other without the server that they joined through.
         joined.iter_mut().for_each(|member| _ = member.end(Signal::KILL));
         let joined = [second(), room()];
         joined.iter().for_each(ready);
         at(1, "create configmap after-a-restart").success();
-        // Who has lost its state does not begin anew as if nothing had been, and joins again.
+        // A server that lost its store refuses to start a new cluster, and can rejoin.
         fs::remove_dir_all(machine.path("s0/store")).unwrap();
         let mut lost = start(0, "--site north");
         lost.line("what is gone", |line| line.contains("its state is missing"));
@@ -310,14 +311,14 @@ fn servers_join_with_the_server_token() {
         let back = start(0, &format!("--site north {again}"));
         ready(&back);
         at(0, "get configmap after-a-restart").success();
-        // Whom one of them knows, all know.
+        // Credentials of one server work on all.
         let mut command = machine.kubectl_command("get configmap kept");
         command.args(["--server", "https://127.0.0.2:6443"]);
         Outcome::of(command.env("KUBECONFIG", machine.path("k0"))).success();
     });
 }
 
-/// A member of a control plane of two, with a witness and a follower.
+/// Starts a member of a group with two control planes, a witness and a follower.
 fn at_a_site(machine: &Machine, n: u16, flags: &str) -> Running {
     let peer = |n: u16| format!("https://127.0.0.1:{}", 2380 + n);
     machine.start(&format!(
@@ -364,7 +365,7 @@ fn two_control_planes_and_a_witness_survive_the_loss_of_either() {
             back.line("that it serves", |line| line.starts_with("Ready"));
             *plane = Some(back);
         }
-        // Controllers are where the leader is.
+        // The controllers run on the Raft leader.
         let leases = "get lease -n kube-system kube-scheduler -o jsonpath={.spec.holderIdentity}";
         let told = machine.knarr("sites --data-dir @s3 -o json").success();
         let told: Value = serde_json::from_str(&told).unwrap();

@@ -10,7 +10,7 @@ use knarr_e2e::{Machine, Running, UP, alone};
 use rustix::process::Signal;
 use tonic::transport::Endpoint;
 
-/// A container that tells all the time where it may run.
+/// A Pod that keeps printing its allowed CPUs.
 fn pod(name: &str, limits: &str) -> String {
     format!(
         "---
@@ -30,7 +30,7 @@ spec:
 }
 
 fn up(machine: &Machine) -> Running {
-    // Of the memory, there is kept what --eviction-hard says if nobody sets it.
+    // The reserved memory equals the default of --eviction-hard.
     let flags = "--cpu-manager-policy static --reserved-cpus 0 --topology-manager-policy \
                  single-numa-node --memory-manager-policy Static --reserved-memory 0:memory=100Mi";
     let up = machine.start(&format!("{UP} {flags}"));
@@ -38,7 +38,7 @@ fn up(machine: &Machine) -> Running {
     up
 }
 
-/// Of a line that ends with a tab and `0-1`, 0 and 1.
+/// Parses the CPU list after a line's last tab, such as `0-1`.
 fn cpus(line: &str) -> BTreeSet<u32> {
     let list = line.trim().rsplit('\t').next().unwrap();
     let range = |range: &str| {
@@ -48,13 +48,13 @@ fn cpus(line: &str) -> BTreeSet<u32> {
     list.split(',').flat_map(range).collect()
 }
 
-/// Where a container may run now.
+/// A container's current allowed CPUs.
 fn allowed(machine: &Machine, pod: &str) -> BTreeSet<u32> {
     cpus(&machine.kubectl(&format!("exec {pod} -- grep Cpus_allowed_list /proc/self/status")))
 }
 
-/// What the Pod resources API tells: CPUs that containers have alone, and those that they may get,
-/// then bytes of memory that are theirs, and how many NUMA nodes have some for them.
+/// From the PodResources API: exclusive CPUs, allocatable CPUs, assigned memory in bytes, and the
+/// number of NUMA nodes with allocatable memory.
 fn told(machine: &Machine) -> (Vec<i64>, Vec<i64>, Vec<u64>, usize) {
     let socket = machine.path("root/var/lib/kubelet/pod-resources/kubelet.sock");
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -93,7 +93,7 @@ fn guaranteed_container_gets_an_exclusive_cpu() {
         let status = machine.kubectl("exec own -- grep Mems_allowed_list /proc/self/status");
         assert!(status.ends_with("\t0\n"), "{status}");
 
-        // It cannot have another share in place.
+        // Exclusive CPUs cannot be resized in place.
         let half = r#"{"limits":{"cpu":"500m"},"requests":{"cpu":"500m"}}"#;
         let containers = format!(r#"[{{"name":"main","resources":{half}}}]"#);
         let patch = format!(r#"{{"spec":{{"containers":{containers}}}}}"#);
@@ -101,7 +101,7 @@ fn guaranteed_container_gets_an_exclusive_cpu() {
         let reason = r#"jsonpath={.status.conditions[?(@.type=="PodResizePending")].reason}"#;
         machine.wait("pod/own", &format!("{reason}=Infeasible"));
 
-        // An agent that would give its CPU to others does not begin.
+        // The agent refuses to start with a policy that differs from the checkpoint.
         assert!(node.end(Signal::TERM).success());
         let mut refused = machine.start(UP);
         refused.until_output("differs from state checkpoint policy", 1);
@@ -114,14 +114,15 @@ fn guaranteed_container_gets_an_exclusive_cpu() {
     });
 }
 
-/// A control group as an administrator makes one; gone when dropped.
+/// A cgroup made as an administrator would, removed on drop.
 struct Group {
     folders: Vec<PathBuf>,
 }
 
 impl Group {
     fn make(name: &str) -> Self {
-        // One hierarchy, or one for each controller, which may have two names.
+        // One v2 hierarchy, or one per v1 controller; a controller may have a symlinked second
+        // name.
         let root = Path::new("/sys/fs/cgroup");
         let below = fs::read_dir(root).unwrap().map(|entry| entry.unwrap().path());
         let mut points: BTreeSet<PathBuf> = match root.join("cgroup.procs").exists() {
@@ -134,7 +135,7 @@ impl Group {
         Self { folders }
     }
 
-    /// What a file of it says, whatever the version of control groups calls it.
+    /// Reads a cgroup file by its v2 or v1 name.
     fn limit(&self, names: [&str; 2]) -> String {
         let files = self.folders.iter().flat_map(|folder| names.map(|name| folder.join(name)));
         let text = files.into_iter().find_map(|file| fs::read_to_string(file).ok()).unwrap();

@@ -34,7 +34,7 @@ kind: ServiceAccount
 metadata: {name: monitor}
 ";
 
-/// Answer and status of the node's server to somebody with a token, or without.
+/// A GET to the kubelet, with or without a token: the body and the status.
 fn get(machine: &Machine, path: &str, token: Option<&str>) -> (String, String) {
     let address = machine.value("node/node-1", ".status.addresses[0].address");
     let mut command = Command::new("curl");
@@ -63,7 +63,7 @@ fn kubelet_metrics_and_stats_require_authorization() {
             "Forbidden (user=system:serviceaccount:default:monitor, verb=get, resource=nodes";
         assert!(code == "403" && why.starts_with(user), "{code} {why}");
 
-        // The rights that monitoring asks for; they do not include sessions.
+        // The permissions that monitoring needs; they do not allow exec.
         machine
             .kubectl("create clusterrole reader --verb=get --resource=nodes/metrics,nodes/stats");
         let binding = "create clusterrolebinding reader --clusterrole=reader";
@@ -111,7 +111,7 @@ fn what_is_used(machine: &Machine) {
     assert_eq!(of(&pod["volume"], "/name", "kept")["pvcRef"]["name"], "data");
     assert!(pod["ephemeral-storage"]["usedBytes"].as_u64().unwrap() >= scratch, "{pod}");
     assert!(summary["node"]["fs"]["capacityBytes"].as_u64().unwrap() > 0, "{summary}");
-    // How busy it is can be told once it was looked at twice.
+    // CPU usage needs two samples.
     let is_told = || {
         let summary: Value = serde_json::from_str(&raw("stats/summary")).unwrap();
         summary["node"]["cpu"]["usageNanoCores"].as_u64().is_some_and(|rate| rate > 0)

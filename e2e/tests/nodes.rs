@@ -26,7 +26,7 @@ fn import(machine: &Machine, word: &str) {
     machine.knarr(&line).success();
 }
 
-/// A Pod on a node that stays there whatever becomes of the node.
+/// A Pod bound to a node that tolerates all taints.
 fn sleeper(name: &str, node: &str) -> String {
     format!(
         "---
@@ -46,7 +46,7 @@ spec:
     )
 }
 
-/// A Deployment whose Pods leave a lost node at once.
+/// A Deployment whose Pods tolerate an unreachable node for one second.
 fn hasty(replicas: u32) -> String {
     let hasty = "spec:
       tolerations:
@@ -56,7 +56,7 @@ fn hasty(replicas: u32) -> String {
     nginx(replicas).replace("spec:\n      terminationGracePeriodSeconds", hasty)
 }
 
-/// Shorter than upstream's 50 s, and longer than a node lets pass between two signs of life (10 s).
+/// Shorter than upstream's 50 s, and longer than the heartbeat interval (10 s).
 const GRACE: &str = "--node-monitor-grace-period 13s";
 
 /// The process of the second node's agent.
@@ -106,11 +106,11 @@ fn two_nodes_start_restart_and_reset_cleanly() {
         up.wait();
         machine.knarr("down --stop-containers @data @root").success();
         let up = two_nodes(machine, "");
-        // Killed, the first takes the further nodes along: what they hold on to is gone.
+        // Killing the first process also ends the additional nodes' agents.
         let lost = agent(machine);
         drop(up);
         until_gone(lost);
-        // What a kill leaves in the middle of a write.
+        // A temporary file, as a kill during a write leaves it.
         std::fs::write(machine.path("root/var/lib/kubelet/cpu_manager_state.77.tmp"), "").unwrap();
         machine.knarr("reset --yes @data @root").success();
         machine.assert_as_before();
@@ -188,7 +188,7 @@ spec: {type: NodePort, selector: {app: web}, ports: [{port: 80}]}
 #[test]
 fn dual_stack_pods_and_services_have_both_ip_families() {
     alone(|machine| {
-        // As on any machine: who has no route at all never comes to the packet rules.
+        // Add a default route: without any route, packets never reach the nftables rules.
         ip("address add fd99::10/64 dev uplink nodad");
         ip("-6 route add default via fd99::1");
         let more = "--cluster-cidr 10.42.0.0/16,fd42::/48 --service-cidr 10.43.0.0/16,fd43::/108";
@@ -217,7 +217,7 @@ fn dual_stack_pods_and_services_have_both_ip_families() {
     });
 }
 
-/// Policies go by the addresses that packets are from.
+/// Policies match source addresses, so a Pod must not spoof one.
 fn a_pod_has_no_other_source_than_its_own(machine: &Machine) {
     machine.apply(&sleeper("one", "node-1"));
     machine.wait("pod/one", "condition=Ready");
@@ -226,7 +226,7 @@ fn a_pod_has_no_other_source_than_its_own(machine: &Machine) {
                   print('heard', s.recv(99), flush=True)";
     let listener = Running::start("listener", &mut python(machine, "two", "AF_INET6", listen));
     listener.line("that it listens", |line| line == "listens");
-    // Without a look at whether somebody else has it.
+    // `nodad` skips duplicate address detection.
     let send = format!(
         "import os; os.system('ip -6 address add fd42::9:9 dev eth0 nodad'); \
          f = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM); f.bind(('fd42::9:9', 0)); \
@@ -237,7 +237,7 @@ fn a_pod_has_no_other_source_than_its_own(machine: &Machine) {
     assert_eq!(listener.line("a datagram", |line| line.starts_with("heard")), "heard b'true'");
 }
 
-/// Python in the network of a Pod's container, with a datagram socket `s`.
+/// Python in a Pod's network namespace, with a UDP socket `s`.
 fn python(machine: &Machine, pod: &str, family: &str, script: &str) -> Command {
     let path = ".status.containerStatuses[0].containerID";
     let process = machine.container_process(&machine.value(&format!("pod/{pod}"), path));
@@ -248,8 +248,8 @@ fn python(machine: &Machine, pod: &str, family: &str, script: &str) -> Command {
     command
 }
 
-/// Takes the ranges off the nodes' addresses: each then only knows a way to the other node, as if
-/// there were a router between them, which does not know the way to Pods.
+/// Replaces the nodes' subnets with host routes, as if a router without Pod routes were between
+/// them.
 fn part(machine: &Machine, addresses: [&str; 2]) {
     let [first, second] = addresses;
     let link =
@@ -265,14 +265,14 @@ fn part(machine: &Machine, addresses: [&str; 2]) {
     );
     let net = format!("--net={}", netns.display());
     Outcome::of(Command::new("nsenter").args([&net, "sh", "-ec", &inside])).success();
-    // Who hears of a change looks at its links again.
+    // A Node change makes each agent read its links again.
     for node in ["node-1", SECOND] {
         machine.kubectl(&format!("label node {node} topology.kubernetes.io/zone={node}"));
     }
 }
 
-/// Waits until `knarr trace` tells this way between the nodes: they say where their links lead
-/// after they have changed their routes.
+/// Waits until `knarr trace` shows this path. Nodes publish their subnets after they change their
+/// routes.
 #[track_caller]
 fn until_traced(machine: &Machine, way: &str) {
     let end = std::time::Instant::now() + knarr_e2e::PATIENCE;
@@ -289,8 +289,7 @@ fn shell(machine: &Machine, pod: &str, script: &str) -> String {
     Outcome::of(command.arg(script)).success()
 }
 
-/// An IPv4 packet from a Pod that does not exist, with a datagram to port 9000, wrapped for a
-/// tunnel; in hexadecimal digits.
+/// A tunnel-encapsulated UDP packet to port 9000 with a forged Pod source, in hex.
 fn forged(to: &str) -> String {
     let to = to.parse::<std::net::Ipv4Addr>().unwrap().octets();
     let mut header = [0x45, 0, 0, 34, 0, 0, 0, 0, 64, 17, 0, 0, 10, 42, 9, 9, 0, 0, 0, 0];
@@ -324,16 +323,15 @@ fn pods_on_different_subnets_connect_through_a_tunnel() {
         until_traced(machine, &format!("another subnet: tunnelled to UDP port 4790 of {second}"));
         let address = machine.value("pod/two", ".status.podIP");
         shell(machine, "two", "head -c 3000000 /dev/zero >/tmp/big; httpd -p 80 -h /tmp");
-        // Full packets, which do not fit into the tunnel as they are: their sender is told.
+        // Full-size packets exceed the tunnel's MTU, so path MTU discovery has to work.
         let get = format!("wget -q -O- http://{address}/big | wc -c");
         assert_eq!(shell(machine, "one", &get).trim(), "3000000");
-        // The node itself gets there, too, and a Pod to the other node, whose way back knows no
-        // Pods.
+        // Also node to Pod, and Pod to the other node, whose underlay has no return route to Pods.
         let curl = Command::new("curl").args(["-sm5", &format!("http://{address}/big")]).output();
         assert_eq!(curl.unwrap().stdout.len(), 3_000_000);
         machine.kubectl(&format!("exec one -- ping -c 1 -W 60 {second}"));
 
-        // What a Pod says to be another node's packet gets nowhere.
+        // A tunnel packet forged by a Pod is dropped.
         let listen = "s.bind(('', 9000)); print('listens', flush=True); \
                       print('heard', s.recv(99), flush=True)";
         let listener = Running::start("listener", &mut python(machine, "two", "AF_INET", listen));
@@ -369,7 +367,7 @@ fn pods_of_a_killed_node_are_rescheduled_and_the_node_rejoins() {
         });
         let taints = machine.values(&format!("node/{SECOND}"), ".spec.taints[*].key");
         assert!(taints.contains(&"node.kubernetes.io/unreachable".to_owned()), "{taints:?}");
-        // Nobody could end the old one.
+        // The old container still runs, because its node is down.
         machine.container_process(&container);
         let doomed = machine.value(&format!("pod/{old}"), ".metadata.deletionTimestamp");
         assert!(!doomed.is_empty());

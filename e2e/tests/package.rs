@@ -19,7 +19,7 @@ fn empty_root(machine: &Machine) -> PathBuf {
     root
 }
 
-/// Runs a script where `root` is all there is.
+/// Runs a script with `root` as its root directory.
 fn inside(root: &Path, script: &str) -> Outcome {
     let enter = "mount --rbind \"$0\" \"$0\"; cd \"$0\"; mount --rbind /proc proc; \
                  mount --rbind /sys sys; mount --rbind /dev dev; pivot_root . old; \
@@ -77,7 +77,7 @@ fn debian_package_installs_and_uninstalls() {
         fs::write(root.join("var/lib/dpkg/status"), "").unwrap();
         let try_dpkg = |args: &[&str]| {
             let mut command = Command::new("dpkg");
-            // Scripts run outside of the root here; without a systemd they have little to do.
+            // Maintainer scripts run without a chroot here; without systemd they do little.
             command.arg(format!("--root={}", root.display())).arg("--force-script-chrootless");
             Outcome::of(command.args(args))
         };
@@ -120,7 +120,7 @@ fn container_image_runs_the_binary() {
 #[test]
 fn completions_man_pages_and_version_output_are_generated() {
     alone(|machine| {
-        // As bash does when somebody types `knarr up --deta` and the tabulator.
+        // Complete `knarr up --deta` as bash does on Tab.
         let script = "source <(\"$0\" completion bash); COMP_WORDS=(knarr up --deta); \
                       COMP_CWORD=2; _knarr knarr --deta up; echo \"${COMPREPLY[@]}\"";
         let mut bash = Command::new("bash");

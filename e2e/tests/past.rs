@@ -15,12 +15,12 @@ fn server(machine: &Machine) -> Running {
     server
 }
 
-/// kubectl, looking at a moment.
+/// Runs kubectl against a past moment.
 fn kubectl_at(machine: &Machine, at: &str, args: &str) -> String {
     machine.kubectl(&format!("--server https://127.0.0.1:6443/at/{at} {args}"))
 }
 
-/// The code and the body of a request of the administrator's that names the moment in its head.
+/// The status code and body of an admin request that names the moment in a header.
 fn asked_at(machine: &Machine, at: &str, path: &str, args: &[&str]) -> (String, String) {
     let pki = |name: &str| machine.path("data/pki").join(name);
     let mut curl = Command::new("curl");
@@ -37,7 +37,7 @@ fn revision(machine: &Machine, name: &str) -> String {
     machine.value(&format!("configmap/{name}"), ".metadata.resourceVersion")
 }
 
-/// What `m` was when `k` was `one`.
+/// Checks `m` at the revision where `k` was `one`.
 fn as_it_was(machine: &Machine, first: &str) {
     let data = "get configmap m -o jsonpath={.data.k}";
     assert_eq!(kubectl_at(machine, first, data), "one");
@@ -91,7 +91,7 @@ fn deleted_object_is_readable_at_a_past_revision() {
         assert_eq!(code, "400", "{why}");
         let (code, why) = asked_at(machine, &first, path, &["-X", "DELETE"]);
         assert_eq!((&code[..], why.contains("a past state is read-only")), ("405", true), "{why}");
-        // No time ago everything is as it is, and nothing can be changed there.
+        // `-0s` is the present, and is read-only.
         let now = "--server https://127.0.0.1:6443/at/-0s get configmap m";
         assert!(machine.try_kubectl(now).failure().contains("NotFound"));
         let past = format!("--server https://127.0.0.1:6443/at/{first} delete configmap m");
@@ -117,7 +117,7 @@ fn deleted_object_is_readable_at_a_past_revision() {
         up.end(Signal::TERM);
         let offline = machine.knarr(&format!("store show --at {first} configmaps/default/m @data"));
         assert!(offline.success().contains("k: one"));
-        // A new store that goes on from there.
+        // Restore a new store from that revision.
         let back = format!("store restore --from=@data --at {first} --data-dir=@restored");
         machine.knarr(&back).success();
         let shown = machine.knarr("store show configmaps/default/m --data-dir=@restored");
@@ -129,8 +129,8 @@ fn deleted_object_is_readable_at_a_past_revision() {
     });
 }
 
-/// S3 as moto has it, which compares signatures with those of AWS's own library; and the id and the
-/// secret of who may use its bucket.
+/// An S3 server (moto) that verifies signatures with AWS's library. It prints the bucket's access
+/// key and secret.
 const STORAGE: &str = r#"
 import json, os, time
 os.environ.update(AWS_ACCESS_KEY_ID="a", AWS_SECRET_ACCESS_KEY="b", AWS_DEFAULT_REGION="us-east-1")
@@ -189,10 +189,10 @@ fn control_plane_is_restored_from_its_backup() {
         up.end(Signal::KILL);
         fs::remove_dir_all(machine.path("data")).unwrap();
 
-        // One that is cut or damaged changes nothing.
+        // A truncated or damaged backup changes nothing.
         let whole = fs::read(machine.path("all.knarr")).unwrap();
         let mut damaged = whole.clone();
-        // A single bit can be one of two ways to write the same.
+        // Flip many bits: a single one may give an equivalent encoding.
         damaged[whole.len() / 2..][..64].iter_mut().for_each(|byte| *byte ^= 0xff);
         for (name, bytes) in [("cut", &whole[..whole.len() - 100]), ("damaged", &damaged[..])] {
             fs::write(machine.path(name), bytes).unwrap();
@@ -204,7 +204,7 @@ fn control_plane_is_restored_from_its_backup() {
         assert!(none.contains("NoSuchKey"), "{none}");
         far("restore s3://backups/a/all.knarr @data").success();
         drop(storage);
-        // Whoever could speak to the old one can speak to the new one.
+        // The old kubeconfig works with the restored cluster.
         let config = fs::read(machine.kubeconfig()).unwrap();
         let _up = server(machine);
         fs::write(machine.kubeconfig(), config).unwrap();

@@ -6,7 +6,7 @@ use knarr_e2e::{Machine, Outcome, PATIENCE, alone, eventually};
 
 use crate::manifests::busybox;
 
-/// Pods without privileges, so that each has what its policies leave it.
+/// An unprivileged Pod, labelled with its name.
 fn pod(name: &str, script: &str) -> String {
     busybox(name, script).replace(
         &format!("  name: {name}\n"),
@@ -16,7 +16,7 @@ fn pod(name: &str, script: &str) -> String {
 
 const SERVER: &str = "mkdir /w && echo hello > /w/index.html && httpd -f -p 80 -h /w";
 
-/// Opens a connection that stays, with its ends in files.
+/// Opens a long-lived connection, with its input and output in files.
 const CONNECT: &str = "mkfifo /tmp/in; (sleep 1000 > /tmp/in &) > /dev/null 2>&1; \
                        (nc WEB 80 < /tmp/in > /tmp/out &) > /dev/null 2>&1; \
                        until netstat -tn | grep -q WEB:80.*ESTABLISHED; do sleep 0.1; done";
@@ -61,17 +61,17 @@ fn network_policies_restrict_ingress_and_egress() {
             !reaches(machine, "stranger", &web, 80)
         });
         eventually(PATIENCE, "the friend is let in", || reaches(machine, "friend", &web, 80));
-        // Connections from before go on, or do not.
+        // Established connections continue only if the policy allows them.
         let ask = "printf 'GET /index.html HTTP/1.0\\r\\n\\r\\n' > /tmp/in";
         ["friend", "stranger"].iter().for_each(|pod| drop(inside(machine, pod, ask)));
         eventually(PATIENCE, "the friend is answered", || {
             inside(machine, "friend", "cat /tmp/out").contains("hello")
         });
         assert_eq!(inside(machine, "stranger", "cat /tmp/out"), "");
-        // The node itself, with its probes, comes through.
+        // The node is always allowed, for its probes.
         assert!(machine.page(&web).ends_with("hello\n"));
 
-        // A rule that names the cluster's DNS as everybody does lets Pods ask it, and no more.
+        // The usual egress rule for cluster DNS allows queries and nothing else.
         let dns = "{podSelector: {matchLabels: {app: friend}}, policyTypes: [Egress], egress: \
                    [{to: [{namespaceSelector: {}, podSelector: {matchLabels: \
                    {k8s-app: kube-dns}}}]}]}";
@@ -107,7 +107,6 @@ fn network_policies_restrict_ingress_and_egress() {
 const SERVICE: &str = "apiVersion: v1\nkind: Service\nmetadata: {name: web}\n\
                        spec: {selector: {app: web}, ports: [{port: 8080, targetPort: 80}]}\n";
 
-/// What is told of a connection is what becomes of it.
 #[test]
 fn trace_verdicts_match_real_connections() {
     alone(|machine| {
@@ -176,7 +175,7 @@ fn cluster_policy_tiers_apply_before_and_after_network_policies() {
         let web = machine.value("pod/web", ".status.podIP");
         assert!(reaches(machine, "stranger", &web, 80));
 
-        // Whatever the owners of a namespace let in.
+        // An Admin-tier deny overrides the namespace's NetworkPolicies.
         let of =
             |name: &str| format!("{{pods: {{podSelector: {{matchLabels: {{app: {name}}}}}}}}}");
         let deny = format!(
@@ -194,7 +193,7 @@ fn cluster_policy_tiers_apply_before_and_after_network_policies() {
         let told = machine.knarr(trace).out;
         assert!(told.contains("ingress restricted by clusternetworkpolicy/no-strangers"), "{told}");
 
-        // What no NetworkPolicy is about, from a new Pod's first packet on.
+        // The Baseline tier applies where no NetworkPolicy does, from a new Pod's first packet.
         let baseline = "{tier: Baseline, priority: 1, subject: {namespaces: {}}, \
                         egress: [{action: Deny, to: [{networks: [0.0.0.0/0]}]}]}";
         machine.apply(&cluster_policy("nowhere", baseline));
@@ -220,7 +219,7 @@ fn cluster_policy_tiers_apply_before_and_after_network_policies() {
     });
 }
 
-/// Lets one address reach `web` at port 80, by a rule with so many ports and ranges beside it.
+/// A policy that allows one address to `web` on port 80, among `count` other ports and CIDRs.
 fn among(count: u32, friend: &str) -> String {
     let ports: Vec<String> = (0..count).map(|at| format!("{{port: {}}}", 2 * at + 1)).collect();
     let block = |address| format!("{{ipBlock: {{cidr: {address}/32}}}}");

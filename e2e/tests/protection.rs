@@ -9,7 +9,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use knarr_e2e::{Machine, Outcome, PATIENCE, Running, alone};
 use serde_json::Value;
 
-/// A server alone, which is all that these tests need.
+/// Starts only an API server.
 fn serve(machine: &Machine, flags: &str) -> Running {
     let line = format!("kube-apiserver @data @kubeconfig --bind-address 127.0.0.1 {flags}");
     let server = machine.start(&line);
@@ -21,7 +21,7 @@ fn write(machine: &Machine, name: &str, text: &str) {
     fs::write(machine.path(name), text).unwrap();
 }
 
-/// Looks again until there is something.
+/// Polls until `look` returns a value.
 fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let end = Instant::now() + PATIENCE;
     loop {
@@ -43,7 +43,7 @@ rules:
 - {level: RequestResponse, resources: [{resources: [configmaps]}]}
 ";
 
-/// Takes what is posted into a file, a body a line.
+/// A server that appends each POST body to a file as a line.
 const TAKER: &str = r#"
 import http.server, ssl, sys
 
@@ -78,7 +78,7 @@ contexts: [{{name: it, context: {{cluster: it, user: it}}}}]
     )
 }
 
-/// The events of a resource that a text holds.
+/// The audit events for a resource in a log.
 fn events(text: &str, resource: &str) -> Vec<Value> {
     let events = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
     events.filter(|event| event["objectRef"]["resource"] == resource).collect()
@@ -99,7 +99,7 @@ fn audit_log_and_webhook_follow_the_audit_policy() {
         machine.kubectl("create configmap c --from-literal=a=b");
         machine.kubectl("get configmap c");
         let watch = machine.follow("get configmaps --watch -o name");
-        // A list tells the first, before there is a watch.
+        // The first line comes from the list, before the watch starts.
         watch.line("the object", |line| line == "configmap/c");
         machine.kubectl("label configmap c of=a");
         watch.line("its change", |line| line == "configmap/c");
@@ -133,7 +133,7 @@ fn audit_log_and_webhook_follow_the_audit_policy() {
         assert_eq!(made["requestObject"]["data"]["a"], "b");
         assert_eq!(made["responseObject"]["metadata"]["name"], "c");
 
-        // The webhook is told the same, and what is left at the end, too.
+        // The webhook gets the same events, and the rest is flushed at shutdown.
         machine.kubectl("delete configmap c");
         server.end(rustix::process::Signal::TERM);
         let taken = fs::read_to_string(machine.path("taken")).unwrap();
@@ -161,7 +161,7 @@ resources: [{{resources: [secrets], providers: [{}]}}]
     )
 }
 
-/// The beginning of what is stored at a key.
+/// The first bytes of the stored value of a key.
 fn stored(machine: &Machine, key: &str) -> String {
     let mut etcdctl = Command::new("etcdctl");
     etcdctl.env("ETCDCTL_API", "3").args(["--endpoints", "https://127.0.0.1:2379"]);
@@ -197,7 +197,7 @@ fn secrets_are_encrypted_at_rest_and_reencrypted_on_write() {
         };
         begins("new", "k8s:enc:secretbox:v1:a:");
         begins("old", "{");
-        // What comes back in place is encrypted, though the backup has it in the clear.
+        // An in-place restore encrypts objects that are plaintext in the backup.
         machine.kubectl("delete secret old");
         machine.knarr("restore --in-place @clear.knarr @data").success();
         begins("old", "k8s:enc:secretbox:v1:a:");
@@ -206,7 +206,7 @@ fn secrets_are_encrypted_at_rest_and_reencrypted_on_write() {
         assert_eq!((&*a("old"), &*a("new")), ("cGxhaW4tdGV4dA==", "b3RoZXItdGV4dA=="));
 
         machine.knarr("backup @secretbox.knarr @data").success();
-        // What is written without a change is encrypted by whoever is first now.
+        // An unchanged write re-encrypts with the current first provider.
         write(
             machine,
             "encryption.yaml",
@@ -223,7 +223,7 @@ fn secrets_are_encrypted_at_rest_and_reencrypted_on_write() {
 
         machine.knarr("backup @encrypted.knarr @data").success();
 
-        // Without its key nothing is shown, and nothing shown in its place.
+        // Without the key, reads fail.
         server.end(rustix::process::Signal::TERM);
         write(machine, "encryption.yaml", &encryption("{aescbc: {KEYS}}"));
         let mut server = serve(machine, &flags);
@@ -246,7 +246,7 @@ fn secrets_are_encrypted_at_rest_and_reencrypted_on_write() {
     });
 }
 
-/// An issuer of tokens, a server that knows some, and one that says who may do what.
+/// An OIDC issuer, an authentication webhook and an authorization webhook.
 const OTHERS: &str = r#"
 import base64, http.server, json, ssl, subprocess, sys
 
@@ -311,7 +311,7 @@ fn token(machine: &Machine, claims: &Value) -> String {
     format!("{signed}.{}", encode(&signature))
 }
 
-/// What kubectl answers to the bearer of a token.
+/// Runs kubectl with a bearer token.
 fn bearer(machine: &Machine, token: &str, args: &str) -> Outcome {
     let mut kubectl = machine.kubectl_command(args);
     kubectl.env("KUBECONFIG", "/dev/null").args([
@@ -357,7 +357,7 @@ fn oidc_and_webhooks_authenticate_and_authorize_requests() {
             assert!(refused.contains("You must be logged in"), "{refused}");
         }
 
-        // Groups that a token lacks are told by the server that it names, and by no other.
+        // Distributed claims are fetched only from the source that the token names.
         let mut far = claims("knarr", now + 600);
         far["groups"] = serde_json::json!(["far"]);
         write(machine, "claims", &token(machine, &far));
@@ -383,13 +383,13 @@ fn oidc_and_webhooks_authenticate_and_authorize_requests() {
         machine
             .kubectl("create clusterrolebinding staff --clusterrole=cluster-admin --group=staff");
         bearer(machine, &ann, "get configmap c").success();
-        // What it denies, nobody allows; not even to those who may do all.
+        // A webhook's deny is final, even for cluster-admins.
         let refused = bearer(machine, &ann, "get secrets").failure();
         assert!(refused.contains("so it is"), "{refused}");
         let may = "auth can-i get secrets --as eve";
         assert_eq!(machine.try_kubectl(may).out.trim(), "no - so it is");
 
-        // An issuer may have another key under the same name.
+        // An issuer may rotate its key without changing the key ID.
         renew_issuer(machine);
         let ann = token(machine, &claims("knarr", now + 600));
         until("the new key", || {
@@ -416,7 +416,7 @@ fn authentication_config_is_reloaded_on_change() {
         assert_eq!(answer(), "200");
         anonymous(false);
         until("the new rules", || (answer() == "401").then_some(()));
-        // What cannot be read changes nothing.
+        // An invalid file leaves the old configuration in place.
         write(machine, "access.yaml", "anonymous: [");
         server.line("the refusal", |line| line.contains("keeping the old one"));
         assert_eq!(answer(), "401");
@@ -467,7 +467,7 @@ fn priority_and_fairness_rejects_excess_requests_with_429() {
         let uid = machine.value("flowschema/narrow", ".metadata.uid");
         assert!(listed.contains(&format!("x-kubernetes-pf-flowschema-uid: {uid}")), "{listed}");
 
-        // A request whose body does not come has the only seat.
+        // A request with a stalled body occupies the only seat.
         let until_seat = |is_taken: bool| {
             let gauge = "current_executing_requests{priority_level=\"narrow\"";
             let is_held = |line: &str| line.contains(gauge) && line.ends_with(" 1");
@@ -493,7 +493,7 @@ fn priority_and_fairness_rejects_excess_requests_with_429() {
         until_seat(false);
         assert!(Outcome::of(&mut curl(&[])).success().contains(" 200"));
 
-        // What every cluster has comes back; what leads nowhere says so.
+        // Mandatory objects are recreated; a dangling reference is reported in a condition.
         machine.kubectl("delete flowschema catch-all");
         machine.wait("flowschema/catch-all", "create");
         machine.wait("flowschema/catch-all", "condition=Dangling=false");
@@ -502,8 +502,8 @@ fn priority_and_fairness_rejects_excess_requests_with_429() {
     });
 }
 
-/// Asks for ConfigMaps as somebody who may edit them: the head of the answer in lower case. Its
-/// body is in the file `body`.
+/// Requests ConfigMaps as an editor, and returns the response headers in lower case. The body is in
+/// the file `body`.
 fn ask(machine: &Machine, accept: &str, more: &[&str], what: &str) -> String {
     let token = machine.kubectl("create token a");
     let mut curl = Command::new("curl");
@@ -531,7 +531,7 @@ fn cbor_is_accepted_and_served_with_its_feature_gate() {
         assert!(head.contains("content-type: application/cbor\r"), "{head}");
         let mut object = fs::read(&body).unwrap();
         assert_eq!(object[..3], [0xd9, 0xd9, 0xf7]);
-        // Each text of one byte begins with 0x41.
+        // In CBOR a one-byte string starts with 0x41.
         let at = object.windows(4).position(|four| four == b"AaAb").unwrap();
         object[at + 3] = b'x';
         fs::write(machine.path("changed"), object).unwrap();
@@ -544,7 +544,7 @@ fn cbor_is_accepted_and_served_with_its_feature_gate() {
         let head = ask(machine, "cbor", &[], "?watch=true&timeoutSeconds=1");
         assert!(head.contains("content-type: application/cbor-seq"), "{head}");
         assert!(fs::read(&body).unwrap().starts_with(b"\xd9\xd9\xf7\xa2DtypeEADDED"));
-        // Whoever prefers YAML has that.
+        // A client that prefers YAML gets YAML.
         let head = ask(machine, "yaml", &[], "/c");
         assert!(head.contains("content-type: application/yaml"), "{head}");
         assert!(fs::read_to_string(&body).unwrap().contains("kind: ConfigMap"));
@@ -576,7 +576,7 @@ fn protobuf_is_served_for_objects_lists_and_watches_but_not_tables() {
         let media = "content-type: application/vnd.kubernetes.protobuf;stream=watch";
         assert!(head.contains(media), "{head}");
         assert_eq!(body()[4..11], *b"\x0a\x05ADDED");
-        // Nobody gives the fields of custom kinds numbers, and tables have none.
+        // Custom resources and tables have no protobuf encoding.
         let table = "vnd.kubernetes.protobuf;as=Table;v=v1;g=meta.k8s.io";
         let head = ask(machine, table, &[], "");
         assert!(head.contains(" 406"), "{head}");

@@ -8,7 +8,7 @@ use rustix::process::Signal;
 
 use crate::manifests::{READY_3, nginx};
 
-/// What a cluster must do, however its roles are spread over processes.
+/// A smoke test for any layout of components.
 fn smoke(machine: &Machine) {
     machine.wait("node/node-1", "condition=Ready");
     machine.import("nginx");

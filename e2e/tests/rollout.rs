@@ -30,7 +30,7 @@ fn ask(address: &str, path: &str) -> Result<(), String> {
     if page.contains(" on ") { Ok(()) } else { Err(format!("an answer of {page:?}")) }
 }
 
-/// Clients that ask at their times, whatever happened before.
+/// Open-loop clients: each sends on schedule, regardless of earlier results.
 struct Load {
     stop: Arc<AtomicBool>,
     asked: Arc<AtomicUsize>,
@@ -39,7 +39,7 @@ struct Load {
 }
 
 impl Load {
-    /// Asks so often a second, all clients together.
+    /// `rate` is requests per second over all clients.
     fn new(address: &str, path: &'static str, rate: usize) -> Self {
         let (stop, asked) = (Arc::<AtomicBool>::default(), Arc::<AtomicUsize>::default());
         let lost = Arc::<Mutex<Vec<String>>>::default();
@@ -63,7 +63,7 @@ impl Load {
         Self { stop, asked, lost, clients }
     }
 
-    /// How many requests there were, and what was lost of them.
+    /// Stops the clients, and returns the request count and the failures.
     fn end(self) -> (usize, Vec<String>) {
         self.stop.store(true, Ordering::Relaxed);
         self.clients.into_iter().for_each(|client| client.join().unwrap());
@@ -76,7 +76,7 @@ fn roll(machine: &Machine, what: &str) {
     machine.kubectl("rollout status deployment/web --timeout=60s");
 }
 
-/// Rolls the Deployment `web` behind a Service three times while clients ask.
+/// Rolls the Deployment `web` three times under load.
 fn roll_under_load(machine: &Machine, path: &'static str, rate: usize) {
     machine.apply(SERVICE);
     machine.wait("deployment/web", READY_3);
@@ -86,7 +86,7 @@ fn roll_under_load(machine: &Machine, path: &'static str, rate: usize) {
     roll(machine, "rollout restart deployment/web");
     roll(machine, "set env deployment/web COLOUR=red");
     roll(machine, "rollout undo deployment/web");
-    // Those of the last rollout that are on their way out are part of it.
+    // Keep the load on until the last rollout's old Pods are gone.
     eventually(PATIENCE, "the old Pods are deleted", || {
         machine.values("pods -l app=web", ".items[*].metadata.name").len() <= 3
     });
@@ -105,7 +105,7 @@ fn rolling_update_under_load_loses_no_request() {
     });
 }
 
-/// A server that dies at the signal with all it was answering: nobody may be waiting then.
+/// A server that exits at SIGTERM without finishing its requests, so none may be in flight by then.
 const SLOW: &str = "\
 apiVersion: v1
 kind: ConfigMap

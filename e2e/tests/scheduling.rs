@@ -2,11 +2,11 @@
 
 use knarr_e2e::alone;
 
-/// A thing that the node has one of.
+/// An extended resource with a capacity of one.
 const SLOT: &str = r#"{"status":{"capacity":{"example.com/slot":"1"},
     "allocatable":{"example.com/slot":"1"}}}"#;
 
-/// A Pod that needs it; its object stays until the finalizer is gone.
+/// A Pod that requests it. A finalizer keeps the object after deletion.
 fn pod(name: &str, spec: &str) -> String {
     format!(
         "---
@@ -45,7 +45,7 @@ fn higher_priority_pod_preempts_a_lower_priority_pod() {
         let events = machine.kubectl("get events --field-selector reason=Preempted");
         assert!(events.contains("pod/victim"), "{events}");
 
-        // Who names the node itself asks no scheduler, but the node.
+        // A Pod with `nodeName` bypasses the scheduler, so the kubelet rejects it.
         machine.apply(&pod("pushy", "nodeName: node-1"));
         machine.wait("pod/pushy", "jsonpath={.status.phase}=Failed");
         assert_eq!(machine.value("pod/pushy", ".status.reason"), "OutOfexample.com/slot");

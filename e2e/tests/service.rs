@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 use knarr_e2e::{Machine, Outcome, PATIENCE, Running, alone};
 use rustix::process::Pid;
 
-/// Starts systemd in a control group of its own; `$0` has its units, `$1` hears when it has booted.
+/// Starts systemd in its own cgroup. `$0` is the unit directory, `$1` the socket notified after
+/// boot.
 const BOOT: &str = r#"
 for top in $(awk '$3 ~ /^cgroup/ { print $2 }' /proc/mounts); do
     mkdir -p $top/knarr-systemd
@@ -98,7 +99,7 @@ fn systemd_service_starts_at_boot_and_restarts_keep_pods_running() {
         let units = machine.path("units");
         enable(machine, &units);
         let systemd = Systemd::boot(machine, &units);
-        // What starts after the service finds a node that takes Pods.
+        // Units ordered after the service find a Ready node.
         let is_ready = ".status.conditions[?(@.type==\"Ready\")].status";
         assert_eq!(machine.value("node/node-1", is_ready), "True");
         let mut tail = Command::new("tail");
@@ -118,7 +119,7 @@ fn systemd_service_starts_at_boot_and_restarts_keep_pods_running() {
         assert_ne!(second, first);
         assert_eq!(machine.kubectl("exec pod -- echo here"), "here\n");
 
-        // The watchdog hears of a process that answers …
+        // A responsive process keeps feeding the watchdog.
         let heard = || systemd.property("WatchdogTimestampMonotonic");
         let (before, began) = (heard(), Instant::now());
         while heard() == before {
@@ -127,7 +128,7 @@ fn systemd_service_starts_at_boot_and_restarts_keep_pods_running() {
         }
         let state = ["Result", "NRestarts", "MainPID"].map(|name| systemd.property(name));
         assert_eq!(state, ["success", "0", &second]);
-        // … and replaces one that does not.
+        // systemd restarts one that hangs.
         systemd.ctl("kill --kill-whom=main --signal=STOP knarr");
         ready();
         assert_eq!(systemd.property("NRestarts"), "1");

@@ -10,9 +10,9 @@ use knarr_e2e::{Machine, Neighbour, Outcome, PATIENCE, Running, alone};
 use rustix::process::Signal;
 use serde_json::Value;
 
-/// The members that the group begins with.
+/// The group's initial members.
 const FIRST: &str = "north=http://10.9.0.1:2380,south=http://10.9.0.2:2380";
-/// The way from a near site to the link of all, and that from the far one.
+/// The latency from a near site to the shared link, and from the far one.
 const NEAR: Duration = Duration::from_millis(1);
 const FAR: Duration = Duration::from_millis(20);
 
@@ -22,7 +22,7 @@ struct Site<'a> {
     name: &'a str,
     n: u8,
     flags: String,
-    /// Whom it is told of.
+    /// Its `--initial-cluster`.
     known: &'a str,
     place: Neighbour,
     member: Option<Running>,
@@ -61,7 +61,7 @@ impl<'a> Site<'a> {
         self.member.as_ref().unwrap().line("that it serves", |line| line.starts_with("Ready"));
     }
 
-    /// The building is gone: its processes at once, and whoever calls it hears nothing.
+    /// Simulates the loss of the site: the member is killed and its network goes silent.
     fn lose(&mut self) {
         self.place.cut_off();
         self.member.take().unwrap().end(Signal::KILL);
@@ -73,7 +73,7 @@ impl<'a> Site<'a> {
         self.ready();
     }
 
-    /// Asks its member, from within the site.
+    /// Runs etcdctl against its member, from within the site.
     fn etcdctl(&self, line: &str) -> Outcome {
         let endpoint = format!("http://10.9.0.{}:2379", self.n);
         let mut command = self.inside("etcdctl");
@@ -87,7 +87,7 @@ impl<'a> Site<'a> {
         self.etcdctl(&format!("put {key} in-{key}")).success();
     }
 
-    /// Waits until a metric of its member is so.
+    /// Waits until a metric of its member satisfies `is_so`.
     #[track_caller]
     fn measures(&self, name: &str, is_so: impl Fn(f64) -> bool) {
         let began = Instant::now();
@@ -119,7 +119,7 @@ impl<'a> Site<'a> {
         assert_eq!(self.sites()["preferred"][0], self.name);
     }
 
-    /// Waits until it says that the loss of sites would cost this.
+    /// Waits until `knarr sites` reports these costs of losing each site.
     #[track_caller]
     fn says(&self, costs: &[(&str, &str)], copies: u64) -> Value {
         let began = Instant::now();
@@ -138,7 +138,7 @@ impl<'a> Site<'a> {
     }
 }
 
-/// The name of who leads.
+/// The leader's name.
 fn leader(sites: &Value) -> String {
     sites["leader"].as_str().unwrap().to_owned()
 }
@@ -149,7 +149,7 @@ fn role(sites: &Value, name: &str) -> String {
     member["role"].as_str().unwrap().to_owned()
 }
 
-/// Two near sites, a room with a witness and a site far away, which all serve.
+/// Starts two near sites, a witness and a far follower, and waits until all serve.
 fn build_all(machine: &Machine) -> [Site<'_>; 4] {
     let all =
         [(1, "north", ""), (2, "south", ""), (3, "room", "--witness"), (4, "far", "--follower")];
@@ -172,7 +172,7 @@ fn group_survives_the_loss_of_any_one_site() {
         let roles = ["north", "south", "room", "far"].map(|name| role(&told, name));
         assert_eq!(roles, ["voter", "voter", "witness", "follower"]);
 
-        // The far one can be read, and nobody waits for it.
+        // The far site serves reads, and writes do not wait for it.
         let read = "get first --print-value-only";
         assert_eq!(far.etcdctl(read).success(), "in-first\n");
         far.lose();
@@ -183,7 +183,7 @@ fn group_survives_the_loss_of_any_one_site() {
         north.says(&fine, 3);
         assert_eq!(far.etcdctl("get far-19 --print-value-only").success(), "in-far-19\n");
 
-        // Whoever leads is lost with its building, and then the other one.
+        // Lose the leader's site, then the other near site.
         let mut near = [north, south];
         for round in 0..2 {
             let leads = usize::from(leader(&near[0].sites()) == "south");
@@ -196,7 +196,7 @@ fn group_survives_the_loss_of_any_one_site() {
                 let found = left.etcdctl(&format!("get {key} --print-value-only")).success();
                 assert_eq!(found, format!("in-{key}\n"), "an acknowledged write is lost");
             }
-            // The follower has a copy, too, but nobody waits for that: this one cannot be lost.
+            // The follower's copy is asynchronous, so losing this site would lose writes.
             left.says(&[(left.name, "Availability"), ("room", "Availability")], 2);
             far.lose();
             left.put("alone");
@@ -206,7 +206,7 @@ fn group_survives_the_loss_of_any_one_site() {
             near[0].says(&fine, 3);
         }
 
-        // Who is to lead gets that from a leader that is well.
+        // A healthy leader transfers leadership to the preferred member.
         let other = usize::from(leader(&near[0].sites()) == near[0].name);
         let preferred = &mut near[other];
         preferred.member.take().unwrap().end(Signal::TERM);
@@ -215,7 +215,7 @@ fn group_survives_the_loss_of_any_one_site() {
         preferred.ready();
         preferred.leads();
 
-        // The witness has voted, and has nothing of what was written.
+        // The witness has voted, but stores no values.
         let files = fs::read_dir(machine.path("room/store")).unwrap().flatten();
         for file in files {
             let bytes = fs::read(file.path()).unwrap_or_default();
@@ -230,8 +230,7 @@ fn group_survives_the_loss_of_any_one_site() {
     });
 }
 
-/// Packets go one way only between whoever leads and all others: there are never two that take
-/// writes.
+/// With a one-way partition around the leader, two members never accept writes at once.
 #[test]
 fn leader_steps_down_in_a_one_way_partition() {
     alone(|machine| {
@@ -262,7 +261,7 @@ fn leader_steps_down_in_a_one_way_partition() {
     });
 }
 
-/// Sites of an older group are back: they hear of the newer one, end, and join it.
+/// Members of an older epoch return: they learn of the newer one, exit, and rejoin.
 fn join_the_newer(mut sites: [&mut Site<'_>; 2]) {
     for site in &mut sites {
         site.place.reconnect();
@@ -276,7 +275,7 @@ fn join_the_newer(mut sites: [&mut Site<'_>; 2]) {
     }
 }
 
-/// Whom the others knew of the newer group has left it when they are back.
+/// The only member of the newer epoch that the others knew has left before they return.
 #[test]
 fn old_members_learn_of_a_newer_epoch_from_an_unknown_member() {
     alone(|machine| {
@@ -316,7 +315,7 @@ fn promoted_follower_site_continues_alone_and_old_sites_rejoin() {
         let refused = promote().failure();
         assert!(refused.contains("still accepts connections"), "{refused}");
 
-        // What is written while the far site hears nothing is lost with the near ones.
+        // Writes made while the far site is cut off are lost with the near sites.
         far.etcdctl("get received").success();
         far.measures("knarr_group_follower_lag_limit_seconds", |limit| limit == 5.0);
         far.measures("knarr_group_entries_behind", |entries| entries == 0.0);
@@ -339,7 +338,7 @@ fn promoted_follower_site_continues_alone_and_old_sites_rejoin() {
         let lost = far.etcdctl("get unseen --rev 3").failure();
         assert!(lost.contains("has been compacted"), "a lost revision is used again: {lost}");
 
-        // The others hear of it when they are back, stop, and join again.
+        // When the others return, they learn of the promotion, stop, and rejoin.
         join_the_newer([&mut north, &mut south]);
         for site in [&north, &south] {
             site.ready();
@@ -357,7 +356,7 @@ fn promoted_follower_site_continues_alone_and_old_sites_rejoin() {
         }
         far.says(&[("north", "None"), ("south", "None"), ("far", "None")], 3);
 
-        // The witness comes as somebody who has promised nothing.
+        // The witness rejoins as a new member, without its earlier votes.
         let id = |told: &Value| {
             let members = told["members"].as_array().unwrap();
             let room = members.iter().find(|member| member["name"] == "room");
@@ -376,7 +375,7 @@ fn promoted_follower_site_continues_alone_and_old_sites_rejoin() {
     });
 }
 
-/// etcd's flags for the certificate by which a member is known to the others, as server and client.
+/// etcd's flags for a member's peer certificate, used as server and client.
 fn peer_certificate(machine: &Machine, n: u8, name: &str) -> String {
     let dir = machine.path("peers");
     let openssl = |name: &str, rest: &str| {

@@ -132,7 +132,7 @@ impl Drop for Host<'_> {
 fn workload_survives_a_reboot_and_a_power_cut() {
     alone_within(LIMIT, |machine| {
         let mut host = Host::boot(machine, &[]);
-        // What this test is about: NSS modules of another glibc, and Docker's firewall.
+        // Preconditions: NSS modules of another glibc, and Docker's firewall.
         assert!(host.run("grep ^hosts: /etc/nsswitch.conf").contains("resolve"));
         assert!(host.run("systemctl start docker; iptables -S").contains("-P FORWARD DROP"));
         host.install();

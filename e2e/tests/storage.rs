@@ -30,7 +30,7 @@ spec:
     spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
 ";
 
-/// A volume that a person made, and a Pod that may only read it.
+/// A statically provisioned volume, and a Pod that mounts it read-only.
 const STATIC: &str = "\
 apiVersion: v1
 kind: PersistentVolume
@@ -63,7 +63,7 @@ spec:
   volumes: [{name: data, persistentVolumeClaim: {claimName: by-hand, readOnly: true}}]
 ";
 
-/// A Pod with a volume that is made for it.
+/// A Pod with a generic ephemeral volume.
 const EPHEMERAL: &str = "
 apiVersion: v1
 kind: Pod
@@ -112,7 +112,7 @@ fn stateful_set_volume_keeps_its_data_across_pod_deletion() {
         assert_eq!(machine.kubectl("exec db-0 -- ls /data").trim(), "kept");
         assert_eq!(machine.value("pvc/data-db-0", ".spec.storageClassName"), "local-path");
 
-        // A claim in use stays, and its data goes with it in the end.
+        // A claim in use is protected; once it is deleted, its data is too.
         let volumes = machine.path("root/var/lib/knarr/volumes");
         let volume = machine.value("pvc/data-db-0", ".spec.volumeName");
         assert!(volumes.join(&volume).join("kept").exists());
@@ -124,7 +124,7 @@ fn stateful_set_volume_keeps_its_data_across_pod_deletion() {
     });
 }
 
-/// A claim that one Pod at a time may have, and a Pod `first` with it.
+/// A ReadWriteOncePod claim, and a Pod `first` that uses it.
 const SINGLE: &str = "
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -152,7 +152,7 @@ fn kubelet_enforces_read_write_once_pod_without_the_scheduler() {
         machine.import("busybox");
         machine.apply(SINGLE);
         machine.wait("pod/first", "condition=Ready");
-        // An agent that begins anew knows as well.
+        // A restarted agent still enforces it.
         up.end(Signal::KILL);
         let _up = machine.up();
         let events = machine.follow("events --for pod/second --watch");
@@ -186,7 +186,7 @@ fn claim_binds_to_a_statically_provisioned_volume() {
     });
 }
 
-/// A volume that a person made, its claim, and a Pod that uses it.
+/// A statically provisioned volume, its claim, and a Pod that uses it.
 fn by_hand(volume: &str, mode: &str, uses: &str) -> String {
     let terms =
         format!("accessModes: [ReadWriteMany]\n  storageClassName: own\n  volumeMode: {mode}");
@@ -240,8 +240,8 @@ fn local_block_volume_is_exposed_as_a_device() {
     });
 }
 
-/// What `mount -t nfs` calls. There is no server and maybe no NFS in this kernel: it shows a folder
-/// of the node, and notes what it was asked for.
+/// A fake `mount.nfs`, since the kernel may lack NFS. It bind-mounts a local directory and logs its
+/// arguments.
 const MOUNT_NFS: &str = "#!/bin/sh
 echo \"$@\" >> DIR/asked
 exec mount --bind \"DIR/export${1#*:}\" \"$2\"

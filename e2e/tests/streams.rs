@@ -7,7 +7,7 @@ use std::process::Stdio;
 use knarr_e2e::{Follow, Machine, Outcome, Running, alone, cases};
 use serde_json::json;
 
-/// A Pod of busybox that runs a script, and more of its container.
+/// A busybox Pod that runs a script; `more` are extra container fields.
 fn pod(name: &str, script: &str, more: &str) -> String {
     format!(
         r#"{{"apiVersion": "v1", "kind": "Pod", "metadata": {{"name": "{name}"}}, "spec": {{
@@ -17,7 +17,7 @@ fn pod(name: &str, script: &str, more: &str) -> String {
     )
 }
 
-/// A cluster with a Pod `box` that only waits.
+/// A cluster with an idle Pod `box`.
 fn with_box(machine: &Machine) -> Running {
     let up = machine.up();
     machine.import("busybox");
@@ -76,7 +76,7 @@ fn exec_transfers_large_input_and_output_intact() {
     });
 }
 
-/// A terminal of the test's own, with a kubectl in it.
+/// A kubectl running in a pseudo-terminal.
 struct Terminal {
     master: std::fs::File,
     child: std::process::Child,
@@ -110,7 +110,7 @@ impl Terminal {
         self.master.write_all(text.as_bytes()).unwrap();
     }
 
-    /// Reads on until `wanted` has come.
+    /// Reads until the output contains `wanted`.
     #[track_caller]
     fn hear(&mut self, wanted: &str) {
         use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -157,7 +157,7 @@ fn exec_tty_is_resized_and_hangs_up_on_disconnect() {
         terminal.say("\x03");
         terminal.hear("# ");
         terminal.say("sleep 31415 & sleep 27182\n");
-        // Not before both run: a child that is still the shell may take the signal for its own.
+        // Wait until both run: a forked shell that has not yet exec'd may swallow the signal.
         await_processes(machine, "sleep 31415", 1);
         await_processes(machine, "sleep 27182", 1);
         terminal.child.kill().unwrap();
@@ -166,7 +166,7 @@ fn exec_tty_is_resized_and_hangs_up_on_disconnect() {
     });
 }
 
-/// Programs made with client-go's `NewSPDYExecutor`, and kubectl before 1.31, know no WebSockets.
+/// client-go's `NewSPDYExecutor` and kubectl before 1.31 do not use WebSockets.
 fn exec_and_port_forward_work_over_spdy(machine: &Machine) {
     start_box(machine);
     let kubectl = |args: &str| {
@@ -228,7 +228,7 @@ fn exec_process_is_killed_when_its_client_disconnects() {
         let _up = with_box(machine);
         let mut quiet = machine.follow("exec box -- sleep 11111");
         await_processes(machine, "sleep 11111", 1);
-        // A command that never reads what it is sent: the client's end is behind its input.
+        // A command that never reads: the client's close is queued behind its input.
         let mut command = machine.kubectl_command("exec -i box -- sleep 22222");
         command.stdin(std::fs::File::open("/dev/zero").unwrap());
         let mut deaf = Running::start("exec -i", &mut command_with_input(command));
@@ -241,7 +241,7 @@ fn exec_process_is_killed_when_its_client_disconnects() {
     });
 }
 
-/// `Running::start` takes the input away: a shell gives it back.
+/// `Running::start` replaces standard input, so supply it through a shell.
 fn command_with_input(kubectl: std::process::Command) -> std::process::Command {
     let mut command = std::process::Command::new("sh");
     let words = kubectl.get_args().map(|arg| arg.to_str().unwrap()).collect::<Vec<_>>().join(" ");
@@ -290,7 +290,7 @@ fn concurrent_attaches_get_the_output_and_detach_independently(machine: &Machine
     machine.wait("pod/ticks", "condition=Ready");
     let (stays, mut goes) = (machine.follow("attach ticks"), machine.follow("attach ticks"));
     let tick = |line: &str| line.starts_with("tick ");
-    // They begin to hear at different ticks, and hear all that follow.
+    // The clients attach at different ticks, and each gets all later ones.
     let first = |who: &Follow| {
         let line = who.line("a tick", tick);
         line.strip_prefix("tick ").unwrap().parse::<u32>().unwrap()
@@ -343,7 +343,7 @@ fn slow_attach_client_gets_all_output(machine: &Machine) {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
     child.stdin.take().unwrap().write_all(b"go\n").unwrap();
-    // More than all pipes and sockets hold waits for the reader, in the container.
+    // The output exceeds all pipe and socket buffers, so the container blocks until it is read.
     std::thread::sleep(std::time::Duration::from_secs(2));
     let output = child.wait_with_output().unwrap();
     assert!(
@@ -545,7 +545,7 @@ fn proxy_subresource_reaches_pods_and_nodes() {
     });
 }
 
-/// What Debian's client for Python does with `argv[1]`, a kubeconfig: channels of version 4.
+/// A script for Debian's Python client, which uses channel protocol v4. `argv[1]` is a kubeconfig.
 const PYTHON: &str = r#"
 import sys
 from kubernetes import client, config
@@ -612,7 +612,7 @@ fn streaming_sessions_leak_no_file_descriptors() {
                 gone.end(rustix::process::Signal::KILL);
             }
         }
-        // Connections kept alive for the next request come and go: fewer than the sessions were.
+        // Allow for a few keep-alive connections, fewer than there were sessions.
         let deadline = std::time::Instant::now() + knarr_e2e::PATIENCE;
         while descriptors() > before + 5 {
             let now = std::time::Instant::now();

@@ -31,7 +31,7 @@ fn hosts<'a, const N: usize>(machine: &'a Machine, names: [&'a str; N]) -> [Host
 }
 
 impl Host<'_> {
-    /// Starts a command line of knarr's, by the clock of [`set_clock`] if there is one.
+    /// Starts a knarr command, with the fake clock of [`set_clock`] if one is set.
     fn start(&self, args: &str) -> Running {
         let line = self.machine.command(&format!("-v 1 {args}"));
         let mut command = self.place.inside(line.get_program().to_str().unwrap());
@@ -80,7 +80,7 @@ impl Host<'_> {
         self.try_kubectl(args).success()
     }
 
-    /// Waits until any site may be lost, as this one knows.
+    /// Waits until this server reports that any site may be lost.
     fn until_redundant(&self) {
         eventually(PATIENCE, "any site may be lost", || {
             let told = self.machine.knarr(&format!("sites --data-dir @{} -o json", self.name));
@@ -90,7 +90,7 @@ impl Host<'_> {
         });
     }
 
-    /// Pulls its plug: nobody is told, not even by a reset.
+    /// Simulates a power cut: peers get no TCP reset.
     fn lose(&self, mut process: Running) {
         self.place.cut_off();
         process.end(Signal::KILL);
@@ -102,7 +102,7 @@ fn says(process: &Running, text: &str) {
     process.line(text, |line| line.contains(text));
 }
 
-/// A Pod that needs its node alone.
+/// A Pod bound to the worker, so it needs no scheduler.
 const POD: &str = r#"--image nginx:1 --overrides {"spec":{"nodeName":"worker"}}"#;
 
 #[test]
@@ -119,7 +119,7 @@ fn cluster_survives_the_loss_of_a_site_and_then_of_a_region() {
         let follower = format!("{} --follower {}", up("c"), a.join());
         let _at_c = c.serve(&follower);
         machine.import("nginx");
-        // It is told of one server.
+        // The agent is given only one server.
         let agent = "agent --server https://10.9.0.1:6443 --node-name worker @root --token";
         let agent = format!("{agent} {}", a.read("token"));
         let mut worker = node.start(&agent);
@@ -127,7 +127,7 @@ fn cluster_survives_the_loss_of_a_site_and_then_of_a_region() {
         a.kubectl("wait node/worker --for create --for condition=Ready");
         a.until_redundant();
 
-        // An administrator can ask anywhere; a token of one server counts at another.
+        // `knarr sites` works at any server, and one server's token is valid at another.
         let sites = machine.knarr("sites --kubeconfig @c.yaml").success();
         assert!(sites.contains("witness") && sites.contains("leader"), "{sites}");
         let token = a.kubectl("create token default");
@@ -140,14 +140,16 @@ fn cluster_survives_the_loss_of_a_site_and_then_of_a_region() {
         a.lose(at_a);
         b.kubectl(&format!("run first {POD}"));
         b.kubectl("wait pod/first --for condition=Ready --timeout 25s");
-        // It starts without that server, too, where one that hangs takes connections.
+        // It also starts without that server, even if its configured one accepts connections and
+        // hangs.
         worker.end(Signal::TERM);
         let hanging = TcpListener::bind("10.9.0.254:6443").unwrap();
         let worker = node.start(&agent.replace("10.9.0.1", "10.9.0.254"));
         says(&worker, "node registered");
         drop(hanging);
 
-        // A server that is cut off says so to who watches. The node sees what never comes there.
+        // A partitioned server ends its watches, so the node sees changes that never reach that
+        // server.
         let mut watch = Running::start("watch", &mut c.kubectl_command("get pods --watch"));
         says(&watch, "first");
         c.place.run("ip route add blackhole 10.9.0.2");
@@ -195,7 +197,7 @@ fn completely_lost_group_is_restored_from_a_backup() {
         a.until_redundant();
         c.kubectl("get configmap kept");
 
-        // The server that started last is lost for good, and another takes its place.
+        // The last-started server is lost permanently and replaced.
         at_a.end(Signal::TERM);
         drop(a.serve("kube-apiserver"));
         fs::remove_dir_all(machine.path("a")).unwrap();
@@ -237,7 +239,7 @@ fn credentials_are_renewed_across_more_than_a_year() {
         });
         components.iter().for_each(|component| says(component, "reloaded credentials"));
 
-        // What they began with has ended, and b connects anew with those that never stopped.
+        // The initial certificates have expired, and b reconnects to the servers that kept running.
         set_clock(machine, 0);
         eventually(PATIENCE, "it is today", || {
             let made = b.kubectl("create configmap now --dry-run=server -o json");

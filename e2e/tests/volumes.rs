@@ -4,7 +4,7 @@ use std::fs;
 
 use knarr_e2e::{Machine, alone, cases};
 
-/// A Pod `p` with one container of busybox; `volumes` and `mounts` as JSON lists' insides.
+/// A busybox Pod `p`; `volumes` and `mounts` are the items of JSON lists.
 fn pod(script: &str, volumes: &str, mounts: &str, more: &str) -> String {
     format!(
         "apiVersion: v1
@@ -27,7 +27,7 @@ spec:
     )
 }
 
-/// Says what a line of shell prints, whenever that is another text than before.
+/// A script that prints the output of `line` whenever it changes.
 fn told(line: &str) -> String {
     format!(
         "while true; do now=$({line} 2>&1); [ \"$now\" = \"$last\" ] || echo \"$now\"; \
@@ -46,7 +46,7 @@ fn inside(machine: &Machine, line: &str) -> String {
     machine.kubectl(&format!("exec p -- {line}")).trim_end().to_owned()
 }
 
-/// Deletes the Pod; nothing of it is mounted or lies about.
+/// Deletes the Pod, and asserts that no mounts or files remain.
 fn gone(machine: &Machine) {
     machine.kubectl("delete pod p --timeout=60s");
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap();
@@ -122,7 +122,7 @@ fn pod_waits_for_a_missing_config_map_key_ref(machine: &Machine) {
 #[test]
 fn mounts_propagate_between_containers_and_are_cleaned_up() {
     alone(|machine| {
-        // As systemd has it; the test's own mounts are private.
+        // Make mounts shared, as systemd does; the test's are private.
         let shared = std::process::Command::new("mount").args(["--make-rshared", "/"]).status();
         assert!(shared.unwrap().success());
         let _up = machine.up();
@@ -286,7 +286,7 @@ fn sub_path_is_created_and_cannot_escape_through_a_symlink(machine: &Machine) {
     machine.apply(&manifest);
     let waiting = "WAITING:.status.containerStatuses[*].state.waiting";
     let states = machine.follow(&format!("get pod p --watch -o custom-columns={waiting}"));
-    // `/b` may or may not exist on the node: that is not told.
+    // The error does not reveal whether `/b` exists on the node.
     let why = "map[message:failed to prepare subPath for volumeMount \"v\" of container \
                \"main\" reason:CreateContainerConfigError]";
     states.line("why it waits", |line| line.trim() == why);

@@ -73,7 +73,7 @@ webhooks:
     )
 }
 
-/// The certificate that everybody makes first: its own authority, of the names of the server.
+/// The webhook has the usual self-signed certificate.
 #[test]
 fn admission_webhooks_mutate_and_deny_objects() {
     alone(|machine| {
@@ -104,7 +104,7 @@ fn admission_webhooks_mutate_and_deny_objects() {
         let denied = "admission webhook \"judge.example.com\" denied the request: no secrets here";
         assert!(refused.failure().contains(denied));
 
-        // One that does not answer holds nobody up for longer than it may.
+        // A webhook that hangs is cut off at its timeout.
         let slow = configuration("Validating", "slow", &url("slow"), "timeoutSeconds: 1");
         machine.apply(&slow);
         let late = machine.try_kubectl("create configmap four").failure();
@@ -115,7 +115,7 @@ fn admission_webhooks_mutate_and_deny_objects() {
         );
         machine.kubectl("create configmap four");
 
-        // Nobody else's certificate will do.
+        // An untrusted certificate is refused.
         let other =
             configuration("Validating", "slow", &format!("url: 'https://{NODE}:8443/x'"), "");
         machine.apply(&other);

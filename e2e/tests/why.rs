@@ -9,7 +9,7 @@ use rustix::process::Signal;
 
 use crate::manifests::busybox;
 
-/// Does what an answer proposes last, as somebody at a shell would.
+/// Runs the last `try:` command of an answer in a shell.
 fn take_the_advice(machine: &Machine, answer: &str) {
     let advice = answer.lines().filter_map(|line| line.trim().strip_prefix("try: ")).next_back();
     let kubectl = machine.kubectl_command("");

@@ -17,9 +17,9 @@ use flate2::write::DeflateEncoder;
 #[path = "src/extract.rs"]
 mod extract;
 
-/// Names the folder of the crate's sources where this script would not find it.
+/// Overrides the location of k8s-openapi's sources.
 const OVERRIDE: &str = "KNARR_K8S_OPENAPI";
-/// Less than this is a layout that is no longer understood.
+/// Fewer types mean that the source layout has changed.
 const MIN_TYPES: usize = 500;
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -47,8 +47,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Version of the k8s-openapi crate that cargo resolved, and the minor version of Kubernetes that
-/// it was told to be: its build script says `0x00_MAJOR_MINOR_00`.
+/// The resolved version of k8s-openapi and its Kubernetes minor version, which its build script
+/// exports as `0x00_MAJOR_MINOR_00`.
 fn linked() -> Result<(String, u32), Box<dyn Error>> {
     for (name, value) in env::vars() {
         let name = name.strip_prefix("DEP_K8S_OPENAPI_");
@@ -79,8 +79,7 @@ fn is_version(dir: &Path, version: &str) -> bool {
     manifest.lines().any(|line| line == format!("version = \"{version}\""))
 }
 
-/// Where the crate may lie: where the environment says, in a folder of vendored sources, in the
-/// registry's folder.
+/// Possible locations of the crate: the override, vendor directories, cargo's registry.
 fn candidates(version: &str) -> Result<Vec<PathBuf>, Box<dyn Error>> {
     if let Some(dir) = env::var_os(OVERRIDE) {
         return Ok(vec![dir.into()]);
@@ -99,7 +98,7 @@ fn candidates(version: &str) -> Result<Vec<PathBuf>, Box<dyn Error>> {
     Ok(parents.into_iter().flat_map(both).collect())
 }
 
-/// Folders of vendored sources that cargo's configuration in `config` names, and the usual one.
+/// The vendor directories named in cargo's `config`, and the default one.
 fn vendors(dir: &Path, config: &Path) -> Vec<PathBuf> {
     let texts = ["config.toml", "config"].map(|name| fs::read_to_string(config.join(name)));
     let lines = texts.iter().flatten().flat_map(|text| text.lines());

@@ -33,7 +33,7 @@ use cluster::Site;
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
-/// A benchmark: its name, what it measures, and what does it.
+/// A benchmark: name, description and function.
 type Benchmark = (&'static str, &'static str, fn(&Site) -> Outcome<Vec<Row>>);
 
 const BENCHMARKS: &[Benchmark] = &[
@@ -61,7 +61,7 @@ const BENCHMARKS: &[Benchmark] = &[
     ("dns", "questions for the addresses of 1,000 Services, beside unbound", dns),
     ("gateway", "requests from outside, plain and with TLS, beside nginx; route changes", gateway),
     ("quickstart", "the README's first command, with nothing compiled", weight::quickstart),
-    // Last: plugins leave their bridge and chains.
+    // Runs last: the plugins leave their bridge and chains behind.
     ("cni", "ADD and DEL of the built-in CNI plugins, beside Debian's", cni::cni),
 ];
 
@@ -73,7 +73,7 @@ const LONG: &[Long] = &[
     ("ingress", "requests through an Ingress during rollouts", 100_000_000, ingress::ingress),
 ];
 
-/// What benchmarks run that are programs of their own: crates' examples.
+/// Cargo examples that benchmarks run.
 const EXAMPLES: &[(&str, &str, &str)] = &[
     ("container", "knarr-sandbox", "bench"),
     ("proxy", "knarr-kube-proxy", "rules"),
@@ -92,10 +92,10 @@ const PODS_ONE_BY_ONE: usize = 100;
 const PODS_AT_ONCE: usize = 30;
 const CONTAINERS: usize = 200;
 
-/// Set in the namespaces; holds the folder.
+/// Set inside the namespaces, to the working directory.
 const INSIDE: &str = "KNARR_BENCH_INSIDE";
 
-/// Runs the chore: `[NAME…] [--knarr PATH] [--json FILE] [--count N]`, or `scale [OPTIONS]`.
+/// Arguments: `[NAME…] [--knarr PATH] [--json FILE] [--count N]`, or `scale [OPTIONS]`.
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
     if args.first().is_some_and(|name| name == "scale") {
         return scale::run(&args[1..]).map_err(|error| error.to_string());
@@ -190,7 +190,7 @@ const HEAD: &str = "\
 | benchmark | unit | min | median | p90 | max | target | |
 | --- | --- | --: | --: | --: | --: | --: | --- |";
 
-/// A line of the table. A program that tells only some of its figures leaves the others empty.
+/// A result row. Figures that a program does not report stay empty.
 struct Row {
     name: String,
     unit: &'static str,
@@ -198,7 +198,7 @@ struct Row {
     median: f64,
     p90: f64,
     max: Option<f64>,
-    /// What the median may be at most.
+    /// The upper limit for the median.
     target: Option<f64>,
 }
 
@@ -274,7 +274,7 @@ fn first_pod(site: &Site) -> Outcome<Vec<Row>> {
     Ok(vec![Row::new("start to first Pod Running", "ms", times).at_most(1000.0)])
 }
 
-/// Five looks at a cluster, a second apart, after it had time to come to rest.
+/// Five memory samples, a second apart, after the cluster has settled.
 fn memory(site: &Site) -> Outcome<Vec<Row>> {
     let look = |cluster: &cluster::Cluster<'_>| -> Outcome<(Vec<f64>, Vec<f64>)> {
         std::thread::sleep(Duration::from_secs(4));
@@ -336,7 +336,7 @@ fn build_example(package: &str, name: &str) -> Outcome<()> {
     status.success().then_some(()).ok_or("cargo build failed".into())
 }
 
-/// The sandbox crate's own example, with the shim of the binary under measurement.
+/// Runs the sandbox crate's example with the measured binary's shim.
 fn container(site: &Site) -> Outcome<Vec<Row>> {
     let (shim, program) = (site.dir.join("shim"), site.dir.join("true"));
     let knarr = site.knarr.display();
@@ -358,7 +358,7 @@ fn container(site: &Site) -> Outcome<Vec<Row>> {
     Ok(vec![ours.at_most(crun.median), crun])
 }
 
-/// The proxy crate's own example, in the namespaces that all benchmarks are in.
+/// Runs the proxy crate's example.
 fn proxy(_: &Site) -> Outcome<Vec<Row>> {
     let mut rules = Command::new(root().join("target/release/examples/rules"));
     let output = rules.arg(RUNS.to_string()).output()?;
@@ -380,7 +380,7 @@ fn proxy(_: &Site) -> Outcome<Vec<Row>> {
     rows.into_iter().map(row).collect()
 }
 
-/// The policies crate's own example.
+/// Runs the network policy crate's example.
 fn policies(_: &Site) -> Outcome<Vec<Row>> {
     let output = Command::new(root().join("target/release/examples/changes")).output()?;
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
@@ -395,7 +395,7 @@ fn policies(_: &Site) -> Outcome<Vec<Row>> {
     rows.into_iter().map(row).collect()
 }
 
-/// The DNS crate's own example.
+/// Runs the DNS crate's example.
 fn dns(_: &Site) -> Outcome<Vec<Row>> {
     let output =
         Command::new(root().join("target/release/examples/questions")).arg("5").output()?;

@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 
 use crate::flag;
 
-/// One image: its word on the command line, its usual name, its files and its config.
+/// A test image: its command-line word, default name, files and config.
 struct Recipe {
     word: &'static str,
     name: &'static str,
@@ -42,7 +42,7 @@ const RECIPES: &[Recipe] = &[
         config: || json!({"Cmd": ["sh"], "Env": [PATH]}),
     },
     Recipe {
-        // What holds a Pod's namespaces for container runtimes that need a process for that.
+        // The sandbox image for CRI runtimes.
         word: "pause",
         name: "registry.k8s.io/pause:3.10",
         files: busybox,
@@ -69,7 +69,7 @@ const PASSWD: &str = "root:x:0:0:root:/:/bin/sh\nwww-data:x:33:33:www-data:/:/bi
                       nobody:x:65534:65534:nobody:/:/bin/false\n";
 const GROUP: &str = "root:x:0:\nwww-data:x:33:\nnogroup:x:65534:\n";
 
-/// Every request is answered with the host's name: it tells which Pod answered.
+/// Answers every request with the hostname, to identify the Pod.
 const NGINX_CONF: &str = "\
 user www-data;
 daemon off;
@@ -87,7 +87,7 @@ http {
 }
 ";
 
-/// Runs the chore: `--out FILE [--name NAME] WORD`.
+/// Arguments: `--out FILE [--name NAME] WORD`.
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
     let known = || RECIPES.iter().map(|recipe| recipe.word).collect::<Vec<_>>().join(", ");
     let recipe = RECIPES.iter().find(|recipe| args.last().is_some_and(|arg| arg == recipe.word));
@@ -99,21 +99,21 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
     written.map_err(|error| format!("cannot write {}: {error}", out.display()))
 }
 
-/// Writes beside `path` and renames, so that a reader sees all of it or nothing.
+/// Writes a file atomically.
 fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let beside = path.with_extension(format!("new-{}", std::process::id()));
     fs::write(&beside, bytes)?;
     fs::rename(&beside, path)
 }
 
-/// What lies at a path of an image.
+/// A file system entry of an image.
 enum Entry {
     Dir(u32),
     File(u32, Vec<u8>),
     Link(String),
 }
 
-/// Paths without a leading slash, sorted: a folder comes before what is in it.
+/// Paths without a leading slash, sorted so that a directory precedes its contents.
 #[derive(Default)]
 struct Tree(BTreeMap<String, Entry>);
 
@@ -149,7 +149,7 @@ impl Tree {
         }
     }
 
-    /// Takes over a program of this machine under the same path.
+    /// Copies a host program to the same path.
     fn program(&mut self, path: &str) -> Result<(), String> {
         let bytes = fs::read(path)
             .map_err(|error| format!("cannot read {path} (scripts/setup installs it): {error}"))?;

@@ -19,7 +19,7 @@ mod tour;
 mod types;
 mod unimplemented_fields;
 
-/// One chore: its name, what it is for, and what runs it with the remaining arguments.
+/// A subcommand: name, description and function.
 type Chore = (&'static str, &'static str, fn(&[String]) -> Result<(), String>);
 
 const CHORES: &[Chore] = &[

@@ -137,7 +137,7 @@ fn check_package_name(dir: &str, manifest: &str) -> Option<String> {
         .then(|| format!("{dir}: name the package after its directory: {expected}"))
 }
 
-/// Whether a crate lies in `core/`, whatever its folder is called.
+/// Whether the package of this name is in `core/`.
 fn is_core(root: &Path, name: &str) -> bool {
     let own = format!("name = \"{name}\"");
     let manifests = children(&root.join("core")).into_iter().map(|dir| dir.join("Cargo.toml"));
@@ -186,7 +186,7 @@ fn check_source(name: &str, text: &str, broken: &mut Vec<String>) {
     check_functions(name, &lines[..code], broken);
 }
 
-/// A function that needs scrolling is two functions.
+/// Reports functions that are too long.
 fn check_functions(name: &str, lines: &[&str], broken: &mut Vec<String>) {
     let mut open: Option<(usize, String)> = None;
     for (at, line) in lines.iter().enumerate() {

@@ -17,7 +17,7 @@ const AGGREGATOR: &str = "k8s.io/kube-aggregator/pkg/apis/apiregistration/v1";
 const META: &str = "k8s.io/apimachinery/pkg/apis/meta/v1";
 const OUTPUT: &str = "core/schema/data/types.txt";
 
-/// Kinds no discovery document lists as a resource's own kind, but bodies of requests or answers.
+/// Kinds that discovery does not list, but that appear as request or response bodies.
 const EXTRA: &[(&str, &str)] = &[
     (META, "Status"),
     (META, "DeleteOptions"),
@@ -30,7 +30,7 @@ const EXTRA: &[(&str, &str)] = &[
     ("k8s.io/api/admission/v1", "AdmissionReview"),
 ];
 
-/// Where the facts are.
+/// The locations of upstream's sources.
 struct Sources {
     go_api: PathBuf,
     go_apimachinery: PathBuf,
@@ -38,10 +38,9 @@ struct Sources {
     swagger: Option<PathBuf>,
 }
 
-/// Runs the chore; `args` are `--go-api DIR --go-apimachinery DIR [--discovery DIR]
-/// [--swagger FILE]`. The folders of apiextensions-apiserver and kube-aggregator are looked for
-/// beside that of the api. The kinds to start from come from discovery documents, or are those
-/// that the table has already.
+/// Arguments: `--go-api DIR --go-apimachinery DIR [--discovery DIR] [--swagger FILE]`.
+/// apiextensions-apiserver and kube-aggregator are expected beside the api directory. The root
+/// kinds come from the discovery documents, or else from the existing table.
 pub(crate) fn run(args: &[String]) -> Result<String, String> {
     let sources = parse_args(args)?;
     let mut world = World::new(go_roots(&sources));
@@ -129,7 +128,7 @@ fn served_kinds(dir: &Path) -> Result<Kinds, String> {
     Ok(kinds)
 }
 
-/// The same of every kind that the table has now.
+/// The kinds in the existing table.
 fn known_kinds() -> Result<Kinds, String> {
     let text = fs::read_to_string(OUTPUT).map_err(|e| format!("{OUTPUT}: {e}"))?;
     let mut kinds = Kinds::new();

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use crate::tidy::rust_files;
 
-/// Who reads Pods and acts on them.
+/// The directories whose code acts on Pod fields.
 const READERS: [&str; 9] = [
     "core/pod-api/src/placement.rs",
     "core/api/src/selector.rs",
@@ -31,7 +31,7 @@ const EXCUSED: &[(&str, &str)] = &[
 /// Types by name, each with its fields: (name, type).
 type Types = BTreeMap<String, Vec<(String, String)>>;
 
-/// What is broken.
+/// Returns the violations.
 pub(crate) fn check(root: &Path) -> Vec<String> {
     let read = |path: &str| fs::read_to_string(root.join(path)).unwrap_or_default();
     let table = read("core/apiserver/data/unimplemented_fields.txt");
@@ -120,7 +120,7 @@ impl Sweep<'_> {
         for (name, kind) in self.types.get(kind).into_iter().flatten() {
             let path = if at.is_empty() { name.clone() } else { format!("{at}.{name}") };
             let excused = |(field, _): &(&str, &str)| name == field;
-            // What the node does not know as a kind of volume is refused there, by its name.
+            // The kubelet refuses unknown volume types by name.
             let is_volume = at == "volumes";
             let known = is_volume || self.words.contains(name) || self.words.contains(&snake(name));
             if self.kept.contains(&path) || EXCUSED.iter().any(excused) {

@@ -15,7 +15,7 @@ const API_VERSION: &str = "audit.k8s.io/v1";
 /// The audit level.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Level {
-    /// Nothing.
+    /// Logs nothing.
     #[default]
     None,
     /// Logs the user, the request's attributes and the result, without bodies.
@@ -162,7 +162,7 @@ impl Rule {
     }
 }
 
-/// Whether a pattern such as `/healthz*` stands for a path.
+/// Whether a pattern such as `/healthz*` matches a path.
 fn leads(url: &str, path: &str) -> bool {
     url == path || url.strip_suffix('*').is_some_and(|head| path.starts_with(head))
 }

@@ -30,7 +30,7 @@ pub struct Origin {
     pub user_agent: String,
     /// The client and proxy addresses, with the direct peer last.
     pub source_ips: Vec<String>,
-    /// When it came.
+    /// When the request was received.
     pub received: Timestamp,
 }
 
@@ -180,7 +180,7 @@ impl Record {
         self.event.request_object = patch;
     }
 
-    /// How the request ended.
+    /// Records the response status.
     pub fn response_status(&mut self, status: ResponseStatus) {
         self.event.response_status = Some(status);
     }
@@ -193,7 +193,7 @@ impl Record {
         self.event.response_object = object.map(|object| self.apply_omissions(object));
     }
 
-    /// Makes an event of what is noted.
+    /// Queues the event of a stage, unless the policy omits it.
     fn stage(&mut self, stage: Stage, at: Timestamp) {
         if self.verdict.level > Level::None && !self.verdict.omit_stages.contains(&stage) {
             self.event.level = self.verdict.level;
@@ -209,7 +209,7 @@ impl Record {
     }
 }
 
-/// Takes them out of an object, or those of a list or table.
+/// Removes `managedFields` from an object, or from the items of a list or table.
 fn omit_managed_fields(object: &mut Value) {
     if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
         metadata.remove("managedFields");

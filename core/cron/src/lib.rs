@@ -13,7 +13,7 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, ToSpan};
 use knarr_gostd_core::duration;
 
-/// After so many years without a match there is none.
+/// The search for the next time gives up after this many years.
 const YEARS: i16 = 5;
 
 /// A cron schedule.
@@ -22,13 +22,13 @@ pub struct Schedule(Kind);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Kind {
-    /// After so long.
+    /// A fixed interval (`@every`).
     Every(SignedDuration),
-    /// At these times of a clock: a bit for each value.
+    /// Cron fields as bit sets.
     Clock { minutes: u64, hours: u64, days: Days, months: u64 },
 }
 
-/// Days of the month and of the week; when both are limited, either will do.
+/// Days of the month and of the week. If both are restricted, either may match.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Days {
     month: u64,
@@ -36,7 +36,7 @@ struct Days {
     either: bool,
 }
 
-/// What a field may hold.
+/// The allowed values of a field.
 struct Field {
     low: u32,
     high: u32,
@@ -65,7 +65,7 @@ const DESCRIPTORS: [(&str, &str); 7] = [
 ];
 
 impl Field {
-    /// The values of `a,b-c,*/n`, and whether all are meant.
+    /// The bit set of `a,b-c,*/n`, and whether it is a wildcard.
     fn parse(&self, text: &str) -> Result<(u64, bool), String> {
         let mut all = (0, false);
         for part in text.split(',') {
@@ -90,7 +90,7 @@ impl Field {
                 return Err(format!("too many hyphens: {text}"));
             }
             Some((first, last)) => (self.value(first)?, self.value(last)?),
-            // `5/15` goes on to the end.
+            // `5/15` means from 5 to the maximum.
             None if step.is_some() => (self.value(range)?, self.high),
             None => (self.value(range)?, self.value(range)?),
         };
@@ -246,7 +246,7 @@ mod tests {
         }
     }
 
-    /// As robfig has it: no 2:30 in the spring, two in the autumn.
+    /// As in robfig: 2:30 is skipped in spring, and 1:30 runs twice in autumn.
     #[test]
     fn daylight_saving_transitions_match_robfig_cron() {
         let zone = time_zone("America/New_York").expect("a zone");

@@ -22,13 +22,13 @@ const PRIORITY_LENGTH: usize = 5;
 
 #[derive(Clone, Copy, Debug)]
 enum State {
-    /// So many bytes of the preface have passed.
+    /// The number of preface bytes passed so far.
     Preface(usize),
     /// The header of a frame is buffered from this offset on.
     FrameHeader(usize),
     /// The frame at `start` belongs to a header block, and is buffered until `end`.
     Fragment { start: usize, end: usize },
-    /// So many bytes of another frame's payload are still to pass.
+    /// The remaining payload bytes of another frame.
     Payload(usize),
     /// All further input passes unchanged.
     Transparent,

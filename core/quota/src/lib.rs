@@ -39,11 +39,11 @@ enum Kind {
     Services,
     PersistentVolumeClaims,
     ResourceClaims,
-    /// Objects are only counted, by this name too.
+    /// Objects are only counted; the name is an alias for the count.
     Count(&'static str),
 }
 
-/// Names from before every resource could be counted.
+/// Legacy names that predate `count/RESOURCE`.
 const ALIASES: [&str; 4] = ["configmaps", "resourcequotas", "replicationcontrollers", "secrets"];
 
 fn one() -> Quantity {
@@ -65,7 +65,7 @@ impl<'a> Evaluator<'a> {
         Self { resource, kind }
     }
 
-    /// `count/deployments.apps`
+    /// The quota name for counting this resource, such as `count/deployments.apps`.
     fn count_name(&self) -> String {
         format!("count/{}", self.resource)
     }
@@ -130,7 +130,7 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    /// What an object has to name because a quota limits it.
+    /// The resources that a quota limits and the object does not specify.
     fn missing(&self, limited: &[&String], object: &Value) -> Option<String> {
         (self.kind == Kind::Pods).then(|| pods::missing(limited, object)).flatten()
     }
@@ -189,7 +189,7 @@ impl<'a> Evaluator<'a> {
     }
 }
 
-/// What is used more than before; never less than nothing.
+/// The increase in usage, at least zero.
 fn beyond(now: &ResourceList, before: &ResourceList) -> ResourceList {
     let more = now.iter().map(|(name, amount)| {
         let more = before.get(name).map_or_else(|| amount.clone(), |before| amount - before);

@@ -18,7 +18,7 @@ const REQUESTS: &str = "requests.";
 const LIMITS: &str = "limits.";
 const HUGE_PAGES: &str = "hugepages-";
 const COMPUTE: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
-/// A quota on one of these makes every container name it.
+/// With a quota on one of these, every container must specify it.
 const REQUIRED: [&str; 6] =
     ["cpu", "memory", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory"];
 
@@ -32,7 +32,7 @@ pub(crate) fn counts(name: &str) -> bool {
         || request.is_some_and(|name| huge(name) || is_extended(name))
 }
 
-/// Whether device plugins count it, not Kubernetes itself.
+/// Whether it is an extended resource.
 fn is_extended(name: &str) -> bool {
     name.contains('/') && !name.contains("kubernetes.io/")
 }
@@ -67,7 +67,7 @@ pub(crate) fn usage(pod: &Value, now: Timestamp) -> ResourceList {
     usage
 }
 
-/// Requests and limits by the names that quotas have for them.
+/// Requests and limits under their quota names.
 fn counted(requests: &ResourceList, limits: &ResourceList) -> ResourceList {
     let mut usage = ResourceList::new();
     for (name, amount) in requests {
@@ -83,8 +83,8 @@ fn counted(requests: &ResourceList, limits: &ResourceList) -> ResourceList {
     usage
 }
 
-/// Whether nothing of it runs any more, or should: one that was to be gone by now is its node's
-/// fault, not its owner's.
+/// Whether a Pod is terminal or past its deletion grace period. A Pod stuck on its node does not
+/// count against its owner.
 fn has_ended(pod: &Value, now: Timestamp) -> bool {
     let deletion = text(pod, "/metadata/deletionTimestamp").parse::<Timestamp>().ok();
     let grace = pod.pointer("/metadata/deletionGracePeriodSeconds").and_then(Value::as_i64);
@@ -94,7 +94,7 @@ fn has_ended(pod: &Value, now: Timestamp) -> bool {
     overdue || matches!(text(pod, "/status/phase"), "Succeeded" | "Failed")
 }
 
-/// Whether it ends by itself.
+/// Whether the Pod has an active deadline (the `Terminating` scope).
 pub(crate) fn is_terminating(pod: &Value) -> bool {
     pod["spec"]["activeDeadlineSeconds"].as_i64().is_some_and(|seconds| seconds >= 0)
 }
@@ -130,7 +130,7 @@ fn reaches_other_namespaces(pod: &Value) -> bool {
     terms.into_iter().any(|term| named(term) || term["namespaceSelector"].is_object())
 }
 
-/// The containers that do not say how much they want of what is limited.
+/// The containers that do not specify a limited resource.
 pub(crate) fn missing(limited: &[&String], pod: &Value) -> Option<String> {
     let spec = &pod["spec"];
     if has_pod_level(spec) {

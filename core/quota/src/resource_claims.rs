@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::text;
 
 const DEVICES: &str = ".deviceclass.resource.k8s.io/devices";
-/// What a claim for all devices may get.
+/// The usage charged for `allocationMode: All`.
 const MAX_DEVICES: i64 = 32;
 
 pub(crate) fn counts(name: &str) -> bool {
@@ -31,7 +31,7 @@ pub(crate) fn usage(claim: &Value) -> ResourceList {
     for request in requests.into_iter().flatten() {
         let alternatives = request["firstAvailable"].as_array().into_iter().flatten();
         let exactly = request.get("exactly").filter(|exactly| exactly.is_object());
-        // Of alternatives only one is allocated: the most that it can be counts.
+        // Only one alternative is allocated, so charge the maximum per class.
         let mut most = BTreeMap::new();
         for one in alternatives.chain(exactly) {
             let known: &mut i64 = most.entry(text(one, "/deviceClassName")).or_default();

@@ -12,7 +12,7 @@ pub(crate) fn usage(service: &Value) -> ResourceList {
     let spec = &service["spec"];
     let ports = || spec["ports"].as_array().into_iter().flatten();
     let kind = spec["type"].as_str().unwrap_or_default();
-    // What is still to be given away counts, too.
+    // Node ports that are not yet allocated count too.
     let node_ports = match kind {
         "LoadBalancer" if spec["allocateLoadBalancerNodePorts"] == false => {
             ports().filter(|port| port["nodePort"].as_i64().is_some_and(|port| port != 0)).count()

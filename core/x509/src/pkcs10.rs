@@ -109,7 +109,7 @@ impl Request {
         while !extensions.0.is_empty() {
             let mut extension = Der(extensions.take(SEQUENCE)?);
             let oid = extension.take(OID)?;
-            // Whether it is critical.
+            // The `critical` flag.
             extension.flag()?;
             let value = extension.take(OCTETS)?;
             if oid == ALTERNATIVE_NAMES {
@@ -146,7 +146,7 @@ fn public_key(info: &[u8]) -> Option<&[u8]> {
     info.bits()
 }
 
-/// Four or sixteen bytes.
+/// Parses an IPv4 (4 bytes) or IPv6 (16 bytes) address.
 fn address(bytes: &[u8]) -> Option<IpAddr> {
     let four = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
     four.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()

@@ -42,7 +42,6 @@ const CAPABILITIES: [i32; 2] = [1, 3];
 
 type Answer<T> = Result<Response<T>, Status>;
 
-/// What its controller can do.
 const CONTROLLER_CAPABILITIES: [rpc::Type; 5] = [
     rpc::Type::CreateDeleteVolume,
     rpc::Type::PublishUnpublishVolume,
@@ -50,7 +49,7 @@ const CONTROLLER_CAPABILITIES: [rpc::Type; 5] = [
     rpc::Type::ModifyVolume,
     rpc::Type::GetCapacity,
 ];
-/// How much there is, and how much of it one volume may have.
+/// Total capacity, and the maximum size of a volume.
 const CAPACITY: i64 = 10 << 30;
 
 #[derive(Clone)]
@@ -85,7 +84,7 @@ fn undo(path: &str) -> Result<(), Status> {
     })
 }
 
-/// What a Pod's own volume shows.
+/// Writes the files that an inline volume contains.
 fn write_all(target: &Path, kind: &str, texts: &BTreeMap<String, String>) -> Result<(), Status> {
     fs::create_dir_all(target.join(kind)).map_err(failed)?;
     texts.iter().try_for_each(|(name, text)| {

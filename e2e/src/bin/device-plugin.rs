@@ -24,7 +24,7 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::transport::{Endpoint, Server};
 use tonic::{Request, Response, Status};
 
-/// How often that file is looked at.
+/// The polling interval for that file.
 const LOOK: Duration = Duration::from_millis(20);
 
 type Answer<T> = Result<Response<T>, Status>;
@@ -76,7 +76,7 @@ impl DevicePlugin for Plugin {
         Ok(Response::new(Box::pin(news)))
     }
 
-    /// The last ones.
+    /// Prefers the last devices in sorted order.
     async fn get_preferred_allocation(
         &self,
         request: Request<PreferredAllocationRequest>,
@@ -152,7 +152,7 @@ async fn main() {
     let ids: Vec<String> = args.collect();
     let socket = folder.join(format!("{resource}.sock"));
     let plugin = Plugin { ids, broken: folder.join(format!("{resource}.broken")) };
-    // A node that begins removes the socket: that is how plugins hear of it.
+    // A starting kubelet removes the socket, which tells plugins to register again.
     loop {
         std::fs::remove_file(&socket).ok();
         let Ok(listener) = UnixListener::bind(&socket) else {

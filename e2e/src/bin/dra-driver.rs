@@ -29,8 +29,8 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
-/// What is run on the node for each container with a device: it leaves the container's id in its
-/// root file system, which it finds as the runtime specification says.
+/// An OCI hook that writes the container's ID into its root file system, located as the runtime
+/// specification says.
 const HOOK: &str = "
 import json, os, sys
 state = json.load(sys.stdin)
@@ -52,7 +52,7 @@ impl Driver {
         dir.join(format!("{}.json", claim.uid))
     }
 
-    /// Makes the devices known that a claim has been given.
+    /// Publishes the devices allocated to a claim.
     fn prepare(&self, claim: &Claim) -> Vec<Device> {
         let mut command = Command::new(std::env::var_os("KUBECTL").unwrap());
         command.args(["get", "resourceclaim", &claim.name, "-n", &claim.namespace, "-o", "json"]);
@@ -114,7 +114,7 @@ impl DraPlugin for Driver {
     }
 }
 
-/// Those devices do not work that are named in the file `DIR/broken`.
+/// Reports the devices listed in `DIR/broken` as unhealthy.
 #[tonic::async_trait]
 impl DraResourceHealth for Driver {
     type NodeWatchResourcesStream =

@@ -77,7 +77,7 @@ impl<'a> Workload<'a> {
         });
     }
 
-    /// Has a container end, and checks its successor's volumes and resolver.
+    /// Makes a container exit, and checks its replacement's volumes and resolver.
     pub(super) fn check_restart(&self) {
         let (machine, pod) = (self.machine, &self.of_pods(".metadata.name")[0]);
         let exec =

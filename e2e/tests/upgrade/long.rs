@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use super::{UP, assert_objects_work, fixtures, ready, up};
 
 const MANIFEST: &str = include_str!("../manifests/upgrade.yaml");
-/// What of the test's directory is the fixture: the store and the node's records.
+/// The files that form the fixture: the store and the node's records.
 const STATE: &str = "find data/store data/*.json root/var/lib/kubelet/pods/*/*.json \
     root/var/lib/kubelet/*_state root/var/lib/knarr/addresses root/var/lib/knarr/node/*.json \
     root/var/lib/knarr/node/for \
@@ -117,7 +117,7 @@ fn running_node_of_format_3_is_upgraded() {
     alone(|machine| upgrade_a_node(machine, "7000bec6"));
 }
 
-/// Format 1 had no groups.
+/// Starts at format 2, because format 1 had no groups.
 #[test]
 fn group_of_format_2_is_upgraded_member_by_member() {
     alone(|machine| {

@@ -80,7 +80,7 @@ const LARGE_HEAP: usize = 256 << 20;
 const SERVER: u8 = 1;
 const SHIM: u8 = 2;
 
-/// What this process is; 0 before the first allocation.
+/// This process's role; 0 before the first allocation.
 static ROLE: AtomicU8 = AtomicU8::new(0);
 
 impl ByRole {
@@ -117,8 +117,7 @@ fn first_argument_is(word: &str) -> bool {
 /// `MI_MAX_ALIGN_SIZE`: what the C standard promises of every block.
 const MAX_ALIGN: usize = 16;
 
-/// Whether mimalloc aligns a block like this without being asked. Asked, it takes a larger block
-/// unless a fitting one happens to be free.
+/// Whether mimalloc's default alignment suffices. An aligned allocation can take a larger block.
 fn is_plain(size: usize, align: usize) -> bool {
     align <= MAX_ALIGN && align <= size
 }
@@ -176,7 +175,7 @@ mod tests {
 
     use super::*;
 
-    /// Its number might be another's in another version: this one waits a second by itself.
+    /// The option's number can change between versions. Its default is one second.
     #[test]
     fn purge_delay_constant_names_the_right_mimalloc_option() {
         // SAFETY: only read.
@@ -186,7 +185,6 @@ mod tests {
         assert_eq!(delay(), GIVE_BACK_MS);
     }
 
-    /// Of every size and alignment, and after it grew.
     #[test]
     fn blocks_are_aligned_and_keep_their_content_on_realloc() {
         let server = ByRole("pod-shim");
@@ -198,7 +196,7 @@ mod tests {
                 let zeroed = server.alloc_zeroed(layout);
                 assert!(slice::from_raw_parts(zeroed, size).iter().all(|&byte| byte == 0));
                 zeroed.write_bytes(7, size);
-                // Some find a free block that happens to fit, others have to look for one.
+                // Allocate several: some get a free block that is aligned by chance.
                 let others: Vec<*mut u8> = (0..20).map(|_| server.alloc(layout)).collect();
                 let grown = server.realloc(zeroed, layout, 2 * size + 1);
                 assert!(slice::from_raw_parts(grown, size).iter().all(|&byte| byte == 7));
@@ -211,7 +209,7 @@ mod tests {
         }
     }
 
-    /// Without being told it would stay for ever.
+    /// Without `give_back_soon` the memory would stay resident.
     #[test]
     fn freed_memory_is_returned_to_the_kernel() {
         let (server, layout) = (ByRole("pod-shim"), Layout::new::<[u64; 40]>());
@@ -244,7 +242,7 @@ mod tests {
         assert!(!are_disabled(LARGE_HEAP / 2 + (8 << 20)));
     }
 
-    /// A test is run with arguments.
+    /// The test runner always passes arguments.
     #[test]
     fn first_argument_is_matches_only_the_real_argument() {
         let first = std::env::args().nth(1).unwrap_or_default();

@@ -8,7 +8,7 @@
 pub(crate) const TYPE: char = '\u{1d}';
 /// Begins a field.
 pub(crate) const FIELD: char = '\u{1e}';
-/// Stands between a name and its description.
+/// Separates a name from its description.
 pub(crate) const TEXT: char = '\u{1f}';
 
 /// One type as it is packed: its name and description, then those of its fields. `None` where
@@ -32,14 +32,14 @@ pub(crate) fn record(source: &str) -> Option<String> {
     Some(out)
 }
 
-/// What follows a key `description`, of a schema's own or of one that is referred to.
+/// The value of a `description` key, inline or inserted into a referenced schema.
 fn description(code: &str) -> Option<String> {
     let direct = code.strip_prefix("\"description\": ");
     let text = direct.or_else(|| Some(code.split_once(".insert(\"description\".into(), ")?.1))?;
     literal(text).map(|(text, _)| text)
 }
 
-/// The string literal that `code` begins with, and what is behind it.
+/// The string literal at the start of `code`, and the rest.
 fn literal(code: &str) -> Option<(String, &str)> {
     let mut rest = code.strip_prefix('"')?.chars();
     let mut text = String::new();

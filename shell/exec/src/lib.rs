@@ -8,10 +8,10 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, Command};
 
-/// The longest answer, in bytes.
+/// The output limit, in bytes.
 const MAX_OUTPUT: u64 = 1 << 20;
 
-/// How a program ended.
+/// A program's exit status and output.
 #[derive(Debug)]
 pub struct Ended {
     /// Its standard output.
@@ -22,12 +22,12 @@ pub struct Ended {
     pub status: ExitStatus,
 }
 
-/// A program and all that it started; killed unless it came to its end.
+/// A process group, killed on drop unless the program exited.
 struct Group(Option<Pid>);
 
 impl Drop for Group {
     fn drop(&mut self) {
-        // Its leader was not waited for, so that the number is still its own.
+        // The leader is not reaped, so the group ID cannot have been reused.
         if let Some(group) = self.0 {
             kill_process_group(group, Signal::KILL).ok();
         }
@@ -55,7 +55,7 @@ pub async fn run(mut command: Command, input: &[u8], patience: Duration) -> Resu
 async fn talk(child: &mut Child, input: &[u8]) -> Result<Ended, String> {
     let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
     let tell = async {
-        // Who does not listen may answer all the same.
+        // A program may answer without reading its input.
         if let Some(mut stdin) = stdin {
             stdin.write_all(input).await.ok();
         }

@@ -16,7 +16,7 @@ use crate::network_managers::MANAGERS;
 use crate::{FirewallMode, HostNetworkConfig, firewalld};
 
 const BUS: &str = "org.freedesktop.DBus";
-/// After the bus was not there, or has gone.
+/// The delay before reconnecting to the bus.
 const RECONNECT: Duration = Duration::from_secs(10);
 /// firewalld answers nothing while it loads its rules.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -51,7 +51,7 @@ pub(crate) async fn follow(config: &HostNetworkConfig) -> Infallible {
 
 async fn follow_until_closed(config: &HostNetworkConfig) -> zbus::Result<()> {
     let (bus, host) = (connect().await?, HostNetwork::current());
-    // On a connection of their own: unread signals would hold up the answers to calls.
+    // Signals use their own connection: unread ones would block the replies to calls.
     let listener = connect().await?;
     let signal = || MatchRule::builder().msg_type(Type::Signal);
     let mut rules = Vec::new();
@@ -80,7 +80,7 @@ async fn follow_until_closed(config: &HostNetworkConfig) -> zbus::Result<()> {
     }
 }
 
-/// Configures the services that run; what failed.
+/// Configures the running services and returns the failures.
 async fn configure(bus: &Connection, config: &HostNetworkConfig) -> Vec<String> {
     let mut failures = Vec::new();
     for manager in &MANAGERS {
@@ -96,7 +96,7 @@ async fn configure(bus: &Connection, config: &HostNetworkConfig) -> Vec<String> 
     failures
 }
 
-/// Undoes [`follow`]; what failed.
+/// Undoes [`follow`] and returns the failures.
 pub(crate) async fn remove(instance: &str) -> Vec<String> {
     let files = MANAGERS.iter().map(|manager| manager.remove_file(instance));
     let mut failures: Vec<String> = files.filter_map(Result::err).collect();

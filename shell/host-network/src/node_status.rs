@@ -17,7 +17,7 @@ use tracing::{debug, warn};
 
 /// The condition's type. A Node has it only after it was first true.
 const CONDITION: &str = "NetworkPolicyUnavailable";
-/// After the Node could not be read or written.
+/// The retry delay after a failed read or write of the Node.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// Records this network namespace's notices as Events, from this call on.
@@ -55,7 +55,7 @@ pub(crate) async fn sync_condition(client: &Client, node: &str) -> Infallible {
         let PolicyTables { failures, bridge_failure, written } = tables.borrow_and_update().clone();
         let describe = |(table, why)| format!("failed to write nftables table inet {table}: {why}");
         let messages: Vec<String> = failures.iter().map(describe).chain(bridge_failure).collect();
-        // What an earlier process reported holds until this one knows better.
+        // Keep the previous process's condition until this one has a result.
         if (written || !messages.is_empty())
             && let Err(error) = set_condition(client, node, &messages.join("; ")).await
         {

@@ -18,17 +18,17 @@ use tracing::{debug, warn};
 
 use crate::now;
 
-/// Events waiting to be written, as many as a large backlog of Pods has. More are lost, as
-/// upstream's are beyond a thousand.
+/// Queue length, enough for a large backlog of Pods. Further Events are dropped; upstream drops
+/// them beyond 1,000.
 const MAX_EVENTS: usize = 1 << 16;
 /// Dropped Events per log line.
 const WARN_EVERY: u64 = 1000;
 /// Events written at the same time.
 const MAX_REQUESTS: usize = 16;
-/// How often an Event is tried to be written while nobody answers, and how long after another.
+/// Attempts to write an Event while the server is unreachable, and the delay between them.
 const MAX_TRIES: usize = 12;
 const RETRY: Duration = Duration::from_secs(10);
-/// How long the Events told before a stop may take.
+/// How long shutdown waits for queued Events.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct Told {
@@ -119,7 +119,7 @@ impl RecorderTask {
     }
 }
 
-/// An Event that is being written, and what has come of it meanwhile.
+/// Events being written, each with the update that arrived since.
 type InProgress = BTreeMap<ObjectKey, Option<(Client, Recording)>>;
 
 async fn write_all(mut events: mpsc::Receiver<Told>) {
@@ -164,7 +164,7 @@ fn begin(
     });
 }
 
-/// Writes one Event; one that is refused is not worth a retry.
+/// Writes one Event. A refused Event is not retried.
 async fn write(client: &Client, recording: &Recording) {
     let object = &recording.object;
     for _ in 0..MAX_TRIES {

@@ -18,7 +18,7 @@ pub fn open_files() -> [Option<f64>; 2] {
 pub fn process_page() -> String {
     let ([open, most], space) = (open_files(), limit("Max address space"));
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // The name, in parentheses, may have blanks.
+    // The command name, in parentheses, may contain spaces.
     let fields: Vec<&str> =
         stat.rsplit_once(") ").map_or(Vec::new(), |(_, fields)| fields.split(' ').collect());
     let field = |n: usize| fields.get(n - 3).and_then(|text| text.parse::<f64>().ok());
@@ -45,7 +45,7 @@ fn number(count: usize) -> f64 {
     f64::from(u32::try_from(count).unwrap_or(u32::MAX))
 }
 
-/// The soft limit of a row; without one it is what Go makes of it.
+/// The soft limit of a row in `/proc/self/limits`; `unlimited` is reported as Go does.
 fn limit(name: &str) -> Option<f64> {
     let limits = fs::read_to_string("/proc/self/limits").ok()?;
     let line = limits.lines().find_map(|line| line.strip_prefix(name))?;

@@ -20,11 +20,11 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
-/// Watch items waiting.
+/// The length of the queue of watch events.
 const MAX_ITEMS: usize = 256;
-/// After routes could not be changed.
+/// The retry delay after a failed route change.
 const RETRY: Duration = Duration::from_secs(1);
-/// After a start, BGP sessions have so long to come back before their routers are given up.
+/// After a start, how long BGP sessions have to reconnect before their routers are dropped.
 const SESSIONS_BACK: Duration = Duration::from_secs(5);
 
 /// The encryption of Pod traffic between nodes.
@@ -52,19 +52,19 @@ pub struct RoutesConfig {
     pub pod_routers: watch::Receiver<BTreeMap<String, IpAddr>>,
 }
 
-/// The routes of a node, without their watch.
+/// A node's route state.
 struct Routes {
     config: RoutesConfig,
     network: Network,
     nodes: NodeTable,
     client: Client,
-    /// What the Node says of its links.
+    /// The published value of the Node's links annotation.
     told: String,
-    /// The key of this node, if it encrypts.
+    /// This node's WireGuard key, if it encrypts.
     key: Option<PublicKey>,
-    /// Whether the kernel has the routes as they are.
+    /// Whether the kernel's routes are up to date.
     done: bool,
-    /// The plan that was carried out last, and the uplink's MTU at that time.
+    /// The last applied plan, and the uplink's MTU at that time.
     applied: Option<(RoutePlan, u32)>,
     /// Routes that were found changed and are not restored yet.
     drifted: Vec<PodRoute>,
@@ -73,12 +73,12 @@ struct Routes {
     started: Instant,
 }
 
-/// What the Node says of this node's key.
+/// Whether the Node's annotation matches this node's key.
 #[derive(Debug, PartialEq, Eq)]
 enum Claim {
     True,
     False,
-    /// There is no Node, and the plan without it is that of a node which sends in the clear.
+    /// The Node does not exist. Without it the plan would send unencrypted.
     Missing,
 }
 
@@ -90,7 +90,7 @@ fn claim(said: Option<Option<PublicKey>>, key: Option<PublicKey>) -> Claim {
     }
 }
 
-/// Waits until everybody is to finish.
+/// Waits for the shutdown signal.
 async fn drained(drain: &mut watch::Receiver<bool>) {
     drain.wait_for(|drain| *drain).await.ok();
 }
@@ -176,7 +176,7 @@ pub async fn run(
 }
 
 impl Routes {
-    /// Carries out what has come in, once everything there is has been told.
+    /// Applies pending changes, once the Node watch has synced.
     async fn commit(&mut self) {
         if self.done || !self.nodes.is_synced() {
             return;
@@ -211,7 +211,7 @@ impl Routes {
         Ok(())
     }
 
-    /// The ranges that links lead to, the plan for them, and the uplink's MTU.
+    /// The connected subnets, the route plan and the uplink's MTU.
     async fn plan(&self) -> Result<(Vec<Cidr>, (RoutePlan, u32)), NetError> {
         let links = self.network.neighbourhoods().await?;
         let mut plan = self.nodes.routes(&self.config.node_name, &links);
@@ -235,8 +235,8 @@ impl Routes {
         Ok(())
     }
 
-    /// Whether the Node says the key that this node has, or that it has none: by that all others
-    /// go, and the plan, too. Has it say so otherwise, and the watch tells when it does.
+    /// Whether the Node's annotation has this node's key (or none, without encryption). Other nodes
+    /// and the plan rely on it. If not, patches it; the watch reports the change.
     async fn says_key(&self) -> bool {
         match claim(self.nodes.wireguard_key(&self.config.node_name), self.key) {
             Claim::True => return true,
@@ -250,7 +250,7 @@ impl Routes {
         false
     }
 
-    /// As [`Self::says_key`], of the routers on these links that have the node's Pod CIDRs.
+    /// Like [`Self::says_key`], for the on-link routers that have the node's Pod CIDRs.
     async fn says_routers(&self, links: &[Cidr]) -> bool {
         let mut routers: Vec<IpAddr> = self.config.pod_routers.borrow().values().copied().collect();
         routers.retain(|router| links.iter().any(|link| link.contains(*router)));
@@ -268,7 +268,7 @@ impl Routes {
         false
     }
 
-    /// Changes the routes; the ranges that links lead to.
+    /// Updates the routes and returns the connected subnets.
     async fn sync(&mut self) -> Result<Vec<Cidr>, NetError> {
         let (links, wanted) = self.plan().await?;
         self.applied.take_if(|applied| *applied != wanted);
@@ -307,8 +307,8 @@ impl Routes {
         }
     }
 
-    /// Has the Node say where its links lead, for those who ask which way packets take. A link to
-    /// one address, as Pods have, leads to no node.
+    /// Publishes the connected subnets on the Node, for path tracing. Host routes, such as those of
+    /// Pods, are left out.
     async fn publish_links(&mut self, links: &[Cidr]) {
         let wide = |link: &&Cidr| link.prefix() < link.family().bits();
         let ranges = links.iter().filter(wide).filter(|link| !link.network().is_loopback());
@@ -323,7 +323,7 @@ impl Routes {
         }
     }
 
-    /// Has the Node say something in an annotation.
+    /// Sets an annotation of the Node.
     async fn say(&self, annotation: &str, value: Value) -> Result<(), ClientError> {
         let key = ObjectKey::new("", &self.config.node_name);
         let patch = json!({"metadata": {"annotations": {annotation: value}}});

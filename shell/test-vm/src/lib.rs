@@ -27,7 +27,7 @@ pub use stock::Stock;
 /// One core without AVX: emulating that, or locks between cores, costs more than it gains.
 const CPU: &str = "Nehalem";
 
-/// Without these the kernel does not find its disk.
+/// The modules that the kernel needs to find its disk.
 const TO_THE_DISK: [&str; 2] = ["virtio_pci", "virtio_blk"];
 
 const FIND_DISK: &str = "$b mount -t devtmpfs dev /dev
@@ -191,7 +191,7 @@ impl Guest {
     }
 }
 
-/// Makes the file system that the kernel begins with: it finds the disk.
+/// Builds the initramfs, which mounts the disk.
 fn begin(root: &Path, archive: &Path) {
     for dir in ["bin", "dev", "disk"] {
         fs::create_dir_all(root.join(dir)).unwrap();
@@ -210,7 +210,7 @@ fn begin(root: &Path, archive: &Path) {
     run(Command::new("sh").args(["-c", pack, "sh"]).arg(root).arg(archive));
 }
 
-/// A module after those that it needs.
+/// A kernel module, preceded by its dependencies.
 fn with_needed(name: &str) -> Vec<PathBuf> {
     let versions = fs::read_dir(kernel_dir().join("lib/modules")).unwrap();
     let dir = versions.map(|entry| entry.unwrap().path()).next().unwrap();

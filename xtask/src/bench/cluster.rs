@@ -15,7 +15,7 @@ use super::api::{Connection, Events};
 const PORT: u16 = 6443;
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
-/// Where clusters are made, one after the other.
+/// The directory and binary for a benchmark's clusters.
 pub(super) struct Site {
     pub(super) knarr: PathBuf,
     pub(super) dir: PathBuf,
@@ -33,7 +33,7 @@ impl Site {
         command
     }
 
-    /// Runs a command line of knarr's to its end.
+    /// Runs a knarr command to completion.
     pub(super) fn run(&self, words: &str) -> Outcome<()> {
         let output = self.knarr(words).stdin(Stdio::null()).output()?;
         let said = String::from_utf8_lossy(&output.stderr);
@@ -45,12 +45,12 @@ impl Site {
         self.import_image("busybox", "root")
     }
 
-    /// Puts busybox into the image store of a further node, whose root this folder is.
+    /// Imports busybox into the node with this root directory.
     pub(super) fn import_into(&self, folder: &str) -> Outcome<()> {
         self.import_image("busybox", folder)
     }
 
-    /// Builds a test image and imports it into the node whose root this folder is.
+    /// Builds a test image and imports it into the node with this root directory.
     pub(super) fn import_image(&self, image: &str, folder: &str) -> Outcome<()> {
         let archive = self.dir.join(format!("{image}.tar")).display().to_string();
         if !Path::new(&archive).exists() {
@@ -72,13 +72,13 @@ impl Site {
         Ok(cluster)
     }
 
-    /// Removes the cluster that was here.
+    /// Removes the previous cluster.
     fn reset(&self) -> Outcome<()> {
         self.run("reset --yes @data @root")
     }
 }
 
-/// A running cluster; dropped, it is removed.
+/// A running cluster, removed on drop.
 pub(super) struct Cluster<'a> {
     site: &'a Site,
     flags: String,
@@ -111,7 +111,7 @@ impl Cluster<'_> {
         self.started = Instant::now();
         let mut child = command.spawn()?;
         let mut lines = BufReader::new(child.stdout.take().expect("stdout is piped"));
-        // `knarr down` and `reset` end it and wait for that; what is left to do is to reap it.
+        // `knarr down` and `reset` stop the process; this thread only reaps it.
         std::thread::spawn(move || child.wait());
         let mut line = String::new();
         while !line.starts_with("Ready") {
@@ -129,7 +129,7 @@ impl Cluster<'_> {
         Connection::open(&self.site.dir.join("data/pki"), PORT)
     }
 
-    /// A view of the Pods, once the cluster takes any: that is when the default account is there.
+    /// Watches Pods, after waiting for the default ServiceAccount.
     pub(super) fn pods(&self) -> Outcome<Pods> {
         let accounts = "/api/v1/namespaces/default/serviceaccounts?watch=1";
         let mut accounts = self.connect()?.watch(accounts)?;
@@ -138,8 +138,7 @@ impl Cluster<'_> {
         Ok(Pods { requests: self.connect()?, events })
     }
 
-    /// Proportional set size of all processes of the binary, shims among them, and the part of it
-    /// that is not pages of files; in MB.
+    /// Total and anonymous PSS of all knarr processes, shims included, in MB.
     pub(super) fn memory(&self) -> Outcome<(f64, f64)> {
         let (mut all, mut anonymous) = (0.0, 0.0);
         for process in self.processes()? {
@@ -168,19 +167,19 @@ pub(super) fn megabytes(rollup: &str, name: &str) -> Outcome<f64> {
     Ok(count.parse::<f64>()? * 1024.0 / 1e6)
 }
 
-/// Pods of the default namespace, and what happens to them.
+/// A client and a watch for the Pods of the default namespace.
 pub(super) struct Pods {
     requests: Connection,
     events: Events,
 }
 
 impl Pods {
-    /// Creates a Pod of one container that sleeps until it is told to end.
+    /// Creates a Pod that sleeps until SIGTERM.
     pub(super) fn create(&mut self, name: &str) -> Outcome<()> {
         self.create_on(name, "")
     }
 
-    /// Creates one on a certain node, or anywhere when it has no name.
+    /// Creates a Pod on a node; an empty name leaves it to the scheduler.
     pub(super) fn create_on(&mut self, name: &str, node: &str) -> Outcome<()> {
         let script = "trap 'exit 0' TERM; sleep 1000000 & wait";
         let pod = json!({
@@ -205,7 +204,7 @@ impl Pods {
         self.until(name, runs)
     }
 
-    /// Waits until a Pod runs; its address.
+    /// Waits until a Pod runs, and returns its IP.
     pub(super) fn address(&mut self, name: &str) -> Outcome<String> {
         let mut address = None;
         while address.is_none() {
@@ -217,12 +216,12 @@ impl Pods {
         address.ok_or("a Pod without address".into())
     }
 
-    /// Waits until that many Pods, all that there are, run.
+    /// Waits until `count` Pods run.
     pub(super) fn all_running(&mut self, count: usize) -> Outcome<()> {
         self.until_all(count, runs)
     }
 
-    /// Waits until that many Pods are Ready.
+    /// Waits until `count` Pods are Ready.
     pub(super) fn all_ready(&mut self, count: usize) -> Outcome<()> {
         self.until_all(count, |event| {
             let mut conditions =
@@ -232,7 +231,7 @@ impl Pods {
         })
     }
 
-    /// Deletes all Pods, that many, and waits until they are gone.
+    /// Deletes all `count` Pods and waits until they are gone.
     pub(super) fn delete_all(&mut self, count: usize) -> Outcome<()> {
         self.requests.send("DELETE", PODS, "")?;
         self.until_all(count, |event| event["type"] == "DELETED")

@@ -34,7 +34,7 @@ pub(super) fn cni(site: &Site) -> Outcome<Vec<Row>> {
     Ok(rows.collect())
 }
 
-/// Milliseconds to connect a container by the plugins of a folder, and to undo that.
+/// Milliseconds for ADD and DEL with the plugins of a directory.
 fn round(site: &Site, plugins: &Path, netns: &Path) -> Outcome<[f64; 2]> {
     let bridge = json!({"type": "bridge", "isGateway": true, "ipMasq": true,
         "ipam": {"type": "host-local", "subnet": "10.88.0.0/24",
@@ -60,7 +60,7 @@ fn round(site: &Site, plugins: &Path, netns: &Path) -> Outcome<[f64; 2]> {
     Ok([ms(added - began), ms(added.elapsed())])
 }
 
-/// What a program answers, if that is JSON.
+/// Runs a program and parses its output as JSON.
 fn run(command: &mut Command, input: &str) -> Outcome<Value> {
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
     child.stdin.take().ok_or("no standard input")?.write_all(input.as_bytes())?;

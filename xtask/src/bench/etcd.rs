@@ -11,13 +11,13 @@ use serde_json::Value;
 
 use super::{Outcome, Row, Site, root};
 
-/// Turns of each workload.
+/// Rounds of each workload.
 const TURNS: usize = 3;
-/// How long one lasts, in seconds.
+/// The length of a round, in seconds.
 const SECONDS: &str = "3";
 const THIRD: f64 = 1.0 / 3.0;
 
-/// Workload, clients, bytes of a value, and what time per operation may be of etcd's.
+/// Workload, clients, value size, and the target ratio to etcd's time per operation.
 const WORKLOADS: &[(&str, usize, usize, Option<f64>)] = &[
     ("put", 1, 256, Some(0.5)),
     ("put", 100, 256, Some(THIRD)),
@@ -32,7 +32,6 @@ const WORKLOADS: &[(&str, usize, usize, Option<f64>)] = &[
     ("watch-latency", 100, 256, None),
 ];
 
-/// A server of the benchmark.
 struct Server {
     child: Child,
     address: String,
@@ -40,7 +39,7 @@ struct Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // It may be gone already, which is all that is wanted.
+        // It may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -56,7 +55,7 @@ impl Server {
         let log = fs::File::create(site.dir.join(format!("{name}.log")))?;
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let server = Self { child: command.spawn()?, address };
-        // curl asks again until somebody listens.
+        // curl retries until the server listens.
         let ready = Command::new("curl")
             .args(["-s", "--retry", "50", "--retry-connrefused", "--retry-delay", "1"])
             .args(["-o", "/dev/null", &format!("{url}/health")])
@@ -74,7 +73,6 @@ impl Server {
     }
 }
 
-/// The benchmark.
 pub(super) fn etcd(site: &Site) -> Outcome<Vec<Row>> {
     let knarr = Server::start(Command::new(&site.knarr).arg("etcd"), site, "knarr", 2401)?;
     let other = std::env::var("KNARR_ETCD").unwrap_or_else(|_| "etcd".to_owned());
@@ -94,7 +92,7 @@ pub(super) fn etcd(site: &Site) -> Outcome<Vec<Row>> {
     Ok(rows)
 }
 
-/// What a durable write costs 16 clients whose disk takes a millisecond to sync.
+/// The cost of a durable write with 16 clients and a 1 ms fsync.
 fn slow_disk() -> Outcome<Row> {
     let program = root().join("target/release/examples/slow_disk");
     let output = Command::new(program).output()?;

@@ -19,22 +19,22 @@ const MEMBERS: u16 = 3;
 const TURNS: usize = 3;
 /// How long a workload lasts, in seconds.
 const SECONDS: &str = "3";
-/// What a message between members takes.
+/// The one-way latency between members.
 const ONE_WAY: Duration = Duration::from_micros(500);
-/// Clients, and what time per write may be of etcd's.
+/// Clients, and the target ratio to etcd's time per write.
 const CLIENTS: [(usize, Option<f64>); 3] = [(1, None), (100, Some(0.5)), (1000, Some(0.5))];
 
 /// Three members.
 struct Group {
     members: Vec<Child>,
-    /// Where the first one serves clients; the others follow.
+    /// The first member's client port; the others' are consecutive.
     port: u16,
 }
 
 impl Drop for Group {
     fn drop(&mut self) {
         for member in &mut self.members {
-            // It may be gone already, which is all that is wanted.
+            // It may have exited already.
             let _ = member.kill();
             let _ = member.wait();
         }
@@ -43,7 +43,7 @@ impl Drop for Group {
 
 impl Group {
     fn start(program: impl Fn() -> Command, site: &Site, name: &str, port: u16) -> Outcome<Self> {
-        // Clients' ports, those where members listen, and those where they reach each other.
+        // Each member has a client port, a peer port and an advertised relay port.
         let (peer, told) = (|n: u16| port + 10 + n, |n: u16| port + 20 + n);
         let url = |port: u16| format!("http://127.0.0.1:{port}");
         let all: Vec<String> = (0..MEMBERS).map(|n| format!("m{n}={}", url(told(n)))).collect();
@@ -64,7 +64,7 @@ impl Group {
         Ok(group)
     }
 
-    /// Where the leader serves clients.
+    /// The leader's client endpoint.
     fn leader(&self) -> Outcome<String> {
         let endpoints: Vec<String> =
             (0..MEMBERS).map(|n| format!("127.0.0.1:{}", self.port + n)).collect();
@@ -117,7 +117,8 @@ fn etcd() -> Command {
     Command::new(std::env::var("KNARR_ETCD").unwrap_or("etcd".to_owned()))
 }
 
-/// Starts a group of knarr's and one of etcd's. The relays of a `run` keep their ports.
+/// Starts a knarr group and an etcd group. Each `run` has its own ports, because relays never
+/// close.
 fn start_both(site: &Site, run: usize) -> Outcome<[Group; 2]> {
     let ours = || {
         let mut knarr = Command::new(&site.knarr);
@@ -147,7 +148,6 @@ pub(super) fn endpoint_failover(site: &Site, run: usize) -> Outcome<f64> {
     api_pause(site, &flags, || Ok(group.members[usize::from(first)].kill()?))
 }
 
-/// The benchmark.
 pub(super) fn group(site: &Site) -> Outcome<Vec<Row>> {
     let [knarr, etcd] = start_both(site, 0)?;
     let mut rows = Vec::new();
@@ -170,8 +170,7 @@ pub(super) fn group(site: &Site) -> Outcome<Vec<Row>> {
     Ok(rows)
 }
 
-/// The least that a replicated write takes: a message through a relay, which is answered once it is
-/// on the disk.
+/// The lower bound for a replicated write: one round trip through a relay, plus an fsync.
 struct Floor(TcpStream);
 
 impl Floor {
@@ -204,12 +203,12 @@ impl Floor {
     }
 }
 
-/// Passes on what comes at one port to another one and back, each way after a while.
+/// Relays TCP between two ports with a delay in each direction.
 fn relay(from: u16, to: u16) -> io::Result<()> {
     let listener = TcpListener::bind(("127.0.0.1", from))?;
     thread::spawn(move || {
         for caller in listener.incoming().flatten() {
-            // Who does not listen yet is called again.
+            // If the target does not listen yet, the caller reconnects.
             if let Ok(called) = TcpStream::connect(("127.0.0.1", to)) {
                 let _ = delay(&caller, &called).and_then(|()| delay(&called, &caller));
             }
@@ -218,7 +217,7 @@ fn relay(from: u16, to: u16) -> io::Result<()> {
     Ok(())
 }
 
-/// Copies one direction of a connection. What is on its way does not hold up what comes after it.
+/// Copies one direction of a connection. It adds latency without limiting throughput.
 fn delay(from: &TcpStream, to: &TcpStream) -> io::Result<()> {
     let (mut from, mut to) = (from.try_clone()?, to.try_clone()?);
     to.set_nodelay(true)?;

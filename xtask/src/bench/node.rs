@@ -14,17 +14,16 @@ use super::process::ticks;
 use super::pull::{Daemon, daemon};
 use super::{Outcome, Row, Site, ms};
 
-/// One after the other, in each of so many rounds.
+/// Pods started sequentially per round, and the number of rounds.
 const ONE_BY_ONE: usize = 100;
 const ROUNDS: usize = 3;
 const AT_ONCE: usize = 100;
 const IDLE: usize = 50;
 const COMMANDS: usize = 100;
-/// For how long nothing is asked of idle Pods.
+/// How long idle Pods are observed.
 const LOOK: Duration = Duration::from_secs(20);
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// The benchmark.
 pub(super) fn node(site: &Site) -> Outcome<Vec<Row>> {
     site.import()?;
     let targets = [80.0, 300.0, 4000.0, 20.0, 2.0, 0.5];
@@ -91,7 +90,7 @@ fn execute(cluster: &Cluster<'_>, name: &str) -> Outcome<f64> {
     (status["status"] == "Success").then_some(took).ok_or(format!("exec: {status}").into())
 }
 
-/// The processes that hold Pods: all of this namespace but the benchmark's and those in containers.
+/// The runtime's processes: all in this namespace except the benchmark and the containers.
 fn holders() -> Outcome<Vec<PathBuf>> {
     let is_one = |dir: &Path| {
         let program = fs::read_link(dir.join("exe")).unwrap_or_default();
@@ -111,12 +110,11 @@ fn processors() -> Outcome<f64> {
     holders()?.iter().map(|dir| ticks(dir)).sum()
 }
 
-/// Starts it in a `/run` of its own, with a bridge for Pods and the images that they need; its
-/// socket.
+/// Starts containerd with a private `/run`, a bridge and the test images. Returns its socket.
 fn containerd(site: &Site) -> Outcome<(Daemon, String)> {
     let own = Command::new("mount").args(["-t", "tmpfs", "tmpfs", "/run"]).status()?;
     own.success().then_some(()).ok_or("no /run for containerd")?;
-    // crun does not run beside both versions of control groups. Where there is one, this fails.
+    // crun does not support hybrid cgroups. The unmount fails harmlessly on other hosts.
     Command::new("umount").args(["--lazy", "/sys/fs/cgroup/unified"]).output()?;
     let dir = site.dir.join("containerd");
     let place = |name: &str| dir.join(name).display().to_string();

@@ -8,12 +8,12 @@ use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
 use super::cluster::megabytes;
 use super::{Outcome, Site};
 
-/// A process that ends with its owner.
+/// A process that is killed on drop.
 pub(super) struct Process(Child);
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // It may be gone already, which is all that is wanted.
+        // It may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -25,7 +25,7 @@ impl Process {
         Self::run(site, role, Command::new(&site.knarr).arg(role).args(words))
     }
 
-    /// Starts any program; what it says as an error goes to a file of that name.
+    /// Starts a program with its standard error in `NAME.log`.
     pub(super) fn run(site: &Site, name: &str, command: &mut Command) -> Outcome<Self> {
         let log = File::create(site.dir.join(format!("{name}.log")))?;
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
@@ -53,12 +53,11 @@ impl Process {
         Ok(self.0.wait()?)
     }
 
-    /// The process ID.
     pub(super) fn id(&self) -> u32 {
         self.0.id()
     }
 
-    /// Processor time so far, in ticks.
+    /// CPU time so far, in ticks.
     pub(super) fn cpu(&self) -> Outcome<f64> {
         ticks(&Path::new("/proc").join(self.0.id().to_string()))
     }
@@ -80,14 +79,14 @@ impl Process {
     }
 }
 
-/// Processor time so far of the process of a folder of `/proc`, in ticks.
+/// CPU time of the process at a `/proc` directory, in ticks.
 pub(super) fn ticks(dir: &Path) -> Outcome<f64> {
     let stat = fs::read_to_string(dir.join("stat"))?;
     let fields = stat.rsplit(") ").next().unwrap_or_default().split(' ').skip(11).take(2);
     Ok(fields.filter_map(|ticks| ticks.parse::<f64>().ok()).sum())
 }
 
-/// Ticks of `/proc` in a second.
+/// Clock ticks per second.
 pub(super) const TICKS: f64 = 100.0;
 
 /// The busy time of all processors so far, in ticks.

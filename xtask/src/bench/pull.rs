@@ -16,12 +16,12 @@ const RUNS: usize = 3;
 /// Layers of 50 MB each, half of which compresses away.
 const LAYERS: usize = 4;
 
-/// A daemon of the benchmark.
+/// A daemon that is killed on drop.
 pub(super) struct Daemon(Child);
 
 impl Drop for Daemon {
     fn drop(&mut self) {
-        // It may be gone already, which is all that is wanted.
+        // It may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -48,7 +48,7 @@ fn sh(dir: &Path, script: &str) -> Outcome<()> {
 fn push(site: &Site) -> Outcome<()> {
     let layers: Vec<String> = (0..LAYERS).map(|n| format!("\"layer{n}.tar\"")).collect();
     for n in 0..LAYERS {
-        // Random bytes do not compress; they stand for binaries together with what is zero.
+        // Half random, half repeated text, to compress like real binaries.
         let script = format!(
             "mkdir -p f{n} && for i in 1 2 3 4 5 6 7 8 9 10; do head -c 2500000 /dev/urandom \
              >f{n}/r$i; yes knarr | head -c 2500000 >f{n}/t$i; done; \
@@ -71,7 +71,6 @@ fn push(site: &Site) -> Outcome<()> {
     sh(&site.dir, &script)
 }
 
-/// The benchmark.
 pub(super) fn pull(site: &Site) -> Outcome<Vec<Row>> {
     let place = |name: &str| site.dir.join(name).display().to_string();
     let config = format!(
@@ -96,7 +95,7 @@ pub(super) fn pull(site: &Site) -> Outcome<Vec<Row>> {
     Ok(vec![ours.at_most(theirs.median), theirs])
 }
 
-/// One pull by a containerd with nothing in it.
+/// Times one pull by a fresh containerd.
 fn containerd(site: &Site) -> Outcome<f64> {
     let dir = site.dir.join("containerd");
     let place = |name: &str| dir.join(name).display().to_string();

@@ -22,7 +22,7 @@ const LISTS: usize = 16;
 const CLIENTS: usize = 16;
 const WATCHERS: usize = 200;
 const EVENTS: usize = 400;
-/// What memory and waits are measured with.
+/// The object count for the memory and latency measurements.
 const MANY: usize = 50_000;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -32,7 +32,7 @@ const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 const MERGE: &str = "application/merge-patch+json";
 const APPLY: &str = "application/apply-patch+yaml";
 
-/// A kind of request: what part of upstream's time it may take, and how it is sent.
+/// A request type: name, target ratio to upstream's time, count and function.
 type Request = (&'static str, f64, usize, fn(&mut Connection, usize) -> Outcome<()>);
 
 const KINDS: &[Request] = &[
@@ -58,7 +58,7 @@ fn one(n: usize) -> String {
     format!("{MAPS}/c-{n}")
 }
 
-/// Sends a ConfigMap that is another one each time.
+/// Sends a ConfigMap with different content each time.
 fn send(server: &mut Connection, kind: &str, method: &str, path: &str, n: usize) -> Outcome<()> {
     let data = json!({"text": "x".repeat(200), "about": format!("{method} {kind} {n}")});
     let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "data": data,
@@ -75,8 +75,7 @@ struct Server {
 }
 
 impl Server {
-    /// The ticks that the server and its etcd use while all connections do their share of `count`
-    /// requests.
+    /// CPU ticks of the server and its etcd for `count` requests, spread over the clients.
     fn cost(
         &self,
         pki: &Path,
@@ -109,7 +108,6 @@ impl Server {
     }
 }
 
-/// The benchmark.
 pub(super) fn requests(site: &Site) -> Outcome<Vec<Row>> {
     let data = site.dir.join("requests");
     let pki = data.join("pki");
@@ -142,7 +140,7 @@ pub(super) fn requests(site: &Site) -> Outcome<Vec<Row>> {
     Ok(rows)
 }
 
-/// Upstream's server, with the first one's certificates.
+/// Starts upstream's server with the certificates of knarr's.
 fn upstream(site: &Site, pki: &Path, binary: &Path) -> Outcome<Server> {
     let urls = ["--listen-client-urls", "--advertise-client-urls"]
         .map(|flag| format!("{flag}=http://127.0.0.1:2379"));
@@ -158,7 +156,7 @@ fn upstream(site: &Site, pki: &Path, binary: &Path) -> Outcome<Server> {
     }
     let mut command = Command::new(binary);
     command.args(["--etcd-servers=http://127.0.0.1:2379", "--bind-address=127.0.0.1"]);
-    // There is no route here to find an address by.
+    // The namespace has no default route to derive an address from.
     command.arg("--advertise-address=192.0.2.1");
     command.args(["--authorization-mode=Node,RBAC", "--service-cluster-ip-range=10.43.0.0/16"]);
     command.args(["--service-account-issuer=https://kubernetes.default.svc", "--secure-port=6444"]);
@@ -184,7 +182,7 @@ fn upstream(site: &Site, pki: &Path, binary: &Path) -> Outcome<Server> {
     Err(std::fs::read_to_string(site.dir.join("upstream.log"))?.into())
 }
 
-/// Has the servers do the same work in turn: what an operation costs each, and the ratio.
+/// Runs the same work on each server in turn. Returns the cost per operation and the ratio.
 fn compare(
     name: &str,
     target: f64,
@@ -236,7 +234,7 @@ fn tell_watchers(pki: &Path, server: &Server, accept: &'static str, round: usize
     })
 }
 
-/// What many objects take, and how long a write waits beside a list that looks at all of them.
+/// Memory with many objects, and write latency during a full list.
 fn many(pki: &Path, server: &Server) -> Outcome<Vec<Row>> {
     let mut connection = Connection::open(pki, server.port)?;
     (ROUNDS * REQUESTS..MANY).try_for_each(|n| send(&mut connection, JSON, "POST", MAPS, n))?;

@@ -25,7 +25,6 @@ const METRICS: &str = "127.0.0.1:10259";
 const LIST: &str = "/api/v1/namespaces/default/pods";
 const EVENTS: &str = "/api/v1/namespaces/default/events?limit=1";
 
-/// The benchmark.
 pub(super) fn scheduler(site: &Site) -> Outcome<Vec<Row>> {
     let mut rows = alone(1_000, 100.0)?;
     rows.extend(alone(5_000, 333.0)?);
@@ -46,7 +45,7 @@ pub(super) fn scheduler(site: &Site) -> Outcome<Vec<Row>> {
     Ok(rows)
 }
 
-/// The core crate's own example, which holds the other end.
+/// Runs the core crate's example, without an API server.
 fn alone(nodes: usize, target: f64) -> Outcome<Vec<Row>> {
     let mut rates = Vec::new();
     for _ in 0..ROUNDS {
@@ -66,12 +65,12 @@ fn alone(nodes: usize, target: f64) -> Outcome<Vec<Row>> {
 
 struct Round {
     rate: f64,
-    /// The same until the last Event is recorded.
+    /// The rate including the time until the last Event is recorded.
     rate_with_events: f64,
     cpu_share: f64,
 }
 
-/// Starts a scheduler on a backlog, and waits until all Pods have their nodes.
+/// Starts a scheduler on a backlog, and waits until all Pods are bound.
 fn through_the_api(site: &Site) -> Outcome<Round> {
     let data = site.dir.join("scheduler");
     let server = Process::api_server(site, &data, PORT)?;
@@ -105,7 +104,7 @@ fn recorded(connection: &mut Connection) -> Outcome<usize> {
     Ok(first + list["metadata"]["remainingItemCount"].as_u64().unwrap_or(0) as usize)
 }
 
-/// Nodes and Pods that nobody looks at yet.
+/// Creates the Nodes and pending Pods before the scheduler starts.
 fn fill(connection: &mut Connection) -> Outcome<()> {
     let account = json!({"metadata": {"name": "default"}}).to_string();
     connection.send("POST", "/api/v1/namespaces/default/serviceaccounts", &account)?;
@@ -131,7 +130,7 @@ fn pod(number: usize) -> Value {
             "image": "i", "resources": {"requests": {"cpu": "100m", "memory": "64Mi"}}}]}})
 }
 
-/// Waits until that many Pods have their nodes, by the scheduler's own count.
+/// Waits until the scheduler's metrics count enough bound Pods.
 fn until(enough: impl Fn(usize) -> bool) -> Outcome<usize> {
     let begin = Instant::now();
     while begin.elapsed() < PATIENCE {

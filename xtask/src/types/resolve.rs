@@ -4,7 +4,7 @@ use super::go::{self, Body, Decl, Member, Package, marker};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-/// Where Go packages are found, and those read so far.
+/// The Go source roots and the packages parsed so far.
 pub(crate) struct World {
     roots: Vec<(String, PathBuf)>,
     packages: BTreeMap<String, Package>,
@@ -26,14 +26,14 @@ pub(crate) enum Expr {
     Map(Box<Expr>),
 }
 
-/// One struct.
+/// A Go struct.
 pub(crate) struct Row {
     pub(crate) name: TypeName,
     pub(crate) atomic: bool,
     pub(crate) fields: Vec<FieldRow>,
 }
 
-/// One JSON field of it.
+/// A JSON field of a struct.
 pub(crate) struct FieldRow {
     pub(crate) name: String,
     pub(crate) proto: Vec<u16>,
@@ -340,7 +340,7 @@ fn attributes(
     attrs
 }
 
-/// What Go prints for a type that has no name of its own.
+/// How Go prints an unnamed type.
 fn printed(expr: &Expr) -> String {
     match expr {
         Expr::Scalar(scalar) => match *scalar {

@@ -81,7 +81,8 @@ impl Dashboard {
         Ok(Self { _process: process, origin: origin.into(), session })
     }
 
-    /// The time until the page's main part is there with the `expected` words, and until all are.
+    /// The time until the page's main part shows the `expected` words, and until all parts have
+    /// loaded.
     pub(super) fn load(&self, path: &str, query: &str, expected: &str) -> Outcome<[Duration; 2]> {
         let (started, url) = (Instant::now(), format!("{}/data{path}", self.origin));
         let frame = curl(&self.session, &[&format!("{url}?{query}")])?;
