@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 mod app_layers;
 mod bench;
+mod doc_links;
 mod feature_tests;
 mod image;
 mod kinds;
