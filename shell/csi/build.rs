@@ -20,12 +20,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Messages of CSI are JSON where others call a driver through its node. A field that is not known
-/// would be lost.
+/// CSI messages travel as JSON when a driver is called through its node. Unknown fields are
+/// refused, as they would be lost.
 const AS_JSON: &str = "#[derive(serde::Serialize, serde::Deserialize)]
 #[serde(default, deny_unknown_fields)]";
 
-/// What holds secrets cannot get into a log.
+/// Messages with secrets get no `Debug`, to keep them out of logs.
 const SECRET: [&str; 9] = [
     "csi.v1.CreateVolumeRequest",
     "csi.v1.DeleteVolumeRequest",

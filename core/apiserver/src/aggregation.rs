@@ -41,13 +41,13 @@ pub(crate) const API_SERVICES: GroupResource<'_> =
 #[derive(Clone)]
 pub(crate) struct ApiServices(BTreeMap<String, ApiService>);
 
-/// apiregistration/v1 APIServiceSpec of a group version that is in no Catalog.
+/// The APIServiceSpec of a group version that is not in the catalog.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ApiService {
     pub(crate) group: String,
     pub(crate) version: String,
-    /// `None`: it is served here.
+    /// `None` if it is served locally.
     service: Option<ServiceReference>,
     /// PEM in base64.
     #[serde(default)]
@@ -60,10 +60,10 @@ pub(crate) struct ApiService {
     version_priority: i64,
     #[serde(skip)]
     is_available: bool,
-    /// Its APIResources, as the server last told them.
+    /// Its APIResources, as last fetched from its server.
     #[serde(skip)]
     pub(crate) resources: Vec<Value>,
-    /// What it says of its paths and types, as JSON (`/openapi/v2`).
+    /// Its `/openapi/v2` document, as JSON.
     #[serde(skip)]
     openapi: Bytes,
 }
@@ -76,7 +76,7 @@ impl Default for ApiServices {
 }
 
 impl ApiServices {
-    /// Takes up what became of an APIService.
+    /// Adds, replaces or removes (`None`) an APIService.
     pub(crate) fn put(&mut self, name: String, object: Option<Value>) {
         let service = object.as_ref().and_then(|tree| {
             let known = self.0.get(&name);
@@ -95,7 +95,7 @@ impl ApiServices {
         }
     }
 
-    /// Those that clients are to prefer come first.
+    /// In discovery order, preferred first.
     pub(crate) fn by_priority(&self) -> Vec<&ApiService> {
         let mut all: Vec<&ApiService> = self.0.values().collect();
         all.sort_by_key(|one| (-one.group_priority_minimum, &one.group, -one.version_priority));
@@ -201,8 +201,8 @@ impl ApiService {
 }
 
 impl Views {
-    /// The server that answers requests for a path, when that is another one:
-    /// `/apis/GROUP/VERSION/…` and `/openapi/v3/apis/GROUP/VERSION`.
+    /// The APIService that serves a path, if it is aggregated: `/apis/GROUP/VERSION/…` or
+    /// `/openapi/v3/apis/GROUP/VERSION`.
     pub(crate) fn aggregated(&self, path: &str) -> Option<&ApiService> {
         let path = path.strip_prefix("/openapi/v3").unwrap_or(path);
         let mut parts = path.strip_prefix("/apis/")?.split('/');
@@ -262,7 +262,7 @@ pub fn openapi_request(world: &World, name: &str) -> Option<ProxyTarget> {
     own.target(world, "/openapi/v2".to_owned(), identity(&user)).ok()
 }
 
-/// Passes a request on, if another server answers it.
+/// Proxies a request, if its path is aggregated.
 pub(crate) fn proxy(world: &World, request: &Request, user: &User) -> Option<Response> {
     let service = world.views.aggregated(&request.path)?;
     let query = if request.query.is_empty() { "" } else { "?" };
@@ -275,7 +275,7 @@ pub(crate) fn proxy(world: &World, request: &Request, user: &User) -> Option<Res
     })
 }
 
-/// The headers that say who asks.
+/// The front-proxy headers that identify the user.
 fn identity(user: &User) -> Vec<(String, String)> {
     let header = |name: &str, value: &String| (name.to_owned(), value.clone());
     let uid = Some(&user.uid).filter(|uid| !uid.is_empty());

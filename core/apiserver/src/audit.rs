@@ -12,13 +12,13 @@ use crate::rbac;
 use crate::request::{RequestInfo, User};
 use crate::response::{Body, Response};
 
-/// Whom the request is carried out as, which one of these verbs allowed.
+/// Records the impersonated user, and the verb that allowed it.
 pub(crate) fn impersonated(world: &World, user: &User, verb: &str) {
     let constraint = if verb == "impersonate" { "" } else { verb };
     world.audit.note(Level::Metadata, |record| record.impersonated(user.clone(), constraint));
 }
 
-/// What the authorizers said, and why if they refuse.
+/// Records the authorization decision and its reason.
 pub(crate) fn authorized(
     world: &World,
     user: &User,
@@ -34,7 +34,7 @@ pub(crate) fn authorized(
     });
 }
 
-/// The body of a write: objects as they are understood, patches as they are.
+/// Records the request body: objects decoded, patches as sent.
 pub(crate) fn sent(world: &World, info: &RequestInfo, body: &[u8]) {
     let object = || {
         let kind = info.kind.as_ref().filter(|_| ["create", "update"].contains(&info.verb))?;
@@ -60,7 +60,7 @@ pub(crate) fn sent(world: &World, info: &RequestInfo, body: &[u8]) {
     }
 }
 
-/// The object that was sent.
+/// Records the request object.
 pub(crate) fn request_object(world: &World, object: impl FnOnce() -> Option<Value>) {
     world.audit.note(Level::Metadata, |record| {
         if let Some(object) = object() {
@@ -69,7 +69,7 @@ pub(crate) fn request_object(world: &World, object: impl FnOnce() -> Option<Valu
     });
 }
 
-/// What is answered.
+/// Records the response.
 pub(crate) fn answered(world: &World, response: &Response) {
     let Body::Chunks(chunks) = &response.body else { return };
     let size: usize = chunks.iter().map(Bytes::len).sum();
@@ -77,7 +77,7 @@ pub(crate) fn answered(world: &World, response: &Response) {
     let says_status =
         |chunk: &Bytes| str::from_utf8(chunk).is_ok_and(|text| text.contains(r#""kind":"Status""#));
     world.audit.note(Level::Metadata, |record| {
-        // What is stored comes in pieces, a Status in one.
+        // Stored objects come in several chunks, a Status in one.
         let status = matches!(&chunks[..], [chunk] if says_status(chunk)).then(body).flatten();
         if let Some(status) = status.filter(|status| status["kind"] == "Status") {
             let status = serde_json::from_value(status);

@@ -23,14 +23,14 @@ use crate::request::{Request, RequestInfo, User};
 use crate::views::Views;
 use crate::{audit, node_authorizer};
 
-/// What was to be gone so long ago is gone.
+/// A token stays valid this long after its bound object's deletion timestamp.
 const LEEWAY: SignedDuration = SignedDuration::from_secs(60);
 
 /// The credential of a request. The shell verifies signatures; this crate checks that the bearer
 /// still exists.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Credential {
-    /// Nothing.
+    /// No credential.
     None,
     /// A client certificate that the cluster's CA signed.
     Certificate {
@@ -39,9 +39,9 @@ pub enum Credential {
         /// The subject's organizations: the groups.
         groups: Vec<String>,
     },
-    /// A bearer token that is not one of ours by its form or signature.
+    /// A bearer token that is not one of this server's service account tokens.
     Token(String),
-    /// A service account token whose signature, audience and lifetime are right.
+    /// A service account token with a valid signature, audience and lifetime.
     ServiceAccount(Claims),
     /// A user that the shell authenticated: an in-process component, or the bearer of an externally
     /// verified token.
@@ -71,7 +71,7 @@ pub struct Claims {
     pub id: String,
 }
 
-/// Finds out who sends a request, if need be by others' word.
+/// Authenticates a request, with external authenticators if needed.
 pub(crate) async fn identify(exchange: &Exchange, request: &Request) -> Result<User, Status> {
     let world = &exchange.world();
     let Access { anonymous, has_other_tokens, .. } = &world.config.access;
@@ -85,7 +85,7 @@ pub(crate) async fn identify(exchange: &Exchange, request: &Request) -> Result<U
     }
 }
 
-/// Finds out whose a credential is.
+/// Authenticates a credential locally.
 pub(crate) fn authenticate(world: &World, credential: &Credential) -> Result<User, Status> {
     match credential {
         Credential::None => Ok(User::anonymous()),
@@ -103,7 +103,7 @@ fn unauthorized() -> Status {
     Status::new(Reason::Unauthorized, "Unauthorized")
 }
 
-/// A service account that still exists, and so does what its token is bound to.
+/// Checks that a token's service account and bound objects still exist.
 fn service_account(world: &World, claims: &Claims) -> Result<User, Status> {
     let lives = |resource: &str, namespace: &str, name: &str, uid: &str| {
         let kind = world.catalog().preferred(GroupResource { group: "", resource })?;
@@ -114,7 +114,7 @@ fn service_account(world: &World, claims: &Claims) -> Result<User, Status> {
     };
     let space = claims.namespace.as_str();
     let account = Some((claims.name.clone(), claims.uid.clone()));
-    // The node of a Pod may go before the Pod does.
+    // A Pod-bound token stays valid if the Pod's node is deleted.
     let node = claims.node.as_ref().filter(|_| claims.pod.is_none());
     for (resource, namespace, bound) in [
         ("serviceaccounts", space, account.as_ref()),
@@ -206,7 +206,7 @@ pub(crate) fn authorize(world: &World, user: &User, info: &RequestInfo) -> Resul
     decision.map_err(|reason| wanted.forbidden(user, &reason))
 }
 
-/// Asks the authorizers; a refusal is worded as upstream's.
+/// Authorizes, with upstream's error message.
 pub(crate) fn check(world: &World, user: &User, wanted: &Attributes) -> Result<(), Status> {
     decide(world, user, wanted).map_err(|reason| wanted.forbidden(user, &reason))
 }
@@ -215,8 +215,7 @@ pub(crate) fn allowed(world: &World, user: &User, wanted: &Attributes) -> bool {
     decide(world, user, wanted).is_ok()
 }
 
-/// Asks one authorizer after the other; the first that allows or denies it counts. Otherwise says
-/// why none allows it.
+/// Runs the authorizers in order until one allows or denies. The error is the combined reason.
 pub(crate) fn decide(world: &World, user: &User, wanted: &Attributes) -> Result<(), String> {
     if user.in_group("system:masters") {
         return Ok(());
@@ -256,7 +255,7 @@ fn verdict(world: &World, authorizer: &Authorizer, user: &User, wanted: &Attribu
     }
 }
 
-/// The node that a user is, when it is one; it may be without a name.
+/// The node name of a node user, which may be empty.
 pub(crate) fn node_of(user: &User) -> Option<&str> {
     user.name.strip_prefix("system:node:").filter(|_| user.in_group("system:nodes"))
 }

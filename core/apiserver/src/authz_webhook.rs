@@ -65,7 +65,7 @@ impl Verdicts {
         Verdict::Deny("the authorization webhook has not been called yet".to_string())
     }
 
-    /// Refuses to go on while a question is open.
+    /// Fails while a webhook's decision is still pending.
     pub(crate) fn settled(&self) -> Result<(), Status> {
         let why = "an authorizer has not been called yet";
         if self.0.lock().open.is_empty() { Ok(()) } else { Err(Status::internal(why)) }
@@ -80,7 +80,7 @@ impl Verdicts {
     }
 }
 
-/// What narrows a collection, if anything does.
+/// A selector's requirements, or `Null` if there are none.
 fn selector(requirements: Value) -> Value {
     match requirements.as_array().is_none_or(Vec::is_empty) {
         true => Value::Null,

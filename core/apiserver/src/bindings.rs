@@ -26,7 +26,7 @@ use crate::subresource::Subresource;
 use crate::write::{Operation, Write};
 use crate::{audit, component_status, decode_errors, reviews, streams, token_request};
 
-/// Serves the request if it is a special one.
+/// Serves requests that are not plain reads or writes, such as bindings and evictions.
 pub(crate) async fn serve(
     exchange: &Exchange,
     request: &Request,
@@ -86,7 +86,7 @@ pub(crate) async fn serve(
     Ok(Some(answer))
 }
 
-/// Admission of what is not stored.
+/// Runs admission on a body that is not stored.
 async fn review(
     exchange: &Exchange,
     info: &RequestInfo,
@@ -133,7 +133,7 @@ fn check_types(world: &World, kind: &Kind, body: &[u8]) -> Result<(), Status> {
     }
 }
 
-/// Names the kind, which what comes back is to say too.
+/// Sets `kind` and `apiVersion`, which the response repeats.
 fn typed(mut tree: Value, kind: &Kind, subresource: &str) -> Result<Value, Status> {
     if !tree.is_object() {
         return Err(Status::bad_request("the body is not an object"));
@@ -146,7 +146,7 @@ fn typed(mut tree: Value, kind: &Kind, subresource: &str) -> Result<Value, Statu
     Ok(tree)
 }
 
-/// A user as objects tell of them (authentication.k8s.io/v1 UserInfo).
+/// A user as authentication.k8s.io/v1 UserInfo.
 pub(crate) fn user_info(user: &User) -> Value {
     serde_json::to_value(user).expect("plain words have a JSON form")
 }
@@ -174,7 +174,7 @@ async fn token_review(exchange: &Exchange, mut review: Value) -> Result<Response
     Ok(Response::json(201, &review))
 }
 
-/// Binds a Pod to a node: only once, and only while it waits.
+/// Binds an unscheduled Pod to a node.
 async fn bind(
     exchange: &Exchange,
     kind: Arc<Kind>,
@@ -191,7 +191,7 @@ async fn bind(
     write.answering_status(dry_run(info)?).run(exchange).await
 }
 
-/// The object that a binding makes of a Pod.
+/// The Pod after the binding is applied.
 pub(crate) fn bound(
     kind: &Kind,
     pod: &Value,

@@ -111,7 +111,6 @@ pub struct Access {
     pub authorizers: Vec<Authorizer>,
 }
 
-/// As a server is without a word about it.
 impl Default for Access {
     fn default() -> Self {
         Self {
@@ -155,11 +154,10 @@ impl World {
     }
 }
 
-/// How often a request begins again at most, with answers of webhooks that authorize.
+/// How often a request is restarted at most, each time with more authorization webhook results.
 const MAX_ROUNDS: usize = 32;
 
-/// Carries a request from its head to its answer. Nothing of the body is read before the sender is
-/// known to be allowed.
+/// Serves a request. The body is not read until the request is authorized.
 pub(crate) async fn serve(exchange: Exchange, mut request: Request) -> Response {
     request.take_moment();
     let (mut flow, mut labels) = (None, RequestLabels::default());
@@ -180,14 +178,14 @@ pub(crate) async fn serve(exchange: Exchange, mut request: Request) -> Response 
         Err(Status::internal("authorization checks changed on every attempt"))
     };
     let mut response = answer.await.unwrap_or_else(Response::from);
-    // Whoever may not use a resource must not create its series.
+    // A forbidden request must not create metric series for its resource.
     let labels = if response.code == 403 { labels.without_resource() } else { labels };
     (response.flow, response.labels) = (flow, labels);
     audit::answered(&exchange.world(), &response);
     response
 }
 
-/// Who asks for what.
+/// Parses and authenticates a request.
 async fn identified(exchange: &Exchange, request: &Request) -> Result<(RequestInfo, User), Status> {
     let world = &exchange.world();
     let info = RequestInfo::parse(request, world.catalog());
@@ -203,7 +201,7 @@ async fn identified(exchange: &Exchange, request: &Request) -> Result<(RequestIn
     }
 }
 
-/// Carries a request out if it may be.
+/// Authorizes a request and dispatches it.
 async fn authorized(
     exchange: &Exchange,
     request: &Request,
@@ -214,7 +212,7 @@ async fn authorized(
     dispatch(exchange, request, info, user).await
 }
 
-/// Leads a request to what serves it.
+/// Routes a request to its handler.
 async fn dispatch(
     exchange: &Exchange,
     request: &Request,
@@ -279,7 +277,7 @@ fn check_timeout(info: &RequestInfo) -> Result<(), Status> {
     Err(Status::bad_request(why))
 }
 
-/// The refusal of what [`serves`] does not have: there is no such path, or no such method on it.
+/// The error for a request that [`serves`] rejects: an unknown path, or an unsupported method.
 pub(crate) fn unserved(kind: &Kind, info: &RequestInfo) -> Status {
     let sub = info.subresource.as_str();
     if !sub.is_empty() && kind.subresource(sub).is_none() {
@@ -295,7 +293,7 @@ pub(crate) fn serves(kind: &Kind, info: &RequestInfo) -> bool {
     if info.verb == "options" {
         return info.subresource == "proxy";
     }
-    // Only a collection is posted to, only an object of a name is written.
+    // POST needs a collection; PUT and PATCH need a name.
     let named = !info.object.name.is_empty();
     let fits = match info.verb {
         "create" => !named,

@@ -30,7 +30,7 @@ use crate::request::RequestInfo;
 const DEFINITIONS: GroupResource<'_> =
     GroupResource { group: "apiextensions.k8s.io", resource: "customresourcedefinitions" };
 
-/// What can be told of a stored object without asking anybody.
+/// A stored object after local conversion.
 enum Found {
     Served(Bytes),
     /// To be converted by a webhook.
@@ -44,11 +44,11 @@ enum Defaults {
     Leave,
 }
 
-/// Brings an object into the form of the schema of a version.
+/// Prunes and defaults an object by the schema of a version.
 fn coerce(schema: &Schema, api_version: &str, object: &mut Value, defaults: Defaults) {
     let (group, version) = api_version.split_once('/').unwrap_or_default();
     let id = schema.kind_type(group, version, text(object, "/kind"));
-    // What cannot be decoded any more is shown as it is.
+    // An object that no longer decodes is served unchanged.
     let Some((id, decoded)) = id.and_then(|id| Some((id, schema.decode_value(id, object).ok()?)))
     else {
         return;
@@ -83,7 +83,7 @@ fn find(schema: &Schema, kind: &Kind, kv: &KeyValue) -> Found {
     Found::Served(encode(kind, &wanted, &object))
 }
 
-/// A stored object as it is served, unless that takes a webhook.
+/// A stored object in its served version, if that needs no webhook.
 pub(crate) fn shown(schema: &Schema, kind: &Kind, kv: &KeyValue) -> Bytes {
     match find(schema, kind, kv) {
         Found::Served(value) => value,
@@ -91,7 +91,7 @@ pub(crate) fn shown(schema: &Schema, kind: &Kind, kv: &KeyValue) -> Bytes {
     }
 }
 
-/// Stored objects as they are served.
+/// Converts stored objects to their served version.
 async fn served(
     exchange: &Exchange,
     world: &World,
@@ -117,7 +117,7 @@ async fn served(
     Ok(found)
 }
 
-/// What a read looks at: for a kind with a conversion webhook, a world where all is converted.
+/// The state for a read. For a kind with a conversion webhook, its objects are converted first.
 pub(crate) async fn prepared(
     exchange: &Exchange,
     world: World,
@@ -140,12 +140,12 @@ pub(crate) async fn prepared(
     let kvs = served(exchange, &world, kind, found).await?;
     let world =
         World { snapshot: PastRange { revision, time: None, kvs }.into_snapshot(), ..world };
-    // Whatever is there has the form that is wanted.
+    // All objects are converted now.
     let definition = DefinitionVersion { since: 0, ..(*kind.definition).clone() };
     Ok((world, Arc::new(Kind { definition: Arc::new(definition), ..(**kind).clone() })))
 }
 
-/// The live object that a write looks at.
+/// The live object for a write, in the request's version.
 pub(crate) async fn live(
     exchange: &Exchange,
     kind: &Kind,
@@ -159,7 +159,7 @@ pub(crate) async fn live(
     }
 }
 
-/// Stored objects of any kind as trees, as they are served.
+/// Parses stored objects of any kind, in their served version.
 pub(crate) async fn trees(
     exchange: &Exchange,
     kind: &Kind,
@@ -171,7 +171,7 @@ pub(crate) async fn trees(
     found.iter().map(|kv| tree_at(kind, kv)).collect()
 }
 
-/// Objects in the version of `kind`, converted by the webhook that it has.
+/// Converts objects to the version of `kind` with its webhook.
 pub(crate) async fn converted(
     exchange: &Exchange,
     kind: &Kind,
@@ -184,8 +184,8 @@ pub(crate) async fn converted(
     Ok(objects)
 }
 
-/// Brings an object that is to be stored from the version of its request into the storage version,
-/// and gives it as it will be read; `None` when that is one version.
+/// Converts an object to the storage version, and returns it as it will be read back; `None` if the
+/// versions are the same.
 pub(crate) async fn store(
     exchange: &Exchange,
     kind: &Kind,
@@ -235,7 +235,8 @@ pub(crate) async fn watched(
     served(&exchange, &world, kind, found).await
 }
 
-/// Guards a write of a custom object: its definition is still the one that it was decided by.
+/// A compare that fails the write of a custom object if its CRD has changed since the request
+/// began.
 pub(crate) fn by_same_definition(world: &World, kind: &Kind) -> Option<Compare> {
     let name = kind.group_resource().to_string();
     let definition = world.views.definitions.get(&name).filter(|_| kind.custom)?;

@@ -18,13 +18,13 @@ use crate::object::{remove, text};
 use crate::rbac::{self, GROUP, Rule};
 use crate::request::User;
 
-/// Metadata that the garbage collector has to change whoever may grant what.
+/// Metadata that the garbage collector may change without an escalation check.
 const COLLECTORS: [&str; 4] = ["ownerReferences", "finalizers", "selfLink", "managedFields"];
 
-/// A role of a few lines can have a billion parts; so many are compared.
+/// The most rule parts compared: a short role can expand to a billion.
 const MAX_PARTS: usize = 20_000;
 
-/// Judges a role or a binding that is to be written.
+/// Checks a role or binding for privilege escalation.
 pub(crate) fn check(
     world: &World,
     attributes: &Attributes<'_>,
@@ -43,7 +43,7 @@ pub(crate) fn check(
     why.map_or(Ok(()), |why| Err(attributes.forbidden(object, &why)))
 }
 
-/// Whether nothing differs but what the garbage collector changes.
+/// Whether an update changes only the garbage collector's fields.
 fn only_collected(new: &Value, old: &Value) -> bool {
     let rest = |object: &Value| {
         let mut object = object.clone();
@@ -67,7 +67,7 @@ fn role(world: &World, attributes: &Attributes<'_>, object: &Value) -> Option<St
             let selectors = role.pointer("/aggregationRule/clusterRoleSelectors");
             selectors.and_then(Value::as_array).is_some_and(|list| !list.is_empty())
         };
-        // What it gathers may be anything.
+        // An aggregated role can gain any permission.
         let gathers = aggregates(object) || attributes.old.is_some_and(aggregates);
         (gathers && lacks(&Rule::everything()).is_some())
             .then(|| "must have cluster-admin privileges to use the aggregationRule".to_owned())
@@ -84,7 +84,7 @@ fn binding(
     let (resource, home) = match text(object, "/roleRef/kind") {
         "ClusterRole" => ("clusterroles", ""),
         "Role" => ("roles", *namespace),
-        // Validation has the better words.
+        // Validation gives a better message.
         _ => return Ok(None),
     };
     if may(world, user, "bind", namespace, (resource, name)) {
@@ -106,7 +106,7 @@ fn may(
     auth::allowed(world, user, &rbac::Attributes::on(verb, place, &ObjectKey::new(namespace, name)))
 }
 
-/// What of these rules a user does not hold, in upstream's words.
+/// The rules that a user does not hold, in upstream's wording.
 fn missing(world: &World, user: &User, namespace: &str, rules: &[Rule]) -> Option<String> {
     let own: Vec<&Rule> = world.views.rbac.rules_for(user, namespace).collect();
     let held = |part: &Rule| own.iter().any(|rule| rule.covers(part));
@@ -116,7 +116,7 @@ fn missing(world: &World, user: &User, namespace: &str, rules: &[Rule]) -> Optio
             "the rules grant too many permissions to compare with those currently held".to_owned(),
         );
     }
-    // Those that differ only by their verb are told as one, but for paths.
+    // Merge parts that differ only in their verb, except for non-resource URLs.
     let mut lacking: BTreeMap<Rule, Vec<String>> = BTreeMap::new();
     for mut part in rules.into_iter().flat_map(Rule::parts).filter(|part| !held(part)) {
         let resource = part.paths.is_empty();

@@ -19,7 +19,7 @@ use crate::stored;
 const BUDGETS: GroupResource<'_> =
     GroupResource { group: "policy", resource: "poddisruptionbudgets" };
 const VIOLATES: &str = "Cannot evict pod as it would violate the pod's disruption budget.";
-/// More evictions than these are not let through before the controller has seen some.
+/// The most evictions allowed that the disruption controller has not seen yet.
 const MAX_DISRUPTED: usize = 2000;
 
 fn number(budget: &Value, field: &str) -> i64 {
@@ -65,7 +65,7 @@ fn is_ready(pod: &Value) -> bool {
     conditions.any(|one| one["type"] == "Ready" && one["status"] == "True")
 }
 
-/// Whether a Pod that is not healthy may go whatever the budget has left.
+/// Whether an unhealthy Pod may be evicted regardless of `disruptionsAllowed`.
 fn lets_unhealthy_go(budget: &Value) -> bool {
     let (healthy, desired) = (number(budget, "currentHealthy"), number(budget, "desiredHealthy"));
     budget["spec"]["unhealthyPodEvictionPolicy"] == "AlwaysAllow"
@@ -126,7 +126,7 @@ fn take_one(budget: &mut Value, pod: &str, now: Timestamp) {
     }
 }
 
-/// Says of a Pod that goes that it was evicted.
+/// Sets the Pod's `DisruptionTarget` condition.
 pub(crate) fn mark(pod: &mut Value, now: Timestamp) {
     let mut conditions = pod["status"]["conditions"].as_array().cloned().unwrap_or_default();
     conditions.retain(|condition| condition["type"] != "DisruptionTarget");

@@ -21,14 +21,14 @@ use crate::views::Views;
 
 const NODE_NAME: &str = "spec.nodeName";
 
-/// Which objects of a kind are wanted.
+/// The selectors of a list or watch.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Filter {
     labels: LabelSelector,
     fields: FieldSelector,
     name: Option<String>,
     is_custom: bool,
-    /// The fields that all this is about.
+    /// The fields that the selectors read.
     read: Fields,
 }
 
@@ -60,7 +60,7 @@ impl Filter {
         self.labels.is_empty() && self.fields.is_empty() && self.name.is_none()
     }
 
-    /// What a field has to be.
+    /// The value that the selector requires of a field.
     pub(crate) fn exact(&self, path: &str) -> Option<&str> {
         self.fields.exact(path).filter(|value| !value.is_empty())
     }
@@ -83,12 +83,12 @@ impl Filter {
         Some(keys)
     }
 
-    /// The name of the only object that fits; empty for any.
+    /// The name that an object must have to match; empty for any.
     pub(crate) fn name(&self) -> &str {
         self.name.as_deref().or(self.exact("metadata.name")).unwrap_or_default()
     }
 
-    /// The keys of all that can fit: a single one if it is told which object that is.
+    /// The key range that can match: a single key if the name is known.
     pub(crate) fn range(&self, kind: &Kind, namespace: &str) -> KeyRange {
         let name = self.name();
         if name.is_empty() || kind.namespaced() && namespace.is_empty() {
@@ -141,12 +141,12 @@ pub fn node_name(object: &[u8]) -> Option<String> {
     field(object, &["spec", "nodeName"]).as_str().filter(|node| !node.is_empty()).map(str::to_owned)
 }
 
-/// Fields of an object, each with those of its own that are meant; none are all.
+/// A tree of fields to extract. An empty list means the whole value.
 #[derive(Clone, Debug, Default)]
 struct Fields(Vec<(String, Fields)>);
 
 impl Fields {
-    /// Name, labels, and the places of these field selector paths.
+    /// The name, the labels and these field selector paths.
     fn for_selectors<'a>(paths: impl Iterator<Item = &'a str>) -> Self {
         let mut fields = Self::default();
         let places = paths.flat_map(FieldSelector::places);
@@ -162,7 +162,7 @@ impl Fields {
         self.of(object).or_else(|| tree(object).ok())
     }
 
-    /// Adds one by its dotted path.
+    /// Adds a field by its dotted path.
     fn add(&mut self, path: &str) {
         let (first, rest) = path.split_once('.').unwrap_or((path, ""));
         let at = self.0.iter().position(|(name, _)| name == first).unwrap_or_else(|| {
@@ -174,23 +174,23 @@ impl Fields {
         }
     }
 
-    /// These of an object, and nothing else of it. What stands behind the last of them is not even
-    /// looked at. `None` if a field has no others.
+    /// Extracts these fields, and stops parsing after the last. `None` if an expected object is a
+    /// scalar.
     fn of(&self, object: &[u8]) -> Option<Value> {
         let mut found = Map::new();
         let reader = Reader { fields: self, found: &mut found, reads_on: false };
         let outcome = serde_json::Deserializer::from_slice(object).deserialize_map(reader);
-        // Who stops early is told that there is more.
+        // Stopping early makes the parser report an error.
         let is_whole = outcome.is_ok() || found.len() == self.0.len();
         is_whole.then_some(Value::Object(found))
     }
 }
 
-/// Takes fields out of one object.
+/// A visitor that extracts fields from one object.
 struct Reader<'a> {
     fields: &'a Fields,
     found: &'a mut Map<String, Value>,
-    /// Whether something behind this object is wanted, too.
+    /// Whether fields after this object are wanted too.
     reads_on: bool,
 }
 
@@ -285,7 +285,7 @@ mod tests {
         let found =
             json!({"metadata": {"name": "a", "labels": {"x": "y"}}, "spec": {"nodeName": "n"}});
         assert_eq!(read(&paths, pod), Some(found));
-        // What is broken behind them is not seen; what is missing is looked for to the end.
+        // Invalid JSON after the wanted fields is not seen; a missing field is searched to the end.
         assert_eq!(read(&["kind"], r#"{"kind":"Pod","spec"#), Some(json!({"kind": "Pod"})));
         assert_eq!(read(&["kind", "type"], r#"{"kind":"Pod"}"#), Some(json!({"kind": "Pod"})));
         assert_eq!(read(&["kind", "type"], r#"{"kind":"Pod","spec"#), None);

@@ -21,17 +21,17 @@ use crate::response::Response;
 const GROUP: &str = "flowcontrol.apiserver.k8s.io";
 const SCHEMAS: &str = "flowschemas";
 const LEVELS: &str = "prioritylevelconfigurations";
-/// Upstream's: what a list may load for each of its seats, and what it holds at most at a time.
+/// As upstream: the bytes that a list may load per seat, and the most that it holds at once.
 const BYTES_PER_SEAT: usize = 100_000;
 const MAX_LOADED: usize = 1_000_000;
-/// Parts of objects whose requests go on for as long as the client likes.
+/// Long-running subresources.
 const SESSIONS: [&str; 5] = ["attach", "exec", "log", "portforward", "proxy"];
 
 pub(crate) fn is_session(info: &RequestInfo) -> bool {
     SESSIONS.contains(&info.subresource.as_str())
 }
 
-/// Gives the request its seats, or the answer that there are none.
+/// Acquires the request's seats, or returns the rejection.
 pub(crate) async fn seat(
     exchange: &Exchange,
     info: &RequestInfo,
@@ -53,7 +53,7 @@ pub(crate) async fn seat(
 /// The input to a request's work estimate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cost {
-    /// So many seats.
+    /// A number of seats.
     Seats(u32),
     /// A write that notifies the watchers of these key prefixes (see [`WatchSpec::place`]).
     ///
@@ -66,11 +66,11 @@ fn cost(world: &World, info: &RequestInfo) -> Cost {
     let begins = matches!(info.query.get("resourceVersion"), "" | "0");
     match info.verb {
         "list" => Cost::Seats(list_seats(world, info)),
-        // It begins with what a list would tell.
+        // A watch with initial events costs as much as a list.
         "watch" if begins || info.query.flag("sendInitialEvents") => {
             Cost::Seats(list_seats(world, info))
         }
-        // Nobody hears of a token.
+        // A token request causes no watch events.
         "create" | "update" | "patch" | "delete" if info.subresource != "token" => {
             let ObjectKey { namespace, name } = &info.object;
             let mut places = Vec::from([kind.prefix()]);
@@ -86,7 +86,7 @@ fn cost(world: &World, info: &RequestInfo) -> Cost {
     }
 }
 
-/// A list takes more of them the more it loads; how large objects are is taken from the first.
+/// A list's seats grow with the bytes it loads, estimated from its first object's size.
 fn list_seats(world: &World, info: &RequestInfo) -> u32 {
     let is_named = !info.attributes(&User::default()).name.is_empty();
     let Some(kind) = info.kind.as_ref().filter(|_| !is_named) else { return 1 };

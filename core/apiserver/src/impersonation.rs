@@ -24,26 +24,26 @@ const EXTRA: &str = "impersonate-extra-";
 const NODE: &str = "authentication.kubernetes.io/node-name";
 const AUTHENTICATED: &str = "system:authenticated";
 const UNAUTHENTICATED: &str = "system:unauthenticated";
-/// From so many on, a right to all of a kind is asked for first.
+/// From this many groups or extras on, check the wildcard permission first.
 const MANY: usize = 4;
 
-/// A way to be allowed.
+/// An impersonation mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
     /// A service account acts as the node that its Pod runs on.
     AssociatedNode,
     ArbitraryNode,
     ServiceAccount,
-    /// Whoever is neither a node nor a service account.
+    /// Any user other than a node or service account.
     UserInfo,
-    /// Before there were constraints.
+    /// The unconstrained `impersonate` verb.
     Legacy,
 }
 
 const MODES: [Mode; 5] =
     [Mode::AssociatedNode, Mode::ArbitraryNode, Mode::ServiceAccount, Mode::UserInfo, Mode::Legacy];
 
-/// Who a request wants to be, as its headers say; `None` when it is content with itself.
+/// The user in a request's impersonation headers; `None` if there are none.
 fn wanted(headers: &[(String, String)]) -> Result<Option<User>, Status> {
     let mut wanted = User::default();
     for (name, value) in headers {
@@ -68,7 +68,7 @@ fn wanted(headers: &[(String, String)]) -> Result<Option<User>, Status> {
     Err(Status::bad_request(text))
 }
 
-/// As Go prints the value, which is what upstream answers.
+/// Formats a user as Go does, for upstream's error message.
 fn in_go(user: &User) -> String {
     let list = |words: &[String]| {
         let words: Vec<String> = words.iter().map(|word| format!("{word:?}")).collect();
@@ -85,7 +85,7 @@ fn in_go(user: &User) -> String {
     format!("&user.DefaultInfo{{Name:\"\", UID:{:?}, Groups:{groups}, Extra:{extra}}}", user.uid)
 }
 
-/// The user that a request is carried out as.
+/// Checks impersonation, and returns the impersonated user.
 pub(crate) fn impersonate(
     world: &World,
     requestor: &User,
@@ -129,7 +129,7 @@ impl Mode {
         }
     }
 
-    /// Whether this is a way to become that user at all.
+    /// Whether this mode applies to the wanted user.
     fn fits(self, wanted: &User, requestor: &User) -> bool {
         let User { name, uid, groups, extra } = wanted;
         let only_name = uid.is_empty() && groups.is_empty() && extra.is_empty();
@@ -151,7 +151,7 @@ impl Mode {
     }
 }
 
-/// One way, tried by somebody.
+/// One mode, checked for one requestor.
 struct Check<'a> {
     world: &'a World,
     requestor: &'a User,
@@ -167,7 +167,7 @@ impl Check<'_> {
         auth::check(self.world, self.requestor, wanted)
     }
 
-    /// Whether this may be done in somebody else's name.
+    /// Checks that the requestor may make this request while impersonating.
     fn on_request(&self, request: &Attributes) -> Result<(), Status> {
         if !self.constrained() {
             return Ok(());
@@ -190,7 +190,7 @@ impl Check<'_> {
         }
     }
 
-    /// The user, if everything about them may be taken on.
+    /// Checks each attribute of the wanted user, and returns that user.
     fn user(&self, wanted: &User) -> Result<User, Status> {
         let mut user = wanted.clone();
         self.name(&mut user)?;
@@ -210,7 +210,7 @@ impl Check<'_> {
         Ok(user)
     }
 
-    /// Nodes and service accounts have groups of their own.
+    /// Checks the name. Nodes and service accounts get their own groups.
     fn name(&self, user: &mut User) -> Result<(), Status> {
         let mut wanted = self.attributes("users", &user.name);
         if let Some(node) = node(&user.name).filter(|_| self.constrained()) {
@@ -267,7 +267,7 @@ impl Check<'_> {
     }
 }
 
-/// What is wrong with an extra that the constrained ways take.
+/// Validates an extra for the constrained modes.
 fn extra_fault(key: &str, values: &[String]) -> Option<String> {
     if key.is_empty() {
         return Some("impersonating the empty string key in extra is not allowed".to_owned());

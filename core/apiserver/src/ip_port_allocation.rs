@@ -12,21 +12,21 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use knarr_mvcc_core::{Compare, CompareOp, CompareTarget, KeyRange, LeaseId, Op, Revision, Txn};
 
-/// One key that is taken.
+/// An allocated key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Taken {
     pub(crate) key: String,
     pub(crate) value: Bytes,
 }
 
-/// A ResourceQuota that what is written counts against.
+/// A ResourceQuota that the write is charged to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Charge {
     pub(crate) name: String,
     pub(crate) key: Bytes,
-    /// It has to be as it was at this revision.
+    /// The quota must be unchanged since this revision.
     pub(crate) revision: Revision,
-    /// The quota with what is used by then.
+    /// The quota with the new usage.
     pub(crate) value: Bytes,
 }
 
@@ -40,17 +40,17 @@ impl Charge {
     }
 }
 
-/// What a write takes and frees.
+/// The allocations and releases of a write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Claims {
-    /// Taken by a transaction before.
+    /// Allocated in an earlier transaction.
     pub(crate) before: Vec<Taken>,
-    /// Taken with the object.
+    /// Allocated in the object's transaction.
     pub(crate) take: Vec<Taken>,
-    /// Given back with the object, if still at this revision.
+    /// Released in the object's transaction, if still at this revision.
     pub(crate) free: Vec<(String, Revision)>,
-    /// Quotas that are charged: the last with the object, the others before. If the write then
-    /// fails, they are put right by the controller that counts again.
+    /// Quota charges: the last is in the object's transaction, the others before it. If the write
+    /// then fails, the quota controller corrects them.
     pub(crate) charges: Vec<Charge>,
 }
 

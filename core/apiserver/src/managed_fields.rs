@@ -26,12 +26,12 @@ use crate::request::{Request, RequestInfo};
 use crate::subresource::Subresource;
 
 const MANAGED_FIELDS: [&str; 2] = ["metadata", "managedFields"];
-/// A manager's name is at most so long, in bytes.
+/// The maximum length of a manager's name, in bytes.
 const MAX_NAME: usize = 128;
 const FLOW_CONTROL: &str = "flowcontrol.apiserver.k8s.io";
 
-/// Resources whose strategies keep other fields from being written than most: `status` through the
-/// object, `spec` through its status (upstream's `GetResetFields`).
+/// Resources whose reset fields differ from the usual `status` on the object and `spec` on its
+/// status (upstream's `GetResetFields`).
 static RESET_FIELDS: &[(&str, &str, &str, ResetFields)] = &[
     ("certificates.k8s.io", "certificatesigningrequests", "", except(&["spec", "status"])),
     (
@@ -96,7 +96,7 @@ fn reset_fields(kind: &Kind, subresource: Subresource) -> ResetFields {
     }
 }
 
-/// Who sends a request: `fieldManager`, or else what comes before the `/` in `User-Agent`.
+/// The field manager's name: `fieldManager`, or else `User-Agent` up to the `/`.
 pub(crate) fn manager(request: &Request, info: &RequestInfo) -> String {
     let named = info.query.get("fieldManager");
     if !named.is_empty() {
@@ -108,7 +108,7 @@ pub(crate) fn manager(request: &Request, info: &RequestInfo) -> String {
     name
 }
 
-/// What is wrong with `fieldManager` and `force` of a write.
+/// Validates the `fieldManager` and `force` options.
 pub(crate) fn check_options(info: &RequestInfo, applies: bool) -> Vec<Cause> {
     let name = info.query.get("fieldManager");
     let mut causes = Vec::new();
@@ -128,19 +128,19 @@ pub(crate) fn check_options(info: &RequestInfo, applies: bool) -> Vec<Cause> {
     causes
 }
 
-/// Go's `unicode.IsPrint`, near enough: of the spaces only the plain one.
+/// Approximates Go's `unicode.IsPrint`: the only printable whitespace is the space.
 fn is_print(letter: char) -> bool {
     letter == ' ' || !(letter.is_control() || letter.is_whitespace())
 }
 
-/// Objects that a conversion webhook has converted for the field manager, which cannot wait for
-/// one: what it lacks is converted, and then it does its work again.
+/// Webhook conversions for the field manager, which is synchronous. Missing conversions are
+/// fetched, and it then runs again.
 #[derive(Default)]
 pub(crate) struct Conversions {
-    /// Objects, what they were converted to, and what came of it.
+    /// Each input, its target version and the result.
     known: Vec<(Value, String, Value)>,
     missing: Mutex<Option<(Value, Arc<Kind>)>>,
-    /// The webhook does not answer: managers are lost.
+    /// The webhook failed, so managed fields are dropped.
     failed: bool,
 }
 
@@ -178,12 +178,12 @@ impl Conversions {
     }
 }
 
-/// Who owns the fields of an object that is written.
+/// Tracks field ownership for a write.
 pub(crate) struct ManagedFields<'a> {
     pub(crate) world: &'a World,
     pub(crate) kind: &'a Arc<Kind>,
     pub(crate) subresource: Subresource,
-    /// Who writes.
+    /// The writer's manager name.
     pub(crate) manager: &'a str,
     pub(crate) conversions: &'a Conversions,
 }
@@ -212,7 +212,7 @@ impl ManagedFields<'_> {
         act(&fieldmanager::Scale { versions, api_version: &self.kind.api_version() })
     }
 
-    /// What the subresource shows of an object to who writes it.
+    /// The object as the subresource shows it.
     pub(crate) fn shown<'v>(&self, object: &'v Value) -> Cow<'v, Value> {
         if !self.subresource.projects() {
             return Cow::Borrowed(object);
@@ -223,7 +223,7 @@ impl ManagedFields<'_> {
         Cow::Owned(shown)
     }
 
-    /// Notes in `new` who owns what is written; `given` is what the client says of it.
+    /// Updates `new`'s managed fields; `given` are those that the client sent.
     pub(crate) fn update(&self, live: Option<&Value>, new: &mut Value, given: Option<Value>) {
         self.with(|fields| fields.update(live, new, given, self.manager));
         if self.conversions.failed {
@@ -231,7 +231,7 @@ impl ManagedFields<'_> {
         }
     }
 
-    /// The object that an applied configuration makes of the live one.
+    /// Applies a configuration to the live object.
     pub(crate) fn apply(
         &self,
         live: Option<&Value>,
@@ -252,7 +252,7 @@ impl ManagedFields<'_> {
         .map_err(refused)
     }
 
-    /// Gives the object the owners that what was `sent` to its subresource has.
+    /// Copies the managed fields of a subresource's body to the object.
     pub(crate) fn carry(&self, live: &Value, sent: Option<Value>, object: &mut Value) {
         let of_object = &live["metadata"]["managedFields"];
         let sent = match sent {
@@ -273,7 +273,7 @@ pub(crate) fn take(object: &mut Value) -> Option<Value> {
     remove(object, &MANAGED_FIELDS)
 }
 
-/// Puts back what a webhook has made unreadable, and says so.
+/// Restores managed fields that a webhook made invalid, with a warning.
 pub(crate) fn restore_if_invalid(attributes: &Attributes<'_>, before: &Value, after: &mut Value) {
     let (old, new) = (&before["metadata"]["managedFields"], &after["metadata"]["managedFields"]);
     if old == new {

@@ -34,7 +34,7 @@ pub fn uid(seed: u128) -> String {
     [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
 }
 
-/// Five random letters after `prefix`, which is cut so that the name stays a label.
+/// Appends five random characters to `prefix`, truncated so that the name fits a DNS label.
 pub(crate) fn generated_name(prefix: &str, seed: u128) -> String {
     let mut name = prefix[..prefix.floor_char_boundary(58)].to_owned();
     let mut rest = seed;
@@ -45,7 +45,7 @@ pub(crate) fn generated_name(prefix: &str, seed: u128) -> String {
     name
 }
 
-/// Fills in what the server decides at creation.
+/// Sets the server-owned metadata of a new object.
 pub(crate) fn prepare_create(
     kind: &Kind,
     tree: &mut Value,
@@ -77,7 +77,7 @@ pub(crate) fn prepare_create(
     }
 }
 
-/// Keeps what no update changes.
+/// Copies the immutable metadata from the live object.
 pub(crate) fn preserve_immutable(tree: &mut Value, live: &Value) {
     for key in [
         "namespace",
@@ -111,7 +111,7 @@ pub(crate) fn count_generation(kind: &Kind, tree: &mut Value, live: &Value) {
     }
 }
 
-/// The object without what the system reports about it.
+/// The object without type, metadata and status.
 fn desired(tree: &Value) -> Vec<(&String, &Value)> {
     let parts = tree.as_object().into_iter().flatten();
     parts
@@ -119,7 +119,7 @@ fn desired(tree: &Value) -> Vec<(&String, &Value)> {
         .collect()
 }
 
-/// Checks that what was sent is meant for the object in the URL.
+/// Checks that the body's name and namespace match the URL.
 pub(crate) fn check_target(
     kind: &Kind,
     tree: &mut Value,
@@ -141,7 +141,7 @@ pub(crate) fn check_target(
     Ok(())
 }
 
-/// Compares what a writer expects (`resourceVersion`, `uid`) with the object as it is.
+/// Checks the `resourceVersion` and `uid` preconditions.
 pub(crate) fn check_expectations(kind: &Kind, sent: &Value, live: &Value) -> Result<(), Status> {
     let name = text(live, "/metadata/name");
     let conflict = |why: &str| Status::conflict(kind.group_resource(), name, why);
@@ -161,11 +161,11 @@ pub(crate) fn check_expectations(kind: &Kind, sent: &Value, live: &Value) -> Res
     Ok(())
 }
 
-/// Everything that is wrong with the metadata of a new object.
+/// Validates the metadata of a new object.
 pub(crate) fn validate(kind: &Kind, tree: &Value) -> Vec<Cause> {
     let mut causes = Vec::new();
     let (name, prefix) = (text(tree, "/metadata/name"), text(tree, "/metadata/generateName"));
-    // Something follows a dash at its end.
+    // A trailing dash is valid, since a suffix follows.
     let begun = prefix.strip_suffix('-').map_or(prefix.to_owned(), |head| format!("{head}a"));
     if !prefix.is_empty()
         && let Err(why) = (Strategy::of(kind).name)(&begun)
@@ -309,7 +309,7 @@ fn validate_owners(metadata: &Value, causes: &mut Vec<Cause>) {
     }
 }
 
-/// What an update may not do to metadata.
+/// Validates a metadata update.
 pub(crate) fn validate_update(tree: &Value, live: &Value) -> Vec<Cause> {
     let mut causes = Vec::new();
     let names = |tree: &Value| strings(tree, "/metadata/finalizers");
@@ -330,7 +330,7 @@ pub(crate) fn validate_update(tree: &Value, live: &Value) -> Vec<Cause> {
     causes
 }
 
-/// The generated name was taken each time.
+/// The error when every generated name already existed.
 pub(crate) fn name_exhausted(kind: &Kind, prefix: &str) -> Status {
     let resource = kind.group_resource();
     let mut status = Status::new(

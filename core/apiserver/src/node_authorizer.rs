@@ -23,11 +23,11 @@ use crate::references::{self, items};
 
 const LEASES: &str = "kube-node-lease";
 
-/// Why something is refused; upstream's words, often none.
+/// Upstream's reason for a denial, often empty.
 type Refusal = String;
 type Verdict = Result<(), Refusal>;
 
-/// What a Pod may lead to.
+/// A kind of object that a Pod can reference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Target {
     Secret,
@@ -67,7 +67,7 @@ fn referring_parts(stored: &[u8]) -> [Option<&[u8]>; 5] {
 }
 
 fn references(pod: &Value) -> References {
-    // A node makes these itself: they must not open anything to it.
+    // A node creates mirror Pods itself, so they must not grant it access.
     if pod["metadata"]["annotations"].get("kubernetes.io/config.mirror").is_some() {
         return Vec::new();
     }
@@ -163,14 +163,14 @@ impl Placement {
     }
 }
 
-/// A node's question.
+/// An authorization request of a node.
 struct Question<'a> {
     world: &'a World,
     node: &'a str,
     wanted: &'a Attributes,
 }
 
-/// Whether a node may do that; otherwise why not, if upstream says so.
+/// Authorizes a node's request; the error is upstream's reason.
 pub(crate) fn authorize(world: &World, node: &str, wanted: &Attributes) -> Verdict {
     if node.is_empty() {
         return Err("unknown node for user \"system:node:\"".into());
@@ -189,7 +189,7 @@ impl Question<'_> {
         let verb = wanted.verb.as_str();
         match (wanted.group.as_str(), resource) {
             _ if wanted.path.is_some() => self.by_rules(),
-            // What else a Pod of the node does with it goes by the rule for all Secrets.
+            // Other verbs on it follow the rule for all Secrets.
             ("", "secrets") if verb == "get" && self.is_of_routers() => self.get(sub, || true),
             ("", "secrets") => self.read(Target::Secret, sub),
             ("", "configmaps") => self.read(Target::ConfigMap, sub),
@@ -232,7 +232,7 @@ impl Question<'_> {
         }
     }
 
-    /// What every node may do alike.
+    /// Checks the static rules that apply to every node.
     fn by_rules(&self) -> Verdict {
         let rules = &self.world.views.node_rules;
         allow_if(rules.iter().any(|rule| rule.allows(self.wanted)), "")
@@ -244,7 +244,7 @@ impl Question<'_> {
         allow_if(related, &why)
     }
 
-    /// One object, related to the node.
+    /// Allows `get` of one object that is related to the node.
     fn get(&self, sub: &str, related: impl Fn() -> bool) -> Verdict {
         let why = "can only get individual resources of this type";
         allow_if(self.wanted.verb == "get", why)?;
@@ -252,7 +252,7 @@ impl Question<'_> {
         self.related(related())
     }
 
-    /// One object of a namespace, or the collection narrowed to it.
+    /// Allows reading one referenced object, also as a list or watch by name.
     fn read(&self, target: Target, sub: &str) -> Verdict {
         let reads = ["get", "list", "watch"].contains(&self.wanted.verb.as_str());
         allow_if(reads, "can only read resources of this type")?;
@@ -262,12 +262,12 @@ impl Question<'_> {
         self.related(self.refers(target) || target == Target::Secret && self.volume_secret())
     }
 
-    /// Whether it is the Secret with which nodes speak to routers.
+    /// Whether it is the Secret with the BGP passwords.
     fn is_of_routers(&self) -> bool {
         self.wanted.namespace == "kube-system" && self.wanted.name == PASSWORDS
     }
 
-    /// Whether a Pod of the node refers to the object that is asked for.
+    /// Whether a Pod of the node references the requested object.
     fn refers(&self, target: Target) -> bool {
         let wanted = (self.wanted.namespace.as_str(), target, self.wanted.name.as_str());
         self.world.views.placement.of(self.node).any(|found| found == wanted)
@@ -282,7 +282,7 @@ impl Question<'_> {
         self.find(resource, &ObjectKey::new("", name))
     }
 
-    /// Whether the volume that is asked for belongs to a claim of the node's Pods.
+    /// Whether the requested volume is bound to a claim of the node's Pods.
     fn volume_claimed(&self) -> bool {
         self.volume(&self.wanted.name).is_some_and(|volume| {
             let claim = &volume["spec"]["claimRef"];
@@ -291,7 +291,7 @@ impl Question<'_> {
         })
     }
 
-    /// Whether a volume behind a claim of the node's Pods names the Secret that is asked for.
+    /// Whether a volume of the node's Pods references the requested Secret.
     fn volume_secret(&self) -> bool {
         let claims = GroupResource { group: "", resource: "persistentvolumeclaims" };
         let placed = self.world.views.placement.of(self.node);
@@ -306,7 +306,7 @@ impl Question<'_> {
         })
     }
 
-    /// Whether the object that is asked for is of this node, as its spec says.
+    /// Whether the requested object's spec names this node.
     fn names_node(&self) -> bool {
         self.names_node_in("")
     }
@@ -330,7 +330,7 @@ impl Question<'_> {
         allow_if(verbs.contains(&self.wanted.verb.as_str()), why)
     }
 
-    /// The name of what is created is not known yet; NodeRestriction looks at it.
+    /// A create has no name yet; NodeRestriction checks it.
     fn own_name(&self, why: &str) -> Verdict {
         allow_if(self.wanted.verb == "create" || self.wanted.name == self.node, why)
     }
@@ -429,8 +429,7 @@ mod tests {
         assert!(view.of("n").any(|reference| reference == ("default", Target::ResourceClaim, "c")));
     }
 
-    /// Statuses change all the time; only what Pods refer to may cost anything, and then for the
-    /// Pods of one node.
+    /// A status change must copy nothing, and a change of references only one node's Pods.
     #[test]
     fn shared_placement_view_copies_only_the_changed_node() {
         let mut view = Arc::new(Placement::default());
@@ -451,7 +450,7 @@ mod tests {
         let copied = nodes.iter().filter(|(node, pods)| !is_shared(node, pods));
         assert_eq!(copied.map(|(node, _)| &***node).collect::<Vec<_>>(), ["node-7"]);
         assert!(before.runs("node-7", &key("p7")) && !view.runs("node-7", &key("p7")));
-        // A deletion whose old version nobody knows any more.
+        // A deletion whose old version is unknown.
         Placement::put(&mut view, key("p8"), None, None);
         assert!(!view.runs("node-8", &key("p8")));
     }

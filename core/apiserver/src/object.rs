@@ -98,7 +98,7 @@ impl Storage for Keyspace {
     }
 }
 
-/// How many key-values are read at once: others may write in between.
+/// Key-values read per batch, so that writers are not blocked for long.
 const PIECE: usize = 500;
 
 /// The objects as of one durable revision.
@@ -106,7 +106,7 @@ const PIECE: usize = 500;
 pub struct Snapshot {
     storage: Arc<dyn Storage>,
     revision: Revision,
-    /// Whether something was read that could not be decrypted; a call puts its own here.
+    /// Set when a read value could not be decrypted. Each request has its own.
     pub(crate) unreadable: Arc<AtomicBool>,
 }
 
@@ -131,12 +131,12 @@ impl Snapshot {
         self.key(&kind.key(object))
     }
 
-    /// Whether a value is to be written anew even if it stays the same.
+    /// Whether a value must be rewritten even if unchanged.
     pub(crate) fn is_stale(&self, key: &[u8]) -> bool {
         self.storage.is_stale(key)
     }
 
-    /// One key.
+    /// Reads one key.
     pub(crate) fn key(&self, key: &str) -> Option<KeyValue> {
         self.all(&KeyRange::single(Bytes::copy_from_slice(key.as_bytes()))).pop()
     }
@@ -151,7 +151,7 @@ impl Snapshot {
         self.all(&KeyRange::prefix(Bytes::copy_from_slice(prefix.as_bytes())))
     }
 
-    /// A whole range.
+    /// Reads a whole range.
     pub(crate) fn all(&self, range: &KeyRange) -> Vec<KeyValue> {
         let mut at = self.revision;
         loop {
@@ -162,15 +162,15 @@ impl Snapshot {
                     }
                     return found;
                 }
-                // Compacted meanwhile: the oldest state there is will do, as if the request had
-                // come later.
+                // Compacted since the request began: read the oldest revision, as if the request
+                // had come later.
                 Err(ReadError::Compacted(oldest)) => at = oldest,
                 Err(ReadError::FutureRevision(_)) => return Vec::new(),
             }
         }
     }
 
-    /// The key-values of a range at revision `at`, in key order, some at a time.
+    /// The key-values of a range at revision `at`, in key order, in batches.
     pub(crate) fn pieces(&self, range: &KeyRange, at: Revision) -> Pieces<'_> {
         Pieces { snapshot: self, rest: Some(range.clone()), only: None, at }
     }
@@ -185,7 +185,7 @@ impl Snapshot {
         self.storage.count(range, at, limit)
     }
 
-    /// What changed in a range since a revision; `None` when that is no longer known.
+    /// The changes in a range after a revision; `None` if it is compacted.
     pub(crate) fn changes(&self, range: &KeyRange, after: Revision) -> Option<Vec<Event>> {
         self.storage.events(range, after, self.revision).ok()
     }
@@ -210,14 +210,14 @@ impl Pieces<'_> {
         Self { only: keys, ..self }
     }
 
-    /// Whether there may be another one.
+    /// Whether there may be another batch.
     pub(crate) fn has_more(&self) -> bool {
         self.rest.is_some()
     }
 }
 
 impl Iterator for Pieces<'_> {
-    /// An error when the revision is not held, or no longer.
+    /// An error if the revision is compacted or in the future.
     type Item = Result<Vec<KeyValue>, ReadError>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -255,7 +255,7 @@ pub(crate) fn served_tree(schema: &Schema, kind: &Kind, kv: &KeyValue) -> Result
     Ok(tree)
 }
 
-/// The same; of a custom kind one that is in the form in which it is served.
+/// Like [`served_tree`]; a custom object must already be in its served form.
 pub(crate) fn tree_at(kind: &Kind, kv: &KeyValue) -> Result<Value, Status> {
     crate::stored::readable(kind, kv)?;
     let mut tree = tree(&served_builtin(kind, &kv.value))?;
@@ -263,7 +263,8 @@ pub(crate) fn tree_at(kind: &Kind, kv: &KeyValue) -> Result<Value, Status> {
     Ok(tree)
 }
 
-/// The same with today's defaults, as upstream decodes a stored object. A custom one has them.
+/// Like [`tree_at`], with defaults applied as upstream does on decoding. Custom objects already
+/// have them.
 pub(crate) fn defaulted_tree(schema: &Schema, kind: &Kind, kv: &KeyValue) -> Result<Value, Status> {
     let mut tree = tree_at(kind, kv)?;
     if let Some(id) = schema.kind_type(&kind.group, &kind.version, &kind.kind)
@@ -303,7 +304,7 @@ pub(crate) fn key_of(kind: &Kind, key: &[u8]) -> ObjectKey {
     }
 }
 
-/// Makes `to[key]` what `from[key]` is, absent included.
+/// Copies `from[key]` to `to[key]`, or removes it if absent.
 pub(crate) fn copy(from: &Value, to: &mut Value, key: &str) {
     match from.get(key) {
         Some(value) => to[key] = value.clone(),
@@ -311,7 +312,7 @@ pub(crate) fn copy(from: &Value, to: &mut Value, key: &str) {
     }
 }
 
-/// Sets a string at a path of object keys, making the objects on the way.
+/// Sets a value at a path of keys, creating intermediate objects.
 pub(crate) fn set(tree: &mut Value, path: &[&str], value: Value) {
     let [path @ .., last] = path else { return };
     let mut at = tree;
@@ -324,14 +325,14 @@ pub(crate) fn set(tree: &mut Value, path: &[&str], value: Value) {
     at[*last] = value;
 }
 
-/// Removes what stands at a path of object keys.
+/// Removes the value at a path of keys.
 pub(crate) fn remove(tree: &mut Value, path: &[&str]) -> Option<Value> {
     let [path @ .., last] = path else { return None };
     let parent = path.iter().try_fold(tree, |at, step| at.get_mut(*step))?;
     parent.as_object_mut()?.remove(*last)
 }
 
-/// Names of a list of strings at a pointer.
+/// The strings of the list at a JSON pointer.
 pub(crate) fn strings(tree: &Value, pointer: &str) -> Vec<String> {
     json::items(tree, pointer).filter_map(Value::as_str).map(str::to_owned).collect()
 }

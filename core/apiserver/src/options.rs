@@ -11,7 +11,7 @@ use crate::delete::DeleteOptions;
 use crate::managed_fields;
 use crate::request::RequestInfo;
 
-/// What happens to fields that the type does not have.
+/// How unknown fields are handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FieldValidation {
     Ignore,
@@ -41,7 +41,7 @@ impl FieldValidation {
     }
 }
 
-/// Checks the options of a write, of a configuration that `applies` or of anything else.
+/// Validates the options of a write; `applies` is true for server-side apply.
 pub(crate) fn check(info: &RequestInfo, applies: bool) -> Result<FieldValidation, Status> {
     let mut causes: Vec<Cause> = managed_fields::check_options(info, applies);
     causes.extend(bad_dry_run(info));
@@ -68,7 +68,7 @@ fn bad_dry_run(info: &RequestInfo) -> Option<Cause> {
     }
 }
 
-/// `dryRun=All`, the only value there is.
+/// Parses `dryRun`, whose only valid value is `All`.
 pub(crate) fn dry_run(info: &RequestInfo) -> Result<bool, Status> {
     match bad_dry_run(info) {
         Some(cause) => Err(Status::invalid_options(options_kind(info), &[cause])),

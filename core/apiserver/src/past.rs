@@ -33,7 +33,7 @@ use crate::{admission, auth, custom, discovery, read};
 pub enum Moment {
     /// As of a revision.
     Revision(Revision),
-    /// As of the newest revision made before.
+    /// As of the newest revision before this time.
     Time(Timestamp),
 }
 
@@ -82,7 +82,7 @@ fn duration(mut text: &str) -> Option<SignedDuration> {
 /// A range as it was.
 #[derive(Clone, Debug)]
 pub struct PastRange {
-    /// Of which revision.
+    /// The revision that was read.
     pub revision: Revision,
     /// The time of that revision, if known.
     pub time: Option<Timestamp>,
@@ -115,7 +115,7 @@ pub(crate) fn hidden_until(
     (at < created && !auth::allowed(world, user, &everywhere())).then_some(created)
 }
 
-/// Serves a request that says when.
+/// Serves a time-travel request.
 pub(crate) async fn serve(
     exchange: &Exchange,
     request: &Request,
@@ -131,7 +131,7 @@ pub(crate) async fn serve(
     if !info.is_resource() {
         return discovery::serve(&exchange.world(), request, &info);
     }
-    // Only now: kubectl does not print the message of a failed discovery request.
+    // Parse this late: kubectl does not print the message of a failed discovery request.
     let moment = Moment::parse(&request.at, exchange.world().now).map_err(Status::bad_request)?;
     let kind = info.kind.clone().ok_or_else(Status::no_such_path)?;
     if !serves(&kind, &info) {
@@ -140,14 +140,14 @@ pub(crate) async fn serve(
     if Subresource::of(&kind, &info.subresource).is_none() {
         return Err(only_reads("only stored objects support point-in-time reads"));
     }
-    // A later page goes on where the first one was.
+    // A later page continues at the first page's revision.
     let moment = read::continued(&info)?.map_or(moment, Moment::Revision);
     Lookup { exchange, request, info: &info, kind: &kind, user, purpose: Purpose::TimeTravel }
         .run(moment)
         .await
 }
 
-/// Serves a list; one at a revision that memory no longer has is read from the past.
+/// Serves a list, from the archive if its revision has left memory.
 pub(crate) async fn list(
     exchange: &Exchange,
     request: &Request,
@@ -253,7 +253,7 @@ impl Lookup<'_> {
         found.time.filter(|_| self.purpose == Purpose::TimeTravel)
     }
 
-    /// A world that holds just what was found.
+    /// A request state that holds only the key-values found.
     async fn world(&self, found: PastRange) -> Result<(World, Arc<Kind>), Status> {
         let world = self.exchange.world();
         let now = self.time(&found).unwrap_or(world.now);

@@ -9,7 +9,7 @@ use knarr_api_core::{Kind, Reason, Status};
 use knarr_schema_core::{PatchError, Schema, TypeId};
 use serde_json::{Map, Value};
 
-/// A patch that was read but not yet applied.
+/// A parsed patch.
 #[derive(Clone, Debug)]
 pub(crate) enum Patch {
     Json(Value),
@@ -26,12 +26,12 @@ fn media_type(content_type: &str) -> &str {
     content_type.split(';').next().unwrap_or_default().trim()
 }
 
-/// Whether a patch of this type is a configuration to be applied.
+/// Whether this is server-side apply's content type.
 pub(crate) fn applies(content_type: &str) -> bool {
     media_type(content_type) == APPLY
 }
 
-/// Refuses a type of patches that the kind does not know.
+/// Refuses a patch type that the kind does not support.
 pub(crate) fn check_type(kind: &Kind, content_type: &str) -> Result<(), Status> {
     let known: &[&str] = match kind.custom {
         true => &[JSON, MERGE, APPLY],
@@ -67,7 +67,7 @@ impl Patch {
         Ok(make(tree))
     }
 
-    /// The object it makes of `shown`.
+    /// Applies the patch to `shown`.
     pub(crate) fn apply(
         &self,
         schema: &Schema,
@@ -88,7 +88,7 @@ impl Patch {
     }
 }
 
-/// What strict decoding finds in a patch itself, in upstream's words.
+/// Strict decoding errors of the patch itself, in upstream's wording.
 pub(crate) fn issues(schema: &Schema, content_type: &str, body: &[u8]) -> Vec<String> {
     let Ok(decoded) = schema.decode_any(body) else { return Vec::new() };
     let twice = decoded.issues.iter().map(ToString::to_string);

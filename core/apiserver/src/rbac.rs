@@ -15,7 +15,7 @@ use crate::request::{RequestInfo, User};
 /// The API group of roles and bindings.
 pub(crate) const GROUP: &str = "rbac.authorization.k8s.io";
 
-/// What authorization is asked about.
+/// The attributes of an authorization request.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Attributes {
     pub(crate) verb: String,
@@ -25,14 +25,14 @@ pub(crate) struct Attributes {
     pub(crate) resource: String,
     pub(crate) namespace: String,
     pub(crate) name: String,
-    /// Set for requests about paths instead of resources.
+    /// Set for non-resource requests.
     pub(crate) path: Option<String>,
-    /// What a collection is narrowed to.
+    /// The request's field selector.
     pub(crate) fields: FieldSelector,
     pub(crate) labels: LabelSelector,
 }
 
-/// The object that a request is about: a collection narrowed to one name counts as that object.
+/// The request's object name. A field selector on one name counts as that name.
 fn name_of(info: &RequestInfo, fields: &FieldSelector) -> String {
     match info.object.name.as_str() {
         "" => fields.exact("metadata.name").unwrap_or_default().to_owned(),
@@ -47,7 +47,7 @@ fn resource_path(resource: &str, subresource: &str) -> String {
 }
 
 impl Attributes {
-    /// What is done to one object or a part of it.
+    /// The attributes for a verb on one object or subresource.
     pub(crate) fn on(
         verb: &str,
         (resource, subresource): (GroupResource<'_>, &str),
@@ -144,14 +144,14 @@ impl Rule {
             && (self.names.is_empty() || self.names.contains(&wanted.name))
     }
 
-    /// What nothing is missing from.
+    /// Rules that allow everything.
     pub(crate) fn everything() -> [Self; 2] {
         let all = || Vec::from(["*".to_owned()]);
         let none = Self { verbs: all(), ..Self::default() };
         [Self { groups: all(), resources: all(), ..none.clone() }, Self { paths: all(), ..none }]
     }
 
-    /// The same as rules of one verb on one resource, name or path each.
+    /// Splits the rule into rules with one verb and one resource, name or path each.
     pub(crate) fn parts(&self) -> Vec<Self> {
         let one = |word: &String| Vec::from([word.clone()]);
         let names = if self.names.is_empty() {
@@ -185,7 +185,7 @@ impl Rule {
         self.verbs.len().saturating_mul(each)
     }
 
-    /// Whether it alone gives all that another one gives.
+    /// Whether this rule alone grants everything that `part` does.
     pub(crate) fn covers(&self, part: &Self) -> bool {
         let has = |own: &[String], part: &[String]| {
             part.iter().all(|word| own.iter().any(|own| own == "*" || own == word))
@@ -215,7 +215,7 @@ impl Rule {
         resources.push(rule);
     }
 
-    /// `*/scale` stands for that subresource of everything.
+    /// `*/scale` matches that subresource of any resource.
     fn any_resource_of(&self, resource: &str) -> bool {
         let sub = resource.split_once('/').map(|(_, sub)| sub);
         sub.is_some_and(|sub| self.resources.iter().any(|r| r.strip_prefix("*/") == Some(sub)))
@@ -234,7 +234,7 @@ struct Binding {
 }
 
 impl Binding {
-    /// Where the role is, of a binding in `scope`.
+    /// The namespace of the role, for a binding in `scope`.
     fn home<'a>(&self, scope: &'a str) -> &'a str {
         if self.cluster_role { "" } else { scope }
     }
@@ -273,8 +273,8 @@ impl Subject {
     }
 }
 
-/// All RBAC objects, ready to be asked. Keys are (namespace, name); cluster-wide ones have an
-/// empty namespace.
+/// An index of all RBAC objects. Keys are (namespace, name); cluster-scoped ones have an empty
+/// namespace.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rbac {
     roles: BTreeMap<(String, String), Vec<Rule>>,
@@ -282,7 +282,7 @@ pub(crate) struct Rbac {
 }
 
 impl Rbac {
-    /// Takes up one changed object; `None` when it was deleted.
+    /// Adds, replaces or removes (`None`) an object.
     pub(crate) fn put(&mut self, plural: &str, key: (String, String), object: Option<&Value>) {
         match (plural, object) {
             ("roles" | "clusterroles", Some(role)) => {
@@ -311,7 +311,7 @@ impl Rbac {
         self.roles.get(&(namespace.to_owned(), name.to_owned())).map(Vec::as_slice)
     }
 
-    /// By which binding a user may do that, in upstream's words.
+    /// The binding that allows a request, in upstream's wording.
     pub(crate) fn grant(&self, user: &User, wanted: &Attributes) -> Option<String> {
         let mut bindings = self.bindings_of(user, &wanted.namespace);
         let (key, binding) = bindings.find(|((scope, _), binding)| {
@@ -334,7 +334,7 @@ impl Rbac {
         Some(format!("RBAC: allowed by {kind} {name:?} of {role} {:?} to {subject}", binding.role))
     }
 
-    /// Why a user may have less than was meant: bindings to roles that are not there.
+    /// Describes the user's bindings whose role is missing.
     pub(crate) fn faults(&self, user: &User, namespace: &str) -> String {
         let bindings = self.bindings_of(user, namespace);
         let missing = bindings.filter_map(|((scope, _), binding)| {

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::object::text;
 
-/// Volumes that need nothing of the API but the Pod itself.
+/// Volume types that reference no API object.
 const PLAIN_VOLUMES: [&str; 22] = [
     "awsElasticBlockStore",
     "azureDisk",
@@ -33,7 +33,7 @@ const PLAIN_VOLUMES: [&str; 22] = [
     "vsphereVolume",
 ];
 
-/// Other volumes, and what of the API they need.
+/// The other volume types, and the API objects they reference.
 const VOLUMES: [(&str, &str); 7] = [
     ("configMap", "configmaps (via configmap volumes)"),
     ("secret", "secrets (via secret volumes)"),
@@ -44,7 +44,7 @@ const VOLUMES: [(&str, &str); 7] = [
     ("azureFile", "secrets (via azureFile volumes)"),
 ];
 
-/// Sources of projected volumes, and what of the API they need.
+/// Projected volume sources, and the API objects they reference.
 const PROJECTIONS: [(&str, &str); 5] = [
     ("configMap", "configmaps (via projected volumes)"),
     ("secret", "secrets (via projected volumes)"),
@@ -69,7 +69,7 @@ pub(crate) fn projections(pod: &Value) -> impl Iterator<Item = &Value> {
     items(&pod["spec"], "volumes").flat_map(|volume| items(&volume["projected"], "sources"))
 }
 
-/// Names that containers take their environment from, by `secret` or `configMap`.
+/// The names of the Secrets (`secret`) or ConfigMaps (`configMap`) in a container's environment.
 pub(crate) fn environment<'a>(container: &'a Value, what: &str) -> Vec<&'a str> {
     let (whole, key) =
         (alloc::format!("/{what}Ref/name"), alloc::format!("/valueFrom/{what}KeyRef/name"));
@@ -120,8 +120,8 @@ fn named<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
     names.filter(|name| !name.is_empty()).collect()
 }
 
-/// What kind of API object a Pod depends on, if on any: upstream's words, or an error for a volume
-/// that nobody knows.
+/// The first kind of API object that a Pod references, in upstream's wording. An unknown volume
+/// type is an error.
 pub(crate) fn api_object(pod: &Value) -> Result<Option<&'static str>, String> {
     let whole = [
         (!text(pod, "/spec/serviceAccountName").is_empty(), "serviceaccounts"),

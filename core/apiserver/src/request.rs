@@ -81,7 +81,7 @@ impl Request {
         reads && wanted().is_ok_and(|wanted| Revision(wanted) <= have)
     }
 
-    /// Takes the moment out of a path that begins with one: `/at/WHEN/api/…`.
+    /// Moves a `/at/WHEN` prefix from the path to `at`.
     pub(crate) fn take_moment(&mut self) {
         let Some(rest) = self.path.strip_prefix("/at/") else { return };
         let (at, rest) = rest.split_once('/').unwrap_or((rest, ""));
@@ -156,7 +156,6 @@ pub struct RequestInfo {
     pub rest: String,
     /// The whole path, decoded.
     pub path: String,
-    /// Query parameters.
     pub(crate) query: Query,
 }
 
@@ -243,9 +242,9 @@ impl RequestInfo {
         !self.resource.is_empty()
     }
 
-    /// What others judge the request by.
+    /// The attributes for audit policies and flow schemas.
     pub(crate) fn attributes<'a>(&'a self, user: &'a User) -> RequestAttributes<'a> {
-        // A list of one name is about that object.
+        // A list with a selector on one name is about that object.
         let selector = self.query.0.iter().find(|(key, _)| key == "fieldSelector");
         let name = match (&*self.object.name, selector) {
             ("", Some((_, terms))) if self.is_resource() => {
@@ -266,7 +265,7 @@ impl RequestInfo {
         }
     }
 
-    /// The namespace that authorization looks at.
+    /// The namespace used for authorization.
     pub(crate) fn authz_namespace(&self) -> &str {
         let itself = self.resource == "namespaces" && self.group.is_empty();
         if itself { &self.object.name } else { &self.object.namespace }

@@ -86,7 +86,7 @@ pub(crate) fn resources() -> Vec<Value> {
     [resource("nodes", "NodeMetrics", false), resource("pods", "PodMetrics", true)].into()
 }
 
-/// The page of each node that says what it uses.
+/// Each node's resource metrics endpoint.
 fn targets(world: &World) -> Vec<(String, ProxyTarget)> {
     let nodes = GroupResource { group: "", resource: "nodes" };
     let Some(kind) = world.catalog().preferred(nodes) else { return Vec::new() };
@@ -100,7 +100,7 @@ fn targets(world: &World) -> Vec<(String, ProxyTarget)> {
     targets.collect()
 }
 
-/// The objects that are asked for, with the labels of what they are about.
+/// The requested metrics objects, with the labels of their Node or Pod.
 fn objects(
     world: &World,
     info: &RequestInfo,

@@ -19,7 +19,7 @@ use crate::references::items;
 use crate::request::{RequestInfo, User};
 use crate::response::Response;
 
-/// SubjectAccessReview and its two kin.
+/// Serves SubjectAccessReview and its Self and Local variants.
 pub(crate) fn access(
     world: &World,
     info: &RequestInfo,
@@ -32,7 +32,7 @@ pub(crate) fn access(
     }
     let causes = faults(info, &review);
     if !causes.is_empty() {
-        // Upstream forgets the kind.
+        // Upstream omits the kind here.
         return Err(Status::invalid_options(".authorization.k8s.io", &causes));
     }
     let spec = &review["spec"];
@@ -123,7 +123,7 @@ fn attributes(spec: &Value) -> Attributes {
     }
 }
 
-/// What a review's label selector asks for.
+/// Parses a review's label selector.
 fn labels(selector: &Value) -> LabelSelector {
     match text(selector, "/rawSelector") {
         "" => {
@@ -134,7 +134,7 @@ fn labels(selector: &Value) -> LabelSelector {
     }
 }
 
-/// What a review's field selector asks for; terms that nobody understands only make it wider.
+/// Parses a review's field selector. Unsupported terms are dropped, which only widens it.
 fn fields(selector: &Value) -> FieldSelector {
     let raw = text(selector, "/rawSelector");
     let terms = items(selector, "requirements").filter_map(|term| {

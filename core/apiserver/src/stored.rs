@@ -20,10 +20,10 @@ use crate::convert::{self, storage_version};
 use crate::kinds::Strategy;
 use crate::object::{text, tree};
 
-/// What is stored has to be read again, also inside of a list, by whoever stops at 128 levels.
+/// Parsers stop at 128 levels, and a stored object must be readable inside a list too.
 const MAX_DEPTH: usize = 120;
 
-/// Keys below these are notes of upstream's servers to themselves; nothing here reads them.
+/// Keys under these prefixes are internal to upstream's servers; knarr does not read them.
 const NOTES: [(&str, &str); 4] = [
     ("/registry/masterleases/", "API server leases"),
     ("/registry/peerserverleases/", "API server leases"),
@@ -33,7 +33,7 @@ const NOTES: [(&str, &str); 4] = [
 
 const ENCRYPTED: &[u8] = b"k8s:enc:";
 const PROTOBUF: &[u8] = b"k8s\0";
-/// What CBOR begins with, in which upstream's servers store custom kinds if told to.
+/// The prefix of CBOR, which upstream can use to store custom resources.
 const CBOR: &[u8] = b"\xd9\xd9\xf7";
 
 /// Refuses a value that cannot be decrypted, or that is in an unknown version of a built-in kind.
@@ -88,13 +88,13 @@ pub struct Stored {
 /// Why a value cannot become an object here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unreadable {
-    /// It is encrypted, by this provider.
+    /// Encrypted by this provider.
     Encrypted(String),
-    /// Neither protobuf, nor JSON or CBOR, of an object.
+    /// Not an object in protobuf, JSON or CBOR.
     NoObject,
     /// A built-in kind in a version that is not served here: apiVersion and kind.
     Kind(String, String),
-    /// It does not fit its kind.
+    /// It does not match its kind's schema.
     Malformed(String),
 }
 
@@ -147,7 +147,7 @@ pub(crate) fn encode(kind: &Kind, tree: &mut Value) -> Bytes {
     knarr_schema_core::encode(&kind.kind, &convert::stored_version(kind), tree).into()
 }
 
-/// What a value says it is.
+/// A stored value with its declared type.
 struct Read<'a> {
     api_version: String,
     kind: String,
@@ -239,7 +239,7 @@ impl fmt::Display for Unreadable {
 
 impl core::error::Error for Unreadable {}
 
-/// Refuses what nobody could read again.
+/// Refuses an object that is nested too deeply to be read back.
 pub(crate) fn check_depth(tree: &Value) -> Result<(), Status> {
     let why = || format!("an object may nest {MAX_DEPTH} levels deep at most");
     nests_at_most(tree, MAX_DEPTH).then_some(()).ok_or_else(|| Status::bad_request(why()))

@@ -42,7 +42,7 @@ pub(crate) fn log(
     let pod = pod(world, kind, info)?;
     let container = container_of(&pod, info)?;
     if text(&pod, "/spec/nodeName").is_empty() {
-        // As upstream: nothing has been said yet.
+        // As upstream: the log is still empty.
         return Ok(Response::text(200, ""));
     }
     let ObjectKey { namespace, name } = &info.object;
@@ -51,7 +51,7 @@ pub(crate) fn log(
     Ok(proxied(ProxyTarget { host, target, transport, mode: ProxyMode::Stream }))
 }
 
-/// What is wrong with PodLogOptions.
+/// Validates PodLogOptions.
 fn wrong_log_options(query: &Query) -> Result<Vec<Cause>, Status> {
     let numbers = [
         ("tailLines", 0, "must be greater than or equal to 0"),
@@ -82,8 +82,7 @@ fn wrong_log_options(query: &Query) -> Result<Vec<Cause>, Status> {
     Ok(wrong)
 }
 
-/// A session with a container or with a Pod's ports; whoever opens one needs to be allowed to
-/// create it, by whatever method it comes.
+/// Serves exec, attach and port-forward. They need the `create` verb, whatever the HTTP method.
 pub(crate) fn session(
     world: &World,
     kind: &Kind,
@@ -93,7 +92,7 @@ pub(crate) fn session(
     auth::authorize(world, user, &RequestInfo { verb: "create", ..info.clone() })?;
     let pod = pod(world, kind, info)?;
     let ObjectKey { namespace, name } = &info.object;
-    // Another Pod of this name may still end on the node.
+    // An earlier Pod of this name may still be terminating on the node.
     let uid = text(&pod, "/metadata/uid");
     let target = match info.subresource.as_str() {
         "portforward" => {
@@ -109,7 +108,7 @@ pub(crate) fn session(
     Ok(proxied(ProxyTarget { host, target, transport, mode: ProxyMode::Upgrade }))
 }
 
-/// What a connection is asked for, as an object for admission (PodExecOptions and its kin).
+/// The options of a connection, such as PodExecOptions, for admission.
 pub(crate) fn connect_options(info: &RequestInfo) -> Value {
     let sub = info.kind.as_ref().and_then(|kind| kind.subresource(&info.subresource));
     let mut options = json!({
@@ -128,7 +127,7 @@ pub(crate) fn connect_options(info: &RequestInfo) -> Value {
     options
 }
 
-/// PodExecOptions and PodAttachOptions as a node reads them.
+/// Exec and attach options as the kubelet's query string.
 fn options(info: &RequestInfo) -> Result<String, Status> {
     let names = [("stdin", "input"), ("stdout", "output"), ("stderr", "error")];
     let wanted = names.iter().filter(|(name, _)| info.query.flag(name));
@@ -147,7 +146,7 @@ fn options(info: &RequestInfo) -> Result<String, Status> {
     Ok(flags.chain(commands).collect::<Vec<_>>().join("&"))
 }
 
-/// HTTP to a node, a Pod or a Service.
+/// Proxies HTTP to a node, a Pod or a Service.
 pub(crate) fn proxy(
     world: &World,
     kind: &Kind,
@@ -185,7 +184,7 @@ pub(crate) fn proxy(
     Ok(proxied(ProxyTarget { host, target, transport, mode }))
 }
 
-/// Whether a path belongs to a proxy: its body is not the API's to read.
+/// Whether a path is a proxy's, whose body is passed on unread.
 pub(crate) fn is_proxy(path: &str) -> bool {
     matches!(
         path.split('/').collect::<Vec<_>>()[..],
@@ -233,8 +232,8 @@ fn pod_host(pod: &Value, port: &str) -> Result<String, Status> {
     Ok(joined(proxyable(text(pod, "/status/podIP"))?, &port))
 }
 
-/// An address that a node or Pod says it has, unless it means the API server's own machine or link
-/// (loopback, link-local, multicast). That nobody else has the address is not known.
+/// Refuses a node's or Pod's address that is local to the API server: loopback, link-local or
+/// multicast. It cannot verify who owns any other address.
 fn proxyable(address: &str) -> Result<&str, Status> {
     use Class::{Broadcast, LinkLocal, LocalMulticast, Loopback, Multicast, Unspecified};
     let class = address.parse().map_or(Unspecified, Class::of);
@@ -260,7 +259,8 @@ pub(crate) fn service_host(
     ready_endpoint(world, service, key, port, is_allowed)
 }
 
-/// A ready endpoint that is a Pod in the Service's namespace, since anybody may write a slice.
+/// A ready endpoint that is a Pod in the Service's namespace. Slices are user-written, so other
+/// addresses are not trusted.
 fn pod_endpoint(
     world: &World,
     service: &Value,
@@ -319,7 +319,7 @@ pub(crate) fn slices_of(world: &World, service: &ObjectKey) -> Vec<Value> {
     slices.filter(|slice| slice["metadata"]["labels"][SERVICE_NAME] == *service.name).collect()
 }
 
-/// Where the ready endpoints of a slice have a port of a name.
+/// The addresses of a slice's ready endpoints for a named port.
 fn ready(slice: &Value, port: &str, counts: impl Fn(&Value) -> bool) -> Vec<String> {
     let list = |name: &str| slice[name].as_array().cloned().unwrap_or_default();
     let port = list("ports").into_iter().find(|p| text(p, "/name") == port);
@@ -335,7 +335,7 @@ fn pod(world: &World, kind: &Kind, info: &RequestInfo) -> Result<Value, Status> 
     world.snapshot.tree(kind, &info.object).ok_or_else(missing)
 }
 
-/// How the server of a Pod's node is reached.
+/// The kubelet address and transport for a Pod's node.
 fn node_of(world: &World, pod: &Value) -> Result<(String, Transport), Status> {
     match text(pod, "/spec/nodeName") {
         "" => {
@@ -376,7 +376,7 @@ fn kubelet_port(node: &Value) -> String {
     port.filter(|port| *port > 0).map_or(KUBELET_PORT.to_owned(), |port| port.to_string())
 }
 
-/// The container that is meant: the named one, or the only one.
+/// The requested container, or the only one.
 fn container_of(pod: &Value, info: &RequestInfo) -> Result<String, Status> {
     let (name, wanted) = (&info.object.name, info.query.get("container"));
     let names = |list: &str| -> Vec<&str> {

@@ -11,15 +11,15 @@ use serde_json::{Map, Value, json};
 use crate::kinds::value_at;
 use crate::object::{copy, remove, set};
 
-/// Replicas that nobody has set, as upstream marks them.
+/// Upstream's marker for unset replicas.
 const UNSET: i64 = i32::MIN as i64;
 
 /// Which part of an object a write may change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Subresource {
-    /// The object itself; its status, where it has a status endpoint, stays.
+    /// The object itself. Its status is kept if it has a status subresource.
     Object,
-    /// Everything, status included: what a Binding makes of a Pod.
+    /// Everything, status included. Used for Bindings.
     Whole,
     /// `status` and metadata.
     Status,
@@ -35,7 +35,7 @@ pub(crate) enum Subresource {
     Resize,
 }
 
-/// Those that a request names.
+/// The subresources that a path can name.
 const NAMED: [Subresource; 7] = [
     Subresource::Object,
     Subresource::Status,
@@ -47,7 +47,7 @@ const NAMED: [Subresource; 7] = [
 ];
 
 impl Subresource {
-    /// The one of a name; `None` when `kind` has none, or it is not part of the object.
+    /// The subresource of this name; `None` if `kind` lacks it or it is not a view of the object.
     pub(crate) fn of(kind: &Kind, name: &str) -> Option<Self> {
         let served = name.is_empty() || kind.subresource(name).is_some();
         NAMED.into_iter().find(|subresource| served && subresource.name() == name)
@@ -67,12 +67,12 @@ impl Subresource {
         }
     }
 
-    /// Whether it shows another kind than the object's own.
+    /// Whether its kind differs from the object's.
     pub(crate) fn projects(self) -> bool {
         self == Self::Scale
     }
 
-    /// `apiVersion` and kind of what it shows.
+    /// Its `apiVersion` and kind.
     pub(crate) fn shows(self, kind: &Kind) -> (String, String) {
         match self {
             Self::Scale => ("autoscaling/v1".to_owned(), "Scale".to_owned()),
@@ -80,7 +80,7 @@ impl Subresource {
         }
     }
 
-    /// What it shows of an object.
+    /// The subresource's view of an object.
     pub(crate) fn read(self, kind: &Kind, object: &Value) -> Value {
         if self != Self::Scale {
             return object.clone();
@@ -110,7 +110,7 @@ impl Subresource {
         scale
     }
 
-    /// Refuses to show replicas where a custom object has none.
+    /// Fails to read the scale of a custom object that has no replicas.
     pub(crate) fn check_read(self, kind: &Kind, object: &Value) -> Result<(), Status> {
         match &kind.definition.scale {
             Some(paths) if self == Self::Scale => {
@@ -124,7 +124,7 @@ impl Subresource {
         }
     }
 
-    /// Refuses what says nothing of replicas where a custom object has none yet.
+    /// Refuses a Scale without replicas if the custom object has none either.
     pub(crate) fn check_sent(self, kind: &Kind, sent: &Value) -> Result<(), Status> {
         match &kind.definition.scale {
             Some(paths) if self == Self::Scale && sent["spec"]["replicas"] == UNSET => {
@@ -136,7 +136,7 @@ impl Subresource {
         }
     }
 
-    /// The object with what was `sent` to this subresource.
+    /// Merges what was `sent` to this subresource into the object.
     pub(crate) fn write(self, kind: &Kind, live: &Value, mut sent: Value) -> Value {
         let take = |path: &[&str]| {
             let mut object = live.clone();
@@ -152,7 +152,7 @@ impl Subresource {
                 if kind.has_status() {
                     copy(live, &mut sent, "status");
                 }
-                // All there is in it are finalizers, which only `/finalize` changes.
+                // A Namespace's spec has only finalizers, which only `/finalize` changes.
                 if (&*kind.group, &*kind.plural) == ("", "namespaces") {
                     copy(live, &mut sent, "spec");
                 }
@@ -188,7 +188,7 @@ impl Subresource {
     }
 }
 
-/// Other containers than there are are taken as they are, for validation to refuse them.
+/// If the containers differ, they are copied as sent, so that validation refuses them.
 fn resized(live: &Value, sent: &Value) -> Value {
     const LISTS: [&str; 2] = ["containers", "initContainers"];
     let of =

@@ -12,14 +12,14 @@ use knarr_schema_core::Schema;
 
 use crate::stored::{Stored, canonical, note_of_a_server};
 
-/// Where objects lie here.
+/// knarr's key prefix.
 const REGISTRY: &str = "/registry/";
 
 /// The taking over of a state.
 pub struct Takeover {
     catalog: Catalog,
     schema: Schema,
-    /// Where upstream's objects lie.
+    /// The source's key prefix.
     prefix: String,
     kept: BTreeMap<Bytes, KeyValue>,
     claims: BTreeMap<String, Bytes>,

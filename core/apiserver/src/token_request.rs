@@ -20,8 +20,8 @@ const KIND: &str = "TokenRequest.authentication.k8s.io";
 const LONGEST: i64 = 1 << 32;
 const SHORTEST: i64 = 600;
 const USUAL: i64 = 3600;
-/// What Pods ask for unless told otherwise. Such a token for the API itself works for a year, for
-/// clients that read it only once; new ones come as if it did not.
+/// The default lifetime of a mounted token. For the API audience it is extended to a year, for
+/// clients that read it only once; the response still shows the short lifetime.
 const MOUNTED: i64 = 3607;
 const EXTENDED: i64 = 365 * 24 * 3600;
 
@@ -60,7 +60,7 @@ fn named(object: &Value) -> Option<(String, String)> {
     Some((text(object, "/metadata/name").to_owned(), uid(object)))
 }
 
-/// Signs a token, if there is to be one.
+/// Serves a TokenRequest.
 pub(crate) async fn serve(
     exchange: &Exchange,
     info: &RequestInfo,
@@ -72,7 +72,7 @@ pub(crate) async fn serve(
     Ok(Response::json(201, &request))
 }
 
-/// What is to be signed, for whom and for how many seconds; fills in the rest of the answer.
+/// The claims, audiences and lifetime to sign. Also fills in the rest of the response.
 fn wanted(
     world: &World,
     info: &RequestInfo,
@@ -135,7 +135,7 @@ fn check_life(wanted: i64) -> Result<(), Status> {
     Err(Status::invalid_options(KIND, &[cause]))
 }
 
-/// Binds a token to the Pod, Secret or Node that it is to end with.
+/// Binds a token to a Pod, Secret or Node.
 fn bind(world: &World, bound: &Value, claims: &mut Claims) -> Result<(), Status> {
     if !bound.is_object() {
         return Ok(());
@@ -156,7 +156,7 @@ fn bind(world: &World, bound: &Value, claims: &mut Claims) -> Result<(), Status>
             claims.pod = named(&pod);
             let node = text(&pod, "/spec/nodeName");
             if !node.is_empty() {
-                // A node that is gone is still told by its name.
+                // A deleted node is still named in the claims.
                 let found = find(world, "nodes", "", node).unwrap_or_default();
                 claims.node = Some((node.to_owned(), uid(&found)));
             }

@@ -12,7 +12,7 @@ use crate::admission::{Attributes, Operation, pod_template};
 
 const TABLES: [&str; 2] =
     [include_str!("../data/unimplemented_fields.txt"), include_str!("../data/deprecated.txt")];
-/// Fields of containers stand for those of other lists, too.
+/// Rows about `containers` also apply to init and ephemeral containers.
 const CONTAINERS: &str = "spec.containers[]";
 
 /// One line of the table.
@@ -33,7 +33,7 @@ fn rows() -> impl Iterator<Item = Row> {
     })
 }
 
-/// Tells whoever writes an object what of it has no effect.
+/// Warns of fields that have no effect.
 pub(crate) fn warn(attributes: &Attributes<'_>, object: &Value) {
     if !matches!(attributes.operation, Operation::Create | Operation::Update) {
         return;
@@ -66,7 +66,7 @@ pub(crate) fn warn(attributes: &Attributes<'_>, object: &Value) {
     }
 }
 
-/// Where an object has a field, with this value if the row names one.
+/// The paths at which an object has a field, with the row's value if it names one.
 fn places(object: &Value, field: &str, at: String) -> Vec<String> {
     let (path, wanted) = field.split_once('=').unwrap_or((field, ""));
     let Some((name, rest)) = path.split_once('.').or((!path.is_empty()).then_some((path, "")))

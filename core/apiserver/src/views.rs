@@ -36,10 +36,10 @@ use crate::stored::has_known_version;
 pub(crate) const ADMISSION: &str = "admissionregistration.k8s.io";
 const FLOW_CONTROL: &str = "flowcontrol.apiserver.k8s.io";
 
-/// How a view takes up a change of an object.
+/// Applies an object's change to a view.
 type Put = fn(&mut Views, &Kind, ObjectKey, &Change);
 
-/// What views are made of.
+/// The resources that the views are built from.
 const SOURCES: &[(GroupResource<'_>, Put)] = &[
     (GroupResource { group: rbac::GROUP, resource: "roles" }, Views::put_rights),
     (GroupResource { group: rbac::GROUP, resource: "clusterroles" }, Views::put_rights),
@@ -105,7 +105,7 @@ const SOURCES: &[(GroupResource<'_>, Put)] = &[
     ),
 ];
 
-/// An object before and after a change, as far as that is known.
+/// An object before and after a change, where known.
 struct Change {
     old: Option<Bytes>,
     new: Option<Bytes>,
@@ -121,12 +121,12 @@ impl Change {
 /// A CustomResourceDefinition.
 #[derive(Debug)]
 pub(crate) struct Definition {
-    /// All but its versions, whose schemas are most of it.
+    /// The CRD without its versions, whose schemas are large.
     pub(crate) tree: Value,
     stored: Bytes,
     /// The revision of this version of it.
     pub(crate) revision: Revision,
-    /// Since when its versions are as they are.
+    /// The revision at which its versions last changed.
     since: Revision,
     declared: Vec<Declared>,
 }
@@ -138,9 +138,9 @@ pub struct Views {
     sources: Arc<[(Arc<Kind>, KeyRange, Put)]>,
     builtin: Arc<Catalog>,
     builtin_schema: Arc<Schema>,
-    /// By their names.
+    /// By name.
     pub(crate) definitions: Arc<BTreeMap<String, Arc<Definition>>>,
-    /// Whether there are others than those in the Catalog.
+    /// Whether the catalog lags behind the definitions.
     undeclared: bool,
     /// Whether a webhook or policy could not be decrypted.
     lacks_policies: bool,
@@ -153,7 +153,7 @@ pub struct Views {
     pub(crate) rbac: Arc<Rbac>,
     /// Which Pods each node runs, and what they refer to.
     pub(crate) placement: Arc<Placement>,
-    /// What every node may do alike.
+    /// The static rules for all nodes.
     pub(crate) node_rules: Arc<[Rule]>,
     pub(crate) mutating_webhooks: Arc<Webhooks>,
     pub(crate) validating_webhooks: Arc<Webhooks>,

@@ -140,7 +140,7 @@ impl WatchSpec {
         places.zip(objects).for_each(|(place, object)| *place = object);
     }
 
-    /// Without a selector, it does not matter what an object was before a change.
+    /// Without a selector, the old version of a changed object is not needed.
     fn looked_at<'e>(
         &self,
         event: &'e mut Event,
@@ -223,7 +223,8 @@ impl WatchSpec {
         let object = match self.rendering {
             Rendering::Object => object,
             Rendering::Table(mut options) => {
-                // A Table has no annotations, so the row carries them whatever was asked for.
+                // A Table has no annotations, so the row carries them regardless of
+                // `includeObject`.
                 if initial_end && options.row == RowObject::None {
                     options.row = RowObject::Metadata;
                 }

@@ -29,7 +29,7 @@ pub(crate) struct WebhookClientConfig {
     ca_bundle: String,
 }
 
-/// A Service, and where in it.
+/// A Service with a port and path.
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct ServiceReference {
     pub(crate) namespace: String,
@@ -106,7 +106,7 @@ impl WebhookClientConfig {
             None => host_of(&self.url),
         };
         let ca_bundle = STANDARD.decode(&self.ca_bundle).map_err(|error| error.to_string())?;
-        // Placeholders of manifests are no authority.
+        // Manifests often have a blank placeholder here.
         let ca_bundle = if ca_bundle.trim_ascii().is_empty() { Vec::new() } else { ca_bundle };
         let body = body.to_string().into();
         Ok(WebhookRequest { address, url, ca_bundle: ca_bundle.into(), timeout, body })
@@ -141,7 +141,7 @@ fn host_of(url: &str) -> String {
     if has_port { host.to_owned() } else { format!("{host}:443") }
 }
 
-/// Sends all requests at once, and gives the objects that came back in the same order.
+/// Sends all requests in parallel, and returns the responses in the same order.
 pub(crate) async fn post(
     exchange: &Exchange,
     requests: Vec<Result<WebhookRequest, String>>,
@@ -171,7 +171,7 @@ fn read(WebhookResponse { code, body }: &WebhookResponse) -> Result<Value, Strin
     }
 }
 
-/// What clients of upstream's say of an answer that is none of an API server.
+/// client-go's message for a response that is not a Status.
 fn unexpected(code: u16, text: &str) -> String {
     match code {
         400 => "the server rejected our request for an unknown reason".to_owned(),

@@ -39,12 +39,11 @@ use crate::{audit, auth, bindings, custom, eviction, managed_fields, meta, patch
 mod codec;
 mod unsafe_delete;
 
-/// A generated name that is taken is made anew this often.
+/// Attempts to generate a name that is free.
 const NAME_ATTEMPTS: u32 = 8;
-/// A write that loses this many races in a row is given up.
+/// A write fails after this many conflicts in a row.
 const MAX_ATTEMPTS: u32 = 100;
 
-/// What is to be done.
 #[derive(Clone, Debug)]
 pub(crate) enum Operation {
     Create(Value),
@@ -53,17 +52,17 @@ pub(crate) enum Operation {
     /// A configuration for server-side apply.
     Apply(Value, Mode),
     Delete(DeleteOptions),
-    /// A delete that answers as one through the eviction endpoint.
+    /// A delete through the eviction subresource.
     Evict(DeleteOptions),
-    /// Puts a Pod on a node, as a Binding says.
+    /// Binds a Pod to a node.
     Bind(Value),
 }
 
 /// One object's write, between decision and commit.
 struct Decided {
-    /// What will be stored; `None` deletes the key.
+    /// The value to store; `None` deletes the key.
     stored: Option<Bytes>,
-    /// What is answered; the revision is added.
+    /// The response body, without the revision.
     shown: Bytes,
     /// HTTP status code of success.
     code: u16,
@@ -98,19 +97,19 @@ pub(crate) struct Write {
     kind: Arc<Kind>,
     subresource: Subresource,
     user: User,
-    /// Who will own what is written.
+    /// The field manager.
     manager: String,
     operation: Operation,
-    /// CreateOptions and its kin, for admission.
+    /// The request's options, such as CreateOptions, for admission.
     options: Value,
     target: ObjectKey,
     dry_run: bool,
     validation: FieldValidation,
     rendering: Rendering,
     warnings: Vec<String>,
-    /// What strict decoding finds in the body before it is an object of the kind.
+    /// Strict decoding errors found before the body is typed.
     body_issues: Vec<String>,
-    /// What admission had to say in the last attempt.
+    /// The admission warnings of the last attempt.
     admission_warnings: Vec<String>,
     names_tried: u32,
     /// Names of ResourceQuotas that were charged before the object is written.
@@ -119,7 +118,7 @@ pub(crate) struct Write {
     answer: Answer,
 }
 
-/// What a write answers with.
+/// The form of a write's response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Answer {
     Object,
@@ -178,7 +177,7 @@ impl Write {
         Ok(write)
     }
 
-    /// A write that the server itself makes for a request.
+    /// A write that the server makes on behalf of a request.
     pub(crate) fn bare(
         kind: Arc<Kind>,
         subresource: Subresource,
@@ -214,13 +213,13 @@ impl Write {
         self
     }
 
-    /// Carries it out and answers.
+    /// Runs the write and builds the response.
     pub(crate) async fn run(mut self, exchange: &Exchange) -> Result<Response, Status> {
         let (decided, revision) = self.carry_out(exchange).await?;
         self.response(exchange.world().now, &decided, revision)
     }
 
-    /// Carries it out on every object of a collection and answers with all of them.
+    /// Runs the write on every object of a collection, and responds with the list.
     async fn run_on_all(
         mut self,
         exchange: &Exchange,
@@ -245,8 +244,7 @@ impl Write {
         ))
     }
 
-    /// Decides and commits; when somebody else was faster, decides again on what they made of the
-    /// object. Says what was done, and at which revision.
+    /// Decides and commits, and retries on a conflict. Returns the decision and its revision.
     async fn carry_out(&mut self, exchange: &Exchange) -> Result<(Decided, Revision), Status> {
         let mut live = None;
         for _ in 0..MAX_ATTEMPTS {
@@ -278,9 +276,9 @@ impl Write {
         Err(Status::conflict(self.kind.group_resource(), &self.target.name, why))
     }
 
-    /// Takes what has to be taken before the object is written; false if somebody was faster.
+    /// Commits the allocations that precede the object's write; false on a conflict.
     async fn claim(&mut self, exchange: &Exchange, claims: &mut Claims) -> bool {
-        // Those of an earlier attempt are charged already.
+        // Skip quotas that an earlier attempt has charged.
         claims.charges.retain(|charge| !self.charged.contains(&charge.name));
         let names: Vec<String> = claims.charges.iter().map(|charge| charge.name.clone()).collect();
         // A transaction changes one object of a resource at most.
@@ -302,7 +300,7 @@ impl Write {
         }
     }
 
-    /// What a transaction that failed found in the object's place.
+    /// The live object that a failed transaction read.
     fn found_instead(&self, response: TxnResponse) -> Result<Option<KeyValue>, Status> {
         let mut found = response.responses.into_iter().filter_map(|response| match response {
             OpResponse::Range(found) => Some(found.kvs.into_iter().next()),
@@ -344,7 +342,7 @@ impl Write {
         }
     }
 
-    /// What the client wants the object to be, as the subresource shows it.
+    /// The requested object, in the subresource's form.
     fn changed(&mut self, world: &World, shown: &Value) -> Result<Value, Status> {
         match &self.operation {
             Operation::Patch(patch) => {
@@ -362,7 +360,7 @@ impl Write {
         }
     }
 
-    /// What an applied configuration makes of the live object, if there is one.
+    /// Applies a configuration to the live object, if any.
     fn applied(
         &mut self,
         world: &World,
@@ -387,8 +385,7 @@ impl Write {
         ManagedFields { world, kind, subresource: *subresource, manager, conversions }
     }
 
-    /// Notes in a new state of the object who owns its fields; a configuration that was applied
-    /// came with that.
+    /// Updates the managed fields of `new`. Server-side apply has already computed them.
     fn note_managers(
         &self,
         world: &World,
@@ -434,7 +431,7 @@ impl Write {
         Txn { compare, success: [write].into(), failure }
     }
 
-    /// A new object as it was sent, with what every object has.
+    /// Prepares a sent object for creation.
     fn new_object(&mut self, world: &World, mut tree: Value, taken: bool) -> Result<Value, Status> {
         meta::check_target(&self.kind, &mut tree, &self.target)?;
         let generated = text(&tree, "/metadata/name").is_empty();
@@ -512,7 +509,7 @@ impl Write {
         Ok(Decided { shown, stored, code: 201, key, claims })
     }
 
-    /// An update or an apply that creates needs the right to both.
+    /// An update or apply that creates the object also needs the `create` permission.
     fn authorize_create(&self, world: &World) -> Result<(), Status> {
         if matches!(self.operation, Operation::Create(_)) {
             return Ok(());
@@ -521,7 +518,7 @@ impl Write {
         auth::check(world, &self.user, &rbac::Attributes::on("create", place, &self.target))
     }
 
-    /// The object as a client wants it to be, with who owns its fields.
+    /// The requested object with its managed fields.
     async fn sent(&mut self, exchange: &Exchange, live: &Value) -> Result<Value, Status> {
         let applies = matches!(self.operation, Operation::Apply(..));
         loop {
@@ -532,7 +529,7 @@ impl Write {
         }
     }
 
-    /// The same, as far as the conversions it takes are known.
+    /// Like [`Self::sent`], with only the conversions fetched so far.
     fn managed(&mut self, world: &World, live: &Value) -> Result<Value, Status> {
         let shown = self.managed_fields(world).shown(live);
         let mut sent = self.changed(world, &shown)?;
@@ -540,12 +537,12 @@ impl Write {
         meta::check_target(&self.kind, &mut sent, &self.target)?;
         meta::check_expectations(&self.kind, &sent, live)?;
         let given = managed_fields::take(&mut sent);
-        // As it would be stored: what a client leaves out as empty is no change.
+        // Normalize first: an omitted empty field is no change.
         let sent_type = self.type_id(world)?;
         codec::apply_defaults(world, sent_type, &mut sent)?;
         world.schema().normalize(sent_type, &mut sent);
         match self.subresource {
-            // What the server itself does is nobody's.
+            // The server's own changes have no manager.
             Subresource::Whole => {
                 if let Some(given) = given {
                     set(&mut sent, &["metadata", "managedFields"], given);
@@ -568,7 +565,7 @@ impl Write {
             Some(&live),
             (&user, &options),
         );
-        // What the server makes of a request was admitted as that request.
+        // A write on behalf of a request was already admitted as that request.
         let admitted = self.subresource != Subresource::Whole;
         if admitted {
             admission::admit(exchange, &attributes, &mut sent).await?;
@@ -586,7 +583,7 @@ impl Write {
             codec::apply_defaults(world, self.object_type(world)?, &mut tree)?;
         }
         prepare(world, &attributes, &mut tree);
-        // A binding sets `spec.nodeName`, and a status update annotations, in the same generation.
+        // Bindings and status updates do not raise the generation.
         if !matches!(self.operation, Operation::Bind(_)) && !status_only {
             meta::count_generation(&kind, &mut tree, &live);
         }
@@ -664,14 +661,13 @@ impl Write {
         }
     }
 
-    /// A deletion may answer with the object, an eviction does not.
+    /// A delete may respond with the object; an eviction never does.
     fn answer_deletion(&mut self, with_object: bool) {
         if let (true, Operation::Delete(_)) = (with_object, &self.operation) {
             self.answer = Answer::Object;
         }
     }
 
-    /// What is special about the kind.
     fn strategy(&self) -> &'static Strategy {
         Strategy::of(&self.kind)
     }
@@ -714,7 +710,7 @@ impl Write {
     }
 }
 
-/// Fills in what the server decides, after admission and before validation.
+/// Sets server-owned fields, after mutating admission and before validation.
 fn prepare(world: &World, attributes: &Attributes<'_>, tree: &mut Value) {
     meta::deduplicate_owners(tree).into_iter().for_each(|text| attributes.warn(text));
     kinds::drop_disabled(world.config.features, attributes, tree);

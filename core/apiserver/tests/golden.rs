@@ -36,7 +36,7 @@ fn check(file: &str) {
     }
 }
 
-/// The script with the answers that a cluster gives.
+/// Runs a script, and returns it with the cluster's responses.
 fn play(script: &str, cluster: Cluster) -> String {
     let mut player = Player { cluster, base: None };
     let mut out = String::new();
@@ -49,7 +49,7 @@ fn play(script: &str, cluster: Cluster) -> String {
 
 struct Player {
     cluster: Cluster,
-    /// What the `TRY` lines vary.
+    /// The base object of `TRY` lines.
     base: Option<Sent>,
 }
 
@@ -207,7 +207,7 @@ fn yaml(text: &str) -> Value {
     serde_saphyr::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
 }
 
-/// `spec.containers[0].name`, made where it is not there; a key with dots stands in quotes.
+/// Splits a path such as `spec.containers[0].name`; a key with dots is quoted.
 fn steps(path: &str) -> Vec<String> {
     let mut steps = vec![String::new()];
     let mut quoted = false;
@@ -363,7 +363,7 @@ fn job_stored_before_selector_validation_can_be_updated() {
     assert_eq!(codes, ["200", "200"], "{answers}");
 }
 
-/// A definition of ConfigMaps that are not the built-in ones.
+/// A CRD that mimics ConfigMaps.
 const DECLARED: &str = "
 metadata: {name: configmaps.example.com}
 apiVersion: apiextensions.k8s.io/v1
@@ -385,8 +385,8 @@ spec:
             immutable: {type: boolean}
 ";
 
-/// What is told of a kind declared at run time, in the words of the built-in one. A generation
-/// that is counted and a type in every item of a list are the differences that there are.
+/// Rewrites responses about the custom kind to look like the built-in one's. They differ only in
+/// the generation and in the type of list items.
 fn as_built_in(answers: &str) -> String {
     let text = answers
         .replace("\\\"", "\"")
@@ -409,7 +409,8 @@ fn as_built_in(answers: &str) -> String {
 fn custom_resource_behaves_like_a_built_in_kind() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let other = |block: &&str| {
-        // Other forms, pages, whose tokens hold storage keys, and wrong types, found later.
+        // Skip other formats, paging (tokens hold storage keys), and type errors, which are found
+        // later.
         let apart = [
             "strategic-merge",
             "as=Table",
@@ -417,7 +418,7 @@ fn custom_resource_behaves_like_a_built_in_kind() {
             "/api/v1\n",
             "binaryData",
             "cannot unmarshal",
-            // Those of a declared kind come in another order.
+            // A custom kind reports these in another order.
             "unknown field",
         ];
         !apart.iter().any(|word| block.contains(word))
@@ -451,7 +452,6 @@ fn custom_resource_behaves_like_a_built_in_kind() {
     }
 }
 
-/// Every script is played.
 #[test]
 fn every_golden_script_has_a_test() {
     let source = include_str!("golden.rs");
@@ -500,7 +500,6 @@ fn concurrent_requests_for_one_cluster_ip_or_node_port_conflict() {
     }
 }
 
-/// A cluster of both families.
 fn dual_stack() -> Cluster {
     let mut cluster = Cluster::new();
     cluster.create(&serde_json::json!({"apiVersion": "networking.k8s.io/v1",
@@ -536,7 +535,7 @@ fn secondary_cluster_ip_is_reallocated_after_a_conflict() {
     }
 }
 
-/// What a role gives is a product of lists: nobody makes a server count it out.
+/// A role's permissions are a product of lists, which the server must not expand.
 #[test]
 fn escalation_check_rejects_a_role_with_too_many_permissions() {
     let mut cluster = Cluster::new();

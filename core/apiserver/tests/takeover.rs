@@ -50,7 +50,7 @@ fn objects() -> Vec<Value> {
     ]
 }
 
-/// Everything that is stored after requests made it.
+/// The store's contents after creating the objects through the API.
 fn stored() -> Vec<KeyValue> {
     let mut cluster = Cluster::new();
     objects().iter().for_each(|object| cluster.create(object));
@@ -100,7 +100,7 @@ fn older_stored_api_versions_are_converted_to_the_current_one() {
     assert_eq!(key, "/registry/ipaddresses/10.96.0.1");
     assert_eq!(address["apiVersion"], "networking.k8s.io/v1");
     assert!(address["metadata"].get("resourceVersion").is_none());
-    // What the older server did not know has today's default.
+    // Fields that the older server lacked get today's defaults.
     let (_, service) = read(json!({"apiVersion": "v1", "kind": "Service",
         "metadata": {"name": "s", "namespace": "a"}, "spec": {"ports": [{"port": 1}]}}));
     assert_eq!(service["spec"]["sessionAffinity"], "None");
@@ -118,7 +118,7 @@ fn unreadable_values_report_the_reason() {
     let old = json!({"apiVersion": "policy/v1beta1", "kind": "PodSecurityPolicy"}).to_string();
     let unserved = "PodSecurityPolicy in version policy/v1beta1 is not served here";
     assert_eq!(read("/registry/podsecuritypolicy/x", old.as_bytes()).to_string(), unserved);
-    // Only where definitions' objects lie is an unknown kind one of theirs.
+    // An unknown kind counts as custom only under a custom resource's key.
     let boat = json!({"apiVersion": "example.com/v1", "kind": "Boat"}).to_string();
     assert!(matches!(read("/registry/pods/a/b", boat.as_bytes()), Unreadable::Kind(..)));
     let nameless = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {}}).to_string();

@@ -20,7 +20,8 @@ pub enum AccessMode {
 }
 
 impl AccessMode {
-    /// What a driver is told of a mode; whether it can tell several writers on a node from one.
+    /// The CSI mode for a Kubernetes access mode, given whether the driver has
+    /// SINGLE_NODE_MULTI_WRITER.
     pub(crate) fn of(mode: &str, single_node_multi_writer: bool) -> Self {
         match (mode, single_node_multi_writer) {
             ("ReadWriteOnce", true) => Self::SingleNodeMultiWriter,
@@ -53,7 +54,7 @@ impl AccessMode {
     }
 }
 
-/// `VolumeCapability`, as a driver's controller is told it.
+/// The `VolumeCapability` for controller calls.
 pub(crate) fn volume_capability(
     mode: AccessMode,
     is_block: bool,

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::text;
 
-/// gRPC's numbers, as far as they mean something here.
+/// The gRPC codes used here.
 const CANCELED: i64 = 1;
 const INVALID_ARGUMENT: i64 = 3;
 const DEADLINE_EXCEEDED: i64 = 4;
@@ -116,7 +116,7 @@ mod tests {
         let full = json!({"error": {"code": 8, "message": "no room"}});
         let full = CallError::check(&full).expect_err("it refused");
         assert_eq!(format!("{full}"), "rpc error: code = ResourceExhausted desc = no room");
-        // The API server's own words: nobody knows what an earlier call does.
+        // An error of the API server: an earlier call may still be in progress.
         let away = json!({"kind": "Status", "code": 503, "message": "connection refused"});
         let away = CallError::check(&away).expect_err("nobody answered");
         assert_eq!(format!("{away}"), "rpc error: code = Unavailable desc = connection refused");

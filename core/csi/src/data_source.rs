@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::expansion::bytes;
 use crate::text;
 
-/// Whoever may turn a block device into a file system, or back, says so on the snapshot's content.
+/// A VolumeSnapshotContent annotation that allows converting between block and file system mode.
 const ALLOW_MODE_CHANGE: &str = "snapshot.storage.kubernetes.io/allow-volume-mode-change";
 
 fn failed(kind: &str, name: &str) -> impl Fn(String) -> String {

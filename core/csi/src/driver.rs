@@ -11,9 +11,9 @@ use serde::Deserialize;
 
 use crate::{LifecycleMode, Volume, or_default};
 
-/// A CSIDriver's annotations: its Controller service is called by the control plane, and no sidecar
-/// does that. The value is a label selector of the nodes where it is called: whoever controls one
-/// hears all that is said there.
+/// CSIDriver annotations that make the control plane call the Controller service, without sidecars.
+/// The value is a label selector for the nodes to call; those nodes see all requests and their
+/// secrets.
 const CONTROLLERS: [(&str, ControllerMode); 2] = [
     ("csi.knarr.io/central-controller", ControllerMode::Central),
     ("csi.knarr.io/local-controller", ControllerMode::Local),
@@ -159,7 +159,7 @@ impl CsiDriver {
 }
 
 impl Volume {
-    /// Whether one node at a time may write to it.
+    /// Whether only one node at a time may write to it.
     fn has_one_node(&self) -> bool {
         let once = ["ReadWriteOnce", "ReadWriteOncePod"].map(str::to_owned);
         self.access_modes.iter().any(|mode| once.contains(mode))

@@ -11,9 +11,9 @@ use serde_json::{Value, json};
 
 use crate::text;
 
-/// A claim's annotation: its nodes have nothing to do.
+/// A claim's annotation: no node expansion is needed.
 pub(crate) const NOT_REQUIRED: &str = "volume.kubernetes.io/node-expansion-not-required";
-/// What a claim's conditions say of its size.
+/// A claim's resize conditions.
 pub(crate) const CONDITIONS: [&str; 4] =
     ["FileSystemResizePending", "Resizing", "ControllerResizeError", "NodeResizeError"];
 
@@ -48,7 +48,7 @@ impl Expansion {
         let is_awaited = bytes(&status["capacity"]["storage"]) < bytes(whole);
         let is_pending = match state {
             "NodeResizePending" | "NodeResizeInProgress" => true,
-            // A resizer that does not say how far it is.
+            // A resizer that does not report its progress.
             "" => allocated.is_null(),
             _ => false,
         };
@@ -91,13 +91,13 @@ impl Expansion {
     }
 }
 
-/// A merge patch over the very version of a claim.
+/// A status merge patch, conditional on the claim's resourceVersion.
 fn change(claim: &Value, status: Value) -> Value {
     let version = &claim["metadata"]["resourceVersion"];
     json!({"metadata": {"resourceVersion": version}, "status": status})
 }
 
-/// The conditions of a claim but those of some types.
+/// A claim's conditions, without those of these types.
 pub(crate) fn other(claim: &Value, types: &[&str]) -> Vec<Value> {
     let all = claim["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
     let is_other = |own: &&Value| types.iter().all(|kind| own["type"] != *kind);
@@ -134,7 +134,7 @@ mod tests {
         ] {
             assert_eq!(needed(modes, capacity, state.clone(), had), wanted, "{modes} {state}");
         }
-        // Resizers before 1.9 say nothing but the volume's size.
+        // Resizers before 1.9 report only the volume's size.
         let old = json!({"status": {"capacity": {"storage": "1Gi"}}});
         assert!(Expansion::needed(&old, &volume, 0).is_some());
     }

@@ -12,11 +12,11 @@ use serde_json::Value;
 
 use crate::text;
 
-/// What begins so is not for the driver.
+/// Parameters with this prefix are not passed to the driver.
 const PREFIX: &str = "csi.storage.k8s.io/";
 const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
 
-/// What a Secret is for: its name in errors, and how its parameters begin.
+/// A Secret's purpose: its name in errors, and its parameter prefix.
 #[derive(Clone, Copy)]
 pub(crate) struct Purpose(&'static str, &'static str);
 
@@ -27,7 +27,7 @@ pub(crate) const NODE_PUBLISH: Purpose = Purpose("NodePublish", "node-publish-")
 pub(crate) const CONTROLLER_EXPAND: Purpose = Purpose("ControllerExpand", "controller-expand-");
 pub(crate) const NODE_EXPAND: Purpose = Purpose("NodeExpand", "node-expand-");
 pub(crate) const CONTROLLER_MODIFY: Purpose = Purpose("ControllerModify", "controller-modify-");
-/// What holds where nothing else is said.
+/// The fallback for purposes without a Secret of their own.
 const DEFAULT: Purpose = Purpose("Default", "");
 const PURPOSES: [Purpose; 8] = [
     PROVISIONER,
@@ -70,7 +70,7 @@ impl Parameters<'_> {
             own => own,
         };
         let Some([name, namespace]) = templates else { return Ok(None) };
-        // Who writes a claim has no say in the namespace.
+        // The claim's author must not control the Secret's namespace.
         let metadata = &self.claim["metadata"];
         let mut words: BTreeMap<String, String> = BTreeMap::new();
         words.insert("pv.name".into(), self.volume.into());
@@ -112,7 +112,7 @@ impl Parameters<'_> {
         }
     }
 
-    /// The file system that a class wants, or nothing.
+    /// The class's file system type; empty if unset.
     pub(crate) fn fs_type(&self) -> Result<String, String> {
         let is_it = |key: &str| key == FS_TYPE || key.eq_ignore_ascii_case("fstype");
         let mut found = self.all.iter().filter(|(key, _)| is_it(key)).map(|(_, value)| value);
@@ -125,7 +125,7 @@ impl Parameters<'_> {
         }
     }
 
-    /// What is for the driver.
+    /// The parameters passed to the driver.
     pub(crate) fn for_driver(&self) -> Result<BTreeMap<String, String>, String> {
         let known: BTreeSet<String> = PURPOSES.into_iter().flat_map(Purpose::keys).collect();
         let is_ours = |key: &&String| key.starts_with(PREFIX);
@@ -143,7 +143,7 @@ impl Parameters<'_> {
     }
 }
 
-/// Puts words in place of `${...}`; what comes out has to be a name.
+/// Expands `${...}` in a template, and validates the result with `rule`.
 fn expand(
     template: &str,
     words: &BTreeMap<String, String>,

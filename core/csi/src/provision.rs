@@ -22,7 +22,7 @@ use crate::{DriverCapabilities, text};
 
 /// A PersistentVolume finalizer, present until the driver has deleted the volume.
 pub const PROVISIONER_FINALIZER: &str = "external-provisioner.volume.kubernetes.io/finalizer";
-/// A PersistentVolume's annotations: the Secret with which it is deleted, and modified.
+/// PersistentVolume annotations that name the Secrets for deleting and modifying it.
 const DELETION_SECRET: &str = "volume.kubernetes.io/provisioner-deletion-secret";
 pub(crate) const MODIFY_SECRET: &str = "volume.kubernetes.io/controller-modify-secret";
 
@@ -141,7 +141,7 @@ impl<'a> Provision<'a> {
         if !self.claim["spec"]["selector"].is_null() {
             return Err("claim Selector is not supported".into());
         }
-        // What is wrong with the class is found before there is a volume.
+        // Find errors in the class before creating a volume.
         self.persistent_volume(&Value::Null)?;
         let parameters = self.parameters();
         let mut request = json!({
@@ -275,7 +275,7 @@ impl<'a> Provision<'a> {
     }
 }
 
-/// A Secret that annotations of a PersistentVolume name, if they do.
+/// The Secret named by a PersistentVolume's annotations, if any.
 pub(crate) fn secret_of(volume: &Value, annotation: &str) -> Option<ObjectKey> {
     let read = |field| text(&volume["metadata"]["annotations"][format!("{annotation}-{field}")]);
     let secret = ObjectKey::new(read("namespace"), read("name"));

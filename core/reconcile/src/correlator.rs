@@ -13,12 +13,12 @@ use serde_json::{Value, json};
 use crate::plan::Event;
 
 const EVENTS: Resource = Resource::new("v1", "events");
-/// So many keys each cache remembers.
+/// The capacity of each cache.
 const MAX_ENTRIES: usize = 4096;
-/// From so many similar events on, told at most so long one after the other, they become one.
+/// This many similar events, each within the interval of the last, are aggregated.
 const AGGREGATE_FROM: usize = 10;
 const AGGREGATE_WITHIN: SignedDuration = SignedDuration::from_mins(10);
-/// A source may tell so many events of an object at once, and one more each time this has passed.
+/// The rate limit per source and object: the burst, and the refill interval.
 const BURST: u32 = 25;
 const REFILL: SignedDuration = SignedDuration::from_mins(5);
 
@@ -61,7 +61,7 @@ impl Recording {
     }
 }
 
-/// A map that forgets what was used longest ago.
+/// An LRU cache.
 #[derive(Debug)]
 struct Cache<V> {
     entries: BTreeMap<String, (u64, V)>,
@@ -76,7 +76,7 @@ impl<V> Default for Cache<V> {
 }
 
 impl<V> Cache<V> {
-    /// The value of a key, made when there is none.
+    /// The value of a key, inserted if absent.
     fn get(&mut self, key: &str, new: impl FnOnce() -> V) -> &mut V {
         self.uses += 1;
         match self.entries.get_mut(key) {
@@ -95,7 +95,7 @@ impl<V> Cache<V> {
     }
 }
 
-/// What was written of an event.
+/// The recorded state of an Event.
 #[derive(Clone, Debug)]
 struct EventLog {
     count: u32,
@@ -217,7 +217,7 @@ impl EventCorrelator {
     }
 }
 
-/// The Event's own name, unique by its time. Not every object's name may stand in it.
+/// An Event's name, made unique by its time. Not every object name is valid in it.
 fn name_of(namespace: &str, about: &str, now: Timestamp) -> ObjectKey {
     let namespace = if namespace.is_empty() { "default" } else { namespace };
     let nanos = now.as_nanosecond();

@@ -4,18 +4,18 @@ use alloc::string::{String, ToString};
 
 use crate::view::Change;
 
-/// With everything there is, closed by a marked bookmark (KEP-3157).
+/// The query for a streaming list, which ends with a marked bookmark (KEP-3157).
 const FROM_SCRATCH: &str =
     "sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true";
 
 /// One event of a watch.
 #[derive(Clone, Debug)]
 pub enum WatchItem {
-    /// An object came, changed or went; never [`Change::Restarted`] or [`Change::Synced`].
+    /// An object was added, changed or deleted; never [`Change::Restarted`] or [`Change::Synced`].
     Object(Change),
     /// All changes up to this revision have been sent. A marked bookmark ends the initial list.
     Bookmark {
-        /// Up to where.
+        /// The bookmark's revision.
         revision: u64,
         /// Whether this bookmark ends the initial list.
         initial_end: bool,
@@ -26,7 +26,7 @@ pub enum WatchItem {
 #[derive(Clone, Debug, Default)]
 pub struct Cursor {
     revision: u64,
-    /// Whether everything that was there at the beginning has been told.
+    /// Whether the initial list is complete.
     synced: bool,
 }
 
@@ -39,7 +39,7 @@ impl Cursor {
     /// Starts a watch. Returns its query and the change to apply to the cache, if any. `asked` is
     /// the number of relists requested so far.
     pub fn begin(&mut self, asked: u64) -> (String, Option<Change>) {
-        // Only from where everything before is known.
+        // Resume only after a complete list.
         if self.synced {
             let from = self.revision.to_string();
             return (["resourceVersion=", &from, "&allowWatchBookmarks=true"].concat(), None);

@@ -21,18 +21,18 @@ pub const DEFINITIONS: Resource =
 /// unreadable kind cannot block the rest.
 pub const CUSTOM_KINDS: Resource = Resource::new("*", "*");
 
-/// The kinds of the definitions there are.
+/// The kinds of all CRDs.
 #[derive(Default)]
 pub(crate) struct Definitions {
     kinds: BTreeMap<ObjectKey, KindRow>,
     /// The kinds of aggregated APIs that are watched.
     pub(crate) aggregated: Vec<KindRow>,
-    /// Names are static, so each is made once and kept.
+    /// Interned names: each is leaked once to make it static.
     names: BTreeMap<String, &'static str>,
 }
 
 impl Definitions {
-    /// Takes up a definition's new version, or that it is gone. Its kind before and after.
+    /// Adds, replaces or removes (`None`) a CRD. Returns its kind before and after.
     pub(crate) fn put(
         &mut self,
         object: &ObjectKey,

@@ -19,13 +19,13 @@ use crate::view::{Change, Delta, Index, InformerCache};
 /// A key that failed runs again after 5 ms, then 10, 20, … as upstream's queues do.
 const FIRST_RETRY: Duration = Duration::from_millis(5);
 const LAST_RETRY: Duration = Duration::from_secs(1000);
-/// The longest that a plan that came to nothing has a key wait: that of CSI's sidecars.
+/// The maximum backoff after a plan without progress, as in the CSI sidecars.
 const LONGEST_BACK_OFF: Duration = Duration::from_secs(300);
 /// The first pause after a write that changed nothing.
 const FUTILE_WRITE: Duration = Duration::from_secs(1);
-/// So many times in a row a key may ask before it has to wait for the next answers.
+/// How many rounds of queries a key may make in a row before it backs off.
 const FREE_ROUNDS: u32 = 4;
-/// A key whose function panicked waits as if it had failed so often: ten seconds at first.
+/// A panic backs off like this many failures: ten seconds at first.
 const PANIC_FAILURES: u32 = 12;
 
 /// Runs a controller's function and returns false if it panicked. Only the shell can catch a panic.
@@ -60,7 +60,7 @@ pub enum Outcome {
 pub struct Engine {
     controllers: Vec<Controller>,
     queues: Vec<Queue>,
-    /// Whom changes of a resource wake: controllers by their index.
+    /// The controllers to wake for each resource, by index.
     wakes: BTreeMap<Resource, Vec<(usize, Wake)>>,
     /// Whether everything that a controller watches is synced.
     synced: Vec<bool>,
@@ -152,11 +152,11 @@ impl Engine {
     }
 
     fn wake(&mut self, delta: &Delta<'_>) {
-        // What is watched and not named by a row is custom.
+        // A watched resource that no controller names is custom.
         let wakes = self.wakes.get(&delta.resource).or_else(|| self.wakes.get(&CUSTOM_KINDS));
         for (at, wake) in wakes.into_iter().flatten() {
             let mut keys = Vec::new();
-            // Of one that panics the panic hook has told; the next change finds it again.
+            // The panic hook logs a panic here; the next change tries again.
             (self.guard)(&mut || keys = wake.keys(&self.view, delta));
             for key in keys {
                 let queue = &mut self.queues[*at];
@@ -179,7 +179,7 @@ impl Engine {
         }
     }
 
-    /// Watches the kind of a definition from now on, or no longer.
+    /// Starts or stops watching a CRD's kind.
     fn define(&mut self, definition: &Delta<'_>) {
         if !self.watches_every_kind() {
             return;
@@ -187,7 +187,7 @@ impl Engine {
         let (old, new) = self.definitions.put(&definition.latest().key, definition.new);
         let [before, after] = [&old, &new].map(|kind| kind.as_ref().map(|kind| kind.resource));
         if before != after {
-            // What was there of it is gone then.
+            // Drop its cached objects.
             if let Some(resource) = before {
                 self.view.unwatch(resource);
                 self.queues.iter_mut().for_each(|queue| queue.seen(resource, &self.view));
@@ -301,7 +301,7 @@ impl Engine {
             Outcome::Answered(answers) => {
                 state.answers = job.plan.asks.iter().cloned().zip(answers).collect();
                 state.rounds += 1;
-                // Who asks without end asks ever more slowly.
+                // Back off a key that keeps making queries.
                 return match state.rounds.checked_sub(FREE_ROUNDS) {
                     None | Some(0) => queue.run_when_seen(job.key.clone(), &self.view),
                     Some(more) => back_off(queue, &job.key, more, now),
@@ -309,8 +309,7 @@ impl Engine {
             }
             Outcome::Done(written) => (written, false, None),
             Outcome::Failed(written, why) => (written, true, why),
-            // The driver has those resources read anew, and nothing of this controller runs before
-            // that is done.
+            // The driver relists those resources, and this controller waits for that.
             Outcome::Unknown(written, _) => (written, true, None),
         };
         for write in &written {
@@ -338,7 +337,7 @@ impl Engine {
                 set_back(state, FUTILE_WRITE).min(job.plan.retry_after.unwrap_or(LAST_RETRY));
             return queue.retry(&job.key, later(now, wait), &self.view);
         }
-        // A look at what came of it: plans are carried out in steps, each on a fresh view.
+        // Reconcile again once the cache shows the writes: plans proceed in steps.
         queue.run_when_seen(job.key.clone(), &self.view);
         queue.set_timer(&job.key, job.plan.retry_after.map(|wait| later(now, wait)));
     }
@@ -361,7 +360,7 @@ fn changes_spec(delta: &Delta<'_>, key: &Key) -> bool {
     is_own && delta.differs(|row| row.field(&["metadata", "generation"]))
 }
 
-/// Tells people that a key is left alone for a while. What the panic said may be secret.
+/// An Event that reports a panic. It omits the panic message, which may hold secrets.
 fn panicked(controller: &str, view: &InformerCache, key: &Key) -> Plan {
     let Some(row) = view.get(key.resource, &key.object) else { return Plan::none() };
     let tree = row.tree();
@@ -372,14 +371,14 @@ fn panicked(controller: &str, view: &InformerCache, key: &Key) -> Plan {
     Plan::none().with_event(event)
 }
 
-/// Lets a key wait, the longer the more often that happened.
+/// Delays a key with exponential backoff.
 fn back_off(queue: &mut Queue, key: &Key, times: u32, now: Timestamp) {
     let wait = FIRST_RETRY.saturating_mul(1 << (times - 1).min(20)).min(LAST_RETRY);
     queue.state(key).phase = Phase::BackingOff;
     queue.set_timer(key, Some(later(now, wait)));
 }
 
-/// Notes that a plan came to nothing, and how long its key waits.
+/// Counts a plan without progress, and returns the key's delay.
 fn set_back(state: &mut State, first: Duration) -> Duration {
     let wait = first.saturating_mul(1 << state.setbacks.min(20));
     state.setbacks += 1;

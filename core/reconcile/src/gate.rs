@@ -17,11 +17,11 @@ pub enum Written {
     Gone(Resource, ObjectKey, String),
 }
 
-/// What is worth waiting for: a resource, at this revision or a later one.
+/// A resource and the revision to wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Pending {
     pub(crate) resource: Resource,
-    /// 0 when any change may be it.
+    /// 0 to wait for any change.
     pub(crate) revision: u64,
 }
 
@@ -37,12 +37,12 @@ impl Written {
                 view.get(*resource, object).is_none_or(|row| *row.meta.uid != **uid),
             ),
         };
-        // Resources that are not watched are not waited for; one whose watch begins anew still is.
+        // Do not wait for unwatched resources, but do for one that is being relisted.
         (view.watches(pending.resource) && !seen).then_some(pending)
     }
 }
 
-/// What a key waits for.
+/// The writes that a key waits to see in the cache.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Gate(Vec<Written>);
 
@@ -51,7 +51,7 @@ impl Gate {
         Self(written)
     }
 
-    /// Something that the view has not seen yet, if there is anything.
+    /// A write that the cache does not show yet, if any.
     pub(crate) fn pending(&mut self, view: &InformerCache) -> Option<Pending> {
         while let Some(written) = self.0.last() {
             let pending = written.pending(view);

@@ -51,7 +51,7 @@ pub struct ObjectMeta {
     pub owner_references: Arc<Vec<Owner>>,
     /// Finalizers.
     pub finalizers: Vec<String>,
-    /// When it was made.
+    /// `metadata.creationTimestamp`
     pub creation_timestamp: Option<Timestamp>,
     /// The deletion timestamp, if the object is terminating.
     pub deletion_timestamp: Option<Timestamp>,
@@ -159,17 +159,17 @@ fn metadata(object: &[u8]) -> Option<Metadata> {
     json::parse(json::raw(object, &["metadata"])?).ok()
 }
 
-/// The name of an object; `None` when it is no object.
+/// An object's key; `None` if the bytes are not an object.
 pub(crate) fn key_of(bytes: &[u8]) -> Option<ObjectKey> {
     let metadata = metadata(bytes)?;
     Some(ObjectKey { namespace: metadata.namespace, name: metadata.name })
 }
 
-/// Values that many objects have in common: each is kept once.
+/// Interns values that many objects share.
 #[derive(Clone, Debug)]
 struct Shared<T> {
     known: BTreeSet<Arc<T>>,
-    /// How many there may be before those that nobody uses any more are forgotten.
+    /// The size at which unused values are dropped.
     limit: usize,
 }
 
@@ -194,7 +194,7 @@ impl<T: Ord> Shared<T> {
     }
 }
 
-/// Reads objects into rows.
+/// Parses objects for the cache.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Reader {
     labels: Shared<Labels>,
@@ -202,8 +202,8 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    /// Reads an object; `None` when it is none. `known` gives the key of that name, if there is
-    /// one.
+    /// Parses an object; `None` if it is invalid. `known` returns the cached key of that name, for
+    /// sharing.
     pub(crate) fn read(
         &mut self,
         bytes: &Bytes,

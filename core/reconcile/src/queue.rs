@@ -13,23 +13,23 @@ use crate::gate::{Gate, Pending, Written};
 use crate::plan::Ask;
 use crate::view::InformerCache;
 
-/// What a key is doing.
+/// A key's place in the work queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// Nothing.
+    /// Not queued.
     #[default]
     Idle,
-    /// Waiting for its turn.
+    /// Queued.
     Ready,
-    /// Waiting for the view to show what it wrote.
+    /// Waiting for the cache to show its writes.
     Gated,
-    /// Its plan is being carried out. What wakes it meanwhile is looked at after that.
+    /// Its plan is being executed. A wake-up meanwhile is handled afterwards.
     Running,
-    /// Waiting for its time after a failure, unless its own object gets a new generation.
+    /// Backing off after a failure, until the timer fires or its object gets a new generation.
     BackingOff,
 }
 
-/// What is known of a key that is not idle, or has a timer.
+/// The state of a key that is not idle, or has a timer.
 #[derive(Default)]
 pub(crate) struct State {
     pub(crate) phase: Phase,
@@ -38,13 +38,13 @@ pub(crate) struct State {
     pub(crate) refused: Option<String>,
     pub(crate) answers: Vec<(Ask, Value)>,
     pub(crate) soft_state: Option<Value>,
-    /// How often it has asked since it last did something else.
+    /// Consecutive rounds of queries.
     pub(crate) rounds: u32,
-    /// How often its plans have come to nothing since it had nothing to do.
+    /// Plans without progress since it was last idle.
     pub(crate) setbacks: u32,
     /// The writes of its last plan.
     pub(crate) written: Vec<Written>,
-    /// Something woke it while its plan was being carried out.
+    /// It was woken while its plan was being executed.
     is_awake: bool,
     timer: Option<Timestamp>,
 }
@@ -73,7 +73,7 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
-    /// Marks a key as having something to look at.
+    /// Marks a key for reconciliation.
     pub(crate) fn wake(&mut self, key: Key, view: &InformerCache) {
         let state = self.state(&key);
         match state.phase {
@@ -99,7 +99,7 @@ impl Queue {
         }
     }
 
-    /// Looks again at the keys that waited for what this resource shows by now.
+    /// Rechecks the keys that waited for this resource's current revision.
     pub(crate) fn seen(&mut self, resource: Resource, view: &InformerCache) {
         if self.gated.is_empty() {
             return;
@@ -107,26 +107,26 @@ impl Queue {
         let upto = if view.watches(resource) { view.revision(resource) } else { u64::MAX };
         let range = Pending { resource, revision: 0 }..=Pending { resource, revision: upto };
         let due: Vec<Pending> = self.gated.range(range).map(|(pending, _)| *pending).collect();
-        // A key may go on waiting for the same.
+        // A key may be gated again.
         let keys = due.iter().filter_map(|pending| self.gated.remove(pending)).flatten();
         for key in keys.collect::<Vec<_>>() {
             self.run_when_seen(key, view);
         }
     }
 
-    /// The state of a key that is doing something.
+    /// A key's state, created if absent.
     pub(crate) fn state(&mut self, key: &Key) -> &mut State {
         self.states.entry(key.clone()).or_default()
     }
 
-    /// Takes the next key whose turn it is.
+    /// Takes the next ready key.
     pub(crate) fn pop(&mut self) -> Option<Key> {
         let key = self.ready.pop_front()?;
         self.state(&key).is_awake = false;
         Some(key)
     }
 
-    /// Wakes a key at that time, and at no other that was set before.
+    /// Sets or clears a key's timer, replacing any earlier one.
     pub(crate) fn set_timer(&mut self, key: &Key, at: Option<Timestamp>) {
         let state = self.state(key);
         let old = core::mem::replace(&mut state.timer, at);
@@ -138,7 +138,7 @@ impl Queue {
         }
     }
 
-    /// Wakes the keys whose time has come.
+    /// Wakes the keys whose timers are due.
     pub(crate) fn wake_due(&mut self, now: Timestamp, view: &InformerCache) {
         while self.timers.first().is_some_and(|(at, _)| *at <= now) {
             let Some((_, key)) = self.timers.pop_first() else { return };
@@ -150,7 +150,7 @@ impl Queue {
         }
     }
 
-    /// A key with nothing to do; it is forgotten unless it has a timer or soft state.
+    /// Makes a key idle. It is forgotten unless it has a timer or soft state.
     pub(crate) fn rest(&mut self, key: &Key, timer: Option<Timestamp>) {
         self.set_timer(key, timer);
         match (timer, self.state(key).soft_state.take()) {
@@ -159,7 +159,7 @@ impl Queue {
         }
     }
 
-    /// A key whose plan came to nothing: it runs again at that time, or when something wakes it.
+    /// Retries a key without progress at `at`, or when it is woken.
     pub(crate) fn retry(&mut self, key: &Key, at: Timestamp, view: &InformerCache) {
         self.set_timer(key, Some(at));
         let state = self.state(key);

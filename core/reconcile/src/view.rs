@@ -42,7 +42,7 @@ pub struct Index {
 /// reported as a deletion and a creation.
 #[derive(Clone, Copy, Debug)]
 pub struct Delta<'a> {
-    /// Of which resource.
+    /// The changed resource.
     pub resource: Resource,
     /// Before; `None` when it was not there.
     pub old: Option<&'a CachedObject>,
@@ -67,7 +67,7 @@ impl<'a> Delta<'a> {
     }
 }
 
-/// A row under its key.
+/// A cached object, ordered by its key.
 #[derive(Clone, Debug)]
 struct Entry(Arc<CachedObject>);
 
@@ -110,7 +110,7 @@ struct Table {
     /// See [`InformerCache::last_written`].
     written: u64,
     synced: bool,
-    /// How often it was asked to be read anew, and had been when the reading at hand began.
+    /// The number of relists requested, and that number when the current list began.
     asked: u64,
     began: u64,
     stale: Keys,
@@ -328,7 +328,7 @@ impl InformerCache {
         }
     }
 
-    /// Takes up a change; gives the versions (before, after) of every object it touches.
+    /// Applies a change, and returns the old and new version of each affected object.
     pub(crate) fn apply(&mut self, resource: Resource, change: &Change) -> Vec<Versions> {
         let Some(table) = self.tables.get_mut(&resource) else { return Vec::new() };
         match change {

@@ -10,7 +10,7 @@ use serde_json::json;
 
 const THINGS: Resource = Resource::new("v1", "configmaps");
 
-/// A row that counts up to three, one write at a time, in a label.
+/// A controller that counts to three in a label, one write at a time.
 fn counter() -> Controller {
     fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         let Some(row) = view.get(THINGS, &key.object) else { return Plan::none() };
@@ -56,7 +56,7 @@ fn reconcile_waits_until_the_cache_shows_its_own_writes() {
     let job = next(&mut engine).unwrap();
     engine.finish(&job, Outcome::Done(vec![Written::At(THINGS, 7)]), now());
     assert!(next(&mut engine).is_none());
-    // Somebody else's change is not enough, even to the same object.
+    // Another writer's change is not enough, even to the same object.
     engine.handle(THINGS, &thing(0, 6));
     assert!(next(&mut engine).is_none());
     engine.handle(THINGS, &thing(1, 7));
@@ -89,8 +89,8 @@ fn reconcile_waits_for_its_own_writes_across_a_relist() {
     assert!(next(&mut engine).is_some());
 }
 
-/// Nobody knows what became of a write while a list is on its way: neither that list nor what was
-/// told before it counts, and nothing of it is taken for gone.
+/// A write's outcome becomes unknown during a list. That list and earlier events do not count, and
+/// no object is treated as deleted.
 #[test]
 fn unknown_write_outcome_requires_a_later_relist() {
     let mut engine = started();
@@ -124,7 +124,7 @@ fn deletion_is_awaited_by_uid() {
     assert!(next(&mut engine).is_some());
 }
 
-/// A namespace that goes takes thousands of objects with it, and waits for each.
+/// A namespace deletion deletes thousands of objects, and waits for each.
 #[test]
 fn awaiting_many_deletions_takes_linear_work() {
     const MANY: usize = 1000;
@@ -214,7 +214,7 @@ fn indexes_are_updated_with_their_objects() {
     assert_eq!([between("o", "r"), between("o", "s"), between("t", "z")], [0, 1, 0]);
 }
 
-/// Who wakes is told both versions, and one object in the place of another is two changes.
+/// Handlers get both versions, and a replaced object counts as two changes.
 #[test]
 fn event_handlers_see_the_old_and_new_object() {
     fn told(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
@@ -245,7 +245,6 @@ fn event_handlers_see_the_old_and_new_object() {
     assert_eq!(seen(Change::Deleted(other.into(), 5)), ["2>- true"]);
 }
 
-/// Answers are there for the next run and no longer; who asks without end has to wait.
 #[test]
 fn lookup_answers_last_one_run_and_endless_lookups_back_off() {
     fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
@@ -273,8 +272,8 @@ fn lookup_answers_last_one_run_and_endless_lookups_back_off() {
     assert!(engine.poll(engine.deadline().unwrap(), 0).is_some());
 }
 
-/// With or without writes; what wakes the key ends the wait, also while the plan is carried out,
-/// but not before the view shows what it wrote.
+/// A wake-up ends the backoff, even during execution, but not before the cache shows the plan's
+/// writes.
 #[test]
 fn plan_backoff_doubles_until_the_key_is_woken() {
     const FIRST: core::time::Duration = core::time::Duration::from_secs(1);
@@ -311,7 +310,7 @@ fn plan_backoff_doubles_until_the_key_is_woken() {
     engine.finish(&job, Outcome::Done(vec![]), at);
     let job = engine.poll(at, 0).expect("it was woken meanwhile");
     engine.finish(&job, Outcome::Done(vec![]), at);
-    // It had nothing to do once: that is a new beginning.
+    // An idle run resets the backoff.
     engine.handle(THINGS, &thing(2, 10));
     assert!(engine.poll(at, 0).is_none());
     engine.handle(THINGS, &thing(0, 11));

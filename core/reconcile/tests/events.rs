@@ -16,7 +16,7 @@ impl Source {
         Self { correlator: EventCorrelator::default(), now }
     }
 
-    /// Tells an event of a Pod a millisecond later.
+    /// Records a Pod's event, a millisecond after the last.
     fn tell(&mut self, pod: &str, message: &str) -> Option<Recording> {
         self.now += SignedDuration::from_millis(1);
         let regarding = json!({"kind": "Pod", "namespace": "a", "name": pod, "uid": pod});

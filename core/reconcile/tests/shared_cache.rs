@@ -121,7 +121,7 @@ type State = BTreeMap<String, u64>;
 struct Consumer {
     id: SubscriberId,
     is_odd_only: bool,
-    /// It polls in one of so many steps.
+    /// It polls once in this many steps.
     slowness: u64,
     state: State,
     listing: Option<State>,

@@ -18,13 +18,13 @@ use tracing::warn;
 
 use crate::server::Server;
 
-/// Upstream's place for the addresses.
+/// Upstream's key prefix for API server addresses.
 const KEYS: &str = "/registry/masterleases/";
-/// How long an address lasts that nobody renews, in seconds, and how often it is renewed.
+/// The TTL of an address in seconds, and its renewal interval.
 const LASTS: i64 = 15;
 const RENEW: Duration = Duration::from_secs(10);
 
-/// What a server knows of itself and the others.
+/// This server's announcement, and the addresses last seen.
 #[derive(Default)]
 struct Announced {
     lease: Option<LeaseId>,
@@ -47,7 +47,7 @@ impl Server {
             }
         }
         if let Some(lease) = announced.lease {
-            // It ends by itself if this fails.
+            // If this fails, the lease expires.
             let _ = self.store().lease_revoke(lease).await;
             self.lead_to(&self.announced()).await;
         }

@@ -25,15 +25,15 @@ const DEFINITIONS: GroupResource<'_> =
     GroupResource { group: "apiextensions.k8s.io", resource: "customresourcedefinitions" };
 /// How often local APIServices are checked without a change.
 const RESYNC: Duration = Duration::from_secs(60);
-/// How often a server that answers is asked, as upstream's.
+/// The check interval for an available server, as upstream's.
 const ANSWERS: Duration = Duration::from_secs(30);
-/// And one that does not: its endpoints may be there any moment.
+/// The check interval for an unavailable server.
 const FAILS: Duration = Duration::from_secs(1);
-/// How often a server is asked what it says of its types, as upstream's.
+/// The interval for fetching a server's OpenAPI document, as upstream's.
 const DESCRIBES: Duration = Duration::from_secs(60);
-/// How long an answer may take.
+/// The timeout of a read.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
-/// How long whoever is to do something may take: as long as clients wait for an answer.
+/// The timeout of a POST: as long as clients wait for a response.
 const POSTED: Duration = Duration::from_secs(65);
 
 impl Server {
@@ -64,7 +64,7 @@ impl Server {
                 };
                 tokio::select! {
                     changed = changes.next() => match changed {
-                        // One may have become available.
+                        // An APIService may have become available.
                         Ok(_) => described = None,
                         Err(_) => break,
                     },
@@ -88,7 +88,7 @@ impl Server {
                 let server = &self;
                 async move { server.send(method, path, &body).await.code }
             });
-            // 404 and 409 mean that another server was first, which a watch will show.
+            // 404 and 409 mean that another server wrote first; a watch will show that.
             let is_refusal = |code: &u16| *code >= 300 && ![404, 409].contains(code);
             let refused = join_all(codes).await.into_iter().find(is_refusal);
             if let Some(code) = refused {
@@ -103,7 +103,7 @@ impl Server {
         }
     }
 
-    /// Whether the server behind an APIService answers; its condition says so afterwards.
+    /// Checks whether an APIService's server responds, and updates its condition.
     async fn check(self: &Arc<Self>, name: &str) -> bool {
         let found = match discovery_check(&self.world(), name) {
             Ok(target) => self.discover(name, target).await,
@@ -136,8 +136,7 @@ impl Server {
         answer.map_err(|why| Status::new(Reason::ServiceUnavailable, why.to_string()))
     }
 
-    /// Takes up what the server behind an APIService says of its types. What it said last holds as
-    /// long as it says nothing else.
+    /// Fetches an APIService's OpenAPI document. On failure the previous one stays.
     async fn describe(self: &Arc<Self>, name: &str) {
         let Some(target) = openapi_request(&self.world(), name) else { return };
         if let Ok((200, body)) = self.delegate(&target, OwnRequest::default()).await

@@ -21,14 +21,13 @@ pub use crate::audit_file::{AuditLog, Format};
 use crate::server::{Server, now, random};
 use crate::webhooks::ConfiguredWebhook;
 
-/// So many bytes of events may wait for each way out; what comes beyond is lost, and counted.
+/// The queue size of each backend, in bytes. Further events are dropped and counted.
 const ROOM: usize = 64 << 20;
-/// Upstream's: how many events go to the webhook at once, how long a call may take, and how often
-/// it is tried.
+/// As upstream: the webhook's batch size, timeout and attempts.
 const BATCH: usize = 400;
 const CALL: Duration = Duration::from_secs(30);
 const ATTEMPTS: u32 = 5;
-/// How long the end of the process waits for what is not written yet.
+/// How long shutdown waits for queued events.
 const LAST_WORDS: Duration = Duration::from_secs(5);
 
 /// The audit policy and backends.
@@ -55,7 +54,7 @@ pub struct AuditWebhook {
 #[derive(Clone, Default)]
 pub(crate) struct AuditCounts {
     pub(crate) events: Counter,
-    /// Events that were lost, by the way out.
+    /// Dropped events, by backend.
     pub(crate) errors: Family<[(&'static str, &'static str); 1], Counter>,
 }
 
@@ -73,21 +72,21 @@ pub(crate) struct Audit {
     counts: AuditCounts,
 }
 
-/// An event as it is written, and its share of the room.
+/// An encoded event, and its share of the queue's size.
 type Item = (String, OwnedSemaphorePermit);
 
-/// A way out: a queue of so many bytes at most, and whoever empties it.
+/// An audit backend: a size-limited queue and its consumer.
 struct Outlet {
     plugin: &'static str,
     write: fn(&Event) -> String,
     room: Arc<Semaphore>,
     queue: UnboundedSender<Item>,
-    /// Nothing more will come.
+    /// Notified at shutdown.
     end: Arc<Notify>,
 }
 
 impl Audit {
-    /// Opens the ways out.
+    /// Opens the backends.
     pub(crate) fn new(config: AuditConfig, counts: AuditCounts) -> Result<Self, PkiError> {
         let mut outlets = Vec::new();
         if let Some(log) = config.log {
@@ -115,7 +114,7 @@ impl Audit {
         Ok(Self { policy: config.policy.into(), outlets, counts })
     }
 
-    /// Begins the record of a request, which may bring an id of its own.
+    /// Starts a request's record, with the client's audit ID if it sent one.
     pub(crate) fn trail(&self, id: &str, uri: String, agent: &str, from: Vec<IpAddr>) -> Trail {
         let id = if id.is_empty() { knarr_apiserver_core::uid(random()) } else { id.to_owned() };
         let source_ips = from.iter().map(IpAddr::to_string).collect();
@@ -124,7 +123,7 @@ impl Audit {
         Trail::new(self.policy.clone(), origin)
     }
 
-    /// Sends off what is due.
+    /// Queues the trail's pending events.
     pub(crate) fn write(&self, trail: &Trail) {
         for event in trail.take() {
             self.counts.events.inc();
@@ -136,7 +135,7 @@ impl Audit {
         }
     }
 
-    /// Waits until all that was sent off is written, though not for ever.
+    /// Waits, with a timeout, until all queued events are written.
     pub(crate) async fn finish(&self) {
         for outlet in &self.outlets {
             outlet.end.notify_one();
@@ -148,7 +147,7 @@ impl Audit {
     }
 }
 
-/// A request whose answer is still on its way; once all of it is dropped, that is told.
+/// A request whose response is still streaming. Dropping it logs the completion.
 pub(crate) struct Open(pub(crate) Arc<Server>, pub(crate) Trail);
 
 impl Drop for Open {
@@ -165,7 +164,7 @@ impl Outlet {
         (Self { plugin, write, room, queue, end }, events)
     }
 
-    /// Whether there was room for it.
+    /// Queues an event; false if the queue is full.
     fn send(&self, event: &Event) -> bool {
         let text = (self.write)(event);
         let share = u32::try_from(text.len()).ok();
@@ -174,7 +173,7 @@ impl Outlet {
     }
 }
 
-/// The log's thread: whatever has come meanwhile is written at once.
+/// The log's thread: writes queued events in batches.
 fn write_down(mut file: AuditFile, mut queue: UnboundedReceiver<Item>, counts: &AuditCounts) {
     while let Some(first) = queue.blocking_recv() {
         let mut batch = vec![first];

@@ -32,7 +32,7 @@ pub enum Format {
     Legacy,
 }
 
-/// A log that is open.
+/// An open audit log.
 pub(crate) struct AuditFile {
     log: AuditLog,
     /// `None` is the standard output.
@@ -58,7 +58,7 @@ impl AuditFile {
         let len = line.len() as u64;
         if self.size > 0 && self.size + len > self.log.max_size {
             match fs::rename(&self.log.path, self.log.backup()) {
-                // Somebody put it aside, or we did and could not open another.
+                // Already rotated: externally, or here when the new file could not be opened.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 renamed => renamed?,
             }
@@ -77,7 +77,7 @@ fn append(path: &Path) -> io::Result<File> {
 }
 
 impl AuditLog {
-    /// What the names of files put aside begin and end with.
+    /// The prefix and suffix of rotated files' names.
     fn around(&self) -> (String, String) {
         let part = |part: Option<&std::ffi::OsStr>| part.map(|part| part.to_string_lossy().into());
         let stem: String = part(self.path.file_stem()).unwrap_or_default();
@@ -91,7 +91,7 @@ impl AuditLog {
         self.path.with_file_name(format!("{before}{time}{after}"))
     }
 
-    /// Removes what was put aside too long ago, or too many files ago.
+    /// Deletes rotated files beyond the age or count limit.
     fn forget(&self) -> io::Result<()> {
         let (before, after) = self.around();
         let dir = self.path.parent().filter(|dir| !dir.as_os_str().is_empty());

@@ -22,16 +22,16 @@ use tracing::{debug, warn};
 use crate::ttl_cache::Remembered;
 use crate::webhooks::{ConfiguredWebhook, Webhooks};
 
-/// How long it is remembered whose a token is, as upstream has it.
+/// The TTL of the token cache, as upstream's.
 const REMEMBERED: Duration = Duration::from_secs(10);
-/// An issuer is asked for its keys no more often than this.
+/// The minimum interval between fetches of an issuer's keys.
 const PAUSE: Duration = Duration::from_secs(10);
-/// What is wrong with a token when it is checked with a key that did not sign it.
+/// The errors of verifying a token with the wrong key.
 const NOT_OF_THIS_KEY: [ErrorKind; 3] =
     [ErrorKind::InvalidSignature, ErrorKind::InvalidKeyFormat, ErrorKind::InvalidAlgorithm];
-/// Most others whose keys are kept for claims of one issuer's tokens.
+/// The most signers of distributed claims cached per issuer.
 const MAX_OTHERS: usize = 8;
-/// How long a webhook may take.
+/// The webhook's timeout.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Authenticators for tokens that the cluster did not issue.
@@ -45,7 +45,7 @@ pub struct AuthenticationConfig {
     pub webhook: Option<(Kubeconfig, Duration)>,
 }
 
-/// Whoever knows tokens.
+/// The token authenticators.
 pub(crate) struct Authentication {
     issuers: Vec<Arc<Issuer>>,
     webhook: Option<(ConfiguredWebhook, Duration)>,
@@ -55,23 +55,24 @@ pub(crate) struct Authentication {
 struct Issuer {
     authenticator: Authenticator,
     signer: Arc<Signer>,
-    /// Others who sign claims of its tokens' users.
+    /// The signers of its distributed claims.
     others: Mutex<VecDeque<Arc<Signer>>>,
 }
 
-/// Who signs tokens.
+/// An issuer with its signing keys.
 struct Signer {
     issuer: knarr_auth_core::Issuer,
     algorithms: Vec<Algorithm>,
     client: Webhooks,
-    /// Its keys, as far as it has told them.
+    /// The keys fetched so far.
     keys: ArcSwap<Vec<Jwk>>,
-    /// When it was last asked for them; who holds it asks, and others wait only for new ones.
+    /// When the keys were last fetched. Held during a fetch; only requests that need new keys wait
+    /// for it.
     asked: Mutex<Option<Instant>>,
 }
 
 impl Authentication {
-    /// Issuers that are as they were in `old` stay, with the keys that they have told.
+    /// Unchanged issuers of `old` are reused, with their keys.
     pub(crate) fn new(config: AuthenticationConfig, old: Option<&Self>) -> Result<Self, PkiError> {
         let AuthenticationConfig { issuers, algorithms, webhook } = config;
         let issuer = |authenticator: Authenticator| {
@@ -103,7 +104,7 @@ impl Authentication {
         Ok(())
     }
 
-    /// Whose a token is, if anybody's.
+    /// Authenticates a token.
     pub(crate) async fn user(&self, token: &str) -> Option<User> {
         if let Some(user) = self.users.get(token) {
             return user;
@@ -130,7 +131,7 @@ impl Authentication {
     }
 }
 
-/// Every user who is known is in this group.
+/// Adds the group `system:authenticated`.
 fn authenticated(mut user: User) -> User {
     let group = "system:authenticated";
     if !user.in_group(group) {
@@ -139,7 +140,7 @@ fn authenticated(mut user: User) -> User {
     user
 }
 
-/// What a token says of its issuer, to find who can check it.
+/// A token's unverified `iss` claim, used to choose its authenticator.
 fn unverified_issuer(token: &str) -> Option<String> {
     let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
     let claims: Value = serde_json::from_slice(&claims).ok()?;
@@ -179,7 +180,7 @@ impl Issuer {
         self.authenticator.user(&claims)
     }
 
-    /// Has a claim told by the server that a token names.
+    /// Fetches a distributed claim from its source.
     async fn resolve(&self, source: &ClaimSource) -> Result<Value, String> {
         let ClaimSource { claim, endpoint, access_token } = source;
         let ca = self.signer.issuer.certificate_authority.clone().into();
@@ -195,7 +196,7 @@ impl Issuer {
         }
     }
 
-    /// Whoever signs tokens by this name.
+    /// The signer for an issuer URL.
     async fn signer_named(&self, url: String) -> Arc<Signer> {
         let own = &self.signer;
         if own.issuer.url == url {
@@ -226,7 +227,7 @@ impl Signer {
         Arc::new(Self { issuer, algorithms, client, keys, asked })
     }
 
-    /// Whether the keys of this one are those of another.
+    /// Whether another issuer has the same key source.
     fn has_keys_of(&self, other: &knarr_auth_core::Issuer) -> bool {
         let own = &self.issuer;
         own.url == other.url
@@ -234,7 +235,7 @@ impl Signer {
             && own.certificate_authority == other.certificate_authority
     }
 
-    /// Has its keys before anybody comes with a token.
+    /// Fetches the keys before the first token arrives.
     async fn prepare(signer: Weak<Self>) {
         while let Some(signer) = signer.upgrade() {
             if !signer.keys.load().is_empty() {
@@ -265,7 +266,7 @@ impl Signer {
         }
         let found = self.get(document["jwks_uri"].as_str().ok_or("no jwks_uri")?).await?;
         let found = found["keys"].as_array().into_iter().flatten();
-        // Keys of other kinds do not matter.
+        // Skip unsupported key types.
         let found = found.filter_map(|key| serde_json::from_value(key.clone()).ok());
         self.keys.store(Arc::new(found.collect()));
         Ok(())
@@ -277,14 +278,14 @@ impl Signer {
         serde_json::from_slice(&body).map_err(|error| format!("{url}: {error}"))
     }
 
-    /// The claims of a token.
+    /// Verifies a token and returns its claims.
     async fn claims(&self, token: &str) -> Result<Value, String> {
         let header = jsonwebtoken::decode_header(token).map_err(|error| error.to_string())?;
         if !self.algorithms.contains(&header.alg) {
             return Err(format!("token signing algorithm {:?} is not allowed", header.alg));
         }
         let claims = match self.verify(token, &header) {
-            // It may be signed with a key that is newer than those we know.
+            // It may be signed with a key that is not fetched yet.
             None => {
                 self.refresh().await?;
                 self.verify(token, &header)
@@ -294,7 +295,7 @@ impl Signer {
         claims.ok_or("no signing key of the issuer matches the token")?
     }
 
-    /// The claims of a token, or why it is not taken; `None` when no known key has signed it.
+    /// A token's claims, or the error; `None` if no known key signed it.
     fn verify(&self, token: &str, header: &Header) -> Option<Result<Value, String>> {
         let mut rules = Validation::new(header.alg);
         rules.set_audience(&self.issuer.audiences);
@@ -307,7 +308,7 @@ impl Signer {
             let Ok(key) = DecodingKey::from_jwk(key) else { continue };
             match jsonwebtoken::decode::<Value>(token, &key, &rules) {
                 Ok(token) => return Some(Ok(token.claims)),
-                // Another key may have signed it, and be of another kind.
+                // Another key, perhaps of another type, may have signed it.
                 Err(error) if NOT_OF_THIS_KEY.contains(error.kind()) => {}
                 Err(error) => return Some(Err(error.to_string())),
             }

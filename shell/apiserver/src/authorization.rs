@@ -29,7 +29,7 @@ impl Authorization {
         Ok(Self(webhooks.collect::<Result<_, _>>()?, Remembered::default()))
     }
 
-    /// What a webhook says; its answers are remembered for as long as it is told to.
+    /// Asks a webhook, and caches the answer for its configured TTL.
     pub(crate) async fn ask(&self, question: &Question) -> Verdict {
         let Question { webhook: name, spec } = question;
         let Some((webhook, client)) = self.0.get(name) else {

@@ -22,8 +22,8 @@ impl Server {
         let (grounds, others): (Vec<_>, Vec<_>) = objects.iter().partition(|object| {
             ["Namespace", "ServiceCIDR"].iter().any(|kind| object["kind"] == *kind)
         });
-        // Namespaces and address ranges come before what is in them; the rest shares its trips to
-        // the disk.
+        // Create namespaces and ServiceCIDRs before their contents. The rest is written
+        // concurrently, to share fsyncs.
         let mut refusals = Vec::new();
         let mut made = self.create_all(&grounds, &mut refusals).await;
         let is_new = made + refusals.len() == grounds.len();
@@ -50,7 +50,7 @@ impl Server {
         self.put_bootstrap(&self.peer_tls.load_full().config_map).await.code < 300
     }
 
-    /// Makes the Service `kubernetes` lead to these servers; whether that succeeded.
+    /// Sets the endpoints of the Service `kubernetes`. Returns whether that succeeded.
     pub(crate) async fn lead_to(self: &Arc<Self>, servers: &BTreeSet<IpAddr>) -> bool {
         let mut is_written = true;
         for object in bootstrap::api_server_endpoints(self.pipeline(), servers) {
@@ -79,7 +79,7 @@ impl Server {
         if created.code == 409 { self.write(Method::Put, object).await } else { created }
     }
 
-    /// Creates objects that may be there already; how many were not.
+    /// Creates the objects that do not exist yet, and returns their number.
     async fn create_all(
         self: &Arc<Self>,
         objects: &[&serde_json::Value],
@@ -106,7 +106,7 @@ impl Server {
         made
     }
 
-    /// Adds what this build has newly to a bootstrap object. Returns the refusal, if any.
+    /// Updates a bootstrap object with this release's additions. Returns the refusal, if any.
     async fn update(self: &Arc<Self>, wanted: &serde_json::Value) -> Option<String> {
         let path = self.object_path(wanted);
         let live = self.send(Method::Get, path.clone(), &serde_json::Value::Null).await;

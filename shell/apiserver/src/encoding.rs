@@ -16,12 +16,12 @@ const YAML: &str = "application/yaml";
 const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 const PROTOBUF_STREAM: &str = "application/vnd.kubernetes.protobuf;stream=watch";
 const CBOR: &str = "application/cbor";
-/// Several values one after the other.
+/// A CBOR sequence, used for watches.
 const SEQUENCE: &str = "application/cbor-seq";
 const APPLY_CBOR: &str = "application/apply-patch+cbor";
 const APPLY: &str = "application/apply-patch+yaml";
 
-/// What answers are written in.
+/// The response encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Encoding {
     Json,
@@ -31,8 +31,8 @@ pub(crate) enum Encoding {
 }
 
 impl Encoding {
-    /// The first media type of `Accept` that the server writes what is asked for in. The pipeline
-    /// is told of that one alone, as if it were JSON; if there is none, it refuses.
+    /// Picks the first `Accept` type that the server supports for this request, and rewrites the
+    /// request as if it were JSON. If there is none, the pipeline refuses.
     pub(crate) fn negotiate(request: &mut Request, server: &Server) -> Self {
         if server.cbor && media(&request.content_type) == APPLY_CBOR {
             request.content_type = APPLY.to_owned();
@@ -65,7 +65,7 @@ impl Encoding {
         encoding
     }
 
-    /// An answer as the client wants it.
+    /// Transcodes a JSON response.
     pub(crate) fn answer(self, schema: &Schema, mut response: Response) -> Response {
         if self == Self::Json || response.content_type != JSON {
             return response;
@@ -99,7 +99,7 @@ impl Encoding {
         }
     }
 
-    /// An event of a watch, of which `chunks` are the JSON.
+    /// Transcodes a watch event from its JSON `chunks`.
     pub(crate) fn event(self, schema: &Schema, chunks: &[Bytes]) -> Bytes {
         let text = chunks.concat();
         let event = || serde_json::from_slice::<Value>(&text).ok();
@@ -112,12 +112,12 @@ impl Encoding {
     }
 }
 
-/// Which answers about a kind can be protobuf.
+/// Which responses for a kind have a protobuf encoding.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Messages {
     #[default]
     None,
-    /// Only metadata, of custom kinds.
+    /// Only PartialObjectMetadata, for custom kinds.
     Metadata,
     /// All but tables.
     Objects,
@@ -152,7 +152,7 @@ fn media(clause: &str) -> &str {
     clause.split(';').next().unwrap_or_default().trim()
 }
 
-/// How much a clause of `Accept` is wanted, in thousandths.
+/// The `q` value of an `Accept` clause, in thousandths.
 fn quality(clause: &str) -> u32 {
     let mut parameters = clause.split(';').skip(1).map(str::trim);
     let quality = parameters.find_map(|parameter| parameter.strip_prefix("q=")?.parse().ok());
@@ -187,7 +187,7 @@ mod tests {
             ),
             ("application/yaml, */*", Messages::None, Encoding::Yaml, "application/json"),
             (PROTOBUF, Messages::Objects, Encoding::Protobuf, "application/json"),
-            // Nothing can be written: the pipeline sees that, and refuses.
+            // No supported type: the pipeline sees the original, and refuses.
             (PROTOBUF, Messages::Metadata, Encoding::Json, PROTOBUF),
             (table, Messages::Objects, Encoding::Json, "application/json;as=Table"),
             (

@@ -17,14 +17,14 @@ use tracing::warn;
 
 use crate::server::Server;
 
-/// A quarter of what a request may take, as upstream has it.
+/// The queue timeout: a quarter of the request timeout, as upstream.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// After changes, so that what is created together is looked at together.
+/// A delay after changes, so that objects created together are processed together.
 const SETTLE: Duration = Duration::from_millis(100);
 
 type Labels = [(&'static str, String); 2];
 
-/// Counts by upstream's names.
+/// The metrics, under upstream's names.
 #[derive(Default)]
 struct Counts {
     dispatched: Family<Labels, Counter>,
@@ -34,10 +34,10 @@ struct Counts {
     nominal: Family<[(&'static str, String); 1], Gauge>,
 }
 
-/// The seats of one server.
+/// A server's API priority and fairness state.
 pub(crate) struct FlowControl {
     state: Mutex<State>,
-    /// How long a request waits.
+    /// The queue timeout.
     patience: Duration,
     began: Instant,
     counts: Counts,
@@ -45,14 +45,14 @@ pub(crate) struct FlowControl {
 
 struct State {
     seats: Seats,
-    /// By which the seats are shared now.
+    /// The configuration that the seats currently follow.
     classes: Option<Arc<Classes>>,
     waiting: HashMap<Ticket, oneshot::Sender<()>>,
-    /// How many there are of each place.
+    /// Open watches, by key prefix.
     watches: HashMap<String, u32>,
 }
 
-/// A request's place, given up when it is dropped.
+/// A request's seats or queue position, released on drop.
 pub(crate) struct Seat {
     control: Arc<FlowControl>,
     ticket: Ticket,
@@ -62,7 +62,7 @@ impl Drop for Seat {
     fn drop(&mut self) {
         let Some(lingers) = self.control.leave(self.ticket) else { return };
         let (control, ticket) = (self.control.clone(), self.ticket);
-        // Without a runtime the server is going down.
+        // Without a runtime the server is shutting down.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn(async move {
             tokio::time::sleep(Duration::from_secs_f64(lingers)).await;
@@ -71,7 +71,7 @@ impl Drop for Seat {
     }
 }
 
-/// A watch that writes are judged by, for as long as it is there.
+/// Counts a watch in the cost of writes, until it is dropped.
 pub(crate) struct CountedWatch(Arc<FlowControl>, String);
 
 impl Drop for CountedWatch {
@@ -87,7 +87,7 @@ impl Drop for CountedWatch {
 }
 
 impl State {
-    /// Shares the seats as the priority levels say by now.
+    /// Applies the priority levels to the seats, if they changed.
     fn share(&mut self, classes: &Arc<Classes>) {
         if !self.classes.as_ref().is_some_and(|known| Arc::ptr_eq(known, classes)) {
             self.seats.configure(classes);
@@ -107,7 +107,7 @@ impl State {
 
     fn call(&mut self, now: f64) {
         for ticket in self.seats.call(now) {
-            // Whoever has gone meanwhile gives the seat up as it does.
+            // A request that was cancelled meanwhile releases its seats on drop.
             if let Some(waiting) = self.waiting.remove(&ticket) {
                 waiting.send(()).ok();
             }
@@ -134,7 +134,7 @@ impl FlowControl {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A request has gone; for how long it keeps its seats still.
+    /// Ends a request, and returns how much longer it keeps its seats.
     fn leave(&self, ticket: Ticket) -> Option<f64> {
         let now = self.now();
         let mut state = self.state();
@@ -144,7 +144,7 @@ impl FlowControl {
         lingers
     }
 
-    /// Counts a watch of a place.
+    /// Counts a watch of a key prefix.
     pub(crate) fn count_watch(self: &Arc<Self>, place: String) -> CountedWatch {
         *self.state().watches.entry(place.clone()).or_default() += 1;
         CountedWatch(self.clone(), place)
@@ -215,7 +215,7 @@ impl FlowControl {
         registry.add(apiserver::apiserver_flowcontrol_rejected_requests_total, rejected.clone());
     }
 
-    /// Brings the figures up to date.
+    /// Updates the gauges.
     pub(crate) fn measure(&self, classes: &Arc<Classes>) {
         let Counts { executing, waiting, nominal, .. } = &self.counts;
         executing.iter().chain(waiting).for_each(Family::clear);
@@ -274,7 +274,7 @@ impl Server {
                 self.send(Method::Patch, path, patch).await
             }
         };
-        // Whoever deletes one meanwhile is told of by the watch.
+        // The watch reports a concurrent deletion.
         if response.code >= 300 && response.code != 404 {
             warn!(code = response.code, "failed to write a flow control object");
         }

@@ -34,31 +34,31 @@ use crate::http::{IMPERSONATE, OutBody, whole};
 use crate::proxy_rewrite::Links;
 use crate::server::{Server, now};
 
-/// Bytes on their way in each direction of an upgraded connection.
+/// The buffer size per direction of an upgraded connection.
 const BUFFER: usize = 64 << 10;
-/// Most of a refusal that is read.
+/// The most bytes read of an error response.
 const MAX_REFUSAL: usize = 64 << 10;
-/// The largest HTML page that a proxy passes on: it is held whole while its links are changed.
+/// The largest HTML page that a proxy passes on. It is buffered to rewrite its links.
 const MAX_PAGE: usize = 16 << 20;
-/// What headers that say who asks begin with; only this server may send them.
+/// The prefix of the identity headers, which only this server may send.
 const REMOTE: &str = "x-remote-";
 
-/// What of a client's request may have to be passed on.
+/// The parts of a client's request that a proxy may forward.
 pub(crate) struct Arrived {
     pub(crate) method: Method,
     pub(crate) headers: HeaderMap,
-    /// Not read by the API; `None` when it was.
+    /// The unread body; `None` if the API has read it.
     pub(crate) body: Option<LingeringBody>,
     /// The client's connection, should it be upgraded.
     pub(crate) upgrade: Option<OnUpgrade>,
-    /// What the audit log will be told.
+    /// The request's audit record.
     pub(crate) audit: Trail,
 }
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 type Answer = http::Response<OutBody>;
 
-/// Carries a request there and its answer back.
+/// Proxies a request and its response.
 pub(crate) async fn dispatch(
     server: &Arc<Server>,
     target: ProxyTarget,
@@ -73,7 +73,7 @@ pub(crate) async fn dispatch(
     }
     server.write_audit(&trail);
     if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
-        // It is open until the session ends.
+        // The audit record stays open until the session ends.
         return answer;
     }
     let open = Open(server.clone(), trail);
@@ -91,7 +91,7 @@ async fn answer(server: &Arc<Server>, target: ProxyTarget, arrived: Arrived) -> 
         return failed(&Status::bad_request("Upgrade request required"));
     }
     if matches!(target.mode, ProxyMode::Delegate(_)) && arrived.body.is_none() {
-        // When it was read, the APIService was not known yet.
+        // The body was consumed before the APIService was known.
         return plain(503, "service unavailable\n".to_owned());
     }
     match pass(server, &target, arrived).await {
@@ -125,7 +125,7 @@ fn failed(status: &Status) -> Answer {
     out
 }
 
-/// A page of text, as aggregated API servers' callers get them.
+/// A plain text response.
 fn plain(code: u16, text: String) -> Answer {
     let mut out = http::Response::new(whole(vec![text.into()]));
     *out.status_mut() = StatusCode::from_u16(code).expect("codes are valid");
@@ -190,7 +190,7 @@ async fn pass(
     }
     let is_moved = response.status().is_redirection() && response.headers().contains_key(LOCATION);
     if matches!(target.mode, ProxyMode::Delegate(_)) && is_moved {
-        // It would be followed with the caller's credentials.
+        // The client would follow a redirect with its credentials.
         let text = "the backend attempted to redirect this request, which is not permitted";
         return Ok(plain(502, text.to_owned()));
     }
@@ -205,7 +205,7 @@ async fn pass(
             Rewritten::HeadersOnly(response) => response,
         };
     }
-    // A connection that breaks in the middle ends the stream: the code is sent already.
+    // The status code is already sent, so a broken connection just ends the stream.
     Ok(response.map(|body| {
         let frames = futures_util::stream::unfold(body, |mut body| async {
             let frame = body.frame().await?.ok()?;
@@ -215,7 +215,7 @@ async fn pass(
     }))
 }
 
-/// What to do about links in the answer, if anything.
+/// The link rewriter for the response, if it needs one.
 fn links(target: &ProxyTarget, headers: &HeaderMap) -> Option<Links> {
     let ProxyMode::Http { prefix } = &target.mode else { return None };
     let asked = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
@@ -227,7 +227,7 @@ enum Rewritten {
     HeadersOnly(http::Response<Incoming>),
 }
 
-/// Makes the links of an answer lead through the proxy.
+/// Rewrites a response's links to go through the proxy.
 async fn through_proxy(
     links: &Links,
     mut response: http::Response<Incoming>,
@@ -250,7 +250,7 @@ async fn through_proxy(
     Ok(Rewritten::Page(http::Response::from_parts(parts, whole(vec![links.page(&page).into()]))))
 }
 
-/// The request to send on.
+/// Builds the request for the backend.
 fn request(
     target: &ProxyTarget,
     arrived: Arrived,
@@ -267,7 +267,7 @@ fn request(
         }
     };
     strip(&mut headers, if upgrading { Upgrading::Yes } else { Upgrading::No });
-    // Whoever is asked next must not see who asks, nor act as them.
+    // The backend must not get the client's credentials or identity headers.
     headers.remove(http::header::AUTHORIZATION);
     let says_who = |name: &&HeaderName| {
         [IMPERSONATE, REMOTE].iter().any(|prefix| name.as_str().starts_with(prefix))
@@ -279,7 +279,7 @@ fn request(
         let path = target.target.split('?').next().unwrap_or_default();
         let uri = HeaderValue::from_str(&format!("{prefix}{path}"))?;
         headers.insert(HeaderName::from_static("x-forwarded-uri"), uri);
-        // Links are looked for in pages as they are.
+        // Links can only be rewritten in uncompressed pages.
         headers.remove(ACCEPT_ENCODING);
     }
     if let ProxyMode::Delegate(identity) = &target.mode {
@@ -292,14 +292,14 @@ fn request(
     Ok(request)
 }
 
-/// Whether the headers that belong to an upgrade stay.
+/// Whether to keep the upgrade headers.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Upgrading {
     Yes,
     No,
 }
 
-/// Takes away the headers that belong to one connection.
+/// Removes hop-by-hop headers.
 fn strip(headers: &mut HeaderMap, upgrading: Upgrading) {
     let named: Vec<HeaderName> = headers
         .get_all(CONNECTION)
@@ -319,7 +319,7 @@ fn strip(headers: &mut HeaderMap, upgrading: Upgrading) {
     }
 }
 
-/// Sends a request on a connection of its own.
+/// Sends a request on a new connection.
 async fn send(
     server: &Arc<Server>,
     target: &ProxyTarget,
@@ -346,9 +346,9 @@ async fn send(
     over(Records(TlsConnector::from(tls).connect(name, tcp).await?), request).await
 }
 
-/// A connection that is read a TLS record at a time, as Go reads. A node gives each frame of a
-/// WebSocket a record of its own, and so must be passed on: clients that ask the system whether
-/// there is something to read, as that for Python does, do not see the second frame of a record.
+/// Reads one TLS record at a time, as Go does. A kubelet sends each WebSocket frame in its own
+/// record, and the proxy must keep that: clients that poll the socket, such as Python's, miss a
+/// second frame in a record.
 struct Records<S>(TlsStream<S>);
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Records<S> {
@@ -393,7 +393,7 @@ async fn over(
     Ok(sender.send_request(request).await?)
 }
 
-/// Joins the client's connection with the one behind.
+/// Splices the client's upgraded connection with the backend's.
 fn switch(
     mut response: http::Response<Incoming>,
     client: OnUpgrade,
@@ -407,7 +407,7 @@ fn switch(
             Err(error) => return debug!(%error, "failed to upgrade a connection"),
         };
         let (mut client, mut behind) = (TokioIo::new(client), TokioIo::new(behind));
-        // Either side may go at any time; the other is told by the end of its stream.
+        // Either side may disconnect at any time; the other then sees EOF.
         let moved =
             tokio::io::copy_bidirectional_with_sizes(&mut client, &mut behind, BUFFER, BUFFER);
         if let Err(error) = moved.await {
@@ -417,7 +417,7 @@ fn switch(
     Ok(response.map(|_| whole(Vec::new())))
 }
 
-/// A node's refusal as a Status, as upstream words them.
+/// Converts a kubelet's error response to a Status, in upstream's wording.
 async fn refusal(response: http::Response<Incoming>) -> Result<Answer, Failure> {
     let code = response.status();
     let body = Limited::new(response.into_body(), MAX_REFUSAL).collect().await?.to_bytes();

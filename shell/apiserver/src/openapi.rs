@@ -17,10 +17,10 @@ use knarr_apiserver_core::{OPENAPI_V2_PROTOBUF, Views, openapi_document};
 use knarr_descriptions::Descriptions;
 use knarr_schema_core::{merge_document, openapi_v2, openapi_v2_protobuf};
 
-/// How many are kept; the one that was not asked for longest goes first.
+/// The capacity of the LRU cache.
 const KEPT: usize = 12;
 
-/// The documents made from one Catalog and what aggregated API servers say of their types.
+/// The OpenAPI documents for one catalog and the aggregated servers' schemas.
 #[derive(Default)]
 pub(crate) struct Documents(Mutex<Made>);
 
@@ -28,7 +28,7 @@ pub(crate) struct Documents(Mutex<Made>);
 struct Made {
     catalog: Weak<Catalog>,
     elsewhere: Vec<Bytes>,
-    /// Path and compressed document, the one asked for last at the end.
+    /// Paths and compressed documents, most recently used last.
     packed: VecDeque<(String, Vec<u8>)>,
 }
 
@@ -37,7 +37,7 @@ impl Documents {
     /// made, so that descriptions are unpacked once and not once per request.
     pub(crate) fn get(&self, views: &Views, path: &str) -> Option<Bytes> {
         let mut made = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // A Weak holds on to the address, so that no other Catalog can get it.
+        // The Weak keeps the allocation, so another catalog cannot reuse its address.
         let elsewhere = views.openapi_elsewhere();
         if made.catalog.as_ptr() != Arc::as_ptr(&views.catalog) || made.elsewhere != elsewhere {
             let (catalog, packed) = (Arc::downgrade(&views.catalog), VecDeque::new());
@@ -56,9 +56,9 @@ impl Documents {
     }
 }
 
-/// Makes a document on a thread of its own and copies it out: what an allocator lends to a thread
-/// goes back to the system when nothing of it is in use, whereas the ten megabytes that a document
-/// takes for a moment, strewn among what others allocate, would stay with the process.
+/// Builds a document on a temporary thread and copies it out. The build takes about 10 MB; a
+/// thread's own heap is returned to the system, while allocations mixed with other threads' would
+/// stay resident.
 fn make_apart(views: &Views, path: &str) -> Option<Vec<u8>> {
     let made = thread::scope(|scope| scope.spawn(|| make(views, path)).join());
     made.expect("making a document does not panic").map(|packed| packed.as_slice().to_vec())

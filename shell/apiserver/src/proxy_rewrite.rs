@@ -35,19 +35,18 @@ const URLS: &[(&str, &[&str])] = &[
     ("video", &["poster", "src"]),
 ];
 
-/// What links are judged by.
+/// Rewrites links to go through a proxy.
 pub(crate) struct Links {
-    /// The path of the proxy itself, without a slash at its end.
+    /// The proxy's path, without a trailing slash.
     pub(crate) prefix: String,
     /// The proxied server, `host:port`.
     pub(crate) server: String,
-    /// The host that the client asked.
+    /// The client's `Host` header.
     pub(crate) asked: String,
 }
 
 impl Links {
-    /// The link by way of the proxy; `None` for one that is relative, leads elsewhere, or has the
-    /// way already.
+    /// The rewritten link; `None` if it is relative, external or already rewritten.
     pub(crate) fn through_proxy(&self, link: &str) -> Option<String> {
         let after_scheme = link.find("//").filter(|at| *at == 0 || link[..*at].ends_with(':'));
         let (origin, path) = match after_scheme {
@@ -62,14 +61,14 @@ impl Links {
         if foreign || !path.starts_with('/') {
             return None;
         }
-        // The client's own name for the API server is as good as none.
+        // A link to the client's own host name counts as local.
         let origin = if host == self.asked { origin } else { "" };
         let prefix = if path.starts_with(&self.prefix) { "" } else { &*self.prefix };
         let through = format!("{origin}{prefix}{path}");
         (through != link).then_some(through)
     }
 
-    /// A page with its links made to lead through the proxy.
+    /// Rewrites the links of an HTML page.
     pub(crate) fn page(&self, page: &[u8]) -> Vec<u8> {
         let (mut out, mut done) = (Vec::with_capacity(page.len() + page.len() / 8), 0);
         let mut emitter = DefaultEmitter::<usize>::new_with_span();
@@ -97,7 +96,7 @@ impl Links {
     }
 }
 
-/// Where the value of the attribute is that begins at `start`, without its quotes.
+/// The range of the value of the attribute at `start`, without quotes.
 fn written_value(page: &[u8], start: usize) -> Range<usize> {
     let find = |from: usize, ends: &dyn Fn(u8) -> bool| {
         page[from..].iter().position(|byte| ends(*byte)).map_or(page.len(), |at| from + at)
@@ -110,7 +109,7 @@ fn written_value(page: &[u8], start: usize) -> Range<usize> {
     }
 }
 
-/// Text as the value of an attribute, with quotes of either kind or none.
+/// Escapes text for an attribute value, quoted or not.
 fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('"', "&#34;").replace('\'', "&#39;").replace('>', "&gt;")
 }

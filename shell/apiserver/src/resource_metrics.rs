@@ -18,16 +18,16 @@ use tracing::debug;
 use crate::nodes;
 use crate::server::{Server, now};
 
-/// How long an answer holds; upstream's metrics server looks as often.
+/// The cache lifetime of a result, equal to metrics-server's resolution.
 const FRESH: Duration = Duration::from_secs(15);
-/// How long a reading is good for a rate.
+/// The maximum age of a reading used for a rate.
 const GOOD: Duration = Duration::from_secs(90);
-/// Between two readings when there was none before.
+/// The interval between the first two readings.
 const SHORTEST_WINDOW: Duration = Duration::from_secs(1);
-/// How long a node may take.
+/// The scrape timeout.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// What was read last, and what came of it.
+/// The last reading and its metrics.
 #[derive(Default)]
 pub(crate) struct Meter(Mutex<Option<(Reading, Arc<ResourceMetrics>)>>);
 
@@ -38,7 +38,7 @@ struct Reading {
     nodes: BTreeMap<String, Counters>,
 }
 
-/// What one node says.
+/// One node's counters.
 #[derive(Debug, Default, PartialEq)]
 struct Counters {
     node: Counter,
@@ -47,7 +47,7 @@ struct Counters {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Counter {
-    /// Seconds of processors since it began.
+    /// Cumulative CPU seconds.
     cpu: f64,
     /// When the kubelet read `cpu`, in milliseconds of its clock.
     cpu_at: Option<i64>,
@@ -134,7 +134,7 @@ fn counters(page: &str) -> Counters {
     counters
 }
 
-/// What was used between two readings. What the first does not have, or has more of, began anew.
+/// Usage between two readings. A counter that is new or has decreased is skipped.
 fn rates(before: &Reading, now: &Reading) -> ResourceMetrics {
     let window = (now.at - before.at).as_secs_f64();
     let mut metrics = ResourceMetrics { timestamp: now.time, window, ..<_>::default() };
@@ -184,7 +184,7 @@ node_memory_working_set_bytes 1e9 1700000000000
         let metrics = rates(&reading(PAGE, 0), &reading(&later, 2));
         let usage = |cpu_nanocores, memory_bytes| Usage { cpu_nanocores, memory_bytes };
         assert_eq!(metrics.nodes["n"], usage(2_000_000_000, 1_000_000_000));
-        // The other container began anew in between.
+        // The other container restarted in between.
         let containers = [("c".to_owned(), usage(500_000_000, 4096))].into();
         assert_eq!(metrics.pods, [(ObjectKey::new("a", "p"), containers)].into());
 

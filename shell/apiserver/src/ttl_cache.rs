@@ -7,10 +7,10 @@ use std::time::Duration;
 use aws_lc_rs::digest::{self, SHA256_OUTPUT_LEN};
 use tokio::time::Instant;
 
-/// All are forgotten when there are so many: whoever asks with ever new words gains nothing.
+/// The cache is cleared at this size, so that unique keys cannot grow it.
 const MOST: usize = 8192;
 
-/// Answers by the digest of what was asked, which may be long and secret.
+/// Values by the digest of their key, which may be long and secret.
 pub(crate) struct Remembered<V>(Mutex<HashMap<[u8; SHA256_OUTPUT_LEN], (Instant, V)>>);
 
 impl<V> Default for Remembered<V> {

@@ -23,12 +23,12 @@ use crate::projected_watch::ProjectedWatch;
 use crate::run_queues::Level;
 use crate::server::{Server, now};
 
-/// How often a quiet watcher hears how far it has come.
+/// The bookmark interval of an idle watch.
 const BOOKMARK_EVERY: Duration = Duration::from_secs(60);
-/// A watch that names no end gets one; clients begin again where they were.
+/// The timeout of a watch without `timeoutSeconds`. Clients resume where they were.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(45 * 60);
 
-/// How many objects it looks at before others have their turn.
+/// Objects processed before yielding.
 const PIECE: usize = 500;
 
 /// Why a watch ended.
@@ -90,7 +90,7 @@ pub struct Watcher {
     spec: WatchSpec,
     server: Arc<Server>,
     watch: Option<Source>,
-    /// Taken from the store and not yet looked at.
+    /// Events read from the store and not yet filtered.
     events: Vec<Event>,
     queue: VecDeque<Next>,
     end: Instant,
@@ -132,7 +132,7 @@ impl Watcher {
             if let Some(next) = self.queue.pop_front() {
                 return Ok(next);
             }
-            // The initial objects may have made it large.
+            // The initial objects may have grown the queue.
             self.queue.shrink_to(0);
             if self.watch.is_none() {
                 self.begin().await?;
@@ -199,13 +199,13 @@ impl Watcher {
         Ok(())
     }
 
-    /// Stored objects in the form that the watcher sees.
+    /// Converts stored objects to the watched version.
     async fn served(&self, stored: Vec<KeyValue>) -> Result<Vec<KeyValue>, WatcherEnd> {
         let kind = self.spec.kind();
         if !kind.custom || stored.is_empty() {
             return Ok(stored);
         }
-        // In a task of its own: what waits here for a call is no stream that threads can share.
+        // In its own task, so that the watch stream stays `Sync`.
         let (server, of) = (self.server.clone(), kind.clone());
         let served = tokio::spawn(async move { server.served(of, stored).await }).await;
         served.unwrap_or_else(|error| Err(Status::internal(error))).map_err(|why| {
@@ -218,7 +218,7 @@ impl Watcher {
         })
     }
 
-    /// Picks out of the events what concerns the watcher.
+    /// Filters the pending events into the queue.
     async fn look(&mut self) -> Result<(), WatcherEnd> {
         if let Some(oldest) = self.spec.unreadable_deletion(&self.events) {
             return Err(WatcherEnd::Expired { after: Revision(oldest.0 - 1), oldest });

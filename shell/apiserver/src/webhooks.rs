@@ -24,18 +24,18 @@ use knarr_pki::{PkiError, Trust};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 
-/// An object and its patch are smaller.
+/// The response size limit, larger than any object with its patch.
 const MAX_ANSWER: usize = 8 << 20;
-/// Clients of webhooks that are no more are forgotten with the others then.
+/// The client cache is cleared at this size, which drops those of deleted webhooks.
 const MAX_CLIENTS: usize = 256;
 
-/// How long a server may take to answer a GET.
+/// The timeout of a GET.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 type Failure = Box<dyn Error + Send + Sync>;
 type WebhookClient = Client<HttpsConnector<HttpConnector>, Full<Bytes>>;
 
-/// The clients of webhooks, by the server's name and the authorities that it is trusted by.
+/// Webhook clients, by server name and CA bundle.
 #[derive(Default)]
 pub(crate) struct Webhooks(Mutex<HashMap<(String, Bytes), WebhookClient>>);
 
@@ -71,8 +71,7 @@ impl Webhooks {
         Ok(WebhookResponse { code, body })
     }
 
-    /// What a server answers to a GET, with a bearer token unless that is empty. A redirect is not
-    /// followed.
+    /// Sends a GET, with a bearer token unless that is empty. Redirects are not followed.
     pub(crate) async fn get(&self, url: &str, ca: Bytes, token: &str) -> Result<Bytes, String> {
         let exchange = async {
             let url: Uri = url.parse()?;
@@ -122,7 +121,7 @@ fn connect(config: ClientConfig, name: ServerName<'static>) -> WebhookClient {
     Client::builder(TokioExecutor::new()).build(connector)
 }
 
-/// A webhook that the administrator named in a kubeconfig.
+/// A webhook configured by a kubeconfig file.
 pub(crate) struct ConfiguredWebhook {
     url: Uri,
     session: Session<ConfiguredClient>,
@@ -152,7 +151,7 @@ impl ConfiguredWebhook {
         read(response).await
     }
 
-    /// Posts JSON and gives what comes back.
+    /// Posts JSON and returns the response body.
     pub(crate) async fn post(&self, body: Bytes, timeout: Duration) -> Result<Bytes, String> {
         let request = Request::post(&self.url).header(CONTENT_TYPE, "application/json");
         let request = request.body(Full::new(body)).map_err(|error| error.to_string())?;
@@ -165,7 +164,7 @@ impl ConfiguredWebhook {
     }
 }
 
-/// The body of an answer that is none of a failure.
+/// The body of a successful response.
 async fn read(response: http::Response<Incoming>) -> Result<Bytes, Failure> {
     let code = response.status();
     let body = Limited::new(response.into_body(), MAX_ANSWER).collect().await?.to_bytes();
@@ -175,7 +174,7 @@ async fn read(response: http::Response<Incoming>) -> Result<Bytes, Failure> {
     }
 }
 
-/// The innermost cause, in Go's words where people look for them.
+/// The root cause, in Go's wording for errors that users search for.
 fn reason(error: &(dyn Error + 'static), address: &str) -> String {
     let mut cause = error;
     while let Some(source) = cause.source() {

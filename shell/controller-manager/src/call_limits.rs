@@ -7,15 +7,15 @@ use std::sync::{Arc, Mutex};
 use knarr_sync::lock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Calls of one at a time: as CSI's sidecars have workers.
+/// Concurrent calls per driver, as the CSI sidecars' worker count.
 const MAX_CALLS: usize = 10;
 
-/// Those that are called, by the path above their methods.
+/// A semaphore per callee, keyed by the path without the method.
 #[derive(Clone, Default)]
 pub(crate) struct Callees(Arc<Mutex<BTreeMap<String, Arc<Semaphore>>>>);
 
 impl Callees {
-    /// Waits for its turn to call a method at a path; it lasts as long as what this gives.
+    /// Waits for a permit to call the method at `path`.
     pub(crate) async fn turn(&self, path: &str) -> Option<OwnedSemaphorePermit> {
         let callee = path.rsplit_once('/').map_or(path, |(callee, _)| callee);
         let turns = {

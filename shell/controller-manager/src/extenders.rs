@@ -22,9 +22,9 @@ use knarr_scheduler_core::{Extender, ExtenderCall, ExtenderTls};
 use rustls::pki_types::ServerName;
 use serde_json::Value;
 
-/// What an extender gets to answer in, unless its configuration says otherwise.
+/// The default timeout of an extender call.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// A list of nodes is smaller.
+/// The response size limit, larger than any list of nodes.
 const MAX_ANSWER: usize = 64 << 20;
 
 type Failure = Box<dyn Error + Send + Sync>;
@@ -35,7 +35,7 @@ struct Connection {
     pool: Pool<HttpsConnector<HttpConnector>, Full<Bytes>>,
 }
 
-/// Connections to the extenders of a configuration, or why there is none.
+/// The connection to each extender, or its configuration error.
 #[derive(Clone)]
 pub(crate) struct Extenders(Arc<Vec<Result<Connection, String>>>);
 
@@ -48,7 +48,7 @@ impl Extenders {
         Self(Arc::new(extenders.iter().map(connect).collect()))
     }
 
-    /// Asks one, after reading what it is to be told of.
+    /// Reads the objects that a call needs, and calls the extender.
     pub(crate) async fn ask(&self, client: &Client, call: &ExtenderCall) -> Result<Value, String> {
         let connection = self.0[call.extender].as_ref().map_err(Clone::clone)?;
         let objects = join_all(call.objects().into_iter().map(|(kind, key)| async move {
@@ -107,7 +107,7 @@ fn connect(extender: &Extender) -> Result<Connection, Failure> {
     })
 }
 
-/// What base64 holds, or else a file, if one is named.
+/// The PEM from base64 `data`, or else from `file`.
 fn pem(file: &str, data: &str) -> Result<String, Failure> {
     Ok(match (data, file) {
         ("", "") => String::new(),

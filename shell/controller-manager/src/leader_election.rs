@@ -63,7 +63,7 @@ pub async fn lead<F: Future<Output = ()>>(
         match acquire(&client, &lease, &mut observed).await {
             Ok(true) => {
                 info!(lease = lease.key.name, holder = lease.holder, "acquired the leader lease");
-                // A task of its own: no long pass of the work keeps it from renewing.
+                // Renew in a separate task, so that long work cannot delay it.
                 let mut keeper = JoinSet::new();
                 keeper.spawn(renew_loop(client.clone(), lease.clone()));
                 tokio::select! {
@@ -87,7 +87,7 @@ pub async fn lead<F: Future<Output = ()>>(
     }
 }
 
-/// Renews until that cannot be done in time.
+/// Renews the lease until a renewal misses its deadline.
 async fn renew_loop(client: Client, lease: Lease) {
     let mut renewed = Instant::now();
     loop {
@@ -133,7 +133,7 @@ async fn acquire(
     let own = holder == lease.holder;
     if !own && !holder.is_empty() {
         let renewed = word("/spec/renewTime").to_owned();
-        // The holder may be configured to run for longer than this candidate would.
+        // The holder's lease duration may be longer than this candidate's.
         let seconds = live["spec"]["leaseDurationSeconds"].as_u64();
         let duration = seconds.map_or(lease.timing.duration, Duration::from_secs);
         match observed {
@@ -169,7 +169,7 @@ fn won(result: Result<Value, ClientError>) -> Result<bool, ClientError> {
     }
 }
 
-/// Gives the lease up, so that nobody has to wait for its end.
+/// Releases the lease, so that others need not wait for it to expire.
 async fn release(client: &Client, lease: &Lease) {
     let key = &lease.key;
     let Ok(mut live) = client.get(LEASES, key).await else { return };

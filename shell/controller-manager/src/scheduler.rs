@@ -27,21 +27,21 @@ use knarr_informer::Recorder;
 use knarr_informer::{Restart, Scope, reflect};
 
 const PODS: Resource = Kind::Pod.resource();
-/// Requests on their way at the same time, bindings most of all.
+/// The most concurrent requests, mostly bindings.
 const MAX_REQUESTS: usize = 64;
-/// How long the scheduler rests after a panic.
+/// The pause after a panic.
 const AFTER_PANIC: Duration = Duration::from_secs(10);
 const FIRST_RETRY: Duration = Duration::from_millis(50);
 const LAST_RETRY: Duration = Duration::from_secs(5);
 
 type Items = mpsc::Receiver<(Resource, Change)>;
 
-/// What came of a request.
+/// The result of a request.
 enum Answer {
     Binding(PodRef, BindingOutcome),
-    /// What was not done, and why.
+    /// On failure, the remaining requests and the error.
     PreBind(PodRef, Result<(), (Vec<PreBindRequest>, ClientError)>),
-    /// The Pod with its revision, if it is there.
+    /// The Pod and its revision, if it exists.
     Read(PodRef, Option<(Vec<u8>, u64)>),
     Status(PodRef, Result<(), ClientError>),
     Preemption(PodRef, Result<(), ClientError>),
@@ -188,7 +188,7 @@ async fn bind(client: Client, pod: PodRef, binding: Value) -> Answer {
     Answer::Binding(pod, outcome)
 }
 
-/// Has the claims of a Pod get their volumes and devices.
+/// Binds a Pod's volume claims and allocates its resource claims.
 async fn pre_bind(client: Client, pod: PodRef, requests: Vec<PreBindRequest>) -> Answer {
     for (at, request) in requests.iter().enumerate() {
         let PreBindRequest { verb, kind, key, subresource, body } = request;
@@ -215,7 +215,7 @@ async fn preempt(client: Client, pod: PodRef, patch: Value) -> Answer {
     Answer::Preemption(pod, if gone { Ok(()) } else { outcome })
 }
 
-/// Reads a Pod, however long it takes: what is to be done about it depends on the answer.
+/// Reads a Pod, retrying without limit, since the next step depends on it.
 async fn read(client: Client, pod: PodRef) -> Answer {
     let mut wait = FIRST_RETRY;
     loop {

@@ -29,7 +29,7 @@ async fn create_pods(client: &Client, names: std::ops::Range<usize>) {
     }
 }
 
-/// How many Pods each node has, in order of their names; and how many have none.
+/// The number of Pods on each node, in name order, and the number of unbound Pods.
 async fn placed(client: &Client) -> (Vec<usize>, usize) {
     let pods = client.list(PODS, "", "").await.unwrap();
     let pods = pods["items"].as_array().unwrap();
@@ -53,7 +53,7 @@ fn start(client: &Client, configuration: Configuration) -> Running {
 }
 
 impl Running {
-    /// Waits until it has bound so many Pods and tried as many others in vain.
+    /// Waits for these numbers of scheduled and unschedulable Pods.
     async fn until(&self, scheduled: u64, unschedulable: usize) {
         let done = async {
             loop {
@@ -101,14 +101,14 @@ async fn pods_are_scheduled_and_a_restarted_scheduler_counts_them() {
     first.stop().await;
     create_pods(&client, 150..310).await;
     assert_eq!(placed(&client).await.1, 160, "nobody schedules");
-    // It counts what the first has done: 300 fit in all.
+    // The second scheduler counts the first one's Pods: 300 fit in all.
     let second = start(&client, Configuration::default());
     second.until(150, 10).await;
     assert_eq!(placed(&client).await, (vec![100, 100, 100], 10));
     second.stop().await;
 }
 
-/// An extender that lets Pods go to the last node that it is told of; it answers one question a
+/// An extender that allows only the last node of each request. It serves one request per
 /// connection.
 async fn extend(listener: TcpListener) {
     loop {

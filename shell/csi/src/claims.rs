@@ -21,7 +21,7 @@ use crate::records::{absent, entries, io_failed, make_dir, read, write};
 /// The subdirectory of a Pod's directory that holds the records.
 pub const CLAIMS_DIR: &str = "resource-claims";
 const KIND: &str = "json";
-/// What is to become a record, and may have been broken off.
+/// The temporary file of a record being written.
 const NEXT: &str = "next";
 
 /// A claim whose devices may be prepared for a Pod.
@@ -51,7 +51,7 @@ impl Claims {
         Self { dir, drivers, locks: Mutex::default() }
     }
 
-    /// Waits for whoever does something with the same claim.
+    /// Locks a claim.
     async fn lock(&self, uid: &str) -> OwnedMutexGuard<()> {
         let lock = {
             let mut locks = lock(&self.locks);
@@ -70,7 +70,8 @@ impl Claims {
         pod_dir: &Path,
         claim: &ClaimRecord,
     ) -> Result<Vec<PreparedDevice>, String> {
-        // Nothing is written down of drivers that were never asked: the Pod could not end.
+        // Look up all drivers before writing the record: a record for a missing driver would block
+        // the Pod's termination.
         let drivers = claim.drivers.iter().map(|name| Ok((name, self.drivers.get(name)?)));
         let drivers = drivers.collect::<Result<Vec<(&String, DraDriver)>, String>>()?;
         let _lock = self.lock(&claim.uid).await;
@@ -110,7 +111,7 @@ impl Claims {
                 self.drivers.get(driver)?.unprepare(claim).await?;
             }
         }
-        // The last step: from here on nobody knows of it.
+        // Remove the record last, so that a failure is retried.
         fs::remove_file(file).await.or_else(absent).map_err(io_failed(file))
     }
 

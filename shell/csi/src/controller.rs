@@ -15,7 +15,7 @@ use tonic_prost::ProstCodec;
 
 use crate::wire as csi;
 
-/// How long a driver may take: less than whoever asks waits for the node.
+/// The call timeout, shorter than the control plane's timeout for the node.
 const WITHIN: Duration = Duration::from_secs(60);
 
 /// Why a driver was not called.
@@ -85,7 +85,7 @@ impl Call<'_> {
         Q: Message + Default + DeserializeOwned + 'static,
         A: Message + Default + Serialize + 'static,
     {
-        // What serde says of a wrong value shows it, and that may be a secret.
+        // serde's message would include the wrong value, which may be a secret.
         let message: Q = serde_json::from_slice(self.message).map_err(|error| {
             let (line, column) = (error.line(), error.column());
             NotCalled::BadMessage(format!("no message of {} at {line}:{column}", self.method))

@@ -26,7 +26,7 @@ use crate::device_wire::{
 use crate::driver::{connect, format_status};
 
 const VERSION: &str = "v1beta1";
-/// How long a plugin may take for a call; upstream's bound for PreStartContainer.
+/// The call timeout, which is upstream's for PreStartContainer.
 const WITHIN: Duration = Duration::from_secs(30);
 
 /// An update from a device plugin.
@@ -41,7 +41,7 @@ pub enum DeviceNews {
 struct Plugin {
     client: DevicePluginClient<Channel>,
     options: DevicePluginOptions,
-    /// Tells it from a later one for the same resource.
+    /// Distinguishes it from a later registration for the same resource.
     number: u64,
 }
 
@@ -119,13 +119,13 @@ impl Registration for Registry {
     }
 }
 
-/// Whether it is a name that is not Kubernetes' own: `example.org/thing`.
+/// Whether it is an extended resource name, such as `example.org/thing`.
 fn is_extended_resource(name: &str) -> bool {
     let domain = name.split_once('/').map_or("", |(domain, _)| domain);
     !domain.is_empty() && !domain.ends_with("kubernetes.io") && !name.starts_with("requests.")
 }
 
-/// Passes on what a plugin tells of its devices.
+/// Forwards a plugin's ListAndWatch updates.
 async fn follow(
     mut client: DevicePluginClient<Channel>,
     resource: &str,
@@ -161,7 +161,7 @@ impl DevicePlugins {
         number
     }
 
-    /// Whether it was the one that is registered.
+    /// Removes a registration, unless a later one has replaced it. Returns whether it did.
     fn remove(&self, resource: &str, number: u64) -> bool {
         let mut all = lock(&self.0);
         let is_it = all.1.get(resource).is_some_and(|plugin| plugin.number == number);

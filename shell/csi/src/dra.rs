@@ -17,10 +17,10 @@ use crate::dra_wire::v1::{
 use crate::dra_wire::{v1, v1beta1};
 use crate::driver::{Drivers, connect, format_status};
 
-/// How long a driver may take for one call.
+/// The call timeout.
 const WITHIN: Duration = Duration::from_secs(45);
 const V1: &str = "v1.DRAPlugin";
-/// What is spoken here, as plugins say it.
+/// The supported gRPC services, as plugins name them.
 pub(crate) const SERVICES: [&str; 2] = [V1, "v1beta1.DRAPlugin"];
 
 /// A DRA driver client. It connects on the first call.
@@ -30,12 +30,10 @@ pub struct DraDriver {
     health: DraResourceHealthClient<Channel>,
 }
 
-/// What it serves.
+/// A client for the driver's API version.
 #[derive(Clone)]
 enum Service {
-    /// One of today.
     V1(v1::dra_plugin_client::DraPluginClient<Channel>),
-    /// An older one.
     V1Beta1(v1beta1::dra_plugin_client::DraPluginClient<Channel>),
 }
 
@@ -50,7 +48,7 @@ fn wire(claim: &ClaimRecord) -> Claim {
     Claim { namespace, uid, name }
 }
 
-/// What a driver says of the one claim that it was asked about.
+/// The driver's result for the one claim that was requested.
 fn only<T>(
     call: &str,
     claim: &ClaimRecord,
@@ -69,7 +67,7 @@ fn only<T>(
 }
 
 impl DraDriver {
-    /// The driver at a socket, by the first of its services that is spoken here.
+    /// Connects to a driver with the first of its services that is supported.
     pub(crate) fn at(socket: &Path, services: &[String]) -> Result<Self, String> {
         let channel = connect(socket)?;
         let mut known = services.iter().filter(|one| SERVICES.contains(&&***one));

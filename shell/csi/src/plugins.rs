@@ -28,13 +28,13 @@ use crate::driver::{Driver, Drivers, connect, format_status};
 use crate::registration_wire::registration_client::RegistrationClient;
 use crate::registration_wire::{InfoRequest, PluginInfo, RegistrationStatus};
 
-/// More sockets than this are not looked at.
+/// Further sockets are ignored.
 const MAX_SOCKETS: usize = 256;
-/// How deep in the folder sockets may be.
+/// The maximum directory depth of a socket.
 const MAX_DEPTH: usize = 3;
-/// How long a plugin may take to say what it is, and to hear what became of that.
+/// The timeout of GetInfo and NotifyRegistrationStatus.
 const WITHIN: Duration = Duration::from_secs(5);
-/// A plugin that could not be registered is asked again, later each time.
+/// A failed registration is retried with exponential backoff.
 const FIRST_RETRY: Duration = Duration::from_millis(100);
 const LAST_RETRY: Duration = Duration::from_secs(120);
 
@@ -77,10 +77,10 @@ pub async fn run(
     }
 }
 
-/// Tells a socket from a later one at the same path.
+/// Distinguishes a socket from a later one at the same path.
 type SocketId = (u64, u64, i64, i64);
 
-/// Watches a folder and those in it.
+/// An inotify watch on a directory tree.
 struct Watcher(pipe::Receiver);
 
 impl Watcher {
@@ -93,7 +93,8 @@ impl Watcher {
         self.0.read(&mut [0; 4096]).await.map(drop)
     }
 
-    /// Adds the sockets below a folder. What comes later is told of, as it is watched first.
+    /// Finds the sockets below a directory. Adds the inotify watch before listing, so no socket is
+    /// missed.
     fn find(&self, folder: &Path, depth: usize, found: &mut BTreeMap<PathBuf, SocketId>) {
         use inotify::WatchFlags as Events;
         let events = Events::CREATE | Events::DELETE | Events::MOVED_TO | Events::MOVED_FROM;
@@ -120,14 +121,13 @@ impl Watcher {
     }
 }
 
-/// What a plugin is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PluginType {
     Csi,
     Dra,
 }
 
-/// As what and under which name a plugin was registered, if it was.
+/// A plugin's type and name, once it is registered.
 type Registered = Arc<Mutex<Option<(PluginType, String)>>>;
 
 struct Plugin {
@@ -143,8 +143,8 @@ struct Registry {
 }
 
 impl Registry {
-    /// Drivers whose sockets have gone are let go of before others are registered: one that begins
-    /// anew has the same name.
+    /// Unregisters drivers whose sockets are gone before it registers new ones: a restarted driver
+    /// has the same name.
     async fn update(&mut self, found: BTreeMap<PathBuf, SocketId>) {
         let is_gone = |path: &PathBuf, plugin: &mut Plugin| found.get(path) != Some(&plugin.id);
         let gone: Vec<_> = self.plugins.extract_if(.., is_gone).collect();
@@ -175,13 +175,13 @@ impl Registry {
             return self.drivers.dra.remove(&name);
         }
         self.drivers.csi.remove(&name);
-        // Told in this order, whatever becomes of it: nobody is waited for here.
+        // Only the order matters here, so do not wait for the result.
         let (done, _) = oneshot::channel();
         self.cluster.send(Announcement { driver: name, info: None, done }).await.ok();
     }
 }
 
-/// A plugin on its way into the registry.
+/// A plugin being registered.
 struct Registration {
     socket: PathBuf,
     name: Registered,
@@ -209,7 +209,7 @@ impl Registration {
         }
     }
 
-    /// Has the cluster know what a CSI driver can do. Its volumes are mounted without that.
+    /// Publishes a CSI driver's capabilities. Its volumes are mounted even if that fails.
     async fn publish_capabilities(&self) -> Result<(), String> {
         let registered = lock(&self.name).clone();
         let Some((PluginType::Csi, name)) = registered else { return Ok(()) };
@@ -239,7 +239,7 @@ impl Registration {
         Ok(())
     }
 
-    /// Where a plugin serves: at the socket through which it registers, if it does not say.
+    /// A plugin's endpoint, by default its registration socket.
     fn endpoint<'a>(&'a self, plugin: &'a PluginInfo) -> &'a Path {
         match &*plugin.endpoint {
             "" => &self.socket,
@@ -251,7 +251,7 @@ impl Registration {
         *lock(&self.name) = registered;
     }
 
-    /// Registers a DRA driver: the cluster hears of its devices from itself.
+    /// Registers a DRA driver, which publishes its devices itself.
     fn take_dra(&self, plugin: &PluginInfo) -> Result<(), String> {
         let name = &plugin.name;
         if self.drivers.dra.get(name).is_ok() {
@@ -263,7 +263,7 @@ impl Registration {
         Ok(())
     }
 
-    /// Registers a CSI driver, once the cluster knows of it.
+    /// Publishes a CSI driver on the node, and then registers it.
     async fn take(&self, plugin: &PluginInfo) -> Result<(), String> {
         let name = &plugin.name;
         if self.drivers.csi.get(name).is_ok() {
@@ -322,7 +322,7 @@ async fn notify(
         .map_err(|error| format_status(&error))
 }
 
-/// What it is, if it is of a version that is spoken here.
+/// Checks that a plugin's type and version are supported.
 fn validate(plugin: &PluginInfo) -> Result<PluginType, String> {
     let PluginInfo { r#type: kind, name, supported_versions: versions, .. } = plugin;
     let is_csi = |version: &String| version.trim_start_matches('v').starts_with("1.");

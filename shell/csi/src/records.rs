@@ -18,7 +18,7 @@ pub(crate) fn io_failed(what: &Path) -> impl Fn(io::Error) -> String {
     move |error| format!("{}: {error}", what.display())
 }
 
-/// That there is nothing is no error; that nobody can say what there is always is one.
+/// Treats a missing file as success; any other error stays one.
 pub(crate) fn absent(error: io::Error) -> io::Result<()> {
     match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => Ok(()),
@@ -26,7 +26,7 @@ pub(crate) fn absent(error: io::Error) -> io::Result<()> {
     }
 }
 
-/// Writes a record; `next` is its file while it may be broken off.
+/// Writes a record atomically, through the temporary file `next`.
 pub(crate) async fn write(
     (file, next): (&Path, &Path),
     record: &impl Serialize,
@@ -35,7 +35,7 @@ pub(crate) async fn write(
     let written = async {
         let mut new = fs::File::create(next).await?;
         new.write_all(&text).await?;
-        // A record that has its name is whole, and on the disk before anything is done.
+        // The record must be complete and durable before the driver is called.
         new.sync_all().await?;
         fs::rename(next, file).await?;
         let dir = file.parent().unwrap_or(Path::new("/"));
@@ -44,7 +44,7 @@ pub(crate) async fn write(
     written.await.map_err(io_failed(file))
 }
 
-/// `None` as well if the power failed before it was on the disk: what was done then is not now.
+/// Also `None` for a record cut short by a power failure, whose mounts are gone too.
 pub(crate) async fn read<T: DeserializeOwned>(file: &Path) -> io::Result<Option<T>> {
     let file = match fs::File::open(file).await {
         Err(error) => return absent(error).map(|()| None),

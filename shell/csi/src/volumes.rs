@@ -21,10 +21,10 @@ use crate::driver::{Driver, Drivers, ExpandError};
 use crate::records::{absent, entries, io_failed, make_dir, read, write};
 
 const RECORD: &str = "vol_data.json";
-/// What is to become a record, and may have been broken off.
+/// The temporary file of a record being written.
 const NEXT: &str = "vol_data.next";
 
-/// Whether a volume is known to be staged; after a restart it is staged again, which drivers take.
+/// Whether a volume is known to be staged. After a restart it is staged again, which is idempotent.
 type Staged = bool;
 type Locks = BTreeMap<(String, String), Arc<AsyncMutex<Staged>>>;
 
@@ -50,7 +50,7 @@ pub struct Mount<'a> {
     pub publish: MountRequest,
 }
 
-/// Upstream's words for a step of mounting that failed.
+/// Upstream's message for a failed mount step.
 fn failed(step: &str, volume: &Volume) -> impl Fn(String) -> String {
     let (step, name) = (step.to_owned(), volume.spec_name.clone());
     move |why| format!("MountVolume.{step} failed for volume {name:?} : {why}")
@@ -64,9 +64,8 @@ async fn read_record(dir: &Path) -> io::Result<Option<VolumeRecord>> {
     read(&dir.join(RECORD)).await
 }
 
-/// Removes an empty folder, or the empty file of a device, from which a driver says that it has
-/// unmounted everything; what it has forgotten is unmounted here. Never more than that: there may
-/// be data.
+/// Removes an empty mount point (a directory or a device's file) after the driver has unmounted it,
+/// and unmounts what the driver left. Never removes contents: they may be data.
 async fn remove_mount_point(dir: &Path) -> Result<(), String> {
     let own = dir.to_owned();
     let removed = tokio::task::spawn_blocking(move || {
@@ -86,11 +85,11 @@ impl Volumes {
         Self { dir, drivers, locks: Mutex::default() }
     }
 
-    /// Waits for whoever does something with the same volume.
+    /// Locks a volume.
     async fn lock(&self, driver: &str, handle: &str) -> OwnedMutexGuard<Staged> {
         let lock = {
             let mut locks = lock(&self.locks);
-            // What is not staged and nobody waits for is as good as new.
+            // Drop entries that are neither staged nor in use.
             locks.retain(|_, lock| {
                 Arc::strong_count(lock) > 1 || lock.try_lock().is_ok_and(|staged| *staged)
             });
@@ -139,7 +138,7 @@ impl Volumes {
         driver.expand(request, size, staging.as_deref(), &target).await
     }
 
-    /// Has it known that something may be mounted for a Pod, if the Pod may have the volume.
+    /// Checks that the Pod may use the volume, and records that it may be mounted.
     async fn write_down(&self, mount: &Mount<'_>, dir: &Path) -> Result<(), String> {
         let record = VolumeRecord::of_pod(mount.volume, mount.node);
         if mount.volume.is_for_one_pod() && self.is_used_elsewhere(&record, dir).await? {
@@ -151,7 +150,7 @@ impl Volumes {
         write_record(dir, &record).await
     }
 
-    /// Has a volume staged for all Pods of the node, if it is not, and says where it is.
+    /// Stages a volume for the node if needed, and returns the staging path.
     async fn stage(
         &self,
         driver: &mut Driver,
@@ -200,11 +199,11 @@ impl Volumes {
         unpublished.map_err(failed("UnmountVolume.TearDown"))?;
         remove_mount_point(&target).await?;
         if record.is_persistent() && !self.is_used_elsewhere(record, dir).await? {
-            // Not after the call: what fails here may have been done all the same.
+            // Clear this before the call: a call that fails may still have taken effect.
             *staged = false;
             self.unstage(&mut driver, record).await.map_err(failed("UnmountDevice"))?;
         }
-        // The last step: from here on nobody knows of it.
+        // Remove the record last, so that a failure is retried.
         fs::remove_file(dir.join(RECORD)).await.or_else(absent).map_err(io_failed(dir))
     }
 
@@ -240,7 +239,7 @@ impl Volumes {
         Ok(found)
     }
 
-    /// Whether a volume is, or may be, mounted for another Pod than the one whose folder this is.
+    /// Whether a volume is, or may be, mounted for a Pod other than the one in `dir`.
     async fn is_used_elsewhere(&self, record: &VolumeRecord, dir: &Path) -> Result<bool, String> {
         let records = self.records().await?;
         Ok(records.iter().any(|(other, theirs)| other != dir && theirs.is_same_volume(record)))

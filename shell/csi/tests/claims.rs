@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status};
 
 type Answer<T> = Result<Response<T>, Status>;
 
-/// What the driver was told, and what it says against it.
+/// A fake driver that records its calls and can refuse them.
 #[derive(Clone)]
 struct Fake {
     dir: PathBuf,
@@ -106,7 +106,7 @@ impl Registration for Fake {
     }
 }
 
-/// A node with the driver, whose Pods have folders.
+/// A node with the driver and Pod directories.
 struct World {
     dir: tempfile::TempDir,
     fake: Fake,
@@ -114,7 +114,7 @@ struct World {
 }
 
 impl World {
-    /// Waits until the driver has heard what became of it.
+    /// Waits until the driver is notified of its registration status.
     async fn with(version: &'static str) -> (Self, String) {
         let dir = tempfile::tempdir().unwrap();
         let fake = Fake {
@@ -153,7 +153,7 @@ impl World {
         world
     }
 
-    /// What an agent knows that has just begun.
+    /// The claims as a newly started agent sees them.
     fn claims(&self) -> Claims {
         Claims::new(self.dir.path().to_owned(), self.plugins.dra.clone())
     }
@@ -196,7 +196,7 @@ async fn claim_is_recorded_before_prepare_and_unprepared_after_restart() {
     let devices = world.claims().prepare(&world.pod("a"), &claim()).await.unwrap();
     assert_eq!(devices[0].cdi_devices, ["test/gpu=0"]);
     assert_eq!(world.fake.calls(), ["prepare gpu records=1"]);
-    // The next agent finds what the last one has begun.
+    // A restarted agent finds the previous one's records.
     *world.fake.refusal.lock().unwrap() = "busy";
     let why = world.claims().unprepare(&world.pod("a")).await.unwrap_err();
     assert_eq!(why, "NodeUnprepareResources failed for ResourceClaim gpu: busy");

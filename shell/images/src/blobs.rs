@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use flate2::read::MultiGzDecoder;
 use sha2::{Digest, Sha256};
 
-/// Longest document (index, manifest, configuration) that is read into memory.
+/// The largest document (index, manifest, configuration) read into memory.
 pub(crate) const MAX_DOCUMENT: u64 = 8 << 20;
 
-/// `sha256:…` of what has been hashed.
+/// Formats a hash as `sha256:…`.
 pub(crate) fn digest_text(hash: Sha256) -> String {
     let hex: String = hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect();
     format!("sha256:{hex}")
@@ -22,7 +22,7 @@ pub(crate) fn digest_of(bytes: &[u8]) -> String {
     digest_text(Sha256::new_with_prefix(bytes))
 }
 
-/// Passes bytes on and hashes them.
+/// A reader or writer that hashes its bytes.
 pub(crate) struct Hashing<T> {
     inner: T,
     hash: Sha256,
@@ -33,7 +33,7 @@ impl<T> Hashing<T> {
         Hashing { inner, hash: Sha256::new() }
     }
 
-    /// What lies below, and `sha256:…` of all that has passed.
+    /// The inner stream and the digest.
     pub(crate) fn into_parts(self) -> (T, String) {
         (self.inner, digest_text(self.hash))
     }
@@ -64,7 +64,7 @@ impl<W: Write> Write for Hashing<W> {
     }
 }
 
-/// One file.
+/// A file from an image archive.
 #[derive(Clone, Debug)]
 pub(crate) struct Blob {
     path: PathBuf,
@@ -81,12 +81,12 @@ pub(crate) struct Blobs {
 }
 
 impl Blobs {
-    /// Keeps the files in an existing folder.
+    /// Stores the files in an existing directory.
     pub(crate) fn new(dir: &Path) -> Blobs {
         Blobs { dir: dir.to_path_buf(), by_name: BTreeMap::new(), links: BTreeMap::new() }
     }
 
-    /// Takes a file in.
+    /// Stores a file.
     pub(crate) fn add(&mut self, name: String, data: &mut dyn Read) -> io::Result<u64> {
         let path = self.dir.join(format!("blob{}", self.by_name.len()));
         let mut out = Hashing::new(File::create_new(&path)?);
@@ -95,7 +95,7 @@ impl Blobs {
         Ok(size)
     }
 
-    /// Notes that a name stands for another one (old docker archives link equal layers).
+    /// Records a link; old docker archives link equal layers.
     pub(crate) fn link(&mut self, name: String, target: String) {
         self.links.insert(name, target);
     }
@@ -105,7 +105,7 @@ impl Blobs {
         self.by_name.get(target)
     }
 
-    /// The file of a digest, if its bytes have that digest.
+    /// The file for a digest, after verifying it.
     pub(crate) fn by_digest(&self, digest: &str) -> io::Result<&Blob> {
         let bad = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
         let hex = digest.strip_prefix("sha256:").unwrap_or_default();
@@ -122,7 +122,7 @@ impl Blobs {
 }
 
 impl Blob {
-    /// Its bytes, of a document.
+    /// Reads a document, up to [`MAX_DOCUMENT`].
     pub(crate) fn read(&self) -> io::Result<Vec<u8>> {
         let file = File::open(&self.path)?;
         if file.metadata()?.len() > MAX_DOCUMENT {
@@ -133,13 +133,12 @@ impl Blob {
         Ok(bytes)
     }
 
-    /// Its bytes as they are.
     pub(crate) fn open(&self) -> io::Result<File> {
         File::open(&self.path)
     }
 }
 
-/// A stream as it is without gzip or zstd, told by its first bytes.
+/// Decompresses a gzip or zstd stream, detected by its first bytes.
 pub(crate) fn decompressed<'a>(mut stream: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut magic = Vec::new();
     stream.by_ref().take(4).read_to_end(&mut magic)?;

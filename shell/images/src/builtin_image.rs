@@ -15,15 +15,15 @@ use crate::{Error, io_error};
 
 /// The built-in image's name. No registry can have that domain (RFC 2606).
 pub const OWN_IMAGE: &str = concat!("knarr.invalid/knarr:", env!("CARGO_PKG_VERSION"));
-/// Not by name: an upgrade may have put another file there.
+/// Not by path: an upgrade may have replaced the file.
 const EXECUTABLE: &str = "/proc/self/exe";
 /// The entry of the auxiliary vector with the address of the dynamic loader; 0 without one.
 const AT_BASE: usize = 7;
-/// Of a tar archive.
+/// The tar block size.
 const BLOCK: u64 = 512;
 
 impl Store {
-    /// Makes the image of this program, unless there is one of that name.
+    /// Builds the image of this executable, unless it exists.
     pub(crate) fn make_own(&self, name: String) -> Result<Image, Error> {
         if let Some(image) = self.status(&name)? {
             return Ok(image);
@@ -44,10 +44,10 @@ impl Store {
     }
 }
 
-/// A line of `/proc/self/maps` that is about a file.
+/// A file mapping in `/proc/self/maps`.
 struct Mapping<'a> {
     address: u64,
-    /// Where in the file it ends.
+    /// The mapping's end offset in the file.
     end: u64,
     is_code: bool,
     path: &'a str,
@@ -71,7 +71,7 @@ impl<'a> Mapping<'a> {
 
 /// The files of a running program.
 struct Program {
-    /// How much of the executable is loaded: symbols and debug information come after that.
+    /// The loaded length of the executable; symbols and debug information follow it.
     length: u64,
     loader: Option<PathBuf>,
     libraries: BTreeSet<PathBuf>,
@@ -92,8 +92,8 @@ impl Program {
         Self { length: own.iter().map(|it| it.end).max().unwrap_or(u64::MAX), loader, libraries }
     }
 
-    /// How it is started. Libraries are preloaded, as their files need not have the names by which
-    /// the loader would look for them.
+    /// The image config. Libraries are preloaded, since their file names may differ from their
+    /// sonames.
     fn config(&self) -> Value {
         let inside = |file: &PathBuf| format!("/{}", name(file));
         let entrypoint: Vec<_> = self.loader.iter().map(inside).chain(["/knarr".into()]).collect();
@@ -163,7 +163,7 @@ mod tests {
         let dynamic =
             json!({"Entrypoint": ["/ld-2.31.so", "/knarr"], "Env": ["LD_PRELOAD=/libc-2.31.so"]});
         assert_eq!(program(0x8000).config(), dynamic);
-        // A static one may have loaded them, too: for a module of NSS.
+        // A static executable may have loaded libraries too, for an NSS module.
         assert_eq!(program(0).config(), json!({"Entrypoint": ["/knarr"], "Env": ["LD_PRELOAD="]}));
         assert_eq!(program(0).length, 0x3000);
     }

@@ -22,22 +22,22 @@ use crate::failures::Failures;
 use crate::registry::{ATTEMPTS, RegistryError, Repository, pause};
 use crate::transport::causes;
 
-/// Chunks that wait for the disk.
+/// The most chunks buffered for the disk.
 const MAX_CHUNKS: usize = 32;
 /// Most URLs of a foreign layer that are tried.
 const MAX_FOREIGN_URLS: usize = 4;
 
-/// How long a connection may be silent, and how much it has to bring in a second on average.
+/// A connection's idle timeout and minimum average rate, in bytes per second.
 struct Patience {
     silence: Duration,
     rate: u64,
 }
 
 const REGISTRY: Patience = Patience { silence: Duration::from_secs(60), rate: 0 };
-/// The registry is there, too.
+/// Stricter for a peer, since the registry is the fallback.
 const PEER: Patience = Patience { silence: Duration::from_secs(3), rate: 5 << 20 };
 
-/// What has come so far.
+/// A partly downloaded blob.
 struct Partial {
     file: File,
     hash: Sha256,
@@ -49,8 +49,8 @@ fn disk(error: &dyn std::fmt::Display) -> RegistryError {
 }
 
 impl Partial {
-    /// Takes up a file where it was left. One that another process is filling is left alone, and a
-    /// private one filled instead.
+    /// Opens a partial file to resume it. If another process holds it, uses the private path
+    /// instead.
     fn open(path: &Path, private: &Path) -> io::Result<(Partial, PathBuf)> {
         let open = |path: &Path| {
             File::options().read(true).write(true).create(true).truncate(false).open(path)
@@ -94,10 +94,10 @@ impl Partial {
     }
 }
 
-/// Writes in the background what it is sent. No thread waits for more: a registry that sends
-/// slowly would hold one for each blob.
+/// Writes chunks on the blocking pool. No thread waits for the network, or a slow registry would
+/// hold one per blob.
 struct Writer {
-    /// What is written next.
+    /// The chunks to write next.
     chunks: Vec<Bytes>,
     writing: JoinHandle<io::Result<Partial>>,
 }
@@ -115,7 +115,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Begins to write what has come, after what is being written.
+    /// Waits for the current write, and starts the next.
     async fn flush(&mut self) -> Result<(), RegistryError> {
         let partial = joined(&mut self.writing).await?;
         self.writing = write(partial, std::mem::take(&mut self.chunks));
@@ -139,8 +139,8 @@ async fn joined<T>(thread: &mut JoinHandle<io::Result<T>>) -> Result<T, Registry
     thread.await.map_err(|error| disk(&error))?.map_err(|error| disk(&error))
 }
 
-/// Has another node begin a blob that nobody began; its name, if it sent something. What it sent
-/// is not looked at here: whoever goes on with the blob checks all of it.
+/// Fetches a new blob from a peer, and returns the peer's name if it sent anything. The caller
+/// verifies the whole blob.
 pub(crate) async fn begin(
     peers: &dyn Peers,
     image: &str,
@@ -186,7 +186,7 @@ pub(crate) async fn download(
             partial = next;
             let Err(error) = outcome else { continue };
             let passing = error.is_passing();
-            // A connection that brought something counts as none that failed.
+            // A connection that made progress resets the failure count.
             failures = if partial.length > before { 1 } else { failures + 1 };
             last = error;
             if !passing {
@@ -209,7 +209,7 @@ fn finished(partial: Partial, blob: &Descriptor, path: PathBuf) -> Result<PathBu
     if length == blob.size && digest == blob.digest {
         return Ok(path);
     }
-    // Nothing of it can be trusted.
+    // No part of the file can be trusted.
     std::fs::remove_file(&path).map_err(|error| disk(&error))?;
     let (wanted, size) = (&blob.digest, blob.size);
     let text = format!(
@@ -218,7 +218,7 @@ fn finished(partial: Partial, blob: &Descriptor, path: PathBuf) -> Result<PathBu
     Err(RegistryError::Broken(text))
 }
 
-/// Lets one answer fill the file as far as it goes.
+/// Makes one request, and appends its body to the file.
 async fn advance(
     repository: &Repository,
     blob: &Descriptor,
@@ -235,7 +235,7 @@ async fn advance(
     fill(partial, blob, response.into_body(), &REGISTRY, progress).await
 }
 
-/// Writes what comes to the file.
+/// Appends a response body to the file.
 async fn fill(
     partial: Partial,
     blob: &Descriptor,
@@ -257,7 +257,7 @@ async fn fill(
                 length += chunk.len() as u64;
                 progress(length);
                 writer.push(chunk).await?;
-                // One chunk beyond the end is enough to know.
+                // Stop at the first chunk beyond the expected size.
                 if length > blob.size {
                     break Ok(());
                 }

@@ -77,7 +77,7 @@ impl Store {
 struct LayerWriter<'a, W: Write> {
     root: PathBuf,
     builder: &'a mut Builder<W>,
-    /// First names of files that have several, by inode.
+    /// The first path of each hard-linked inode.
     linked: BTreeMap<u64, PathBuf>,
 }
 
@@ -109,7 +109,7 @@ impl<W: Write> LayerWriter<'_, W> {
         Ok(())
     }
 
-    /// A mark for what a layer hides.
+    /// Appends an empty file, used for whiteouts.
     fn empty(&mut self, path: &Path) -> io::Result<()> {
         let mut header = Header::new_gnu();
         header.set_entry_type(EntryType::Regular);

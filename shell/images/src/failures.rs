@@ -13,7 +13,8 @@ impl Failures {
         self.0.push((repository.describe(&error), error));
     }
 
-    /// Logs the failures that a later host made up for. A mirror that lacks an image is normal.
+    /// Logs the failures of hosts before the one that succeeded. A mirror that lacks an image is
+    /// normal.
     pub(crate) fn log(self) {
         for (host, error) in self.0 {
             if !matches!(error, RegistryError::NotFound(_)) {
@@ -22,7 +23,7 @@ impl Failures {
         }
     }
 
-    /// The last host's error, with those before it; `wanted` is what none of them had.
+    /// The last host's error, with the earlier ones. `wanted` names the object for NotFound.
     pub(crate) fn into_error(mut self, wanted: &str) -> RegistryError {
         let last = match self.0.pop() {
             None | Some((_, RegistryError::NotFound(_))) => RegistryError::NotFound(wanted.into()),

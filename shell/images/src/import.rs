@@ -52,7 +52,7 @@ impl Store {
         let found = archive::images(&blobs, self.platform())?;
         let names = found.iter().map(|image| names_of(image, name));
         let names = names.collect::<Result<Vec<_>, _>>()?;
-        // All are right before the first is put in place.
+        // Verify all images before storing the first.
         found.iter().try_for_each(|image| self.unpack_layers(image, &dir.path, stop))?;
         let mut images: Vec<Image> = Vec::new();
         for (found, names) in found.iter().zip(&names) {
@@ -63,7 +63,7 @@ impl Store {
         Ok(images)
     }
 
-    /// Puts an image in place whose layers were unpacked below `dir`.
+    /// Stores an image whose layers were unpacked below `dir`.
     fn place(
         &self,
         found: &Found,
@@ -82,7 +82,7 @@ impl Store {
             if let Some(image) = self.adopt(&arrival, dir)? {
                 return Ok(image);
             }
-            // Somebody removed a layer that was there.
+            // An existing layer was removed meanwhile.
             self.unpack_layers(found, dir, stop)?;
         }
         Err(Error::Archive("the image's layers were removed concurrently".to_owned()))
@@ -105,7 +105,7 @@ impl Store {
     }
 }
 
-/// The names that an image gets, in full.
+/// An image's fully qualified names.
 fn names_of(image: &Found, given: Option<&str>) -> Result<Vec<String>, Error> {
     let names: Vec<&str> = match image.names.is_empty() {
         true => given.into_iter().collect(),

@@ -25,12 +25,12 @@ impl Keyed {
         lock
     }
 
-    /// Waits until nobody else holds `name`.
+    /// Locks `name`.
     pub(crate) async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
         self.get(name).lock_owned().await
     }
 
-    /// Holds `name` if nobody else does.
+    /// Locks `name` if it is free.
     pub(crate) fn try_lock(&self, name: &str) -> Option<OwnedMutexGuard<()>> {
         self.get(name).try_lock_owned().ok()
     }

@@ -119,7 +119,7 @@ impl From<ImageError> for Error {
     }
 }
 
-/// Names what was done in an error of the kernel.
+/// Adds the failed operation to an I/O error.
 fn io_error(what: impl Into<String>) -> impl FnOnce(io::Error) -> Error {
     let what = what.into();
     move |error| Error::Io(what, error)

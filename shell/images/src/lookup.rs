@@ -27,11 +27,11 @@ impl Unpacked {
 enum Found {
     Nothing,
     Link,
-    /// A file, or all folders that are shown as one, the uppermost first.
+    /// A file, or the directories that overlayfs merges, uppermost first.
     Places(Vec<PathBuf>),
 }
 
-/// What is shown of the same path in each layer.
+/// Resolves one path across the layers, as overlayfs does.
 fn shown(candidates: impl Iterator<Item = PathBuf>) -> Found {
     let mut places = Vec::new();
     for place in candidates {

@@ -56,7 +56,7 @@ impl Connector {
         self.proxies.intercept(to).filter(|_| !is_direct)
     }
 
-    /// The `Proxy-Authorization` header of a request that the proxy itself carries out.
+    /// The `Proxy-Authorization` header for a plain HTTP request through a proxy.
     pub(crate) fn proxy_authorization(&self, to: &Uri) -> Option<HeaderValue> {
         self.proxy(to).filter(|_| to.scheme_str() == Some("http"))?.basic_auth().cloned()
     }
@@ -187,7 +187,7 @@ mod tests {
         assert_eq!((header("https://host"), header("http://localhost")), (None, None));
     }
 
-    /// The first line that a proxy hears when this is asked for; `None` when it hears nothing.
+    /// The request line that a proxy receives for this URL; `None` if it is bypassed.
     async fn heard(url: &str) -> Option<String> {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let proxy = format!("http://{}", listener.local_addr().expect("its address"));
@@ -215,7 +215,7 @@ mod tests {
         assert_eq!(plain.as_deref(), Some("GET http://registry.example.org/v2/ HTTP/1.1"));
         let secure = heard("https://registry.example.org/v2/").await;
         assert_eq!(secure.as_deref(), Some("CONNECT registry.example.org:443 HTTP/1.1"));
-        // Nobody listens there: it was asked directly.
+        // Loopback URLs bypass the proxy.
         assert_eq!(heard("http://127.0.0.1:1/v2/").await, None);
         assert_eq!(heard("http://localhost:1/v2/").await, None);
     }

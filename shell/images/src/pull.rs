@@ -37,13 +37,13 @@ use crate::{Error, io_error};
 
 /// Layers of one image that are fetched at a time; containerd's default.
 const PARALLEL_LAYERS: usize = 3;
-/// Most layers of an image, as docker has it; overlayfs stacks not many more.
+/// The maximum number of layers, as in Docker; overlayfs supports few more.
 const MAX_LAYERS: usize = 127;
 /// Deepest nesting of indexes.
 const MAX_NESTING: u32 = 4;
-/// What is left of pulls that failed is forgotten after this time.
+/// Partial downloads are deleted after this time.
 pub(crate) const MAX_LEFT_AGE: Duration = Duration::from_secs(24 * 3600);
-/// How often a pull begins anew because another process removed a layer it counted on.
+/// How often a pull restarts because another process removed a layer that it needs.
 pub(crate) const MAX_ROUNDS: u32 = 3;
 
 /// The state of a layer during a pull.
@@ -116,10 +116,10 @@ struct Inner {
     unpackers: Arc<Semaphore>,
 }
 
-/// A pull on its way.
+/// A pull in progress.
 struct Pull {
     inner: Arc<Inner>,
-    /// By name and digest.
+    /// The reference, with its digest.
     image: String,
     repositories: Vec<Repository>,
     watcher: Option<Watcher>,
@@ -135,7 +135,7 @@ impl Pull {
     }
 }
 
-/// What a manifest leads to.
+/// The configuration and layers of a manifest.
 struct Plan {
     config_bytes: Vec<u8>,
     id: String,
@@ -143,11 +143,11 @@ struct Plan {
     diff_ids: Vec<String>,
 }
 
-/// Tells threads that nobody waits for their work any more.
+/// A cancellation flag for blocking threads.
 #[derive(Clone, Default)]
 pub(crate) struct Stop(Arc<AtomicBool>);
 
-/// Tells them when it is dropped.
+/// Sets the flag on drop.
 pub(crate) struct StopGuard(Stop);
 
 impl Stop {
@@ -162,7 +162,7 @@ impl Drop for StopGuard {
     }
 }
 
-/// Reads until it is told to stop.
+/// A reader that fails once the flag is set.
 pub(crate) struct Stoppable<R>(pub(crate) R, pub(crate) Stop);
 
 impl<R: Read> Read for Stoppable<R> {
@@ -283,7 +283,7 @@ impl Puller {
         hosts.into_iter().map(open).collect()
     }
 
-    /// The image that a digest names, if it is here; it has all the names then.
+    /// The stored image for a digest, if any, after tagging it with all `names`.
     async fn known(&self, names: &[String]) -> Result<Option<Image>, Error> {
         let (inner, names) = (self.0.clone(), names.to_vec());
         blocking(move || inner.store.tag(&names)).await
@@ -318,7 +318,7 @@ pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
     spawn_blocking(work).await.expect("the image store does not panic")
 }
 
-/// The names that a pulled image gets: what was asked for, and by digest.
+/// A pulled image's names: the reference and its digest form.
 fn names(reference: &Reference, digest: &str) -> Vec<String> {
     let by_digest = format!("{}@{digest}", reference.name());
     let mut names = vec![by_digest, reference.to_string()];
@@ -330,7 +330,7 @@ fn asked(reference: &Reference) -> &str {
     reference.digest.as_deref().or(reference.tag.as_deref()).unwrap_or("latest")
 }
 
-/// The digest behind a reference, when some place tells it without sending the manifest.
+/// Resolves a reference to a digest with HEAD; `None` if no host supports that.
 async fn resolve(
     repositories: &[Repository],
     reference: &Reference,
@@ -364,7 +364,7 @@ async fn manifest(repositories: &[Repository], reference: &str) -> Result<Docume
     Err(failures.into_error(&format!("manifests/{reference}")))
 }
 
-/// What vouches for a manifest's architecture.
+/// How a manifest's architecture is established.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Selection {
     /// The reference or an index's `platform` chose it. The configuration may then name another:
@@ -375,7 +375,7 @@ enum Selection {
 }
 
 impl Pull {
-    /// Reads manifest and configuration, and judges both before anything big is fetched.
+    /// Fetches and validates the manifest and configuration, before any layer.
     async fn plan(&self, digest: &str) -> Result<Plan, RegistryError> {
         let store = &self.inner.store;
         let (manifest, selection) = self.image_manifest(digest, store.platform()).await?;
@@ -445,7 +445,7 @@ impl Pull {
         Err(failures.into_error(&format!("blobs/{}", config.digest)))
     }
 
-    /// Brings all layers; the first that fails ends the others.
+    /// Pulls all layers; the first failure cancels the others.
     async fn layers(self: &Arc<Self>, plan: &Plan) -> Result<(), RegistryError> {
         let mut tasks = JoinSet::new();
         let rows = plan.layers.iter().zip(&plan.diff_ids).zip(chains(&plan.diff_ids));
@@ -466,7 +466,7 @@ impl Pull {
         chain: String,
     ) -> Result<(), RegistryError> {
         let inner = self.inner.clone();
-        // In this order everywhere: chain, place in the pull, blob.
+        // Lock order: chain, download slot, blob.
         let chain_lock = inner.locks.lock(&chain).await;
         if inner.has(&chain) {
             self.report_progress(&layer, Stage::Present);
@@ -483,7 +483,7 @@ impl Pull {
         let _stop = stop.when_dropped();
         let kept = self.peers.as_ref().map(|_| layer.digest.clone());
         let unpacked = blocking(move || {
-            // Held by the thread, which goes on for a moment when the pull is dropped.
+            // The thread holds the locks, since it outlives a dropped pull for a moment.
             let _held = (chain_lock, blob_lock, unpacker);
             inner.unpack(&blob, &diff_id, &chain, stopped)?;
             kept.map_or(Ok(()), |digest| retain_blob(&inner.dir.path.join(chain), &digest, &blob))
@@ -493,7 +493,7 @@ impl Pull {
         Ok(())
     }
 
-    /// The file with a layer as the registry has it.
+    /// Downloads a layer's blob, and returns its path.
     async fn blob(&self, layer: &Descriptor) -> Result<PathBuf, RegistryError> {
         let progress = |length: u64| self.report_progress(layer, Stage::Downloading(length));
         let paths = || self.inner.blob_paths(&layer.digest);
@@ -501,7 +501,7 @@ impl Pull {
         let Some(peers) = &self.peers else { return fetch().await };
         let begun = begin(&**peers, &self.image, layer, paths(), &progress).await?;
         match (fetch().await, begun) {
-            // Nothing is left of what the other node sent.
+            // The peer's data was corrupt and is deleted; retry from the registry.
             (Err(RegistryError::Broken(_)), Some(peer)) => {
                 peers.blame(&peer);
                 fetch().await
@@ -512,12 +512,12 @@ impl Pull {
 }
 
 impl Inner {
-    /// Whether a layer is in the store, or waits to be put there.
+    /// Whether a layer is in the store or staged for it.
     fn has(&self, chain: &str) -> bool {
         self.store.has_layer(chain) || self.dir.path.join(chain).join("size").exists()
     }
 
-    /// The file that a blob grows in, and the one for when another process fills that.
+    /// A blob's shared partial file, and a private one for when another process holds that.
     fn blob_paths(&self, digest: &str) -> (PathBuf, PathBuf) {
         let private = self.dir.path.join(format!("{}.blob", digest.replace(':', "-")));
         (self.store.partial(digest), private)
@@ -527,7 +527,7 @@ impl Inner {
         let Some(_unused) = self.locks.try_lock(digest) else { return };
         let (shared, private) = self.blob_paths(digest);
         for path in [shared, private] {
-            // It may be another process's by now, or never have been.
+            // Another process may have taken or removed it.
             let _ = std::fs::remove_file(path);
         }
     }
@@ -539,7 +539,7 @@ impl Inner {
         let dir = self.dir.path.join(chain);
         let unpacked = self.store.unpack_layer(stream, diff_id, &dir);
         if unpacked.is_err() {
-            // What is left of it would look like a layer on its way.
+            // A leftover would look like a layer being unpacked.
             let _ = remove_dir_all(&dir);
         }
         unpacked.map(drop)

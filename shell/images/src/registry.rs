@@ -30,11 +30,11 @@ use tokio::sync::OnceCell;
 use crate::hosts::Host;
 use crate::transport::{Answer, Transport, body, origin, shown};
 
-/// How often a request is sent before its failure is told.
+/// Attempts per request.
 pub(crate) const ATTEMPTS: u32 = 5;
-/// The pause before the first repetition; doubled each time.
+/// The first retry delay; it doubles each time.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
-/// The longest pause a registry may ask for.
+/// The longest `Retry-After` that is honoured.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 /// Longest manifest, as the specification recommends.
 const MAX_MANIFEST: usize = 4 << 20;
@@ -87,7 +87,7 @@ impl std::fmt::Display for RegistryError {
 impl std::error::Error for RegistryError {}
 
 impl RegistryError {
-    /// Whether the same request may succeed when it is sent again.
+    /// Whether a retry may succeed.
     pub(crate) fn is_passing(&self) -> bool {
         match self {
             RegistryError::Unreachable(_) => true,
@@ -97,7 +97,7 @@ impl RegistryError {
     }
 }
 
-/// The pause before repetition `attempt` (0 first).
+/// The delay before retry number `attempt`, from 0.
 pub(crate) fn pause(attempt: u32) -> Duration {
     FIRST_PAUSE * 2_u32.pow(attempt.min(8))
 }
@@ -112,7 +112,7 @@ pub(crate) struct Repository {
     credentials: Option<AuthConfig>,
     /// There are credentials, and this mirror does not get them.
     withholds_credentials: bool,
-    /// `host.base` with the scheme that the server turned out to speak.
+    /// `host.base` with the scheme that the server was found to use.
     base: OnceCell<String>,
     /// The one URL that is fetched, for a foreign layer.
     foreign_url: Option<String>,
@@ -123,14 +123,14 @@ pub(crate) struct Repository {
 
 type Origin = Option<(String, String)>;
 
-/// Who asks for authorization.
+/// The host that sent an authentication challenge.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Challenger {
     Host,
     RedirectTarget,
 }
 
-/// A failed attempt, with the pause that the server asked for.
+/// A failed attempt, with the server's `Retry-After`.
 struct Failure {
     error: RegistryError,
     retry_after: Option<Duration>,
@@ -222,7 +222,7 @@ impl Repository {
         self.host.resolve
     }
 
-    /// What a tag stands for now, when the registry tells without sending it.
+    /// Resolves a tag to a digest with HEAD, if the registry supports that.
     pub(crate) async fn resolve(&self, tag: &str) -> Result<Option<String>, RegistryError> {
         let answer = self.request(&Method::HEAD, &format!("manifests/{tag}"), &accept()).await?;
         let digest = answer.response.headers().get("docker-content-digest");
@@ -230,7 +230,7 @@ impl Repository {
         Ok(digest.filter(|text| knarr_oci_core::reference::is_digest(text)).map(str::to_owned))
     }
 
-    /// A manifest or index by tag or digest; by digest, its bytes have that digest.
+    /// Fetches a manifest or index. One requested by digest is verified.
     pub(crate) async fn manifest(&self, reference: &str) -> Result<Document, RegistryError> {
         let path = format!("manifests/{reference}");
         let (headers, bytes) = self.whole(&path, &accept(), MAX_MANIFEST).await?;
@@ -245,7 +245,7 @@ impl Repository {
         Ok(Document { media_type, digest, bytes })
     }
 
-    /// A blob that is a document; its bytes have that digest.
+    /// Fetches a small blob and verifies its digest.
     pub(crate) async fn document(
         &self,
         digest: &str,
@@ -261,7 +261,7 @@ impl Repository {
         }
     }
 
-    /// A blob from a byte on; whether it begins there (else it begins at its first).
+    /// Requests a blob from an offset. The flag is false if the server sends it from the start.
     pub(crate) async fn blob(
         &self,
         digest: &str,
@@ -280,7 +280,7 @@ impl Repository {
         Ok((answer.response, continues))
     }
 
-    /// Fetches a document whole, anew if the connection breaks in the middle.
+    /// Fetches a whole document, and retries if the connection breaks.
     async fn whole(
         &self,
         path: &str,
@@ -301,7 +301,7 @@ impl Repository {
         }
     }
 
-    /// Sends a request until it is answered well or there is no more point.
+    /// Sends a request, and retries transient failures.
     async fn request(
         &self,
         method: &Method,
@@ -325,7 +325,7 @@ impl Repository {
         }
     }
 
-    /// Sends a request; once more with what the registry asks for.
+    /// Sends a request, and repeats it with credentials after a challenge.
     async fn authorized(
         &self,
         method: &Method,
@@ -371,7 +371,7 @@ impl Repository {
         Ok(self.transport.send_elsewhere(method, &url, &authorizing(headers, Some(token))).await?)
     }
 
-    /// What answers a 401.
+    /// The `Authorization` value that answers a 401.
     async fn proof(
         &self,
         answer: &Answer,
@@ -465,13 +465,13 @@ fn accept() -> HeaderMap {
     HeaderMap::from_iter([(ACCEPT, types)])
 }
 
-/// The pause that a registry asks for, in seconds.
+/// Parses `Retry-After`, given in seconds.
 fn retry_after(answer: &Answer) -> Option<Duration> {
     let seconds = answer.response.headers().get(RETRY_AFTER)?.to_str().ok()?.trim().parse().ok()?;
     Some(Duration::from_secs(seconds).min(MAX_PAUSE))
 }
 
-/// An answer that is an error, with what the registry says of it.
+/// Converts an error response, with the registry's message.
 async fn complaint(method: &Method, path: &str, answer: Answer) -> RegistryError {
     let Answer { response, url } = answer;
     let status = response.status();

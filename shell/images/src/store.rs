@@ -21,9 +21,9 @@ use crate::blobs::{Hashing, digest_of};
 use crate::pull::MAX_LEFT_AGE;
 use crate::{Error, Limits, implicit_dirs, io_error, unpack};
 
-/// What the names of layers end with that are kept as they came.
+/// The suffix of retained layer blobs.
 const BLOB: &str = ".blob";
-/// The names are kept twice, because nothing else could tell them again. The first copy counts.
+/// The names are stored twice, because they cannot be rebuilt. The first copy is preferred.
 const NAME_FILES: [&str; 2] = ["names.json", "names.backup.json"];
 
 /// A local image store below one directory. Calls block; several processes may share it.
@@ -58,11 +58,11 @@ fn hex(digest: &str) -> &str {
     digest.strip_prefix("sha256:").unwrap_or(digest)
 }
 
-/// An image whose new layers are unpacked in some folder.
+/// An image whose new layers are unpacked in a staging directory.
 pub(crate) struct Arrival<'a> {
     /// `sha256:…` of the configuration.
     pub(crate) id: &'a str,
-    /// References in full.
+    /// Fully qualified references.
     pub(crate) names: &'a [String],
     pub(crate) manifest_digest: Option<&'a str>,
     pub(crate) config_bytes: &'a [u8],
@@ -70,7 +70,7 @@ pub(crate) struct Arrival<'a> {
     pub(crate) layers: Vec<String>,
 }
 
-/// The folder of one process for pulls; others see that it is alive by its lock.
+/// A process's directory for pulls. Its lock shows others that the process is alive.
 pub(crate) struct PullDir {
     pub(crate) path: PathBuf,
     _lock: File,
@@ -78,17 +78,17 @@ pub(crate) struct PullDir {
 
 impl Drop for PullDir {
     fn drop(&mut self) {
-        // What stays is removed by the next process that pulls.
+        // The next process that pulls removes any leftovers.
         let _ = remove_dir_all(&self.path);
     }
 }
 
-/// A folder in `tmp` that goes away with this value.
+/// A directory in `tmp`, removed on drop.
 struct Work(PathBuf);
 
 impl Drop for Work {
     fn drop(&mut self) {
-        // What stays is removed by the next change.
+        // The next change removes any leftovers.
         let _ = remove_dir_all(&self.0);
     }
 }
@@ -116,7 +116,7 @@ impl Store {
         Store { limits, ..self }
     }
 
-    /// Gives an image that has the first name all the others, too; `None` without such an image.
+    /// Adds the other tags to the image named by the first; `None` if there is no such image.
     pub(crate) fn tag(&self, tags: &[String]) -> Result<Option<Image>, Error> {
         let Some(id) = self.find(&tags[0], &self.names()?)? else { return Ok(None) };
         let _lock = self.lock()?;
@@ -136,8 +136,8 @@ impl Store {
         self.write_names(&self.work()?, names)
     }
 
-    /// Puts an image in place whose new layers lie below `from`. `None` when a layer that it counts
-    /// on went meanwhile.
+    /// Stores an image whose new layers are below `from`. `None` if an existing layer was removed
+    /// meanwhile.
     pub(crate) fn adopt(&self, arrival: &Arrival<'_>, from: &Path) -> Result<Option<Image>, Error> {
         let size_of = |chain: &String| {
             layer_size(&self.layer(chain)).or_else(|| layer_size(&from.join(chain)))
@@ -147,7 +147,7 @@ impl Store {
             return Ok(None);
         }
         self.inherit(&arrival.layers, from)?;
-        // Everything is on the disk before anything has its name, and nobody waits for that.
+        // Sync the data before any rename, and before taking the lock.
         self.sync()?;
         let _lock = self.lock()?;
         let Some(sizes) = sizes() else { return Ok(None) };
@@ -158,7 +158,7 @@ impl Store {
         let made = self.write_image(&work.0.join("record"), &record, arrival.config_bytes)?;
         for chain in &arrival.layers {
             move_in(&from.join(chain), &self.layer(chain))?;
-            // Another process was first: what is left here is no use.
+            // Another process stored this layer first.
             let _ = remove_dir_all(from.join(chain));
         }
         self.sync_folder("layers")?;
@@ -171,12 +171,12 @@ impl Store {
         self.image(id, &names).map(Some)
     }
 
-    /// Whether a layer is in its place.
+    /// Whether a layer is in the store.
     pub(crate) fn has_layer(&self, chain: &str) -> bool {
         self.layer(chain).exists()
     }
 
-    /// The file that a blob grows in.
+    /// The partial file of a blob.
     pub(crate) fn partial(&self, digest: &str) -> PathBuf {
         self.root.join("partial").join(hex(digest))
     }
@@ -189,8 +189,8 @@ impl Store {
         self.limits
     }
 
-    /// A folder for this process's pulls. Those of processes that are gone are removed, and blobs
-    /// that nobody asked for again.
+    /// Creates this process's pull directory. Removes those of dead processes, and old partial
+    /// blobs.
     pub(crate) fn pull_dir(&self) -> Result<PullDir, Error> {
         let failed = || io_error("create the download directory");
         let _lock = self.lock_file("pulls.lock")?;
@@ -225,7 +225,7 @@ impl Store {
     pub fn blobs(&self) -> Result<BTreeMap<String, PathBuf>, Error> {
         let mut blobs = BTreeMap::new();
         for chain in folder_names(&self.root.join("layers"))? {
-            // A layer that goes meanwhile has none.
+            // A layer that is removed meanwhile has no blobs.
             for name in folder_names(&self.layer(&chain)).unwrap_or_default() {
                 if let Some(digest) = name.strip_suffix(BLOB) {
                     blobs.insert(format!("sha256:{digest}"), self.layer(&chain).join(&name));
@@ -241,14 +241,14 @@ impl Store {
         fs::read(&path).map_err(io_error(path.to_string_lossy()))
     }
 
-    /// A file without a name, gone when it is closed.
+    /// An unnamed temporary file.
     pub(crate) fn scratch(&self) -> io::Result<File> {
         let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
         let mode = Mode::from_raw_mode(0o600);
         Ok(rustix::fs::open(&self.root, flags, mode)?.into())
     }
 
-    /// Removes blobs on their way that have not grown for so long.
+    /// Removes partial blobs that have not changed for `age`.
     pub(crate) fn forget_partials(&self, age: Duration) -> Result<(), Error> {
         let dir = self.root.join("partial");
         for name in folder_names(&dir)? {
@@ -306,7 +306,7 @@ impl Store {
             let name = if by_id { None } else { Some(parse(reference)?.to_string()) };
             let known = name.as_ref().is_some_and(|name| names.contains_key(name));
             names.retain(|text, owner| *owner != id || (known && Some(text) != name.as_ref()));
-            // Digests name an image only beside a tag, unless it was pulled by digest.
+            // Remove an image's digest names with its last tag.
             if !names.iter().any(|(text, owner)| *owner == id && !text.contains('@')) {
                 names.retain(|_, owner| *owner != id);
             }
@@ -319,7 +319,7 @@ impl Store {
         self.collect(in_use, &work)
     }
 
-    /// Removes the layers that no image and no container stands on.
+    /// Removes the layers that no image or container uses.
     fn collect(&self, in_use: &BTreeSet<String>, work: &Work) -> Result<(), Error> {
         let mut kept = BTreeSet::new();
         for id in self.ids()? {
@@ -335,13 +335,14 @@ impl Store {
         Ok(())
     }
 
-    /// Takes a folder out of the store at once; its contents go with the work folder.
+    /// Atomically moves a directory out of the store, into the work directory that is deleted
+    /// later.
     fn discard(&self, folder: &Path, work: &Work) -> Result<(), Error> {
         let name = folder.file_name().unwrap_or_default();
         fs::rename(folder, work.0.join(name)).map_err(io_error("remove from the image store"))
     }
 
-    /// Completes layers that lie below `from`, now that all of their image are there.
+    /// Finishes the layers below `from`, now that all layers of their image exist.
     fn inherit(&self, chains: &[String], from: &Path) -> Result<(), Error> {
         let place = |chain: &String| match self.layer(chain) {
             there if there.exists() => there,
@@ -353,7 +354,7 @@ impl Store {
             .map_err(io_error("complete a layer"))
     }
 
-    /// Unpacks a plain tar whose digest must be `diff_id` into a new folder; its bytes.
+    /// Unpacks an uncompressed tar into a new directory, verifies `diff_id`, and returns the size.
     pub(crate) fn unpack_layer(
         &self,
         stream: impl Read,
@@ -402,7 +403,7 @@ impl Store {
         Ok(dir.to_path_buf())
     }
 
-    /// Waits until all that was written is on the disk.
+    /// Syncs the store's file system.
     fn sync(&self) -> Result<(), Error> {
         let sync = || -> io::Result<()> { Ok(rustix::fs::syncfs(File::open(&self.root)?)?) };
         sync().map_err(io_error("write to the image store"))
@@ -418,7 +419,7 @@ impl Store {
         self.root.join("layers").join(chain)
     }
 
-    /// Excludes other changes, of this process or another, until dropped.
+    /// Locks the store against changes by any process, until dropped.
     fn lock(&self) -> Result<File, Error> {
         self.lock_file("lock")
     }
@@ -430,7 +431,7 @@ impl Store {
         Ok(file)
     }
 
-    /// A fresh work folder, in place of what an interrupted change has left; under the lock.
+    /// Creates a work directory, after removing those of interrupted changes. Needs the lock.
     fn work(&self) -> Result<Work, Error> {
         let dir = self.root.join("tmp");
         let failed = || io_error("create a staging directory");
@@ -485,7 +486,7 @@ impl Store {
         go_json::from_slice(&bytes).map_err(|_| damaged(&path))
     }
 
-    /// The id behind a reference.
+    /// Resolves a reference or ID to an image ID.
     fn find(&self, reference: &str, names: &Names) -> Result<Option<String>, Error> {
         let id = hex(reference);
         if is_digest(&format!("sha256:{id}")) {
@@ -539,7 +540,7 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Keeps a layer as it came beside what was unpacked of it.
+/// Keeps a layer's blob beside its unpacked files, for other nodes.
 pub(crate) fn retain_blob(layer: &Path, digest: &str, blob: &Path) -> Result<(), Error> {
     let place = layer.join(format!("{}{BLOB}", hex(digest)));
     fs::hard_link(blob, place).map_err(io_error("keep a layer blob for other nodes"))
@@ -558,18 +559,18 @@ pub(crate) fn chains(diff_ids: &[String]) -> Vec<String> {
     diff_ids.iter().map(chain).collect()
 }
 
-/// The bytes of an unpacked layer; `None` when it is not whole.
+/// The size of an unpacked layer; `None` if it is incomplete.
 fn layer_size(dir: &Path) -> Option<u64> {
     fs::read_to_string(dir.join("size")).ok()?.trim().parse().ok()
 }
 
-/// Whether a file or folder has not changed for so long.
+/// Whether a file or directory is unchanged for `age`.
 pub(crate) fn is_older(path: &Path, age: Duration) -> bool {
     let changed = fs::metadata(path).and_then(|meta| meta.modified());
     changed.is_ok_and(|at| at.elapsed().is_ok_and(|since| since >= age))
 }
 
-/// Locks a file or folder that nobody holds.
+/// Locks a file or directory, or fails if it is locked.
 fn take(path: &Path) -> io::Result<File> {
     let file = File::open(path)?;
     flock(&file, FlockOperation::NonBlockingLockExclusive)?;
@@ -580,7 +581,8 @@ pub(crate) fn parse(text: &str) -> Result<Reference, Error> {
     Reference::parse(text).map_err(|why| Error::Reference(text.into(), why))
 }
 
-/// Moves a folder to its place, unless there is one already (equal, as it is named by contents).
+/// Renames a directory, unless the target exists. Names are content-addressed, so it would be
+/// equal.
 fn move_in(from: &Path, to: &Path) -> Result<(), Error> {
     if !from.exists() || to.exists() {
         return Ok(());

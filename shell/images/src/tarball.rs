@@ -18,7 +18,7 @@ const BLOCK: usize = 512;
 /// Longest extension header: paths, links and attributes of one entry.
 const MAX_EXTENSION: u64 = 1 << 20;
 
-/// What an entry is.
+/// An entry's type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     File,
@@ -29,7 +29,7 @@ pub(crate) enum Kind {
     Device,
 }
 
-/// One entry; its contents are read beside it.
+/// An entry's metadata; its contents are read separately.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub(crate) path: OsString,
@@ -43,7 +43,7 @@ pub(crate) struct Entry {
     pub(crate) xattrs: BTreeMap<String, Vec<u8>>,
 }
 
-/// What extension headers say about the next entry.
+/// The extension headers' values for the next entry.
 #[derive(Default)]
 struct Extensions {
     path: Option<Vec<u8>>,
@@ -55,7 +55,7 @@ fn bad(why: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why.into())
 }
 
-/// What a name that is kept takes besides its bytes, about.
+/// The approximate memory overhead of a stored name.
 const MAP_ENTRY: u64 = 64;
 
 /// Takes the room of a name from what is left for them.
@@ -111,7 +111,7 @@ fn read_header(stream: &mut impl Read) -> io::Result<Option<Header>> {
     }
 }
 
-/// Lets `read` have the next `size` bytes, then moves on to the next header.
+/// Passes the next `size` bytes to `read`, then skips to the next header.
 fn with_contents(
     stream: &mut impl Read,
     size: u64,
@@ -199,7 +199,7 @@ impl Extensions {
         whole.parse().map(Some).map_err(|_| bad(format!("{key} is not a number")))
     }
 
-    /// Extended attributes that an image may set; those that steer overlayfs are not among them.
+    /// The extended attributes that an image may set, which excludes overlayfs's own.
     fn xattrs(self) -> BTreeMap<String, Vec<u8>> {
         let named = self.pax.into_iter().filter_map(|(key, value)| {
             Some((key.strip_prefix("SCHILY.xattr.")?.to_string(), value))

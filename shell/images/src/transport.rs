@@ -25,7 +25,7 @@ use crate::registry::RegistryError;
 use crate::tls::{Verification, client_config, is_tls_failure};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a server may think before it answers.
+/// The timeout for response headers.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a port may take for a TLS handshake before it counts as plain HTTP, as in containerd.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,7 +34,7 @@ const MAX_REDIRECTS: u32 = 10;
 /// A client for one host, with its trust and its headers.
 pub(crate) struct Transport {
     remote: Route,
-    /// Takes the place of `remote` for the loopback, where any certificate will do.
+    /// Replaces `remote` for loopback hosts, whose certificates are not verified.
     loopback: Option<Route>,
     proxies: Connector,
     headers: HeaderMap,
@@ -58,7 +58,7 @@ impl Route {
     }
 }
 
-/// An answer, and where it came from after redirects.
+/// A response, and its URL after redirects.
 pub(crate) struct Answer {
     pub(crate) response: Response<Incoming>,
     pub(crate) url: String,
@@ -92,7 +92,7 @@ impl Transport {
         loopback.unwrap_or(&self.remote)
     }
 
-    /// Whether the server of an `https` URL speaks TLS, with whatever certificate.
+    /// Whether the server of an `https` URL speaks TLS, regardless of its certificate.
     pub(crate) async fn speaks_tls(&self, url: &str) -> bool {
         let Ok(uri) = url.parse::<Uri>() else { return false };
         let handshake = self.route(&uri).connector.clone().call(uri);
@@ -200,7 +200,7 @@ pub(crate) fn causes(error: &(dyn std::error::Error + 'static)) -> String {
     text
 }
 
-/// A URL as messages have it: its query may hold a signature, which is as good as a password.
+/// A URL for messages, without its query, which may hold a signature.
 pub(crate) fn shown(url: &str) -> &str {
     url.split(['?', '#']).next().unwrap_or_default()
 }
@@ -211,7 +211,7 @@ pub(crate) fn origin(url: &str) -> Option<(String, String)> {
     Some((uri.scheme_str()?.to_owned(), uri.authority()?.as_str().to_ascii_lowercase()))
 }
 
-/// A location as seen from a URL.
+/// Resolves a redirect's location against a URL.
 fn join(url: &str, location: &str) -> Result<String, RegistryError> {
     let bad = || {
         let (from, to) = (shown(url), shown(location));

@@ -23,22 +23,22 @@ use crate::tarball::{self, Entry, Kind};
 
 const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE: &[u8] = b".wh..wh..opq";
-/// Other names of this form belong to aufs and mean nothing here.
+/// Other names with this prefix belong to aufs and are skipped.
 const AUFS: &[u8] = b".wh..wh.";
 
 fn bad(path: &Path, why: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{}: {why}", path.display()))
 }
 
-/// What came of a layer.
+/// The result of unpacking a layer.
 pub(crate) struct Contents {
-    /// Bytes of its files.
+    /// The total size of its files.
     pub(crate) size: u64,
-    /// Folders that it has without describing them, parents first.
+    /// Directories that were created without an entry of their own, parents first.
     pub(crate) implied: Vec<PathBuf>,
 }
 
-/// The limit of what is looked up in a folder.
+/// Opens the directory that path resolution is confined to.
 pub(crate) fn root_of(dir: &Path) -> io::Result<OwnedFd> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     Ok(rustix::fs::open(dir, flags, Mode::empty())?)
@@ -66,16 +66,15 @@ pub(crate) fn unpack(stream: impl Read, into: &Path, limits: Limits) -> io::Resu
 
 struct Layer {
     root: OwnedFd,
-    /// Bytes that files may still take.
+    /// The remaining budget for file contents, in bytes.
     left: u64,
-    /// Memory that is left for names of folders.
+    /// The remaining memory budget for directory names.
     names: u64,
-    /// Folders with their times, which are set at the end; none if they were made for what lies in
-    /// them.
+    /// Directories and their mtimes, which are set last; `None` for implied ones.
     folders: BTreeMap<PathBuf, Option<i64>>,
 }
 
-/// The parts of a name in an archive, checked; empty for the root itself.
+/// Normalizes and checks an entry's path; empty for the root.
 fn clean(name: &OsStr) -> io::Result<PathBuf> {
     let path = Path::new(name);
     let mut clean = PathBuf::new();
@@ -89,10 +88,10 @@ fn clean(name: &OsStr) -> io::Result<PathBuf> {
     Ok(clean)
 }
 
-/// How often the kernel is asked to resolve a path while the machine renames and mounts.
+/// Attempts of openat2, which fails during concurrent renames and mounts.
 const MAX_ASKED: usize = 1_000;
 
-/// Opens a path as if a folder were the root of all.
+/// Opens a path with `root` as the root directory (`RESOLVE_IN_ROOT`).
 pub(crate) fn open_in(root: &OwnedFd, path: &Path, flags: OFlags) -> Result<OwnedFd, Errno> {
     let limit = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
     let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
@@ -108,7 +107,7 @@ impl Layer {
         open_in(&self.root, path, flags)
     }
 
-    /// Opens a folder, making it and its parents where missing, and what links there lead to.
+    /// Opens a directory, creating it, its parents and symlink targets as needed.
     fn make_dir(&mut self, path: &Path) -> io::Result<OwnedFd> {
         let (mut there, mut missing) = (path, Vec::new());
         let mut dir = loop {
@@ -124,8 +123,8 @@ impl Layer {
         Ok(dir)
     }
 
-    /// Makes a folder whose parent is open; or what a link in its place leads to, of which the
-    /// kernel allows 40 in a row.
+    /// Creates a directory in an open parent, or the target of a symlink in its place. The kernel
+    /// limits chains to 40 links.
     fn make_missing(&mut self, parent: &OwnedFd, path: &Path) -> io::Result<OwnedFd> {
         let name = path.file_name().unwrap_or_default();
         match rustix::fs::mkdirat(parent, name, Mode::from_raw_mode(0o755)) {
@@ -149,7 +148,7 @@ impl Layer {
         }
     }
 
-    /// Where an open folder is in the layer, by no link.
+    /// An open directory's real path within the layer.
     fn place(&self, dir: &OwnedFd) -> Result<PathBuf, Errno> {
         let path = |fd: &OwnedFd| {
             let path =
@@ -204,7 +203,7 @@ impl Layer {
         let keep_link = AtFlags::SYMLINK_NOFOLLOW;
         match &entry.kind {
             Kind::File => self.add_file(parent, name, entry, data)?,
-            // A link is the same file: it has its owner, mode and times already.
+            // A hard link shares its target's owner, mode and times.
             Kind::HardLink(target) => return self.add_link(target, parent, name),
             Kind::Symlink(target) => {
                 rustix::fs::symlinkat(target.as_os_str(), parent, name)?;
@@ -294,20 +293,20 @@ fn add_dir(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> io::Result<()> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let dir = rustix::fs::openat(parent, name, flags, Mode::empty())?;
     if found == Some(FileType::CharacterDevice) {
-        // It was hidden and is there anew: nothing of the lower folder shows through.
+        // The directory was whited out and recreated, so it must hide the lower one.
         set_opaque(&dir)?;
     }
     set_metadata(&dir, entry)
 }
 
-/// Marks a folder as showing nothing of the layers below.
+/// Marks a directory as opaque.
 fn set_opaque(dir: &OwnedFd) -> io::Result<()> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let dir = rustix::fs::openat(dir.as_fd(), ".", flags, Mode::empty())?;
     Ok(rustix::fs::fsetxattr(&dir, "trusted.overlay.opaque", b"y", XattrFlags::empty())?)
 }
 
-/// Hides a name of the layers below; what this layer itself has there stays.
+/// Adds a whiteout for the lower layers. This layer's own entry stays.
 fn add_whiteout(parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
     if matches!(name.as_bytes(), b"" | b"." | b"..") {
         return Err(bad(Path::new(name), "whiteout has an invalid name"));
@@ -343,7 +342,7 @@ mod tests {
         target: String,
     }
 
-    /// Paths that meet, climb and begin anywhere.
+    /// Paths that collide, contain `..` or are absolute.
     fn path() -> impl Strategy<Value = String> {
         let part = prop::sample::select(vec![
             "a",
@@ -369,7 +368,7 @@ mod tests {
     fn row() -> impl Strategy<Value = Row> {
         use tar::EntryType::{Directory, Fifo, Link, Regular, Symlink};
         let kind = prop::sample::select(vec![Regular, Directory, Symlink, Symlink, Link, Fifo]);
-        // Two of three links aim at what lies beside the layer.
+        // Two of three links point outside the layer.
         let target = prop_oneof![path(), Just("../outside".into()), Just("@/outside".into())];
         (kind, path(), target).prop_map(|(kind, name, target)| Row { kind, name, target })
     }
@@ -402,7 +401,7 @@ mod tests {
         out.into_inner().expect("memory")
     }
 
-    /// Everything about the files beside the layer, but when they were read.
+    /// The metadata of the files outside the layer, without access times.
     fn outside(dir: &Path) -> Vec<(PathBuf, u32, u32, u64, i64, i64)> {
         let mut all = Vec::new();
         for path in [dir.to_path_buf(), dir.join("outside"), dir.join("outside/file")] {
@@ -413,7 +412,8 @@ mod tests {
         all
     }
 
-    /// Unpacks beside some files, which must stay as they are; whether all of it was unpacked.
+    /// Unpacks a layer and asserts that files outside it are unchanged. Returns whether unpacking
+    /// succeeded.
     fn unpack_beside(make: impl FnOnce(&Path) -> Vec<u8>) -> Result<bool, TestCaseError> {
         let dir = tempfile::tempdir().expect("a folder");
         std::fs::create_dir_all(dir.path().join("outside")).expect("made");
@@ -430,7 +430,7 @@ mod tests {
         assert!(rustix::process::geteuid().is_root(), "this test needs root");
     }
 
-    /// Unpacks many layers, of which some must be such that they can be.
+    /// Checks many generated layers, some of which must unpack successfully.
     fn check<S: Strategy>(layers: &S, tar: impl Fn(S::Value, &Path) -> Vec<u8>) {
         require_root();
         let unpacked = std::cell::Cell::new(0);
@@ -493,7 +493,7 @@ mod tests {
         let link = Row { kind: tar::EntryType::Symlink, name: "l".into(), target: deep };
         let unpacked = |rows: Vec<Row>| {
             let dir = tempfile::tempdir_in("/dev/shm").expect("a folder");
-            // Enough for the deep place and a few folders in it.
+            // Enough for the deep path and a few directories in it.
             let limits = Limits { names: 300_000, ..LIMITS };
             unpack(tar_of(&rows, dir.path()).as_slice(), dir.path(), limits)
         };
@@ -506,7 +506,7 @@ mod tests {
         assert!(refused.to_string().contains("entry names are too long"), "{refused}");
     }
 
-    /// Each link leads through folders that are missing to the next.
+    /// Each link points to the next through missing directories.
     #[test]
     fn deep_symlink_chain_is_rejected_without_stack_overflow() {
         require_root();

@@ -14,7 +14,7 @@ use knarr_images::{PeerBody, Peers, PullOptions, Puller, Store};
 
 use crate::support::{Fake, Image, digest};
 
-/// What another node makes of a layer before it sends it.
+/// How a peer alters a layer before sending it.
 type Answer = fn(Vec<u8>) -> Option<PeerBody>;
 
 struct OtherNode {
@@ -41,7 +41,7 @@ fn sent(bytes: Vec<u8>) -> Option<PeerBody> {
     Some(Full::new(Bytes::from(bytes)).map_err(|never| match never {}).boxed_unsync())
 }
 
-/// Never says anything.
+/// A body that never sends data.
 struct Silence;
 
 impl Body for Silence {
@@ -89,7 +89,7 @@ async fn peer_layer_is_verified_and_the_registry_is_the_fallback() {
         assert_eq!(fetched, from_registry, "{what}");
         assert_eq!(!other.blamed.lock().unwrap().is_empty(), is_blamed, "{what}");
         assert_eq!(*other.asked.lock().unwrap(), [fake.name(&format!("a@{manifest}"))]);
-        // It is kept for others as long as the image is here.
+        // The blob is kept for peers as long as the image exists.
         let kept = store.blobs().unwrap();
         assert_eq!(kept.keys().collect::<Vec<_>>(), [&layer]);
         assert!(fs::read(&kept[&layer]).unwrap() == bytes, "{what}");

@@ -455,7 +455,7 @@ async fn mirror_is_tried_first_and_never_gets_registry_credentials() {
     assert_eq!(pulled.repo_digests, [format!("registry.example/a@{tag}")]);
     assert_eq!(mirror.asked("manifests").len(), 2);
     assert!(fake.asked("manifests").is_empty(), "what the mirror has comes from there");
-    // What the mirror asks a proof for comes from the registry.
+    // The mirror demands credentials, so the image comes from the registry.
     world.puller.pull("registry.example/private/a:1", &as_user()).await.unwrap();
     let asked = mirror.asked("");
     assert!(asked.iter().all(|(request, _)| request.header("authorization").is_empty()));

@@ -22,8 +22,7 @@ const REQUESTS: &str = "certificatesigningrequests";
 const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
 const MASTERS: &str = "system:masters";
 
-/// What `spec.request` of a CertificateSigningRequest asks for; `None` when that is no PKCS#10 in
-/// PEM.
+/// Parses `spec.request` of a CertificateSigningRequest; `None` if it is not PKCS#10 in PEM.
 pub(crate) fn certificate_request(encoded: &str) -> Option<Request> {
     use base64::Engine;
     let pem = base64::engine::general_purpose::STANDARD.decode(encoded).ok()?;
@@ -114,7 +113,7 @@ fn signer_allows(
     object: &Value,
     verb: &str,
 ) -> Result<(), Status> {
-    // The old one counts: nobody talks themselves out of it by another name.
+    // Use the old signer name, so that an update cannot evade the check by changing it.
     let signer = attributes.old.map_or("", |old| text(old, "/spec/signerName"));
     if may_use_signer(world, attributes.user, verb, signer) {
         return Ok(());

@@ -16,7 +16,7 @@ use crate::call::World;
 use crate::rbac;
 use crate::request::User;
 
-/// What one expression may cost.
+/// The cost limit of one expression.
 const PER_CALL_LIMIT: u64 = 1_000_000;
 const OUT_OF_BUDGET: &str = "validation failed due to running out of cost budget, no further \
                              validation rules will be run";
@@ -46,14 +46,14 @@ pub(crate) fn compile(
     Ok((ast.program().map_err(why)?, found))
 }
 
-/// An expression of an object that is stored.
+/// A compiled expression of a stored policy or webhook.
 #[derive(Clone, Debug)]
 pub(crate) struct Expression {
     pub(crate) text: String,
     program: Result<Program, String>,
 }
 
-/// Why an expression has no value.
+/// Why an expression could not be evaluated.
 enum Failure {
     Compiling(String),
     Running(Error),
@@ -64,7 +64,7 @@ impl Expression {
         Self::typed(environment, text, types).0
     }
 
-    /// With the type of its value.
+    /// Compiles an expression, and also returns its type.
     pub(crate) fn typed(environment: &Environment, text: String, types: &[Type]) -> (Self, Type) {
         match compile(environment, &text, types) {
             Ok((program, ty)) => (Self { text, program: Ok(program) }, ty),
@@ -103,7 +103,7 @@ impl Expression {
     }
 }
 
-/// What the variables stand for during a request (upstream's `evaluationActivation`).
+/// The variable bindings of a request (upstream's `evaluationActivation`).
 pub(crate) struct Variables<'a> {
     world: &'a World,
     user: &'a User,
@@ -138,7 +138,6 @@ impl<'a> Variables<'a> {
         Self { world, user: attributes.user, values: values.into() }
     }
 
-    /// Gives a variable a value.
     pub(crate) fn set(&mut self, name: &str, value: &Value) {
         self.values.insert(name.to_owned(), Ok(value.into()));
     }

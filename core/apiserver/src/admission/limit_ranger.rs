@@ -21,8 +21,8 @@ const ANNOTATION: &str = "kubernetes.io/limit-ranger";
 /// The most that a Pod's containers multiplied by the entries of all limits may be.
 const MAX_CHECKS: usize = 20_000;
 
-/// The limits that hold for a request, of all LimitRanges of its namespace; none for Pods that are
-/// there already, unless they are resized.
+/// The limits of the namespace's LimitRanges that apply to a request. Existing Pods are checked
+/// only on a resize.
 fn limits(world: &World, attributes: &Attributes<'_>) -> Vec<Value> {
     let concerns = match attributes.target() {
         ("", "pods", "") => attributes.operation == Operation::Create,
@@ -44,7 +44,7 @@ fn limits(world: &World, attributes: &Attributes<'_>) -> Vec<Value> {
         .collect()
 }
 
-/// Fills in what containers do not ask for.
+/// Applies default requests and limits to containers.
 pub(super) fn admit(
     world: &World,
     attributes: &Attributes<'_>,
@@ -101,7 +101,7 @@ fn check_size(attributes: &Attributes<'_>, pod: &Value, limits: &[Value]) -> Res
     Err(attributes.forbidden(pod, &why))
 }
 
-/// Gives a container amounts that it has none of; which.
+/// Adds the defaults that a container lacks, and returns their resource names.
 fn fill<'a>(
     container: &mut Value,
     requirement: Requirement,
@@ -119,7 +119,7 @@ fn fill<'a>(
     missing.into_iter().map(|(name, _)| name.as_str()).collect()
 }
 
-/// Names every limit that is not kept.
+/// Reports every violated limit.
 pub(super) fn validate(
     world: &World,
     attributes: &Attributes<'_>,
@@ -139,7 +139,7 @@ pub(super) fn validate(
                 usage.check(&limit, &mut broken);
             }
             ("pods", "Pod") => {
-                // Upstream does not count huge pages of the Pod as a whole here.
+                // Upstream does not count Pod-level huge pages here.
                 let total = |which: Requirement| {
                     let mut total = containers_total(spec, which);
                     let whole = pod_level(spec, which).into_iter();
@@ -162,7 +162,7 @@ pub(super) fn validate(
             _ => {}
         }
     }
-    // As upstream's aggregate of errors: each text once.
+    // Deduplicate, as upstream's aggregate error does.
     let mut seen = BTreeSet::new();
     broken.retain(|why| seen.insert(why.clone()));
     match &broken[..] {
@@ -172,10 +172,10 @@ pub(super) fn validate(
     }
 }
 
-/// What somebody asks for.
+/// The requests and limits of a container, Pod or claim.
 struct Usage {
     requests: ResourceList,
-    /// `None` where there is no such thing: claims.
+    /// `None` for claims, which have no limits.
     limits: Option<ResourceList>,
 }
 

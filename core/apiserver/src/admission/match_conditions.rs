@@ -9,10 +9,10 @@ use serde::{Deserialize, Deserializer};
 
 use super::expression::{Expression, Variables};
 
-/// What all conditions of an object may cost together.
+/// The cost budget of all match conditions of a webhook or policy.
 const BUDGET: u64 = 2_500_000;
 
-/// Conditions that must all hold for a request to concern somebody.
+/// Conditions that must all hold for a webhook or policy to apply.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MatchConditions(Vec<Expression>);
 

@@ -16,7 +16,7 @@ use crate::call::World;
 pub(super) const NAMESPACES: GroupResource<'_> =
     GroupResource { group: "", resource: "namespaces" };
 
-/// admissionregistration/v1 MatchResources; webhooks have the same fields among their own.
+/// admissionregistration/v1 MatchResources. Webhooks have the same fields inline.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct MatchResources {
@@ -58,13 +58,13 @@ struct RuleWithOperations {
     resources: Vec<String>,
     #[serde(default)]
     scope: Option<String>,
-    /// Empty for all of them.
+    /// Empty matches all names.
     #[serde(default)]
     resource_names: Vec<String>,
 }
 
 impl MatchResources {
-    /// Of no rules, as bindings may have them: all requests.
+    /// Makes empty rules match all requests, as they do in a binding.
     pub(super) fn all_without_rules(mut self) -> Self {
         if self.rules.is_empty() {
             let all = || ["*".to_owned()].into();
@@ -94,7 +94,7 @@ impl MatchResources {
         Ok(self.selects(world, attributes, object)?.then_some(kind))
     }
 
-    /// The request's own kind, or another version of the same objects.
+    /// The kind that the rules match: the request's own, or an equivalent version.
     fn kind_by_rules(&self, attributes: &Attributes<'_>, catalog: &Catalog) -> Option<Arc<Kind>> {
         let own = attributes.kind;
         let prefix = own.prefix();
@@ -173,7 +173,7 @@ impl RuleWithOperations {
         self.resource_names.is_empty() || self.resource_names.iter().any(|own| own == name)
     }
 
-    /// Namespaces themselves are cluster-wide.
+    /// Namespace objects count as cluster-scoped.
     fn is_in_scope(&self, attributes: &Attributes<'_>, kind: &Kind) -> bool {
         let namespaced = !attributes.namespace.is_empty() && kind.namespaced();
         match self.scope.as_deref() {

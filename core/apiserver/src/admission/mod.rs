@@ -68,19 +68,19 @@ use reinvocation::Round;
 /// How many bytes of warnings a client gets (upstream's limit).
 const MAX_WARNINGS: usize = 4096;
 
-/// What is to be done with an object.
+/// The operation under admission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Operation {
     Create,
     /// Updates and patches.
     Update,
-    /// Each object of a collection by itself.
+    /// A collection is admitted object by object.
     Delete,
     /// `exec`, `attach`, `portforward`, `proxy`.
     Connect,
 }
 
-/// What a plugin knows of a request besides the object (upstream's `admission.Attributes`).
+/// The request as admission plugins see it (upstream's `admission.Attributes`).
 pub(crate) struct Attributes<'a> {
     pub(crate) operation: Operation,
     /// The kind, in the version of the request.
@@ -94,7 +94,7 @@ pub(crate) struct Attributes<'a> {
     /// The object before an update or a delete.
     pub(crate) old: Option<&'a Value>,
     pub(crate) user: &'a User,
-    /// CreateOptions and its kin (meta.k8s.io/v1); `Null` for a connection.
+    /// The request's options, such as CreateOptions; `Null` for CONNECT.
     pub(crate) options: &'a Value,
     warnings: Mutex<Vec<String>>,
 }
@@ -127,7 +127,7 @@ impl<'a> Attributes<'a> {
         self.options["dryRun"].is_array()
     }
 
-    /// `apiVersion` and kind of what goes through the subresource, for an object of this kind.
+    /// The `apiVersion` and kind of the request body, which a subresource may change.
     pub(crate) fn shown_as(&self, kind: &Kind) -> (String, String) {
         match kind.subresource(self.subresource) {
             Some(sub) => (sub.api_version.clone(), sub.kind.clone()),
@@ -140,7 +140,7 @@ impl<'a> Attributes<'a> {
         (self.resource.group, self.resource.resource, self.subresource)
     }
 
-    /// The refusal of `object`, which is named as far as its name is settled.
+    /// A Forbidden status for `object`, named by its name or else its `generateName`.
     pub(crate) fn forbidden(&self, object: &Value, why: &str) -> Status {
         let generated = text(object, "/metadata/generateName");
         let name = match (self.name, generated) {
@@ -151,7 +151,7 @@ impl<'a> Attributes<'a> {
         Status::forbidden(self.resource, name, why)
     }
 
-    /// Tells the client something, whatever becomes of the request.
+    /// Adds a warning, which is sent even if the request fails.
     pub(crate) fn warn(&self, text: String) {
         let mut warnings = self.warnings.lock();
         let length = warnings.iter().map(String::len).sum::<usize>() + text.len();
@@ -165,8 +165,8 @@ impl<'a> Attributes<'a> {
     }
 }
 
-/// Lets every plugin change the object or refuse it, then policies, then webhooks. What these two
-/// changed goes through all of them once more.
+/// Mutating admission: plugins, then policies, then webhooks. If the last two change the object,
+/// all run once more.
 pub(crate) async fn admit(
     exchange: &Exchange,
     attributes: &Attributes<'_>,
@@ -189,8 +189,7 @@ pub(crate) async fn admit(
     Ok(())
 }
 
-/// Lets every plugin, policy and webhook judge the object as it will be stored; a generated name is
-/// known by now.
+/// Validating admission of the final object, whose generated name is known by now.
 pub(crate) async fn validate<'a>(
     exchange: &Exchange,
     attributes: &mut Attributes<'a>,
@@ -213,8 +212,7 @@ pub(crate) async fn validate<'a>(
     all_was_readable(&exchange.world(), attributes)
 }
 
-/// Refuses what nobody knows to be allowed: policies or limits that cannot be decrypted may have a
-/// say. The administrator may still remove them.
+/// Fails closed if policies or limits cannot be decrypted. An administrator may still delete them.
 fn all_was_readable(world: &World, attributes: &Attributes<'_>) -> Result<(), Status> {
     let has_policies = world.views.has_all_policies() || attributes.resource.group == ADMISSION;
     match has_policies && !world.snapshot.unreadable.load(Ordering::Relaxed) {
@@ -223,7 +221,7 @@ fn all_was_readable(world: &World, attributes: &Attributes<'_>) -> Result<(), St
     }
 }
 
-/// The template of a workload's Pods, and where it has it.
+/// A workload's Pod template and its path.
 pub(crate) fn pod_template<'a>(
     attributes: &Attributes<'_>,
     object: &'a Value,
@@ -233,7 +231,8 @@ pub(crate) fn pod_template<'a>(
     Some((at, object.pointer(&format!("/{}", at.replace('.', "/")))?))
 }
 
-/// Both at once, for what is not stored: subresources, connections, and deletes (`Null`).
+/// Runs both phases, for requests that store no body: subresources, connections and deletes
+/// (`Null`).
 pub(crate) async fn review<'a>(
     exchange: &Exchange,
     attributes: &mut Attributes<'a>,
@@ -247,7 +246,6 @@ fn core<'a>(world: &'a World, resource: &str) -> Option<&'a Kind> {
     world.catalog().preferred(GroupResource { group: "", resource }).map(|kind| &**kind)
 }
 
-/// A Namespace as it is stored.
 pub(crate) fn stored_namespace(world: &World, name: &str) -> Option<knarr_mvcc_core::KeyValue> {
     world.snapshot.get(core(world, "namespaces")?, &ObjectKey::new("", name))
 }

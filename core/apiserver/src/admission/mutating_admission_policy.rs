@@ -21,7 +21,7 @@ use crate::call::World;
 use crate::exchange::Exchange;
 use crate::managed_fields;
 
-/// The types that expressions of patches have.
+/// The CEL result type for a `patchType`.
 pub(crate) fn patch_type(name: &str) -> Option<Type> {
     match name {
         "ApplyConfiguration" => Some(Type::object("Object")),
@@ -30,7 +30,7 @@ pub(crate) fn patch_type(name: &str) -> Option<Type> {
     }
 }
 
-/// `spec.mutations`, and when they are evaluated again.
+/// `spec.mutations` and the reinvocation policy.
 #[derive(Clone)]
 pub(crate) struct Mutations {
     mutations: Vec<Mutation>,
@@ -88,7 +88,7 @@ impl Rules for Mutations {
     }
 }
 
-/// Why a mutation does not change the object.
+/// Why a mutation failed.
 enum Failure {
     /// The failure policy decides.
     Policy(String, Reason),
@@ -102,7 +102,7 @@ impl From<String> for Failure {
 }
 
 impl Mutation {
-    /// What it makes of the object.
+    /// Applies the mutation to the object.
     fn patched(
         &self,
         (world, attributes, uses): (&World, &Attributes<'_>, &Uses),
@@ -152,7 +152,7 @@ fn to_json(value: &knarr_cel_core::Value) -> Result<Value, String> {
     value.to_json()
 }
 
-/// A list of `JSONPatch{}` as operations.
+/// Converts a CEL list of `JSONPatch{}` to JSON patch operations.
 fn operations(patches: &knarr_cel_core::Value) -> Result<Value, String> {
     let knarr_cel_core::Value::List(patches) = patches else { return Ok(Value::Null) };
     let operation = |patch: &knarr_cel_core::Value| {
@@ -169,16 +169,16 @@ fn operations(patches: &knarr_cel_core::Value) -> Result<Value, String> {
 /// A policy, its binding, and namespace and name of the parameter.
 type Key = [String; 4];
 
-/// The mutating policies during one request.
+/// The state of the mutating policies during one request.
 pub(super) struct Mutating {
     policies: Arc<Policies<Mutations>>,
     reinvocation: Reinvocation<Key>,
 }
 
-/// What one round came to.
+/// The result of one round.
 #[derive(Default)]
 struct Outcome {
-    /// Whether anything was patched, if only by what was there.
+    /// Whether any patch was applied, even one without effect.
     patched: bool,
     refusals: Vec<(String, Reason)>,
 }
@@ -212,7 +212,7 @@ impl Mutating {
         Self { policies, reinvocation: Reinvocation::default() }
     }
 
-    /// Evaluates one policy after the other; whether the object was patched.
+    /// Evaluates the policies in order. Returns whether the object was patched.
     pub(super) async fn dispatch(
         &mut self,
         exchange: &Exchange,

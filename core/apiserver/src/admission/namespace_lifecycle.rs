@@ -19,7 +19,6 @@ pub(crate) fn namespace_key(world: &World, namespace: &str) -> Option<KeyRange> 
     Some(KeyRange::single(key.into_bytes()))
 }
 
-/// The namespace is not there.
 pub(crate) fn namespace_missing(namespace: &str) -> Status {
     Status::not_found(GroupResource { group: "", resource: "namespaces" }, namespace)
 }
@@ -37,7 +36,7 @@ pub(super) fn admit(
             return Err(Status::forbidden(attributes.resource, attributes.name, why));
         }
         (_, "", "namespaces") | (Operation::Delete | Operation::Connect, ..) => return Ok(()),
-        // Whether a namespace is there is not told to who may only ask for their rights.
+        // Do not reveal whether a namespace exists to a user who may only review access.
         (_, "authorization.k8s.io", "localsubjectaccessreviews") => return Ok(()),
         _ if name.is_empty() => return Ok(()),
         _ => {}

@@ -19,7 +19,7 @@ use crate::call::World;
 pub(super) type Admit = fn(&World, &Attributes<'_>, &mut Value) -> Result<(), Status>;
 pub(super) type Validate = fn(&World, &Attributes<'_>, &Value) -> Result<(), Status>;
 
-/// Whether a plugin is on where nobody says otherwise.
+/// Whether a plugin is enabled by default.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ByDefault {
     On,
@@ -27,7 +27,7 @@ enum ByDefault {
 }
 use ByDefault::{Off, On};
 
-/// Name, what it is by default, what changes objects, what judges them.
+/// Name, default state, mutating function and validating function.
 type Plugin = (&'static str, ByDefault, Option<Admit>, Option<Validate>);
 
 /// Every plugin that can be switched, in upstream's order.
@@ -63,7 +63,7 @@ const PLUGINS: &[Plugin] = &[
     ("PodResizeValidator", On, None, Some(pod_resize::validate)),
 ];
 
-/// What comes after them is always on.
+/// Plugins that run after those, and cannot be disabled.
 const ALWAYS: [&str; 5] = [
     "MutatingAdmissionPolicy",
     "MutatingAdmissionWebhook",
@@ -118,7 +118,7 @@ impl Plugins {
     }
 }
 
-/// None of them for a plugin that is always on.
+/// A plugin's bit in the set; 0 for one that is always on.
 fn bit(name: &str) -> Result<u32, String> {
     match PLUGINS.iter().position(|plugin| plugin.0 == name) {
         Some(at) => Ok(1 << at),

@@ -13,10 +13,10 @@ use super::{Attributes, Operation, find};
 use crate::call::World;
 use crate::object::text;
 
-/// How an amount is shown.
+/// Converts a quantity to the number shown in errors.
 type Shown = fn(&Quantity) -> i64;
 
-/// The resources that are resized: CPU in thousandths, memory in bytes.
+/// The resizable resources: CPU in millicores, memory in bytes.
 const SHOWN: [(&str, Shown); 2] = [("cpu", Quantity::milli_value), ("memory", Quantity::value)];
 
 pub(super) fn validate(
@@ -53,7 +53,7 @@ pub(super) fn validate(
     }
 }
 
-/// What a Pod requests more of than its node has.
+/// The resources that a Pod requests beyond its node's allocatable.
 fn beyond(pod: &Value, node: &Value) -> Vec<String> {
     let mut requests = pod_total(&pod["spec"], Requirement::Requests);
     add(&mut requests, &resource_list(&pod["spec"]["overhead"]));

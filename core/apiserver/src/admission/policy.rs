@@ -22,16 +22,16 @@ use crate::call::World;
 use crate::custom;
 use crate::exchange::Exchange;
 
-/// What the rules of a policy may cost for one request and one parameter.
+/// The cost budget of a policy for one request and one parameter.
 pub(super) const BUDGET: u64 = 10_000_000;
 
-/// What a policy does with requests that it matches.
+/// A policy's validations or mutations.
 pub(crate) trait Rules: Sized {
-    /// Reads and compiles them out of a `spec`.
+    /// Parses and compiles them from a `spec`.
     fn read(spec: &Value, environment: PolicyEnvironment) -> Option<Self>;
 }
 
-/// All policies of one kind, and what puts them to use.
+/// All policies of one kind, with their bindings.
 #[derive(Clone)]
 pub(crate) struct Policies<R> {
     policies: BTreeMap<String, Arc<Policy<R>>>,
@@ -46,7 +46,7 @@ impl<R> Default for Policies<R> {
 }
 
 impl<R: Rules> Policies<R> {
-    /// Takes up what became of a policy.
+    /// Adds, replaces or removes (`None`) a policy.
     pub(crate) fn put_policy(&mut self, name: String, tree: Option<Value>) {
         match tree.and_then(|tree| Policy::read(&tree["spec"])) {
             Some(policy) => drop(self.policies.insert(name, policy.into())),
@@ -54,7 +54,7 @@ impl<R: Rules> Policies<R> {
         }
     }
 
-    /// Takes up what became of a binding.
+    /// Adds, replaces or removes (`None`) a binding.
     pub(crate) fn put_binding(&mut self, name: String, tree: Option<Value>) {
         self.bindings.retain(|_, bound| {
             bound.remove(&name);
@@ -67,7 +67,7 @@ impl<R: Rules> Policies<R> {
         }
     }
 
-    /// Everything that is to be evaluated for a request, in the order of names.
+    /// The invocations for a request, sorted by name.
     pub(super) async fn invocations(
         &self,
         exchange: &Exchange,
@@ -116,22 +116,22 @@ impl<R: Rules> Policies<R> {
     }
 }
 
-/// A policy that is to be evaluated with one parameter of a binding.
+/// One evaluation: a policy, a binding and a parameter.
 pub(super) struct Invocation<R> {
-    /// The policy's.
+    /// The policy's name.
     pub(super) name: String,
     pub(super) policy: Arc<Policy<R>>,
-    /// None when the policy cannot be used at all.
+    /// `None` if the policy itself is misconfigured.
     pub(super) binding: Option<(String, Arc<Binding>)>,
-    /// Or why it cannot be used.
+    /// The inputs, or the configuration error.
     pub(super) uses: Result<Uses, String>,
 }
 
-/// What an invocation works with.
+/// The inputs of an invocation.
 pub(super) struct Uses {
-    /// The version in which it sees the object.
+    /// The version that the object is converted to.
     pub(super) kind: Arc<Kind>,
-    /// `Null` without any.
+    /// `Null` if the policy has no parameter.
     pub(super) params: Value,
 }
 
@@ -158,7 +158,7 @@ struct Variable {
     expression: String,
 }
 
-/// A policy, ready to be applied.
+/// A compiled policy.
 pub(super) struct Policy<R> {
     param_kind: Option<ParamKind>,
     matching: MatchResources,
@@ -318,7 +318,7 @@ pub(super) fn policy_variables<'a>(
     Ok(variables)
 }
 
-/// The namespace that the object lies in.
+/// The object's Namespace.
 fn namespace(world: &World, attributes: &Attributes<'_>) -> Result<Option<Value>, Status> {
     let name = attributes.namespace;
     if name.is_empty() || attributes.resource == NAMESPACES {

@@ -20,11 +20,11 @@ pub(super) enum ReinvocationPolicy {
     IfNeeded,
 }
 
-/// Who of one plugin was asked during a request, by their keys.
+/// Tracks which webhooks or policies of one plugin need reinvocation during a request.
 pub(super) struct Reinvocation<K> {
-    /// Who was asked and wants to be again if the object changes.
+    /// Those invoked so far that ask for reinvocation if the object changes.
     invoked: BTreeSet<K>,
-    /// Who is to be asked again.
+    /// Those to reinvoke.
     wanted: BTreeSet<K>,
     /// The object as the plugin left it.
     last: Value,
@@ -37,19 +37,19 @@ impl<K> Default for Reinvocation<K> {
 }
 
 impl<K: Ord> Reinvocation<K> {
-    /// A round begins; others may have changed the object since the last one.
+    /// Starts a round. Other plugins may have changed the object since the last one.
     pub(super) fn begin(&mut self, round: Round, object: &Value) {
         if round == Round::Reinvocation && *object != self.last {
             self.require();
         }
     }
 
-    /// The object has changed.
+    /// Records that the object has changed.
     pub(super) fn require(&mut self) {
         self.wanted.append(&mut self.invoked);
     }
 
-    /// Whether it is this one's turn.
+    /// Whether `key` is invoked in this round.
     pub(super) fn asks(&self, round: Round, key: &K) -> bool {
         round == Round::First || self.wanted.contains(key)
     }

@@ -19,7 +19,7 @@ const DIFFERS: &str = "pod rejected: Pod's Overhead doesn't match RuntimeClass's
 const UNFOUNDED: &str =
     "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead";
 
-/// The class of a new Pod; `Null` when it names none.
+/// The RuntimeClass of a new Pod; `Null` if it names none.
 fn class(world: &World, attributes: &Attributes<'_>, pod: &Value) -> Result<Value, Status> {
     let Some(name) = pod["spec"]["runtimeClassName"].as_str() else { return Ok(Value::Null) };
     let classes = GroupResource { group: "node.k8s.io", resource: "runtimeclasses" };
@@ -81,7 +81,7 @@ fn amounts(list: &Value) -> BTreeMap<&str, Option<Quantity>> {
         .collect()
 }
 
-/// Adds the nodes that a class runs on to what the Pod wants of its node.
+/// Merges a RuntimeClass's node selector and tolerations into the Pod.
 fn schedule(
     attributes: &Attributes<'_>,
     pod: &mut Value,
@@ -107,7 +107,7 @@ fn schedule(
     Ok(())
 }
 
-/// Tolerations without those that others include.
+/// Removes tolerations that others include.
 fn merged(all: &[Value]) -> Vec<Value> {
     let mut merged: Vec<Value> = Vec::new();
     for (at, one) in all.iter().enumerate() {

@@ -16,14 +16,14 @@ use crate::object::{set, text};
 use crate::references::{self, items};
 
 const DEFAULT: &str = "default";
-/// How often a new namespace is looked at for its account, with a pause after each.
+/// How often to poll for a new namespace's default account.
 const PAUSES: usize = 30;
 const TOKEN_MOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const TOKEN_VOLUME: &str = "kube-api-access-";
 const TOKEN_SECONDS: i64 = 3607;
-/// On an account: Pods that run as it may name only the Secrets that it names.
+/// ServiceAccount annotation: its Pods may reference only the Secrets that it lists.
 const MOUNTABLE_ONLY: &str = "kubernetes.io/enforce-mountable-secrets";
-/// On a Pod that a node made of a file of its own.
+/// Marks the mirror Pod of a static Pod.
 pub(super) const MIRROR: &str = "kubernetes.io/config.mirror";
 
 pub(super) fn is_mirror(pod: &Value) -> bool {
@@ -63,8 +63,8 @@ pub(super) fn admit(
     validate(world, attributes, pod)
 }
 
-/// Gives a namespace that is new the time to get its default account, as upstream does: whoever
-/// creates both at once is not to be refused.
+/// Waits for a new namespace's default account, as upstream does, so that a Pod created together
+/// with its namespace is admitted.
 pub(super) async fn await_default(exchange: &Exchange, attributes: &Attributes<'_>, pod: &Value) {
     let is_new_pod = attributes.operation == Operation::Create
         && attributes.target() == ("", "pods", "")
@@ -116,7 +116,7 @@ pub(super) fn validate(
     fault.map_or(Ok(()), |why| Err(attributes.forbidden(pod, &why)))
 }
 
-/// What a Pod of a node's own may not name.
+/// The first forbidden reference of a mirror Pod.
 fn mirror_fault(pod: &Value) -> Option<&'static str> {
     if !text(pod, "/spec/serviceAccountName").is_empty() {
         return Some("a mirror pod may not reference service accounts");
@@ -157,7 +157,7 @@ fn foreign_secret(pod: &Value, account: &Value, lists: &[&str]) -> Option<String
     ))
 }
 
-/// The Secrets that a container's environment comes from, and how it names them.
+/// The Secrets that a container's environment uses, each with a description of the reference.
 fn used_by<'a>(list: &str, container: &'a Value) -> Vec<(String, &'a str)> {
     let role = match list {
         "initContainers" => "init container",
@@ -176,7 +176,7 @@ fn used_by<'a>(list: &str, container: &'a Value) -> Vec<(String, &'a str)> {
 }
 
 fn mount_token(pod: &mut Value, seed: u128) {
-    // It is there where a webhook or policy added containers since, or somebody copied a Pod.
+    // The token volume may exist already: after a mutation added containers, or in a copied Pod.
     let known = items(&pod["spec"], "volumes").map(|volume| text(volume, "/name"));
     let known = known.into_iter().find(|name| name.starts_with(TOKEN_VOLUME)).map(str::to_owned);
     let has_volume = known.is_some();

@@ -27,7 +27,7 @@ const AUDITED: &str = "validation.policy.admission.k8s.io/validation_failure";
 #[derive(Clone)]
 pub(crate) struct Validations {
     validations: Vec<Validation>,
-    /// Keys, and what makes their values.
+    /// Keys and their value expressions.
     audit_annotations: Vec<(String, Expression)>,
 }
 
@@ -75,15 +75,15 @@ impl Rules for Validations {
     }
 }
 
-/// What a policy has against a request.
+/// A failed validation.
 struct Refusal {
     reason: Reason,
     message: String,
-    /// Which of the policy's validations has it.
+    /// The index of the validation in the policy.
     index: usize,
 }
 
-/// A refusal as the audit log has it, its fields in upstream's order.
+/// A failed validation in the audit log, with upstream's field order.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct ValidationFailure<'a> {
@@ -94,17 +94,17 @@ struct ValidationFailure<'a> {
     validation_actions: &'a [String],
 }
 
-/// What a policy says of a request.
+/// The result of evaluating a policy.
 #[derive(Default)]
 struct Judgement {
     refusals: Vec<Refusal>,
-    /// Those that stand whatever a binding does with the others.
+    /// Failures that deny the request regardless of the binding's actions.
     faults: Vec<Refusal>,
     annotations: Vec<(String, String)>,
 }
 
 impl Policy<Validations> {
-    /// What becomes of a request when the policy does not work.
+    /// Applies the failure policy to an evaluation error.
     fn failure(&self, message: String) -> Option<Refusal> {
         let refusal = Refusal { reason: Reason::Invalid, message, index: 0 };
         (self.failure_policy == FailurePolicy::Fail).then_some(refusal)
@@ -168,8 +168,7 @@ impl Validation {
     }
 }
 
-/// Lets every policy that is bound judge the request. All of them warn and are audited; the first
-/// refusal counts.
+/// Evaluates all bound policies. All of them warn and audit; the first denial is returned.
 pub(super) async fn validate(
     exchange: &Exchange,
     attributes: &Attributes<'_>,

@@ -17,10 +17,10 @@ use crate::convert::convert;
 use crate::custom;
 use crate::exchange::Exchange;
 
-/// The object, and what it was before, in one version; `Null` where there is none.
+/// The object and the old object in one version; `Null` if absent.
 pub(super) type Trees = Arc<[Value; 2]>;
 
-/// Converts once for all that want to see the same version.
+/// Caches conversions, so that each version is converted once.
 pub(super) struct Versions<'a> {
     exchange: &'a Exchange,
     attributes: &'a Attributes<'a>,

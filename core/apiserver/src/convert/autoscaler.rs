@@ -15,11 +15,11 @@ const BEHAVIOR: &str = "autoscaling.alpha.kubernetes.io/behavior";
 const CURRENT_METRICS: &str = "autoscaling.alpha.kubernetes.io/current-metrics";
 const CONDITIONS: &str = "autoscaling.alpha.kubernetes.io/conditions";
 
-/// Utilization of CPUs, as long as nobody asks for anything.
+/// The default CPU utilization target.
 const DEFAULT_PERCENTAGE: i64 = 80;
 
-/// Fields of each source of metrics, and what they are called in annotations; `*` is `target` in
-/// the spec and `current` in the status. What is marked so is never left out there.
+/// Each metric source's fields, and their names in annotations. `*` is `target` in the spec and
+/// `current` in the status. Marked fields are never omitted there.
 const SOURCES: [(&str, &str, &str); 5] = [
     (
         "Resource",
@@ -52,7 +52,7 @@ const SOURCES: [(&str, &str, &str); 5] = [
     ),
 ];
 
-/// Which part of the object metrics are in.
+/// Spec or status.
 #[derive(Clone, Copy)]
 enum Side {
     Spec,
@@ -67,7 +67,7 @@ impl Side {
         }
     }
 
-    /// Paths in the newer version, names in the older one, and whether they are always there.
+    /// Each field's path in v2, its name in v1, and whether it is always present.
     fn fields(self, source: &str) -> impl Iterator<Item = (Vec<String>, String, bool)> {
         let fields = SOURCES.iter().filter(move |(_, field, _)| *field == source);
         fields.flat_map(|(.., fields)| fields.split_whitespace()).filter_map(move |field| {
@@ -121,7 +121,7 @@ impl Side {
     }
 }
 
-/// The utilization that an entry of `metrics` or `currentMetrics` asks for or tells of CPUs.
+/// The CPU utilization in an entry of `metrics` or `currentMetrics`.
 fn percentage(metric: &Value, side: Side) -> Option<&Value> {
     let resource = Some(&metric["resource"]).filter(|resource| resource["name"] == "cpu")?;
     resource.get(side.word())?.get("averageUtilization").filter(|percent| !percent.is_null())
@@ -143,7 +143,7 @@ fn items(value: Option<Value>) -> Vec<Value> {
     }
 }
 
-/// With the first letter of every key as Go's structs have it, or as JSON has it.
+/// Changes the first letter of every key, between Go's and JSON's case.
 fn renamed(value: &Value, letter: fn(&char) -> char) -> Value {
     let name = |name: &str| {
         let mut letters = name.chars();

@@ -98,7 +98,7 @@ pub(crate) fn shares_protobuf(kind: &str) -> bool {
     kind != CRD
 }
 
-/// v1beta1 has once, in `spec`, what all versions of the CRD have in common.
+/// v1beta1 has the fields that all versions share directly in `spec`.
 fn upgrade_crd(spec: &mut Value) {
     let only = remove(spec, &["version"]);
     let mut versions = match remove(spec, &["versions"]) {

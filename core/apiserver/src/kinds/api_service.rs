@@ -13,7 +13,7 @@ use super::part::Part;
 use crate::meta::seconds;
 use crate::object::set;
 
-/// What is served here is available from the first.
+/// A local APIService is available at once.
 pub(super) fn prepare(tree: &mut Value, now: Timestamp) {
     if tree["spec"]["service"].is_null() {
         let condition = json!({"type": "Available", "status": "True",

@@ -15,7 +15,7 @@ use super::part::Part;
 use super::workload::pod_template;
 use crate::object::{set, text};
 
-/// What a deletion of a Job that does not say what becomes of its Pods is answered with.
+/// The warning for deleting a Job without a propagation policy.
 pub(super) const ORPHANS_PODS: &str = "child pods are preserved by default when jobs are deleted; \
      set propagationPolicy=Background to remove them or set propagationPolicy=Orphan to suppress \
      this warning";
@@ -24,17 +24,17 @@ const NAME: [&str; 2] = ["batch.kubernetes.io/job-name", "job-name"];
 /// An indexed Job's status lists its indexes.
 const MAX_PARALLELISM: i64 = 100_000;
 const MAX_FAILED_INDEXES: i64 = 100_000;
-/// Beyond so many completions fewer may run or fail at once.
+/// Above this many completions, parallelism and failures have lower limits.
 const MANY_COMPLETIONS: i64 = 100_000;
 const MAX_OF_MANY: i64 = 10_000;
 const MAX_MANAGED_BY: usize = 63;
-/// Most rules of a policy, and most conditions that a rule names.
+/// The maximum number of a policy's rules, and of a rule's conditions.
 const MAX_RULES: usize = 20;
 const MAX_EXIT_CODES: usize = 255;
 const MAX_INDEXES_TEXT: usize = 64 << 10;
 const NEEDS_INDEXES: &str = "requires indexed completion mode";
 const NO_MATCH: &str = "`selector` does not match template `labels`";
-/// A Job's name is that of its CronJob and eleven characters more.
+/// A Job's name is its CronJob's plus 11 characters.
 const MAX_CRON_JOB_NAME: usize = 52;
 
 /// A Job without labels of its own has its template's, including the generated ones.
@@ -48,7 +48,7 @@ pub(super) fn prepare_create(tree: &mut Value) {
     }
 }
 
-/// Makes the selector, so that no two Jobs select the same Pods, unless it is given by hand.
+/// Generates a unique selector, unless `manualSelector` is set.
 pub(crate) fn prepare(tree: &mut Value) {
     if tree["spec"]["manualSelector"] == true {
         return;
@@ -70,7 +70,7 @@ pub(crate) fn prepare(tree: &mut Value) {
 pub(super) fn job(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     let spec = root.get("spec");
-    // Jobs from before labels had a domain have none of those.
+    // Jobs created before the prefixed labels existed do not have them.
     let had = |live: &Value| {
         let labels = &live["spec"]["template"]["metadata"]["labels"];
         [UID[0], NAME[0]].iter().all(|key| labels[key].is_string())
@@ -88,13 +88,13 @@ pub(super) fn job(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
         }
     }
     if let Some(live) = live {
-        // Upstream names what is wrong with the spec twice.
+        // Upstream reports spec errors twice.
         selecting_spec(&spec, out);
         updated(&spec, live, out);
     }
 }
 
-/// What the server makes so that no two Jobs select the same Pods stays like that.
+/// Checks that the generated selector and labels are unchanged.
 fn generated_selector(root: &Part<'_>, prefixed: bool, out: &mut Vec<Cause>) {
     let (spec, metadata) = (root.get("spec"), root.get("metadata"));
     let selector = spec.get("selector");
@@ -120,7 +120,7 @@ fn generated_selector(root: &Part<'_>, prefixed: bool, out: &mut Vec<Cause>) {
     }
 }
 
-/// The spec of a Job, which selects the Pods that it makes.
+/// Validates a Job's spec, and that its selector matches its template.
 fn selecting_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
     job_spec(spec, out);
     let labels = spec.get("template").get("metadata").get("labels");
@@ -135,7 +135,7 @@ fn selecting_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// Whether a Job has no Pods, and gets none for now.
+/// Whether a Job is suspended and has no Pods.
 fn is_at_rest(job: &Value) -> bool {
     let status = &job["status"];
     let mut conditions = status["conditions"].as_array().into_iter().flatten();
@@ -145,8 +145,8 @@ fn is_at_rest(job: &Value) -> bool {
         && status["active"].as_i64().unwrap_or_default() == 0
 }
 
-/// What stays as it was; a template may change where Pods go, and what they take, while there are
-/// none.
+/// Checks immutable fields. The template's scheduling fields and resources may change while the Job
+/// has no Pods.
 fn updated(spec: &Part<'_>, job: &Value, out: &mut Vec<Cause>) {
     let live = &job["spec"];
     let (completions, parallelism) = (spec.get("completions"), spec.get("parallelism"));
@@ -344,7 +344,7 @@ fn success_rule(rule: &Part<'_>, completions: i64, out: &mut Vec<Cause>) {
     }
 }
 
-/// How many indexes `1,3-5` names, of so many.
+/// Validates a list of indexes such as `1,3-5`, and counts them.
 pub(super) fn count_indexes(text: &str, completions: i64) -> Result<i64, String> {
     let (mut last, mut total) = (None, 0);
     for interval in text.split(',').filter(|_| !text.is_empty()) {
@@ -423,7 +423,7 @@ fn failure_policy(spec: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// Is one of some words; an empty one is told which there are.
+/// Requires one of `allowed`; the error for an empty value lists them.
 fn valid_value(part: &Part<'_>, allowed: &[&str], out: &mut Vec<Cause>) {
     match part.is_empty() {
         true => {
@@ -514,7 +514,7 @@ fn zone(zone: &Part<'_>, out: &mut Vec<Cause>) {
             let why = "timeZone must be an explicit time zone as defined in \
                        https://www.iana.org/time-zones";
             zone.invalid(why, out);
-            // Go knows it by that name.
+            // Go accepts this name.
             if name != "Local" {
                 zone.invalid(&format!("unknown time zone {name}"), out);
             }

@@ -61,7 +61,7 @@ pub(super) fn prepare(attributes: &Attributes<'_>, request: &mut Value, now: Tim
         let kind = text(condition, "/type");
         let known = items(&old["status"], "conditions").find(|c| text(c, "/type") == kind);
         if attributes.subresource == "status" && ANSWERS.contains(&kind) {
-            // Who signs has nothing to say about the approval.
+            // A signer cannot change the approval conditions.
             *condition = known.unwrap_or(condition).clone();
         }
         let since = known.filter(|known| known["status"] == condition["status"]);
@@ -136,7 +136,8 @@ pub(super) fn signer_name(signer: &Part<'_>, out: &mut Vec<Cause>) {
     signer.at_most(MAX_SIGNER, out);
 }
 
-/// The conditions and the certificate, each changed by whom it is for and never taken back.
+/// Validates conditions and certificate: each changes only through its subresource, and cannot be
+/// removed.
 fn answer(subresource: &str, status: &Part<'_>, old: &Value, out: &mut Vec<Cause>) {
     let conditions = status.get("conditions");
     let of = |status: &Value, kind: &str| -> Vec<Value> {

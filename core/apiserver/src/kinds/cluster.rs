@@ -23,7 +23,7 @@ pub(super) fn node(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
         None => reported(&Part::root(tree).get("status"), out),
     }
     let mut taken = BTreeSet::new();
-    // Upstream says that they are in the metadata, and shows them as its own structs.
+    // Upstream reports taints under `metadata`, formatted as its internal structs.
     let taints = Part::root(tree).get("spec").get("taints").shown_at("metadata.taints".into());
     for taint in taints.items() {
         let [key, value, effect] = ["key", "value", "effect"].map(|name| taint.get(name));

@@ -9,7 +9,6 @@ use serde_json::Value;
 
 use super::part::Part;
 
-/// One mebibyte.
 const MAX_BYTES: usize = 1 << 20;
 const IMMUTABLE: &str = "field is immutable when `immutable` is set";
 
@@ -52,7 +51,7 @@ pub(super) fn secret(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     secret_type(&root, &data, out);
 }
 
-/// The keys that a type of secret promises.
+/// Requires the keys of a Secret's type.
 fn secret_type(root: &Part<'_>, data: &Part<'_>, out: &mut Vec<Cause>) {
     let has = |key: &str| data.key(key).is_set();
     let mut require = |keys: &[&str]| {
@@ -80,7 +79,7 @@ fn secret_type(root: &Part<'_>, data: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// Credentials for registries are a JSON object.
+/// Registry credentials must be a JSON object.
 fn docker(part: &Part<'_>, out: &mut Vec<Cause>) {
     use base64::Engine;
     if !part.is_set() {
@@ -100,7 +99,7 @@ fn docker(part: &Part<'_>, out: &mut Vec<Cause>) {
     part.invalid_as(&"<secret contents redacted>".into(), why, out);
 }
 
-/// What was declared immutable stays as it is.
+/// Rejects changes to an immutable object.
 fn frozen(root: &Part<'_>, live: Option<&Value>, fields: &[&str], out: &mut Vec<Cause>) {
     let Some(live) = live.filter(|live| live["immutable"] == true) else { return };
     if root.get("immutable").value != true {
@@ -117,7 +116,7 @@ fn check_key(part: &Part<'_>, key: &str, out: &mut Vec<Cause>) {
     }
 }
 
-/// How many bytes a base64 text stands for.
+/// The decoded length of a base64 text.
 fn decoded_len(text: &str) -> usize {
     text.len() / 4 * 3 - text.bytes().rev().take_while(|b| *b == b'=').count().min(text.len() / 4)
 }

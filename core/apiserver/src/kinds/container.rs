@@ -18,7 +18,7 @@ const MAX_RULES: usize = 20;
 const MAX_EXIT_CODES: usize = 255;
 const ONLY_ALWAYS: &str = "may not be set for init containers without restartPolicy=Always";
 
-/// What every kind of container has; `volumes` are the Pod's that are right.
+/// Validates the fields of any container. `volumes` are the Pod's valid volumes.
 pub(super) fn common(part: &Part<'_>, volumes: &Volumes<'_>, users: Users, out: &mut Vec<Cause>) {
     part.get("name").must_follow(names::dns1123_label, out);
     part.get("image").must_be(out);
@@ -33,7 +33,7 @@ pub(super) fn common(part: &Part<'_>, volumes: &Volumes<'_>, users: Users, out: 
     security::container(&part.get("securityContext"), users, out);
 }
 
-/// Hooks and probes of what keeps running.
+/// Validates the hooks and probes of a long-running container.
 pub(super) fn lifecycle_and_probes(part: &Part<'_>, out: &mut Vec<Cause>) {
     let hooks = part.get("lifecycle");
     for hook in ["postStart", "preStop"].map(|name| hooks.get(name)) {
@@ -58,7 +58,7 @@ pub(super) fn lifecycle_and_probes(part: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// When it runs again: a policy of its own, and rules that need one.
+/// Validates a container's restart policy, and the rules that require one.
 pub(super) fn restarts(part: &Part<'_>, out: &mut Vec<Cause>) {
     let (policy, rules) = (part.get("restartPolicy"), part.get("restartPolicyRules"));
     let count = rules.items().count();
@@ -85,14 +85,14 @@ pub(super) fn restarts(part: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// What an init container that ends may not have.
+/// Forbids hooks and probes on an init container that is not a sidecar.
 pub(super) fn nothing_running(part: &Part<'_>, out: &mut Vec<Cause>) {
     let fields = ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"];
     let set = fields.map(|name| part.get(name)).into_iter().filter(Part::is_set);
     set.for_each(|field| field.forbidden(ONLY_ALWAYS, out));
 }
 
-/// What an ephemeral container may not have, since nothing may rely on it.
+/// Forbids the fields that an ephemeral container may not have.
 pub(super) fn ephemeral(part: &Part<'_>, out: &mut Vec<Cause>) {
     const WHY: &str = "cannot be set for an Ephemeral Container";
     let fields = [
@@ -118,7 +118,8 @@ pub(super) fn ephemeral(part: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// Which resources change while it runs; a Pod that restarts nothing restarts nothing for that.
+/// Validates the resize policy. With `restartPolicy: Never`, a resize may not restart the
+/// container.
 pub(super) fn resize_policy(part: &Part<'_>, restart_policy: &str, out: &mut Vec<Cause>) {
     let list = part.get("resizePolicy");
     let mut taken = BTreeSet::new();
@@ -156,7 +157,7 @@ fn ports(list: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// Each port of the host at most once among these containers.
+/// Rejects duplicate host ports among these containers.
 pub(super) fn host_ports<'v>(containers: impl Iterator<Item = Part<'v>>, out: &mut Vec<Cause>) {
     let mut taken = BTreeSet::new();
     for port in containers.flat_map(|c| c.get("ports").items().collect::<Vec<_>>()) {
@@ -218,10 +219,10 @@ const FIELDS: [&str; 9] = [
     "status.podIPs",
 ];
 
-/// What is known of a Pod beside those, but is no variable.
+/// Valid Pod fields that cannot be used in environment variables.
 const KNOWN: [&str; 4] = ["metadata.labels", "metadata.annotations", "spec.host", "status.phase"];
 
-/// A field of the Pod, one of `allowed`, or a label or annotation of it.
+/// Validates a `fieldRef`: one of `allowed`, or a label or annotation.
 pub(super) fn field_ref(part: &Part<'_>, allowed: &[&str], out: &mut Vec<Cause>) {
     let path = part.get("fieldPath");
     if !part.is_set() || !part.get("apiVersion").must_be(out) || !path.must_be(out) {
@@ -320,7 +321,7 @@ fn mounts(container: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// What the items of a list have in two fields.
+/// The values of two fields across a list's items.
 fn texts<'v>(list: &Part<'v>, fields: [&str; 2]) -> [BTreeSet<&'v str>; 2] {
     fields.map(|field| list.items().map(|item| item.get(field).text()).collect())
 }
@@ -379,7 +380,7 @@ fn propagation(container: &Part<'_>, mount: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// A field of a mount, as upstream names it here: without saying which one.
+/// A mount's field under upstream's path, which has no index here.
 fn of_list<'v>(container: &Part<'_>, mount: &Part<'v>, field: &str) -> Part<'v> {
     mount.get(field).shown_at(format!("{}.{field}", container.get("volumeMounts").path()))
 }
@@ -407,10 +408,10 @@ pub(super) fn resources(part: &Part<'_>, out: &mut Vec<Cause>) {
     requirements(part, formats::resource_name, out);
 }
 
-/// Says what is wrong with the name of a resource.
+/// Validates a resource name.
 type NameRule = fn(&Part<'_>, &str, &mut Vec<Cause>);
 
-/// Requests and limits, whoever asks for them.
+/// Validates requests and limits.
 pub(super) fn requirements(part: &Part<'_>, resource_name: NameRule, out: &mut Vec<Cause>) {
     let (limits, requests) = (part.get("limits"), part.get("requests"));
     let read = |part: &Part<'_>| part.text().parse::<Quantity>().unwrap_or_default();
@@ -441,7 +442,7 @@ pub(super) fn requirements(part: &Part<'_>, resource_name: NameRule, out: &mut V
     beside_huge_pages(part, out);
 }
 
-/// Nobody gets a part of a huge page.
+/// The amount must be a multiple of the page size.
 fn whole_pages(amount: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
     let Some(size) = name.strip_prefix("hugepages-") else { return };
     let size = size.parse::<Quantity>().ok().filter(|size| size.milli_value() % 1000 == 0);
@@ -453,7 +454,7 @@ fn whole_pages(amount: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
     }
 }
 
-/// Huge pages alone are nothing to schedule by.
+/// Huge pages require a CPU or memory amount too.
 fn beside_huge_pages(part: &Part<'_>, out: &mut Vec<Cause>) {
     let lists = ["limits", "requests"].map(|list| part.get(list));
     let has = |wanted: fn(&str) -> bool| {
@@ -491,7 +492,7 @@ fn probe(part: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// What a probe or hook does: one thing.
+/// A probe or hook must have exactly one action.
 fn handler(part: &Part<'_>, out: &mut Vec<Cause>) {
     let kinds =
         ["exec", "httpGet", "tcpSocket", "grpc", "sleep"].map(|name| (name, part.get(name)));

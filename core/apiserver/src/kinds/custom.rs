@@ -13,7 +13,7 @@ use crate::call::World;
 use crate::meta::STANDARD_FINALIZERS;
 use crate::object::strings;
 
-/// Nothing is created while its definition is being deleted.
+/// Refuses creates while the CRD is being deleted.
 pub(super) fn authorize(
     _: &World,
     attributes: &Attributes<'_>,
@@ -79,7 +79,7 @@ fn replicas(tree: &Value, path: &[String], out: &mut Vec<Cause>) {
     out.push(Cause::invalid(dotted(path), value, &why));
 }
 
-/// What stands below names of fields; null is nothing.
+/// The value at a path; `None` for null.
 pub(crate) fn value_at<'v>(tree: &'v Value, path: &[String]) -> Option<&'v Value> {
     let found = path.iter().try_fold(tree, |at, name| at.get(name));
     found.filter(|value| !value.is_null())
@@ -89,7 +89,7 @@ fn dotted(path: &[String]) -> String {
     format!(".{}", path.join("."))
 }
 
-/// As Go prints it without quotation marks.
+/// Formats a value as Go's `%v` does.
 fn plain(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }

@@ -72,7 +72,7 @@ pub(super) fn definition(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause
     approval(&root, live, out);
 }
 
-/// Tells whoever writes a definition which formats of it mean nothing, unless they were there.
+/// Warns of unknown formats that the write adds to a CRD.
 pub(super) fn warn(attributes: &Attributes<'_>, tree: &Value) {
     let unknown = |tree: &Value| -> BTreeSet<String> {
         let versions = tree["spec"]["versions"].as_array().into_iter().flatten();
@@ -112,7 +112,7 @@ fn name_formats(all: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// What versions say for themselves. What stays as it is, is not judged again.
+/// Validates the per-version fields. Unchanged ones are not validated again.
 fn said_by_versions(versions: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
     let before = live.and_then(|live| live["spec"]["versions"].as_array());
     let each = |name: &'static str| {
@@ -143,8 +143,7 @@ fn said_by_versions(versions: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cau
     }
 }
 
-/// What each version says about one thing. What all of them say alike, upstream shows as if it
-/// stood once, under `spec`.
+/// One field of each version. If all are equal, upstream reports it once, under `spec`.
 fn said<'v>(versions: &Part<'v>, name: &str) -> Vec<(Part<'v>, Part<'v>)> {
     let mut all: Vec<_> =
         versions.items().map(|version| (version.clone(), version.get(name))).collect();
@@ -206,7 +205,7 @@ fn check_column(column: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// Fields that objects can be selected by.
+/// Validates `selectableFields`.
 fn selectable(fields: &Part<'_>, schema: &Value, out: &mut Vec<Cause>) {
     let mut seen = BTreeSet::new();
     for path in fields.items().map(|field| field.get("jsonPath")) {
@@ -236,18 +235,17 @@ fn selectable(fields: &Part<'_>, schema: &Value, out: &mut Vec<Cause>) {
     }
 }
 
-/// What a definition says of its approval.
+/// The state of a CRD's approval annotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Approval {
     Approved,
-    /// It says why there is none.
+    /// The annotation starts with `unapproved`.
     Bypassed,
     Missing,
     Invalid,
 }
 
-/// Groups of the Kubernetes project have only what was approved, or says that it was not; `None`
-/// for all others.
+/// The approval state of a CRD in a Kubernetes group; `None` for other groups.
 pub(super) fn approval_state(crd: &Value) -> Option<(Approval, String)> {
     let group = format!(".{}", text(crd, "/spec/group"));
     if ![".k8s.io", ".kubernetes.io"].iter().any(|end| group.ends_with(end)) {
@@ -284,7 +282,7 @@ fn approval(root: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
     }
 }
 
-/// Versions in which objects may still be stored stay.
+/// A version in `storedVersions` must stay in `spec.versions`.
 fn stored_versions(root: &Part<'_>, out: &mut Vec<Cause>) {
     let versions = root.get("spec").get("versions");
     let all = root.get("status").get("storedVersions");
@@ -307,7 +305,7 @@ fn stored_versions(root: &Part<'_>, out: &mut Vec<Cause>) {
 fn conversion(conversion: &Part<'_>, out: &mut Vec<Cause>) {
     let strategy = conversion.get("strategy");
     strategy.one_of(&["None", "Webhook"], out);
-    // Upstream has both without the object around them.
+    // Upstream's paths for both omit `webhook`.
     let at = |name: &str| format!("{}.{name}", conversion.path());
     let webhook = conversion.get("webhook");
     let config = webhook.get("clientConfig").shown_at(at("webhookClientConfig"));

@@ -32,7 +32,7 @@ fn condition<'c>(crd: &'c Value, kind: &str) -> Option<&'c Value> {
     conditions(crd).find(|condition| condition["type"] == kind)
 }
 
-/// Puts a condition in the place of the one of its type, whose time stays while its status does.
+/// Sets a condition, keeping its transition time if the status is unchanged.
 pub(super) fn set_condition(crd: &mut Value, mut new: Value, now: Timestamp) {
     let mut all: Vec<Value> = conditions(crd).cloned().collect();
     let old = all.iter_mut().find(|old| old["type"] == new["type"]);
@@ -49,7 +49,7 @@ pub(super) fn set_condition(crd: &mut Value, mut new: Value, now: Timestamp) {
     set(crd, &["status", "conditions"], all.into());
 }
 
-/// Accepts the names that are free, and says what that means for the kind.
+/// Accepts the names that are free, and updates the conditions.
 pub(super) fn update(crd: &mut Value, others: &BTreeMap<String, Arc<Definition>>, now: Timestamp) {
     if crd["spec"]["names"] != crd["status"]["acceptedNames"] || !is_true(crd, "NamesAccepted") {
         let taken = Taken::beside(crd, others);
@@ -113,7 +113,7 @@ fn approval(crd: &mut Value, now: Timestamp) {
     set_condition(crd, condition, now);
 }
 
-/// What definitions of a group have taken: names of resources, and of kinds.
+/// The resource names and kinds used by a group's CRDs.
 #[derive(Default)]
 struct Taken {
     resources: BTreeSet<String>,
@@ -140,8 +140,7 @@ impl Taken {
     }
 }
 
-/// The names that a definition has by now, and why these are not all that it wants: the last
-/// conflict counts.
+/// The accepted names, and the last conflict that prevents a wanted one.
 fn accept(
     wanted: &Value,
     accepted: Value,

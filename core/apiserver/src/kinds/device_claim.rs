@@ -31,7 +31,7 @@ const C_IDENTIFIER: &str = "a valid C identifier must start with alphabetic char
 
 type Rule<'r, 'v> = &'r mut dyn FnMut(&Part<'v>, &mut Vec<Cause>);
 
-/// The entries of a list, unless there are too many; true if not.
+/// Validates each entry of a list. Returns false if there are too many.
 pub(super) fn list<'v>(
     part: &Part<'v>,
     max: usize,
@@ -47,7 +47,7 @@ pub(super) fn list<'v>(
     true
 }
 
-/// The same, and no two entries have the same key.
+/// Like [`list`], and keys must be unique.
 pub(super) fn set<'v>(
     part: &Part<'v>,
     max: usize,
@@ -136,7 +136,7 @@ impl<'v> RequestNames<'v> {
         }
     }
 
-    /// `requests` of what is about some of them only.
+    /// Validates a list of request references.
     pub(super) fn check_all(&self, part: &Part<'_>, out: &mut Vec<Cause>) {
         set(part, MAX_ENTRIES, itself, out, &mut |name, out| self.check(name, out));
     }
@@ -224,7 +224,7 @@ fn selectors(part: &Part<'_>, out: &mut Vec<Cause>) {
     });
 }
 
-/// What a driver is told.
+/// Validates opaque driver configuration.
 pub(super) fn configuration(part: &Part<'_>, out: &mut Vec<Cause>) {
     let opaque = part.get("opaque");
     if !opaque.is_set() {
@@ -238,7 +238,7 @@ pub(super) fn configuration(part: &Part<'_>, out: &mut Vec<Cause>) {
     json_object(&parameters, out);
 }
 
-/// An object that only a driver reads, if it is there.
+/// Validates an optional opaque JSON object.
 pub(super) fn json_object(part: &Part<'_>, out: &mut Vec<Cause>) {
     match part.value {
         Value::Null => {}
@@ -248,7 +248,7 @@ pub(super) fn json_object(part: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// The name of a driver; its letters may be large.
+/// Validates a driver name; upper case is allowed.
 pub(super) fn driver_name(part: &Part<'_>, out: &mut Vec<Cause>) {
     let name = part.text();
     if !part.must_be(out) {
@@ -262,7 +262,7 @@ pub(super) fn driver_name(part: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// The name of a pool: domains with slashes between them.
+/// Validates a pool name: DNS subdomains separated by slashes.
 pub(super) fn pool_name(part: &Part<'_>, out: &mut Vec<Cause>) {
     if !part.must_be(out) {
         return;
@@ -291,7 +291,7 @@ pub(super) fn qualified_name(at: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
                 _ => identifier(at, id, out),
             }
         }
-        // Upstream takes more of them as they are.
+        // Upstream accepts names with more slashes.
         _ => {}
     }
 }
@@ -314,7 +314,7 @@ fn identifier(at: &Part<'_>, id: &str, out: &mut Vec<Cause>) {
     }
 }
 
-/// A reason not to use a device.
+/// Validates a device taint.
 pub(super) fn taint(taint: &Part<'_>, out: &mut Vec<Cause>) {
     taint.get("key").follows(names::qualified_name, out);
     taint.get("value").if_set_follows(names::label_value, out);

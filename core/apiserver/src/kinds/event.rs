@@ -9,10 +9,10 @@ use serde_json::Value;
 
 use super::part::Part;
 
-/// Namespaces in which Events about what has none may lie.
+/// Namespaces allowed for Events about cluster-scoped objects.
 const FREE: [&str; 2] = ["default", "kube-system"];
 
-/// Fields of the older group, in the words of each, and how long they may be.
+/// Text fields and their maximum lengths.
 const TEXTS: [(&str, usize); 3] = [("reportingInstance", 128), ("action", 128), ("reason", 128)];
 /// Fields of events.k8s.io/v1, and their names in errors, which are those of core/v1.
 const DEPRECATED: [(&str, &str); 4] = [
@@ -33,12 +33,12 @@ const IMMUTABLE: [&str; 7] = [
 ];
 const MAX_NOTE: usize = 1024;
 
-/// An Event of core/v1.
+/// Validates a core/v1 Event.
 pub(super) fn older(tree: &Value, out: &mut Vec<Cause>) {
     both(tree, ["involvedObject", "reportingComponent", "message"], out);
 }
 
-/// An Event of events.k8s.io/v1.
+/// Validates an events.k8s.io/v1 Event.
 pub(super) fn newer(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     both(tree, ["regarding", "reportingController", "note"], out);
     let root = Part::root(tree);

@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::part::Part;
 
 const ALL: &str = "*";
-/// The one that is there without being bootstrapped, and keeps the server reachable.
+/// The mandatory object that keeps the server reachable.
 const EXEMPT: &str = "exempt";
 const VERBS: [&str; 9] =
     ["create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch"];
@@ -17,7 +17,7 @@ const SUBJECTS: [(&str, &str); 3] =
     [("Group", "group"), ("ServiceAccount", "serviceAccount"), ("User", "user")];
 const MAX_PRECEDENCE: i64 = 10_000;
 const MAX_QUEUES: i64 = 10_000_000;
-/// Bits of a hash that deals the hands.
+/// The hash bits available for shuffle sharding.
 const MAX_HASH_BITS: u32 = 60;
 
 pub(super) fn schema(tree: &Value, out: &mut Vec<Cause>) {
@@ -82,7 +82,7 @@ fn some(list: &Part<'_>, why: &str, out: &mut Vec<Cause>) {
     }
 }
 
-/// A wildcard has nothing beside it; whether there is one.
+/// Requires that a wildcard is the only entry. Returns whether there is one.
 fn alone(list: &Part<'_>, others: &str, out: &mut Vec<Cause>) -> bool {
     let has_all = list.items().any(|item| item.text() == ALL);
     if has_all && list.items().count() > 1 {

@@ -10,7 +10,7 @@ use super::part::Part;
 use super::{formats, networking};
 
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
-/// What paths that are compared may not have in them, and how they may not end.
+/// Substrings and suffixes that Exact and Prefix paths may not have.
 const SEQUENCES: [&str; 5] = ["//", "/./", "/../", "%2f", "%2F"];
 const SUFFIXES: [&str; 2] = ["/..", "/."];
 const MAX_CONTROLLER: usize = 250;
@@ -55,7 +55,7 @@ pub(super) fn ingress(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) 
     }
 }
 
-/// A name, or all names below one.
+/// Validates a host name, which may start with a wildcard label.
 fn host(name: &str) -> names::Verdict {
     match name.strip_prefix("*.") {
         _ if !name.contains('*') => names::dns1123_subdomain(name),

@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::batch::{count_indexes, index_interval};
 use super::part::Part;
 
-/// A Job before and after its status was written.
+/// A Job before and after a status update.
 struct Update<'v> {
     new: &'v Value,
     old: &'v Value,
@@ -47,7 +47,7 @@ fn count(part: &Part<'_>) -> i64 {
     part.int().unwrap_or(0)
 }
 
-/// Says what is wrong without showing a value.
+/// Reports an error without a value.
 fn wrong(part: &Part<'_>, why: &str, out: &mut Vec<Cause>) {
     part.invalid_struct("", why, out);
 }
@@ -82,7 +82,7 @@ impl Update<'_> {
         is_finished(self.new) != is_finished(self.old)
     }
 
-    /// How a Job ends, and what has to be said before.
+    /// Validates the terminal conditions, and the conditions that must precede them.
     fn ends(&self, status: &Part<'_>, out: &mut Vec<Cause>) {
         let conditions = status.get("conditions");
         let is = |kind: &str| is_true(self.new, kind);
@@ -108,7 +108,7 @@ impl Update<'_> {
             }
         }
         let changed = self.changes("startTime") || self.changes("completionTime");
-        // Times of one form compare as texts.
+        // Timestamps in the same format compare as strings.
         if changed && start.is_set() && end.is_set() && end.text() < start.text() {
             end.invalid("must be equal to or after `startTime`", out);
         }
@@ -217,7 +217,7 @@ impl Update<'_> {
         }
     }
 
-    /// What was said for good, and what only grows.
+    /// Validates that terminal conditions stay and counters do not decrease.
     fn transitions(&self, status: &Part<'_>, out: &mut Vec<Cause>) {
         let conditions = status.get("conditions");
         let (was, is) =
@@ -261,7 +261,7 @@ impl Update<'_> {
     }
 }
 
-/// The first index that both lists name; intervals that are none do not count.
+/// The first index in both lists. Invalid intervals are ignored.
 fn overlap(done: &str, failed: &str, completions: i64) -> Option<i64> {
     let intervals = |text: &str| -> Vec<(i64, i64)> {
         text.split(',').filter_map(|one| index_interval(one, completions).ok()).collect()

@@ -17,8 +17,7 @@ use super::part::Part;
 const AMOUNTS: [&str; 5] = ["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"];
 const TYPES: [&str; 3] = ["Pod", "Container", "PersistentVolumeClaim"];
 
-/// For containers, the limit is the maximum unless said otherwise, and the request is the limit or
-/// the minimum.
+/// For containers, `default` defaults to `max`, and `defaultRequest` to `default` or `min`.
 pub(super) fn prepare(tree: &mut Value) {
     // Only this kind gets a UUID as its name when it has none.
     if tree["metadata"]["name"].is_null() {
@@ -84,7 +83,7 @@ fn resource_names(limit: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// Minimum, defaults and maximum come in this order.
+/// Requires min ≤ defaultRequest ≤ default ≤ max.
 fn amounts(limit: &Part<'_>, out: &mut Vec<Cause>) {
     let lists = AMOUNTS.map(|field| resource_list(limit.get(field).value));
     let names: BTreeSet<String> = lists.iter().flat_map(|list| list.keys().cloned()).collect();
@@ -127,7 +126,7 @@ fn amounts(limit: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// An amount and what it is called.
+/// An amount and its field name.
 type Named<'a> = (Option<&'a Quantity>, &'a str);
 
 fn check_ratio(

@@ -87,46 +87,45 @@ pub(crate) use review::validate as validate_review;
 
 type Causes = Vec<Cause>;
 
-/// What the registry does for one resource beyond what it does for all.
+/// The behaviour of one resource that differs from the generic registry's.
 #[derive(Clone, Copy)]
 pub(crate) struct Strategy {
     group: &'static str,
     resource: &'static str,
-    /// Which rule names follow.
+    /// Validates the object's name.
     pub(crate) name: fn(&str) -> names::Verdict,
-    /// PUT makes an object that is not there.
+    /// PUT creates a missing object.
     pub(crate) creates_on_update: bool,
     /// When the server sets `metadata.generation`.
     pub(crate) generation: Generation,
     /// Finalizers need no domain prefix.
     pub(crate) allows_bare_finalizers: bool,
-    /// Who creates it says what its status is, too.
+    /// The status is kept on create.
     pub(crate) created_with_status: bool,
-    /// A deletion that does not say what becomes of dependents leaves them, and warns so, unless
-    /// this is empty.
+    /// If set, a delete without a propagation policy orphans dependents, with this warning unless
+    /// it is empty.
     pub(crate) orphans: Option<&'static str>,
     /// A deletion answers with the object.
     pub(crate) returns_deleted: bool,
-    /// Where the template of its Pods is, if it has one.
+    /// The path of its Pod template.
     pub(crate) pod_template: Option<&'static str>,
-    /// Marks an object that is deleted for the first time, where that is done in another way than
-    /// with others.
+    /// Replaces the usual way of marking an object for deletion.
     pub(crate) mark_deleted: Option<fn(&mut Value, Timestamp)>,
-    /// Fills in what the server decides.
+    /// Sets server-owned fields.
     pub(crate) prepare: fn(&World, &Attributes<'_>, &mut Value),
-    /// Whether the user may write this object of all those that their rights let them write.
+    /// Authorization that depends on the object's content.
     pub(crate) authorize: fn(&World, &Attributes<'_>, &Value) -> Result<(), Status>,
-    /// What is wrong with the object, metadata aside.
+    /// Validates everything but the metadata.
     validate: fn(&Attributes<'_>, &Value, &mut Causes),
     /// Validation that needs the clock or the server's configuration. It is not ratcheted.
     validate_in_world: fn(&World, &Attributes<'_>, &Value, &mut Causes),
-    /// Whether `validate` is asked, too, when only the status changes.
+    /// Whether `validate` also runs on status updates.
     judges_status: bool,
     /// Validates the status that is written to the status subresource of a live object.
     validate_status: fn(&Part<'_>, &Value, &mut Causes),
-    /// What the object takes out of a pool.
+    /// Allocates from a shared pool, such as cluster IPs.
     pool: Option<Pool>,
-    /// How long whoever keeps the object may take to end it, in seconds, when so much is asked for.
+    /// The grace period of a delete in seconds, given the requested one.
     pub(crate) grace: fn(&Value, Option<i64>) -> i64,
 }
 
@@ -144,18 +143,18 @@ pub(crate) enum Generation {
     UpdateOnly,
 }
 
-/// What an object has beside its own key: cluster IPs, node ports.
+/// Resources allocated to an object: cluster IPs and node ports.
 #[derive(Clone, Copy)]
 struct Pool {
-    /// Fills them in, and says what that takes and gives back.
+    /// Sets them in the object, and returns the allocations and releases.
     allocate: fn(&World, &Kind, &mut Value, Option<&Value>) -> Result<Claims, Status>,
-    /// What an object that goes gives back.
+    /// The releases for a deleted object.
     release: fn(&World, &Value) -> Result<Claims, Status>,
-    /// Keys that stand for what an object holds and that no controller makes anew.
+    /// The keys of an object's allocations that no controller recreates.
     held: fn(&Value) -> Vec<(String, Bytes)>,
 }
 
-/// A row with nothing special in it.
+/// The default strategy.
 const fn row(group: &'static str, resource: &'static str) -> Strategy {
     Strategy {
         group,
@@ -180,17 +179,17 @@ const fn row(group: &'static str, resource: &'static str) -> Strategy {
     }
 }
 
-/// A row of a resource whose generations are counted.
+/// A strategy that counts generations.
 const fn counted(group: &'static str, resource: &'static str) -> Strategy {
     Strategy { generation: Generation::Counted, ..row(group, resource) }
 }
 
-/// A row of a resource that extends the API or its admission.
+/// A strategy for a resource that extends the API or admission.
 const fn extension(group: &'static str, resource: &'static str) -> Strategy {
     Strategy { allows_bare_finalizers: true, ..counted(group, resource) }
 }
 
-/// A row of a resource that makes Pods.
+/// A strategy for a resource with a Pod template.
 const fn workload(group: &'static str, resource: &'static str) -> Strategy {
     Strategy {
         pod_template: Some("spec.template"),
@@ -202,7 +201,7 @@ const fn workload(group: &'static str, resource: &'static str) -> Strategy {
     }
 }
 
-/// A row of a resource that grants rights.
+/// A strategy for an RBAC resource.
 const fn rights(resource: &'static str) -> Strategy {
     Strategy {
         name: names::path_segment,
@@ -212,7 +211,7 @@ const fn rights(resource: &'static str) -> Strategy {
     }
 }
 
-/// A row of a resource that configures webhooks.
+/// A strategy for a webhook configuration.
 const fn webhooks(resource: &'static str) -> Strategy {
     Strategy {
         validate: |_, tree, out| webhook::configuration(tree, out),
@@ -586,18 +585,18 @@ static STRATEGIES: &[Strategy] = &[
 ];
 
 impl Strategy {
-    /// The row of a kind's resource.
+    /// The strategy of a kind.
     pub(crate) fn of(kind: &Kind) -> &'static Self {
         if kind.custom { &CUSTOM } else { Self::named(&kind.group, &kind.plural) }
     }
 
-    /// The row of a built-in resource.
+    /// The strategy of a built-in resource.
     pub(crate) fn named(group: &str, resource: &str) -> &'static Self {
         let found = STRATEGIES.iter().find(|row| row.resource == resource && row.group == group);
         found.unwrap_or(&PLAIN)
     }
 
-    /// Fills in what is given out of a pool, and says what the write takes and gives back.
+    /// Allocates from the resource's pool, if it has one and the spec changed.
     pub(crate) fn allocate(
         &self,
         world: &World,
@@ -613,23 +612,23 @@ impl Strategy {
         }
     }
 
-    /// What an object that goes gives back.
+    /// The releases for a deleted object.
     pub(crate) fn release(&self, world: &World, tree: &Value) -> Result<Claims, Status> {
         self.pool.map_or(Ok(Claims::default()), |pool| (pool.release)(world, tree))
     }
 
-    /// Keys that stand for what an object holds.
+    /// The keys of an object's allocations.
     pub(crate) fn held(&self, tree: &Value) -> Vec<(String, Bytes)> {
         self.pool.map_or(Vec::new(), |pool| (pool.held)(tree))
     }
 
-    /// Everything that is wrong with an object, metadata aside.
+    /// Validates everything but the metadata.
     fn validate(&self, attributes: &Attributes<'_>, tree: &Value) -> Causes {
         let mut causes = Vec::new();
         let judged = |tree| convert::judged(attributes.kind, tree);
         let tree = judged(tree);
         let same = |live| tree.get("spec").is_some() && judged(live)["spec"] == tree["spec"];
-        // What was right stays right.
+        // An unchanged spec is not validated again.
         if self.judges_status || !attributes.old.is_some_and(same) {
             (self.validate)(attributes, &tree, &mut causes);
         }

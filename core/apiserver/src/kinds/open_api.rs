@@ -17,7 +17,7 @@ const UNSUPPORTED: [&str; 6] =
     ["id", "additionalItems", "patternProperties", "definitions", "dependencies", "$ref"];
 const REASONS: [&str; 4] =
     ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
-/// What the root may say when the status has an endpoint of its own, whose schema is a part of it.
+/// The keywords allowed at the root if the status subresource is enabled.
 const AT_ROOT: [(&str, &str); 21] = [
     ("Description", "description"),
     ("Type", "type"),
@@ -42,15 +42,15 @@ const AT_ROOT: [(&str, &str); 21] = [
     ("XPreserveUnknownFields", "x-kubernetes-preserve-unknown-fields"),
 ];
 
-/// Where a schema stands.
+/// The context of a nested schema.
 #[derive(Clone, Default)]
 struct Context {
-    /// Why there can be no default values.
+    /// Why defaults are forbidden here.
     no_defaults: Option<String>,
     is_metadata: bool,
 }
 
-/// What is wrong with the schema of a version. Rules are looked at when all else is right.
+/// Validates a version's schema. CEL rules are compiled only if all else is valid.
 pub(super) fn validate(schema: &Part<'_>, has_status: bool, out: &mut Vec<Cause>) {
     let before = out.len();
     if has_status {
@@ -128,7 +128,7 @@ fn visit(schema: &Part<'_>, is_root: bool, context: &Context, out: &mut Vec<Caus
     rules(schema, out);
 }
 
-/// Keywords by themselves.
+/// Validates each keyword on its own.
 fn keywords(schema: &Part<'_>, context: &Context, out: &mut Vec<Cause>) {
     let (ty, default) = (schema.get("type"), schema.get("default"));
     if !ty.is_empty() && !TYPES.contains(&ty.text()) {
@@ -255,7 +255,7 @@ fn map(keys: &Part<'_>, items: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// What rules say besides their expressions.
+/// Validates the fields of CEL rules, other than compiling them.
 fn rules(schema: &Part<'_>, out: &mut Vec<Cause>) {
     let has_lines = |text: &str| text.contains(['\n', '\r']);
     for entry in schema.get("x-kubernetes-validations").items() {

@@ -18,7 +18,7 @@ use crate::request::User;
 
 const ALL: &str = "*";
 
-/// Judges a policy that names a `paramKind`.
+/// Checks that the user may read the policy's `paramKind`.
 pub(super) fn policy(
     world: &World,
     attributes: &Attributes<'_>,
@@ -42,7 +42,7 @@ pub(super) fn policy(
     refused(attributes, "spec.paramKind", &why)
 }
 
-/// Judges a binding that names parameters.
+/// Checks that the user may read the binding's parameters.
 pub(super) fn binding(
     world: &World,
     attributes: &Attributes<'_>,
@@ -88,7 +88,7 @@ pub(super) fn binding(
     refused(attributes, "spec.paramRef", &why)
 }
 
-/// Whether there is nothing to be read that was not named before.
+/// Whether the object has no parameter reference, or an unchanged one.
 fn is_settled(attributes: &Attributes<'_>, tree: &Value, fields: &[&str]) -> bool {
     let same = |old: &Value| fields.iter().all(|field| old["spec"][field] == tree["spec"][field]);
     tree["spec"][fields[0]].is_null() || attributes.old.is_some_and(same)
@@ -99,7 +99,7 @@ fn kind_of<'a>(world: &'a World, param_kind: &Value) -> Option<&'a Kind> {
     kind.map(|kind| &**kind)
 }
 
-/// What must be allowed; everything, as far as it is not known what will be read.
+/// The required permission, with wildcards for unknown parts.
 fn wanted(
     verb: &str,
     kind: Option<&Kind>,
@@ -116,7 +116,7 @@ fn refused(attributes: &Attributes<'_>, field: &str, why: &str) -> Result<(), St
     Err(Status::invalid(attributes.kind, attributes.name, &[Cause::forbidden(field, why)]))
 }
 
-/// As Go prints one.
+/// Formats a user as Go does.
 fn go_user(user: &User) -> String {
     let extra = user.extra.iter().map(|(key, values)| format!("{key}:[{}]", values.join(" ")));
     let extra: Vec<String> = extra.collect();

@@ -29,7 +29,7 @@ const RESIZE_STATES: [&str; 5] = [
     "NodeResizeInfeasible",
     "NodeResizePending",
 ];
-/// What of a PersistentVolumeSpec says where the volume is, in upstream's order.
+/// The source fields of a PersistentVolumeSpec, in upstream's order.
 const SOURCES: &str = "hostPath gcePersistentDisk awsElasticBlockStore glusterfs flocker nfs rbd \
 quobyte cephfs iscsi cinder fc flexVolume azureFile vsphereVolume photonPersistentDisk \
 portworxVolume azureDisk scaleIO local storageos csi";
@@ -64,7 +64,7 @@ pub(super) fn volume(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     classes(&spec, out);
     attributes_class(&spec, live, out);
     if let Some(live) = live {
-        // A Secret for expansion may come later.
+        // The expansion Secret may be added later.
         let mut source = tree["spec"].clone();
         if live["spec"]["csi"][EXPAND_SECRET].is_null() && source["csi"].is_object() {
             remove(&mut source, &["csi", EXPAND_SECRET]);
@@ -177,13 +177,13 @@ pub(super) fn claim(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     claim_spec(&root.get("spec"), out);
     let Some(live) = live else { return };
-    // One that was stored by an earlier server says it in one way only.
+    // A claim stored by an earlier server may have only one of the two data source fields.
     let live = &{
         let mut as_now = live.clone();
         prepare_claim(&mut as_now, Some(live));
         as_now
     };
-    // A volume is named once, and a class that came later is filled in.
+    // `volumeName` can be set once, and so can a missing storage class.
     let mut free = Vec::new();
     if live["spec"]["volumeName"].as_str().is_none_or(str::is_empty) {
         free.push("volumeName");
@@ -261,7 +261,7 @@ pub(super) fn claim_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
     data_sources(spec, out);
 }
 
-/// What a claim's volume is to hold at first.
+/// Validates `dataSource` and `dataSourceRef`.
 fn data_sources(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let (source, reference) = (spec.get("dataSource"), spec.get("dataSourceRef"));
     for part in [&source, &reference].into_iter().filter(|part| part.is_set()) {
@@ -287,9 +287,8 @@ fn data_sources(spec: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// Brings both ways to name a data source in line (KEP-1495): the older one drops what it never
-/// could name, and what one says the other does too. References to other namespaces are behind a
-/// gate that is off.
+/// Syncs `dataSource` and `dataSourceRef` (KEP-1495), dropping kinds that `dataSource` never
+/// supported. Cross-namespace references are behind a disabled gate.
 pub(super) fn prepare_claim(tree: &mut Value, live: Option<&Value>) {
     let has_source = |claim: &Value| {
         claim["spec"]["dataSource"].is_object() || claim["spec"]["dataSourceRef"].is_object()

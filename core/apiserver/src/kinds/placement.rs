@@ -41,7 +41,7 @@ fn gates(list: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// A TopologySpreadConstraint, and those after it.
+/// Validates a TopologySpreadConstraint; `others` are those after it.
 fn spread(part: &Part<'_>, others: &[Part<'_>], out: &mut Vec<Cause>) {
     let [skew, key, action, domains] =
         ["maxSkew", "topologyKey", "whenUnsatisfiable", "minDomains"].map(|name| part.get(name));
@@ -108,7 +108,7 @@ pub(super) fn label_keys(term: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// `spec.resourceClaims`, and what containers take of them.
+/// Validates `spec.resourceClaims` and the containers' references to them.
 pub(super) fn claims(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let mut names = BTreeSet::new();
     for claim in spec.get("resourceClaims").items() {

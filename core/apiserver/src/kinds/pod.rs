@@ -15,7 +15,7 @@ use crate::admission::Attributes;
 use crate::meta::seconds;
 use crate::object::{copy, text};
 
-/// What the server decides about a Pod that is written.
+/// Sets a Pod's server-owned fields.
 pub(super) fn prepare(attributes: &Attributes<'_>, pod: &mut Value, now: Timestamp) {
     match (attributes.old, attributes.subresource) {
         (None, _) => begin(pod, now),
@@ -24,8 +24,8 @@ pub(super) fn prepare(attributes: &Attributes<'_>, pod: &mut Value, now: Timesta
     }
 }
 
-/// What a status does not change, or not by leaving it out: owners, the quality of service, and
-/// which generation was observed (upstream's `preserveOldObservedGeneration`).
+/// Keeps the owners, and the QoS class and observed generations if a status update omits them
+/// (upstream's `preserveOldObservedGeneration`).
 fn preserve_reported(pod: &mut Value, live: &Value) {
     copy(&live["metadata"], &mut pod["metadata"], "ownerReferences");
     let old = &live["status"];
@@ -37,7 +37,7 @@ fn preserve_reported(pod: &mut Value, live: &Value) {
     let mut before: Vec<&Value> = old["conditions"].as_array().into_iter().flatten().collect();
     let conditions = pod["status"].get_mut("conditions").and_then(Value::as_array_mut);
     for condition in conditions.into_iter().flatten() {
-        // There may be several of a type.
+        // A condition type may occur more than once.
         let at = before.iter().position(|other| other["type"] == condition["type"]);
         let Some(other) = at.map(|at| before.remove(at)) else { continue };
         if condition["observedGeneration"].is_null() {
@@ -46,7 +46,7 @@ fn preserve_reported(pod: &mut Value, live: &Value) {
     }
 }
 
-/// A new Pod waits, its quality of service is settled, and so is which Pods it wants near or far.
+/// Initializes a new Pod: phase Pending, QoS class, and selectors from `matchLabelKeys`.
 fn begin(pod: &mut Value, now: Timestamp) {
     apply_match_label_keys(pod);
     let class = qos_class(pod);
@@ -58,7 +58,7 @@ fn begin(pod: &mut Value, now: Timestamp) {
     }
 }
 
-/// How long a Pod's node may take to end it, in seconds; only one that a node runs is given time.
+/// A Pod's grace period in seconds; 0 if it is unscheduled or terminal.
 pub(super) fn grace(pod: &Value, asked: Option<i64>) -> i64 {
     let ended = matches!(text(pod, "/status/phase"), "Succeeded" | "Failed");
     if text(pod, "/spec/nodeName").is_empty() || ended {
@@ -66,7 +66,7 @@ pub(super) fn grace(pod: &Value, asked: Option<i64>) -> i64 {
     }
     let own = pod.pointer("/spec/terminationGracePeriodSeconds").and_then(Value::as_i64);
     let wanted = asked.or(own).unwrap_or(30);
-    // A negative period means "at once, but let the node know".
+    // A negative period becomes 1, so that the kubelet still sees the deletion.
     if wanted < 0 { 1 } else { wanted }
 }
 
@@ -104,10 +104,9 @@ fn amounts(list: &Value) -> BTreeMap<&str, &str> {
         .collect()
 }
 
-/// The annotation of a Pod that stands for one that its node has from a file.
+/// Marks the mirror Pod of a static Pod.
 pub(super) const MIRROR: &str = "kubernetes.io/config.mirror";
 
-/// What is wrong with a Pod.
 pub(super) fn validate(attributes: &Attributes<'_>, pod: &Value, out: &mut Vec<Cause>) {
     let root = Part::root(pod);
     let spec = root.get("spec");
@@ -118,7 +117,7 @@ pub(super) fn validate(attributes: &Attributes<'_>, pod: &Value, out: &mut Vec<C
     }
     annotations(&root.get("metadata").get("annotations"), &spec, out);
     pod_spec::validate(&spec, out);
-    // Templates may have it.
+    // Only templates may have whitespace around an image.
     for list in ["containers", "initContainers", "ephemeralContainers"] {
         for image in spec.get(list).items().map(|container| container.get("image")) {
             if image.text() != image.text().trim() {
@@ -132,7 +131,7 @@ pub(super) fn validate(attributes: &Attributes<'_>, pod: &Value, out: &mut Vec<C
     if let Some(live) = attributes.old {
         mirror(&root.get("metadata").get("annotations"), live, out);
         if live["spec"] == pod["spec"] && !is_refused_resize(attributes, live) {
-            // What was right stays right.
+            // An unchanged spec is not validated again.
             return;
         }
     }
@@ -144,7 +143,7 @@ pub(super) fn validate(attributes: &Attributes<'_>, pod: &Value, out: &mut Vec<C
     }
 }
 
-/// The annotations of a Pod or a template that have a meaning for the control plane.
+/// Validates the well-known annotations of a Pod or template.
 pub(super) fn annotations(all: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
     if all.key(MIRROR).is_set() && spec.get("nodeName").is_empty() {
         all.key(MIRROR).invalid("must set spec.nodeName if mirror pod annotation is set", out);
@@ -161,7 +160,7 @@ fn is_refused_resize(attributes: &Attributes<'_>, live: &Value) -> bool {
     attributes.subresource == "resize" && pod_resize::unresizable(live).is_some()
 }
 
-/// Whether a Pod is a mirror Pod is settled when it is made.
+/// The mirror annotation is immutable.
 fn mirror(annotations: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     let (new, old) = (annotations.key(MIRROR), &live["metadata"]["annotations"][MIRROR]);
     match old {
@@ -171,7 +170,7 @@ fn mirror(annotations: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     }
 }
 
-/// What only a Pod that there is already may have.
+/// Forbids what a Pod may not have at creation.
 fn created(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let inits = spec.get("initContainers").items();
     for init in inits.filter(|init| init.get("restartPolicy").text() != "Always") {
@@ -191,7 +190,7 @@ fn created(spec: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// Ephemeral containers are added, and stay as they are.
+/// Ephemeral containers may be added, but not changed or removed.
 fn ephemeral_containers(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     if !live["metadata"]["annotations"][MIRROR].is_null() {
         let why = "static pods do not support ephemeral containers";
@@ -220,7 +219,7 @@ mod tests {
         let pod = |resources: Value| json!({"spec": {"containers": [{"resources": resources}]}});
         let both = json!({"cpu": "1", "memory": "1Gi"});
         assert_eq!(qos_class(&pod(json!({}))), "BestEffort");
-        // Requests that are missing were filled in before.
+        // Defaulting has already filled in missing requests.
         assert_eq!(qos_class(&pod(json!({"requests": both, "limits": both}))), "Guaranteed");
         assert_eq!(qos_class(&pod(json!({"requests": both}))), "Burstable");
         let less = json!({"requests": {"cpu": "0", "memory": "1Gi"}, "limits": both});

@@ -13,7 +13,7 @@ use crate::object::text;
 const LISTS: [&str; 2] = ["containers", "initContainers"];
 const ONLY: &str = "only cpu and memory resources are mutable";
 
-/// `windows` or `static` for such a Pod.
+/// Why a Pod cannot be resized: `windows` or `static`.
 pub(super) fn unresizable(live: &Value) -> Option<&'static str> {
     match text(live, "/spec/os/name") {
         "" | "linux" => (!live["metadata"]["annotations"][MIRROR].is_null()).then_some("static"),
@@ -57,7 +57,7 @@ pub(super) fn validate(pod: &Value, live: &Value, out: &mut Vec<Cause>) {
     }
 }
 
-/// Whether the Pod's node says what its containers have, as those do that resize them.
+/// Whether the Pod's kubelet supports resizing, as shown by resources in the container statuses.
 fn node_resizes(live: &Value) -> bool {
     let statuses = live.pointer("/status/containerStatuses").and_then(Value::as_array);
     let mut running =
@@ -65,7 +65,7 @@ fn node_resizes(live: &Value) -> bool {
     running.next().is_none_or(|own| own["resources"].is_object())
 }
 
-/// The resources of the Pod as a whole.
+/// Validates a resize of Pod-level resources.
 fn of_pod(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     let (new, old) = (spec.get("resources"), &live["resources"]);
     if old.is_object() && !new.is_set() {
@@ -100,7 +100,7 @@ fn same_containers(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) -> bool 
     out.len() == before
 }
 
-/// No amount is taken away; `what` is asked for.
+/// Forbids removing a request or limit; `what` is for the message.
 fn forbid_removal(new: &Part<'_>, old: &Value, what: &str, out: &mut Vec<Cause>) {
     for list in ["requests", "limits"] {
         let mut names = old[list].as_object().into_iter().flat_map(Map::keys);
@@ -124,14 +124,14 @@ fn init_container(new: &Part<'_>, old: &Value, out: &mut Vec<Cause>) {
     }
 }
 
-/// A container without what may change.
+/// A container without its resizable resources.
 fn fixed(container: &Value) -> Value {
     let mut fixed = container.clone();
     fixed["resources"] = others(&container["resources"]);
     fixed
 }
 
-/// Requests and limits but those of CPU and memory.
+/// Requests and limits other than CPU and memory.
 fn others(resources: &Value) -> Value {
     let list = |name: &str| -> Map<String, Value> {
         let amounts = resources[name].as_object().into_iter().flatten();

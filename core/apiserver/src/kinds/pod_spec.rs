@@ -11,7 +11,7 @@ use super::security::{self, Users};
 use super::volume::Volumes;
 use super::{container, placement, pod_os, pod_resources, volume};
 
-/// What a taint may do.
+/// Taint effects.
 pub(super) const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
 const MAX_HOSTNAME: usize = 64;
@@ -22,7 +22,6 @@ pub(super) fn all_containers<'v>(spec: &Part<'v>) -> impl Iterator<Item = Part<'
     lists.into_iter().flat_map(|list| list.items())
 }
 
-/// Everything that is wrong with a spec.
 pub(super) fn validate(spec: &Part<'_>, out: &mut Vec<Cause>) {
     super::networking::pod_names(spec, out);
     let volumes = volume::all(&spec.get("volumes"), out);
@@ -37,7 +36,7 @@ pub(super) fn validate(spec: &Part<'_>, out: &mut Vec<Cause>) {
     affinity(&spec.get("affinity"), out);
     placement::validate(spec, out);
     placement::claims(spec, out);
-    // What a Pod costs beside its containers is judged as limits of one.
+    // Overhead is validated as a container's limits.
     let overhead = serde_json::json!({"limits": spec.get("overhead").value});
     container::resources(&Part::root(&overhead).shown_at(spec.get("overhead").path()), out);
     security::host_users(spec, out);
@@ -126,7 +125,7 @@ fn containers(spec: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// A hook does not sleep for longer than the Pod has to end.
+/// A sleep hook may not exceed the grace period.
 fn sleeps(container: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
     let grace = spec.get("terminationGracePeriodSeconds").int().unwrap_or_default();
     for hook in ["postStart", "preStop"].map(|name| container.get("lifecycle").get(name)) {
@@ -148,7 +147,7 @@ fn unique<'v>(part: &Part<'v>, taken: &mut BTreeSet<&'v str>, out: &mut Vec<Caus
     }
 }
 
-/// Whoever shares the host's network has its ports, too.
+/// With `hostNetwork`, each `hostPort` must equal its `containerPort`.
 fn host_network(spec: &Part<'_>, out: &mut Vec<Cause>) {
     if spec.get("hostNetwork").value != true {
         return;

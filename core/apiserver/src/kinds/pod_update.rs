@@ -50,7 +50,7 @@ pub(super) fn validate(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     }
 }
 
-/// A deadline comes nearer only; whether the rest is to be looked at.
+/// `activeDeadlineSeconds` may only decrease. Returns whether to validate the rest.
 fn deadline(new: &Part<'_>, live: &Value, out: &mut Vec<Cause>) -> bool {
     match (new.int(), live.as_i64()) {
         (Some(new_seconds), Some(old)) if old < new_seconds => {
@@ -90,7 +90,7 @@ fn scheduling_gates(new: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     }
 }
 
-/// A Pod that may not be scheduled yet may be told more about where it is to go.
+/// A gated Pod's node selector may only gain entries.
 fn node_selector(new: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     let mut old = live["nodeSelector"].as_object().into_iter().flatten();
     if old.any(|(key, value)| new.key(key).value != value) {
@@ -116,7 +116,7 @@ fn node_affinity(new: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     }
 }
 
-/// The part of a spec that no update may touch, or only as was judged before.
+/// The spec without the mutable fields, which are validated separately.
 fn fixed(spec: &Value, is_gated: bool) -> Value {
     let mut spec = spec.clone();
     for name in CONTAINERS {

@@ -22,7 +22,8 @@ const PATCH_TYPES: [&str; 2] = ["ApplyConfiguration", "JSONPatch"];
 const MAX_ANNOTATIONS: usize = 20;
 const MAX_ANNOTATION_LEN: usize = 5 * 1024;
 
-/// What both kinds of policies begin with; what their own expressions may refer to.
+/// Validates the fields that both policy kinds share, and returns the CEL environment of their
+/// expressions.
 fn definition(
     spec: &Part<'_>,
     judge_rules: fn(&Part<'_>, &mut Vec<Cause>),
@@ -114,7 +115,7 @@ fn mutation(mutation: &Part<'_>, environment: &Environment, out: &mut Vec<Cause>
     }
 }
 
-/// An expression that must be there; the type of its value.
+/// Validates a required expression, and returns its type.
 fn expression(
     part: &Part<'_>,
     environment: &Environment,
@@ -171,7 +172,6 @@ fn check_param_kind(param_kind: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// MatchResources
 fn match_resources(matching: &Part<'_>, out: &mut Vec<Cause>) {
     matching.get("matchPolicy").one_of(&["Equivalent", "Exact"], out);
     matching.get("namespaceSelector").label_selector(out);
@@ -247,7 +247,7 @@ pub(super) fn mutating_binding(tree: &Value, out: &mut Vec<Cause>) {
     mutating_operations(&spec.get("matchResources").get("resourceRules"), out);
 }
 
-/// What bindings of both kinds of policies have.
+/// Validates the fields that both binding kinds share.
 fn binding(spec: &Part<'_>, out: &mut Vec<Cause>) {
     spec.get("policyName").must_follow(names::dns1123_subdomain, out);
     let params = spec.get("paramRef");

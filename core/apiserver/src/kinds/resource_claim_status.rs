@@ -24,7 +24,7 @@ use crate::rbac;
 
 const MAX_RESERVED_FOR: usize = 256;
 const MAX_RESULTS: usize = 32;
-/// Those of classes and of the claim.
+/// The limit for class and claim configurations together.
 const MAX_CONFIG: usize = 64;
 const MAX_CONDITIONS: usize = 8;
 const MAX_REASON: usize = 1024;
@@ -40,7 +40,7 @@ const REASON: &str = "a condition reason must start with alphabetic character, o
                       \u{20}or 'ReasonA,ReasonB',  or 'ReasonA:ReasonB', regex used for validation \
                       is '[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?')";
 
-/// Which device, or share of it, is meant.
+/// The identity of a device or a share of it.
 fn device_of(entry: &Value) -> [&str; 4] {
     ["driver", "pool", "device", "shareID"].map(|field| entry[field].as_str().unwrap_or_default())
 }
@@ -54,8 +54,7 @@ fn allocated(claim: &Value) -> impl Iterator<Item = &Value> {
     items(claim, "/status/allocation/devices/results")
 }
 
-/// Drops what drivers said of devices that are allocated no longer: who deallocates them need not
-/// know of it.
+/// Drops the status of deallocated devices, so that the deallocating client need not.
 pub(super) fn prepare(tree: &mut Value, live: Option<&Value>) {
     let Some(live) = live else { return };
     let kept: Vec<[String; 4]> =
@@ -74,7 +73,7 @@ pub(super) fn prepare(tree: &mut Value, live: Option<&Value>) {
     }
 }
 
-/// Whether the user may ask for, or give, devices in this way.
+/// Checks the permissions for admin access, allocation and device status.
 pub(super) fn authorize(
     world: &World,
     attributes: &Attributes<'_>,
@@ -100,7 +99,7 @@ pub(super) fn authorize(
     }
 }
 
-/// Devices that others have, too, are for namespaces of administrators.
+/// Admin access requires a namespace with the admin label.
 fn admin_access(
     world: &World,
     attributes: &Attributes<'_>,
@@ -133,7 +132,7 @@ fn admin_access(
     }
 }
 
-/// Of the request: `update` or `patch`.
+/// The request's verb: `update` or `patch`.
 fn verb(attributes: &Attributes<'_>) -> &'static str {
     if attributes.options["kind"] == "PatchOptions" { "patch" } else { "update" }
 }
@@ -168,8 +167,8 @@ fn binding(
     }
 }
 
-/// Who says something of a device must be allowed to for its driver; on the claim's own node, that
-/// is a right of its own.
+/// Writing a device's status needs a permission for its driver; there is a separate one for the
+/// claim's own node.
 fn device_status(
     world: &World,
     attributes: &Attributes<'_>,
@@ -204,7 +203,7 @@ fn device_status(
     }
 }
 
-/// Whether a service account asks from the only node where the devices are.
+/// Whether the user is a service account on the only node that the devices are on.
 fn is_on_node(attributes: &Attributes<'_>, tree: &Value) -> bool {
     let terms = &tree["status"]["allocation"]["nodeSelector"]["nodeSelectorTerms"];
     let nodes = attributes.user.extra.get(NODE_NAME);
@@ -377,7 +376,7 @@ fn network(part: &Part<'_>, out: &mut Vec<Cause>) {
     );
 }
 
-/// An address with its prefix, as it is best written; leading zeros are no sin by themselves.
+/// The canonical form of an address with a prefix. Leading zeros are accepted.
 fn canonical(text: &str) -> Option<String> {
     let (address, prefix) = text.split_once('/')?;
     let plain = |part: &str| match part.trim_start_matches('0') {
@@ -394,7 +393,7 @@ fn canonical(text: &str) -> Option<String> {
     (prefix <= max).then(|| format!("{address}/{}", prefix.saturating_sub(shift)))
 }
 
-/// A claim, or its status.
+/// Validates a claim or its status.
 pub(super) fn claim(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Cause>) {
     match attributes.old {
         Some(live) if attributes.subresource == "status" => validate(tree, live, out),

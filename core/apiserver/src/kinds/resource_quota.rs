@@ -98,7 +98,7 @@ fn scope_selector(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let scopes: Vec<&str> = terms.items().map(|term| term.get("scopeName").text()).collect();
     check_scopes(spec, &terms, &scopes, out);
     for term in terms.items() {
-        // Upstream does not say which one.
+        // Upstream's path has no index here.
         let [operator, values] = ["operator", "values"]
             .map(|name| term.get(name).shown_at(format!("{}.{name}", terms.path())));
         if PLAIN.contains(&term.get("scopeName").text()) && operator.text() != "Exists" {

@@ -66,7 +66,7 @@ pub(super) fn slice(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     });
 }
 
-/// Says since when a device has its taints.
+/// Sets `timeAdded` of device taints.
 pub(super) fn prepare(tree: &mut Value, live: Option<&Value>, now: Timestamp) {
     let known = Part::root(live.unwrap_or(&Value::Null)).get("spec").get("devices");
     let devices = tree["spec"].get_mut("devices").and_then(Value::as_array_mut);
@@ -95,7 +95,7 @@ pub(super) fn warn(attributes: &Attributes<'_>, tree: &Value) {
     }
 }
 
-/// Which nodes see a slice or a device: the ways that are used, as upstream shows them.
+/// The node selection fields that a slice or device sets, as upstream prints them.
 fn selections(
     part: &Part<'_>,
     fields: &[&str],
@@ -355,7 +355,7 @@ fn valid_range(range: &Part<'_>, default: &Quantity, capacity: &Quantity, out: &
     }
 }
 
-/// Conditions that hold before a Pod with the device is bound, or never will.
+/// Validates `bindingConditions` and `bindingFailureConditions`.
 pub(super) fn binding_conditions(device: &Part<'_>, out: &mut Vec<Cause>) {
     let [wanted, failures] =
         ["bindingConditions", "bindingFailureConditions"].map(|field| device.get(field));

@@ -17,7 +17,7 @@ pub(super) fn validate(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>)
         return handler.immutable(&live["handler"], out);
     }
     handler.must_follow(names::dns1123_label, out);
-    // What a Pod costs beside its containers is judged as limits of one.
+    // Overhead is validated as a container's limits.
     let limits = json!({"overhead": {"limits": tree["overhead"]["podFixed"]}});
     container::resources(&Part::root(&limits).get("overhead"), out);
     let scheduling = root.get("scheduling");

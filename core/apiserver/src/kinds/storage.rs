@@ -51,7 +51,7 @@ pub(super) fn class(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     }
 }
 
-/// The name of who makes volumes; its letters may be large.
+/// Validates a provisioner name; upper case is allowed.
 fn provisioner(part: &Part<'_>, out: &mut Vec<Cause>) {
     if part.must_be(out)
         && let Err(why) = names::qualified_name(&part.text().to_ascii_lowercase())

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::part::Part;
 
 const JUNCTORS: [&str; 3] = ["allOf", "anyOf", "oneOf"];
-/// What a schema inside of a junctor must not say.
+/// Keywords forbidden inside `allOf`, `anyOf`, `oneOf` and `not`.
 const NOT_NESTED: [(&str, &str); 13] = [
     ("type", "must be empty to be structural"),
     ("additionalProperties", "must be undefined to be structural"),
@@ -35,7 +35,7 @@ enum Level {
     Field,
 }
 
-/// Whether Go would have something else than a zero value.
+/// Whether the value is not Go's zero value.
 pub(super) fn is_given(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => false,
@@ -76,7 +76,7 @@ fn invariants(schema: &Part<'_>, level: Level, out: &mut Vec<Cause>) {
             }
         }
     }
-    // Both ways to say int-or-string name types.
+    // Both int-or-string patterns may name types.
     let is_either = |any: &Value| *any == json!([{"type": "integer"}, {"type": "string"}]);
     let first = schema.value["allOf"].get(0).is_some_and(|first| is_either(&first["anyOf"]));
     values(schema, is_either(&schema.value["anyOf"]), first, out);
@@ -120,7 +120,8 @@ fn check_type(schema: &Part<'_>, level: Level, out: &mut Vec<Cause>) {
     }
 }
 
-/// What every object has: at the root, only names can be restricted.
+/// Validates the schema of `apiVersion`, `kind` and `metadata`. At the root, only names can be
+/// restricted.
 fn metadata(schema: &Part<'_>, level: Level, out: &mut Vec<Cause>) {
     let is_resource =
         level == Level::Root || schema.value["x-kubernetes-embedded-resource"] == true;
@@ -147,8 +148,8 @@ fn metadata(schema: &Part<'_>, level: Level, out: &mut Vec<Cause>) {
     }
 }
 
-/// `allOf` and its kin, and the pattern. `any`: `anyOf` may name types; `first`: that of the first
-/// schema of `allOf`.
+/// Validates the junctors and the pattern. `any` and `first` allow types in `anyOf` and in the
+/// first schema of `allOf`.
 fn values(schema: &Part<'_>, any: bool, first: bool, out: &mut Vec<Cause>) {
     for name in JUNCTORS.into_iter().filter(|name| !(any && *name == "anyOf")) {
         for (at, inner) in schema.get(name).items().enumerate() {
@@ -185,7 +186,7 @@ fn nested(schema: &Part<'_>, any: bool, out: &mut Vec<Cause>) {
     }
 }
 
-/// What junctors say something about has to be declared outside of them.
+/// A field used inside a junctor must be declared outside of it.
 fn complete(nested: &Part<'_>, schema: &Part<'_>, out: &mut Vec<Cause>) {
     if !schema.is_set() {
         return schema.required(&format!("because it is defined in {}", nested.path()), out);

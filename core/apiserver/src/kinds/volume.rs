@@ -15,7 +15,7 @@ use super::part::Part;
 use super::persistent_volume::claim_spec;
 use super::volume_source::{self, Owner};
 
-/// The sources a volume may have, in the order in which the first one counts.
+/// The volume sources, in upstream's order of validation.
 const SOURCES: &str = "emptyDir hostPath gitRepo gcePersistentDisk awsElasticBlockStore secret nfs \
 iscsi glusterfs persistentVolumeClaim rbd cinder cephfs flocker downwardAPI fc flexVolume \
 configMap azureFile vsphereVolume quobyte photonPersistentDisk portworxVolume scaleIO azureDisk \
@@ -24,7 +24,7 @@ storageos projected csi ephemeral image";
 /// Volumes by their names.
 pub(super) type Volumes<'v> = BTreeMap<&'v str, &'v Value>;
 
-/// The volumes that nothing is wrong with.
+/// Validates all volumes, and returns the valid ones.
 pub(super) fn all<'v>(list: &Part<'v>, out: &mut Vec<Cause>) -> Volumes<'v> {
     let mut right = Volumes::new();
     for volume in list.items() {
@@ -80,7 +80,7 @@ fn source(volume: &Part<'_>, out: &mut Vec<Cause>) {
     set.for_each(|(_, part)| part.forbidden("may not specify more than 1 volume type", out));
 }
 
-/// Keys of a ConfigMap or Secret as files.
+/// Validates a ConfigMap or Secret volume.
 fn files(part: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
     part.get(name).must_be(out);
     formats::file_mode(&part.get("defaultMode"), out);
@@ -95,7 +95,7 @@ fn key_to_path(item: &Part<'_>, out: &mut Vec<Cause>) {
     formats::file_mode(&item.get("mode"), out);
 }
 
-/// A path inside a volume that is none of the volume's own.
+/// Validates a path inside a volume. Names that start with `..` are reserved.
 pub(super) fn local_name(path: &Part<'_>, out: &mut Vec<Cause>) {
     formats::local_path(path, out);
     if path.text().starts_with("..") && !path.text().starts_with("../") {
@@ -148,7 +148,7 @@ fn downward(item: &Part<'_>, source: &Part<'_>, out: &mut Vec<Cause>) {
     formats::file_mode(&item.get("mode"), out);
 }
 
-/// What a container asks for or may use, in units of the divisor.
+/// Validates a `resourceFieldRef` and its divisor.
 pub(super) fn resource_ref(part: &Part<'_>, out: &mut Vec<Cause>) {
     let (name, divisor) = (part.get("resource"), part.get("divisor"));
     let is_huge = |name: &str| HUGE.iter().any(|prefix| name.starts_with(prefix));
@@ -169,7 +169,7 @@ pub(super) fn resource_ref(part: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// Several sources in one volume, none of them at the same place.
+/// Validates a projected volume; its sources' paths must not conflict.
 fn projected(part: &Part<'_>, out: &mut Vec<Cause>) {
     formats::file_mode(&part.get("defaultMode"), out);
     let mut taken = BTreeSet::new();

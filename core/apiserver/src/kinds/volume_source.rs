@@ -9,7 +9,7 @@ use knarr_api_core::{Cause, names};
 use super::formats;
 use super::part::Part;
 
-/// What has the source.
+/// The object that has the volume source.
 #[derive(Clone, Copy)]
 pub(super) enum Owner<'a> {
     /// A volume of a Pod.
@@ -48,7 +48,7 @@ const HOST_PATH_TYPES: [&str; 8] = [
     "Socket",
 ];
 const MAX_DRIVER_NAME: usize = 63;
-/// Of `NAME:PORTAL`, which names an iSCSI interface.
+/// The maximum length of an iSCSI interface name, `NAME:PORTAL`.
 const MAX_INTERFACE: usize = 64;
 const LONG_INTERFACE: &str = "Total length of <volume name>:<iscsi.targetPortal> must be under 64 \
 characters if iscsi.initiatorName is specified.";

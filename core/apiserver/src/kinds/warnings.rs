@@ -37,7 +37,7 @@ const NODE_LABELS: &[(&str, &str)] = &[
     ("node-role.kubernetes.io/master", r#"use "node-role.kubernetes.io/control-plane" instead"#),
 ];
 
-/// Annotations by the resource that they mean something on, or did.
+/// Deprecated annotations, by resource.
 const ANNOTATIONS: &[(&str, &str, &str)] = &[
     (
         "pods",
@@ -76,10 +76,10 @@ const ANNOTATIONS: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// After so many warnings nobody reads on; those of pairs would be without number.
+/// The limit on warnings; those about pairs could grow quadratically.
 const ENOUGH: usize = 50;
 
-/// Resources whose objects name Pods.
+/// Resources whose names become part of Pod names.
 const NAMES_OF_PODS: &[(&str, &str)] = &[
     ("pods", "the Pod's hostname"),
     ("deployments", "Pod names and hostnames"),
@@ -91,7 +91,7 @@ const NAMES_OF_PODS: &[(&str, &str)] = &[
     ("cronjobs", "Pod names and hostnames"),
 ];
 
-/// Tells whoever writes an object.
+/// Adds the warnings for a create or update.
 pub(crate) fn warn(attributes: &Attributes<'_>, object: &Value) {
     let is_new = attributes.operation == Operation::Create;
     if !(is_new || attributes.operation == Operation::Update) || !attributes.subresource.is_empty()
@@ -106,7 +106,7 @@ pub(crate) fn warn(attributes: &Attributes<'_>, object: &Value) {
     }
     match (resource, pod_template(attributes, object)) {
         ("pods", _) if is_new => pod(&root, &mut out),
-        // Whatever is changed of the object, but for its status.
+        // On any change of the spec.
         (_, Some((at, template)))
             if attributes.old.is_none_or(|old| old["spec"] != object["spec"]) =>
         {
@@ -147,7 +147,7 @@ fn name(resource: &str, object: &Part<'_>, out: &mut Vec<String>) {
     }
 }
 
-/// So many indexes may be too many for a Job's status.
+/// Warns if `completedIndexes` of an Indexed Job could outgrow its status.
 fn indexes(object: &Part<'_>, path: &str, out: &mut Vec<String>) {
     let spec = path.split('.').fold(object.clone(), |part, field| part.get(field));
     let above = |field: &str, most: i64| spec.get(field).int().is_some_and(|count| count > most);
@@ -175,7 +175,7 @@ fn node_label(key: &str) -> Option<&'static str> {
     NODE_LABELS.iter().find(|(label, _)| *label == key).map(|(_, text)| *text)
 }
 
-/// A Pod, or a template of Pods.
+/// Warnings for a Pod or a Pod template.
 fn pod(pod: &Part<'_>, out: &mut Vec<String>) {
     let spec = pod.get("spec");
     for (key, value) in spec.get("nodeSelector").entries() {
@@ -205,7 +205,7 @@ fn pod(pod: &Part<'_>, out: &mut Vec<String>) {
     pod_affinity(&spec.get("affinity"), out);
 }
 
-/// A Pod has 1 for it by then.
+/// A Pod's value has already been changed to 1.
 fn grace(spec: &Part<'_>, out: &mut Vec<String>) {
     let grace = spec.get("terminationGracePeriodSeconds");
     if grace.int().is_some_and(|seconds| seconds < 0) {
@@ -241,7 +241,7 @@ fn no_selector(of: &Part<'_>, out: &mut Vec<String>) {
     }
 }
 
-/// Items of a list that have the same key.
+/// Warns of duplicate keys in a list.
 fn repeated(list: &Part<'_>, key: &str, out: &mut Vec<String>) {
     let mut seen = BTreeSet::new();
     for item in list.items().map(|item| item.get(key)) {
@@ -251,7 +251,7 @@ fn repeated(list: &Part<'_>, key: &str, out: &mut Vec<String>) {
     }
 }
 
-/// Bytes are whole.
+/// Warns of fractional byte values.
 fn fractions(resources: &Part<'_>, out: &mut Vec<String>) {
     for name in ["memory", "ephemeral-storage", "storage"] {
         for amount in ["limits", "requests"].map(|list| resources.get(list).key(name)) {
@@ -265,7 +265,7 @@ fn fractions(resources: &Part<'_>, out: &mut Vec<String>) {
     }
 }
 
-/// A variable that is set again is meant to add to what it was.
+/// Warns of a repeated variable, unless it refers to its earlier value.
 fn hidden_variables(variables: &Part<'_>, out: &mut Vec<String>) {
     let mut seen = BTreeSet::new();
     for variable in variables.items() {
@@ -321,7 +321,7 @@ fn ports(containers: &[Part<'_>], out: &mut Vec<String>) {
     }
 }
 
-/// A path in a volume, and what puts a file there.
+/// A path in a volume, and its source.
 type VolumePath = (String, String);
 
 fn overlapping_paths(volumes: &Part<'_>, out: &mut Vec<String>) {
@@ -374,7 +374,7 @@ fn report(volume: &str, kind: &str, paths: Vec<VolumePath>, out: &mut Vec<String
         "" => format!("{path:?}"),
         from => format!("{path:?} ({from})"),
     };
-    // By their paths, with a slash at the end, so that what is in one comes right after it.
+    // Paths get a trailing slash, so that a directory's contents sort directly after it.
     let mut known: BTreeMap<String, Vec<usize>> = BTreeMap::new();
     for (at, path) in paths.iter().enumerate().filter(|(_, path)| !path.0.is_empty()) {
         let own = format!("{}/", path.0);

@@ -126,8 +126,7 @@ pub(super) fn rule(rule: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// `RESOURCE[/SUBRESOURCE]`, either of which may be `*`; what another entry has already said is
-/// refused.
+/// Validates `RESOURCE[/SUBRESOURCE]` entries, where either part may be `*`. Overlaps are refused.
 fn resources(list: &Part<'_>, out: &mut Vec<Cause>) {
     list.must_be(out);
     let (mut all_subresources, mut all_resources) = (BTreeSet::new(), BTreeSet::new());
@@ -211,7 +210,7 @@ fn check_service(service: &Part<'_>, out: &mut Vec<Cause>) {
         _ if !text.starts_with('/') => path.invalid("must start with a '/'", out),
         _ => {}
     }
-    // As upstream: the first character is the slash, whatever it is.
+    // As upstream, skip the first character without checking that it is a slash.
     let segments = text.chars().skip(1).collect::<String>();
     let segments = segments.strip_suffix('/').unwrap_or(&segments).split('/').enumerate();
     for (at, segment) in segments {

@@ -16,7 +16,7 @@ use crate::admission::Attributes;
 use crate::meta::validate_words;
 use crate::object::set;
 
-/// Where `apps/v1` keeps the number of a DaemonSet's template.
+/// The annotation with a DaemonSet's template generation.
 const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 
 pub(super) fn deployment(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
@@ -49,7 +49,7 @@ fn selector_stays(spec: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
     }
 }
 
-/// `maker` is the kind that makes the Pods.
+/// `maker` is the controller's kind.
 fn selector_and_template(spec: &Part<'_>, maker: &str, out: &mut Vec<Cause>) {
     let (selector, template) = (spec.get("selector"), spec.get("template"));
     let (is_daemon, before) = (maker == "DaemonSet", out.len());
@@ -85,7 +85,7 @@ fn selector_and_template(spec: &Part<'_>, maker: &str, out: &mut Vec<Cause>) {
     }
 }
 
-/// Pods that are made anew run for ever.
+/// Pods of such a controller must always restart, and have no deadline.
 fn lasting(pod: &Part<'_>, maker: &str, out: &mut Vec<Cause>) {
     if pod.get("restartPolicy").text() != "Always" {
         pod.get("restartPolicy").not_supported(&["Always"], out);
@@ -127,7 +127,7 @@ pub(super) fn controller_revision(tree: &Value, live: Option<&Value>, out: &mut 
     }
 }
 
-/// The Pods to be made, whoever makes them.
+/// Validates a Pod template.
 pub(super) fn pod_template(template: &Part<'_>, out: &mut Vec<Cause>) {
     validate_words(template.get("metadata").value, &template.path(), out);
     let spec = template.get("spec");
@@ -159,7 +159,7 @@ fn unknown_strategy(strategy: &Part<'_>, known: &[&str], out: &mut Vec<Cause>) {
     strategy.unsupported_struct(&go_strategy(strategy), known, out);
 }
 
-/// As Go prints it, as long as there is nothing beside its type.
+/// Formats a strategy that has only a type, as Go does.
 fn go_strategy(strategy: &Part<'_>) -> String {
     format!("{{\"Type\":{:?},\"RollingUpdate\":null}}", strategy.get("type").text())
 }
@@ -176,12 +176,12 @@ fn rolling_update(rolling: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// A number, or a share in percent.
+/// An integer or a percentage.
 fn amount(part: &Part<'_>) -> i64 {
     part.int().or_else(|| percent(part.text())).unwrap_or(0)
 }
 
-/// Numbers the templates of a DaemonSet.
+/// Updates a DaemonSet's template generation.
 pub(super) fn count_templates(tree: &mut Value, live: Option<&Value>) {
     let number = |tree: &Value| {
         tree["metadata"]["annotations"][TEMPLATE_GENERATION].as_str().and_then(|n| n.parse().ok())
@@ -210,7 +210,7 @@ pub(super) fn daemon_set(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause
     selector_stays(&spec, live, out);
 }
 
-/// Either old Pods may be missing or new ones too many.
+/// Exactly one of `maxUnavailable` and `maxSurge` must be non-zero.
 fn one_of_two(rolling: &Part<'_>, out: &mut Vec<Cause>) {
     let (unavailable, surge) = (rolling.get("maxUnavailable"), rolling.get("maxSurge"));
     for part in [&unavailable, &surge] {
@@ -277,8 +277,8 @@ pub(super) fn stateful_set(attributes: &Attributes<'_>, tree: &Value, out: &mut 
     }
 }
 
-/// A StatefulSet whose template has what each Pod gets of its own: volumes of its claims' names,
-/// and no name of the template's.
+/// A StatefulSet whose template has what the controller sets per Pod: a volume for each claim
+/// template, and no name from the template.
 fn with_its_own(tree: &Value) -> Value {
     let mut tree = tree.clone();
     let mut seen = BTreeSet::new();

@@ -22,7 +22,7 @@ pub(super) fn columns_and_cells(
     let name = json!({"name": "Name", "type": "string", "format": "name", "description": "",
         "priority": 0});
     let columns = &kind.definition.columns;
-    // With one that cannot be read, upstream ends.
+    // Upstream stops at the first invalid path.
     let columns: Vec<(&PrinterColumn, JsonPath)> =
         columns.iter().map_while(|one| Some((one, parse_path(one)?))).collect();
     let definitions = columns.iter().map(|(column, _)| definition(column));

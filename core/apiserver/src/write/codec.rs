@@ -34,7 +34,7 @@ impl Write {
         id.ok_or_else(|| Status::internal(format!("{kind} has no type")))
     }
 
-    /// The type of what goes through the subresource.
+    /// The type of the subresource's body.
     pub(super) fn type_id(&self, world: &World) -> Result<TypeId, Status> {
         match self.subresource {
             Subresource::Scale => world
@@ -93,7 +93,7 @@ impl Write {
         })
     }
 
-    /// Turns what strict decoding found into an error, warnings, or nothing.
+    /// Reports strict decoding issues as an error, as warnings, or not at all.
     fn take_issues(&mut self, issues: &[FieldIssue]) -> Result<(), String> {
         let issues = issues.iter().map(ToString::to_string);
         let issues: Vec<String> = self.body_issues.iter().cloned().chain(issues).collect();
@@ -110,7 +110,7 @@ impl Write {
     }
 }
 
-/// An apply that owns no field does not start the tracking of fields, which would be a write.
+/// An apply that owns no field does not start field tracking, which would cause a write.
 fn stay_untracked(live: &Value, tree: &mut Value) {
     let entries = tree["metadata"]["managedFields"].as_array();
     let owns_nothing = |all: &Vec<Value>| all.iter().all(|e| e["manager"] == "before-first-apply");

@@ -89,7 +89,7 @@ impl Sent {
     }
 }
 
-/// The keyspace, which requests read while it goes on, and the number of keys that they counted.
+/// The shared keyspace, and the number of keys that requests have counted.
 #[derive(Clone)]
 struct Shared(Arc<Mutex<Keyspace>>, Arc<AtomicUsize>);
 
@@ -144,15 +144,15 @@ pub struct Cluster {
     index: u64,
     watch: Option<(WatchSpec, Revision)>,
     asked: Vec<String>,
-    /// What webhooks answer, by the beginning of their URLs.
+    /// Webhook responses, by URL prefix.
     pub webhooks: Vec<(String, Value)>,
     /// How many bodies requests have asked for.
     pub bodies: usize,
-    /// What reads of the past see, if not the keyspace itself.
+    /// A separate keyspace for reads of the past.
     pub archive: Option<Keyspace>,
     /// How many keys they have returned.
     pub past_keys: usize,
-    /// What is told of requests.
+    /// The audit policy.
     pub audit: Option<Arc<knarr_audit_core::Policy>>,
 }
 
@@ -200,7 +200,7 @@ impl Cluster {
         cluster
     }
 
-    /// Lets revisions and seeds pass, so that no script tells how many bootstrap objects there are.
+    /// Skips revisions and seeds, so that scripts do not depend on the number of bootstrap objects.
     fn begin_at(&mut self, revision: u64) {
         while self.keyspace.get().revision() < Revision(revision - 1) {
             self.index += 1;
@@ -218,7 +218,7 @@ impl Cluster {
         self.seed = revision;
     }
 
-    /// Stores something that nobody can decrypt.
+    /// Stores a value that cannot be decrypted.
     pub fn encrypt(&mut self, key: &str) {
         self.put(key, Bytes::from_static(b"k8s:enc:aesgcm:v1:old:?"));
     }
@@ -398,7 +398,7 @@ impl Cluster {
         [early, late]
     }
 
-    /// The node `n1` and the Pod `default/p` are busy.
+    /// Fixed usage for the node `n1` and the Pod `default/p`.
     fn metrics(&self) -> ResourceMetrics {
         let usage = Usage { cpu_nanocores: 250_000_000, memory_bytes: 64 << 20 };
         let containers = [("main".to_owned(), usage)].into();
@@ -410,7 +410,7 @@ impl Cluster {
         }
     }
 
-    /// `namespace/name/uid` passes for the token of that account.
+    /// The token `namespace/name/uid` authenticates as that service account.
     fn answer(&mut self, ask: Ask, body: &str) -> Answer {
         if !matches!(
             ask,
@@ -457,8 +457,8 @@ impl Cluster {
         }
     }
 
-    /// An AdmissionReview with the response that the script gives this URL, or its `error`; what
-    /// has no URL in the script is refused by the network.
+    /// Answers with the script's response or `error` for this URL. An unknown URL gives a
+    /// connection error.
     fn ask_webhook(&mut self, request: &WebhookRequest) -> Result<WebhookResponse, String> {
         let WebhookRequest { address, url, ca_bundle, timeout, body } = request;
         let review: Value = serde_json::from_slice(body).unwrap();
@@ -484,7 +484,7 @@ impl Cluster {
         Ok(WebhookResponse { code, body: answer.to_string().into() })
     }
 
-    /// The past of this cluster: a moment is the revision that many seconds after 1970.
+    /// Reads the past. A time maps to the revision that equals its Unix seconds.
     fn look_back(
         &mut self,
         range: &KeyRange,
@@ -543,7 +543,7 @@ impl Cluster {
         served
     }
 
-    /// What the watch has seen since it was looked at last.
+    /// The watch's events since the last call.
     pub fn events(&mut self) -> String {
         let (spec, after) = self.watch.clone().expect("WATCH comes before EVENTS");
         let upto = self.keyspace.get().revision();
@@ -569,7 +569,7 @@ impl Cluster {
     }
 }
 
-/// What the simulation of the whole cluster needs beside that.
+/// Used by the whole-cluster simulation.
 #[allow(dead_code, reason = "the tests of the registry do not use it")]
 impl Cluster {
     pub fn now(&self) -> Timestamp {
@@ -586,8 +586,8 @@ impl Cluster {
     }
 }
 
-/// A ConversionReview with the response of the script: without `convertedObjects`, `hostPort` is
-/// taken apart into `host` and `port` or put together of them, as upstream's sample webhook does.
+/// Answers a ConversionReview with the script's response. Without `convertedObjects`, it converts
+/// between `hostPort` and `host` with `port`, as upstream's sample webhook does.
 fn convert(review: &Value, mut response: Value) -> Bytes {
     let request = &review["request"];
     let convert = |object: &Value| {
@@ -666,8 +666,8 @@ fn refusal(code: u16, status: &Value) -> String {
     lines.join("\n")
 }
 
-/// A webhook that lets `ann` read and create, denies what touches Secrets, and leaves the rest to
-/// others.
+/// An authorization webhook that lets `ann` read and create, denies Secrets, and has no opinion
+/// otherwise.
 fn judged(question: &Question) -> Verdict {
     let spec: Value = serde_json::from_str(&question.spec).unwrap();
     let resource = &spec["resourceAttributes"];

@@ -13,16 +13,16 @@ use aws_lc_rs::iv::FixedLength;
 use crypto_secretbox::aead::Aead;
 use crypto_secretbox::{KeyInit, XSalsa20Poly1305};
 
-/// Why a text cannot be had: nobody is told more.
+/// Decryption failed. It deliberately has no details.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Unreadable;
 
 const BOX_NONCE: usize = 24;
-/// What a key of one text is derived from, beside the seed.
+/// The length of the random info from which each value's key is derived.
 pub(crate) const INFO: usize = 32;
 
-/// A way to encrypt with a key. `place` is authenticated, where the cipher can: a value that is
-/// copied to another object's key cannot be read there.
+/// A symmetric cipher. AEAD ciphers authenticate `place`, so a value copied to another storage key
+/// cannot be decrypted.
 pub(crate) trait Cipher {
     fn seal(key: &[u8], place: &[u8], text: &[u8]) -> Result<Vec<u8>, Unreadable>;
     fn open(key: &[u8], place: &[u8], sealed: &[u8]) -> Result<Vec<u8>, Unreadable>;
@@ -115,7 +115,7 @@ impl Cipher for Secretbox {
     }
 }
 
-/// AES-GCM with a key for each text, derived from a seed.
+/// AES-GCM with a key per value, derived from a seed.
 pub(crate) struct DerivedGcm;
 
 fn derived(seed: &[u8], info: &[u8]) -> Result<[u8; 32], Unreadable> {

@@ -25,17 +25,17 @@ use tracing::warn;
 
 use super::ciphers::{AesGcm, Cipher, DerivedGcm};
 
-/// Upstream's: how often a service is asked whether it is well, and how often while it is not.
+/// As upstream: the status poll interval for a healthy and an unhealthy plugin.
 const WELL: Duration = Duration::from_secs(60);
 const UNWELL: Duration = Duration::from_secs(10);
-/// Nothing is written with a seed whose service has been silent for so long.
+/// A seed is not used for writes once its plugin has been unreachable this long.
 const LASTS: Duration = Duration::from_secs(3 * 60);
-/// One that fails is left alone for so long.
+/// After a failure, the plugin is not called for this long.
 const RETRY: Duration = Duration::from_secs(1);
-/// How the key of `encrypted_data` comes from the decrypted source.
+/// The source type that says the data key is derived from a seed.
 const DERIVED: i32 = 1;
 
-/// What is stored (`EncryptedObject`).
+/// The stored form (`EncryptedObject`).
 #[derive(Clone, PartialEq, Message)]
 struct EncryptedObject {
     #[prost(bytes = "vec", tag = "1")]
@@ -101,21 +101,21 @@ struct EncryptResponse {
     annotations: Annotations,
 }
 
-/// Where services are spoken to. Objects are decrypted under locks that all other threads may wait
-/// for, so none of those can be the one that an answer needs.
+/// A separate runtime for KMS calls. Decryption blocks under locks that all other threads may wait
+/// for, so none of them can drive the call.
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
     let mut runtime = Builder::new_multi_thread();
     let runtime = runtime.worker_threads(1).thread_name("kms").enable_all().build();
     runtime.expect("a thread can be started")
 });
 
-/// A service, and the seeds that it has told us.
+/// A KMS plugin and its cached seeds.
 pub(crate) struct Service {
     client: Client,
     state: Mutex<State>,
 }
 
-/// The way to a service.
+/// The connection to a plugin.
 #[derive(Clone)]
 struct Client {
     name: String,
@@ -125,15 +125,16 @@ struct Client {
 
 #[derive(Default)]
 struct State {
-    /// What objects are encrypted with now: the seed, and all of an object but its data.
+    /// The current seed for writes, its `EncryptedObject` without data, and when it was last
+    /// confirmed.
     writing: Option<(Arc<[u8]>, EncryptedObject, Instant)>,
-    /// By their encrypted form.
+    /// Seeds by their ciphertext.
     known: HashMap<Vec<u8>, Arc<[u8]>>,
-    /// Since when it does not decrypt what it is asked to.
+    /// When decryption last failed.
     failed: Option<Instant>,
 }
 
-/// Connects to a socket, whatever address is asked for.
+/// A connector for one Unix socket, which ignores the URI.
 #[derive(Clone)]
 struct Socket(PathBuf);
 
@@ -153,7 +154,7 @@ impl tower_service::Service<Uri> for Socket {
 }
 
 impl Service {
-    /// Gets ready to write, and stays so until it is dropped.
+    /// Gets a seed, and keeps it fresh until the service is dropped.
     pub(crate) async fn start(kms: &Kms) -> Arc<Self> {
         let client = {
             let _entered = RUNTIME.enter();
@@ -187,7 +188,7 @@ impl Service {
         }
     }
 
-    /// Takes a new seed where the service has another key now.
+    /// Checks the plugin's status, and makes a new seed if its key ID has changed.
     async fn renew(&self) -> Result<(), String> {
         let status: StatusResponse = self.client.call("Status", StatusRequest {}).await?;
         if status.healthz != "ok" {
@@ -247,15 +248,15 @@ impl Service {
         open(&source, place, &object.encrypted_data).map_err(|_| "decryption failed".to_owned())
     }
 
-    /// Whether it was encrypted under a key that the service uses no more.
+    /// Whether a value was encrypted under an earlier key ID.
     pub(crate) fn is_stale(&self, sealed: &[u8]) -> bool {
         let key = EncryptedObject::decode(sealed).map(|object| object.key_id).unwrap_or_default();
         self.state().writing.as_ref().is_some_and(|(_, object, _)| object.key_id != key)
     }
 
-    /// Has the service decrypt what another server encrypted with; this thread waits for it.
+    /// Has the plugin decrypt another server's seed. Blocks this thread.
     fn learn(&self, object: &EncryptedObject) -> Result<Arc<[u8]>, String> {
-        // Who reads many objects does not wait for each.
+        // Fail fast, so that a list does not wait for a timeout per object.
         if self.state().failed.is_some_and(|at| at.elapsed() < RETRY) {
             return Err("failed to decrypt DEK a moment ago".to_owned());
         }
@@ -268,7 +269,7 @@ impl Service {
         let (send, answer) = sync_channel(1);
         let client = self.client.clone();
         RUNTIME.spawn(async move {
-            // Somebody waits for it below.
+            // The receiver waits below.
             let _ = send.send(client.call("Decrypt", request).await);
         });
         let answer = answer.recv().unwrap_or_else(|_| Err("nobody answers".to_owned()));
@@ -327,14 +328,14 @@ mod tests {
 
     use super::*;
 
-    /// A service that turns texts around, with a key that can be changed.
+    /// A fake plugin that reverses bytes, with a changeable key.
     #[derive(Clone, Default)]
     struct Fake {
         key: Arc<AtomicUsize>,
         decrypted: Arc<AtomicUsize>,
     }
 
-    /// A method of it.
+    /// A gRPC method of the fake.
     struct Method<Q, A>(fn(&Fake, Q) -> A, Fake);
 
     impl<Q: Send + 'static, A: Send + 'static> tower_service::Service<tonic::Request<Q>>
@@ -410,7 +411,7 @@ mod tests {
         }
     }
 
-    /// On one thread, which waits for what the service decrypts.
+    /// Runs on a single thread, which blocks on decryption.
     #[tokio::test]
     async fn kms_is_called_only_to_wrap_and_unwrap_seeds() {
         let dir = tempfile::tempdir().expect("a folder");
@@ -437,7 +438,7 @@ mod tests {
         assert_eq!(fake.decrypted.load(Ordering::SeqCst), 1, "the seed is remembered");
         assert!(ours.open(b"/b", &sealed).is_err(), "it was moved");
 
-        // Another key of the service makes what is there stale, and readable all the same.
+        // After a key rotation, existing values are stale but readable.
         assert!(!ours.is_stale(&sealed));
         fake.key.store(1, Ordering::SeqCst);
         ours.renew().await.expect("a new seed");

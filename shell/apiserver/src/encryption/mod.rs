@@ -26,7 +26,7 @@ use self::ciphers::{AesCbc, AesGcm, Cipher, Secretbox};
 use self::kms::Service;
 use crate::server::StartError;
 
-/// How often the configuration is looked at, if it may change.
+/// The poll interval of the configuration, if reloading is on.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
 /// The configuration of encryption at rest.
@@ -44,14 +44,14 @@ pub fn encryption_config_hash(text: &[u8]) -> String {
     sum.as_ref().iter().fold("sha256:".to_owned(), |hex, byte| format!("{hex}{byte:02x}"))
 }
 
-/// What encrypts and decrypts the values of one server.
+/// Encrypts and decrypts a server's stored values.
 pub(crate) struct Encryption {
     keys: StorageKeys,
     current: ArcSwap<Providers>,
     builtin: (Catalog, Schema),
 }
 
-/// Everybody who encrypts, by one version of the configuration.
+/// The providers of one version of the configuration.
 struct Providers {
     text: Vec<u8>,
     configuration: Configuration,
@@ -59,7 +59,7 @@ struct Providers {
 }
 
 impl Providers {
-    /// Services that are as they were in `old` stay, with all that they have told.
+    /// Unchanged KMS plugins of `old` are reused, with their cached seeds.
     async fn read(file: &Path, old: &[(Kms, Arc<Service>)]) -> Result<Self, String> {
         let text = read_file(file).map_err(|error| error.to_string())?;
         let document = knarr_yaml_core::Document::strict(&text)?;
@@ -117,7 +117,7 @@ impl Providers {
 type Run = fn(&[u8], &[u8], &[u8]) -> Result<Vec<u8>, ciphers::Unreadable>;
 
 impl Encryption {
-    /// Reads the configuration, and goes on reading it if it may change.
+    /// Reads the configuration, and watches it if reloading is on.
     pub(crate) async fn start(config: EncryptionConfig) -> Result<Arc<Self>, StartError> {
         let providers = Providers::read(&config.file, &[]).await.map_err(|why| {
             let file = config.file.display();
@@ -135,7 +135,7 @@ impl Encryption {
         Ok(encryption)
     }
 
-    /// The key as text, and who encrypts what lies there.
+    /// The providers for a storage key's resource.
     fn providers<'a>(&self, current: &'a Providers, key: &[u8]) -> Vec<&'a Provider> {
         let resource = std::str::from_utf8(key).ok().and_then(|key| self.keys.resource(key));
         resource.map_or(Vec::new(), |(group, resource)| {
@@ -189,13 +189,13 @@ impl Encryption {
         stored.map(|stored| stored.value).map_err(|why| why.to_string())
     }
 
-    /// Decrypts what changed.
+    /// Decrypts watch events.
     pub(crate) fn open_events(&self, events: &mut [Event]) {
         let versions = events.iter_mut().flat_map(|event| [&mut event.new, &mut event.old]);
         versions.flatten().for_each(|kv| self.open(kv));
     }
 
-    /// Decrypts what a transaction found.
+    /// Decrypts a transaction's range results.
     pub(crate) fn open_response(&self, response: &mut TxnResponse) {
         for response in &mut response.responses {
             if let OpResponse::Range(found) = response {
@@ -204,7 +204,7 @@ impl Encryption {
         }
     }
 
-    /// Whether a value would be stored in another way if it were written now.
+    /// Whether a write would use another provider or key than the value has.
     pub(crate) fn is_stale(&self, kv: &KeyValue) -> bool {
         let current = self.current.load();
         let Some(first) = self.providers(&current, &kv.key).first().copied() else {
@@ -232,7 +232,7 @@ fn read_file(file: &std::path::Path) -> std::io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Takes up changes of the file; one that cannot be used changes nothing.
+/// Reloads the file when it changes. An invalid file is ignored with a warning.
 async fn follow(encryption: std::sync::Weak<Encryption>, file: PathBuf) {
     let mut refused = Vec::new();
     loop {

@@ -50,7 +50,7 @@ impl Damage {
 }
 
 impl Store {
-    /// Sets aside what is damaged, and rewrites the names without it.
+    /// Quarantines damaged parts, and rewrites the names without them.
     pub(super) fn repair(&self) -> Result<(), Error> {
         // Without the lock, another process's removal can look like damage. So this only decides
         // whether to wait for the lock.

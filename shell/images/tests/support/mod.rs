@@ -15,7 +15,7 @@ pub fn digest(bytes: &[u8]) -> String {
     format!("sha256:{hex}")
 }
 
-/// What was asked.
+/// A received request.
 #[derive(Clone, Debug)]
 pub struct Request {
     pub method: String,
@@ -30,13 +30,13 @@ impl Request {
     }
 }
 
-/// What is answered.
+/// A response to send.
 #[derive(Clone, Debug, Default)]
 pub struct Reply {
     pub status: u16,
     pub headers: Vec<(String, String)>,
     pub body: Vec<u8>,
-    /// Break off after so many bytes of the body.
+    /// Close the connection after this many bytes of the body.
     pub cut: Option<usize>,
 }
 
@@ -128,7 +128,7 @@ fn answer(
     for (name, value) in &reply.headers {
         head += &format!("{name}: {value}\r\n");
     }
-    // Before it is sent: whoever has the answer finds it in the log.
+    // Log before sending, so that a client with the response finds it in the log.
     log.lock().unwrap().push((request.clone(), sent.len()));
     let _ = stream.write_all(format!("{head}\r\n").as_bytes());
     let _ = stream.write_all(sent);
@@ -169,7 +169,7 @@ impl Image {
         Image::of(&layers, |config| config["config"]["Cmd"] = json!([files[0].0]), |_| ())
     }
 
-    /// Of uncompressed layers, with changes to its configuration and its manifest.
+    /// An image of uncompressed layers, with edits to its configuration and manifest.
     pub fn of(
         layers: &[Vec<u8>],
         edit_config: impl Fn(&mut Value),
@@ -194,7 +194,7 @@ impl Image {
         Image { parts, manifest, layers: ids }
     }
 
-    /// What an honest registry answers that has this image under every tag.
+    /// The response of a correct registry that has this image under every tag.
     pub fn reply(&self, request: &Request) -> Reply {
         let Some((_, last)) = request.path.rsplit_once('/') else { return Reply::of(404) };
         let last = last.split('?').next().unwrap_or_default();

@@ -14,14 +14,14 @@ use serde_json::Value;
 use super::policy::{Level, LevelVersion};
 use crate::object::text;
 
-/// A Pod, or the template of one.
+/// A Pod or a Pod template.
 #[derive(Clone, Copy)]
 pub(super) struct PodLike<'a> {
     metadata: &'a Value,
     spec: &'a Value,
 }
 
-/// Why a check refuses a Pod: in a few words, and in particular.
+/// A failed check: a short reason and the details.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Violation {
     pub(super) reason: String,
@@ -33,9 +33,9 @@ type CheckPod = fn(PodLike<'_>) -> Option<Violation>;
 struct Check {
     id: &'static str,
     level: Level,
-    /// First minor version, and what is checked from then on; ascending.
+    /// The check for each first minor version, in ascending order.
     revisions: &'static [(u32, CheckPod)],
-    /// The check of the baseline level that this one takes the place of.
+    /// The baseline check that this one replaces.
     overrides: &'static str,
 }
 
@@ -51,7 +51,7 @@ const fn restricted(
     Check { id, level: Level::Restricted, revisions, overrides }
 }
 
-/// In the order in which violations are told: by level, then by id.
+/// In reporting order: by level, then by ID.
 const CHECKS: &[Check] = &[
     baseline("appArmorProfile", &[(0, app_armor_profile)]),
     baseline("capabilities_baseline", &[(0, capabilities_baseline)]),
@@ -105,7 +105,7 @@ const CHECKS: &[Check] = &[
     ),
 ];
 
-/// Everything in a Pod that a policy forbids.
+/// All violations of a policy in a Pod.
 pub(super) fn evaluate(policy: LevelVersion, pod: PodLike<'_>) -> Vec<Violation> {
     let minor = policy.version.0.unwrap_or(u32::MAX);
     let applies = |check: &&Check| {
@@ -130,7 +130,7 @@ impl<'a> PodLike<'a> {
         lists.into_iter().flat_map(move |list| self.spec[list].as_array().into_iter().flatten())
     }
 
-    /// Names of the containers that something holds for.
+    /// The names of the containers that satisfy `holds`.
     fn which(self, mut holds: impl FnMut(&'a Value) -> bool) -> Vec<&'a str> {
         let which = self.containers().filter(|container| holds(container));
         which.map(|container| text(container, "/name")).collect()
@@ -172,7 +172,7 @@ fn quoted<T: AsRef<str>>(items: impl IntoIterator<Item = T>) -> String {
     items.join(", ")
 }
 
-/// Who set something: `pod and container "a"`; `None` if nobody did.
+/// The places that set a field, such as `pod and container "a"`; `None` if there are none.
 fn setters(pod: bool, containers: &[&str]) -> Option<String> {
     let pod = pod.then(|| "pod".to_string());
     let containers = (!containers.is_empty()).then(|| named("container", containers));
@@ -248,7 +248,7 @@ fn capabilities<'a>(container: &'a Value, list: &str) -> impl Iterator<Item = &'
     all.into_iter().flatten().filter_map(Value::as_str)
 }
 
-/// Names of containers that add capabilities beyond these, and the capabilities.
+/// The containers that add capabilities outside `allowed`, and those capabilities.
 fn adding<'a>(pod: PodLike<'a>, allowed: &[&str]) -> (Vec<&'a str>, Words) {
     let mut beyond = Words::new();
     let containers = pod.which(|container| {
@@ -404,7 +404,7 @@ fn selinux(pod: PodLike<'_>, more: &[&str]) -> Option<Violation> {
     )
 }
 
-/// Before seccomp had fields of its own.
+/// The annotations that preceded the seccomp fields.
 fn seccomp_annotations(pod: PodLike<'_>) -> Option<Violation> {
     const POD: &str = "seccomp.security.alpha.kubernetes.io/pod";
     const CONTAINER: &str = "container.seccomp.security.alpha.kubernetes.io/";

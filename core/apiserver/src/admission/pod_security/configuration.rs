@@ -93,7 +93,7 @@ impl PodSecurity {
     }
 }
 
-/// A level or version; what is not said is the default.
+/// Parses a level or version; an empty one is the default.
 fn read<T: Default>(
     causes: &mut Vec<Cause>,
     name: &str,

@@ -23,7 +23,7 @@ mod checks;
 mod configuration;
 mod policy;
 
-/// So many Pods of a namespace are checked when its policy becomes stricter.
+/// How many of a namespace's Pods are checked when its policy becomes stricter.
 const MAX_PODS_CHECKED: usize = 3000;
 /// Subresources of Pods that cannot change what a Pod may do.
 const IGNORED_SUBRESOURCES: [&str; 8] =
@@ -42,7 +42,7 @@ pub struct PodSecurity {
     pub exempt_runtime_classes: Vec<String>,
 }
 
-/// Refuses and warns by the policy of the object's namespace.
+/// Enforces and warns according to the policy of the object's namespace.
 pub(super) fn validate(
     world: &World,
     attributes: &Attributes<'_>,
@@ -106,7 +106,7 @@ fn policy_of(world: &World, namespace: &str) -> Policy {
     Policy::of(&labels, world.config.pod_security.defaults).0
 }
 
-/// By what a request is not checked, if it is not.
+/// The exemption that applies to a request, if any.
 fn exempt(world: &World, attributes: &Attributes<'_>) -> Option<&'static str> {
     let config = &world.config.pod_security;
     if config.exempt_namespaces.iter().any(|name| name == attributes.namespace) {
@@ -126,7 +126,7 @@ fn details(violations: &[Violation]) -> String {
     each.collect::<Vec<_>>().join(", ")
 }
 
-/// Whether a changed Pod may do anything that it could not: it has other containers or images.
+/// Whether an update needs a new check: it changes containers or images.
 fn is_significant(pod: &Value, old: &Value) -> bool {
     let images = |pod: &Value, list: &str| -> Vec<String> {
         let containers = pod["spec"][list].as_array().into_iter().flatten();
@@ -136,7 +136,7 @@ fn is_significant(pod: &Value, old: &Value) -> bool {
     ["containers", "initContainers", "ephemeralContainers"].iter().any(changed)
 }
 
-/// Labels have to make sense; who becomes stricter is told of Pods that are in the way.
+/// Validates a namespace's labels, and warns of existing Pods that violate a stricter policy.
 fn namespace(world: &World, attributes: &Attributes<'_>, object: &Value) -> Result<(), Status> {
     let config = &world.config.pod_security;
     let read = |tree: &Value| Policy::of(&tree["metadata"]["labels"], config.defaults);
@@ -164,7 +164,7 @@ fn namespace(world: &World, attributes: &Attributes<'_>, object: &Value) -> Resu
     Ok(())
 }
 
-/// Tells that labels have no effect on a namespace that is not checked.
+/// Warns that labels have no effect on an exempt namespace.
 fn exempt_warning(object: &Value, policy: Policy, config: &PodSecurity) -> Option<String> {
     if policy.is_privileged() || policy == config.defaults {
         return None;
@@ -183,7 +183,7 @@ fn exempt_warning(object: &Value, policy: Policy, config: &PodSecurity) -> Optio
     ))
 }
 
-/// What a namespace's Pods violate, told once for all that violate the same.
+/// Warnings for a namespace's violating Pods, grouped by violation.
 fn violating_pods(world: &World, namespace: &str, enforce: LevelVersion) -> Vec<String> {
     let Some(kind) = core(world, "pods") else { return Vec::new() };
     let stored = world.snapshot.prefix(&format!("{}{namespace}/", kind.prefix()));
@@ -232,7 +232,7 @@ fn format_warning(reasons: &str, names: &[&str]) -> String {
     }
 }
 
-/// Pods to check, replicas of a Pod that comes before them last.
+/// Orders Pods so that the first of each controller comes before its other replicas.
 fn one_of_each_controller<'a>(pods: impl Iterator<Item = &'a Value>) -> Vec<&'a Value> {
     let mut controllers = BTreeSet::new();
     let (first, replicas): (Vec<&Value>, Vec<&Value>) = pods.partition(|pod| {

@@ -96,8 +96,8 @@ pub struct Policy {
 }
 
 impl Policy {
-    /// The policy of a namespace with these labels; a label that cannot be read is a cause, and
-    /// counts as `restricted` when enforced, as `privileged` otherwise.
+    /// The policy for a namespace's labels. An invalid label adds a cause, and counts as
+    /// `restricted` for enforce and `privileged` otherwise.
     pub(super) fn of(labels: &Value, defaults: Self) -> (Self, Vec<Cause>) {
         let mut policy = defaults;
         let mut labels = Labels { labels, causes: Vec::new() };
@@ -115,7 +115,7 @@ impl Policy {
         }
         match (warn, enforce) {
             (Some(level), _) => policy.warn.level = level.unwrap_or(Level::Privileged),
-            // Whoever enforces more than is warned about is warned about as much.
+            // The warn level defaults to the enforce level, if that is stricter.
             (None, Some(Some(level))) if level > policy.warn.level => {
                 policy.warn.level = level;
                 if !has_warn_version {
@@ -132,14 +132,14 @@ impl Policy {
     }
 }
 
-/// A namespace's labels, and what was wrong with those that were read.
+/// A namespace's labels, and the errors found in them so far.
 struct Labels<'a> {
     labels: &'a Value,
     causes: Vec<Cause>,
 }
 
 impl Labels<'_> {
-    /// `None` without the label, `Some(None)` when it cannot be read.
+    /// `None` if the label is absent, `Some(None)` if it is invalid.
     fn read<T>(
         &mut self,
         mode: &str,

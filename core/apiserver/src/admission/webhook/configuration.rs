@@ -15,12 +15,12 @@ use crate::admission::matching::{FailurePolicy, MatchResources};
 use crate::admission::reinvocation::ReinvocationPolicy;
 use crate::webhook::WebhookClientConfig;
 
-/// All webhooks of one of the two kinds, by configuration: the order in which they are called.
+/// All mutating or all validating webhooks, by configuration name, which is their call order.
 #[derive(Clone, Default)]
 pub(crate) struct Webhooks(BTreeMap<String, Vec<Arc<Webhook>>>);
 
 impl Webhooks {
-    /// Takes up what became of a configuration.
+    /// Adds, replaces or removes (`None`) a configuration.
     pub(crate) fn put(&mut self, name: String, configuration: Option<Value>) {
         let webhooks = configuration.iter().flat_map(|c| c["webhooks"].as_array()).flatten();
         let webhooks = webhooks.filter_map(|webhook| Webhook::deserialize(webhook).ok());
@@ -61,7 +61,7 @@ fn ten() -> u64 {
 }
 
 impl Operation {
-    /// As rules and AdmissionReviews name it.
+    /// The name in rules and AdmissionReviews.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Create => "CREATE",
@@ -72,8 +72,7 @@ impl Operation {
     }
 }
 
-/// Whether requests about a resource are never shown to webhooks: nobody could take away a webhook
-/// that refuses its own removal.
+/// Whether a resource is exempt from webhooks. Otherwise a webhook could block its own removal.
 pub(crate) fn is_exempt(kind: &Kind) -> bool {
     const EXEMPT: [&str; 6] = [
         "ValidatingWebhookConfiguration",

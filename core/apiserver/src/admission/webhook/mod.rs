@@ -26,15 +26,15 @@ use configuration::Webhook;
 pub(crate) use configuration::{Webhooks, is_exempt};
 use review::AdmissionResponse;
 
-/// Why a webhook does not let a request pass.
+/// Why a webhook call did not admit a request.
 enum Failure {
-    /// It could not be asked, or what it said is no answer; its failure policy decides.
+    /// The call failed or the response was invalid; the failure policy decides.
     Calling(String),
     Refused(Status),
 }
 
 impl Failure {
-    /// What becomes of the request.
+    /// Applies the webhook's failure policy.
     fn judge(self, webhook: &Webhook) -> Result<(), Status> {
         match self {
             Self::Calling(_) if webhook.failure_policy == FailurePolicy::Ignore => Ok(()),
@@ -47,7 +47,7 @@ impl Failure {
     }
 }
 
-/// What a webhook is about to be asked.
+/// A prepared webhook call.
 struct Invocation {
     webhook: Arc<Webhook>,
     /// The version of the object that it sees.
@@ -78,7 +78,7 @@ impl Invocation {
         self.webhook.client_config.request(world, timeout, &self.review)
     }
 
-    /// What the webhook says; its warnings are passed on.
+    /// Parses the webhook's response, and forwards its warnings.
     fn answer(
         &self,
         answer: Result<Value, String>,
@@ -96,7 +96,7 @@ impl Invocation {
         }
     }
 
-    /// The object as the webhook's patch leaves it; `None` when it changes nothing.
+    /// Applies the webhook's patch; `None` if it changes nothing.
     fn patched(
         &self,
         response: &AdmissionResponse,
@@ -121,7 +121,7 @@ impl Invocation {
     }
 }
 
-/// How a webhook wants to see the object, unless it is not asked at all.
+/// The object in the version that a webhook matches; `None` if it does not match.
 async fn matches(
     exchange: &Exchange,
     versions: &mut Versions<'_>,
@@ -144,7 +144,7 @@ async fn matches(
     }
 }
 
-/// What expressions see of a request, in some version of the object.
+/// The CEL variables of a request, for one version of the object.
 pub(super) fn variables<'a>(
     world: &'a World,
     attributes: &'a Attributes<'_>,
@@ -155,8 +155,8 @@ pub(super) fn variables<'a>(
     Variables::new((world, attributes), request, trees.each_ref())
 }
 
-/// The mutating webhooks during one request. When one changes the object, those before it that want
-/// to be are asked again, once.
+/// The mutating webhooks' state during one request. After a change, earlier webhooks with
+/// `IfNeeded` are reinvoked once.
 #[derive(Default)]
 pub(super) struct Mutating {
     webhooks: Vec<Arc<Webhook>>,
@@ -174,7 +174,7 @@ impl Mutating {
         }
     }
 
-    /// Asks one webhook after the other; whether the object was changed.
+    /// Calls the webhooks in order. Returns whether the object changed.
     pub(super) async fn dispatch(
         &mut self,
         exchange: &Exchange,
@@ -211,12 +211,12 @@ impl Mutating {
     }
 }
 
-/// The uid of a review; objects have theirs of the same randomness.
+/// The UID of a review, derived from the request's seed.
 fn uid(world: &World, at: usize) -> String {
     meta::uid(!world.seed ^ at as u128)
 }
 
-/// What a webhook makes of the object, if anything.
+/// Calls a webhook, and returns the patched object if it changed.
 async fn mutate(
     exchange: &Exchange,
     attributes: &Attributes<'_>,
@@ -236,7 +236,7 @@ async fn mutate(
     own.map(|[tree]| Some(tree)).map_err(Failure::Refused)
 }
 
-/// Asks all validating webhooks at once; the first refusal counts.
+/// Calls all validating webhooks in parallel; the first denial is returned.
 pub(super) async fn validate(
     exchange: &Exchange,
     attributes: &Attributes<'_>,

@@ -46,7 +46,7 @@ pub(super) fn request(
     Ok(json!({"kind": "AdmissionReview", "apiVersion": api_version, "request": request}))
 }
 
-/// What is asked, without the objects.
+/// The AdmissionRequest, without the objects.
 pub(in crate::admission) fn admission_request(
     attributes: &Attributes<'_>,
     kind: &Kind,
@@ -64,7 +64,7 @@ pub(in crate::admission) fn admission_request(
         "dryRun": attributes.is_dry_run(),
         "options": attributes.options,
     });
-    // A Namespace lives in itself.
+    // For a Namespace, the request's namespace is its own name.
     let is_namespace = attributes.resource == NAMESPACES;
     let namespace = if is_namespace { attributes.name } else { attributes.namespace };
     let named = [
@@ -89,7 +89,7 @@ fn shown_kind(attributes: &Attributes<'_>, kind: &Kind) -> Value {
     json!({"group": group, "version": version, "kind": kind})
 }
 
-/// What a webhook answers.
+/// A webhook's response.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct AdmissionResponse {
@@ -112,7 +112,7 @@ impl AdmissionResponse {
             return Err("webhook response was absent".to_owned());
         };
         let response = Self::deserialize(response).map_err(|error| format!("{error}"))?;
-        // Neither was ever checked of v1beta1.
+        // Upstream checks neither for v1beta1.
         if asked["apiVersion"] == V1 {
             response.check(review, asked["request"]["uid"].as_str().unwrap_or_default())?;
             response.check_patch(mutating)?;
@@ -168,7 +168,7 @@ impl AdmissionResponse {
         Ok(Some(patch).filter(|patch| patch.as_array().is_none_or(|steps| !steps.is_empty())))
     }
 
-    /// The refusal as the client sees it.
+    /// The Status for a denial.
     pub(super) fn refusal(&self, webhook: &str) -> Status {
         let result = self.result.as_ref().unwrap_or(&Value::Null);
         let word = |key: &str| result[key].as_str().filter(|text| !text.is_empty());

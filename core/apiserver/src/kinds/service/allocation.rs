@@ -19,16 +19,16 @@ use crate::call::World;
 use crate::ip_port_allocation::{Claims, Taken};
 use crate::object::{set, strings, text, tree};
 
-/// Who manages the IPAddress objects that stand for cluster IPs.
+/// The managed-by label of the IPAddress objects for cluster IPs.
 const MANAGER: &str = "ipallocator.k8s.io";
-/// A key per node port lies below this.
+/// The key prefix of node port allocations.
 const PORTS: &str = "/registry/ranges/servicenodeports/";
-/// So many addresses of a range are tried, from a random one on.
+/// The most addresses tried in a range, from a random start.
 const MAX_TRIES: u128 = 1 << 16;
 
 type Wrong = Vec<Cause>;
 
-/// Fills in families, cluster IPs and node ports, and says what that takes and frees.
+/// Sets IP families, cluster IPs and node ports, and returns the allocations and releases.
 pub(crate) fn allocate(
     world: &World,
     kind: &Kind,
@@ -50,14 +50,14 @@ pub(crate) fn allocate(
     Ok(pool.claims)
 }
 
-/// What a Service that is gone gives back.
+/// The releases for a deleted Service.
 pub(crate) fn release(world: &World, service: &Value) -> Result<Claims, Status> {
     let mut pool = Pool::of(world, service)?;
     pool.free(&Value::Null, service);
     Ok(pool.claims)
 }
 
-/// The keys that stand for the node ports a Service has.
+/// The allocation keys of a Service's node ports.
 pub(crate) fn port_claims(service: &Value) -> Vec<(String, Bytes)> {
     let word = |pointer| text(service, pointer);
     let owner = ObjectKey::new(word("/metadata/namespace"), word("/metadata/name"));
@@ -82,13 +82,13 @@ fn held_ports(service: &Value) -> BTreeSet<u16> {
     ports
 }
 
-/// How much of a range is kept for those who ask for a certain place: one `step`th, within bounds.
+/// The size of the band reserved for static allocation: `size / step`, clamped.
 fn static_band_size(size: u128, max: u128, step: u128) -> u128 {
     if size <= 16 { 0 } else { (size / step).clamp(16, max) }
 }
 
-/// Positions of a range in the order they are tried: its upper part from a random place on, round;
-/// then its lower part.
+/// The order in which a range is tried: the dynamic band from a random offset, then the static
+/// band.
 fn order(size: u128, lower: u128, seed: u128) -> impl Iterator<Item = u128> {
     let upper = size - lower;
     let first = (0..upper.min(MAX_TRIES)).map(move |at| lower + (seed + at) % upper);
@@ -118,7 +118,7 @@ impl<'a> Pool<'a> {
             .filter_map(|kv| tree(&kv.value).ok())
             .filter(is_usable)
             .collect();
-        // The cluster's own range is the first choice, and its first family the cluster's.
+        // The default ServiceCIDR comes first, and its first family is the primary one.
         found.sort_by_key(|range| text(range, "/metadata/name") != "kubernetes");
         let ranges: Vec<Cidr> = found
             .iter()
@@ -140,7 +140,7 @@ impl<'a> Pool<'a> {
         self.addresses.key(&ObjectKey::new("", address.to_string()))
     }
 
-    /// Whose an address is; `None` when it is free.
+    /// The Service that holds an address; `None` if it is free.
     fn owner(&self, address: IpAddr) -> Option<ObjectKey> {
         let held = self.world.snapshot.key(&self.address_key(address))?;
         let held = tree(&held.value).unwrap_or_default();
@@ -224,7 +224,7 @@ impl<'a> Pool<'a> {
         Err(Status::internal(why))
     }
 
-    /// Claims an address by the IPAddress object of its name.
+    /// Allocates an address by creating its IPAddress object.
     fn take_address(&mut self, address: IpAddr) {
         let world = self.world;
         let ObjectKey { namespace, name } = &self.parent;
@@ -246,7 +246,7 @@ impl<'a> Pool<'a> {
         let value: Bytes =
             knarr_schema_core::encode(kind, &self.addresses.api_version(), &object).into();
         let taken = Taken { key: self.address_key(address), value };
-        // One object of a resource a transaction: see `claims`.
+        // A transaction writes only one object per resource: see `claims`.
         let addresses = self.addresses.prefix();
         match self.claims.take.iter().any(|taken| taken.key.starts_with(&addresses)) {
             true => self.claims.before.push(taken),
@@ -264,7 +264,7 @@ impl<'a> Pool<'a> {
         if intent::needs_node_ports(service) {
             let gives = intent::allocates(service);
             let ports = service["spec"]["ports"].as_array().cloned().unwrap_or_default();
-            // Ports of one number (TCP and UDP) share the node port that one of them names.
+            // TCP and UDP ports with the same number share a node port that one of them names.
             for (at, port) in ports.iter().enumerate() {
                 let asked = port["nodePort"].as_u64().unwrap_or_default();
                 let number = match (asked, twin(service, at)) {
@@ -325,7 +325,7 @@ impl<'a> Pool<'a> {
         Ok(())
     }
 
-    /// A port that is free; the caller takes it.
+    /// Finds a free port; the caller allocates it.
     fn take_any_port(&self, held: &mut BTreeSet<u16>) -> Result<u16, Status> {
         let range = &self.world.config.node_ports;
         let (start, size) = (u128::from(*range.start()), range.len() as u128);
@@ -338,14 +338,15 @@ impl<'a> Pool<'a> {
         free.next().ok_or_else(|| Status::internal(why))
     }
 
-    /// Gives back what `live` has and `service` has not.
+    /// Releases what `live` has and `service` does not.
     fn free(&mut self, service: &Value, live: &Value) {
         let kept = cluster_ips(service);
         let gone = cluster_ips(live).into_iter().filter(|address| !kept.contains(address));
         let mine = gone
             .filter_map(|address| parse(&address).ok())
             .filter(|address| self.owner(*address).is_some_and(|owner| owner == self.parent));
-        // One object of a resource a transaction; the controller frees a second one.
+        // A transaction writes only one object per resource; the controller releases a second
+        // address.
         let address = mine.into_iter().next().map(|address| self.address_key(address));
         let (held, before) = (held_ports(service), held_ports(live));
         let ports = before.difference(&held).map(|port| format!("{PORTS}{port}"));
@@ -359,7 +360,7 @@ impl<'a> Pool<'a> {
 
 const NETWORKING: &str = "networking.k8s.io";
 
-/// Whether new Services may take from a ServiceCIDR: it is not going, and not found unfit.
+/// Whether a ServiceCIDR can be allocated from: it is neither terminating nor unready.
 fn is_usable(range: &Value) -> bool {
     let conditions = range.pointer("/status/conditions").and_then(Value::as_array);
     let unfit = conditions

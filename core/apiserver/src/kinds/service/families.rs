@@ -33,7 +33,7 @@ fn selects(service: &Value) -> bool {
     service["spec"]["selector"].as_object().is_some_and(|selector| !selector.is_empty())
 }
 
-/// A Service that takes what it can get keeps what it has, whatever the cluster has become.
+/// An unchanged PreferDualStack Service keeps its families, even if the cluster's have changed.
 pub(super) fn is_settled(service: &Value, live: Option<&Value>) -> bool {
     let Some(live) = live else { return false };
     needs_cluster_ip(service)
@@ -44,7 +44,7 @@ pub(super) fn is_settled(service: &Value, live: Option<&Value>) -> bool {
         && families(live) == families(service)
 }
 
-/// Fills in policy and families; `offered` are the cluster's families, its own first.
+/// Sets the IP family policy and families. `offered` are the cluster's families, primary first.
 pub(super) fn settle(
     service: &mut Value,
     live: Option<&Value>,
@@ -83,7 +83,7 @@ fn infer_policy(service: &mut Value, live: Option<&Value>) {
     set(service, &["spec", "ipFamilyPolicy"], inferred.into());
 }
 
-/// Who asks for a single stack lets go of the second address; nobody else may drop it.
+/// Changing to SingleStack releases the second address; otherwise it may not be removed.
 fn shrink(service: &mut Value, live: &Value, causes: &mut Vec<Cause>) {
     for (field, what) in [("clusterIPs", "cluster IP"), ("ipFamilies", "IP family")] {
         let path = format!("/spec/{field}");
@@ -117,7 +117,7 @@ fn too_many_for_one(service: &Value, causes: &mut Vec<Cause>) {
     }
 }
 
-/// An address that was asked for brings its family along.
+/// A requested address implies its family.
 fn infer_families(service: &mut Value, offered: &[Family], causes: &mut Vec<Cause>) {
     let mut known = families(service);
     let asked = addresses(service);
@@ -136,11 +136,11 @@ fn infer_families(service: &mut Value, offered: &[Family], causes: &mut Vec<Caus
     }
 }
 
-/// Adds the families that nobody named.
+/// Adds the families that the policy implies.
 fn complete(service: &mut Value, offered: &[Family]) -> Result<(), Vec<Cause>> {
     let own = offered.first().copied().unwrap_or(Family::V4);
     let mut known = families(service);
-    // Nobody knows what the endpoints of a headless Service without selector are.
+    // A headless Service without a selector may have endpoints of any family.
     let anything = is_headless(service) && !selects(service);
     if !anything {
         not_offered(service, offered, &known)?;

@@ -13,25 +13,24 @@ pub(super) fn needs_cluster_ip(service: &Value) -> bool {
     text(service, "/spec/type") != "ExternalName"
 }
 
-/// Whether one that looks for traffic on the nodes' ports.
+/// Whether a Service of this type has node ports.
 pub(super) fn needs_node_ports(service: &Value) -> bool {
     matches!(text(service, "/spec/type"), "NodePort" | "LoadBalancer")
 }
 
-/// Whether a load balancer asks its nodes for their health.
+/// Whether it needs a health check node port.
 pub(super) fn needs_health_port(service: &Value) -> bool {
     text(service, "/spec/type") == "LoadBalancer"
         && text(service, "/spec/externalTrafficPolicy") == "Local"
 }
 
-/// Whether it is there for clients outside the cluster.
+/// Whether it is reachable from outside the cluster.
 pub(super) fn is_external(service: &Value) -> bool {
     let addresses = service["spec"]["externalIPs"].as_array();
     needs_node_ports(service)
         || text(service, "/spec/type") == "ClusterIP" && addresses.is_some_and(|l| !l.is_empty())
 }
 
-/// Headless: its name stands for its Pods.
 pub(super) fn is_headless(service: &Value) -> bool {
     service["spec"]["clusterIPs"].as_array().is_some_and(|ips| ips == &[json!("None")])
 }
@@ -50,7 +49,7 @@ fn same(a: &Value, b: &Value, field: &str) -> bool {
     a == b || is_blank(a) && is_blank(b)
 }
 
-/// A new Service: who names one address means the list of it.
+/// On create, fills `clusterIPs` from `clusterIP`.
 pub(super) fn create(service: &mut Value) {
     let single = text(service, "/spec/clusterIP").to_owned();
     if !single.is_empty() && is_blank(&service["spec"]["clusterIPs"]) {
@@ -58,14 +57,14 @@ pub(super) fn create(service: &mut Value) {
     }
 }
 
-/// A changed Service.
+/// Normalizes an update against the live Service.
 pub(super) fn update(service: &mut Value, live: &Value) {
     preserve_allocated(service, live);
     align_addresses(service, live);
     drop_what_the_type_has_not(service, live);
 }
 
-/// What the server gave stays, when the writer does not mention it.
+/// Keeps allocated values that the update omits.
 fn preserve_allocated(service: &mut Value, live: &Value) {
     let keep = |service: &mut Value, field: &str| {
         if is_blank(&service["spec"][field]) && !is_blank(&live["spec"][field]) {
@@ -85,7 +84,7 @@ fn preserve_allocated(service: &mut Value, live: &Value) {
     }
 }
 
-/// Whether ports that were not asked for are given.
+/// Whether node ports are allocated automatically.
 pub(super) fn allocates(service: &Value) -> bool {
     text(service, "/spec/type") == "NodePort"
         || service["spec"]["allocateLoadBalancerNodePorts"].as_bool() != Some(false)
@@ -114,7 +113,7 @@ fn preserve_node_ports(service: &mut Value, live: &Value) {
     }
 }
 
-/// Old clients know `clusterIP` only: the list follows it.
+/// Syncs `clusterIPs` with `clusterIP`, which is all that old clients know.
 fn align_addresses(service: &mut Value, live: &Value) {
     let (old, new) = (text(live, "/spec/clusterIP"), text(service, "/spec/clusterIP").to_owned());
     if old == new {
@@ -129,7 +128,7 @@ fn align_addresses(service: &mut Value, live: &Value) {
     }
 }
 
-/// Fields that the old type had, the new one has not, and the writer did not touch.
+/// Drops unchanged fields that the new type does not allow.
 fn drop_what_the_type_has_not(service: &mut Value, live: &Value) {
     let untouched = |service: &mut Value, fields: &[&str]| {
         if fields.iter().all(|field| same(service, live, field)) {
@@ -165,9 +164,9 @@ fn drop_what_the_type_has_not(service: &mut Value, live: &Value) {
     }
 }
 
-/// Whether a load balancer has to say first if a Service can have its ports. The cluster's own
-/// gives the nodes' addresses, where a port may be another Service's or the node's own; as long as
-/// the status has them, every node sends them on.
+/// Whether the load balancer status must be cleared because ports were added. The built-in load
+/// balancer uses node addresses, where a new port may belong to another Service or the node, and
+/// every node forwards it while the status has them.
 fn is_to_be_balanced_anew(service: &Value, live: &Value) -> bool {
     is_blank(&service["spec"]["loadBalancerClass"]) && !ports(service).is_subset(&ports(live))
 }

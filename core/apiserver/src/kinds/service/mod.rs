@@ -22,7 +22,7 @@ pub(super) use allocation::{allocate, port_claims, release};
 const PROTOCOLS: [&str; 3] = ["SCTP", "TCP", "UDP"];
 const BALANCER_ONLY: &str = "may only be used when `type` is 'LoadBalancer'";
 
-/// Brings what hangs together in line.
+/// Normalizes fields that depend on each other.
 pub(super) fn prepare(tree: &mut Value, live: Option<&Value>) {
     match live {
         Some(live) => intent::update(tree, live),
@@ -61,7 +61,7 @@ pub(super) fn service(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) 
     policies(tree, &spec, out);
 }
 
-/// What one type may not have.
+/// Validates the rules of each Service type.
 fn by_type(spec: &Part<'_>, headless: bool, out: &mut Vec<Cause>) {
     match spec.get("type").text() {
         word @ ("LoadBalancer" | "NodePort") if headless => {
@@ -108,7 +108,7 @@ fn affinity(spec: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// Everything that is wrong with cluster IPs, families and their policy.
+/// Validates cluster IPs, IP families and their policy.
 fn addresses_wrong(tree: &Value) -> Vec<Cause> {
     let (spec, mut causes) = (Part::root(tree).get("spec"), Vec::new());
     let out = &mut causes;
@@ -180,7 +180,7 @@ fn cluster_ips(spec: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// What only a load balancer has.
+/// Validates the fields that only a LoadBalancer may have.
 fn balancer(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let balances = spec.get("type").text() == "LoadBalancer";
     let at = "spec.LoadBalancerSourceRanges".into();
@@ -258,7 +258,7 @@ fn policies(tree: &Value, spec: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-/// What may not change between two versions of one Service.
+/// Validates immutable fields.
 fn unchanged(tree: &Value, live: &Value, out: &mut Vec<Cause>) {
     let root = Part::root(tree).get("spec");
     let names = |service: &Value| service["spec"]["type"] == "ExternalName";
@@ -285,7 +285,7 @@ fn unchanged(tree: &Value, live: &Value, out: &mut Vec<Cause>) {
     }
 }
 
-/// A list of one or two: the second may come and go, what stays stays the same.
+/// The second entry may be added or removed; existing entries are immutable.
 fn frozen(spec: &Part<'_>, live: &Value, field: &str, unset: &str, out: &mut Vec<Cause>) {
     let list = spec.get(field);
     let old = crate::object::strings(live, &format!("/spec/{field}"));
@@ -325,7 +325,7 @@ fn service_port<'v>(
     port.get("appProtocol").if_given_follows(names::qualified_name, out);
 }
 
-/// Only what is seen from outside has node ports, and each once.
+/// Only NodePort and LoadBalancer Services have node ports, without duplicates.
 fn node_ports(kind: &str, ports: &Part<'_>, out: &mut Vec<Cause>) {
     let mut taken = BTreeSet::new();
     let mut pairs = BTreeSet::new();
