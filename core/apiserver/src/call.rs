@@ -293,7 +293,7 @@ pub(crate) fn serves(kind: &Kind, info: &RequestInfo) -> bool {
     if info.verb == "options" {
         return info.subresource == "proxy";
     }
-    // POST needs a collection; PUT and PATCH need a name.
+    // Without a subresource, POST needs a collection, and PUT and PATCH need a name.
     let named = !info.object.name.is_empty();
     let fits = match info.verb {
         "create" => !named,

@@ -24,7 +24,7 @@ const EXTRA: &str = "impersonate-extra-";
 const NODE: &str = "authentication.kubernetes.io/node-name";
 const AUTHENTICATED: &str = "system:authenticated";
 const UNAUTHENTICATED: &str = "system:unauthenticated";
-/// From this many groups or extras on, check the wildcard permission first.
+/// From this many groups or extra values on, constrained modes check the wildcard permission first.
 const MANY: usize = 4;
 
 /// An impersonation mode.

@@ -291,7 +291,7 @@ impl Question<'_> {
         })
     }
 
-    /// Whether a volume of the node's Pods references the requested Secret.
+    /// Whether a PersistentVolume that the node's Pods claim references the requested Secret.
     fn volume_secret(&self) -> bool {
         let claims = GroupResource { group: "", resource: "persistentvolumeclaims" };
         let placed = self.world.views.placement.of(self.node);

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::object::text;
 
-/// Volume types that reference no API object.
+/// Volume types that reference no API object, except that some may name a Secret.
 const PLAIN_VOLUMES: [&str; 22] = [
     "awsElasticBlockStore",
     "azureDisk",

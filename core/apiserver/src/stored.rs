@@ -23,7 +23,7 @@ use crate::object::{text, tree};
 /// Parsers stop at 128 levels, and a stored object must be readable inside a list too.
 const MAX_DEPTH: usize = 120;
 
-/// Keys under these prefixes are internal to upstream's servers; knarr does not read them.
+/// Keys under these prefixes are internal to upstream's servers, and are not imported.
 const NOTES: [(&str, &str); 4] = [
     ("/registry/masterleases/", "API server leases"),
     ("/registry/peerserverleases/", "API server leases"),

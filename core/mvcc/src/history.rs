@@ -240,7 +240,7 @@ impl History {
         wanted && held.all(|held| oldest.revision <= *held)
     }
 
-    /// The floor after trimming to `budget` bytes, ignoring pinned revisions.
+    /// The floor after trimming to `budget` bytes. It respects `hold`, but ignores `readers`.
     pub(crate) fn floor_within(&self, budget: usize) -> Revision {
         if budget >= self.bytes + self.cached_bytes {
             return self.floor;

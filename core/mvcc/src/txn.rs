@@ -14,7 +14,7 @@ use crate::model::{
 };
 use crate::version::Version;
 
-/// The branch that each nested transaction takes, in execution order.
+/// The branches that a transaction and its nested ones take, in execution order.
 type Path = Vec<bool>;
 
 impl Keyspace {

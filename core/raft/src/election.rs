@@ -16,7 +16,7 @@ impl Raft {
         open.any(|membership| membership.may_lead(self.config.id)) && epoch == self.term().epoch()
     }
 
-    /// Requests votes from all voters, including itself.
+    /// Votes for itself, and sends a vote request to every other member.
     pub(crate) fn campaign(&mut self, campaign: Campaign, transfer: Option<u64>) {
         self.put_off_campaign();
         self.votes.clear();

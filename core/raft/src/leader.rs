@@ -233,9 +233,10 @@ impl Raft {
         }
     }
 
-    /// Transfers leadership to the voter with the highest priority, or to any voter if the local
-    /// disk lags or this member is no longer a voter. It keeps leading until then, because its log
-    /// may be the only one that the remaining voters would elect.
+    /// Transfers leadership to the in-sync voter with the highest priority, if that exceeds its
+    /// own. Any priority will do if the local disk lags, or this member is avoided or no longer a
+    /// voter. It keeps leading until then, because its log may be the only one that the remaining
+    /// voters would elect.
     fn hand_over(&mut self) {
         let (since, membership) = self.log.membership();
         let has_left = !membership.may_lead(self.config.id) && since <= self.commit;

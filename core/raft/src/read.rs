@@ -75,7 +75,8 @@ impl Raft {
         }
     }
 
-    /// Whether the leader holds a lease from a quorum. The target of a transfer does not count.
+    /// Whether the leader holds a lease from a quorum. It holds none during a leadership transfer,
+    /// and heartbeats from before an abandoned transfer do not count.
     fn has_lease(&self) -> bool {
         let Some(lease) = self.config.lease() else { return false };
         let (me, transfers) = (self.config.id, self.lead.transfers);

@@ -72,7 +72,7 @@ struct Signer {
 }
 
 impl Authentication {
-    /// Unchanged issuers of `old` are reused, with their keys.
+    /// An issuer starts with the fetched keys of one in `old` that has the same key source.
     pub(crate) fn new(config: AuthenticationConfig, old: Option<&Self>) -> Result<Self, PkiError> {
         let AuthenticationConfig { issuers, algorithms, webhook } = config;
         let issuer = |authenticator: Authenticator| {

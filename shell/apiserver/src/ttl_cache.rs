@@ -7,7 +7,7 @@ use std::time::Duration;
 use aws_lc_rs::digest::{self, SHA256_OUTPUT_LEN};
 use tokio::time::Instant;
 
-/// The cache is cleared at this size, so that unique keys cannot grow it.
+/// The most entries. A full cache drops the expired ones, or all if none has expired.
 const MOST: usize = 8192;
 
 /// Values by the digest of their key, which may be long and secret.

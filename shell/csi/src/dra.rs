@@ -67,7 +67,7 @@ fn only<T>(
 }
 
 impl DraDriver {
-    /// Connects to a driver with the first of its services that is supported.
+    /// A client for the first of a driver's services that is supported. It does not connect yet.
     pub(crate) fn at(socket: &Path, services: &[String]) -> Result<Self, String> {
         let channel = connect(socket)?;
         let mut known = services.iter().filter(|one| SERVICES.contains(&&***one));

@@ -330,7 +330,8 @@ fn asked(reference: &Reference) -> &str {
     reference.digest.as_deref().or(reference.tag.as_deref()).unwrap_or("latest")
 }
 
-/// Resolves a reference to a digest with HEAD; `None` if no host supports that.
+/// Resolves a reference to a digest with HEAD; `None` if the first host that has an answer rejects
+/// HEAD or names no digest.
 async fn resolve(
     repositories: &[Repository],
     reference: &Reference,

@@ -38,7 +38,8 @@ pub(crate) const MARK_EVERY: u64 = 1_000;
 const HANDOVER: u64 = 1_000;
 /// The maximum number of lease revocations per sync.
 const EXPIRY_BATCH: usize = 256;
-/// Senders may commit their own commands after this many consecutive syncs within this time.
+/// Senders may commit their own commands after `PROMPT_STREAK` consecutive batches that each took
+/// at most this long.
 const PROMPT: Duration = Duration::from_millis(1);
 const PROMPT_STREAK: u32 = 8;
 

@@ -16,7 +16,7 @@ use crate::object::{set, text};
 use crate::references::{self, items};
 
 const DEFAULT: &str = "default";
-/// How often to poll for a new namespace's default account.
+/// The number of polls for a new namespace's default account, with a pause after each.
 const PAUSES: usize = 30;
 const TOKEN_MOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const TOKEN_VOLUME: &str = "kube-api-access-";

@@ -246,7 +246,7 @@ impl World {
         }
     }
 
-    /// Processes all of a member's pending [`Ready`] batches.
+    /// Processes all of a member's pending `Ready` batches.
     pub fn pump(&mut self, id: MemberId) {
         loop {
             let member = self.members.get_mut(&id).expect("it exists");

@@ -21,8 +21,8 @@ const BOX_NONCE: usize = 24;
 /// The length of the random info from which each value's key is derived.
 pub(crate) const INFO: usize = 32;
 
-/// A symmetric cipher. AEAD ciphers authenticate `place`, so a value copied to another storage key
-/// cannot be decrypted.
+/// A symmetric cipher. The AES-GCM ones authenticate `place`, so a value copied to another storage
+/// key cannot be decrypted. AES-CBC and secretbox ignore it.
 pub(crate) trait Cipher {
     fn seal(key: &[u8], place: &[u8], text: &[u8]) -> Result<Vec<u8>, Unreadable>;
     fn open(key: &[u8], place: &[u8], sealed: &[u8]) -> Result<Vec<u8>, Unreadable>;

@@ -125,8 +125,7 @@ struct Client {
 
 #[derive(Default)]
 struct State {
-    /// The current seed for writes, its `EncryptedObject` without data, and when it was last
-    /// confirmed.
+    /// The current seed for writes, its `EncryptedObject` without data, and when the seed expires.
     writing: Option<(Arc<[u8]>, EncryptedObject, Instant)>,
     /// Seeds by their ciphertext.
     known: HashMap<Vec<u8>, Arc<[u8]>>,

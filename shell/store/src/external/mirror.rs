@@ -188,7 +188,7 @@ impl Mirror {
         }
     }
 
-    /// Opens the watch with `require_leader`, so that a partitioned member ends it.
+    /// Opens the watch with etcd's `hasleader` metadata, so that a partitioned member ends it.
     async fn open(&self, channel: Channel) -> Result<Streaming<pb::WatchResponse>, Status> {
         let (key, range_end) = named(&match self.is_limited {
             true => self.link.scope.range(),

@@ -46,7 +46,7 @@ pub(crate) struct Peers {
 /// Whether a request with an unknown outcome may be retried.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Repeat {
-    /// A read: always retried.
+    /// A small read or an idempotent write, such as a lease renewal: always retried.
     Always,
     /// A read with a large response: always retried, with a longer timeout.
     Large,

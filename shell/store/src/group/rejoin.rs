@@ -53,7 +53,7 @@ pub fn copy_shared_state(
     })
 }
 
-/// Removes checkpoints that have no log.
+/// Removes all checkpoints of a directory that has no log yet.
 fn clear(disk: &dyn Disk) -> Result<(), OpenError> {
     for index in survey(disk).map_err(io_error("the data directory"))?.checkpoints {
         let name = checkpoint_name(index);

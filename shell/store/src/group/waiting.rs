@@ -256,7 +256,7 @@ impl Commands {
         sent.map(|(_, waiting)| waiting).collect()
     }
 
-    /// Takes all commands, because the member has stopped.
+    /// Takes all commands, because the store has failed or its disk is full.
     pub(super) fn drain(&mut self) -> impl Iterator<Item = Waiting> {
         self.unsent.clear();
         mem::take(&mut self.waiting).into_values()
