@@ -146,7 +146,8 @@ fn nix(machine: &Machine) {
     import(machine, "nix", &config, &layers);
 }
 
-/// Runs as any user with a read-only root. It writes to an image volume that has initial content.
+/// Runs as any user with a read-only root. It writes to a volume that the image declares, which
+/// starts with the image's content.
 fn bitnami(machine: &Machine) {
     let script = "id -u; cat /bitnami/app/conf; echo x >/bitnami/app/new && echo written; \
                   pwd; echo x >/etc/x";

@@ -311,7 +311,8 @@ fn smallest_member_quota_raises_nospace_for_the_whole_group() {
 #[test]
 fn high_latency_links_cause_no_election_or_slow_writes() {
     alone(|machine| {
-        // Each relay delays the requests to a member and its responses.
+        // Each relay delays the messages to one member. Responses pass the relay of their
+        // recipient.
         for (n, delay) in [(0, 20), (1, 20), (2, 180)] {
             relay(3000 + n, 2380 + 10 * n, Duration::from_millis(delay));
         }

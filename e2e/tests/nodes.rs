@@ -26,7 +26,7 @@ fn import(machine: &Machine, word: &str) {
     machine.knarr(&line).success();
 }
 
-/// A Pod bound to a node that tolerates all taints.
+/// A Pod that is bound to a node and tolerates all taints.
 fn sleeper(name: &str, node: &str) -> String {
     format!(
         "---

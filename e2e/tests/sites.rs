@@ -196,7 +196,7 @@ fn group_survives_the_loss_of_any_one_site() {
                 let found = left.etcdctl(&format!("get {key} --print-value-only")).success();
                 assert_eq!(found, format!("in-{key}\n"), "an acknowledged write is lost");
             }
-            // The follower's copy is asynchronous, so losing this site would lose writes.
+            // The follower has a copy too, but does not vote: losing this site would stop writes.
             left.says(&[(left.name, "Availability"), ("room", "Availability")], 2);
             far.lose();
             left.put("alone");

@@ -364,7 +364,7 @@ pub enum Readiness {
     Ready,
     /// Not all binding conditions hold.
     Waiting,
-    /// A binding failure condition holds, or binding has timed out.
+    /// A binding failure condition holds.
     Failed(String),
 }
 

@@ -247,7 +247,8 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
         &requests[at.request][at.alternative.unwrap_or_default()]
     }
 
-    /// Whether a device is not allocated exclusively.
+    /// Whether a device is not allocated exclusively. With admin access, only the same claim's
+    /// other choices count.
     fn is_free(&self, at: &Position, candidate: &Candidate<'a>) -> bool {
         let id = &candidate.device.id;
         let taken = self.taken.get(id);

@@ -38,7 +38,7 @@ pub(crate) struct CachedPod {
 
 /// The effect of an update of an assigned Pod.
 pub(crate) enum PodChange {
-    /// It is new on the node, or its requests have changed. Holds the previous information.
+    /// It is new on the node, or its [`PodInfo`] has changed. Holds the previous one, if any.
     Placed(Option<Arc<PodInfo>>),
     /// It has started terminating.
     Terminating,

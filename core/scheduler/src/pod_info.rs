@@ -290,7 +290,7 @@ impl PodInfo {
         }
     }
 
-    /// The keys of its ResourceClaims that exist.
+    /// The keys of its ResourceClaims whose names are known.
     pub(crate) fn resource_claim_keys(&self) -> impl Iterator<Item = ObjectKey> {
         let names = self.resource_claims.iter().filter_map(|one| one.resource_claim_name.as_ref());
         names.map(|name| ObjectKey::new(&*self.meta.namespace, &**name))

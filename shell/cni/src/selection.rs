@@ -14,7 +14,7 @@ const MAX_CONFIG: u64 = 1 << 20;
 /// Networks of container engines that are skipped; more are an error.
 const MAX_SKIPPED: usize = 1024;
 
-/// The files that were skipped.
+/// The chosen configuration file, and those that were skipped.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Selection {
     chosen: Option<PathBuf>,
@@ -25,7 +25,8 @@ pub(crate) struct Selection {
 }
 
 impl Selection {
-    /// Replaces the previous selection, and logs the newly skipped files.
+    /// Replaces the previous selection, and logs newly skipped files and a change of the chosen
+    /// one.
     pub(crate) fn replace(self, previous: &mut Self) {
         for (file, engine) in self.skipped.iter().filter(|it| !previous.skipped.contains(it)) {
             warn!(file = %file.display(), "ignoring {engine}'s CNI network for Pods");

@@ -87,7 +87,7 @@ pub async fn lead<F: Future<Output = ()>>(
     }
 }
 
-/// Renews the lease until a renewal misses its deadline.
+/// Renews the lease until a renewal misses its deadline, or another holder has it.
 async fn renew_loop(client: Client, lease: Lease) {
     let mut renewed = Instant::now();
     loop {

@@ -27,7 +27,7 @@ impl Batch {
         Self { room: vec![0; SIZE * LONGEST], received: Vec::with_capacity(SIZE) }
     }
 
-    /// Waits for a datagram, and receives all that are queued.
+    /// Waits for a datagram, and receives the queued ones, up to [`SIZE`].
     pub(crate) async fn receive(&mut self, socket: &UdpSocket) -> io::Result<()> {
         socket.async_io(Interest::READABLE, || self.take(socket)).await
     }

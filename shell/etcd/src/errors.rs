@@ -78,7 +78,7 @@ pub(crate) fn failed(error: StoreError) -> Status {
         StoreError::NoLeader => Status::unavailable("etcdserver: no leader"),
         StoreError::Corrupt => Status::data_loss("etcdserver: corrupt cluster"),
         StoreError::Group(why) => Status::failed_precondition(format!("etcdserver: {why}")),
-        // These do not occur with a local log.
+        // A group returns `Unknown` for a write whose outcome is not known.
         StoreError::Encryption(why)
         | StoreError::Etcd(why)
         | StoreError::Unreachable(why)

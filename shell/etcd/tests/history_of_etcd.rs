@@ -542,7 +542,7 @@ async fn watch_on_a_future_revision_gets_no_early_progress_20221() {
 }
 
 /// Startup reads every file that it needs and reports any damage. The exception is the last batch
-/// before a clean shutdown's marker, which may never have been synced.
+/// of a log without a clean shutdown's marker, which may never have been synced.
 #[tokio::test]
 async fn corrupt_file_is_rejected_at_startup_20271() {
     let mut machine = Machine::new();

@@ -61,7 +61,7 @@ pub(crate) struct Open {
 }
 
 impl Open {
-    /// Proxies between two streams until one ends or the gateway stops.
+    /// Proxies between two streams until both end, one fails, or the gateway stops.
     pub(crate) async fn join<A, B>(mut self, mut client: A, mut endpoint: B)
     where
         A: AsyncRead + AsyncWrite + Unpin,

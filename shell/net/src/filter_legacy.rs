@@ -50,7 +50,8 @@ fn get(socket: &Socket, family: Family, option: libc::c_int, buffer: &mut [u8]) 
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// A fingerprint that changes with any rule or policy; empty without a table.
+/// A fingerprint that changes when a rule is added or removed, or the INPUT or FORWARD policy
+/// changes; empty without a table.
 pub(crate) fn fingerprint(family: Family) -> io::Result<Vec<u8>> {
     if !exists(family) {
         return Ok(Vec::new());

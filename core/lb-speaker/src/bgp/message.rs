@@ -228,7 +228,7 @@ fn routes(prefixes: &[Cidr]) -> Vec<u8> {
 #[derive(Default)]
 struct Attributes(Vec<u8>);
 
-/// Attribute flags: well-known, optional transitive, and extended length.
+/// Attribute flags: well-known, optional, transitive, and extended length.
 const WELL_KNOWN: u8 = 0x40;
 const OPTIONAL: u8 = 0x80;
 const TRANSITIVE: u8 = 0x40;

@@ -370,7 +370,7 @@ fn invite_all(world: &mut World) {
     }
 }
 
-/// Whether all members have applied the leader's whole log.
+/// Whether there is a leader, and all members have applied the same entries in the same epoch.
 fn has_converged(world: &World) -> bool {
     let machines = world.members.values().filter(|member| member.id < 8 && !member.is_lost);
     let states: BTreeSet<_> = machines

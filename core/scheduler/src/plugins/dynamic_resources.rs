@@ -176,7 +176,7 @@ fn preference(devices: &DraManager, claim: &ObjectKey, allocation: &Value) -> i6
     first.map(|at| MAX_ALTERNATIVES - at as i64).sum()
 }
 
-/// A claim that is allocated on another node and that only this Pod uses.
+/// An allocated claim that not every node can access, and that no other Pod has reserved.
 fn misplaced<'a>(state: &CycleState<'a>) -> Option<(ObjectKey, &'a ResourceClaim)> {
     let cache = state.has_misplaced_claim.get().then_some(state.cache)?;
     let claims = claims(&cache.listers.devices, state.key, state.pod).ok()?;
@@ -292,7 +292,8 @@ pub(crate) fn progress(
     progress
 }
 
-/// Deallocates devices whose binding conditions timed out, so that others are tried.
+/// The requests that deallocate the claims that are not ready and that no other Pod has reserved,
+/// so that other devices are tried, and that remove the `new` claim.
 pub(crate) fn give_up(
     devices: &DraManager,
     (pod, uid): (&PodInfo, &str),

@@ -489,8 +489,8 @@ impl Run {
         }
     }
 
-    /// Reads the next batch of a watch with its own notifier. Without one, checks that cancelling
-    /// the wait loses nothing.
+    /// Reads the next batch of a watch with its own notifier. If there is no batch, checks that
+    /// cancelling the wait loses nothing.
     fn next(&mut self, at: usize) {
         match self.runtime.block_on(self.watchers[at].watch.try_next()) {
             Ok(Some(batch)) => self.batch(at, batch),

@@ -151,7 +151,7 @@ impl Random {
         claim
     }
 
-    /// The objects with selectors: Namespaces, Services and PodDisruptionBudgets.
+    /// The objects that affect Pod selection: Namespaces, Services and PodDisruptionBudgets.
     fn selecting(&mut self) -> Vec<Value> {
         let mut objects = Vec::new();
         for name in ["x", "y"] {
