@@ -496,10 +496,10 @@ fn device_rules(privileged: bool) -> Vec<DeviceRule> {
         rule(true, DeviceKind::Char, None, None, "m"),
         rule(true, DeviceKind::Block, None, None, "m"),
     ];
-    // Beside the nodes: pseudo-terminals and their multiplexer.
-    let terminals = [(Some(136), None), (Some(5), Some(2)), (Some(5), Some(1))];
+    // Pseudo-terminals, their multiplexer, and /dev/net/tun, which runc allows without a node.
+    let others = [(Some(136), None), (Some(5), Some(2)), (Some(10), Some(200))];
     let nodes = DEVICES.iter().map(|&(_, major, minor)| (Some(major), Some(minor)));
-    for (major, minor) in nodes.chain(terminals) {
+    for (major, minor) in nodes.chain(others) {
         rules.push(rule(true, DeviceKind::Char, major, minor, "rwm"));
     }
     rules

@@ -179,7 +179,7 @@ pub struct UserSpec {
 pub struct CapabilitySets {
     /// Bounding set.
     pub bounding: u64,
-    /// Permitted and effective sets of a root process.
+    /// Permitted and effective sets before execve.
     pub permitted: u64,
     /// Inheritable and ambient sets.
     pub ambient: u64,

@@ -337,10 +337,12 @@ fn drop_privileges(process: &Process, identity: &Identity) -> Result<(), Failure
         .doing(|| format!("become user {}", identity.uid))?;
     entered.or_else(|_| enter_cwd(&process.cwd))?;
     sys::prctl(libc::PR_SET_KEEPCAPS, 0, 0).doing(|| "keep capabilities".into())?;
-    let permitted = if identity.uid == 0 { sets.permitted } else { sets.ambient };
+    // Every user keeps the permitted set until execve, as with runc: under no_new_privs a file
+    // capability applies only if it is already permitted. For a user other than root, execve then
+    // clears all but the file's and the ambient capabilities.
     // Root itself may lack some capabilities on this machine.
     let held = sys::permitted_capabilities().doing(|| "capabilities".into())?;
-    sys::set_capabilities(held & permitted, held & sets.ambient)
+    sys::set_capabilities(held & sets.permitted, held & sets.ambient)
         .doing(|| "set capabilities".into())?;
     for bit in (0..=63).filter(|bit| sets.ambient >> bit & 1 == 1) {
         sys::prctl(libc::PR_CAP_AMBIENT, libc::PR_CAP_AMBIENT_RAISE as u64, bit)

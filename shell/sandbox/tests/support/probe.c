@@ -153,6 +153,19 @@ static int command(int argc, char **argv) {
         printf("%s ", a); result("write", fd);
         return 3;
     }
+    if (!strcmp(name, "chardev")) {
+        unlink("/dev/probed");
+        mknod("/dev/probed", S_IFCHR | 0600, makedev(atoi(a), atoi(b)));
+        int is_denied = open("/dev/probed", O_RDWR | O_NOCTTY) < 0 && errno == EPERM;
+        printf("%s:%s %s\n", a, b, is_denied ? "denied" : "allowed");
+        return 3;
+    }
+    if (!strcmp(name, "readlink")) {
+        char target[256] = "";
+        if (readlink(a, target, sizeof target - 1) < 0) result(a, -1); else puts(target);
+        return 2;
+    }
+    if (!strcmp(name, "overlay")) { result("overlay", mount("x", a, "overlay", 0, b)); return 3; }
     if (!strcmp(name, "hunt")) { hunt(a); return 2; }
     if (!strcmp(name, "ls")) { list(a); return 2; }
     if (!strcmp(name, "zombies")) { zombies(); return 1; }

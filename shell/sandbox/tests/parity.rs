@@ -1,0 +1,89 @@
+//! Behaviour of containerd and runc that third-party programs rely on.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown, symlink};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use knarr_oci_core::cri::*;
+use knarr_oci_core::spec::NetworkNs;
+use knarr_sandbox::Hierarchies;
+use rustix::fs::{CWD, FileType, Mode, XattrFlags};
+
+use crate::support::{ExecSync, World, probe};
+
+const BOTH: [UserNamespace; 2] = [UserNamespace::Node, UserNamespace::Pod];
+
+fn sandbox(world: &World, users: UserNamespace) -> String {
+    let mut config = world.sandbox_config();
+    config.linux.security_context.namespace_options.users = users;
+    world.runtime().run_pod_sandbox(&config, NetworkNs::New).unwrap()
+}
+
+/// A container that runs the probe's commands, separated by spaces.
+fn script(commands: &str) -> ContainerConfig {
+    probe(&commands.split_whitespace().collect::<Vec<_>>())
+}
+
+fn privileged(mut config: ContainerConfig) -> ContainerConfig {
+    config.linux.security_context.privileged = true;
+    config
+}
+
+fn bind(host_path: &str, container_path: &str) -> Mount {
+    Mount { container_path: container_path.into(), host_path: host_path.into(), ..Mount::default() }
+}
+
+fn exec(world: &World, id: &str, command: &str) -> String {
+    let command: Vec<String> = command.split(' ').map(String::from).collect();
+    let ran = world.runtime().exec_sync(id, &command, Duration::ZERO).unwrap();
+    String::from_utf8(ran.stdout).unwrap()
+}
+
+/// Copies the probe to `path`, with the file capability `cap_net_bind_service=+ep`.
+fn install_capable_probe(world: &World, path: &Path) {
+    fs::copy(world.layer().join("bin/probe"), path).unwrap();
+    let value = [0x0200_0001_u32, 0x400, 0, 0, 0].map(u32::to_le_bytes).concat();
+    rustix::fs::setxattr(path, "security.capability", &value, XattrFlags::empty()).unwrap();
+}
+
+fn unified_root() -> &'static str {
+    match Hierarchies::detect().unwrap().is_unified() {
+        true => "/sys/fs/cgroup",
+        false => "/sys/fs/cgroup/unified",
+    }
+}
+
+#[test]
+fn file_capabilities_apply_under_no_new_privs() {
+    let world = World::new();
+    install_capable_probe(&world, &world.layer().join("bin/capable"));
+    let restricted = |commands: &str| {
+        let mut config = script(commands);
+        let security = &mut config.linux.security_context;
+        (security.run_as_user, security.no_new_privs) = (Some(101), true);
+        security.capabilities.drop_capabilities = vec!["ALL".into()];
+        security.capabilities.add_capabilities = vec!["NET_BIND_SERVICE".into()];
+        config
+    };
+    let (granted, none) = ("CapEff:\t0000000000000400", "CapPrm:\t0000000000000000");
+    for users in BOTH {
+        let sandbox = sandbox(&world, users);
+        let config = ContainerConfig { command: vec!["capable".into()], ..restricted("status") };
+        let (_, out) = world.run(&sandbox, &config);
+        assert!(out.contains(granted) && out.contains("NoNewPrivs:\t1"), "{users:?}: {out}");
+        let id = world.start(&sandbox, &restricted("pause"));
+        assert!(exec(&world, &id, "capable status").contains(granted), "{users:?}");
+        assert!(exec(&world, &id, "probe status").contains(none), "{users:?}");
+    }
+    world.finish();
+}
+
+#[test]
+fn device_rules_allow_tun_and_deny_the_host_console() {
+    let world = World::new();
+    let config = script("chardev 10 200 chardev 10 229 chardev 5 1");
+    let (_, out) = world.run(&world.sandbox(), &config);
+    assert_eq!(out, "10:200 allowed\n10:229 denied\n5:1 denied\n");
+    world.finish();
+}
