@@ -190,11 +190,24 @@ impl Hierarchies {
     /// # Errors
     /// The group or the process is gone.
     pub fn add(&self, path: &str, pid: i32) -> io::Result<()> {
-        for dir in self.dirs(path) {
-            let file = dir.join("cgroup.procs");
-            fs::write(&file, pid.to_string()).map_err(|error| named(&file, error))?;
-        }
-        Ok(())
+        self.dirs(path).try_for_each(|dir| add_process(&dir, pid))
+    }
+
+    /// Moves a process into the cgroup of a running container whose first process is `init`.
+    ///
+    /// A v2 cgroup that has enabled controllers for its children takes no process. The process then
+    /// joins `init`, as with runc, unless that has left the container's subtree.
+    pub(crate) fn add_exec(&self, path: &str, pid: i32, init: i32) -> io::Result<()> {
+        self.v1.iter().try_for_each(|(_, point)| add_process(&under(point, path), pid))?;
+        let Some(point) = &self.unified else { return Ok(()) };
+        add_process(&under(point, path), pid).or_else(|error| {
+            let groups = fs::read_to_string(format!("/proc/{init}/cgroup")).unwrap_or_default();
+            let group = groups.lines().find_map(|line| line.strip_prefix("0::"));
+            match group.filter(|group| Path::new(group).starts_with(path)) {
+                Some(group) => add_process(&under(point, group), pid),
+                None => Err(error),
+            }
+        })
     }
 
     /// How often the kernel has killed a process of the group for want of memory.
@@ -336,6 +349,11 @@ impl Hierarchies {
 
 fn under(point: &Path, path: &str) -> PathBuf {
     point.join(path.trim_start_matches('/'))
+}
+
+fn add_process(dir: &Path, pid: i32) -> io::Result<()> {
+    let file = dir.join("cgroup.procs");
+    fs::write(&file, pid.to_string()).map_err(|error| named(&file, error))
 }
 
 /// Lets a program judge over devices, which version 2 has no files for; no rules, no program.

@@ -87,3 +87,18 @@ fn device_rules_allow_tun_and_deny_the_host_console() {
     assert_eq!(out, "10:200 allowed\n10:229 denied\n5:1 denied\n");
     world.finish();
 }
+
+#[test]
+fn exec_joins_the_cgroup_of_init_when_the_container_has_child_cgroups() {
+    let world = World::new();
+    let id = world.start(&world.sandbox(), &privileged(script("pause")));
+    // What the entrypoint of Docker-in-Docker and systemd do.
+    let group = PathBuf::from(format!("{}{}/{id}", unified_root(), world.group()));
+    fs::create_dir(group.join("init")).unwrap();
+    let pid = world.runtime().pid(&id).unwrap();
+    fs::write(group.join("init/cgroup.procs"), pid.to_string()).unwrap();
+    fs::write(group.join("cgroup.subtree_control"), "+hugetlb").unwrap();
+    let out = exec(&world, &id, "probe cat /proc/self/cgroup");
+    assert!(out.ends_with(&format!("0::{}/{id}/init\n", world.group())), "{out}");
+    world.finish();
+}

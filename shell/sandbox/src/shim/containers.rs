@@ -157,8 +157,9 @@ impl Shim {
             child::run(&theirs, &task, pipes.theirs);
         };
         drop((theirs, pipes.theirs));
-        let (cgroup, pid) = (spec.cgroup.clone(), process.pid);
-        let setup = self.release(ours, client, &cgroup, pid, Starting::Container(id.into()));
+        let added =
+            self.hierarchies.add(&spec.cgroup, process.pid).doing(|| "control group".into());
+        let setup = added.and_then(|()| self.release(ours, client, Starting::Container(id.into())));
         let setup = setup.inspect_err(|_| {
             let _ = sys::signal(process.pidfd.as_fd(), libc::SIGKILL);
         })?;
@@ -212,16 +213,13 @@ impl Shim {
         spec.users.map(|range| Users { namespace, range })
     }
 
-    /// Puts a child into its control groups and gives it the word to go.
+    /// Lets a child proceed once it is in its cgroups.
     fn release(
         &mut self,
         socket: OwnedFd,
         client: ClientId,
-        cgroup: &str,
-        pid: i32,
         starting: Starting,
     ) -> Result<Setup, Failure> {
-        self.hierarchies.add(cgroup, pid).doing(|| "control group".into())?;
         let source =
             self.watch(&socket, Source::Setup(starting)).doing(|| "watch the child".into())?;
         protocol::send(&socket, &(), &[]).doing(|| "release the child".into())?;
@@ -386,7 +384,7 @@ impl Shim {
         fds: Vec<OwnedFd>,
     ) -> Result<(), Failure> {
         let container = self.running(id)?;
-        let cgroup = container.spec.cgroup.clone();
+        let (cgroup, init) = (container.spec.cgroup.clone(), container.process.pid);
         let streams: Streams = <[OwnedFd; 3]>::try_from(fds).ok();
         let (ours, theirs) = protocol::pair().doing(|| "socket".into())?;
         let Some(forked) = sys::fork(0).doing(|| "fork".into())? else {
@@ -400,7 +398,9 @@ impl Shim {
         drop((theirs, streams));
         self.next_exec += 1;
         let id = self.next_exec;
-        let setup = self.release(ours, client, &cgroup, forked.pid, Starting::Exec(id));
+        let added =
+            self.hierarchies.add_exec(&cgroup, forked.pid, init).doing(|| "control group".into());
+        let setup = added.and_then(|()| self.release(ours, client, Starting::Exec(id)));
         let setup = setup.inspect_err(|_| {
             let _ = sys::signal(forked.pidfd.as_fd(), libc::SIGKILL);
         })?;
