@@ -217,7 +217,8 @@ pub enum MountKind {
     },
     /// The view of the container's own cgroup.
     Cgroup,
-    /// An image volume: the image's content at that path, writable even with a read-only root.
+    /// A `VOLUME` of the image: a copy of its content at that path, writable even with a read-only
+    /// root.
     Volume,
 }
 

@@ -8,11 +8,11 @@ use knarr_images::Unpacked;
 use knarr_oci_core::cri::{
     AttachRequest, Container, ContainerAttributes, ContainerConfig, ContainerEventResponse,
     ContainerEventType, ContainerFilter, ContainerState, ContainerStats, ContainerStatus,
-    EMBEDDED_RUNTIME, ExecRequest, ExecSyncResponse, FilesystemIdentifier, FilesystemUsage, Image,
-    LinuxContainerResources, Mount, NamespaceMode, PodSandbox, PodSandboxAttributes,
-    PodSandboxConfig, PodSandboxFilter, PodSandboxState, PodSandboxStats, PodSandboxStatus,
-    PortForwardRequest, RUNTIME_READY, RuntimeCondition, RuntimeConfig, RuntimeFeatures,
-    RuntimeHandler, RuntimeHandlerFeatures, StatusResponse, VersionResponse,
+    EMBEDDED_RUNTIME, ExecRequest, ExecSyncResponse, Image, LinuxContainerResources, Mount,
+    NamespaceMode, PodSandbox, PodSandboxAttributes, PodSandboxConfig, PodSandboxFilter,
+    PodSandboxState, PodSandboxStats, PodSandboxStatus, PortForwardRequest, RUNTIME_READY,
+    RuntimeCondition, RuntimeConfig, RuntimeFeatures, RuntimeHandler, RuntimeHandlerFeatures,
+    StatusResponse, VersionResponse,
 };
 use knarr_oci_core::reference::Reference;
 use knarr_oci_core::spec::NetworkNs;
@@ -220,16 +220,9 @@ impl RuntimeService for Runtime {
 
     async fn container_stats(&self, id: &str) -> Result<ContainerStats, CriError> {
         let status = self.inner.sandboxes.container_status(id).map_err(refused)?;
-        let layer = self.inner.sandboxes.writable_layer(id).map_err(refused)?;
-        let mountpoint = layer.display().to_string();
-        let used =
-            self.blocking(move |_| knarr_mount::disk_usage(&layer)).await.map_err(unknown)?;
-        let fs_id = FilesystemIdentifier { mountpoint };
-        let writable_layer = FilesystemUsage {
-            fs_id,
-            used_bytes: u64::try_from(used.bytes).ok(),
-            inodes_used: u64::try_from(used.inodes).ok(),
-        };
+        let own = id.to_owned();
+        let measured = self.blocking(move |inner| inner.sandboxes.writable_layer_usage(&own));
+        let writable_layer = measured.await.map_err(refused)?;
         // One that has ended uses nothing.
         let (cpu, memory) = self.inner.sandboxes.container_usage(id).unwrap_or_default();
         let ContainerStatus { id, metadata, labels, annotations, .. } = status;

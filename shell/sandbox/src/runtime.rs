@@ -518,14 +518,6 @@ impl Runtime {
         state.containers.get(id).map(|own| own.pid).ok_or_else(|| not_found("container", id))
     }
 
-    /// The host path of a container's writable layer.
-    ///
-    /// # Errors
-    /// The ID is unknown.
-    pub fn writable_layer(&self, id: &str) -> Result<PathBuf, Error> {
-        self.inner.container_dir(id).map(|dir| dir.0.join("upper"))
-    }
-
     /// The layers used by containers, for the image store's `remove`.
     ///
     /// # Errors

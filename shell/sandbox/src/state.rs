@@ -12,6 +12,7 @@
 //!         exit.json           written by the shim when it has ended
 //!         rootfs/ upper/ work/  mount point and writable layer
 //!         image-N/            mount point of an image that it mounts
+//!         volumes/N/          a volume that its image declares
 //! <state>/damaged/<sandbox id>/   stopped sandboxes whose records cannot be read
 //! ```
 
@@ -87,6 +88,10 @@ impl ContainerDir {
 
     pub(crate) fn record(&self) -> PathBuf {
         self.0.join("container.json")
+    }
+
+    pub(crate) fn volumes(&self) -> PathBuf {
+        self.0.join("volumes")
     }
 
     pub(crate) fn running(&self) -> PathBuf {

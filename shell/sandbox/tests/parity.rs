@@ -102,3 +102,59 @@ fn exec_joins_the_cgroup_of_init_when_the_container_has_child_cgroups() {
     assert!(out.ends_with(&format!("0::{}/{id}/init\n", world.group())), "{out}");
     world.finish();
 }
+
+#[test]
+fn image_declared_volume_can_be_the_upper_directory_of_an_overlay() {
+    let world = World::new();
+    for name in ["var/upper", "var/work"] {
+        fs::create_dir_all(world.layer().join(name)).unwrap();
+    }
+    let commands = "overlay /tmp lowerdir=/etc,upperdir=/var/upper,workdir=/var/work";
+    let id = world.create_with_volumes(&world.sandbox(), &privileged(script(commands)), &["/var"]);
+    assert_eq!(world.run_created(&id).1, "overlay ok\n");
+    world.finish();
+}
+
+#[test]
+fn image_declared_volume_is_a_copy_that_is_removed_with_the_container() {
+    let world = World::new();
+    let data = world.layer().join("data");
+    fs::create_dir_all(data.join("sub")).unwrap();
+    fs::write(data.join("sub/file"), "of the image\n").unwrap();
+    fs::hard_link(data.join("sub/file"), data.join("same")).unwrap();
+    symlink("/etc/passwd", data.join("link")).unwrap();
+    lchown(data.join("link"), Some(5), Some(6)).unwrap();
+    rustix::fs::mknodat(CWD, data.join("fifo"), FileType::Fifo, Mode::RUSR, 0).unwrap();
+    install_capable_probe(&world, &data.join("capable"));
+    for (name, mode) in [("", 0o2775), ("sub", 0o1755), ("same", 0o4754)] {
+        chown(data.join(name), Some(33), Some(34)).unwrap();
+        fs::set_permissions(data.join(name), fs::Permissions::from_mode(mode)).unwrap();
+    }
+    let modified = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
+    fs::File::open(data.join("sub")).unwrap().set_modified(modified).unwrap();
+    for users in BOTH {
+        let (sandbox, mut config) = (sandbox(&world, users), script("pause"));
+        config.linux.security_context.run_as_username = "web".into();
+        let id = world.create_with_volumes(&sandbox, &config, &["/data", "/data/sub"]);
+        world.runtime().start_container(&id).unwrap();
+        let commands = "probe stat /data stat /data/sub stat /data/same stat /data/fifo \
+                        readlink /data/link cat /data/same write /data/sub/new x";
+        let expected = "33:34 2775 0,0\n33:34 1755 0,0\n33:34 4754 0,0\n0:0 400 0,0\n\
+                        /etc/passwd\nof the image\n/data/sub/new write ok\n";
+        let volumes =
+            world.state_dir().join(format!("sandboxes/{sandbox}/containers/{id}/volumes"));
+        let copy = fs::read_dir(&volumes).unwrap().next().unwrap().unwrap().path();
+        assert_eq!(fs::metadata(copy.join("sub")).unwrap().modified().unwrap(), modified);
+        assert_eq!(exec(&world, &id, commands), expected, "{users:?}");
+        let status = exec(&world, &id, "/data/capable status");
+        assert!(status.contains("CapEff:\t0000000000000400"), "{users:?}: {status}");
+        assert_eq!(fs::metadata(copy.join("same")).unwrap().nlink(), 2);
+        assert!(copy.join("sub/new").exists() && !data.join("sub/new").exists());
+        let used = world.runtime().writable_layer_usage(&id).unwrap().used_bytes.unwrap();
+        assert!(used >= fs::metadata(copy.join("capable")).unwrap().len(), "{used}");
+        world.runtime().remove_container(&id).unwrap();
+        assert!(!volumes.exists());
+    }
+    assert_eq!(fs::metadata("/etc/passwd").unwrap().uid(), 0, "a link was followed");
+    world.finish();
+}

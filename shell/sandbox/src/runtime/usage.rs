@@ -1,5 +1,7 @@
 //! Resource usage of containers and Pods.
 
+use std::path::Path;
+
 use knarr_oci_core::cri;
 
 use super::{Runtime, io_error, not_found};
@@ -19,6 +21,24 @@ impl Runtime {
             .hierarchies
             .usage(&cgroup)
             .map_err(io_error("read the container's resource usage"))
+    }
+
+    /// The disk usage of a container's writable layer and of the volumes that its image declares.
+    /// The volumes count so that they cannot bypass an ephemeral-storage limit.
+    ///
+    /// # Errors
+    /// The ID is unknown, or a directory cannot be read.
+    pub fn writable_layer_usage(&self, id: &str) -> Result<cri::FilesystemUsage, Error> {
+        let dir = self.inner.container_dir(id)?;
+        let measure =
+            |path: &Path| knarr_mount::disk_usage(path).map_err(io_error("measure disk usage"));
+        let upper = dir.0.join("upper");
+        let (layer, volumes) = (measure(&upper)?, measure(&dir.volumes())?);
+        Ok(cri::FilesystemUsage {
+            fs_id: cri::FilesystemIdentifier { mountpoint: upper.display().to_string() },
+            used_bytes: u64::try_from(layer.bytes.saturating_add(volumes.bytes)).ok(),
+            inodes_used: u64::try_from(layer.inodes.saturating_add(volumes.inodes)).ok(),
+        })
     }
 
     /// The CPU usage, memory usage and process count of a sandbox's Pod.

@@ -11,11 +11,12 @@
 
 mod devices;
 mod mount_points;
+mod volumes;
 
 use std::fs;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::DirBuilderExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use knarr_mount::beneath;
 use knarr_oci_core::cri::MountPropagation;
@@ -87,8 +88,9 @@ pub(super) fn enter(
     let container = dir;
     let dir = rustix::fs::open(&point, flags, Mode::empty()).doing(|| "open the root".into())?;
     let root = Root { dir, owner: users.map_or(0, |users| users.range.first), label };
-    for (mount, source) in spec.mounts.iter().zip(sources) {
-        root.mount(mount, source, &groups).doing(|| format!("mount {}", mount.target))?;
+    for (number, (mount, source)) in spec.mounts.iter().zip(sources).enumerate() {
+        let volume = container.volumes().join(number.to_string());
+        root.mount(mount, source, &groups, &volume).doing(|| format!("mount {}", mount.target))?;
     }
     let named = spec.devices.iter().map(HostDevice::of).collect::<Result<Vec<_>, _>>()?;
     let all = host_devices.iter().map(|(node, host)| (node, host));
@@ -362,7 +364,7 @@ impl Root<'_> {
         if let Some(label) = self.label.filter(|_| fs_type == "mqueue") {
             let flags = XattrFlags::empty();
             // The descriptor is for no reading, but leads there.
-            let root = format!("/proc/self/fd/{}", fs.as_raw_fd());
+            let root = fd_path(&fs);
             match rustix::fs::setxattr(root, c"security.selinux", label.as_bytes(), flags) {
                 // The policy has one context for all.
                 Err(Errno::OPNOTSUPP) => {}
@@ -397,11 +399,13 @@ impl Root<'_> {
         }
     }
 
+    /// Makes one mount. `volume` is where it is stored, if it is a volume that the image declares.
     fn mount(
         &self,
         mount: &MountSpec,
         source: Option<OwnedFd>,
-        groups: &[(Option<String>, std::path::PathBuf)],
+        groups: &[(Option<String>, PathBuf)],
+        volume: &Path,
     ) -> Result<(), Failure> {
         let attributes = attributes(&mount.flags);
         let path = &mount.target;
@@ -425,35 +429,23 @@ impl Root<'_> {
                 self.fence(path, &fs)
             }
             (MountKind::Cgroup, _) => self.cgroups(path, attributes, groups),
-            (MountKind::Volume, _) => self.volume(path),
+            (MountKind::Volume, _) => self.volume(path, volume),
             (MountKind::Bind { .. } | MountKind::Image { .. }, None) => Err("no source".into()),
         }
     }
 
-    /// Mounts a volume of the image: what the image has there, as a mount of its own. A place that
-    /// lies in another mount (/proc, /dev/shm) is none of the image's, and stays as it is.
-    fn volume(&self, path: &str) -> Result<(), Failure> {
-        let own = self.make_dir(path).doing(|| "target".into())?;
-        let file_system = |dir| rustix::fs::fstat(dir).map(|stat| stat.st_dev);
-        if file_system(&own).doing(|| "target".into())?
-            != file_system(&self.dir).doing(|| "root".into())?
-        {
-            return Ok(());
-        }
-        let flags = OpenTreeFlags::OPEN_TREE_CLONE
-            | OpenTreeFlags::OPEN_TREE_CLOEXEC
-            | OpenTreeFlags::AT_EMPTY_PATH;
-        let tree = rustix::mount::open_tree(&own, "", flags).doing(|| "bind".into())?;
-        self.attach(&tree, &own).doing(|| "attach".into())
-    }
-
-    /// Mounts at a place in the container, which is never its root: masked and read-only paths
-    /// would be below such a mount, and `/..` leads above it.
-    fn attach(&self, tree: &OwnedFd, target: &OwnedFd) -> Result<(), std::io::Error> {
+    /// Refuses the container's root as a mount point: masked and read-only paths would be below
+    /// such a mount, and `/..` leads above it.
+    fn check_target(&self, target: &OwnedFd) -> Result<(), std::io::Error> {
         let inode = |dir| rustix::fs::fstat(dir).map(|stat| (stat.st_dev, stat.st_ino));
         if inode(target)? == inode(&self.dir)? {
             return Err(std::io::Error::other("nothing can be mounted over the container's root"));
         }
+        Ok(())
+    }
+
+    fn attach(&self, tree: &OwnedFd, target: &OwnedFd) -> Result<(), std::io::Error> {
+        self.check_target(target)?;
         Ok(attach(tree, target)?)
     }
 
@@ -502,7 +494,7 @@ impl Root<'_> {
         &self,
         path: &str,
         attributes: MountAttrFlags,
-        groups: &[(Option<String>, std::path::PathBuf)],
+        groups: &[(Option<String>, PathBuf)],
     ) -> Result<(), Failure> {
         let target = self.make_dir(path).doing(|| "target".into())?;
         if let [(None, _)] = groups {
@@ -604,6 +596,11 @@ const IN_PROC: [&str; 10] = [
 fn attach(tree: &OwnedFd, target: &OwnedFd) -> Result<(), Errno> {
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
     rustix::mount::move_mount(tree, "", target, "", flags)
+}
+
+/// A path to an open file, valid until the root is entered.
+fn fd_path(fd: &OwnedFd) -> PathBuf {
+    format!("/proc/self/fd/{}", fd.as_raw_fd()).into()
 }
 
 /// Parent and last part of a path.
