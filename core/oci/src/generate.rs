@@ -105,6 +105,8 @@ pub struct ContainerRequest<'a> {
     pub rootfs: Rootfs,
     /// The layers of the images that are mounted, by id.
     pub image_volumes: &'a BTreeMap<String, Rootfs>,
+    /// The node's host name, for a sandbox that has none.
+    pub node_hostname: &'a str,
     /// Host path shown as /dev/shm.
     pub shm: &'a str,
     /// The text of the seccomp profile, if it is a file of the node.
@@ -230,13 +232,13 @@ pub fn container_spec(request: &ContainerRequest<'_>) -> Result<ContainerSpec, G
 }
 
 fn process(request: &ContainerRequest<'_>) -> Result<Process, GenerateError> {
-    let ContainerRequest { sandbox, config, image, profile, .. } = request;
+    let ContainerRequest { config, image, profile, .. } = request;
     let security = &config.linux.security_context;
     let capabilities = capability::sets(&security.capabilities, security.privileged)
         .map_err(GenerateError::Capability)?;
     Ok(Process {
         args: arguments(config, image)?,
-        env: environment(sandbox, config, image),
+        env: environment(request),
         cwd: working_dir(config, image)?,
         user: user(security, image)?,
         capabilities,
@@ -269,20 +271,15 @@ fn arguments(config: &ContainerConfig, image: &ImageConfig) -> Result<Vec<String
 }
 
 /// Defaults, then the image's, then the user's; a later value takes the place of an earlier one.
-fn environment(
-    sandbox: &PodSandboxConfig,
-    config: &ContainerConfig,
-    image: &ImageConfig,
-) -> Vec<String> {
+fn environment(request: &ContainerRequest<'_>) -> Vec<String> {
+    let ContainerRequest { sandbox, config, image, node_hostname, .. } = request;
     let mut env: Vec<(String, String)> = Vec::new();
     let mut set = |key: &str, value: &str| match env.iter_mut().find(|(known, _)| known == key) {
         Some((_, old)) => *old = value.to_string(),
         None => env.push((key.to_string(), value.to_string())),
     };
     set("PATH", DEFAULT_PATH);
-    if !sandbox.hostname.is_empty() {
-        set("HOSTNAME", &sandbox.hostname);
-    }
+    set("HOSTNAME", if sandbox.hostname.is_empty() { node_hostname } else { &sandbox.hostname });
     if config.tty {
         set("TERM", "xterm");
     }
@@ -404,7 +401,7 @@ fn image_volume(
     Ok(MountSpec {
         target: mount.container_path.clone(),
         kind: MountKind::Image { rootfs: rootfs.clone(), sub_path: mount.sub_path.clone() },
-        flags: vec![MountFlag::ReadOnly, MountFlag::NoExec],
+        flags: vec![MountFlag::ReadOnly],
     })
 }
 

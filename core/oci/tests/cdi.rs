@@ -24,6 +24,7 @@ fn with(devices: &[&str], folders: &[&[Value]]) -> Result<ContainerSpec, String>
         image: &ImageConfig::default(),
         rootfs: Rootfs { lower: vec!["/l".into()] },
         image_volumes: &BTreeMap::new(),
+        node_hostname: "node",
         shm: "/shm",
         profile: "",
         users: None,

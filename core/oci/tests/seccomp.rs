@@ -177,6 +177,7 @@ fn filtered(security: SecurityProfile, privileged: bool) -> Option<[u32; 2]> {
         image: &Default::default(),
         rootfs: Default::default(),
         image_volumes: &Default::default(),
+        node_hostname: "node",
         shm: "/shm",
         profile: READ_ONLY,
         users: None,

@@ -401,7 +401,7 @@ impl Runtime {
             NamespaceMode::Node => "/dev/shm".into(),
             _ => dir.shm().to_string_lossy().into_owned(),
         };
-        let sandbox = &sandbox.config;
+        let (sandbox, uname) = (&sandbox.config, rustix::system::uname());
         let request = ContainerRequest {
             id: &id,
             sandbox,
@@ -409,6 +409,7 @@ impl Runtime {
             image,
             rootfs,
             image_volumes: &image_volumes,
+            node_hostname: &uname.nodename().to_string_lossy(),
             shm: &shm,
             profile: &profile,
             users,

@@ -158,3 +158,23 @@ fn image_declared_volume_is_a_copy_that_is_removed_with_the_container() {
     assert_eq!(fs::metadata("/etc/passwd").unwrap().uid(), 0, "a link was followed");
     world.finish();
 }
+
+#[test]
+fn hostname_variable_is_the_node_name_on_the_host_network() {
+    let world = World::new();
+    let config = PodSandboxConfig { hostname: String::new(), ..world.sandbox_config() };
+    let sandbox = world.runtime().run_pod_sandbox(&config, NetworkNs::Node).unwrap();
+    let node = fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
+    assert_eq!(world.run(&sandbox, &script("env HOSTNAME")).1, format!("HOSTNAME={node}"));
+    world.finish();
+}
+
+#[test]
+fn programs_run_from_an_image_volume() {
+    let world = World::new();
+    fs::create_dir(world.dir.path().join("upper-layer")).unwrap();
+    let mut config = script("run /tools/bin/probe tty");
+    config.mounts = vec![Mount { image: Some("two-layers".into()), ..bind("", "/tools") }];
+    assert_eq!(world.run(&world.sandbox(), &config).1, "tty=0\n");
+    world.finish();
+}
