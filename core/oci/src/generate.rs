@@ -166,6 +166,19 @@ fn descends(path: &str) -> bool {
     path.split('/').all(|part| !matches!(part, "" | "." | ".."))
 }
 
+/// A path as an absolute one without `.`, `..` or empty components, like Go's `path.Clean`.
+fn clean(path: &str) -> String {
+    let mut parts = Vec::new();
+    for part in path.split('/') {
+        match part {
+            "" | "." => {}
+            ".." => drop(parts.pop()),
+            name => parts.push(name),
+        }
+    }
+    format!("/{}", parts.join("/"))
+}
+
 fn check_group(path: &str) -> Result<(), GenerateError> {
     match path.strip_prefix('/') {
         Some(rest) if descends(rest.trim_end_matches('/')) => Ok(()),
@@ -380,7 +393,7 @@ fn default_mounts(privileged: bool, shm: &str) -> Vec<MountSpec> {
 fn bind(mount: &Mount) -> MountSpec {
     let readonly = mount.readonly || mount.recursive_read_only;
     MountSpec {
-        target: mount.container_path.clone(),
+        target: clean(&mount.container_path),
         kind: MountKind::Bind {
             source: mount.host_path.clone(),
             sub_path: mount.sub_path.clone(),
@@ -399,7 +412,7 @@ fn image_volume(
 ) -> Result<MountSpec, GenerateError> {
     let rootfs = layers.get(id).ok_or_else(|| GenerateError::Image(id.to_string()))?;
     Ok(MountSpec {
-        target: mount.container_path.clone(),
+        target: clean(&mount.container_path),
         kind: MountKind::Image { rootfs: rootfs.clone(), sub_path: mount.sub_path.clone() },
         flags: vec![MountFlag::ReadOnly],
     })
@@ -410,8 +423,10 @@ fn image_volume(
 fn mounts(request: &ContainerRequest<'_>) -> Result<Vec<MountSpec>, GenerateError> {
     let ContainerRequest { config, image, shm, image_volumes, .. } = request;
     let asked: Vec<&Mount> = config.mounts.iter().collect();
-    let outside = asked.iter().filter(|mount| mount.image.is_none()).map(|mount| &mount.host_path);
-    for path in asked.iter().map(|mount| &mount.container_path).chain(outside) {
+    if let Some(mount) = asked.iter().find(|mount| !mount.container_path.starts_with('/')) {
+        return Err(GenerateError::Path(mount.container_path.clone()));
+    }
+    for path in asked.iter().filter(|mount| mount.image.is_none()).map(|mount| &mount.host_path) {
         if !path.starts_with('/') || path.split('/').any(|part| part == "..") {
             return Err(GenerateError::Path(path.clone()));
         }
@@ -421,12 +436,11 @@ fn mounts(request: &ContainerRequest<'_>) -> Result<Vec<MountSpec>, GenerateErro
     if let Some(sub) = { subs }.find(leaves) {
         return Err(GenerateError::Path(sub.clone()));
     }
-    let same = |a: &str, b: &str| a.trim_end_matches('/') == b.trim_end_matches('/');
-    let free = |own: &MountSpec| !asked.iter().any(|m| same(&m.container_path, &own.target));
+    let free = |own: &MountSpec| !asked.iter().any(|m| clean(&m.container_path) == own.target);
     let mut all = default_mounts(config.linux.security_context.privileged, shm);
     all.retain(free);
     let own = image.config.volumes.keys().map(|path| MountSpec {
-        target: format!("/{}", path.trim_start_matches('/')),
+        target: clean(path),
         kind: MountKind::Volume,
         flags: Vec::new(),
     });

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use knarr_oci_core::cri::*;
-use knarr_oci_core::generate::{ContainerRequest, container_spec, sandbox_spec};
+use knarr_oci_core::generate::{ContainerRequest, GenerateError, container_spec, sandbox_spec};
 use knarr_oci_core::image::ImageConfig;
 use knarr_oci_core::log::{LogStream, MAX_LINE, rfc3339_nanos};
 use knarr_oci_core::reference::Reference;
-use knarr_oci_core::spec::{IdRange, NetworkNs, Rootfs, UserSpec};
+use knarr_oci_core::spec::{ContainerSpec, IdRange, NetworkNs, Rootfs, UserSpec};
 use knarr_oci_core::{cgroup, signal, user};
 use knarr_test_runner::{golden, test_path};
 
@@ -332,4 +332,34 @@ fn id_that_means_unchanged_is_rejected_from_every_source() {
     }
     assert!(resolve("7", vec![u32::MAX]).is_err());
     assert!(resolve("4294967294:4294967294", Vec::new()).is_ok());
+}
+
+/// The spec of a container that differs from the default one by `change`.
+fn spec_with(change: impl FnOnce(&mut ContainerConfig)) -> Result<ContainerSpec, GenerateError> {
+    let mut config = ContainerConfig { command: vec!["/x".into()], ..Default::default() };
+    change(&mut config);
+    container_spec(&ContainerRequest {
+        id: "c",
+        sandbox: &PodSandboxConfig::default(),
+        config: &config,
+        image: &ImageConfig::default(),
+        rootfs: Rootfs::default(),
+        image_volumes: &BTreeMap::new(),
+        node_hostname: "node",
+        shm: "/shm",
+        profile: "",
+        users: None,
+    })
+}
+
+fn bind(container_path: &str) -> Mount {
+    Mount { container_path: container_path.into(), host_path: "/host".into(), ..Mount::default() }
+}
+
+#[test]
+fn mount_paths_are_cleaned_before_they_are_ordered_and_replace_defaults() {
+    let paths = ["/v/b/c", "/v/a/../b/", "/../..//dev/./shm"];
+    let spec = spec_with(|config| config.mounts = paths.map(bind).into()).unwrap();
+    let targets: Vec<&str> = spec.mounts.iter().map(|mount| mount.target.as_str()).collect();
+    assert!(targets.ends_with(&["/sys/fs/cgroup", "/v/b", "/dev/shm", "/v/b/c"]), "{targets:?}");
 }

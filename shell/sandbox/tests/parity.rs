@@ -178,3 +178,32 @@ fn programs_run_from_an_image_volume() {
     assert_eq!(world.run(&world.sandbox(), &config).1, "tty=0\n");
     world.finish();
 }
+
+#[test]
+fn mounts_can_be_nested_in_a_procfs_volume_but_not_in_the_container_proc() {
+    let world = World::new();
+    let sandbox = world.sandbox();
+    let etc = world.layer().join("etc");
+    let etc = etc.to_str().unwrap();
+    let host_proc = bind("/proc", "/host/proc");
+    let mut config = script("access /host/proc/sys/net/passwd");
+    config.mounts = vec![host_proc.clone(), bind(etc, "/host/proc/sys/net")];
+    assert_eq!(world.run(&sandbox, &config).1, "/host/proc/sys/net/passwd access ok\n");
+    symlink("/proc", world.layer().join("link")).unwrap();
+    for target in ["/proc/sys/net", "/link/sys/net", "/host/proc/../../proc/sys/net"] {
+        config.mounts = vec![host_proc.clone(), bind(etc, target)];
+        let refused = world.runtime().start_container(&world.create(&sandbox, &config));
+        assert!(refused.unwrap_err().to_string().contains("inside /proc"), "{target}");
+    }
+    world.finish();
+}
+
+#[test]
+fn masked_and_read_only_paths_outside_proc_and_sys_follow_symlinks() {
+    let world = World::new();
+    let mut config = script("cat /etc/group write /etc/new x");
+    config.linux.security_context.masked_paths = vec!["/escape/group".into()];
+    config.linux.security_context.readonly_paths = vec!["/escape".into()];
+    assert_eq!(world.run(&world.sandbox(), &config).1, "/etc/new write EROFS\n");
+    world.finish();
+}

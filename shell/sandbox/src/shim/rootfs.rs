@@ -5,9 +5,9 @@
 //! both when it tears down the sandbox ([`knarr_mount::unmount_below`]).
 //!
 //! Every container path is resolved within the container's root (`RESOLVE_IN_ROOT`), so a symbolic
-//! link in an image never leads to the node. /proc and the masked and read-only paths are mounted
-//! only on targets reached without symbolic links, from node sources that were opened and verified
-//! beforehand, because a volume may hold anything and change at any moment.
+//! link in an image never leads to the node. /proc, /sys, and the masked and read-only paths in
+//! them are mounted only on targets reached without symbolic links, from node sources that were
+//! opened and verified beforehand, because a volume may hold anything and change at any moment.
 
 mod devices;
 mod mount_points;
@@ -478,7 +478,7 @@ impl Root<'_> {
         let stat = rustix::fs::statx(tree, "", AtFlags::EMPTY_PATH, StatxFlags::TYPE)?;
         let is_dir = FileType::from_raw_mode(stat.stx_mode.into()) == FileType::Directory;
         let target = if is_dir { self.make_dir(path)? } else { self.make_file(path)? };
-        if is_on_proc(&target)? && !IN_PROC.contains(&path) {
+        if self.is_in_own_proc(&target)? && !IN_PROC.contains(&path) {
             let text = format!("{path:?} cannot be mounted because it is inside /proc");
             return Err(std::io::Error::other(text));
         }
@@ -486,6 +486,15 @@ impl Root<'_> {
             sys::mount_setattr(tree.as_fd(), u64::from(attributes.bits()), 0, depth)?;
         }
         self.attach(tree, &target)
+    }
+
+    /// Whether a file is in the procfs at the container's /proc, and not in a volume elsewhere.
+    fn is_in_own_proc(&self, file: &OwnedFd) -> Result<bool, std::io::Error> {
+        if !is_on_proc(file)? {
+            return Ok(false);
+        }
+        let proc = self.open("/proc", OFlags::PATH)?;
+        Ok(fs::read_link(fd_path(file))?.starts_with(fs::read_link(fd_path(&proc))?))
     }
 
     /// Shows the container's own group: with version 2 a mount seen from a namespace of its own,
@@ -533,7 +542,9 @@ impl Root<'_> {
 
     /// What is to be hidden or made read-only; a missing one is neither.
     fn fenced(&self, path: &str) -> Result<Option<OwnedFd>, Failure> {
-        match self.find(path, OFlags::PATH, Links::Refused) {
+        let is_kernel_path = ["/proc", "/sys"].iter().any(|dir| Path::new(path).starts_with(dir));
+        let links = if is_kernel_path { Links::Refused } else { Links::Followed };
+        match self.find(path, OFlags::PATH, links) {
             Ok(target) => Ok(Some(target)),
             Err(Errno::NOENT | Errno::NOTDIR) => Ok(None),
             Err(error) => Err(format!("find {path}: {error}")),
