@@ -235,6 +235,7 @@ pub fn container_spec(request: &ContainerRequest<'_>) -> Result<ContainerSpec, G
         pid: security.namespace_options.pid,
         pid_target: security.namespace_options.target_id.clone(),
         cgroup: format!("{}/{}", sandbox.linux.cgroup_parent.trim_end_matches('/'), request.id),
+        host_cgroup_namespace: security.privileged,
         resources: config.linux.resources.clone(),
         log_path: log_path(sandbox, config),
         stop_signal: stop_signal(config, image)?,

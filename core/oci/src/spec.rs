@@ -51,6 +51,9 @@ pub struct ContainerSpec {
     pub pid_target: String,
     /// cgroup path, absolute within each hierarchy.
     pub cgroup: String,
+    /// Whether it stays in the node's cgroup namespace. On cgroup v1 every container does.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub host_cgroup_namespace: bool,
     /// Limits.
     #[serde(with = "stored")]
     pub resources: crate::cri::LinuxContainerResources,

@@ -15,7 +15,7 @@ use knarr_oci_core::cgroup::{self as settings, Setting};
 use knarr_oci_core::cgroup_stats::{self, CgroupStats};
 use knarr_oci_core::cri::{CpuUsage, LinuxContainerResources, MemoryUsage};
 use knarr_oci_core::device_filter;
-use knarr_oci_core::spec::DeviceRule;
+use knarr_oci_core::spec::{ContainerSpec, DeviceRule};
 
 use crate::{named, sys};
 
@@ -34,6 +34,16 @@ pub struct Hierarchies {
     v1: Vec<(Vec<String>, PathBuf)>,
     /// Version 2.
     unified: Option<PathBuf>,
+}
+
+/// What a container sees at /sys/fs/cgroup.
+pub(crate) enum CgroupView {
+    /// v2: its own cgroup, as the root of a cgroup namespace.
+    Namespace,
+    /// v2: the whole hierarchy, which the node has mounted here.
+    Host(PathBuf),
+    /// v1: its own cgroup in each hierarchy, with the hierarchy's comma-separated controllers.
+    V1(Vec<(String, PathBuf)>),
 }
 
 impl Hierarchies {
@@ -106,12 +116,20 @@ impl Hierarchies {
         points.map(move |point| under(point, path))
     }
 
-    /// Mount points and their version 1 controllers (none for version 2) with a group's folder.
-    pub(crate) fn views(&self, path: &str) -> Vec<(Option<String>, PathBuf)> {
-        if let (true, Some(point)) = (self.is_unified(), &self.unified) {
-            return vec![(None, under(point, path))];
+    /// What a container sees at /sys/fs/cgroup.
+    pub(crate) fn view(&self, spec: &ContainerSpec) -> CgroupView {
+        match &self.unified {
+            Some(point) if self.is_unified() && spec.host_cgroup_namespace => {
+                CgroupView::Host(point.clone())
+            }
+            Some(_) if self.is_unified() => CgroupView::Namespace,
+            _ => {
+                let own = |(names, point): &(Vec<String>, PathBuf)| {
+                    (names.join(","), under(point, &spec.cgroup))
+                };
+                CgroupView::V1(self.v1.iter().map(own).collect())
+            }
         }
-        self.v1.iter().map(|(names, point)| (Some(names.join(",")), under(point, path))).collect()
     }
 
     /// Creates a group (and its parents) and puts limits on it.

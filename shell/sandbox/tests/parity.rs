@@ -207,3 +207,22 @@ fn masked_and_read_only_paths_outside_proc_and_sys_follow_symlinks() {
     assert_eq!(world.run(&world.sandbox(), &config).1, "/etc/new write EROFS\n");
     world.finish();
 }
+
+#[test]
+fn only_unprivileged_containers_on_cgroup_v2_get_a_cgroup_namespace() {
+    let world = World::new();
+    let sandbox = world.sandbox();
+    let is_unified = Hierarchies::detect().unwrap().is_unified();
+    let host = format!("{}\n", fs::read_link("/proc/self/ns/cgroup").unwrap().display());
+    let namespace = || script("readlink /proc/self/ns/cgroup");
+    assert_eq!(world.run(&sandbox, &privileged(namespace())).1, host);
+    for mounts in [Vec::new(), vec![bind("/sys/fs/cgroup", "/sys/fs/cgroup")]] {
+        let (_, own) = world.run(&sandbox, &ContainerConfig { mounts, ..namespace() });
+        assert_eq!(own != host, is_unified, "{own}");
+    }
+    let pod_group = format!("access /sys/fs/cgroup{}", world.group());
+    let sees_it = |config| world.run(&sandbox, &config).1.ends_with(" ok\n");
+    assert_eq!(sees_it(privileged(script(&pod_group))), is_unified);
+    assert!(!sees_it(script(&pod_group)));
+    world.finish();
+}

@@ -30,7 +30,7 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, O
 pub(super) use self::devices::{HostDevice, mount_console};
 use super::child::{self, Processes, Users};
 use super::hooks;
-use crate::cgroup::Hierarchies;
+use crate::cgroup::{CgroupView, Hierarchies};
 use crate::overlay::Overlay;
 use crate::state::ContainerDir;
 use crate::sys::{self, Recursion};
@@ -71,7 +71,10 @@ pub(super) fn enter(
     if let Some(at) = spec.mounts.iter().position(|mount| is_proc(&mount.kind)) {
         sources[at] = proc;
     }
-    let groups = hierarchies.views(&spec.cgroup);
+    let groups = hierarchies.view(spec);
+    if matches!(groups, CgroupView::Namespace) {
+        sys::unshare(libc::CLONE_NEWCGROUP).doing(|| "cgroup namespace".into())?;
+    }
     let host_devices = if spec.all_host_devices { devices::host_devices() } else { Vec::new() };
     let null = null_device()?;
     make_private()?;
@@ -404,7 +407,7 @@ impl Root<'_> {
         &self,
         mount: &MountSpec,
         source: Option<OwnedFd>,
-        groups: &[(Option<String>, PathBuf)],
+        groups: &CgroupView,
         volume: &Path,
     ) -> Result<(), Failure> {
         let attributes = attributes(&mount.flags);
@@ -497,26 +500,30 @@ impl Root<'_> {
         Ok(fs::read_link(fd_path(file))?.starts_with(fs::read_link(fd_path(&proc))?))
     }
 
-    /// Shows the container's own group: with version 2 a mount seen from a namespace of its own,
-    /// with version 1 a folder per controller.
     fn cgroups(
         &self,
         path: &str,
         attributes: MountAttrFlags,
-        groups: &[(Option<String>, PathBuf)],
+        view: &CgroupView,
     ) -> Result<(), Failure> {
         let target = self.make_dir(path).doing(|| "target".into())?;
-        if let [(None, _)] = groups {
-            sys::unshare(libc::CLONE_NEWCGROUP).doing(|| "cgroup namespace".into())?;
-            let fs = self.new_fs("cgroup2", "", attributes).doing(|| "new cgroup2".into())?;
-            return self.attach(&fs, &target).doing(|| "attach".into());
-        }
+        let groups = match view {
+            CgroupView::Namespace => {
+                let fs = self.new_fs("cgroup2", "", attributes).doing(|| "new cgroup2".into())?;
+                return self.attach(&fs, &target).doing(|| "attach".into());
+            }
+            // A new mount in the node's namespace would reset the node's options (`nsdelegate`).
+            CgroupView::Host(point) => {
+                let tree = clone_tree(CWD, &point.to_string_lossy()).doing(|| "open".into())?;
+                return self.bind(path, &tree, attributes, Recursion::Top).doing(|| "bind".into());
+            }
+            CgroupView::V1(groups) => groups,
+        };
         let fs = self
             .new_fs("tmpfs", "mode=755", attributes - MountAttrFlags::MOUNT_ATTR_RDONLY)
             .doing(|| "new tmpfs".into())?;
         self.attach(&fs, &target).doing(|| "attach".into())?;
         for (name, dir) in groups {
-            let name = name.as_deref().unwrap_or("unified");
             let tree = clone_tree(CWD, &dir.to_string_lossy()).doing(|| format!("open {name}"))?;
             self.bind(&format!("{path}/{name}"), &tree, attributes, Recursion::Top)
                 .doing(|| format!("bind {name}"))?;
