@@ -1,7 +1,6 @@
 //! Capabilities by name and number, and the sets a container starts with.
 
-use alloc::string::{String, ToString};
-use alloc::vec::Vec;
+use alloc::string::String;
 
 use crate::cri::Capability;
 use crate::spec::CapabilitySets;
@@ -80,40 +79,36 @@ pub fn number(name: &str) -> Option<u8> {
     NAMES.iter().position(|known| *known == short).and_then(|at| u8::try_from(at).ok())
 }
 
-/// The mask of some names; `ALL` is every one.
-///
-/// # Errors
-/// The first name that is not a capability.
-pub fn mask<S: AsRef<str>>(names: &[S]) -> Result<u64, String> {
-    names.iter().try_fold(0, |mask, name| match name.as_ref() {
-        all if all.eq_ignore_ascii_case("ALL") => Ok(ALL),
-        name => number(name).map(|bit| mask | 1 << bit).ok_or_else(|| name.to_string()),
-    })
+fn is_all(name: &str) -> bool {
+    name.eq_ignore_ascii_case("ALL")
+}
+
+/// The mask of the named capabilities; `ALL` and unknown names add nothing.
+fn mask<S: AsRef<str>>(names: &[S]) -> u64 {
+    names.iter().filter_map(|name| number(name.as_ref())).fold(0, |mask, bit| mask | 1 << bit)
+}
+
+/// The requested names that are no capabilities. [`sets`] ignores them, as containerd does.
+pub fn unknown(asked: &Capability) -> impl Iterator<Item = &String> {
+    let lists =
+        [&asked.add_capabilities, &asked.drop_capabilities, &asked.add_ambient_capabilities];
+    lists.into_iter().flatten().filter(|name| !is_all(name) && number(name).is_none())
 }
 
 /// A container's capability sets: the defaults, or all if privileged, with the requested additions
-/// and drops.
-///
-/// # Errors
-/// The first name that is not a capability.
-pub fn sets(asked: &Capability, privileged: bool) -> Result<CapabilitySets, String> {
-    let (add, drop) = (mask(&asked.add_capabilities)?, mask(&asked.drop_capabilities)?);
-    let start = if privileged { ALL } else { mask(&DEFAULT)? };
-    let is_all = |names: &Vec<String>| names.iter().any(|name| name.eq_ignore_ascii_case("ALL"));
-    // "ALL" is applied before single names, whichever list it is in.
-    let mut held = start;
-    if is_all(&asked.add_capabilities) {
-        held = ALL;
-    }
-    if is_all(&asked.drop_capabilities) {
-        held = 0;
-    }
-    if !is_all(&asked.add_capabilities) {
-        held |= add;
-    }
-    if !is_all(&asked.drop_capabilities) {
-        held &= !drop;
-    }
-    let ambient = mask(&asked.add_ambient_capabilities)?;
-    Ok(CapabilitySets { bounding: held | ambient, permitted: held | ambient, ambient })
+/// and drops. The order is containerd's: add `ALL`, drop `ALL`, add names, drop names.
+#[must_use]
+pub fn sets(asked: &Capability, privileged: bool) -> CapabilitySets {
+    let has_all = |names: &[String]| names.iter().any(|name| is_all(name));
+    let start = if has_all(&asked.drop_capabilities) {
+        0
+    } else if privileged || has_all(&asked.add_capabilities) {
+        ALL
+    } else {
+        mask(&DEFAULT)
+    };
+    let held = (start | mask(&asked.add_capabilities)) & !mask(&asked.drop_capabilities);
+    let ambient = &asked.add_ambient_capabilities;
+    let ambient = if has_all(ambient) { ALL } else { mask(ambient) };
+    CapabilitySets { bounding: held | ambient, permitted: held | ambient, ambient }
 }

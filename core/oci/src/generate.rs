@@ -55,8 +55,6 @@ pub const TIME_OFFSETS: [&str; 2] = ["time.knarr.io/monotonic", "time.knarr.io/b
 pub enum GenerateError {
     /// Neither the configuration nor the image names a program.
     NoCommand,
-    /// No such capability.
-    Capability(String),
     /// A user or group number out of range.
     Number(i64),
     /// The seccomp profile is invalid.
@@ -75,7 +73,6 @@ impl fmt::Display for GenerateError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             GenerateError::NoCommand => f.write_str("no command specified"),
-            GenerateError::Capability(name) => write!(f, "unknown capability {name:?}"),
             GenerateError::Number(n) => write!(f, "user or group id {n} is out of range"),
             GenerateError::Seccomp(why) => write!(f, "decoding seccomp profile failed {why}"),
             GenerateError::Signal(name) => write!(f, "invalid signal: {name:?}"),
@@ -248,8 +245,7 @@ pub fn container_spec(request: &ContainerRequest<'_>) -> Result<ContainerSpec, G
 fn process(request: &ContainerRequest<'_>) -> Result<Process, GenerateError> {
     let ContainerRequest { config, image, profile, .. } = request;
     let security = &config.linux.security_context;
-    let capabilities = capability::sets(&security.capabilities, security.privileged)
-        .map_err(GenerateError::Capability)?;
+    let capabilities = capability::sets(&security.capabilities, security.privileged);
     Ok(Process {
         args: arguments(config, image)?,
         env: environment(request),

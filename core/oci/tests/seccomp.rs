@@ -41,7 +41,7 @@ fn default_for(extra: &[&str]) -> Vec<Instruction> {
         add_capabilities: extra.iter().map(|name| (*name).into()).collect(),
         ..Default::default()
     };
-    let bounding = capability::sets(&sets, false).unwrap().bounding;
+    let bounding = capability::sets(&sets, false).bounding;
     runtime_default(bounding).compile(Arch::X86_64)
 }
 

@@ -8,7 +8,7 @@ use knarr_oci_core::image::ImageConfig;
 use knarr_oci_core::log::{LogStream, MAX_LINE, rfc3339_nanos};
 use knarr_oci_core::reference::Reference;
 use knarr_oci_core::spec::{ContainerSpec, IdRange, NetworkNs, Rootfs, UserSpec};
-use knarr_oci_core::{cgroup, signal, user};
+use knarr_oci_core::{capability, cgroup, signal, user};
 use knarr_test_runner::{golden, test_path};
 
 /// Compares with a file, or writes it when `KNARR_BLESS` is set.
@@ -232,7 +232,6 @@ fn invalid_container_configs_are_rejected() {
             c.mounts = vec![Mount { container_path, image, ..Default::default() }];
         }),
         security(|s| s.run_as_user = Some(-1)),
-        security(|s| s.capabilities.add_capabilities = vec!["FLY".into()]),
         security(|s| s.seccomp = SecurityProfile::Localhost("/profile".into())),
     ];
     let mut out = String::new();
@@ -362,4 +361,24 @@ fn mount_paths_are_cleaned_before_they_are_ordered_and_replace_defaults() {
     let spec = spec_with(|config| config.mounts = paths.map(bind).into()).unwrap();
     let targets: Vec<&str> = spec.mounts.iter().map(|mount| mount.target.as_str()).collect();
     assert!(targets.ends_with(&["/sys/fs/cgroup", "/v/b", "/dev/shm", "/v/b/c"]), "{targets:?}");
+}
+
+#[test]
+fn unknown_capabilities_are_reported_and_change_no_set() {
+    const DEFAULT: u64 = 0xa804_25fb;
+    let names = |names: &str| names.split_whitespace().map(String::from).collect::<Vec<_>>();
+    for (add, drop, expected, unknown) in [
+        ("", "NET_RAW MKNODE", DEFAULT & !(1 << 13), "MKNODE"),
+        ("FLY CAP_ALL CAP_CAP_BPF", "", DEFAULT, "FLY CAP_ALL CAP_CAP_BPF"),
+        ("FLY", "all", 0, "FLY"),
+        ("CAP_SYS_NICE", "cap_chown", (DEFAULT | 1 << 23) & !1, ""),
+        ("ALL CHOWN", "ALL", 1, ""),
+        ("CHOWN KILL", "ALL KILL", 1, ""),
+    ] {
+        let (add_capabilities, drop_capabilities) = (names(add), names(drop));
+        let asked = Capability { add_capabilities, drop_capabilities, ..Default::default() };
+        assert_eq!(capability::unknown(&asked).cloned().collect::<Vec<_>>(), names(unknown));
+        let spec = spec_with(|config| config.linux.security_context.capabilities = asked).unwrap();
+        assert_eq!(spec.process.capabilities.bounding, expected, "add {add}, drop {drop}");
+    }
 }

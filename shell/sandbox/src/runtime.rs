@@ -23,6 +23,7 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use knarr_oci_core::capability;
 use knarr_oci_core::cdi::ContainerEdits;
 use knarr_oci_core::cri::{
     self, ContainerState, NamespaceMode, PodSandboxState, SecurityProfile, UserNamespace,
@@ -417,6 +418,11 @@ impl Runtime {
         let mut spec = generate::container_spec(&request)
             .map_err(|error| Error::Invalid(error.to_string()))?;
         edits.apply(&mut spec);
+        for name in capability::unknown(&config.linux.security_context.capabilities) {
+            let (pod, container) = (&sandbox.metadata, &config.metadata.name);
+            let pod = format!("{}/{}", pod.namespace, pod.name);
+            tracing::warn!(pod, container, capability = name, "ignoring an unknown capability");
+        }
         self.inner.label(&mut spec, config, sandbox_label.as_deref())?;
         spec.process.apparmor = self.inner.apparmor.profile(&config.linux.security_context)?;
         let is_confined = spec.process.apparmor.is_some();
