@@ -58,6 +58,8 @@ impl LogStream {
         out.extend_from_slice(head.as_bytes());
         out.append(&mut self.pending);
         out.extend_from_slice(rest);
+        // containerd ends a line at "\r\n" too. The header ends with a space.
+        out.pop_if(|last| tag == 'F' && *last == b'\r');
         out.push(b'\n');
     }
 }

@@ -71,7 +71,9 @@ pub fn resolve(spec: &UserSpec, passwd: &str, group: &str) -> Result<Identity, S
     let mut all: BTreeSet<u32> = spec.additional_gids.iter().copied().chain([gid]).collect();
     if let (SupplementalGroupsPolicy::Merge, Some(account)) = (spec.groups, &account) {
         let member = |members: &str| members.split(',').any(|member| member == account.name);
-        all.extend(groups(group).filter(|(_, _, m)| member(m)).map(|(_, gid, _)| gid));
+        // containerd takes the group of the user's own name for the primary one, and skips it.
+        let others = groups(group).filter(|(name, ..)| *name != account.name);
+        all.extend(others.filter(|(_, _, m)| member(m)).map(|(_, gid, _)| gid));
     }
     // To setresuid and setresgid this is -1, which keeps the caller's ID: root.
     if uid == u32::MAX || all.contains(&u32::MAX) {

@@ -382,3 +382,21 @@ fn unknown_capabilities_are_reported_and_change_no_set() {
         assert_eq!(spec.process.capabilities.bounding, expected, "add {add}, drop {drop}");
     }
 }
+
+#[test]
+fn carriage_return_before_a_newline_is_not_logged() {
+    let (mut stream, mut out) = (LogStream::new("stdout"), Vec::new());
+    for bytes in ["a\r\nb\r", "\n\r\nc\rd\r\r\ne\r"] {
+        stream.feed(bytes.as_bytes(), "T", &mut out);
+    }
+    stream.finish("T", &mut out);
+    let expected = "T stdout F a\nT stdout F b\nT stdout F \nT stdout F c\rd\r\nT stdout P e\r\n";
+    assert_eq!(String::from_utf8(out).unwrap(), expected);
+}
+
+#[test]
+fn group_of_the_user_name_is_not_added_to_run_as_group() {
+    let spec = UserSpec { user: "web:9".into(), ..UserSpec::default() };
+    let identity = user::resolve(&spec, "web:x:33:34::/:\n", "web:x:34:web\nextra:x:77:web\n");
+    assert_eq!(identity.unwrap().groups, [9, 77]);
+}

@@ -226,3 +226,27 @@ fn only_unprivileged_containers_on_cgroup_v2_get_a_cgroup_namespace() {
     assert!(!sees_it(script(&pod_group)));
     world.finish();
 }
+
+#[test]
+fn default_mounts_have_the_source_names_of_runc() {
+    let world = World::new();
+    let (_, mounts) = world.run(&world.sandbox(), &script("cat /proc/self/mounts"));
+    for expected in
+        ["proc /proc ", "tmpfs /dev ", "devpts /dev/pts ", "mqueue /dev/mqueue ", "sysfs /sys "]
+    {
+        assert!(mounts.lines().any(|line| line.starts_with(expected)), "{expected}: {mounts}");
+    }
+    world.finish();
+}
+
+#[test]
+fn dev_has_the_links_and_owners_of_runc() {
+    let world = World::new();
+    let core = if Path::new("/proc/kcore").exists() { "/proc/kcore" } else { "/dev/core ENOENT" };
+    for users in BOTH {
+        let config = privileged(script("readlink /dev/ptmx readlink /dev/core stat /dev/pts"));
+        let (_, out) = world.run(&sandbox(&world, users), &config);
+        assert_eq!(out, format!("pts/ptmx\n{core}\n0:0 755 0,0\n"), "{users:?}");
+    }
+    world.finish();
+}

@@ -325,6 +325,8 @@ fn new_fs(
 ) -> Result<OwnedFd, Errno> {
     use rustix::mount as m;
     let fs = m::fsopen(fs_type, FsOpenFlags::FSOPEN_CLOEXEC)?;
+    let source = if fs_type == "cgroup2" { "cgroup" } else { fs_type };
+    m::fsconfig_set_string(fs.as_fd(), "source", source)?;
     for option in data.split(',').filter(|option| !option.is_empty()) {
         match option.split_once('=') {
             Some((key, value)) => m::fsconfig_set_string(fs.as_fd(), key, value)?,
@@ -429,6 +431,10 @@ impl Root<'_> {
                 let data = self.owned(fs_type, data);
                 let fs =
                     self.new_fs(fs_type, &data, attributes).doing(|| format!("new {fs_type}"))?;
+                if fs_type == "devpts" {
+                    let owned = [".", "ptmx"].iter().try_for_each(|name| self.own(&fs, name));
+                    owned.doing(|| "chown devpts".into())?;
+                }
                 self.fence(path, &fs)
             }
             (MountKind::Cgroup, _) => self.cgroups(path, attributes, groups),
@@ -527,6 +533,11 @@ impl Root<'_> {
             let tree = clone_tree(CWD, &dir.to_string_lossy()).doing(|| format!("open {name}"))?;
             self.bind(&format!("{path}/{name}"), &tree, attributes, Recursion::Top)
                 .doing(|| format!("bind {name}"))?;
+            // `cpu` and `cpuacct` lead to `cpu,cpuacct`.
+            for controller in name.split(',').filter(|controller| controller != name) {
+                rustix::fs::symlinkat(name, &fs, controller)
+                    .doing(|| format!("link {controller}"))?;
+            }
         }
         sys::mount_setattr(fs.as_fd(), u64::from(attributes.bits()), 0, Recursion::Top)
             .doing(|| "attributes".into())
@@ -542,8 +553,9 @@ impl Root<'_> {
             ("ptmx", "pts/ptmx"),
         ];
         let Ok(dev) = self.open("/dev", OFlags::PATH) else { return };
-        for (name, target) in LINKS {
-            let _ = rustix::fs::symlinkat(target, &dev, name);
+        let core = Path::new("/proc/kcore").exists().then_some(("core", "/proc/kcore"));
+        for (name, target) in LINKS.into_iter().chain(core) {
+            let _ = rustix::fs::symlinkat(target, &dev, name).and_then(|()| self.own(&dev, name));
         }
     }
 
@@ -624,4 +636,28 @@ fn fd_path(fd: &OwnedFd) -> PathBuf {
 /// Parent and last part of a path.
 fn split(path: &str) -> (&str, &str) {
     path.trim_end_matches('/').rsplit_once('/').unwrap_or(("", path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn controllers_that_share_a_v1_hierarchy_get_a_link_each() {
+        assert!(rustix::process::geteuid().is_root(), "this test needs root");
+        let [top, group] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        fs::write(group.path().join("cpu.shares"), "").unwrap();
+        let view = CgroupView::V1(vec![("cpu,cpuacct".into(), group.path().into())]);
+        let in_own_namespace = || {
+            sys::unshare(libc::CLONE_NEWNS).unwrap();
+            make_private().unwrap();
+            let dir = rustix::fs::open(top.path(), OFlags::PATH, Mode::empty()).unwrap();
+            let root = Root { dir, owner: 0, label: None };
+            root.cgroups("/cgroup", MountAttrFlags::MOUNT_ATTR_RDONLY, &view).unwrap();
+            for name in ["cpu,cpuacct", "cpu", "cpuacct"] {
+                assert!(top.path().join("cgroup").join(name).join("cpu.shares").exists(), "{name}");
+            }
+        };
+        std::thread::scope(|scope| scope.spawn(in_own_namespace).join().unwrap());
+    }
 }

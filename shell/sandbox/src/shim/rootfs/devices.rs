@@ -15,7 +15,8 @@ use rustix::io::Errno;
 use super::{Doing, Failure, Root, attach, clone_tree, split};
 
 /// What a privileged container has of its own and does not get from the node.
-const NOT_SHARED: [&str; 5] = ["/dev/pts", "/dev/shm", "/dev/mqueue", "/dev/fd", "/dev/console"];
+const NOT_SHARED: [&str; 6] =
+    ["/dev/pts", "/dev/ptmx", "/dev/shm", "/dev/mqueue", "/dev/fd", "/dev/console"];
 
 /// A device as the node has it.
 pub(in crate::shim) struct HostDevice {
