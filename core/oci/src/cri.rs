@@ -537,6 +537,8 @@ pub struct ContainerStatus {
     pub log_path: String,
     /// The limits that hold for it.
     pub resources: LinuxContainerResources,
+    /// The identity with which its first process started.
+    pub user: ContainerUser,
 }
 
 /// Answer of `exec_sync`.

@@ -131,8 +131,10 @@ messages! {
     }
     ContainerStatus {
         id, metadata, state, created_at, started_at, finished_at, exit_code, image, image_ref,
-        reason, message, labels, annotations, mounts, log_path, resources, image_id
+        reason, message, labels, annotations, mounts, log_path, resources, image_id, user
     }
+    ContainerUser { linux }
+    LinuxContainerUser { uid, gid, supplemental_groups }
     ExecSyncResponse { stdout, stderr, exit_code }
     ExecRequest { container_id, cmd, tty, stdin, stdout, stderr }
     AttachRequest { container_id, stdin, tty, stdout, stderr }

@@ -681,6 +681,7 @@ impl Inner {
     }
 
     fn note_start(&self, id: &str, pid: i32, at: i64) {
+        self.load_user(id);
         if let Some(container) = self.lock().containers.get_mut(id)
             && container.status.state == ContainerState::Created
         {
@@ -691,6 +692,7 @@ impl Inner {
 
     /// Notes an exit once; the status when it was news.
     fn note_exit(&self, id: &str, exit: &Exit) {
+        self.load_user(id);
         let mut state = self.lock();
         let Some(Container { status, pid, .. }) = state.containers.get_mut(id) else { return };
         if status.state == ContainerState::Exited {

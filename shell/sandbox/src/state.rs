@@ -8,6 +8,7 @@
 //!     proc/                   processes of the namespace that the Pod's containers share
 //!     containers/<container id>/
 //!         container.json      configuration and specification
+//!         user.json           the IDs of the first process, written by it before it runs
 //!         running.json        written by the shim when the process runs
 //!         exit.json           written by the shim when it has ended
 //!         rootfs/ upper/ work/  mount point and writable layer
@@ -43,6 +44,14 @@ pub(crate) struct Groups {
 #[derive(Debug, Deserialize)]
 pub(crate) struct SpecOnly {
     pub(crate) spec: ContainerSpec,
+}
+
+/// `user.json`. Shims of earlier releases do not write it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct UserRecord {
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+    pub(crate) groups: Vec<u32>,
 }
 
 /// The folder of one sandbox.
@@ -88,6 +97,10 @@ impl ContainerDir {
 
     pub(crate) fn record(&self) -> PathBuf {
         self.0.join("container.json")
+    }
+
+    pub(crate) fn user(&self) -> PathBuf {
+        self.0.join("user.json")
     }
 
     pub(crate) fn volumes(&self) -> PathBuf {

@@ -250,3 +250,26 @@ fn dev_has_the_links_and_owners_of_runc() {
     }
     world.finish();
 }
+
+#[test]
+fn container_status_reports_the_user_also_after_a_restart() {
+    let mut world = World::new();
+    let sandbox = sandbox(&world, UserNamespace::Pod);
+    let [running, exited] = ["pause", "exit 0"].map(|commands| {
+        let mut config = script(commands);
+        config.linux.security_context.run_as_username = "web".into();
+        config.linux.security_context.supplemental_groups = vec![4000];
+        world.start(&sandbox, &config)
+    });
+    let user =
+        Some(LinuxContainerUser { uid: 33, gid: 34, supplemental_groups: vec![34, 77, 4000] });
+    assert_eq!(world.exit_of(&exited).user.linux, user);
+    for _ in 0..2 {
+        for id in [&running, &exited] {
+            assert_eq!(world.runtime().container_status(id).unwrap().user.linux, user);
+        }
+        world.close();
+        world.open();
+    }
+    world.finish();
+}

@@ -90,3 +90,21 @@ pub enum SupplementalGroupsPolicy {
     /// Only the listed groups.
     Strict,
 }
+
+/// The identity with which a container's first process started.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ContainerUser {
+    /// `None` if the runtime does not know it, as before the start.
+    pub linux: Option<LinuxContainerUser>,
+}
+
+/// User and group IDs, as seen in the container.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LinuxContainerUser {
+    /// User ID.
+    pub uid: i64,
+    /// Primary group ID.
+    pub gid: i64,
+    /// Supplementary group IDs, including the primary one.
+    pub supplemental_groups: Vec<i64>,
+}

@@ -2,8 +2,8 @@
 
 use knarr_oci_core::cri;
 
-use super::{Container, Runtime, Sandbox};
-use crate::state::ContainerRecord;
+use super::{Container, Inner, Runtime, Sandbox};
+use crate::state::{self, ContainerRecord, UserRecord};
 
 /// The image by the name that the user gave it, if there was one.
 fn asked_for(config: &cri::ContainerConfig) -> cri::ImageSpec {
@@ -22,6 +22,20 @@ impl Runtime {
             filter.matches(&status.id, sandbox, status.state, &status.labels)
         });
         matching.map(Container::listed).collect()
+    }
+}
+
+impl Inner {
+    /// Adds the identity of a container's first process to its status, once that is recorded.
+    pub(super) fn load_user(&self, id: &str) {
+        let record = self.container_dir(id).ok().and_then(|dir| state::read(&dir.user()).ok());
+        let Some(UserRecord { uid, gid, groups }) = record else { return };
+        let supplemental_groups = groups.into_iter().map(i64::from).collect();
+        let user =
+            cri::LinuxContainerUser { uid: uid.into(), gid: gid.into(), supplemental_groups };
+        if let Some(container) = self.lock().containers.get_mut(id) {
+            container.status.user.linux = Some(user);
+        }
     }
 }
 

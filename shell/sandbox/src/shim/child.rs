@@ -10,7 +10,7 @@
 
 use std::ffi::CString;
 use std::fs;
-use std::io::Read;
+use std::io::{Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use knarr_mount::beneath;
@@ -27,7 +27,7 @@ use crate::apparmor::NextProgram;
 use crate::cgroup::Hierarchies;
 use crate::protocol;
 use crate::selinux::NextContext;
-use crate::state::ContainerDir;
+use crate::state::{ContainerDir, UserRecord};
 use crate::sys::{self, Forked};
 
 /// Most bytes read of /etc/passwd and /etc/group.
@@ -127,6 +127,10 @@ fn prepare(socket: &OwnedFd, task: &Task<'_>, streams: Streams) -> Result<Progra
     sys::join_new_keyring().doing(|| "make a keyring".into())?;
     let labelled = process.selinux_label.as_ref().map(|label| (label, NextContext::open()));
     let confined = process.apparmor.as_ref().map(|profile| (profile, NextProgram::open()));
+    let user_file = match &task.init_type {
+        InitType::Standard { dir, .. } => Some(fs::File::create(dir.user())),
+        InitType::Setns { .. } => None,
+    };
     enter(task)?;
     if let Some((profile, next)) = confined {
         let applied = next.and_then(|next| next.confine(profile));
@@ -137,6 +141,9 @@ fn prepare(socket: &OwnedFd, task: &Task<'_>, streams: Streams) -> Result<Progra
         applied.doing(|| format!("apply SELinux context {label:?}"))?;
     }
     let identity = identity(process, open_own)?;
+    if let Some(file) = user_file {
+        file.and_then(|file| record_user(file, &identity)).doing(|| "write user.json".into())?;
+    }
     let owner = task.users.map_or(0, |users| users.range.first).saturating_add(identity.uid);
     take_streams(socket, task, streams, owner)?;
     join(task)?;
@@ -152,6 +159,12 @@ fn prepare(socket: &OwnedFd, task: &Task<'_>, streams: Streams) -> Result<Progra
     let program = program(process, &identity)?;
     sys::close_on_exec_from(3).doing(|| "close files".into())?;
     Ok(program)
+}
+
+/// Consumes the file: it is the node's, and must be closed before a container can see this process.
+fn record_user(mut file: fs::File, identity: &Identity) -> std::io::Result<()> {
+    let Identity { uid, gid, groups, .. } = identity.clone();
+    file.write_all(&serde_json::to_vec(&UserRecord { uid, gid, groups })?)
 }
 
 /// Enters the container's mounts; from here on every path is the container's.
