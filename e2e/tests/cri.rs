@@ -180,6 +180,18 @@ for method, request in [("ContainerStatus", field(1, "none")), ("ListMetricDescr
     except grpc.RpcError as error:
         print(error.code().name, end=" ")
 print()
+for method in ["StopContainer", "RemoveContainer", "StopPodSandbox", "RemovePodSandbox"]:
+    call(method, field(1, "none"))
+print("invalid", end=" ")
+users = lambda mode: field(1, field(8, field(2, field(1, field(5, field(1, mode))))))
+group_only = field(1, sandbox[1][0]) + field(2, field(15, field(2, field(12, field(1, 7)))))
+for method, request in [("RunPodSandbox", users(1)), ("RunPodSandbox", users(3)),
+                        ("CreateContainer", group_only)]:
+    try:
+        call(method, request)
+    except grpc.RpcError as error:
+        print(error.code().name, end=" ")
+print()
 call("StopContainer", field(1, id))
 event = read(next(events))
 print("event", event[1][0] == containers[0][1][0], event[2][0])
@@ -207,6 +219,7 @@ stats True True True
 exec streamed
 images docker.io/library/busybox:1
 missing NOT_FOUND UNIMPLEMENTED UNKNOWN 
+invalid INVALID_ARGUMENT INVALID_ARGUMENT INVALID_ARGUMENT 
 event True 2
 ";
         assert_eq!(said, expected);

@@ -178,6 +178,7 @@ pub fn sandbox(pod: &Pod, paths: &Paths, attempt: u32) -> cri::PodSandboxConfig 
         annotations: pod.metadata.annotations.clone().unwrap_or_default(),
         linux,
         networks: Vec::new(),
+        dns_config: None,
     }
 }
 

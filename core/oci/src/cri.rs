@@ -10,9 +10,11 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
+mod dns;
 mod security;
 mod status;
 
+pub use dns::DnsConfig;
 pub use security::*;
 pub use status::*;
 
@@ -42,6 +44,9 @@ pub struct PodSandboxConfig {
     pub hostname: String,
     /// The directory of the container logs; `ContainerConfig::log_path` is relative to it.
     pub log_directory: String,
+    /// The `/etc/resolv.conf` of containers that mount none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dns_config: Option<DnsConfig>,
     /// Forwarding of host ports to a Pod (`hostPort`).
     pub port_mappings: Vec<PortMapping>,
     /// Labels, given back by status and list.

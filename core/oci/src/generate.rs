@@ -11,8 +11,8 @@ use alloc::vec::Vec;
 use core::fmt;
 
 use crate::cri::{
-    ContainerConfig, LinuxContainerSecurityContext, Mount, NamespaceMode, PodSandboxConfig,
-    SecurityProfile,
+    ContainerConfig, LinuxContainerSecurityContext, Mount, MountPropagation, NamespaceMode,
+    PodSandboxConfig, SecurityProfile,
 };
 use crate::image::ImageConfig;
 use crate::seccomp::Profile;
@@ -63,6 +63,8 @@ pub enum GenerateError {
     Signal(String),
     /// A path that must be absolute, or free of `..`.
     Path(String),
+    /// The mount at this path is recursively read-only, but writable or not private.
+    RecursiveReadOnly(String),
     /// The image of an image volume is missing.
     Image(String),
     /// The named annotation holds a clock offset that is not a number.
@@ -77,6 +79,10 @@ impl fmt::Display for GenerateError {
             GenerateError::Seccomp(why) => write!(f, "decoding seccomp profile failed {why}"),
             GenerateError::Signal(name) => write!(f, "invalid signal: {name:?}"),
             GenerateError::Path(path) => write!(f, "path {path:?} must be absolute without \"..\""),
+            GenerateError::RecursiveReadOnly(path) => write!(
+                f,
+                "recursive read-only mount {path:?} must be read-only and have private propagation"
+            ),
             GenerateError::TimeOffset(name) => {
                 write!(f, "annotation {name}: must be a number of seconds")
             }
@@ -110,6 +116,31 @@ pub struct ContainerRequest<'a> {
     pub profile: &'a str,
     /// The ids of the sandbox's own user namespace.
     pub users: Option<IdRange>,
+}
+
+/// A sandbox's configuration with a cgroup parent, which is optional in CRI. The default belongs to
+/// this sandbox alone, because the Pod's limits are put on it.
+#[must_use]
+pub fn with_cgroup_parent(config: &PodSandboxConfig, id: &str) -> PodSandboxConfig {
+    let mut config = config.clone();
+    if config.linux.cgroup_parent.is_empty() {
+        config.linux.cgroup_parent = format!("/knarr-sandbox-{id}");
+    }
+    config
+}
+
+/// Mounts a sandbox's file at `/etc/resolv.conf`, unless the container has its own mount there.
+pub fn mount_resolv_conf(config: &mut ContainerConfig, host_path: &str) {
+    let target = "/etc/resolv.conf";
+    if config.mounts.iter().all(|mount| clean(&mount.container_path) != target) {
+        config.mounts.push(Mount {
+            container_path: target.into(),
+            host_path: host_path.into(),
+            readonly: config.linux.security_context.readonly_rootfs,
+            selinux_relabel: true,
+            ..Mount::default()
+        });
+    }
 }
 
 /// Decides everything about a sandbox.
@@ -388,7 +419,6 @@ fn default_mounts(privileged: bool, shm: &str) -> Vec<MountSpec> {
 }
 
 fn bind(mount: &Mount) -> MountSpec {
-    let readonly = mount.readonly || mount.recursive_read_only;
     MountSpec {
         target: clean(&mount.container_path),
         kind: MountKind::Bind {
@@ -397,7 +427,7 @@ fn bind(mount: &Mount) -> MountSpec {
             propagation: mount.propagation,
             recursive_read_only: mount.recursive_read_only,
         },
-        flags: readonly.then_some(MountFlag::ReadOnly).into_iter().collect(),
+        flags: mount.readonly.then_some(MountFlag::ReadOnly).into_iter().collect(),
     }
 }
 
@@ -415,24 +445,32 @@ fn image_volume(
     })
 }
 
+fn check_mount(mount: &Mount) -> Result<(), GenerateError> {
+    let Mount { container_path, host_path, sub_path, .. } = mount;
+    let ascends = |path: &str| path.split('/').any(|part| part == "..");
+    let invalid = |path: &String| Err(GenerateError::Path(path.clone()));
+    if !container_path.starts_with('/') {
+        return invalid(container_path);
+    }
+    if mount.image.is_none() && (!host_path.starts_with('/') || ascends(host_path)) {
+        return invalid(host_path);
+    }
+    if sub_path.starts_with('/') || ascends(sub_path) {
+        return invalid(sub_path);
+    }
+    let is_private = mount.propagation == MountPropagation::Private;
+    if mount.recursive_read_only && !(mount.readonly && is_private) {
+        return Err(GenerateError::RecursiveReadOnly(container_path.clone()));
+    }
+    Ok(())
+}
+
 /// The default mounts that stay, the image's volumes, and over them the user's mounts, parents
 /// before children.
 fn mounts(request: &ContainerRequest<'_>) -> Result<Vec<MountSpec>, GenerateError> {
     let ContainerRequest { config, image, shm, image_volumes, .. } = request;
     let asked: Vec<&Mount> = config.mounts.iter().collect();
-    if let Some(mount) = asked.iter().find(|mount| !mount.container_path.starts_with('/')) {
-        return Err(GenerateError::Path(mount.container_path.clone()));
-    }
-    for path in asked.iter().filter(|mount| mount.image.is_none()).map(|mount| &mount.host_path) {
-        if !path.starts_with('/') || path.split('/').any(|part| part == "..") {
-            return Err(GenerateError::Path(path.clone()));
-        }
-    }
-    let subs = asked.iter().map(|mount| &mount.sub_path);
-    let leaves = |sub: &&String| sub.starts_with('/') || sub.split('/').any(|part| part == "..");
-    if let Some(sub) = { subs }.find(leaves) {
-        return Err(GenerateError::Path(sub.clone()));
-    }
+    asked.iter().try_for_each(|mount| check_mount(mount))?;
     let free = |own: &MountSpec| !asked.iter().any(|m| clean(&m.container_path) == own.target);
     let mut all = default_mounts(config.linux.security_context.privileged, shm);
     all.retain(free);

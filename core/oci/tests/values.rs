@@ -400,3 +400,18 @@ fn group_of_the_user_name_is_not_added_to_run_as_group() {
     let identity = user::resolve(&spec, "web:x:33:34::/:\n", "web:x:34:web\nextra:x:77:web\n");
     assert_eq!(identity.unwrap().groups, [9, 77]);
 }
+
+#[test]
+fn recursive_read_only_mount_must_be_read_only_and_private() {
+    use MountPropagation::{Bidirectional, HostToContainer, Private};
+    for (readonly, propagation, is_valid) in [
+        (true, Private, true),
+        (false, Private, false),
+        (true, HostToContainer, false),
+        (true, Bidirectional, false),
+    ] {
+        let mount = Mount { recursive_read_only: true, readonly, propagation, ..bind("/v") };
+        let spec = spec_with(|config| config.mounts = vec![mount]);
+        assert_eq!(spec.is_ok(), is_valid, "{readonly} {propagation:?}");
+    }
+}

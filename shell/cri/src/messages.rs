@@ -89,8 +89,9 @@ macro_rules! messages {
 messages! {
     PodSandboxMetadata { name, uid, namespace, attempt }
     PodSandboxConfig {
-        metadata, hostname, log_directory, port_mappings, labels, annotations, linux
+        metadata, hostname, log_directory, port_mappings, labels, annotations, linux, dns_config
     }
+    DnsConfig { servers, searches, options }
     PortMapping { protocol, container_port, host_port, host_ip }
     LinuxPodSandboxConfig { cgroup_parent, security_context, sysctls, resources }
     LinuxSandboxSecurityContext { namespace_options, privileged, selinux_options }

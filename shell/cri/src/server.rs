@@ -87,40 +87,51 @@ fn check(asked: &[(&str, bool)]) -> Result<(), Status> {
     }
 }
 
-fn maps_ids(options: Option<&wire::NamespaceOption>) -> bool {
-    let users = options.and_then(|options| options.userns_options.as_ref());
-    users.is_some_and(|own| !own.uids.is_empty() || !own.gids.is_empty())
+/// The runtime chooses a Pod's ID range, so that it overlaps neither the node's nor another Pod's.
+fn check_user_namespace(options: Option<&wire::NamespaceOption>) -> Result<(), Status> {
+    let Some(users) = options.and_then(|options| options.userns_options.as_ref()) else {
+        return Ok(());
+    };
+    if ![wire::NamespaceMode::Pod as i32, wire::NamespaceMode::Node as i32].contains(&users.mode) {
+        return Err(Status::invalid_argument("the user namespace mode must be POD or NODE"));
+    }
+    check(&[("a custom user ID mapping", !users.uids.is_empty() || !users.gids.is_empty())])
 }
 
 fn check_sandbox(asked: &wire::RunPodSandboxRequest) -> Result<(), Status> {
-    let config = asked.config.clone().unwrap_or_default();
-    let linux = config.linux.unwrap_or_default();
-    let context = linux.security_context.unwrap_or_default();
-    check(&[
-        // A node mounts a file of its own.
-        ("dns_config", config.dns_config.is_some_and(|dns| dns != wire::DnsConfig::default())),
-        ("a custom user ID mapping", maps_ids(context.namespace_options.as_ref())),
-    ])
+    let linux = asked.config.as_ref().and_then(|config| config.linux.as_ref());
+    let context = linux.and_then(|linux| linux.security_context.as_ref());
+    check_user_namespace(context.and_then(|context| context.namespace_options.as_ref()))
 }
 
 fn check_container(config: &wire::ContainerConfig) -> Result<(), Status> {
     let linux = config.linux.clone().unwrap_or_default();
     let context = linux.security_context.unwrap_or_default();
+    check_user_namespace(context.namespace_options.as_ref())?;
+    let has_user = context.run_as_user.is_some() || !context.run_as_username.is_empty();
+    if context.run_as_group.is_some() && !has_user {
+        return Err(Status::invalid_argument("run_as_group needs run_as_user or run_as_username"));
+    }
     let is_mapped =
         |mount: &wire::Mount| !mount.uid_mappings.is_empty() || !mount.gid_mappings.is_empty();
-    check(&[
-        ("a custom user ID mapping", maps_ids(context.namespace_options.as_ref())),
-        ("a custom user ID mapping", config.mounts.iter().any(is_mapped)),
-    ])
+    check(&[("a custom user ID mapping", config.mounts.iter().any(is_mapped))])
 }
 
-/// The one id that begins as a client says: people do not type whole ones.
+/// The one ID that has a prefix.
 fn whole(begin: &str, ids: impl Iterator<Item = String>) -> Result<String, Status> {
     let mut found = ids.filter(|id| !begin.is_empty() && id.starts_with(begin));
     match (found.next(), found.next()) {
         (Some(id), None) => Ok(id),
         (None, _) => Err(Status::not_found(format!("{begin:?} not found"))),
-        _ => Err(Status::not_found(format!("ID prefix {begin:?} is ambiguous"))),
+        _ => Err(Status::invalid_argument(format!("ID prefix {begin:?} is ambiguous"))),
+    }
+}
+
+/// The answer to a call that stops or removes something: it succeeds if that does not exist.
+async fn idempotent<W: Default>(call: impl Future<Output = Result<(), Status>>) -> Answer<W> {
+    match call.await {
+        Err(status) if status.code() != tonic::Code::NotFound => Err(status),
+        _ => Ok(Response::new(W::default())),
     }
 }
 
@@ -232,16 +243,22 @@ impl runtime_service_server::RuntimeService for RuntimeFace {
         &self,
         request: Request<wire::StopPodSandboxRequest>,
     ) -> Answer<wire::StopPodSandboxResponse> {
-        let id = self.sandbox(&request.into_inner().pod_sandbox_id).await?;
-        answer(self.own()?.stop_pod_sandbox(&id).await, |()| wire::StopPodSandboxResponse {})
+        idempotent(async {
+            let id = self.sandbox(&request.into_inner().pod_sandbox_id).await?;
+            self.own()?.stop_pod_sandbox(&id).await.map_err(refused)
+        })
+        .await
     }
 
     async fn remove_pod_sandbox(
         &self,
         request: Request<wire::RemovePodSandboxRequest>,
     ) -> Answer<wire::RemovePodSandboxResponse> {
-        let id = self.sandbox(&request.into_inner().pod_sandbox_id).await?;
-        answer(self.own()?.remove_pod_sandbox(&id).await, |()| wire::RemovePodSandboxResponse {})
+        idempotent(async {
+            let id = self.sandbox(&request.into_inner().pod_sandbox_id).await?;
+            self.own()?.remove_pod_sandbox(&id).await.map_err(refused)
+        })
+        .await
     }
 
     async fn pod_sandbox_status(
@@ -292,17 +309,22 @@ impl runtime_service_server::RuntimeService for RuntimeFace {
         request: Request<wire::StopContainerRequest>,
     ) -> Answer<wire::StopContainerResponse> {
         let wire::StopContainerRequest { container_id, timeout } = request.into_inner();
-        let id = self.container(&container_id).await?;
-        let stopped = self.own()?.stop_container(&id, duration(timeout)).await;
-        answer(stopped, |()| wire::StopContainerResponse {})
+        idempotent(async {
+            let id = self.container(&container_id).await?;
+            self.own()?.stop_container(&id, duration(timeout)).await.map_err(refused)
+        })
+        .await
     }
 
     async fn remove_container(
         &self,
         request: Request<wire::RemoveContainerRequest>,
     ) -> Answer<wire::RemoveContainerResponse> {
-        let id = self.container(&request.into_inner().container_id).await?;
-        answer(self.own()?.remove_container(&id).await, |()| wire::RemoveContainerResponse {})
+        idempotent(async {
+            let id = self.container(&request.into_inner().container_id).await?;
+            self.own()?.remove_container(&id).await.map_err(refused)
+        })
+        .await
     }
 
     async fn list_containers(

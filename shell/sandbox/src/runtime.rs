@@ -8,6 +8,7 @@
 mod adopt;
 mod labels;
 mod pod_resources;
+mod resolv_conf;
 mod start;
 mod status;
 mod unreadable;
@@ -237,6 +238,7 @@ impl Runtime {
         netns: NetworkNs,
     ) -> Result<String, Error> {
         let id = new_id()?;
+        let config = &generate::with_cgroup_parent(config, &id);
         let users = self.inner.reserve_users(&id, config)?;
         let started = generate::sandbox_spec(config, &id, netns, users)
             .map_err(|error| Error::Invalid(error.to_string()))
@@ -259,6 +261,8 @@ impl Runtime {
         fs::create_dir_all(dir.0.join("containers"))
             .map_err(io_error("create the sandbox directory"))?;
         state::write(&dir.record(), &record).map_err(io_error("write sandbox.json"))?;
+        resolv_conf::write(&dir, record.config.dns_config.as_ref())
+            .map_err(io_error("write resolv.conf"))?;
         let limits = record.spec.resources.clone().unwrap_or_default();
         self.inner
             .hierarchies
@@ -403,10 +407,11 @@ impl Runtime {
             _ => dir.shm().to_string_lossy().into_owned(),
         };
         let (sandbox, uname) = (&sandbox.config, rustix::system::uname());
+        let effective = resolv_conf::mounted(&dir, config);
         let request = ContainerRequest {
             id: &id,
             sandbox,
-            config,
+            config: &effective,
             image,
             rootfs,
             image_volumes: &image_volumes,
@@ -423,7 +428,7 @@ impl Runtime {
             let pod = format!("{}/{}", pod.namespace, pod.name);
             tracing::warn!(pod, container, capability = name, "ignoring an unknown capability");
         }
-        self.inner.label(&mut spec, config, sandbox_label.as_deref())?;
+        self.inner.label(&mut spec, &effective, sandbox_label.as_deref())?;
         spec.process.apparmor = self.inner.apparmor.profile(&config.linux.security_context)?;
         let is_confined = spec.process.apparmor.is_some();
         let is_asked = config.linux.security_context.apparmor.is_some() && is_confined;

@@ -4,6 +4,7 @@
 //! <state>/sandboxes/<sandbox id>/
 //!     sandbox.json            configuration; written before anything else exists
 //!     shim.sock               the shim listens here
+//!     resolv.conf             only if the sandbox has a DNS configuration
 //!     shm/                    tmpfs of the Pod's /dev/shm
 //!     proc/                   processes of the namespace that the Pod's containers share
 //!     containers/<container id>/
@@ -65,6 +66,10 @@ impl SandboxDir {
 
     pub(crate) fn record(&self) -> PathBuf {
         self.0.join("sandbox.json")
+    }
+
+    pub(crate) fn resolv_conf(&self) -> PathBuf {
+        self.0.join("resolv.conf")
     }
 
     pub(crate) fn shm(&self) -> PathBuf {

@@ -262,7 +262,7 @@ fn failed_sandbox_creation_leaves_nothing_behind() {
 #[test]
 fn invalid_cgroup_parent_is_rejected() {
     let world = World::new();
-    for group in ["", "/", "kubepods", "/a/../b"] {
+    for group in ["/", "kubepods", "/a/../b"] {
         let mut config = world.sandbox_config();
         config.linux.cgroup_parent = group.into();
         let refused = world.runtime().run_pod_sandbox(&config, NetworkNs::New);

@@ -273,3 +273,42 @@ fn container_status_reports_the_user_also_after_a_restart() {
     }
     world.finish();
 }
+
+#[test]
+fn sandbox_without_a_cgroup_parent_runs_and_leaves_no_cgroup() {
+    let world = World::new();
+    let mut config = world.sandbox_config();
+    config.linux.cgroup_parent.clear();
+    let sandbox = world.runtime().run_pod_sandbox(&config, NetworkNs::New).unwrap();
+    assert_eq!(world.run(&sandbox, &script("echo up")).1, "up\n");
+    let parent = world.runtime().config_and_netns(&sandbox).unwrap().0.linux.cgroup_parent;
+    let parent = PathBuf::from(format!("{}{parent}", unified_root()));
+    assert!(parent.join(&sandbox).exists());
+    world.finish();
+    assert!(!parent.exists());
+}
+
+#[test]
+fn dns_config_becomes_resolv_conf_unless_the_container_mounts_one() {
+    let mut world = World::new();
+    let dns_config = Some(DnsConfig {
+        servers: vec!["192.0.2.1".into(), "192.0.2.2".into()],
+        searches: vec!["a.test".into(), "b.test".into()],
+        options: vec!["ndots:8".into()],
+    });
+    let config = PodSandboxConfig { dns_config, ..world.sandbox_config() };
+    let sandbox = world.runtime().run_pod_sandbox(&config, NetworkNs::New).unwrap();
+    world.close();
+    world.open();
+    let mut config = script("cat /etc/resolv.conf write /etc/resolv.conf x");
+    config.linux.security_context.readonly_rootfs = true;
+    let expected = "search a.test b.test\nnameserver 192.0.2.1\nnameserver 192.0.2.2\n\
+                    options ndots:8\n/etc/resolv.conf write EROFS\n";
+    assert_eq!(world.run(&sandbox, &config).1, expected);
+    let own = world.dir.path().join("own");
+    fs::write(&own, "own\n").unwrap();
+    let mounts = vec![bind(own.to_str().unwrap(), "/etc/resolv.conf")];
+    let config = ContainerConfig { mounts, ..script("cat /etc/resolv.conf") };
+    assert_eq!(world.run(&sandbox, &config).1, "own\n");
+    world.finish();
+}

@@ -99,6 +99,9 @@ stored! {
         linux: cri::LinuxPodSandboxConfig,
         #[serde(skip)]
         networks: Vec<cri::NetworkAttachment>,
+        // Stored as the sandbox's resolv.conf.
+        #[serde(skip)]
+        dns_config: Option<cri::DnsConfig>,
     }
 
     #[serde(remote = "cri::PodSandboxMetadata")]
