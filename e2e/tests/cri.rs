@@ -91,7 +91,7 @@ fn pod_lifecycle_works_on_containerd() {
 /// What a client sees that knows CRI by its numbers alone: those of upstream's `api.proto`. Its
 /// arguments are the socket and a Pod's uid.
 const CLIENT: &str = r#"
-import sys, grpc, websocket
+import json, sys, grpc, websocket
 
 def field(number, value):
     if isinstance(value, int):
@@ -171,6 +171,17 @@ print("exec", said.decode())
 
 images = [read(i) for i in call("ListImages", service="ImageService")[1]]
 print("images", *[tag.decode() for image in images for tag in image[2]])
+short = field(1, field(1, images[0][1][0][7:20]))
+found = read(call("ImageStatus", short, "ImageService")[1][0])
+image_fs = read(call("ImageFsInfo", service="ImageService")[1][0])
+listed = read(call("ListContainerStats", field(1, field(1, id)))[1][0])
+print("usage", found[1] == images[0][1], read(image_fs[3][0])[1][0] > 0,
+      {3, 4} <= read(listed[4][0]).keys())
+verbose = call("ContainerStatus", field(1, id) + field(2, 1))
+pod = call("PodSandboxStatus", field(1, sandbox[1][0]) + field(2, 1))
+pids = [json.loads(labels(answer[2])["info"])["pid"] for answer in [verbose, pod]]
+options = read(read(read(read(pod[1][0])[6][0])[1][0])[2][0])
+print("info", min(pids) > 1, options[2][0], read(read(status[18][0])[1][0])[3][0][0])
 events = channel.unary_stream("/runtime.v1.RuntimeService/GetContainerEvents")(b"", timeout=30)
 print("missing", end=" ")
 for method, request in [("ContainerStatus", field(1, "none")), ("ListMetricDescriptors", b""),
@@ -218,6 +229,8 @@ exec_sync out 5
 stats True True True
 exec streamed
 images docker.io/library/busybox:1
+usage True True True
+info True 1 0
 missing NOT_FOUND UNIMPLEMENTED UNKNOWN 
 invalid INVALID_ARGUMENT INVALID_ARGUMENT INVALID_ARGUMENT 
 event True 2

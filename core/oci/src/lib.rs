@@ -15,6 +15,7 @@ pub mod device_filter;
 pub mod generate;
 pub mod go_json;
 pub mod image;
+pub mod inspect;
 pub mod log;
 pub mod no_proxy;
 pub mod record;

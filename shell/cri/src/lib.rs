@@ -31,9 +31,9 @@ use knarr_oci_core::credentials::AuthConfig;
 use knarr_oci_core::cri::{
     AttachRequest, Container, ContainerConfig, ContainerEventResponse, ContainerFilter,
     ContainerStats, ContainerStatus, ExecRequest, ExecSyncResponse, FilesystemUsage, Image,
-    ImageSpec, LinuxContainerResources, PodSandbox, PodSandboxConfig, PodSandboxFilter,
-    PodSandboxStats, PodSandboxStatus, PortForwardRequest, RuntimeConfig, StatusResponse,
-    VersionResponse,
+    ImageSpec, LinuxContainerResources, NamespaceOption, PodSandbox, PodSandboxConfig,
+    PodSandboxFilter, PodSandboxStats, PodSandboxStatus, PortForwardRequest, RuntimeConfig,
+    StatusResponse, VersionResponse,
 };
 use tokio::sync::mpsc;
 
@@ -85,6 +85,16 @@ pub trait RuntimeService: Send + Sync {
     /// Whether it attaches a sandbox's secondary `networks`. No remote runtime does.
     fn attaches_networks(&self) -> bool {
         false
+    }
+
+    /// The JSON `info` of a container's or a sandbox's verbose status. Only [`serve`] asks for it.
+    async fn verbose_info(&self, _id: &str) -> Option<String> {
+        None
+    }
+
+    /// The namespace modes of a sandbox. Only [`serve`] asks for them.
+    fn namespace_options(&self, _pod_sandbox_id: &str) -> Option<NamespaceOption> {
+        None
     }
 
     /// Creates a sandbox with its network and returns its ID. A failure leaves nothing behind. The

@@ -3,6 +3,7 @@
 //! A request that sets a field which our types cannot represent is rejected; the field is not
 //! silently dropped.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -13,7 +14,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use knarr_oci_core::credentials::AuthConfig;
-use knarr_oci_core::cri::{ContainerFilter, PodSandboxFilter};
+use knarr_oci_core::cri::{ContainerFilter, FilesystemUsage, ImageSpec, PodSandboxFilter};
 use tokio::net::UnixListener;
 use tokio::sync::watch;
 use tokio_stream::wrappers::ReceiverStream;
@@ -159,6 +160,12 @@ impl RuntimeFace {
         whole(begin, all.into_iter().map(|own| own.id))
     }
 
+    /// The `info` of a verbose status.
+    async fn info(&self, id: &str) -> Result<BTreeMap<String, String>, Status> {
+        let info = self.own()?.verbose_info(id).await;
+        Ok(info.into_iter().map(|json| ("info".to_owned(), json)).collect())
+    }
+
     /// The id that a filter means. One that is not there finds nothing.
     async fn wanted(&self, begin: String, kind: Kind) -> String {
         let whole = match kind {
@@ -265,10 +272,14 @@ impl runtime_service_server::RuntimeService for RuntimeFace {
         &self,
         request: Request<wire::PodSandboxStatusRequest>,
     ) -> Answer<wire::PodSandboxStatusResponse> {
-        let id = self.sandbox(&request.into_inner().pod_sandbox_id).await?;
-        answer(self.own()?.pod_sandbox_status(&id).await, |status| wire::PodSandboxStatusResponse {
-            status: status.encode(),
-            ..Default::default()
+        let wire::PodSandboxStatusRequest { pod_sandbox_id, verbose } = request.into_inner();
+        let id = self.sandbox(&pod_sandbox_id).await?;
+        let info = if verbose { self.info(&id).await? } else { BTreeMap::new() };
+        let options = self.own()?.namespace_options(&id).encode();
+        let linux = wire::LinuxPodSandboxStatus { namespaces: Some(wire::Namespace { options }) };
+        answer(self.own()?.pod_sandbox_status(&id).await, |status| {
+            let status = wire::PodSandboxStatus { linux: Some(linux), ..status.encode() };
+            wire::PodSandboxStatusResponse { status: Some(status), info }
         })
     }
 
@@ -344,10 +355,12 @@ impl runtime_service_server::RuntimeService for RuntimeFace {
         &self,
         request: Request<wire::ContainerStatusRequest>,
     ) -> Answer<wire::ContainerStatusResponse> {
-        let id = self.container(&request.into_inner().container_id).await?;
+        let wire::ContainerStatusRequest { container_id, verbose } = request.into_inner();
+        let id = self.container(&container_id).await?;
+        let info = if verbose { self.info(&id).await? } else { BTreeMap::new() };
         answer(self.own()?.container_status(&id).await, |status| wire::ContainerStatusResponse {
             status: status.encode(),
-            ..Default::default()
+            info,
         })
     }
 
@@ -437,7 +450,15 @@ impl runtime_service_server::RuntimeService for RuntimeFace {
             label_selector: asked.label_selector,
             state: None,
         };
-        answer(self.own()?.list_container_stats(&filter).await, |stats| {
+        let runtime = self.own()?;
+        let mut listed = runtime.list_container_stats(&filter).await;
+        for stats in listed.iter_mut().flatten() {
+            // The list omits writable layers. A container may have been removed meanwhile.
+            if let Ok(full) = runtime.container_stats(&stats.attributes.id).await {
+                stats.writable_layer = full.writable_layer;
+            }
+        }
+        answer(listed, |stats| {
             let mut stats: Vec<wire::ContainerStats> = stats.encode();
             let at = now();
             stats.iter_mut().for_each(|own| measured(own, at));
@@ -491,6 +512,33 @@ impl ImageFace {
     fn own(&self) -> Result<Arc<dyn ImageService>, Status> {
         self.0.upgrade().ok_or_else(ended)
     }
+
+    /// Expands a prefix of an image ID, unless an image has that name. The kubelet does not pass
+    /// here, so a Pod cannot select an image by a prefix.
+    async fn resolve(&self, image: ImageSpec) -> Result<ImageSpec, Status> {
+        let prefix = image.image.strip_prefix("sha256:").unwrap_or(&image.image);
+        let is_hex = !prefix.is_empty() && prefix.bytes().all(|byte| byte.is_ascii_hexdigit());
+        if !is_hex || matches!(self.own()?.image_status(&image).await, Ok(Some(_))) {
+            return Ok(image);
+        }
+        let all = self.own()?.list_images().await.map_err(refused)?;
+        match whole(&format!("sha256:{prefix}"), all.into_iter().map(|image| image.id)) {
+            Err(status) if status.code() == tonic::Code::NotFound => Ok(image),
+            id => Ok(id?.as_str().into()),
+        }
+    }
+}
+
+/// Measures an image file system whose usage the runtime left out.
+async fn measure(usage: &mut FilesystemUsage) -> Result<(), Status> {
+    let dir = usage.fs_id.mountpoint.clone();
+    let used = tokio::task::spawn_blocking(move || knarr_mount::disk_usage(Path::new(&dir))).await;
+    let used = used.map_err(io::Error::other).flatten();
+    let used =
+        used.map_err(|error| Status::unknown(format!("failed to measure images: {error}")))?;
+    usage.used_bytes = u64::try_from(used.bytes).ok();
+    usage.inodes_used = u64::try_from(used.inodes).ok();
+    Ok(())
 }
 
 /// Who pulls an image, as far as registries here take it.
@@ -518,7 +566,7 @@ impl image_service_server::ImageService for ImageFace {
         let images = match wanted.filter(|image| !image.image.is_empty()) {
             Some(image) => self
                 .own()?
-                .image_status(&Field::decode(image))
+                .image_status(&self.resolve(Field::decode(image)).await?)
                 .await
                 .map(|own| own.into_iter().collect()),
             None => self.own()?.list_images().await,
@@ -530,7 +578,8 @@ impl image_service_server::ImageService for ImageFace {
         &self,
         request: Request<wire::ImageStatusRequest>,
     ) -> Answer<wire::ImageStatusResponse> {
-        let image = self.own()?.image_status(&Field::decode(request.into_inner().image)).await;
+        let image = self.resolve(Field::decode(request.into_inner().image)).await?;
+        let image = self.own()?.image_status(&image).await;
         answer(image, |image| wire::ImageStatusResponse {
             image: image.encode(),
             ..Default::default()
@@ -551,7 +600,8 @@ impl image_service_server::ImageService for ImageFace {
         &self,
         request: Request<wire::RemoveImageRequest>,
     ) -> Answer<wire::RemoveImageResponse> {
-        let removed = self.own()?.remove_image(&Field::decode(request.into_inner().image)).await;
+        let image = self.resolve(Field::decode(request.into_inner().image)).await?;
+        let removed = self.own()?.remove_image(&image).await;
         answer(removed, |()| wire::RemoveImageResponse {})
     }
 
@@ -559,7 +609,11 @@ impl image_service_server::ImageService for ImageFace {
         &self,
         _: Request<wire::ImageFsInfoRequest>,
     ) -> Answer<wire::ImageFsInfoResponse> {
-        answer(self.own()?.image_fs_info().await, |usage| {
+        let mut all = self.own()?.image_fs_info().await;
+        for usage in all.iter_mut().flatten().filter(|usage| usage.used_bytes.is_none()) {
+            measure(usage).await?;
+        }
+        answer(all, |usage| {
             let mut image_filesystems: Vec<wire::FilesystemUsage> = usage.encode();
             let at = now();
             image_filesystems.iter_mut().for_each(|own| own.timestamp = at);

@@ -9,10 +9,10 @@ use knarr_oci_core::cri::{
     AttachRequest, Container, ContainerAttributes, ContainerConfig, ContainerEventResponse,
     ContainerEventType, ContainerFilter, ContainerState, ContainerStats, ContainerStatus,
     EMBEDDED_RUNTIME, ExecRequest, ExecSyncResponse, Image, LinuxContainerResources, Mount,
-    NamespaceMode, PodSandbox, PodSandboxAttributes, PodSandboxConfig, PodSandboxFilter,
-    PodSandboxState, PodSandboxStats, PodSandboxStatus, PortForwardRequest, RUNTIME_READY,
-    RuntimeCondition, RuntimeConfig, RuntimeFeatures, RuntimeHandler, RuntimeHandlerFeatures,
-    StatusResponse, VersionResponse,
+    NamespaceMode, NamespaceOption, PodSandbox, PodSandboxAttributes, PodSandboxConfig,
+    PodSandboxFilter, PodSandboxState, PodSandboxStats, PodSandboxStatus, PortForwardRequest,
+    RUNTIME_READY, RuntimeCondition, RuntimeConfig, RuntimeFeatures, RuntimeHandler,
+    RuntimeHandlerFeatures, StatusResponse, VersionResponse,
 };
 use knarr_oci_core::reference::Reference;
 use knarr_oci_core::spec::NetworkNs;
@@ -83,6 +83,16 @@ impl RuntimeService for Runtime {
 
     fn attaches_networks(&self) -> bool {
         self.inner.network.attaches()
+    }
+
+    async fn verbose_info(&self, id: &str) -> Option<String> {
+        let id = id.to_owned();
+        self.blocking(move |inner| inner.sandboxes.inspect(&id)).await.map(|info| info.to_string())
+    }
+
+    fn namespace_options(&self, id: &str) -> Option<NamespaceOption> {
+        let (config, _) = self.inner.sandboxes.config_and_netns(id).ok()?;
+        Some(config.linux.security_context.namespace_options)
     }
 
     async fn run_pod_sandbox(

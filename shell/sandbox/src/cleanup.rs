@@ -58,11 +58,17 @@ pub(crate) fn take_down(hierarchies: &Hierarchies, dir: &SandboxDir) -> io::Resu
     Ok(())
 }
 
+/// The PID of a sandbox's shim, if it runs.
+pub(crate) fn shim_pid(dir: &SandboxDir) -> Option<i32> {
+    let shim = rustix::net::sockopt::socket_peercred(protocol::connect(&dir.0).ok()?).ok()?;
+    Some(shim.pid.as_raw_nonzero().get())
+}
+
 /// The cgroups of a sandbox according to its running shim.
 pub(crate) fn groups_of_shim(dir: &SandboxDir) -> Option<Groups> {
-    let shim = rustix::net::sockopt::socket_peercred(protocol::connect(&dir.0).ok()?).ok()?.pid;
+    let shim = shim_pid(dir)?;
     let own = format!("/{}", dir.0.file_name()?.to_str()?);
-    let text = std::fs::read_to_string(format!("/proc/{}/cgroup", shim.as_raw_nonzero())).ok()?;
+    let text = std::fs::read_to_string(format!("/proc/{shim}/cgroup")).ok()?;
     let mut paths = text.lines().filter_map(|line| line.splitn(3, ':').nth(2));
     let parent = paths.find_map(|path| path.strip_suffix(&own))?;
     Some(Groups { cgroup_parent: parent.into(), cgroup: format!("{parent}{own}") })

@@ -312,3 +312,23 @@ fn dns_config_becomes_resolv_conf_unless_the_container_mounts_one() {
     assert_eq!(world.run(&sandbox, &config).1, "own\n");
     world.finish();
 }
+
+#[test]
+fn verbose_info_has_the_pid_and_the_runtime_spec() {
+    let world = World::new();
+    let sandbox = world.sandbox();
+    let id = world.start(&sandbox, &script("pause"));
+    let (pod, container) = (world.runtime().inspect(&sandbox), world.runtime().inspect(&id));
+    let (pod, container) = (pod.unwrap(), container.unwrap());
+    assert_eq!(fs::read(format!("/proc/{}/cmdline", container["pid"])).unwrap(), b"probe\0pause\0");
+    assert_eq!(container["runtimeSpec"]["linux"]["cgroupsPath"], format!("{}/{id}", world.group()));
+    let netns = |pid| fs::read_link(format!("/proc/{pid}/ns/net")).unwrap();
+    assert_eq!(netns(&pod["pid"]), netns(&container["pid"]));
+    let path = pod["runtimeSpec"]["linux"]["namespaces"][0]["path"].as_str().unwrap();
+    assert_eq!(fs::read_link(path).unwrap(), netns(&container["pid"]));
+    world.runtime().stop_pod_sandbox(&sandbox).unwrap();
+    for id in [&sandbox, &id] {
+        assert_eq!(world.runtime().inspect(id).unwrap()["pid"], 0);
+    }
+    world.finish();
+}

@@ -1,8 +1,9 @@
 //! CRI status of sandboxes and containers.
 
-use knarr_oci_core::cri;
+use knarr_oci_core::{cri, inspect};
 
 use super::{Container, Inner, Runtime, Sandbox};
+use crate::cleanup;
 use crate::state::{self, ContainerRecord, UserRecord};
 
 /// The image by the name that the user gave it, if there was one.
@@ -22,6 +23,21 @@ impl Runtime {
             filter.matches(&status.id, sandbox, status.state, &status.labels)
         });
         matching.map(Container::listed).collect()
+    }
+
+    /// The `info` of a container's or a sandbox's verbose status; `None` for an unknown ID.
+    #[must_use]
+    pub fn inspect(&self, id: &str) -> Option<serde_json::Value> {
+        let state = self.inner.lock();
+        if let Some(Container { record, sandbox, pid, .. }) = state.containers.get(id) {
+            return Some(inspect::container(&record.spec, sandbox, *pid));
+        }
+        let sandbox = state.sandboxes.get(id)?;
+        let (spec, netns) = (sandbox.record.spec.clone(), sandbox.netns.clone());
+        drop(state);
+        // The shim's children pass through its cgroup, so the socket identifies it.
+        let shim = cleanup::shim_pid(&self.inner.sandbox_dir(id));
+        Some(inspect::sandbox(&spec, shim.unwrap_or(0), shim.and(netns.as_deref())))
     }
 }
 
