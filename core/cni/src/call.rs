@@ -1,9 +1,11 @@
 //! Builds a plugin's input: environment variables and standard input.
 
+use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_oci_core::cri::DnsConfig;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -76,6 +78,15 @@ pub struct Wanted {
     /// The Pod's name for the network; empty for its primary network.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub network: String,
+    /// The Pod's annotations.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub annotations: BTreeMap<String, String>,
+    /// The Pod's cgroup; empty for none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub cgroup_path: String,
+    /// The sandbox's DNS configuration.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dns: Option<DnsConfig>,
 }
 
 /// Forwarding of host ports to a Pod (`hostPort`).
@@ -146,8 +157,20 @@ impl Wanted {
         let bandwidth = self.bandwidth.map(|bandwidth| json!(bandwidth));
         let ips = (!self.ips.is_empty()).then(|| json!(self.ips));
         let mac = (!self.mac.is_empty()).then(|| json!(self.mac));
-        let known =
-            [("portMappings", mappings), ("bandwidth", bandwidth), ("ips", ips), ("mac", mac)];
+        let cgroup = (!self.cgroup_path.is_empty()).then(|| json!(self.cgroup_path));
+        // containerd capitalizes these keys.
+        let dns = self.dns.as_ref().map(
+            |dns| json!({"Servers": dns.servers, "Searches": dns.searches, "Options": dns.options}),
+        );
+        let known = [
+            ("portMappings", mappings),
+            ("bandwidth", bandwidth),
+            ("ips", ips),
+            ("mac", mac),
+            ("io.kubernetes.cri.pod-annotations", Some(json!(self.annotations))),
+            ("cgroupPath", cgroup),
+            ("dns", dns),
+        ];
         let told = known.into_iter().filter(|(capability, _)| plugin.is_capable(capability));
         told.filter_map(|(capability, value)| Some((capability.into(), value?))).collect()
     }

@@ -30,6 +30,9 @@ impl Wanted {
             uid: config.metadata.uid.clone(),
             port_mappings: port_mappings(config),
             bandwidth: bandwidth(config)?,
+            annotations: config.annotations.clone(),
+            cgroup_path: config.linux.cgroup_parent.clone(),
+            dns: config.dns_config.clone(),
             ..Self::default()
         })
     }
