@@ -160,6 +160,18 @@ fn image_declared_volume_is_a_copy_that_is_removed_with_the_container() {
 }
 
 #[test]
+fn image_declared_volume_can_be_larger_than_the_memory_limit() {
+    let world = World::new();
+    fs::create_dir(world.layer().join("data")).unwrap();
+    fs::write(world.layer().join("data/large"), vec![1; 96 << 20]).unwrap();
+    let mut config = script("access /data/large");
+    config.linux.resources.memory_limit_in_bytes = 16 << 20;
+    let id = world.create_with_volumes(&world.sandbox(), &config, &["/data"]);
+    assert_eq!(world.run_created(&id).1, "/data/large access ok\n");
+    world.finish();
+}
+
+#[test]
 fn hostname_variable_is_the_node_name_on_the_host_network() {
     let world = World::new();
     let config = PodSandboxConfig { hostname: String::new(), ..world.sandbox_config() };
