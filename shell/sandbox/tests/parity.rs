@@ -172,6 +172,53 @@ fn image_declared_volume_can_be_larger_than_the_memory_limit() {
 }
 
 #[test]
+fn image_declared_volume_omits_the_mounts_below_it() {
+    let world = World::new();
+    let (layer, dev) = (world.layer(), world.dir.path().join("dev"));
+    // A volume at /dev leaves the image's /dev/shm link in effect when the Pod's shm is mounted.
+    for dir in [&layer.join("data/shm"), &layer.join("dev"), &dev] {
+        fs::create_dir_all(dir).unwrap();
+    }
+    fs::write(layer.join("data/shm/image"), "").unwrap();
+    symlink("/data/shm", layer.join("dev/shm")).unwrap();
+    let sandbox = world.sandbox();
+    fs::write(world.state_dir().join(format!("sandboxes/{sandbox}/shm/shared")), "").unwrap();
+    let mut config = script("access /data/shm/image access /data/shm/shared");
+    config.mounts = vec![bind(dev.to_str().unwrap(), "/dev")];
+    let id = world.create_with_volumes(&sandbox, &config, &["/data"]);
+    let (_, out) = world.run_created(&id);
+    assert!(out.contains("image access ok") && !out.contains("shared access ok"), "{out}");
+    world.finish();
+}
+
+#[test]
+fn image_declared_volumes_beyond_the_copy_limit_are_still_writable() {
+    let world = World::new();
+    let paths: Vec<String> = (10..30).map(|number| format!("/v{number}")).collect();
+    let paths: Vec<&str> = paths.iter().map(String::as_str).collect();
+    let (sandbox, mut config) = (world.sandbox(), script("pause"));
+    config.linux.security_context.readonly_rootfs = true;
+    let id = world.create_with_volumes(&sandbox, &config, &paths);
+    world.runtime().start_container(&id).unwrap();
+    assert_eq!(exec(&world, &id, "probe write /v29/new x"), "/v29/new write ok\n");
+    let volumes = world.state_dir().join(format!("sandboxes/{sandbox}/containers/{id}/volumes"));
+    assert_eq!(fs::read_dir(volumes).unwrap().count(), 16);
+    world.finish();
+}
+
+#[test]
+fn image_declared_volume_omits_whiteouts() {
+    let world = World::new();
+    let data = world.layer().join("data");
+    fs::create_dir(&data).unwrap();
+    rustix::fs::mknodat(CWD, data.join("gone"), FileType::CharacterDevice, Mode::empty(), 0)
+        .unwrap();
+    let id = world.create_with_volumes(&world.sandbox(), &script("access /data"), &["/data"]);
+    assert_eq!(world.run_created(&id).1, "/data access ok\n");
+    world.finish();
+}
+
+#[test]
 fn hostname_variable_is_the_node_name_on_the_host_network() {
     let world = World::new();
     let config = PodSandboxConfig { hostname: String::new(), ..world.sandbox_config() };

@@ -3,22 +3,27 @@
 //! on overlayfs, so it can hold the upper directory of another overlay.
 //!
 //! The copy uses paths. That is safe because no other process sees the source or the destination
-//! yet, and no symbolic link in either is followed.
+//! yet, and no symbolic link in either is followed. The source excludes the mounts below it: an
+//! image's links can put the Pod's /dev/shm there, which other containers change at any moment.
 
 use std::collections::HashMap;
 use std::fs::{self, Metadata};
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags};
 use rustix::io::Errno;
+use rustix::mount::OpenTreeFlags;
 
 use super::{Doing, Failure, Root, clone_tree, fd_path};
 
 /// The kernel's limit for an extended attribute's value and for the list of names.
 const MAX_XATTR: usize = 64 << 10;
+/// Most volumes copied for one container. With links, an image can put the same file in any number
+/// of volumes. Further volumes are bind mounts of the container's overlay.
+const MAX_COPIES: usize = 16;
 
 impl Root<'_> {
     /// Mounts a volume at `path`, stored in the new directory `host_dir`. A path in another mount
@@ -30,18 +35,22 @@ impl Root<'_> {
             return Ok(());
         }
         self.check_target(&target).doing(|| "attach".into())?;
-        let tree = if FileType::from_raw_mode(found.st_mode) == FileType::Directory {
-            self.populate(&target, host_dir).doing(|| "copy the image's content".into())?;
-            clone_tree(CWD, &host_dir.to_string_lossy())
-        } else {
-            clone_tree(target.as_fd(), "")
-        };
-        self.attach(&tree.doing(|| "bind".into())?, &target).doing(|| "attach".into())
+        let flags = OpenTreeFlags::OPEN_TREE_CLONE
+            | OpenTreeFlags::OPEN_TREE_CLOEXEC
+            | OpenTreeFlags::AT_EMPTY_PATH;
+        let mut tree = rustix::mount::open_tree(&target, "", flags).doing(|| "bind".into())?;
+        let parent = host_dir.parent().expect("it is in the container's directory");
+        let copies = fs::read_dir(parent).map_or(0, Iterator::count);
+        if FileType::from_raw_mode(found.st_mode) == FileType::Directory && copies < MAX_COPIES {
+            let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(parent);
+            let copied = created.and_then(|()| self.populate(&tree, host_dir));
+            copied.doing(|| "copy the image's content".into())?;
+            tree = clone_tree(CWD, &host_dir.to_string_lossy()).doing(|| "bind".into())?;
+        }
+        self.attach(&tree, &target).doing(|| "attach".into())
     }
 
     fn populate(&self, source: &OwnedFd, host_dir: &Path) -> io::Result<()> {
-        let parent = host_dir.parent().expect("it is in the container's directory");
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(parent)?;
         copy_tree(&fd_path(source).join("."), host_dir)?;
         self.label.map_or(Ok(()), |label| knarr_mount::relabel_all(host_dir, label))
     }
@@ -53,7 +62,11 @@ fn copy_tree(source: &Path, destination: &Path) -> io::Result<()> {
     let mut directories = Vec::new();
     let mut hard_links: HashMap<(u64, u64), PathBuf> = HashMap::new();
     while let Some((from, to)) = pending.pop() {
-        let meta = fs::symlink_metadata(&from)?;
+        let meta = match fs::symlink_metadata(&from) {
+            // overlayfs lists the whiteouts of a directory that only one layer has.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            meta => meta?,
+        };
         if meta.is_dir() {
             fs::create_dir(&to)?;
             for entry in fs::read_dir(&from)? {
