@@ -11,8 +11,8 @@ use alloc::vec::Vec;
 use core::fmt;
 
 use crate::cri::{
-    ContainerConfig, LinuxContainerSecurityContext, Mount, NamespaceMode, PodSandboxConfig,
-    SecurityProfile,
+    ContainerConfig, LinuxContainerSecurityContext, Mount, MountPropagation, NamespaceMode,
+    PodSandboxConfig, SecurityProfile,
 };
 use crate::image::ImageConfig;
 use crate::seccomp::Profile;
@@ -55,8 +55,6 @@ pub const TIME_OFFSETS: [&str; 2] = ["time.knarr.io/monotonic", "time.knarr.io/b
 pub enum GenerateError {
     /// Neither the configuration nor the image names a program.
     NoCommand,
-    /// No such capability.
-    Capability(String),
     /// A user or group number out of range.
     Number(i64),
     /// The seccomp profile is invalid.
@@ -65,6 +63,8 @@ pub enum GenerateError {
     Signal(String),
     /// A path that must be absolute, or free of `..`.
     Path(String),
+    /// The mount at this path is recursively read-only, but writable or not private.
+    RecursiveReadOnly(String),
     /// The image of an image volume is missing.
     Image(String),
     /// The named annotation holds a clock offset that is not a number.
@@ -75,11 +75,14 @@ impl fmt::Display for GenerateError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             GenerateError::NoCommand => f.write_str("no command specified"),
-            GenerateError::Capability(name) => write!(f, "unknown capability {name:?}"),
             GenerateError::Number(n) => write!(f, "user or group id {n} is out of range"),
             GenerateError::Seccomp(why) => write!(f, "decoding seccomp profile failed {why}"),
             GenerateError::Signal(name) => write!(f, "invalid signal: {name:?}"),
             GenerateError::Path(path) => write!(f, "path {path:?} must be absolute without \"..\""),
+            GenerateError::RecursiveReadOnly(path) => write!(
+                f,
+                "recursive read-only mount {path:?} must be read-only and have private propagation"
+            ),
             GenerateError::TimeOffset(name) => {
                 write!(f, "annotation {name}: must be a number of seconds")
             }
@@ -105,12 +108,39 @@ pub struct ContainerRequest<'a> {
     pub rootfs: Rootfs,
     /// The layers of the images that are mounted, by id.
     pub image_volumes: &'a BTreeMap<String, Rootfs>,
+    /// The node's host name, for a sandbox that has none.
+    pub node_hostname: &'a str,
     /// Host path shown as /dev/shm.
     pub shm: &'a str,
     /// The text of the seccomp profile, if it is a file of the node.
     pub profile: &'a str,
     /// The ids of the sandbox's own user namespace.
     pub users: Option<IdRange>,
+}
+
+/// A sandbox's configuration with a cgroup parent, which is optional in CRI. The default belongs to
+/// this sandbox alone, because the Pod's limits are put on it.
+#[must_use]
+pub fn with_cgroup_parent(config: &PodSandboxConfig, id: &str) -> PodSandboxConfig {
+    let mut config = config.clone();
+    if config.linux.cgroup_parent.is_empty() {
+        config.linux.cgroup_parent = format!("/knarr-sandbox-{id}");
+    }
+    config
+}
+
+/// Mounts a sandbox's file at `/etc/resolv.conf`, unless the container has its own mount there.
+pub fn mount_resolv_conf(config: &mut ContainerConfig, host_path: &str) {
+    let target = "/etc/resolv.conf";
+    if config.mounts.iter().all(|mount| clean(&mount.container_path) != target) {
+        config.mounts.push(Mount {
+            container_path: target.into(),
+            host_path: host_path.into(),
+            readonly: config.linux.security_context.readonly_rootfs,
+            selinux_relabel: true,
+            ..Mount::default()
+        });
+    }
 }
 
 /// Decides everything about a sandbox.
@@ -162,6 +192,19 @@ fn time_offsets(
 /// Whether a path goes only down.
 fn descends(path: &str) -> bool {
     path.split('/').all(|part| !matches!(part, "" | "." | ".."))
+}
+
+/// A path as an absolute one without `.`, `..` or empty components, like Go's `path.Clean`.
+fn clean(path: &str) -> String {
+    let mut parts = Vec::new();
+    for part in path.split('/') {
+        match part {
+            "" | "." => {}
+            ".." => drop(parts.pop()),
+            name => parts.push(name),
+        }
+    }
+    format!("/{}", parts.join("/"))
 }
 
 fn check_group(path: &str) -> Result<(), GenerateError> {
@@ -220,6 +263,7 @@ pub fn container_spec(request: &ContainerRequest<'_>) -> Result<ContainerSpec, G
         pid: security.namespace_options.pid,
         pid_target: security.namespace_options.target_id.clone(),
         cgroup: format!("{}/{}", sandbox.linux.cgroup_parent.trim_end_matches('/'), request.id),
+        host_cgroup_namespace: security.privileged,
         resources: config.linux.resources.clone(),
         log_path: log_path(sandbox, config),
         stop_signal: stop_signal(config, image)?,
@@ -230,13 +274,12 @@ pub fn container_spec(request: &ContainerRequest<'_>) -> Result<ContainerSpec, G
 }
 
 fn process(request: &ContainerRequest<'_>) -> Result<Process, GenerateError> {
-    let ContainerRequest { sandbox, config, image, profile, .. } = request;
+    let ContainerRequest { config, image, profile, .. } = request;
     let security = &config.linux.security_context;
-    let capabilities = capability::sets(&security.capabilities, security.privileged)
-        .map_err(GenerateError::Capability)?;
+    let capabilities = capability::sets(&security.capabilities, security.privileged);
     Ok(Process {
         args: arguments(config, image)?,
-        env: environment(sandbox, config, image),
+        env: environment(request),
         cwd: working_dir(config, image)?,
         user: user(security, image)?,
         capabilities,
@@ -269,20 +312,15 @@ fn arguments(config: &ContainerConfig, image: &ImageConfig) -> Result<Vec<String
 }
 
 /// Defaults, then the image's, then the user's; a later value takes the place of an earlier one.
-fn environment(
-    sandbox: &PodSandboxConfig,
-    config: &ContainerConfig,
-    image: &ImageConfig,
-) -> Vec<String> {
+fn environment(request: &ContainerRequest<'_>) -> Vec<String> {
+    let ContainerRequest { sandbox, config, image, node_hostname, .. } = request;
     let mut env: Vec<(String, String)> = Vec::new();
     let mut set = |key: &str, value: &str| match env.iter_mut().find(|(known, _)| known == key) {
         Some((_, old)) => *old = value.to_string(),
         None => env.push((key.to_string(), value.to_string())),
     };
     set("PATH", DEFAULT_PATH);
-    if !sandbox.hostname.is_empty() {
-        set("HOSTNAME", &sandbox.hostname);
-    }
+    set("HOSTNAME", if sandbox.hostname.is_empty() { node_hostname } else { &sandbox.hostname });
     if config.tty {
         set("TERM", "xterm");
     }
@@ -381,16 +419,15 @@ fn default_mounts(privileged: bool, shm: &str) -> Vec<MountSpec> {
 }
 
 fn bind(mount: &Mount) -> MountSpec {
-    let readonly = mount.readonly || mount.recursive_read_only;
     MountSpec {
-        target: mount.container_path.clone(),
+        target: clean(&mount.container_path),
         kind: MountKind::Bind {
             source: mount.host_path.clone(),
             sub_path: mount.sub_path.clone(),
             propagation: mount.propagation,
             recursive_read_only: mount.recursive_read_only,
         },
-        flags: readonly.then_some(MountFlag::ReadOnly).into_iter().collect(),
+        flags: mount.readonly.then_some(MountFlag::ReadOnly).into_iter().collect(),
     }
 }
 
@@ -402,10 +439,30 @@ fn image_volume(
 ) -> Result<MountSpec, GenerateError> {
     let rootfs = layers.get(id).ok_or_else(|| GenerateError::Image(id.to_string()))?;
     Ok(MountSpec {
-        target: mount.container_path.clone(),
+        target: clean(&mount.container_path),
         kind: MountKind::Image { rootfs: rootfs.clone(), sub_path: mount.sub_path.clone() },
-        flags: vec![MountFlag::ReadOnly, MountFlag::NoExec],
+        flags: vec![MountFlag::ReadOnly],
     })
+}
+
+fn check_mount(mount: &Mount) -> Result<(), GenerateError> {
+    let Mount { container_path, host_path, sub_path, .. } = mount;
+    let ascends = |path: &str| path.split('/').any(|part| part == "..");
+    let invalid = |path: &String| Err(GenerateError::Path(path.clone()));
+    if !container_path.starts_with('/') {
+        return invalid(container_path);
+    }
+    if mount.image.is_none() && (!host_path.starts_with('/') || ascends(host_path)) {
+        return invalid(host_path);
+    }
+    if sub_path.starts_with('/') || ascends(sub_path) {
+        return invalid(sub_path);
+    }
+    let is_private = mount.propagation == MountPropagation::Private;
+    if mount.recursive_read_only && !(mount.readonly && is_private) {
+        return Err(GenerateError::RecursiveReadOnly(container_path.clone()));
+    }
+    Ok(())
 }
 
 /// The default mounts that stay, the image's volumes, and over them the user's mounts, parents
@@ -413,23 +470,12 @@ fn image_volume(
 fn mounts(request: &ContainerRequest<'_>) -> Result<Vec<MountSpec>, GenerateError> {
     let ContainerRequest { config, image, shm, image_volumes, .. } = request;
     let asked: Vec<&Mount> = config.mounts.iter().collect();
-    let outside = asked.iter().filter(|mount| mount.image.is_none()).map(|mount| &mount.host_path);
-    for path in asked.iter().map(|mount| &mount.container_path).chain(outside) {
-        if !path.starts_with('/') || path.split('/').any(|part| part == "..") {
-            return Err(GenerateError::Path(path.clone()));
-        }
-    }
-    let subs = asked.iter().map(|mount| &mount.sub_path);
-    let leaves = |sub: &&String| sub.starts_with('/') || sub.split('/').any(|part| part == "..");
-    if let Some(sub) = { subs }.find(leaves) {
-        return Err(GenerateError::Path(sub.clone()));
-    }
-    let same = |a: &str, b: &str| a.trim_end_matches('/') == b.trim_end_matches('/');
-    let free = |own: &MountSpec| !asked.iter().any(|m| same(&m.container_path, &own.target));
+    asked.iter().try_for_each(|mount| check_mount(mount))?;
+    let free = |own: &MountSpec| !asked.iter().any(|m| clean(&m.container_path) == own.target);
     let mut all = default_mounts(config.linux.security_context.privileged, shm);
     all.retain(free);
     let own = image.config.volumes.keys().map(|path| MountSpec {
-        target: format!("/{}", path.trim_start_matches('/')),
+        target: clean(path),
         kind: MountKind::Volume,
         flags: Vec::new(),
     });
@@ -496,10 +542,10 @@ fn device_rules(privileged: bool) -> Vec<DeviceRule> {
         rule(true, DeviceKind::Char, None, None, "m"),
         rule(true, DeviceKind::Block, None, None, "m"),
     ];
-    // Beside the nodes: pseudo-terminals and their multiplexer.
-    let terminals = [(Some(136), None), (Some(5), Some(2)), (Some(5), Some(1))];
+    // Pseudo-terminals, their multiplexer, and /dev/net/tun, which runc allows without a node.
+    let others = [(Some(136), None), (Some(5), Some(2)), (Some(10), Some(200))];
     let nodes = DEVICES.iter().map(|&(_, major, minor)| (Some(major), Some(minor)));
-    for (major, minor) in nodes.chain(terminals) {
+    for (major, minor) in nodes.chain(others) {
         rules.push(rule(true, DeviceKind::Char, major, minor, "rwm"));
     }
     rules

@@ -51,6 +51,9 @@ pub struct ContainerSpec {
     pub pid_target: String,
     /// cgroup path, absolute within each hierarchy.
     pub cgroup: String,
+    /// Whether it stays in the node's cgroup namespace. On cgroup v1 every container does.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub host_cgroup_namespace: bool,
     /// Limits.
     #[serde(with = "stored")]
     pub resources: crate::cri::LinuxContainerResources,
@@ -179,7 +182,7 @@ pub struct UserSpec {
 pub struct CapabilitySets {
     /// Bounding set.
     pub bounding: u64,
-    /// Permitted and effective sets of a root process.
+    /// Permitted and effective sets before execve.
     pub permitted: u64,
     /// Inheritable and ambient sets.
     pub ambient: u64,
@@ -217,7 +220,8 @@ pub enum MountKind {
     },
     /// The view of the container's own cgroup.
     Cgroup,
-    /// An image volume: the image's content at that path, writable even with a read-only root.
+    /// A `VOLUME` of the image: a copy of its content at that path, writable even with a read-only
+    /// root.
     Volume,
 }
 

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use knarr_oci_core::cri::*;
-use knarr_oci_core::generate::{ContainerRequest, container_spec, sandbox_spec};
+use knarr_oci_core::generate::{ContainerRequest, GenerateError, container_spec, sandbox_spec};
 use knarr_oci_core::image::ImageConfig;
 use knarr_oci_core::log::{LogStream, MAX_LINE, rfc3339_nanos};
 use knarr_oci_core::reference::Reference;
-use knarr_oci_core::spec::{IdRange, NetworkNs, Rootfs, UserSpec};
-use knarr_oci_core::{cgroup, signal, user};
+use knarr_oci_core::spec::{ContainerSpec, IdRange, NetworkNs, Rootfs, UserSpec};
+use knarr_oci_core::{capability, cgroup, signal, user};
 use knarr_test_runner::{golden, test_path};
 
 /// Compares with a file, or writes it when `KNARR_BLESS` is set.
@@ -197,6 +197,7 @@ fn sandbox_and_container_specs_match_the_golden_file() {
         image: &image,
         rootfs,
         image_volumes: &[("model".into(), Rootfs { lower: vec!["/l/3".into()] })].into(),
+        node_hostname: "node",
         shm: "/state/shm",
         profile: "",
         users: None,
@@ -231,7 +232,6 @@ fn invalid_container_configs_are_rejected() {
             c.mounts = vec![Mount { container_path, image, ..Default::default() }];
         }),
         security(|s| s.run_as_user = Some(-1)),
-        security(|s| s.capabilities.add_capabilities = vec!["FLY".into()]),
         security(|s| s.seccomp = SecurityProfile::Localhost("/profile".into())),
     ];
     let mut out = String::new();
@@ -244,6 +244,7 @@ fn invalid_container_configs_are_rejected() {
             image: &image,
             rootfs,
             image_volumes: &BTreeMap::new(),
+            node_hostname: "node",
             shm: "/shm",
             profile: "{",
             users: None,
@@ -280,6 +281,7 @@ fn run_as_group_without_a_user_keeps_the_image_user() {
             image: &image,
             rootfs: Rootfs::default(),
             image_volumes: &BTreeMap::new(),
+            node_hostname: "node",
             shm: "/shm",
             profile: "",
             users: None,
@@ -329,4 +331,87 @@ fn id_that_means_unchanged_is_rejected_from_every_source() {
     }
     assert!(resolve("7", vec![u32::MAX]).is_err());
     assert!(resolve("4294967294:4294967294", Vec::new()).is_ok());
+}
+
+/// The spec of a container that differs from the default one by `change`.
+fn spec_with(change: impl FnOnce(&mut ContainerConfig)) -> Result<ContainerSpec, GenerateError> {
+    let mut config = ContainerConfig { command: vec!["/x".into()], ..Default::default() };
+    change(&mut config);
+    container_spec(&ContainerRequest {
+        id: "c",
+        sandbox: &PodSandboxConfig::default(),
+        config: &config,
+        image: &ImageConfig::default(),
+        rootfs: Rootfs::default(),
+        image_volumes: &BTreeMap::new(),
+        node_hostname: "node",
+        shm: "/shm",
+        profile: "",
+        users: None,
+    })
+}
+
+fn bind(container_path: &str) -> Mount {
+    Mount { container_path: container_path.into(), host_path: "/host".into(), ..Mount::default() }
+}
+
+#[test]
+fn mount_paths_are_cleaned_before_they_are_ordered_and_replace_defaults() {
+    let paths = ["/v/b/c", "/v/a/../b/", "/../..//dev/./shm"];
+    let spec = spec_with(|config| config.mounts = paths.map(bind).into()).unwrap();
+    let targets: Vec<&str> = spec.mounts.iter().map(|mount| mount.target.as_str()).collect();
+    assert!(targets.ends_with(&["/sys/fs/cgroup", "/v/b", "/dev/shm", "/v/b/c"]), "{targets:?}");
+}
+
+#[test]
+fn unknown_capabilities_are_reported_and_change_no_set() {
+    const DEFAULT: u64 = 0xa804_25fb;
+    let names = |names: &str| names.split_whitespace().map(String::from).collect::<Vec<_>>();
+    for (add, drop, expected, unknown) in [
+        ("", "NET_RAW MKNODE", DEFAULT & !(1 << 13), "MKNODE"),
+        ("FLY CAP_ALL CAP_CAP_BPF", "", DEFAULT, "FLY CAP_ALL CAP_CAP_BPF"),
+        ("FLY", "all", 0, "FLY"),
+        ("CAP_SYS_NICE", "cap_chown", (DEFAULT | 1 << 23) & !1, ""),
+        ("ALL CHOWN", "ALL", 1, ""),
+        ("CHOWN KILL", "ALL KILL", 1, ""),
+    ] {
+        let (add_capabilities, drop_capabilities) = (names(add), names(drop));
+        let asked = Capability { add_capabilities, drop_capabilities, ..Default::default() };
+        assert_eq!(capability::unknown(&asked).cloned().collect::<Vec<_>>(), names(unknown));
+        let spec = spec_with(|config| config.linux.security_context.capabilities = asked).unwrap();
+        assert_eq!(spec.process.capabilities.bounding, expected, "add {add}, drop {drop}");
+    }
+}
+
+#[test]
+fn carriage_return_before_a_newline_is_not_logged() {
+    let (mut stream, mut out) = (LogStream::new("stdout"), Vec::new());
+    for bytes in ["a\r\nb\r", "\n\r\nc\rd\r\r\ne\r"] {
+        stream.feed(bytes.as_bytes(), "T", &mut out);
+    }
+    stream.finish("T", &mut out);
+    let expected = "T stdout F a\nT stdout F b\nT stdout F \nT stdout F c\rd\r\nT stdout P e\r\n";
+    assert_eq!(String::from_utf8(out).unwrap(), expected);
+}
+
+#[test]
+fn group_of_the_user_name_is_not_added_to_run_as_group() {
+    let spec = UserSpec { user: "web:9".into(), ..UserSpec::default() };
+    let identity = user::resolve(&spec, "web:x:33:34::/:\n", "web:x:34:web\nextra:x:77:web\n");
+    assert_eq!(identity.unwrap().groups, [9, 77]);
+}
+
+#[test]
+fn recursive_read_only_mount_must_be_read_only_and_private() {
+    use MountPropagation::{Bidirectional, HostToContainer, Private};
+    for (readonly, propagation, is_valid) in [
+        (true, Private, true),
+        (false, Private, false),
+        (true, HostToContainer, false),
+        (true, Bidirectional, false),
+    ] {
+        let mount = Mount { recursive_read_only: true, readonly, propagation, ..bind("/v") };
+        let spec = spec_with(|config| config.mounts = vec![mount]);
+        assert_eq!(spec.is_ok(), is_valid, "{readonly} {propagation:?}");
+    }
 }

@@ -89,8 +89,9 @@ macro_rules! messages {
 messages! {
     PodSandboxMetadata { name, uid, namespace, attempt }
     PodSandboxConfig {
-        metadata, hostname, log_directory, port_mappings, labels, annotations, linux
+        metadata, hostname, log_directory, port_mappings, labels, annotations, linux, dns_config
     }
+    DnsConfig { servers, searches, options }
     PortMapping { protocol, container_port, host_port, host_ip }
     LinuxPodSandboxConfig { cgroup_parent, security_context, sysctls, resources }
     LinuxSandboxSecurityContext { namespace_options, privileged, selinux_options }
@@ -131,8 +132,10 @@ messages! {
     }
     ContainerStatus {
         id, metadata, state, created_at, started_at, finished_at, exit_code, image, image_ref,
-        reason, message, labels, annotations, mounts, log_path, resources, image_id
+        reason, message, labels, annotations, mounts, log_path, resources, image_id, user
     }
+    ContainerUser { linux }
+    LinuxContainerUser { uid, gid, supplemental_groups }
     ExecSyncResponse { stdout, stderr, exit_code }
     ExecRequest { container_id, cmd, tty, stdin, stdout, stderr }
     AttachRequest { container_id, stdin, tty, stdout, stderr }

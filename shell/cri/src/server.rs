@@ -3,6 +3,7 @@
 //! A request that sets a field which our types cannot represent is rejected; the field is not
 //! silently dropped.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -13,7 +14,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use knarr_oci_core::credentials::AuthConfig;
-use knarr_oci_core::cri::{ContainerFilter, PodSandboxFilter};
+use knarr_oci_core::cri::{ContainerFilter, FilesystemUsage, ImageSpec, PodSandboxFilter};
 use tokio::net::UnixListener;
 use tokio::sync::watch;
 use tokio_stream::wrappers::ReceiverStream;
@@ -87,40 +88,51 @@ fn check(asked: &[(&str, bool)]) -> Result<(), Status> {
     }
 }
 
-fn maps_ids(options: Option<&wire::NamespaceOption>) -> bool {
-    let users = options.and_then(|options| options.userns_options.as_ref());
-    users.is_some_and(|own| !own.uids.is_empty() || !own.gids.is_empty())
+/// The runtime chooses a Pod's ID range, so that it overlaps neither the node's nor another Pod's.
+fn check_user_namespace(options: Option<&wire::NamespaceOption>) -> Result<(), Status> {
+    let Some(users) = options.and_then(|options| options.userns_options.as_ref()) else {
+        return Ok(());
+    };
+    if ![wire::NamespaceMode::Pod as i32, wire::NamespaceMode::Node as i32].contains(&users.mode) {
+        return Err(Status::invalid_argument("the user namespace mode must be POD or NODE"));
+    }
+    check(&[("a custom user ID mapping", !users.uids.is_empty() || !users.gids.is_empty())])
 }
 
 fn check_sandbox(asked: &wire::RunPodSandboxRequest) -> Result<(), Status> {
-    let config = asked.config.clone().unwrap_or_default();
-    let linux = config.linux.unwrap_or_default();
-    let context = linux.security_context.unwrap_or_default();
-    check(&[
-        // A node mounts a file of its own.
-        ("dns_config", config.dns_config.is_some_and(|dns| dns != wire::DnsConfig::default())),
-        ("a custom user ID mapping", maps_ids(context.namespace_options.as_ref())),
-    ])
+    let linux = asked.config.as_ref().and_then(|config| config.linux.as_ref());
+    let context = linux.and_then(|linux| linux.security_context.as_ref());
+    check_user_namespace(context.and_then(|context| context.namespace_options.as_ref()))
 }
 
 fn check_container(config: &wire::ContainerConfig) -> Result<(), Status> {
     let linux = config.linux.clone().unwrap_or_default();
     let context = linux.security_context.unwrap_or_default();
+    check_user_namespace(context.namespace_options.as_ref())?;
+    let has_user = context.run_as_user.is_some() || !context.run_as_username.is_empty();
+    if context.run_as_group.is_some() && !has_user {
+        return Err(Status::invalid_argument("run_as_group needs run_as_user or run_as_username"));
+    }
     let is_mapped =
         |mount: &wire::Mount| !mount.uid_mappings.is_empty() || !mount.gid_mappings.is_empty();
-    check(&[
-        ("a custom user ID mapping", maps_ids(context.namespace_options.as_ref())),
-        ("a custom user ID mapping", config.mounts.iter().any(is_mapped)),
-    ])
+    check(&[("a custom user ID mapping", config.mounts.iter().any(is_mapped))])
 }
 
-/// The one id that begins as a client says: people do not type whole ones.
+/// The one ID that has a prefix.
 fn whole(begin: &str, ids: impl Iterator<Item = String>) -> Result<String, Status> {
     let mut found = ids.filter(|id| !begin.is_empty() && id.starts_with(begin));
     match (found.next(), found.next()) {
         (Some(id), None) => Ok(id),
         (None, _) => Err(Status::not_found(format!("{begin:?} not found"))),
-        _ => Err(Status::not_found(format!("ID prefix {begin:?} is ambiguous"))),
+        _ => Err(Status::invalid_argument(format!("ID prefix {begin:?} is ambiguous"))),
+    }
+}
+
+/// The answer to a call that stops or removes something: it succeeds if that does not exist.
+async fn idempotent<W: Default>(call: impl Future<Output = Result<(), Status>>) -> Answer<W> {
+    match call.await {
+        Err(status) if status.code() != tonic::Code::NotFound => Err(status),
+        _ => Ok(Response::new(W::default())),
     }
 }
 
@@ -146,6 +158,12 @@ impl RuntimeFace {
         let all =
             self.own()?.list_containers(&ContainerFilter::default()).await.map_err(refused)?;
         whole(begin, all.into_iter().map(|own| own.id))
+    }
+
+    /// The `info` of a verbose status.
+    async fn info(&self, id: &str) -> Result<BTreeMap<String, String>, Status> {
+        let info = self.own()?.verbose_info(id).await;
+        Ok(info.into_iter().map(|json| ("info".to_owned(), json)).collect())
     }
 
     /// The id that a filter means. One that is not there finds nothing.
@@ -232,26 +250,36 @@ impl runtime_service_server::RuntimeService for RuntimeFace {
         &self,
         request: Request<wire::StopPodSandboxRequest>,
     ) -> Answer<wire::StopPodSandboxResponse> {
-        let id = self.sandbox(&request.into_inner().pod_sandbox_id).await?;
-        answer(self.own()?.stop_pod_sandbox(&id).await, |()| wire::StopPodSandboxResponse {})
+        idempotent(async {
+            let id = self.sandbox(&request.into_inner().pod_sandbox_id).await?;
+            self.own()?.stop_pod_sandbox(&id).await.map_err(refused)
+        })
+        .await
     }
 
     async fn remove_pod_sandbox(
         &self,
         request: Request<wire::RemovePodSandboxRequest>,
     ) -> Answer<wire::RemovePodSandboxResponse> {
-        let id = self.sandbox(&request.into_inner().pod_sandbox_id).await?;
-        answer(self.own()?.remove_pod_sandbox(&id).await, |()| wire::RemovePodSandboxResponse {})
+        idempotent(async {
+            let id = self.sandbox(&request.into_inner().pod_sandbox_id).await?;
+            self.own()?.remove_pod_sandbox(&id).await.map_err(refused)
+        })
+        .await
     }
 
     async fn pod_sandbox_status(
         &self,
         request: Request<wire::PodSandboxStatusRequest>,
     ) -> Answer<wire::PodSandboxStatusResponse> {
-        let id = self.sandbox(&request.into_inner().pod_sandbox_id).await?;
-        answer(self.own()?.pod_sandbox_status(&id).await, |status| wire::PodSandboxStatusResponse {
-            status: status.encode(),
-            ..Default::default()
+        let wire::PodSandboxStatusRequest { pod_sandbox_id, verbose } = request.into_inner();
+        let id = self.sandbox(&pod_sandbox_id).await?;
+        let info = if verbose { self.info(&id).await? } else { BTreeMap::new() };
+        let options = self.own()?.namespace_options(&id).encode();
+        let linux = wire::LinuxPodSandboxStatus { namespaces: Some(wire::Namespace { options }) };
+        answer(self.own()?.pod_sandbox_status(&id).await, |status| {
+            let status = wire::PodSandboxStatus { linux: Some(linux), ..status.encode() };
+            wire::PodSandboxStatusResponse { status: Some(status), info }
         })
     }
 
@@ -292,17 +320,22 @@ impl runtime_service_server::RuntimeService for RuntimeFace {
         request: Request<wire::StopContainerRequest>,
     ) -> Answer<wire::StopContainerResponse> {
         let wire::StopContainerRequest { container_id, timeout } = request.into_inner();
-        let id = self.container(&container_id).await?;
-        let stopped = self.own()?.stop_container(&id, duration(timeout)).await;
-        answer(stopped, |()| wire::StopContainerResponse {})
+        idempotent(async {
+            let id = self.container(&container_id).await?;
+            self.own()?.stop_container(&id, duration(timeout)).await.map_err(refused)
+        })
+        .await
     }
 
     async fn remove_container(
         &self,
         request: Request<wire::RemoveContainerRequest>,
     ) -> Answer<wire::RemoveContainerResponse> {
-        let id = self.container(&request.into_inner().container_id).await?;
-        answer(self.own()?.remove_container(&id).await, |()| wire::RemoveContainerResponse {})
+        idempotent(async {
+            let id = self.container(&request.into_inner().container_id).await?;
+            self.own()?.remove_container(&id).await.map_err(refused)
+        })
+        .await
     }
 
     async fn list_containers(
@@ -322,10 +355,12 @@ impl runtime_service_server::RuntimeService for RuntimeFace {
         &self,
         request: Request<wire::ContainerStatusRequest>,
     ) -> Answer<wire::ContainerStatusResponse> {
-        let id = self.container(&request.into_inner().container_id).await?;
+        let wire::ContainerStatusRequest { container_id, verbose } = request.into_inner();
+        let id = self.container(&container_id).await?;
+        let info = if verbose { self.info(&id).await? } else { BTreeMap::new() };
         answer(self.own()?.container_status(&id).await, |status| wire::ContainerStatusResponse {
             status: status.encode(),
-            ..Default::default()
+            info,
         })
     }
 
@@ -415,7 +450,15 @@ impl runtime_service_server::RuntimeService for RuntimeFace {
             label_selector: asked.label_selector,
             state: None,
         };
-        answer(self.own()?.list_container_stats(&filter).await, |stats| {
+        let runtime = self.own()?;
+        let mut listed = runtime.list_container_stats(&filter).await;
+        for stats in listed.iter_mut().flatten() {
+            // The list omits writable layers. A container may have been removed meanwhile.
+            if let Ok(full) = runtime.container_stats(&stats.attributes.id).await {
+                stats.writable_layer = full.writable_layer;
+            }
+        }
+        answer(listed, |stats| {
             let mut stats: Vec<wire::ContainerStats> = stats.encode();
             let at = now();
             stats.iter_mut().for_each(|own| measured(own, at));
@@ -469,6 +512,33 @@ impl ImageFace {
     fn own(&self) -> Result<Arc<dyn ImageService>, Status> {
         self.0.upgrade().ok_or_else(ended)
     }
+
+    /// Expands a prefix of an image ID, unless an image has that name. The kubelet does not pass
+    /// here, so a Pod cannot select an image by a prefix.
+    async fn resolve(&self, image: ImageSpec) -> Result<ImageSpec, Status> {
+        let prefix = image.image.strip_prefix("sha256:").unwrap_or(&image.image);
+        let is_hex = !prefix.is_empty() && prefix.bytes().all(|byte| byte.is_ascii_hexdigit());
+        if !is_hex || matches!(self.own()?.image_status(&image).await, Ok(Some(_))) {
+            return Ok(image);
+        }
+        let all = self.own()?.list_images().await.map_err(refused)?;
+        match whole(&format!("sha256:{prefix}"), all.into_iter().map(|image| image.id)) {
+            Err(status) if status.code() == tonic::Code::NotFound => Ok(image),
+            id => Ok(id?.as_str().into()),
+        }
+    }
+}
+
+/// Measures an image file system whose usage the runtime left out.
+async fn measure(usage: &mut FilesystemUsage) -> Result<(), Status> {
+    let dir = usage.fs_id.mountpoint.clone();
+    let used = tokio::task::spawn_blocking(move || knarr_mount::disk_usage(Path::new(&dir))).await;
+    let used = used.map_err(io::Error::other).flatten();
+    let used =
+        used.map_err(|error| Status::unknown(format!("failed to measure images: {error}")))?;
+    usage.used_bytes = u64::try_from(used.bytes).ok();
+    usage.inodes_used = u64::try_from(used.inodes).ok();
+    Ok(())
 }
 
 /// Who pulls an image, as far as registries here take it.
@@ -496,7 +566,7 @@ impl image_service_server::ImageService for ImageFace {
         let images = match wanted.filter(|image| !image.image.is_empty()) {
             Some(image) => self
                 .own()?
-                .image_status(&Field::decode(image))
+                .image_status(&self.resolve(Field::decode(image)).await?)
                 .await
                 .map(|own| own.into_iter().collect()),
             None => self.own()?.list_images().await,
@@ -508,7 +578,8 @@ impl image_service_server::ImageService for ImageFace {
         &self,
         request: Request<wire::ImageStatusRequest>,
     ) -> Answer<wire::ImageStatusResponse> {
-        let image = self.own()?.image_status(&Field::decode(request.into_inner().image)).await;
+        let image = self.resolve(Field::decode(request.into_inner().image)).await?;
+        let image = self.own()?.image_status(&image).await;
         answer(image, |image| wire::ImageStatusResponse {
             image: image.encode(),
             ..Default::default()
@@ -529,7 +600,8 @@ impl image_service_server::ImageService for ImageFace {
         &self,
         request: Request<wire::RemoveImageRequest>,
     ) -> Answer<wire::RemoveImageResponse> {
-        let removed = self.own()?.remove_image(&Field::decode(request.into_inner().image)).await;
+        let image = self.resolve(Field::decode(request.into_inner().image)).await?;
+        let removed = self.own()?.remove_image(&image).await;
         answer(removed, |()| wire::RemoveImageResponse {})
     }
 
@@ -537,7 +609,11 @@ impl image_service_server::ImageService for ImageFace {
         &self,
         _: Request<wire::ImageFsInfoRequest>,
     ) -> Answer<wire::ImageFsInfoResponse> {
-        answer(self.own()?.image_fs_info().await, |usage| {
+        let mut all = self.own()?.image_fs_info().await;
+        for usage in all.iter_mut().flatten().filter(|usage| usage.used_bytes.is_none()) {
+            measure(usage).await?;
+        }
+        answer(all, |usage| {
             let mut image_filesystems: Vec<wire::FilesystemUsage> = usage.encode();
             let at = now();
             image_filesystems.iter_mut().for_each(|own| own.timestamp = at);

@@ -15,7 +15,7 @@ use knarr_oci_core::cgroup::{self as settings, Setting};
 use knarr_oci_core::cgroup_stats::{self, CgroupStats};
 use knarr_oci_core::cri::{CpuUsage, LinuxContainerResources, MemoryUsage};
 use knarr_oci_core::device_filter;
-use knarr_oci_core::spec::DeviceRule;
+use knarr_oci_core::spec::{ContainerSpec, DeviceRule};
 
 use crate::{named, sys};
 
@@ -34,6 +34,16 @@ pub struct Hierarchies {
     v1: Vec<(Vec<String>, PathBuf)>,
     /// Version 2.
     unified: Option<PathBuf>,
+}
+
+/// What a container sees at /sys/fs/cgroup.
+pub(crate) enum CgroupView {
+    /// v2: its own cgroup, as the root of a cgroup namespace.
+    Namespace,
+    /// v2: the whole hierarchy, which the node has mounted here.
+    Host(PathBuf),
+    /// v1: its own cgroup in each hierarchy, with the hierarchy's comma-separated controllers.
+    V1(Vec<(String, PathBuf)>),
 }
 
 impl Hierarchies {
@@ -106,12 +116,20 @@ impl Hierarchies {
         points.map(move |point| under(point, path))
     }
 
-    /// Mount points and their version 1 controllers (none for version 2) with a group's folder.
-    pub(crate) fn views(&self, path: &str) -> Vec<(Option<String>, PathBuf)> {
-        if let (true, Some(point)) = (self.is_unified(), &self.unified) {
-            return vec![(None, under(point, path))];
+    /// What a container sees at /sys/fs/cgroup.
+    pub(crate) fn view(&self, spec: &ContainerSpec) -> CgroupView {
+        match &self.unified {
+            Some(point) if self.is_unified() && spec.host_cgroup_namespace => {
+                CgroupView::Host(point.clone())
+            }
+            Some(_) if self.is_unified() => CgroupView::Namespace,
+            _ => {
+                let own = |(names, point): &(Vec<String>, PathBuf)| {
+                    (names.join(","), under(point, &spec.cgroup))
+                };
+                CgroupView::V1(self.v1.iter().map(own).collect())
+            }
         }
-        self.v1.iter().map(|(names, point)| (Some(names.join(",")), under(point, path))).collect()
     }
 
     /// Creates a group (and its parents) and puts limits on it.
@@ -190,11 +208,24 @@ impl Hierarchies {
     /// # Errors
     /// The group or the process is gone.
     pub fn add(&self, path: &str, pid: i32) -> io::Result<()> {
-        for dir in self.dirs(path) {
-            let file = dir.join("cgroup.procs");
-            fs::write(&file, pid.to_string()).map_err(|error| named(&file, error))?;
-        }
-        Ok(())
+        self.dirs(path).try_for_each(|dir| add_process(&dir, pid))
+    }
+
+    /// Moves a process into the cgroup of a running container whose first process is `init`.
+    ///
+    /// A v2 cgroup that has enabled controllers for its children takes no process. The process then
+    /// joins `init`, as with runc, unless that has left the container's subtree.
+    pub(crate) fn add_exec(&self, path: &str, pid: i32, init: i32) -> io::Result<()> {
+        self.v1.iter().try_for_each(|(_, point)| add_process(&under(point, path), pid))?;
+        let Some(point) = &self.unified else { return Ok(()) };
+        add_process(&under(point, path), pid).or_else(|error| {
+            let groups = fs::read_to_string(format!("/proc/{init}/cgroup")).unwrap_or_default();
+            let group = groups.lines().find_map(|line| line.strip_prefix("0::"));
+            match group.filter(|group| Path::new(group).starts_with(path)) {
+                Some(group) => add_process(&under(point, group), pid),
+                None => Err(error),
+            }
+        })
     }
 
     /// How often the kernel has killed a process of the group for want of memory.
@@ -336,6 +367,11 @@ impl Hierarchies {
 
 fn under(point: &Path, path: &str) -> PathBuf {
     point.join(path.trim_start_matches('/'))
+}
+
+fn add_process(dir: &Path, pid: i32) -> io::Result<()> {
+    let file = dir.join("cgroup.procs");
+    fs::write(&file, pid.to_string()).map_err(|error| named(&file, error))
 }
 
 /// Lets a program judge over devices, which version 2 has no files for; no rules, no program.

@@ -8,6 +8,7 @@
 mod adopt;
 mod labels;
 mod pod_resources;
+mod resolv_conf;
 mod start;
 mod status;
 mod unreadable;
@@ -23,6 +24,7 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use knarr_oci_core::capability;
 use knarr_oci_core::cdi::ContainerEdits;
 use knarr_oci_core::cri::{
     self, ContainerState, NamespaceMode, PodSandboxState, SecurityProfile, UserNamespace,
@@ -236,6 +238,7 @@ impl Runtime {
         netns: NetworkNs,
     ) -> Result<String, Error> {
         let id = new_id()?;
+        let config = &generate::with_cgroup_parent(config, &id);
         let users = self.inner.reserve_users(&id, config)?;
         let started = generate::sandbox_spec(config, &id, netns, users)
             .map_err(|error| Error::Invalid(error.to_string()))
@@ -258,6 +261,8 @@ impl Runtime {
         fs::create_dir_all(dir.0.join("containers"))
             .map_err(io_error("create the sandbox directory"))?;
         state::write(&dir.record(), &record).map_err(io_error("write sandbox.json"))?;
+        resolv_conf::write(&dir, record.config.dns_config.as_ref())
+            .map_err(io_error("write resolv.conf"))?;
         let limits = record.spec.resources.clone().unwrap_or_default();
         self.inner
             .hierarchies
@@ -401,14 +406,16 @@ impl Runtime {
             NamespaceMode::Node => "/dev/shm".into(),
             _ => dir.shm().to_string_lossy().into_owned(),
         };
-        let sandbox = &sandbox.config;
+        let (sandbox, uname) = (&sandbox.config, rustix::system::uname());
+        let effective = resolv_conf::mounted(&dir, config);
         let request = ContainerRequest {
             id: &id,
             sandbox,
-            config,
+            config: &effective,
             image,
             rootfs,
             image_volumes: &image_volumes,
+            node_hostname: &uname.nodename().to_string_lossy(),
             shm: &shm,
             profile: &profile,
             users,
@@ -416,7 +423,12 @@ impl Runtime {
         let mut spec = generate::container_spec(&request)
             .map_err(|error| Error::Invalid(error.to_string()))?;
         edits.apply(&mut spec);
-        self.inner.label(&mut spec, config, sandbox_label.as_deref())?;
+        for name in capability::unknown(&config.linux.security_context.capabilities) {
+            let (pod, container) = (&sandbox.metadata, &config.metadata.name);
+            let pod = format!("{}/{}", pod.namespace, pod.name);
+            tracing::warn!(pod, container, capability = name, "ignoring an unknown capability");
+        }
+        self.inner.label(&mut spec, &effective, sandbox_label.as_deref())?;
         spec.process.apparmor = self.inner.apparmor.profile(&config.linux.security_context)?;
         let is_confined = spec.process.apparmor.is_some();
         let is_asked = config.linux.security_context.apparmor.is_some() && is_confined;
@@ -516,14 +528,6 @@ impl Runtime {
     pub fn pid(&self, id: &str) -> Result<i32, Error> {
         let state = self.inner.lock();
         state.containers.get(id).map(|own| own.pid).ok_or_else(|| not_found("container", id))
-    }
-
-    /// The host path of a container's writable layer.
-    ///
-    /// # Errors
-    /// The ID is unknown.
-    pub fn writable_layer(&self, id: &str) -> Result<PathBuf, Error> {
-        self.inner.container_dir(id).map(|dir| dir.0.join("upper"))
     }
 
     /// The layers used by containers, for the image store's `remove`.
@@ -682,6 +686,7 @@ impl Inner {
     }
 
     fn note_start(&self, id: &str, pid: i32, at: i64) {
+        self.load_user(id);
         if let Some(container) = self.lock().containers.get_mut(id)
             && container.status.state == ContainerState::Created
         {
@@ -692,6 +697,7 @@ impl Inner {
 
     /// Notes an exit once; the status when it was news.
     fn note_exit(&self, id: &str, exit: &Exit) {
+        self.load_user(id);
         let mut state = self.lock();
         let Some(Container { status, pid, .. }) = state.containers.get_mut(id) else { return };
         if status.state == ContainerState::Exited {

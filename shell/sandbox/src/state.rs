@@ -4,14 +4,17 @@
 //! <state>/sandboxes/<sandbox id>/
 //!     sandbox.json            configuration; written before anything else exists
 //!     shim.sock               the shim listens here
+//!     resolv.conf             only if the sandbox has a DNS configuration
 //!     shm/                    tmpfs of the Pod's /dev/shm
 //!     proc/                   processes of the namespace that the Pod's containers share
 //!     containers/<container id>/
 //!         container.json      configuration and specification
+//!         user.json           the IDs of the first process, written by it before it runs
 //!         running.json        written by the shim when the process runs
 //!         exit.json           written by the shim when it has ended
 //!         rootfs/ upper/ work/  mount point and writable layer
 //!         image-N/            mount point of an image that it mounts
+//!         volumes/N/          a volume that its image declares
 //! <state>/damaged/<sandbox id>/   stopped sandboxes whose records cannot be read
 //! ```
 
@@ -44,6 +47,14 @@ pub(crate) struct SpecOnly {
     pub(crate) spec: ContainerSpec,
 }
 
+/// `user.json`. Shims of earlier releases do not write it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct UserRecord {
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+    pub(crate) groups: Vec<u32>,
+}
+
 /// The folder of one sandbox.
 #[derive(Clone, Debug)]
 pub(crate) struct SandboxDir(pub(crate) PathBuf);
@@ -55,6 +66,10 @@ impl SandboxDir {
 
     pub(crate) fn record(&self) -> PathBuf {
         self.0.join("sandbox.json")
+    }
+
+    pub(crate) fn resolv_conf(&self) -> PathBuf {
+        self.0.join("resolv.conf")
     }
 
     pub(crate) fn shm(&self) -> PathBuf {
@@ -87,6 +102,14 @@ impl ContainerDir {
 
     pub(crate) fn record(&self) -> PathBuf {
         self.0.join("container.json")
+    }
+
+    pub(crate) fn user(&self) -> PathBuf {
+        self.0.join("user.json")
+    }
+
+    pub(crate) fn volumes(&self) -> PathBuf {
+        self.0.join("volumes")
     }
 
     pub(crate) fn running(&self) -> PathBuf {

@@ -1,9 +1,10 @@
 //! CRI status of sandboxes and containers.
 
-use knarr_oci_core::cri;
+use knarr_oci_core::{cri, inspect};
 
-use super::{Container, Runtime, Sandbox};
-use crate::state::ContainerRecord;
+use super::{Container, Inner, Runtime, Sandbox};
+use crate::cleanup;
+use crate::state::{self, ContainerRecord, UserRecord};
 
 /// The image by the name that the user gave it, if there was one.
 fn asked_for(config: &cri::ContainerConfig) -> cri::ImageSpec {
@@ -22,6 +23,35 @@ impl Runtime {
             filter.matches(&status.id, sandbox, status.state, &status.labels)
         });
         matching.map(Container::listed).collect()
+    }
+
+    /// The `info` of a container's or a sandbox's verbose status; `None` for an unknown ID.
+    #[must_use]
+    pub fn inspect(&self, id: &str) -> Option<serde_json::Value> {
+        let state = self.inner.lock();
+        if let Some(Container { record, sandbox, pid, .. }) = state.containers.get(id) {
+            return Some(inspect::container(&record.spec, sandbox, *pid));
+        }
+        let sandbox = state.sandboxes.get(id)?;
+        let (spec, netns) = (sandbox.record.spec.clone(), sandbox.netns.clone());
+        drop(state);
+        // The shim's children pass through its cgroup, so the socket identifies it.
+        let shim = cleanup::shim_pid(&self.inner.sandbox_dir(id));
+        Some(inspect::sandbox(&spec, shim.unwrap_or(0), shim.and(netns.as_deref())))
+    }
+}
+
+impl Inner {
+    /// Adds the identity of a container's first process to its status, once that is recorded.
+    pub(super) fn load_user(&self, id: &str) {
+        let record = self.container_dir(id).ok().and_then(|dir| state::read(&dir.user()).ok());
+        let Some(UserRecord { uid, gid, groups }) = record else { return };
+        let supplemental_groups = groups.into_iter().map(i64::from).collect();
+        let user =
+            cri::LinuxContainerUser { uid: uid.into(), gid: gid.into(), supplemental_groups };
+        if let Some(container) = self.lock().containers.get_mut(id) {
+            container.status.user.linux = Some(user);
+        }
     }
 }
 

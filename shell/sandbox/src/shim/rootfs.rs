@@ -5,17 +5,18 @@
 //! both when it tears down the sandbox ([`knarr_mount::unmount_below`]).
 //!
 //! Every container path is resolved within the container's root (`RESOLVE_IN_ROOT`), so a symbolic
-//! link in an image never leads to the node. /proc and the masked and read-only paths are mounted
-//! only on targets reached without symbolic links, from node sources that were opened and verified
-//! beforehand, because a volume may hold anything and change at any moment.
+//! link in an image never leads to the node. /proc, /sys, and the masked and read-only paths in
+//! them are mounted only on targets reached without symbolic links, from node sources that were
+//! opened and verified beforehand, because a volume may hold anything and change at any moment.
 
 mod devices;
 mod mount_points;
+mod volumes;
 
 use std::fs;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::DirBuilderExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use knarr_mount::beneath;
 use knarr_oci_core::cri::MountPropagation;
@@ -29,7 +30,7 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, O
 pub(super) use self::devices::{HostDevice, mount_console};
 use super::child::{self, Processes, Users};
 use super::hooks;
-use crate::cgroup::Hierarchies;
+use crate::cgroup::{CgroupView, Hierarchies};
 use crate::overlay::Overlay;
 use crate::state::ContainerDir;
 use crate::sys::{self, Recursion};
@@ -70,7 +71,10 @@ pub(super) fn enter(
     if let Some(at) = spec.mounts.iter().position(|mount| is_proc(&mount.kind)) {
         sources[at] = proc;
     }
-    let groups = hierarchies.views(&spec.cgroup);
+    let groups = hierarchies.view(spec);
+    if matches!(groups, CgroupView::Namespace) {
+        sys::unshare(libc::CLONE_NEWCGROUP).doing(|| "cgroup namespace".into())?;
+    }
     let host_devices = if spec.all_host_devices { devices::host_devices() } else { Vec::new() };
     let null = null_device()?;
     make_private()?;
@@ -87,8 +91,9 @@ pub(super) fn enter(
     let container = dir;
     let dir = rustix::fs::open(&point, flags, Mode::empty()).doing(|| "open the root".into())?;
     let root = Root { dir, owner: users.map_or(0, |users| users.range.first), label };
-    for (mount, source) in spec.mounts.iter().zip(sources) {
-        root.mount(mount, source, &groups).doing(|| format!("mount {}", mount.target))?;
+    for (number, (mount, source)) in spec.mounts.iter().zip(sources).enumerate() {
+        let volume = container.volumes().join(number.to_string());
+        root.mount(mount, source, &groups, &volume).doing(|| format!("mount {}", mount.target))?;
     }
     let named = spec.devices.iter().map(HostDevice::of).collect::<Result<Vec<_>, _>>()?;
     let all = host_devices.iter().map(|(node, host)| (node, host));
@@ -320,6 +325,8 @@ fn new_fs(
 ) -> Result<OwnedFd, Errno> {
     use rustix::mount as m;
     let fs = m::fsopen(fs_type, FsOpenFlags::FSOPEN_CLOEXEC)?;
+    let source = if fs_type == "cgroup2" { "cgroup" } else { fs_type };
+    m::fsconfig_set_string(fs.as_fd(), "source", source)?;
     for option in data.split(',').filter(|option| !option.is_empty()) {
         match option.split_once('=') {
             Some((key, value)) => m::fsconfig_set_string(fs.as_fd(), key, value)?,
@@ -362,7 +369,7 @@ impl Root<'_> {
         if let Some(label) = self.label.filter(|_| fs_type == "mqueue") {
             let flags = XattrFlags::empty();
             // The descriptor is for no reading, but leads there.
-            let root = format!("/proc/self/fd/{}", fs.as_raw_fd());
+            let root = fd_path(&fs);
             match rustix::fs::setxattr(root, c"security.selinux", label.as_bytes(), flags) {
                 // The policy has one context for all.
                 Err(Errno::OPNOTSUPP) => {}
@@ -397,11 +404,13 @@ impl Root<'_> {
         }
     }
 
+    /// Makes one mount. `volume` is where it is stored, if it is a volume that the image declares.
     fn mount(
         &self,
         mount: &MountSpec,
         source: Option<OwnedFd>,
-        groups: &[(Option<String>, std::path::PathBuf)],
+        groups: &CgroupView,
+        volume: &Path,
     ) -> Result<(), Failure> {
         let attributes = attributes(&mount.flags);
         let path = &mount.target;
@@ -422,38 +431,30 @@ impl Root<'_> {
                 let data = self.owned(fs_type, data);
                 let fs =
                     self.new_fs(fs_type, &data, attributes).doing(|| format!("new {fs_type}"))?;
+                if fs_type == "devpts" {
+                    let owned = [".", "ptmx"].iter().try_for_each(|name| self.own(&fs, name));
+                    owned.doing(|| "chown devpts".into())?;
+                }
                 self.fence(path, &fs)
             }
             (MountKind::Cgroup, _) => self.cgroups(path, attributes, groups),
-            (MountKind::Volume, _) => self.volume(path),
+            (MountKind::Volume, _) => self.volume(path, volume),
             (MountKind::Bind { .. } | MountKind::Image { .. }, None) => Err("no source".into()),
         }
     }
 
-    /// Mounts a volume of the image: what the image has there, as a mount of its own. A place that
-    /// lies in another mount (/proc, /dev/shm) is none of the image's, and stays as it is.
-    fn volume(&self, path: &str) -> Result<(), Failure> {
-        let own = self.make_dir(path).doing(|| "target".into())?;
-        let file_system = |dir| rustix::fs::fstat(dir).map(|stat| stat.st_dev);
-        if file_system(&own).doing(|| "target".into())?
-            != file_system(&self.dir).doing(|| "root".into())?
-        {
-            return Ok(());
-        }
-        let flags = OpenTreeFlags::OPEN_TREE_CLONE
-            | OpenTreeFlags::OPEN_TREE_CLOEXEC
-            | OpenTreeFlags::AT_EMPTY_PATH;
-        let tree = rustix::mount::open_tree(&own, "", flags).doing(|| "bind".into())?;
-        self.attach(&tree, &own).doing(|| "attach".into())
-    }
-
-    /// Mounts at a place in the container, which is never its root: masked and read-only paths
-    /// would be below such a mount, and `/..` leads above it.
-    fn attach(&self, tree: &OwnedFd, target: &OwnedFd) -> Result<(), std::io::Error> {
+    /// Refuses the container's root as a mount point: masked and read-only paths would be below
+    /// such a mount, and `/..` leads above it.
+    fn check_target(&self, target: &OwnedFd) -> Result<(), std::io::Error> {
         let inode = |dir| rustix::fs::fstat(dir).map(|stat| (stat.st_dev, stat.st_ino));
         if inode(target)? == inode(&self.dir)? {
             return Err(std::io::Error::other("nothing can be mounted over the container's root"));
         }
+        Ok(())
+    }
+
+    fn attach(&self, tree: &OwnedFd, target: &OwnedFd) -> Result<(), std::io::Error> {
+        self.check_target(target)?;
         Ok(attach(tree, target)?)
     }
 
@@ -486,7 +487,7 @@ impl Root<'_> {
         let stat = rustix::fs::statx(tree, "", AtFlags::EMPTY_PATH, StatxFlags::TYPE)?;
         let is_dir = FileType::from_raw_mode(stat.stx_mode.into()) == FileType::Directory;
         let target = if is_dir { self.make_dir(path)? } else { self.make_file(path)? };
-        if is_on_proc(&target)? && !IN_PROC.contains(&path) {
+        if self.is_in_own_proc(&target)? && !IN_PROC.contains(&path) {
             let text = format!("{path:?} cannot be mounted because it is inside /proc");
             return Err(std::io::Error::other(text));
         }
@@ -496,29 +497,47 @@ impl Root<'_> {
         self.attach(tree, &target)
     }
 
-    /// Shows the container's own group: with version 2 a mount seen from a namespace of its own,
-    /// with version 1 a folder per controller.
+    /// Whether a file is in the procfs at the container's /proc, and not in a volume elsewhere.
+    fn is_in_own_proc(&self, file: &OwnedFd) -> Result<bool, std::io::Error> {
+        if !is_on_proc(file)? {
+            return Ok(false);
+        }
+        let proc = self.open("/proc", OFlags::PATH)?;
+        Ok(fs::read_link(fd_path(file))?.starts_with(fs::read_link(fd_path(&proc))?))
+    }
+
     fn cgroups(
         &self,
         path: &str,
         attributes: MountAttrFlags,
-        groups: &[(Option<String>, std::path::PathBuf)],
+        view: &CgroupView,
     ) -> Result<(), Failure> {
         let target = self.make_dir(path).doing(|| "target".into())?;
-        if let [(None, _)] = groups {
-            sys::unshare(libc::CLONE_NEWCGROUP).doing(|| "cgroup namespace".into())?;
-            let fs = self.new_fs("cgroup2", "", attributes).doing(|| "new cgroup2".into())?;
-            return self.attach(&fs, &target).doing(|| "attach".into());
-        }
+        let groups = match view {
+            CgroupView::Namespace => {
+                let fs = self.new_fs("cgroup2", "", attributes).doing(|| "new cgroup2".into())?;
+                return self.attach(&fs, &target).doing(|| "attach".into());
+            }
+            // A new mount in the node's namespace would reset the node's options (`nsdelegate`).
+            CgroupView::Host(point) => {
+                let tree = clone_tree(CWD, &point.to_string_lossy()).doing(|| "open".into())?;
+                return self.bind(path, &tree, attributes, Recursion::Top).doing(|| "bind".into());
+            }
+            CgroupView::V1(groups) => groups,
+        };
         let fs = self
             .new_fs("tmpfs", "mode=755", attributes - MountAttrFlags::MOUNT_ATTR_RDONLY)
             .doing(|| "new tmpfs".into())?;
         self.attach(&fs, &target).doing(|| "attach".into())?;
         for (name, dir) in groups {
-            let name = name.as_deref().unwrap_or("unified");
             let tree = clone_tree(CWD, &dir.to_string_lossy()).doing(|| format!("open {name}"))?;
             self.bind(&format!("{path}/{name}"), &tree, attributes, Recursion::Top)
                 .doing(|| format!("bind {name}"))?;
+            // `cpu` and `cpuacct` lead to `cpu,cpuacct`.
+            for controller in name.split(',').filter(|controller| controller != name) {
+                rustix::fs::symlinkat(name, &fs, controller)
+                    .doing(|| format!("link {controller}"))?;
+            }
         }
         sys::mount_setattr(fs.as_fd(), u64::from(attributes.bits()), 0, Recursion::Top)
             .doing(|| "attributes".into())
@@ -534,14 +553,17 @@ impl Root<'_> {
             ("ptmx", "pts/ptmx"),
         ];
         let Ok(dev) = self.open("/dev", OFlags::PATH) else { return };
-        for (name, target) in LINKS {
-            let _ = rustix::fs::symlinkat(target, &dev, name);
+        let core = Path::new("/proc/kcore").exists().then_some(("core", "/proc/kcore"));
+        for (name, target) in LINKS.into_iter().chain(core) {
+            let _ = rustix::fs::symlinkat(target, &dev, name).and_then(|()| self.own(&dev, name));
         }
     }
 
     /// What is to be hidden or made read-only; a missing one is neither.
     fn fenced(&self, path: &str) -> Result<Option<OwnedFd>, Failure> {
-        match self.find(path, OFlags::PATH, Links::Refused) {
+        let is_kernel_path = ["/proc", "/sys"].iter().any(|dir| Path::new(path).starts_with(dir));
+        let links = if is_kernel_path { Links::Refused } else { Links::Followed };
+        match self.find(path, OFlags::PATH, links) {
             Ok(target) => Ok(Some(target)),
             Err(Errno::NOENT | Errno::NOTDIR) => Ok(None),
             Err(error) => Err(format!("find {path}: {error}")),
@@ -606,7 +628,36 @@ fn attach(tree: &OwnedFd, target: &OwnedFd) -> Result<(), Errno> {
     rustix::mount::move_mount(tree, "", target, "", flags)
 }
 
+/// A path to an open file, valid until the root is entered.
+fn fd_path(fd: &OwnedFd) -> PathBuf {
+    format!("/proc/self/fd/{}", fd.as_raw_fd()).into()
+}
+
 /// Parent and last part of a path.
 fn split(path: &str) -> (&str, &str) {
     path.trim_end_matches('/').rsplit_once('/').unwrap_or(("", path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn controllers_that_share_a_v1_hierarchy_get_a_link_each() {
+        assert!(rustix::process::geteuid().is_root(), "this test needs root");
+        let [top, group] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        fs::write(group.path().join("cpu.shares"), "").unwrap();
+        let view = CgroupView::V1(vec![("cpu,cpuacct".into(), group.path().into())]);
+        let in_own_namespace = || {
+            sys::unshare(libc::CLONE_NEWNS).unwrap();
+            make_private().unwrap();
+            let dir = rustix::fs::open(top.path(), OFlags::PATH, Mode::empty()).unwrap();
+            let root = Root { dir, owner: 0, label: None };
+            root.cgroups("/cgroup", MountAttrFlags::MOUNT_ATTR_RDONLY, &view).unwrap();
+            for name in ["cpu,cpuacct", "cpu", "cpuacct"] {
+                assert!(top.path().join("cgroup").join(name).join("cpu.shares").exists(), "{name}");
+            }
+        };
+        std::thread::scope(|scope| scope.spawn(in_own_namespace).join().unwrap());
+    }
 }
