@@ -112,7 +112,12 @@ fn get(
     {
         let object = served_tree(world.schema(), kind, &kv)?;
         subresource.check_read(kind, &object)?;
-        return Ok(Response::json(200, &subresource.read(kind, &object)));
+        let mut shown = subresource.read(kind, &object);
+        if let (Rendering::Table(options), false) = (rendering, kind.custom) {
+            let metadata = json!({"resourceVersion": kv.mod_revision.0.to_string()});
+            shown = table::table(kind, [shown].into(), options, metadata, world.now);
+        }
+        return Ok(Response::json(200, &shown));
     }
     let value = served(world.schema(), kind, &kv);
     Ok(object_response(200, kind, rendering, &value, kv.mod_revision, world.now))

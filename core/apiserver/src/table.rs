@@ -2,7 +2,8 @@
 //!
 //! Columns are defined in `data/columns.txt`; computed columns have a function here.
 
-use alloc::borrow::ToOwned;
+use alloc::borrow::{Cow, ToOwned};
+use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -12,13 +13,19 @@ use knarr_api_core::json::items;
 use knarr_api_core::{Kind, Status};
 use serde_json::{Value, json};
 
+use crate::convert;
 use crate::object::text;
 
 mod cells;
 mod custom;
+#[cfg(test)]
+mod upstream_tests;
 
 const COLUMNS: &str = include_str!("../data/columns.txt");
-const FALLBACK: &str = "Name=.metadata.name Created_At=.metadata.creationTimestamp";
+const FALLBACK: &str = "Name=.metadata.name Created_At:d=.metadata.creationTimestamp";
+/// The columns of the `scale` subresource.
+const SCALE: &str =
+    "Name=.metadata.name Desired:i=.spec.replicas|0 Available:i=.status.replicas|0 Age=@age";
 
 /// The form of a Table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,6 +80,7 @@ impl RowObject {
 struct Column<'a> {
     name: String,
     kind: &'static str,
+    is_name: bool,
     wide: bool,
     source: &'a str,
     empty: &'a str,
@@ -83,37 +91,42 @@ impl<'a> Column<'a> {
         let (head, source) = word.split_once('=').expect("a column has a source");
         let (source, empty) = source.split_once('|').unwrap_or((source, ""));
         let (head, wide) = head.strip_suffix('*').map_or((head, false), |head| (head, true));
-        let (name, kind) = match head.split_once(':') {
-            Some((name, "i")) => (name, "integer"),
-            Some((name, _)) => (name, "boolean"),
-            None => (head, "string"),
+        let (name, letter) = head.split_once(':').unwrap_or((head, ""));
+        let kind = match letter {
+            "i" => "integer",
+            "b" => "boolean",
+            "d" => "date",
+            _ => "string",
         };
-        Self { name: name.replace('_', " "), kind, wide, source, empty }
+        let is_name = name == "Name" || letter == "n";
+        Self { name: name.replace('_', " "), kind, is_name, wide, source, empty }
     }
 
     fn definition(&self) -> Value {
-        let format = if self.name == "Name" { "name" } else { "" };
+        let format = if self.is_name { "name" } else { "" };
         json!({"name": self.name, "type": self.kind, "format": format, "description": "",
             "priority": i32::from(self.wide)})
     }
 
     fn cell(&self, object: &Value, now: Timestamp) -> Value {
-        let found = match self.source.strip_prefix('@') {
-            Some(function) => cells::cell(function, object, now),
-            None => field(object, self.source),
+        let found = match self.source.split_at(1) {
+            ("@", function) => cells::cell(function, object, now),
+            ("#", path) => field(object, path).as_array().map_or(0, Vec::len).into(),
+            ("$", path) => match field(object, path) {
+                Value::Number(number) => number.to_string().into(),
+                other => other,
+            },
+            _ => field(object, self.source),
         };
-        match found {
-            Value::Null => self.when_empty(),
-            Value::String(text) if text.is_empty() => self.when_empty(),
-            found if self.kind == "string" && !found.is_string() => found.to_string().into(),
-            found => found,
-        }
+        if found.is_null() || found == "" { self.when_empty() } else { found }
     }
 
     fn when_empty(&self) -> Value {
-        match self.kind {
-            "string" => self.empty.into(),
-            _ => serde_json::from_str(self.empty).unwrap_or_default(),
+        match self.empty {
+            "0" => 0.into(),
+            "true" => true.into(),
+            "false" => false.into(),
+            text => text.into(),
         }
     }
 }
@@ -129,7 +142,10 @@ fn field(object: &Value, path: &str) -> Value {
 
 /// The columns of a built-in kind.
 fn columns(kind: &Kind) -> Vec<Column<'static>> {
-    let resource = kind.group_resource().to_string();
+    let resource = match kind.plural.as_str() {
+        "events" => "events".to_owned(),
+        _ => kind.group_resource().to_string(),
+    };
     let row = COLUMNS.lines().find_map(|line| line.strip_prefix(&resource)?.strip_prefix(' '));
     row.unwrap_or(FALLBACK).split(' ').map(Column::parse).collect()
 }
@@ -137,11 +153,16 @@ fn columns(kind: &Kind) -> Vec<Column<'static>> {
 /// Objects of one kind as a Table; `metadata` is the list's.
 pub(crate) fn table(
     kind: &Kind,
-    objects: Vec<Value>,
+    mut objects: Vec<Value>,
     TableOptions { api_version, row, has_columns }: TableOptions,
     metadata: Value,
     now: Timestamp,
 ) -> Value {
+    let is = |plural: &str| !kind.custom && kind.plural == plural;
+    if is("flowschemas") {
+        // They arrive by name, which breaks ties.
+        objects.sort_by_key(|schema| number(schema, "/spec/matchingPrecedence"));
+    }
     let (definitions, cells) = match kind.custom {
         true => custom::columns_and_cells(kind, &objects, now),
         false => columns_and_cells(kind, &objects, now),
@@ -150,10 +171,23 @@ pub(crate) fn table(
         "columnDefinitions": has_columns.then_some(definitions)});
     // `json!` would copy the objects.
     let rows = objects.into_iter().zip(cells).map(|(object, cells)| {
-        Value::from_iter([("cells", cells.into()), ("object", row.of(object, api_version))])
+        let conditions = is("pods").then(|| completed(&object)).flatten();
+        let fields = [("cells", cells.into()), ("object", row.of(object, api_version))];
+        Value::from_iter(fields.into_iter().chain(conditions.map(|list| ("conditions", list))))
     });
     table["rows"] = rows.collect();
     table
+}
+
+/// The row conditions of a Pod that has terminated.
+fn completed(pod: &Value) -> Option<Value> {
+    let phase = text(pod, "/status/phase");
+    let message = match phase {
+        "Succeeded" => "The pod has completed successfully.",
+        "Failed" => "The pod failed.",
+        _ => return None,
+    };
+    Some(json!([{"type": "Completed", "status": "True", "reason": phase, "message": message}]))
 }
 
 /// The definitions of columns, and the cells of each object.
@@ -162,8 +196,19 @@ fn columns_and_cells(
     objects: &[Value],
     now: Timestamp,
 ) -> (Vec<Value>, Vec<Vec<Value>>) {
-    let columns = columns(kind);
-    let cells = |object| columns.iter().map(|column| column.cell(object, now)).collect();
+    let columns = match objects {
+        [only] if only["kind"] == "Scale" => SCALE.split(' ').map(Column::parse).collect(),
+        _ => columns(kind),
+    };
+    // Sources name the fields of the storage version.
+    let is_stored = convert::is_stored_version(kind, &kind.api_version());
+    let cells = |object: &Value| {
+        let mut object = Cow::Borrowed(object);
+        if !is_stored {
+            convert::to_stored(kind, object.to_mut());
+        }
+        columns.iter().map(|column| column.cell(&object, now)).collect()
+    };
     (columns.iter().map(Column::definition).collect(), objects.iter().map(cells).collect())
 }
 
@@ -202,10 +247,11 @@ fn joined(items: impl Iterator<Item = String>) -> String {
     if items.is_empty() { "<none>".to_owned() } else { items.join(",") }
 }
 
-/// `a=b,c=d`; `<none>` when empty.
+/// `a=b,c=d`, sorted; `<none>` when empty.
 fn pairs(map: &Value) -> String {
     let map = map.as_object().into_iter().flatten();
-    joined(map.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default())))
+    let pairs = map.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default()));
+    joined(pairs.collect::<BTreeSet<_>>().into_iter())
 }
 
 fn number(object: &Value, pointer: &str) -> i64 {
@@ -213,7 +259,7 @@ fn number(object: &Value, pointer: &str) -> i64 {
 }
 
 fn names(object: &Value, pointer: &str, field: &str) -> String {
-    joined(items(object, pointer).map(|item| text(item, field).to_owned()))
+    items(object, pointer).map(|item| text(item, field)).collect::<Vec<_>>().join(",")
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Computed table cells.
 
 use alloc::borrow::ToOwned;
+use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -31,10 +32,12 @@ pub(super) fn cell(function: &str, object: &Value, now: Timestamp) -> Value {
             names(object, "/spec/jobTemplate/spec/template/spec/containers", "/name")
         }
         "job_images" => names(object, "/spec/jobTemplate/spec/template/spec/containers", "/image"),
+        "template_containers" => names(object, "/template/spec/containers", "/name"),
+        "template_images" => names(object, "/template/spec/containers", "/image"),
         "template_labels" => pairs(&field(object, ".template.metadata.labels")),
         "user_annotations" => pairs(&object["spec"]["unverifiedUserAnnotations"]),
         "selector" => selector(&object["spec"]["selector"]),
-        "service_selector" => pairs(&object["spec"]["selector"]),
+        "map_selector" => pairs(&object["spec"]["selector"]),
         "pod_selector" => selector(&object["spec"]["podSelector"]),
         "node_selector" => pairs(&field(object, ".spec.template.spec.nodeSelector")),
         "ready_of_spec" => {
@@ -45,30 +48,15 @@ pub(super) fn cell(function: &str, object: &Value, now: Timestamp) -> Value {
             )
         }
         "data" => return data(object).into(),
-        "active" => return items(object, "/status/active").count().into(),
+        "suspend" if object["spec"]["suspend"] == true => "True".to_owned(),
+        "suspend" => "False".to_owned(),
         "last_schedule" => match text(object, "/status/lastScheduleTime") {
             "" => "<none>".to_owned(),
             at => since(at, now),
         },
-        "endpoints" => endpoints(object),
-        "slice_ports" => more(items(object, "/ports").map(|p| p["port"].to_string()).collect()),
-        "cidrs" => strings(object, "/spec/cidrs").join(","),
-        "parent_ref" => parent_ref(object),
-        "slice_endpoints" => more(slice_endpoints(object)),
-        "hosts" => hosts(object),
-        "ingress_ports" if items(object, "/spec/tls").next().is_some() => "80, 443".to_owned(),
-        "ingress_ports" => "80".to_owned(),
-        "ingress_address" => load_balancer(object),
-        "external_ip" => external_ip(object),
-        "ports" => ports(object),
-        "access_modes" => access_modes(object),
-        "claim" => match text(object, "/spec/claimRef/name") {
-            "" => String::new(),
-            name => format!("{}/{name}", text(object, "/spec/claimRef/namespace")),
-        },
         "claim_state" => claim_state(object),
         "role" => format!("{}/{}", text(object, "/roleRef/kind"), text(object, "/roleRef/name")),
-        "owner" => names(object, "/metadata/ownerReferences", "/name"),
+        "owner" => controller(object),
         "hpa_reference" => {
             let target = &object["spec"]["scaleTargetRef"];
             format!("{}/{}", text(target, "/kind"), text(target, "/name"))
@@ -78,10 +66,129 @@ pub(super) fn cell(function: &str, object: &Value, now: Timestamp) -> Value {
             "" => "Local".to_owned(),
             name => format!("{}/{name}", text(object, "/spec/service/namespace")),
         },
-        "available" => condition(object, "Available").unwrap_or("Unknown").to_owned(),
-        function => return grouped(function, object, now),
+        "available" => available(object),
+        "dangling" => condition(object, "Dangling").unwrap_or_default().to_owned(),
+        "param_kind" => match &object["spec"]["paramKind"] {
+            Value::Null => String::new(),
+            kind => format!("{}/{}", text(kind, "/apiVersion"), text(kind, "/kind")),
+        },
+        "param_ref" => param_ref(&object["spec"]["paramRef"]),
+        "certificate_state" => certificate_state(object).to_owned(),
+        "event_count" => return event_count(object).into(),
+        function => {
+            let made = networking(function, object).or_else(|| storage(function, object));
+            return made.map_or_else(|| grouped(function, object, now), Value::from);
+        }
     };
     made.into()
+}
+
+fn networking(function: &str, object: &Value) -> Option<String> {
+    Some(match function {
+        "endpoints" => endpoints(object),
+        "slice_ports" => more(items(object, "/ports").map(slice_port).collect()),
+        "slice_endpoints" => more(slice_endpoints(object)),
+        "cidrs" => strings(object, "/spec/cidrs").join(","),
+        "parent_ref" => parent_ref(object),
+        "hosts" => hosts(object),
+        "ingress_ports" if items(object, "/spec/tls").next().is_some() => "80, 443".to_owned(),
+        "ingress_ports" => "80".to_owned(),
+        "ingress_address" => load_balancer(object),
+        "ingress_class_name" => class_name(object, &["ingressclass.kubernetes.io"]),
+        "ingress_class_parameters" => match &object["spec"]["parameters"] {
+            Value::Null => "<none>".to_owned(),
+            parameters => {
+                let kind = qualified(text(parameters, "/kind"), text(parameters, "/apiGroup"));
+                format!("{kind}/{}", text(parameters, "/name"))
+            }
+        },
+        "external_ip" => external_ip(object),
+        "ports" => ports(object),
+        _ => return None,
+    })
+}
+
+fn storage(function: &str, object: &Value) -> Option<String> {
+    let is_bound = || !text(object, "/spec/volumeName").is_empty();
+    Some(match function {
+        "volume_status" if object["metadata"]["deletionTimestamp"].is_string() => {
+            "Terminating".to_owned()
+        }
+        "volume_status" => text(object, "/status/phase").to_owned(),
+        "volume_class" => {
+            let beta =
+                &object["metadata"]["annotations"]["volume.beta.kubernetes.io/storage-class"];
+            beta.as_str().unwrap_or(text(object, "/spec/storageClassName")).to_owned()
+        }
+        "volume_modes" => access_modes(&object["spec"]),
+        "volume_bound_modes" | "volume_bound_capacity" if !is_bound() => String::new(),
+        "volume_bound_modes" => access_modes(&object["status"]),
+        "volume_bound_capacity" => {
+            object["status"]["capacity"]["storage"].as_str().unwrap_or("0").to_owned()
+        }
+        "claim" => match text(object, "/spec/claimRef/name") {
+            "" => String::new(),
+            name => format!("{}/{name}", text(object, "/spec/claimRef/namespace")),
+        },
+        "storage_class_name" => {
+            class_name(object, &["storageclass.kubernetes.io", "storageclass.beta.kubernetes.io"])
+        }
+        "token_requests" if items(object, "/spec/tokenRequests").next().is_none() => {
+            "<unset>".to_owned()
+        }
+        "token_requests" => names(object, "/spec/tokenRequests", "/audience"),
+        "lifecycle_modes" => strings(object, "/spec/volumeLifecycleModes").join(","),
+        _ => return None,
+    })
+}
+
+/// A class's name, marked if it has `is-default-class` with one of these annotation prefixes.
+fn class_name(class: &Value, prefixes: &[&str]) -> String {
+    let annotations = &class["metadata"]["annotations"];
+    let is_default =
+        prefixes.iter().any(|it| annotations[format!("{it}/is-default-class")] == "true");
+    format!("{}{}", text(class, "/metadata/name"), if is_default { " (default)" } else { "" })
+}
+
+/// `name.group`, or the name alone in the core group.
+fn qualified(name: &str, group: &str) -> String {
+    if group.is_empty() { name.to_owned() } else { format!("{name}.{group}") }
+}
+
+/// An object's controller, such as `daemonset.apps/a`.
+fn controller(object: &Value) -> String {
+    let mut owners = items(object, "/metadata/ownerReferences");
+    let Some(owner) = owners.find(|owner| owner["controller"] == true) else {
+        return "<none>".to_owned();
+    };
+    let group = text(owner, "/apiVersion").split_once('/').map_or("", |(group, _)| group);
+    let kind = qualified(text(owner, "/kind"), group).to_ascii_lowercase();
+    format!("{kind}/{}", text(owner, "/name"))
+}
+
+/// An APIService's Available condition, with the reason unless it is True.
+fn available(service: &Value) -> String {
+    let found = items(service, "/status/conditions").find(|it| it["type"] == "Available");
+    match found.map(|it| (text(it, "/status"), text(it, "/reason"))) {
+        None => "Unknown".to_owned(),
+        Some((status @ "True", _) | (status, "")) => status.to_owned(),
+        Some((status, reason)) => format!("{status} ({reason})"),
+    }
+}
+
+/// A policy binding's parameters. For a selector, upstream prints the Go struct instead.
+fn param_ref(reference: &Value) -> String {
+    match (text(reference, "/namespace"), text(reference, "/name")) {
+        (_, "") if reference["selector"].is_null() => String::new(),
+        (_, "") => selector(&reference["selector"]),
+        ("", name) => format!("*/{name}"),
+        (namespace, name) => format!("{namespace}/{name}"),
+    }
+}
+
+fn certificate_state(request: &Value) -> &str {
+    let mut types = items(request, "/status/conditions").map(|it| text(it, "/type"));
+    types.rfind(|it| ["Issued", "Denied", "Failed"].contains(it)).unwrap_or("Pending")
 }
 
 /// How far a ResourceClaim is.
@@ -113,9 +220,9 @@ fn grouped(function: &str, object: &Value, now: Timestamp) -> Value {
         Some(("quota", _)) => quota(object, |name| name.starts_with("limits.")),
         Some(("subjects", kind)) => {
             let subjects = items(object, "/subjects").filter(|s| text(s, "/kind") == kind);
-            let shown = subjects.map(|subject| match text(subject, "/namespace") {
-                "" => text(subject, "/name").to_owned(),
-                namespace => format!("{namespace}/{}", text(subject, "/name")),
+            let shown = subjects.map(|subject| match (kind, text(subject, "/name")) {
+                ("ServiceAccount", name) => format!("{}/{name}", text(subject, "/namespace")),
+                (_, name) => name.to_owned(),
             });
             shown.collect::<Vec<_>>().join(", ")
         }
@@ -275,25 +382,26 @@ fn pod_gates(pod: &Value) -> String {
     format!("{}/{}", open.count(), gates.len())
 }
 
-/// A selector in either form, as text.
+/// A LabelSelector as text, sorted by key.
 fn selector(selector: &Value) -> String {
-    let structured =
-        selector.get("matchLabels").is_some() || selector.get("matchExpressions").is_some();
-    if !structured {
-        return pairs(selector);
-    }
     let labels = selector["matchLabels"].as_object().into_iter().flatten();
-    let labels = labels.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default()));
+    let labels = labels.map(|(key, value)| {
+        (key.as_str(), format!("{key}={}", value.as_str().unwrap_or_default()))
+    });
     let expressions = items(selector, "/matchExpressions").map(|expression| {
         let key = text(expression, "/key");
-        let values: Vec<_> = items(expression, "/values").filter_map(Value::as_str).collect();
-        match text(expression, "/operator") {
+        let mut values = strings(expression, "/values");
+        values.sort();
+        let shown = match text(expression, "/operator") {
             "Exists" => key.to_owned(),
             "DoesNotExist" => format!("!{key}"),
             operator => format!("{key} {} ({})", operator.to_ascii_lowercase(), values.join(",")),
-        }
+        };
+        (key, shown)
     });
-    joined(labels.chain(expressions))
+    let mut requirements: Vec<_> = labels.chain(expressions).collect();
+    requirements.sort_by_key(|(key, _)| *key);
+    joined(requirements.into_iter().map(|(_, shown)| shown))
 }
 
 /// What the metrics of an autoscaler are and should be, the first two.
@@ -343,28 +451,37 @@ fn more(items: Vec<String>) -> String {
 }
 
 fn endpoints(object: &Value) -> String {
+    if items(object, "/subsets").next().is_none() {
+        return "<none>".to_owned();
+    }
     let mut shown = Vec::new();
     for subset in items(object, "/subsets") {
-        for address in items(subset, "/addresses") {
-            for port in items(subset, "/ports") {
-                shown.push(format!("{}:{}", text(address, "/ip"), port["port"]));
-            }
+        let ips = || items(subset, "/addresses").map(|address| text(address, "/ip"));
+        if items(subset, "/ports").next().is_none() {
+            shown.extend(ips().map(str::to_owned));
+        }
+        for port in items(subset, "/ports").map(|port| number(port, "/port")) {
+            shown.extend(ips().map(|ip| match ip.contains(':') {
+                true => format!("[{ip}]:{port}"),
+                false => format!("{ip}:{port}"),
+            }));
         }
     }
-    if shown.is_empty() { "<none>".to_owned() } else { more(shown) }
+    if shown.is_empty() { String::new() } else { more(shown) }
+}
+
+fn slice_port(port: &Value) -> String {
+    match port["port"].as_i64() {
+        Some(number) => number.to_string(),
+        None => port["name"].as_str().unwrap_or("*").to_owned(),
+    }
 }
 
 fn parent_ref(address: &Value) -> String {
     let word = |field: &str| text(address, &format!("/spec/parentRef/{field}"));
-    let mut path = word("resource").to_owned();
-    if !word("group").is_empty() {
-        path = format!("{path}.{}", word("group"));
-    }
-    [&path, word("namespace"), word("name")]
-        .into_iter()
-        .filter(|w| !w.is_empty())
-        .collect::<Vec<_>>()
-        .join("/")
+    let resource = qualified(word("resource"), word("group")).to_ascii_lowercase();
+    let parts = [&resource, word("namespace"), word("name")];
+    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("/")
 }
 
 fn slice_endpoints(object: &Value) -> Vec<String> {
@@ -372,19 +489,27 @@ fn slice_endpoints(object: &Value) -> Vec<String> {
     addresses.filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
+/// The first three hosts of an Ingress. As upstream, the rest counts rules, not hosts.
 fn hosts(object: &Value) -> String {
-    let hosts = items(object, "/spec/rules").map(|rule| text(rule, "/host").to_owned());
-    let hosts: Vec<_> = hosts.filter(|host| !host.is_empty()).collect();
-    if hosts.is_empty() { "*".to_owned() } else { more(hosts) }
+    let mut rules = items(object, "/spec/rules").map(|rule| text(rule, "/host"));
+    let hosts: Vec<_> = rules.by_ref().filter(|host| !host.is_empty()).take(3).collect();
+    match rules.next() {
+        _ if hosts.is_empty() => "*".to_owned(),
+        None => hosts.join(","),
+        Some(_) => {
+            format!("{} + {} more...", hosts.join(","), items(object, "/spec/rules").count() - 3)
+        }
+    }
 }
 
 fn load_balancer(object: &Value) -> String {
     let ingress = items(object, "/status/loadBalancer/ingress");
     let shown = ingress.map(|point| match text(point, "/ip") {
-        "" => text(point, "/hostname").to_owned(),
-        ip => ip.to_owned(),
+        "" => text(point, "/hostname"),
+        ip => ip,
     });
-    shown.collect::<Vec<_>>().join(",")
+    let shown: BTreeSet<_> = shown.filter(|address| !address.is_empty()).collect();
+    Vec::from_iter(shown).join(",")
 }
 
 fn external_ip(service: &Value) -> String {
@@ -394,7 +519,7 @@ fn external_ip(service: &Value) -> String {
         "ExternalName" => text(service, "/spec/externalName").to_owned(),
         "LoadBalancer" => {
             let given = load_balancer(service);
-            let all: Vec<_> = own.into_iter().chain((!given.is_empty()).then_some(given)).collect();
+            let all: Vec<_> = (!given.is_empty()).then_some(given).into_iter().chain(own).collect();
             if all.is_empty() { "<pending>".to_owned() } else { all.join(",") }
         }
         _ => joined(own.into_iter()),
@@ -411,16 +536,16 @@ fn ports(service: &Value) -> String {
     }))
 }
 
-fn access_modes(object: &Value) -> String {
-    let modes =
-        items(object, "/spec/accessModes").filter_map(Value::as_str).map(|mode| match mode {
-            "ReadWriteOnce" => "RWO",
-            "ReadOnlyMany" => "ROX",
-            "ReadWriteMany" => "RWX",
-            "ReadWriteOncePod" => "RWOP",
-            other => other,
-        });
-    modes.collect::<Vec<_>>().join(",")
+/// The `accessModes` of a spec or status, abbreviated.
+fn access_modes(part: &Value) -> String {
+    let all = [
+        ("ReadWriteOnce", "RWO"),
+        ("ReadOnlyMany", "ROX"),
+        ("ReadWriteMany", "RWX"),
+        ("ReadWriteOncePod", "RWOP"),
+    ];
+    let listed = all.iter().filter(|(mode, _)| items(part, "/accessModes").any(|it| it == mode));
+    listed.map(|(_, short)| *short).collect::<Vec<_>>().join(",")
 }
 
 fn job(what: &str, job: &Value, now: Timestamp) -> String {
@@ -466,18 +591,17 @@ fn node(what: &str, node: &Value) -> String {
         }
         "roles" => {
             let labels = node["metadata"]["labels"].as_object().into_iter().flatten();
-            joined(labels.filter_map(|(key, value)| {
-                match key.strip_prefix("node-role.kubernetes.io/") {
-                    Some(role) if !role.is_empty() => Some(role.to_owned()),
-                    _ if key == "kubernetes.io/role" => value.as_str().map(str::to_owned),
-                    _ => None,
-                }
-            }))
+            let roles = labels.filter_map(|(key, value)| match key.as_str() {
+                "kubernetes.io/role" => value.as_str(),
+                key => key.strip_prefix("node-role.kubernetes.io/"),
+            });
+            let roles: BTreeSet<_> = roles.filter(|role| !role.is_empty()).collect();
+            joined(roles.into_iter().map(str::to_owned))
         }
         "kernel" => {
             let info = &node["status"]["nodeInfo"];
-            match (text(info, "/kernelVersion"), text(info, "/architecture")) {
-                ("", _) => "<unknown>".to_owned(),
+            let kernel = Some(text(info, "/kernelVersion")).filter(|kernel| !kernel.is_empty());
+            match (kernel.unwrap_or("<unknown>"), text(info, "/architecture")) {
                 (kernel, "") => kernel.to_owned(),
                 (kernel, architecture) => format!("{kernel} ({architecture})"),
             }
@@ -503,31 +627,37 @@ fn event(what: &str, event: &Value, now: Timestamp) -> String {
         "first_seen" => since(first, now),
         "object" => {
             let kind = text(event, "/involvedObject/kind").to_ascii_lowercase();
-            format!("{kind}/{}", text(event, "/involvedObject/name"))
+            match text(event, "/involvedObject/name") {
+                "" => kind,
+                name => format!("{kind}/{name}"),
+            }
         }
-        "source" => match (text(event, "/source/component"), text(event, "/source/host")) {
-            ("", _) => text(event, "/reportingComponent").to_owned(),
-            (component, "") => component.to_owned(),
-            (component, host) => format!("{component}, {host}"),
-        },
-        "count" => match number(event, "/series/count").max(number(event, "/count")) {
-            0 => "1".to_owned(),
-            count => count.to_string(),
-        },
+        "source" => {
+            let either = |old: &str, new: &str| match text(event, old) {
+                "" => text(event, new),
+                old => old,
+            };
+            let component = either("/source/component", "/reportingComponent");
+            match either("/source/host", "/reportingInstance") {
+                "" => component.to_owned(),
+                instance => format!("{component}, {instance}"),
+            }
+        }
         _ => text(event, "/message").trim().to_owned(),
     }
 }
 
+fn event_count(event: &Value) -> i64 {
+    match event["series"].is_object() {
+        true => number(event, "/series/count"),
+        false => number(event, "/count").max(1),
+    }
+}
+
 fn csr_condition(csr: &Value) -> String {
-    let mut shown: Vec<&str> = Vec::new();
-    for kind in ["Approved", "Denied", "Failed"] {
-        if condition(csr, kind).is_some() {
-            shown.push(kind);
-        }
-    }
-    if shown.is_empty() {
-        shown.push("Pending");
-    }
+    let has = |kind: &&str| condition(csr, kind).is_some();
+    let mut shown = Vec::from([["Denied", "Approved"].into_iter().find(has).unwrap_or("Pending")]);
+    shown.extend(Some("Failed").filter(has));
     if !text(csr, "/status/certificate").is_empty() {
         shown.push("Issued");
     }
@@ -538,6 +668,7 @@ fn quota(object: &Value, wanted: impl Fn(&str) -> bool) -> String {
     let hard = object["status"]["hard"].as_object().into_iter().flatten();
     let shown = hard.filter(|(name, _)| wanted(name)).map(|(name, limit)| {
         let used = text(&object["status"]["used"], &format!("/{}", name.replace('/', "~1")));
+        let used = if used.is_empty() { "0" } else { used };
         format!("{name}: {used}/{}", limit.as_str().unwrap_or_default())
     });
     shown.collect::<Vec<_>>().join(", ")
