@@ -195,6 +195,13 @@ pub(crate) fn fate(kind: &Kind, live: &Value, options: &DeleteOptions, now: Time
     if !held && grace == 0 {
         return Fate::Gone;
     }
+    if kind.plural == "namespaces" && kind.group.is_empty() {
+        if !marked {
+            set(&mut tree, &["metadata", "deletionTimestamp"], seconds(now).into());
+        }
+        set(&mut tree, &["status", "phase"], "Terminating".into());
+        return Fate::Marked(tree);
+    }
     let shorter = tree["metadata"]["deletionGracePeriodSeconds"].as_i64().is_none_or(|g| grace < g);
     if !marked || shorter {
         let at = now.saturating_add(SignedDuration::from_secs(grace)).unwrap_or(now);
@@ -203,9 +210,6 @@ pub(crate) fn fate(kind: &Kind, live: &Value, options: &DeleteOptions, now: Time
         if !marked && let Some(generation) = tree["metadata"]["generation"].as_i64() {
             set(&mut tree, &["metadata", "generation"], (generation + 1).into());
         }
-    }
-    if kind.plural == "namespaces" && kind.group.is_empty() {
-        set(&mut tree, &["status", "phase"], "Terminating".into());
     }
     Fate::Marked(tree)
 }
@@ -268,6 +272,15 @@ mod tests {
         let pending = json!({"metadata": {}, "spec": {}});
         assert!(fate_of("Pod", pending, &DeleteOptions::default()).is_none());
         assert!(fate_of("ConfigMap", json!({"metadata": {}}), &DeleteOptions::default()).is_none());
+    }
+
+    #[test]
+    fn terminating_namespace_has_no_grace_period_and_keeps_its_deletion_time() {
+        let live = json!({"metadata": {}, "spec": {"finalizers": ["kubernetes"]}});
+        let mut marked = fate_of("Namespace", live, &DeleteOptions::default()).expect("marked");
+        assert_eq!(marked["metadata"], json!({"deletionTimestamp": "1970-01-01T00:00:00Z"}));
+        marked["metadata"]["deletionTimestamp"] = "1969-01-01T00:00:00Z".into();
+        assert_eq!(fate_of("Namespace", marked.clone(), &DeleteOptions::default()), Some(marked));
     }
 
     #[test]
