@@ -103,6 +103,25 @@ pub struct Controller {
     pub reconcile: fn(&InformerCache, &Key, &Ctx<'_>) -> Plan,
 }
 
+impl Controller {
+    /// The `source.component` of its Events, which in upstream is not always its name.
+    pub fn event_source(&self) -> &'static str {
+        match self.name {
+            "disruption-controller" => "controllermanager",
+            "endpointslice-controller" => "endpoint-slice-controller",
+            "endpointslice-mirroring-controller" => "endpoint-slice-mirroring-controller",
+            "ephemeral-volume-controller" => "ephemeral_volume",
+            "node-ipam-controller" => "cidrAllocator",
+            "node-lifecycle-controller" => "node-controller",
+            "persistentvolume-attach-detach-controller" => "attachdetach-controller",
+            "persistentvolume-binder-controller" => "persistentvolume-controller",
+            "persistentvolume-expander-controller" => "volume_expand",
+            "resourceclaim-controller" => "resource_claim",
+            name => name,
+        }
+    }
+}
+
 /// A kind that is handled generically, by the garbage collector and the namespace controller.
 #[derive(Clone, Debug)]
 pub struct KindRow {

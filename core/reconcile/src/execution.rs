@@ -5,7 +5,7 @@ use alloc::collections::BTreeSet;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api_core::{ClientError, Reason};
+use knarr_api_core::{ClientError, ObjectKey, Reason, Resource};
 use serde_json::Value;
 
 use crate::engine::{Outcome, WorkItem};
@@ -59,6 +59,8 @@ pub struct Execution {
     job: WorkItem,
     stage: usize,
     written: Vec<Written>,
+    /// The targets of the successful writes, if the plan has Events for single writes.
+    succeeded: BTreeSet<(Resource, ObjectKey, &'static str)>,
     outcome: Option<Outcome>,
 }
 
@@ -76,7 +78,7 @@ pub struct Finished {
 impl Execution {
     /// A job that has not begun.
     pub fn new(job: WorkItem) -> Self {
-        Self { job, stage: 0, written: Vec::new(), outcome: None }
+        Self { job, stage: 0, written: Vec::new(), succeeded: BTreeSet::new(), outcome: None }
     }
 
     /// The next step; `None` when the plan is finished.
@@ -123,6 +125,9 @@ impl Execution {
             let error = match answer {
                 Ok(answer) => {
                     self.written.extend(mark(write, &answer));
+                    if !self.job.plan.write_events.is_empty() {
+                        self.succeeded.insert(write.target());
+                    }
                     continue;
                 }
                 Err(error) => error,
@@ -130,7 +135,7 @@ impl Execution {
             match judge(write, &error) {
                 Verdict::Done => {}
                 Verdict::Late => failed = true,
-                Verdict::Refused => refused = Some(error.to_string()),
+                Verdict::Refused => refused = Some(refusal_message(write, &error)),
                 Verdict::Unknown => drop(unknown.insert(write.resource())),
             }
         }
@@ -147,9 +152,11 @@ impl Execution {
 
     /// The outcome, once [`Execution::next`] has returned `None`.
     pub fn finish(self) -> Finished {
-        let Self { mut job, written, outcome, .. } = self;
+        let Self { mut job, written, succeeded, outcome, .. } = self;
         let outcome = outcome.unwrap_or(Outcome::Done(written));
-        let events = match &outcome {
+        let reports = core::mem::take(&mut job.plan.write_events).into_iter();
+        let reports = reports.filter(|report| succeeded.contains(&report.target));
+        let others = match &outcome {
             Outcome::Done(_) => core::mem::take(&mut job.plan.events),
             Outcome::Failed(_, Some(why)) => {
                 let event = job.plan.on_refusal.take();
@@ -157,8 +164,27 @@ impl Execution {
             }
             _ => Vec::new(),
         };
+        let events = reports.map(|report| report.event).chain(others).collect();
         Finished { job, outcome, events }
     }
+}
+
+/// The server's error, with a generated name replaced by its `generateName`. Each attempt has
+/// another name, which would make every retry a new Event and a new condition message.
+fn refusal_message(write: &Write, error: &ClientError) -> String {
+    let message = error.to_string();
+    let Write::Create { object, .. } = write else { return message };
+    let metadata = &object["metadata"];
+    match metadata["name"].as_str().zip(metadata["generateName"].as_str()) {
+        Some((name, prefix)) if is_generated(name, prefix) => message.replace(name, prefix),
+        _ => message,
+    }
+}
+
+/// Whether a name is the prefix, cut to 58 characters or whole, and a suffix of five.
+fn is_generated(name: &str, prefix: &str) -> bool {
+    let base = name.len().checked_sub(5).and_then(|end| name.get(..end));
+    base.is_some_and(|base| base == prefix || Some(base) == prefix.get(..58))
 }
 
 fn refusal(event: Event, why: &str) -> Event {

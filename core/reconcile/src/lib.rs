@@ -39,7 +39,7 @@ pub use engine::{Engine, Guard, Outcome, WorkItem};
 pub use execution::{Execution, Finished, Step, Verdict, judge};
 pub use gate::Written;
 pub use object::{CachedObject, Facts, Labels, ObjectMeta, Owner, or_default, timestamp};
-pub use plan::{Ask, Event, EventKind, Plan, Usage, Write};
+pub use plan::{Ask, Event, EventKind, Plan, Usage, Write, WriteEvent};
 pub use queue::QueueStats;
 pub use shared_cache::{SharedCache, SubscriberId, Subset};
 pub use view::{Change, Delta, Index, InformerCache};

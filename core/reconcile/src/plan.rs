@@ -268,6 +268,27 @@ impl Write {
         }
     }
 
+    /// The resource, object and subresource that it writes.
+    pub(crate) fn target(&self) -> (Resource, ObjectKey, &'static str) {
+        match self {
+            Self::Create { resource, namespace, object } => {
+                let name = object["metadata"]["name"].as_str().unwrap_or_default();
+                (*resource, ObjectKey::new(&**namespace, name), "")
+            }
+            Self::Patch { resource, object, subresource, .. }
+            | Self::Post { resource, object, subresource, .. }
+            | Self::Put { resource, object, subresource, .. } => {
+                (*resource, object.clone(), *subresource)
+            }
+            Self::Delete { resource, object, .. } => (*resource, object.clone(), ""),
+        }
+    }
+
+    /// The Event that reports this write's success, for [`Plan::write_events`].
+    pub fn reported_by(&self, event: Event) -> WriteEvent {
+        WriteEvent { target: self.target(), event }
+    }
+
     /// The request that carries it out.
     pub fn request(&self) -> ApiRequest {
         let with =
@@ -349,6 +370,14 @@ impl Event {
     }
 }
 
+/// An Event that reports the success of one write.
+#[derive(Clone, Debug, PartialEq)]
+pub struct WriteEvent {
+    pub(crate) target: (Resource, ObjectKey, &'static str),
+    /// The Event.
+    pub event: Event,
+}
+
 /// The result of a reconcile: queries, writes, Events and requeueing.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
@@ -357,8 +386,10 @@ pub struct Plan {
     pub asks: Vec<Ask>,
     /// Writes of one stage may run together; the next stage runs only if all of them succeeded.
     pub stages: Vec<Vec<Write>>,
-    /// Events to record once the writes are done.
+    /// Events to record if all writes succeed.
     pub events: Vec<Event>,
+    /// Events to record if their own write succeeds, even if another write fails.
+    pub write_events: Vec<WriteEvent>,
     /// The Event to record if a write is rejected other than by a conflict. The server's error is
     /// appended to its message.
     pub on_refusal: Option<Event>,
@@ -399,6 +430,13 @@ impl Plan {
             self.stages.push(writes);
         }
         self
+    }
+
+    /// One more write, after those so far, and the Event that reports its success.
+    #[must_use]
+    pub fn then_reported(mut self, write: Write, event: Event) -> Self {
+        self.write_events.push(write.reported_by(event));
+        self.then([write].into())
     }
 
     /// Puts a write first if the previous plan was rejected. A controller that writes its status

@@ -22,6 +22,7 @@ pub(crate) struct PlanExecutor {
     pub(crate) client: Client,
     pub(crate) signer: Option<Arc<Signer>>,
     pub(crate) controller: &'static str,
+    pub(crate) event_source: &'static str,
     pub(crate) recorder: Recorder,
     pub(crate) callees: Callees,
 }
@@ -50,7 +51,7 @@ impl PlanExecutor {
         }
         let Finished { job, outcome, events } = execution.finish();
         for event in events {
-            let source = EventSource { component: self.controller, host: String::new() };
+            let source = EventSource { component: self.event_source, host: String::new() };
             self.recorder.record(&self.client, source, event);
         }
         (job, outcome)

@@ -102,6 +102,7 @@ pub async fn run(ring: ControllerManager, mut drain: watch::Receiver<bool>) {
                 client: users[job.controller].clone(),
                 signer: ring.signer.clone(),
                 controller: engine.controllers()[job.controller].name,
+                event_source: engine.controllers()[job.controller].event_source(),
                 recorder: recorder.clone(),
                 callees: callees.clone(),
             };

@@ -15,8 +15,8 @@ use knarr_api_core::{
     ClientError, GroupResource, LabelSelector, ObjectKey, PatchType, Reason, Resource, Status,
 };
 use knarr_reconcile_core::{
-    Ask, Change, Config, Controller, Engine, Execution, Finished, KindRow, Outcome, Plan, Step,
-    WorkItem, Write,
+    Ask, Change, Config, Controller, Engine, EventKind, Execution, Finished, KindRow, Outcome,
+    Plan, Step, WorkItem, Write,
 };
 use knarr_test_runner::golden;
 use serde_json::{Value, json};
@@ -397,7 +397,7 @@ impl Sim {
         }
         let finished = execution.finish();
         if matches!(finished.outcome, Outcome::Failed(..)) {
-            for event in &finished.events {
+            for event in finished.events.iter().filter(|it| it.kind == EventKind::Warning) {
                 let (kind, reason, message) = (event.kind, &event.reason, &event.message);
                 writeln!(self.log, "  refused: {kind:?} {reason}: {message}").unwrap();
             }
@@ -578,7 +578,7 @@ pub fn print(plan: &Plan, out: &mut String) {
             writeln!(out, "  {number}: {line}").unwrap();
         }
     }
-    for event in &plan.events {
+    for event in plan.write_events.iter().map(|report| &report.event).chain(&plan.events) {
         writeln!(out, "  event: {:?} {}: {}", event.kind, event.reason, event.message).unwrap();
     }
     if let Some(first) = plan.back_off {
