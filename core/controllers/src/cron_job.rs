@@ -111,6 +111,11 @@ impl Cron<'_> {
                 let message =
                     format!("Saw completed job: {}, condition: {end}", child.row.key.name);
                 events.push(self.event(EventKind::Normal, "SawCompletedJob", message));
+            } else if !listed && child.end().is_none() && self.time_of(child).is_none() {
+                let name = &child.row.key.name;
+                let message =
+                    format!("Saw a job that the controller did not create or forgot: {name}");
+                events.push(self.event(EventKind::Warning, "UnexpectedJob", message));
             }
         }
         let gone =
@@ -174,8 +179,10 @@ impl Cron<'_> {
 
     fn delete(&self, child: &Child<'_>, plan: &mut Plan) -> Write {
         let message = format!("Deleted job {}", child.row.key.name);
-        plan.events.push(self.event(EventKind::Normal, "SuccessfulDelete", message));
-        Write::delete(JOBS, child.row)
+        let event = self.event(EventKind::Normal, "SuccessfulDelete", message);
+        let write = Write::delete(JOBS, child.row);
+        plan.write_events.push(write.reported_by(event));
+        write
     }
 
     /// Creates the Job that is due, and requeues for the next run.
@@ -270,10 +277,10 @@ impl Cron<'_> {
             plan = plan.then(status.into_iter().collect()).then(writes);
         }
         let message = format!("Created job {name}");
-        plan.events.push(self.event(EventKind::Normal, "SuccessfulCreate", message));
+        let created = self.event(EventKind::Normal, "SuccessfulCreate", message);
         let refusal = self.event(EventKind::Warning, "FailedCreate", "Error creating job: ".into());
         plan.on_refusal = Some(refusal);
-        plan.then([self.job(name, due, zone)].into())
+        plan.then_reported(self.job(name, due, zone), created)
     }
 
     fn job(&self, name: String, due: Timestamp, zone: &TimeZone) -> Write {

@@ -199,8 +199,8 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
     let mut writes: Vec<Write> = set.status().into_iter().collect();
     let hashes: Vec<&str> = set.pods().filter_map(set_hash).collect();
-    let is_live = |one: &Revision<'_>| one.name() == update.name() || hashes.contains(&one.hash());
-    writes.extend(history.truncate(&tree, is_live));
+    let is_live = |one: &Revision<'_>| hashes.contains(&one.hash());
+    writes.extend(history.truncate(&tree, |old| old.name() != update.name(), is_live));
     let wait = wait.into_iter().chain(set.next_available()).min();
     Plan { retry_after: wait, ..Plan::writes(writes) }
 }

@@ -10,10 +10,10 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use jiff::SignedDuration;
-use knarr_api_core::{ObjectKey, Resource};
+use knarr_api_core::{GroupResource, ObjectKey, Resource};
 use knarr_reconcile_core::{
-    Ask, CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Owner, Plan,
-    Wake, Watch, Write,
+    Ask, CachedObject, Controller, Ctx, Delta, Event, EventKind, Index, InformerCache, Key, Owner,
+    Plan, Wake, Watch, Write,
 };
 use serde_json::{Value, json};
 
@@ -23,13 +23,23 @@ use crate::fields::{DISRUPTION_BUDGETS, PODS, drop_missing, int, scaled_up, stam
 /// A Pod in `disruptedPods` that is not deleted within this time counts as healthy again.
 const DELETION_TIMEOUT: SignedDuration = SignedDuration::from_secs(120);
 
+/// Finds the budgets with an empty selector, by namespace.
+const SELECTS_ALL: Index = Index {
+    name: "selects all",
+    values: |row| {
+        let empty = Workload::of(row).selector.iter().filter(|selector| selector.is_empty());
+        empty.map(|_| row.key.namespace.clone()).collect()
+    },
+};
+
 /// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "disruption-controller",
         user: "system:serviceaccount:kube-system:disruption-controller",
         watches: Vec::from([
-            Watch::new(DISRUPTION_BUDGETS, Wake::Itself).with_indexes(&[Workload::BY_SELECTOR]),
+            Watch::new(DISRUPTION_BUDGETS, Wake::Itself)
+                .with_indexes(&[Workload::BY_SELECTOR, SELECTS_ALL]),
             Watch::new(PODS, Wake::With(keys_of_pod)).with_indexes(&[BY_LABEL]),
         ]),
         reconcile,
@@ -37,7 +47,7 @@ pub fn controller() -> Controller {
 }
 
 /// The keys of the budgets that select a Pod that was added or deleted, or whose health or labels
-/// changed.
+/// changed; and the Pod's own key if several select it.
 fn keys_of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let counted = |pod| {
         let row: &CachedObject = pod;
@@ -46,28 +56,61 @@ fn keys_of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     if !delta.differs(counted) {
         return Vec::new();
     }
-    let mut keys: Vec<Key> =
-        delta.rows().flat_map(|pod| selecting::<Workload>(view, DISRUPTION_BUDGETS, pod)).collect();
+    let mut keys: Vec<Key> = delta.rows().flat_map(|pod| budgets_of(view, pod)).collect();
     keys.sort();
     keys.dedup();
+    if keys.len() > 1 {
+        keys.push(Key::new(PODS, delta.latest().key.clone()));
+    }
     keys
 }
 
+fn budgets_of(view: &InformerCache, pod: &CachedObject) -> Vec<Key> {
+    let mut keys = selecting::<Workload>(view, DISRUPTION_BUDGETS, pod);
+    let all = view.by_index(DISRUPTION_BUDGETS, &SELECTS_ALL, &pod.key.namespace);
+    keys.extend(all.map(|budget| Key::new(DISRUPTION_BUDGETS, budget.key.clone())));
+    keys
+}
+
+/// The Event for a Pod that several budgets select, and that therefore cannot be evicted.
+fn multiple_budgets(view: &InformerCache, key: &Key) -> Option<Event> {
+    let pod = view.get(PODS, &key.object)?;
+    let budgets = budgets_of(view, pod);
+    let first = &budgets.iter().min().filter(|_| budgets.len() > 1)?.object.name;
+    let ObjectKey { namespace, name } = &*pod.key;
+    let message = format!(
+        "Pod {namespace:?}/{name:?} matches multiple PodDisruptionBudgets.  Chose {first:?} \
+         arbitrarily."
+    );
+    let reason = "MultiplePodDisruptionBudgets";
+    Some(Event::about(pod, "v1", "Pod", EventKind::Warning, reason, message))
+}
+
 fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    if key.resource == PODS {
+        return multiple_budgets(view, key).into_iter().fold(Plan::none(), Plan::with_event);
+    }
     let Some(row) = view.get(DISRUPTION_BUDGETS, &key.object) else { return Plan::none() };
-    let Some(selector) = &Workload::of(row).selector else { return Plan::none() };
     if row.meta.deleting() {
         return Plan::none();
     }
     let namespace = &row.key.namespace;
-    // An empty selector selects all Pods of the namespace.
-    let pods: Vec<&CachedObject> = match selector.is_empty() {
-        true => view.in_namespace(PODS, namespace).collect(),
-        false => selected(view, PODS, &BY_LABEL, namespace, selector).collect(),
+    // An empty selector selects all Pods of the namespace, an absent one none.
+    let pods: Vec<&CachedObject> = match &Workload::of(row).selector {
+        None => Vec::new(),
+        Some(selector) if selector.is_empty() => view.in_namespace(PODS, namespace).collect(),
+        Some(selector) => selected(view, PODS, &BY_LABEL, namespace, selector).collect(),
     };
     let budget = Budget { row, tree: row.tree(), ctx, pods };
     match budget.expected() {
-        Ok((expected, desired)) => budget.status(expected, desired),
+        Ok((expected, desired)) => {
+            let mut plan = budget.status(expected, desired);
+            // A write is followed by another reconcile, which would repeat the Event.
+            if !plan.has_requests() {
+                plan.events.extend(budget.selection_event());
+            }
+            plan
+        }
         Err(Unknown::Asks(asks)) => Plan::ask(asks),
         Err(Unknown::Failed(why)) => budget.fail(&why),
     }
@@ -78,6 +121,18 @@ enum Unknown {
     /// The Pods' controllers must be read first.
     Asks(Vec<Ask>),
     Failed(String),
+}
+
+/// Why the scale of a Pod's controller was not found.
+fn no_scale(resource: Resource, pod: &CachedObject) -> String {
+    let resource = GroupResource { group: resource.group(), resource: resource.plural };
+    match (resource.group, resource.resource) {
+        ("apps", "replicasets" | "deployments" | "statefulsets")
+        | ("", "replicationcontrollers") => {
+            format!("found no controllers for pod {:?}", pod.key.name)
+        }
+        _ => format!("{resource} does not implement the scale subresource"),
+    }
 }
 
 struct Budget<'a> {
@@ -108,28 +163,33 @@ impl Budget<'_> {
 
     /// The total scale of the Pods' controllers.
     fn scale(&self) -> Result<i64, Unknown> {
-        let mut owners: BTreeMap<&str, &Owner> = BTreeMap::new();
-        for owner in self.pods.iter().filter_map(|pod| pod.meta.controller()) {
-            owners.insert(&owner.uid, owner);
+        let mut owners: BTreeMap<&str, (&Owner, &CachedObject)> = BTreeMap::new();
+        for pod in &self.pods {
+            if let Some(owner) = pod.meta.controller() {
+                owners.entry(&owner.uid).or_insert((owner, pod));
+            }
         }
-        let asks: Vec<Ask> = owners.values().filter_map(|owner| self.ask(owner, "scale")).collect();
+        let resources = owners.values().map(|(owner, _)| self.resource(owner));
+        let resources: Vec<Resource> = resources.collect::<Result<_, _>>()?;
+        let asks = owners.values().zip(&resources).map(|((owner, _), resource)| {
+            let object = ObjectKey::new(&*self.row.key.namespace, &*owner.name);
+            Ask::Get { resource: *resource, object, subresource: "scale" }
+        });
+        let asks: Vec<Ask> = asks.collect();
         let Some(scales) = self.ctx.answers_to(&asks) else { return Err(Unknown::Asks(asks)) };
         let mut total = 0;
-        for (owner, scale) in owners.values().zip(scales) {
-            let Some(replicas) = int(scale, "/spec/replicas") else {
-                let (kind, name) = (&owner.kind, &owner.name);
-                let why = format!("{kind} {name} does not implement the scale subresource");
-                return Err(Unknown::Failed(why));
-            };
-            total += replicas;
+        for (((_, pod), resource), scale) in owners.values().zip(resources).zip(scales) {
+            // A Scale omits zero replicas.
+            let zero = (scale["kind"] == "Scale").then_some(0);
+            let replicas = int(scale, "/spec/replicas").or(zero);
+            total += replicas.ok_or_else(|| Unknown::Failed(no_scale(resource, pod)))?;
         }
         Ok(total)
     }
 
-    fn ask(&self, owner: &Owner, subresource: &'static str) -> Option<Ask> {
-        let resource: Resource = self.ctx.config.resource(&owner.api_version, &owner.kind)?;
-        let object = ObjectKey::new(&*self.row.key.namespace, &*owner.name);
-        Some(Ask::Get { resource, object, subresource })
+    fn resource(&self, Owner { api_version, kind, .. }: &Owner) -> Result<Resource, Unknown> {
+        let why = || format!("no matches for kind {kind:?} in version {api_version:?}");
+        self.ctx.config.resource(api_version, kind).ok_or_else(|| Unknown::Failed(why()))
     }
 
     /// The unexpired entries of `disruptedPods`.
@@ -183,14 +243,33 @@ impl Budget<'_> {
         let status = json!({"disruptionsAllowed": 0, "conditions": conditions});
         let write = Write::status(DISRUPTION_BUDGETS, self.row, &status);
         let message = format!("Failed to calculate the number of expected pods: {why}");
-        Plan::writes(write.into_iter().collect()).with_event(Event::about(
-            self.row,
-            "policy/v1",
-            "PodDisruptionBudget",
-            EventKind::Warning,
-            "CalculateExpectedPodCountFailed",
-            message,
-        ))
+        let event = self.event(EventKind::Warning, "CalculateExpectedPodCountFailed", message);
+        Plan::writes(write.into_iter().collect()).with_event(event)
+    }
+
+    /// The Event for a budget that selects no Pods, or that needs the scale of Pods without a
+    /// controller.
+    fn selection_event(&self) -> Option<Event> {
+        if self.pods.is_empty() {
+            return Some(self.event(EventKind::Normal, "NoPods", "No matching pods found".into()));
+        }
+        let spec = &self.tree["spec"];
+        let needs_scale = !spec["maxUnavailable"].is_null() || spec["minAvailable"].is_string();
+        if !needs_scale || self.pods.iter().all(|pod| pod.meta.controller().is_some()) {
+            return None;
+        }
+        let selector = Workload::of(self.row).selector.as_ref()?;
+        let message = format!(
+            "Pods selected by this PodDisruptionBudget (selector: {selector}) were found to be \
+             unmanaged. As a result, the status of the PDB cannot be calculated correctly, which \
+             may result in undefined behavior. To account for these pods please set \
+             \".spec.minAvailable\" field of the PDB to an integer value."
+        );
+        Some(self.event(EventKind::Warning, "UnmanagedPods", message))
+    }
+
+    fn event(&self, kind: EventKind, reason: &'static str, message: String) -> Event {
+        Event::about(self.row, "policy/v1", "PodDisruptionBudget", kind, reason, message)
     }
 
     fn conditions(&self, status: &str, reason: &str, message: &str) -> Value {

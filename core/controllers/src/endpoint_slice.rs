@@ -95,7 +95,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         kind: "Service",
         labels,
         annotations: Value::Null,
-        trigger_time: Some(ctx.now),
+        pods: Some(view),
         seed: ctx.seed,
     };
     let hinted = families.iter().filter(|_| Service::of(row).wants_hints);

@@ -67,7 +67,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         kind: "Endpoints",
         labels,
         annotations,
-        trigger_time: None,
+        pods: None,
         seed: ctx.seed,
     };
     let mut groups = groups(&tree);

@@ -13,8 +13,10 @@ use serde_json::{Value, json};
 use crate::facts::{BY_LABEL, Selects, Service};
 use crate::fields::{ENDPOINTS, PODS, SERVICES, items};
 use crate::service_selector::{
-    Backend, backends, endpoint_port, is_headless, max_backends, services_of,
+    Backend, Readiness, backends, endpoint_port, is_headless, max_backends, services_of,
+    trigger_time,
 };
+use crate::slices::set_trigger_time;
 
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const MANAGER: &str = "endpoint-controller";
@@ -60,8 +62,10 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         return Plan::none();
     }
     let service = row.tree();
-    let mut subsets = subsets(view, row, &service);
+    let groups = groups(view, row, &service);
+    let mut subsets = repack(&groups);
     let cut = truncate(&mut subsets);
+    let subsets: Vec<Value> = subsets.iter().filter_map(Subset::object).collect();
     let mut labels = json!(*row.meta.labels);
     labels.as_object_mut().map(|labels| labels.remove(HEADLESS));
     if is_headless(&service) {
@@ -86,25 +90,39 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         true => drop(tree.as_object_mut().map(|tree| tree.remove("subsets"))),
         false => tree["subsets"] = subsets.into(),
     }
+    if existing.is_some() && tree == before {
+        return Plan::none();
+    }
+    let time = match existing {
+        Some(_) => trigger_time(view, readiness(&before), readiness(&tree)),
+        None => row.meta.creation_timestamp,
+    };
+    set_trigger_time(&mut tree, time);
     match existing {
-        Some(_) if tree == before => Plan::none(),
         Some(existing) => Plan::writes([Write::put_exact(ENDPOINTS, existing, "", tree)].into()),
         None if row.meta.deleting() => Plan::none(),
         None => Plan::writes([Write::create(ENDPOINTS, &row.key.namespace, tree)].into()),
     }
 }
 
-/// The ready and not ready addresses that share a set of ports.
+fn readiness(endpoints: &Value) -> impl Iterator<Item = Readiness<'_>> {
+    items(endpoints, "/subsets").flat_map(|subset| {
+        let ready = items(subset, "/addresses").map(|it| (&it["targetRef"], true));
+        ready.chain(items(subset, "/notReadyAddresses").map(|it| (&it["targetRef"], false)))
+    })
+}
+
+/// The ready and not ready addresses, by IP, of the Pods that resolve the ports alike.
 #[derive(Default)]
-struct Subset {
+struct Group {
     ports: Vec<Value>,
     ready: BTreeMap<String, Value>,
     others: BTreeMap<String, Value>,
 }
 
-fn subsets(view: &InformerCache, row: &CachedObject, service: &Value) -> Vec<Value> {
+fn groups(view: &InformerCache, row: &CachedObject, service: &Value) -> Vec<Group> {
     let published = service["spec"]["publishNotReadyAddresses"] == true;
-    let mut subsets: BTreeMap<String, Subset> = BTreeMap::new();
+    let mut groups: BTreeMap<String, Group> = BTreeMap::new();
     let pods = backends(view, row).take(max_backends(service));
     for pod in pods.filter(|pod| published || !pod.terminating()) {
         let Some(address) = own_family(service, &pod) else { continue };
@@ -115,30 +133,58 @@ fn subsets(view: &InformerCache, row: &CachedObject, service: &Value) -> Vec<Val
             continue;
         }
         let shown = shown(row, &pod, &address);
-        let subset = subsets.entry(Value::from(ports.clone()).to_string()).or_default();
-        subset.ports = ports;
+        let group = groups.entry(Value::from(ports.clone()).to_string()).or_default();
+        group.ports = ports;
         match published || pod.ready() {
-            true => subset.ready.insert(address, shown),
-            false => subset.others.insert(address, shown),
+            true => group.ready.insert(address, shown),
+            false => group.others.insert(address, shown),
         };
     }
-    subsets.into_values().map(Subset::object).collect()
+    groups.into_values().collect()
 }
 
-impl Subset {
-    fn object(self) -> Value {
-        let mut object = json!({});
-        let lists = [
-            ("addresses", self.ready.into_values().collect::<Vec<_>>()),
-            ("notReadyAddresses", self.others.into_values().collect()),
-            ("ports", self.ports),
-        ];
-        for (field, list) in lists {
-            if !list.is_empty() {
-                object[field] = list.into();
-            }
+/// Ports that have the same addresses.
+struct Subset<'a> {
+    ports: Vec<&'a Value>,
+    /// The ready addresses, and the others.
+    addresses: [Vec<&'a Value>; 2],
+}
+
+/// Lists each port once, with all of its addresses, as upstream's `RepackSubsets`.
+fn repack(groups: &[Group]) -> Vec<Subset<'_>> {
+    let ports = || {
+        let groups = groups.iter().enumerate();
+        groups.flat_map(|(at, group)| group.ports.iter().map(move |port| (at, port)))
+    };
+    let mut groups_of: BTreeMap<String, Vec<usize>> = BTreeMap::new();
+    ports().for_each(|(at, port)| groups_of.entry(port.to_string()).or_default().push(at));
+    // A Service without ports has one group.
+    let mut ports_of: BTreeMap<Vec<usize>, Vec<&Value>> = BTreeMap::new();
+    if groups_of.is_empty() {
+        ports_of.insert((0..groups.len()).collect(), Vec::new());
+    }
+    for (_, port) in ports() {
+        if let Some(members) = groups_of.remove(&port.to_string()) {
+            ports_of.entry(members).or_default().push(port);
         }
-        object
+    }
+    let subsets = ports_of.into_iter().map(|(members, ports)| {
+        let members = || members.iter().map(|at| &groups[*at]);
+        let ready: BTreeMap<_, _> = members().flat_map(|group| &group.ready).collect();
+        let others: BTreeMap<_, _> = members().flat_map(|group| &group.others).collect();
+        Subset { ports, addresses: [ready, others].map(|by_ip| by_ip.into_values().collect()) }
+    });
+    subsets.collect()
+}
+
+impl Subset<'_> {
+    /// `None` without addresses, which is invalid.
+    fn object(&self) -> Option<Value> {
+        let [ready, others] = &self.addresses;
+        let lists = [("addresses", ready), ("notReadyAddresses", others), ("ports", &self.ports)];
+        let lists = lists.into_iter().filter(|(_, list)| !list.is_empty());
+        let fields = lists.map(|(field, list)| (field, json!(list)));
+        (ready.len() + others.len() > 0).then(|| fields.collect())
     }
 }
 
@@ -168,18 +214,16 @@ fn shown(service: &CachedObject, pod: &Backend<'_>, address: &str) -> Value {
     shown
 }
 
-fn list<'a>(subset: &'a mut Value, field: &str) -> Option<&'a mut Vec<Value>> {
-    subset.get_mut(field)?.as_array_mut()
-}
-
-/// Truncates addresses over capacity, not ready ones first. Returns whether it did.
-fn truncate(subsets: &mut [Value]) -> bool {
-    let mut room = MAX_ADDRESSES;
-    let mut cut = false;
-    for field in ["addresses", "notReadyAddresses"] {
-        for list in subsets.iter_mut().filter_map(|subset| list(subset, field)) {
-            cut |= list.len() > room;
-            list.truncate(room);
+/// Truncates addresses over capacity, not ready ones first, and each subset in proportion to its
+/// size. Returns whether it did.
+fn truncate(subsets: &mut [Subset<'_>]) -> bool {
+    let (mut room, mut cut) = (MAX_ADDRESSES, false);
+    for at in 0..2 {
+        let total: usize = subsets.iter().map(|subset| subset.addresses[at].len()).sum();
+        let kept = total.min(room);
+        cut |= kept < total;
+        for list in subsets.iter_mut().map(|subset| &mut subset.addresses[at]) {
+            list.truncate((list.len() * kept).div_ceil(total.max(1)).min(room));
             room -= list.len();
         }
     }

@@ -10,12 +10,13 @@ use alloc::vec::Vec;
 
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_reconcile_core::{
-    Ask, CUSTOM_KINDS, CachedObject, Controller, Ctx, Delta, Index, InformerCache, Key, KindRow,
-    Owner, Plan, Wake, Watch, Write,
+    Ask, CUSTOM_KINDS, CachedObject, Controller, Ctx, Delta, Event, EventKind, Index,
+    InformerCache, Key, KindRow, Owner, Plan, Wake, Watch, Write,
 };
 use serde_json::{Value, json};
 
 use crate::facts::BY_OWNER;
+use crate::fields::{NAMESPACES, items, text, time};
 
 const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
@@ -82,8 +83,48 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         true if row.meta.has_finalizer(ORPHAN) => orphan(view, resource, row),
         true if row.meta.has_finalizer(FOREGROUND) => wait_for_dependents(view, resource, row),
         true => Plan::none(),
-        false => follow_owners(view, resource, row, ctx),
+        false => {
+            let mut plan = follow_owners(view, resource, row, ctx);
+            if plan.asks.is_empty() {
+                plan.events.extend(invalid_namespaces(view, row, ctx));
+            }
+            plan
+        }
     }
+}
+
+/// The Events for an object's references to owners in other namespaces.
+fn invalid_namespaces(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Vec<Event> {
+    let namespace = &row.key.namespace;
+    let is_elsewhere = |owner: &&Owner| {
+        let Some(kind) = kind_of(owner, ctx).filter(|kind| kind.namespaced) else { return false };
+        let is_in = |namespace: &str| {
+            let found = view.get(kind.resource, &ObjectKey::new(namespace, &*owner.name));
+            found.is_some_and(|found| found.meta.uid == owner.uid)
+        };
+        // A namespaced object is collected as soon as it gets such a reference, so the search is
+        // skipped for the older dependents of a deleted owner.
+        view.watches(kind.resource)
+            && !is_in(namespace)
+            && (namespace.is_empty() || is_recently_written(row, ctx))
+            && view.all(NAMESPACES).any(|other| is_in(&other.key.name))
+    };
+    let event = |Owner { api_version, kind, name, uid, .. }: &Owner| {
+        let message = alloc::format!(
+            "ownerRef [{api_version}/{kind}, namespace: {namespace}, name: {name}, uid: {uid}] \
+             does not exist in namespace {namespace:?}"
+        );
+        let (tree, reason) = (row.tree(), "OwnerRefInvalidNamespace");
+        let (version, kind) = (text(&tree, "/apiVersion"), text(&tree, "/kind"));
+        Event::about(row, version, kind, EventKind::Warning, reason, message)
+    };
+    row.meta.owner_references.iter().filter(is_elsewhere).map(event).collect()
+}
+
+fn is_recently_written(row: &CachedObject, ctx: &Ctx<'_>) -> bool {
+    let managers = row.field(&["metadata", "managedFields"]);
+    let times = items(&managers, "").filter_map(|entry| time(text(entry, "/time")));
+    times.chain(row.meta.creation_timestamp).any(|at| ctx.now.duration_since(at).as_secs() < 60)
 }
 
 /// Whether dependents may be missing from the cache, because a custom or aggregated resource has
@@ -93,11 +134,14 @@ fn is_starting(view: &InformerCache, ctx: &Ctx<'_>) -> bool {
     ctx.now.duration_since(ctx.since).as_secs() < 30 && ctx.config.kinds.iter().any(is_unlisted)
 }
 
+fn kind_of<'a>(owner: &Owner, ctx: &Ctx<'a>) -> Option<&'a KindRow> {
+    let group = owner.api_version.split_once('/').map_or("", |(group, _)| group);
+    ctx.config.kinds.iter().find(|kind| *kind.kind == *owner.kind && kind.resource.group() == group)
+}
+
 /// The resource and key of an owner; `None` for an unknown kind.
 fn place(owner: &Owner, namespace: &str, ctx: &Ctx<'_>) -> Option<(Resource, ObjectKey)> {
-    let group = owner.api_version.split_once('/').map_or("", |(group, _)| group);
-    let same = |kind: &&KindRow| *kind.kind == *owner.kind && kind.resource.group() == group;
-    let kind = ctx.config.kinds.iter().find(same)?;
+    let kind = kind_of(owner, ctx)?;
     // A cluster-scoped object cannot have a namespaced owner, as the namespace is unknown.
     let namespace = match kind.namespaced {
         true if namespace.is_empty() => return None,

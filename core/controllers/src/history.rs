@@ -12,8 +12,11 @@ use serde_json::{Value, json};
 use crate::controller_ref::Owner;
 use crate::fields::{CONTROLLER_REVISIONS, fnv, int, safe_encode};
 
-/// The label of a ControllerRevision and of its Pods.
+/// The label of Pods, and of a DaemonSet's ControllerRevisions.
 pub(crate) const REVISION_HASH: &str = "controller-revision-hash";
+/// The label of a StatefulSet's ControllerRevisions. Nothing reads it: those of earlier releases
+/// have [`REVISION_HASH`] instead.
+const STATEFUL_SET_HASH: &str = "controller.kubernetes.io/hash";
 /// Longer names are truncated, so that the hash fits.
 const LONGEST_PREFIX: usize = 223;
 
@@ -98,7 +101,8 @@ impl<'v> History<'v> {
         let hash = hash.into_iter().find(|hash| self.named(&format!("{prefix}-{hash}")).is_none());
         let hash = hash.unwrap_or_default();
         let mut labels = template["metadata"]["labels"].clone();
-        labels[REVISION_HASH] = hash.as_str().into();
+        let label = if owner.kind == "StatefulSet" { STATEFUL_SET_HASH } else { REVISION_HASH };
+        labels[label] = hash.as_str().into();
         let mut metadata = json!({"name": format!("{prefix}-{hash}"),
             "namespace": owner.row.key.namespace, "labels": labels,
             "ownerReferences": [owner.reference()]});
@@ -111,17 +115,19 @@ impl<'v> History<'v> {
         Plan::writes([write].into())
     }
 
-    /// Deletes the oldest unused revisions beyond the history limit.
+    /// Deletes the oldest revisions that are not live, until the history limit holds for those
+    /// that count towards it.
     pub(crate) fn truncate(
         &self,
         tree: &Value,
+        counts: impl Fn(&Revision<'v>) -> bool,
         is_live: impl Fn(&Revision<'v>) -> bool,
     ) -> Vec<Write> {
         let limit = int(tree, "/spec/revisionHistoryLimit").unwrap_or(10);
         let Ok(limit) = usize::try_from(limit) else { return Vec::new() };
-        let old: Vec<&Revision<'v>> = self.0.iter().filter(|one| !is_live(one)).collect();
+        let old: Vec<&Revision<'v>> = self.0.iter().filter(|one| counts(one)).collect();
         let surplus = old.len().saturating_sub(limit);
-        let surplus = old.iter().take(surplus);
+        let surplus = old.iter().filter(|one| !is_live(one)).take(surplus);
         surplus.map(|revision| Write::delete(CONTROLLER_REVISIONS, revision.row)).collect()
     }
 }

@@ -145,12 +145,12 @@ impl<'a> Look<'a> {
         let message = format!("New size: {wanted}; reason: {reason}");
         let refused =
             self.event(EventKind::Warning, "FailedRescale", format!("{message}; error: "));
-        self.events.push(self.event(EventKind::Normal, "SuccessfulRescale", message));
+        let rescaled = self.event(EventKind::Normal, "SuccessfulRescale", message);
         let mut scale = target.scale.clone();
         scale["spec"]["replicas"] = wanted.into();
         let Target { resource, object, .. } = target;
         let write = Write::Put { resource, object, subresource: "scale", body: scale };
-        Ok(Plan { on_refusal: Some(refused), ..Plan::writes([write].into()) })
+        Ok(Plan { on_refusal: Some(refused), ..Plan::none().then_reported(write, rescaled) })
     }
 
     fn target(&mut self) -> Result<Target<'a>, Stop> {

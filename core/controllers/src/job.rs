@@ -747,6 +747,7 @@ fn add_index_variable(template: &mut Value) {
 fn joined(mut first: Plan, second: Plan) -> Plan {
     first.stages.extend(second.stages);
     first.events.extend(second.events);
+    first.write_events.extend(second.write_events);
     first.on_refusal = first.on_refusal.or(second.on_refusal);
     match second.retry_after {
         Some(wait) => first.again_after(wait),

@@ -204,7 +204,7 @@ impl Policy<'_> {
         let mut plan = Plan::none();
         for (at, (id, groups, families)) in wanted.chain(gone).enumerate() {
             let owned = Owned {
-                trigger_time: None,
+                pods: None,
                 owner: self.row,
                 namespace: self.namespace,
                 resource: self.resource,

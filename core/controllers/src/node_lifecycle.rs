@@ -2,6 +2,7 @@
 //! not ready when its heartbeats stop.
 
 use alloc::format;
+use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
@@ -10,7 +11,7 @@ use knarr_api_core::{ObjectKey, Resource};
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Event, EventKind, InformerCache, Key, Plan, Wake, Watch, Write,
 };
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use crate::facts::{BY_NODE, Node, Pod};
 use crate::fields::{NODES, PODS, items, stamp, text, time, timestamp};
@@ -26,6 +27,8 @@ const LEADER_LEASE_AGE: SignedDuration = SignedDuration::from_secs(4);
 const MAX_LAG: SignedDuration = SignedDuration::from_mins(5);
 /// The resolution of the timestamps in `managedFields`: a smaller clock skew is not measurable.
 const MIN_SKEW: SignedDuration = SignedDuration::from_secs(1);
+/// How long before the controller manager's start a Node may be created and still count as new.
+const STARTUP: SignedDuration = SignedDuration::from_mins(1);
 
 /// The requeue delay for a NotReady node, whose eviction depends on other nodes too.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);
@@ -57,7 +60,48 @@ pub fn controller() -> Controller {
 }
 
 fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let Some(row) = view.get(NODES, &key.object) else { return Plan::none() };
+    let event = |uid: &Value, reason: &'static str, what: String| {
+        let name = &key.object.name;
+        let regarding = json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": uid});
+        let message = format!("Node {name} event: {what}");
+        Event { kind: EventKind::Normal, reason: reason.into(), message, regarding }
+    };
+    // The soft state is the UID of the registered Node.
+    let Some(row) = view.get(NODES, &key.object) else {
+        let Some(uid) = ctx.soft_state else { return Plan::none() };
+        let what = format!("Removing Node {} from Controller", key.object.name);
+        return Plan::none().with_event(event(uid, "RemovingNode", what));
+    };
+    let mut plan = monitor(view, row, ctx);
+    let uid = Value::from(&*row.meta.uid);
+    if ctx.soft_state != Some(&uid) && is_new(row, ctx) {
+        // A failed write would drop the Event, so it waits for a plan without writes.
+        if plan.has_requests() {
+            return plan;
+        }
+        let what = format!("Registered Node {} in Controller", key.object.name);
+        plan.events.push(event(&uid, "RegisteredNode", what));
+    }
+    Plan { soft_state: Some(uid), ..plan }
+}
+
+/// Whether a Node was created while this controller manager ran or started. Upstream registers
+/// every Node again at each start, which costs one Event per Node.
+fn is_new(row: &CachedObject, ctx: &Ctx<'_>) -> bool {
+    row.meta.creation_timestamp.is_some_and(|created| ctx.since.duration_since(created) < STARTUP)
+}
+
+/// The deprecated OS and architecture labels that differ from the stable ones.
+fn beta_labels(row: &CachedObject) -> Map<String, Value> {
+    let labels = &row.meta.labels;
+    let outdated = ["kubernetes.io/os", "kubernetes.io/arch"].into_iter().filter_map(|stable| {
+        let (value, beta) = (labels.get(stable)?, format!("beta.{stable}"));
+        (labels.get(&*beta) != Some(value)).then(|| (beta, value.as_str().into()))
+    });
+    outdated.collect()
+}
+
+fn monitor(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     let tree = row.tree();
     let left = time_until_unreachable(view, row, &tree, ctx);
     if !left.is_positive()
@@ -74,10 +118,15 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         Eviction::Wait(wait) => Plan::none().again_after(wait),
         Eviction::Now | Eviction::Cancelled => Plan::none().again_after(LOOK_AGAIN),
     };
+    let (mut patch, labels) = (Value::Null, beta_labels(row));
     if new != old {
-        let list = if new.is_empty() { Value::Null } else { new.into() };
-        let write = Write::patch_exact(NODES, row, json!({"spec": {"taints": list}}));
-        plan = plan.then([write].into());
+        patch["spec"]["taints"] = if new.is_empty() { Value::Null } else { new.into() };
+    }
+    if !labels.is_empty() {
+        patch["metadata"]["labels"] = labels.into();
+    }
+    if !patch.is_null() {
+        plan = plan.then([Write::patch_exact(NODES, row, patch)].into());
     }
     match Duration::try_from(left) {
         Ok(left) if !left.is_zero() => plan.again_after(left),
@@ -184,9 +233,11 @@ fn unready_pods(view: &InformerCache, node: &CachedObject, ctx: &Ctx<'_>) -> Pla
         let condition =
             json!({"type": "Ready", "status": "False", "lastTransitionTime": stamp(ctx)});
         let body = json!({"status": {"conditions": [condition]}});
-        writes.push(Write::patch(PODS, row, "status", body));
+        let write = Write::patch(PODS, row, "status", body);
         let (kind, text) = (EventKind::Warning, "Node is not ready");
-        plan = plan.with_event(Event::about(row, "v1", "Pod", kind, "NodeNotReady", text));
+        let event = Event::about(row, "v1", "Pod", kind, "NodeNotReady", text);
+        plan.write_events.push(write.reported_by(event));
+        writes.push(write);
     }
     plan.then(writes)
 }

@@ -60,7 +60,7 @@ impl Owner<'_> {
             let message = format!("Created pod: {}", text(&pod, "/metadata/name"));
             let write = Write::create(PODS, &self.row.key.namespace, pod);
             let event = self.event(EventKind::Normal, "SuccessfulCreate", message);
-            Plan::writes([write].into()).with_event(event)
+            Plan::none().then_reported(write, event)
         };
         let mut plan = slow_start(plan, pods.into_iter().map(create));
         let refusal = self.event(EventKind::Warning, "FailedCreate", "Error creating: ".into());
@@ -77,8 +77,10 @@ impl Owner<'_> {
         let mut writes = Vec::new();
         for pod in pods.into_iter().take(BURST) {
             let message = format!("Deleted pod: {}", pod.key.name);
-            plan.events.push(self.event(EventKind::Normal, "SuccessfulDelete", message));
-            writes.push(Write::delete(PODS, pod));
+            let event = self.event(EventKind::Normal, "SuccessfulDelete", message);
+            let write = Write::delete(PODS, pod);
+            plan.write_events.push(write.reported_by(event));
+            writes.push(write);
         }
         let refusal = self.event(EventKind::Warning, "FailedDelete", "Error deleting: ".into());
         plan.on_refusal = Some(refusal);
@@ -123,6 +125,7 @@ pub(crate) fn together(mut one: Plan, other: Plan) -> Plan {
         }
     }
     one.events.extend(other.events);
+    one.write_events.extend(other.write_events);
     one.on_refusal = one.on_refusal.or(other.on_refusal);
     match other.retry_after {
         Some(wait) => one.again_after(wait),

@@ -18,8 +18,8 @@ use knarr_api_core::resources::resource_list;
 use knarr_api_core::{GroupResource, Resource, json};
 use knarr_quota_core::{Evaluator, counted_pod_fields, recount};
 use knarr_reconcile_core::{
-    CUSTOM_KINDS, CachedObject, Controller, Ctx, Delta, InformerCache, Key, Plan, Wake, Watch,
-    Write,
+    CUSTOM_KINDS, CachedObject, Controller, Ctx, DEFINITIONS, Delta, InformerCache, Key, Plan,
+    Wake, Watch, Write,
 };
 use serde_json::Value;
 
@@ -38,6 +38,7 @@ pub fn controller(resources: &[Resource]) -> Controller {
     let counted = resources.iter().chain([&CUSTOM_KINDS]).filter(|one| **one != RESOURCE_QUOTAS);
     let counted = counted.map(|resource| Watch::new(*resource, Wake::With(quotas_of)));
     let mut watches = Vec::from([Watch::new(RESOURCE_QUOTAS, Wake::With(own_key))]);
+    watches.push(Watch::new(DEFINITIONS, Wake::With(with_unknown_usage)));
     watches.extend(counted);
     Controller {
         name: "resourcequota-controller",
@@ -49,6 +50,15 @@ pub fn controller(resources: &[Resource]) -> Controller {
 
 fn group_resource(resource: Resource) -> GroupResource<'static> {
     GroupResource { group: resource.group(), resource: resource.plural }
+}
+
+/// The quotas that lack a usage, which a CustomResourceDefinition may provide.
+fn with_unknown_usage(view: &InformerCache, _: &Delta<'_>) -> Vec<Key> {
+    let lacking = view.all(RESOURCE_QUOTAS).filter(|quota| {
+        let status = quota.field(&["status"]);
+        resource_list(&status["hard"]).keys().any(|name| status["used"].get(name).is_none())
+    });
+    lacking.map(|quota| Key::new(RAISE_ONLY, quota.key.clone())).collect()
 }
 
 /// With several quotas a charge precedes its object's write, which may fail: it has to be undone.
@@ -146,6 +156,14 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     };
     let tree = row.tree();
     let mut status = recount(&tree, &groups, objects, ctx.now);
+    if let Some(used) = status["used"].as_object_mut() {
+        // An unknown resource gets no usage, but keeps one that it has.
+        used.retain(|name, _| {
+            !name.starts_with("count/")
+                || tree["status"]["used"].get(name).is_some()
+                || groups.iter().any(|resource| Evaluator::of(*resource).counts(name))
+        });
+    }
     if key.resource == RAISE_ONLY {
         let charged = resource_list(&tree["status"]["used"]);
         for (name, counted) in resource_list(&status["used"]) {

@@ -1,15 +1,18 @@
 //! Maps a Service to the Pods that it selects, and a Pod to its Services.
 
 use alloc::borrow::ToOwned;
+use alloc::collections::BTreeSet;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use jiff::Timestamp;
+use knarr_api_core::ObjectKey;
 use knarr_api_core::ip::Family;
 use knarr_reconcile_core::{CachedObject, Delta, InformerCache, Key};
 use serde_json::{Value, json};
 
 use crate::facts::{BY_LABEL, Pod, Service, selected, selecting};
-use crate::fields::{PODS, SERVICES, items, text};
+use crate::fields::{PODS, SERVICES, items, text, time};
 
 /// The most that a Service's ports multiplied by its Pods may be.
 const MAX_PORT_BACKENDS: usize = 1 << 18;
@@ -99,6 +102,27 @@ impl<'a> Backend<'a> {
 
 fn word<'a>(port: &'a Value, field: &str) -> &'a str {
     port[field].as_str().unwrap_or("TCP")
+}
+
+/// An endpoint's `targetRef`, and whether its Pod is ready.
+pub(crate) type Readiness<'a> = (&'a Value, bool);
+
+/// The trigger time of a change of endpoints: the earliest transition of the Ready condition among
+/// the Pods that were added or whose readiness changed.
+pub(crate) fn trigger_time<'a>(
+    view: &InformerCache,
+    old: impl Iterator<Item = Readiness<'a>>,
+    new: impl Iterator<Item = Readiness<'a>>,
+) -> Option<Timestamp> {
+    let old: BTreeSet<_> = old.map(|(target, ready)| (text(target, "/uid"), ready)).collect();
+    let changed = new.filter(|(target, ready)| !old.contains(&(text(target, "/uid"), *ready)));
+    let transitions = changed.filter_map(|(target, _)| {
+        let key = ObjectKey::new(text(target, "/namespace"), text(target, "/name"));
+        let conditions = view.get(PODS, &key)?.field(&["status", "conditions"]);
+        let ready = items(&conditions, "").find(|condition| condition["type"] == "Ready")?;
+        time(text(ready, "/lastTransitionTime"))
+    });
+    transitions.min()
 }
 
 /// Whether a Service has no cluster IP.

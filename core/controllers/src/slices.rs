@@ -12,10 +12,11 @@ use alloc::vec::Vec;
 use jiff::Timestamp;
 use knarr_api_core::Resource;
 use knarr_api_core::ip::Family;
-use knarr_reconcile_core::{CachedObject, Event, EventKind, Plan, Write};
+use knarr_reconcile_core::{CachedObject, Event, EventKind, InformerCache, Plan, Write};
 use serde_json::{Value, json};
 
-use crate::fields::{ENDPOINT_SLICES, suffix, text};
+use crate::fields::{ENDPOINT_SLICES, items, suffix, text, timestamp};
+use crate::service_selector::{Readiness, trigger_time};
 
 /// The most endpoints in a slice (`--max-endpoints-per-slice`).
 pub(crate) const MAX_ENDPOINTS: usize = 100;
@@ -37,8 +38,8 @@ pub(crate) struct Owned<'a> {
     pub(crate) kind: &'static str,
     pub(crate) labels: Value,
     pub(crate) annotations: Value,
-    /// When the change was noticed, if kube-proxy is to measure its latency.
-    pub(crate) trigger_time: Option<Timestamp>,
+    /// The cache with the endpoints' Pods, if the slices get a trigger time.
+    pub(crate) pods: Option<&'a InformerCache>,
     /// For the names of new slices.
     pub(crate) seed: u64,
 }
@@ -111,7 +112,7 @@ pub(crate) fn reconcile(
         drafts.extend(free);
     }
     reuse(&mut kept, &mut drafts);
-    writes(owned, kept, &drafts)
+    writes(owned, kept, &drafts, existing.is_empty())
 }
 
 fn draft(row: &CachedObject) -> Draft<'_> {
@@ -187,22 +188,37 @@ fn reuse<'a>(kept: &mut [Draft<'a>], free: &mut Vec<Draft<'a>>) {
     }
 }
 
-fn writes(owned: &Owned<'_>, kept: Vec<Draft<'_>>, free: &[Draft<'_>]) -> Plan {
+fn writes(owned: &Owned<'_>, kept: Vec<Draft<'_>>, free: &[Draft<'_>], is_first: bool) -> Plan {
     let mut puts = Vec::new();
     for draft in kept {
         match draft.row {
             None if owned.owner.meta.deleting() => {}
             None => {
-                let object = stamped(owned, fresh(owned, &draft, puts.len()));
+                let mut object = fresh(owned, &draft, puts.len());
+                if let Some(view) = owned.pods {
+                    let time = match is_first {
+                        true => owned.owner.meta.creation_timestamp,
+                        false => {
+                            trigger_time(view, core::iter::empty(), readiness(&object["endpoints"]))
+                        }
+                    };
+                    set_trigger_time(&mut object, time);
+                }
                 puts.push(Write::create(ENDPOINT_SLICES, owned.namespace, object));
             }
             Some(row) => {
                 if draft.changed || row.field(&["metadata", "labels"]) != owned.labels {
                     let mut tree = row.tree();
                     tree["metadata"]["labels"] = owned.labels.clone();
-                    tree["ports"] = draft.ports;
-                    tree["endpoints"] = draft.endpoints.into();
-                    puts.push(Write::put_exact(ENDPOINT_SLICES, row, "", stamped(owned, tree)));
+                    tree["ports"] = null_if_empty(draft.ports);
+                    let old = tree["endpoints"].take();
+                    tree["endpoints"] = null_if_empty(draft.endpoints.into());
+                    if let Some(view) = owned.pods {
+                        let time =
+                            trigger_time(view, readiness(&old), readiness(&tree["endpoints"]));
+                        set_trigger_time(&mut tree, time);
+                    }
+                    puts.push(Write::put_exact(ENDPOINT_SLICES, row, "", tree));
                 }
             }
         }
@@ -216,11 +232,22 @@ fn writes(owned: &Owned<'_>, kept: Vec<Draft<'_>>, free: &[Draft<'_>]) -> Plan {
 pub(crate) const LAST_CHANGE_TRIGGER_TIME: &str =
     "endpoints.kubernetes.io/last-change-trigger-time";
 
-fn stamped(owned: &Owned<'_>, mut slice: Value) -> Value {
-    if let Some(time) = owned.trigger_time {
-        slice["metadata"]["annotations"][LAST_CHANGE_TRIGGER_TIME] = format!("{time}").into();
+/// Sets or removes [`LAST_CHANGE_TRIGGER_TIME`].
+pub(crate) fn set_trigger_time(object: &mut Value, time: Option<Timestamp>) {
+    let metadata = &mut object["metadata"];
+    if let Some(time) = time {
+        metadata["annotations"][LAST_CHANGE_TRIGGER_TIME] = timestamp(time).into();
+    } else if let Some(Value::Object(annotations)) = metadata.get_mut("annotations") {
+        annotations.remove(LAST_CHANGE_TRIGGER_TIME);
     }
-    slice
+}
+
+fn readiness(endpoints: &Value) -> impl Iterator<Item = Readiness<'_>> {
+    items(endpoints, "").map(|it| (&it["targetRef"], it["conditions"]["serving"] == true))
+}
+
+fn null_if_empty(list: Value) -> Value {
+    if list.as_array().is_some_and(Vec::is_empty) { Value::Null } else { list }
 }
 
 fn fresh(owned: &Owned<'_>, draft: &Draft<'_>, at: usize) -> Value {
@@ -235,7 +262,8 @@ fn fresh(owned: &Owned<'_>, draft: &Draft<'_>, at: usize) -> Value {
                 "apiVersion": owned.resource.api_version, "kind": owned.kind,
                 "name": owner.key.name, "uid": owner.meta.uid,
                 "controller": true, "blockOwnerDeletion": true}]},
-        "addressType": draft.family, "ports": draft.ports, "endpoints": draft.endpoints,
+        "addressType": draft.family, "ports": null_if_empty(draft.ports.clone()),
+        "endpoints": null_if_empty(draft.endpoints.clone().into()),
     });
     if owned.annotations.as_object().is_some_and(|annotations| !annotations.is_empty()) {
         object["metadata"]["annotations"] = owned.annotations.clone();

@@ -89,7 +89,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
             || set.pods.iter().any(|pod| revision_of(pod.row) == name)
     };
     let mut writes: Vec<Write> = set.status().into_iter().collect();
-    writes.extend(history.truncate(&tree, is_live));
+    writes.extend(history.truncate(&tree, |old| !is_live(old), is_live));
     let events = refusal.into_iter().collect();
     Plan { retry_after: plan.retry_after, events, ..Plan::writes(writes) }
 }
@@ -256,6 +256,7 @@ impl Set<'_> {
         }
         let revision = self.revision_for(ordinal);
         let mut pod = self.owner.pod(&revision.template, name.clone());
+        pod["metadata"]["generateName"] = format!("{}-", self.row.key.name).into();
         let labels = &mut pod["metadata"]["labels"];
         labels[POD_NAME] = name.as_str().into();
         labels[POD_INDEX] = ordinal.to_string().into();
@@ -266,16 +267,16 @@ impl Set<'_> {
         }
         self.mount_claims(&mut pod, ordinal);
         let write = Write::create(PODS, &self.row.key.namespace, pod);
-        let mut plan = self.missing_claims(ordinal).then([write].into());
-        plan.events.push(self.success_event("SuccessfulCreate", "Create", &name));
+        let event = self.success_event("SuccessfulCreate", "Create", &name);
+        let mut plan = self.missing_claims(ordinal).then_reported(write, event);
         plan.on_refusal = Some(self.refused("FailedCreate", "Create", &name));
         plan
     }
 
     fn delete(&self, pod: &Member<'_>) -> Plan {
         let name = &pod.row.key.name;
-        let mut plan = Plan::writes([Write::delete(PODS, pod.row)].into());
-        plan.events.push(self.success_event("SuccessfulDelete", "Delete", name));
+        let event = self.success_event("SuccessfulDelete", "Delete", name);
+        let mut plan = Plan::none().then_reported(Write::delete(PODS, pod.row), event);
         plan.on_refusal = Some(self.refused("FailedDelete", "Delete", name));
         plan
     }

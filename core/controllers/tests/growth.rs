@@ -251,6 +251,7 @@ fn cost_of_a_node_label(size: usize) -> u64 {
     sim.put(namespace("team"));
     for at in 0..size {
         sim.put(node(&format!("node-{at}"), true));
+        sim.settle();
     }
     let mut daemon_set = deployment("agent");
     daemon_set["kind"] = "DaemonSet".into();

@@ -13,4 +13,5 @@ mod rollout;
 #[path = "../../reconcile/tests/sim/mod.rs"]
 mod sim;
 mod simulation;
+mod upstream;
 mod zones;

@@ -5,7 +5,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
-use knarr_reconcile_core::{CachedObject, Ctx, Event, EventKind, Plan, Write};
+use knarr_reconcile_core::{CachedObject, Ctx, Event, EventKind, Plan, Write, WriteEvent};
 use serde_json::Value;
 
 use crate::fields::{REPLICA_SETS, int, scaled_up, text};
@@ -168,7 +168,7 @@ pub(super) struct Rollout<'a> {
     pub(super) new: Option<Set<'a>>,
     /// The other ReplicaSets, oldest first.
     pub(super) old: Vec<Set<'a>>,
-    pub(super) events: Vec<Event>,
+    pub(super) events: Vec<WriteEvent>,
 }
 
 impl<'a> Rollout<'a> {
@@ -216,7 +216,7 @@ impl<'a> Rollout<'a> {
     /// Scales a ReplicaSet, and records the Deployment's replicas in its annotations.
     pub(super) fn resize(
         deployment: &Deployment<'_>,
-        events: &mut Vec<Event>,
+        events: &mut Vec<WriteEvent>,
         set: &mut Set<'a>,
         to: i64,
     ) {
@@ -225,7 +225,9 @@ impl<'a> Rollout<'a> {
             let way = if from < to { "up" } else { "down" };
             let name = set.name();
             let message = format!("Scaled {way} replica set {name} from {from} to {to}");
-            events.push(deployment.event(EventKind::Normal, "ScalingReplicaSet", message));
+            let event = deployment.event(EventKind::Normal, "ScalingReplicaSet", message);
+            let write = Write::put_exact(REPLICA_SETS, set.row, "", Value::Null);
+            events.push(write.reported_by(event));
             set.tree["spec"]["replicas"] = to.into();
             (set.replicas, set.changed) = (to, true);
         }
@@ -239,8 +241,8 @@ impl<'a> Rollout<'a> {
         let writes: Vec<Write> = changed
             .map(|set| Write::put_exact(REPLICA_SETS, set.row, "", set.tree.clone()))
             .collect();
-        let events = core::mem::take(&mut self.events);
-        (!writes.is_empty()).then(|| Plan { events, ..Plan::writes(writes) })
+        let write_events = core::mem::take(&mut self.events);
+        (!writes.is_empty()).then(|| Plan { write_events, ..Plan::writes(writes) })
     }
 }
 

@@ -151,7 +151,10 @@ impl Rollout<'_> {
 
     /// Whether there are more new, fewer old, more ready or more available Pods than before.
     fn progressed(&self, counts: &Value) -> bool {
-        let before = |field: &str| self.deployment.status(field);
+        let before = |field: &str| match field {
+            "updatedReplicas" if self.status_predates_new_set() => 0,
+            field => self.deployment.status(field),
+        };
         let after = |field: &str| counts[field].as_i64().unwrap_or(0);
         let more = |field: &str| after(field) > before(field);
         more("updatedReplicas")
@@ -159,6 +162,20 @@ impl Rollout<'_> {
             || more("availableReplicas")
             || after("replicas") - after("updatedReplicas")
                 < before("replicas") - before("updatedReplicas")
+    }
+
+    /// Whether `status.updatedReplicas` may still count the previous template's Pods, because no
+    /// progress of the new ReplicaSet has been recorded.
+    fn status_predates_new_set(&self) -> bool {
+        let all = self.conditions();
+        let Some((condition, new)) = conditions::find(&all, PROGRESSING).zip(self.new.as_ref())
+        else {
+            return false;
+        };
+        let subject = text(condition, "/message").strip_prefix("ReplicaSet \"");
+        let subject = subject.and_then(|rest| rest.split('"').next());
+        condition["reason"] == "NewReplicaSetCreated"
+            || subject.is_some_and(|name| name != new.name())
     }
 
     fn timed_out(&self, all: &[Value]) -> bool {

@@ -109,7 +109,11 @@ impl Rollout<'_> {
         let replicas = self.new_size(0);
         let object = self.new_set(&name, &hash, replicas);
         let failure = format!("Failed to create new replica set \"{name}\": ");
-        let create = [Write::Create { resource: REPLICA_SETS, namespace, object }].into();
+        let create = Write::Create { resource: REPLICA_SETS, namespace, object };
+        let message = format!("Scaled up replica set {name} from 0 to {replicas}");
+        let scaled = deployment.event(EventKind::Normal, "ScalingReplicaSet", message);
+        let scaled = (replicas > 0).then(|| create.reported_by(scaled));
+        let create = [create].into();
         let mut plan = match deployment.ctx.refused {
             Some(why) => {
                 let why = format!("{failure}{why}");
@@ -124,11 +128,7 @@ impl Rollout<'_> {
         };
         plan.on_refusal =
             Some(deployment.event(EventKind::Warning, "ReplicaSetCreateError", failure));
-        if replicas > 0 {
-            let message = format!("Scaled up replica set {name} from 0 to {replicas}");
-            let event = deployment.event(EventKind::Normal, "ScalingReplicaSet", message);
-            plan = plan.with_event(event);
-        }
+        plan.write_events.extend(scaled);
         plan
     }
 

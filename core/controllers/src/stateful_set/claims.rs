@@ -63,11 +63,13 @@ impl Set<'_> {
             for (key, value) in self.selector.exact() {
                 claim["metadata"]["labels"][key] = value.into();
             }
-            writes.push(Write::create(PERSISTENT_VOLUME_CLAIMS, &self.row.key.namespace, claim));
+            let write = Write::create(PERSISTENT_VOLUME_CLAIMS, &self.row.key.namespace, claim);
             let set = &self.row.key.name;
             let message =
                 format!("Create Claim {name} Pod {set}-{ordinal} in StatefulSet {set} success");
-            plan.events.push(self.event(EventKind::Normal, "SuccessfulCreate", message));
+            let event = self.event(EventKind::Normal, "SuccessfulCreate", message);
+            plan.write_events.push(write.reported_by(event));
+            writes.push(write);
         }
         plan.then(writes)
     }
