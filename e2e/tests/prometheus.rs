@@ -112,3 +112,43 @@ fn controller_and_scheduler_metrics_require_authorization() {
         }
     });
 }
+
+#[test]
+fn metrics_and_large_lists_are_compressed_on_request() {
+    alone(|machine| {
+        let _up = machine.up();
+        let bearer = format!("Authorization: Bearer {}", token(machine, "a"));
+        machine.kubectl(
+            "create clusterrolebinding a --clusterrole cluster-admin --serviceaccount default:a",
+        );
+        // The Content-Encoding, after checking that the body does not depend on it.
+        let encoding = |url: &str, start: &str| {
+            let get = |flag| curl(&[flag, "-H", &bearer, "-w", "\n%header{content-encoding}", url]);
+            eventually(PATIENCE, url, || get("--no-compressed").starts_with(start));
+            assert!(get("--no-compressed").ends_with('\n'), "{url}");
+            let answer = get("--compressed");
+            assert!(answer.starts_with(start), "{url}");
+            answer.rsplit('\n').next().unwrap().to_owned()
+        };
+        let node = machine.value("node/node-1", ".status.addresses[0].address");
+        for (job, scheme, port, _) in TARGETS {
+            let host = if job == "kubelet" { &node } else { "127.0.0.1" };
+            assert_eq!(
+                encoding(&format!("{scheme}://{host}:{port}/metrics"), "# "),
+                "gzip",
+                "{job}"
+            );
+        }
+        let list = "https://127.0.0.1:6443/api/v1/namespaces/default/configmaps";
+        assert_eq!(encoding(list, "{"), "");
+        let data = json!({"a": "x".repeat(128 << 10)});
+        let large = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "l"},
+            "data": data});
+        let json = "Content-Type: application/json";
+        fs::write(machine.path("large.json"), large.to_string()).unwrap();
+        let file = format!("@{}", machine.path("large.json").display());
+        curl(&["-H", &bearer, "-H", json, "-d", &file, list]);
+        assert_eq!(encoding(list, "{"), "gzip");
+        assert_eq!(encoding(&format!("{list}?watch=1&timeoutSeconds=1"), "{"), "");
+    });
+}

@@ -13,7 +13,7 @@ use hyper::body::Bytes;
 use hyper::{Request, Response};
 use knarr_client::Client;
 use knarr_controller_manager::Gauges;
-use knarr_http::{Authorizer, LingeringBody, Refusal, serve_connection};
+use knarr_http::{Authorizer, LingeringBody, Refusal, gzip, serve_connection};
 use knarr_kube_proxy::Listener;
 use knarr_metrics::{CONTENT_TYPE, health_checked, slis_page};
 use knarr_pki::{Clients, Identity};
@@ -129,7 +129,8 @@ async fn connection(stream: TcpStream, server: Arc<Server>) -> Option<()> {
     timeout(HANDSHAKE, stream.peek(&mut first)).await.ok()?.ok()?;
     if server.subject.access.allows_plain_http && first != [TLS_HANDSHAKE] {
         let handle = |request: Request<LingeringBody>| {
-            std::future::ready(response(server.page(request.uri().path())))
+            let page = response(server.page(request.uri().path()));
+            encoded(page, gzip::is_wanted_for_metrics(&request))
         };
         return serve_connection(stream, handle, std::future::pending()).await.ok();
     }
@@ -145,13 +146,15 @@ impl Server {
         peer: Peer,
         request: Request<LingeringBody>,
     ) -> Response<Full<Bytes>> {
+        let wants_gzip = gzip::is_wanted_for_metrics(&request);
         let (head, _) = request.into_parts();
-        response(match self.check(peer, &head).await {
+        let page = response(match self.check(peer, &head).await {
             Ok(()) => self.page(head.uri.path()),
             Err(Refusal::Unauthorized) => (401, "Unauthorized".to_owned()),
             Err(Refusal::Forbidden(why)) => (403, why),
             Err(Refusal::Unknown(why)) => (500, why),
-        })
+        });
+        encoded(page, wants_gzip).await
     }
 
     async fn check(&self, peer: Peer, head: &hyper::http::request::Parts) -> Result<(), Refusal> {
@@ -184,6 +187,10 @@ impl Server {
 
 fn is_health_check(path: &str) -> bool {
     matches!(path, "/healthz" | "/livez" | "/readyz")
+}
+
+async fn encoded(page: Response<Full<Bytes>>, wants_gzip: bool) -> Response<Full<Bytes>> {
+    if wants_gzip { gzip::compress_page(page, |body| body).await } else { page }
 }
 
 fn response((code, text): (u16, String)) -> Response<Full<Bytes>> {

@@ -43,6 +43,7 @@ pub(crate) struct ApiServerLoader {
     virtual_ip: Option<IpAddr>,
     max_requests_inflight: u32,
     features: Features,
+    response_compression: bool,
 }
 
 impl ApiServerLoader {
@@ -69,6 +70,7 @@ impl ApiServerLoader {
             max_requests_inflight: flags.max_requests_inflight
                 + flags.max_mutating_requests_inflight,
             features: flags.features(),
+            response_compression: !flags.feature_gates.disables_response_compression,
         }
     }
 
@@ -143,6 +145,7 @@ impl ApiServerLoader {
             authentication,
             max_requests_inflight: self.max_requests_inflight,
             cbor: self.features.has(Feature::CborServingAndStorage),
+            response_compression: self.response_compression,
             sites: None,
         })
     }

@@ -7,25 +7,49 @@ use knarr_api_core::{Feature, Features};
 
 const ID: &str = "feature_gates";
 const FIXED: &str = include_str!("feature_gates.txt");
-const SWITCHABLE: [(&str, Feature); 4] = [
-    ("CBORServingAndStorage", Feature::CborServingAndStorage),
-    ("ClusterTrustBundle", Feature::ClusterTrustBundle),
-    ("ClusterTrustBundleProjection", Feature::ClusterTrustBundleProjection),
-    ("PodCertificateRequest", Feature::PodCertificateRequest),
+const SWITCHABLE: [(&str, Gate); 5] = [
+    ("APIResponseCompression", Gate::ResponseCompression),
+    ("CBORServingAndStorage", Gate::Optional(Feature::CborServingAndStorage)),
+    ("ClusterTrustBundle", Gate::Optional(Feature::ClusterTrustBundle)),
+    ("ClusterTrustBundleProjection", Gate::Optional(Feature::ClusterTrustBundleProjection)),
+    ("PodCertificateRequest", Gate::Optional(Feature::PodCertificateRequest)),
 ];
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Gate {
+    /// Off by default.
+    Optional(Feature),
+    /// On by default.
+    ResponseCompression,
+}
 
 /// The value of `--feature-gates`. Several flag groups of a command may flatten it; they share one
 /// flag.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct FeatureGates {
     pub(crate) enabled: Features,
+    pub(crate) disables_response_compression: bool,
 }
 
 impl FeatureGates {
-    /// Passes the enabled gates to a child process.
+    /// Passes the gates that differ from their default to a child process.
     pub(crate) fn add_to(self, command: &mut std::process::Command) {
-        let enabled = SWITCHABLE.iter().filter(|(_, gate)| self.enabled.has(*gate));
-        command.args(enabled.map(|(name, _)| format!("--feature-gates={name}=true")));
+        command.args(SWITCHABLE.iter().filter_map(|(name, gate)| {
+            let value = match gate {
+                Gate::Optional(feature) => self.enabled.has(*feature).then_some(true),
+                Gate::ResponseCompression => self.disables_response_compression.then_some(false),
+            };
+            Some(format!("--feature-gates={name}={}", value?))
+        }));
+    }
+
+    fn with(self, gate: Gate, is_enabled: bool) -> Self {
+        match gate {
+            Gate::Optional(it) => Self { enabled: self.enabled.with(it, is_enabled), ..self },
+            Gate::ResponseCompression => {
+                Self { disables_response_compression: !is_enabled, ..self }
+            }
+        }
     }
 }
 
@@ -50,14 +74,15 @@ impl Args for FeatureGates {
 impl FromArgMatches for FeatureGates {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let entries = matches.get_many::<Entry>(ID).into_iter().flatten().flatten();
-        let enabled = entries.fold(Features::default(), |all, (gate, on)| all.with(*gate, *on));
+        let gates = entries.fold(Self::default(), |all, (gate, on)| all.with(*gate, *on));
+        let enabled = gates.enabled;
         if enabled.has(Feature::ClusterTrustBundleProjection)
             && !enabled.has(Feature::ClusterTrustBundle)
         {
             let why = "--feature-gates: ClusterTrustBundleProjection needs ClusterTrustBundle=true";
             return Err(clap::Error::raw(ErrorKind::ValueValidation, why));
         }
-        Ok(Self { enabled })
+        Ok(gates)
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -67,7 +92,7 @@ impl FromArgMatches for FeatureGates {
 }
 
 /// A switchable gate with its value; `None` for an entry that changes nothing.
-type Entry = Option<(Feature, bool)>;
+type Entry = Option<(Gate, bool)>;
 
 /// Splits `[kube:]NAME=BOOL`.
 pub(crate) fn split(entry: &str) -> Result<(&str, bool), String> {
@@ -173,5 +198,9 @@ mod tests {
         let expected = Features::default().with(Feature::PodCertificateRequest, true);
         assert_eq!(up.server.feature_gates.enabled, expected);
         assert_eq!(up.node.feature_gates.enabled, expected);
+        assert!(!up.server.feature_gates.disables_response_compression);
+        let gates = "APIResponseCompression=false";
+        let cli::Command::Up(up) = parse("up", gates).unwrap().command else { panic!("not up") };
+        assert!(up.server.feature_gates.disables_response_compression);
     }
 }

@@ -18,7 +18,7 @@ use hyper::body::Frame;
 use knarr_api_core::{Reason, Status};
 use knarr_apiserver_core::{Body, Content, Credential, Method, Request, Response};
 use knarr_audit_core::Trail;
-use knarr_http::LingeringBody;
+use knarr_http::{LingeringBody, gzip};
 use knarr_metrics::{apiserver, observe};
 use rustls::ServerConfig;
 use tokio::net::{TcpListener, TcpStream};
@@ -36,6 +36,8 @@ use crate::websocket_token;
 
 /// The largest request body, as upstream has it.
 const MAX_BODY: usize = 3 << 20;
+/// Larger responses are compressed if the client accepts gzip; upstream's threshold.
+const GZIP_THRESHOLD: usize = 128 << 10;
 /// When the cluster is to be looked at.
 const AT: HeaderName = HeaderName::from_static("knarr-at");
 const TIME: HeaderName = HeaderName::from_static("knarr-time");
@@ -160,7 +162,17 @@ async fn handle(
     }
     let code = response.code;
     debug!(%method, path, code, peer = %peer.address, "request");
-    send(&server, response, arrived, (drain, encoding)).await
+    let compress = gzip::is_accepted_by(&arrived.headers)
+        && is_compressible(&response, &path, server.response_compression);
+    send(&server, response, arrived, (drain, encoding, compress)).await
+}
+
+/// Whether a response is a metrics page, or large while `APIResponseCompression` is enabled.
+/// Watches and proxied responses are never compressed.
+fn is_compressible(response: &Response, path: &str, is_gate_enabled: bool) -> bool {
+    let Body::Chunks(chunks) = &response.body else { return false };
+    response.code == 200 && gzip::is_metrics_path(path)
+        || is_gate_enabled && chunks.iter().map(Bytes::len).sum::<usize>() > GZIP_THRESHOLD
 }
 
 fn method_of(method: &http::Method) -> Option<Method> {
@@ -301,11 +313,15 @@ async fn send(
     server: &Arc<Server>,
     response: Response,
     arrived: Arrived,
-    (drain, encoding): (watch::Receiver<bool>, Encoding),
+    (drain, encoding, compress): (watch::Receiver<bool>, Encoding, bool),
 ) -> http::Response<OutBody> {
     let Response { code, content_type, warnings, location, retry_after, time, flow, body, .. } =
         response;
     let body = match body {
+        Body::Chunks(chunks) if compress => {
+            let frames = gzip::compress(chunks).map(|frame| Ok(Frame::data(frame)));
+            StreamBody::new(stream::iter(frames)).boxed()
+        }
         Body::Chunks(chunks) => whole(chunks),
         Body::Watch(spec) => {
             let schema = server.views().schema.clone();
@@ -327,6 +343,9 @@ async fn send(
         out.headers_mut().insert(LOCATION, location);
     }
     let headers = out.headers_mut();
+    if compress {
+        gzip::add_headers(headers);
+    }
     headers.extend(retry_after.map(|seconds| (RETRY_AFTER, HeaderValue::from(seconds))));
     let time = time.and_then(|time| HeaderValue::try_from(time.to_string()).ok());
     headers.extend(time.map(|time| (TIME, time)));
@@ -364,4 +383,18 @@ pub(crate) fn whole(chunks: Vec<Bytes>) -> OutBody {
         (!frame.is_empty()).then(|| Ok(Frame::data(Bytes::from(frame))))
     });
     StreamBody::new(stream::iter(frames)).boxed()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn metrics_and_responses_over_128_kib_are_compressible() {
+        let sized = |bytes| Response::chunks(200, vec![vec![b' '; bytes].into()]);
+        assert!(!is_compressible(&sized(131_072), "/api/v1/pods", true));
+        assert!(is_compressible(&sized(131_073), "/api/v1/pods", true));
+        assert!(!is_compressible(&sized(131_073), "/api/v1/pods", false));
+        assert!(is_compressible(&sized(1), "/metrics", false));
+    }
 }

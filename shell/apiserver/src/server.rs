@@ -72,6 +72,8 @@ pub struct ServerConfig {
     pub max_requests_inflight: u32,
     /// Whether CBOR is accepted and served (`CBORServingAndStorage`).
     pub cbor: bool,
+    /// Whether large responses are compressed (`APIResponseCompression`).
+    pub response_compression: bool,
     /// `/sites`: the status of the store's members.
     pub sites: Option<Page>,
 }
@@ -86,6 +88,7 @@ impl ServerConfig {
             authentication: AuthenticationConfig::default(),
             max_requests_inflight: MAX_REQUESTS_INFLIGHT,
             cbor: false,
+            response_compression: true,
             sites: None,
         }
     }
@@ -131,6 +134,7 @@ pub struct Server {
     encryption: Option<Arc<Encryption>>,
     pub(crate) flow_control: Arc<FlowControl>,
     pub(crate) cbor: bool,
+    pub(crate) response_compression: bool,
     access: ArcSwap<AccessControl>,
     pub(crate) metrics: Metrics,
     pub(crate) peer_tls: ArcSwap<PeerTls>,
@@ -202,6 +206,7 @@ impl Server {
             encryption,
             flow_control,
             cbor: config.cbor,
+            response_compression: config.response_compression,
             access: ArcSwap::from_pointee(access),
             metrics,
             peer_tls: ArcSwap::from_pointee(peer_tls),

@@ -18,6 +18,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use knarr_etcdpb::etcdserverpb as pb;
 use knarr_etcdpb::{v3electionpb, v3lockpb};
+use knarr_http::gzip;
 use pb::auth_server::AuthServer;
 use pb::cluster_server::ClusterServer;
 use pb::kv_server::KvServer;
@@ -264,6 +265,9 @@ impl Services {
         }
         let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
         match self.server.page(path, query) {
+            Some(page) if gzip::is_wanted_for_metrics(&request) => {
+                gzip::compress_page(gateway::page(page), Body::new).await
+            }
             Some(page) if !self.pages_only || path != "/version" => gateway::page(page),
             _ if self.pages_only || !self.server.config.gateway => gateway::nothing(),
             // Boxed: it is large, and every call would carry the room for it.

@@ -2,6 +2,7 @@
 //! hold it open. As upstream, the API server and the kubelet use the same timeouts.
 
 mod delegated_auth;
+pub mod gzip;
 mod lingering;
 
 use std::convert::Infallible;

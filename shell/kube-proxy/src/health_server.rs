@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use knarr_http::gzip;
 use knarr_kube_proxy_core::{Family, LocalEndpoints, ProxyHealth};
 use knarr_metrics::{
     CONTENT_TYPE, Page, component_page, health_checked, kube_proxy, observe, slis_page,
@@ -147,13 +148,25 @@ async fn answer(mut stream: TcpStream, subject: Subject) -> std::io::Result<()> 
     let text = String::from_utf8_lossy(&request);
     let path = text.split([' ', '?']).nth(1).unwrap_or_default();
     let family = Family::of(stream.local_addr()?.ip().to_canonical());
-    let (status, headers, body) = page(&subject, path, family);
+    let (status, mut headers, body) = page(&subject, path, family);
+    let mut body = body.into_bytes();
+    let is_metrics = matches!(subject, Subject::Proxy(METRICS, _)) && gzip::is_metrics_path(path);
+    if status == 200 && is_metrics && accepts_gzip(&text) {
+        headers.push_str("content-encoding: gzip\r\nvary: Accept-Encoding\r\n");
+        body = gzip::compress(vec![body.into()]).collect::<Vec<_>>().concat();
+    }
     let reason = if status == 200 { "OK" } else { "Unavailable" };
     let length = body.len();
     let head = format!("HTTP/1.1 {status} {reason}\r\n{headers}content-length: {length}\r\n");
-    let whole = format!("{head}connection: close\r\n\r\n{body}");
-    stream.write_all(whole.as_bytes()).await?;
+    stream.write_all(&[head.as_bytes(), b"connection: close\r\n\r\n", &body].concat()).await?;
     stream.shutdown().await
+}
+
+fn accepts_gzip(request: &str) -> bool {
+    let mut headers = request.lines().filter_map(|line| line.split_once(':'));
+    headers.any(|(name, value)| {
+        name.eq_ignore_ascii_case("accept-encoding") && gzip::is_accepted(value)
+    })
 }
 
 #[cfg(test)]

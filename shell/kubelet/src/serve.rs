@@ -12,7 +12,7 @@ use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
 use knarr_api_core::ObjectKey;
 use knarr_gostd_core::percent::decode_query;
-use knarr_http::{Authorizer, LingeringBody, Refusal};
+use knarr_http::{Authorizer, LingeringBody, Refusal, gzip};
 use knarr_kubelet_core::logs::{Run, log_of};
 use knarr_kubelet_core::stats::{self, NodeStats};
 use knarr_metrics::{CONTENT_TYPE as TEXT, health_checked, slis_page};
@@ -123,6 +123,10 @@ async fn connection(server: Server, stream: TcpStream, acceptor: TlsAcceptor) {
                 return image_peers::give(&server.node, peer.as_ref(), wanted).await;
             }
             match server.check(peer.as_ref(), &request).await {
+                Ok(()) if gzip::is_wanted_for_metrics(&request) => {
+                    let page = server.page(&path, request).await;
+                    gzip::compress_page(page, |body| body.boxed_unsync()).await
+                }
                 Ok(()) => server.page(&path, request).await,
                 Err(Refusal::Unauthorized) => answer(401, "Unauthorized"),
                 Err(Refusal::Forbidden(why)) => answer(403, why),
