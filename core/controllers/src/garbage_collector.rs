@@ -20,6 +20,8 @@ use crate::fields::{NAMESPACES, items, text, time};
 
 const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
+/// How many of an object's owners are searched for in all namespaces, for an Event.
+const MAX_OWNERS_SEARCHED: usize = 4;
 /// Finds terminating objects that wait for their dependents, by UID.
 const WAITING: Index = Index {
     name: "waiting",
@@ -86,15 +88,15 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         false => {
             let mut plan = follow_owners(view, resource, row, ctx);
             if plan.asks.is_empty() {
-                plan.events.extend(invalid_namespaces(view, row, ctx));
+                plan.events.extend(invalid_namespace(view, row, ctx));
             }
             plan
         }
     }
 }
 
-/// The Events for an object's references to owners in other namespaces.
-fn invalid_namespaces(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Vec<Event> {
+/// The Event for an object's first reference to an owner in another namespace.
+fn invalid_namespace(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Option<Event> {
     let namespace = &row.key.namespace;
     let is_elsewhere = |owner: &&Owner| {
         let Some(kind) = kind_of(owner, ctx).filter(|kind| kind.namespaced) else { return false };
@@ -109,16 +111,15 @@ fn invalid_namespaces(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -
             && (namespace.is_empty() || is_recently_written(row, ctx))
             && view.all(NAMESPACES).any(|other| is_in(&other.key.name))
     };
-    let event = |Owner { api_version, kind, name, uid, .. }: &Owner| {
-        let message = alloc::format!(
-            "ownerRef [{api_version}/{kind}, namespace: {namespace}, name: {name}, uid: {uid}] \
-             does not exist in namespace {namespace:?}"
-        );
-        let (tree, reason) = (row.tree(), "OwnerRefInvalidNamespace");
-        let (version, kind) = (text(&tree, "/apiVersion"), text(&tree, "/kind"));
-        Event::about(row, version, kind, EventKind::Warning, reason, message)
-    };
-    row.meta.owner_references.iter().filter(is_elsewhere).map(event).collect()
+    let Owner { api_version, kind, name, uid, .. } =
+        row.meta.owner_references.iter().take(MAX_OWNERS_SEARCHED).find(is_elsewhere)?;
+    let message = alloc::format!(
+        "ownerRef [{api_version}/{kind}, namespace: {namespace}, name: {name}, uid: {uid}] \
+         does not exist in namespace {namespace:?}"
+    );
+    let (tree, reason) = (row.tree(), "OwnerRefInvalidNamespace");
+    let (version, kind) = (text(&tree, "/apiVersion"), text(&tree, "/kind"));
+    Some(Event::about(row, version, kind, EventKind::Warning, reason, message))
 }
 
 fn is_recently_written(row: &CachedObject, ctx: &Ctx<'_>) -> bool {
