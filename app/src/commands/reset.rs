@@ -184,6 +184,7 @@ fn remove_pod_dirs(node: &NodePaths, root: &Path) -> Result<(), Fatal> {
     for dir in ["pods", "plugins/kubernetes.io/csi", "pod-resources"] {
         remove_dir(&node.pods.join(dir))?;
     }
+    knarr_kubelet::remove_log_links(&root.join("var/log"), &node.logs)?;
     remove_dir(&node.logs)?;
     for file in ["device-plugins/kubelet.sock", "cpu_manager_state", "memory_manager_state"] {
         knarr_pki::remove_file(&node.pods.join(file))?;

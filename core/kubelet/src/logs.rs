@@ -1,10 +1,24 @@
-//! Selects the container instance, current or previous, for a log request.
+//! Selects the container instance, current or previous, for a log request, and names its link in
+//! `/var/log/containers`.
 
+use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString};
 
 use knarr_typed_core::Pod;
 use knarr_typed_core::k8s_openapi::api::core::v1::{ContainerState, ContainerStateTerminated};
+
+use crate::config::{CONTAINER_NAME_LABEL, POD_NAME_LABEL, POD_NAMESPACE_LABEL};
+
+/// The name of a container's link in `/var/log/containers`, cut to the length of a file name.
+/// `None` if its labels, which any CRI client may set, do not make one.
+pub fn link_name(labels: &BTreeMap<String, String>, id: &str) -> Option<String> {
+    const MAX_STEM: usize = 255 - ".log".len();
+    let [pod, namespace, container] =
+        [POD_NAME_LABEL, POD_NAMESPACE_LABEL, CONTAINER_NAME_LABEL].map(|label| labels.get(label));
+    let stem = format!("{}_{}_{}-{id}", pod?, namespace?, container?);
+    (!stem.contains('/')).then(|| format!("{}.log", &stem[..stem.floor_char_boundary(MAX_STEM)]))
+}
 
 /// The container instance whose log is requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,5 +115,18 @@ mod tests {
         assert_eq!(asked(first, Run::Previous), text);
         let pulling = json!({"state": waiting("ImagePullBackOff")});
         assert!(asked(pulling, Run::Latest).ends_with("trying and failing to pull image"));
+    }
+
+    #[test]
+    fn log_link_name_is_one_file_name() {
+        let name = |pod: &str| {
+            let labels =
+                [(POD_NAME_LABEL, pod), (POD_NAMESPACE_LABEL, "n"), (CONTAINER_NAME_LABEL, "c")];
+            link_name(&labels.map(|(key, value)| (key.into(), value.into())).into(), "id")
+        };
+        assert_eq!(name("p").as_deref(), Some("p_n_c-id.log"));
+        assert_eq!(name(&"p".repeat(253)), Some(format!("{}.log", "p".repeat(251))));
+        assert_eq!(name("../p"), None);
+        assert_eq!(link_name(&BTreeMap::new(), "id"), None);
     }
 }

@@ -81,7 +81,8 @@ pub struct NodeConfig {
     pub pods_dir: PathBuf,
     /// Pods' logs (`/var/log/pods`).
     pub logs_dir: PathBuf,
-    /// The machine's logs (`/var/log`), which administrators read through the node.
+    /// The machine's logs (`/var/log`), which administrators read through the node. The links to
+    /// container logs are in its `containers`.
     pub system_logs_dir: PathBuf,
     /// The effective configuration, as upstream's KubeletConfiguration.
     pub configuration: Value,
@@ -527,6 +528,7 @@ fn serve_containers(tasks: &mut JoinSet<()>, node: &Arc<Node>, look: &mpsc::Send
     tasks.spawn(image_archives::run(node.clone()));
     tasks.spawn(image_gc::collect(node.clone()));
     tasks.spawn(crate::log_rotation::run(node.clone()));
+    tasks.spawn(crate::log_links::run(node.clone()));
     tasks.spawn(cpus::reconcile(node.clone()));
     tasks.spawn(node.once_registered(csi::serve(node.clone())));
     tasks.spawn(node.once_registered(dra::wipe_resource_slices(node.clone())));

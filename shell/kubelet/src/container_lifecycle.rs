@@ -19,7 +19,7 @@ use tracing::{debug, info};
 
 use crate::agent::{Node, blocking};
 use crate::worker::{StepError, key, step};
-use crate::{log_rotation, node_status, prober};
+use crate::{log_links, log_rotation, node_status, prober};
 
 /// What a container has at least between its signal and its end.
 const MIN_GRACE: Duration = Duration::from_secs(2);
@@ -99,6 +99,8 @@ impl ContainerLifecycle {
         node.containers.cpus_changed.notify_one();
         info!(pod = %key(pod), container = name, attempt, "container started");
         self.event(&name, PodEvent::normal("Started", "Container started"));
+        let log = Path::new(&sandbox_config.log_directory).join(&config.log_path);
+        log_links::create(node, &config.labels, &id, log).await;
         Ok(id)
     }
 
@@ -188,9 +190,10 @@ pub(crate) enum Logs {
 pub(crate) async fn remove(node: &Node, id: &str, logs: Logs) -> Result<(), CriError> {
     let status = node.runtime.container_status(id).await;
     node.runtime.remove_container(id).await?;
-    if let Ok(ContainerStatus { log_path, .. }) = status
+    if let Ok(ContainerStatus { log_path, labels, .. }) = status
         && logs == Logs::Remove
     {
+        log_links::remove(node, &labels, id).await;
         blocking(move || {
             if let Err(error) = log_rotation::remove(&log_path) {
                 debug!(log_path, %error, "a log stays");

@@ -30,6 +30,7 @@ mod image_peers;
 mod instrumented_runtime;
 mod join;
 mod local_volumes;
+mod log_links;
 mod log_rotation;
 mod logs;
 mod machine;
@@ -79,6 +80,7 @@ pub use knarr_kubelet_core::node_resources::Reservations;
 pub use knarr_kubelet_core::node_shutdown::{GracePeriod, grace_periods};
 pub use knarr_kubelet_core::sysctls::Allowlist as SysctlAllowlist;
 pub use knarr_kubelet_core::topology_manager::TopologyManagerConfig;
+pub use log_links::remove_log_links;
 pub use standalone::StandaloneConfig;
 
 use std::time::{SystemTime, UNIX_EPOCH};

@@ -1,6 +1,8 @@
 //! Pods from their binding to their end, on a real API server in this process and a runtime
 //! without containers: what the node asks of CRI, and what it tells of it.
 
+mod node_interface;
+
 use std::sync::Arc;
 use std::time::Duration;
 

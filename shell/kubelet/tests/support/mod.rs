@@ -232,7 +232,7 @@ impl RuntimeService for FakeRuntime {
         &self,
         sandbox: &str,
         config: &ContainerConfig,
-        _: &PodSandboxConfig,
+        sandbox_config: &PodSandboxConfig,
     ) -> Cri<String> {
         if !self.state().images.contains_key(&config.image.image) {
             return Err(not_found(&config.image.image));
@@ -240,6 +240,9 @@ impl RuntimeService for FakeRuntime {
         let id = format!("{}-{}", config.metadata.name, config.metadata.attempt);
         self.begin(format!("create {id} of {}", config.image.image)).await;
         self.state().last_resources = config.linux.resources.clone();
+        let log = std::path::Path::new(&sandbox_config.log_directory).join(&config.log_path);
+        std::fs::create_dir_all(log.parent().unwrap()).unwrap();
+        std::fs::write(&log, "").unwrap();
         let container = Container {
             id: id.clone(),
             pod_sandbox_id: sandbox.to_owned(),
@@ -255,6 +258,7 @@ impl RuntimeService for FakeRuntime {
             labels: config.labels.clone(),
             annotations: config.annotations.clone(),
             resources: config.linux.resources.clone(),
+            log_path: log.display().to_string(),
             ..ContainerStatus::default()
         };
         self.state().containers.insert(id.clone(), (container, status));
