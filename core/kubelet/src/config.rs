@@ -17,7 +17,7 @@ use knarr_typed_core::{Container, Pod, PodSpec};
 use crate::cpu_manager::{CpuAffinity, CpuSet, cpu_list};
 use crate::devices::DeviceOptions;
 use crate::expansion::{Budget, Variables};
-use crate::mounts::{devices, mounts};
+use crate::mounts::{RecursiveReadOnly, devices, mounts};
 use crate::{apparmor, container_hash, huge_pages, oom, resources};
 
 /// A Pod's directories on the node.
@@ -245,6 +245,8 @@ pub struct RunContainerOptions {
     pub unified: BTreeMap<String, String>,
     /// The node's paths to mask besides the default ones: each CPU's `thermal_throttle`.
     pub masked_paths: Vec<String>,
+    /// Whether the runtime supports recursive read-only mounts.
+    pub recursive_read_only: RecursiveReadOnly,
 }
 
 impl RunContainerOptions {

@@ -180,6 +180,8 @@ pub struct Observed {
     pub pending_resize: Option<PendingResize>,
     /// Device health by container name, as in `allocatedResourcesStatus`.
     pub device_health: BTreeMap<String, Vec<Value>>,
+    /// Whether the runtime supports recursive read-only mounts.
+    pub recursive_read_only: mounts::RecursiveReadOnly,
 }
 
 /// An action for the sync loop to perform.

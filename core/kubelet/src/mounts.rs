@@ -9,6 +9,7 @@ use alloc::vec::Vec;
 use knarr_oci_core::cri;
 use knarr_typed_core::k8s_openapi::api::core::v1::{VolumeDevice, VolumeMount};
 use knarr_typed_core::{Container, Pod};
+use serde_json::{Value, json};
 
 use crate::config::{ConfigError, RunContainerOptions};
 use crate::expansion::{Budget, Variables};
@@ -16,6 +17,51 @@ use crate::volumes::is_read_only;
 
 /// The files that `readOnlyRootFilesystem` covers, as in containerd. `/etc/hosts` stays writable.
 const READ_ONLY_WITH_ROOT: [&str; 2] = ["/etc/hostname", "/etc/resolv.conf"];
+
+/// Whether a Pod's runtime handler can make mounts recursively read-only.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum RecursiveReadOnly {
+    /// It can.
+    #[default]
+    Supported,
+    /// It cannot, and may ignore the request.
+    Unsupported,
+}
+
+impl RecursiveReadOnly {
+    /// What a runtime reports of the handler with this name.
+    #[must_use]
+    pub fn of(handlers: &[cri::RuntimeHandler], name: &str) -> Self {
+        let supports =
+            |own: &cri::RuntimeHandler| own.name == name && own.features.recursive_read_only_mounts;
+        if handlers.iter().any(supports) { Self::Supported } else { Self::Unsupported }
+    }
+
+    /// Whether a mount of the Pod depends on it.
+    #[must_use]
+    pub fn is_requested(pod: &Pod) -> bool {
+        let is_requested = |mount: &VolumeMount| {
+            mount.recursive_read_only.as_ref().is_some_and(|mode| mode != "Disabled")
+        };
+        crate::containers(pod).any(|own| own.volume_mounts.iter().flatten().any(is_requested))
+    }
+}
+
+/// Adds `volumeMounts` to a container's status.
+pub(crate) fn add_status(container: &Container, support: RecursiveReadOnly, status: &mut Value) {
+    let entry = |mount: &VolumeMount| {
+        let mut entry = json!({"name": mount.name, "mountPath": mount.mount_path});
+        if mount.read_only == Some(true) {
+            let is_recursive = recursive_read_only(mount, support) == Ok(true);
+            entry["readOnly"] = true.into();
+            entry["recursiveReadOnly"] = if is_recursive { "Enabled" } else { "Disabled" }.into();
+        }
+        entry
+    };
+    if let Some(mounts) = container.volume_mounts.as_ref().filter(|mounts| !mounts.is_empty()) {
+        status["volumeMounts"] = mounts.iter().map(entry).collect();
+    }
+}
 
 /// The mounts of a container: files that all containers see, then its own in their order.
 pub(crate) fn mounts(
@@ -93,7 +139,7 @@ fn volume_mount(
         image: image.cloned(),
         sub_path: String::new(),
         readonly: mount.read_only.unwrap_or(false) || is_read_only(pod, &mount.name),
-        recursive_read_only: recursive_read_only(mount)
+        recursive_read_only: recursive_read_only(mount, options.recursive_read_only)
             .map_err(|why| format!("failed to resolve recursive read-only mode: {why}"))?,
         selinux_relabel: options.relabelled.contains(&mount.name),
         propagation,
@@ -140,7 +186,10 @@ fn expanded(
     Err(format!("missing value for {}", missing.join(", ")))
 }
 
-fn recursive_read_only(mount: &VolumeMount) -> Result<bool, ConfigError> {
+fn recursive_read_only(
+    mount: &VolumeMount,
+    support: RecursiveReadOnly,
+) -> Result<bool, ConfigError> {
     let name = &mount.name;
     let asked = mount.recursive_read_only.as_deref().unwrap_or("Disabled");
     if asked == "Disabled" {
@@ -152,8 +201,15 @@ fn recursive_read_only(mount: &VolumeMount) -> Result<bool, ConfigError> {
         ));
     }
     match mount.mount_propagation.as_deref() {
-        None | Some("None") if ["Enabled", "IfPossible"].contains(&asked) => Ok(true),
-        None | Some("None") => Err(format!("unknown recursive read-only mode {asked:?}")),
+        None | Some("None") => match (asked, support) {
+            ("Enabled" | "IfPossible", RecursiveReadOnly::Supported) => Ok(true),
+            ("IfPossible", RecursiveReadOnly::Unsupported) => Ok(false),
+            ("Enabled", RecursiveReadOnly::Unsupported) => Err(format!(
+                "volume {name:?} requested recursive read-only mode, but it is not supported by \
+                 the runtime"
+            )),
+            _ => Err(format!("unknown recursive read-only mode {asked:?}")),
+        },
         Some(other) => Err(format!(
             "volume {name:?} requested recursive read-only mode, but it is not compatible with \
              propagation {other:?}"

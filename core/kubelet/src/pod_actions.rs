@@ -265,10 +265,13 @@ impl<'a> PodView<'a> {
         self.observed.rejection.as_ref().filter(|rejection| rejection.reason == failure.reason)
     }
 
-    /// Whether an agent before this one had no place for it: it failed and never began.
+    /// Whether it was rejected before it started. Earlier releases then set no start time.
     pub(crate) fn was_rejected(&self) -> bool {
-        let began = self.pod.status.as_ref().is_some_and(|status| status.start_time.is_some());
-        self.final_phase() == Some("Failed") && !began
+        let Some(reported) = &self.pod.status else { return false };
+        let is_rejection =
+            reported.message.as_ref().is_some_and(|text| text.starts_with(status::REJECTED))
+                && reported.container_statuses.as_ref().is_none_or(Vec::is_empty);
+        self.final_phase() == Some("Failed") && (is_rejection || reported.start_time.is_none())
     }
 
     /// The phase that was reported, if a Pod never leaves it.

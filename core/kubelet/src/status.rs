@@ -18,7 +18,7 @@ use crate::eviction::{Cause, Eviction};
 use crate::lost::{NOT_LOCATED, WAS_RUNNING, unknown_state};
 use crate::pod_actions::{PodView, is_init, is_sidecar};
 use crate::restart::may_restart_all;
-use crate::{DriverMounts, Observed, Rejection, resize, resources};
+use crate::{DriverMounts, Observed, Rejection, mounts, resize, resources};
 
 const OWN_CONDITIONS: [&str; 8] = [
     "PodReadyToStartContainers",
@@ -33,6 +33,8 @@ const OWN_CONDITIONS: [&str; 8] = [
 
 /// What is said of a Pod that was active for too long.
 pub(crate) const EXPIRED: &str = "Pod was active on the node longer than the specified deadline";
+/// The prefix of a rejected Pod's status message.
+pub(crate) const REJECTED: &str = "Pod was rejected: ";
 /// Bytes of all termination messages of a Pod.
 const MAX_MESSAGES: usize = 12 * 1024;
 
@@ -61,8 +63,8 @@ fn nanos(at: i64) -> String {
 /// The whole status.
 pub(crate) fn status(view: &PodView<'_>, waiting: &Waiting) -> Value {
     if let Some(Rejection { reason, message }) = view.rejection() {
-        let message = format!("Pod was rejected: {message}");
-        let mut status = json!({"phase": "Failed", "reason": reason, "message": message});
+        let mut status = json!({"phase": "Failed", "reason": reason,
+            "message": format!("{REJECTED}{message}"), "startTime": start_time(view)});
         set_observed_generation(view, &mut status);
         return status;
     }
@@ -86,9 +88,8 @@ pub(crate) fn status(view: &PodView<'_>, waiting: &Waiting) -> Value {
     let mut status = json!({
         "phase": phase,
         "conditions": conditions,
-        "containerStatuses": apps,
-        "startTime": view.pod.status.as_ref().and_then(|s| s.start_time.as_ref())
-            .map_or(time(view.now), |at| time(at.0)),
+        "containerStatuses": sorted_by_name(apps),
+        "startTime": start_time(view),
     });
     if let Some(class) = view.pod.status.as_ref().and_then(|s| s.qos_class.clone()) {
         status["qosClass"] = class.into();
@@ -99,7 +100,7 @@ pub(crate) fn status(view: &PodView<'_>, waiting: &Waiting) -> Value {
     }
     if !view.ephemeral.is_empty() {
         let all = view.ephemeral.iter().map(|c| ephemeral(container(view, waiting, c)));
-        status["ephemeralContainerStatuses"] = all.collect();
+        status["ephemeralContainerStatuses"] = sorted_by_name(all.collect());
     }
     if let Some(failure) = view.failure().filter(|_| phase == "Failed") {
         status["reason"] = failure.reason.into();
@@ -108,6 +109,17 @@ pub(crate) fn status(view: &PodView<'_>, waiting: &Waiting) -> Value {
     resources::of_pod(view, phase, &mut status);
     addresses(view.observed, &mut status);
     status
+}
+
+fn start_time(view: &PodView<'_>) -> String {
+    let reported = view.pod.status.as_ref().and_then(|status| status.start_time.as_ref());
+    time(reported.map_or(view.now, |at| at.0))
+}
+
+/// Only the statuses of init containers keep the order of the spec.
+fn sorted_by_name(mut statuses: Vec<Value>) -> Value {
+    statuses.sort_by(|one, other| one["name"].as_str().cmp(&other["name"].as_str()));
+    statuses.into()
 }
 
 /// Reports the containers of a finished Pod as terminated, except those that were still waiting
@@ -308,7 +320,6 @@ fn container(view: &PodView<'_>, waiting: &Waiting, container: &Container) -> Va
         }
         state
     });
-    let image = container.image.as_deref().unwrap_or_default();
     let newest = runs.first();
     let ended = runs.iter().find(|run| run.state == ContainerState::Exited);
     let current = match (wait, newest) {
@@ -335,8 +346,8 @@ fn container(view: &PodView<'_>, waiting: &Waiting, container: &Container) -> Va
         newest.is_some_and(|run| run.state == ContainerState::Exited && run.exit_code == 0);
     let is_init = view.inits().iter().any(|c| c.name == container.name) && !is_sidecar(container);
     let mut status = json!({
-        "name": container.name, "image": image, "imageID": newest.map_or("", |run| &run.image_ref),
-        "containerID": id,
+        "name": container.name, "image": image(container, newest.copied()),
+        "imageID": newest.map_or("", |run| &run.image_ref), "containerID": id,
         "ready": match is_init {
             true => ran_well,
             false => newest.is_some_and(|run| view.ready(container, run)),
@@ -352,7 +363,14 @@ fn container(view: &PodView<'_>, waiting: &Waiting, container: &Container) -> Va
     if let Some(run) = newest {
         resources::of_container(view, container, run, &mut status);
     }
+    mounts::add_status(container, view.observed.recursive_read_only, &mut status);
     status
+}
+
+/// The image of the last container, or that of the spec if the runtime has no name for it.
+fn image<'a>(container: &'a Container, run: Option<&'a ContainerStatus>) -> &'a str {
+    let named = run.filter(|run| !run.image.image.is_empty() && run.image.image != run.image_id);
+    named.map(|run| &*run.image.image).or(container.image.as_deref()).unwrap_or_default()
 }
 
 fn conditions(view: &PodView<'_>, phase: &str, apps: &[Value], inits: &[Value]) -> Value {

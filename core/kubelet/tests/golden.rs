@@ -517,3 +517,58 @@ fn rejected_pod_has_an_observed_generation() {
     assert_eq!(status["reason"], "OutOfcpu");
     assert_eq!(status["observedGeneration"], 3);
 }
+
+#[test]
+fn rejected_pod_has_a_start_time_and_stays_rejected_after_a_restart() {
+    let mut world = World::new("metadata: {name: p}\nspec: {containers: [{name: a, image: x}]}");
+    world.observed.rejection = Some(Rejection { reason: "OutOfcpu".into(), message: "no".into() });
+    world.answer();
+    assert_eq!(world.last.status["startTime"], MIDNIGHT);
+    let rejected = world.pod["status"].clone();
+    world.restart_agent();
+    // Earlier releases set no start time.
+    for start_time in [json!(MIDNIGHT), Value::Null] {
+        world.pod["status"] = rejected.clone();
+        world.pod["status"]["startTime"] = start_time;
+        world.answer();
+        assert_eq!(world.last.status, json!({"phase": "Failed"}));
+    }
+}
+
+#[test]
+fn container_statuses_are_sorted_by_name_except_for_init_containers() {
+    let mut world = World::new(
+        "spec: {initContainers: [{name: j}, {name: i}], containers: [{name: b}, {name: a}], \
+         ephemeralContainers: [{name: f}, {name: e}]}",
+    );
+    world.answer();
+    let lists = ["initContainerStatuses", "containerStatuses", "ephemeralContainerStatuses"];
+    let names = lists.map(|list| [0, 1].map(|at| world.last.status[list][at]["name"].clone()));
+    assert_eq!(names, [["j", "i"], ["a", "b"], ["e", "f"]]);
+}
+
+#[test]
+fn container_status_has_the_image_of_the_last_container() {
+    let mut world = World::new("spec: {containers: [{name: a, image: old}]}");
+    world.make_sandbox("s0");
+    world.make("a.0", "s0", ContainerState::Running);
+    world.container("a.0").image = "old".into();
+    world.change("spec image a new");
+    world.exit("a.0", 137, "");
+    world.answer();
+    assert_eq!(world.last.status["containerStatuses"][0]["image"], "old");
+}
+
+#[test]
+fn container_status_lists_its_volume_mounts() {
+    let mut world = World::new(
+        "spec: {containers: [{name: a, volumeMounts: [{name: v, mountPath: /a}, \
+         {name: v, mountPath: /b, readOnly: true}, \
+         {name: v, mountPath: /c, readOnly: true, recursiveReadOnly: IfPossible}]}]}",
+    );
+    world.answer();
+    let expected = json!([{"name": "v", "mountPath": "/a"},
+        {"name": "v", "mountPath": "/b", "readOnly": true, "recursiveReadOnly": "Disabled"},
+        {"name": "v", "mountPath": "/c", "readOnly": true, "recursiveReadOnly": "Enabled"}]);
+    assert_eq!(world.last.status["containerStatuses"][0]["volumeMounts"], expected);
+}

@@ -4,6 +4,8 @@
 
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_client::ClientError;
+use knarr_cri::CriError;
+use knarr_kubelet_core::mounts::RecursiveReadOnly;
 use knarr_typed_core::Pod;
 
 use crate::agent::Node;
@@ -16,4 +18,14 @@ pub(crate) async fn runtime_handler(node: &Node, pod: &Pod) -> Result<String, Cl
     let Some(class) = class.filter(|class| !class.is_empty()) else { return Ok(String::new()) };
     let found = node.client.get(RUNTIME_CLASSES, &ObjectKey::new("", class)).await?;
     Ok(found["handler"].as_str().unwrap_or_default().to_owned())
+}
+
+/// Whether a Pod's handler supports recursive read-only mounts; `None` if its RuntimeClass cannot
+/// be read.
+pub(crate) async fn recursive_read_only(
+    node: &Node,
+    pod: &Pod,
+) -> Result<Option<RecursiveReadOnly>, CriError> {
+    let Ok(handler) = runtime_handler(node, pod).await else { return Ok(None) };
+    Ok(Some(RecursiveReadOnly::of(&node.runtime.status().await?.runtime_handlers, &handler)))
 }

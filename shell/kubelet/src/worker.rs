@@ -14,6 +14,7 @@ use knarr_kubelet_core::config::{self, RunContainerOptions, Seccomp};
 use knarr_kubelet_core::env::{self, DownwardContext};
 use knarr_kubelet_core::env_file::{self, EnvFiles};
 use knarr_kubelet_core::handlers::Hook;
+use knarr_kubelet_core::mounts::RecursiveReadOnly;
 use knarr_kubelet_core::probes::{self, Outcome, ProbeKind};
 use knarr_kubelet_core::volumes::{image_volumes, relabelled};
 use knarr_kubelet_core::{
@@ -40,7 +41,7 @@ use crate::metrics::PodTimer;
 use crate::pod_status::{self, PodStatus};
 use crate::pod_workers::{AdmittedPod, delete_pod, has_ended};
 use crate::pulls::{Pulls, may_use};
-use crate::runtime_class::runtime_handler;
+use crate::runtime_class::{recursive_read_only, runtime_handler};
 use crate::secret_configmap_manager::PodVolumes;
 use crate::{etc_files, files, networks, node_status, now, prober, service_links};
 
@@ -108,6 +109,8 @@ pub(crate) struct Worker {
     volumes: PodVolumes,
     endpoints: watch::Receiver<PodEndpoints>,
     prepared: bool,
+    /// Looked up once, if a mount depends on it.
+    recursive_read_only: Option<RecursiveReadOnly>,
     devices: DeviceAllocation,
     reported: Value,
     /// The last report did not get through.
@@ -140,6 +143,7 @@ impl Worker {
             pulls: Pulls::default(),
             volumes: PodVolumes::default(),
             prepared: false,
+            recursive_read_only: None,
             devices: DeviceAllocation::default(),
             reported: Value::Null,
             report_pending: false,
@@ -269,6 +273,9 @@ impl Worker {
         if !has_ended(pod) {
             self.disk_usage.look(&self.node, pod, &status.containers).await;
         }
+        if self.recursive_read_only.is_none() && RecursiveReadOnly::is_requested(pod) {
+            self.recursive_read_only = recursive_read_only(&self.node, pod).await?;
+        }
         let node_addresses: Vec<String> = self.node.config.addresses().collect();
         let addresses = match config::host_network(pod) {
             true => node_addresses.clone(),
@@ -298,6 +305,7 @@ impl Worker {
             device_health: self.devices.health(&self.node, pod),
             allocated_generation: admitted.allocated_generation,
             pending_resize: admitted.pending_resize,
+            recursive_read_only: self.recursive_read_only.unwrap_or(RecursiveReadOnly::Unsupported),
             sandboxes: status.sandboxes,
             containers,
             sandbox_of: status.sandbox_of,
@@ -673,6 +681,7 @@ impl Worker {
             cpus: self.node.containers.cpus.manager().affinity(uid, name),
             memory_nodes: self.node.containers.memory.manager().numa_nodes(uid, name),
             target_id: target_id.map_err(|why| step("CreateContainerConfigError")(&why))?,
+            recursive_read_only: observed.recursive_read_only,
             ..RunContainerOptions::default()
         };
         let runtime = &self.node.runtime_version.runtime_name;

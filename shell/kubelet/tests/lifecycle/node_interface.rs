@@ -37,3 +37,33 @@ async fn container_log_link_lives_as_long_as_its_container() {
     world.wait("p", |pod| pod.is_none()).await;
     assert!(!link.is_symlink() && foreign.is_symlink());
 }
+
+impl World {
+    /// Creates the Pod `p` with these fields in its spec and in its container.
+    async fn create_spec(&self, mut spec: Value, mut container: Value) {
+        (container["name"], container["image"]) = ("c".into(), "registry/i:1".into());
+        (spec["nodeName"], spec["containers"]) = ("node".into(), json!([container]));
+        spec["automountServiceAccountToken"] = false.into();
+        let pod = json!({"metadata": {"name": "p"}, "spec": spec});
+        self.client.create(PODS, "default", &pod).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn recursive_read_only_mount_depends_on_the_runtime_handler() {
+    let refusal = "failed to resolve recursive read-only mode: volume \"v\" requested recursive \
+                   read-only mode, but it is not supported by the runtime";
+    for (mode, pointer, expected) in [
+        ("IfPossible", "/containerID", "fake://c-0"),
+        ("Enabled", "/state/waiting/message", refusal),
+    ] {
+        let world = World::new().await;
+        let mount = json!({"name": "v", "mountPath": "/v", "readOnly": true,
+            "recursiveReadOnly": mode});
+        let spec = json!({"volumes": [{"name": "v", "emptyDir": {}}]});
+        world.create_spec(spec, json!({"volumeMounts": [mount]})).await;
+        let status = world.wait_for_container(pointer, expected).await;
+        let mount = &status["containerStatuses"][0]["volumeMounts"][0];
+        assert_eq!(mount["recursiveReadOnly"], "Disabled");
+    }
+}
