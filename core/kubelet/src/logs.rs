@@ -72,6 +72,16 @@ pub fn log_of(pod: &Pod, container: &str, run: Run) -> Result<String, String> {
     }
 }
 
+/// Upstream's message for a container `id` that the Pod's status names, and whose log is gone.
+pub fn missing_log(pod: &Pod, container: &str, id: &str) -> String {
+    let reason = pod.status.as_ref().and_then(|status| status.reason.as_deref());
+    if reason == Some(crate::eviction::REASON) {
+        let name = pod.metadata.name.as_deref().unwrap_or_default();
+        return format!("container {container:?} in pod {name:?} is terminated");
+    }
+    format!("unable to retrieve container logs for {id}")
+}
+
 fn id_of(ended: &ContainerStateTerminated) -> Option<String> {
     ended.container_id.as_deref().filter(|id| !id.is_empty()).map(ToString::to_string)
 }

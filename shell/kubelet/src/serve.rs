@@ -2,6 +2,7 @@
 //! the same permissions on the node's subresources as upstream requires.
 
 use std::convert::Infallible;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,9 +12,10 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
 use knarr_api_core::ObjectKey;
+use knarr_cri::Code;
 use knarr_gostd_core::percent::decode_query;
 use knarr_http::{Authorizer, LingeringBody, Refusal};
-use knarr_kubelet_core::logs::{Run, log_of};
+use knarr_kubelet_core::logs::{Run, log_of, missing_log};
 use knarr_kubelet_core::stats::{self, NodeStats};
 use knarr_metrics::{CONTENT_TYPE as TEXT, health_checked, slis_page};
 use knarr_pki::Clients;
@@ -257,18 +259,23 @@ async fn container_logs(
         Ok(tree) => Pod::decode(&serde_json::to_vec(&tree).expect("a tree has a JSON form")),
         Err(error) => return answer(404, format!("pod {:?} not found: {error}", pod.name)),
     };
-    let id = found.map_err(|error| error.to_string()).and_then(|pod| log_of(&pod, container, run));
-    let id = match id {
-        Ok(id) => id.rsplit("://").next().unwrap_or_default().to_owned(),
+    let found = found.map_err(|error| error.to_string());
+    let (full_id, pod) = match found.and_then(|pod| Ok((log_of(&pod, container, run)?, pod))) {
+        Ok(found) => found,
         Err(why) => return answer(400, why),
     };
+    let id = full_id.rsplit("://").next().unwrap_or_default().to_owned();
     let exits = node.exits.subscribe();
     let follow = options.follow;
-    let opened = node.runtime.container_status(&id).await.map_err(|error| error.to_string());
-    let opened = opened.and_then(|status| {
-        Log::open(status.log_path.as_ref(), options).map_err(|error| error.to_string())
-    });
+    let opened = match node.runtime.container_status(&id).await {
+        Ok(status) => Log::open(status.log_path.as_ref(), options),
+        Err(error) if error.code == Code::NotFound => Err(io::ErrorKind::NotFound.into()),
+        Err(error) => Err(io::Error::other(error)),
+    };
     match (opened, follow) {
+        (Err(error), _) if error.kind() == io::ErrorKind::NotFound => {
+            answer(400, missing_log(&pod, container, &full_id))
+        }
         (Ok(log), false) => body(stream::unfold(log, |mut log| async {
             let bytes = log.read().ok()??;
             Some((Ok(Frame::data(bytes)), log))

@@ -3,6 +3,9 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
+
 use super::*;
 
 async fn eventually(mut holds: impl AsyncFnMut() -> bool) {
@@ -66,4 +69,60 @@ async fn recursive_read_only_mount_depends_on_the_runtime_handler() {
         let mount = &status["containerStatuses"][0]["volumeMounts"][0];
         assert_eq!(mount["recursiveReadOnly"], "Disabled");
     }
+}
+
+fn free_port() -> u16 {
+    std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+}
+
+/// The status code and the body of the answer to a GET request.
+async fn get(mut stream: impl AsyncRead + AsyncWrite + Unpin, path: &str) -> (u16, String) {
+    stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
+    let mut answer = Vec::new();
+    // The server may close the connection without TLS's close_notify.
+    tokio::time::timeout(PATIENCE, stream.read_to_end(&mut answer)).await.unwrap().ok();
+    let answer = String::from_utf8(answer).unwrap();
+    (answer[9..12].parse().unwrap(), answer.split_once("\r\n\r\n").unwrap().1.to_owned())
+}
+
+impl World {
+    /// A node whose kubelet serves on a known port.
+    async fn serving() -> Self {
+        let mut world = Self::new().await;
+        world.config.port = free_port();
+        world.replace_agent();
+        world
+    }
+
+    /// Requests a path from the kubelet on 127.0.0.1, as an administrator.
+    async fn get(&self, path: &str) -> (u16, String) {
+        let authority = Authority::load_or_create(&self.dir.path().join("pki")).unwrap();
+        let (name, groups) = ("admin".to_owned(), vec!["system:masters".to_owned()]);
+        let identity = knarr_pki::Identity { name, groups, ..Default::default() };
+        let admin = authority.issue(&identity, Usage::Client).unwrap();
+        let tls = knarr_pki::client_config(knarr_pki::Trust::Anyone, Some(&admin)).unwrap();
+        let socket = TcpStream::connect(("127.0.0.1", self.config.port)).await.unwrap();
+        let stream =
+            tokio_rustls::TlsConnector::from(tls).connect("node".try_into().unwrap(), socket);
+        get(stream.await.unwrap(), path).await
+    }
+}
+
+#[tokio::test]
+async fn missing_container_log_is_not_an_internal_error() {
+    let world = World::serving().await;
+    world.create("p", "Never").await;
+    world.wait_for_phase("p", "Running").await;
+    world.runtime.exit_unheard("c-0", 1);
+    world.wait_for_phase("p", "Failed").await;
+    let path = "/containerLogs/default/p/c";
+    assert_eq!(world.get(path).await, (200, String::new()));
+    let missing = (400, "unable to retrieve container logs for fake://c-0".to_owned());
+    fs::remove_dir_all(&world.config.logs_dir).unwrap();
+    assert_eq!(world.get(path).await, missing);
+    let (key, evicted) = (ObjectKey::new("default", "p"), json!({"status": {"reason": "Evicted"}}));
+    world.client.patch(PODS, &key, "status", PatchType::Merge, &evicted).await.unwrap();
+    eventually(async || world.runtime.state().containers.is_empty()).await;
+    let terminated = "container \"c\" in pod \"p\" is terminated".to_owned();
+    assert_eq!(world.get(path).await, (400, terminated));
 }
