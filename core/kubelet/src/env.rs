@@ -67,6 +67,8 @@ pub struct DownwardContext {
     pub node_addresses: Vec<String>,
     /// Node allocatable, the default for unset limits: (CPU in millicores, memory in bytes).
     pub allocatable: (i64, i64),
+    /// The same for ephemeral storage, in bytes.
+    pub allocatable_storage: i64,
     /// Variables of Services: behind the container's own.
     pub services: BTreeMap<String, String>,
     /// The env files that variables refer to.
@@ -263,8 +265,14 @@ pub(crate) fn resource_field(
         let limits = pod.spec.as_ref()?.resources.as_ref()?.limits.as_ref()?;
         amount(limits).filter(|limit| *limit > 0 && is_pod_level(name))
     };
-    let node = if milli { downward.allocatable.0 } else { downward.allocatable.1 };
-    let value = list.and_then(amount).unwrap_or_else(|| {
+    let node = match name {
+        "cpu" => downward.allocatable.0,
+        "memory" => downward.allocatable.1,
+        "ephemeral-storage" => downward.allocatable_storage,
+        // Huge pages are never overcommitted.
+        _ => 0,
+    };
+    let value = list.and_then(amount).filter(|value| *value != 0).unwrap_or_else(|| {
         if resource.starts_with("limits") { whole().unwrap_or(node) } else { 0 }
     });
     let divisor =

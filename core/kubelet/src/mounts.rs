@@ -70,7 +70,7 @@ pub(crate) fn mounts(
     options: &RunContainerOptions,
 ) -> Result<Vec<cri::Mount>, ConfigError> {
     let own = container.volume_mounts.as_deref().unwrap_or_default();
-    let taken = |inside: &str| own.iter().any(|mount| mount.mount_path == inside);
+    let taken = |inside: &str| own.iter().any(|mount| container_path(mount) == inside);
     let files = options.files.iter().filter(|(inside, _)| !taken(inside));
     let context = container.security_context.as_ref();
     let is_root_read_only = context.and_then(|own| own.read_only_root_filesystem) == Some(true);
@@ -134,7 +134,7 @@ fn volume_mount(
         Some(other) => return Err(format!("invalid MountPropagation mode: {other:?}")),
     };
     Ok(cri::Mount {
-        container_path: mount.mount_path.clone(),
+        container_path: container_path(mount),
         host_path: volume.cloned().unwrap_or_default(),
         image: image.cloned(),
         sub_path: String::new(),
@@ -144,6 +144,19 @@ fn volume_mount(
         selinux_relabel: options.relabelled.contains(&mount.name),
         propagation,
     })
+}
+
+/// A mount's absolute, clean path in the container. A relative `mountPath` starts at the root.
+fn container_path(mount: &VolumeMount) -> String {
+    let mut parts = Vec::new();
+    for part in mount.mount_path.split('/') {
+        match part {
+            "" | "." => {}
+            ".." => parts.truncate(parts.len().saturating_sub(1)),
+            name => parts.push(name),
+        }
+    }
+    format!("/{}", parts.join("/"))
 }
 
 /// The part of the volume that is mounted, empty for all of it.
@@ -220,7 +233,7 @@ fn recursive_read_only(
 /// The message for a failed subPath mount. It reveals nothing about the node.
 pub fn sub_path_failed(container: &Container, mount: &cri::Mount, step: SubPathStep) -> String {
     let own = container.volume_mounts.iter().flatten();
-    let own = { own }.find(|own| own.mount_path == mount.container_path);
+    let own = { own }.find(|own| container_path(own) == mount.container_path);
     let volume = own.map_or("", |own| own.name.as_str());
     let what = match step {
         SubPathStep::Make => "failed to create subPath directory for",

@@ -35,6 +35,7 @@ fn downward() -> DownwardContext {
         addresses: vec!["10.0.0.1".to_owned(), "fd00::1".to_owned()],
         node_addresses: vec!["192.0.2.1".to_owned()],
         allocatable: (4000, 8 << 30),
+        allocatable_storage: 100,
         services: Default::default(),
         ..DownwardContext::default()
     }
@@ -791,4 +792,31 @@ fn shutdown_grace_period_is_selected_by_pod_priority() {
         let pod = pod(json!({"containers": [], "priority": priority}), "Burstable");
         assert_eq!(periods[period_of(&pod, &periods)].seconds, seconds, "{priority}");
     }
+}
+
+#[test]
+fn unset_or_zero_limit_defaults_to_the_allocatable_of_its_resource() {
+    for (resource, expected) in
+        [("ephemeral-storage", "E=100"), ("hugepages-2Mi", "E=0"), ("cpu", "E=4")]
+    {
+        let source = json!({"resourceFieldRef": {"resource": format!("limits.{resource}")}});
+        let container = json!({"env": [{"name": "E", "valueFrom": source}],
+            "resources": {"limits": {"cpu": "0"}}});
+        assert_eq!(env_of(container), expected);
+    }
+}
+
+#[test]
+fn mount_path_is_made_absolute_and_clean() {
+    let mounts = ["data", "/v/a/../b/", "../etc/./hosts"]
+        .map(|path| json!({"name": "v", "mountPath": path}));
+    let pod = pod(json!({"containers": [{"name": "c", "volumeMounts": mounts}]}), "BestEffort");
+    let options = RunContainerOptions {
+        volumes: [("v".to_owned(), "/v".to_owned())].into(),
+        files: vec![("/etc/hosts".to_owned(), "/hosts".to_owned())],
+        ..RunContainerOptions::default()
+    };
+    let mounts = container(&pod, &only(&pod), 0, &options).unwrap().mounts;
+    let paths: Vec<_> = mounts.iter().map(|mount| &*mount.container_path).collect();
+    assert_eq!(paths, ["/data", "/v/b", "/etc/hosts"]);
 }

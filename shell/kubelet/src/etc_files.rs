@@ -17,10 +17,19 @@ pub(crate) fn of(node: &NodeConfig, pod: &Pod, addresses: &[String]) -> Names {
     let (resolv_conf, uplink) = (read(&node.resolv_conf), read(Path::new(RESOLVED_UPLINK)));
     let resolvers = NodeResolvers { resolv_conf: &resolv_conf, resolved_uplink: &uplink };
     Names {
-        hostname: config::hostname(pod),
+        hostname: hostname(node, pod),
         hosts: dns_config::hosts(pod, addresses, &node.cluster_dns, &read(Path::new("/etc/hosts"))),
         resolv_conf: dns_config::resolv_conf(pod, &node.cluster_dns, resolvers),
     }
+}
+
+/// What `uname -n` prints in the Pod.
+fn hostname(node: &NodeConfig, pod: &Pod) -> String {
+    if config::host_network(pod) {
+        return rustix::system::uname().nodename().to_string_lossy().into_owned();
+    }
+    // A Pod whose name is too long gets no sandbox.
+    dns_config::kernel_hostname(pod, &node.cluster_dns).unwrap_or_else(|_| config::hostname(pod))
 }
 
 /// Writes the files unless they exist: a sandbox that upstream's kubelet started has none.

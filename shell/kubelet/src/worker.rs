@@ -588,10 +588,12 @@ impl Worker {
     }
 
     fn downward_context(&self, addresses: Vec<String>) -> DownwardContext {
+        let storage = self.node.allocatable.get("ephemeral-storage");
         DownwardContext {
             addresses,
             node_addresses: self.node.config.addresses().collect(),
             allocatable: self.node.downward_allocatable(),
+            allocatable_storage: storage.map_or(0, |bytes| bytes.value()),
             ..DownwardContext::default()
         }
     }

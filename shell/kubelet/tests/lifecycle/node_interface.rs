@@ -126,3 +126,18 @@ async fn missing_container_log_is_not_an_internal_error() {
     let terminated = "container \"c\" in pod \"p\" is terminated".to_owned();
     assert_eq!(world.get(path).await, (400, terminated));
 }
+
+#[tokio::test]
+async fn etc_hostname_is_the_kernel_hostname() {
+    let node = fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
+    for (spec, expected) in [
+        (json!({"hostNetwork": true}), &*node),
+        (json!({"subdomain": "s", "setHostnameAsFQDN": true}), "p.s.default.svc.\n"),
+    ] {
+        let world = World::new().await;
+        world.create_spec(spec, json!({})).await;
+        let pod = world.wait_for_phase("p", "Running").await;
+        let file = format!("pods/{}/hostname", pod["metadata"]["uid"].as_str().unwrap());
+        assert_eq!(fs::read_to_string(world.config.pods_dir.join(file)).unwrap(), expected);
+    }
+}
