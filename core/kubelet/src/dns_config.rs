@@ -9,12 +9,15 @@ use core::net::IpAddr;
 
 use knarr_typed_core::Pod;
 
+use crate::PodEvent;
 use crate::config::{host_network, hostname};
 
 /// Resolvers look at no more than so many servers (MAXNS).
 const MAX_SERVERS: usize = 3;
 const MAX_SEARCH: usize = 32;
 const MAX_SEARCH_BYTES: usize = 2048;
+/// Some versions of glibc abort on a longer search domain.
+const MAX_DOMAIN_BYTES: usize = 253;
 /// The address of systemd-resolved's stub resolver.
 const RESOLVED_STUB: &str = "127.0.0.53";
 
@@ -64,12 +67,35 @@ impl Resolver {
         out
     }
 
-    fn text(mut self) -> String {
+    /// Drops what exceeds the resolver's limits, and returns upstream's warnings about it.
+    fn fit_limits(&mut self) -> Vec<String> {
+        let (servers, domains) = (self.servers.len(), self.search.len());
         self.servers.truncate(MAX_SERVERS);
         self.search.truncate(MAX_SEARCH);
+        self.search.retain(|domain| domain.len() <= MAX_DOMAIN_BYTES);
         while self.search.join(" ").len() > MAX_SEARCH_BYTES {
             self.search.pop();
         }
+        let mut warnings = Vec::new();
+        if self.servers.len() < servers {
+            warnings.push(format!(
+                "Nameserver limits were exceeded, some nameservers have been omitted, the applied \
+                 nameserver line is: {}",
+                self.servers.join(" ")
+            ));
+        }
+        if self.search.len() < domains {
+            warnings.push(format!(
+                "Search Line limits were exceeded, some search paths have been omitted, the \
+                 applied search line is: {}",
+                self.search.join(" ")
+            ));
+        }
+        warnings
+    }
+
+    fn text(mut self) -> String {
+        self.fit_limits();
         let mut out = String::new();
         let mut line = |text: String| writeln!(out, "{text}").expect("a String takes everything");
         if !self.search.is_empty() {
@@ -97,6 +123,16 @@ fn option(word: &str) -> (String, Option<String>) {
 
 /// The `resolv.conf` of a Pod's containers.
 pub fn resolv_conf(pod: &Pod, cluster: &ClusterDns, node: NodeResolvers<'_>) -> String {
+    resolver(pod, cluster, node).text()
+}
+
+/// The Events about what [`resolv_conf`] omits.
+pub fn warnings(pod: &Pod, cluster: &ClusterDns, node: NodeResolvers<'_>) -> Vec<PodEvent> {
+    let messages = resolver(pod, cluster, node).fit_limits().into_iter();
+    messages.map(|message| PodEvent::warning("DNSConfigForming", message)).collect()
+}
+
+fn resolver(pod: &Pod, cluster: &ClusterDns, node: NodeResolvers<'_>) -> Resolver {
     let spec = pod.spec.clone().unwrap_or_default();
     let host = Resolver::parse(node.resolv_conf);
     let wanted = spec.dns_policy.as_deref().unwrap_or("ClusterFirst");
@@ -121,7 +157,7 @@ pub fn resolv_conf(pod: &Pod, cluster: &ClusterDns, node: NodeResolvers<'_>) -> 
             None => resolver.options.push((name, wish.value)),
         }
     }
-    resolver.text()
+    resolver
 }
 
 /// The node's resolvers for a Pod with its own network namespace. In place of systemd-resolved's
@@ -331,5 +367,19 @@ mod tests {
         assert_eq!(named(false, &"h".repeat(60)), Ok("h".repeat(60)));
         let long = named(true, &"h".repeat(60)).expect_err("too long");
         assert!(long.ends_with("(64 characters is the max, 82 characters requested)"), "{long}");
+    }
+
+    #[test]
+    fn overlong_search_domain_is_omitted_with_a_warning() {
+        let host = format!("search a.example {}\n", "x".repeat(254));
+        let node = NodeResolvers { resolv_conf: &host, resolved_uplink: "" };
+        let pod = pod(json!({"containers": [], "dnsPolicy": "Default"}));
+        assert_eq!(resolv_conf(&pod, &cluster(), node), "search a.example\n");
+        let message = "Search Line limits were exceeded, some search paths have been omitted, the \
+                       applied search line is: a.example";
+        assert_eq!(
+            warnings(&pod, &cluster(), node),
+            [PodEvent::warning("DNSConfigForming", message)]
+        );
     }
 }

@@ -261,7 +261,10 @@ fn is_claimed_read_only(volume: &Volume) -> bool {
 }
 
 /// Refuses to mount block devices, and to pass folders on as devices; upstream's words.
-fn check_modes(pod: &Pod, sources: &Sources) -> Result<(), String> {
+///
+/// # Errors
+/// A volume is used in the wrong mode; the message is upstream's.
+pub fn check_modes(pod: &Pod, sources: &Sources) -> Result<(), String> {
     for volume in volumes(pod) {
         let claimed = claim_name(pod, volume).and_then(|claim| sources.volumes.get(&claim));
         let Some(mode) = claimed.map(|own| own["spec"]["volumeMode"].as_str()) else { continue };

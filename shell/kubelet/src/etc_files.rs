@@ -12,14 +12,22 @@ use crate::files::{self, Names};
 /// The servers that systemd-resolved itself asks.
 const RESOLVED_UPLINK: &str = "/run/systemd/resolve/resolv.conf";
 
-pub(crate) fn of(node: &NodeConfig, pod: &Pod, addresses: &[String]) -> Names {
-    let read = |path: &Path| std::fs::read_to_string(path).unwrap_or_default();
+fn read(path: &Path) -> String {
+    std::fs::read_to_string(path).unwrap_or_default()
+}
+
+fn with_resolvers<T>(node: &NodeConfig, call: impl FnOnce(NodeResolvers<'_>) -> T) -> T {
     let (resolv_conf, uplink) = (read(&node.resolv_conf), read(Path::new(RESOLVED_UPLINK)));
-    let resolvers = NodeResolvers { resolv_conf: &resolv_conf, resolved_uplink: &uplink };
+    call(NodeResolvers { resolv_conf: &resolv_conf, resolved_uplink: &uplink })
+}
+
+pub(crate) fn of(node: &NodeConfig, pod: &Pod, addresses: &[String]) -> Names {
     Names {
         hostname: hostname(node, pod),
         hosts: dns_config::hosts(pod, addresses, &node.cluster_dns, &read(Path::new("/etc/hosts"))),
-        resolv_conf: dns_config::resolv_conf(pod, &node.cluster_dns, resolvers),
+        resolv_conf: with_resolvers(node, |own| {
+            dns_config::resolv_conf(pod, &node.cluster_dns, own)
+        }),
     }
 }
 
@@ -43,6 +51,10 @@ pub(crate) fn ensure(node: &Node, pod: &Pod, addresses: &[String]) -> std::io::R
 
 /// Writes `resolv.conf` before the sandbox starts, which an external runtime is configured with.
 pub(crate) fn write_resolv_conf(node: &Node, pod: &Pod) -> std::io::Result<()> {
+    let cluster = &node.config.cluster_dns;
+    for warning in with_resolvers(&node.config, |own| dns_config::warnings(pod, cluster, own)) {
+        crate::node_status::pod_event(node, pod, &warning);
+    }
     let file = Path::new(&node.paths(pod).pod).join("resolv.conf");
     std::fs::write(file, of(&node.config, pod, &[]).resolv_conf)
 }

@@ -43,21 +43,23 @@ fn failed(name: &str) -> impl Fn(String) -> String {
 /// name. Safe to repeat.
 ///
 /// # Errors
-/// The text says which volume and why.
+/// One message for each volume that failed.
 pub(crate) fn prepare_pod(
     paths: &Paths,
     contents: &[(String, Content)],
     group: Option<u32>,
-) -> Result<BTreeMap<String, String>, String> {
+) -> Result<BTreeMap<String, String>, Vec<String>> {
     let folders =
         dir(Path::new(&paths.pod), 0o750).and_then(|()| dir(Path::new(&paths.logs), 0o755));
-    folders.map_err(|error| error.to_string())?;
-    let mut made = BTreeMap::new();
+    folders.map_err(|error| vec![error.to_string()])?;
+    let (mut made, mut errors) = (BTreeMap::new(), Vec::new());
     for (name, content) in contents {
-        let path = volume(&volume_dir(paths, name), content, group).map_err(failed(name))?;
-        made.insert(name.clone(), path.display().to_string());
+        match volume(&volume_dir(paths, name), content, group) {
+            Ok(path) => drop(made.insert(name.clone(), path.display().to_string())),
+            Err(why) => errors.push(failed(name)(why)),
+        }
     }
-    Ok(made)
+    if errors.is_empty() { Ok(made) } else { Err(errors) }
 }
 
 /// Writes anew what changed of a Pod's volumes; the names of those volumes.

@@ -23,7 +23,7 @@ use knarr_kubelet_core::pod_certificates::{self, Credential};
 use knarr_kubelet_core::tokens::Token;
 use knarr_kubelet_core::trust_bundles::TrustBundles;
 use knarr_kubelet_core::volumes::{
-    Need, contents, csi_volumes, each_content, ephemeral_claims, fs_group, needs, shown,
+    Need, check_modes, csi_volumes, each_content, ephemeral_claims, fs_group, needs, shown,
     single_pod_volumes,
 };
 use knarr_sync::lock;
@@ -214,7 +214,7 @@ pub(crate) struct PodVolumes {
     driver_mounts: Option<PodMounts>,
     /// Devices that drivers prepare.
     claims: Option<PodClaims>,
-    last_error: String,
+    last_errors: Vec<String>,
 }
 
 impl PodVolumes {
@@ -326,25 +326,32 @@ impl PodVolumes {
     /// Makes the volumes; whether all are there, or drivers still mount some.
     ///
     /// # Errors
-    /// Something is missing; the text is for a FailedMount event.
+    /// The message of a FailedMount Event for each volume that failed.
     pub(crate) async fn prepare(
         &mut self,
         node: &Arc<Node>,
         pod: &Pod,
         downward: &DownwardContext,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, Vec<String>> {
         self.gather(node, pod).await;
-        let contents = contents(pod, &self.sources, downward)?;
+        check_modes(pod, &self.sources).map_err(|why| vec![why])?;
+        let mut errors = Vec::new();
+        let each = each_content(pod, &self.sources, downward).into_iter();
+        let contents: Vec<_> =
+            each.filter_map(|it| it.map_err(|why| errors.push(why)).ok()).collect();
         let (paths, group) = (node.paths(pod), fs_group(pod));
         let (own, single) = (node.clone(), single_pod_volumes(pod, &self.sources));
         let began = std::time::Instant::now();
         let made = blocking(move || {
-            own.single_pod_volumes.take(Path::new(&paths.pod), &single)?;
+            own.single_pod_volumes.take(Path::new(&paths.pod), &single).map_err(|why| vec![why])?;
             files::prepare_pod(&paths, &contents, group)
         });
         let made = made.await;
         crate::metrics::mounted(crate::metrics::UNKNOWN_PLUGIN, began, made.is_ok());
-        self.paths = made?;
+        match made {
+            Ok(paths) if errors.is_empty() => self.paths = paths,
+            made => return Err([errors, made.err().unwrap_or_default()].concat()),
+        }
         if self.claims.is_none() {
             self.claims = PodClaims::start(node, pod);
         }
@@ -368,23 +375,21 @@ impl PodVolumes {
         downward: &DownwardContext,
     ) {
         self.gather(node, pod).await;
-        let mut failure = String::new();
+        let mut errors = Vec::new();
         let each = each_content(pod, &self.sources, downward).into_iter();
-        let contents: Vec<_> = each.filter_map(|it| it.map_err(|why| failure = why).ok()).collect();
+        let contents: Vec<_> =
+            each.filter_map(|it| it.map_err(|why| errors.push(why)).ok()).collect();
         let (paths, group) = (node.paths(pod), fs_group(pod));
         let written = blocking(move || files::rewrite(&paths, &contents, group)).await;
-        let why = match written {
-            Ok(changed) if changed.is_empty() => failure,
-            Ok(changed) => {
-                info!(pod = %worker::key(pod), ?changed, "updated volume contents");
-                failure
-            }
-            Err(error) => error,
-        };
-        if !why.is_empty() && why != self.last_error {
-            node_status::event(node, pod, true, "FailedMount", &why);
+        match written {
+            Ok(changed) if changed.is_empty() => {}
+            Ok(changed) => info!(pod = %worker::key(pod), ?changed, "updated volume contents"),
+            Err(error) => errors.push(error),
         }
-        self.last_error = why;
+        for why in errors.iter().filter(|why| !self.last_errors.contains(why)) {
+            node_status::event(node, pod, true, "FailedMount", why);
+        }
+        self.last_errors = errors;
     }
 
     /// Brings together what the Pod refers to; what is not there is left out.

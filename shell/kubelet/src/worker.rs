@@ -581,7 +581,14 @@ impl Worker {
     async fn prepare(&mut self, pod: &Pod) -> Result<(), StepError> {
         let downward = self.downward_context(Vec::new());
         let made = self.volumes.prepare(&self.node, pod, &downward).await;
-        self.prepared = made.map_err(|error| step("FailedMount")(&error))?;
+        self.prepared = made.map_err(|mut errors| {
+            // The last one is recorded with the failure of the step.
+            let last = errors.pop().unwrap_or_default();
+            errors
+                .iter()
+                .for_each(|why| node_status::event(&self.node, pod, true, "FailedMount", why));
+            step("FailedMount")(&last)
+        })?;
         let uid = pod.metadata.uid.clone().unwrap_or_default();
         self.node.usage.note_volumes(&uid, self.volumes.paths());
         Ok(())

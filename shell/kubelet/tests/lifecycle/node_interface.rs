@@ -141,3 +141,44 @@ async fn etc_hostname_is_the_kernel_hostname() {
         assert_eq!(fs::read_to_string(world.config.pods_dir.join(file)).unwrap(), expected);
     }
 }
+
+impl World {
+    /// Waits for an Event with this reason whose message contains `text`.
+    async fn wait_for_event(&self, reason: &str, text: &str) {
+        let matches = |event: &Value| {
+            event["reason"] == reason && event["message"].as_str().unwrap().contains(text)
+        };
+        eventually(async || {
+            let events = self.client.list(EVENTS, "default", "").await.unwrap();
+            events["items"].as_array().unwrap().iter().any(matches)
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn each_volume_that_fails_has_a_failed_mount_event() {
+    let world = World::new().await;
+    let missing = json!({"path": world.dir.path().join("missing"), "type": "Directory"});
+    let volumes = json!([{"name": "a", "configMap": {"name": "missing"}},
+        {"name": "b", "secret": {"secretName": "missing"}},
+        {"name": "c", "hostPath": missing}, {"name": "d", "hostPath": missing}]);
+    let names = ["a", "b", "c", "d"];
+    let mounts = names.map(|name| json!({"name": name, "mountPath": name}));
+    world.create_spec(json!({"volumes": volumes}), json!({"volumeMounts": mounts})).await;
+    for name in names {
+        world.wait_for_event("FailedMount", &format!("failed for volume {name:?}")).await;
+    }
+}
+
+#[tokio::test]
+async fn omitted_name_server_is_reported() {
+    let mut world = World::new().await;
+    world.config.cluster_dns.servers = vec!["192.0.2.1".to_owned()];
+    world.replace_agent();
+    let more = json!({"nameservers": ["192.0.2.2", "192.0.2.3", "192.0.2.4"]});
+    world.create_spec(json!({"dnsConfig": more}), json!({})).await;
+    let message = "Nameserver limits were exceeded, some nameservers have been omitted, the \
+                   applied nameserver line is: 192.0.2.1 192.0.2.2 192.0.2.3";
+    world.wait_for_event("DNSConfigForming", message).await;
+}
