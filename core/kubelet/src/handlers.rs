@@ -132,6 +132,26 @@ impl Target<'_> {
         if !has(headers, "Accept") {
             headers.push(("Accept".to_owned(), "*/*".to_owned()));
         }
+        let has_token = |token: &str| {
+            let values = headers.iter().filter(|(name, _)| name.eq_ignore_ascii_case("Connection"));
+            let mut tokens = values.flat_map(|(_, value)| value.split(','));
+            tokens.any(|own| own.trim().eq_ignore_ascii_case(token))
+        };
+        // What Go's transport adds: probes disable keep-alive and compression, hooks neither.
+        let (name, value, is_settled) = match self.purpose {
+            Purpose::Probe => {
+                let upgrades = has_token("upgrade") && has(headers, "Upgrade");
+                ("Connection", "close", has_token("close") || upgrades)
+            }
+            Purpose::Lifecycle => (
+                "Accept-Encoding",
+                "gzip",
+                has(headers, "Accept-Encoding") || has(headers, "Range"),
+            ),
+        };
+        if !is_settled {
+            headers.push((name.to_owned(), value.to_owned()));
+        }
         let empty =
             |name: &str, value: &str| name.eq_ignore_ascii_case("Accept") && value.is_empty();
         headers.retain(|(name, value)| !empty(name, value));

@@ -710,14 +710,18 @@ fn probes_and_hooks_resolve_named_ports_and_defaults() {
         host: "10.0.0.1".to_owned(),
         port: 8080,
         path: "/".to_owned(),
-        headers: vec![header("User-Agent", "kube-probe/1.36"), header("Accept", "*/*")],
+        headers: vec![
+            header("User-Agent", "kube-probe/1.36"),
+            header("Accept", "*/*"),
+            header("Connection", "close"),
+        ],
     };
     assert_eq!(probe(json!({"httpGet": {"port": "web"}})), Ok((Check::Http(get.clone()), 1)));
     let none = json!([{"name": "accept", "value": ""}, {"name": "User-Agent", "value": "u"}]);
     let own = json!({"port": 1, "host": "h", "scheme": "HTTPS", "path": "/p", "httpHeaders": none});
     let scheme = Scheme::Https;
     let (host, path) = ("h".to_owned(), "/p".to_owned());
-    let headers = vec![header("User-Agent", "u")];
+    let headers = vec![header("User-Agent", "u"), header("Connection", "close")];
     let wanted = HttpGet { scheme, host, port: 1, path, headers };
     assert_eq!(probe(json!({"httpGet": own})), Ok((Check::Http(wanted), 1)));
     let tcp = Check::Tcp { host: "10.0.0.1".to_owned(), port: 9 };
@@ -731,7 +735,11 @@ fn probes_and_hooks_resolve_named_ports_and_defaults() {
         "preStop": {"httpGet": {"port": "web"}}}}));
     let start = hook(&hooked, "c", Hook::PostStart, &addresses);
     assert_eq!(start, Some(Ok(Check::Sleep(3))));
-    let headers = vec![header("User-Agent", "kube-lifecycle/1.36"), header("Accept", "*/*")];
+    let headers = vec![
+        header("User-Agent", "kube-lifecycle/1.36"),
+        header("Accept", "*/*"),
+        header("Accept-Encoding", "gzip"),
+    ];
     let stop = hook(&hooked, "c", Hook::PreStop, &addresses);
     assert_eq!(stop, Some(Ok(Check::Http(HttpGet { headers, ..get }))));
     assert_eq!(hook(&of(json!({})), "c", Hook::PreStop, &addresses), None);
@@ -819,4 +827,25 @@ fn mount_path_is_made_absolute_and_clean() {
     let mounts = container(&pod, &only(&pod), 0, &options).unwrap().mounts;
     let paths: Vec<_> = mounts.iter().map(|mount| &*mount.container_path).collect();
     assert_eq!(paths, ["/data", "/v/b", "/etc/hosts"]);
+}
+
+#[test]
+fn probe_closes_its_connection_and_hook_accepts_gzip() {
+    use knarr_kubelet_core::handlers::{Check, Hook, hook};
+    use knarr_kubelet_core::probes::{ProbeKind, check};
+    let last_headers = |headers: Value| {
+        let get = json!({"httpGet": {"port": 80, "httpHeaders": headers}});
+        let container = json!({"name": "c", "livenessProbe": get, "lifecycle": {"preStop": get}});
+        let pod = pod(json!({"containers": [container]}), "BestEffort");
+        let addresses = ["10.0.0.1".to_owned()];
+        let probe = check(&pod, "c", ProbeKind::Liveness, &addresses).unwrap().0;
+        [probe, hook(&pod, "c", Hook::PreStop, &addresses).unwrap().unwrap()].map(|check| {
+            let Check::Http(mut get) = check else { panic!("{check:?}") };
+            get.headers.pop().map(|(name, value)| format!("{name}: {value}")).unwrap()
+        })
+    };
+    assert_eq!(last_headers(json!([])), ["Connection: close", "Accept-Encoding: gzip"]);
+    let own = json!([{"name": "connection", "value": "Close"},
+        {"name": "Accept-Encoding", "value": "br"}]);
+    assert_eq!(last_headers(own), ["Accept: */*"; 2]);
 }

@@ -63,7 +63,7 @@ pub(crate) async fn probe(node: &Arc<Node>, id: &str, check: &Check, within: Dur
 /// Runs a lifecycle hook to its end; a page's status does not count.
 pub(crate) async fn hook(node: &Arc<Node>, id: &str, check: &Check) -> Result<(), String> {
     match check {
-        Check::Http(get) => send(get).await.map(drop),
+        Check::Http(get) => follow_redirects(get).await.map(drop),
         other => match probe(node, id, other, Duration::ZERO).await {
             Outcome::Success | Outcome::Warning(_) => Ok(()),
             Outcome::Failure(why) | Outcome::Error(why) => Err(why),
@@ -118,31 +118,39 @@ async fn connect(host: &str, port: u16) -> Result<TcpStream, String> {
     })
 }
 
-/// Gets a page, going along with redirects as long as they stay on the host.
+/// Runs an HTTP probe.
 async fn page(get: &HttpGet) -> Outcome {
-    let mut get = get.clone();
-    for _ in 0..MAX_REDIRECTS {
-        let answer = match send(&get).await {
-            Ok(answer) => answer,
-            Err(why) => return Outcome::Failure(format!("Get {:?}: {why}", url(&get))),
-        };
-        let status = answer.status();
-        match redirected(&get, &answer) {
-            Some(next) => get = next,
-            None if status.is_redirection() => {
-                let output = text(answer).await;
-                let why = format!("Probe terminated redirects, Response body: {output}");
-                return Outcome::Warning(why);
-            }
-            None if status.is_success() => return Outcome::Success,
-            None => {
-                let why = format!("HTTP probe failed with statuscode: {}", status.as_u16());
-                return Outcome::Failure(why);
-            }
+    let answer = match follow_redirects(get).await {
+        Ok(answer) => answer,
+        Err(why) => return Outcome::Failure(why),
+    };
+    match answer.status() {
+        status if status.is_success() => Outcome::Success,
+        status if status.is_redirection() => {
+            let output = text(answer).await;
+            Outcome::Warning(format!("Probe terminated redirects, Response body: {output}"))
+        }
+        status => {
+            Outcome::Failure(format!("HTTP probe failed with statuscode: {}", status.as_u16()))
         }
     }
-    let why = format!("stopped after {MAX_REDIRECTS} redirects");
-    Outcome::Failure(format!("Get {:?}: {why}", url(&get)))
+}
+
+/// Sends a request, and follows redirects as long as they stay on the host.
+async fn follow_redirects(first: &HttpGet) -> Result<Response<Incoming>, String> {
+    let has_referer = first.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("Referer"));
+    let mut get = first.clone();
+    for _ in 0..MAX_REDIRECTS {
+        let answer = send(&get).await.map_err(|why| format!("Get {:?}: {why}", url(&get)))?;
+        let Some(mut next) = redirected(&get, &answer) else { return Ok(answer) };
+        next.headers.clone_from(&first.headers);
+        // As in Go, an HTTPS URL is not revealed over HTTP.
+        if !has_referer && (get.scheme, next.scheme) != (Scheme::Https, Scheme::Http) {
+            next.headers.push(("Referer".to_owned(), url(&get)));
+        }
+        get = next;
+    }
+    Err(format!("Get {:?}: stopped after {MAX_REDIRECTS} redirects", url(&get)))
 }
 
 async fn text(answer: Response<Incoming>) -> String {
@@ -383,7 +391,9 @@ mod tests {
     async fn http_probe_follows_only_same_host_redirects() {
         let (port, serving) = server(&["302 Found\r\nlocation: /next", "200 OK"]).await;
         assert_eq!(page(&get(port)).await, Outcome::Success);
-        assert!(serving.await.expect("served").contains("|GET /next HTTP/1.1"));
+        let asked = serving.await.expect("served");
+        assert!(asked.contains("|GET /next HTTP/1.1"));
+        assert!(asked.contains(&format!("Referer: http://127.0.0.1:{port}/a?b\r\n")), "{asked}");
         let (port, _) = server(&["301 Moved\r\nlocation: http://elsewhere.example/"]).await;
         let why = "Probe terminated redirects, Response body: hi".to_owned();
         assert_eq!(page(&get(port)).await, Outcome::Warning(why));
