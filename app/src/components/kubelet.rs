@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::net::{IpAddr, ToSocketAddrs as _};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -466,9 +467,10 @@ pub(super) fn node_config(
 /// Creates the node's directories and locks its pid file.
 pub(super) fn claim_dirs(paths: &NodePaths) -> Result<(), Fatal> {
     state_format::create_node_state(&paths.state)?;
-    let mut dirs = [&paths.image_archives, &paths.pods, &paths.logs].into_iter();
-    dirs.try_for_each(|dir| {
-        fs::create_dir_all(dir)
+    let dirs = [(&paths.image_archives, 0o777), (&paths.pods, 0o777), (&paths.logs, 0o750)];
+    dirs.into_iter().try_for_each(|(dir, mode)| {
+        fs::create_dir_all(dir.parent().unwrap_or(dir))
+            .and_then(|()| fs::DirBuilder::new().recursive(true).mode(mode).create(dir))
             .map_err(|error| Fatal(format!("failed to create {}: {error}", dir.display())))
     })?;
     pid_file::write_pid(&paths.pid_dir())?;

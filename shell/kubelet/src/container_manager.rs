@@ -59,7 +59,7 @@ impl<M> Checkpointed<M> {
 }
 
 fn write(file: &Path, checkpoint: &impl Serialize) -> io::Result<()> {
-    knarr_pki::write_public(file, &serde_json::to_vec(checkpoint)?).map_err(io::Error::other)
+    knarr_pki::write_private(file, &serde_json::to_vec(checkpoint)?).map_err(io::Error::other)
 }
 
 /// Restores a manager from its checkpoint. One that a power cut has emptied or truncated is

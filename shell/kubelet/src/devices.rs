@@ -91,7 +91,7 @@ impl Devices {
         let _writing = self.writing.lock().await;
         let bytes = serde_json::to_vec(&self.manager().checkpoint())?;
         let file = self.file.clone();
-        blocking(move || knarr_pki::write_public(&file, &bytes).map_err(io::Error::other)).await
+        blocking(move || knarr_pki::write_private(&file, &bytes).map_err(io::Error::other)).await
     }
 
     /// Has plugins make the devices ready that a Pod has.

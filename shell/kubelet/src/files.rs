@@ -202,10 +202,14 @@ fn is_mount(path: &Path) -> io::Result<bool> {
 }
 
 fn written(own: &Path, files: &[File], folders: &[String], group: Option<u32>) -> io::Result<()> {
-    dir(own, 0o755)?;
+    if !own.try_exists()? {
+        // The mode of an emptyDir, as upstream. Containers mount it read-only.
+        empty(own, None, None)?;
+    }
+    // First, so that the links inherit the group.
+    group.map_or(Ok(()), |group| give_folder(own, group, 0o440))?;
     atomic::replace(own, files, group, crate::now())?;
-    folders.iter().try_for_each(|folder| dir(&own.join(folder), 0o755))?;
-    group.map_or(Ok(()), |group| give_folder(own, group, 0o440))
+    folders.iter().try_for_each(|folder| dir(&own.join(folder), 0o755))
 }
 
 /// Gives a volume that outlives its Pod to the Pod's group.
@@ -518,5 +522,20 @@ mod tests {
         let line = mounts.lines().find(|line| line.contains(volume.to_str().unwrap())).unwrap();
         assert!(line.contains("size=1024k"), "{line}");
         assert_eq!(line.contains("noswap"), supported.is_ok(), "{line}");
+    }
+
+    #[test]
+    fn config_map_volume_has_upstream_mode_and_link_ownership() {
+        assert!(rustix::process::geteuid().is_root(), "this test needs root");
+        let files = [File { path: "a".into(), bytes: Vec::new(), mode: 0o644, owner: None }];
+        for (group, mode) in [(None, 0o777), (Some(123), 0o2777)] {
+            let dir = tempfile::tempdir().unwrap();
+            let own = dir.path().join("volume");
+            written(&own, &files, &[], group).unwrap();
+            assert_eq!(fs::metadata(&own).unwrap().mode() & 0o7777, mode);
+            let groups =
+                ["a", "..data"].map(|link| own.join(link).symlink_metadata().unwrap().gid());
+            assert_eq!(groups, [group.unwrap_or(0); 2]);
+        }
     }
 }

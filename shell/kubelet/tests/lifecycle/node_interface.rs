@@ -1,7 +1,7 @@
 //! What node agents and scripts rely on: the kubelet's files, endpoints and Events.
 
 use std::fs;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{MetadataExt, symlink};
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -181,4 +181,14 @@ async fn omitted_name_server_is_reported() {
     let message = "Nameserver limits were exceeded, some nameservers have been omitted, the \
                    applied nameserver line is: 192.0.2.1 192.0.2.2 192.0.2.3";
     world.wait_for_event("DNSConfigForming", message).await;
+}
+
+#[tokio::test]
+async fn resource_manager_checkpoints_are_private() {
+    let world = World::new().await;
+    world.cpus().await;
+    for name in ["cpu_manager_state", "memory_manager_state"] {
+        let file = fs::metadata(world.config.pods_dir.join(name)).unwrap();
+        assert_eq!(file.mode() & 0o777, 0o600, "{name}");
+    }
 }
