@@ -165,6 +165,13 @@ impl Node for Driver {
         Ok(Response::new(NodeUnpublishVolumeResponse {}))
     }
 
+    async fn node_get_volume_stats(
+        &self,
+        _: Request<knarr_csi::wire::NodeGetVolumeStatsRequest>,
+    ) -> Answer<knarr_csi::wire::NodeGetVolumeStatsResponse> {
+        Err(Status::unimplemented("the driver lacks GET_VOLUME_STATS"))
+    }
+
     async fn node_expand_volume(
         &self,
         request: Request<NodeExpandVolumeRequest>,

@@ -21,14 +21,15 @@ use crate::wire::volume_capability::{AccessMode, BlockVolume, MountVolume};
 use crate::wire::{
     CapacityRange, ControllerGetCapabilitiesRequest, GetPluginCapabilitiesRequest,
     NodeExpandVolumeRequest, NodeGetCapabilitiesRequest, NodeGetInfoRequest,
-    NodePublishVolumeRequest, NodeStageVolumeRequest, NodeUnpublishVolumeRequest,
-    NodeUnstageVolumeRequest, VolumeCapability,
+    NodeGetVolumeStatsRequest, NodePublishVolumeRequest, NodeStageVolumeRequest,
+    NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest, VolumeCapability, VolumeUsage,
 };
 
 /// How long a driver may take for one call.
 const WITHIN: Duration = Duration::from_secs(120);
 /// Numbers of `NodeServiceCapability.RPC`.
 const STAGE_UNSTAGE_VOLUME: i32 = 1;
+const GET_VOLUME_STATS: i32 = 2;
 const EXPAND_VOLUME: i32 = 3;
 const SINGLE_NODE_MULTI_WRITER: i32 = 5;
 const VOLUME_MOUNT_GROUP: i32 = 6;
@@ -171,17 +172,38 @@ impl Driver {
     /// # Errors
     /// See [`Self::node_get_info`].
     pub async fn node_get_capabilities(&mut self) -> Result<Capabilities, String> {
-        let answer = self.node.node_get_capabilities(call(NodeGetCapabilitiesRequest {})).await;
-        let listed = answer.map_err(|error| format_status(&error))?.into_inner().capabilities;
-        let can = |wanted: i32| {
-            listed.iter().any(|one| one.rpc.as_ref().is_some_and(|rpc| rpc.r#type == wanted))
-        };
+        let listed = self.node_rpcs().await?;
+        let can = |wanted: i32| listed.contains(&wanted);
         Ok(Capabilities {
             stage_unstage_volume: can(STAGE_UNSTAGE_VOLUME),
             expand_volume: can(EXPAND_VOLUME),
             single_node_multi_writer: can(SINGLE_NODE_MULTI_WRITER),
             volume_mount_group: can(VOLUME_MOUNT_GROUP),
         })
+    }
+
+    async fn node_rpcs(&mut self) -> Result<Vec<i32>, String> {
+        let answer = self.node.node_get_capabilities(call(NodeGetCapabilitiesRequest {})).await;
+        let listed = answer.map_err(|error| format_status(&error))?.into_inner().capabilities;
+        Ok(listed.into_iter().filter_map(|one| Some(one.rpc?.r#type)).collect())
+    }
+
+    /// Calls `NodeGetVolumeStats` for a published volume; `None` if the driver cannot.
+    ///
+    /// # Errors
+    /// See [`Self::node_get_info`].
+    pub async fn node_get_volume_stats(
+        &mut self,
+        handle: &str,
+        target: &Path,
+    ) -> Result<Option<Vec<VolumeUsage>>, String> {
+        if !self.node_rpcs().await?.contains(&GET_VOLUME_STATS) {
+            return Ok(None);
+        }
+        let message =
+            NodeGetVolumeStatsRequest { volume_id: handle.to_owned(), volume_path: word(target) };
+        let answer = self.node.node_get_volume_stats(call(message)).await;
+        Ok(Some(answer.map_err(|error| format_status(&error))?.into_inner().usage))
     }
 
     pub(crate) async fn stage(

@@ -28,6 +28,7 @@ struct Fake {
     refuses: Arc<Mutex<bool>>,
     /// The call that it carries out, but whose answer comes too late.
     late: Arc<Mutex<&'static str>>,
+    capabilities: Arc<Mutex<Vec<NodeServiceCapability>>>,
 }
 
 impl Fake {
@@ -98,7 +99,18 @@ impl Node for Fake {
         &self,
         _: Request<NodeGetCapabilitiesRequest>,
     ) -> Answer<NodeGetCapabilitiesResponse> {
-        Ok(Response::new(NodeGetCapabilitiesResponse::default()))
+        let capabilities = self.capabilities.lock().unwrap().clone();
+        Ok(Response::new(NodeGetCapabilitiesResponse { capabilities }))
+    }
+
+    async fn node_get_volume_stats(
+        &self,
+        request: Request<NodeGetVolumeStatsRequest>,
+    ) -> Answer<NodeGetVolumeStatsResponse> {
+        let NodeGetVolumeStatsRequest { volume_id, volume_path } = request.into_inner();
+        self.called(&format!("stats {volume_id} {volume_path}"))?;
+        let usage = vec![VolumeUsage { total: 7, ..VolumeUsage::default() }];
+        Ok(Response::new(NodeGetVolumeStatsResponse { usage }))
     }
 
     async fn node_get_info(&self, _: Request<NodeGetInfoRequest>) -> Answer<NodeGetInfoResponse> {
@@ -333,4 +345,16 @@ async fn read_write_once_pod_volume_is_refused_to_a_second_pod() {
     assert!(why.ends_with("is already in use by another pod"), "{why}");
     volumes.unmount(&world.pod("a")).await.unwrap();
     world.mount(&volumes, "b", "ReadWriteOncePod").await.expect("it is free");
+}
+
+#[tokio::test]
+async fn volume_stats_are_requested_only_with_the_capability() {
+    let world = with_driver().await;
+    let mut driver = world.drivers.get("d").unwrap();
+    assert_eq!(driver.node_get_volume_stats("h", Path::new("/v")).await, Ok(None));
+    let rpc = Some(node_service_capability::Rpc { r#type: 2 });
+    world.fake.capabilities.lock().unwrap().push(NodeServiceCapability { rpc });
+    let usage = driver.node_get_volume_stats("h", Path::new("/v")).await.unwrap().unwrap();
+    assert_eq!(usage[0].total, 7);
+    assert_eq!(world.fake.calls(), ["stats h /v"]);
 }

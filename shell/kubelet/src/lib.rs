@@ -60,6 +60,7 @@ mod stats;
 mod streams;
 mod system_logs;
 mod trust_bundles;
+mod volume_stats;
 mod worker;
 
 pub use agent::{AgentError, Cri, ImageConfig, NodeConfig, run};

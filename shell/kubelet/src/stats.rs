@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
 
+use futures_util::future::join_all;
 use jiff::Timestamp;
-use knarr_cri::{CgroupManager, Code, CriError};
+use knarr_cri::{CgroupManager, CriError};
 use knarr_kubelet_core::config;
 use knarr_kubelet_core::eviction::Observation;
 use knarr_kubelet_core::stats::{
@@ -23,19 +23,16 @@ use knarr_oci_core::cri::{
 use knarr_sync::lock;
 use knarr_typed_core::Pod;
 use knarr_typed_core::k8s_openapi::api::core::v1::Volume;
-use tokio::sync::{OwnedMutexGuard, mpsc};
-use tokio::time::timeout;
+use tokio::sync::mpsc;
 
 use crate::agent::{Node, blocking};
 use crate::machine::{self, FileSystem};
 use crate::now;
 use crate::pod_workers::{PodsRequest, local_pods};
+use crate::volume_stats::MountedVolume;
 
 /// What the kernel counts time in, per second.
 const TICKS: u64 = 100;
-
-/// How long a look at volumes waits for the one before it.
-const TURN_WITHIN: Duration = Duration::from_secs(10);
 
 /// How closely is looked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,20 +48,27 @@ pub(crate) enum Detail {
 /// What is kept between looks.
 #[derive(Default)]
 pub(crate) struct Usage {
-    volumes: Mutex<VolumePaths>,
+    /// By Pod uid and volume name.
+    volumes: Mutex<BTreeMap<String, BTreeMap<String, MountedVolume>>>,
     rates: Mutex<CpuRates>,
     probes: Mutex<ProbeCounts>,
-    /// Held by who looks at volumes.
-    turn: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// Host paths of volumes by their names, by the uid of their Pod.
-type VolumePaths = BTreeMap<String, BTreeMap<String, String>>;
-
 impl Usage {
-    /// Says where a Pod's volumes are.
-    pub(crate) fn note_volumes(&self, uid: &str, paths: BTreeMap<String, String>) {
-        lock(&self.volumes).insert(uid.to_owned(), paths);
+    /// Registers a Pod's volumes: their host paths by name, and those of CSI drivers.
+    pub(crate) fn note_volumes(
+        &self,
+        uid: &str,
+        paths: BTreeMap<String, String>,
+        csi: &[knarr_csi_core::Volume],
+    ) {
+        let mut all = lock(&self.volumes);
+        let volumes = all.entry(uid.to_owned()).or_default();
+        for (name, path) in paths {
+            let own = csi.iter().find(|own| own.name == name);
+            let own = own.map(|own| (own.driver.clone(), own.handle.clone()));
+            volumes.entry(name).or_insert_with(|| MountedVolume::new(path.into(), own));
+        }
     }
 
     /// Whether a Pod's volume is ready.
@@ -92,8 +96,7 @@ struct Target {
     logs: String,
     sandbox: PodSandbox,
     containers: Vec<Container>,
-    /// Host paths by volume.
-    volumes: BTreeMap<String, String>,
+    volumes: BTreeMap<String, MountedVolume>,
 }
 
 /// The node as it is now.
@@ -115,32 +118,17 @@ pub(crate) async fn look(
             written.insert(id, FsUsage { bytes, inodes });
         }
     }
-    // A volume whose server has gone holds up whoever looks at it: one thread, and not another each
-    // time.
-    let turn = match detail {
-        Detail::Usage => None,
-        Detail::Claims | Detail::Disks => Some(turn(node).await?),
-    };
+    let volumes = join_all(targets.iter().map(|target| volumes(node, target, detail))).await;
     let own = node.clone();
     Ok(blocking(move || {
-        let _turn = turn;
         let mut stats = machine_stats(&own);
-        let pods = targets.iter().map(|target| pod_stats(&own, target, detail, &written));
-        stats.pods = pods.collect();
+        let pod =
+            |(target, volumes)| PodStats { volumes, ..pod_stats(&own, target, detail, &written) };
+        stats.pods = targets.iter().zip(volumes).map(pod).collect();
         rate(&own, &mut stats);
         stats
     })
     .await)
-}
-
-/// The right to look at volumes; one at a time has it.
-async fn turn(node: &Node) -> Result<OwnedMutexGuard<()>, CriError> {
-    let turn = timeout(TURN_WITHIN, node.usage.turn.clone().lock_owned()).await;
-    let late = |_| CriError {
-        code: Code::DeadlineExceeded,
-        message: "an earlier volume measurement is still running".to_owned(),
-    };
-    turn.map_err(late)
 }
 
 /// The Pods that run, with what runs in them.
@@ -225,7 +213,7 @@ fn links(process: &str) -> Vec<InterfaceStats> {
     interfaces(&fs::read_to_string(format!("/proc/{process}/net/dev")).unwrap_or_default())
 }
 
-fn file_system(folder: &Path) -> FsStats {
+pub(crate) fn file_system(folder: &Path) -> FsStats {
     let Ok(FileSystem { bytes, inodes, .. }) = machine::file_system(folder) else {
         return FsStats::default();
     };
@@ -235,7 +223,7 @@ fn file_system(folder: &Path) -> FsStats {
 }
 
 /// What a folder takes; nothing of one that is gone.
-fn taken(folder: &Path) -> FsUsage {
+pub(crate) fn taken(folder: &Path) -> FsUsage {
     let number = |value: i64| u64::try_from(value).unwrap_or(0);
     disk_usage(folder).map_or(FsUsage::default(), |own| FsUsage {
         bytes: number(own.bytes),
@@ -282,30 +270,35 @@ fn pod_stats(
         started_at: created(target.sandbox.created_at),
         group: group(cgroups, cgroups.path(&target.group)),
         interfaces: if config::host_network(&target.pod) { Vec::new() } else { own_links() },
-        volumes: volumes(target, detail),
+        volumes: Vec::new(),
         containers: target.containers.iter().map(container).collect(),
     }
 }
 
-fn volumes(target: &Target, detail: Detail) -> Vec<VolumeStats> {
-    let spec = target.pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let stats = |volume: &Volume| {
-        let path = Path::new(target.volumes.get(&volume.name)?);
-        let measure = measure(&target.pod, volume)?;
-        let claim = claim_name(&target.pod, volume);
-        // A block device has no files.
-        if !path.is_dir() || claim.is_none() && detail != Detail::Disks {
-            return None;
-        }
-        let fs = file_system(path);
-        let usage = match measure {
-            Measure::Files => taken(path),
-            Measure::FileSystem => fs.used(),
-        };
-        let is_ephemeral = measure == Measure::Files;
-        Some(VolumeStats { name: volume.name.clone(), claim, is_ephemeral, fs, usage })
-    };
-    if detail == Detail::Usage { Vec::new() } else { spec.filter_map(stats).collect() }
+async fn volumes(node: &Node, target: &Target, detail: Detail) -> Vec<VolumeStats> {
+    if detail == Detail::Usage {
+        return Vec::new();
+    }
+    let mut all = Vec::new();
+    for volume in target.pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
+        all.push(volume_stats(node, target, volume, detail));
+    }
+    join_all(all).await.into_iter().flatten().collect()
+}
+
+async fn volume_stats(
+    node: &Node,
+    target: &Target,
+    volume: &Volume,
+    detail: Detail,
+) -> Option<VolumeStats> {
+    let (measure, claim) = (measure(&target.pod, volume)?, claim_name(&target.pod, volume));
+    if claim.is_none() && detail != Detail::Disks {
+        return None;
+    }
+    let (fs, usage) = target.volumes.get(&volume.name)?.stats(&node.csi.drivers, measure).await?;
+    let is_ephemeral = measure == Measure::Files;
+    Some(VolumeStats { name: volume.name.clone(), claim, is_ephemeral, fs, usage })
 }
 
 /// Says how busy everything keeps the processors, by what was seen before.

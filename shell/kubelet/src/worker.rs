@@ -16,7 +16,7 @@ use knarr_kubelet_core::env_file::{self, EnvFiles};
 use knarr_kubelet_core::handlers::Hook;
 use knarr_kubelet_core::mounts::RecursiveReadOnly;
 use knarr_kubelet_core::probes::{self, Outcome, ProbeKind};
-use knarr_kubelet_core::volumes::{image_volumes, relabelled};
+use knarr_kubelet_core::volumes::{csi_volumes, image_volumes, relabelled};
 use knarr_kubelet_core::{
     Action, Decision, END_FAILED, Failure, ImageState, Memory, Observed, PodEndpoints, PodEvent,
     apparmor, containers, decide, dns_config, huge_pages, resize, target_id, termination,
@@ -590,7 +590,8 @@ impl Worker {
             step("FailedMount")(&last)
         })?;
         let uid = pod.metadata.uid.clone().unwrap_or_default();
-        self.node.usage.note_volumes(&uid, self.volumes.paths());
+        let csi = csi_volumes(pod, self.volumes.sources());
+        self.node.usage.note_volumes(&uid, self.volumes.paths(), &csi);
         Ok(())
     }
 

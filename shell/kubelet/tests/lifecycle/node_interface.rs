@@ -192,3 +192,21 @@ async fn resource_manager_checkpoints_are_private() {
         assert_eq!(file.mode() & 0o777, 0o600, "{name}");
     }
 }
+
+#[tokio::test]
+async fn summary_has_the_current_usage_of_a_volume() {
+    let world = World::serving().await;
+    let mounts = json!({"volumeMounts": [{"name": "v", "mountPath": "/v"}]});
+    world.create_spec(json!({"volumes": [{"name": "v", "emptyDir": {}}]}), mounts).await;
+    let pod = world.wait_for_phase("p", "Running").await;
+    let volume = format!("pods/{}/volumes/v", pod["metadata"]["uid"].as_str().unwrap());
+    for (file, mebibytes) in [("a", 1), ("b", 2)] {
+        fs::write(world.config.pods_dir.join(&volume).join(file), vec![1; 1 << 20]).unwrap();
+        eventually(async || {
+            let summary: Value =
+                serde_json::from_str(&world.get("/stats/summary").await.1).unwrap();
+            summary["pods"][0]["volume"][0]["usedBytes"].as_u64() >= Some(mebibytes << 20)
+        })
+        .await;
+    }
+}

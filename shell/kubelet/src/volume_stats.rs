@@ -1,0 +1,135 @@
+//! Measures volumes in the background and caches the results.
+//!
+//! A call on a volume whose server is gone may never return. So each volume has at most one
+//! measurement in progress, and a request waits only briefly before it takes the previous result.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use knarr_csi::Drivers;
+use knarr_csi::wire::VolumeUsage;
+use knarr_csi::wire::volume_usage::Unit;
+use knarr_kubelet_core::stats::{FsStats, FsUsage, Measure};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+use tracing::debug;
+
+use crate::agent::blocking;
+use crate::stats::{file_system, taken};
+
+/// How long after the start of a measurement requests wait for it. Prometheus allows a scrape 10 s.
+const WAIT: Duration = Duration::from_secs(2);
+
+type Measurement = (FsStats, FsUsage);
+
+#[derive(Clone, Copy, Default)]
+struct Cached {
+    latest: Option<Measurement>,
+    /// The start of the measurement in progress.
+    started: Option<Instant>,
+}
+
+/// A volume that is set up for a Pod. Clones share the cache.
+#[derive(Clone, Default)]
+pub(crate) struct MountedVolume {
+    path: PathBuf,
+    /// The CSI driver's name, and the volume handle.
+    csi: Option<(String, String)>,
+    cache: watch::Sender<Cached>,
+}
+
+impl MountedVolume {
+    pub(crate) fn new(path: PathBuf, csi: Option<(String, String)>) -> Self {
+        Self { path, csi, ..Self::default() }
+    }
+
+    /// The volume's current figures, or the last ones if they take too long.
+    pub(crate) async fn stats(&self, drivers: &Drivers, how: Measure) -> Option<Measurement> {
+        self.cached(self.clone().measure(drivers.clone(), how)).await
+    }
+
+    async fn cached(
+        &self,
+        measure: impl Future<Output = Option<Measurement>> + Send + 'static,
+    ) -> Option<Measurement> {
+        let (mut started, mut is_idle) = (Instant::now(), false);
+        self.cache.send_modify(|cached| {
+            is_idle = cached.started.is_none();
+            started = *cached.started.get_or_insert(started);
+        });
+        if is_idle {
+            let cache = self.cache.clone();
+            tokio::spawn(async move {
+                let latest = measure.await;
+                cache.send_replace(Cached { latest, started: None });
+            });
+        }
+        let mut cache = self.cache.subscribe();
+        timeout_at(started + WAIT, cache.wait_for(|it| it.started != Some(started))).await.ok();
+        self.cache.borrow().latest
+    }
+
+    async fn measure(self, drivers: Drivers, how: Measure) -> Option<Measurement> {
+        let Self { path, csi, .. } = self;
+        if let Some((driver, handle)) = csi {
+            let asked = async { drivers.get(&driver)?.node_get_volume_stats(&handle, &path).await };
+            match asked.await {
+                Ok(Some(usage)) => return of_driver(&usage),
+                Ok(None) => {}
+                Err(error) => {
+                    debug!(driver, handle, error, "failed to get a volume's statistics");
+                    return None;
+                }
+            }
+        }
+        blocking(move || {
+            // A block device has no file system.
+            let fs = path.is_dir().then(|| file_system(&path))?;
+            Some((fs, if how == Measure::Files { taken(&path) } else { fs.used() }))
+        })
+        .await
+    }
+}
+
+/// Converts the answer to `NodeGetVolumeStats`. A unit that it omits counts as zero.
+fn of_driver(usage: &[VolumeUsage]) -> Option<Measurement> {
+    let [[capacity, available, bytes], [all, free, inodes]] =
+        [Unit::Bytes, Unit::Inodes].map(|unit| {
+            let own = usage.iter().rfind(|own| own.unit() == unit);
+            let numbers = own.map_or([0; 3], |own| [own.total, own.available, own.used]);
+            numbers.map(|number| u64::try_from(number).unwrap_or(0))
+        });
+    let fs = FsStats { capacity, available, inodes: (all, free) };
+    (!usage.is_empty()).then_some((fs, FsUsage { bytes, inodes }))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn hung_volume_keeps_its_last_figures_and_is_not_measured_twice() {
+        let volume = MountedVolume::default();
+        let used = |bytes| Some((FsStats::default(), FsUsage { bytes, inodes: 0 }));
+        let bytes = |stats: Option<Measurement>| stats.map(|(_, usage)| usage.bytes);
+        assert_eq!(bytes(volume.cached(ready(used(1))).await), Some(1));
+        let (answer, hung) = tokio::sync::oneshot::channel();
+        assert_eq!(bytes(volume.cached(async { hung.await.unwrap() }).await), Some(1));
+        assert_eq!(bytes(volume.cached(ready(used(2))).await), Some(1));
+        answer.send(used(3)).unwrap();
+        volume.cache.subscribe().wait_for(|it| it.started.is_none()).await.unwrap();
+        assert_eq!(bytes(volume.cached(ready(used(4))).await), Some(4));
+    }
+
+    #[test]
+    fn driver_usage_is_converted_by_unit() {
+        let usage = VolumeUsage { total: 10, available: 6, used: 3, unit: Unit::Bytes.into() };
+        let (fs, used) = of_driver(&[usage]).unwrap();
+        assert_eq!((fs.capacity, fs.available, used.bytes, fs.inodes), (10, 6, 3, (0, 0)));
+        let (fs, used) = of_driver(&[VolumeUsage { unit: Unit::Inodes.into(), ..usage }]).unwrap();
+        assert_eq!((fs.inodes, used.inodes, fs.capacity), ((10, 6), 3, 0));
+        assert!(of_driver(&[]).is_none());
+    }
+}
