@@ -453,6 +453,7 @@ pub(super) fn node_config(
         address: facts.address,
         second_address: facts.second_address,
         port: kubelet.port,
+        healthz_port: 10248,
         ca: facts.ca,
         certificates: facts.certificates,
         node_key: None,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use knarr_yaml_core::{Error, Node, Position};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use crate::base::parse::duration_or_zero;
 use crate::config::feature_gates;
@@ -277,10 +277,10 @@ impl FromArgMatches for KubeletConfiguration {
             let values = values.map(|value| value.to_string_lossy().into_owned());
             Some(((*name).to_owned(), untyped(*form, &values.collect::<Vec<_>>())?))
         };
-        let mut fields: Map<String, Value> = FIELDS.iter().filter_map(field).collect();
-        fields.insert("kind".into(), KIND.into());
-        fields.insert("apiVersion".into(), VERSION.into());
-        Ok(Self(fields.into()))
+        let mut fields = fixed_fields::effective();
+        FIELDS.iter().filter_map(field).for_each(|(name, value)| fields[name] = value);
+        (fields["kind"], fields["apiVersion"]) = (KIND.into(), VERSION.into());
+        Ok(Self(fields))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -433,6 +433,9 @@ mod tests {
             own["registerWithTaints"][1],
             json!({"key": "c", "value": "", "effect": "NoExecute"})
         );
+        let authentication = json!({"anonymous": {"enabled": false}, "webhook": {"enabled": true}});
+        assert_eq!(own["authentication"], authentication);
+        assert_eq!(own["authorization"], json!({"mode": "Webhook"}));
         // Whoever writes that to a file gets the same node.
         let Converted { flags, errors, .. } = converted(&own.to_string());
         assert_eq!(errors, []);

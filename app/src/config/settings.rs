@@ -588,7 +588,7 @@ mod tests {
                         --pod-manifest-path=/etc/kubernetes/manifests";
         assert_eq!(added("up", config), expected);
         let expected = "c: these fields have no effect in knarr: authentication.x509.clientCAFile, \
-                        cgroupDriver, healthzBindAddress, healthzPort";
+                        cgroupDriver";
         assert_eq!(with("up", config).unwrap().notes, [expected]);
     }
 

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
@@ -42,6 +42,7 @@ use crate::credential_providers::{CredentialProviderConfig, CredentialProviders}
 use crate::csi::{self, Csi};
 use crate::devices::{self, Devices};
 use crate::dra::{self, Dra};
+use crate::health::Health;
 use crate::image_archives::{self, Archives};
 use crate::instrumented_runtime::instrumented;
 use crate::join::is_name_taken;
@@ -55,7 +56,7 @@ use crate::static_pods::{MirrorPod, StaticPods};
 use crate::stats::Usage;
 use crate::{Certificates, cpus, node_shutdown};
 use crate::{
-    PODS, cgroups, dra_health, eviction, image_gc, machine, node_status, pod_resources, serve,
+    PODS, cgroups, dra_health, eviction, image_gc, machine, node_status, pod_resources,
     service_links, static_pods,
 };
 
@@ -128,6 +129,8 @@ pub struct NodeConfig {
     pub second_address: Option<IpAddr>,
     /// Port of the node's server.
     pub port: u16,
+    /// The port of `/healthz` on 127.0.0.1. A standalone kubelet has its own setting.
+    pub healthz_port: u16,
     /// The cluster's CA, PEM, which verifies clients of the kubelet's server; empty for none.
     pub ca: String,
     /// The node's current certificates; new connections use renewed ones.
@@ -287,6 +290,7 @@ pub(crate) struct Node {
     pub(crate) exits: watch::Sender<u64>,
     /// What is known of what Pods use.
     pub(crate) usage: Usage,
+    pub(crate) health: Health,
     is_registered: watch::Sender<bool>,
 }
 
@@ -390,8 +394,8 @@ pub async fn run(
     informers: Informers,
     mut drain: watch::Receiver<bool>,
 ) -> Result<(), AgentError> {
-    let mut tasks = JoinSet::new();
-    let listener = listen(&config, &mut tasks).await?;
+    let (mut tasks, health) = (JoinSet::new(), Health::default());
+    let listeners = listen(&config, &health, &mut tasks).await?;
     let (Cri { runtime, images }, stop_pods) = (instrumented(cri), config.stop_pods.take());
     let pull_records = pull_records(&config, &*images).await?;
     let capacity = machine::capacity(&config).map_err(AgentError::State)?;
@@ -402,6 +406,7 @@ pub async fn run(
         events,
         exits: watch::Sender::new(0),
         usage: Usage::default(),
+        health,
         is_registered: watch::Sender::default(),
         services: watch::Sender::new(Services::default()),
         endpoints: watch::Sender::new(PodEndpoints::default()),
@@ -444,7 +449,7 @@ pub async fn run(
     serve_containers(&mut tasks, &node, &look);
     let items = watch_pods(&mut tasks, &node);
     let (send, requests) = mpsc::channel(1);
-    tasks.spawn(serve::serve(Server::new(node.clone(), send.clone()), listener, drain.clone()));
+    Server::new(node.clone(), send.clone()).spawn(&mut tasks, listeners, &drain);
     serve_pods(&mut tasks, &node, &send, stop_pods);
     tokio::select! {
         () = PodWorkers::new(node).run(items, looks, requests) => {}
@@ -453,22 +458,43 @@ pub async fn run(
     Ok(())
 }
 
-/// Binds the HTTPS server's port, and serves `/healthz` if it has its own.
-async fn listen(config: &NodeConfig, tasks: &mut JoinSet<()>) -> Result<TcpListener, AgentError> {
+/// Binds the HTTPS server's addresses, and serves `/healthz` on its own port.
+async fn listen(
+    config: &NodeConfig,
+    health: &Health,
+    tasks: &mut JoinSet<()>,
+) -> Result<Vec<TcpListener>, AgentError> {
     let bind = |address: SocketAddr| async move {
         TcpListener::bind(address).await.map_err(|error| AgentError::Listen(address.port(), error))
     };
     let Some(own) = &config.standalone else {
-        return bind((config.address, config.port).into()).await;
+        let mut listeners = vec![bind((config.address, config.port).into()).await?];
+        if config.address != Ipv4Addr::LOCALHOST {
+            listeners.extend(bind_loopback(config.port).await);
+        }
+        if let Some(listener) = bind_loopback(config.healthz_port).await {
+            tasks.spawn(health.clone().serve(listener));
+        }
+        return Ok(listeners);
     };
     if let Some(address) = own.healthz {
-        tasks.spawn(standalone::serve_healthz(bind(address).await?));
+        tasks.spawn(health.clone().serve(bind(address).await?));
     }
     // As in Go, the unspecified address is that of both families.
     let has_ipv6 = config.address.is_ipv6() || config.second_address.is_some();
     let is_dual = own.bind_address.is_unspecified() && has_ipv6;
     let address = if is_dual { Ipv6Addr::UNSPECIFIED.into() } else { own.bind_address };
-    bind((address, config.port).into()).await
+    Ok(vec![bind((address, config.port).into()).await?])
+}
+
+/// A failure is not fatal: several nodes may share a host, and only the first gets the port.
+async fn bind_loopback(port: u16) -> Option<TcpListener> {
+    let bound = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
+    bound
+        .inspect_err(
+            |error| warn!(port, %error, "failed to listen on 127.0.0.1; continuing without it"),
+        )
+        .ok()
 }
 
 /// Registers the node. A standalone kubelet does so in the background, as its static Pods may be

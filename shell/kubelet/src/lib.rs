@@ -24,6 +24,7 @@ mod dra_health;
 mod etc_files;
 mod eviction;
 mod files;
+mod health;
 mod image_archives;
 mod image_gc;
 mod image_peers;

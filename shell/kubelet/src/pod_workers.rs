@@ -218,7 +218,9 @@ impl PodWorkers {
         let mut static_pods = self.node.static_pods.subscribe();
         self.start_static_pods().await;
         loop {
+            self.node.health.sync_loop_entered();
             tokio::select! {
+                () = tokio::time::sleep(crate::health::HEARTBEAT) => {}
                 Ok(()) = static_pods.changed() => {
                     self.end_static_pods();
                     self.start_static_pods().await;

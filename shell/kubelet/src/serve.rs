@@ -23,6 +23,7 @@ use knarr_typed_core::{Pod, Typed};
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tracing::{debug, warn};
 
@@ -69,7 +70,7 @@ pub(crate) fn typed(kind: &'static str, mut answer: Answer) -> Answer {
 }
 
 /// Serves until `drain` says so.
-pub(crate) async fn serve(server: Server, listener: TcpListener, mut drain: watch::Receiver<bool>) {
+async fn serve(server: Server, listener: TcpListener, mut drain: watch::Receiver<bool>) {
     let mut certificates = server.node.config.certificates.clone();
     let mut acceptor = match tls_acceptor(&mut certificates, &server.node.config.ca) {
         Ok(acceptor) => acceptor,
@@ -118,8 +119,9 @@ async fn connection(server: Server, stream: TcpStream, acceptor: TlsAcceptor) {
         async move {
             let path = request.uri().path().to_owned();
             if matches!(path.as_str(), "/healthz" | "/livez" | "/readyz") {
-                health_checked(&path, true);
-                return answer(200, "ok");
+                let checked = server.node.health.check(&path).unwrap_or_else(|| answer(200, "ok"));
+                health_checked(&path, checked.status().is_success());
+                return checked;
             }
             if let Some(wanted) = path.strip_prefix(image_peers::PATH) {
                 return image_peers::give(&server.node, peer.as_ref(), wanted).await;
@@ -142,6 +144,18 @@ impl Server {
         Self { node, pods, authorizer: Arc::default() }
     }
 
+    /// Serves each listener in a task of its own.
+    pub(crate) fn spawn(
+        self,
+        tasks: &mut JoinSet<()>,
+        listeners: Vec<TcpListener>,
+        drain: &watch::Receiver<bool>,
+    ) {
+        for listener in listeners {
+            tasks.spawn(serve(self.clone(), listener, drain.clone()));
+        }
+    }
+
     /// Whether somebody may ask that. The API server may anything, also while it does not answer.
     async fn check(
         &self,
@@ -161,6 +175,9 @@ impl Server {
     }
 
     async fn page(&self, path: &str, request: http::Request<LingeringBody>) -> Answer {
+        if let Some(checked) = self.node.health.check(path) {
+            return checked;
+        }
         let query = Query::parse(request.uri().query().unwrap_or_default());
         match path.trim_matches('/') {
             "stats/summary" => {
@@ -190,7 +207,12 @@ impl Server {
                 Err(error) => answer(500, format!("failed to list the running Pods: {error}")),
             },
             "configz" => {
-                let own = json!({"kubeletconfig": self.node.config.configuration});
+                let mut own = json!({"kubeletconfig": self.node.config.configuration});
+                // The runtime chooses the driver, whatever the flag says.
+                let is_systemd =
+                    self.node.cgroups.path(&self.node.cgroup_root()).ends_with(".slice");
+                own["kubeletconfig"]["cgroupDriver"] =
+                    if is_systemd { "systemd" } else { "cgroupfs" }.into();
                 typed(JSON, answer(200, own.to_string()))
             }
             "logs" => system_logs::read(&self.node.config.system_logs_dir, "").await,

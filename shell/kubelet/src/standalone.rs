@@ -1,20 +1,17 @@
-//! The standalone kubelet, which takes the place of upstream's: it registers late, runs static
-//! Pods before an API server answers, and serves `/healthz` over HTTP.
+//! The standalone kubelet, which takes the place of upstream's: it registers late, and runs static
+//! Pods before an API server answers.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use knarr_http::LingeringBody;
 use knarr_kubelet_core::static_pods::{qos_class, static_pod};
 use knarr_schema_core::Schema;
 use knarr_typed_core::{Pod, Typed};
 use serde_json::{Value, json};
-use tokio::net::TcpListener;
 use tracing::warn;
 
 use crate::agent::Node;
-use crate::serve::{ACCEPT_PAUSE, answer};
 use crate::{node_status, now, stamp};
 
 /// The pause after a failed registration; upstream's longest is 7 s.
@@ -58,21 +55,4 @@ pub(crate) fn local_pod(mirror: &Value) -> Result<Pod, String> {
     // With a start time it is not admitted against a Node, which may not exist yet.
     tree["status"] = json!({"qosClass": qos_class(&tree["spec"]), "startTime": stamp(now())});
     Pod::decode(tree.to_string().as_bytes()).map(static_pod).map_err(|error| error.to_string())
-}
-
-pub(crate) async fn serve_healthz(listener: TcpListener) {
-    let handle = |request: http::Request<LingeringBody>| async move {
-        match request.uri().path() {
-            "/healthz" => answer(200, "ok"),
-            _ => answer(404, "404 page not found"),
-        }
-    };
-    loop {
-        match listener.accept().await {
-            Ok((stream, _)) => {
-                tokio::spawn(knarr_http::serve_connection(stream, handle, std::future::pending()));
-            }
-            Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
-        }
-    }
 }

@@ -115,6 +115,7 @@ impl World {
             address: [127, 0, 0, 1].into(),
             second_address: None,
             port: 0,
+            healthz_port: 0,
             ca: authority.certificate().to_owned(),
             certificates: certificates(&authority),
             node_key: Some("key".to_owned()),

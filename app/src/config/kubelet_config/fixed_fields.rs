@@ -4,7 +4,7 @@
 use knarr_yaml_core::{Error, Node};
 use serde_json::{Value, json};
 
-use super::{Converted, FIELDS};
+use super::{Converted, FIELDS, KUBELET_FIELDS};
 use crate::base::parse::duration_or_zero;
 
 /// Each field's path, and the rest of its line.
@@ -12,6 +12,22 @@ fn rows() -> impl Iterator<Item = (&'static str, &'static str)> {
     let lines = include_str!("fixed_fields.txt").lines();
     let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
     lines.map(|line| line.split_once(' ').unwrap_or((line, "")))
+}
+
+/// The fields that have the same value on every node, for `/configz`.
+pub(super) fn effective() -> Value {
+    let mut fields = json!({});
+    for (path, values) in rows().filter(|row| KUBELET_FIELDS.iter().all(|field| field.0 != row.0)) {
+        let mut words = values.split_whitespace().take_while(|word| *word != "|");
+        if let Some(word) = words.find(|word| !["\"\"", "0", "\"0\"", "0s"].contains(word)) {
+            *path.split('.').fold(&mut fields, |parent, name| &mut parent[name]) = parse(word);
+        }
+    }
+    fields
+}
+
+fn parse(word: &str) -> Value {
+    serde_json::from_str(word).unwrap_or_else(|_| word.into())
 }
 
 /// Checks a field that has no flag. `parent` is empty, or a path that ends in a dot.
@@ -52,7 +68,7 @@ fn is_among(value: &Node, words: &str) -> bool {
     let Ok(value) = value.to_json() else { return false };
     let duration = value.as_str().and_then(|text| duration_or_zero(text).ok());
     words.split_whitespace().any(|word| {
-        value == serde_json::from_str(word).unwrap_or_else(|_| Value::from(word))
+        value == parse(word)
             || duration.is_some() && word != "0" && duration == duration_or_zero(word).ok()
     })
 }

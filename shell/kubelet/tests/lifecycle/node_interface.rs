@@ -210,3 +210,25 @@ async fn summary_has_the_current_usage_of_a_volume() {
         .await;
     }
 }
+
+#[tokio::test]
+async fn kubelet_also_listens_on_loopback_if_the_ports_are_free() {
+    let mut world = World::new().await;
+    world.config.address = [127, 0, 0, 2].into();
+    (world.config.port, world.config.healthz_port) = (free_port(), free_port());
+    world.replace_agent();
+    let connect = |port| TcpStream::connect(("127.0.0.1", port));
+    eventually(async || connect(world.config.healthz_port).await.is_ok()).await;
+    let healthy = (200, "ok".to_owned());
+    assert_eq!(get(connect(world.config.healthz_port).await.unwrap(), "/healthz").await, healthy);
+    assert_eq!(world.get("/healthz/syncloop").await, healthy);
+    assert!(world.get("/configz").await.1.contains(r#""cgroupDriver":"cgroupfs""#));
+
+    let mut second = World::new().await;
+    second.config.address = [127, 0, 0, 3].into();
+    (second.config.port, second.config.healthz_port) =
+        (world.config.port, world.config.healthz_port);
+    second.replace_agent();
+    second.create("p", "Never").await;
+    second.wait_for_phase("p", "Running").await;
+}
