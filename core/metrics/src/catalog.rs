@@ -283,6 +283,8 @@ catalog! {
     mod kubelet "kubelet"
         "`/metrics` on port 10250."
     {
+        Gauge kubelet_active_pods(&["static"]) "Pods of the node that have not terminated.";
+        Counter kubelet_admission_rejections_total(&["reason"]) "Pods that the kubelet rejected.";
         Counter kubelet_certificate_manager_client_expiration_renew_errors
             "Failed renewals of the client certificate.";
         Gauge kubelet_certificate_manager_client_ttl_seconds
@@ -291,6 +293,9 @@ catalog! {
             "Remaining lifetime of the serving certificate.";
         Histogram kubelet_cgroup_manager_duration_seconds(OPERATION) [DEFAULT]
             "Latency of updates to the cgroups of the QoS classes.";
+        Gauge kubelet_container_log_filesystem_used_bytes(&["container", "namespace", "pod", "uid"])
+            "Disk space used by the container's logs.";
+        Gauge kubelet_desired_pods(&["static"]) "Pods that are assigned to the node.";
         Counter kubelet_evictions(&["eviction_signal"]) "Pods evicted because of node pressure.";
         Gauge kubelet_node_name(&["node"]) "Always 1; the label is the node's name.";
         Histogram kubelet_pleg_relist_duration_seconds [DEFAULT]
@@ -310,6 +315,12 @@ catalog! {
         Counter kubelet_runtime_operations_total(OPERATION) "Calls to the container runtime.";
         Counter kubelet_server_expiration_renew_errors
             "Failed renewals of the serving certificate.";
+        Counter kubelet_started_containers_errors_total(&["code", "container_type"])
+            "Failed attempts to create and start a container.";
+        Counter kubelet_started_containers_total(&["container_type"])
+            "Attempts to create and start a container.";
+        Counter kubelet_started_pods_errors_total "Failed attempts to create a Pod sandbox.";
+        Counter kubelet_started_pods_total "Attempts to create a Pod sandbox.";
         Counter kubelet_terminated_containers_total(&["container_type", "exit_code", "reason"])
             "Container terminations reported in the status of a Pod.";
         Gauge kubelet_volume_stats_available_bytes(CLAIM)
@@ -336,16 +347,19 @@ catalog! {
         Gauge container_swap_usage_bytes(CONTAINER) "Swap used by the container.";
         Counter node_cpu_usage_seconds_total "Busy time of all CPUs of the node.";
         Gauge node_memory_working_set_bytes "Memory of the node, minus available memory.";
+        Gauge node_swap_usage_bytes "Swap used on the node.";
         Counter pod_cpu_usage_seconds_total(&["namespace", "pod"]) "CPU time used by the Pod.";
         Gauge pod_memory_working_set_bytes(&["namespace", "pod"])
             "Memory usage of the Pod, minus inactive file pages.";
+        Gauge pod_swap_usage_bytes(&["namespace", "pod"]) "Swap used by the Pod.";
         Gauge resource_scrape_error "Always 0.";
     }
 
     mod cadvisor "kubelet: cAdvisor metrics"
-        "`/metrics/cadvisor` on port 10250. Samples for a whole Pod have empty `container`, \
-         `image` and `name` labels. Disk I/O and pressure metrics exist only where the cgroup \
-         reports them."
+        "`/metrics/cadvisor` on port 10250. Samples for a whole Pod, the QoS cgroups and the node \
+         (`id=\"/\"`) have empty `container`, `image` and `name` labels. Network samples of a Pod \
+         have the image `pause`. Disk I/O and pressure metrics exist only where the cgroup reports \
+         them."
     {
         Counter container_cpu_cfs_periods_total(CGROUP) "Elapsed CFS enforcement periods.";
         Counter container_cpu_cfs_throttled_periods_total(CGROUP)
@@ -355,8 +369,13 @@ catalog! {
         Counter container_cpu_system_seconds_total(CGROUP) "CPU time in kernel mode.";
         Counter container_cpu_usage_seconds_total(CGROUP_CPU) "CPU time, summed over all CPUs.";
         Counter container_cpu_user_seconds_total(CGROUP) "CPU time in user mode.";
+        Gauge container_file_descriptors(CGROUP) "Open file descriptors of the container.";
+        Gauge container_fs_limit_bytes(CGROUP_DISK)
+            "Size of the node's file systems for Pods and for images.";
         Counter container_fs_reads_bytes_total(CGROUP_DISK) "Bytes read from block devices.";
         Counter container_fs_reads_total(CGROUP_DISK) "Read operations on block devices.";
+        Gauge container_fs_usage_bytes(CGROUP_DISK)
+            "Used space of the node's file systems for Pods and for images.";
         Counter container_fs_writes_bytes_total(CGROUP_DISK) "Bytes written to block devices.";
         Counter container_fs_writes_total(CGROUP_DISK) "Write operations on block devices.";
         Gauge container_last_seen(CGROUP)
@@ -392,6 +411,12 @@ catalog! {
             "Time in which all tasks waited for memory (PSI full).";
         Counter container_pressure_memory_waiting_seconds_total(CGROUP)
             "Time in which some tasks waited for memory (PSI some).";
+        Gauge container_processes(CGROUP) "Processes of the container.";
+        Gauge container_sockets(CGROUP) "Open sockets of the container.";
+        Gauge container_spec_cpu_period(CGROUP) "CFS period of the container in microseconds.";
+        Gauge container_spec_cpu_quota(CGROUP)
+            "CFS quota of the container in microseconds; absent without a CPU limit.";
+        Gauge container_spec_cpu_shares(CGROUP) "CPU shares of the container.";
         Gauge container_spec_memory_limit_bytes(CGROUP) "Memory limit; 0 if there is none.";
         Gauge container_start_time_seconds(CGROUP)
             "Container start time, in seconds since the Unix epoch.";

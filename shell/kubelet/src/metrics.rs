@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use knarr_kubelet_core::static_pods::is_static;
 use knarr_kubelet_core::stats::{self, NodeStats};
 use knarr_metrics::{Page, component_page, count, kubelet, observe};
 use knarr_typed_core::k8s_openapi::api::core::v1::Volume;
@@ -28,6 +29,14 @@ pub(crate) fn page(node: &Node, pods: &[LocalPod], stats: &NodeStats) -> String 
             page.sample(metric, &[], end - now().as_second());
         }
     }
+    let mut counts = [("", 0, 0), ("true", 0, 0)];
+    for pod in pods.iter().map(LocalPod::pod) {
+        let (_, desired, active) = &mut counts[usize::from(is_static(&pod))];
+        *desired += 1;
+        *active += usize::from(!has_ended(&pod));
+    }
+    counts.iter().for_each(|own| page.sample(kubelet::kubelet_desired_pods, &[own.0], own.1));
+    counts.iter().for_each(|own| page.sample(kubelet::kubelet_active_pods, &[own.0], own.2));
     let mut volumes = BTreeMap::<&str, [usize; 2]>::new();
     for pod in pods.iter().map(LocalPod::pod).filter(|pod| !has_ended(pod)) {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
@@ -62,6 +71,28 @@ fn plugin(volume: &Volume) -> &'static str {
 pub(crate) fn mounted(plugin: &str, began: Instant, is_ok: bool) {
     let labels = [plugin, "volume_mount", if is_ok { "success" } else { "fail-unknown" }];
     observe(kubelet::storage_operation_duration_seconds, &labels, began.elapsed().as_secs_f64());
+}
+
+/// Counts an attempt to create a sandbox.
+pub(crate) fn count_sandbox_start(is_ok: bool) {
+    count(kubelet::kubelet_started_pods_total, &[]);
+    if !is_ok {
+        count(kubelet::kubelet_started_pods_errors_total, &[]);
+    }
+}
+
+/// Counts an attempt to start a container, with the waiting reason if it failed.
+pub(crate) fn count_container_start(pod: &Pod, name: &str, failure: Option<&str>) {
+    let kind = stats::container_type(pod, name);
+    count(kubelet::kubelet_started_containers_total, &[kind]);
+    if let Some(code) = failure {
+        count(kubelet::kubelet_started_containers_errors_total, &[code, kind]);
+    }
+}
+
+/// Counts the rejection of a Pod.
+pub(crate) fn count_rejection(reason: &str) {
+    count(kubelet::kubelet_admission_rejections_total, &[stats::rejection_reason(reason)]);
 }
 
 /// Counts the container terminations in a status that was sent. `previous` is the one sent before,

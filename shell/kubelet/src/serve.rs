@@ -193,7 +193,7 @@ impl Server {
             }
             "metrics/slis" => typed(TEXT, answer(200, slis_page())),
             "metrics/resource" => typed(TEXT, self.stats(Detail::Usage, stats::resource).await),
-            "metrics/cadvisor" => typed(TEXT, self.stats(Detail::Usage, stats::cadvisor).await),
+            "metrics/cadvisor" => typed(TEXT, self.stats(Detail::Processes, stats::cadvisor).await),
             "metrics/probes" => typed(TEXT, answer(200, self.node.usage.probes().page())),
             "pods" => {
                 let pods = local_pods(&self.pods).await.unwrap_or_default();

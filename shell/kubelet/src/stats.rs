@@ -12,13 +12,14 @@ use knarr_kubelet_core::config;
 use knarr_kubelet_core::eviction::Observation;
 use knarr_kubelet_core::stats::{
     ContainerStats, CpuRates, FsStats, FsUsage, GroupStats, Measure, NodeStats, PodStats,
-    ProbeCounts, VolumeStats, measure,
+    ProbeCounts, ProcessStats, VolumeStats, device_of, measure,
 };
 use knarr_kubelet_core::volumes::claim_name;
 use knarr_mount::disk_usage;
 use knarr_oci_core::cgroup_stats::{InterfaceStats, interfaces};
 use knarr_oci_core::cri::{
-    Container, ContainerFilter, ContainerState, PodSandbox, PodSandboxFilter, PodSandboxState,
+    Container, ContainerFilter, ContainerState, LinuxContainerResources, PodSandbox,
+    PodSandboxFilter, PodSandboxState,
 };
 use knarr_sync::lock;
 use knarr_typed_core::Pod;
@@ -39,10 +40,18 @@ const TICKS: u64 = 100;
 pub(crate) enum Detail {
     /// At control groups.
     Usage,
-    /// At volumes of claims, too.
+    /// At control groups, and the limits and processes of containers.
+    Processes,
+    /// At control groups, volumes of claims and logs.
     Claims,
     /// At all folders on the disk, too, which takes a while.
     Disks,
+}
+
+impl Detail {
+    fn reads_disks(self) -> bool {
+        matches!(self, Self::Claims | Self::Disks)
+    }
 }
 
 /// What is kept between looks.
@@ -96,6 +105,8 @@ struct Target {
     logs: String,
     sandbox: PodSandbox,
     containers: Vec<Container>,
+    /// By container id, with [`Detail::Processes`].
+    resources: BTreeMap<String, LinuxContainerResources>,
     volumes: BTreeMap<String, MountedVolume>,
 }
 
@@ -108,7 +119,15 @@ pub(crate) async fn look(
     pods: &mpsc::Sender<PodsRequest>,
     detail: Detail,
 ) -> Result<NodeStats, CriError> {
-    let targets = targets(node, pods).await?;
+    let mut targets = targets(node, pods).await?;
+    for target in targets.iter_mut().filter(|_| detail == Detail::Processes) {
+        for container in &target.containers {
+            // It may have been removed since it was listed.
+            if let Ok(status) = node.runtime.container_status(&container.id).await {
+                target.resources.insert(status.id, status.resources);
+            }
+        }
+    }
     let mut written = BTreeMap::new();
     if detail == Detail::Disks {
         for stats in node.runtime.list_container_stats(&ContainerFilter::default()).await? {
@@ -122,6 +141,9 @@ pub(crate) async fn look(
     let own = node.clone();
     Ok(blocking(move || {
         let mut stats = machine_stats(&own);
+        if detail == Detail::Processes {
+            (stats.qos_groups, stats.devices) = (qos_groups(&own), devices(&own));
+        }
         let pod =
             |(target, volumes)| PodStats { volumes, ..pod_stats(&own, target, detail, &written) };
         stats.pods = targets.iter().zip(volumes).map(pod).collect();
@@ -155,6 +177,7 @@ async fn targets(node: &Node, pods: &mpsc::Sender<PodsRequest>) -> Result<Vec<Ta
             logs: paths.logs,
             containers: containers.remove(&sandbox.id).unwrap_or_default(),
             volumes: volumes.get(&own_uid).cloned().unwrap_or_default(),
+            resources: BTreeMap::new(),
             sandbox,
             pod,
         })
@@ -168,6 +191,9 @@ fn machine_stats(node: &Node) -> NodeStats {
     let number = |value: i64| u64::try_from(value).unwrap_or(0);
     let processes = machine::pids();
     let fs = file_system(&node.config.pods_dir);
+    let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let [memory_rss, swap, swap_free] =
+        ["AnonPages:", "SwapTotal:", "SwapFree:"].map(|name| bytes_of(&meminfo, name).unwrap_or(0));
     NodeStats {
         name: node.config.name.clone(),
         at: now(),
@@ -176,7 +202,9 @@ fn machine_stats(node: &Node) -> NodeStats {
         cpu: busy(&stat),
         memory: number(capacity),
         memory_available: number(available),
-        memory_rss: anonymous_memory().unwrap_or(0),
+        memory_rss,
+        swap: (swap, swap.saturating_sub(swap_free)),
+        root: node.cgroups.stats("/"),
         interfaces: links("self"),
         image_fs: file_system(&node.config.state_dir),
         fs,
@@ -186,10 +214,33 @@ fn machine_stats(node: &Node) -> NodeStats {
     }
 }
 
-/// In bytes.
-fn anonymous_memory() -> Option<u64> {
-    let text = fs::read_to_string("/proc/meminfo").ok()?;
-    let line = text.lines().find_map(|line| line.strip_prefix("AnonPages:"))?;
+fn qos_groups(node: &Node) -> Vec<GroupStats> {
+    let path = |class| node.cgroups.path(&format!("{}{class}", node.cgroup_root()));
+    ["", "/besteffort", "/burstable"].map(|class| group(&*node.cgroups, path(class))).into()
+}
+
+fn devices(node: &Node) -> BTreeMap<String, FsStats> {
+    let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+    let device = |dir: &std::path::PathBuf| {
+        let device = device_of(&mounts, fs::canonicalize(dir).ok()?.to_str()?)?;
+        Some((device.to_owned(), file_system(dir)))
+    };
+    [&node.config.pods_dir, &node.config.state_dir].into_iter().filter_map(device).collect()
+}
+
+fn process_stats(pids: &[i32]) -> ProcessStats {
+    let mut stats = ProcessStats { count: pids.len() as u64, ..ProcessStats::default() };
+    let dirs = pids.iter().filter_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).ok());
+    for target in dirs.flatten().flatten().filter_map(|entry| fs::read_link(entry.path()).ok()) {
+        stats.descriptors += 1;
+        stats.sockets += u64::from(target.to_string_lossy().starts_with("socket:"));
+    }
+    stats
+}
+
+/// A figure of `/proc/meminfo`, in bytes.
+fn bytes_of(meminfo: &str, name: &str) -> Option<u64> {
+    let line = meminfo.lines().find_map(|line| line.strip_prefix(name))?;
     line.split_whitespace().next()?.parse::<u64>().ok().map(|kibibytes| kibibytes * 1024)
 }
 
@@ -252,14 +303,18 @@ fn pod_stats(
     };
     let container = |own: &Container| {
         let logs = Path::new(&target.logs).join(&own.metadata.name);
+        let path = cgroups.container_path(&target.group, &own.id);
+        let pids = if detail == Detail::Processes { cgroups.processes(&path) } else { Vec::new() };
         ContainerStats {
             name: own.metadata.name.clone(),
             id: own.id.clone(),
             image: own.image.image.clone(),
             started_at: created(own.created_at),
-            group: group(cgroups, cgroups.container_path(&target.group, &own.id)),
+            group: group(cgroups, path),
             rootfs: written.get(&own.id).copied().unwrap_or_default(),
-            logs: if detail == Detail::Disks { taken(&logs) } else { FsUsage::default() },
+            logs: if detail.reads_disks() { taken(&logs) } else { FsUsage::default() },
+            resources: target.resources.get(&own.id).cloned(),
+            processes: process_stats(&pids),
         }
     };
     let metadata = &target.pod.metadata;
@@ -267,6 +322,7 @@ fn pod_stats(
         namespace: metadata.namespace.clone().unwrap_or_default(),
         name: metadata.name.clone().unwrap_or_default(),
         uid: target.uid.clone(),
+        sandbox: target.sandbox.id.clone(),
         started_at: created(target.sandbox.created_at),
         group: group(cgroups, cgroups.path(&target.group)),
         interfaces: if config::host_network(&target.pod) { Vec::new() } else { own_links() },
@@ -276,7 +332,7 @@ fn pod_stats(
 }
 
 async fn volumes(node: &Node, target: &Target, detail: Detail) -> Vec<VolumeStats> {
-    if detail == Detail::Usage {
+    if !detail.reads_disks() {
         return Vec::new();
     }
     let mut all = Vec::new();
@@ -315,4 +371,19 @@ fn rate(node: &Node, stats: &mut NodeStats) {
         seen.insert(group.path.clone());
     }
     rates.retain(|group| seen.contains(group));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sockets_are_counted_among_the_file_descriptors() {
+        let _sockets = std::os::unix::net::UnixStream::pair().unwrap();
+        let stats = process_stats(&[std::process::id().try_into().unwrap()]);
+        assert!(
+            stats.count == 1 && stats.sockets >= 2 && stats.descriptors > stats.sockets,
+            "{stats:?}"
+        );
+    }
 }

@@ -37,7 +37,7 @@ use crate::agent::{Node, blocking};
 use crate::container_lifecycle::{self, ContainerLifecycle, End, Logs, Start, remove};
 use crate::device_allocation::DeviceAllocation;
 use crate::disk_usage::DiskUsage;
-use crate::metrics::PodTimer;
+use crate::metrics::{PodTimer, count_container_start, count_sandbox_start};
 use crate::pod_status::{self, PodStatus};
 use crate::pod_workers::{AdmittedPod, delete_pod, has_ended};
 use crate::pulls::{Pulls, may_use};
@@ -246,6 +246,7 @@ impl Worker {
         match done {
             TaskResult::Started(name, result) => {
                 self.starting.remove(&name);
+                count_container_start(pod, &name, result.as_ref().err().map(|error| error.reason));
                 match result {
                     Ok(()) => drop(self.failures.remove(&name)),
                     Err(error) => self.fail(pod, name, error),
@@ -390,7 +391,10 @@ impl Worker {
                     match self.begin(pod, observed, action).await {
                         Ok(start) => starts.extend(start),
                         // The other containers of the Pod are not held up by this one.
-                        Err(error) => self.fail(pod, name.clone(), error),
+                        Err(error) => {
+                            count_container_start(pod, name, Some(error.reason));
+                            self.fail(pod, name.clone(), error);
+                        }
                     }
                     continue;
                 }
@@ -539,7 +543,11 @@ impl Worker {
     async fn other(&mut self, pod: &Pod, action: &Action) -> Result<(), StepError> {
         let failed = step(END_FAILED);
         match action {
-            Action::RunSandbox { attempt } => self.run_sandbox(pod, *attempt).await,
+            Action::RunSandbox { attempt } => {
+                let made = self.run_sandbox(pod, *attempt).await;
+                count_sandbox_start(made.is_ok());
+                made
+            }
             Action::RemoveContainer { id } => {
                 remove(&self.node, id, Logs::Remove).await.map_err(|error| failed(&error))
             }

@@ -11,7 +11,7 @@ use knarr_metrics_core::{Metric, Page, cadvisor, kubelet, probes, resource};
 use knarr_oci_core::cgroup_stats::{CgroupStats, InterfaceStats, Io, Pressure};
 use knarr_typed_core::Pod;
 
-use super::{ContainerStats, GroupStats, NodeStats, PodStats, VolumeStats};
+use super::{ContainerStats, FsStats, GroupStats, NodeStats, PodStats, VolumeStats};
 use crate::probes::{Outcome, ProbeKind};
 
 const NANOS: f64 = 1e9;
@@ -70,7 +70,8 @@ const CONTAINER_RESOURCES: [Row<ContainerStats>; 3] = [
     (resource::container_swap_usage_bytes, |own| own.group.usage.swap as f64),
 ];
 
-const POD_RESOURCES: [Row<CgroupStats>; 2] = [
+const POD_RESOURCES: [Row<CgroupStats>; 3] = [
+    (resource::pod_swap_usage_bytes, |own| own.swap as f64),
     (resource::pod_cpu_usage_seconds_total, |own| own.cpu as f64 / NANOS),
     (resource::pod_memory_working_set_bytes, |own| own.memory_working_set as f64),
 ];
@@ -92,6 +93,7 @@ pub fn resource(node: &NodeStats) -> String {
     let used = node.memory.saturating_sub(node.memory_available);
     sample(resource::node_cpu_usage_seconds_total, &[], node.cpu as f64 / NANOS);
     sample(resource::node_memory_working_set_bytes, &[], used as f64);
+    sample(resource::node_swap_usage_bytes, &[], node.swap.1 as f64);
     for (metric, value) in POD_RESOURCES {
         for pod in &node.pods {
             sample(metric, &[&pod.namespace, &pod.name], value(&pod.group.usage));
@@ -121,6 +123,10 @@ pub fn kubelet(node: &NodeStats) -> String {
     page.sample(kubelet::kubelet_node_name, &[&node.name], 1);
     page.sample(kubelet::kubelet_running_containers, &["running"], containers(node).count());
     page.sample(kubelet::kubelet_running_pods, &[], node.pods.len());
+    for (pod, own) in containers(node) {
+        let labels = [&*own.name, &pod.namespace, &pod.name, &pod.uid];
+        page.sample(kubelet::kubelet_container_log_filesystem_used_bytes, &labels, own.logs.bytes);
+    }
     let volumes = node.pods.iter().flat_map(|pod| pod.volumes.iter().map(move |own| (pod, own)));
     // Several Pods may use the same claim.
     let claims: BTreeMap<[&str; 2], &VolumeStats> = volumes
@@ -134,6 +140,38 @@ pub fn kubelet(node: &NodeStats) -> String {
     page.into_text()
 }
 
+/// The `container_type` label of a Pod's container.
+#[must_use]
+pub fn container_type(pod: &Pod, name: &str) -> &'static str {
+    match crate::field_path(pod, name) {
+        Some(path) if path.starts_with("spec.initContainers") => "init_container",
+        Some(path) if path.starts_with("spec.ephemeralContainers") => "ephemeral_container",
+        _ => "container",
+    }
+}
+
+/// The `reason` label of a rejection. As upstream, it has a bounded number of values.
+#[must_use]
+pub fn rejection_reason(reason: &str) -> &str {
+    match reason {
+        "AppArmor"
+        | "Evicted"
+        | "NodeShutdown"
+        | "OutOfcpu"
+        | "OutOfephemeral-storage"
+        | "OutOfmemory"
+        | "OutOfpods"
+        | "PodOSNotSupported"
+        | "PodOSSelectorNodeLabelDoesNotMatch"
+        | "SupplementalGroupsPolicyNotSupported"
+        | "SysctlForbidden"
+        | "TopologyAffinityError"
+        | "UnexpectedAdmissionError" => reason,
+        _ if reason.starts_with("OutOf") => "OutOfExtendedResources",
+        _ => "Other",
+    }
+}
+
 /// A cgroup's counters, with cAdvisor's labels: container, id, image, name, namespace and pod.
 type Labelled<'a> = ([&'a str; 6], &'a CgroupStats);
 
@@ -141,13 +179,30 @@ fn container_labels<'a>(pod: &'a PodStats, own: &'a ContainerStats) -> [&'a str;
     [&own.name, &own.group.path, &own.image, &own.id, &pod.namespace, &pod.name]
 }
 
-fn groups(node: &NodeStats) -> Vec<Labelled<'_>> {
+const ROOT: [&str; 6] = ["", "/", "", "", "", ""];
+
+/// The root cgroup's counters, with the machine's figures for CPU and memory.
+fn root(node: &NodeStats) -> CgroupStats {
+    let memory_working_set = node.memory.saturating_sub(node.memory_available);
+    CgroupStats {
+        cpu: node.cpu,
+        memory_working_set,
+        memory_usage: node.root.memory_usage.max(memory_working_set),
+        memory_rss: node.memory_rss,
+        memory_limit: Some(node.memory),
+        swap: node.swap.1,
+        ..node.root.clone()
+    }
+}
+
+fn groups<'a>(node: &'a NodeStats, root: &'a CgroupStats) -> Vec<Labelled<'a>> {
+    let qos = node.qos_groups.iter().map(|own| (["", &own.path, "", "", "", ""], &own.usage));
     let pods = node.pods.iter().map(|pod| {
         let GroupStats { path, usage, .. } = &pod.group;
         (["", path, "", "", &pod.namespace, &pod.name], usage)
     });
     let each = containers(node).map(|(pod, own)| (container_labels(pod, own), &own.group.usage));
-    pods.chain(each).collect()
+    [(ROOT, root)].into_iter().chain(qos).chain(pods).chain(each).collect()
 }
 
 const CGROUPS: [Row<CgroupStats>; 14] = [
@@ -170,7 +225,8 @@ const CGROUPS: [Row<CgroupStats>; 14] = [
 /// `/metrics/cadvisor`: container metrics with cAdvisor's names.
 #[must_use]
 pub fn cadvisor(node: &NodeStats) -> String {
-    let (mut page, groups) = (Page::default(), groups(node));
+    let root = root(node);
+    let (mut page, groups) = (Page::default(), groups(node, &root));
     for (metric, value) in CGROUPS {
         for (labels, usage) in &groups {
             page.sample(metric, labels, value(usage));
@@ -191,6 +247,8 @@ pub fn cadvisor(node: &NodeStats) -> String {
     pressure(&mut page, &groups);
     network(&mut page, node);
     container_times(&mut page, node);
+    container_details(&mut page, node);
+    file_systems(&mut page, node);
     page.sample(cadvisor::machine_cpu_cores, &[], node.cpus);
     page.sample(cadvisor::machine_memory_bytes, &[], node.memory);
     page.into_text()
@@ -246,11 +304,57 @@ const INTERFACES: [Row<InterfaceStats, u64>; 8] = [
 
 fn network(page: &mut Page, node: &NodeStats) {
     for (metric, value) in INTERFACES {
+        for link in &node.interfaces {
+            page.sample(metric, &["", "/", "", &link.name, "", "", ""], value(link));
+        }
         for pod in &node.pods {
             for link in &pod.interfaces {
-                let labels = ["", &pod.group.path, "", &link.name, "", &pod.namespace, &pod.name];
+                // Upstream's belong to the pause container, and queries select on `image!=""`.
+                let (id, name) = (&pod.group.path, &pod.sandbox);
+                let labels = ["", id, "pause", &link.name, name, &pod.namespace, &pod.name];
                 page.sample(metric, &labels, value(link));
             }
+        }
+    }
+}
+
+/// The kernel's CFS period, in microseconds.
+const DEFAULT_PERIOD: i64 = 100_000;
+
+fn positive(value: i64) -> Option<u64> {
+    u64::try_from(value).ok().filter(|value| *value > 0)
+}
+
+const DETAILS: [Row<ContainerStats, Option<u64>>; 6] = [
+    (cadvisor::container_file_descriptors, |own| Some(own.processes.descriptors)),
+    (cadvisor::container_processes, |own| Some(own.processes.count)),
+    (cadvisor::container_sockets, |own| Some(own.processes.sockets)),
+    (cadvisor::container_spec_cpu_period, |own| {
+        positive(own.resources.as_ref()?.cpu_period).or(positive(DEFAULT_PERIOD))
+    }),
+    (cadvisor::container_spec_cpu_quota, |own| positive(own.resources.as_ref()?.cpu_quota)),
+    (cadvisor::container_spec_cpu_shares, |own| positive(own.resources.as_ref()?.cpu_shares)),
+];
+
+fn container_details(page: &mut Page, node: &NodeStats) {
+    for (metric, value) in DETAILS {
+        for (pod, own) in containers(node) {
+            if let Some(value) = value(own) {
+                page.sample(metric, &container_labels(pod, own), value);
+            }
+        }
+    }
+}
+
+const FILE_SYSTEMS: [Row<FsStats, u64>; 2] = [
+    (cadvisor::container_fs_limit_bytes, |own| own.capacity),
+    (cadvisor::container_fs_usage_bytes, |own| own.used().bytes),
+];
+
+fn file_systems(page: &mut Page, node: &NodeStats) {
+    for (metric, value) in FILE_SYSTEMS {
+        for (device, own) in &node.devices {
+            page.sample(metric, &[&ROOT[..], &[device]].concat(), value(own));
         }
     }
 }
@@ -293,5 +397,13 @@ mod tests {
         assert!(!node(Vec::new()).contains("container_fs_reads"));
         let io = Io { device: "/dev/sda".into(), reads: 3, ..Io::default() };
         assert!(node(vec![io]).contains(",device=\"/dev/sda\"} 3\n"));
+    }
+
+    #[test]
+    fn pod_network_samples_have_an_image_and_a_name() {
+        let interfaces = vec![InterfaceStats { name: "eth0".into(), ..InterfaceStats::default() }];
+        let pods = vec![PodStats { interfaces, sandbox: "s".into(), ..PodStats::default() }];
+        let page = cadvisor(&NodeStats { pods, ..NodeStats::default() });
+        assert!(page.contains(r#"image="pause",interface="eth0",name="s""#), "{page}");
     }
 }

@@ -12,10 +12,11 @@ use alloc::vec::Vec;
 
 use jiff::Timestamp;
 use knarr_oci_core::cgroup_stats::{CgroupStats, InterfaceStats};
+use knarr_oci_core::cri::LinuxContainerResources;
 use knarr_typed_core::Pod;
 use knarr_typed_core::k8s_openapi::api::core::v1::Volume;
 
-pub use metrics::{ProbeCounts, cadvisor, kubelet, resource};
+pub use metrics::{ProbeCounts, cadvisor, container_type, kubelet, rejection_reason, resource};
 pub use summary::summary;
 pub use terminations::new_terminations;
 
@@ -42,6 +43,14 @@ pub struct NodeStats {
     pub memory_available: u64,
     /// Bytes of anonymous memory.
     pub memory_rss: u64,
+    /// The size of swap, and its used part, in bytes.
+    pub swap: (u64, u64),
+    /// The root cgroup's counters. With cgroup v2 it lacks those of memory usage.
+    pub root: CgroupStats,
+    /// `kubepods` and the cgroups of the QoS classes.
+    pub qos_groups: Vec<GroupStats>,
+    /// The file systems with Pods' directories and images, by device.
+    pub devices: BTreeMap<String, FsStats>,
     /// The machine's links.
     pub interfaces: Vec<InterfaceStats>,
     /// The file system with Pods' folders.
@@ -63,6 +72,8 @@ pub struct PodStats {
     pub name: String,
     /// Its uid in the API.
     pub uid: String,
+    /// Its sandbox's id.
+    pub sandbox: String,
     /// When its sandbox was made.
     pub started_at: Timestamp,
     /// Its cgroup and that cgroup's usage.
@@ -92,6 +103,33 @@ pub struct ContainerStats {
     pub rootfs: FsUsage,
     /// The disk usage of its logs.
     pub logs: FsUsage,
+    /// Its limits, if the runtime reports them.
+    pub resources: Option<LinuxContainerResources>,
+    /// Its processes and their open files.
+    pub processes: ProcessStats,
+}
+
+/// The processes of a container.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ProcessStats {
+    /// Their number, without threads.
+    pub count: u64,
+    /// Their open file descriptors.
+    pub descriptors: u64,
+    /// Those that are sockets.
+    pub sockets: u64,
+}
+
+/// The device of the file system that holds an absolute path without links, from `/proc/mounts`.
+#[must_use]
+pub fn device_of<'a>(mounts: &'a str, path: &str) -> Option<&'a str> {
+    let holding = mounts.lines().filter_map(|line| {
+        let mut fields = line.split(' ');
+        let (device, point) = (fields.next()?, fields.next()?.replace("\\040", " "));
+        let rest = path.strip_prefix(point.trim_end_matches('/'))?;
+        (rest.is_empty() || rest.starts_with('/')).then_some((point.len(), device))
+    });
+    holding.max_by_key(|(length, _)| *length).map(|(_, device)| device)
 }
 
 /// A control group.
@@ -249,5 +287,14 @@ mod tests {
         assert_eq!(rates.rate("/a", at(2001), 1_000_100), Some(499_750));
         rates.retain(|group| group != "/a");
         assert_eq!(rates.rate("/a", at(5000), 5), None);
+    }
+
+    #[test]
+    fn device_is_that_of_the_innermost_mount() {
+        let mounts =
+            "/dev/a / ext4 rw 0 0\n/dev/b /var/lib ext4 rw 0 0\n/dev/c /var/lib xfs rw 0 0\n";
+        let devices =
+            ["/var/library", "/var/lib", "/var/lib/x"].map(|path| device_of(mounts, path));
+        assert_eq!(devices, ["/dev/a", "/dev/c", "/dev/c"].map(Some));
     }
 }

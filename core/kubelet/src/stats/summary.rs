@@ -23,7 +23,11 @@ pub fn summary(node: &NodeStats, only_cpu_and_memory: bool) -> Value {
             "workingSetBytes": node.memory.saturating_sub(node.memory_available),
             "usageBytes": node.memory.saturating_sub(node.memory_available),
             "rssBytes": node.memory_rss,
+            "pageFaults": node.root.page_faults,
+            "majorPageFaults": node.root.major_page_faults,
         },
+        "swap": {"time": at, "swapUsageBytes": node.swap.1,
+            "swapAvailableBytes": node.swap.0.saturating_sub(node.swap.1)},
     });
     if let Some(rate) = node.cpu_rate {
         stats["cpu"]["usageNanoCores"] = rate.into();

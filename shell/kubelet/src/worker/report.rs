@@ -45,6 +45,11 @@ impl Worker {
         match sent {
             Ok(_) => {
                 crate::metrics::count_terminations(pod, &self.reported["status"], &decision.status);
+                if let Some(rejection) =
+                    observed.rejection.as_ref().filter(|_| self.reported.is_null())
+                {
+                    crate::metrics::count_rejection(&rejection.reason);
+                }
                 self.reported = patch;
             }
             Err(error) => {

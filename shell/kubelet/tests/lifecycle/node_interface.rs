@@ -232,3 +232,37 @@ async fn kubelet_also_listens_on_loopback_if_the_ports_are_free() {
     second.create("p", "Never").await;
     second.wait_for_phase("p", "Running").await;
 }
+
+#[tokio::test]
+async fn metrics_cover_the_node_and_container_starts_and_limits() {
+    let world = World::serving().await;
+    let limits = |cpu: &str| json!({"name": "c", "resources": {"limits": {"cpu": cpu}}});
+    world.create_with("large", "Never", limits("100000")).await;
+    world.wait_for_phase("large", "Failed").await;
+    world.create_with("p", "Never", limits("250m")).await;
+    world.wait_for_phase("p", "Running").await;
+    let mut pages = String::new();
+    for path in ["/metrics", "/metrics/cadvisor", "/metrics/resource"] {
+        pages += &world.get(path).await.1;
+    }
+    for (metric, part) in [
+        ("container_cpu_usage_seconds_total{", r#"id="/","#),
+        ("container_fs_limit_bytes{", r#"id="/","#),
+        ("container_memory_working_set_bytes{", r#"id="/knarr-test/kubepods/burstable","#),
+        ("container_processes{", r#"container="c""#),
+        ("container_spec_cpu_period{", "} 100000"),
+        ("container_spec_cpu_quota{", "} 25000"),
+        ("container_spec_cpu_shares{", "} 256"),
+        ("kubelet_active_pods{", r#"static=""} 1"#),
+        ("kubelet_admission_rejections_total{", r#"reason="OutOfcpu""#),
+        ("kubelet_container_log_filesystem_used_bytes{", r#"pod="p""#),
+        ("kubelet_desired_pods{", r#"static=""} 2"#),
+        ("kubelet_started_containers_total{", r#"container_type="container""#),
+        ("kubelet_started_pods_total", ""),
+        ("node_swap_usage_bytes ", ""),
+        ("pod_swap_usage_bytes{", r#"pod="p""#),
+    ] {
+        let found = pages.lines().any(|line| line.starts_with(metric) && line.contains(part));
+        assert!(found, "{metric} {part}:\n{pages}");
+    }
+}
