@@ -76,12 +76,20 @@ impl World {
         sandbox_events: Option<mpsc::Sender<SandboxEvent>>,
         thresholds: ThresholdConfig,
     ) -> Self {
+        Self::configured(|config| {
+            config.sandbox_events = sandbox_events;
+            config.eviction.thresholds = thresholds.thresholds().unwrap();
+        })
+        .await
+    }
+
+    async fn configured(change: impl FnOnce(&mut NodeConfig)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let authority = Authority::load_or_create(&dir.path().join("pki")).unwrap();
         let client = api_server(&authority).await;
-        let config = NodeConfig {
+        let mut config = NodeConfig {
             stop_pods: None,
-            sandbox_events,
+            sandbox_events: None,
             name: "node".to_owned(),
             labels: Vec::new(),
             taints: Vec::new(),
@@ -97,7 +105,7 @@ impl World {
             seccomp_default: Default::default(),
             features: Default::default(),
             eviction: EvictionConfig {
-                thresholds: thresholds.thresholds().unwrap(),
+                thresholds: Vec::new(),
                 pressure_transition_period: SignedDuration::from_mins(5),
                 max_pod_grace_seconds: 0,
             },
@@ -123,6 +131,7 @@ impl World {
             standalone: None,
             version: "v1".to_owned(),
         };
+        change(&mut config);
         std::fs::create_dir(&config.pods_dir).unwrap();
         let runtime = Arc::new(FakeRuntime::default());
         std::fs::create_dir(dir.path().join("manifests")).unwrap();

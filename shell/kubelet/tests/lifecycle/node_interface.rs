@@ -88,10 +88,7 @@ async fn get(mut stream: impl AsyncRead + AsyncWrite + Unpin, path: &str) -> (u1
 impl World {
     /// A node whose kubelet serves on a known port.
     async fn serving() -> Self {
-        let mut world = Self::new().await;
-        world.config.port = free_port();
-        world.replace_agent();
-        world
+        Self::configured(|config| config.port = free_port()).await
     }
 
     /// Requests a path from the kubelet on 127.0.0.1, as an administrator.
@@ -173,9 +170,7 @@ async fn each_volume_that_fails_has_a_failed_mount_event() {
 
 #[tokio::test]
 async fn omitted_name_server_is_reported() {
-    let mut world = World::new().await;
-    world.config.cluster_dns.servers = vec!["192.0.2.1".to_owned()];
-    world.replace_agent();
+    let world = World::configured(|it| it.cluster_dns.servers = vec!["192.0.2.1".into()]).await;
     let more = json!({"nameservers": ["192.0.2.2", "192.0.2.3", "192.0.2.4"]});
     world.create_spec(json!({"dnsConfig": more}), json!({})).await;
     let message = "Nameserver limits were exceeded, some nameservers have been omitted, the \
@@ -213,10 +208,14 @@ async fn summary_has_the_current_usage_of_a_volume() {
 
 #[tokio::test]
 async fn kubelet_also_listens_on_loopback_if_the_ports_are_free() {
-    let mut world = World::new().await;
-    world.config.address = [127, 0, 0, 2].into();
-    (world.config.port, world.config.healthz_port) = (free_port(), free_port());
-    world.replace_agent();
+    let ports = (free_port(), free_port());
+    let node = |host| {
+        World::configured(move |config| {
+            config.address = [127, 0, 0, host].into();
+            (config.port, config.healthz_port) = ports;
+        })
+    };
+    let world = node(2).await;
     let connect = |port| TcpStream::connect(("127.0.0.1", port));
     eventually(async || connect(world.config.healthz_port).await.is_ok()).await;
     let healthy = (200, "ok".to_owned());
@@ -224,11 +223,7 @@ async fn kubelet_also_listens_on_loopback_if_the_ports_are_free() {
     assert_eq!(world.get("/healthz/syncloop").await, healthy);
     assert!(world.get("/configz").await.1.contains(r#""cgroupDriver":"cgroupfs""#));
 
-    let mut second = World::new().await;
-    second.config.address = [127, 0, 0, 3].into();
-    (second.config.port, second.config.healthz_port) =
-        (world.config.port, world.config.healthz_port);
-    second.replace_agent();
+    let second = node(3).await;
     second.create("p", "Never").await;
     second.wait_for_phase("p", "Running").await;
 }
