@@ -9,6 +9,7 @@ use alloc::vec::Vec;
 use knarr_oci_core::cri;
 use knarr_typed_core::k8s_openapi::api::core::v1::{VolumeDevice, VolumeMount};
 use knarr_typed_core::{Container, Pod};
+use serde_json::{Value, json};
 
 use crate::config::{ConfigError, RunContainerOptions};
 use crate::expansion::{Budget, Variables};
@@ -17,6 +18,51 @@ use crate::volumes::is_read_only;
 /// The files that `readOnlyRootFilesystem` covers, as in containerd. `/etc/hosts` stays writable.
 const READ_ONLY_WITH_ROOT: [&str; 2] = ["/etc/hostname", "/etc/resolv.conf"];
 
+/// Whether a Pod's runtime handler can make mounts recursively read-only.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum RecursiveReadOnly {
+    /// It can.
+    #[default]
+    Supported,
+    /// It cannot, and may ignore the request.
+    Unsupported,
+}
+
+impl RecursiveReadOnly {
+    /// What a runtime reports of the handler with this name.
+    #[must_use]
+    pub fn of(handlers: &[cri::RuntimeHandler], name: &str) -> Self {
+        let supports =
+            |own: &cri::RuntimeHandler| own.name == name && own.features.recursive_read_only_mounts;
+        if handlers.iter().any(supports) { Self::Supported } else { Self::Unsupported }
+    }
+
+    /// Whether a mount of the Pod depends on it.
+    #[must_use]
+    pub fn is_requested(pod: &Pod) -> bool {
+        let is_requested = |mount: &VolumeMount| {
+            mount.recursive_read_only.as_ref().is_some_and(|mode| mode != "Disabled")
+        };
+        crate::containers(pod).any(|own| own.volume_mounts.iter().flatten().any(is_requested))
+    }
+}
+
+/// Adds `volumeMounts` to a container's status.
+pub(crate) fn add_status(container: &Container, support: RecursiveReadOnly, status: &mut Value) {
+    let entry = |mount: &VolumeMount| {
+        let mut entry = json!({"name": mount.name, "mountPath": mount.mount_path});
+        if mount.read_only == Some(true) {
+            let is_recursive = recursive_read_only(mount, support) == Ok(true);
+            entry["readOnly"] = true.into();
+            entry["recursiveReadOnly"] = if is_recursive { "Enabled" } else { "Disabled" }.into();
+        }
+        entry
+    };
+    if let Some(mounts) = container.volume_mounts.as_ref().filter(|mounts| !mounts.is_empty()) {
+        status["volumeMounts"] = mounts.iter().map(entry).collect();
+    }
+}
+
 /// The mounts of a container: files that all containers see, then its own in their order.
 pub(crate) fn mounts(
     pod: &Pod,
@@ -24,7 +70,7 @@ pub(crate) fn mounts(
     options: &RunContainerOptions,
 ) -> Result<Vec<cri::Mount>, ConfigError> {
     let own = container.volume_mounts.as_deref().unwrap_or_default();
-    let taken = |inside: &str| own.iter().any(|mount| mount.mount_path == inside);
+    let taken = |inside: &str| own.iter().any(|mount| container_path(mount) == inside);
     let files = options.files.iter().filter(|(inside, _)| !taken(inside));
     let context = container.security_context.as_ref();
     let is_root_read_only = context.and_then(|own| own.read_only_root_filesystem) == Some(true);
@@ -88,16 +134,29 @@ fn volume_mount(
         Some(other) => return Err(format!("invalid MountPropagation mode: {other:?}")),
     };
     Ok(cri::Mount {
-        container_path: mount.mount_path.clone(),
+        container_path: container_path(mount),
         host_path: volume.cloned().unwrap_or_default(),
         image: image.cloned(),
         sub_path: String::new(),
         readonly: mount.read_only.unwrap_or(false) || is_read_only(pod, &mount.name),
-        recursive_read_only: recursive_read_only(mount)
+        recursive_read_only: recursive_read_only(mount, options.recursive_read_only)
             .map_err(|why| format!("failed to resolve recursive read-only mode: {why}"))?,
         selinux_relabel: options.relabelled.contains(&mount.name),
         propagation,
     })
+}
+
+/// A mount's absolute, clean path in the container. A relative `mountPath` starts at the root.
+fn container_path(mount: &VolumeMount) -> String {
+    let mut parts = Vec::new();
+    for part in mount.mount_path.split('/') {
+        match part {
+            "" | "." => {}
+            ".." => parts.truncate(parts.len().saturating_sub(1)),
+            name => parts.push(name),
+        }
+    }
+    format!("/{}", parts.join("/"))
 }
 
 /// The part of the volume that is mounted, empty for all of it.
@@ -140,7 +199,10 @@ fn expanded(
     Err(format!("missing value for {}", missing.join(", ")))
 }
 
-fn recursive_read_only(mount: &VolumeMount) -> Result<bool, ConfigError> {
+fn recursive_read_only(
+    mount: &VolumeMount,
+    support: RecursiveReadOnly,
+) -> Result<bool, ConfigError> {
     let name = &mount.name;
     let asked = mount.recursive_read_only.as_deref().unwrap_or("Disabled");
     if asked == "Disabled" {
@@ -152,8 +214,15 @@ fn recursive_read_only(mount: &VolumeMount) -> Result<bool, ConfigError> {
         ));
     }
     match mount.mount_propagation.as_deref() {
-        None | Some("None") if ["Enabled", "IfPossible"].contains(&asked) => Ok(true),
-        None | Some("None") => Err(format!("unknown recursive read-only mode {asked:?}")),
+        None | Some("None") => match (asked, support) {
+            ("Enabled" | "IfPossible", RecursiveReadOnly::Supported) => Ok(true),
+            ("IfPossible", RecursiveReadOnly::Unsupported) => Ok(false),
+            ("Enabled", RecursiveReadOnly::Unsupported) => Err(format!(
+                "volume {name:?} requested recursive read-only mode, but it is not supported by \
+                 the runtime"
+            )),
+            _ => Err(format!("unknown recursive read-only mode {asked:?}")),
+        },
         Some(other) => Err(format!(
             "volume {name:?} requested recursive read-only mode, but it is not compatible with \
              propagation {other:?}"
@@ -164,7 +233,7 @@ fn recursive_read_only(mount: &VolumeMount) -> Result<bool, ConfigError> {
 /// The message for a failed subPath mount. It reveals nothing about the node.
 pub fn sub_path_failed(container: &Container, mount: &cri::Mount, step: SubPathStep) -> String {
     let own = container.volume_mounts.iter().flatten();
-    let own = { own }.find(|own| own.mount_path == mount.container_path);
+    let own = { own }.find(|own| container_path(own) == mount.container_path);
     let volume = own.map_or("", |own| own.name.as_str());
     let what = match step {
         SubPathStep::Make => "failed to create subPath directory for",

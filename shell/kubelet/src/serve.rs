@@ -2,6 +2,7 @@
 //! the same permissions on the node's subresources as upstream requires.
 
 use std::convert::Infallible;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,9 +12,10 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
 use knarr_api_core::ObjectKey;
+use knarr_cri::Code;
 use knarr_gostd_core::percent::decode_query;
 use knarr_http::{Authorizer, LingeringBody, Refusal, gzip};
-use knarr_kubelet_core::logs::{Run, log_of};
+use knarr_kubelet_core::logs::{Run, log_of, missing_log};
 use knarr_kubelet_core::stats::{self, NodeStats};
 use knarr_metrics::{CONTENT_TYPE as TEXT, health_checked, slis_page};
 use knarr_pki::Clients;
@@ -21,6 +23,7 @@ use knarr_typed_core::{Pod, Typed};
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tracing::{debug, warn};
 
@@ -67,7 +70,7 @@ pub(crate) fn typed(kind: &'static str, mut answer: Answer) -> Answer {
 }
 
 /// Serves until `drain` says so.
-pub(crate) async fn serve(server: Server, listener: TcpListener, mut drain: watch::Receiver<bool>) {
+async fn serve(server: Server, listener: TcpListener, mut drain: watch::Receiver<bool>) {
     let mut certificates = server.node.config.certificates.clone();
     let mut acceptor = match tls_acceptor(&mut certificates, &server.node.config.ca) {
         Ok(acceptor) => acceptor,
@@ -116,8 +119,9 @@ async fn connection(server: Server, stream: TcpStream, acceptor: TlsAcceptor) {
         async move {
             let path = request.uri().path().to_owned();
             if matches!(path.as_str(), "/healthz" | "/livez" | "/readyz") {
-                health_checked(&path, true);
-                return answer(200, "ok");
+                let checked = server.node.health.check(&path).unwrap_or_else(|| answer(200, "ok"));
+                health_checked(&path, checked.status().is_success());
+                return checked;
             }
             if let Some(wanted) = path.strip_prefix(image_peers::PATH) {
                 return image_peers::give(&server.node, peer.as_ref(), wanted).await;
@@ -144,6 +148,18 @@ impl Server {
         Self { node, pods, authorizer: Arc::default() }
     }
 
+    /// Serves each listener in a task of its own.
+    pub(crate) fn spawn(
+        self,
+        tasks: &mut JoinSet<()>,
+        listeners: Vec<TcpListener>,
+        drain: &watch::Receiver<bool>,
+    ) {
+        for listener in listeners {
+            tasks.spawn(serve(self.clone(), listener, drain.clone()));
+        }
+    }
+
     /// Whether somebody may ask that. The API server may anything, also while it does not answer.
     async fn check(
         &self,
@@ -163,6 +179,9 @@ impl Server {
     }
 
     async fn page(&self, path: &str, request: http::Request<LingeringBody>) -> Answer {
+        if let Some(checked) = self.node.health.check(path) {
+            return checked;
+        }
         let query = Query::parse(request.uri().query().unwrap_or_default());
         match path.trim_matches('/') {
             "stats/summary" => {
@@ -178,7 +197,7 @@ impl Server {
             }
             "metrics/slis" => typed(TEXT, answer(200, slis_page())),
             "metrics/resource" => typed(TEXT, self.stats(Detail::Usage, stats::resource).await),
-            "metrics/cadvisor" => typed(TEXT, self.stats(Detail::Usage, stats::cadvisor).await),
+            "metrics/cadvisor" => typed(TEXT, self.stats(Detail::Processes, stats::cadvisor).await),
             "metrics/probes" => typed(TEXT, answer(200, self.node.usage.probes().page())),
             "pods" => {
                 let pods = local_pods(&self.pods).await.unwrap_or_default();
@@ -192,7 +211,12 @@ impl Server {
                 Err(error) => answer(500, format!("failed to list the running Pods: {error}")),
             },
             "configz" => {
-                let own = json!({"kubeletconfig": self.node.config.configuration});
+                let mut own = json!({"kubeletconfig": self.node.config.configuration});
+                // The runtime chooses the driver, whatever the flag says.
+                let is_systemd =
+                    self.node.cgroups.path(&self.node.cgroup_root()).ends_with(".slice");
+                own["kubeletconfig"]["cgroupDriver"] =
+                    if is_systemd { "systemd" } else { "cgroupfs" }.into();
                 typed(JSON, answer(200, own.to_string()))
             }
             "logs" => system_logs::read(&self.node.config.system_logs_dir, "").await,
@@ -261,18 +285,23 @@ async fn container_logs(
         Ok(tree) => Pod::decode(&serde_json::to_vec(&tree).expect("a tree has a JSON form")),
         Err(error) => return answer(404, format!("pod {:?} not found: {error}", pod.name)),
     };
-    let id = found.map_err(|error| error.to_string()).and_then(|pod| log_of(&pod, container, run));
-    let id = match id {
-        Ok(id) => id.rsplit("://").next().unwrap_or_default().to_owned(),
+    let found = found.map_err(|error| error.to_string());
+    let (full_id, pod) = match found.and_then(|pod| Ok((log_of(&pod, container, run)?, pod))) {
+        Ok(found) => found,
         Err(why) => return answer(400, why),
     };
+    let id = full_id.rsplit("://").next().unwrap_or_default().to_owned();
     let exits = node.exits.subscribe();
     let follow = options.follow;
-    let opened = node.runtime.container_status(&id).await.map_err(|error| error.to_string());
-    let opened = opened.and_then(|status| {
-        Log::open(status.log_path.as_ref(), options).map_err(|error| error.to_string())
-    });
+    let opened = match node.runtime.container_status(&id).await {
+        Ok(status) => Log::open(status.log_path.as_ref(), options),
+        Err(error) if error.code == Code::NotFound => Err(io::ErrorKind::NotFound.into()),
+        Err(error) => Err(io::Error::other(error)),
+    };
     match (opened, follow) {
+        (Err(error), _) if error.kind() == io::ErrorKind::NotFound => {
+            answer(400, missing_log(&pod, container, &full_id))
+        }
         (Ok(log), false) => body(stream::unfold(log, |mut log| async {
             let bytes = log.read().ok()??;
             Some((Ok(Frame::data(bytes)), log))

@@ -4,67 +4,80 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
 
+use futures_util::future::join_all;
 use jiff::Timestamp;
-use knarr_cri::{CgroupManager, Code, CriError};
+use knarr_cri::{CgroupManager, CriError};
 use knarr_kubelet_core::config;
 use knarr_kubelet_core::eviction::Observation;
 use knarr_kubelet_core::stats::{
     ContainerStats, CpuRates, FsStats, FsUsage, GroupStats, Measure, NodeStats, PodStats,
-    ProbeCounts, VolumeStats, measure,
+    ProbeCounts, ProcessStats, VolumeStats, device_of, measure,
 };
 use knarr_kubelet_core::volumes::claim_name;
 use knarr_mount::disk_usage;
 use knarr_oci_core::cgroup_stats::{InterfaceStats, interfaces};
 use knarr_oci_core::cri::{
-    Container, ContainerFilter, ContainerState, PodSandbox, PodSandboxFilter, PodSandboxState,
+    Container, ContainerFilter, ContainerState, LinuxContainerResources, PodSandbox,
+    PodSandboxFilter, PodSandboxState,
 };
 use knarr_sync::lock;
 use knarr_typed_core::Pod;
 use knarr_typed_core::k8s_openapi::api::core::v1::Volume;
-use tokio::sync::{OwnedMutexGuard, mpsc};
-use tokio::time::timeout;
+use tokio::sync::mpsc;
 
 use crate::agent::{Node, blocking};
 use crate::machine::{self, FileSystem};
 use crate::now;
 use crate::pod_workers::{PodsRequest, local_pods};
+use crate::volume_stats::MountedVolume;
 
 /// What the kernel counts time in, per second.
 const TICKS: u64 = 100;
-
-/// How long a look at volumes waits for the one before it.
-const TURN_WITHIN: Duration = Duration::from_secs(10);
 
 /// How closely is looked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Detail {
     /// At control groups.
     Usage,
-    /// At volumes of claims, too.
+    /// At control groups, and the limits and processes of containers.
+    Processes,
+    /// At control groups, volumes of claims and logs.
     Claims,
     /// At all folders on the disk, too, which takes a while.
     Disks,
 }
 
+impl Detail {
+    fn reads_disks(self) -> bool {
+        matches!(self, Self::Claims | Self::Disks)
+    }
+}
+
 /// What is kept between looks.
 #[derive(Default)]
 pub(crate) struct Usage {
-    volumes: Mutex<VolumePaths>,
+    /// By Pod uid and volume name.
+    volumes: Mutex<BTreeMap<String, BTreeMap<String, MountedVolume>>>,
     rates: Mutex<CpuRates>,
     probes: Mutex<ProbeCounts>,
-    /// Held by who looks at volumes.
-    turn: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// Host paths of volumes by their names, by the uid of their Pod.
-type VolumePaths = BTreeMap<String, BTreeMap<String, String>>;
-
 impl Usage {
-    /// Says where a Pod's volumes are.
-    pub(crate) fn note_volumes(&self, uid: &str, paths: BTreeMap<String, String>) {
-        lock(&self.volumes).insert(uid.to_owned(), paths);
+    /// Registers a Pod's volumes: their host paths by name, and those of CSI drivers.
+    pub(crate) fn note_volumes(
+        &self,
+        uid: &str,
+        paths: BTreeMap<String, String>,
+        csi: &[knarr_csi_core::Volume],
+    ) {
+        let mut all = lock(&self.volumes);
+        let volumes = all.entry(uid.to_owned()).or_default();
+        for (name, path) in paths {
+            let own = csi.iter().find(|own| own.name == name);
+            let own = own.map(|own| (own.driver.clone(), own.handle.clone()));
+            volumes.entry(name).or_insert_with(|| MountedVolume::new(path.into(), own));
+        }
     }
 
     /// Whether a Pod's volume is ready.
@@ -92,8 +105,9 @@ struct Target {
     logs: String,
     sandbox: PodSandbox,
     containers: Vec<Container>,
-    /// Host paths by volume.
-    volumes: BTreeMap<String, String>,
+    /// By container id, with [`Detail::Processes`].
+    resources: BTreeMap<String, LinuxContainerResources>,
+    volumes: BTreeMap<String, MountedVolume>,
 }
 
 /// The node as it is now.
@@ -105,7 +119,15 @@ pub(crate) async fn look(
     pods: &mpsc::Sender<PodsRequest>,
     detail: Detail,
 ) -> Result<NodeStats, CriError> {
-    let targets = targets(node, pods).await?;
+    let mut targets = targets(node, pods).await?;
+    for target in targets.iter_mut().filter(|_| detail == Detail::Processes) {
+        for container in &target.containers {
+            // It may have been removed since it was listed.
+            if let Ok(status) = node.runtime.container_status(&container.id).await {
+                target.resources.insert(status.id, status.resources);
+            }
+        }
+    }
     let mut written = BTreeMap::new();
     if detail == Detail::Disks {
         for stats in node.runtime.list_container_stats(&ContainerFilter::default()).await? {
@@ -115,32 +137,20 @@ pub(crate) async fn look(
             written.insert(id, FsUsage { bytes, inodes });
         }
     }
-    // A volume whose server has gone holds up whoever looks at it: one thread, and not another each
-    // time.
-    let turn = match detail {
-        Detail::Usage => None,
-        Detail::Claims | Detail::Disks => Some(turn(node).await?),
-    };
+    let volumes = join_all(targets.iter().map(|target| volumes(node, target, detail))).await;
     let own = node.clone();
     Ok(blocking(move || {
-        let _turn = turn;
         let mut stats = machine_stats(&own);
-        let pods = targets.iter().map(|target| pod_stats(&own, target, detail, &written));
-        stats.pods = pods.collect();
+        if detail == Detail::Processes {
+            (stats.qos_groups, stats.devices) = (qos_groups(&own), devices(&own));
+        }
+        let pod =
+            |(target, volumes)| PodStats { volumes, ..pod_stats(&own, target, detail, &written) };
+        stats.pods = targets.iter().zip(volumes).map(pod).collect();
         rate(&own, &mut stats);
         stats
     })
     .await)
-}
-
-/// The right to look at volumes; one at a time has it.
-async fn turn(node: &Node) -> Result<OwnedMutexGuard<()>, CriError> {
-    let turn = timeout(TURN_WITHIN, node.usage.turn.clone().lock_owned()).await;
-    let late = |_| CriError {
-        code: Code::DeadlineExceeded,
-        message: "an earlier volume measurement is still running".to_owned(),
-    };
-    turn.map_err(late)
 }
 
 /// The Pods that run, with what runs in them.
@@ -167,6 +177,7 @@ async fn targets(node: &Node, pods: &mpsc::Sender<PodsRequest>) -> Result<Vec<Ta
             logs: paths.logs,
             containers: containers.remove(&sandbox.id).unwrap_or_default(),
             volumes: volumes.get(&own_uid).cloned().unwrap_or_default(),
+            resources: BTreeMap::new(),
             sandbox,
             pod,
         })
@@ -180,6 +191,9 @@ fn machine_stats(node: &Node) -> NodeStats {
     let number = |value: i64| u64::try_from(value).unwrap_or(0);
     let processes = machine::pids();
     let fs = file_system(&node.config.pods_dir);
+    let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let [memory_rss, swap, swap_free] =
+        ["AnonPages:", "SwapTotal:", "SwapFree:"].map(|name| bytes_of(&meminfo, name).unwrap_or(0));
     NodeStats {
         name: node.config.name.clone(),
         at: now(),
@@ -188,7 +202,9 @@ fn machine_stats(node: &Node) -> NodeStats {
         cpu: busy(&stat),
         memory: number(capacity),
         memory_available: number(available),
-        memory_rss: anonymous_memory().unwrap_or(0),
+        memory_rss,
+        swap: (swap, swap.saturating_sub(swap_free)),
+        root: node.cgroups.stats("/"),
         interfaces: links("self"),
         image_fs: file_system(&node.config.state_dir),
         fs,
@@ -198,10 +214,33 @@ fn machine_stats(node: &Node) -> NodeStats {
     }
 }
 
-/// In bytes.
-fn anonymous_memory() -> Option<u64> {
-    let text = fs::read_to_string("/proc/meminfo").ok()?;
-    let line = text.lines().find_map(|line| line.strip_prefix("AnonPages:"))?;
+fn qos_groups(node: &Node) -> Vec<GroupStats> {
+    let path = |class| node.cgroups.path(&format!("{}{class}", node.cgroup_root()));
+    ["", "/besteffort", "/burstable"].map(|class| group(&*node.cgroups, path(class))).into()
+}
+
+fn devices(node: &Node) -> BTreeMap<String, FsStats> {
+    let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+    let device = |dir: &std::path::PathBuf| {
+        let device = device_of(&mounts, fs::canonicalize(dir).ok()?.to_str()?)?;
+        Some((device.to_owned(), file_system(dir)))
+    };
+    [&node.config.pods_dir, &node.config.state_dir].into_iter().filter_map(device).collect()
+}
+
+fn process_stats(pids: &[i32]) -> ProcessStats {
+    let mut stats = ProcessStats { count: pids.len() as u64, ..ProcessStats::default() };
+    let dirs = pids.iter().filter_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).ok());
+    for target in dirs.flatten().flatten().filter_map(|entry| fs::read_link(entry.path()).ok()) {
+        stats.descriptors += 1;
+        stats.sockets += u64::from(target.to_string_lossy().starts_with("socket:"));
+    }
+    stats
+}
+
+/// A figure of `/proc/meminfo`, in bytes.
+fn bytes_of(meminfo: &str, name: &str) -> Option<u64> {
+    let line = meminfo.lines().find_map(|line| line.strip_prefix(name))?;
     line.split_whitespace().next()?.parse::<u64>().ok().map(|kibibytes| kibibytes * 1024)
 }
 
@@ -225,7 +264,7 @@ fn links(process: &str) -> Vec<InterfaceStats> {
     interfaces(&fs::read_to_string(format!("/proc/{process}/net/dev")).unwrap_or_default())
 }
 
-fn file_system(folder: &Path) -> FsStats {
+pub(crate) fn file_system(folder: &Path) -> FsStats {
     let Ok(FileSystem { bytes, inodes, .. }) = machine::file_system(folder) else {
         return FsStats::default();
     };
@@ -235,7 +274,7 @@ fn file_system(folder: &Path) -> FsStats {
 }
 
 /// What a folder takes; nothing of one that is gone.
-fn taken(folder: &Path) -> FsUsage {
+pub(crate) fn taken(folder: &Path) -> FsUsage {
     let number = |value: i64| u64::try_from(value).unwrap_or(0);
     disk_usage(folder).map_or(FsUsage::default(), |own| FsUsage {
         bytes: number(own.bytes),
@@ -264,14 +303,18 @@ fn pod_stats(
     };
     let container = |own: &Container| {
         let logs = Path::new(&target.logs).join(&own.metadata.name);
+        let path = cgroups.container_path(&target.group, &own.id);
+        let pids = if detail == Detail::Processes { cgroups.processes(&path) } else { Vec::new() };
         ContainerStats {
             name: own.metadata.name.clone(),
             id: own.id.clone(),
             image: own.image.image.clone(),
             started_at: created(own.created_at),
-            group: group(cgroups, cgroups.container_path(&target.group, &own.id)),
+            group: group(cgroups, path),
             rootfs: written.get(&own.id).copied().unwrap_or_default(),
-            logs: if detail == Detail::Disks { taken(&logs) } else { FsUsage::default() },
+            logs: if detail.reads_disks() { taken(&logs) } else { FsUsage::default() },
+            resources: target.resources.get(&own.id).cloned(),
+            processes: process_stats(&pids),
         }
     };
     let metadata = &target.pod.metadata;
@@ -279,33 +322,39 @@ fn pod_stats(
         namespace: metadata.namespace.clone().unwrap_or_default(),
         name: metadata.name.clone().unwrap_or_default(),
         uid: target.uid.clone(),
+        sandbox: target.sandbox.id.clone(),
         started_at: created(target.sandbox.created_at),
         group: group(cgroups, cgroups.path(&target.group)),
         interfaces: if config::host_network(&target.pod) { Vec::new() } else { own_links() },
-        volumes: volumes(target, detail),
+        volumes: Vec::new(),
         containers: target.containers.iter().map(container).collect(),
     }
 }
 
-fn volumes(target: &Target, detail: Detail) -> Vec<VolumeStats> {
-    let spec = target.pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let stats = |volume: &Volume| {
-        let path = Path::new(target.volumes.get(&volume.name)?);
-        let measure = measure(&target.pod, volume)?;
-        let claim = claim_name(&target.pod, volume);
-        // A block device has no files.
-        if !path.is_dir() || claim.is_none() && detail != Detail::Disks {
-            return None;
-        }
-        let fs = file_system(path);
-        let usage = match measure {
-            Measure::Files => taken(path),
-            Measure::FileSystem => fs.used(),
-        };
-        let is_ephemeral = measure == Measure::Files;
-        Some(VolumeStats { name: volume.name.clone(), claim, is_ephemeral, fs, usage })
-    };
-    if detail == Detail::Usage { Vec::new() } else { spec.filter_map(stats).collect() }
+async fn volumes(node: &Node, target: &Target, detail: Detail) -> Vec<VolumeStats> {
+    if !detail.reads_disks() {
+        return Vec::new();
+    }
+    let mut all = Vec::new();
+    for volume in target.pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
+        all.push(volume_stats(node, target, volume, detail));
+    }
+    join_all(all).await.into_iter().flatten().collect()
+}
+
+async fn volume_stats(
+    node: &Node,
+    target: &Target,
+    volume: &Volume,
+    detail: Detail,
+) -> Option<VolumeStats> {
+    let (measure, claim) = (measure(&target.pod, volume)?, claim_name(&target.pod, volume));
+    if claim.is_none() && detail != Detail::Disks {
+        return None;
+    }
+    let (fs, usage) = target.volumes.get(&volume.name)?.stats(&node.csi.drivers, measure).await?;
+    let is_ephemeral = measure == Measure::Files;
+    Some(VolumeStats { name: volume.name.clone(), claim, is_ephemeral, fs, usage })
 }
 
 /// Says how busy everything keeps the processors, by what was seen before.
@@ -322,4 +371,19 @@ fn rate(node: &Node, stats: &mut NodeStats) {
         seen.insert(group.path.clone());
     }
     rates.retain(|group| seen.contains(group));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sockets_are_counted_among_the_file_descriptors() {
+        let _sockets = std::os::unix::net::UnixStream::pair().unwrap();
+        let stats = process_stats(&[std::process::id().try_into().unwrap()]);
+        assert!(
+            stats.count == 1 && stats.sockets >= 2 && stats.descriptors > stats.sockets,
+            "{stats:?}"
+        );
+    }
 }

@@ -14,8 +14,9 @@ use knarr_kubelet_core::config::{self, RunContainerOptions, Seccomp};
 use knarr_kubelet_core::env::{self, DownwardContext};
 use knarr_kubelet_core::env_file::{self, EnvFiles};
 use knarr_kubelet_core::handlers::Hook;
+use knarr_kubelet_core::mounts::RecursiveReadOnly;
 use knarr_kubelet_core::probes::{self, Outcome, ProbeKind};
-use knarr_kubelet_core::volumes::{image_volumes, relabelled};
+use knarr_kubelet_core::volumes::{csi_volumes, image_volumes, relabelled};
 use knarr_kubelet_core::{
     Action, Decision, END_FAILED, Failure, ImageState, Memory, Observed, PodEndpoints, PodEvent,
     apparmor, containers, decide, dns_config, huge_pages, resize, target_id, termination,
@@ -36,11 +37,11 @@ use crate::agent::{Node, blocking};
 use crate::container_lifecycle::{self, ContainerLifecycle, End, Logs, Start, remove};
 use crate::device_allocation::DeviceAllocation;
 use crate::disk_usage::DiskUsage;
-use crate::metrics::PodTimer;
+use crate::metrics::{PodTimer, count_container_start, count_sandbox_start};
 use crate::pod_status::{self, PodStatus};
 use crate::pod_workers::{AdmittedPod, delete_pod, has_ended};
 use crate::pulls::{Pulls, may_use};
-use crate::runtime_class::runtime_handler;
+use crate::runtime_class::{recursive_read_only, runtime_handler};
 use crate::secret_configmap_manager::PodVolumes;
 use crate::{etc_files, files, networks, node_status, now, prober, service_links};
 
@@ -108,6 +109,8 @@ pub(crate) struct Worker {
     volumes: PodVolumes,
     endpoints: watch::Receiver<PodEndpoints>,
     prepared: bool,
+    /// Looked up once, if a mount depends on it.
+    recursive_read_only: Option<RecursiveReadOnly>,
     devices: DeviceAllocation,
     reported: Value,
     /// The last report did not get through.
@@ -140,6 +143,7 @@ impl Worker {
             pulls: Pulls::default(),
             volumes: PodVolumes::default(),
             prepared: false,
+            recursive_read_only: None,
             devices: DeviceAllocation::default(),
             reported: Value::Null,
             report_pending: false,
@@ -242,6 +246,7 @@ impl Worker {
         match done {
             TaskResult::Started(name, result) => {
                 self.starting.remove(&name);
+                count_container_start(pod, &name, result.as_ref().err().map(|error| error.reason));
                 match result {
                     Ok(()) => drop(self.failures.remove(&name)),
                     Err(error) => self.fail(pod, name, error),
@@ -268,6 +273,9 @@ impl Worker {
         let status = PodStatus::of(&*self.node.runtime, &uid).await?;
         if !has_ended(pod) {
             self.disk_usage.look(&self.node, pod, &status.containers).await;
+        }
+        if self.recursive_read_only.is_none() && RecursiveReadOnly::is_requested(pod) {
+            self.recursive_read_only = recursive_read_only(&self.node, pod).await?;
         }
         let node_addresses: Vec<String> = self.node.config.addresses().collect();
         let addresses = match config::host_network(pod) {
@@ -298,6 +306,7 @@ impl Worker {
             device_health: self.devices.health(&self.node, pod),
             allocated_generation: admitted.allocated_generation,
             pending_resize: admitted.pending_resize,
+            recursive_read_only: self.recursive_read_only.unwrap_or(RecursiveReadOnly::Unsupported),
             sandboxes: status.sandboxes,
             containers,
             sandbox_of: status.sandbox_of,
@@ -382,7 +391,10 @@ impl Worker {
                     match self.begin(pod, observed, action).await {
                         Ok(start) => starts.extend(start),
                         // The other containers of the Pod are not held up by this one.
-                        Err(error) => self.fail(pod, name.clone(), error),
+                        Err(error) => {
+                            count_container_start(pod, name, Some(error.reason));
+                            self.fail(pod, name.clone(), error);
+                        }
                     }
                     continue;
                 }
@@ -531,7 +543,11 @@ impl Worker {
     async fn other(&mut self, pod: &Pod, action: &Action) -> Result<(), StepError> {
         let failed = step(END_FAILED);
         match action {
-            Action::RunSandbox { attempt } => self.run_sandbox(pod, *attempt).await,
+            Action::RunSandbox { attempt } => {
+                let made = self.run_sandbox(pod, *attempt).await;
+                count_sandbox_start(made.is_ok());
+                made
+            }
             Action::RemoveContainer { id } => {
                 remove(&self.node, id, Logs::Remove).await.map_err(|error| failed(&error))
             }
@@ -573,17 +589,27 @@ impl Worker {
     async fn prepare(&mut self, pod: &Pod) -> Result<(), StepError> {
         let downward = self.downward_context(Vec::new());
         let made = self.volumes.prepare(&self.node, pod, &downward).await;
-        self.prepared = made.map_err(|error| step("FailedMount")(&error))?;
+        self.prepared = made.map_err(|mut errors| {
+            // The last one is recorded with the failure of the step.
+            let last = errors.pop().unwrap_or_default();
+            errors
+                .iter()
+                .for_each(|why| node_status::event(&self.node, pod, true, "FailedMount", why));
+            step("FailedMount")(&last)
+        })?;
         let uid = pod.metadata.uid.clone().unwrap_or_default();
-        self.node.usage.note_volumes(&uid, self.volumes.paths());
+        let csi = csi_volumes(pod, self.volumes.sources());
+        self.node.usage.note_volumes(&uid, self.volumes.paths(), &csi);
         Ok(())
     }
 
     fn downward_context(&self, addresses: Vec<String>) -> DownwardContext {
+        let storage = self.node.allocatable.get("ephemeral-storage");
         DownwardContext {
             addresses,
             node_addresses: self.node.config.addresses().collect(),
             allocatable: self.node.downward_allocatable(),
+            allocatable_storage: storage.map_or(0, |bytes| bytes.value()),
             ..DownwardContext::default()
         }
     }
@@ -673,6 +699,7 @@ impl Worker {
             cpus: self.node.containers.cpus.manager().affinity(uid, name),
             memory_nodes: self.node.containers.memory.manager().numa_nodes(uid, name),
             target_id: target_id.map_err(|why| step("CreateContainerConfigError")(&why))?,
+            recursive_read_only: observed.recursive_read_only,
             ..RunContainerOptions::default()
         };
         let runtime = &self.node.runtime_version.runtime_name;

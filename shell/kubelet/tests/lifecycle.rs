@@ -1,6 +1,8 @@
 //! Pods from their binding to their end, on a real API server in this process and a runtime
 //! without containers: what the node asks of CRI, and what it tells of it.
 
+mod node_interface;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -74,12 +76,20 @@ impl World {
         sandbox_events: Option<mpsc::Sender<SandboxEvent>>,
         thresholds: ThresholdConfig,
     ) -> Self {
+        Self::configured(|config| {
+            config.sandbox_events = sandbox_events;
+            config.eviction.thresholds = thresholds.thresholds().unwrap();
+        })
+        .await
+    }
+
+    async fn configured(change: impl FnOnce(&mut NodeConfig)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let authority = Authority::load_or_create(&dir.path().join("pki")).unwrap();
         let client = api_server(&authority).await;
-        let config = NodeConfig {
+        let mut config = NodeConfig {
             stop_pods: None,
-            sandbox_events,
+            sandbox_events: None,
             name: "node".to_owned(),
             labels: Vec::new(),
             taints: Vec::new(),
@@ -95,7 +105,7 @@ impl World {
             seccomp_default: Default::default(),
             features: Default::default(),
             eviction: EvictionConfig {
-                thresholds: thresholds.thresholds().unwrap(),
+                thresholds: Vec::new(),
                 pressure_transition_period: SignedDuration::from_mins(5),
                 max_pod_grace_seconds: 0,
             },
@@ -113,6 +123,7 @@ impl World {
             address: [127, 0, 0, 1].into(),
             second_address: None,
             port: 0,
+            healthz_port: 0,
             ca: authority.certificate().to_owned(),
             certificates: certificates(&authority),
             node_key: Some("key".to_owned()),
@@ -120,6 +131,7 @@ impl World {
             standalone: None,
             version: "v1".to_owned(),
         };
+        change(&mut config);
         std::fs::create_dir(&config.pods_dir).unwrap();
         let runtime = Arc::new(FakeRuntime::default());
         std::fs::create_dir(dir.path().join("manifests")).unwrap();
