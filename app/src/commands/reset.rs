@@ -109,7 +109,7 @@ fn check_data_dir(dir: &Path, node: &NodePaths) -> Result<(), Fatal> {
     )))
 }
 
-/// Removes a directory. One that is a mount point is emptied and stays mounted.
+/// Removes a directory. One that is a mount point or a symlink's target is emptied and stays.
 fn remove_state(dir: &Path) -> Result<(), Fatal> {
     let Ok(entries) = fs::read_dir(dir) else { return remove_dir(dir) };
     // Best effort: the disk may be full.
@@ -123,8 +123,8 @@ fn remove_state(dir: &Path) -> Result<(), Fatal> {
         }
     }
     knarr_pki::remove_file(&dir.join(TOMBSTONE))?;
-    match fs::remove_dir(dir) {
-        Err(error) if error.kind() == std::io::ErrorKind::ResourceBusy => Ok(()),
+    match fs::remove_dir(dir).map_err(|error| error.kind()) {
+        Err(std::io::ErrorKind::ResourceBusy | std::io::ErrorKind::NotADirectory) => Ok(()),
         _ => remove_dir(dir),
     }
 }
@@ -185,7 +185,7 @@ fn remove_pod_dirs(node: &NodePaths, root: &Path) -> Result<(), Fatal> {
         remove_dir(&node.pods.join(dir))?;
     }
     knarr_kubelet::remove_log_links(&root.join("var/log"), &node.logs)?;
-    remove_dir(&node.logs)?;
+    remove_state(&node.logs)?;
     for file in ["device-plugins/kubelet.sock", "cpu_manager_state", "memory_manager_state"] {
         knarr_pki::remove_file(&node.pods.join(file))?;
     }
@@ -238,5 +238,17 @@ mod tests {
             assert!(check_with(name).is_ok(), "{name}");
         }
         assert!(check_with("notes.7.tmp").is_err());
+    }
+
+    #[test]
+    fn log_directory_that_cannot_be_removed_is_emptied() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (root, disk) = (dir.path().join("root"), dir.path().join("disk"));
+        let node = NodePaths::new(&root);
+        fs::create_dir_all(disk.join("default_p_uid")).expect("a directory");
+        fs::create_dir_all(root.join("var/log")).expect("a directory");
+        std::os::unix::fs::symlink(&disk, &node.logs).expect("a link");
+        assert!(remove_pod_dirs(&node, &root).is_ok());
+        assert_eq!(fs::read_dir(disk).expect("a directory").count(), 0);
     }
 }

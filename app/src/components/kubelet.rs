@@ -42,7 +42,7 @@ use crate::components::{dns, health, loopback_proxy, preflight, service_route};
 use crate::config::container_runtime::RuntimeConfig;
 use crate::config::monitoring::ComponentAddresses;
 use crate::config::node::{KubeletSettings, NodeSettings};
-use crate::config::ranges;
+use crate::config::{kubelet_config, ranges};
 
 /// Capacity of the channel of sandbox events from the kubelet to network policies.
 const MAX_SANDBOX_EVENTS: usize = 64;
@@ -453,7 +453,7 @@ pub(super) fn node_config(
         address: facts.address,
         second_address: facts.second_address,
         port: kubelet.port,
-        healthz_port: 10248,
+        healthz_port: kubelet_config::healthz_port(kubelet.port),
         ca: facts.ca,
         certificates: facts.certificates,
         node_key: None,

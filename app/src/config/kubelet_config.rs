@@ -270,6 +270,12 @@ impl Args for KubeletConfiguration {
     }
 }
 
+/// The loopback health port, or 0 for none. A kubelet on another port than the default may share
+/// its host with one that needs 10248.
+pub(crate) fn healthz_port(kubelet_port: u16) -> u16 {
+    if kubelet_port == 10250 { 10248 } else { 0 }
+}
+
 impl FromArgMatches for KubeletConfiguration {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let field = |(name, flag, form): &(&str, &str, Form)| {
@@ -279,6 +285,8 @@ impl FromArgMatches for KubeletConfiguration {
         };
         let mut fields = fixed_fields::effective();
         FIELDS.iter().filter_map(field).for_each(|(name, value)| fields[name] = value);
+        let port = fields["port"].as_u64().and_then(|port| port.try_into().ok());
+        fields["healthzPort"] = healthz_port(port.unwrap_or_default()).into();
         (fields["kind"], fields["apiVersion"]) = (KIND.into(), VERSION.into());
         Ok(Self(fields))
     }

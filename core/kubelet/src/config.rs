@@ -461,6 +461,12 @@ fn security(
     let labels = labels.or(pod.and_then(|pod| pod.se_linux_options.as_ref()));
     let mut groups = pod.and_then(|pod| pod.supplemental_groups.clone()).unwrap_or_default();
     groups.extend(pod.and_then(|pod| pod.fs_group));
+    let run_as_group = own.run_as_group.or(pod.and_then(|pod| pod.run_as_group));
+    // CRI requires a user with a group.
+    let (run_as_user, run_as_username) = match own.run_as_user.or(pod.and_then(|p| p.run_as_user)) {
+        None if run_as_group.is_some() => image_user(&options.image),
+        user => (user, String::new()),
+    };
     cri::LinuxContainerSecurityContext {
         capabilities: cri::Capability {
             add_capabilities: capabilities.add.unwrap_or_default(),
@@ -469,8 +475,9 @@ fn security(
         },
         privileged,
         namespace_options: namespaces(spec),
-        run_as_user: own.run_as_user.or(pod.and_then(|pod| pod.run_as_user)),
-        run_as_group: own.run_as_group.or(pod.and_then(|pod| pod.run_as_group)),
+        run_as_user,
+        run_as_username,
+        run_as_group,
         readonly_rootfs: own.read_only_root_filesystem.unwrap_or(false),
         supplemental_groups: groups,
         supplemental_groups_policy: match pod.and_then(|p| p.supplemental_groups_policy.as_deref())
@@ -492,6 +499,14 @@ fn security(
         seccomp: profile(spec, own, &options.seccomp),
         selinux_options: labels.map(selinux_options),
         ..cri::LinuxContainerSecurityContext::default()
+    }
+}
+
+/// An image's user ID or user name; root if it has neither (upstream's `getImageUser`).
+fn image_user(image: &cri::Image) -> (Option<i64>, String) {
+    match image.uid {
+        None if !image.username.is_empty() => (None, image.username.clone()),
+        uid => (uid.or(Some(0)), String::new()),
     }
 }
 

@@ -363,6 +363,11 @@ fn container(view: &PodView<'_>, waiting: &Waiting, container: &Container) -> Va
     if let Some(run) = newest {
         resources::of_container(view, container, run, &mut status);
     }
+    if let Some(user) = newest.and_then(|run| run.user.linux.as_ref()) {
+        let groups = &user.supplemental_groups;
+        status["user"] =
+            json!({"linux": {"uid": user.uid, "gid": user.gid, "supplementalGroups": groups}});
+    }
     mounts::add_status(container, view.observed.recursive_read_only, &mut status);
     status
 }

@@ -32,3 +32,16 @@ fn thermal_throttle_is_masked_with_the_default_paths() {
     assert!(masked(json!({})).contains(&path));
     assert!(masked(json!({"procMount": "Unmasked"})).is_empty());
 }
+
+#[test]
+fn group_without_a_user_runs_as_the_image_user() {
+    let user = |uid, username: &str| {
+        let image = cri::Image { uid, username: username.into(), ..cri::Image::default() };
+        let options = RunContainerOptions { image, ..RunContainerOptions::default() };
+        let context = configured(&json!({"runAsGroup": 5}), &options).linux.security_context;
+        (context.run_as_user, context.run_as_username)
+    };
+    assert_eq!(user(Some(7), ""), (Some(7), String::new()));
+    assert_eq!(user(None, "app"), (None, "app".into()));
+    assert_eq!(user(None, ""), (Some(0), String::new()));
+}

@@ -129,7 +129,7 @@ pub struct NodeConfig {
     pub second_address: Option<IpAddr>,
     /// Port of the node's server.
     pub port: u16,
-    /// The port of `/healthz` on 127.0.0.1. A standalone kubelet has its own setting.
+    /// The port of `/healthz` on 127.0.0.1; 0 for none. A standalone kubelet has its own setting.
     pub healthz_port: u16,
     /// The cluster's CA, PEM, which verifies clients of the kubelet's server; empty for none.
     pub ca: String,
@@ -472,7 +472,9 @@ async fn listen(
         if config.address != Ipv4Addr::LOCALHOST {
             listeners.extend(bind_loopback(config.port).await);
         }
-        if let Some(listener) = bind_loopback(config.healthz_port).await {
+        if config.healthz_port != 0
+            && let Some(listener) = bind_loopback(config.healthz_port).await
+        {
             tasks.spawn(health.clone().serve(listener));
         }
         return Ok(listeners);

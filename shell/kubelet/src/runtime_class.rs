@@ -4,7 +4,6 @@
 
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_client::ClientError;
-use knarr_cri::CriError;
 use knarr_kubelet_core::mounts::RecursiveReadOnly;
 use knarr_typed_core::Pod;
 
@@ -20,12 +19,9 @@ pub(crate) async fn runtime_handler(node: &Node, pod: &Pod) -> Result<String, Cl
     Ok(found["handler"].as_str().unwrap_or_default().to_owned())
 }
 
-/// Whether a Pod's handler supports recursive read-only mounts; `None` if its RuntimeClass cannot
-/// be read.
-pub(crate) async fn recursive_read_only(
-    node: &Node,
-    pod: &Pod,
-) -> Result<Option<RecursiveReadOnly>, CriError> {
-    let Ok(handler) = runtime_handler(node, pod).await else { return Ok(None) };
-    Ok(Some(RecursiveReadOnly::of(&node.runtime.status().await?.runtime_handlers, &handler)))
+/// Whether a Pod's handler supports recursive read-only mounts; `None` if its RuntimeClass or the
+/// runtime's status cannot be read.
+pub(crate) async fn recursive_read_only(node: &Node, pod: &Pod) -> Option<RecursiveReadOnly> {
+    let handler = runtime_handler(node, pod).await.ok()?;
+    Some(RecursiveReadOnly::of(&node.runtime.status().await.ok()?.runtime_handlers, &handler))
 }

@@ -23,8 +23,8 @@ use knarr_kubelet_core::pod_certificates::{self, Credential};
 use knarr_kubelet_core::tokens::Token;
 use knarr_kubelet_core::trust_bundles::TrustBundles;
 use knarr_kubelet_core::volumes::{
-    Need, check_modes, csi_volumes, each_content, ephemeral_claims, fs_group, needs, shown,
-    single_pod_volumes,
+    Content, Need, check_modes, csi_volumes, each_content, ephemeral_claims, fs_group, needs,
+    shown, single_pod_volumes,
 };
 use knarr_sync::lock;
 use knarr_typed_core::{Container, Pod};
@@ -337,10 +337,15 @@ impl PodVolumes {
         check_modes(pod, &self.sources).map_err(|why| vec![why])?;
         let mut errors = Vec::new();
         let each = each_content(pod, &self.sources, downward).into_iter();
-        let contents: Vec<_> =
+        let mut contents: Vec<_> =
             each.filter_map(|it| it.map_err(|why| errors.push(why)).ok()).collect();
         let (paths, group) = (node.paths(pod), fs_group(pod));
-        let (own, single) = (node.clone(), single_pod_volumes(pod, &self.sources));
+        let (own, mut single) = (node.clone(), single_pod_volumes(pod, &self.sources));
+        if !errors.is_empty() {
+            // A Pod that cannot start takes no volume and changes no ownership at each retry.
+            contents.retain(|(_, content)| matches!(content, Content::Host(..)));
+            single.clear();
+        }
         let began = std::time::Instant::now();
         let made = blocking(move || {
             own.single_pod_volumes.take(Path::new(&paths.pod), &single).map_err(|why| vec![why])?;

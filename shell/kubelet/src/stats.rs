@@ -34,6 +34,8 @@ use crate::volume_stats::MountedVolume;
 
 /// What the kernel counts time in, per second.
 const TICKS: u64 = 100;
+/// The most file descriptors counted per container. Each costs a system call.
+const MAX_DESCRIPTORS: usize = 20_000;
 
 /// How closely is looked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,6 +63,8 @@ pub(crate) struct Usage {
     volumes: Mutex<BTreeMap<String, BTreeMap<String, MountedVolume>>>,
     rates: Mutex<CpuRates>,
     probes: Mutex<ProbeCounts>,
+    /// Held while log directories or processes are read, so that requests cannot pile up threads.
+    scan: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Usage {
@@ -76,7 +80,8 @@ impl Usage {
         for (name, path) in paths {
             let own = csi.iter().find(|own| own.name == name);
             let own = own.map(|own| (own.driver.clone(), own.handle.clone()));
-            volumes.entry(name).or_insert_with(|| MountedVolume::new(path.into(), own));
+            let volume = MountedVolume::new(path.into(), own, volumes.values().next());
+            volumes.entry(name).or_insert(volume);
         }
     }
 
@@ -139,7 +144,12 @@ pub(crate) async fn look(
     }
     let volumes = join_all(targets.iter().map(|target| volumes(node, target, detail))).await;
     let own = node.clone();
+    let scan = match detail {
+        Detail::Usage => None,
+        _ => Some(node.usage.scan.clone().lock_owned().await),
+    };
     Ok(blocking(move || {
+        let _scan = scan;
         let mut stats = machine_stats(&own);
         if detail == Detail::Processes {
             (stats.qos_groups, stats.devices) = (qos_groups(&own), devices(&own));
@@ -231,7 +241,8 @@ fn devices(node: &Node) -> BTreeMap<String, FsStats> {
 fn process_stats(pids: &[i32]) -> ProcessStats {
     let mut stats = ProcessStats { count: pids.len() as u64, ..ProcessStats::default() };
     let dirs = pids.iter().filter_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).ok());
-    for target in dirs.flatten().flatten().filter_map(|entry| fs::read_link(entry.path()).ok()) {
+    let entries = dirs.flatten().flatten().take(MAX_DESCRIPTORS);
+    for target in entries.filter_map(|entry| fs::read_link(entry.path()).ok()) {
         stats.descriptors += 1;
         stats.sockets += u64::from(target.to_string_lossy().starts_with("socket:"));
     }

@@ -4,13 +4,14 @@
 //! measurement in progress, and a request waits only briefly before it takes the previous result.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use knarr_csi::Drivers;
 use knarr_csi::wire::VolumeUsage;
 use knarr_csi::wire::volume_usage::Unit;
 use knarr_kubelet_core::stats::{FsStats, FsUsage, Measure};
-use tokio::sync::watch;
+use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::{Instant, timeout_at};
 use tracing::debug;
 
@@ -19,6 +20,9 @@ use crate::stats::{file_system, taken};
 
 /// How long after the start of a measurement requests wait for it. Prometheus allows a scrape 10 s.
 const WAIT: Duration = Duration::from_secs(2);
+
+/// The threads that measurements may occupy. A Pod's volumes share one of them.
+static THREADS: Semaphore = Semaphore::const_new(16);
 
 type Measurement = (FsStats, FsUsage);
 
@@ -36,11 +40,19 @@ pub(crate) struct MountedVolume {
     /// The CSI driver's name, and the volume handle.
     csi: Option<(String, String)>,
     cache: watch::Sender<Cached>,
+    /// Held while a volume of the Pod is measured on the node.
+    pod_lock: Arc<Mutex<()>>,
 }
 
 impl MountedVolume {
-    pub(crate) fn new(path: PathBuf, csi: Option<(String, String)>) -> Self {
-        Self { path, csi, ..Self::default() }
+    /// `sibling` is another volume of the same Pod, if it has one.
+    pub(crate) fn new(
+        path: PathBuf,
+        csi: Option<(String, String)>,
+        sibling: Option<&Self>,
+    ) -> Self {
+        let pod_lock = sibling.map(|other| other.pod_lock.clone()).unwrap_or_default();
+        Self { path, csi, pod_lock, ..Self::default() }
     }
 
     /// The volume's current figures, or the last ones if they take too long.
@@ -70,7 +82,7 @@ impl MountedVolume {
     }
 
     async fn measure(self, drivers: Drivers, how: Measure) -> Option<Measurement> {
-        let Self { path, csi, .. } = self;
+        let Self { path, csi, pod_lock, .. } = self;
         if let Some((driver, handle)) = csi {
             let asked = async { drivers.get(&driver)?.node_get_volume_stats(&handle, &path).await };
             match asked.await {
@@ -82,6 +94,7 @@ impl MountedVolume {
                 }
             }
         }
+        let _held = (pod_lock.lock().await, THREADS.acquire().await);
         blocking(move || {
             // A block device has no file system.
             let fs = path.is_dir().then(|| file_system(&path))?;
@@ -121,6 +134,20 @@ mod tests {
         answer.send(used(3)).unwrap();
         volume.cache.subscribe().wait_for(|it| it.started.is_none()).await.unwrap();
         assert_eq!(bytes(volume.cached(ready(used(4))).await), Some(4));
+    }
+
+    #[tokio::test]
+    async fn volumes_of_a_pod_are_measured_one_at_a_time() {
+        let hung = MountedVolume::default();
+        let _measuring = hung.pod_lock.lock().await;
+        let measure = async |sibling| {
+            let volume = MountedVolume::new("/".into(), None, sibling);
+            volume.stats(&Drivers::default(), Measure::FileSystem).await;
+            volume
+        };
+        assert!(measure(Some(&hung)).await.cache.borrow().latest.is_none());
+        let mut other = measure(None).await.cache.subscribe();
+        assert!(other.wait_for(|it| it.started.is_none()).await.unwrap().latest.is_some());
     }
 
     #[test]

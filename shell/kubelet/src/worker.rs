@@ -109,7 +109,7 @@ pub(crate) struct Worker {
     volumes: PodVolumes,
     endpoints: watch::Receiver<PodEndpoints>,
     prepared: bool,
-    /// Looked up once, if a mount depends on it.
+    /// Looked up once, if a mount depends on it. While it is unknown, the runtime is asked to try.
     recursive_read_only: Option<RecursiveReadOnly>,
     devices: DeviceAllocation,
     reported: Value,
@@ -275,7 +275,7 @@ impl Worker {
             self.disk_usage.look(&self.node, pod, &status.containers).await;
         }
         if self.recursive_read_only.is_none() && RecursiveReadOnly::is_requested(pod) {
-            self.recursive_read_only = recursive_read_only(&self.node, pod).await?;
+            self.recursive_read_only = recursive_read_only(&self.node, pod).await;
         }
         let node_addresses: Vec<String> = self.node.config.addresses().collect();
         let addresses = match config::host_network(pod) {
@@ -306,7 +306,7 @@ impl Worker {
             device_health: self.devices.health(&self.node, pod),
             allocated_generation: admitted.allocated_generation,
             pending_resize: admitted.pending_resize,
-            recursive_read_only: self.recursive_read_only.unwrap_or(RecursiveReadOnly::Unsupported),
+            recursive_read_only: self.recursive_read_only.unwrap_or_default(),
             sandboxes: status.sandboxes,
             containers,
             sandbox_of: status.sandbox_of,
