@@ -20,8 +20,8 @@ use knarr_kubelet_core::{
     PullOutcome, Rejection, containers, decide, target_id,
 };
 use knarr_oci_core::cri::{
-    ContainerConfig, ContainerState, ContainerStatus, PodSandboxMetadata, PodSandboxState,
-    PodSandboxStatus,
+    ContainerConfig, ContainerState, ContainerStatus, LinuxContainerUser, PodSandboxMetadata,
+    PodSandboxState, PodSandboxStatus,
 };
 use knarr_oci_core::generate::updated;
 use knarr_test_runner::{golden, test_path};
@@ -571,4 +571,16 @@ fn container_status_lists_its_volume_mounts() {
         {"name": "v", "mountPath": "/b", "readOnly": true, "recursiveReadOnly": "Disabled"},
         {"name": "v", "mountPath": "/c", "readOnly": true, "recursiveReadOnly": "Enabled"}]);
     assert_eq!(world.last.status["containerStatuses"][0]["volumeMounts"], expected);
+}
+
+#[test]
+fn container_status_has_the_user_that_the_runtime_reports() {
+    let mut world = World::new("spec: {containers: [{name: a, image: x}]}");
+    world.make_sandbox("s0");
+    world.make("a.0", "s0", ContainerState::Running);
+    let user = LinuxContainerUser { uid: 1, gid: 2, supplemental_groups: vec![2, 3] };
+    world.container("a.0").user.linux = Some(user);
+    world.answer();
+    let expected = json!({"linux": {"uid": 1, "gid": 2, "supplementalGroups": [2, 3]}});
+    assert_eq!(world.last.status["containerStatuses"][0]["user"], expected);
 }
