@@ -19,7 +19,7 @@ const FOREGROUND: &str = "foregroundDeletion";
 /// The option that deletes an object which cannot be decrypted or decoded.
 const IGNORE_READ_ERROR: &str = "ignoreStoreReadErrorWithClusterBreakingPotential";
 
-/// What becomes of the objects owned by a deleted one (metav1.DeletionPropagation).
+/// metav1.DeletionPropagation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Propagation {
     Orphan,
@@ -39,7 +39,7 @@ pub(crate) struct DeleteOptions {
 }
 
 impl DeleteOptions {
-    /// Whether they say what becomes of the dependents.
+    /// Whether a propagation policy is set.
     pub(crate) fn propagates(&self) -> bool {
         self.propagation.is_some()
     }
@@ -146,7 +146,7 @@ fn refused(cause: Cause) -> Status {
     Status::invalid_options("DeleteOptions.meta.k8s.io", &[cause])
 }
 
-/// What a delete makes of an object.
+/// The effect of a delete on an object.
 pub(crate) enum Fate {
     /// It is removed now.
     Gone,
@@ -154,7 +154,7 @@ pub(crate) enum Fate {
     Marked(Value),
 }
 
-/// Compares what the deleter expects with the object as it is.
+/// Checks the UID and resourceVersion preconditions.
 pub(crate) fn check_preconditions(
     kind: &Kind,
     live: &Value,
@@ -214,7 +214,7 @@ pub(crate) fn fate(kind: &Kind, live: &Value, options: &DeleteOptions, now: Time
     Fate::Marked(tree)
 }
 
-/// The finalizers that propagation adds or takes away.
+/// The object's finalizers after applying the propagation policy.
 fn wanted_finalizers(kind: &Kind, live: &Value, options: &DeleteOptions) -> Vec<String> {
     let mut finalizers = strings(live, "/metadata/finalizers");
     let is_decided = finalizers.iter().any(|name| name == ORPHAN || name == FOREGROUND);

@@ -27,7 +27,7 @@ use crate::subresource::Subresource;
 use crate::table::{self, RowObject, TableOptions};
 use crate::watch::{WatchSpec, WatchStart};
 
-/// How objects are shown.
+/// The form of a response: object, Table or metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rendering {
     Object,
@@ -35,7 +35,7 @@ pub(crate) enum Rendering {
     Metadata,
 }
 
-/// The media types that mean JSON. The shell puts it in place of others that it can write.
+/// The media types that mean JSON. The shell substitutes JSON for other types that it can encode.
 const MEDIA: [&str; 3] = ["*/*", "application/*", JSON];
 
 impl Rendering {
@@ -56,7 +56,7 @@ impl Rendering {
         }
     }
 
-    /// The first media type of `Accept` that we have.
+    /// The first supported media type of `Accept`.
     pub(crate) fn of(accept: &str) -> Self {
         for media in accept.split(',') {
             let has = |word: &str| media.split(';').any(|part| part.trim() == word);
@@ -123,7 +123,7 @@ fn get(
     Ok(object_response(200, kind, rendering, &value, kv.mod_revision, world.now))
 }
 
-/// One object, as it is served, as an answer.
+/// The response for one served object.
 pub(crate) fn object_response(
     code: u16,
     kind: &Kind,
@@ -141,7 +141,7 @@ pub(crate) fn object_response(
     Response::chunks(code, [render(kind, rendering, value, revision, now).into()].into())
 }
 
-/// One object in another form.
+/// Renders one object as a Table or as metadata.
 pub(crate) fn render(
     kind: &Kind,
     rendering: Rendering,
@@ -166,38 +166,37 @@ fn partial(object: Value) -> Value {
     RowObject::Metadata.of(object, "meta.k8s.io/v1")
 }
 
-/// What a list asks for.
+/// The parameters of a list page.
 struct Page {
     at: Revision,
     range: KeyRange,
     limit: usize,
-    /// When the first page was asked for.
+    /// When the first page was requested.
     since: i64,
     /// The number of keys in the range, if the previous page counted them.
     count: Option<usize>,
 }
 
-/// The answer to a list.
+/// A page of a list.
 pub(crate) struct ListPage {
     pub(crate) response: Response,
     /// Whether the snapshot has more matching objects.
     pub(crate) has_more: bool,
 }
 
-/// How long a list may take to be read: with its defaults, upstream's server forgets after this
-/// time what there was when it began, and clients rely on being told so.
+/// How long a continue token is valid. Upstream compacts after this time by default, and clients
+/// rely on the 410.
 const LIST_LIFETIME: SignedDuration = SignedDuration::from_mins(5);
 
 /// The longest timeout of a watch: a year.
 const MAX_WATCH_SECONDS: i64 = 365 * 24 * 3600;
 
-/// What a continue token holds.
 struct ContinueToken {
-    /// The revision of the first page; `None`: the newest, whatever the pages before it showed.
+    /// The first page's revision; `None` continues at the newest one, inconsistently.
     at: Option<Revision>,
     /// The last key before this page.
     after: String,
-    /// When the first page was asked for, in seconds since 1970.
+    /// When the first page was requested, in Unix seconds.
     since: i64,
     /// The number of keys after that key at that revision. Absent for a list with a selector, and
     /// in tokens of older releases.
@@ -215,7 +214,7 @@ impl ContinueToken {
         URL_SAFE_NO_PAD.encode(token.to_string())
     }
 
-    /// The one of a request, if it has one.
+    /// Parses a request's `continue` parameter, if it has one.
     fn of(query: &Query) -> Result<Option<Self>, Status> {
         let token = query.get("continue");
         if token.is_empty() {
@@ -241,7 +240,7 @@ impl ContinueToken {
         Ok(KeyRange { start: [self.after.as_bytes(), b"\0"].concat().into(), ..range })
     }
 
-    /// The refusal of a list whose beginning is forgotten, with a token to go on all the same.
+    /// The 410 for an expired token, with a token for an inconsistent continuation.
     fn expired(self) -> Status {
         let token = Self { at: None, remaining: None, ..self }.encode();
         let message = format!(
@@ -257,7 +256,7 @@ impl ContinueToken {
 const TOO_OLD: &str = "The provided continue parameter is too old to display a consistent list \
                        result. You can start a new list without the continue parameter";
 
-/// What is wrong with the options of a list or watch.
+/// Validates the options of a list or watch.
 fn check_options(query: &Query, watch: bool) -> Result<(), Status> {
     const MATCH: &str = "resourceVersionMatch";
     let (wanted, initial) = (query.get(MATCH), query.has("sendInitialEvents"));
@@ -299,7 +298,7 @@ fn page(world: &World, info: &RequestInfo, range: KeyRange) -> Result<Page, Stat
     let Some(token) = ContinueToken::of(&info.query)? else {
         return Ok(Page { at, range, limit, since: world.now.as_second(), count: None });
     };
-    // From here on the list is one of now.
+    // An inconsistent continuation starts a new lifetime.
     let since = token.at.map_or(world.now.as_second(), |_| token.since);
     Ok(Page { at, range: token.rest_of(range)?, limit, since, count: token.remaining })
 }
@@ -331,7 +330,7 @@ pub(crate) fn continued(info: &RequestInfo) -> Result<Option<Revision>, Status> 
     Ok(ContinueToken::of(&info.query)?.and_then(|token| token.at))
 }
 
-/// The revision that a list is to show.
+/// The revision at which to list.
 pub(crate) fn list_revision(world: &World, info: &RequestInfo) -> Result<Revision, Status> {
     check_options(&info.query, false)?;
     info.query.int("timeoutSeconds")?;
@@ -373,7 +372,7 @@ pub(crate) fn revision_of(text: &str) -> Result<Revision, Status> {
     }
 }
 
-/// The refusal of a revision that is not held.
+/// The error for a compacted or future revision.
 pub(crate) fn gone(error: &ReadError, info: &RequestInfo) -> Status {
     match error {
         ReadError::FutureRevision(current) => too_large(Revision(u64::MAX), *current),
@@ -381,7 +380,7 @@ pub(crate) fn gone(error: &ReadError, info: &RequestInfo) -> Status {
     }
 }
 
-/// The refusal of a list at a revision that nobody knows any more.
+/// The error for a list at a compacted revision.
 pub(crate) fn gone_list(info: &RequestInfo) -> Status {
     match ContinueToken::of(&info.query) {
         Ok(Some(token)) => token.expired(),
@@ -530,7 +529,7 @@ fn watch(
     Ok(response)
 }
 
-/// The names of the objects that a collection request means.
+/// The objects that a collection request selects.
 pub(crate) fn selected(
     world: &World,
     info: &RequestInfo,

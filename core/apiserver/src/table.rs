@@ -42,7 +42,7 @@ impl TableOptions {
     }
 }
 
-/// What a row has of its object (`includeObject`).
+/// How much of its object a row includes (`includeObject`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RowObject {
     None,

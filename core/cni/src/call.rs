@@ -14,11 +14,11 @@ use crate::list::{List, Plugin};
 /// A CNI command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verb {
-    /// Connect a Pod.
+    /// Attaches a Pod to the network.
     Add,
-    /// Undo that.
+    /// Detaches it.
     Del,
-    /// Say whether Pods can be connected.
+    /// Checks whether the plugin is ready for ADD.
     Status,
     /// Releases the resources of attachments that no longer exist.
     Gc,
@@ -151,7 +151,7 @@ impl Wanted {
         ])
     }
 
-    /// What of the Pod the capabilities of a plugin let it be told.
+    /// The `runtimeConfig` for the capabilities that a plugin declares.
     fn runtime_config(&self, plugin: &Plugin) -> Map<String, Value> {
         let mappings = (!self.port_mappings.is_empty()).then(|| json!(self.port_mappings));
         let bandwidth = self.bandwidth.map(|bandwidth| json!(bandwidth));
@@ -177,7 +177,7 @@ impl Wanted {
 }
 
 impl List {
-    /// What a plugin is told at every call.
+    /// The configuration that a plugin gets in every call.
     fn request(&self, plugin: &Plugin) -> Map<String, Value> {
         let mut config = plugin.config.clone();
         config.remove("cniVersions");
@@ -203,7 +203,7 @@ impl List {
         let mut calls = if self.wants_gc { self.status_calls() } else { Vec::new() };
         for (_, input) in &mut calls {
             input["cni.dev/valid-attachments"] = valid.clone();
-            // As the specification had it at first; libcni says both.
+            // The specification's earlier name; libcni sends both.
             input["cni.dev/attachments"] = valid.clone();
         }
         calls

@@ -9,7 +9,7 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// Versions of the protocol that are spoken, oldest first.
+/// The supported CNI versions, oldest first.
 const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 
 /// Why a configuration is of no use.
@@ -70,7 +70,7 @@ impl Plugin {
         Ok(Self { kind: kind.to_owned(), config })
     }
 
-    /// What it may be told besides, by the name of the capability.
+    /// Whether the plugin declares a capability.
     pub(crate) fn is_capable(&self, capability: &str) -> bool {
         let all = self.config.get("capabilities");
         all.and_then(|all| all.get(capability)).and_then(Value::as_bool) == Some(true)
@@ -114,7 +114,7 @@ impl List {
         Ok(Self { name, version, plugins, wants_gc })
     }
 
-    /// Whether plugins are told the last result when they undo.
+    /// Whether DEL gets `prevResult`.
     pub(crate) fn undoes_with_result(&self) -> bool {
         !self.version.starts_with("0.3.")
     }
@@ -134,7 +134,7 @@ fn plugins(config: &Map<String, Value>) -> Result<Vec<Plugin>, Refused> {
     plugins.iter().map(plugin).collect()
 }
 
-/// The version that a configuration asks for, or the newest that is spoken of those it offers.
+/// The newest supported version among those that a configuration lists.
 fn version(config: &Map<String, Value>) -> Result<String, Refused> {
     let offered = config.get("cniVersions").and_then(Value::as_array).into_iter().flatten();
     let offered: Vec<&str> =

@@ -10,9 +10,9 @@ use knarr_oci_core::cri::{PodSandboxConfig, Protocol};
 use crate::call::{Bandwidth, PortMapping, Wanted};
 use crate::list::Refused;
 
-/// The name of a Pod's link.
+/// The name of a Pod's interface.
 const INTERFACE: &str = "eth0";
-/// What upstream lets flow at once where a rate is given.
+/// Upstream's burst for a bandwidth limit.
 const BURST: u64 = u32::MAX as u64;
 
 impl Wanted {

@@ -27,12 +27,12 @@ pub struct Backoffs {
     waits: BTreeMap<String, String>,
 }
 
-/// What was decided after a run.
+/// The back-off decision after a container's exit.
 #[derive(Clone, Copy, Debug)]
 struct Record {
     attempt: u32,
     wait: i64,
-    /// What counts for the next run.
+    /// The window for the next run.
     next: Option<Window>,
 }
 
@@ -40,16 +40,16 @@ struct Record {
 #[derive(Clone, Copy, Debug)]
 struct Window {
     seconds: i64,
-    /// When it became as long as that, in nanoseconds.
+    /// When the window got this length, in nanoseconds.
     since: i64,
 }
 
-/// Why a run came to its end.
+/// Why a run ended.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Ending<'a> {
-    /// By itself.
+    /// It exited on its own.
     Exited,
-    /// The node ended it for a failed probe; with it, the run before.
+    /// Killed for a failed probe. Holds the previous run.
     Killed(Option<&'a ContainerStatus>),
 }
 
@@ -60,7 +60,7 @@ impl Window {
         Some(Window { seconds, since })
     }
 
-    /// The window as far as it counts for an end at that time.
+    /// The window for an exit at this time; `None` if it has expired.
     fn at(self, end: i64) -> Option<Window> {
         (end - self.since <= FORGIVEN_AFTER_SECONDS * NANOS).then_some(self)
     }
@@ -78,7 +78,7 @@ impl Backoffs {
         self.waits.insert(name.to_owned(), telling.to_owned()).as_deref() != Some(telling)
     }
 
-    /// When a container that ended may start again, and how long it waits for that in seconds.
+    /// When an ended container may restart, and its delay in seconds.
     pub(crate) fn next_start(
         &mut self,
         name: &str,
@@ -109,7 +109,7 @@ fn decided(window: Option<Window>, ended: &ContainerStatus, ending: Ending<'_>) 
     let last_end = match ending {
         Ending::Exited => end,
         Ending::Killed(Some(before)) => before.finished_at,
-        // Nothing has ended before: it starts, and that counts for nothing.
+        // No earlier run has ended, so it restarts at once and the window is unchanged.
         Ending::Killed(None) => return Record { attempt, wait: 0, next: window },
     };
     let held = window.and_then(|window| window.at(last_end));
@@ -117,13 +117,13 @@ fn decided(window: Option<Window>, ended: &ContainerStatus, ending: Ending<'_>) 
     if !held_back {
         return Record { attempt, wait: 0, next: Window::longer(held, end) };
     }
-    // Asked again once it has ended, by whomever: now its own end counts.
+    // Once the run has ended, for any reason, its own exit time counts.
     let held = window.and_then(|window| window.at(end));
     let wait = held.map_or(0, |window| window.seconds);
     Record { attempt, wait, next: Window::longer(held, end + wait * NANOS) }
 }
 
-/// The window that a container probably had after so many restarts.
+/// Estimates a container's window from its restart count.
 fn guessed(ended: &ContainerStatus) -> Option<Window> {
     let doubled = ended.metadata.attempt.checked_sub(1)?;
     let seconds = (FIRST_SECONDS << doubled.min(10)).min(MAX_SECONDS);
@@ -148,7 +148,7 @@ pub(crate) fn retry_at(failed: Timestamp, times: u32, now: Timestamp) -> Timesta
 mod tests {
     use super::*;
 
-    /// A container's runs, each as long as it is said to be, and begun when it may.
+    /// Simulates a container's runs, each started as soon as the back-off allows.
     struct Runs {
         backoffs: Backoffs,
         last: Option<ContainerStatus>,

@@ -99,7 +99,7 @@ fn namespaces(spec: &PodSpec) -> cri::NamespaceOption {
     }
 }
 
-/// The labels of all that a runtime has of a Pod.
+/// The labels of a Pod's sandbox and containers.
 fn pod_labels(pod: &Pod) -> impl Iterator<Item = (String, String)> {
     let metadata = &pod.metadata;
     let labels = [
@@ -299,7 +299,7 @@ pub fn container(
         words.map_err(|why| format!("failed to expand {field}: {why}"))
     };
     let plugins = &options.devices;
-    // What the Pod says itself counts more.
+    // The Pod's own variables override those of device plugins.
     let envs = plugins.envs.iter().chain(options.envs.iter().map(|(key, value)| (key, value)));
     let envs = envs.map(|(key, value)| cri::KeyValue { key: key.clone(), value: value.clone() });
     Ok(cri::ContainerConfig {
@@ -341,7 +341,7 @@ pub fn container(
     })
 }
 
-/// Refuses to run as root what must not (`runAsNonRoot`); upstream's texts.
+/// Enforces `runAsNonRoot`, with upstream's messages.
 fn check_non_root(
     pod: &Pod,
     spec: &PodSpec,
@@ -391,8 +391,8 @@ fn amount(
     text.parse::<Quantity>().ok().map(|quantity| read(&quantity))
 }
 
-/// The limits of a container in its control group. Where it has none of its own, those of the Pod
-/// as a whole are its own (upstream's `getMemoryLimit`).
+/// A container's cgroup limits. Missing ones are the Pod-level limits (upstream's
+/// `getMemoryLimit`).
 pub(crate) fn linux_resources(
     pod: &Pod,
     container: &Container,
@@ -414,7 +414,7 @@ pub(crate) fn linux_resources(
     }
 }
 
-/// Limits as a control group has them: CPU in thousandths, memory in bytes; 0 is none.
+/// Cgroup limits from millicores and bytes; 0 is unlimited.
 pub(crate) fn cgroup_limits(
     cpu_request: i64,
     cpu_limit: i64,
@@ -433,7 +433,7 @@ pub(crate) fn cgroup_limits(
     }
 }
 
-/// The filter of system calls that a container asks for, or else its Pod, or else the node.
+/// The seccomp profile: the container's, else the Pod's, else the node's default.
 fn profile(spec: &PodSpec, own: &SecurityContext, node: &Seccomp) -> cri::SecurityProfile {
     let pod = spec.security_context.as_ref().and_then(|pod| pod.seccomp_profile.as_ref());
     let Some(asked) = own.seccomp_profile.as_ref().or(pod) else { return node.default.clone() };

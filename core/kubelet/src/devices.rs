@@ -22,7 +22,7 @@ use crate::topology_manager::{
     HintProvider, Hints, NumaNodes, TopologyHint, containers, pod_request, unexpected,
 };
 
-/// How long a plugin that has gone may take to come back, before the node forgets what it offered.
+/// How long a disconnected plugin's resource stays on the node.
 const GRACE: SignedDuration = SignedDuration::from_mins(5);
 
 /// A device, as reported by its plugin.
@@ -59,7 +59,7 @@ pub struct Allocation {
     pub devices: BTreeSet<String>,
     /// The plugin's Allocate response; `None` before the call.
     pub options: Option<DeviceOptions>,
-    /// The NUMA nodes that they are to be near.
+    /// The preferred NUMA nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     affinity: Option<NumaNodes>,
 }
@@ -75,7 +75,7 @@ pub struct DeviceRequest {
     pub must_include: BTreeSet<String>,
     /// The devices that the plugin may choose from, including `must_include`.
     pub available: BTreeSet<String>,
-    /// In which order they are taken if it does not.
+    /// The fallback order, if the plugin has no preference.
     order: Vec<String>,
     affinity: Option<NumaNodes>,
 }
@@ -89,14 +89,14 @@ impl DeviceRequest {
 
 #[derive(Clone, Debug, Default)]
 struct Resource {
-    /// As the plugin has last told of them.
+    /// As the plugin last reported them.
     devices: BTreeMap<String, PluginDevice>,
-    /// Since when there is no plugin for it: nobody gets its devices then.
+    /// When its plugin disconnected. Its devices are not allocated meanwhile.
     stopped: Option<Timestamp>,
 }
 
 impl Resource {
-    /// The devices that somebody may get.
+    /// The devices that can be allocated.
     fn healthy(&self) -> impl Iterator<Item = &String> {
         let devices = self.devices.iter().filter(|(_, device)| device.is_healthy);
         devices.map(|(id, _)| id).filter(|_| self.stopped.is_none())
@@ -109,7 +109,7 @@ type ByResource = BTreeMap<String, Allocation>;
 /// The devices of a node.
 #[derive(Debug, Default)]
 pub struct DeviceManager {
-    /// Where on the machine devices can be.
+    /// The machine's NUMA nodes.
     nodes: NumaNodes,
     resources: BTreeMap<String, Resource>,
     /// By the Pod's uid and the container's name.
@@ -167,7 +167,7 @@ impl DeviceManager {
         affected.map(|(uid, _)| uid.clone()).collect()
     }
 
-    /// Whether a device works, as far as its plugin has told.
+    /// Whether a device is healthy; an unknown one counts as healthy.
     fn is_healthy(&self, resource: &str, id: &str) -> bool {
         let device = self.resources.get(resource).and_then(|own| own.devices.get(id));
         device.is_none_or(|device| device.is_healthy)
@@ -213,7 +213,7 @@ impl DeviceManager {
         self.resources.contains_key(resource) || { given }.any(|own| own.contains_key(resource))
     }
 
-    /// Devices of a resource that are somebody's.
+    /// The allocated devices of a resource.
     fn taken(&self, resource: &str) -> BTreeSet<&String> {
         let all = self.pods.values().flat_map(BTreeMap::values);
         all.filter_map(|own| own.get(resource)).flat_map(|own| &own.devices).collect()
@@ -270,7 +270,7 @@ impl DeviceManager {
         Ok(self.reserve(uid, &container.name, request, preferred))
     }
 
-    /// What there is for a container that is to have so many devices, near some NUMA nodes.
+    /// Builds the request for `count` devices near some NUMA nodes.
     fn request(
         &self,
         pod: &Pod,
@@ -316,7 +316,7 @@ impl DeviceManager {
         Ok(DeviceRequest { resource, count, must_include, available, order, affinity })
     }
 
-    /// Devices that init containers have had, which no container that stays has.
+    /// Devices of init containers that no long-running container has reused yet.
     fn reusable(&self, pod: &Pod, container: &Container, resource: &str) -> BTreeSet<String> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let Some(given) = self.pods.get(uid) else { return BTreeSet::new() };
@@ -340,8 +340,8 @@ impl DeviceManager {
 pub type PodDevices = BTreeMap<String, BTreeMap<String, BTreeSet<String>>>;
 
 impl DeviceManager {
-    /// Makes devices a container's, before the plugin is asked for them: those that it is to have
-    /// in any case, then those that the plugin prefers, then any.
+    /// Reserves devices before the plugin's Allocate call: the required ones, then the plugin's
+    /// preferred ones, then any.
     fn reserve(
         &mut self,
         uid: &str,
@@ -427,7 +427,7 @@ fn is_near(device: &PluginDevice, nodes: NumaNodes) -> bool {
     own.any(|id| nodes.contains(id))
 }
 
-/// Devices that are near some NUMA nodes, those that are near others, and those that are anywhere.
+/// Splits devices into those on the given NUMA nodes, those on others, and those without a node.
 fn by_affinity(
     known: &BTreeMap<String, PluginDevice>,
     devices: BTreeSet<String>,
@@ -445,7 +445,7 @@ fn by_affinity(
     all
 }
 
-/// Whether a driver has made devices ready for what a container asks for (DRA).
+/// Whether DRA satisfies a container's request for this resource.
 fn is_claimed(pod: &Pod, container: &Container, resource: &str) -> bool {
     let status = pod.status.as_ref().and_then(|own| own.extended_resource_claim_status.as_ref());
     let mut mappings = status.iter().flat_map(|own| &own.request_mappings);
@@ -519,8 +519,7 @@ impl DeviceManager {
         self.pods.contains_key(uid)
     }
 
-    /// Where so many devices could come from: those that there are already, or free ones together
-    /// with some that are used again.
+    /// Topology hints for `count` devices: the allocated ones, or else free and reusable ones.
     fn hints(
         &self,
         resource: &str,
@@ -559,7 +558,7 @@ impl DeviceManager {
         Some(found.into_iter().map(hint).collect())
     }
 
-    /// The NUMA nodes that have devices. What a plugin says of others is of no machine.
+    /// The NUMA nodes that have devices. Nodes that the machine lacks are ignored.
     fn nodes_of(&self, known: &BTreeMap<String, PluginDevice>) -> NumaNodes {
         let ids = known.values().flat_map(|device| &device.numa_nodes);
         let nodes: NumaNodes = ids.filter_map(|id| u32::try_from(*id).ok()).collect();
@@ -580,14 +579,14 @@ mod tests {
         Timestamp::from_second(minute * 60).expect("a time")
     }
 
-    /// Devices by their letters; capital ones do not work.
+    /// Devices named by letters; upper-case ones are unhealthy.
     fn devices(ids: &str) -> BTreeMap<String, PluginDevice> {
         let device =
             |id: char| PluginDevice { is_healthy: id.is_lowercase(), ..Default::default() };
         ids.chars().map(|id| (id.to_lowercase().collect(), device(id))).collect()
     }
 
-    /// A Pod whose containers want so many devices; `i` is an init container, `s` one that stays.
+    /// A Pod with these device requests; `i` is an init container, `s` a sidecar.
     fn pod(uid: &str, containers: &[(&str, usize)]) -> Pod {
         let container = |(name, count): &(&str, usize)| {
             let policy = name.starts_with('s').then_some("Always");
@@ -602,7 +601,7 @@ mod tests {
         serde_json::from_value(json!({"metadata": {"uid": uid}, "spec": spec})).expect("a Pod")
     }
 
-    /// Gives each container of a Pod its devices; which, or why not.
+    /// Allocates each container's devices, and returns them or the error.
     fn allocate(manager: &mut DeviceManager, pod: &Pod, preferred: &str) -> Vec<String> {
         let uid = pod.metadata.uid.clone().expect("a uid");
         let spec = pod.spec.clone().expect("a spec");

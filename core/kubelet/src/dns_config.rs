@@ -12,7 +12,7 @@ use knarr_typed_core::Pod;
 use crate::PodEvent;
 use crate::config::{host_network, hostname};
 
-/// Resolvers look at no more than so many servers (MAXNS).
+/// The resolver's limit on name servers (MAXNS).
 const MAX_SERVERS: usize = 3;
 const MAX_SEARCH: usize = 32;
 const MAX_SEARCH_BYTES: usize = 2048;
@@ -160,8 +160,8 @@ fn resolver(pod: &Pod, cluster: &ClusterDns, node: NodeResolvers<'_>) -> Resolve
     resolver
 }
 
-/// The node's resolvers for a Pod with its own network namespace. In place of systemd-resolved's
-/// stub come the servers that it asks. If no server is left, the cluster's DNS forwards instead.
+/// The node's resolvers for a Pod with its own network namespace. systemd-resolved's stub is
+/// replaced by its upstream servers. If no server is left, the cluster's DNS is used.
 fn reachable_from_pod(mut host: Resolver, resolved_uplink: &str, cluster: &ClusterDns) -> Resolver {
     if host.servers.iter().all(|server| is_reachable_from_pod(server)) {
         return host;
@@ -176,7 +176,7 @@ fn reachable_from_pod(mut host: Resolver, resolved_uplink: &str, cluster: &Clust
     host
 }
 
-/// Not so for the node's loopback, and for an address that names one of its links (`fe80::1%2`).
+/// False for loopback addresses, and for those with a zone (`fe80::1%2`).
 fn is_reachable_from_pod(server: &str) -> bool {
     let is_local = |address: IpAddr| address.is_loopback() || address.is_unspecified();
     !server.contains('%') && !server.parse().is_ok_and(is_local)
@@ -251,7 +251,7 @@ pub fn kernel_hostname(pod: &Pod, cluster: &ClusterDns) -> Result<String, String
     Ok(name)
 }
 
-/// The Pod's name in full, where it has one, and in short.
+/// The Pod's FQDN, if it has one, and its short hostname.
 fn own_names(pod: &Pod, cluster: &ClusterDns) -> Vec<String> {
     let short = hostname(pod);
     let spec = pod.spec.as_ref().filter(|spec| spec.hostname_override.is_none());

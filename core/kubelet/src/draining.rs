@@ -55,7 +55,7 @@ struct Conditions {
 }
 
 impl Endpoint {
-    /// Who takes new connections here; nothing said about readiness is a yes.
+    /// The UID of the Pod if this endpoint takes new connections. Unset readiness counts as ready.
     fn served(self) -> Option<String> {
         let Conditions { ready, terminating } = self.conditions;
         let open = ready.unwrap_or(true) && !terminating.unwrap_or(false);
@@ -71,9 +71,9 @@ pub enum EndpointState {
     /// The Pod is not known to have received traffic.
     #[default]
     NeverServed,
-    /// They are.
+    /// It receives new connections.
     Served,
-    /// Since then no more.
+    /// It has received no new connections since this time.
     Drained(Timestamp),
 }
 
@@ -138,11 +138,11 @@ impl PodEndpoints {
                 self.drained.insert(uid, now);
             }
         }
-        // A Pod that was drained long ago has ended, or waits for nothing any more.
+        // Forget Pods that were drained long ago; they no longer wait.
         self.drained.retain(|_, at| now.duration_since(*at) < MAX_WAIT * 4);
     }
 
-    /// How a Pod stands.
+    /// A Pod's endpoint state.
     pub fn state(&self, uid: &str) -> EndpointState {
         match (self.slices_of.contains_key(uid), self.drained.get(uid)) {
             (true, _) => EndpointState::Served,
@@ -152,7 +152,7 @@ impl PodEndpoints {
     }
 }
 
-/// Until when a Pod that is seen to go since `since` is not told to; `None` for no longer.
+/// Until when to delay SIGTERM for a Pod that is terminating since `since`; `None` for no delay.
 pub(crate) fn hold(
     pod: &Pod,
     endpoint: EndpointState,
@@ -206,7 +206,7 @@ mod tests {
         assert_eq!(served.state("1"), EndpointState::Served);
         served.put(&slice("x", json!([endpoint("1", false, true)])), at(5)).expect("a slice");
         assert_eq!(served.state("1"), EndpointState::Served);
-        // One whose Service publishes it in any state is ready to the end.
+        // With `publishNotReadyAddresses`, an endpoint stays ready while it terminates.
         served.put(&slice("y", json!([endpoint("1", true, true)])), at(7)).expect("a slice");
         assert_eq!(served.state("1"), EndpointState::Drained(at(7)));
         served.put(&slice("y", json!([endpoint("1", true, false)])), at(9)).expect("a slice");

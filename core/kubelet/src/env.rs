@@ -92,7 +92,7 @@ pub fn environment(
     for env in container.env.iter().flatten() {
         let failed = |why| format!("failed to expand environment variable {}: {why}", env.name);
         let value = match (&env.value, &env.value_from) {
-            // With an empty text a reference counts.
+            // An empty `value` gives way to `valueFrom`.
             (Some(text), source) if !text.is_empty() || source.is_none() => {
                 let lookup = |name: &str| {
                     let found = positions.get(name).map(|at| &envs[*at].1);
@@ -178,7 +178,7 @@ fn referred(
     }
     let (found, exists, name, key, optional, what) = if let Some(r) = &source.config_map_key_ref {
         let exists = sources.config_maps.contains_key(&r.name);
-        // What is not text is no variable.
+        // `binaryData` is not used for variables.
         let map = sources.config_maps.get(&r.name);
         let found = map.and_then(|map| map["data"][&r.key].as_str()).map(|text| text.into());
         (found, exists, &r.name, &r.key, r.optional, "configmap")
@@ -239,8 +239,8 @@ pub fn pod_field(pod: &Pod, path: &str, downward: &DownwardContext) -> Result<St
     Ok(found.unwrap_or_default())
 }
 
-/// A resource of a container by the downward API's name, in units of the divisor, rounded up. A
-/// limit that it has not is that of the Pod as a whole, or else what the node can give.
+/// A `resourceFieldRef` in units of the divisor, rounded up. A missing limit defaults to the
+/// Pod-level limit, or else the node's allocatable.
 pub(crate) fn resource_field(
     pod: &Pod,
     container: &Container,

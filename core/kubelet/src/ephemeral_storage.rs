@@ -40,7 +40,7 @@ fn limit(container: &Container) -> Option<Quantity> {
     bound(&limits.get("ephemeral-storage")?.0)
 }
 
-/// Zero is no bound.
+/// Zero means no limit.
 fn bound(text: &str) -> Option<Quantity> {
     text.parse::<Quantity>().ok().filter(|bound| bound.value() > 0)
 }
@@ -57,7 +57,7 @@ pub fn exceeded(pod: &Pod, usage: &Usage) -> Option<String> {
             ));
         }
     }
-    // What cannot be measured counts as the largest number there is.
+    // Usage that cannot be measured counts as the maximum.
     let parts = usage.volumes.values().chain(usage.containers.values());
     let used = parts.fold(usage.files, |sum, part| sum.saturating_add(*part));
     let total = apps(pod).filter_map(limit).reduce(|total, limit| &total + &limit);

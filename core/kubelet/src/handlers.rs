@@ -18,11 +18,11 @@ use crate::expansion::Budget;
 /// One thing to do to a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Check {
-    /// Run a command in it.
+    /// Run a command in the container.
     Exec(Vec<String>),
-    /// GET a page.
+    /// Send an HTTP GET.
     Http(HttpGet),
-    /// Open a connection.
+    /// Open a TCP connection.
     Tcp {
         /// Name or address.
         host: String,
@@ -38,7 +38,7 @@ pub enum Check {
         /// The gRPC service to check; empty checks the whole server.
         service: String,
     },
-    /// Wait that many seconds.
+    /// Sleep for this many seconds.
     Sleep(u64),
 }
 
@@ -57,24 +57,24 @@ pub struct HttpGet {
     pub headers: Vec<(String, String)>,
 }
 
-/// How a page is got.
+/// The scheme of an HTTP check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Scheme {
-    /// In clear.
+    /// Plain HTTP.
     #[default]
     Http,
     /// Over TLS.
     Https,
 }
 
-/// Who asks, as it stands in `User-Agent`.
+/// A probe or a hook; it sets `User-Agent`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
     Probe,
     Lifecycle,
 }
 
-/// Who is checked.
+/// The container to check.
 struct Target<'a> {
     container: &'a Container,
     address: &'a str,
@@ -117,7 +117,8 @@ impl Target<'_> {
         Ok(Check::Http(HttpGet { scheme, host, port, path, headers }))
     }
 
-    /// Upstream's own headers, where the Pod does not set them; an empty `Accept` is none.
+    /// Adds upstream's default headers, unless the Pod sets them. An empty `Accept` removes that
+    /// header.
     fn default_headers(&self, headers: &mut Vec<(String, String)>) {
         let has = |headers: &[(String, String)], wanted: &str| {
             headers.iter().any(|(name, _)| name.eq_ignore_ascii_case(wanted))
@@ -169,7 +170,7 @@ fn text(port: &IntOrString) -> String {
     }
 }
 
-/// What a probe does. A command sees the container's literal variables only, as upstream has it.
+/// A probe's check. As upstream, its command expands only the container's literal variables.
 pub(crate) fn of_probe(
     pod: &Pod,
     container: &Container,
@@ -202,7 +203,7 @@ pub(crate) fn of_probe(
     Ok(Check::Grpc { host: address.to_owned(), port, service })
 }
 
-/// What a lifecycle hook does.
+/// A lifecycle hook's check.
 fn of_hook(container: &Container, hook: &LifecycleHandler, address: &str) -> Result<Check, String> {
     let target = Target { container, address, purpose: Purpose::Lifecycle };
     if let Some(exec) = &hook.exec {

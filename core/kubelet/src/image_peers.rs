@@ -14,7 +14,7 @@ use alloc::vec::Vec;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-/// How many nodes are asked for a layer.
+/// How many peers are asked for a layer.
 const MAX_ASKED: usize = 2;
 
 /// A node that serves image layers.
@@ -26,7 +26,7 @@ pub struct ImagePeer {
     pub address: String,
     /// And at which port.
     pub port: u16,
-    /// By their names with digests.
+    /// Image names with digests.
     images: BTreeSet<String>,
 }
 
@@ -38,7 +38,7 @@ fn name(node: &Value) -> &str {
     node["metadata"]["name"].as_str().unwrap_or_default()
 }
 
-/// A node that may be asked.
+/// A Node as a peer, if it is usable.
 fn peer(node: &Value) -> Option<ImagePeer> {
     let list = |at: &str| node["status"][at].as_array().into_iter().flatten();
     let is_ready = |own: &Value| own["type"] == "Ready" && own["status"] == "True";

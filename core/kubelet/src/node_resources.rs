@@ -20,9 +20,9 @@ pub type ResourceList = BTreeMap<String, Quantity>;
 
 /// The PID resource. Pods cannot request it, so the node does not report it.
 pub const PIDS: &str = "pid";
-/// What can be reserved.
+/// The resources that can be reserved.
 const RESERVABLE: [&str; 4] = ["cpu", "memory", "ephemeral-storage", PIDS];
-/// The kernel's least and most.
+/// The kernel's range of CPU shares.
 const SHARES: core::ops::RangeInclusive<i64> = 2..=262_144;
 
 /// The resources reserved from Pods.
@@ -54,7 +54,7 @@ impl Default for Enforcement {
 /// The cgroups of the reservations; empty if unset.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReservedCgroups<'a> {
-    /// Of the system.
+    /// The cgroup of the system's reservation.
     pub system: &'a str,
     /// The cgroup of the Kubernetes daemons.
     pub kube: &'a str,
@@ -121,7 +121,7 @@ impl Reservations {
         Ok(enforcement)
     }
 
-    /// How much of a resource is kept, all in all.
+    /// The total reservation of a resource.
     pub(crate) fn amount(&self, name: &str) -> Quantity {
         let own = [&self.system, &self.kube].into_iter().filter_map(|own| own.get(name));
         own.fold(Quantity::default(), |sum, amount| &sum + amount)
@@ -173,7 +173,7 @@ impl Reservations {
     }
 }
 
-/// What is reserved, as limits of a control group.
+/// A reservation as cgroup limits.
 fn limits(reserved: &ResourceList) -> LinuxContainerResources {
     let value = |name| reserved.get(name).map_or(0, Quantity::value);
     LinuxContainerResources {
@@ -184,7 +184,7 @@ fn limits(reserved: &ResourceList) -> LinuxContainerResources {
     }
 }
 
-/// The share of the processors that somebody who asked for so much has.
+/// Converts a CPU request to cgroup shares.
 fn cpu_shares(cpu: &Quantity) -> i64 {
     (cpu.milli_value().saturating_mul(1024) / 1000).clamp(*SHARES.start(), *SHARES.end())
 }

@@ -23,7 +23,7 @@ pub(crate) fn score_adj(pod: &Pod, container: &Container, node_memory: i64) -> i
     }
     let mut request = memory_request(container);
     if is_sidecar(container) {
-        // It outlives the containers that it is for.
+        // A sidecar must outlive the containers that it serves.
         request = request.max(spec.containers.iter().map(memory_request).min().unwrap_or(0));
     }
     if node_memory <= 0 {
@@ -39,7 +39,7 @@ fn memory_request(container: &Container) -> i64 {
     memory.map_or(0, |memory| memory.value())
 }
 
-/// A container's share of what its Pod requests as a whole and no container does.
+/// A container's share of the Pod-level memory request that no container requests.
 fn unassigned(pod: &Pod, spec: &PodSpec) -> i64 {
     if spec.resources.is_none() {
         return 0;

@@ -42,7 +42,7 @@ pub(crate) struct PodView<'a> {
     pub(crate) observed: &'a Observed,
     pub(crate) now: Timestamp,
     pub(crate) probes: &'a Probes,
-    /// Ids of runs that were ended so that the next is as the Pod says by now.
+    /// IDs of the runs that were killed because their spec changed.
     pub(crate) replaced: &'a BTreeMap<String, Replacement>,
 }
 
@@ -87,7 +87,7 @@ pub fn decide(
 }
 
 impl<'a> PodView<'a> {
-    /// How the status names a container.
+    /// A container's ID in the Pod status.
     pub(crate) fn container_id(&self, run: &ContainerStatus) -> String {
         format!("{}://{}", self.observed.runtime_name, run.id)
     }
@@ -155,19 +155,19 @@ impl<'a> PodView<'a> {
         own.map_or_else(|| self.grace(), |own| own.max(0).unsigned_abs())
     }
 
-    /// Whether the Pod has done all it ever will.
+    /// Whether the Pod has finished or failed.
     pub(crate) fn over(&self) -> bool {
         self.final_phase().is_some() || self.failure().is_some() || self.all_ended()
     }
 
-    /// When the Pod has been active for as long as it may be.
+    /// When `activeDeadlineSeconds` expires.
     pub(crate) fn deadline(&self) -> Option<Timestamp> {
         let seconds = self.spec.active_deadline_seconds?;
         let began = self.pod.status.as_ref()?.start_time.as_ref()?.0;
         began.checked_add(SignedDuration::from_secs(seconds)).ok()
     }
 
-    /// Whether that is behind it.
+    /// Whether the active deadline has passed.
     pub(crate) fn expired(&self) -> bool {
         self.deadline().is_some_and(|deadline| deadline <= self.now)
     }
@@ -188,7 +188,7 @@ impl<'a> PodView<'a> {
         self.observed.eviction.as_ref().filter(|_| !self.is_stopped_for_reboot())
     }
 
-    /// What fails the Pod though its containers run.
+    /// A Pod-level failure, independent of its containers' exits.
     pub(crate) fn failure(&self) -> Option<PodFailure<'a>> {
         let rejected = self.observed.rejection.as_ref();
         let rejected = rejected.map(|Rejection { reason, message }| PodFailure {
@@ -216,7 +216,7 @@ impl<'a> PodView<'a> {
         rejected.or(evicted).or(preempted).or(expired).filter(holds)
     }
 
-    /// Whether a container ended in a way that has all of them begin anew.
+    /// Whether a container's exit triggers `RestartAllContainers`.
     pub(crate) fn restarting_all(&self) -> bool {
         let mut all = self.inits().iter().chain(&self.spec.containers);
         all.any(|container| {
@@ -234,7 +234,7 @@ impl<'a> PodView<'a> {
         })
     }
 
-    /// What was reported of a container.
+    /// A container's last reported status.
     pub(crate) fn reported(&self, name: &str) -> Option<&'a ApiContainerStatus> {
         let status = self.pod.status.as_ref()?;
         let lists = [
@@ -245,7 +245,7 @@ impl<'a> PodView<'a> {
         lists.into_iter().flatten().flatten().find(|status| status.name == name)
     }
 
-    /// How many runs of a container there were: also of those that nothing is left of.
+    /// The next attempt number. It also counts runs that were removed.
     fn next_attempt(&self, name: &str) -> u32 {
         if let Some(run) = self.newest(name) {
             return run.metadata.attempt + 1;
@@ -259,7 +259,7 @@ impl<'a> PodView<'a> {
             .map_or(0, |status| status.restart_count.max(0).unsigned_abs() + 1)
     }
 
-    /// Why the node does not take it.
+    /// Why the node rejected the Pod.
     pub(crate) fn rejection(&self) -> Option<&'a Rejection> {
         let failure = self.failure()?;
         self.observed.rejection.as_ref().filter(|rejection| rejection.reason == failure.reason)
@@ -274,18 +274,18 @@ impl<'a> PodView<'a> {
         self.final_phase() == Some("Failed") && (is_rejection || reported.start_time.is_none())
     }
 
-    /// The phase that was reported, if a Pod never leaves it.
+    /// The reported phase, if it is terminal.
     pub(crate) fn final_phase(&self) -> Option<&'static str> {
         let told = self.pod.status.as_ref()?.phase.as_deref()?;
         ["Succeeded", "Failed"].into_iter().find(|phase| *phase == told)
     }
 
-    /// Whether who evicts the Pod tells of it.
+    /// Whether the evicting component records the Event itself.
     fn is_told_of_eviction(&self) -> bool {
         self.observed.eviction.as_ref().is_some_and(|own| own.cause != Cause::StorageLimit)
     }
 
-    /// Whether it was reported that its node has evicted the Pod.
+    /// Whether the reported status says that the Pod was evicted.
     fn was_evicted(&self) -> bool {
         let reason = self.pod.status.as_ref().and_then(|status| status.reason.as_deref());
         self.final_phase() == Some("Failed") && reason == Some(eviction::REASON)
@@ -296,7 +296,7 @@ impl<'a> PodView<'a> {
         self.init_failed() || self.spec.containers.iter().all(ended)
     }
 
-    /// Whether an init container failed that is not tried again.
+    /// Whether an init container failed and is not restarted.
     pub(crate) fn init_failed(&self) -> bool {
         let inits = self.inits().iter().filter(|container| !is_sidecar(container));
         inits.filter_map(|container| self.final_exit_code(container)).any(|code| code != 0)
@@ -310,12 +310,12 @@ impl<'a> PodView<'a> {
         }
     }
 
-    /// Whether a run that ended is to be followed by another.
+    /// Whether an ended run is restarted.
     pub(crate) fn restarts(&self, container: &Container, run: &ContainerStatus) -> bool {
         if self.replaced.contains_key(&run.id) || self.ended_for_restart_of_all(run) {
             return true;
         }
-        // One that was killed for a probe it failed did not end well, whatever it says.
+        // A run killed for a failed probe counts as failed, even with exit code 0.
         let code = match self.probes.failed(container, run) {
             Some(_) if run.exit_code == 0 => KILLED,
             _ => run.exit_code,
@@ -323,31 +323,31 @@ impl<'a> PodView<'a> {
         restarts(container, self.policy_of(container), code)
     }
 
-    /// Whether a run's process runs and what belongs to its start is through.
+    /// Whether a run is running and its `postStart` hook is done.
     pub(crate) fn lives(&self, run: &ContainerStatus) -> bool {
         run.state == ContainerState::Running && !self.observed.starting.contains(&run.metadata.name)
     }
 
-    /// Whether a run is through with starting.
+    /// Whether a run has passed its startup probe.
     pub(crate) fn started(&self, container: &Container, run: &ContainerStatus) -> bool {
         self.lives(run) && self.probes.started(container, run)
     }
 
-    /// Whether a run takes requests.
+    /// Whether a run is ready.
     pub(crate) fn ready(&self, container: &Container, run: &ContainerStatus) -> bool {
         self.started(container, run) && self.probes.ready(container, run)
     }
 }
 
-/// What fails a Pod though its containers run.
+/// A Pod-level failure.
 pub(crate) struct PodFailure<'a> {
-    /// Of the Pod's status and the event.
+    /// The reason in the Pod's status and the Event.
     pub(crate) reason: &'a str,
     pub(crate) is_warning: bool,
     pub(crate) message: &'a str,
 }
 
-/// Whether a run ended in a way that has all containers begin anew.
+/// Whether a run's exit triggers `RestartAllContainers`.
 fn triggers(container: &Container, run: &ContainerStatus) -> bool {
     run.state == ContainerState::Exited && restarts_all(container, run.exit_code)
 }
@@ -365,12 +365,12 @@ pub fn grace(pod: &Pod) -> u64 {
     asked.or(own).unwrap_or(DEFAULT_GRACE_SECONDS).max(0).unsigned_abs()
 }
 
-/// Whether an init container goes on beside the others (KEP-753).
+/// Whether an init container is a sidecar (KEP-753).
 pub(crate) fn is_sidecar(container: &Container) -> bool {
     container.restart_policy.as_deref() == Some("Always")
 }
 
-/// `NAME pod=POD_NAMESPACE(UID)`, with the word that goes before the Pod.
+/// `NAME pod=POD_NAMESPACE(UID)`; `before` precedes the Pod.
 fn pod_of(view: &PodView<'_>, name: &str, before: &str) -> String {
     let metadata = &view.pod.metadata;
     let word = |word: &Option<String>| word.clone().unwrap_or_default();
@@ -378,12 +378,12 @@ fn pod_of(view: &PodView<'_>, name: &str, before: &str) -> String {
     format!("{name} {before}{pod}_{namespace}({})", word(&metadata.uid))
 }
 
-/// A decision in the making.
+/// Builds a decision.
 struct DecisionBuilder<'b> {
     backoffs: &'b mut Backoffs,
     decision: Decision,
     waiting: Waiting,
-    /// Ids of runs that end now so that the next is as the Pod says.
+    /// IDs of the runs that are killed now because their spec changed.
     replaced: Vec<(String, Replacement)>,
 }
 
@@ -397,7 +397,7 @@ impl DecisionBuilder<'_> {
         self.decision.wake = Some(wake);
     }
 
-    /// On its way out: containers first, sidecars after the others, then all the rest.
+    /// Terminates the Pod: containers first, then sidecars, then its other resources.
     fn terminate(&mut self, view: &PodView<'_>, since: Timestamp) {
         let state = view.observed.endpoint_state;
         let held = draining::hold(view.pod, state, view.grace(), since, view.now);
@@ -426,8 +426,8 @@ impl DecisionBuilder<'_> {
         self.act(Action::Forget);
     }
 
-    /// Ends what runs; whether there was something. All `preStop` hooks begin at once, and
-    /// sidecars get their signals last and backwards.
+    /// Kills the running containers, and returns whether there were any. All `preStop` hooks start
+    /// at once; sidecars are signalled last, in reverse order.
     fn kill_running(&mut self, view: &PodView<'_>) -> bool {
         let place = |c: &ContainerStatus| {
             let is_it = |init: &Container| is_sidecar(init) && init.name == c.metadata.name;
@@ -444,7 +444,7 @@ impl DecisionBuilder<'_> {
         !running.is_empty()
     }
 
-    /// Has a container end, unless that is under way and no later than it would be now.
+    /// Kills a container, unless a kill with an equal or earlier deadline is in progress.
     fn kill(
         &mut self,
         view: &PodView<'_>,
@@ -484,7 +484,7 @@ impl DecisionBuilder<'_> {
         self.kill(view, run, (view.grace_after(container, failed), Vec::new()), text);
     }
 
-    /// Ends a run for which another begins at once.
+    /// Kills a run that is replaced at once.
     fn replace(
         &mut self,
         view: &PodView<'_>,
@@ -496,7 +496,7 @@ impl DecisionBuilder<'_> {
         self.replaced.push((run.id.clone(), why));
     }
 
-    /// Sees to a run: it ends if it is not well, or not what its Pod says by now.
+    /// Kills a running container if it failed a probe or its spec changed.
     fn tend(&mut self, view: &PodView<'_>, container: &Container, run: &ContainerStatus) {
         if container_hash::has_changed(container, run) && !is_init(view.spec, container) {
             let word = if is_sidecar(container) { "Init container" } else { "Container" };
@@ -507,7 +507,7 @@ impl DecisionBuilder<'_> {
         self.resize(view, container, run);
     }
 
-    /// Gives a run the resources that its container asks for.
+    /// Resizes a run to its container's resources.
     fn resize(&mut self, view: &PodView<'_>, container: &Container, run: &ContainerStatus) {
         match resize::needed(view.pod, container, run) {
             Some(Resize::Restart) => {
@@ -523,7 +523,7 @@ impl DecisionBuilder<'_> {
         }
     }
 
-    /// Done for good: nothing keeps running, the logs stay until the Pod is deleted.
+    /// Stops a terminal Pod. Its logs stay until it is deleted.
     fn wind_up(&mut self, view: &PodView<'_>) {
         if let Some(PodFailure { reason, is_warning, message }) = view.failure()
             && view.final_phase().is_none()
@@ -546,13 +546,13 @@ impl DecisionBuilder<'_> {
         if view.was_evicted() && !view.observed.sandboxes.is_empty() {
             self.remove_content(view);
         } else if view.observed.driver_mounts != DriverMounts::None {
-            // Others may wait for them.
+            // Other Pods may be waiting for the volumes.
             self.act(Action::Unmount);
         }
     }
 
-    /// Gives the node back what an evicted Pod has there, logs too. Its sandbox is the last to go:
-    /// while there is one, this is not done.
+    /// Removes an evicted Pod's containers, files and logs. The sandbox goes last, and marks this
+    /// as unfinished until then.
     fn remove_content(&mut self, view: &PodView<'_>) {
         for container in &view.observed.containers {
             self.act(Action::RemoveContainer { id: container.id.clone() });
@@ -563,7 +563,7 @@ impl DecisionBuilder<'_> {
         }
     }
 
-    /// Whether a step that failed at the Pod's end has to wait before it is tried again.
+    /// Whether a failed termination step is in back-off.
     fn end_held_back(&mut self, view: &PodView<'_>) -> bool {
         let failure = view.observed.failures.get("");
         failure.is_some_and(|failure| failure.reason == END_FAILED) && self.held_back(view, "")
@@ -573,7 +573,7 @@ impl DecisionBuilder<'_> {
         view.deadline().into_iter().for_each(|deadline| self.wake_at(deadline));
         let Some(sandbox) = view.sandbox() else { return self.make_sandbox(view) };
         if !view.observed.prepared {
-            // After a restart of the agent: volumes are checked, not made anew.
+            // After an agent restart, volumes are checked, not recreated.
             if view.observed.driver_mounts == DriverMounts::Pending || self.held_back(view, "") {
                 return;
             }
@@ -601,8 +601,7 @@ impl DecisionBuilder<'_> {
         }
     }
 
-    /// Removes all containers but ephemeral ones, so that they begin anew; those that are the
-    /// reason go last.
+    /// Removes all but ephemeral containers, to restart them. Those that triggered it go last.
     fn reset(&mut self, view: &PodView<'_>) {
         let lasts = |run: &&ContainerStatus| {
             run.state == ContainerState::Running
@@ -627,7 +626,7 @@ impl DecisionBuilder<'_> {
     }
 
     fn make_sandbox(&mut self, view: &PodView<'_>) {
-        // What was in a lost sandbox is gone with it.
+        // A lost sandbox's containers are lost with it.
         let attempt = view.observed.sandboxes.iter().map(|s| s.metadata.attempt + 1).max();
         for sandbox in &view.observed.sandboxes {
             self.act(Action::StopSandbox { id: sandbox.id.clone() });
@@ -639,7 +638,7 @@ impl DecisionBuilder<'_> {
         self.act(Action::RunSandbox { attempt: attempt.unwrap_or(0) });
     }
 
-    /// Whether a step that failed has to wait before it is tried again.
+    /// Whether a failed step is in back-off.
     fn held_back(&mut self, view: &PodView<'_>, name: &str) -> bool {
         let Some(failure) = view.observed.failures.get(name) else { return false };
         let at = retry_at(failure.at, failure.times, view.now);
@@ -650,9 +649,9 @@ impl DecisionBuilder<'_> {
         true
     }
 
-    /// Runs init containers one after the other; whether all are through.
+    /// Runs init containers in order. Returns whether all are done.
     fn run_inits(&mut self, view: &PodView<'_>, sandbox: &str) -> bool {
-        // An application container that ran proves that they were through, even if they are gone.
+        // A regular container that ran proves that they completed, even if they were removed.
         let begun = view
             .spec
             .containers
@@ -678,7 +677,7 @@ impl DecisionBuilder<'_> {
         true
     }
 
-    /// Keeps a container going as its policy says.
+    /// Starts or restarts a container according to its policy.
     fn sync_container(&mut self, view: &PodView<'_>, sandbox: &str, container: &Container) {
         let name = container.name.as_str();
         let runs = view.runs(name);
@@ -688,10 +687,10 @@ impl DecisionBuilder<'_> {
             Some(run) if run.state == ContainerState::Running => {
                 return self.tend(view, container, run);
             }
-            // What begins goes first, with all that belongs to it.
+            // Wait for a start in progress, including its hook.
             _ if !view.observed.starting.is_empty() => return,
             Some(run) if run.state == ContainerState::Created => {
-                // Made but never started: the agent stopped in between. Made anew.
+                // Created but never started, because the agent stopped in between. Recreate it.
                 attempt = run.metadata.attempt;
                 self.act(Action::RemoveContainer { id: run.id.clone() });
             }
@@ -725,7 +724,7 @@ impl DecisionBuilder<'_> {
         if !self.may_start(view, container, attempt) {
             return;
         }
-        // The last run stays for its logs; those before it go.
+        // Keep the last run for its logs, and remove older ones.
         for old in runs.iter().skip(1) {
             self.act(Action::RemoveContainer { id: old.id.clone() });
         }
@@ -765,7 +764,7 @@ impl DecisionBuilder<'_> {
         ready
     }
 
-    /// Has an image pulled; one pull serves all containers of the Pod that wait for it.
+    /// Pulls an image, once for all of the Pod's containers that need it.
     fn pull(&mut self, wanted: &str, name: &str, attempt: u32) {
         let begun = |a: &Action| matches!(a, Action::Pull { image, .. } if image == wanted);
         if !self.decision.actions.iter().any(begun) {

@@ -39,11 +39,11 @@ impl fmt::Display for ProbeKind {
 /// The result of a probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Well.
+    /// The probe succeeded.
     Success,
     /// Success, with a warning.
     Warning(String),
-    /// Not well, and why.
+    /// The probe failed, with the reason.
     Failure(String),
     /// The probe could not be run, which says nothing about the container.
     Error(String),
@@ -54,16 +54,16 @@ pub enum Outcome {
 struct Record {
     /// The container's id.
     id: String,
-    /// Whether it is taken to be well, once that is known.
+    /// The probe's result, once known.
     healthy: Option<bool>,
-    /// The last answer, and how often in a row it came.
+    /// The last outcome, and how often in a row it occurred.
     last: Option<bool>,
     times: i32,
-    /// Nothing is asked any more of this run.
+    /// The run is no longer probed.
     done: bool,
-    /// An answer is on its way.
+    /// A probe is running.
     in_flight: bool,
-    /// When it is asked next.
+    /// When the next probe is due.
     next: Timestamp,
 }
 
@@ -73,7 +73,7 @@ pub struct Probes {
     records: BTreeMap<(String, ProbeKind), Record>,
 }
 
-/// What follows from a look at the probes.
+/// The probes to run now, and when to check again.
 #[derive(Default)]
 pub(crate) struct Due {
     pub(crate) actions: Vec<Action>,
@@ -114,18 +114,18 @@ pub fn check(
     Ok((handlers::of_probe(pod, container, probe, address)?, timeout))
 }
 
-/// When it is looked again for the Pod's address.
+/// The retry delay while the Pod's address is unknown.
 const ADDRESS_AGAIN: SignedDuration = SignedDuration::from_secs(1);
 
 const KINDS: [ProbeKind; 3] = [ProbeKind::Startup, ProbeKind::Liveness, ProbeKind::Readiness];
 
 impl Probes {
-    /// Whether a run is through with starting.
+    /// Whether a run has passed its startup probe.
     pub(crate) fn started(&self, container: &Container, run: &ContainerStatus) -> bool {
         container.startup_probe.is_none() || self.healthy(container, run, ProbeKind::Startup)
     }
 
-    /// Whether a run takes requests.
+    /// Whether a run is ready.
     pub(crate) fn ready(&self, container: &Container, run: &ContainerStatus) -> bool {
         container.readiness_probe.is_none() || self.healthy(container, run, ProbeKind::Readiness)
     }
@@ -134,7 +134,7 @@ impl Probes {
         self.record(container, run, kind).and_then(|record| record.healthy).unwrap_or(false)
     }
 
-    /// The probe that a run failed so that it has to end.
+    /// The startup or liveness probe that a run has failed.
     pub(crate) fn failed(&self, container: &Container, run: &ContainerStatus) -> Option<ProbeKind> {
         let bad = |kind: &ProbeKind| {
             self.record(container, run, *kind).is_some_and(|record| record.healthy == Some(false))
@@ -152,11 +152,11 @@ impl Probes {
         (record.id == run.id && of(container, kind).is_some()).then_some(record)
     }
 
-    /// Takes in what runs, and says which probes are due.
+    /// Updates the records for the running containers, and returns the due probes.
     pub(crate) fn due(&mut self, pod: &Pod, observed: &Observed, now: Timestamp) -> Due {
         let mut due = Due::default();
         let Some(spec) = &pod.spec else { return due };
-        // A new agent may not know yet where the Pod is reached.
+        // A restarted agent may not know the Pod's address yet.
         let reachable = !observed.addresses.is_empty();
         let sidecars = spec.init_containers.iter().flatten().filter(|init| is_sidecar(init));
         for container in sidecars.chain(&spec.containers) {
@@ -177,7 +177,7 @@ impl Probes {
         due
     }
 
-    /// Makes the records of a run that was not seen before.
+    /// Creates the records of a new run.
     fn note(&mut self, pod: &Pod, container: &Container, run: &ContainerStatus) {
         let reported = reported(pod, run);
         for kind in KINDS {
@@ -203,7 +203,7 @@ impl Probes {
         }
     }
 
-    /// Adds what is to be asked of a run, or when.
+    /// Adds a run's due probes, or the time of the next.
     fn ask(
         &mut self,
         pod: &Pod,
@@ -220,7 +220,7 @@ impl Probes {
                 continue;
             };
             if deleting && kind != ProbeKind::Readiness {
-                // What is on its way out is left in peace.
+                // A terminating Pod is not killed for a probe.
                 (record.healthy, record.done) = (Some(true), true);
             }
             let waits = kind != ProbeKind::Startup && !started;
@@ -236,7 +236,7 @@ impl Probes {
                 continue;
             }
             record.in_flight = true;
-            // Not from when it was due: what was missed is not made up for.
+            // Count from now: missed probes are not made up.
             record.next = after(now, seconds(probe.period_seconds, 10));
             let (name, id) = (container.name.clone(), run.id.clone());
             due.actions.push(Action::Probe { name, kind, id });
@@ -297,7 +297,7 @@ fn event(kind: ProbeKind, outcome: &Outcome) -> Option<PodEvent> {
     Some(PodEvent::warning(reason, message))
 }
 
-/// What the API was told of a run.
+/// A run's last reported status.
 fn reported<'a>(pod: &'a Pod, run: &ContainerStatus) -> Option<&'a ReportedStatus> {
     let status = pod.status.as_ref()?;
     let lists = [&status.init_container_statuses, &status.container_statuses];

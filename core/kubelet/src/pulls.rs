@@ -12,21 +12,21 @@ use crate::PodEvent;
 use crate::backoff::{delay_end, pull_again_at};
 use crate::pod_actions::PodView;
 
-/// How long a failed pull is told of as such, before it is told of as being held back.
+/// How long a failed pull shows as `ErrImagePull`, before `ImagePullBackOff`.
 const TOLD_AS_ERROR: SignedDuration = SignedDuration::from_secs(2);
-/// How often an image that is not to be pulled is looked for; somebody may bring it.
+/// The poll interval for a missing image that may not be pulled; it may be imported.
 const LOOK_AGAIN: SignedDuration = SignedDuration::from_secs(2);
 
-/// How long a pull takes at least before people are told how far it is; that doubles each time.
+/// The delay before a pull's first progress Event; it doubles each time.
 const FIRST_PROGRESS: SignedDuration = SignedDuration::from_secs(10);
 const LAST_PROGRESS: SignedDuration = SignedDuration::from_secs(60);
 
 /// Whether a container's image can be used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ImageState {
-    /// It is here.
+    /// In the node's store.
     Present,
-    /// It is not here.
+    /// Not in the node's store.
     Absent,
     /// The image cannot be looked up: (reason, message).
     Unusable(&'static str, String),
@@ -47,24 +47,24 @@ pub struct Pull {
     pub error: String,
 }
 
-/// How a pull went.
+/// The state of a pull.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PullOutcome {
-    /// It is on its way.
+    /// In progress.
     Running,
-    /// The image is here.
+    /// Succeeded.
     Done,
     /// It failed at that time.
     Failed(Timestamp),
 }
 
-/// What is to be done about an image.
+/// The next step for an image.
 pub(crate) enum Verdict {
     /// The container may start.
     Ready,
-    /// Nothing is known yet, or the pull is on its way.
+    /// Its state is unknown, or a pull is in progress.
     Unknown,
-    /// Pull it; after a pull that failed, what was told of that stands meanwhile.
+    /// Pull it. After a failed pull, that waiting state stays meanwhile.
     Pull(Option<Wait>),
     /// The container waits.
     Wait(Wait),
@@ -74,11 +74,11 @@ pub(crate) enum Verdict {
 pub(crate) struct Wait {
     pub(crate) reason: &'static str,
     pub(crate) message: String,
-    /// When to look again although nothing happens.
+    /// When to check again without an event.
     pub(crate) again: Option<Timestamp>,
-    /// What people are told when this begins.
+    /// The Events to record when this wait begins.
     pub(crate) events: Vec<PodEvent>,
-    /// Tells this wait from the one before.
+    /// Distinguishes this wait from the previous one.
     pub(crate) telling: String,
 }
 
@@ -87,8 +87,8 @@ pub(crate) struct NeededImage<'a> {
     /// As the Pod names it.
     pub(crate) reference: &'a str,
     policy: &'a str,
-    /// The run of a container (its name, and how many there were before) that the policy `Always`
-    /// has it pulled for; an image that is mounted is pulled once.
+    /// The container name and attempt that the policy `Always` pulls for. An image volume is pulled
+    /// only once.
     run: Option<(&'a str, u32)>,
 }
 
@@ -113,7 +113,7 @@ pub(crate) fn images<'a>(
     core::iter::once(own).chain(images)
 }
 
-/// Judges an image of a container that is to start.
+/// Decides the next step for an image that a container needs.
 pub(crate) fn judge(view: &PodView<'_>, needed: &NeededImage<'_>) -> Verdict {
     let image = needed.reference;
     let Some(state) = view.observed.images.get(image) else { return Verdict::Unknown };
@@ -149,7 +149,7 @@ fn wait(view: &PodView<'_>, reason: &'static str, message: String, event: PodEve
     Wait { reason, telling: message.clone(), message, again, events }
 }
 
-/// After a pull that failed: its error at first, then that it is held back, then another pull.
+/// After a failed pull: `ErrImagePull`, then `ImagePullBackOff`, then another pull.
 fn held_back(view: &PodView<'_>, image: &str, pull: &Pull, at: Timestamp) -> Verdict {
     let told_until = delay_end(at, TOLD_AS_ERROR, view.now);
     if view.now < told_until {

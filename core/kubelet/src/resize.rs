@@ -21,15 +21,15 @@ use crate::cpu_manager::UNLIMITED;
 use crate::pod_actions::PodView;
 use crate::{PodEvent, Replacement, config, resources, status};
 
-/// What a running container lacks of what it asks for.
+/// How to give a running container its requested resources.
 pub(crate) enum Resize {
-    /// Other limits.
+    /// Update its limits in place.
     Update(LinuxContainerResources),
-    /// Another run.
+    /// Restart it.
     Restart,
 }
 
-/// What is to be done so that a container has what it asks for.
+/// The resize that a container needs, if any.
 pub(crate) fn needed(pod: &Pod, container: &Container, run: &ContainerStatus) -> Option<Resize> {
     if run.state != ContainerState::Running {
         return None;
@@ -47,7 +47,7 @@ pub(crate) fn needed(pod: &Pod, container: &Container, run: &ContainerStatus) ->
         ..LinuxContainerResources::default()
     };
     if run.resources.cpu_quota == UNLIMITED {
-        // It has CPUs of its own.
+        // It has exclusive CPUs.
         wanted.cpu_quota = UNLIMITED;
     }
     if inherited_limit_needs_restart(container, &run.resources, &wanted) {
@@ -57,29 +57,28 @@ pub(crate) fn needed(pod: &Pod, container: &Container, run: &ContainerStatus) ->
     (updated(&run.resources, &wanted) != run.resources).then_some(Resize::Update(wanted))
 }
 
-/// What a sandbox has of what its Pod can ask for. The number of its processes is the node's own
-/// limit.
+/// A sandbox's resources, without the PID limit, which is the node's setting.
 fn held_by(sandbox: &PodSandboxStatus) -> LinuxContainerResources {
     let held = sandbox.resources.clone().unwrap_or_default();
     LinuxContainerResources { pids_limit: 0, ..held }
 }
 
-/// Whether the Pod is still to get what it asks for as a whole.
+/// Whether a Pod-level resize is not applied yet.
 pub(crate) fn pod_lacks(view: &PodView<'_>) -> bool {
     let held = view.sandbox().map(held_by);
     resources::has_pod_level(view.spec)
         && held.is_some_and(|held| held != resources::of_group(view.pod))
 }
 
-/// What is to be done so that the Pod has what it asks for as a whole. It keeps what it has as long
-/// as a container has more than it is to have: no group may have less than one in it.
+/// The Pod cgroup's new resources. They are not lowered while a container still has more, since a
+/// cgroup cannot have less than its children.
 pub(crate) fn needed_by_pod(
     view: &PodView<'_>,
     sandbox: &PodSandboxStatus,
 ) -> Option<LinuxContainerResources> {
     let held = held_by(sandbox);
     if !resources::has_pod_level(view.spec) {
-        // One of an agent that gave none has none.
+        // A sandbox from an agent that set no shares stays without.
         let share = resources::share_of(view.pod);
         return (held.cpu_shares != 0 && held.cpu_shares != share.cpu_shares).then_some(share);
     }
@@ -95,7 +94,7 @@ pub(crate) fn needed_by_pod(
     (wanted != held).then_some(wanted)
 }
 
-/// Whether a container is still to get what it asks for.
+/// Whether a container's resize is not applied yet.
 fn containers_lack(view: &PodView<'_>) -> bool {
     let mut all = view.inits().iter().chain(&view.spec.containers);
     all.any(|container| {
@@ -106,7 +105,8 @@ fn containers_lack(view: &PodView<'_>) -> bool {
     })
 }
 
-/// Whether a resource is not the one that a run was made with, and may not change while it runs.
+/// Whether a resource with the policy `RestartContainer` differs from the one that the run started
+/// with.
 fn needs_restart(container: &Container, run: &ContainerStatus) -> bool {
     let Some(had) = resources::made_with(run) else { return false };
     let wants = container.resources.clone().unwrap_or_default();
@@ -171,21 +171,21 @@ pub fn lowers_memory(run: &ContainerStatus, resources: &LinuxContainerResources)
     new > 0 && (old <= 0 || new < old)
 }
 
-/// What people were told of a Pod's resizes. Soft state: lost, it is told again.
+/// The resize Events recorded for a Pod. Soft state: if it is lost, they are recorded again.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ResizeProgress {
-    /// The generation whose resources were allocated and are not all there yet.
+    /// The generation that is allocated but not fully applied.
     under_way: Option<i64>,
-    /// The generation whose resources wait for room.
+    /// The generation that waits for capacity.
     pending: Option<i64>,
     /// The last error.
     error: Option<String>,
 }
 
-/// How far a Pod's resize is.
+/// The state of a Pod's resize.
 struct Resizing {
     is_under_way: bool,
-    /// Why it does not get on.
+    /// Why it makes no progress.
     error: Option<String>,
 }
 
@@ -201,7 +201,7 @@ fn resizing(view: &PodView<'_>) -> Resizing {
     }
 }
 
-/// The conditions that tell of a resize.
+/// The resize conditions.
 pub(crate) fn conditions(view: &PodView<'_>) -> Vec<Value> {
     let mut conditions = Vec::new();
     if let Some(pending) = &view.observed.pending_resize {
@@ -220,7 +220,7 @@ pub(crate) fn conditions(view: &PodView<'_>) -> Vec<Value> {
     conditions
 }
 
-/// What people are told of a resize, each thing once.
+/// The resize Events that have not been recorded yet.
 pub(crate) fn events(view: &PodView<'_>, progress: &mut ResizeProgress) -> Vec<PodEvent> {
     let Resizing { is_under_way, error } = resizing(view);
     let allocated = view.observed.allocated_generation.or(view.pod.metadata.generation);
@@ -254,7 +254,7 @@ fn pending_words(pending: &PendingResize) -> (&'static str, &'static str) {
     }
 }
 
-/// An event with upstream's summary of what the containers are to have.
+/// An Event with upstream's summary of the containers' resources.
 fn event(
     pod: &Pod,
     (reason, what): (&'static str, &str),

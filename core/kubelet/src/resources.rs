@@ -19,25 +19,25 @@ use crate::resize;
 
 /// The annotation of a container that holds the resources it was made with.
 const ALLOCATED: &str = "io.knarr.allocated-resources";
-/// What the control group of a Pod knows of.
+/// The resources that a Pod's cgroup has.
 const OF_CGROUPS: [&str; 2] = ["cpu", "memory"];
 
 type Amounts = BTreeMap<String, Quantity>;
 type ApiAmounts = BTreeMap<String, ApiQuantity>;
 
-/// The annotations that make a container remember its resources.
+/// The annotations that record a container's resources.
 pub(crate) fn annotations(container: &Container) -> BTreeMap<String, String> {
     let own = container.resources.clone().unwrap_or_default();
     let text = serde_json::to_string(&own).ok();
     text.into_iter().map(|text| (ALLOCATED.to_owned(), text)).collect()
 }
 
-/// What a run was made with.
+/// The resources that a run was created with.
 pub(crate) fn made_with(run: &ContainerStatus) -> Option<ResourceRequirements> {
     serde_json::from_str(run.annotations.get(ALLOCATED)?).ok()
 }
 
-/// `resources` and `allocatedResources` of a container that there is.
+/// Sets `resources` and `allocatedResources` in a container's status.
 pub(crate) fn of_container(
     view: &PodView<'_>,
     container: &Container,
@@ -57,8 +57,8 @@ pub(crate) fn of_container(
     });
 }
 
-/// Upstream reads a container's limits from its control group, if it has some of its own: those of
-/// the Pod as a whole are among them.
+/// Upstream reads a container's limits from its cgroup if it has any, so inherited Pod-level limits
+/// appear too.
 fn inherit_limits(spec: &PodSpec, own: &mut ResourceRequirements) {
     let whole = spec.resources.as_ref().and_then(|whole| whole.limits.as_ref());
     let Some((own, whole)) = own.limits.as_mut().zip(whole) else { return };
@@ -69,7 +69,7 @@ fn inherit_limits(spec: &PodSpec, own: &mut ResourceRequirements) {
     }
 }
 
-/// What a run has that is to get something else: what was said of it last.
+/// The current resources of a run that is being resized: those last reported.
 fn held(view: &PodView<'_>, run: &ContainerStatus) -> Option<ResourceRequirements> {
     let id = view.container_id(run);
     let reported = view.reported(&run.metadata.name);
@@ -77,18 +77,17 @@ fn held(view: &PodView<'_>, run: &ContainerStatus) -> Option<ResourceRequirement
     reported.and_then(|reported| reported.resources.clone()).or_else(|| made_with(run))
 }
 
-/// `resources` and `allocatedResources` of the Pod as a whole.
+/// Sets the Pod-level `resources` and `allocatedResources`.
 pub(crate) fn of_pod(view: &PodView<'_>, phase: &str, status: &mut Value) {
     let PodTotals { requests, limits, limited } = PodTotals::new(view.spec);
-    // From the start on it is what the Pod's control group holds, which has a limit only if all
-    // containers have one.
+    // Once running, these are the Pod cgroup's, which has a limit only if all containers have one.
     let in_group = |name: &String| phase != "Running" || OF_CGROUPS.contains(&name.as_str());
     status["resources"] = json!({});
     if !requests.is_empty() {
         status["allocatedResources"] = shown(&requests, |_| true);
     }
     if resize::pod_lacks(view) {
-        // It has what was said of it last.
+        // Keep the last reported values.
         return;
     }
     if !requests.is_empty() {
@@ -100,14 +99,14 @@ pub(crate) fn of_pod(view: &PodView<'_>, phase: &str, status: &mut Value) {
     }
 }
 
-/// Whether a Pod asks for resources as a whole (upstream's `IsPodLevelResourcesSet`).
+/// Whether a Pod has Pod-level resources (upstream's `IsPodLevelResourcesSet`).
 pub(crate) fn has_pod_level(spec: &PodSpec) -> bool {
     let own = spec.resources.as_ref();
     let lists = own.into_iter().flat_map(|own| [&own.requests, &own.limits]).flatten();
     lists.flat_map(BTreeMap::keys).any(|name| is_pod_level(name))
 }
 
-/// What the control group of a Pod is to hold (upstream's `ResourceConfigForPod`).
+/// The resources of a Pod's cgroup (upstream's `ResourceConfigForPod`).
 pub(crate) fn of_group(pod: &Pod) -> LinuxContainerResources {
     let Some(spec) = &pod.spec else { return LinuxContainerResources::default() };
     let totals = PodTotals::new(spec);
@@ -125,14 +124,14 @@ pub(crate) fn of_group(pod: &Pod) -> LinuxContainerResources {
     )
 }
 
-/// What the group of a Pod holds that asks for nothing as a whole: its share of the processors
-/// among Pods. Its containers have limits of their own.
+/// The cgroup resources of a Pod without Pod-level resources: only CPU shares. Its containers have
+/// their own limits.
 pub(crate) fn share_of(pod: &Pod) -> LinuxContainerResources {
     let cpu_shares = of_group(pod).cpu_shares;
     LinuxContainerResources { cpu_shares, ..LinuxContainerResources::default() }
 }
 
-/// Amounts as a merge patch that also takes away those that are not shown any more.
+/// Amounts as a merge patch, with null for those that are not shown.
 fn shown(amounts: &Amounts, is_shown: impl Fn(&String) -> bool) -> Value {
     if !amounts.keys().any(&is_shown) {
         return Value::Null;
@@ -144,7 +143,7 @@ fn shown(amounts: &Amounts, is_shown: impl Fn(&String) -> bool) -> Value {
     amounts.iter().map(text).collect()
 }
 
-/// What a Pod asks for, with its overhead if that is anything.
+/// A Pod's request, plus its overhead if the request is not zero.
 pub(crate) fn request(pod: &Pod, name: &str) -> Quantity {
     let Some(spec) = pod.spec.as_ref() else { return Quantity::default() };
     let sum = Totals::new(spec, |own| own.requests.as_ref()).sum.remove(name);
@@ -155,11 +154,11 @@ pub(crate) fn request(pod: &Pod, name: &str) -> Quantity {
     }
 }
 
-/// What a Pod adds up to, with its overhead.
+/// A Pod's total resources, with overhead.
 struct PodTotals {
     requests: Amounts,
     limits: Amounts,
-    /// What every container has a limit of, or the Pod as a whole.
+    /// The resources that every container, or the Pod, has a limit for.
     limited: BTreeSet<String>,
 }
 
@@ -175,10 +174,10 @@ impl PodTotals {
     }
 }
 
-/// What the containers of a Pod add up to, or what it asks for as a whole.
+/// The sum of a Pod's containers, or its Pod-level amounts.
 struct Totals {
     sum: Amounts,
-    /// What every container has an amount of, or the Pod as a whole.
+    /// The resources that every container, or the Pod, has an amount for.
     in_all: BTreeSet<String>,
 }
 

@@ -4,8 +4,8 @@
 use knarr_typed_core::Container;
 use knarr_typed_core::k8s_openapi::api::core::v1::ContainerRestartRule;
 
-/// Whether a run that ended with `code` is followed by another (KEP-5307); `policy` is what holds
-/// where the container has none of its own.
+/// Whether a container restarts after exit `code` (KEP-5307); `policy` applies if it has none of
+/// its own.
 pub(crate) fn restarts(container: &Container, policy: &str, code: i32) -> bool {
     if matching_rule(container, code).is_some() {
         return true;
@@ -17,12 +17,12 @@ pub(crate) fn restarts(container: &Container, policy: &str, code: i32) -> bool {
     }
 }
 
-/// Whether a run that ended with `code` has the whole Pod begin anew in its sandbox (KEP-5532).
+/// Whether exit `code` restarts all containers in the sandbox (KEP-5532).
 pub(crate) fn restarts_all(container: &Container, code: i32) -> bool {
     matching_rule(container, code).is_some_and(|rule| rule.action == "RestartAllContainers")
 }
 
-/// Whether that can happen at all.
+/// Whether the container has a `RestartAllContainers` rule.
 pub(crate) fn may_restart_all(container: &Container) -> bool {
     let mut rules = container.restart_policy_rules.iter().flatten();
     rules.any(|rule| rule.action == "RestartAllContainers")

@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use knarr_typed_core::Pod;
 use serde_json::Value;
 
-/// The Service that every container is told of, of the namespace `default`.
+/// The Service that every container gets variables for.
 const MASTER: (&str, &str) = ("default", "kubernetes");
 
 /// Why no container may begin yet; upstream's text.
@@ -21,7 +21,7 @@ type Key = (String, String);
 #[derive(Clone, Debug, Default)]
 pub struct Services {
     services: BTreeMap<Key, Service>,
-    /// Not seen again since the list began anew.
+    /// Not seen yet in the current relist.
     stale: BTreeSet<Key>,
     synced: bool,
 }
@@ -45,7 +45,7 @@ fn key(object: &Value) -> Key {
 }
 
 impl Service {
-    /// `None` without an address of its own.
+    /// `None` for a Service without a cluster IP.
     fn read(object: &Value) -> Option<Self> {
         let spec = &object["spec"];
         let address = spec["clusterIP"].as_str().filter(|ip| !ip.is_empty() && *ip != "None")?;
@@ -100,7 +100,7 @@ impl Services {
         for ((namespace, name), service) in &self.services {
             let master = (namespace.as_str(), name.as_str()) == MASTER;
             let linked = namespace == own && links;
-            // One of the own namespace wins over the other of the same name.
+            // A Service in the Pod's namespace wins over `default/kubernetes` of the same name.
             if linked && !master || master && !chosen.contains_key(name.as_str()) {
                 chosen.insert(name, service);
             }
@@ -109,7 +109,7 @@ impl Services {
     }
 }
 
-/// A name as variables have it.
+/// Converts a name to a variable name.
 fn variable(name: &str) -> String {
     name.replace('-', "_").to_uppercase()
 }
@@ -124,7 +124,7 @@ impl Service {
             let variable = format!("{name}_SERVICE_PORT_{}", variable(&port.name));
             all.push((variable, port.number.to_string()));
         }
-        // The links of old Docker.
+        // Docker's legacy link variables.
         all.push((format!("{name}_PORT"), self.url(first)));
         all.extend(self.ports.iter().flat_map(|port| self.link(&name, port)));
         all

@@ -31,11 +31,11 @@ const OWN_CONDITIONS: [&str; 8] = [
     "PodResizeInProgress",
 ];
 
-/// What is said of a Pod that was active for too long.
+/// The message of a Pod that exceeded its active deadline.
 pub(crate) const EXPIRED: &str = "Pod was active on the node longer than the specified deadline";
 /// The prefix of a rejected Pod's status message.
 pub(crate) const REJECTED: &str = "Pod was rejected: ";
-/// Bytes of all termination messages of a Pod.
+/// The total size of a Pod's termination messages, in bytes.
 const MAX_MESSAGES: usize = 12 * 1024;
 
 /// Why containers are not running, by name: (reason, message).
@@ -60,7 +60,7 @@ fn nanos(at: i64) -> String {
     time(Timestamp::from_nanosecond(i128::from(at)).unwrap_or_default())
 }
 
-/// The whole status.
+/// Builds the Pod's status.
 pub(crate) fn status(view: &PodView<'_>, waiting: &Waiting) -> Value {
     if let Some(Rejection { reason, message }) = view.rejection() {
         let mut status = json!({"phase": "Failed", "reason": reason,
@@ -164,7 +164,7 @@ fn addresses(observed: &Observed, status: &mut Value) {
 /// Pending, Running, Succeeded or Failed.
 fn phase(view: &PodView<'_>) -> &'static str {
     match reached(view) {
-        // Others may get its devices as soon as it is known to have ended.
+        // Its devices may be reallocated once the phase is terminal, so release them first.
         "Succeeded" | "Failed" if view.final_phase().is_none() && holds_devices(view) => "Running",
         phase => phase,
     }
@@ -185,7 +185,7 @@ fn reached(view: &PodView<'_>) -> &'static str {
     if view.failure().is_some() && !something_runs(view) {
         return "Failed";
     }
-    // Sidecars that still run keep the phase; a Pod on its way out starts nothing again.
+    // Running sidecars keep the phase; a terminating Pod restarts nothing.
     let ended = view.over() && (view.init_failed() || !something_runs(view));
     if ended || view.deleting() && is_stopped(view) {
         let failed = |c: &Container| view.exit_code(c) != Some(0);
@@ -200,7 +200,7 @@ fn reached(view: &PodView<'_>) -> &'static str {
         };
         newest(c).is_some_and(|run| begun(run) || run.metadata.attempt > 0)
     };
-    // Whose containers are all removed, to begin anew, has begun all the same.
+    // A Pod stays Running while all its containers are restarted.
     let reported = view.pod.status.as_ref().and_then(|status| status.phase.as_deref());
     if reported == Some("Running") {
         return "Running";
@@ -220,7 +220,7 @@ fn is_stopped(view: &PodView<'_>) -> bool {
     !something_runs(view) && view.observed.starting.is_empty()
 }
 
-/// A container's part of what all termination messages of a Pod may have.
+/// Truncates a termination message to the container's share of the total.
 fn trimmed<'a>(view: &PodView<'_>, message: &'a str) -> &'a str {
     let containers = view.spec.containers.len() + view.inits().len() + view.ephemeral.len();
     &message[..message.floor_char_boundary(MAX_MESSAGES / containers.max(1))]
@@ -254,7 +254,7 @@ fn state(view: &PodView<'_>, container: &Container, run: &ContainerStatus) -> Va
     }
 }
 
-/// Why a container that never ran waits, when nothing special holds it back.
+/// The default waiting reason of a container that never ran.
 fn default_wait(view: &PodView<'_>, container: &Container) -> &'static str {
     let is_init = view.inits().iter().any(|init| init.name == container.name);
     if view.inits().is_empty() && !is_init {
@@ -278,8 +278,7 @@ fn final_reported_status(view: &PodView<'_>, container: &Container) -> Option<Va
     Some(status)
 }
 
-/// The last end of a container that nothing is left of, as it was reported; `id` is the one that
-/// there is now.
+/// The last reported termination of a removed container; `id` is the current container's.
 fn removed(reported: &ApiContainerStatus, id: &str) -> Value {
     let ended = |state: &Option<ApiContainerState>| state.as_ref()?.terminated.clone();
     let other = reported.container_id.as_deref() != Some(id);
@@ -291,8 +290,7 @@ fn removed(reported: &ApiContainerStatus, id: &str) -> Value {
     last.map_or(json!({}), |ended| json!({"terminated": ended}))
 }
 
-/// Nobody asks whether an ephemeral container has started or is ready, and it has no resources of
-/// its own.
+/// An ephemeral container has no `started` or resources, and is never ready.
 fn ephemeral(mut status: Value) -> Value {
     status["ready"] = false.into();
     if let Some(fields) = status.as_object_mut() {
@@ -329,7 +327,7 @@ fn container(view: &PodView<'_>, waiting: &Waiting, container: &Container) -> Va
             .inferred_state(container)
             .unwrap_or_else(|| json!({"waiting": {"reason": default_wait(view, container)}})),
     };
-    // What ended before is shown apart, unless it is what is shown already.
+    // The previous exit goes into `lastState`, unless it is the current state.
     let shown_ended = current.get("terminated").is_some();
     let last = if shown_ended {
         runs.iter().filter(|run| run.state == ContainerState::Exited).nth(1)
@@ -384,12 +382,12 @@ fn conditions(view: &PodView<'_>, phase: &str, apps: &[Value], inits: &[Value]) 
     let lasting = sidecars.chain(apps);
     let unready: Vec<&str> =
         lasting.filter(|s| !is_ready(s)).filter_map(|s| s["name"].as_str()).collect();
-    // A sidecar is ready when it runs, the others when they ended well.
+    // A sidecar is done when it runs, another init container when it has succeeded.
     let uninitialized: Vec<&str> =
         inits.iter().filter(|s| !is_ready(s)).filter_map(|s| s["name"].as_str()).collect();
     let begun = apps.iter().any(|s| s["restartCount"] != 0 || !s["state"]["waiting"].is_object());
     let over = matches!(phase, "Succeeded" | "Failed");
-    // Once it is initialized, it stays so, though its init containers begin anew.
+    // A Pod stays Initialized even if its init containers run again.
     let before = view.pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let was = { before }.any(|c| c.type_ == "Initialized" && c.status == "True");
     let initialized = begun || was || uninitialized.is_empty() || phase == "Succeeded";
@@ -439,7 +437,7 @@ fn conditions(view: &PodView<'_>, phase: &str, apps: &[Value], inits: &[Value]) 
     list.into()
 }
 
-/// Why the Pod ends though nothing is wrong with it.
+/// The message of the `DisruptionTarget` condition, if the node disrupts the Pod.
 fn disruption<'a>(view: &PodView<'a>) -> Option<&'a str> {
     let by_node = |eviction: &&Eviction| eviction.cause != Cause::StorageLimit;
     match view.eviction().filter(by_node) {
@@ -451,7 +449,7 @@ fn disruption<'a>(view: &PodView<'a>) -> Option<&'a str> {
     }
 }
 
-/// Whether what others have to say of the Pod's readiness has been said, and well.
+/// Checks the Pod's readiness gates.
 fn gates(view: &PodView<'_>) -> Result<(), (&'static str, String)> {
     let told = view.pod.status.as_ref().and_then(|status| status.conditions.as_ref());
     let unmet = |kind: &str| match told.into_iter().flatten().find(|c| c.type_ == kind) {
@@ -473,7 +471,7 @@ fn gates(view: &PodView<'_>) -> Result<(), (&'static str, String)> {
     }
 }
 
-/// Conditions that others wrote, such as `DisruptionTarget`; they stand as they are.
+/// Conditions that other components own, such as `DisruptionTarget`. They are kept unchanged.
 fn foreign(view: &PodView<'_>) -> impl Iterator<Item = Value> {
     let told = view.pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let foreign = told.filter(|condition| !OWN_CONDITIONS.contains(&condition.type_.as_str()));

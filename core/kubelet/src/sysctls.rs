@@ -33,7 +33,7 @@ fn allowed(pattern: &str) -> Result<Allowed, String> {
         Some(start) => (start, true),
         None => (normal.as_str(), false),
     };
-    // A letter stands for what the pattern leaves open.
+    // Validate a prefix pattern with a letter in place of its `*`.
     if !sysctl::is_name(&if is_prefix { format!("{name}x") } else { name.to_string() }) {
         return Err(format!("{pattern:?} is not a sysctl name or a prefix followed by *"));
     }

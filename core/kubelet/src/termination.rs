@@ -13,13 +13,13 @@ use crate::config::Paths;
 
 /// Bytes of a message.
 pub const MAX_MESSAGE: usize = 4096;
-/// What of a log stands in for a message.
+/// The most log bytes used as a fallback message.
 const MAX_LOG_MESSAGE: usize = 2048;
 const MAX_LOG_LINES: usize = 80;
 
-/// The annotation of a container that holds where its message lies on the node.
+/// A container annotation: the host path of its termination message.
 const FILE: &str = "io.knarr.termination-message";
-/// The annotation of one whose log stands in.
+/// A container annotation: fall back to the log on an error.
 const FALLBACK: &str = "io.knarr.termination-log";
 
 /// A container's termination message file.

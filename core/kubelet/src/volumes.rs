@@ -23,12 +23,12 @@ use crate::ephemeral::containers;
 use crate::{huge_pages, resources};
 
 const DEFAULT_MODE: u32 = 0o644;
-/// Mode of what only the Pod may read, once it is known who that is.
+/// The mode of a token or key file, if the Pod's user or group is known.
 const PRIVATE_MODE: u32 = 0o600;
 /// The size of all files in a Pod's ConfigMap, Secret, downward API and projected volumes. Each
 /// reference to a key is a copy in memory.
 const MAX_FILE_BYTES: usize = 64 << 20;
-/// The least that a file or a mount point counts for: a page of tmpfs, or a block on disk.
+/// The minimum size charged for a file or mount point: a tmpfs page or a disk block.
 const MIN_FILE_BYTES: usize = 4 << 10;
 const DEFAULT_TOKEN_SECONDS: i64 = 3600;
 
@@ -76,7 +76,7 @@ pub enum Content {
     Empty {
         /// Whether it is a tmpfs.
         memory: bool,
-        /// Bound in bytes, 0 for none.
+        /// The size limit in bytes, 0 for none.
         limit: i64,
     },
     /// An emptyDir backed by huge pages of this size in bytes.
@@ -206,7 +206,7 @@ pub fn group_change(pod: &Pod) -> GroupChange {
     }
 }
 
-/// The user that all containers of a Pod run as, if it is the same and the Pod says so.
+/// The `runAsUser` of all containers, if it is set and the same.
 fn only_user(pod: &Pod) -> Option<u32> {
     let whole = pod.spec.as_ref()?.security_context.as_ref().and_then(|own| own.run_as_user);
     let user = |container: &Container| {
@@ -282,7 +282,7 @@ pub fn check_modes(pod: &Pod, sources: &Sources) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether containers may only read a volume, whatever their mounts say.
+/// Whether a volume is read-only regardless of its mounts.
 pub(crate) fn is_read_only(pod: &Pod, name: &str) -> bool {
     let own = volumes(pod).find(|volume| volume.name == name);
     own.is_some_and(|volume| {
@@ -357,7 +357,7 @@ pub fn image_volumes(pod: &Pod) -> impl Iterator<Item = (&str, &str)> {
     })
 }
 
-/// The kind of a volume, when the node cannot make it.
+/// A volume's type, if the node does not support it.
 fn unserved(volume: &Volume) -> Option<String> {
     const SERVED: [&str; 10] = [
         "csi",
@@ -386,7 +386,7 @@ fn nfs_folder(server: &str, path: &str, read_only: bool, options: &[String]) -> 
     Content::Nfs { source: format!("{server}:{path}"), options }
 }
 
-/// What the contents of a Pod's volumes are made of.
+/// The inputs for a Pod's volume contents.
 #[derive(Clone, Copy)]
 struct VolumeContext<'a> {
     pod: &'a Pod,
@@ -482,7 +482,8 @@ impl VolumeContext<'_> {
         Err(format!("the type of persistentvolume {name:?} is not supported"))
     }
 
-    /// The least of the node's allocatable memory, the Pod's limit and `limit`; 0 without any.
+    /// The smallest of the node's allocatable memory, the Pod's limit and `limit`; 0 if none is
+    /// set.
     fn tmpfs_size(self, limit: Option<i64>) -> i64 {
         let own = resources::of_group(self.pod).memory_limit_in_bytes;
         let bounds = [self.downward.allocatable.1, own].into_iter().chain(limit);
@@ -609,7 +610,8 @@ fn bytes_of(quantity: &str) -> Option<i64> {
     quantity.parse().ok().map(|quantity: Quantity| quantity.value())
 }
 
-/// Where other volumes are mounted inside this one: it cannot be written to when that happens.
+/// The mount points of other volumes inside this one. They are created in advance, since it is
+/// mounted read-only.
 fn mount_points(pod: &Pod, name: &str, used: &mut usize) -> Result<Vec<String>, String> {
     let mut found = BTreeSet::new();
     for container in containers(pod) {
@@ -647,7 +649,7 @@ fn charge(used: &mut usize, bytes: usize) -> Result<(), String> {
     Ok(())
 }
 
-/// The files of a volume in the making.
+/// Collects a volume's files.
 struct Files<'a> {
     mode: u32,
     list: Vec<File>,

@@ -54,7 +54,7 @@ fn config(head: &Value) -> Result<Config, String> {
     })
 }
 
-/// A Pod of one container `c`, with what it uses.
+/// A Pod with one container `c`, and its usage.
 fn candidate(row: &Value) -> Candidate {
     let requests = json!({"requests": row["requests"]});
     let pod = json!({"metadata": {"name": row["name"]}, "spec": {
@@ -81,7 +81,7 @@ fn candidate(row: &Value) -> Candidate {
     Candidate { pod, stats: (row["isUnknown"] != true).then_some(stats) }
 }
 
-/// A Pod that asks for admission, by its class.
+/// A new Pod of a QoS class, for admission.
 fn newcomer(class: &str) -> Pod {
     let (class, priority) = match class {
         "Critical" => ("BestEffort", 2_000_000_000),

@@ -99,7 +99,7 @@ impl World {
             ["failure", name, reason, times, ..] => {
                 let (reason, message, at) = (reason.to_owned(), rest(4), time(self.now));
                 let failure = Failure { reason, message, at, times: times.parse().unwrap() };
-                // A name of two words is written with a bar between them.
+                // A bar stands for a space in a name.
                 let name = name.trim_matches('"').replace('|', " ");
                 self.observed.failures.insert(name, failure);
             }
@@ -162,7 +162,7 @@ impl World {
     fn restart_agent(&mut self) {
         self.observed.prepared = false;
         self.memory = Memory::default();
-        // A Pod that has ended is not judged again.
+        // A terminal Pod is not admitted again.
         if self.pod["status"]["phase"] == "Failed" {
             self.observed.rejection = None;
         }
@@ -175,7 +175,7 @@ impl World {
         all.find(|container| container["name"] == name).unwrap()
     }
 
-    /// What users change of a Pod that runs, and how its node judges that.
+    /// Applies a spec change to the running Pod, and the node's admission result.
     fn change_spec(&mut self, words: &[&str]) {
         let pod = || serde_json::from_value(self.pod.clone()).unwrap();
         match *words {
@@ -213,7 +213,7 @@ impl World {
         }
     }
 
-    /// What comes of a probe.
+    /// Reports a probe's outcome.
     fn probe(&mut self, kind: &str, id: &str, outcome: &str, text: String) {
         let kind = match kind {
             "startup" => ProbeKind::Startup,
@@ -231,7 +231,7 @@ impl World {
         self.heard.extend(self.memory.probes.handle_outcome(&pod, (name, kind, id), &outcome));
     }
 
-    /// What becomes of images and their pulls.
+    /// Changes the state of images and pulls.
     fn change_image(&mut self, words: &[&str]) {
         let rest = |from: usize| words.get(from..).unwrap_or_default().join(" ");
         match *words {
@@ -281,7 +281,7 @@ impl World {
         self.observed.containers.push(container);
     }
 
-    /// What the runtime is told of a container.
+    /// A container's CRI configuration.
     fn config(&self, name: &str) -> ContainerConfig {
         let pod: Pod = serde_json::from_value(self.pod.clone()).unwrap();
         let container = containers(&pod).find(|container| container.name == name);
@@ -315,7 +315,7 @@ impl World {
         }
     }
 
-    /// What a runtime would do.
+    /// Executes an action as a runtime would.
     fn carry_out(&mut self, action: Action) {
         match action {
             Action::Prepare => self.observed.prepared = true,
@@ -434,7 +434,7 @@ fn container(status: &Value) -> String {
     line
 }
 
-/// What a container or Pod has, and what it is said to have been promised.
+/// The `resources` and `allocatedResources` of a container or Pod.
 fn resources(status: &Value) -> String {
     let [has, promised] = ["resources", "allocatedResources"].map(|key| status[key].to_string());
     format!("{has} allocated {promised}").replace('"', "")

@@ -75,7 +75,7 @@ impl Machine {
         }
     }
 
-    /// What the containers of a new Pod get, or why it is refused.
+    /// Admits a Pod, and returns its containers' allocations or the rejection.
     fn admit(&mut self, pod: &Pod) -> String {
         let Self { topology, cpus, memory, devices } = self;
         if let Err(refused) = topology.admit(pod, &mut [devices, cpus, memory]) {
@@ -114,7 +114,7 @@ fn single_numa_node_policy_aligns_cpus_memory_and_devices() {
     // CPU 0 is reserved, so only node 1 has four.
     assert_eq!(machine.admit(&pod("a", &[(4, 1, 1)])), "c0 cpus 4-7 memory {1} c");
     assert_eq!(machine.admit(&pod("b", &[(2, 3, 2)])), "c0 cpus 2-3 memory {0} ab");
-    // There are a CPU and a device, but not at one node.
+    // A CPU and a device are free, but on different nodes.
     assert_eq!(machine.admit(&pod("c", &[(1, 1, 1)])), REFUSED);
     assert_eq!(machine.admit(&pod("d", &[(0, 1, 1)])), "c0 cpus  memory {1} d");
     assert!(machine.devices.retain(|uid| uid != "b") && machine.cpus.retain(|uid| uid != "b"));
@@ -131,7 +131,7 @@ fn rejected_pod_leaves_no_allocations() {
     assert_eq!(machine.memory.checkpoint(), before);
     // No node has 4 GiB, as some is reserved.
     assert_eq!(machine.admit(&pod("a", &[(2, 4, 1)])), REFUSED);
-    // What needs two nodes gets them.
+    // A request that needs two nodes gets them.
     assert_eq!(machine.admit(&pod("a", &[(6, 6, 4)])), "c0 cpus 2-7 memory {0, 1} abcd");
 }
 
@@ -153,7 +153,7 @@ fn none_and_best_effort_policies_admit_unaligned_pods() {
     let mut machine = Machine::new("best-effort", TopologyManagerScope::Container);
     machine.admit(&pod("a", &[(4, 1, 1)]));
     machine.admit(&pod("b", &[(2, 1, 2)]));
-    // As above, where it is refused.
+    // The same request that is refused above.
     assert_eq!(machine.admit(&pod("c", &[(1, 1, 1)])), "c0 cpus 1 memory {0} d");
 }
 
@@ -181,7 +181,7 @@ fn init_container_memory_is_reused() {
         [([1, 2], [3, 4], 7), ([4, 3], [2, 1], 4), ([7, 4], [4, 3], 7), ([7, 4], [5, 2], 7)]
     {
         let container = |name: String, size: u64| {
-            // This machine has no such pages, and nobody needs any.
+            // This machine has no such pages, and the request is zero.
             let own = json!({"cpu": "100m", "memory": format!("{size}Gi"), "hugepages-2Mi": "0"});
             json!({"name": name, "resources": {"limits": own, "requests": own}})
         };

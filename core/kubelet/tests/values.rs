@@ -304,7 +304,7 @@ fn only_non_csi_read_write_once_pod_volumes_are_exclusive() {
     }
     assert_eq!(found(json!(["ReadWriteOncePod"]), "csi"), 0, "its driver's records tell of it");
     assert_eq!(found(json!(["ReadWriteOnce"]), "local"), 0);
-    // As upstream: nobody knows how a Pod means to use it.
+    // As upstream: with several modes, the intended one is unknown.
     assert_eq!(found(json!(["ReadWriteOncePod", "ReadWriteOnce"]), "local"), 0);
 }
 
@@ -418,12 +418,12 @@ fn container_without_limits_inherits_pod_level_limits() {
     let held = made.linux.resources;
     assert_eq!((held.cpu_shares, held.cpu_quota), (512, 50_000));
     assert_eq!(held.memory_limit_in_bytes, 256 << 20);
-    // Of 64 MiB that no container requests half is its, of a node with 1 GiB.
+    // It gets half of the 64 MiB that no container requests, on a node with 1 GiB.
     assert_eq!(held.oom_score_adj, 1000 - 31);
     let group = around.linux.resources.unwrap();
     assert_eq!((group.cpu_shares, group.cpu_quota), (307, 50_000));
     assert_eq!(group.memory_limit_in_bytes, 256 << 20);
-    // What only requests are for the Pod as a whole is a weight, and no limit.
+    // Pod-level requests without limits set only a weight.
     let own = json!({"requests": {"cpu": "1"}});
     let (made, around) =
         configured(json!({"resources": own, "containers": [{"name": "a"}]}), "Burstable");

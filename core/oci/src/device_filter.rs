@@ -21,7 +21,7 @@ const JUMP_UNEQUAL: u8 = 0x5d;
 const JUMP_UNEQUAL_NUMBER: u8 = 0x55;
 const EXIT: u8 = 0x95;
 
-/// Registers: the result, scratch, and what is asked for.
+/// Registers: the result, scratch, and the requested access.
 const RESULT: u8 = 0;
 const SCRATCH: u8 = 1;
 const KIND: u8 = 2;
@@ -69,7 +69,7 @@ fn answer(allow: bool) -> [u64; 2] {
     [op(MOVE_NUMBER, RESULT, 0, 0, i32::from(allow)), op(EXIT, 0, 0, 0, 0)]
 }
 
-/// A rule that matches when every access asked for is among its own.
+/// Compiles a rule, which matches if it covers every requested access.
 fn lay_out(rule: &DeviceRule) -> Vec<u64> {
     let mut conditions: Vec<(u8, u8, u8, i32)> = Vec::new();
     let mut code = Vec::new();
@@ -89,7 +89,7 @@ fn lay_out(rule: &DeviceRule) -> Vec<u64> {
         conditions.push((JUMP_UNEQUAL_NUMBER, register, 0, number.cast_signed()));
     }
     for (at, &(code_of, to, from, number)) in conditions.iter().enumerate() {
-        // Over the conditions left and the answer, to the next rule.
+        // Jump over the remaining conditions and the verdict, to the next rule.
         let skip = i16::try_from(conditions.len() - at - 1 + 2).expect("a rule is short");
         code.push(op(code_of, to, from, skip, number));
     }

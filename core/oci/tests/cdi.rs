@@ -9,7 +9,7 @@ use knarr_oci_core::image::ImageConfig;
 use knarr_oci_core::spec::{ContainerSpec, Hook, MountKind, Rootfs};
 use serde_json::{Value, json};
 
-/// What a device of this file makes of a container.
+/// Applies CDI devices from these spec directories to a container.
 fn with(devices: &[&str], folders: &[&[Value]]) -> Result<ContainerSpec, String> {
     let read = |file: &Value| serde_json::from_value::<Spec>(file.clone()).unwrap();
     let folders: Vec<Vec<Spec>> =

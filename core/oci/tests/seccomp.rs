@@ -7,7 +7,7 @@ use knarr_oci_core::seccomp::{Action, Arch, Condition, Instruction, Operator, Pr
 use knarr_oci_core::seccomp_default::runtime_default;
 use proptest::prelude::*;
 
-/// The kernel's interpreter, as far as these programs need it.
+/// A classic BPF interpreter, for the instructions that these programs use.
 fn run(program: &[Instruction], nr: u32, arch: u32, args: [u64; 6]) -> u32 {
     let mut words = vec![nr, arch, 0, 0];
     words.extend(args.iter().flat_map(|arg| [*arg as u32, (*arg >> 32) as u32]));
@@ -90,7 +90,7 @@ fn operator() -> impl Strategy<Value = Operator> {
     ])
 }
 
-/// Values that meet: few, with equal halves here and there.
+/// Few values, so that they collide, some with equal halves.
 fn value() -> impl Strategy<Value = u64> {
     let half = prop::sample::select(vec![0u64, 1, 0xffff_ffff]);
     (half.clone(), half).prop_map(|(high, low)| high << 32 | low)
@@ -163,7 +163,7 @@ proptest! {
     }
 }
 
-/// What the kernel answers to read(2) and write(2) of a container, if its calls are filtered.
+/// The filter's verdicts for read(2) and write(2), if the container has a filter.
 fn filtered(security: SecurityProfile, privileged: bool) -> Option<[u32; 2]> {
     const READ_ONLY: &str = r#"{"defaultAction": "SCMP_ACT_ERRNO",
         "syscalls": [{"names": ["read"], "action": "SCMP_ACT_ALLOW"}]}"#;

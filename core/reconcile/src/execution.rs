@@ -15,9 +15,9 @@ use crate::plan::{Ask, Event, Write};
 /// The next requests of a plan, which may be sent concurrently.
 #[derive(Debug, PartialEq)]
 pub enum Step<'a> {
-    /// Answer these.
+    /// Run these queries.
     Ask(&'a [Ask]),
-    /// Carry out these.
+    /// Execute these writes.
     Write(&'a [Write]),
 }
 
@@ -39,7 +39,8 @@ pub enum Verdict {
 pub fn judge(write: &Write, error: &ClientError) -> Verdict {
     let ClientError::Refused(status) = error else { return Verdict::Unknown };
     if let Write::Delete { options, .. } = write {
-        // A conflict says that it is another object by now, unless the very version was meant.
+        // A conflict means that the object was replaced, unless the precondition was a
+        // resourceVersion.
         let any_version = options.pointer("/preconditions/resourceVersion").is_none();
         if error.is(Reason::NotFound) || error.is(Reason::Conflict) && any_version {
             return Verdict::Done;
@@ -111,7 +112,7 @@ impl Execution {
                     status.to_json()
                 }
                 Err(error) if error.is(Reason::NotFound) => Value::Null,
-                // Nothing was written: who did not hear asks again.
+                // Nothing was written, so the query is simply retried.
                 Err(ClientError::Unknown(_)) => return Outcome::Failed(Vec::new(), None),
                 Err(error) => return Outcome::Failed(Vec::new(), Some(error.to_string())),
             });
@@ -192,7 +193,7 @@ fn refusal(event: Event, why: &str) -> Event {
     Event { message, ..event }
 }
 
-/// What the view will come to show of a write.
+/// The cache state that will confirm a write.
 fn mark(write: &Write, answer: &Value) -> Option<Written> {
     let revision = answer.pointer("/metadata/resourceVersion").and_then(Value::as_str);
     if let Some(revision) = revision.and_then(|text| text.parse().ok()) {

@@ -38,31 +38,31 @@ use crate::websocket_token;
 const MAX_BODY: usize = 3 << 20;
 /// Larger responses are compressed if the client accepts gzip; upstream's threshold.
 const GZIP_THRESHOLD: usize = 128 << 10;
-/// When the cluster is to be looked at.
+/// The time-travel header.
 const AT: HeaderName = HeaderName::from_static("knarr-at");
 const TIME: HeaderName = HeaderName::from_static("knarr-time");
 /// The id of a request in the audit log.
 const AUDIT_ID: HeaderName = HeaderName::from_static("audit-id");
-/// Why a request waited, or was refused.
+/// Names the flow schema and priority level of a request.
 const FLOW_SCHEMA: HeaderName = HeaderName::from_static("x-kubernetes-pf-flowschema-uid");
 const PRIORITY_LEVEL: HeaderName = HeaderName::from_static("x-kubernetes-pf-prioritylevel-uid");
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
-/// What headers that ask to act as somebody else begin with.
+/// The prefix of impersonation headers.
 pub(crate) const IMPERSONATE: &str = "impersonate-";
-/// A client that does not finish the handshake in this time is let go.
+/// The TLS handshake timeout.
 const HANDSHAKE: Duration = Duration::from_secs(10);
-/// A body has to be here by then, as upstream's `--request-timeout` has it.
+/// The timeout for reading a body, as upstream's `--request-timeout`.
 const BODY: Duration = Duration::from_secs(60);
-/// After a connection could not be accepted.
+/// The pause after a failed accept.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Events that are ready together leave together, up to about this many bytes.
+/// Events that are ready together are sent in one frame, up to about this size.
 pub(crate) const FRAME: usize = 32 << 10;
 
-/// The body of an answer on its way out.
+/// A response body.
 pub(crate) type OutBody = BoxBody<Bytes, Infallible>;
 
-/// Whoever has sent something on this connection, as TLS knows them.
+/// The client of a connection, with its TLS identity.
 #[derive(Clone)]
 struct Peer {
     identity: ClientIdentity,
@@ -92,7 +92,7 @@ pub async fn serve(
                 tokio::spawn(connection);
             }
             Err(error) => {
-                // Out of descriptors, most likely: connections have to end first.
+                // Probably out of file descriptors: wait for connections to close.
                 warn!(%error, "failed to accept a connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
@@ -100,7 +100,7 @@ pub async fn serve(
     }
 }
 
-/// Waits until the server is told to go down (or is gone).
+/// Waits for the shutdown signal.
 pub(crate) async fn drained(drain: &mut watch::Receiver<bool>) {
     drain.wait_for(|drain| *drain).await.ok();
 }
@@ -188,7 +188,8 @@ fn method_of(method: &http::Method) -> Option<Method> {
     })
 }
 
-/// The request as the pipeline reads it, its body if that is the API's, and what may be passed on.
+/// Splits an HTTP request into the pipeline's request, the API's body, and the parts that a proxy
+/// forwards.
 fn receive(
     server: &Server,
     peer: &Peer,
@@ -209,7 +210,7 @@ fn receive(
     (request, ours, Arrived { method, headers, body: theirs, upgrade, audit })
 }
 
-/// All of a request but its body.
+/// Parses a request without its body.
 fn head(
     server: &Server,
     peer: &Peer,
@@ -233,7 +234,7 @@ fn head(
     })
 }
 
-/// The beginning of the request's audit record.
+/// Starts the request's audit record.
 fn audit(server: &Server, peer: &Peer, parts: &http::request::Parts) -> Trail {
     let Some(audit) = &server.audit else { return Trail::default() };
     let word = |name| header(&parts.headers, name);
@@ -242,7 +243,7 @@ fn audit(server: &Server, peer: &Peer, parts: &http::request::Parts) -> Trail {
     audit.trail(word(AUDIT_ID), uri.to_owned(), word(USER_AGENT), from)
 }
 
-/// The addresses that a request came through, as far as they are told; the last is true.
+/// A request's source addresses. Only the last is verified; the others come from headers.
 fn source_ips(forwarded: &str, real: &str, peer: IpAddr) -> Vec<IpAddr> {
     let mut from: Vec<IpAddr> =
         forwarded.split(',').filter_map(|ip| ip.trim().parse().ok()).collect();
@@ -284,14 +285,14 @@ fn header(headers: &HeaderMap, name: HeaderName) -> &str {
     headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
-/// The headers that ask to act as somebody else.
+/// The impersonation headers.
 fn impersonate(headers: &HeaderMap) -> Vec<(String, String)> {
     let meant = headers.iter().filter(|(name, _)| name.as_str().starts_with(IMPERSONATE));
     let text = |value: &HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
     meant.map(|(name, value)| (name.as_str().to_owned(), text(value))).collect()
 }
 
-/// A certificate counts before a token, as upstream's authenticators are ordered.
+/// A certificate takes precedence over a token, as upstream.
 fn credential(
     server: &Server,
     peer: &Peer,
@@ -364,7 +365,7 @@ async fn send(
     out
 }
 
-/// Pieces gathered into frames of a sensible size.
+/// Joins chunks into frames of a reasonable size.
 pub(crate) fn whole(chunks: Vec<Bytes>) -> OutBody {
     if chunks.len() <= 1 {
         return Full::new(chunks.into_iter().next().unwrap_or_default()).boxed();

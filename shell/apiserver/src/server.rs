@@ -49,10 +49,10 @@ use crate::yaml;
 /// Upstream's `--max-requests-inflight` and `--max-mutating-requests-inflight`.
 const MAX_REQUESTS_INFLIGHT: u32 = 400 + 200;
 
-/// How often webhooks and policies that could not be decrypted are looked at again.
+/// The retry interval for webhooks and policies that could not be decrypted.
 const LOOK_AGAIN: Duration = Duration::from_secs(5);
 
-/// How long a request waits for others to write something before it looks again.
+/// The poll interval of a request that waits for another write.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Renders a JSON page on each request.
@@ -145,7 +145,7 @@ pub struct Server {
     pub(crate) run_queues: RunQueues,
 }
 
-/// Who is let in, and who decides what they may do; it may change while the server runs.
+/// The authenticators and authorizers, which can be reloaded.
 struct AccessControl {
     config: Arc<Config>,
     authentication: Authentication,
@@ -226,7 +226,7 @@ impl Server {
         Ok(server)
     }
 
-    /// Looks again at webhooks and policies that could not be decrypted, until they can be.
+    /// Retries loading webhooks and policies until they can be decrypted.
     async fn find_policies(server: Weak<Self>) {
         loop {
             tokio::time::sleep(LOOK_AGAIN).await;
@@ -270,7 +270,7 @@ impl Server {
         self.publish_authentication().await.then_some(()).ok_or_else(refused)
     }
 
-    /// What the pipeline has to know.
+    /// The pipeline's configuration.
     pub(crate) fn pipeline(&self) -> &Config {
         &self.config
     }
@@ -280,7 +280,7 @@ impl Server {
         self.send(Method::Post, self.collection_path(object), object).await
     }
 
-    /// Creates an object or puts it in the place of the one that is there.
+    /// Creates or replaces an object.
     pub(crate) async fn put(self: &Arc<Self>, object: &serde_json::Value) -> Response {
         let made = self.create(object).await;
         if made.code != 409 {
@@ -314,7 +314,7 @@ impl Server {
         request
     }
 
-    /// Where objects like this one are created.
+    /// The path of an object's collection.
     pub(crate) fn collection_path(&self, object: &serde_json::Value) -> String {
         let word = |pointer: &str| object.pointer(pointer).and_then(|v| v.as_str()).unwrap_or("");
         let (api_version, namespace) = (word("/apiVersion"), word("/metadata/namespace"));
@@ -343,7 +343,7 @@ impl Server {
         self.views.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Reads a bearer token into what the pipeline knows of it.
+    /// Converts a bearer token to a credential.
     pub(crate) fn credential(&self, token: &str) -> Credential {
         match self.tokens.authenticate(token) {
             Some(claims) => Credential::ServiceAccount(claims),
@@ -377,7 +377,7 @@ impl Server {
         match &answer {
             None => trail.panicked(now()),
             Some(Response { body: Body::Watch(_), .. }) => trail.started(now()),
-            // Whoever carries it there tells the end.
+            // The proxy completes the audit record.
             Some(Response { body: Body::Proxy(_), .. }) => {}
             Some(_) => trail.completed(now()),
         }
@@ -387,7 +387,7 @@ impl Server {
         response
     }
 
-    /// Sends off what the audit log is to be told by now.
+    /// Queues a trail's pending audit events.
     pub(crate) fn write_audit(&self, trail: &Trail) {
         if let Some(audit) = &self.audit {
             audit.write(trail);
@@ -407,7 +407,7 @@ impl Server {
         body: impl Future<Output = Result<Content, Status>>,
         timer: &mut RequestTimer,
     ) -> Response {
-        // A corrupt member shows no objects, however old a state would do.
+        // A corrupt member serves no objects, even for stale reads.
         let is_withheld = request.path.starts_with("/api") && self.store.is_corrupt();
         let is_remote = !matches!(request.credential, Credential::Component(_));
         // The pipeline labels its own responses, but a failure of the store abandons it.
@@ -445,7 +445,7 @@ impl Server {
         answer.unwrap_or_else(|error| Err(Status::internal(error)))
     }
 
-    /// Gives a call what it asks for until it is done.
+    /// Drives a call to completion, serving its IO requests.
     async fn pump<T>(
         self: &Arc<Self>,
         mut call: Call<T>,
@@ -534,12 +534,12 @@ impl Server {
         }
     }
 
-    /// Whose a token is, by its signature or somebody else's word.
+    /// Authenticates a token, by its signature or an external authenticator.
     async fn verify(&self, token: &str, audiences: &[String]) -> Option<(Credential, Vec<String>)> {
         if let Some((claims, audiences)) = self.tokens.review(token, audiences) {
             return Some((Credential::ServiceAccount(claims), audiences));
         }
-        // What others vouch for is meant for this server, and proves nothing to anybody else.
+        // Externally verified tokens are valid only for this server's audiences.
         let own = self.tokens.own_audiences(audiences);
         let others = &self.access.load_full().authentication;
         let user = if own.is_empty() { None } else { others.user(token).await };
@@ -575,14 +575,14 @@ impl Server {
         }
     }
 
-    /// Makes events readable that came out of the store.
+    /// Decrypts events from the store.
     pub(crate) fn decrypt(&self, events: &mut [Event]) {
         if let Some(encryption) = &self.encryption {
             encryption.open_events(events);
         }
     }
 
-    /// The world as it is now.
+    /// The current state for a request.
     pub(crate) fn world(&self) -> World {
         let mut snapshot = self.snapshot();
         let views = self.views_at(&snapshot);
@@ -617,7 +617,7 @@ impl Server {
         slot.clone()
     }
 
-    /// Takes up what is known of other servers.
+    /// Updates the views with data from aggregated servers.
     pub(crate) fn change_views(&self, change: impl FnOnce(&mut Views)) {
         let mut slot = self.views.write().unwrap_or_else(PoisonError::into_inner);
         change(Arc::make_mut(&mut slot));
@@ -648,7 +648,7 @@ pub(crate) fn now() -> Timestamp {
     Timestamp::from_nanosecond(since.as_nanos() as i128).unwrap_or(Timestamp::MAX)
 }
 
-/// The answer, unless there was a panic; the panic hook has told where it was.
+/// The response, or `None` after a panic, which the panic hook has logged.
 async fn guarded(answer: impl Future<Output = Response>) -> Option<Response> {
     std::panic::AssertUnwindSafe(answer).catch_unwind().await.ok()
 }

@@ -17,7 +17,7 @@ use tracing::{debug, warn};
 use crate::call_limits::Callees;
 use knarr_informer::Recorder;
 
-/// What carries out plans of one controller.
+/// Executes the plans of one controller.
 pub(crate) struct PlanExecutor {
     pub(crate) client: Client,
     pub(crate) signer: Option<Arc<Signer>>,
@@ -27,7 +27,7 @@ pub(crate) struct PlanExecutor {
     pub(crate) callees: Callees,
 }
 
-/// An answer that ended in a panic is one that nobody knows: the key runs again.
+/// After a panic the outcome is unknown, so the key runs again.
 async fn guarded(
     answer: impl Future<Output = Result<Value, ClientError>>,
 ) -> Result<Value, ClientError> {
@@ -36,7 +36,7 @@ async fn guarded(
 }
 
 impl PlanExecutor {
-    /// Carries out a job's plan, and tells what came of it.
+    /// Executes a job's plan, and returns its outcome.
     pub(crate) async fn carry_out(self, job: WorkItem) -> (WorkItem, Outcome) {
         let key = job.key.object.clone();
         let mut execution = Execution::new(job);

@@ -59,7 +59,7 @@ pub struct ControllerManager {
     pub gauges: Arc<Gauges>,
 }
 
-/// Waits until everybody is to finish.
+/// Waits for the shutdown signal.
 pub(crate) async fn drained(drain: &mut watch::Receiver<bool>) {
     drain.wait_for(|drain| *drain).await.ok();
 }
@@ -70,7 +70,7 @@ fn seed() -> u64 {
     u64::from_le_bytes(seed)
 }
 
-/// The panic hook has told where it was; nothing that the function may change is used after that.
+/// The panic hook logs the panic, and nothing that the function may change is used afterwards.
 const GUARD: Guard =
     |function| std::panic::catch_unwind(std::panic::AssertUnwindSafe(function)).is_ok();
 
@@ -90,7 +90,7 @@ pub async fn run(ring: ControllerManager, mut drain: watch::Receiver<bool>) {
     let (recorder, recording) = Recorder::start();
     let callees = Callees::default();
     let mut jobs: JoinSet<(WorkItem, Outcome)> = JoinSet::new();
-    // Those that wait for others than the API server; each callee has a limit of its own.
+    // Jobs that call something other than the API server. Each callee has its own limit.
     let mut calls: JoinSet<(WorkItem, Outcome)> = JoinSet::new();
     let mut timers: Vec<_> = users.iter().map(|_| QueueTimer::default()).collect();
     loop {
@@ -137,7 +137,7 @@ pub async fn run(ring: ControllerManager, mut drain: watch::Receiver<bool>) {
             () = drained(&mut drain) => break,
         }
     }
-    // What was only asked is asked again by whoever leads next.
+    // The next leader repeats unfinished calls.
     calls.shutdown().await;
     while jobs.join_next().await.is_some() {}
     ring.gauges.set(None);
@@ -161,7 +161,7 @@ fn take_batch(
     defined
 }
 
-/// What keeps the view up to date, by resource.
+/// The reflector of each resource.
 struct Reflectors {
     client: Client,
     send: mpsc::Sender<(Resource, Change)>,
@@ -179,7 +179,7 @@ impl Reflectors {
         }
     }
 
-    /// Watches what the engine needs, and no more.
+    /// Starts and stops reflectors to match the engine's resources.
     fn follow(&mut self, engine: &Engine) {
         let wanted = engine.resources();
         self.all.retain(|resource, _| wanted.contains(resource));

@@ -27,12 +27,11 @@ use crate::{
     CgroupManager, Code, CriError, ImageExtensions, ImageService, RuntimeService, relist, wire,
 };
 
-/// How long a runtime may take for a call that waits for nothing else; upstream's
-/// `runtimeRequestTimeout`.
+/// The default call timeout; upstream's `runtimeRequestTimeout`.
 const WITHIN: Duration = Duration::from_secs(120);
-/// gRPC knows no longer bounds than some thousand years.
+/// Stands in for no timeout, which gRPC cannot express.
 const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);
-/// Upstream's bound of an answer, and what two full outputs of a command take.
+/// The response size limit: upstream's, and enough for a command's two full outputs.
 const MAX_MESSAGE: usize = 33 << 20;
 /// The annotation with the Pod's cgroup, on every sandbox that this client creates.
 pub const CGROUP_PARENT: &str = "knarr.io/cgroup-parent";
@@ -75,7 +74,7 @@ fn unknown(error: impl std::fmt::Display) -> CriError {
     CriError { code: Code::Unknown, message: error.to_string() }
 }
 
-/// Connects with the next call, as `localhost`: what Go's servers expect.
+/// Connects lazily, with the authority `localhost`, which Go's servers expect.
 fn connect(endpoint: &str) -> Result<Channel, CriError> {
     let known = endpoint.strip_prefix("unix://").unwrap_or(endpoint);
     if !known.starts_with('/') {
@@ -93,7 +92,7 @@ fn request<T>(message: T, within: Duration) -> Request<T> {
     request
 }
 
-/// Calls a method, which may take [`WITHIN`] or so long.
+/// Calls a method, with the timeout [`WITHIN`] or the given one.
 macro_rules! call {
     ($client:expr, $method:ident, $message:expr) => {
         call!($client, $method, $message, WITHIN)
@@ -104,7 +103,7 @@ macro_rules! call {
     }};
 }
 
-/// What an answer has to have.
+/// Requires a field of a response.
 fn there<T>(part: Option<T>) -> Result<T, CriError> {
     part.ok_or_else(|| unknown("the container runtime's response is incomplete"))
 }
@@ -179,7 +178,7 @@ impl RemoteRuntime {
         config.encode()
     }
 
-    /// Does something of the node's own that may block.
+    /// Runs a blocking operation on the node.
     async fn on_host<R: Send + 'static>(
         &self,
         call: impl FnOnce(&Host) -> R + Send + 'static,
@@ -188,7 +187,7 @@ impl RemoteRuntime {
         tokio::task::spawn_blocking(move || call(&host)).await.expect("blocking calls do not panic")
     }
 
-    /// The ids of a Pod that has users of its own.
+    /// Reserves an ID range for a Pod with a user namespace.
     async fn reserve_users(
         &self,
         config: &PodSandboxConfig,
@@ -197,7 +196,7 @@ impl RemoteRuntime {
         if !has_own_users(&config.linux.security_context.namespace_options) {
             return Ok(None);
         }
-        // One that knows nothing of it would run the Pod with the node's users.
+        // A runtime without support would run the Pod in the node's user namespace.
         let handlers = self.status().await?.runtime_handlers;
         let can_do =
             |own: &RuntimeHandler| own.name == runtime_handler && own.features.user_namespaces;
@@ -266,7 +265,7 @@ impl RuntimeService for RemoteRuntime {
         let uid = config.metadata.uid.clone();
         let mut config = self.encode_sandbox(config);
         config.dns_config = self.on_host(move |host| host.dns_config(&uid)).await;
-        // What holds the sandbox has upstream's filter of system calls.
+        // The sandbox's process gets the seccomp profile that upstream gives it.
         let context = config.linux.as_mut().and_then(|linux| linux.security_context.as_mut());
         if let Some(own) = context {
             own.seccomp = Some(wire::SecurityProfile::default());
@@ -435,7 +434,7 @@ impl RuntimeService for RemoteRuntime {
         cmd: &[String],
         timeout: Duration,
     ) -> Result<ExecSyncResponse, CriError> {
-        // One without a bound may take as long as it likes.
+        // A zero timeout means no limit.
         let within = if timeout.is_zero() { FOREVER } else { WITHIN.saturating_add(timeout) };
         let (container_id, cmd) = (id.to_owned(), cmd.to_vec());
         let asked = wire::ExecSyncRequest { container_id, cmd, timeout: seconds(timeout) };
@@ -476,7 +475,7 @@ impl ImageService for RemoteRuntime {
     ) -> Result<String, CriError> {
         let (image, auth) = (image.clone().encode(), auth.map(credentials));
         let asked = wire::PullImageRequest { image, auth, sandbox_config: None };
-        // As long as it takes: the runtime gives up when nothing comes.
+        // No timeout: the runtime gives up on a stalled pull.
         let pulled = self.images.clone().pull_image(asked).await;
         pulled.map(|pulled| pulled.into_inner().image_ref).map_err(|status| failed(&status))
     }

@@ -56,14 +56,14 @@ pub trait CgroupManager: Send + Sync {
     fn remove_if_empty(&self, group: &str);
 }
 
-/// The node's side of a Pod whose containers are another runtime's.
+/// The node's part of a Pod whose containers an external runtime runs.
 pub(crate) struct Host {
     pub(crate) cgroups: Arc<dyn CgroupManager>,
     /// The cgroup of all Pods.
     pub(crate) cgroup_root: String,
     /// Pods' folders, by uid.
     pub(crate) pods_dir: PathBuf,
-    /// The limits of Pods as a whole that were set since the node began, by sandbox.
+    /// The Pod-level limits set since the agent started, by sandbox.
     pub(crate) limits: Mutex<BTreeMap<String, LinuxContainerResources>>,
     pub(crate) users: UserNamespaces,
 }
@@ -92,15 +92,15 @@ impl Host {
         Some(DnsConfig { servers, searches, options })
     }
 
-    /// Makes what a sandbox needs.
+    /// Creates a sandbox's cgroup and log directory.
     pub(crate) fn prepare_sandbox(&self, config: &PodSandboxConfig) -> io::Result<()> {
         let limits = config.linux.resources.clone().unwrap_or_default();
         self.cgroups.apply(&config.linux.cgroup_parent, &limits)?;
         fs::create_dir_all(&config.log_directory)
     }
 
-    /// Changes the limits of a Pod as a whole. Its memory is not lowered below what it uses: a
-    /// kernel would end its containers for that.
+    /// Updates a Pod's cgroup. The memory limit is not lowered below the usage, which would cause
+    /// an OOM kill.
     pub(crate) fn update_limits(
         &self,
         group: &str,
@@ -120,7 +120,7 @@ impl Host {
         self.cgroups.apply(group, limits)
     }
 
-    /// Makes what a container needs, and gives it the parts of volumes that it is to see.
+    /// Creates a container's log directory, and mounts its subPaths.
     pub(crate) fn prepare_container(
         &self,
         config: &mut ContainerConfig,
@@ -130,7 +130,7 @@ impl Host {
         fs::create_dir_all(log.parent().unwrap_or(&log))?;
         let own = self.pods_dir.join(&sandbox.metadata.uid).join("volume-subpaths");
         let own = own.join(&config.metadata.name);
-        // Those of the run before.
+        // Unmount those of the previous run.
         unmount_below(&own)?;
         let of_volumes = config.mounts.iter_mut().filter(|mount| mount.image.is_none());
         let parts = of_volumes.filter(|mount| !mount.sub_path.is_empty());
@@ -138,8 +138,8 @@ impl Host {
     }
 }
 
-/// Mounts a part of a volume at a place that no container can change, as which it is mounted then.
-/// It is gone with the Pod's folder.
+/// Bind-mounts a subPath at a path that no container can change, and uses that as the mount's
+/// source. It is removed with the Pod's directory.
 fn show(mount: &mut Mount, at: &Path) -> io::Result<()> {
     let found: OwnedFd = beneath::open(Path::new(&mount.host_path), &mount.sub_path)?;
     let kind = FileType::from_raw_mode(rustix::fs::fstat(&found)?.st_mode);

@@ -8,7 +8,7 @@ use knarr_oci_core::cri;
 
 use crate::wire;
 
-/// A value as a field of type `W` on the wire. What is absent there is the type's default.
+/// Converts a value to and from a wire field of type `W`. An absent field is the type's default.
 pub(crate) trait Field<W>: Sized {
     fn encode(self) -> W;
     fn decode(wire: W) -> Self;
@@ -49,7 +49,7 @@ impl<T: Field<W>, W> Field<Option<W>> for Option<T> {
     }
 }
 
-/// A message that is always there in our words.
+/// A message that is optional on the wire and required here.
 macro_rules! required {
     ($ours:ty, $wire:ty) => {
         impl Field<Option<$wire>> for $ours {
@@ -195,7 +195,7 @@ enums! {
     }
 }
 
-/// A value in a message of its own, so that it can be absent.
+/// A value wrapped in its own message, so that it can be absent.
 macro_rules! wrapped {
     ($($ours:ty = $wire:ident { $field:ident })*) => {$(
         impl Field<wire::$wire> for $ours {
@@ -264,7 +264,7 @@ impl Field<Option<wire::UserNamespace>> for cri::UserNamespace {
     }
 }
 
-/// Nothing said of system calls is no filter.
+/// An absent seccomp profile means unconfined.
 impl Field<Option<wire::SecurityProfile>> for cri::SecurityProfile {
     fn encode(self) -> Option<wire::SecurityProfile> {
         Some(Field::<wire::SecurityProfile>::encode(self))
@@ -320,7 +320,7 @@ impl Field<wire::PodSandboxStats> for cri::PodSandboxStats {
     }
 }
 
-/// Who pulls an image.
+/// Pull credentials.
 pub(crate) fn credentials(own: &AuthConfig) -> wire::AuthConfig {
     let AuthConfig { username, password } = own.clone();
     wire::AuthConfig { username, password, ..Default::default() }

@@ -15,15 +15,15 @@ use tracing::warn;
 
 use crate::{CriError, RuntimeService};
 
-/// How often it is looked.
+/// The relist interval.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Events that wait for a listener.
+/// The length of the event queue.
 const MAX_EVENTS: usize = 256;
 
-/// What ran at the last look, by id, and what did not run any more.
+/// Whether each container or sandbox ran at the last relist, by ID.
 type Seen = BTreeMap<String, bool>;
 
-/// Tells of what ends from now on, until the runtime does not answer.
+/// Emits an event for each exit from now on, until the runtime fails to answer.
 pub(crate) async fn events(
     runtime: Arc<dyn RuntimeService>,
 ) -> Result<mpsc::Receiver<ContainerEventResponse>, CriError> {
@@ -61,7 +61,7 @@ async fn list(runtime: &dyn RuntimeService) -> Result<(Vec<PodSandbox>, Vec<Cont
     Ok((runtime.list_pod_sandbox(&PodSandboxFilter::default()).await?, containers))
 }
 
-/// What is there now, and what has ended since: also what nobody ever saw running.
+/// The new state, and the exits since the last relist, including those never seen running.
 fn compare(
     seen: &Seen,
     (sandboxes, containers): (Vec<PodSandbox>, Vec<Container>),

@@ -50,7 +50,7 @@ pub async fn serve(
         .add_service(RuntimeServiceServer::new(RuntimeFace(runtime)))
         .add_service(ImageServiceServer::new(ImageFace(images)))
         .serve_with_incoming(knarr_grpc::incoming(listener));
-    // Those that are connected are not waited for: some listen for ever.
+    // Do not wait for open connections: some stream forever.
     tokio::select! {
         served = served => served.map_err(io::Error::other),
         _ = drain.wait_for(|drain| *drain) => Ok(()),
@@ -66,7 +66,7 @@ fn refused(error: CriError) -> Status {
     Status::new(code, error.message)
 }
 
-/// The answer to a call, as a message.
+/// Converts a call's result to a gRPC response.
 fn answer<T, W>(result: Result<T, CriError>, message: impl FnOnce(T) -> W) -> Answer<W> {
     result.map(message).map(Response::new).map_err(refused)
 }
@@ -80,7 +80,7 @@ fn now() -> i64 {
     i64::try_from(since.as_nanos()).unwrap_or(i64::MAX)
 }
 
-/// Refuses what is asked for and not known here.
+/// Refuses requested features that are not supported.
 fn check(asked: &[(&str, bool)]) -> Result<(), Status> {
     match asked.iter().find(|(_, is_asked)| *is_asked) {
         Some((what, _)) => Err(Status::unimplemented(format!("{what} is not supported"))),
@@ -118,7 +118,7 @@ fn check_container(config: &wire::ContainerConfig) -> Result<(), Status> {
     check(&[("a custom user ID mapping", config.mounts.iter().any(is_mapped))])
 }
 
-/// The one ID that has a prefix.
+/// Expands an ID prefix, which must be unique.
 fn whole(begin: &str, ids: impl Iterator<Item = String>) -> Result<String, Status> {
     let mut found = ids.filter(|id| !begin.is_empty() && id.starts_with(begin));
     match (found.next(), found.next()) {
@@ -136,7 +136,7 @@ async fn idempotent<W: Default>(call: impl Future<Output = Result<(), Status>>) 
     }
 }
 
-/// Sandboxes and containers as gRPC has them.
+/// The gRPC RuntimeService.
 struct RuntimeFace(Weak<dyn RuntimeService>);
 
 fn ended() -> Status {
@@ -166,7 +166,7 @@ impl RuntimeFace {
         Ok(info.into_iter().map(|json| ("info".to_owned(), json)).collect())
     }
 
-    /// The id that a filter means. One that is not there finds nothing.
+    /// Expands a filter's ID prefix. An unknown one matches nothing.
     async fn wanted(&self, begin: String, kind: Kind) -> String {
         let whole = match kind {
             _ if begin.is_empty() => return begin,
@@ -182,7 +182,7 @@ enum Kind {
     Container,
 }
 
-/// Says when something was measured: rates are made of two answers.
+/// Sets the timestamps, from which clients compute rates.
 fn measured(stats: &mut wire::ContainerStats, at: i64) {
     stats.cpu.iter_mut().for_each(|cpu| cpu.timestamp = at);
     stats.memory.iter_mut().for_each(|memory| memory.timestamp = at);
@@ -505,7 +505,7 @@ impl runtime_service_server::RuntimeService for RuntimeFace {
     }
 }
 
-/// Images as gRPC has them.
+/// The gRPC ImageService.
 struct ImageFace(Weak<dyn ImageService>);
 
 impl ImageFace {
@@ -541,7 +541,7 @@ async fn measure(usage: &mut FilesystemUsage) -> Result<(), Status> {
     Ok(())
 }
 
-/// Who pulls an image, as far as registries here take it.
+/// Converts pull credentials, and refuses the unsupported kinds.
 fn credentials(asked: wire::AuthConfig) -> Result<Option<AuthConfig>, Status> {
     check(&[
         ("an identity token", !asked.identity_token.is_empty()),

@@ -11,19 +11,19 @@ use knarr_sync::lock;
 
 use crate::wire;
 
-/// Where a sandbox keeps the first id.
+/// A sandbox annotation: the first host ID of its range.
 const FIRST: &str = "knarr.io/user-namespace";
 
-/// Which ranges are given out.
+/// Allocates ID ranges.
 #[derive(Default)]
 pub(crate) struct UserNamespaces {
-    /// Held by who chooses one.
+    /// Held while choosing a range.
     pub(crate) turn: tokio::sync::Mutex<()>,
-    /// Those of sandboxes that are being made, which no list shows yet.
+    /// The ranges of sandboxes that are being created, which no list shows yet.
     making: Mutex<Vec<IdRange>>,
 }
 
-/// A range that is no other Pod's. It is taken until this is dropped: by then the sandbox is there.
+/// A reserved range. It is released on drop, when the sandbox exists.
 pub(crate) struct Reserved<'a> {
     all: &'a UserNamespaces,
     pub(crate) range: IdRange,
@@ -40,8 +40,8 @@ impl UserNamespaces {
         lock(&self.making)
     }
 
-    /// The ranges of sandboxes that are being made now. Whoever chooses asks for them before the
-    /// list of sandboxes, in which those are that are made meanwhile.
+    /// The reserved ranges. Call it before listing sandboxes, so that one created in between is in
+    /// the list.
     pub(crate) fn reserved(&self) -> Vec<IdRange> {
         self.making().clone()
     }
@@ -59,12 +59,12 @@ impl UserNamespaces {
     }
 }
 
-/// The range that is written on a sandbox.
+/// The range in a sandbox's annotations.
 pub(crate) fn range(annotations: &BTreeMap<String, String>) -> Option<IdRange> {
     annotations.get(FIRST)?.parse().ok().map(IdRange::of_pod)
 }
 
-/// Writes it there.
+/// Records a range in the annotations.
 pub(crate) fn note(range: IdRange, annotations: &mut BTreeMap<String, String>) {
     annotations.insert(FIRST.to_owned(), range.first.to_string());
 }
@@ -79,13 +79,13 @@ fn map(range: IdRange, options: Option<&mut wire::NamespaceOption>) {
     users.into_iter().for_each(|own| (own.uids, own.gids) = (mappings(range), mappings(range)));
 }
 
-/// Says which ids the users of a sandbox are.
+/// Sets a sandbox's ID mappings.
 pub(crate) fn map_sandbox(range: IdRange, config: &mut wire::PodSandboxConfig) {
     let context = config.linux.as_mut().and_then(|linux| linux.security_context.as_mut());
     map(range, context.and_then(|own| own.namespace_options.as_mut()));
 }
 
-/// The same for a container, and for what it mounts: files keep their owners.
+/// Sets the ID mappings of a container and of its mounts, so that files keep their owners.
 pub(crate) fn map_container(range: IdRange, config: &mut wire::ContainerConfig) {
     let context = config.linux.as_mut().and_then(|linux| linux.security_context.as_mut());
     map(range, context.and_then(|own| own.namespace_options.as_mut()));
@@ -104,7 +104,7 @@ mod tests {
         let first = all.reserve(all.reserved(), &[]).expect("there is room");
         let second = all.reserve(all.reserved(), &[]).expect("there is room");
         assert_ne!(first.range, second.range);
-        // The first one's sandbox is there now, and says so.
+        // The first range's sandbox now exists, with its annotation.
         let mut sandbox = PodSandbox::default();
         note(first.range, &mut sandbox.annotations);
         let (one, two) = (first.range, second.range);

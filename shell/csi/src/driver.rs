@@ -25,7 +25,7 @@ use crate::wire::{
     NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest, VolumeCapability, VolumeUsage,
 };
 
-/// How long a driver may take for one call.
+/// The call timeout.
 const WITHIN: Duration = Duration::from_secs(120);
 /// Numbers of `NodeServiceCapability.RPC`.
 const STAGE_UNSTAGE_VOLUME: i32 = 1;
@@ -52,7 +52,7 @@ pub enum ExpandError {
     Other(String),
 }
 
-/// Connects to a socket with the next call, as `localhost`: what Go's servers expect.
+/// Connects lazily, with the authority `localhost`, which Go's servers expect.
 pub(crate) fn connect(socket: &Path) -> Result<Channel, String> {
     let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display()));
     let endpoint = endpoint.map_err(|error| error.to_string())?;
@@ -75,7 +75,7 @@ fn call<T>(message: T) -> Request<T> {
     request
 }
 
-/// An answer, unless the driver does not have that service.
+/// A response, or `None` if the driver does not implement the service.
 fn served<T>(answer: Result<tonic::Response<T>, Status>) -> Result<Option<T>, Status> {
     match answer {
         Err(error) if error.code() == Code::Unimplemented => Ok(None),
@@ -125,7 +125,7 @@ impl Driver {
         let node = self.node_get_capabilities().await?;
         let node = node.expand_volume.then(|| "EXPAND_VOLUME".to_owned()).into_iter().collect();
         let plugin = self.plugin_capabilities().await.map_err(|error| format_status(&error))?;
-        // Its controller may be another process, which serves elsewhere.
+        // The Controller service may run in another process, on another socket.
         let controller =
             self.controller_capabilities().await.map_err(|error| format_status(&error))?;
         Ok(DriverCapabilities { plugin, controller, node })
@@ -140,7 +140,7 @@ impl Driver {
         Ok(names.map(|own| own.as_str_name().to_owned()).collect())
     }
 
-    /// `None`: it has no Controller service there.
+    /// `None` if the socket has no Controller service.
     async fn controller_capabilities(&self) -> Result<Option<Vec<String>>, Status> {
         let mut controller = ControllerClient::new(self.channel.clone());
         let request = call(ControllerGetCapabilitiesRequest {});
@@ -251,7 +251,7 @@ impl Driver {
         answer.map(drop).map_err(|error| format_status(&error))
     }
 
-    /// Has what is on a volume use all of a size. `staging` is where it was staged, if it was.
+    /// Expands a volume's file system. `staging` is where it was staged, if it was.
     pub(crate) async fn expand(
         &mut self,
         request: &MountRequest,

@@ -21,12 +21,12 @@ use tonic::{Request, Response, Status};
 
 type Answer<T> = Result<Response<T>, Status>;
 
-/// What the driver was told, and whether it refuses.
+/// A fake driver that records its calls and can refuse them.
 #[derive(Clone, Default)]
 struct Fake {
     calls: Arc<Mutex<Vec<String>>>,
     refuses: Arc<Mutex<bool>>,
-    /// The call that it carries out, but whose answer comes too late.
+    /// A call that takes effect, but whose response comes too late.
     late: Arc<Mutex<&'static str>>,
     capabilities: Arc<Mutex<Vec<NodeServiceCapability>>>,
 }
@@ -47,7 +47,7 @@ impl Fake {
         std::mem::take(&mut *self.calls.lock().unwrap())
     }
 
-    /// Serves both halves at one socket.
+    /// Serves the driver and its registration on one socket.
     fn serve(&self, socket: &Path) -> JoinHandle<()> {
         fs::create_dir_all(socket.parent().unwrap()).unwrap();
         let incoming = UnixListenerStream::new(UnixListener::bind(socket).unwrap());
@@ -137,7 +137,7 @@ impl Registration for Fake {
     }
 }
 
-/// A node with the driver `d`, whose Pods have folders.
+/// A node with the driver `d` and Pod directories.
 struct World {
     dir: tempfile::TempDir,
     fake: Fake,
@@ -159,13 +159,13 @@ impl World {
         self.dir.path().join("registry/deeper/d.sock")
     }
 
-    /// The next thing that the cluster is told: whether the driver is there.
+    /// The next announcement: whether the driver is registered.
     async fn told(&mut self) -> bool {
         loop {
             let Announcement { driver, info, done } = self.cluster.recv().await.unwrap();
             assert_eq!(driver, "d");
             done.send(Ok(())).ok();
-            // What it can do is told after that it is there.
+            // Capabilities follow in a separate announcement.
             if info.as_ref().is_none_or(|info| info.capabilities.is_none()) {
                 return info.is_some();
             }
@@ -199,7 +199,7 @@ impl World {
     }
 }
 
-/// Registers the driver and waits until it has heard so.
+/// Registers the driver, and waits until it is notified.
 async fn with_driver() -> World {
     let mut world = World::new();
     world.fake.serve(&world.socket());
@@ -214,7 +214,7 @@ async fn with_driver() -> World {
 async fn driver_is_registered_while_its_socket_exists() {
     let mut world = with_driver().await;
     assert!(world.drivers.get("d").is_ok());
-    // It begins anew at the same path, before anybody has looked.
+    // It restarts at the same path before the watcher notices.
     fs::remove_file(world.socket()).unwrap();
     world.fake.serve(&world.socket());
     assert!(!world.told().await, "the old one goes first");
@@ -230,7 +230,7 @@ async fn only_valid_controller_service_calls_are_forwarded() {
     for method in ["csi.v1.Node/NodeUnpublishVolume", "csi.v1.Controller/", "CreateVolume"] {
         assert_eq!(driver.call(method, b"{}").await, Err(NotCalled::NoSuchMethod), "{method}");
     }
-    // A field that would be lost; and what is wrong may be a secret.
+    // An unknown field is refused, and the error must not show a value, which may be a secret.
     for message in [r#"{"secrets": {"word": ["hidden"]}}"#, r#"{"hidden": 1}"#] {
         let call = driver.call("csi.v1.Controller/DeleteVolume", message.as_bytes());
         let Err(NotCalled::BadMessage(why)) = call.await else { panic!("{message} was sent") };
@@ -250,7 +250,7 @@ async fn volume_is_staged_once_and_unstaged_after_its_last_pod() {
     assert_eq!(world.fake.calls(), ["stage", "publish", "publish"]);
     volumes.unmount(&world.pod("a")).await.unwrap();
     assert_eq!(world.fake.calls(), ["unpublish"]);
-    // An agent that knows nothing of it undoes the rest.
+    // A restarted agent unmounts the rest.
     let volumes = world.volumes();
     volumes.unmount(&world.pod("b")).await.unwrap();
     assert_eq!(world.fake.calls(), ["unpublish", "unstage"]);

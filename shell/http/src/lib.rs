@@ -56,7 +56,7 @@ where
             if is_head {
                 return Ok(without_body(response).map(Either::Right));
             }
-            // It is open until all of its answer is sent, or nobody wants the rest.
+            // The request is open until its response is sent or dropped.
             let until_sent = move |frame| {
                 let _open = &open;
                 frame
@@ -95,7 +95,7 @@ fn without_body(response: Response<impl Body>) -> Response<Empty<Bytes>> {
 #[derive(Clone, Default)]
 struct Requests(Arc<watch::Sender<usize>>);
 
-/// One of them, for as long as it lives.
+/// Counts one request while it lives.
 struct Open(Requests);
 
 impl Requests {
@@ -104,7 +104,7 @@ impl Requests {
         Open(self.clone())
     }
 
-    /// Returns when there is none within `first`, or none for `idle` after one.
+    /// Returns if no request arrives within `first`, or after `idle` without an open one.
     async fn rest(&self, first: Duration, idle: Duration) {
         let mut open = self.0.subscribe();
         let mut patience = first;

@@ -141,7 +141,7 @@ pub struct NodeConfig {
     pub cloud: CloudConfig,
     /// Set if the kubelet runs in the place of upstream's.
     pub standalone: Option<StandaloneConfig>,
-    /// What the node reports as its version.
+    /// The kubelet version in the Node's status.
     pub version: String,
     /// Receives sandbox network events, and signals when a new Pod's containers may start.
     pub sandbox_events: Option<mpsc::Sender<SandboxEvent>>,
@@ -171,7 +171,7 @@ impl NodeConfig {
         }
     }
 
-    /// The node's addresses, its own family's first, as texts.
+    /// The node's addresses, primary family first.
     pub(crate) fn addresses(&self) -> impl Iterator<Item = String> {
         [self.address].into_iter().chain(self.second_address).map(|ip| ip.to_string())
     }
@@ -230,51 +230,51 @@ pub struct Cri {
     pub images: Arc<dyn ImageService>,
 }
 
-/// What all workers share.
+/// The state that all workers share.
 pub(crate) struct Node {
     pub(crate) config: NodeConfig,
     pub(crate) client: Client,
     pub(crate) informers: Informers,
     pub(crate) runtime: Arc<dyn RuntimeService>,
     pub(crate) images: Arc<dyn ImageService>,
-    /// What the runtime calls itself, and its version.
+    /// The runtime's name and version.
     pub(crate) runtime_version: VersionResponse,
     /// What the runtime last reported, as in the Node's status.
     pub(crate) runtime_features: Mutex<RuntimeFeatures>,
-    /// Who may use which image.
+    /// Which credentials may use each image.
     pub(crate) pull_records: PullRecords,
-    /// Places for pulls that run at a time.
+    /// Limits concurrent pulls.
     pub(crate) pullers: Semaphore,
     pub(crate) credential_providers: CredentialProviders,
-    /// Archives whose images are here.
+    /// The image archives that have been imported.
     pub(crate) archives: Archives,
-    /// What the node has, and what of it Pods may ask for.
+    /// The node's capacity and allocatable resources.
     pub(crate) capacity: ResourceList,
     pub(crate) allocatable: ResourceList,
     /// Control groups above the Pods' own.
     pub(crate) cgroups: Arc<dyn CgroupManager>,
-    /// Told when Pods came or went, or are to be others.
+    /// Notified when Pods are added, removed or changed.
     pub(crate) pods_changed: Notify,
     pub(crate) events: knarr_informer::Recorder,
     /// The Services that containers get variables of.
     pub(crate) services: watch::Sender<Services>,
     pub(crate) endpoints: watch::Sender<PodEndpoints>,
-    /// ConfigMaps and Secrets of the Pods here.
+    /// The ConfigMaps and Secrets of this node's Pods.
     pub(crate) objects: Arc<ObjectCache>,
-    /// Which Pods are here, and whether another fits.
+    /// The admitted Pods, and the admission of new ones.
     pub(crate) admission: Mutex<NodeAdmission>,
-    /// What the node is short of.
+    /// The node's pressure conditions.
     pub(crate) pressure: watch::Sender<BTreeSet<NodeConditionType>>,
-    /// Whether its machine is being shut down.
+    /// Whether the machine is shutting down.
     pub(crate) shuts_down: watch::Sender<bool>,
     /// Set once the node stops its Pods for a reboot: Pods that arrive later do not start.
     pub(crate) reboot: OnceLock<Eviction>,
-    /// Pods from files, and what shows them in the API.
+    /// Static Pods and their mirror Pods.
     pub(crate) static_pods: watch::Sender<StaticPods>,
     /// The uids of adopted static Pods, by the uid that their manifest would have.
     pub(crate) adopted_uids: OnceLock<BTreeMap<String, String>>,
     pub(crate) mirrors: Mutex<BTreeMap<String, MirrorPod>>,
-    /// Told when a mirror Pod is gone or about to be.
+    /// Notified when a mirror Pod is deleted or terminating.
     pub(crate) mirrors_changed: Notify,
     /// When each image was used.
     pub(crate) image_history: tokio::sync::Mutex<ImageHistory>,
@@ -284,11 +284,11 @@ pub(crate) struct Node {
     pub(crate) dra: Dra,
     /// Devices of plugins.
     pub(crate) devices: Devices,
-    /// What containers have for themselves beside those.
+    /// Containers' exclusive CPUs and memory.
     pub(crate) containers: ContainerManager,
-    /// Counts the runtime's events, for whoever waits for a container's end.
+    /// Counts the runtime's events, to wake tasks that wait for an exit.
     pub(crate) exits: watch::Sender<u64>,
-    /// What is known of what Pods use.
+    /// The state for usage statistics.
     pub(crate) usage: Usage,
     pub(crate) health: Health,
     is_registered: watch::Sender<bool>,
@@ -299,7 +299,7 @@ impl Node {
         lock(&self.admission)
     }
 
-    /// What a container may use that has no limits: thousandths of a CPU, and bytes.
+    /// The default limits for the downward API: millicores and bytes.
     pub(crate) fn downward_allocatable(&self) -> (i64, i64) {
         (self.allocatable["cpu"].milli_value(), self.allocatable["memory"].value())
     }
@@ -310,14 +310,14 @@ impl Node {
         Some(self.mirrors().get(own).map_or(own, |mirror| &mirror.uid).clone())
     }
 
-    /// The uid that a Pod of the API has here.
+    /// The local UID for a Pod's UID in the API.
     pub(crate) fn own_uid(&self, api_uid: &str) -> String {
         let mirrors = self.mirrors();
         let own = mirrors.iter().find(|(_, mirror)| mirror.uid == api_uid);
         own.map_or(api_uid, |(own, _)| own).to_owned()
     }
 
-    /// The mirror Pods, by the uids of the files' Pods.
+    /// The mirror Pods, by their static Pods' UIDs.
     pub(crate) fn mirrors(&self) -> MutexGuard<'_, BTreeMap<String, MirrorPod>> {
         lock(&self.mirrors)
     }
@@ -328,10 +328,10 @@ impl Node {
         status.is_ok_and(|status| status.state == ContainerState::Running)
     }
 
-    /// Says that a Pod has no network any more.
+    /// Reports that a Pod's network is gone.
     pub(crate) async fn notify_stopped(&self, uid: &str) {
         if let Some(events) = &self.config.sandbox_events {
-            // Nobody listens when everything ends.
+            // The receiver is gone at shutdown.
             events.send(SandboxEvent::Stopped(uid.to_owned())).await.ok();
         }
     }
@@ -355,7 +355,7 @@ impl Node {
         }
     }
 
-    /// Where a Pod's things lie.
+    /// A Pod's directories and cgroup.
     pub(crate) fn paths(&self, pod: &Pod) -> Paths {
         let word = |text: &Option<String>| text.clone().unwrap_or_default();
         let metadata = &pod.metadata;
@@ -532,7 +532,7 @@ fn watch_pods(
     items
 }
 
-/// The tasks that ask which Pods are here.
+/// Starts the tasks that query the Pod workers.
 fn serve_pods(
     tasks: &mut JoinSet<()>,
     node: &Arc<Node>,
@@ -546,7 +546,7 @@ fn serve_pods(
     tasks.spawn(cgroups::enforce(node.clone(), pods.clone()));
 }
 
-/// The tasks that need nothing but the node.
+/// Starts the tasks that need only the node.
 fn serve_containers(tasks: &mut JoinSet<()>, node: &Arc<Node>, look: &mpsc::Sender<Look>) {
     let folder = node.config.static_pod_path.clone();
     folder.map(|folder| tasks.spawn(static_pods::run(node.clone(), folder)));
@@ -568,7 +568,7 @@ fn serve_containers(tasks: &mut JoinSet<()>, node: &Arc<Node>, look: &mpsc::Send
 async fn register(node: &Arc<Node>, tasks: &mut JoinSet<()>) -> Result<(), ClientError> {
     let is_complete = node_status::register(node).await?;
     if let Some(folder) = &node.config.static_pod_path {
-        // Which mirror Pods are out of date has to be known before the first is seen.
+        // Read the manifests before the first mirror Pod arrives, to know which are outdated.
         static_pods::read_files(node, folder).await?;
     }
     if !is_complete {

@@ -15,7 +15,8 @@ use knarr_mount::{give_all, remove_dir_all};
 
 use crate::files::{absent, dir};
 
-/// Puts files into a volume, for a group if one is named; whether there was something to change.
+/// Atomically replaces a volume's files, with the group if one is given. Returns whether anything
+/// changed.
 pub(crate) fn replace(
     volume: &Path,
     files: &[File],
@@ -29,7 +30,7 @@ pub(crate) fn replace(
     }
     let fresh = now.strftime("..%Y_%m_%d_%H_%M_%S.%9f").to_string();
     let folder = volume.join(&fresh);
-    // What was broken off is no part of the new set.
+    // Remove the leftovers of an interrupted write.
     remove_dir_all(&folder)?;
     write(&folder, files)?;
     if let Some(group) = group {
@@ -67,7 +68,7 @@ fn first(path: &str) -> &str {
     path.split('/').next().unwrap_or_default()
 }
 
-/// Makes the links of what is there now, and removes those of what is not.
+/// Creates the top-level links for the current files, and removes stale ones.
 fn show(volume: &Path, files: &[File]) -> io::Result<()> {
     let visible: BTreeSet<&str> = files.iter().map(|file| first(&file.path)).collect();
     for name in &visible {
@@ -92,7 +93,7 @@ fn wanted(files: &[File]) -> BTreeMap<PathBuf, Vec<u8>> {
     files.iter().map(|file| (PathBuf::from(&file.path), file.bytes.clone())).collect()
 }
 
-/// The files below a folder, by their paths from there.
+/// The files below a directory, by relative path.
 fn found(top: &Path) -> io::Result<BTreeMap<PathBuf, Vec<u8>>> {
     let mut files = BTreeMap::new();
     let mut left = vec![PathBuf::new()];

@@ -6,8 +6,8 @@ use knarr_client::Client;
 use knarr_http::{Authorizer, Refusal};
 use serde_json::{Value, json};
 
-/// What a request wants of this node: its verb, and the subresources of `nodes`, any of which will
-/// do.
+/// A request's authorization attributes: its verb, and the subresources of `nodes`, of which any
+/// one suffices.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct NodeAttributes {
     verb: &'static str,
@@ -45,7 +45,7 @@ impl NodeAttributes {
         Self { verb, subresources: found(&WITH_PROXY).into_iter().chain([last]).collect() }
     }
 
-    /// Whether a user may do this with a node.
+    /// Authorizes a user's request to this node.
     pub(crate) async fn check(
         &self,
         (authorizer, client): (&Authorizer, &Client),

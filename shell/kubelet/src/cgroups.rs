@@ -19,10 +19,10 @@ use crate::agent::{AgentError, Node, blocking};
 use crate::node_status;
 use crate::pod_workers::{LocalPod, PodsRequest, local_pods};
 
-/// How often it is tried again what the kernel refused.
+/// The retry interval for limits that the kernel refused.
 const PERIOD: Duration = Duration::from_secs(60);
 
-/// Sets the groups' limits for as long as the node runs, whenever its Pods change.
+/// Updates the QoS cgroups' limits whenever the node's Pods change.
 pub(crate) async fn enforce(node: Arc<Node>, requests: mpsc::Sender<PodsRequest>) {
     let mut applied = BTreeMap::new();
     while let Some(pods) = local_pods(&requests).await {
@@ -57,7 +57,7 @@ async fn update(
     pods: &[Arc<Pod>],
     applied: &mut BTreeMap<String, LinuxContainerResources>,
 ) {
-    // The parent of a standalone kubelet's `kubepods` is the administrator's.
+    // The parent of a standalone kubelet's `kubepods` belongs to the administrator.
     let foreign = node.config.standalone.as_ref().map(|own| &own.cgroup_root);
     for (group, limits) in wanted(node, pods.iter().map(|pod| &**pod)) {
         if applied.get(&group) == Some(&limits) || foreign == Some(&group) {
@@ -93,7 +93,7 @@ pub(crate) fn unified_settings(node: &Node) -> BTreeMap<String, String> {
     supported.map(|(file, value)| ((*file).to_owned(), (*value).to_owned())).collect()
 }
 
-/// What Pods may take of the memory. `None` while there are none.
+/// The allocatable memory that Pods have left; `None` while there is no Pod cgroup.
 pub(crate) fn allocatable_memory(node: &Node) -> Option<Observation> {
     let [(group, limits), ..] = wanted(node, std::iter::empty());
     let used = node.cgroups.memory_usage(&group).ok()?.working_set_bytes;

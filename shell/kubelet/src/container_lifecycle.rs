@@ -21,12 +21,12 @@ use crate::agent::{Node, blocking};
 use crate::worker::{StepError, key, step};
 use crate::{log_links, log_rotation, node_status, prober};
 
-/// What a container has at least between its signal and its end.
+/// The minimum time between the stop signal and SIGKILL.
 const MIN_GRACE: Duration = Duration::from_secs(2);
 /// How much of a log is searched for a termination message.
 const LOG_TAIL: u64 = 64 * 1024;
 
-/// A container that begins.
+/// A request to start a container.
 pub(crate) struct Start {
     pub(crate) name: String,
     pub(crate) sandbox: String,
@@ -36,29 +36,29 @@ pub(crate) struct Start {
     pub(crate) message: Option<String>,
 }
 
-/// A container that ends.
+/// A request to stop a container.
 pub(crate) struct End {
     pub(crate) id: String,
     pub(crate) name: String,
     pub(crate) grace: Duration,
-    /// Ids of containers that end before it is signalled.
+    /// IDs of the containers that must exit before it is signalled.
     pub(crate) after: Vec<String>,
-    /// Whether its hook has still to run.
+    /// The hook to run first, if any.
     pub(crate) hook: Option<Hook>,
 }
 
-/// What starting or stopping a container needs to know of its Pod.
+/// The Pod context for starting and stopping containers.
 #[derive(Clone)]
 pub(crate) struct ContainerLifecycle {
     pub(crate) node: Arc<Node>,
     pub(crate) pod: Arc<Pod>,
     pub(crate) addresses: Vec<String>,
-    /// Makes the Pod's task look again.
+    /// Wakes the Pod's worker.
     pub(crate) news: Arc<Notify>,
 }
 
 impl ContainerLifecycle {
-    /// Starts a container with its hook, until `halt` says that it is to end again.
+    /// Starts a container and runs its `postStart` hook, until `halt` is set.
     pub(crate) async fn start(
         &self,
         start: Start,
@@ -69,7 +69,7 @@ impl ContainerLifecycle {
         }
         let name = start.name.clone();
         let id = self.begin(start).await?;
-        // Whoever wants it to end must see it.
+        // Wake the worker, so that it can stop the container during the hook.
         self.news.notify_one();
         tokio::select! {
             done = self.post_start(&name, &id) => done,
@@ -81,7 +81,7 @@ impl ContainerLifecycle {
         node_status::pod_event(&self.node, &self.pod, &event.about(container));
     }
 
-    /// Makes and starts a container; its id.
+    /// Creates and starts a container, and returns its ID.
     async fn begin(&self, start: Start) -> Result<String, StepError> {
         let Self { node, pod, .. } = self;
         let Start { name, sandbox, sandbox_config, config, message } = start;
@@ -95,7 +95,7 @@ impl ContainerLifecycle {
         // A container that fails to start stays: it is a run, to which the restart policy applies.
         let started = node.runtime.start_container(&id).await;
         started.map_err(|error| step("RunContainerError")(&error))?;
-        // The CPUs that it was to run on may be somebody's by now.
+        // Its CPUs may have been allocated to another container meanwhile.
         node.containers.cpus_changed.notify_one();
         info!(pod = %key(pod), container = name, attempt, "container started");
         self.event(&name, PodEvent::normal("Started", "Container started"));
@@ -104,7 +104,7 @@ impl ContainerLifecycle {
         Ok(id)
     }
 
-    /// Runs the hook of a container that has begun; one that fails ends it.
+    /// Runs the `postStart` hook; if it fails, the container is killed.
     async fn post_start(&self, name: &str, id: &str) -> Result<(), StepError> {
         let Some(hook) = handlers::hook(&self.pod, name, Hook::PostStart, &self.addresses) else {
             return Ok(());
@@ -123,15 +123,15 @@ impl ContainerLifecycle {
         prober::hook(&self.node, id, &hook?).await
     }
 
-    /// Ends a container: its hook first, then its signal when it is its turn, all within the
-    /// grace period.
+    /// Stops a container within the grace period: the `preStop` hook, then the signal once it is
+    /// its turn.
     pub(crate) async fn end(&self, end: End) -> Result<(), StepError> {
         let End { id, name, grace, after, hook } = end;
         let began = Instant::now();
         let hook = hook.filter(|_| !grace.is_zero());
         if let Some(hook) = hook.and_then(|h| handlers::hook(&self.pod, &name, h, &self.addresses))
         {
-            // One that does not come to its end is cut off, and no failure.
+            // A hook that times out is cancelled, and is not a failure.
             let ran = tokio::time::timeout(grace, self.run(hook, &id)).await;
             if let Ok(Err(_)) = ran {
                 debug!(pod = %key(&self.pod), container = name, "the preStop hook failed");
@@ -154,7 +154,7 @@ impl ContainerLifecycle {
     }
 }
 
-/// An empty file that every user of the container may write.
+/// Creates an empty file that any user in the container may write.
 fn message_file(path: &str) -> io::Result<()> {
     let path = Path::new(path);
     fs::create_dir_all(path.parent().unwrap_or(path))?;
@@ -179,7 +179,7 @@ pub(crate) fn termination_message(run: &ContainerStatus) -> String {
     }
 }
 
-/// What becomes of the logs of a container that is removed.
+/// Whether to keep the logs of a removed container.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Logs {
     Keep,
@@ -204,7 +204,7 @@ pub(crate) async fn remove(node: &Node, id: &str, logs: Logs) -> Result<(), CriE
     Ok(())
 }
 
-/// The end of a file.
+/// The last `bytes` of a file.
 fn tail(path: &str, bytes: u64) -> io::Result<String> {
     use std::io::{Read, Seek, SeekFrom};
     let mut file = fs::File::open(path)?;

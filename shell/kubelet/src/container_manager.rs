@@ -27,19 +27,19 @@ use tracing::warn;
 use crate::agent::{Node, NodeConfig, blocking};
 use crate::{files, machine};
 
-/// Whether a Pod has been here before.
+/// Whether a Pod is new to this node.
 #[derive(Clone, Copy)]
 pub(crate) enum Admission {
-    /// It has to fit.
+    /// It must pass admission.
     New,
-    /// An agent before this one has begun it: it keeps what it has.
+    /// An earlier agent started it, so it keeps its allocations.
     Begun,
 }
 
-/// A manager with a file of what it gave out, in upstream's form.
+/// A manager with a checkpoint file in upstream's format.
 pub(crate) struct Checkpointed<M> {
     manager: Mutex<M>,
-    /// Held while it is written.
+    /// Locked during a write.
     file: AsyncMutex<PathBuf>,
 }
 
@@ -100,14 +100,14 @@ fn checkpointed<M, C: Serialize>(
     Ok(Checkpointed { manager: Mutex::new(manager), file: AsyncMutex::new(file) })
 }
 
-/// All but devices, which come and go with plugins.
+/// The CPU, memory and topology managers. Devices are separate, as plugins come and go.
 pub(crate) struct ContainerManager {
     topology: TopologyManager,
     pub(crate) cpus: Checkpointed<CpuManager>,
     pub(crate) memory: Checkpointed<MemoryManager>,
-    /// Told when running containers are to run on other CPUs, or new ones may have to.
+    /// Notified when containers' CPU sets may need an update.
     pub(crate) cpus_changed: Notify,
-    /// Told when a Pod does not have anything for itself any more.
+    /// Notified when a Pod's exclusive resources are released.
     pub(crate) freed: Notify,
 }
 
@@ -187,13 +187,13 @@ impl Node {
         }
     }
 
-    /// Whether a Pod has something for itself.
+    /// Whether a Pod has exclusive devices, CPUs or memory.
     pub(crate) fn has_own(&self, uid: &str) -> bool {
         let Changed { devices, cpus, memory } = self.owned(uid);
         devices || cpus || memory
     }
 
-    /// A Pod has ended: others may have what it had.
+    /// Releases a terminated Pod's exclusive resources.
     pub(crate) async fn free(&self, uid: &str) {
         self.dra.forget(uid);
         let is_gone = |own: &str| own != uid;
@@ -224,7 +224,7 @@ impl Node {
     }
 }
 
-/// Which files are to be written.
+/// Which checkpoints have to be written.
 struct Changed {
     devices: bool,
     cpus: bool,

@@ -12,11 +12,11 @@ use tracing::warn;
 
 use crate::agent::Node;
 
-/// How often it is tried again what the runtime refused (upstream's `cpuManagerReconcilePeriod`).
+/// The retry interval for updates that the runtime refused (upstream's
+/// `cpuManagerReconcilePeriod`).
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// Has running containers leave the CPUs that others get, and use those that are free again, for as
-/// long as the node runs.
+/// Keeps running containers' CPU sets in line with the exclusive allocations.
 pub(crate) async fn reconcile(node: Arc<Node>) {
     if node.config.cpu_manager.policy == CpuManagerPolicy::None {
         return;
@@ -31,7 +31,7 @@ pub(crate) async fn reconcile(node: Arc<Node>) {
     }
 }
 
-/// Tells the runtime what is not `applied` yet, by the containers' ids.
+/// Sends the runtime the CPU sets that differ from `applied`, which is keyed by container ID.
 async fn update(node: &Node, applied: &mut BTreeMap<String, String>) {
     let running = ContainerFilter { state: Some(ContainerState::Running), ..Default::default() };
     let running = match node.runtime.list_containers(&running).await {

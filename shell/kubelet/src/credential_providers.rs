@@ -28,11 +28,11 @@ use crate::pulls::PullCredentials;
 use crate::secret_configmap_manager::{ACCOUNTS, request_token};
 use crate::{now, worker};
 
-/// How long a plugin may take, as upstream has it.
+/// The plugin timeout, as upstream's.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How long a Pod's token is good; the default of a TokenRequest.
+/// The lifetime of a Pod's token; the default of a TokenRequest.
 const TOKEN_SECONDS: i64 = 3600;
-/// How much is logged of what a plugin complains of.
+/// The most bytes logged of a plugin's standard error.
 const MAX_COMPLAINT: usize = 1000;
 
 /// The node's image credential provider configuration.
@@ -46,20 +46,20 @@ pub struct CredentialProviderConfig {
     pub home: Option<PathBuf>,
 }
 
-/// What a program has written, to all who wait for it.
+/// A plugin's output, shared by all callers.
 type Written = Result<Arc<[u8]>, String>;
 
 struct Plugin {
     provider: CredentialProvider,
     program: PathBuf,
     cache: Mutex<Cache>,
-    /// Programs that run, by what they were told.
+    /// Running plugin calls, by request.
     running: Mutex<BTreeMap<String, WeakShared<BoxFuture<'static, Written>>>>,
     /// Tokens by the uids of Pod and service account.
     tokens: Mutex<BTreeMap<(String, String), Token>>,
 }
 
-/// The plugins, and what they have answered.
+/// The credential provider plugins and their caches.
 pub(crate) struct CredentialProviders(Vec<Arc<Plugin>>);
 
 fn account_name(pod: &Pod) -> Option<&str> {
@@ -85,8 +85,7 @@ impl CredentialProviders {
         self.0.iter().filter(move |plugin| plugin.provider.knows(image))
     }
 
-    /// What plugins know for an image, the most specific first. Without one that fails, the others
-    /// count.
+    /// The plugins' credentials for an image, most specific first. A plugin that fails is skipped.
     pub(crate) async fn lookup(&self, node: &Node, pod: &Pod, image: &str) -> Vec<PullCredentials> {
         let mut keyring = Keyring::default();
         for plugin in self.of(image) {
@@ -101,7 +100,7 @@ impl CredentialProviders {
         keyring.lookup(image)
     }
 
-    /// A Pod's service account, where a plugin would be told of it.
+    /// A Pod's service account, if a plugin for the image uses tokens.
     pub(crate) async fn holder(&self, node: &Node, pod: &Pod, image: &str) -> Option<Holder> {
         let name = account_name(pod)?;
         let attributes = self.of(image).find_map(|own| own.provider.token_attributes.as_ref())?;
@@ -110,7 +109,7 @@ impl CredentialProviders {
     }
 }
 
-/// A Pod's service account as a plugin gets to know it, unless that lacks something.
+/// A Pod's service account as a plugin sees it; `None` if it lacks a required annotation.
 async fn account(
     node: &Node,
     pod: &Pod,
@@ -150,7 +149,7 @@ impl Plugin {
         Ok(answer.credentials.into_iter().map(tracked).collect())
     }
 
-    /// A token of the Pod's account, the same until it is to be renewed.
+    /// A token for the Pod's account, cached until it is due for renewal.
     async fn token(
         &self,
         node: &Node,
@@ -189,7 +188,7 @@ impl Plugin {
         Ok(answer)
     }
 
-    /// Runs the program; who asks the same while it runs gets the same answer.
+    /// Runs the plugin. Concurrent identical requests share one run.
     fn run(
         self: &Arc<Self>,
         request: String,
@@ -209,7 +208,7 @@ impl Plugin {
     async fn execute(&self, request: &str, token: Option<String>) -> Written {
         let mut command = Command::new(&self.program);
         command.args(&self.provider.args);
-        // It has the node's environment, but for what is the node's alone.
+        // It inherits the node's environment, without knarr's own variables.
         let own = std::env::vars_os().map(|(name, _)| name);
         own.filter(|name| name.as_encoded_bytes().starts_with(b"KNARR_")).for_each(|name| {
             command.env_remove(name);

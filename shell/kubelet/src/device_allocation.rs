@@ -11,22 +11,21 @@ use crate::agent::Node;
 use crate::pod_workers::AdmittedPod;
 use crate::pod_workers::has_ended;
 
-/// How far they are.
+/// The state of a Pod's device allocation.
 #[derive(Default)]
 pub(crate) struct DeviceAllocation {
-    /// Whether their plugins were asked.
+    /// Whether the plugins have been called.
     is_done: bool,
-    /// Why one of them does not make them ready.
+    /// Why a plugin refused.
     pub(crate) refused: Option<Rejection>,
-    /// Whether others may have them by now.
+    /// Whether the devices have been released.
     pub(crate) are_freed: bool,
-    /// Whether they worked when the Pod still had them.
+    /// The devices' last health while the Pod had them.
     health: BTreeMap<String, Vec<Value>>,
 }
 
 impl DeviceAllocation {
-    /// Has plugins make the devices ready. Without them the Pod fails, before anything of it
-    /// begins.
+    /// Calls the plugins' Allocate. On failure the Pod is rejected before it starts.
     pub(crate) async fn allocate(&mut self, node: &Node, admitted: &AdmittedPod) {
         let pod = &*admitted.pod;
         let is_going = pod.metadata.deletion_timestamp.is_some() || has_ended(pod);
@@ -37,7 +36,7 @@ impl DeviceAllocation {
         self.is_done = true;
     }
 
-    /// Whether the devices of containers work, by the containers' names, as their status says it.
+    /// The devices' health for the Pod's status, by container name.
     pub(crate) fn health(&mut self, node: &Node, pod: &Pod) -> BTreeMap<String, Vec<Value>> {
         if !self.are_freed {
             let uid = pod.metadata.uid.as_deref().unwrap_or_default();

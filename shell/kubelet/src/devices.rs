@@ -23,20 +23,20 @@ use crate::agent::{Node, NodeConfig, blocking};
 use crate::pod_workers::Look;
 use crate::{files, machine, now};
 
-/// News of plugins that wait.
+/// The length of the queue of plugin updates.
 const MAX_NEWS: usize = 64;
-/// How often what has been away for long is looked for.
+/// The interval of checks for plugins that are gone for good.
 const PERIOD: Duration = Duration::from_secs(60);
 
-/// What all Pods of the node share.
+/// The node's device plugin state.
 pub(crate) struct Devices {
     manager: Mutex<DeviceManager>,
-    /// Held while that is written down.
+    /// Held while the checkpoint is written.
     writing: AsyncMutex<()>,
     plugins: DevicePlugins,
-    /// Where it is written down who has what.
+    /// The checkpoint file.
     file: PathBuf,
-    /// What the node's status is to say.
+    /// The device counts for the Node's status.
     pub(crate) counts: watch::Sender<DeviceCounts>,
 }
 
@@ -68,7 +68,7 @@ fn options(answer: ContainerAllocateResponse) -> DeviceOptions {
 }
 
 impl Devices {
-    /// With what an agent before this one has written down.
+    /// Restores the checkpoint of an earlier agent.
     pub(crate) fn open(config: &NodeConfig) -> io::Result<Self> {
         let file = config.state_dir.join("node/devices.json");
         let nodes = machine::numa_nodes(Path::new("/sys/devices/system/node"))?;
@@ -94,7 +94,7 @@ impl Devices {
         blocking(move || knarr_pki::write_private(&file, &bytes).map_err(io::Error::other)).await
     }
 
-    /// Has plugins make the devices ready that a Pod has.
+    /// Calls the plugins' Allocate for a Pod's devices.
     pub(crate) async fn allocate(&self, pod: &Pod) -> Result<(), String> {
         let mut is_changed = false;
         for container in containers(pod) {
@@ -131,7 +131,7 @@ impl Devices {
         }
     }
 
-    /// What a container gets with its devices, once their plugins know that it begins.
+    /// Calls PreStartContainer, and returns the container settings for its devices.
     pub(crate) async fn of(&self, uid: &str, container: &str) -> Result<DeviceOptions, String> {
         let own = self.manager().of_container(uid, container);
         for (resource, devices) in &own {
@@ -150,7 +150,7 @@ impl Devices {
     }
 }
 
-/// Lets plugins register and follows them, for as long as the node runs.
+/// Serves plugin registration, and follows the plugins' devices.
 pub(crate) async fn serve(node: Arc<Node>, looks: mpsc::Sender<Look>) {
     let (send, mut news) = mpsc::channel(MAX_NEWS);
     let folder = node.config.pods_dir.join("device-plugins");
@@ -168,7 +168,7 @@ pub(crate) async fn serve(node: Arc<Node>, looks: mpsc::Sender<Look>) {
                     let devices: BTreeMap<_, _> = devices.into_iter().map(device).collect();
                     let affected = node.devices.manager().update(&resource, devices);
                     for uid in affected {
-                        // Nobody listens when everything ends.
+                        // The receiver is gone at shutdown.
                         looks.send(Look::Pod(uid)).await.ok();
                     }
                 }

@@ -22,11 +22,11 @@ use crate::{files, now};
 /// How often a Pod is measured.
 const PERIOD: SignedDuration = SignedDuration::from_secs(10);
 
-/// What is known of a Pod's use of the disk.
+/// A Pod's disk usage check.
 #[derive(Debug, Default)]
 pub(crate) struct DiskUsage {
     next: Option<Timestamp>,
-    /// How the Pod is evicted when it took more than it may.
+    /// The eviction, if the Pod exceeded a limit.
     pub(crate) eviction: Option<Eviction>,
 }
 
@@ -44,7 +44,7 @@ impl DiskUsage {
         }
         let paths = node.paths(pod);
         let spec = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-        // What is in memory is bounded by the kernel.
+        // The kernel limits memory-backed volumes.
         let on_disk = spec.filter(|v| {
             v.empty_dir.as_ref().is_some_and(|dir| dir.medium.as_deref() != Some("Memory"))
         });
@@ -85,7 +85,7 @@ async fn usage(
         let folder = Path::new(&run.log_path).parent().map(Path::to_owned);
         let logs = blocking(move || folder.map_or(Ok(0), |folder| bytes(&folder))).await?;
         let taken: &mut i64 = containers.entry(run.metadata.name.clone()).or_default();
-        // The logs of all runs of a container lie together.
+        // All runs of a container share one log directory.
         *taken = (*taken).max(layer.saturating_add(logs));
     }
     let measured = |(name, path): (String, PathBuf)| Ok((name, bytes(&path)?));

@@ -32,23 +32,23 @@ const RESOURCE_CLAIMS: Resource = Resource::new("resource.k8s.io/v1", "resourcec
 const RESOURCE_SLICES: Resource = Resource::new("resource.k8s.io/v1", "resourceslices");
 const FIRST_RETRY: Duration = Duration::from_millis(500);
 const LAST_RETRY: Duration = Duration::from_secs(32);
-/// How long a driver may be away until its devices are not offered any more.
+/// How long a driver may be gone before its ResourceSlices are deleted.
 const WIPING_DELAY: Duration = Duration::from_secs(30);
 
-/// What is ready for a Pod, by the names in its `spec.resourceClaims`.
+/// A Pod's prepared devices, by the names in its `spec.resourceClaims`.
 type Prepared = BTreeMap<String, Vec<PreparedDevice>>;
 
-/// What all Pods of the node share.
+/// The node's DRA state.
 pub(crate) struct Dra {
     pub(crate) drivers: Drivers<DraDriver>,
     pub(crate) claims: Claims,
-    /// What is ready, by the Pods' uids.
+    /// Prepared devices, by Pod UID.
     prepared: Mutex<BTreeMap<String, PodDevices>>,
     health: Mutex<HealthInfo>,
     began: Instant,
 }
 
-/// What drivers have made ready for a Pod.
+/// A Pod's prepared devices.
 #[derive(Clone, Default)]
 pub(crate) struct PodDevices {
     /// The claims' names, by those in its `spec.resourceClaims`.
@@ -57,7 +57,7 @@ pub(crate) struct PodDevices {
 }
 
 impl Dra {
-    /// With the kubelet's folder.
+    /// `dir` is the kubelet's directory.
     pub(crate) fn new(dir: &Path) -> Self {
         let drivers = Drivers::default();
         Self {
@@ -77,22 +77,21 @@ impl Dra {
         lock(&self.health)
     }
 
-    /// The time by which devices' health is judged.
+    /// The monotonic time for device health timeouts.
     pub(crate) fn now(&self) -> Duration {
         self.began.elapsed()
     }
 
-    /// What a Pod has.
     pub(crate) fn of_pod(&self, uid: &str) -> PodDevices {
         self.prepared().get(uid).cloned().unwrap_or_default()
     }
 
-    /// A Pod has ended.
+    /// Forgets a terminated Pod.
     pub(crate) fn forget(&self, uid: &str) {
         self.prepared().remove(uid);
     }
 
-    /// The uids of Pods that have one of some devices, which are known by pool and name.
+    /// The UIDs of the Pods that use any of these devices, given as (pool, name).
     pub(crate) fn users(&self, driver: &str, devices: &BTreeSet<(String, String)>) -> Vec<String> {
         let is_one = |own: &PreparedDevice| {
             own.driver == driver && devices.contains(&(own.pool.clone(), own.device.clone()))
@@ -102,7 +101,7 @@ impl Dra {
         users.map(|(uid, _)| uid.clone()).collect()
     }
 
-    /// Whether the devices of a Pod's claims work, by the containers' names.
+    /// The health of a Pod's claimed devices, by container name.
     pub(crate) fn health_of(&self, pod: &Pod) -> BTreeMap<String, Vec<Value>> {
         let own = self.of_pod(pod.metadata.uid.as_deref().unwrap_or_default());
         if own.devices.is_empty() {
@@ -117,7 +116,7 @@ impl Dra {
     }
 }
 
-/// The claims that a container uses, each with a request, or an empty one.
+/// The claims that a container uses, each with a request name, which may be empty.
 pub(crate) fn uses(container: &Container) -> impl Iterator<Item = (&str, &str)> + Clone {
     let claims = container.resources.iter().flat_map(|own| own.claims.iter().flatten());
     claims.map(|own| (&*own.name, own.request.as_deref().unwrap_or_default()))
@@ -133,17 +132,17 @@ pub(crate) fn all_uses<'a>(
     uses(container).chain(extended)
 }
 
-/// Has the claims of a Pod prepared, for as long as it needs them.
+/// The task that prepares a Pod's claims.
 pub(crate) struct PodClaims {
     prepared: watch::Receiver<Option<Prepared>>,
     stop: watch::Sender<bool>,
     task: JoinHandle<()>,
-    /// Who uses which requests of the claim for extended resources.
+    /// The containers' requests in the claim for extended resources.
     extended: Vec<ContainerExtendedResourceRequest>,
 }
 
 impl PodClaims {
-    /// Begins, if the Pod has claims.
+    /// Starts the task, if the Pod has claims.
     pub(crate) fn start(node: &Arc<Node>, pod: &Pod) -> Option<Self> {
         let claims = pod.spec.as_ref()?.resource_claims.iter().flatten();
         let extended =
@@ -164,7 +163,7 @@ impl PodClaims {
         self.prepared.borrow().is_some()
     }
 
-    /// The devices that a container sees, as the runtime is told of them.
+    /// A container's CDI device names.
     pub(crate) fn cdi_devices(&self, container: &Container) -> Vec<String> {
         let uses = all_uses(&self.extended, container);
         let prepared = self.prepared.borrow();
@@ -178,7 +177,7 @@ impl PodClaims {
         }
     }
 
-    /// Ends the task, once no driver is at work for it.
+    /// Stops the task, after its driver calls have returned.
     pub(crate) async fn end(self) {
         self.stop.send_replace(true);
         self.task.await.ok();
@@ -216,8 +215,8 @@ async fn run(
     }
 }
 
-/// All claims are looked at before the first driver is asked. The Pod's status names those that
-/// were made for it, maybe since it came here.
+/// Checks all claims before calling the first driver. Reads the Pod again, since its status may
+/// name newly generated claims.
 async fn prepare(node: &Node, pod: &Pod) -> Result<PodDevices, String> {
     let key = worker::key(pod);
     let object = node.client.get(PODS, &key).await.map_err(|error| error.to_string())?;
@@ -256,13 +255,12 @@ async fn prepare(node: &Node, pod: &Pod) -> Result<PodDevices, String> {
     Ok(prepared)
 }
 
-/// Removes the ResourceSlices of drivers that have gone from this node, for as long as it runs: no
-/// Pod is to be sent after their devices. Nobody is registered at first; who still serves then
-/// publishes anew.
+/// Deletes the ResourceSlices of drivers that left this node, so that no Pod is scheduled for their
+/// devices. At startup it deletes all; drivers that still run publish theirs again.
 pub(crate) async fn wipe_resource_slices(node: Arc<Node>) {
     let mut drivers = node.dra.drivers.subscribe();
     let mut known = BTreeSet::new();
-    // An empty name is all of them.
+    // An empty name means all drivers.
     let mut due = BTreeMap::from([(String::new(), Instant::now())]);
     loop {
         let here: BTreeSet<String> = drivers.borrow_and_update().keys().cloned().collect();

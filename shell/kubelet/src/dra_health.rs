@@ -16,10 +16,10 @@ use tracing::debug;
 use crate::agent::Node;
 use crate::pod_workers::Look;
 
-/// When a driver is asked again that has stopped to tell.
+/// The delay before reopening a driver's health stream.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// Follows all drivers for as long as the node runs.
+/// Follows the health streams of all drivers.
 pub(crate) async fn follow(node: Arc<Node>, looks: mpsc::Sender<Look>) {
     let mut drivers = node.dra.drivers.subscribe();
     let mut followed: BTreeMap<String, JoinSet<()>> = BTreeMap::new();
@@ -67,7 +67,7 @@ async fn follow_one(
                     look(&node, &looks, &name, &changed).await;
                 }
             }
-            // It has nothing to tell.
+            // The driver does not report health.
             Err(error) if error.code() == Code::Unimplemented => return,
             Err(error) => debug!(driver = name, %error, "failed to watch device health"),
         }
@@ -77,7 +77,7 @@ async fn follow_one(
     }
 }
 
-/// Has the Pods look again that have one of some devices.
+/// Wakes the workers of the Pods that use any of these devices.
 async fn look(
     node: &Node,
     looks: &mpsc::Sender<Look>,
@@ -85,7 +85,7 @@ async fn look(
     changed: &BTreeSet<(String, String)>,
 ) {
     for uid in node.dra.users(driver, changed) {
-        // Nobody listens when everything ends.
+        // The receiver is gone at shutdown.
         looks.send(Look::Pod(uid)).await.ok();
     }
 }

@@ -9,7 +9,7 @@ use knarr_typed_core::Pod;
 use crate::agent::{Node, NodeConfig};
 use crate::files::{self, Names};
 
-/// The servers that systemd-resolved itself asks.
+/// systemd-resolved's list of upstream servers.
 const RESOLVED_UPLINK: &str = "/run/systemd/resolve/resolv.conf";
 
 fn read(path: &Path) -> String {

@@ -27,12 +27,12 @@ use crate::{cgroups, image_gc, node_status, now};
 
 /// How often the node is observed.
 const PERIOD: Duration = Duration::from_secs(10);
-/// How long an evicted Pod may take to give everything back before the next goes.
+/// How long to wait for an evicted Pod's cleanup before evicting the next.
 const CLEANUP: Duration = Duration::from_secs(30);
-/// How often it is looked whether it has.
+/// The poll interval of that wait.
 const CLEANUP_PERIOD: Duration = Duration::from_secs(1);
 
-/// What goes wrong is for people.
+/// Errors are only logged.
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
 /// Evicts Pods for as long as the node runs.
@@ -42,7 +42,7 @@ pub(crate) async fn run(node: Arc<Node>, pods: mpsc::Sender<PodsRequest>) {
     loop {
         match synchronize(&node, &pods, &mut manager).await {
             Ok(Some(evicted)) => {
-                // Whoever comes next is judged by what is left then.
+                // Wait, so that the next decision sees the reclaimed resources.
                 tokio::time::timeout(CLEANUP, cleaned_up(&node, evicted)).await.ok();
                 continue;
             }
@@ -53,7 +53,7 @@ pub(crate) async fn run(node: Arc<Node>, pods: mpsc::Sender<PodsRequest>) {
     }
 }
 
-/// A look at the node; the Pod that was evicted.
+/// Checks the node's thresholds, and returns the Pod that was evicted, if any.
 async fn synchronize(
     node: &Node,
     pods: &mpsc::Sender<PodsRequest>,
@@ -102,7 +102,7 @@ async fn observe(node: &Node) -> Result<Observations, Error> {
     Ok(Observations { signals, has_image_fs })
 }
 
-/// Removes containers of Pods that have ended, and images that nobody uses.
+/// Removes terminated Pods' containers, and unused images.
 async fn delete_unused(node: &Node, ended: &[LocalPod]) {
     for pod in ended.iter().map(LocalPod::pod) {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
@@ -133,14 +133,14 @@ async fn evict(
             .iter()
             .find(|own| Some(&own.attributes.metadata.uid) == pod.metadata.uid.as_ref());
         if own.is_none() && local.is_evicted() {
-            // It does not run any more: only its end has not been told yet.
+            // It has stopped, but its terminal status is not reported yet.
             continue;
         }
         let mut stats = own.map(used);
         if let Some(own) = stats.as_mut().filter(|_| shortage.is_of_disk())
             && let Err(error) = measure(node, &pod, own).await
         {
-            // Nobody stays by what cannot be measured.
+            // A Pod must not escape eviction by being unmeasurable.
             warn!(pod = %key(&pod), %error, "failed to measure a Pod's disk usage");
             stats = None;
         }
@@ -175,7 +175,7 @@ fn used(stats: &PodSandboxStats) -> PodStats {
     }
 }
 
-/// Adds what a Pod has on the disk.
+/// Adds a Pod's disk usage to its statistics.
 async fn measure(node: &Node, pod: &Pod, stats: &mut PodStats) -> Result<(), Error> {
     let paths = node.paths(pod);
     let taken = |usage: DiskUsage| DiskUse { bytes: usage.bytes, inodes: usage.inodes };
@@ -185,7 +185,7 @@ async fn measure(node: &Node, pod: &Pod, stats: &mut PodStats) -> Result<(), Err
     for run in PodStatus::of(&*node.runtime, uid).await?.containers {
         let own = stats.containers.entry(run.metadata.name.clone()).or_default();
         let logs = Path::new(&paths.logs).join(&run.metadata.name);
-        // The logs of all runs of a container lie together.
+        // All runs of a container share one log directory.
         own.logs = taken(blocking(move || disk_usage(&logs)).await?);
         let Ok(found) = node.runtime.container_stats(&run.id).await else { continue };
         let number = |value: Option<u64>| i64::try_from(value.unwrap_or(0)).unwrap_or(i64::MAX);
@@ -196,7 +196,7 @@ async fn measure(node: &Node, pod: &Pod, stats: &mut PodStats) -> Result<(), Err
     Ok(())
 }
 
-/// Waits until nothing is left of a Pod on the node, and everybody knows.
+/// Waits until a Pod is removed from the node and its status is reported.
 async fn cleaned_up(node: &Node, evicted: LocalPod) {
     let uid = evicted.pod().metadata.uid.clone().unwrap_or_default();
     let is_empty = async || {

@@ -107,7 +107,7 @@ fn volume(own: &Path, content: &Content, group: Option<u32>) -> Result<PathBuf, 
     Ok(own.to_owned())
 }
 
-/// A folder that outlives the Pod; everybody may write to one that is made.
+/// Prepares a local volume's directory. A new one is world-writable.
 fn local(own: &Path, limit: Option<u64>, is_unused: bool) -> io::Result<()> {
     if !own.try_exists()? {
         if !is_unused {
@@ -122,7 +122,7 @@ fn local(own: &Path, limit: Option<u64>, is_unused: bool) -> io::Result<()> {
     limit.map_or(Ok(()), |bytes| quota::limit(own, bytes))
 }
 
-/// An empty folder, in memory when a bound is given (0 for none).
+/// Creates an emptyDir. With `memory` it is a tmpfs of that size, 0 for the default.
 fn empty(own: &Path, memory: Option<i64>, group: Option<u32>) -> io::Result<()> {
     let made = match memory {
         Some(_) => own.exists() && is_mount(own)?,
@@ -140,7 +140,7 @@ fn empty(own: &Path, memory: Option<i64>, group: Option<u32>) -> io::Result<()> 
     group.map_or(Ok(()), |group| give_all(own, group, 0o660))
 }
 
-/// An empty folder of huge pages of that many bytes.
+/// Mounts a hugetlbfs with this page size.
 fn huge_pages(own: &Path, size: i64, group: Option<u32>) -> io::Result<()> {
     dir(own, 0o777)?;
     if is_mount(own)? {
@@ -153,7 +153,7 @@ fn huge_pages(own: &Path, size: i64, group: Option<u32>) -> io::Result<()> {
     group.map_or(Ok(()), |group| give_all(own, group, 0o660))
 }
 
-/// Has a folder in memory, with a bound in bytes (0 for none), where it is not yet.
+/// Mounts a tmpfs with a size in bytes (0 for the default), unless one is mounted.
 fn in_memory(own: &Path, limit: i64) -> io::Result<()> {
     dir(own, 0o755)?;
     if is_mount(own)? {
@@ -176,7 +176,7 @@ fn in_memory(own: &Path, limit: i64) -> io::Result<()> {
     Ok(())
 }
 
-/// Mounts a folder of an NFS server as the machine does: with its program and that one's helper.
+/// Mounts an NFS export with the host's `mount` and its helper.
 fn nfs(own: &Path, source: &str, options: &[String]) -> io::Result<()> {
     dir(own, 0o750)?;
     if is_mount(own)? {
@@ -187,7 +187,7 @@ fn nfs(own: &Path, source: &str, options: &[String]) -> io::Result<()> {
     if !options.is_empty() {
         command.arg("-o").arg(options.join(","));
     }
-    // Whoever writes Pods names the server: that is no option.
+    // `--`: the server name is user input, and must not be read as an option.
     let done = command.arg("--").arg(source).arg(own).output()?;
     if done.status.success() {
         return Ok(());
@@ -212,7 +212,7 @@ fn written(own: &Path, files: &[File], folders: &[String], group: Option<u32>) -
     folders.iter().try_for_each(|folder| dir(&own.join(folder), 0o755))
 }
 
-/// Gives a volume that outlives its Pod to the Pod's group.
+/// Applies the Pod's `fsGroup` to a persistent volume.
 pub(crate) fn give(path: &Path, group: u32, change: GroupChange) -> io::Result<()> {
     match change == GroupChange::OnRootMismatch && is_given(path, group)? {
         true => Ok(()),
@@ -220,13 +220,13 @@ pub(crate) fn give(path: &Path, group: u32, change: GroupChange) -> io::Result<(
     }
 }
 
-/// Whether a folder is a group's already, as [`give_all`] leaves it.
+/// Whether a directory already has the group and mode that [`give_all`] sets.
 fn is_given(path: &Path, group: u32) -> io::Result<bool> {
     let found = fs::metadata(path)?;
     Ok(found.gid() == group && found.mode() & 0o2770 == 0o2770)
 }
 
-/// Checks (or makes) what a hostPath volume asks for.
+/// Checks a hostPath's type, and creates it if the type says so.
 fn host_path(path: &Path, kind: &str) -> Result<(), String> {
     let is = |wanted: &str, found: bool| {
         let shown = path.display();
@@ -282,7 +282,7 @@ fn allocation_file(paths: &Paths) -> PathBuf {
     Path::new(&paths.pod).join("allocation.json")
 }
 
-/// Writes down what a Pod was promised, for an agent that starts anew.
+/// Checkpoints a Pod's allocated resources.
 pub(crate) fn write_allocation(paths: &Paths, allocation: &Allocation) -> io::Result<()> {
     dir(Path::new(&paths.pod), 0o750)?;
     let file = allocation_file(paths);
@@ -291,7 +291,7 @@ pub(crate) fn write_allocation(paths: &Paths, allocation: &Allocation) -> io::Re
     fs::rename(next, file)
 }
 
-/// What a Pod was promised by an agent before.
+/// Reads a Pod's allocation checkpoint.
 pub(crate) fn read_allocation(paths: &Paths) -> Option<Allocation> {
     read_rebuildable(&allocation_file(paths))
 }
@@ -316,7 +316,7 @@ pub(crate) fn absent(error: io::Error) -> io::Result<()> {
     if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) }
 }
 
-/// What a Pod's containers find below `/etc`.
+/// The contents of a Pod's files in `/etc`.
 pub(crate) struct Names {
     pub(crate) hostname: String,
     pub(crate) hosts: String,
@@ -344,7 +344,7 @@ pub(crate) fn pod_uids(config: &NodeConfig) -> Vec<String> {
     entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }
 
-/// Where the things of a Pod lie of which only the uid is known.
+/// The paths of a Pod of which only the UID is known.
 pub(crate) fn orphan_paths(config: &NodeConfig, uid: &str) -> Paths {
     let (ending, nowhere) = (format!("_{uid}"), config.logs_dir.join(uid));
     let mut logs = fs::read_dir(&config.logs_dir).into_iter().flatten().flatten();
@@ -356,7 +356,7 @@ pub(crate) fn orphan_paths(config: &NodeConfig, uid: &str) -> Paths {
     }
 }
 
-/// What the node has made for a Pod's containers to write to, besides volumes and logs.
+/// A Pod's writable files on the node, besides volumes and logs.
 pub(crate) fn writable(paths: &Paths) -> Vec<PathBuf> {
     let shared = shared(paths).into_iter().map(|(_, outside)| outside);
     shared.chain([termination::message_dir(paths)]).map(PathBuf::from).collect()
@@ -364,8 +364,8 @@ pub(crate) fn writable(paths: &Paths) -> Vec<PathBuf> {
 
 /// Removes a Pod's folders, volumes and logs. Safe to repeat.
 pub(crate) fn remove_pod(paths: &Paths) -> io::Result<()> {
-    // Volumes in memory, and what containers mounted in theirs for the node to see: nothing below
-    // a mount is the Pod's to remove.
+    // Unmount memory volumes and mounts propagated from containers first: their contents must not
+    // be deleted.
     unmount_below(Path::new(&paths.pod))?;
     remove_dir_all(&paths.pod)?;
     remove_dir_all(&paths.logs)

@@ -20,22 +20,22 @@ use crate::logs::watch_folder_for;
 use crate::node_status;
 use crate::static_pods::changed;
 
-/// How often the folder is looked at though nothing was heard of it.
+/// The rescan interval, in case a notification is missed.
 const PERIOD: Duration = Duration::from_secs(60);
-/// How long Pods wait for the archives of the start; then they ask registries.
+/// How long Pods wait for the initial import before they pull from registries.
 const PATIENCE: Duration = Duration::from_secs(600);
 
-/// What is known of the archives.
+/// The imported archives.
 pub(crate) struct Archives {
     known: Mutex<ImageArchives>,
-    /// Where that is kept.
+    /// The state file.
     file: PathBuf,
-    /// Whether those of the start were read.
+    /// Whether the initial import is done.
     pub(crate) are_read: watch::Sender<bool>,
 }
 
 impl Archives {
-    /// Takes up what is known. If that is lost, all are read again.
+    /// Loads the state. If it is lost, all archives are imported again.
     pub(crate) fn open(file: PathBuf) -> Self {
         let known = Mutex::new(crate::files::read_rebuildable(&file).unwrap_or_default());
         Self { known, file, are_read: watch::Sender::new(false) }
@@ -45,7 +45,7 @@ impl Archives {
         lock(&self.known)
     }
 
-    /// Has Pods wait for archives no longer.
+    /// Ends the Pods' wait for the initial import.
     fn end_wait(&self) {
         self.are_read.send_if_modified(|are_read| !std::mem::replace(are_read, true));
     }
@@ -67,7 +67,7 @@ impl Archives {
     }
 }
 
-/// Reads what is in the folder, and what comes there.
+/// Imports the directory's archives, now and when they change.
 pub(crate) async fn run(node: Arc<Node>) {
     let folder = node.config.images.archives_dir.clone();
     let mut changes = watch_folder_for(&folder, WatchFlags::CLOSE_WRITE | WatchFlags::MOVED_TO);
@@ -118,7 +118,7 @@ async fn read(node: &Node, path: &Path, name: &str, version: FileVersion) {
             let ids = images.into_iter().map(|image| image.id).collect();
             node.archives.note(name, version, Some(ids));
         }
-        // It is still being written. The end of that is heard of.
+        // It is still being written; a notification follows when that ends.
         Err(_) if file_version(path).ok().flatten() != Some(version) => {}
         Err(error) => {
             warn!(archive = name, %error, "failed to import an image archive");
@@ -142,7 +142,7 @@ fn files(folder: &Path) -> io::Result<BTreeMap<String, FileVersion>> {
     Ok(files)
 }
 
-/// What a regular file, or a link to one, is now.
+/// The version of a regular file, following symlinks.
 fn file_version(path: &Path) -> io::Result<Option<FileVersion>> {
     let found = match fs::metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

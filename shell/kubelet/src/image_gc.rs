@@ -13,7 +13,7 @@ use tracing::{info, warn};
 use crate::agent::Node;
 use crate::{node_status, now};
 
-/// How often the disk is looked at; the kubelet's period.
+/// The garbage collection interval, as upstream's.
 const PERIOD: Duration = Duration::from_secs(300);
 
 /// Collects images for as long as the node runs.
@@ -23,7 +23,7 @@ pub(crate) async fn collect(node: Arc<Node>) {
         let outcome = round(&node).await;
         if let Err(error) = &outcome {
             warn!(error, "image garbage collection failed");
-            // Once may be chance.
+            // Record an Event only for a repeated failure.
             if failed_before {
                 node_status::node_event(&node, true, "ImageGCFailed", error);
             }
@@ -33,7 +33,7 @@ pub(crate) async fn collect(node: Arc<Node>) {
     }
 }
 
-/// Removes all images that nobody uses.
+/// Removes all unused images.
 pub(crate) async fn delete_unused(node: &Node) -> Result<(), String> {
     let mut history = node.image_history.lock().await;
     let images = images(node).await.map_err(|error| error.to_string())?;
@@ -78,7 +78,7 @@ async fn disk(node: &Node) -> Result<Disk, String> {
     Ok(Disk { capacity, available })
 }
 
-/// The images that are here, and which of them a container was made of or mounts.
+/// The stored images, marked if a container uses or mounts them.
 async fn images(node: &Node) -> Result<Vec<Present>, CriError> {
     let mut used = BTreeSet::new();
     for container in node.runtime.list_containers(&ContainerFilter::default()).await? {

@@ -35,13 +35,13 @@ use crate::serve::{Answer, answer};
 use crate::system_logs::content;
 use crate::{Certificates, NODES};
 
-/// Where a node's server has them.
+/// The path of blobs on a node's server.
 pub(crate) const PATH: &str = "/images/blobs/";
-/// How long another node may take to answer.
+/// The timeout of a peer's response.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// How long one is not asked whose answer was of no use.
+/// How long a peer that sent unusable data is skipped.
 const BLAMED: Duration = Duration::from_secs(600);
-/// How many layers are sent at a time; whoever else asks goes to the registry.
+/// Limits concurrent uploads; further requesters use the registry.
 static PLACES: Semaphore = Semaphore::const_new(8);
 /// A lookup reads at most so many pages of Nodes, so its cost does not grow with the cluster.
 const MAX_PAGES: usize = 5;
@@ -60,7 +60,7 @@ pub struct ImagePeers {
     client: Client,
     /// The time and result of recent lookups, by image. Locked during a lookup.
     lookups: tokio::sync::Mutex<BTreeMap<String, (Instant, Vec<ImagePeer>)>>,
-    /// Since when nodes are not asked.
+    /// When each peer was blamed.
     blamed: Mutex<BTreeMap<String, Instant>>,
 }
 
@@ -131,7 +131,7 @@ impl ImagePeers {
             }
             match tokio::time::timeout(PATIENCE, self.ask(peer, digest)).await {
                 Ok(Ok(Some(body))) => return Some((peer.name.clone(), body)),
-                // It is busy, or has the layer no more.
+                // It is busy, or no longer has the layer.
                 Ok(Ok(None)) => {}
                 Ok(Err(error)) => {
                     debug!(peer = peer.name, error, "failed to get images from a peer node");
@@ -168,7 +168,7 @@ impl ImagePeers {
     }
 }
 
-/// Gives another node the layer that it proves to know.
+/// Sends a layer to another node that proves it knows the digest.
 pub(crate) async fn give(
     node: &Node,
     caller: Option<&(String, Vec<String>)>,

@@ -18,7 +18,7 @@ use crate::{NODES, REQUESTS, now};
 
 const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 const SERVING_SIGNER: &str = "kubernetes.io/kubelet-serving";
-/// Somebody has to approve; in a cluster of ours a controller does, at once.
+/// The wait for a certificate, which knarr's controller approves at once.
 const PATIENCE: Duration = Duration::from_secs(120);
 /// How long upstream's kubelet waits for a request that a person may have to approve.
 const APPROVAL: Duration = Duration::from_mins(15);
@@ -132,7 +132,7 @@ fn node_identity(name: &str) -> Identity {
     Identity { name: format!("system:node:{name}"), groups, ..Identity::default() }
 }
 
-/// API servers know a node by its name; a certificate for that alone is approved automatically.
+/// The serving certificate's identity: only the node's name, which is approved automatically.
 fn serving_identity(name: &str) -> Identity {
     match name.parse() {
         Ok(address) => Identity { addresses: vec![address], ..node_identity(name) },
@@ -194,7 +194,7 @@ pub(crate) async fn claim_name(client: &Client, name: &str, key: &str) -> Result
     }
 }
 
-/// Has the cluster sign a certificate for a key.
+/// Requests a certificate for a key, and waits for it.
 async fn signed(
     client: &Client,
     identity: &Identity,

@@ -21,12 +21,12 @@ use crate::{NODES, csi};
 
 const VOLUMES: Resource = Resource::new("v1", "persistentvolumes");
 
-/// Where they are.
+/// The directory of local volumes.
 pub(crate) fn dir(config: &NodeConfig) -> PathBuf {
     config.state_dir.join("volumes")
 }
 
-/// What the Node object says of them.
+/// The Node's annotations about local volumes.
 pub(crate) fn annotations(config: &NodeConfig) -> Value {
     let dir = dir(config);
     let disk = statvfs(&dir).or_else(|_| statvfs(&config.state_dir)).ok();
@@ -34,20 +34,20 @@ pub(crate) fn annotations(config: &NodeConfig) -> Value {
     json!({LOCAL_VOLUMES_DIR: dir, LOCAL_VOLUMES_AVAILABLE: available})
 }
 
-/// A number without all but its first four bits: nobody is to hear of every file.
+/// Rounds down to four significant bits, so that small changes cause no Node update.
 fn coarse(number: u64) -> u64 {
     let small = number.checked_ilog2().unwrap_or(0).saturating_sub(3);
     number >> small << small
 }
 
-/// Has volumes hold more when their claims have grown, where their size is kept to at all.
+/// Raises the quotas of volumes whose claims were expanded.
 pub(crate) async fn grow(node: &Node) {
     loop {
         tokio::time::sleep(csi::GROWTH).await;
         let volumes = dir(&node.config);
         let limited = blocking(move || limited(&volumes)).await;
         for (name, folder) in limited {
-            // Those that no Pod uses here get their size with the next one.
+            // A volume that no Pod uses gets its size at its next mount.
             let Ok(volume) = node.client.get(VOLUMES, &ObjectKey::new("", name)).await else {
                 continue;
             };
@@ -59,7 +59,7 @@ pub(crate) async fn grow(node: &Node) {
     }
 }
 
-/// Those that have a bound, with their folders.
+/// The volumes that have a quota, with their directories.
 fn limited(volumes: &Path) -> Vec<(String, PathBuf)> {
     let entries = fs::read_dir(volumes).into_iter().flatten().flatten();
     let named = entries.filter_map(|entry| Some((entry.file_name().into_string().ok()?, entry)));
@@ -75,7 +75,7 @@ fn remove(folder: &Path) -> io::Result<()> {
     remove_dir_all(folder)
 }
 
-/// Removes those that the Node object names, and takes the names out of it.
+/// Removes the volumes that the Node's annotation lists, and clears it.
 pub(crate) async fn remove_released(node: &Node, live: &Value) {
     let annotation = &live["metadata"]["annotations"][LOCAL_VOLUMES_RELEASED];
     let names = annotation.as_str().unwrap_or_default();
@@ -99,7 +99,7 @@ pub(crate) async fn remove_released(node: &Node, live: &Value) {
             }
         }
     }
-    // Another version may name more: it comes, too.
+    // On a conflict, the newer version arrives through the watch.
     let version = &live["metadata"]["resourceVersion"];
     let patch = json!({"metadata": {"resourceVersion": version,
         "annotations": {LOCAL_VOLUMES_RELEASED: left.join(",")}}});

@@ -18,7 +18,7 @@ use tracing::warn;
 use crate::agent::{Node, blocking};
 use crate::now;
 
-/// How often logs are looked at; upstream's `containerLogMonitorInterval`.
+/// The check interval; upstream's `containerLogMonitorInterval`.
 const PERIOD: Duration = Duration::from_secs(10);
 
 /// Rotates logs for as long as the node runs.
@@ -37,7 +37,7 @@ async fn round(node: &Node) -> Result<(), CriError> {
         if container.state != ContainerState::Running || policy.max_size < 0 {
             continue;
         }
-        // One that is gone since has no log to rotate.
+        // The container may have been removed since.
         let Ok(status) = node.runtime.container_status(&container.id).await else { continue };
         let log = status.log_path;
         if let Err(error) = rotate(node, policy, &container.id, &log).await {
@@ -51,14 +51,13 @@ async fn rotate(node: &Node, policy: Policy, id: &str, log: &str) -> io::Result<
     let path = log.to_owned();
     let Some(rotated) = blocking(move || set_aside(policy, &path)).await? else { return Ok(()) };
     node.runtime.reopen_container_log(id).await.or_else(|error| {
-        // The container writes to it still; the next look tries again.
+        // The container still writes to it: rename it back, and retry next time.
         fs::rename(&rotated, log)?;
         Err(io::Error::other(error))
     })
 }
 
-/// Renames a log that has grown, and makes room for it among those that were renamed before; its
-/// new name.
+/// Renames a log that is too large and deletes old rotations. Returns its new name.
 fn set_aside(policy: Policy, log: &str) -> io::Result<Option<String>> {
     let size = fs::metadata(log).map_or(0, |log| log.len());
     if i64::try_from(size).unwrap_or(i64::MAX) < policy.max_size {
@@ -73,14 +72,14 @@ fn set_aside(policy: Policy, log: &str) -> io::Result<Option<String>> {
     Ok(Some(rotated))
 }
 
-/// Removes a log and what its rotations have left.
+/// Removes a log and its rotated files.
 pub(crate) fn remove(log: &str) -> io::Result<()> {
     let folder = Path::new(log).parent().unwrap_or(Path::new("/"));
     former(log, folder)?.iter().try_for_each(|name| fs::remove_file(folder.join(name)))?;
     fs::remove_file(log)
 }
 
-/// Names of the files that former rotations of a log have left.
+/// The names of a log's rotated files.
 fn former(log: &str, folder: &Path) -> io::Result<Vec<String>> {
     let name = Path::new(log).file_name().unwrap_or_default().to_string_lossy();
     let head = format!("{name}.");

@@ -17,20 +17,20 @@ use crate::query::Query;
 /// Bytes read at a time.
 const BLOCK: usize = 64 << 10;
 
-/// What is wanted of a log (core/v1 PodLogOptions).
+/// core/v1 PodLogOptions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogOptions {
-    /// Only the last that many lines.
+    /// Only the last lines.
     pub(crate) tail: Option<usize>,
-    /// Only what is at least this new.
+    /// Only lines from this time on.
     pub(crate) since: Option<Timestamp>,
-    /// Each line with its time.
+    /// Prefix each line with its time.
     pub(crate) timestamps: bool,
-    /// At most that many bytes.
+    /// The output limit in bytes.
     pub(crate) limit: Option<usize>,
-    /// The log of the run before.
+    /// The previous run's log.
     pub(crate) previous: bool,
-    /// Go on until the container ends.
+    /// Continue until the container exits.
     pub(crate) follow: bool,
     /// Only this stream (`stdout`, `stderr`).
     pub(crate) stream: Option<&'static [u8]>,
@@ -59,14 +59,14 @@ impl LogOptions {
     }
 }
 
-/// A log on its way to its reader.
+/// A log being read.
 pub(crate) struct Log {
     path: PathBuf,
     file: File,
     options: LogOptions,
-    /// The beginning of a line whose end is not there yet.
+    /// An incomplete last line.
     rest: Vec<u8>,
-    /// The line before goes on in the next record: it was too long for one.
+    /// The previous record was partial, and the next one continues its line.
     open: bool,
     left: usize,
     /// Remaining `tailLines`. Unlimited without that option, or with `follow`.
@@ -111,7 +111,7 @@ impl Log {
         Ok((!out.is_empty()).then(|| out.into()))
     }
 
-    /// Whether there is a new file at the path; it is read from then on.
+    /// Switches to a new file at the path, and returns whether there was one.
     fn rotated(&mut self) -> io::Result<bool> {
         let Ok(next) = File::open(&self.path) else { return Ok(false) };
         let same =
@@ -119,19 +119,19 @@ impl Log {
         if same(&next, &self.file)? {
             return Ok(false);
         }
-        // What was written to the old one between its last read and the new one's making.
+        // Read what was written to the old file before the rotation.
         let Self { file, rest, .. } = self;
         file.read_to_end(rest)?;
         self.file = next;
         Ok(true)
     }
 
-    /// Whether nothing more is wanted, however much will come.
+    /// Whether a limit has been reached.
     fn is_done(&self) -> bool {
         self.left == 0 || self.records_left == 0
     }
 
-    /// Turns whole lines of the file into what is shown.
+    /// Renders the complete lines read so far.
     fn render(&mut self, out: &mut Vec<u8>) {
         let rest = std::mem::take(&mut self.rest);
         let mut lines = rest.split_inclusive(|byte| *byte == b'\n').peekable();
@@ -168,7 +168,7 @@ impl Log {
     }
 }
 
-/// Where the last that many lines of a file begin, read from its end.
+/// The offset of a file's last `lines` lines, found by reading backwards.
 fn tail(file: &mut File, lines: usize) -> io::Result<u64> {
     let mut end = file.metadata()?.len();
     let mut block = vec![0; BLOCK];
@@ -179,7 +179,7 @@ fn tail(file: &mut File, lines: usize) -> io::Result<u64> {
         file.seek(SeekFrom::Start(begin))?;
         file.read_exact(block)?;
         for at in (0..block.len()).rev() {
-            // The end of the last line is not the beginning of another.
+            // The final newline does not start another line.
             let ends = block[at] == b'\n' && !std::mem::take(&mut at_end);
             at_end = false;
             if lines == 0 || ends && left == 1 {
@@ -192,14 +192,14 @@ fn tail(file: &mut File, lines: usize) -> io::Result<u64> {
     Ok(0)
 }
 
-/// Something to read whenever a file of a folder is written or takes a place there.
+/// An inotify watch for files that are written, created or moved into a directory.
 pub(crate) fn watch_folder(folder: &Path) -> io::Result<pipe::Receiver> {
     let events =
         inotify::WatchFlags::MODIFY | inotify::WatchFlags::CREATE | inotify::WatchFlags::MOVED_TO;
     watch_folder_for(folder, events)
 }
 
-/// Something to read whenever one of these happens in a folder.
+/// An inotify watch for these events in a directory.
 pub(crate) fn watch_folder_for(
     folder: &Path,
     events: inotify::WatchFlags,
@@ -213,9 +213,9 @@ pub(crate) fn watch_folder_for(
 /// A log that is followed while its container runs.
 pub(crate) struct Follow {
     log: Log,
-    /// Tells when something happened in the log's folder.
+    /// Notifies of changes in the log's directory.
     news: pipe::Receiver,
-    /// Tells when some container has ended.
+    /// Notifies of container exits.
     exits: watch::Receiver<u64>,
 }
 
@@ -227,15 +227,15 @@ impl Follow {
         Ok(Self { news: watch_folder(folder)?, log, exits })
     }
 
-    /// The next piece; `None` when the container has ended and all of it is out. `runs` says
-    /// whether it still runs.
+    /// The next chunk; `None` once the container has exited and the log is drained. `runs` checks
+    /// the container.
     pub(crate) async fn next<F>(&mut self, runs: impl Fn() -> F) -> Option<Bytes>
     where
         F: Future<Output = bool>,
     {
         loop {
             self.exits.mark_unchanged();
-            // Asked before the file is read: what it wrote last is there when it has ended.
+            // Check before reading: if it has exited, its last output is already in the file.
             let running = runs().await;
             match self.log.read() {
                 Ok(Some(bytes)) => return Some(bytes),

@@ -44,7 +44,7 @@ pub(crate) fn capacity(config: &NodeConfig) -> io::Result<ResourceList> {
     Ok(amounts.chain(huge_pages.map(|(name, all)| (name, bytes(all)))).collect())
 }
 
-/// The CPUs that are online, from where the kernel tells of them.
+/// The online CPUs, read from sysfs.
 pub(crate) fn cpu_topology(folder: &Path) -> io::Result<CpuTopology> {
     let cpus = |file: &Path| {
         let text = fs::read_to_string(file)?;
@@ -55,7 +55,7 @@ pub(crate) fn cpu_topology(folder: &Path) -> io::Result<CpuTopology> {
         let own = folder.join(format!("cpu{cpu}"));
         let siblings = cpus(&own.join("topology/thread_siblings_list"))?;
         let socket = fs::read_to_string(own.join("topology/physical_package_id"))?;
-        // Some firmware does not say.
+        // Some firmware reports no socket.
         let socket = socket.trim().parse().unwrap_or(0);
         let numa_node = fs::read_dir(&own)?
             .flatten()
@@ -68,7 +68,7 @@ pub(crate) fn cpu_topology(folder: &Path) -> io::Result<CpuTopology> {
     Ok(CpuTopology::new(found))
 }
 
-/// The cache of the third level that a CPU has, which it may share with others.
+/// The ID of a CPU's L3 cache.
 fn last_cache(cpu: &Path) -> Option<u32> {
     let word = |file: &Path| Some(fs::read_to_string(file).ok()?.trim().to_owned());
     let caches = fs::read_dir(cpu.join("cache")).ok()?.flatten().map(|entry| entry.path());
@@ -76,7 +76,7 @@ fn last_cache(cpu: &Path) -> Option<u32> {
     word(&last.join("id"))?.parse().ok()
 }
 
-/// The NUMA nodes, from where the kernel tells of them. Without that the machine is one.
+/// The NUMA nodes, read from sysfs. Without NUMA support the machine is one node.
 pub(crate) fn numa_nodes(folder: &Path) -> io::Result<Vec<NumaNode>> {
     let online = match fs::read_to_string(folder.join("online")) {
         Ok(online) => parse_cpus(online.trim()).map_err(io::Error::other)?,
@@ -117,8 +117,7 @@ fn huge_pages(folder: &Path) -> BTreeMap<String, u64> {
     fs::read_dir(folder).into_iter().flatten().flatten().filter_map(pages).collect()
 }
 
-/// The machine's memory. What could be had back just like that is available: all that is not in
-/// the working set, as upstream measures it.
+/// The machine's memory. As upstream, everything outside the working set counts as available.
 pub(crate) fn memory() -> Observation {
     meminfo(&fs::read_to_string("/proc/meminfo").unwrap_or_default())
 }
@@ -130,12 +129,12 @@ fn meminfo(text: &str) -> Observation {
         kib.unwrap_or(0) * 1024
     };
     let capacity = bytes("MemTotal:");
-    // What the root control group counts: pages of processes and of files, not the kernel's own.
+    // As the root cgroup counts it: process and file pages, without the kernel's.
     let usage = ["AnonPages:", "Cached:", "Buffers:", "SwapCached:"].map(bytes).iter().sum::<i64>();
     Observation { available: capacity - usage + bytes("Inactive(file):"), capacity }
 }
 
-/// How many processes and threads the machine can have. `None` where the kernel does not tell.
+/// The machine's PID capacity and availability; `None` if the kernel does not report them.
 pub(crate) fn pids() -> Option<Observation> {
     let limits = ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"];
     let limit = |file| fs::read_to_string(file).ok()?.trim().parse::<i64>().ok();
@@ -144,7 +143,7 @@ pub(crate) fn pids() -> Option<Observation> {
     Some(Observation { available: capacity - tasks(&load)?, capacity })
 }
 
-/// Of `1.36 3.49 4.53 2/3518 3715089`, the 3518.
+/// The task count in `/proc/loadavg`: 3518 in `1.36 3.49 4.53 2/3518 3715089`.
 fn tasks(load: &str) -> Option<i64> {
     load.split(' ').nth(3)?.split_once('/')?.1.parse().ok()
 }
@@ -153,7 +152,7 @@ fn tasks(load: &str) -> Option<i64> {
 pub(crate) struct FileSystem {
     pub(crate) bytes: Observation,
     pub(crate) inodes: Option<Observation>,
-    /// Tells it from others.
+    /// The device number.
     pub(crate) device: u64,
 }
 

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::agent::Node;
 
 const DEFINITIONS: Resource = Resource::new("k8s.cni.cncf.io/v1", "network-attachment-definitions");
-/// Bytes that the API server takes.
+/// The API server's limit on annotations, in bytes.
 const MAX_ANNOTATIONS: usize = 256 << 10;
 
 /// The networks that a Pod asks for besides its own. None where Multus reads the annotation.
@@ -35,7 +35,7 @@ pub(crate) async fn of(node: &Node, pod: &Pod) -> Result<Vec<NetworkAttachment>,
     Ok(all)
 }
 
-/// What a Pod's metadata says of its networks, if it has further ones.
+/// The network status annotation of a Pod with secondary networks.
 pub(crate) fn metadata(pod: &Pod, uid: Option<String>, sandboxes: &[PodSandboxStatus]) -> Value {
     let mut told = sandboxes.iter().map(|sandbox| &sandbox.network.annotation);
     let told = told.find(|told| !told.is_empty()).filter(|told| has_room(pod, told));
@@ -45,7 +45,7 @@ pub(crate) fn metadata(pod: &Pod, uid: Option<String>, sandboxes: &[PodSandboxSt
     }
 }
 
-/// Whether the annotation fits: if not, the API server would not take the Pod's status either.
+/// Whether the annotation fits. Otherwise the API server would reject the whole status update.
 fn has_room(pod: &Pod, told: &str) -> bool {
     let others =
         pod.metadata.annotations.iter().flatten().filter(|(key, _)| *key != NETWORK_STATUS);

@@ -37,7 +37,7 @@ const LEASE_SECONDS: u64 = 40;
 const RENEW_EVERY: Duration = Duration::from_secs(10);
 /// After this long without a renewal, the node may have been marked NotReady.
 const LATE_RENEWAL: Duration = Duration::from_secs(15);
-/// The status is told again this often even when nothing changed.
+/// An unchanged status is reported again after this many lease renewals.
 const REPORT_EVERY: u32 = 30;
 
 fn architecture() -> &'static str {
@@ -83,7 +83,7 @@ fn conditions(node: &Node, trouble: Option<&str>) -> Value {
     pressure.chain([ready]).collect()
 }
 
-/// Why the node can run no Pods, as upstream's kubelet says it.
+/// Why the node is not ready, in upstream's wording.
 fn trouble(node: &Node, runtime: &Result<StatusResponse, CriError>) -> Option<String> {
     let conditions = match runtime {
         Ok(StatusResponse { conditions, .. }) => conditions,
@@ -102,7 +102,7 @@ fn trouble(node: &Node, runtime: &Result<StatusResponse, CriError>) -> Option<St
     (!unmet.is_empty()).then(|| unmet.join(", "))
 }
 
-/// What the runtime can do, in the words of a Node's status.
+/// The runtime's features as Node status fields.
 fn features(runtime: &StatusResponse) -> [(&'static str, Value); 2] {
     let handler = |own: &RuntimeHandler| {
         let RuntimeHandlerFeatures { recursive_read_only_mounts, user_namespaces } = own.features;
@@ -220,7 +220,7 @@ async fn create(node: &Node) -> Result<Value, ClientError> {
     }
 }
 
-/// Tells the whole status; transition times of conditions that did not change are kept.
+/// Reports the whole status. Unchanged conditions keep their transition times.
 async fn update_node_status(node: &Arc<Node>) -> Result<Value, ClientError> {
     let live = node.client.get(NODES, &own_key(node)).await?;
     let runtime = node.runtime.status().await;
@@ -256,7 +256,7 @@ async fn update_node_status(node: &Arc<Node>) -> Result<Value, ClientError> {
     node.client.patch(NODES, &own_key(node), "status", PatchType::Strategic, &patch).await
 }
 
-/// Has a change of what the node is short of recorded.
+/// Records an Event for a change of a pressure condition.
 fn transition_event(node: &Node, condition: &Value) {
     let reason = condition["reason"].as_str().unwrap_or_default();
     if condition["type"] != "Ready" {
@@ -266,7 +266,7 @@ fn transition_event(node: &Node, condition: &Value) {
     }
 }
 
-/// Tells the runtime the node's Pod address ranges; whether it has them.
+/// Sends the node's Pod CIDRs to the runtime, and returns whether it has them.
 async fn update_pod_cidr(node: &Node, live: &Value) -> bool {
     let ranges = live.pointer("/spec/podCIDRs").and_then(Value::as_array);
     let ranges: Vec<&str> = ranges.into_iter().flatten().filter_map(Value::as_str).collect();
@@ -282,7 +282,7 @@ async fn update_pod_cidr(node: &Node, live: &Value) -> bool {
     told.is_ok()
 }
 
-/// Renews the node's lease and now and then its status, and does what the Node object asks for.
+/// Renews the lease, reports the status, and follows the Node object.
 pub(crate) async fn heartbeat(node: Arc<Node>) {
     let is_cached_not_ready = AtomicBool::new(false);
     let readiness = follow_readiness(&node, &is_cached_not_ready);
@@ -294,7 +294,7 @@ pub(crate) async fn heartbeat(node: Arc<Node>) {
     );
 }
 
-/// Takes up the Pod address range once there is one, and removes volumes that are released.
+/// Applies the Pod CIDR once it is assigned, and removes released volumes.
 async fn follow_node(node: &Node) {
     let mut has_range = false;
     let (send, mut items) = mpsc::channel(1);
@@ -382,13 +382,13 @@ async fn report_status(node: &Arc<Node>, is_cached_not_ready: &AtomicBool) {
     }
 }
 
-/// Something to read whenever images come or go.
+/// An inotify watch for added and removed images.
 async fn watch_images(node: &Node) -> io::Result<pipe::Receiver> {
     let info = node.images.image_fs_info().await.map_err(io::Error::other)?;
     watch_folder(info.first().map_or("", |images| &images.fs_id.mountpoint).as_ref())
 }
 
-/// Waits until something happened in a folder, whoever did it.
+/// Waits for an inotify event.
 async fn news(folder: &mut io::Result<pipe::Receiver>) {
     let mut events = [0; 4096];
     let read = match folder {
@@ -400,7 +400,7 @@ async fn news(folder: &mut io::Result<pipe::Receiver>) {
     }
 }
 
-/// Whether the cluster believes that this node is not ready, as after it was not heard for long.
+/// Whether the Node is marked NotReady, as after missed heartbeats.
 async fn fetch_is_not_ready(node: &Node) -> bool {
     is_not_ready(&node.client.get(NODES, &own_key(node)).await.unwrap_or_default())
 }

@@ -38,7 +38,7 @@ impl PodStatus {
         Ok(status)
     }
 
-    /// The addresses of its sandbox, the first before the others.
+    /// Its sandbox's addresses, primary first.
     pub(crate) fn addresses(&self) -> Vec<String> {
         let mut all = self.sandboxes.iter().map(addresses);
         all.find(|own| !own.is_empty()).unwrap_or_default()
@@ -52,7 +52,7 @@ pub(crate) fn addresses(sandbox: &PodSandboxStatus) -> Vec<String> {
     all.filter(|ip| !ip.is_empty()).cloned().collect()
 }
 
-/// Nothing for what was removed since it was listed.
+/// `None` for an object that was removed since it was listed.
 fn there<T>(status: Result<T, CriError>) -> Result<Option<T>, CriError> {
     match status {
         Err(error) if error.code == Code::NotFound => Ok(None),

@@ -36,17 +36,17 @@ use crate::static_pods::{self, MirrorPod};
 use crate::worker::{Worker, key};
 use crate::{NODES, PODS, csi, files, now};
 
-/// After the runtime did not answer.
+/// The retry delay after the runtime failed to answer.
 const RUNTIME_RETRY: Duration = Duration::from_secs(1);
-/// A driver that cannot unmount is asked again after this, and later each time.
+/// The first retry delay of a failed unmount; it grows each time.
 const FIRST_RETRY: Duration = Duration::from_secs(1);
 const LAST_RETRY: Duration = Duration::from_secs(120);
-/// Seconds that a Pod has to end which the API does not have any more.
+/// The grace period of a Pod that was deleted from the API, in seconds.
 const ORPHAN_GRACE: i64 = 2;
-/// How long a new Pod waits for what such Pods have.
+/// How long a new Pod waits for such Pods' exclusive resources.
 const FREED_WITHIN: Duration = Duration::from_secs(10);
 
-/// Who is to look again at what the runtime has.
+/// Which Pod workers must resync with the runtime.
 pub(crate) enum Look {
     /// The Pod of this uid.
     Pod(String),
@@ -54,8 +54,8 @@ pub(crate) enum Look {
     All,
 }
 
-/// Follows the runtime's events for as long as the node runs. While nobody listens some may be
-/// missed, so all Pods look again when that begins.
+/// Follows the runtime's events. Some may be missed while disconnected, so all Pods resync on each
+/// connection.
 pub(crate) async fn follow_events(node: Arc<Node>, send: mpsc::Sender<Look>) {
     loop {
         match node.runtime.get_container_events().await {
@@ -77,7 +77,7 @@ pub(crate) async fn follow_events(node: Arc<Node>, send: mpsc::Sender<Look>) {
     }
 }
 
-/// The next container that ended: what the node makes, starts and removes itself is no news.
+/// The next container exit. Other events come from the kubelet's own actions.
 async fn next_end(
     events: &mut mpsc::Receiver<ContainerEventResponse>,
 ) -> Option<ContainerEventResponse> {
@@ -89,38 +89,38 @@ async fn next_end(
     }
 }
 
-/// A Pod, and what the node has decided about its place here.
+/// A Pod with the node's admission decisions.
 #[derive(Clone, Default)]
 pub(crate) struct AdmittedPod {
-    /// It asks for the resources that the node has promised it.
+    /// The Pod with its allocated resources.
     pub(crate) pod: Arc<Pod>,
-    /// The generation that it asked for them in.
+    /// The generation of that allocation.
     pub(crate) allocated_generation: Option<i64>,
-    /// Other resources that it waits for.
+    /// A resize that is not allocated yet.
     pub(crate) pending_resize: Option<PendingResize>,
-    /// Why the node has no place for it.
+    /// Why the node rejected it.
     pub(crate) rejection: Option<Rejection>,
-    /// Whether a critical Pod takes its place.
+    /// Whether a critical Pod preempts it.
     pub(crate) preempted: bool,
-    /// How it makes room on a node that is short of something.
+    /// Its eviction, if any.
     pub(crate) eviction: Option<Eviction>,
 }
 
-/// A Pod's task.
+/// A Pod's worker.
 struct Running {
     /// The Pod as the API server has it.
     latest: Arc<Pod>,
-    /// What the node has promised it.
+    /// Its allocated resources.
     allocation: Allocation,
-    /// Whether it asks for other resources, and may still get them.
+    /// Whether it has a resize that may still be allocated.
     is_resized: bool,
-    /// The Pod as its task sees it.
+    /// The Pod as its worker sees it.
     admitted: watch::Sender<AdmittedPod>,
     news: Arc<Notify>,
 }
 
 impl Running {
-    /// Takes in what the API server has. Its task hears of that now, or when its resize is judged.
+    /// Stores a new version of the Pod. The worker gets it now, or after its resize is decided.
     fn update(&mut self, pod: Pod) {
         self.latest = Arc::new(pod);
         let going = has_ended(&self.latest) || self.latest.metadata.deletion_timestamp.is_some();
@@ -131,7 +131,8 @@ impl Running {
         }
     }
 
-    /// Tells its task what it is now: both at once, so that no resize looks as if it was done.
+    /// Sends the worker the Pod and its pending resize together, so that a resize never looks done
+    /// too early.
     fn show(&self, pending_resize: Option<PendingResize>) {
         let pod = match self.allocation.differs(&self.latest) {
             true => Arc::new(self.allocation.applied(&self.latest)),
@@ -145,14 +146,14 @@ impl Running {
     }
 }
 
-/// A Pod of this node, in the hands of who may evict it.
+/// A handle for reading and evicting a Pod of this node.
 pub(crate) struct LocalPod {
     admitted: watch::Sender<AdmittedPod>,
     news: Arc<Notify>,
 }
 
 impl LocalPod {
-    /// The Pod as its task sees it.
+    /// The Pod as its worker sees it.
     pub(crate) fn pod(&self) -> Arc<Pod> {
         self.admitted.borrow().pod.clone()
     }
@@ -161,17 +162,17 @@ impl LocalPod {
         self.admitted.borrow().eviction.is_some()
     }
 
-    /// Has its task end it.
+    /// Tells the worker to evict the Pod.
     pub(crate) fn evict(&self, eviction: Eviction) {
         self.admitted.send_modify(|admitted| admitted.eviction = Some(eviction));
         self.news.notify_one();
     }
 }
 
-/// Who wants to know which Pods are here.
+/// A request for the node's Pods.
 pub(crate) type PodsRequest = oneshot::Sender<Vec<LocalPod>>;
 
-/// Asks for the Pods that are here; `None` when the node is about to end.
+/// The node's Pods; `None` at shutdown.
 pub(crate) async fn local_pods(requests: &mpsc::Sender<PodsRequest>) -> Option<Vec<LocalPod>> {
     let (send, answer) = oneshot::channel();
     requests.send(send).await.ok()?;
@@ -184,7 +185,7 @@ pub(crate) fn has_ended(pod: &Pod) -> bool {
     matches!(phase, Some("Succeeded" | "Failed"))
 }
 
-/// A Pod for the node's account, in which it has what it asks for.
+/// A Pod for the node's resource accounting, by its spec only.
 fn accounted(pod: &Pod) -> Vec<u8> {
     let mut pod = pod.clone();
     if let Some(status) = &mut pod.status {
@@ -194,7 +195,7 @@ fn accounted(pod: &Pod) -> Vec<u8> {
     pod.to_tree().to_string().into_bytes()
 }
 
-/// All of them, by the Pods' uids.
+/// The Pod workers, by Pod UID.
 pub(crate) struct PodWorkers {
     node: Arc<Node>,
     running: HashMap<String, Running>,
@@ -244,7 +245,7 @@ impl PodWorkers {
                     let local = |own: &Running| {
                         LocalPod { admitted: own.admitted.clone(), news: own.news.clone() }
                     };
-                    // Whoever asked may have ended meanwhile.
+                    // The requester may be gone.
                     request.send(self.running.values().map(local).collect()).ok();
                 }
                 Some(Ok(uid)) = self.tasks.join_next(), if !self.tasks.is_empty() => {
@@ -282,7 +283,8 @@ impl PodWorkers {
         }
     }
 
-    /// Takes in all Pods that there are. Those that went while no watch told of it make room first.
+    /// Applies a complete list. Pods that were deleted unnoticed are removed first, to free their
+    /// resources.
     async fn handle_list(&mut self) {
         let Some(listed) = self.listed.take() else { return };
         let uids: HashSet<&String> = listed.iter().flat_map(|(pod, _)| &pod.metadata.uid).collect();
@@ -310,8 +312,8 @@ impl PodWorkers {
         self.resize().await;
     }
 
-    /// Runs what a mirror Pod shows. Whoever may write Pods can say that one is a mirror: without a
-    /// file that has it, it goes, and nothing else is done for it.
+    /// Runs a mirror Pod's static Pod. Any user can mark a Pod as a mirror, so one without a
+    /// manifest is only deleted.
     async fn handle_mirror(&mut self, mirror: Pod) {
         if !self.is_own_mirror(&mirror) {
             let node = self.node.clone();
@@ -323,7 +325,7 @@ impl PodWorkers {
         if is_going {
             self.node.mirrors_changed.notify_one();
         }
-        // Others make room for what the node cannot do without.
+        // A static Pod is admitted as critical, and may preempt others.
         let mut judged = pod.to_tree();
         judged["spec"]["priority"] = CRITICAL_PRIORITY.into();
         let rejection = self.admit(&pod, judged.to_string().as_bytes()).await;
@@ -331,7 +333,7 @@ impl PodWorkers {
         self.resize().await;
     }
 
-    /// Whether a file has the Pod that a mirror Pod names, or had it until now.
+    /// Whether a manifest has, or just had, the static Pod of a mirror Pod.
     fn is_own_mirror(&self, mirror: &Pod) -> bool {
         let Some(uid) = mirrored_uid(mirror) else { return false };
         let name = key(mirror);
@@ -344,7 +346,7 @@ impl PodWorkers {
             || self.running.get(uid).is_some_and(runs)
     }
 
-    /// The Pod that a mirror Pod shows; it ends if its file is gone.
+    /// A mirror Pod's static Pod, marked as deleted if its manifest is gone.
     fn mirrored_pod(&self, mirror: Pod) -> Pod {
         let is_going = mirror.metadata.deletion_timestamp.is_some();
         let shown = MirrorPod { uid: mirror.metadata.uid.clone().unwrap_or_default(), is_going };
@@ -379,7 +381,7 @@ impl PodWorkers {
         }
     }
 
-    /// Ends Pods whose files are gone.
+    /// Terminates static Pods whose manifests are gone.
     fn end_static_pods(&mut self) {
         let wanted = self.node.static_pods.borrow();
         let gone = |(uid, own): &(&String, &mut Running)| {
@@ -392,7 +394,7 @@ impl PodWorkers {
         }
     }
 
-    /// A file may have come back while its Pod ended.
+    /// Restarts a static Pod whose manifest came back while it terminated.
     async fn begin_again(&mut self, ended: Option<Running>) {
         let is_wanted = |own: &Running| {
             is_static(&own.latest) && own.latest.metadata.deletion_timestamp.is_none()
@@ -403,14 +405,14 @@ impl PodWorkers {
         }
     }
 
-    /// Why the node does not take a new Pod, if it does not.
+    /// Admits a new Pod, or returns the rejection.
     async fn admit(&self, pod: &Pod, bytes: &[u8]) -> Option<Rejection> {
         let known = pod.metadata.uid.as_ref().is_none_or(|uid| self.running.contains_key(uid));
         if known || has_ended(pod) || pod.metadata.deletion_timestamp.is_some() {
             return None;
         }
         self.report_reserved_ports(pod).await;
-        // What was begun before a restart goes on.
+        // A Pod that started before the agent restarted is admitted again.
         if pod.status.as_ref().is_some_and(|status| status.start_time.is_some()) {
             let promised = self.allocation(pod).applied(pod);
             self.node.admission().add_pod(&accounted(&promised));
@@ -451,8 +453,8 @@ impl PodWorkers {
         }
     }
 
-    /// Gives a new Pod what it needs for itself. The scheduler does not know of Pods that were
-    /// deleted by force and still end: what these have is free in a moment.
+    /// Allocates a new Pod's exclusive resources. Waits briefly for force-deleted Pods that still
+    /// terminate, which the scheduler does not count.
     async fn allocate(&self, pod: &Pod) -> Result<(), Rejection> {
         let until = Instant::now() + FREED_WITHIN;
         let ends = |(uid, own): (&String, &Running)| {
@@ -469,7 +471,7 @@ impl PodWorkers {
         }
     }
 
-    /// Counts a Pod on the node with what it asks for, and has others make room for it if need be.
+    /// Adds a Pod's requests to the node's accounting, preempting others if needed.
     async fn take(&self, bytes: &[u8]) -> Result<(), AdmissionFailure> {
         match self.node.client.get(NODES, &own_key(&self.node)).await {
             Ok(live) => self.node.admission().handle_node(live.to_string().as_bytes()),
@@ -483,7 +485,7 @@ impl PodWorkers {
         Ok(())
     }
 
-    /// What a Pod was promised, also by an agent before this one.
+    /// A Pod's allocated resources, from its checkpoint or else its spec.
     fn allocation(&self, pod: &Pod) -> Allocation {
         files::read_allocation(&self.node.paths(pod)).unwrap_or_else(|| Allocation::of(pod))
     }
@@ -494,8 +496,8 @@ impl PodWorkers {
         }
     }
 
-    /// Gives Pods the resources that they ask for by now, as far as there are any: upstream's
-    /// `retryPendingResizes`. Whatever happens to one may make room for another.
+    /// Allocates pending resizes that fit (upstream's `retryPendingResizes`). Any change of one Pod
+    /// may make room for another.
     async fn resize(&mut self) {
         let waiting = self.running.iter().filter(|(_, own)| own.is_resized);
         let mut waiting: Vec<_> = waiting
@@ -521,7 +523,7 @@ impl PodWorkers {
         }
     }
 
-    /// Why a Pod does not get other resources now; else they are its own.
+    /// Allocates a resize, or returns why it is deferred or infeasible.
     async fn refuse_resize(&self, uid: &str, wanted: &Pod) -> Option<(PendingReason, String)> {
         let promised = &self.running.get(uid)?.allocation;
         let own = &self.node.containers;
@@ -557,20 +559,20 @@ impl PodWorkers {
         });
     }
 
-    /// A Pod that the API no longer has is taken down, as if deleted with a short grace period.
+    /// Terminates a Pod that the API no longer has, with a short grace period.
     fn abandon(&mut self, key: &ObjectKey, uid: &str) {
-        // The next may come at once, though this one's containers still end.
+        // Release its resources at once, although its containers are still terminating.
         self.node.admission().remove_pod(key, uid);
         let Some(known) = self.running.get_mut(uid) else { return };
         known.update(deleted(Pod::clone(&known.latest)));
     }
 
-    /// Whether a Pod runs, or will when its mirror Pod is there again.
+    /// Whether a Pod has a worker, or will once its mirror Pod is recreated.
     fn is_known(&self, uid: &str) -> bool {
         self.running.contains_key(uid) || self.node.static_pods.borrow().contains_key(uid)
     }
 
-    /// What is left of Pods that nobody knows any more is taken down.
+    /// Removes the sandboxes and directories of unknown Pods.
     async fn remove_orphans(&mut self) {
         let sandboxes = self.node.runtime.list_pod_sandbox(&PodSandboxFilter::default()).await;
         let sandboxes = match sandboxes {
@@ -596,7 +598,7 @@ impl PodWorkers {
             pod.metadata.uid = Some(uid);
             self.update(deleted(pod), None);
         }
-        // Those without a sandbox have folders, and volumes that were being mounted.
+        // Pods without a sandbox may still have directories and partly mounted volumes.
         for uid in files::pod_uids(&self.node.config) {
             if !self.is_known(&uid) {
                 self.tasks.spawn(remove_folders(self.node.clone(), uid));
@@ -605,7 +607,8 @@ impl PodWorkers {
     }
 }
 
-/// Removes the folders of a Pod, once drivers have nothing of it any more: they may come later.
+/// Removes a Pod's directories, after its drivers have released it. Retries, since drivers may
+/// register later.
 async fn remove_folders(node: Arc<Node>, uid: String) -> String {
     let paths = files::orphan_paths(&node.config, &uid);
     let mut wait = FIRST_RETRY;
@@ -624,7 +627,7 @@ async fn remove_folders(node: Arc<Node>, uid: String) -> String {
     uid
 }
 
-/// The Pod as if it was deleted now.
+/// The Pod, marked as deleted now.
 fn deleted(mut pod: Pod) -> Pod {
     pod.metadata.deletion_timestamp.get_or_insert(Time(now()));
     pod.metadata.deletion_grace_period_seconds = Some(ORPHAN_GRACE);

@@ -6,7 +6,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-/// Begins TLS on a connection to a host, whoever answers.
+/// Starts TLS without verifying the server.
 pub(crate) async fn connect(host: &str, socket: TcpStream) -> Result<TlsStream<TcpStream>, String> {
     let config = client_config(Trust::Anyone, None).map_err(|error| error.to_string())?;
     let name = ServerName::try_from(host.to_owned()).map_err(|error| error.to_string())?;

@@ -17,21 +17,21 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tracing::warn;
 
-/// For whom an image is.
+/// Which Pods may use an image.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Grant {
-    /// For everybody.
+    /// All Pods.
     All,
-    /// For these.
+    /// Pods that match one of these holders.
     Holders(BTreeSet<Holder>),
 }
 
-/// Who may use an image: whoever has certain credentials, or Pods of a service account.
+/// The right to use an image: certain credentials, or a service account.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Holder(String);
 
 impl Holder {
-    /// Those who have these credentials, which are kept as a hash.
+    /// The holder for these credentials, stored as a hash.
     pub(crate) fn of(credentials: &AuthConfig) -> Self {
         let hash = Sha256::new_with_prefix(credentials.basic()).finalize();
         Self(hash.iter().map(|byte| format!("{byte:02x}")).collect())
@@ -47,11 +47,11 @@ impl Holder {
 struct Records {
     /// Image id, then repository.
     grants: BTreeMap<String, BTreeMap<String, Grant>>,
-    /// Repositories that are being pulled from, and by how many.
+    /// The number of pulls in progress, by repository.
     intents: BTreeMap<String, u32>,
 }
 
-/// A pull on its way; dropped, it is over.
+/// Marks a pull in progress until it is dropped.
 pub(crate) struct Intent<'a> {
     access: &'a PullRecords,
     repository: &'a str,
@@ -72,8 +72,8 @@ pub(crate) struct PullRecords {
 }
 
 impl PullRecords {
-    /// Opens the records; without a file there are none. `here` are the images of the store, by
-    /// (id, name): of those that a pull may have brought when the agent died, nobody is sure.
+    /// Opens the records, which are empty without a file. `here` are the stored images as (ID,
+    /// name); those that an interrupted pull may have brought count as unverified.
     pub(crate) fn open(file: PathBuf, here: &[(String, String)]) -> io::Result<PullRecords> {
         let mut records: Records = match fs::read(&file) {
             Ok(bytes) => {
@@ -122,7 +122,7 @@ impl PullRecords {
         Ok(self)
     }
 
-    /// Whether it takes no credentials at all to use an image of a repository.
+    /// Whether any Pod may use an image of a repository.
     pub(crate) fn is_for_all(&self, id: &str, repository: &str) -> bool {
         let records = lock(&self.records);
         match records.grants.get(id) {
@@ -131,7 +131,7 @@ impl PullRecords {
         }
     }
 
-    /// Whether the credentials of one of these brought the image once.
+    /// Whether one of these holders has pulled the image.
     pub(crate) fn is_for(&self, id: &str, repository: &str, own: &[Holder]) -> bool {
         let records = lock(&self.records);
         match records.grants.get(id).and_then(|grants| grants.get(repository)) {
@@ -141,7 +141,7 @@ impl PullRecords {
         }
     }
 
-    /// Notes that a pull begins.
+    /// Records that a pull starts.
     pub(crate) fn intend<'a>(&'a self, repository: &'a str) -> io::Result<Intent<'a>> {
         let mut records = lock(&self.records);
         let count = records.intents.entry(repository.to_owned()).or_default();
@@ -166,7 +166,7 @@ impl PullRecords {
         }
     }
 
-    /// Notes what a pull brought, and for whom; for all without a holder.
+    /// Records who pulled an image; without a holder, all Pods may use it.
     pub(crate) fn grant(
         &self,
         id: &str,

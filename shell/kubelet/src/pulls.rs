@@ -30,7 +30,7 @@ use crate::{node_status, now, worker};
 
 const SECRETS: Resource = Resource::new("v1", "secrets");
 
-/// The pulls of one Pod; dropped, they end.
+/// A Pod's pulls, cancelled on drop.
 #[derive(Default)]
 pub(crate) struct Pulls {
     known: Arc<Mutex<BTreeMap<String, Pull>>>,
@@ -83,7 +83,7 @@ impl Pulls {
     }
 }
 
-/// Pulls an image and tells people of it.
+/// Pulls an image and records Events.
 async fn pull_with_events(
     node: &Arc<Node>,
     pod: &Pod,
@@ -111,15 +111,14 @@ async fn pull_with_events(
     }
 }
 
-/// Credentials for a pull, and who may use what they bring: all Pods without a holder.
+/// Credentials for a pull. Without a holder, all Pods may use the image.
 #[derive(Clone)]
 pub(crate) struct PullCredentials {
     pub(crate) auth: AuthConfig,
     pub(crate) holder: Option<Holder>,
 }
 
-/// Pulls an image with each of the credentials that fit, until one will do; its id, and how long
-/// that took.
+/// Tries each matching credential until a pull succeeds. Returns the image ID and the duration.
 async fn pull(node: &Arc<Node>, pod: &Pod, image: &str) -> Result<(String, Duration), String> {
     let repository = Reference::parse(image).map_err(|error| error.to_string())?.name();
     let credentials = credentials(node, pod, &repository).await;
@@ -149,7 +148,7 @@ async fn pull(node: &Arc<Node>, pod: &Pod, image: &str) -> Result<(String, Durat
     })
 }
 
-/// Pulls an image, and tells people now and then how far that is, if the runtime says so.
+/// Pulls an image, and records progress Events if the runtime reports progress.
 async fn pull_with(
     node: &Node,
     pod: &Pod,
@@ -193,7 +192,7 @@ async fn credentials(node: &Arc<Node>, pod: &Pod, repository: &str) -> Vec<PullC
         .collect()
 }
 
-/// Whether a Pod could have pulled an image that is here.
+/// Whether a Pod could have pulled a stored image itself.
 pub(crate) async fn may_use(node: &Arc<Node>, pod: &Pod, image: &str, id: &str) -> bool {
     let Ok(reference) = Reference::parse(image) else { return true };
     let repository = reference.name();
@@ -206,7 +205,7 @@ pub(crate) async fn may_use(node: &Arc<Node>, pod: &Pod, image: &str, id: &str) 
     node.pull_records.is_for(id, &repository, &own)
 }
 
-/// The credentials of a Pod's pull secrets, and the names of those that cannot be had.
+/// The credentials of a Pod's pull secrets, and the names of the missing ones.
 async fn keyring(node: &Arc<Node>, pod: &Pod) -> (Keyring, Vec<String>) {
     let mut keyring = Keyring::default();
     let mut missing = Vec::new();

@@ -11,7 +11,7 @@ use crate::agent::Node;
 
 const RUNTIME_CLASSES: Resource = Resource::new("node.k8s.io/v1", "runtimeclasses");
 
-/// What a Pod's RuntimeClass has it run by; nothing without one.
+/// The handler of a Pod's RuntimeClass; empty without one.
 pub(crate) async fn runtime_handler(node: &Node, pod: &Pod) -> Result<String, ClientError> {
     let class = pod.spec.as_ref().and_then(|spec| spec.runtime_class_name.as_deref());
     let Some(class) = class.filter(|class| !class.is_empty()) else { return Ok(String::new()) };

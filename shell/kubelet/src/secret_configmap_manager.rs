@@ -46,19 +46,19 @@ pub(crate) const ACCOUNTS: Resource = Resource::new("v1", "serviceaccounts");
 
 const FIRST_RETRY: Duration = Duration::from_millis(50);
 const LAST_RETRY: Duration = Duration::from_secs(10);
-/// A Pod waits no longer for what it refers to; it is told apart from what does not exist.
+/// How long a Pod waits for a referenced object. A timeout is reported differently from NotFound.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// A token that was not granted is asked for again after this.
+/// The retry delay of a refused token request.
 const TOKEN_RETRY: SignedDuration = SignedDuration::from_secs(10);
 
-/// What is known of an object.
+/// The cached state of an object.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum CachedObject {
-    /// Nothing yet.
+    /// Not fetched yet.
     Unknown,
     /// The API server does not let the node see it.
     Refused(String),
-    /// There is none.
+    /// It does not exist.
     Absent,
     /// Its newest version.
     Here(Arc<Value>),
@@ -73,7 +73,7 @@ pub(crate) enum CachedObject {
 pub(crate) struct ObjectCache(Mutex<BTreeMap<(String, Need), watch::Sender<CachedObject>>>);
 
 impl ObjectCache {
-    /// Follows an object; the watch of it ends when the last that follows it stops.
+    /// Subscribes to an object. Its watch ends with the last subscriber.
     fn follow(
         self: &Arc<Self>,
         client: &Client,
@@ -156,7 +156,7 @@ pub(crate) async fn watch_selected(
     }
 }
 
-/// Passes on what a watch tells until it ends. What cannot change needs no watch.
+/// Publishes a watch's events until it ends. An immutable object needs no further watch.
 async fn follow_one(mut stream: WatchStream, send: &watch::Sender<CachedObject>) {
     let mut found = false;
     while let Ok(item) = stream.next().await {
@@ -182,7 +182,7 @@ async fn follow_one(mut stream: WatchStream, send: &watch::Sender<CachedObject>)
     }
 }
 
-/// What was seen stays while the API server is away.
+/// The cached version stays while the API server is unreachable.
 pub(crate) fn publish(send: &watch::Sender<CachedObject>, now: CachedObject) {
     send.send_if_modified(|seen| {
         let news = match (&*seen, &now) {
@@ -197,20 +197,20 @@ pub(crate) fn publish(send: &watch::Sender<CachedObject>, now: CachedObject) {
     });
 }
 
-/// A Pod's volumes, and what they and its containers' environments are made of.
+/// A Pod's volumes, and the objects that they and its environment variables reference.
 #[derive(Default)]
 pub(crate) struct PodVolumes {
     followed: BTreeMap<Need, watch::Receiver<CachedObject>>,
     news: bool,
     tokens: BTreeMap<Need, Token>,
-    /// A token was refused: when it is asked for again.
+    /// When to retry a refused token request.
     ask_again: Option<Timestamp>,
     shown: [BTreeMap<String, String>; 2],
-    /// What the Pod referred to when that was last brought together.
+    /// The Pod's references at the last [`Self::gather`].
     needs: BTreeSet<Need>,
     sources: Sources,
     paths: BTreeMap<String, String>,
-    /// Those that drivers mount.
+    /// The volumes that CSI drivers mount.
     driver_mounts: Option<PodMounts>,
     /// Devices that drivers prepare.
     claims: Option<PodClaims>,
@@ -228,20 +228,19 @@ impl PodVolumes {
         self.paths.clone()
     }
 
-    /// Lets go of everything: the Pod needs no more news.
+    /// Drops all subscriptions and tokens of a Pod that needs no more updates.
     pub(crate) fn rest(&mut self) {
         self.followed.clear();
         self.tokens.clear();
         (self.news, self.ask_again) = (false, None);
     }
 
-    /// The devices that a container sees, as the runtime is told of them.
+    /// A container's CDI device names.
     pub(crate) fn cdi_devices(&self, container: &Container) -> Vec<String> {
         self.claims.as_ref().map(|claims| claims.cdi_devices(container)).unwrap_or_default()
     }
 
-    /// Waits until something changed that the Pod refers to, or a driver has done its part.
-    /// Cancel safe.
+    /// Waits until a referenced object changes or a driver finishes. Cancel safe.
     pub(crate) async fn changed(&mut self) {
         let followed = async {
             if self.followed.is_empty() {
@@ -270,10 +269,10 @@ impl PodVolumes {
         self.news = true;
     }
 
-    /// How far drivers are with the Pod's volumes and devices; also those that an agent before this
-    /// one had. Volumes that no other Pod may have meanwhile are let go of with them.
+    /// The state of the Pod's CSI mounts and DRA devices, including an earlier agent's.
+    /// ReadWriteOncePod volumes are released with them.
     pub(crate) fn driver_mounts(&self, paths: &Paths) -> DriverMounts {
-        // What cannot be looked at may be there.
+        // If the check fails, assume that it exists.
         let is_there = |dir: &str| Path::new(&paths.pod).join(dir).try_exists().unwrap_or(true);
         let volumes = pod_volumes_dir();
         let dirs = [&*volumes, CLAIMS_DIR, single_pod::DIR];
@@ -314,7 +313,7 @@ impl PodVolumes {
         }
     }
 
-    /// Whether there is something new to show.
+    /// Whether the volumes' contents need a refresh.
     pub(crate) fn stale(&self, pod: &Pod) -> bool {
         self.news
             || self.followed.values().any(|seen| seen.has_changed().unwrap_or(false))
@@ -372,7 +371,8 @@ impl PodVolumes {
         Ok(is_done)
     }
 
-    /// Shows what is new. A volume whose source is missing stays as it is, with an event.
+    /// Updates the volumes' contents. A volume whose source is missing stays as it is, with an
+    /// Event.
     pub(crate) async fn refresh(
         &mut self,
         node: &Arc<Node>,
@@ -397,7 +397,7 @@ impl PodVolumes {
         self.last_errors = errors;
     }
 
-    /// Brings together what the Pod refers to; what is not there is left out.
+    /// Collects the objects that the Pod references; missing ones are left out.
     async fn gather(&mut self, node: &Arc<Node>, pod: &Pod) {
         let namespace = pod.metadata.namespace.clone().unwrap_or_default();
         let needs = needs(pod);
@@ -443,7 +443,7 @@ impl PodVolumes {
         self.sources = sources;
     }
 
-    /// The volume that a claim is bound to: it stays the same for as long as the Pod lives.
+    /// A claim's bound volume, cached for the Pod's lifetime.
     async fn volume(&mut self, node: &Node, pod: &Pod, claim: ObjectKey) -> Result<Value, String> {
         if let Some(known) = self.sources.volumes.get(&claim.name) {
             return Ok(known.clone());
@@ -473,7 +473,7 @@ impl PodVolumes {
         Ok(volume)
     }
 
-    /// The token to use: a new one when it is time, the last one while no other is granted.
+    /// A token, renewed when it is due. The last one is kept while renewal fails.
     async fn token(&mut self, node: &Node, pod: &Pod, need: &Need) -> Result<String, String> {
         let last = self.tokens.get(need);
         if let Some(last) = last.filter(|last| now() < last.renew_at(seed(pod))) {
@@ -498,8 +498,8 @@ impl PodVolumes {
     }
 }
 
-/// Has drivers let go of what they have for a Pod, and lets others have its volumes; also for an
-/// agent before this one.
+/// Unmounts a Pod's CSI volumes, unprepares its devices and releases its ReadWriteOncePod volumes,
+/// including an earlier agent's.
 pub(crate) async fn let_go(node: &Node, pod_dir: &Path) -> Result<(), String> {
     node.csi.volumes.unmount(pod_dir).await?;
     node.dra.claims.unprepare(pod_dir).await?;
@@ -554,7 +554,7 @@ fn take(sources: &mut Sources, need: &Need, seen: CachedObject) {
     sources.unknown.insert(need.clone(), why);
 }
 
-/// Tells Pods apart, so that they do not all ask at once.
+/// A per-Pod jitter seed, so that renewals are spread out.
 pub(crate) fn seed(pod: &Pod) -> u64 {
     pod.metadata.uid.iter().flat_map(|uid| uid.bytes()).map(u64::from).sum()
 }

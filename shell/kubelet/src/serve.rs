@@ -38,21 +38,21 @@ use crate::{PODS, csi, image_peers, metrics, now, streams, system_logs};
 
 const API_SERVER: &str = "kube-apiserver-kubelet-client";
 const ADMINISTRATORS: &str = "system:masters";
-/// After a connection could not be accepted.
+/// The pause after a failed accept.
 pub(crate) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 const HANDSHAKE: Duration = Duration::from_secs(10);
 
-/// What goes out.
+/// An HTTP response.
 pub(crate) type Answer = http::Response<UnsyncBoxBody<Bytes, Infallible>>;
 
-/// An answer in words.
+/// A plain text response.
 pub(crate) fn answer(code: u16, text: impl Into<Bytes>) -> Answer {
     let mut answer = http::Response::new(Full::new(text.into()).boxed_unsync());
     *answer.status_mut() = http::StatusCode::from_u16(code).expect("codes are valid");
     answer
 }
 
-/// What all requests share.
+/// The state that all requests share.
 #[derive(Clone)]
 pub(crate) struct Server {
     node: Arc<Node>,
@@ -62,14 +62,14 @@ pub(crate) struct Server {
 
 pub(crate) const JSON: &str = "application/json";
 
-/// An answer with its type.
+/// Sets a response's content type.
 pub(crate) fn typed(kind: &'static str, mut answer: Answer) -> Answer {
     let kind = http::HeaderValue::from_static(kind);
     answer.headers_mut().insert(http::header::CONTENT_TYPE, kind);
     answer
 }
 
-/// Serves until `drain` says so.
+/// Serves until `drain` is set.
 async fn serve(server: Server, listener: TcpListener, mut drain: watch::Receiver<bool>) {
     let mut certificates = server.node.config.certificates.clone();
     let mut acceptor = match tls_acceptor(&mut certificates, &server.node.config.ca) {
@@ -92,7 +92,7 @@ async fn serve(server: Server, listener: TcpListener, mut drain: watch::Receiver
                 drop(tokio::spawn(connection(server.clone(), stream, acceptor.clone())))
             }
             Err(error) => {
-                // Out of descriptors, most likely: connections have to end first.
+                // Probably out of file descriptors: wait for connections to close.
                 warn!(%error, "failed to accept a connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
@@ -160,7 +160,7 @@ impl Server {
         }
     }
 
-    /// Whether somebody may ask that. The API server may anything, also while it does not answer.
+    /// Authorizes a request. The API server is always allowed, even while it is unreachable.
     async fn check(
         &self,
         peer: Option<&(String, Vec<String>)>,
@@ -273,7 +273,7 @@ async fn session(
     }
 }
 
-/// The log of a container: which run of it, the Pod's status says.
+/// Serves a container's log. The Pod's status selects the run.
 async fn container_logs(
     node: &Arc<Node>,
     pod: &ObjectKey,

@@ -16,18 +16,18 @@ use knarr_sync::lock;
 
 use crate::files;
 
-/// In a Pod's folder: a folder for each volume.
+/// In a Pod's directory, with a subdirectory for each volume that it holds.
 pub(crate) const DIR: &str = "single-pod-volumes";
 
-/// Which Pod has which volume.
+/// Tracks which Pod holds each ReadWriteOncePod volume.
 pub(crate) struct SinglePodVolumes {
     pods: PathBuf,
-    /// Held while it is looked whether another Pod has a volume.
+    /// Held while checking whether another Pod has a volume.
     taking: Mutex<()>,
 }
 
 impl SinglePodVolumes {
-    /// With the kubelet's folder.
+    /// `dir` is the kubelet's directory.
     pub(crate) fn new(dir: &Path) -> Self {
         Self { pods: dir.join("pods"), taking: Mutex::default() }
     }
@@ -69,7 +69,7 @@ impl SinglePodVolumes {
     }
 }
 
-/// Lets go of the volumes of a Pod that has ended.
+/// Releases a terminated Pod's volumes.
 pub(crate) fn release(pod_dir: &Path) -> io::Result<()> {
     remove_dir_all(pod_dir.join(DIR))
 }
@@ -91,7 +91,7 @@ mod tests {
         let expected = "MountVolume.SetUp failed for volume \"one\" : volume uses the \
                         ReadWriteOncePod access mode and is already in use by another pod";
         assert_eq!(why, expected);
-        // Another agent knows, too; and who waits for one keeps others from none.
+        // A restarted agent still knows the holder, and a waiting Pod holds none of its volumes.
         let volumes = SinglePodVolumes::new(dir.path());
         volumes.take(&pod("b"), &names(&["one"])).expect_err("a has it still");
         volumes.take(&pod("c"), &names(&["another"])).expect("b has none");

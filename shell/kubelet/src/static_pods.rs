@@ -29,22 +29,22 @@ use crate::node_status::own_key;
 use crate::worker::key;
 use crate::{NODES, PODS, now};
 
-/// How often the files are read though nothing was heard of them.
+/// The rescan interval, in case a notification is missed.
 const PERIOD: Duration = Duration::from_secs(20);
-/// Bytes of a file.
+/// The maximum size of a manifest, in bytes.
 const MAX_FILE: u64 = 10 << 20;
 
-/// The mirror Pods that there should be, by the uids of the files' Pods.
+/// The wanted mirror Pods, by their static Pods' UIDs.
 pub(crate) type StaticPods = BTreeMap<String, Value>;
 
-/// What shows a Pod of a file in the API.
+/// A static Pod's mirror in the API.
 pub(crate) struct MirrorPod {
     pub(crate) uid: String,
-    /// Whether it is gone, or about to be.
+    /// Whether it is deleted or terminating.
     pub(crate) is_going: bool,
 }
 
-/// Reads the files again and again, whenever something happened to them or to a mirror Pod.
+/// Rereads the manifests whenever they or a mirror Pod change.
 pub(crate) async fn run(node: Arc<Node>, folder: PathBuf) {
     let events = WatchFlags::CLOSE_WRITE | WatchFlags::DELETE | WatchFlags::MOVE;
     let mut changes = watch_folder_for(&folder, events);
@@ -68,7 +68,7 @@ pub(crate) async fn run(node: Arc<Node>, folder: PathBuf) {
     }
 }
 
-/// Waits until something happened in a watched folder.
+/// Waits for an inotify event.
 pub(crate) async fn changed(changes: &mut io::Result<pipe::Receiver>) {
     let mut events = [0; 4096];
     let read = match changes {
@@ -80,7 +80,7 @@ pub(crate) async fn changed(changes: &mut io::Result<pipe::Receiver>) {
     }
 }
 
-/// Makes the mirror Pods that are missing. One that is refused holds up no other.
+/// Creates the missing mirror Pods. A refused one does not block the others.
 async fn show_all(node: &Node, pods: &StaticPods) {
     for (uid, mirror) in pods {
         if let Err(error) = show(node, uid, mirror).await {
@@ -90,7 +90,7 @@ async fn show_all(node: &Node, pods: &StaticPods) {
     }
 }
 
-/// Reads the files, and tells which Pods they have.
+/// Reads the manifests, and publishes their Pods.
 pub(crate) async fn read_files(node: &Arc<Node>, folder: &Path) -> Result<StaticPods, ClientError> {
     if node.config.standalone.is_some() {
         // A changed manifest may be what repairs the API server.
@@ -214,7 +214,7 @@ fn read_manifest(path: &str) -> Result<Value, String> {
     Ok(root.to_json()?)
 }
 
-/// Removes a mirror Pod that shows none of this node's.
+/// Deletes a mirror Pod that has no static Pod here.
 pub(crate) async fn remove_mirror(node: &Node, mirror: &Pod) {
     let options = json!({"gracePeriodSeconds": 0, "preconditions": {"uid": mirror.metadata.uid}});
     let key = key(mirror);
@@ -225,8 +225,8 @@ pub(crate) async fn remove_mirror(node: &Node, mirror: &Pod) {
     }
 }
 
-/// Makes a mirror Pod that is missing, or that somebody deletes. One of another Pod goes when that
-/// has ended.
+/// Creates a missing or deleted mirror Pod. That of an earlier Pod is removed once that has
+/// terminated.
 async fn show(node: &Node, uid: &str, mirror: &Value) -> Result<(), ClientError> {
     if node.mirrors().get(uid).is_some_and(|own| !own.is_going) {
         return Ok(());

@@ -32,21 +32,21 @@ use crate::now;
 use crate::pod_workers::{PodsRequest, local_pods};
 use crate::volume_stats::MountedVolume;
 
-/// What the kernel counts time in, per second.
+/// Clock ticks per second.
 const TICKS: u64 = 100;
 /// The most file descriptors counted per container. Each costs a system call.
 const MAX_DESCRIPTORS: usize = 20_000;
 
-/// How closely is looked.
+/// What to measure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Detail {
-    /// At control groups.
+    /// Cgroups.
     Usage,
-    /// At control groups, and the limits and processes of containers.
+    /// Cgroups, and the limits and processes of containers.
     Processes,
-    /// At control groups, volumes of claims and logs.
+    /// Cgroups, volumes of claims, and logs.
     Claims,
-    /// At all folders on the disk, too, which takes a while.
+    /// Also all directories on the disk, which is slow.
     Disks,
 }
 
@@ -56,7 +56,7 @@ impl Detail {
     }
 }
 
-/// What is kept between looks.
+/// The state kept between measurements.
 #[derive(Default)]
 pub(crate) struct Usage {
     /// By Pod uid and volume name.
@@ -90,7 +90,7 @@ impl Usage {
         lock(&self.volumes).get(uid).is_some_and(|paths| paths.contains_key(name))
     }
 
-    /// How often probes have come out how.
+    /// The counts of probe results.
     pub(crate) fn probes(&self) -> MutexGuard<'_, ProbeCounts> {
         lock(&self.probes)
     }
@@ -102,7 +102,7 @@ impl Usage {
     }
 }
 
-/// What is to be looked at of a Pod.
+/// The parts of a Pod to measure.
 struct Target {
     pod: Arc<Pod>,
     uid: String,
@@ -163,7 +163,7 @@ pub(crate) async fn look(
     .await)
 }
 
-/// The Pods that run, with what runs in them.
+/// The running Pods with their containers.
 async fn targets(node: &Node, pods: &mpsc::Sender<PodsRequest>) -> Result<Vec<Target>, CriError> {
     let sandboxes = node.runtime.list_pod_sandbox(&PodSandboxFilter::default()).await?;
     let mut containers = BTreeMap::<String, Vec<Container>>::new();
@@ -255,7 +255,7 @@ fn bytes_of(meminfo: &str, name: &str) -> Option<u64> {
     line.split_whitespace().next()?.parse::<u64>().ok().map(|kibibytes| kibibytes * 1024)
 }
 
-/// Nanoseconds that processors were busy, of `/proc/stat`.
+/// Busy CPU time in nanoseconds, from `/proc/stat`.
 fn busy(stat: &str) -> u64 {
     let ticks = stat.lines().next().unwrap_or_default().split_whitespace().skip(1);
     let ticks: Vec<u64> = ticks.filter_map(|ticks| ticks.parse().ok()).collect();
@@ -270,7 +270,7 @@ fn boot_time(stat: &str) -> Timestamp {
     seconds.and_then(|seconds| Timestamp::from_second(seconds).ok()).unwrap_or_default()
 }
 
-/// The links that a process sees.
+/// The interface statistics of a process's network namespace.
 fn links(process: &str) -> Vec<InterfaceStats> {
     interfaces(&fs::read_to_string(format!("/proc/{process}/net/dev")).unwrap_or_default())
 }
@@ -284,7 +284,7 @@ pub(crate) fn file_system(folder: &Path) -> FsStats {
     FsStats { capacity: number(bytes.capacity), available: number(bytes.available), inodes }
 }
 
-/// What a folder takes; nothing of one that is gone.
+/// A directory's disk usage; zero if it is gone.
 pub(crate) fn taken(folder: &Path) -> FsUsage {
     let number = |value: i64| u64::try_from(value).unwrap_or(0);
     disk_usage(folder).map_or(FsUsage::default(), |own| FsUsage {
@@ -368,7 +368,7 @@ async fn volume_stats(
     Some(VolumeStats { name: volume.name.clone(), claim, is_ephemeral, fs, usage })
 }
 
-/// Says how busy everything keeps the processors, by what was seen before.
+/// Computes CPU rates from the previous measurement.
 fn rate(node: &Node, stats: &mut NodeStats) {
     let mut rates = lock(&node.usage.rates);
     let at = stats.at;

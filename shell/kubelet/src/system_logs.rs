@@ -19,7 +19,7 @@ use crate::serve::{Answer, answer, body};
 
 const PIECE: usize = 64 << 10;
 
-/// What lies at a path below `folder`.
+/// A file or a directory listing.
 enum Found {
     Folder(Vec<String>),
     File(File),
@@ -45,7 +45,7 @@ pub(crate) async fn read(folder: &Path, path: &str) -> Answer {
     }
 }
 
-/// A file's content; `held` goes when it is sent.
+/// Streams a file; `held` is dropped when it is sent.
 pub(crate) fn content(file: File, held: impl Send + 'static) -> Answer {
     body(stream::unfold((file, held), |(mut file, held)| async {
         let (piece, file) = blocking(move || {

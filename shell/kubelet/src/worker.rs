@@ -45,7 +45,7 @@ use crate::runtime_class::{recursive_read_only, runtime_handler};
 use crate::secret_configmap_manager::PodVolumes;
 use crate::{etc_files, files, networks, node_status, now, prober, service_links};
 
-/// A step that failed: the container's waiting reason, and what went wrong.
+/// A failed step: the container's waiting reason and the message.
 pub(crate) struct StepError {
     reason: &'static str,
     message: String,
@@ -53,58 +53,58 @@ pub(crate) struct StepError {
 
 /// The result of a task that a Pod's worker has spawned.
 enum TaskResult {
-    /// A container began, or not.
+    /// The result of a container's start.
     Started(String, Result<(), StepError>),
-    /// A container ended, or not.
+    /// The result of a container's stop.
     Ended(String, Result<(), StepError>),
-    /// A probe of a container (name, which, id) came out.
+    /// A probe's result, for (container name, kind, ID).
     Probed((String, ProbeKind, String), Outcome),
 }
 
-/// News that wait for a Pod's task.
+/// The length of a worker's queue of task results.
 const MAX_NEWS: usize = 64;
-/// When a report that did not get through is made again.
+/// The retry delay of a failed status update.
 const TELL_AGAIN: SignedDuration = SignedDuration::from_secs(1);
-/// After the runtime did not answer.
+/// The retry delay after the runtime failed to answer.
 const RUNTIME_RETRY: Duration = Duration::from_secs(1);
 /// How long a new Pod waits for its network policies before that is an error.
 const POLICIES: Duration = Duration::from_secs(10);
-/// Bytes of a file that variables come from.
+/// The maximum size of an env file, in bytes.
 const MAX_ENV_FILE: u64 = 1 << 20;
-/// How often a probe that could not be made is tried.
+/// Attempts of a probe that could not be run.
 const PROBE_TRIES: u32 = 3;
-/// Why a container has not got other resources.
+/// The reason for a failed resize.
 const RESIZE_ERROR: &str = "ResizeError";
 
 pub(crate) fn step(reason: &'static str) -> impl Fn(&dyn std::fmt::Display) -> StepError {
     move |error| StepError { reason, message: error.to_string() }
 }
 
-/// The task of one Pod.
+/// The worker of one Pod.
 pub(crate) struct Worker {
     node: Arc<Node>,
     admitted: watch::Receiver<AdmittedPod>,
-    /// The generation whose resources the Pod had at the last look.
+    /// The allocated generation at the last sync.
     allocated_generation: Option<i64>,
     news: Arc<Notify>,
     memory: Memory,
     /// Tasks that this worker has spawned; they end with it.
     tasks: JoinSet<()>,
     done: (mpsc::Sender<TaskResult>, mpsc::Receiver<TaskResult>),
-    /// Names of containers whose start is under way.
+    /// Names of the containers that are being started.
     starting: BTreeSet<String>,
-    /// Tells those starts that their containers are to end.
+    /// Cancels those starts.
     halt: watch::Sender<bool>,
-    /// Ids of containers whose end is under way, and when they are killed.
+    /// IDs of the containers that are being stopped, and their deadlines.
     stopping: BTreeMap<String, Timestamp>,
-    /// The images that its containers may be made of, by the Pod's names.
+    /// The images that the Pod may use, by the names in its spec.
     images: BTreeMap<String, Image>,
     /// Termination messages of containers that ended, by id.
     termination_messages: BTreeMap<String, String>,
     failures: BTreeMap<String, Failure>,
     disk_usage: DiskUsage,
     pulls: Pulls,
-    /// Whether it is known of all images if they are here.
+    /// Whether the initial import of image archives is done.
     archives_are_read: watch::Receiver<bool>,
     volumes: PodVolumes,
     endpoints: watch::Receiver<PodEndpoints>,
@@ -113,7 +113,7 @@ pub(crate) struct Worker {
     recursive_read_only: Option<RecursiveReadOnly>,
     devices: DeviceAllocation,
     reported: Value,
-    /// The last report did not get through.
+    /// The last status update failed.
     report_pending: bool,
 }
 
@@ -150,9 +150,9 @@ impl Worker {
         }
     }
 
-    /// Works until nothing is left of the Pod.
+    /// Syncs the Pod until it is removed.
     pub(crate) async fn run(mut self) {
-        // Nothing is known of the Pod before it is shown.
+        // Wait for the first admitted version.
         self.admitted.changed().await.ok();
         let (mut last_error, mut timer) = (None, PodTimer::default());
         loop {
@@ -192,7 +192,7 @@ impl Worker {
         }
     }
 
-    /// The Pod as it is now. With other resources it is resized at once, whatever failed before.
+    /// The Pod's current version. A new allocation clears earlier resize failures.
     fn take_admitted(&mut self) -> AdmittedPod {
         let admitted = self.admitted.borrow_and_update().clone();
         if self.allocated_generation != admitted.allocated_generation {
@@ -202,7 +202,7 @@ impl Worker {
         admitted
     }
 
-    /// Has the Pod's volumes show what they are made of as it is now.
+    /// Refreshes the contents of the Pod's volumes.
     async fn refresh(&mut self, pod: &Pod) {
         if pod.metadata.deletion_timestamp.is_some() || has_ended(pod) {
             self.volumes.rest();
@@ -211,7 +211,7 @@ impl Worker {
             self.volumes.refresh(&self.node, pod, &downward).await;
             self.failures.retain(|_, failure| failure.reason != "CreateContainerConfigError");
         } else if self.volumes.stale(pod) {
-            // What was missing may be there now.
+            // The missing object may exist now.
             self.failures.retain(|_, failure| failure.reason != "FailedMount");
         }
     }
@@ -241,7 +241,7 @@ impl Worker {
         }
     }
 
-    /// Takes in the result of a spawned task.
+    /// Handles the result of a spawned task.
     fn handle(&mut self, pod: &Pod, done: TaskResult) {
         match done {
             TaskResult::Started(name, result) => {
@@ -344,7 +344,7 @@ impl Worker {
                     self.images.insert(image.clone(), found);
                     ImageState::Present
                 }
-                // An archive of the node may bring it.
+                // An image archive may still provide it.
                 Ok(None) if !*self.archives_are_read.borrow_and_update() => continue,
                 Ok(None) => ImageState::Absent,
                 Err((reason, message)) => ImageState::Unusable(reason, message),
@@ -354,7 +354,7 @@ impl Worker {
         states
     }
 
-    /// An image that is here and that the Pod may use; or why it cannot be looked for.
+    /// The stored image, if the Pod may use it. The error is a reason and a message.
     async fn find_image(
         &self,
         pod: &Pod,
@@ -372,7 +372,7 @@ impl Worker {
         Ok(may_use(&self.node, pod, image, &found.id).await.then_some(found))
     }
 
-    /// Carries out a decision until a step fails; whether the Pod is over and done with.
+    /// Executes a decision until a step fails. Returns whether the Pod is finished.
     async fn act(&mut self, pod: &Arc<Pod>, observed: &Observed, decision: &Decision) -> bool {
         let mut starts = Vec::new();
         for action in &decision.actions {
@@ -411,7 +411,8 @@ impl Worker {
                     self.pulls.begin((&self.node, pod, &self.news), image, name, *attempt);
                     continue;
                 }
-                // The rest waits until drivers have mounted their volumes, which is news.
+                // The remaining steps wait until drivers have mounted the volumes, which wakes the
+                // worker.
                 Action::Prepare => match self.prepare(pod).await {
                     Ok(()) if !self.prepared => break,
                     done => done,
@@ -445,9 +446,9 @@ impl Worker {
                 let event = PodEvent::warning("Failed", format!("Error: {message}"));
                 node_status::pod_event(&self.node, pod, &event.about(&name));
             }
-            // Told when it happened, without what may be secret.
+            // Already recorded, without the output, which may be secret.
             "PostStartHookError" => {}
-            // Told with what the Pod is to have.
+            // Recorded with the resize's Events.
             RESIZE_ERROR => {}
             other => node_status::event(&self.node, pod, true, other, &message),
         }
@@ -666,7 +667,7 @@ impl Worker {
         Ok(wanted)
     }
 
-    /// All that a container needs to begin.
+    /// Builds the request to start a container.
     async fn begin(
         &mut self,
         pod: &Pod,
@@ -735,7 +736,7 @@ impl Worker {
         image_volumes(pod).filter_map(here).collect()
     }
 
-    /// What init containers have written down for this container's environment.
+    /// Reads the env files that init containers wrote for this container.
     async fn env_files(&self, container: &Container) -> EnvFiles {
         let volumes = self.volumes.paths();
         let files: Vec<(String, String)> = env_file::files(container).collect();

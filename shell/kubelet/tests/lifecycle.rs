@@ -31,7 +31,7 @@ const CLAIMS: Resource = Resource::new("v1", "persistentvolumeclaims");
 const ACCOUNTS: Resource = Resource::new("v1", "serviceaccounts");
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A node's agent, on threads of its own: it can die at any moment.
+/// An agent on its own runtime, so that it can be killed at any moment.
 struct Agent(Option<tokio::runtime::Runtime>);
 
 impl Agent {
@@ -139,7 +139,7 @@ impl World {
         Self { client, runtime, agent, config, dir }
     }
 
-    /// Has another agent take the place of this one, which dies.
+    /// Kills the agent and starts another.
     fn replace_agent(&mut self) {
         self.agent = Agent::start(self.config.clone(), self.runtime.clone(), self.client.clone());
     }
@@ -250,7 +250,7 @@ async fn pod_is_started_and_removed_with_the_expected_cri_calls() {
 }
 
 impl World {
-    /// Waits until a Pod is as wanted. If the agent dies before, another one goes on.
+    /// Waits until a Pod is as wanted, and replaces the agent if it dies.
     async fn outlive(&mut self, wanted: impl Fn(Option<&Value>) -> bool) {
         tokio::select! {
             _ = self.wait("p", &wanted) => return,
@@ -261,7 +261,7 @@ impl World {
         self.wait("p", wanted).await;
     }
 
-    /// A volume of the node for the claim `data`; its folder.
+    /// Creates a local volume for the claim `data`, and returns its directory.
     async fn create_folder(&self) -> std::path::PathBuf {
         let path = self.dir.path().join("volume");
         let made_by = json!({"pv.kubernetes.io/provisioned-by": "knarr.io/local-path",
@@ -275,7 +275,7 @@ impl World {
     }
 }
 
-/// How a Pod comes and goes whose agent dies at some point of that; how many points there are.
+/// Runs a Pod's lifecycle with the agent dying at one point. Returns the number of points.
 async fn live_through(death: Option<usize>) -> usize {
     let mut world = World::new().await;
     let folder = world.create_folder().await;
@@ -337,7 +337,7 @@ async fn containers_wait_until_network_policies_are_enforced() {
     world.create("held", "Never").await;
     let held = started(&mut events).await;
     assert_eq!(held.addresses, ["10.0.0.7".parse::<std::net::IpAddr>().unwrap()]);
-    // Another Pod's whole start is time enough for one that does not wait.
+    // Starting another Pod gives this one enough time to start, if it did not wait.
     world.create("other", "Never").await;
     started(&mut events).await.ready.send(()).unwrap();
     world.wait_for_phase("other", "Running").await;
@@ -366,7 +366,7 @@ async fn failed_runtime_list_is_not_treated_as_empty() {
     world.create("p", "Never").await;
     world.wait_for_phase("p", "Running").await;
     world.runtime.refuse_lists(true);
-    // The Pod is looked at, though nothing is to be seen.
+    // Trigger a sync without a relevant change.
     let patch = json!({"metadata": {"labels": {"a": "b"}}});
     let key = ObjectKey::new("default", "p");
     world.client.patch(PODS, &key, "", PatchType::Merge, &patch).await.unwrap();
@@ -385,7 +385,7 @@ fn is_resizing(pod: &Value) -> bool {
 }
 
 impl World {
-    /// Waits until the Node's status says what is looked for.
+    /// Waits until `what` finds a value in the Node's status.
     async fn node_says<T>(&self, what: impl Fn(&Value) -> Option<T>) -> T {
         let known = async {
             loop {
@@ -399,19 +399,19 @@ impl World {
         tokio::time::timeout(PATIENCE, known).await.unwrap()
     }
 
-    /// How many CPUs the node says that it has.
+    /// The node's allocatable CPUs.
     async fn cpus(&self) -> i64 {
         self.node_says(|status| status["allocatable"]["cpu"].as_str()?.parse().ok()).await
     }
 
-    /// A claim `data` with a volume of the driver `d`, which calls it `h`.
+    /// Creates a claim `data` with a volume of the driver `d`, whose handle is `h`.
     async fn create_volume(&self) {
         let volume = json!({"metadata": {"name": "pv"}, "spec": {"accessModes": ["ReadWriteOnce"],
             "capacity": {"storage": "1Gi"}, "csi": {"driver": "d", "volumeHandle": "h"}}});
         self.bind(volume).await;
     }
 
-    /// Makes the volume `pv`, and the claim `data` that has it.
+    /// Creates the volume `pv`, and the claim `data` that is bound to it.
     async fn bind(&self, volume: Value) {
         let volume = self.client.create(VOLUMES, "", &volume).await.unwrap();
         assert_eq!(volume["metadata"]["name"], "pv");
@@ -428,7 +428,7 @@ impl World {
         self.client.patch(CLAIMS, &key, "status", form, &bound).await.unwrap();
     }
 
-    /// Asks for other resources, and waits until the node has seen that.
+    /// Requests a resize, and waits until the node has observed it.
     async fn resize(&self, name: &str, resources: Value) -> Value {
         let patch = json!({"spec": {"containers": [{"name": "c", "resources": resources}]}});
         let key = ObjectKey::new("default", name);
@@ -458,7 +458,7 @@ async fn running_container_is_resized_in_place() {
     assert_eq!(calls.last().unwrap(), "resize c-0: 204 shares, 0 bytes");
 }
 
-/// Requests of the node that nobody has answered, or that were given up, may come to this.
+/// An unanswered or cancelled request of the node can cause such a write.
 #[tokio::test]
 async fn volumes_in_use_is_corrected_after_a_stale_status_write() {
     let world = World::new().await;
@@ -531,7 +531,7 @@ async fn ephemeral_container_runs_without_blocking_pod_completion() {
 
 #[tokio::test]
 async fn memory_pressure_evicts_pods_and_rejects_best_effort_pods() {
-    // More than any machine has; a hard threshold of that would leave nothing to ask for.
+    // More than any machine has. As a hard threshold it would leave nothing allocatable.
     let thresholds = ThresholdConfig {
         soft: [("memory.available".to_owned(), "1000Ti".to_owned())].into(),
         soft_grace_period: [("memory.available".to_owned(), SignedDuration::from_millis(1))].into(),
@@ -582,7 +582,7 @@ async fn qos_cgroup_shares_follow_allocatable_and_pod_requests() {
         groups.get(&format!("/knarr-test/kubepods{group}")).map(|limits| limits.cpu_shares)
     };
     let shared = async {
-        // One is set after the other.
+        // The two are set one after the other.
         while (shares("/burstable"), shares("/besteffort")) != (Some(102), Some(2)) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -612,7 +612,7 @@ async fn static_pod_runs_until_its_manifest_is_removed() {
         annotations["kubernetes.io/config.hash"]
     );
 
-    // Who deletes what is shown ends nothing.
+    // Deleting the mirror Pod does not stop the static Pod.
     let key = ObjectKey::new("default", "web-node");
     world.client.delete(PODS, &key, &json!({})).await.unwrap();
     let is_other = |pod: &Value| pod["metadata"]["uid"] != first["metadata"]["uid"];

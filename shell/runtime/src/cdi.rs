@@ -14,7 +14,7 @@ use tracing::warn;
 const MAX_FILES: usize = 256;
 const MAX_FILE: u64 = 1 << 20;
 
-/// What devices change of a container.
+/// The container edits of its CDI devices.
 pub(crate) fn edits(
     folders: &[PathBuf],
     config: &ContainerConfig,

@@ -10,7 +10,8 @@ use tokio::sync::{mpsc, watch};
 
 use crate::{Inner, service};
 
-/// Events that wait for a listener. One that has more is told nothing any more, and asks anew.
+/// The length of a listener's queue. A listener that falls further behind is disconnected, and
+/// resubscribes.
 const MAX_EVENTS: usize = 4096;
 
 #[derive(Default)]
@@ -34,7 +35,7 @@ impl Events {
     }
 }
 
-/// Passes on what the shims tell, for as long as the runtime is there.
+/// Forwards the shims' events while the runtime exists.
 pub(crate) fn forward(inner: &Arc<Inner>, happened: knarr_sandbox::Events) {
     let inner = Arc::downgrade(inner);
     std::thread::spawn(move || {
@@ -49,7 +50,7 @@ pub(crate) fn forward(inner: &Arc<Inner>, happened: knarr_sandbox::Events) {
     });
 }
 
-/// Tells of a container, or of a sandbox as a whole.
+/// Emits an event for a container or a sandbox.
 pub(crate) fn report(inner: &Inner, id: &str, what: ContainerEventType) {
     let sandbox = inner.sandboxes.pod_sandbox_id(id).unwrap_or_else(|_| id.to_owned());
     let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -61,7 +62,7 @@ pub(crate) fn report(inner: &Inner, id: &str, what: ContainerEventType) {
     });
 }
 
-/// Returns when a container does not run any more.
+/// Returns when a container no longer runs.
 pub(crate) async fn exited(inner: &Inner, id: &str) {
     let mut events = inner.events.count.subscribe();
     let runs = || {

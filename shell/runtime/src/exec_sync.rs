@@ -18,9 +18,9 @@ use tokio::net::unix::pipe;
 use crate::streaming::remote_command::exit_code;
 use crate::{Inner, blocking};
 
-/// Most bytes kept of each stream; what is more is read and dropped. Probes look at 10 KiB.
+/// Most bytes kept of each stream; the rest is discarded. Probes use 10 KiB.
 const MAX_OUTPUT: usize = 16 << 10;
-/// What is read at once.
+/// The read size.
 const CHUNK: usize = 4 << 10;
 
 /// How long a shim may take to kill a command.
@@ -42,7 +42,7 @@ pub(crate) async fn exec_sync(
     if timeout.is_zero() {
         return ended.await;
     }
-    // The shim kills it in time, if it still does anything.
+    // The shim enforces the timeout, unless it hangs.
     let within = timeout.saturating_add(KILLED_WITHIN);
     tokio::time::timeout(within, ended).await.unwrap_or(Err(Error::Timeout))
 }
@@ -71,9 +71,9 @@ async fn read_until(
     Ok((code, [stdout.finish(), stderr.finish()]))
 }
 
-/// One output of a command.
+/// One output stream of a command.
 struct Output {
-    /// `None` when it has ended.
+    /// `None` after EOF.
     stream: Option<pipe::Receiver>,
     kept: Vec<u8>,
 }
@@ -84,17 +84,17 @@ impl Output {
         Ok(Output { stream, kept: Vec::new() })
     }
 
-    /// Reads on until this is dropped.
+    /// Reads until the future is dropped.
     async fn follow(&mut self) -> Infallible {
         while let Some(stream) = &self.stream {
-            // A failure is seen when it is read.
+            // An error shows up in the read.
             let _ = stream.readable().await;
             self.read();
         }
         std::future::pending().await
     }
 
-    /// Takes some of what is there; whether there was anything.
+    /// Reads one chunk, and returns whether there was any.
     fn read(&mut self) -> bool {
         let Some(stream) = &self.stream else { return false };
         let mut chunk = [0; CHUNK];
@@ -112,7 +112,7 @@ impl Output {
         }
     }
 
-    /// What was written until now.
+    /// The output so far.
     fn finish(mut self) -> Vec<u8> {
         while self.kept.len() < MAX_OUTPUT && self.read() {}
         self.kept

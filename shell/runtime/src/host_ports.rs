@@ -16,9 +16,9 @@ use knarr_oci_core::cri::PodSandboxConfig;
 use knarr_sandbox::Runtime;
 use knarr_sync::lock;
 
-/// The rules of one node.
+/// A node's host port rules.
 pub(crate) struct PortRules {
-    /// What the names of Pods' links begin with.
+    /// The name prefix of the Pods' links.
     links: String,
     state: Mutex<State>,
     pub(crate) watch: TableWatch,
@@ -33,7 +33,7 @@ struct State {
     loaded: Loaded,
 }
 
-/// What the kernel has.
+/// The state of the kernel's table.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Loaded {
     Unknown,
@@ -60,7 +60,7 @@ impl PortRules {
         lock(&self.state)
     }
 
-    /// Takes up the ports of the sandboxes that are there. [`Self::ensure`] loads them.
+    /// Restores the ports of existing sandboxes. [`Self::ensure`] loads them.
     pub(crate) fn restore(&self, sandboxes: &Runtime, pool: &Pool) {
         let mut state = self.state();
         for id in sandboxes.list_pod_sandbox().into_iter().map(|sandbox| sandbox.id) {
@@ -93,7 +93,7 @@ impl PortRules {
         ports.any(HostPort::is_at_loopback)
     }
 
-    /// Leads ports to a sandbox.
+    /// Forwards a sandbox's host ports.
     pub(crate) fn add(
         &self,
         sandbox: &str,
@@ -110,7 +110,7 @@ impl PortRules {
         forget_flows(&ports, addresses)
     }
 
-    /// Leads nothing to a sandbox any more. Safe to repeat.
+    /// Removes a sandbox's forwarding. Idempotent.
     pub(crate) fn remove(&self, sandbox: &str) -> Result<(), NetfilterError> {
         let mut state = self.state();
         state.sandboxes.remove(sandbox);
@@ -167,7 +167,7 @@ impl State {
     }
 }
 
-/// UDP clients that were served by somebody else before find the Pod now.
+/// Deletes UDP conntrack entries for other destinations, so that clients reach the new Pod.
 fn forget_flows(ports: &[HostPort], addresses: &[IpAddr]) -> Result<(), NetfilterError> {
     if ports.iter().all(|port| port.protocol != Protocol::Udp) {
         return Ok(());

@@ -70,17 +70,17 @@ impl ImageExtensions for Runtime {
     }
 }
 
-/// How far each layer of an image is, by digest.
+/// The size and progress of each layer, by digest.
 #[derive(Default)]
 struct Layers(Mutex<BTreeMap<String, (u64, Stage)>>);
 
-/// The pulls that are on their way, by the names of their images. Several of one image are seen as
-/// one: each layer comes once.
+/// Pulls in progress, by image name. Concurrent pulls of an image share their progress, since each
+/// layer is fetched once.
 #[derive(Default)]
 pub(crate) struct Pulls(Mutex<BTreeMap<String, Weak<Layers>>>);
 
 impl Pulls {
-    /// Whom a pull tells of its progress. It is forgotten with the last of them.
+    /// A progress callback for a pull. The entry is dropped with the last one.
     fn watcher(&self, image: &str) -> Watcher {
         let mut pulls = lock(&self.0);
         pulls.retain(|_, layers| layers.strong_count() > 0);
@@ -101,13 +101,13 @@ impl Layers {
         let mut layers = lock(&self.0);
         let is_coming =
             !matches!(layers.get(news.digest), None | Some((_, Stage::Waiting | Stage::Present)));
-        // Another pull brings it.
+        // Another pull is fetching it.
         if !(is_coming && matches!(news.stage, Stage::Waiting | Stage::Present)) {
             layers.insert(news.digest.to_owned(), (news.size, news.stage));
         }
     }
 
-    /// What is to come and what has come; nothing before that is known.
+    /// The fetched and total bytes; `None` before the layers are known.
     fn sum(&self) -> Option<PullProgress> {
         let mut sum = PullProgress { fetched: 0, total: 0 };
         for (size, stage) in lock(&self.0).values() {

@@ -30,7 +30,7 @@ use crate::events::Events;
 use crate::network::PodNetwork;
 use crate::streaming::StreamingServer;
 
-/// How often leftovers are looked for.
+/// The interval of the cleanup after failed pulls.
 const TIDY_EVERY: Duration = Duration::from_secs(300);
 
 /// The embedded runtime's configuration.
@@ -80,7 +80,7 @@ pub struct Runtime {
     _tasks: JoinSet<()>,
 }
 
-/// What calls and background tasks share.
+/// The state that calls and background tasks share.
 struct Inner {
     sandboxes: knarr_sandbox::Runtime,
     images: Arc<Store>,
@@ -170,7 +170,7 @@ async fn blocking<R: Send + 'static>(
     tokio::task::spawn_blocking(move || call(&inner)).await.expect("blocking calls do not panic")
 }
 
-/// Removes, now and then, what pulls that failed have left.
+/// Periodically removes the leftovers of failed pulls.
 async fn tidy_pulls(inner: Arc<Inner>) {
     loop {
         if let Err(error) = blocking(&inner, |inner| inner.puller.forget_left()).await {

@@ -22,12 +22,12 @@ use tracing::{info, warn};
 use crate::host_ports::PortRules;
 use crate::{Config, Inner, blocking};
 
-/// What Pods are told of the built-in network, and of their link there.
+/// The names of the built-in network and its interface, in the network status annotation.
 const BUILT_IN: &str = "knarr";
 const LINK: &str = "eth0";
-/// How long the connection of a sandbox that is no more may stay.
+/// The interval of the cleanup of removed sandboxes' networks.
 const SWEEP_EVERY: Duration = Duration::from_secs(10);
-/// After a table could not be loaded.
+/// The retry delay after a table failed to load.
 const RETRY: Duration = Duration::from_secs(1);
 
 type Why = Box<dyn std::error::Error + Send + Sync>;
@@ -35,7 +35,7 @@ type Why = Box<dyn std::error::Error + Send + Sync>;
 /// The networks of a node's sandboxes.
 pub(crate) struct PodNetwork {
     links: Network,
-    /// What the names of the built-in links begin with.
+    /// The name prefix of the built-in links.
     link_prefix: String,
     cni: Cni,
     host_ports: PortRules,
@@ -75,14 +75,14 @@ impl SourceRules {
 }
 
 impl PodNetwork {
-    /// Reads what is connected, and has plugins free the rest.
+    /// Loads the existing attachments, and has plugins garbage-collect the rest.
     pub(crate) async fn open(
         config: &Config,
         sandboxes: &knarr_sandbox::Runtime,
         reserved: knarr_kube_proxy_core::ReservedPorts,
     ) -> Result<Self, Why> {
         let addresses_dir = config.state_dir.join("addresses");
-        // Nothing is given out before the node's ranges are known.
+        // No address is allocated before the Pod CIDRs are known.
         let pool = Pool::open(&addresses_dir, &[])?;
         let host_ports = PortRules::open(&config.instance, reserved)?;
         host_ports.restore(sandboxes, &pool);
@@ -143,7 +143,7 @@ impl PodNetwork {
         lock(&self.pool)
     }
 
-    /// Takes up the ranges that the built-in network gives addresses of.
+    /// Sets the Pod CIDRs of the built-in network.
     pub(crate) fn set_pod_cidr(&self, ranges: &str) -> Result<(), Why> {
         let subnets: Result<Vec<Subnet>, String> = ranges.split(',').map(str::parse).collect();
         let mut pool = self.pool();
@@ -177,7 +177,7 @@ impl PodNetwork {
         if !own.as_ref().is_some_and(List::is_multus) {
             for network in &config.networks {
                 let wanted = Wanted::of(config, sandbox, &netns)?.further(network);
-                // All are known before the first is made: none is forgotten if this ends here.
+                // Record all attachments before creating the first, so that a crash loses none.
                 further.push(self.cni.begin(List::further(network)?, wanted)?);
             }
         }
@@ -205,7 +205,7 @@ impl PodNetwork {
         if addresses.is_empty() {
             return Err("the node has no Pod address range (podCIDR) yet".into());
         }
-        // No Pod gets a link over which it could pass for another.
+        // No Pod gets a link before the anti-spoofing rules are loaded.
         self.sources.ensure().map_err(|error| format!("load the source address rules: {error}"))?;
         let want = Attachment { link: self.link(sandbox), addresses };
         self.links.attach(netns, &want).await?;
@@ -222,24 +222,24 @@ impl PodNetwork {
         format!("{}{}", self.link_prefix, &sandbox[..sandbox.len().min(8)])
     }
 
-    /// Takes a sandbox's link away. Safe to repeat.
+    /// Removes a sandbox's network. Idempotent.
     pub(crate) async fn disconnect(&self, sandbox: &str) -> Result<(), Why> {
         self.cni.disconnect(sandbox).await?;
         self.host_ports.remove(sandbox)?;
         Ok(self.links.detach(&self.link(sandbox)).await?)
     }
 
-    /// Gives back the built-in addresses of a sandbox that is no more.
+    /// Releases a removed sandbox's built-in addresses.
     pub(crate) fn release(&self, sandbox: &str) -> Result<(), PoolError> {
         self.pool().release(sandbox)
     }
 
-    /// Whether it makes further networks; Multus does that itself.
+    /// Whether this runtime attaches secondary networks; Multus does that itself.
     pub(crate) fn attaches(&self) -> bool {
         !matches!(self.cni.network(), Ok(Some(list)) if list.is_multus())
     }
 
-    /// What a Pod with further networks is told of all it has.
+    /// The network status annotation of a Pod with secondary networks.
     fn annotation(&self, sandbox: &str, built_in: &[IpAddr]) -> String {
         let mut all = self.cni.status(sandbox);
         if all.is_empty() {
@@ -263,17 +263,17 @@ impl PodNetwork {
     }
 }
 
-/// Ends sandboxes whose connecting was broken off by the end of a runtime.
+/// Stops sandboxes whose network setup was interrupted by a restart.
 pub(crate) async fn end_unconnected(inner: &Arc<Inner>) {
     for id in inner.network.cni.unfinished() {
         info!(sandbox = id, "stopping a sandbox whose network was never set up");
-        // One that is gone already is what is wanted.
+        // It may be gone already.
         blocking(inner, move |inner| inner.sandboxes.stop_pod_sandbox(&id)).await.ok();
     }
 }
 
-/// Undoes, now and then, the connections of sandboxes that are no more, and restores the tables
-/// when another program changes them; nobody waits for it.
+/// Periodically detaches removed sandboxes, and restores the tables when another program changes
+/// them.
 pub(crate) async fn tidy(inner: Arc<Inner>) {
     let sweeping = async {
         loop {
@@ -297,7 +297,7 @@ async fn restore_tables(network: &PodNetwork) {
 }
 
 async fn sweep(inner: &Inner) {
-    // Asked in this order: a connection comes after its sandbox and ends before it.
+    // List attachments first: one is created after its sandbox and removed before it.
     let cni = &inner.network.cni;
     let connected = cni.sandboxes();
     if connected.is_empty() {

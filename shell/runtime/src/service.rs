@@ -23,13 +23,13 @@ use crate::exec_sync::exec_sync;
 use crate::streaming::Request;
 use crate::{Inner, Runtime, cdi, events, unique_addresses, unknown};
 
-/// What RuntimeClasses may name as their handler: that of Pods without one, and what others call
-/// theirs that do just that.
+/// The handler names that RuntimeClasses may use: the default, and other runtimes' names for their
+/// default.
 const HANDLERS: [&str; 4] = ["", "knarr", "runc", "crun"];
-/// What a container has at most between SIGKILL and its end.
+/// The wait for a container's exit after SIGKILL.
 const KILLED_WITHIN: Duration = Duration::from_secs(10);
 
-/// A failure of the sandboxes in CRI's words.
+/// Converts a sandbox error to a CRI error.
 fn refused(error: Error) -> CriError {
     let code = match error {
         Error::NotFound(_) => Code::NotFound,
@@ -113,7 +113,7 @@ impl RuntimeService for Runtime {
             self.blocking(move |inner| inner.sandboxes.run_pod_sandbox(&wanted, netns)).await;
         let id = made.map_err(refused)?;
         if own && let Err(error) = unique_addresses::connect(&self.inner, &id, config).await {
-            // What stays connected is undone when the sandbox is found to be gone.
+            // The periodic sweep detaches whatever stays attached.
             self.stop_pod_sandbox(&id).await.ok();
             let gone = id.clone();
             self.blocking(move |inner| inner.sandboxes.remove_pod_sandbox(&gone)).await.ok();
@@ -177,7 +177,7 @@ impl RuntimeService for Runtime {
     }
 
     async fn stop_container(&self, id: &str, timeout: Duration) -> Result<(), CriError> {
-        // No thread waits for an end: hundreds of slow ones would leave none for others.
+        // Wait without a thread: hundreds of slow stops would exhaust the blocking pool.
         let own = id.to_owned();
         let begun = self.blocking(move |inner| inner.sandboxes.begin_stop(&own, timeout)).await;
         begun.map_err(refused)?;
@@ -185,7 +185,7 @@ impl RuntimeService for Runtime {
         if tokio::time::timeout(within, events::exited(&self.inner, id)).await.is_ok() {
             return Ok(());
         }
-        // Its shim does nothing any more: this ends both.
+        // Its shim hangs; this kills both.
         let own = id.to_owned();
         let stop = move |inner: &Inner| inner.sandboxes.stop_container(&own, Duration::ZERO);
         self.blocking(stop).await.map_err(refused)
@@ -233,7 +233,7 @@ impl RuntimeService for Runtime {
         let own = id.to_owned();
         let measured = self.blocking(move |inner| inner.sandboxes.writable_layer_usage(&own));
         let writable_layer = measured.await.map_err(refused)?;
-        // One that has ended uses nothing.
+        // An exited container has no usage.
         let (cpu, memory) = self.inner.sandboxes.container_usage(id).unwrap_or_default();
         let ContainerStatus { id, metadata, labels, annotations, .. } = status;
         let attributes = ContainerAttributes { id, metadata, labels, annotations };
@@ -301,7 +301,7 @@ impl RuntimeService for Runtime {
     }
 }
 
-/// What a container uses, if it runs.
+/// A container's usage, if it runs.
 fn container_stats(inner: &Inner, container: &Container) -> Option<ContainerStats> {
     if container.state != ContainerState::Running {
         return None;
@@ -313,7 +313,7 @@ fn container_stats(inner: &Inner, container: &Container) -> Option<ContainerStat
     Some(ContainerStats { attributes, cpu, memory, ..ContainerStats::default() })
 }
 
-/// An image that is here, unpacked.
+/// A stored image and its unpacked layers.
 fn unpacked(inner: &Inner, name: &str) -> Result<(Image, Unpacked), CriError> {
     let image = inner.images.status(name).map_err(unknown)?;
     let image = image
@@ -322,7 +322,7 @@ fn unpacked(inner: &Inner, name: &str) -> Result<(Image, Unpacked), CriError> {
     Ok((image, unpacked))
 }
 
-/// Makes a container of images that are here.
+/// Creates a container from stored images.
 fn create(inner: &Inner, sandbox: &str, mut config: ContainerConfig) -> Result<String, CriError> {
     let (image, unpacked) = unpacked(inner, &config.image.image)?;
     let mounted = config.mounts.iter().filter_map(|mount| Some((mount, mount.image.as_ref()?)));
@@ -354,7 +354,8 @@ fn create(inner: &Inner, sandbox: &str, mut config: ContainerConfig) -> Result<S
     inner.sandboxes.create_container(request).map_err(refused)
 }
 
-/// What an image is reported as: by digest under the name that the user gave it, else its id.
+/// An image's reference for the status: its digest under the user's repository name, or else its
+/// ID.
 fn image_ref(name: &str, image: &Image) -> String {
     let name = Reference::parse(name).map(|reference| format!("{}@", reference.name()));
     let own = |digest: &&String| name.as_ref().is_ok_and(|name| digest.starts_with(name));

@@ -18,8 +18,8 @@ const LOADED: &str = "/sys/kernel/security/apparmor/profiles";
 const PARSER: [&str; 2] = ["/sbin/apparmor_parser", "/usr/sbin/apparmor_parser"];
 /// The profile of containers that name none.
 const DEFAULT: &str = "knarr-default";
-/// What containers have no business with, whoever they run as: kernel parameters, mounts, and the
-/// processes of others. The rest is what namespaces and capabilities leave them.
+/// Denies kernel parameters, mounts and other processes, even to root. Namespaces and capabilities
+/// restrict the rest.
 const DEFAULT_PROFILE: &str = "
 profile knarr-default flags=(attach_disconnected,mediate_deleted) {
   network,
@@ -46,19 +46,19 @@ profile knarr-default flags=(attach_disconnected,mediate_deleted) {
 }
 ";
 
-/// What this machine has of it.
+/// The machine's AppArmor support.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AppArmor {
-    /// The kernel does not have it, or has it switched off.
+    /// The kernel lacks it, or it is disabled.
     Disabled,
-    /// Containers may name profiles; there is none for others.
+    /// Containers may name profiles, but there is no default profile.
     WithoutDefault,
-    /// Others have a profile, too.
+    /// The default profile is loaded too.
     Enabled,
 }
 
 impl AppArmor {
-    /// Looks at the kernel, and gives it the default profile.
+    /// Detects support, and loads the default profile.
     pub(crate) fn detect() -> Self {
         if !has_apparmor() {
             return Self::Disabled;
@@ -116,7 +116,7 @@ fn is_loaded(name: &str) -> bool {
     loaded.lines().filter_map(|line| line.rsplit_once(" (")).any(|(own, _)| own == name)
 }
 
-/// Gives the kernel a profile, in place of one of the same name.
+/// Loads or replaces a profile.
 fn load(profile: &str) -> io::Result<()> {
     let missing = || io::Error::new(io::ErrorKind::NotFound, "apparmor_parser is not installed");
     let parser = PARSER.into_iter().find(|path| Path::new(path).exists()).ok_or_else(missing)?;
@@ -133,14 +133,14 @@ fn load(profile: &str) -> io::Result<()> {
     }
 }
 
-/// Where a process says what its next program is confined by. It is the node's /proc, and not one
-/// that a container has a hand in.
+/// The attribute file that sets the profile for the next exec. It is opened in the node's /proc,
+/// which a container cannot influence.
 pub(crate) struct NextProgram(fs::File);
 
 impl NextProgram {
     pub(crate) fn open() -> io::Result<Self> {
         let open = |path| fs::OpenOptions::new().write(true).open(path);
-        // Before Linux 5.8 there is only the place that security modules share.
+        // Before Linux 5.8 there is only the file that all security modules share.
         let own = open("/proc/self/attr/apparmor/exec");
         own.or_else(|_| open("/proc/self/attr/exec")).map(Self)
     }

@@ -19,7 +19,7 @@ use knarr_oci_core::spec::{ContainerSpec, DeviceRule};
 
 use crate::{named, sys};
 
-/// Version 1 controllers that are used, those whose groups need something first.
+/// The cgroup v1 controllers in use, those that need preparation first.
 const CONTROLLERS: [&str; 7] = ["cpu", "cpuacct", "cpuset", "memory", "devices", "pids", "hugetlb"];
 /// Without these controllers, limits of containers cannot be enforced.
 const NEEDED_V1: [&str; 5] = ["cpu", "cpuacct", "memory", "pids", "devices"];
@@ -179,7 +179,8 @@ impl Hierarchies {
             return self.apply(path, &settings::v2(resources));
         }
         let rows = settings::v1(resources);
-        // Memory and memory-with-swap bound each other: which comes first depends on what holds.
+        // The memory limit may not exceed the swap limit, so the right order depends on the current
+        // values.
         self.apply(path, &rows)
             .or_else(|_| self.apply(path, &rows.into_iter().rev().collect::<Vec<_>>()))
     }
@@ -228,7 +229,7 @@ impl Hierarchies {
         })
     }
 
-    /// How often the kernel has killed a process of the group for want of memory.
+    /// A cgroup's count of OOM kills.
     pub(crate) fn oom_kills(&self, path: &str) -> u64 {
         let dir = match (&self.unified, self.v1_dir("memory", path)) {
             (_, Some(dir)) => dir.join("memory.oom_control"),
@@ -247,7 +248,7 @@ impl Hierarchies {
             (Some(point), None) => under(point, path).join("memory.max"),
             (None, None) => return None,
         };
-        // Version 1 has no word for none, but a number that no machine has.
+        // cgroup v1 shows no limit as a huge number.
         let limit = fs::read_to_string(file).ok()?.trim().parse::<i64>().ok();
         limit.filter(|limit| *limit < i64::MAX / 2)
     }
@@ -303,7 +304,7 @@ impl Hierarchies {
         }
     }
 
-    /// How many processes and threads a group has, and those below it.
+    /// The number of tasks in a cgroup and its descendants.
     pub(crate) fn process_count(&self, path: &str) -> io::Result<u64> {
         let unified = || self.unified.as_ref().map(|point| under(point, path));
         let dir = self.v1_dir("pids", path).or_else(unified).ok_or(ErrorKind::NotFound)?;
@@ -332,7 +333,8 @@ impl Hierarchies {
         let at_once = self.unified.as_ref().map(|point| under(point, path).join("cgroup.kill"));
         loop {
             if let Some(file) = &at_once {
-                // Absent before Linux 5.14 and for a group that is gone; then one by one.
+                // `cgroup.kill` is absent before Linux 5.14 and for a removed group; processes are
+                // then killed one by one.
                 let _ = fs::write(file, "1");
             }
             let pids = self.processes(path);
@@ -374,7 +376,7 @@ fn add_process(dir: &Path, pid: i32) -> io::Result<()> {
     fs::write(&file, pid.to_string()).map_err(|error| named(&file, error))
 }
 
-/// Lets a program judge over devices, which version 2 has no files for; no rules, no program.
+/// Attaches the BPF device filter of cgroup v2, unless there are no rules.
 fn filter_devices(dir: &Path, rules: &[DeviceRule]) -> io::Result<()> {
     use std::os::fd::AsFd;
     if rules.is_empty() {
@@ -409,7 +411,8 @@ fn make_dirs(
         };
         if let Err(error) = prepare(&parent, &child) {
             if is_new {
-                // The next attempt would take it for prepared. The first error is reported.
+                // Otherwise the next attempt would treat it as prepared. The first error is
+                // reported.
                 let _ = fs::remove_dir(&child);
             }
             return Err(error);

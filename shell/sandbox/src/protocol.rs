@@ -27,44 +27,44 @@ use rustix::net::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// Version of this protocol and of the records that a shim reads; 2 knows attachments, 3 requests
-/// in files, 4 volumes of images, 5 images as volumes (whose Pods had no shim before), 6 hooks and
+/// The version of this protocol and of the records that a shim reads. 2 added attach, 3 requests in
+/// files, 4 an image's `VOLUME`s, 5 image volumes (whose Pods had no shim before), 6 hooks and
 /// AppArmor.
 pub(crate) const VERSION: u32 = 6;
 /// How long a shim may take to answer: as long as the kubelet waits for a runtime.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(120);
 /// Largest message in a packet.
 const MAX_MESSAGE: usize = 128 * 1024;
-/// Largest request: what execve takes is less.
+/// The largest request, more than execve accepts.
 const MAX_REQUEST: u64 = 16 << 20;
-/// Most descriptors beside a message.
+/// The most descriptors passed with a message.
 const MAX_FDS: usize = 4;
 
-/// What an agent asks.
+/// A request from the agent.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Request {
-    /// Tell of exits from now on.
+    /// Report exits from now on.
     Subscribe,
-    /// Start a container, whose specification lies in the state folder.
+    /// Start a container, whose specification is in the state directory.
     Start { id: String },
     /// Send `signal`, after `timeout_ms` SIGKILL; answered when the container has ended.
     Stop { id: String, signal: i32, timeout_ms: u64 },
     /// Open the log file again by its path.
     ReopenLog { id: String },
-    /// Run a process in a container, with the streams given beside; answered by `Started`, then by
-    /// `ExecExited`. Closing the connection kills it.
+    /// Run a process in a container, with the passed descriptors as its streams. Answered by
+    /// `Started`, then by `ExecExited`. Closing the connection kills it.
     Exec { id: String, process: Box<Process>, timeout_ms: Option<u64> },
-    /// Copy what the container writes from now on into the two pipes given beside, for its standard
-    /// output and error; answered by `Attached`. Whoever does not read holds the container up.
+    /// Copy the container's further output into the two passed pipes; answered by `Attached`. A
+    /// reader that stalls blocks the container.
     AttachOutput { id: String },
-    /// Hand out the writing end of the container's standard input, or its terminal; answered by
-    /// `Attached` with the descriptor beside it, if there is one.
+    /// Pass back the write end of the container's standard input, or its terminal, if it has one;
+    /// answered by `Attached`.
     AttachInput { id: String, at_end: AtEnd },
     /// End the shim; all containers must have ended.
     Shutdown,
 }
 
-/// What becomes of a container's standard input when an attachment to it ends.
+/// What happens to a container's standard input when an attachment ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AtEnd {
     /// It stays open for the next.
@@ -73,10 +73,10 @@ pub(crate) enum AtEnd {
     CloseInput,
 }
 
-/// What a shim answers.
+/// A reply from the shim.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Reply {
-    /// The subscription holds; these containers run.
+    /// Confirms the subscription, and lists the running containers.
     Hello { version: u32, running: Vec<Running> },
     /// The process runs.
     Started { pid: i32, at: i64 },
@@ -86,7 +86,7 @@ pub(crate) enum Reply {
     Exited { id: String, exit: Exit },
     /// The process of an exec ended.
     ExecExited { code: i32, timed_out: bool },
-    /// The attachment holds until its connection is closed.
+    /// The attachment lasts until its connection is closed.
     Attached,
     /// Done.
     Done,
@@ -115,11 +115,11 @@ pub(crate) struct Exit {
     pub(crate) code: i32,
     /// CRI's reason.
     pub(crate) reason: String,
-    /// More words.
+    /// CRI's message.
     pub(crate) message: String,
 }
 
-/// Sends a message with descriptors beside it.
+/// Sends a message with file descriptors.
 pub(crate) fn send(
     socket: impl AsFd,
     message: &impl Serialize,
@@ -139,7 +139,7 @@ fn send_bytes(socket: impl AsFd, bytes: &[u8], fds: &[BorrowedFd<'_>]) -> io::Re
     if sent == bytes.len() { Ok(()) } else { Err(io::ErrorKind::WriteZero.into()) }
 }
 
-/// A message and the descriptors beside it; `None` at the end of the connection.
+/// A message and its file descriptors; `None` at EOF.
 type Received<T> = io::Result<Option<(T, Vec<OwnedFd>)>>;
 
 /// Receives a message.
@@ -147,7 +147,7 @@ pub(crate) fn receive<T: DeserializeOwned>(socket: impl AsFd) -> Received<T> {
     parsed(receive_bytes(socket, RecvFlags::empty())?)
 }
 
-/// Receives a message that has come already; [`io::ErrorKind::WouldBlock`] when none has.
+/// Receives without blocking; [`io::ErrorKind::WouldBlock`] if no message is queued.
 pub(crate) fn receive_now<T: DeserializeOwned>(socket: impl AsFd) -> Received<T> {
     // Linux looks at the queue before the shutdown flag, so it reports the end of the connection
     // when the peer sends its last message and exits in between. A second look is conclusive.
@@ -183,10 +183,10 @@ fn receive_bytes(socket: impl AsFd, flags: RecvFlags) -> Received<Vec<u8>> {
     Ok(Some((bytes, fds)))
 }
 
-/// What stands for a request whose text is in the last descriptor.
+/// The placeholder for a request whose text is in the last descriptor.
 const IN_FILE: &[u8] = b"null";
 
-/// Asks a shim for something, with descriptors beside it.
+/// Sends a request with file descriptors to a shim.
 pub(crate) fn send_request(
     socket: impl AsFd,
     request: &Request,
@@ -204,7 +204,7 @@ pub(crate) fn send_request(
     send_bytes(socket, IN_FILE, &fds)
 }
 
-/// Hears what an agent asks for. Only an agent is believed to send a file that can be read.
+/// Receives a request. Only the agent is trusted to send one in a file.
 pub(crate) fn receive_request(socket: impl AsFd) -> Received<serde_json::Value> {
     let Some((mut bytes, mut fds)) = receive_bytes(socket, RecvFlags::empty())? else {
         return Ok(None);
@@ -223,7 +223,8 @@ fn socket(flags: SocketFlags) -> io::Result<OwnedFd> {
     Ok(rustix::net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?)
 }
 
-/// The address of `shim.sock` in a folder of any length: by way of a descriptor of the folder.
+/// The address of `shim.sock` through a directory descriptor, which avoids the limit on path
+/// length.
 fn address(dir: &OwnedFd) -> io::Result<SocketAddrUnix> {
     use std::os::fd::AsRawFd;
     Ok(SocketAddrUnix::new(format!("/proc/self/fd/{}/shim.sock", dir.as_raw_fd()))?)
@@ -234,8 +235,7 @@ fn open_dir(dir: &Path) -> io::Result<OwnedFd> {
     Ok(rustix::fs::open(dir, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
 }
 
-/// Connects to the shim of a sandbox folder. Who waits for an answer too long gets
-/// [`io::ErrorKind::WouldBlock`].
+/// Connects to a sandbox's shim. A reply that times out gives [`io::ErrorKind::WouldBlock`].
 pub(crate) fn connect(dir: &Path) -> io::Result<OwnedFd> {
     let dir = open_dir(dir)?;
     let socket = socket(SocketFlags::empty())?;
@@ -245,15 +245,14 @@ pub(crate) fn connect(dir: &Path) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// Changes how long an answer may take.
+/// Sets the reply timeout.
 pub(crate) fn answer_within(socket: &OwnedFd, time: Duration) -> io::Result<()> {
-    // The kernel takes no more; nobody waits for years.
+    // The kernel accepts no larger timeout.
     let time = time.min(Duration::from_secs(u32::MAX.into()));
     Ok(set_socket_timeout(socket, Timeout::Recv, Some(time))?)
 }
 
-/// What a shim of some version understands of a container's specification; what is new to it is
-/// left out, as when the Pod was started.
+/// A container's specification without what a shim of this version does not know.
 pub(crate) fn known_to(version: u32, mut spec: ContainerSpec) -> ContainerSpec {
     if version < 4 {
         spec.mounts.retain(|mount| mount.kind != MountKind::Volume);

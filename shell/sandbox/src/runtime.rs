@@ -96,7 +96,7 @@ pub struct Runtime {
     _watcher: Watcher,
 }
 
-/// What calls and the watching thread share.
+/// The state that calls and the watcher thread share.
 pub(crate) struct Inner {
     dir: PathBuf,
     hierarchies: Hierarchies,
@@ -122,7 +122,7 @@ struct Sandbox {
     netns: Option<String>,
     /// Version of the protocol that its shim speaks.
     version: u32,
-    /// The shim, when this agent has started it: to be reaped.
+    /// The shim, if this agent started it and must reap it.
     shim: Option<Child>,
 }
 
@@ -137,7 +137,7 @@ struct Container {
 /// Receiving end of the events; blocking `recv`.
 pub type Events = std::sync::mpsc::Receiver<Event>;
 
-/// Names what was done in an error of the kernel.
+/// Adds the failed operation to an I/O error.
 pub(crate) fn io_error(what: impl Into<String>) -> impl FnOnce(io::Error) -> Error {
     let what = what.into();
     move |error| Error::Io(what, error)
@@ -151,7 +151,7 @@ fn new_id() -> Result<String, Error> {
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// One request on a connection of its own, which brings the answer.
+/// Sends a request on a new connection, and returns that for the reply.
 fn send_to_shim(dir: &SandboxDir, request: &Request) -> Result<OwnedFd, Error> {
     let socket = protocol::connect(&dir.0).map_err(io_error("connect to the pod shim"))?;
     protocol::send_request(&socket, request, &[])
@@ -159,21 +159,21 @@ fn send_to_shim(dir: &SandboxDir, request: &Request) -> Result<OwnedFd, Error> {
     Ok(socket)
 }
 
-/// What a shim says when it has ended something.
+/// Waits for a shim's reply to a stop.
 fn hear_end(socket: &OwnedFd, grace: Duration) -> Result<Reply, Error> {
     protocol::answer_within(socket, grace.saturating_add(ENDS_WITHIN))
         .map_err(io_error("wait for the pod shim"))?;
     hear(socket)
 }
 
-/// The next thing a shim says.
+/// Receives a shim's next reply.
 fn hear(socket: &OwnedFd) -> Result<Reply, Error> {
     let heard = protocol::receive(socket).map_err(io_error("read from the pod shim"))?;
     let gone = || Error::Io("pod shim".into(), io::ErrorKind::UnexpectedEof.into());
     heard.map(|(reply, _)| reply).ok_or_else(gone)
 }
 
-/// The error that an answer amounts to.
+/// Converts an unexpected reply to an error.
 pub(crate) fn unexpected(reply: &Reply) -> Error {
     match reply {
         Reply::Refused { why } => Error::Invalid(why.clone()),
@@ -200,8 +200,8 @@ impl Runtime {
         let shim = shim.map_err(io_error("seal the pod shim's executable"))?;
         fs::create_dir_all(config.state_dir.join("sandboxes"))
             .map_err(io_error("create the state directory"))?;
-        // Nobody receives before this returns, however much has ended meanwhile; there are never
-        // more events than containers and sandboxes.
+        // Unbounded, since nothing receives before this returns. There are never more events than
+        // containers and sandboxes.
         let (events, receiver) = std::sync::mpsc::channel();
         let inner = Arc::new(Inner {
             hierarchies: Hierarchies::detect().map_err(io_error("find the cgroup hierarchy"))?,
@@ -249,7 +249,7 @@ impl Runtime {
                 self.start_sandbox(&id, record)
             });
         if started.is_err() {
-            // The first error counts; what cannot be removed now is found by `cleanup`.
+            // The first error is reported; `cleanup` finds what cannot be removed now.
             let _ = cleanup::remove_sandbox(&self.inner.hierarchies, &self.inner.sandbox_dir(&id));
             self.inner.lock().users.remove(&id);
         }
@@ -282,7 +282,7 @@ impl Runtime {
         Ok(())
     }
 
-    /// Starts a shim and waits for its word.
+    /// Starts a shim and waits until it is ready.
     fn spawn_shim(&self, dir: &SandboxDir) -> Result<Child, Error> {
         let (executable, args) =
             self.shim.as_ref().ok_or_else(|| Error::Invalid("no shim configured".into()))?;
@@ -322,7 +322,7 @@ impl Runtime {
             return Ok(());
         }
         for container in self.inner.containers_of(id) {
-            // What its shim does not end, ends with the sandbox.
+            // A container that its shim fails to stop is killed with the sandbox.
             let _ = self.stop_container(&container, Duration::ZERO);
         }
         let dir = self.inner.sandbox_dir(id);
@@ -476,7 +476,7 @@ impl Runtime {
         self.signal(id, timeout).map(drop)
     }
 
-    /// Has the shim of a running container end it; it answers on this socket when that is done.
+    /// Asks the shim to stop a container. It replies on the returned socket when that is done.
     fn signal(&self, id: &str, timeout: Duration) -> Result<Option<OwnedFd>, Error> {
         let (sandbox, status) = self.inner.container(id)?;
         let signal = self.inner.lock().containers.get(id).map(|c| c.record.spec.stop_signal);
@@ -488,7 +488,7 @@ impl Runtime {
         let told = send_to_shim(&self.inner.sandbox_dir(&sandbox), &request);
         match status.state {
             ContainerState::Running => told.map(Some),
-            // It may be starting, for an agent that is gone; without a shim it is not.
+            // It may still be starting, for an earlier agent; without a shim it cannot be.
             _ => Ok(told.ok()),
         }
     }
@@ -582,7 +582,7 @@ impl Runtime {
         }
     }
 
-    /// Where the shim of a container is, and what a command in it is to be.
+    /// A container's sandbox directory, and the process specification for an exec.
     pub(crate) fn process_in(
         &self,
         id: &str,
@@ -596,7 +596,7 @@ impl Runtime {
         Ok((dir, Box::new(process)))
     }
 
-    /// Where the shim of a container is, and how the container was asked for.
+    /// A container's sandbox directory and CRI configuration.
     pub(crate) fn folder_and_config(
         &self,
         id: &str,
@@ -608,7 +608,7 @@ impl Runtime {
     }
 }
 
-/// The text of a seccomp profile of the node's; errors as containerd words them.
+/// Reads a localhost seccomp profile, with containerd's error messages.
 fn read_profile(path: &str) -> Result<String, Error> {
     let failed =
         |error: io::Error| Error::Invalid(format!("cannot load seccomp profile {path:?}: {error}"));
@@ -631,7 +631,7 @@ impl Inner {
         SandboxDir::new(&self.dir, id)
     }
 
-    /// Ids for a sandbox that is to have a user namespace; no other has them until it is removed.
+    /// Reserves an ID range for a sandbox with a user namespace, until it is removed.
     fn reserve_users(
         &self,
         id: &str,
@@ -648,7 +648,7 @@ impl Inner {
         Ok(Some(range))
     }
 
-    /// A sandbox that takes containers, and the version of its shim.
+    /// A ready sandbox, and its shim's version.
     fn ready_sandbox(&self, id: &str) -> Result<(SandboxRecord, u32), Error> {
         let state = self.lock();
         let sandbox = state.sandboxes.get(id).ok_or_else(|| not_found("sandbox", id))?;
@@ -669,7 +669,7 @@ impl Inner {
         self.container(id).map(|(sandbox, _)| self.sandbox_dir(&sandbox).container(id))
     }
 
-    /// One request to a shim on a connection of its own, and its answer.
+    /// Sends a request to a shim on a new connection, and returns the reply.
     fn ask(&self, sandbox: &str, request: &Request) -> Result<Reply, Error> {
         send_to_shim(&self.sandbox_dir(sandbox), request).and_then(|shim| hear(&shim))
     }
@@ -695,7 +695,7 @@ impl Inner {
         }
     }
 
-    /// Notes an exit once; the status when it was news.
+    /// Records a container's exit, and emits an event the first time.
     fn note_exit(&self, id: &str, exit: &Exit) {
         self.load_user(id);
         let mut state = self.lock();
@@ -714,11 +714,11 @@ impl Inner {
     }
 
     fn report(&self, event: Event) {
-        // Without a receiver nobody wants to know.
+        // There may be no receiver.
         let _ = self.events.send(event);
     }
 
-    /// A shim said something on its subscription.
+    /// Handles a message on a shim's subscription.
     pub(crate) fn heard(&self, sandbox: &str, reply: &Reply) {
         match reply {
             Reply::Exited { id, exit } => self.note_exit(id, exit),
@@ -733,7 +733,7 @@ impl Inner {
         of_it.map(|(id, _)| id.clone()).collect()
     }
 
-    /// A shim is gone: kills what it left and tells of the end of its containers.
+    /// Kills what a dead shim left, and reports its containers' exits.
     pub(crate) fn shim_died(&self, sandbox: &str) {
         let was_ready = {
             let mut state = self.lock();

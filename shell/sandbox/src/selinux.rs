@@ -8,7 +8,7 @@ use knarr_oci_core::selinux::ContainerContexts;
 
 use crate::Error;
 
-/// Only there while the kernel has it switched on.
+/// Exists only while SELinux is enabled.
 const ENFORCE: &str = "/sys/fs/selinux/enforce";
 const CONFIG: &str = "/etc/selinux/config";
 
@@ -31,11 +31,11 @@ pub(crate) fn container_contexts() -> Result<ContainerContexts, Error> {
     })
 }
 
-/// Where a process says which context its next program has, and the keys that it makes.
+/// The attribute files that set the context of the next exec and of new keys.
 pub(crate) struct NextContext([fs::File; 2]);
 
 impl NextContext {
-    /// It is the node's /proc, and not one that a container has a hand in.
+    /// Opens them in the node's /proc, which a container cannot influence.
     pub(crate) fn open() -> io::Result<Self> {
         let open =
             |name| fs::OpenOptions::new().write(true).open(format!("/proc/self/attr/{name}"));

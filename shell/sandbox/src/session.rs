@@ -21,7 +21,7 @@ use crate::runtime::{Runtime, io_error, unexpected};
 use crate::state::SandboxDir;
 use crate::{Error, sys};
 
-/// How long a server in a Pod may take to accept; it is on this machine.
+/// The connect timeout for a server in a local Pod.
 const ACCEPTS: Duration = Duration::from_secs(10);
 
 /// Which streams a session is to have.
@@ -51,7 +51,7 @@ pub struct Session {
     /// Whether the end of the client's input ends the session: it is attached to a standard input
     /// that stays open, so the container would never notice.
     pub ends_with_input: bool,
-    /// Connections that end with it.
+    /// Connections to the shim that close with the session.
     links: Vec<OwnedFd>,
 }
 
@@ -79,7 +79,7 @@ impl Session {
         }
     }
 
-    /// A session with a terminal by its master.
+    /// A session on a terminal's master.
     fn of_terminal(master: OwnedFd, streams: StreamOptions) -> io::Result<Session> {
         unblock(&master)?;
         let input = if streams.stdin { Some(master.try_clone()?) } else { None };
@@ -88,7 +88,7 @@ impl Session {
     }
 }
 
-/// A pipe from or to a container: the end kept, which does not block, and the other.
+/// A pipe to or from a container: this side's non-blocking end, and the container's.
 fn near_and_far(way: Way) -> io::Result<(OwnedFd, OwnedFd)> {
     let (read, write) = pipe_with(PipeFlags::CLOEXEC)?;
     let (near, far) = if way == Way::In { (write, read) } else { (read, write) };
@@ -106,7 +106,7 @@ fn unblock(fd: &OwnedFd) -> io::Result<()> {
     Ok(rustix::io::ioctl_fionbio(fd, true)?)
 }
 
-/// A stream that is wanted as a pipe, any other as the null device.
+/// A pipe if the stream is wanted, or else the null device.
 fn stream(wanted: bool, way: Way) -> io::Result<(Option<OwnedFd>, OwnedFd)> {
     if wanted {
         return near_and_far(way).map(|(near, far)| (Some(near), far));
@@ -193,7 +193,7 @@ impl Runtime {
         let (_, netns) = self.config_and_netns(sandbox)?;
         let four = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let six = SocketAddr::from((Ipv6Addr::LOCALHOST, port));
-        // A thread of its own: it does not come back out of the namespace.
+        // A separate thread, because it never leaves the network namespace.
         let dialling = std::thread::Builder::new().name("port-forward".into()).spawn(move || {
             if let Some(path) = netns {
                 let space = fs::File::open(&path)?;
@@ -228,7 +228,7 @@ fn words(error: &io::Error) -> String {
     }
 }
 
-/// Asks a shim, and keeps the connection: what was asked for ends with it.
+/// Sends a request to a shim and keeps the connection; closing it cancels the request.
 fn ask(
     dir: &SandboxDir,
     request: &Request,

@@ -28,7 +28,7 @@ use knarr_oci_core::spec::{ContainerSpec, MountKind};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// What every version can read of `sandbox.json`: enough to find the processes of a sandbox.
+/// The part of `sandbox.json` that every version can read: enough to find a sandbox's processes.
 #[derive(Debug, Deserialize)]
 pub(crate) struct SandboxGroups {
     pub(crate) spec: Groups,
@@ -150,7 +150,7 @@ pub(crate) fn read_record<T>(
     }
 }
 
-/// Whether a file was read and is not what it should be. No crash of a process leaves one so.
+/// Whether a file is corrupt. A process crash never leaves one so.
 pub(crate) fn is_nonsense(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
 }
@@ -184,7 +184,7 @@ pub fn layers_in_use(state_dir: &Path) -> io::Result<std::collections::BTreeSet<
     Ok(layers)
 }
 
-/// The layers that a container stands on, and those of the images that it mounts.
+/// A container's layers, and those of the images that it mounts.
 pub(crate) fn layers_of(spec: &ContainerSpec) -> Vec<String> {
     let mounted = spec.mounts.iter().filter_map(|mount| match &mount.kind {
         MountKind::Image { rootfs, .. } => Some(rootfs),

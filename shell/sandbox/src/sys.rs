@@ -32,7 +32,7 @@ struct CloneArgs {
 pub(crate) struct Forked {
     /// Its id in our process namespace.
     pub(crate) pid: i32,
-    /// A handle that never names another process.
+    /// A pidfd, which never refers to another process.
     pub(crate) pidfd: OwnedFd,
 }
 
@@ -88,13 +88,12 @@ pub(crate) fn exit_now(code: i32) -> ! {
     unsafe { libc::_exit(code) }
 }
 
-/// Puts this process into namespaces: `fd` is a namespace or a pidfd with `kinds`.
+/// Joins namespaces: `fd` is a namespace, or a pidfd with `kinds`.
 pub(crate) fn setns(fd: BorrowedFd<'_>, kinds: i32) -> io::Result<()> {
     // SAFETY: takes two integers.
     check(unsafe { libc::setns(fd.as_raw_fd(), kinds) }.into()).map(drop)
 }
 
-/// Leaves namespaces for new ones.
 pub(crate) fn unshare(kinds: i32) -> io::Result<()> {
     // SAFETY: takes an integer.
     check(unsafe { libc::unshare(kinds) }.into()).map(drop)
@@ -116,7 +115,7 @@ pub(crate) fn signal(pidfd: BorrowedFd<'_>, signal: i32) -> io::Result<()> {
     .map(drop)
 }
 
-/// Makes a process id of our namespace a handle.
+/// Opens a pidfd for a PID of our namespace.
 pub(crate) fn pidfd_open(pid: i32) -> io::Result<OwnedFd> {
     // SAFETY: takes integers.
     let fd = check(unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) })?;
@@ -124,7 +123,7 @@ pub(crate) fn pidfd_open(pid: i32) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(RawFd::try_from(fd).expect("descriptors are 32 bits")) })
 }
 
-/// Ends a process by id.
+/// Sends a signal to a PID.
 pub(crate) fn kill(pid: i32, signal: i32) -> io::Result<()> {
     // SAFETY: takes integers.
     check(unsafe { libc::kill(pid, signal) }.into()).map(drop)
@@ -137,7 +136,7 @@ pub(crate) struct Reaped {
     pub(crate) code: i32,
 }
 
-/// Takes one ended child, if there is one.
+/// Reaps one exited child, if there is one.
 pub(crate) fn reap() -> Option<Reaped> {
     let mut status = 0;
     // SAFETY: `status` is a valid place for the result.
@@ -150,7 +149,7 @@ pub(crate) fn reap() -> Option<Reaped> {
     (pid > 0).then_some(Reaped { pid, code })
 }
 
-/// Blocks SIGCHLD and SIGTERM and makes a descriptor that tells of them.
+/// Blocks SIGCHLD and SIGTERM, and returns a signalfd for them.
 pub(crate) fn signal_fd() -> io::Result<OwnedFd> {
     // SAFETY: the set is initialised by sigemptyset before it is read; the result is a new
     // descriptor.
@@ -165,7 +164,7 @@ pub(crate) fn signal_fd() -> io::Result<OwnedFd> {
     }
 }
 
-/// Puts signals as a new program expects them: nothing blocked, nothing ignored.
+/// Resets the signal mask and dispositions for a new program.
 pub(crate) fn reset_signals() {
     // SAFETY: sets default dispositions and an initialised, empty mask.
     unsafe {
@@ -178,8 +177,8 @@ pub(crate) fn reset_signals() {
     }
 }
 
-/// Does nothing for ever, as the first process of a shared process namespace: with SIGCHLD ignored
-/// the kernel forgets the orphans that it is given.
+/// Sleeps forever as PID 1 of a shared namespace. With SIGCHLD ignored, the kernel reaps its
+/// orphans.
 pub(crate) fn adopt_orphans() -> ! {
     // SAFETY: sets a disposition.
     unsafe { libc::signal(libc::SIGCHLD, libc::SIG_IGN) };
@@ -194,19 +193,19 @@ pub(crate) fn wait_for_ever() -> ! {
     }
 }
 
-/// Makes a mode of creation count as it is.
+/// Sets the umask to 0.
 pub(crate) fn clear_umask() {
     // SAFETY: takes an integer, cannot fail.
     unsafe { libc::umask(0) };
 }
 
-/// Sets the usual mask again.
+/// Restores the usual umask.
 pub(crate) fn usual_umask() {
     // SAFETY: takes an integer, cannot fail.
     unsafe { libc::umask(0o022) };
 }
 
-/// Becomes a user: groups, group, user, in the order that works.
+/// Sets the supplementary groups, the group and the user, in that order.
 pub(crate) fn set_identity(uid: u32, gid: u32, groups: &[u32]) -> io::Result<()> {
     // -1 would succeed and change nothing.
     if uid == u32::MAX || gid == u32::MAX {
@@ -256,7 +255,7 @@ pub(crate) fn load_seccomp(program: &[Instruction], flags: u32) -> io::Result<()
     check(unsafe { libc::syscall(libc::SYS_seccomp, mode, flags, &raw const program) }).map(drop)
 }
 
-/// Changes a mount: attributes to set and a propagation (0 keeps it), for the tree or its top.
+/// mount_setattr(2): sets attributes and a propagation (0 keeps it), on the tree or only its top.
 pub(crate) fn mount_setattr(
     mount: BorrowedFd<'_>,
     attributes: u64,
@@ -266,8 +265,8 @@ pub(crate) fn mount_setattr(
     set_mount(mount, [attributes, 0, propagation, 0], recursive)
 }
 
-/// The node's null device, for a container: seen through a read-only mount, which takes what is
-/// written but no other mode or owner for the device itself.
+/// Opens the node's null device through a read-only mount, so that a container can write to it but
+/// not change its mode or owner.
 pub(crate) fn open_null() -> io::Result<OwnedFd> {
     use rustix::fs::{CWD, Mode, OFlags, openat};
     use rustix::mount::{MountAttrFlags, OpenTreeFlags as Flags, open_tree};
@@ -278,7 +277,7 @@ pub(crate) fn open_null() -> io::Result<OwnedFd> {
     Ok(openat(devices, "null", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?)
 }
 
-/// Has a tree of mounts that is attached nowhere show the users of a namespace for those on disk.
+/// ID-maps a detached mount tree with a user namespace.
 pub(crate) fn map_ids(mount: BorrowedFd<'_>, users: BorrowedFd<'_>) -> io::Result<()> {
     const IDMAP: u64 = 0x0010_0000;
     let users = u64::try_from(users.as_raw_fd()).expect("descriptors are not negative");
@@ -303,7 +302,8 @@ fn set_mount(mount: BorrowedFd<'_>, attr: [u64; 4], recursive: Recursion) -> io:
     .map(drop)
 }
 
-/// A file by way of a mount of its own that refuses writing, whoever finds it there.
+/// Opens a file through its own read-only mount, so that it cannot be written through this
+/// descriptor's /proc link.
 pub(crate) fn read_only(path: &str) -> io::Result<OwnedFd> {
     use rustix::mount::{MountAttrFlags, OpenTreeFlags, open_tree};
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
@@ -313,7 +313,7 @@ pub(crate) fn read_only(path: &str) -> io::Result<OwnedFd> {
     Ok(file)
 }
 
-/// Gives this process a session keyring of its own, where the kernel has any.
+/// Joins a new session keyring, if the kernel supports keyrings.
 pub(crate) fn join_new_keyring() -> io::Result<()> {
     const JOIN_SESSION_KEYRING: libc::c_long = 1;
     // SAFETY: no name is given, so that the keyring is a new one.
@@ -326,7 +326,7 @@ pub(crate) fn join_new_keyring() -> io::Result<()> {
     }
 }
 
-/// How far a change of a mount reaches.
+/// Whether a mount change is recursive.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Recursion {
     /// Only the mount itself.
@@ -359,7 +359,7 @@ pub(crate) fn execve(path: &CString, args: &[CString], env: &[CString]) -> io::E
     io::Error::last_os_error()
 }
 
-/// Puts a descriptor at a number, kept over execve.
+/// Duplicates a descriptor to a number, without close-on-exec.
 pub(crate) fn dup_to(fd: BorrowedFd<'_>, number: RawFd) -> io::Result<()> {
     if fd.as_raw_fd() == number {
         // SAFETY: clears the close-on-exec mark of a valid descriptor.
@@ -391,7 +391,7 @@ pub(crate) fn close_from(first: u32, kept: &[BorrowedFd<'_>]) {
     close(first, u32::MAX);
 }
 
-/// Loads a device program and lets it judge for a version 2 control group.
+/// Loads a BPF device filter and attaches it to a cgroup v2.
 pub(crate) fn attach_device_filter(group: BorrowedFd<'_>, program: &[u64]) -> io::Result<()> {
     const PROG_LOAD: i32 = 5;
     const PROG_ATTACH: i32 = 8;

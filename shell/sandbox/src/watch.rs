@@ -11,12 +11,12 @@ use rustix::event::{EventfdFlags, epoll, eventfd};
 use crate::protocol::{self, Reply, Request};
 use crate::runtime::Inner;
 
-/// The event of the descriptor that ends the thread.
+/// The epoll token that stops the thread.
 const STOP: u64 = 0;
 /// How long a start waits for a shim's first message.
 const HELLO_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
-/// The thread; it ends with this value.
+/// The watcher thread, stopped on drop.
 pub(crate) struct Watcher {
     shared: Arc<Shared>,
     stop: OwnedFd,
@@ -47,7 +47,7 @@ impl Watcher {
         Ok(Watcher { shared, stop, thread: Some(thread) })
     }
 
-    /// Subscribes to the shim of a sandbox, and waits until what it says first has been noted.
+    /// Subscribes to a sandbox's shim, and waits until its first message is handled.
     pub(crate) fn adopt(&self, sandbox: &str) {
         self.shared.adopt(sandbox);
     }

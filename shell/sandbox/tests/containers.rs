@@ -86,7 +86,7 @@ fn sub_path_cannot_resolve_to_a_host_path() {
     assert_eq!(out, "mine\n");
     let (_, out) = world.run(&sandbox, &start("part/file", &["cat", "/data"]));
     assert_eq!(out, "mine\n");
-    // What a container may put there before it starts again.
+    // A container may plant such a link before it restarts.
     let node = world.dir.path().to_str().unwrap().to_owned();
     let swap = |target: &str| {
         fs::remove_file(volume.join("trap")).ok();
@@ -149,7 +149,7 @@ fn capabilities_no_new_privs_and_seccomp_are_enforced() {
     world.finish();
 }
 
-/// The agent does without them, and its shims inherit that.
+/// The agent disables them, and its shims inherit that.
 #[test]
 fn container_does_not_inherit_disabled_transparent_huge_pages() {
     rustix::thread::disable_transparent_huge_pages(true).unwrap();
@@ -228,7 +228,8 @@ fn bind_mounts_honour_read_only_and_stay_inside_the_rootfs() {
         "/tmp/own",
         "x",
     ]);
-    // `/escape` is a link of the image to `/../../../../etc`: it must mean the container's /etc.
+    // `/escape` is a link in the image to `/../../../../etc`, which must resolve to the container's
+    // /etc.
     config.mounts = vec![
         mount("/data", "", false),
         mount("/ro", "", true),
@@ -295,7 +296,7 @@ fn stop_sends_sigterm_and_then_sigkill_at_the_deadline() {
     world.finish();
 }
 
-/// Waits by way of the log file's own growth, told by inotify.
+/// Waits for output in the log file, with inotify.
 fn wait_for_output(world: &World, id: &str, wanted: &str) {
     use rustix::fs::inotify;
     let path = world.runtime().container_status(id).unwrap().log_path;
@@ -337,7 +338,7 @@ fn exec_runs_in_the_container_and_is_killed_on_timeout() {
     assert!(out.starts_with("in\n") && out.contains("Seccomp:\t2"), "{out}");
     assert!(out.contains("CapEff:\t00000000a80425fb"), "{out}");
     assert_eq!((done.stderr.as_slice(), done.exit_code), (b"no\n".as_slice(), 5));
-    // In so little time it does not even begin.
+    // With the shorter timeout the command does not even start.
     for time in [100, 1] {
         let late = exec(&["orphans", "pause"], Duration::from_millis(time));
         assert!(matches!(late, Err(Error::Timeout)), "{late:?}");
@@ -345,7 +346,7 @@ fn exec_runs_in_the_container_and_is_killed_on_timeout() {
     let missing = world.runtime().exec_sync(&id, &["gone".into()], Duration::ZERO).unwrap_err();
     assert_eq!(missing.to_string(), r#"exec: "gone": executable file not found in $PATH"#);
 
-    // Only the shim hangs a terminal up: this command lives until its container is killed.
+    // Only the shim hangs up a terminal, so this command lives until its container is killed.
     let streams = StreamOptions { tty: true, ..StreamOptions::default() };
     let command = ["probe".into(), "pause".into()];
     let mut session = world.runtime().exec(&id, &command, streams, Duration::ZERO).unwrap();
@@ -400,7 +401,6 @@ fn exec_supports_a_very_large_environment() {
     world.finish();
 }
 
-/// As the image says, whatever the root is and whoever the user.
 #[test]
 fn image_volumes_and_working_dir_are_created() {
     let world = World::new();
@@ -529,7 +529,7 @@ fn container_joins_the_pid_namespace_of_its_target() {
     let options = &mut config.linux.security_context.namespace_options;
     (options.pid, options.target_id) = (NamespaceMode::Target, target.clone());
     let out = world.run(&sandbox, &config).1;
-    // The first process of a namespace takes no signal from within.
+    // PID 1 of a namespace ignores signals from within it.
     assert!(out.contains("polite\0pause"), "{out}");
     let status = world.runtime().container_status(&target).unwrap();
     assert_eq!(status.state, ContainerState::Running);
@@ -544,7 +544,7 @@ fn hugepage_limit_is_written_to_the_cgroup() {
     let limit = |limit| HugepageLimit { page_size: "2MB".into(), limit };
     config.linux.resources.hugepage_limits = vec![limit(4 << 20)];
     let id = world.start(&sandbox, &config);
-    // The controller is there in the unified hierarchy, also beside those of version 1.
+    // The controller is in the unified hierarchy, also on a hybrid host.
     let root = match Hierarchies::detect().unwrap().is_unified() {
         true => "/sys/fs/cgroup",
         false => "/sys/fs/cgroup/unified",
@@ -570,7 +570,8 @@ fn resource_limits_are_updated_on_a_running_container() {
     };
     let text = fs::read_to_string(format!("{root}{}/{id}/{file}", world.group())).unwrap();
     assert_eq!(text.trim(), (32u64 << 20).to_string());
-    // The Pod may take what all have, and the shim; with one that has no limit it has none.
+    // The Pod's limit is the containers' sum plus the shim's share; an unlimited container removes
+    // it.
     let whole = || fs::read_to_string(format!("{root}{}/{file}", world.group())).unwrap();
     assert_eq!(whole().trim(), (80u64 << 20).to_string());
     let second = world.start(&sandbox, &config);

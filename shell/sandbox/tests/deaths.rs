@@ -19,7 +19,7 @@ fn restarted_agent_adopts_containers_and_learns_of_exits() {
     let pid = world.runtime().pid(&fleeting).unwrap();
     let handle = pidfd(pid);
     world.close();
-    // Its end happens while no agent is there; the shim has written it down when it has reaped it.
+    // It exits while no agent runs; the shim records the exit when it reaps it.
     rustix::process::pidfd_send_signal(&handle, rustix::process::Signal::KILL).unwrap();
     wait_for_file(&world, &sandbox, &fleeting, "exit.json");
     world.open();
@@ -97,7 +97,7 @@ fn killed_shim_kills_its_containers() {
     world.finish();
 }
 
-/// Waits for the end of a process, with patience but not for ever.
+/// Waits for a process to exit, with a timeout.
 fn has_ended(process: &std::os::fd::OwnedFd) -> bool {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     let patience = Timespec { tv_sec: 10, tv_nsec: 0 };
@@ -234,7 +234,7 @@ fn cleanup_removes_a_whole_instance() {
         let sandbox = world.sandbox();
         world.start(&sandbox, &probe(&["deaf", "orphans", "pause"]));
     }
-    // As a crash in the middle of a start leaves them: a folder alone, and a record alone.
+    // The leftovers of a crash during a start: only a directory, and only a record.
     let sandboxes = world.state_dir().join("sandboxes");
     fs::create_dir_all(sandboxes.join("unborn")).unwrap();
     world.close();
@@ -286,7 +286,7 @@ fn shim_starts_after_its_binary_is_replaced_or_removed() {
     world.finish();
 }
 
-/// Hundreds of containers that do not listen to SIGTERM hold up nobody, and all go when told to.
+/// Many containers that ignore SIGTERM block no other call, and all are killed in the end.
 #[test]
 fn slow_container_stops_do_not_block_other_containers() {
     let world = World::new();

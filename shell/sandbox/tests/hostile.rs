@@ -13,7 +13,7 @@ use knarr_oci_core::spec::NetworkNs;
 use crate::support;
 use crate::support::{ExecSync, World, output, probe};
 
-/// What nobody in a container may read.
+/// Content that no container may read.
 const SECRET: &str = "the node's own";
 
 /// A node with a MARK.
@@ -34,14 +34,14 @@ impl Node {
         self.mark.to_str().unwrap()
     }
 
-    /// A sandbox whose containers see each other's processes.
+    /// A sandbox with a shared PID namespace.
     fn shared(&self) -> String {
         let mut config = self.world.sandbox_config();
         config.linux.security_context.namespace_options.pid = NamespaceMode::Pod;
         self.world.runtime().run_pod_sandbox(&config, NetworkNs::New).unwrap()
     }
 
-    /// A sandbox with users of its own.
+    /// A sandbox with a user namespace.
     fn own_users(&self) -> String {
         let mut config = self.world.sandbox_config();
         config.linux.security_context.namespace_options.users = UserNamespace::Pod;
@@ -82,7 +82,7 @@ const OUTSIDE: &str = "current working directory is outside of container mount n
 #[test]
 fn working_dir_cannot_be_outside_the_container() {
     let node = node();
-    // Whoever started the agent left it a folder open, and so may have left it to its shims.
+    // The agent inherited an open directory, and might pass it on to its shims.
     let left = rustix::fs::open("/", rustix::fs::OFlags::RDONLY, rustix::fs::Mode::empty());
     let sandbox = node.shared();
     let start = |cwd: &str| {
@@ -144,8 +144,7 @@ fn processes_entering_a_container_expose_no_host_files() {
         let status = node.world.exit_of(id);
         support::output(&fs::read_to_string(&status.log_path).unwrap())
     };
-    // By exec into a process namespace of its own, with a filter that must be loaded by root and
-    // with one that need not be.
+    // Through exec into a separate PID namespace, with and without no_new_privs.
     let alone = node.world.sandbox();
     for no_new_privs in [false, true] {
         let mut config = hunt(probe(&["hunt", node.mark()]));
@@ -154,7 +153,7 @@ fn processes_entering_a_container_expose_no_host_files() {
         exec(&id, 30);
         assert_eq!(end(&id), "hunting\nothers early\n");
     }
-    // By another container of the same Pod that starts.
+    // Through another container that starts in the same Pod.
     let shared = node.shared();
     let id = node.world.start(&shared, &hunt(sharing(&["hunt", node.mark()])));
     for _ in 0..10 {
@@ -190,7 +189,7 @@ fn masked_paths_use_the_host_null_device_despite_dev_symlinks() {
     node.finish();
 }
 
-/// Each would have the node's own device with another mode or owner.
+/// Each of these would change the mode of the node's own device.
 #[test]
 fn container_cannot_chmod_the_host_null_device() {
     let node = node();
@@ -227,7 +226,7 @@ fn image_symlinks_cannot_redirect_proc_sys_or_dev_mounts() {
         assert!(refused.contains(&format!("mount /{name}")), "{refused}");
         fs::remove_file(layer.join(name)).unwrap();
     }
-    // A mount may be led anywhere in the container, but not over what the kernel tells.
+    // A symlink may redirect a mount anywhere in the container, except over /proc.
     std::os::unix::fs::symlink("/proc/sys", layer.join("trap")).unwrap();
     for at in ["/trap/kernel", "/proc/self", "/proc/sys"] {
         let host_path = layer.join("elsewhere").to_str().unwrap().into();
@@ -366,12 +365,12 @@ fn root_in_a_user_namespace_is_unprivileged_on_the_host() {
         assert_eq!(owner, 0, "the volume keeps the ids that the container has");
         config.log_path = format!("c/users-{start}.log");
     }
-    // All capabilities are worth nothing on the node.
+    // Even all capabilities give no rights on the node.
     let mut config = probe(&["mount", "/tmp", "tmpfs", "mount", "/tmp", "cgroup"]);
     config.linux.security_context.capabilities.add_capabilities = vec!["ALL".into()];
     let (_, out) = node.world.run(&first, &config);
     assert_eq!(out, "mount ok\nmount EPERM\n");
-    // A command goes into the same namespaces.
+    // An exec joins the same namespaces.
     let id = node.world.start(&first, &probe(&["polite", "pause"]));
     let command = ["probe", "cat", "/proc/self/uid_map", "id"].map(String::from);
     let ran = node.world.runtime().exec_sync(&id, &command, Duration::ZERO).unwrap();
@@ -404,7 +403,7 @@ fn container_cannot_set_a_cgroup_release_agent() {
     node.finish();
 }
 
-/// Another container of the Pod swaps a folder for a link all the time.
+/// Another container of the Pod keeps swapping a directory for a symlink.
 #[test]
 fn sub_path_symlink_swap_cannot_reach_the_host() {
     const ROUNDS: usize = 200;

@@ -14,16 +14,16 @@ use knarr_sandbox::Error;
 
 use crate::support::{Folder, World, probe};
 
-/// What changes files, mounts, namespaces, control groups or processes. Not every architecture has
-/// all of them.
+/// The system calls that change files, mounts, namespaces, cgroups or processes. Not every
+/// architecture has all of them.
 const STEPS: &str = "?mkdir,mkdirat,?rename,?renameat,renameat2,?unlink,unlinkat,?rmdir,?symlink,\
                      symlinkat,?chown,fchownat,mount,umount2,?move_mount,pivot_root,setns,unshare,\
                      clone,clone3,write,sendmsg";
 const SHIM: &str = env!("CARGO_BIN_EXE_knarr-pod-shim");
-/// Where the agent that is to die finds its world.
+/// The variable with the test directory, for the agent that is killed.
 const WORLD: &str = "KNARR_WORLD";
 
-/// The way of a Pod from its start to its end.
+/// Runs a Pod's whole lifecycle.
 fn live(world: &World) -> Result<(), Error> {
     let running = running(world);
     let runtime = world.runtime();
@@ -42,8 +42,8 @@ fn running(world: &World) -> PathBuf {
     world.dir.path().join("running")
 }
 
-/// The start of a command that notes the steps of a program and of all that it forks until that
-/// becomes another program, and kills at one of them.
+/// An strace prefix that logs the steps of a program and its forks until they exec, and kills at
+/// one of them.
 fn strace(log: &Path, kill: Option<&str>) -> Vec<String> {
     let (log, trace) = (log.display().to_string(), format!("trace={STEPS}"));
     let words = [
@@ -63,8 +63,7 @@ fn strace(log: &Path, kill: Option<&str>) -> Vec<String> {
     words.into_iter().map(str::to_owned).chain(kill).collect()
 }
 
-/// Each step of what `strace` has noted, as it is told to kill there: it counts the calls of a kind
-/// for each thread.
+/// The logged steps in strace's injection syntax, which counts each call per thread.
 fn steps(log: &Path) -> Vec<String> {
     let text = fs::read_to_string(log).unwrap();
     let mut counts: BTreeMap<(&str, &str), usize> = BTreeMap::new();
@@ -112,7 +111,7 @@ fn runtime_recovers_from_an_agent_kill_at_any_step() {
     let mut deaths = 0;
     for step in &steps {
         eprintln!("{step}");
-        // Its threads share their steps in another way each time: the last ones may not come.
+        // Its threads split the steps differently each run, so the last ones may never occur.
         deaths += u32::from(!agent(Some(step)).status.success());
         world.open();
         let running = running(&world);
@@ -132,7 +131,7 @@ fn runtime_cleans_up_after_a_shim_kill_at_any_step() {
     let log = world.dir.path().join("steps");
     let mut shim = |kill: Option<&str>| {
         let mut words = strace(&log, kill);
-        // Not as its parent: that is the agent.
+        // `-D`: the shim's parent must be the agent, not strace.
         words.extend(["-D".to_owned(), SHIM.to_owned()]);
         world.open_with(&words.iter().map(String::as_str).collect::<Vec<_>>());
         let lived = live(&world);
@@ -145,7 +144,7 @@ fn runtime_cleans_up_after_a_shim_kill_at_any_step() {
     assert!(steps.len() > 50, "{steps:?}");
     for step in steps {
         eprintln!("{step}");
-        // Whom it hits decides whether anybody hears of it.
+        // Whether the lifecycle fails depends on which process is killed.
         shim(Some(&step)).ok();
     }
 }

@@ -12,10 +12,10 @@ use serde_json::Value;
 use super::{field, human, items, joined, names, number, pairs, since};
 use crate::object::{strings, text};
 
-/// What a column shows whose function does not exist; a test looks for it.
+/// The cell of a column whose function does not exist; a test checks for it.
 pub(super) const UNKNOWN_FUNCTION: &str = "<no such function>";
 
-/// The cell that `function` makes of an object.
+/// Computes a cell with the named function.
 pub(super) fn cell(function: &str, object: &Value, now: Timestamp) -> Value {
     let made: String = match function {
         "age" => since(text(object, "/metadata/creationTimestamp"), now),
@@ -191,7 +191,7 @@ fn certificate_state(request: &Value) -> &str {
     types.rfind(|it| ["Issued", "Denied", "Failed"].contains(it)).unwrap_or("Pending")
 }
 
-/// How far a ResourceClaim is.
+/// A ResourceClaim's STATE column.
 fn claim_state(claim: &Value) -> String {
     let is_deleted = !text(claim, "/metadata/deletionTimestamp").is_empty();
     let is_allocated = claim["status"]["allocation"].is_object();
@@ -236,7 +236,7 @@ fn condition<'a>(object: &'a Value, kind: &str) -> Option<&'a str> {
     Some(text(found, "/status"))
 }
 
-/// What kubectl says of a Pod.
+/// A Pod's computed columns.
 struct PodCells {
     ready: String,
     status: String,
@@ -404,7 +404,7 @@ fn selector(selector: &Value) -> String {
     joined(requirements.into_iter().map(|(_, shown)| shown))
 }
 
-/// What the metrics of an autoscaler are and should be, the first two.
+/// The current and target values of an autoscaler's first two metrics.
 fn hpa_targets(object: &Value) -> String {
     let mut shown = Vec::new();
     for (at, spec) in items(object, "/spec/metrics").enumerate() {

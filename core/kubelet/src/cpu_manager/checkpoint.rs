@@ -44,7 +44,7 @@ impl CpuCheckpoint {
     /// # Errors
     /// It is damaged or another policy's; upstream's words.
     pub(super) fn read(&self, policy: &str) -> Result<(CpuSet, Assignments), String> {
-        // Without a sum it is from before there were any.
+        // Old checkpoints have no checksum.
         if self.checksum != 0 && self.checksum != self.sum() {
             return Err("checkpoint is corrupted".to_owned());
         }
@@ -96,7 +96,7 @@ mod tests {
 
     use super::*;
 
-    /// The files of upstream's `TestCheckpointStateRestore`, and what comes of them.
+    /// The cases of upstream's `TestCheckpointStateRestore`.
     #[test]
     fn upstream_cpu_checkpoints_are_restored_or_rejected() {
         let valid = r#""entries":{"pod":{"container1":"4-6","container2":"1-3"}}"#;
@@ -123,7 +123,7 @@ mod tests {
         }
     }
 
-    /// What a kubelet writes that has no policy.
+    /// The checkpoint of the `none` policy.
     #[test]
     fn written_cpu_checkpoint_matches_the_upstream_format() {
         let own = CpuCheckpoint::new("none", &CpuSet::new(), &Assignments::new());

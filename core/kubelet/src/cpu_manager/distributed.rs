@@ -12,11 +12,11 @@ use crate::topology_manager::combinations;
 /// Free CPUs by NUMA node.
 type Free = BTreeMap<u32, usize>;
 
-/// What is asked for.
+/// A request for CPUs.
 #[derive(Clone, Copy)]
 struct Request {
     count: usize,
-    /// How many are taken from one place at a time: whole cores, or single CPUs.
+    /// The allocation unit: the CPUs of a core, or 1.
     group: usize,
 }
 
@@ -25,18 +25,18 @@ struct Split {
     /// How uneven it leaves the nodes; 0 is even.
     imbalance: usize,
     nodes: Vec<u32>,
-    /// Which of them give more than the others.
+    /// The nodes that supply the remainder.
     rest: Vec<u32>,
 }
 
 impl Request {
-    /// What each of some nodes gives, and what is missing then.
+    /// The even share per node, and the remainder.
     fn shares(self, nodes: usize) -> (usize, usize) {
         let share = self.count / nodes / self.group * self.group;
         (share, self.count - share * nodes)
     }
 
-    /// How nodes would share it, if they can.
+    /// Splits the request across these nodes, if they have enough.
     fn split(self, free: &Free, nodes: Vec<u32>) -> Option<Split> {
         let (share, missing) = self.shares(nodes.len());
         let groups: usize = nodes.iter().map(|node| free[node] / self.group).sum();
@@ -62,7 +62,7 @@ impl Request {
         Some(Split { imbalance, nodes, rest })
     }
 
-    /// What is left when some nodes give what is missing, in turn.
+    /// The free CPUs after the `rest` nodes supply the remainder, round-robin.
     fn without_rest(self, mut left: Free, rest: &[u32], mut missing: usize) -> Option<Free> {
         while missing > 0 {
             let before = missing;
@@ -81,14 +81,14 @@ impl Request {
     }
 }
 
-/// The standard deviation, as far as it orders: all that are compared have the same sum.
+/// Orders like the standard deviation, since all candidates have the same sum.
 fn imbalance(left: &Free) -> usize {
     let sum: usize = left.values().sum();
     left.len() * left.values().map(|own| own * own).sum::<usize>() - sum * sum
 }
 
 impl CpuTopology {
-    /// Takes CPUs from as few nodes as can give them evenly; none if no nodes can.
+    /// Takes CPUs evenly from as few NUMA nodes as possible; `None` if that is impossible.
     pub(super) fn take_evenly(
         &self,
         available: &CpuSet,
@@ -111,7 +111,7 @@ impl CpuTopology {
         self.carry_out(request, &split, available, options)
     }
 
-    /// From how many nodes it may have to come.
+    /// The range of node counts to try.
     fn sizes(&self, request: Request, free_nodes: usize) -> core::ops::RangeInclusive<usize> {
         let groups = self.cpus().len().div_ceil(request.group);
         let of_node = groups.div_ceil(self.all(|info| info.numa_node).len().max(1));
@@ -140,7 +140,7 @@ impl CpuTopology {
         for node in &split.nodes {
             count = take(*node, share);
         }
-        // Each round takes at least one group, or nothing comes of it.
+        // Each round takes at least one group, so `missing` rounds suffice.
         for _ in 0..missing {
             for node in &split.rest {
                 if count < request.count {
@@ -158,7 +158,7 @@ mod tests {
     use super::super::topology::tests::machine;
     use super::*;
 
-    /// Expected are the values of upstream's `TestTakeByTopologyNUMADistributed`.
+    /// The cases of upstream's `TestTakeByTopologyNUMADistributed`.
     #[test]
     fn cpus_are_distributed_evenly_across_numa_nodes() {
         const MULTI: &str = "DualSocketMultiNumaPerSocketHT";

@@ -87,11 +87,11 @@ pub struct CpuAffinity {
     pub is_exclusive: bool,
 }
 
-/// A CPU quota that is none.
+/// The CPU quota for no limit.
 pub(crate) const UNLIMITED: i64 = -1;
 
 impl CpuAffinity {
-    /// Limits with it. Who has CPUs alone needs no quota, and would only be held up by one.
+    /// Applies the affinity to limits. Exclusive CPUs get no quota, which would only throttle them.
     pub(crate) fn applied(&self, limits: LinuxContainerResources) -> LinuxContainerResources {
         let cpu_quota = if self.is_exclusive { UNLIMITED } else { limits.cpu_quota };
         LinuxContainerResources { cpuset_cpus: self.cpus.clone(), cpu_quota, ..limits }
@@ -105,7 +105,7 @@ pub struct CpuManager {
     options: PolicyOptions,
     topology: CpuTopology,
     reserved: CpuSet,
-    /// Those that are nobody's own, the reserved ones among them unless these are kept strictly.
+    /// The shared pool. It includes the reserved CPUs, unless reservation is strict.
     shared: CpuSet,
     exclusive: Assignments,
 }
@@ -148,7 +148,7 @@ impl CpuManager {
         Ok(this)
     }
 
-    /// The CPUs that somebody may run on.
+    /// The CPUs that containers may run on.
     fn assignable(&self) -> CpuSet {
         match self.options.has(PolicyOption::StrictReservation) {
             true => self.allocatable(),
@@ -213,8 +213,8 @@ impl CpuManager {
         CpuCheckpoint::new(self.policy.name(), &self.shared, &self.exclusive)
     }
 
-    /// Gives a container the CPUs that are to be its own, from NUMA nodes if they have them; what
-    /// it has stays.
+    /// Allocates a container's exclusive CPUs, preferably on these NUMA nodes. An existing
+    /// allocation stays.
     fn allocate_near(
         &mut self,
         pod: &Pod,
@@ -259,7 +259,7 @@ impl CpuManager {
         Ok(cpus)
     }
 
-    /// Refuses what cannot be had in whole cores, if containers get nothing else.
+    /// With `full-pcpus-only`, refuses a count that whole cores cannot satisfy.
     fn check_cores(&self, count: usize) -> Result<(), Rejection> {
         let per_core = self.topology.cpus_per_core().max(1);
         let free = (&self.shared - &self.topology.whole_cores(&self.reserved)).len();
@@ -277,7 +277,7 @@ impl CpuManager {
         Err(Rejection { reason: "SMTAlignmentError".into(), message })
     }
 
-    /// CPUs that a container may get for itself now.
+    /// The CPUs available for exclusive allocation.
     fn free(&self) -> CpuSet {
         &self.shared - &self.reserved
     }
@@ -288,7 +288,7 @@ impl CpuManager {
         self.exclusive.contains_key(uid)
     }
 
-    /// CPUs that init containers have had, which no container that stays has.
+    /// CPUs of init containers that no long-running container has reused yet.
     fn reusable(&self, pod: &Pod) -> CpuSet {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let inits = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
@@ -346,7 +346,7 @@ impl CpuManager {
     }
 }
 
-/// Refuses `align-by-socket` where it means nothing; upstream's words.
+/// Refuses `align-by-socket` where it cannot apply, with upstream's messages.
 fn check_sockets(
     options: &PolicyOptions,
     topology: &CpuTopology,
@@ -368,7 +368,7 @@ fn check_sockets(
     Err(why.to_owned())
 }
 
-/// How many CPUs a container is to have alone.
+/// The number of exclusive CPUs that a container gets.
 fn whole_cpus(pod: &Pod, container: &Container) -> usize {
     let is_pod_level = pod.spec.as_ref().is_some_and(resources::has_pod_level);
     if config::quality(pod) != "Guaranteed" || is_pod_level {
@@ -397,7 +397,7 @@ mod tests {
         parse_cpus(text).expect("CPUs")
     }
 
-    /// A node that keeps so many CPUs for itself.
+    /// A manager with this many reserved CPUs.
     fn node(name: &str, reserved: i64) -> CpuManager {
         let config = CpuManagerConfig { policy: CpuManagerPolicy::Static, ..Default::default() };
         let kube = [("cpu".to_owned(), Quantity::from_units(reserved))].into();
@@ -411,7 +411,7 @@ mod tests {
         admitted.map_err(|refused| refused.message)
     }
 
-    /// A Pod whose containers ask for so much; `i` is an init container, `s` one that stays.
+    /// A Pod with these CPU requests; `i` is an init container, `s` a sidecar.
     fn pod(uid: &str, class: &str, containers: &[(&str, &str)]) -> Pod {
         let container = |(name, cpu): &(&str, &str)| {
             let policy = name.starts_with('s').then_some("Always");
@@ -428,7 +428,7 @@ mod tests {
         serde_json::from_value(pod).expect("a Pod")
     }
 
-    /// Expected are the values of upstream's `TestStaticPolicyAdd`.
+    /// The cases of upstream's `TestStaticPolicyAdd`.
     #[test]
     fn guaranteed_integer_cpu_requests_get_exclusive_cpus() {
         for (name, taken, class, cpu, expected) in [
@@ -444,7 +444,7 @@ mod tests {
             ("SingleSocketHT", "1-6", "Guaranteed", "2", Err("requested=2, available=1")),
         ] {
             let mut node = node(name, 1);
-            // Upstream's test has a CPU less there than the machine.
+            // Upstream's case has one CPU fewer than the machine.
             let gone = if name == "DualSocketNoHT" { cpus("2") } else { CpuSet::new() };
             node.shared = &(&node.shared - &cpus(taken)) - &gone;
             let before = node.shared.clone();
@@ -459,7 +459,7 @@ mod tests {
         }
     }
 
-    /// Those of `TestStaticPolicyReuseCPUs` and `TestStaticPolicyDoNotReuseCPUs`.
+    /// The cases of `TestStaticPolicyReuseCPUs` and `TestStaticPolicyDoNotReuseCPUs`.
     #[test]
     fn init_container_cpus_are_reused_but_sidecar_cpus_are_not() {
         for (init, own, shared) in [("i", "0,4", "2-3,6-7"), ("s", "2,6", "3,7")] {
@@ -502,7 +502,7 @@ mod tests {
         assert_eq!((cpu_list(&node.shared).as_str(), node.exclusive.len()), ("0-7", 0));
     }
 
-    /// Those of `TestStaticPolicyStart`.
+    /// The cases of `TestStaticPolicyStart`.
     #[test]
     fn checkpoint_that_contradicts_the_topology_is_rejected() {
         let two = json!({"pod": {"0": "0-2", "1": "3-4"}});

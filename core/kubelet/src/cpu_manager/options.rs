@@ -11,15 +11,15 @@ use crate::topology_manager::switch;
 pub(super) enum PolicyOption {
     /// Containers get whole cores, or are refused.
     FullPcpusOnly,
-    /// What does not fit one NUMA node is taken from several evenly.
+    /// A request that exceeds one NUMA node is spread evenly over several.
     DistributeAcrossNuma,
-    /// CPUs are close together that are in one socket.
+    /// Alignment is by socket instead of NUMA node.
     AlignBySocket,
-    /// CPUs are taken from as many cores as there are.
+    /// CPUs are spread over as many cores as possible.
     DistributeAcrossCores,
-    /// Nobody runs on the reserved CPUs.
+    /// No container runs on the reserved CPUs.
     StrictReservation,
-    /// CPUs are taken that share a cache.
+    /// Prefers CPUs that share an uncore cache.
     AlignByUncoreCache,
 }
 
@@ -37,7 +37,7 @@ const NAMES: [(&str, PolicyOption); 6] = [
     ("strict-cpu-reservation", StrictReservation),
     ("prefer-align-cpus-by-uncorecache", AlignByUncoreCache),
 ];
-/// What contradicts each other.
+/// Options that exclude each other.
 const CONTRADICTIONS: [[PolicyOption; 2]; 4] = [
     [FullPcpusOnly, DistributeAcrossCores],
     [DistributeAcrossNuma, DistributeAcrossCores],
@@ -51,7 +51,7 @@ impl PolicyOption {
     }
 }
 
-/// Those that are on.
+/// The enabled options.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct PolicyOptions(BTreeSet<PolicyOption>);
 

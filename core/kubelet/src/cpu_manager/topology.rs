@@ -30,7 +30,7 @@ enum Level {
     Cpu,
 }
 
-/// One of the parts that a machine has at a level.
+/// A socket, NUMA node, core or CPU.
 type Part = (Level, u32);
 
 /// The CPUs of a machine.
@@ -68,17 +68,17 @@ impl CpuTopology {
         self.cpus.keys().copied().collect()
     }
 
-    /// The CPUs that something holds for.
+    /// The CPUs that satisfy a predicate.
     pub(super) fn cpus_where(&self, holds: impl Fn(&CpuInfo) -> bool) -> CpuSet {
         self.cpus.iter().filter(|(_, info)| holds(info)).map(|(cpu, _)| *cpu).collect()
     }
 
-    /// The parts of one kind that the machine has.
+    /// The distinct IDs at one level, such as all sockets.
     pub(super) fn all(&self, part: fn(&CpuInfo) -> u32) -> BTreeSet<u32> {
         self.cpus.values().map(part).collect()
     }
 
-    /// The CPUs of the cores that some are in.
+    /// All CPUs of the cores that contain `cpus`.
     pub(super) fn whole_cores(&self, cpus: &CpuSet) -> CpuSet {
         let cores: BTreeSet<u32> = self.infos(cpus).map(|info| info.core).collect();
         self.cpus_where(|info| cores.contains(&info.core))
@@ -99,8 +99,7 @@ impl CpuTopology {
         cpus.iter().filter_map(|cpu| self.cpus.get(cpu))
     }
 
-    /// The NUMA nodes of free CPUs, with how many each has: those of the largest part that has the
-    /// fewest of them first.
+    /// The NUMA nodes with their numbers of free CPUs, fullest first.
     pub(super) fn free_nodes(&self, free: &CpuSet) -> Vec<(u32, usize)> {
         let mut nodes: Vec<(u32, usize)> = Vec::new();
         for info in self.fullest_first(free).iter().filter_map(|cpu| self.cpus.get(cpu)) {
@@ -133,9 +132,8 @@ impl CpuTopology {
         Ok(even.flatten().unwrap_or_else(|| self.take_packed(available, count, options)))
     }
 
-    /// Takes CPUs that are as close together as they are to be had: whole sockets and NUMA nodes
-    /// first, then whole cores, then single CPUs, each from where the fewest are left (upstream's
-    /// `takeByTopologyNUMAPacked`).
+    /// Packs CPUs: whole sockets and NUMA nodes, then whole cores, then single CPUs, each from the
+    /// fullest part (upstream's `takeByTopologyNUMAPacked`).
     pub(super) fn take_packed(
         &self,
         available: &CpuSet,
@@ -172,15 +170,15 @@ impl CpuTopology {
         }
     }
 
-    /// The CPUs of the part that a CPU is in. They are counted, where upstream takes the average of
-    /// all parts, which on machines with unlike cores gives a CPU out twice.
+    /// The CPUs of the part that contains `cpu`. Upstream uses the average part size, which assigns
+    /// a CPU twice on heterogeneous cores.
     fn part_of(&self, cpu: u32, level: usize) -> CpuSet {
         let part = self.parts.get(&cpu).map(|parts| parts[level]);
         let same = self.parts.iter().filter(|(_, parts)| Some(parts[level]) == part);
         same.map(|(cpu, _)| *cpu).collect()
     }
 
-    /// Free CPUs: first those of the largest part that has the fewest of them, and so on below it.
+    /// Sorts free CPUs by the free count of their parts, from the largest part down.
     fn fullest_first(&self, free: &CpuSet) -> Vec<u32> {
         let free = self.parts.iter().filter(|(cpu, _)| free.contains(cpu));
         let mut counts: BTreeMap<Part, usize> = BTreeMap::new();
@@ -192,8 +190,8 @@ impl CpuTopology {
         free.into_iter().map(|(cpu, _)| *cpu).collect()
     }
 
-    /// Free CPUs: first those of the socket that has the fewest of them, by their numbers. On most
-    /// machines, those after each other are of several cores.
+    /// Sorts free CPUs by fullest socket, then by number. On most machines consecutive numbers are
+    /// on different cores.
     fn by_socket(&self, free: &CpuSet) -> Vec<u32> {
         let sockets: Vec<u32> = self
             .fullest_first(free)
@@ -212,7 +210,7 @@ impl CpuTopology {
 
 /// CPUs that share a cache (`prefer-align-cpus-by-uncorecache`).
 impl CpuTopology {
-    /// Takes all of the CPUs of caches, then those that are missing from one cache that has them.
+    /// Takes whole caches, then the remainder from one cache.
     fn take_caches(&self, available: &CpuSet, count: usize, taken: &mut CpuSet) {
         let caches = self.free_caches(&(available - &*taken));
         for cache in &caches {
@@ -227,7 +225,7 @@ impl CpuTopology {
         }
     }
 
-    /// The caches of free CPUs, those with the fewest of a NUMA node first.
+    /// The caches with free CPUs, fullest first within each NUMA node.
     fn free_caches(&self, free: &CpuSet) -> Vec<u32> {
         let mut caches = Vec::new();
         for (node, _) in self.free_nodes(free) {
@@ -256,7 +254,7 @@ impl CpuTopology {
         }
     }
 
-    /// So many CPUs of a cache, in as few cores as there can be; none if it has fewer.
+    /// Takes `count` CPUs of a cache, on as few cores as possible; `None` if it has too few.
     fn part_of_cache(&self, cache: u32, free: &CpuSet, count: usize) -> Option<CpuSet> {
         let own = self.infos(free).filter(|info| info.uncore_cache == cache);
         let cores: BTreeSet<u32> = own.map(|info| info.core).collect();
@@ -275,7 +273,7 @@ pub(super) mod tests {
     use super::super::cpu_set::{cpu_list, parse_cpus};
     use super::*;
 
-    /// CPUs by what each is in: memory node, socket, core.
+    /// A topology from each CPU's NUMA node, socket and core.
     fn topology(count: u32, place: impl Fn(u32) -> (u32, u32, u32)) -> CpuTopology {
         let info = |cpu| {
             let (numa_node, socket, core) = place(cpu);
@@ -284,7 +282,7 @@ pub(super) mod tests {
         CpuTopology::new((0..count).map(info).collect())
     }
 
-    /// A machine without threads, that has a cache for every four CPUs.
+    /// A machine without SMT that has a cache per four CPUs.
     fn with_caches(place: impl Fn(u32) -> (u32, u32)) -> CpuTopology {
         let info = |cpu| {
             let (numa_node, socket) = place(cpu);
@@ -324,7 +322,7 @@ pub(super) mod tests {
         }
     }
 
-    /// Expected are the values of upstream's `cpu_assignment_test.go`.
+    /// The cases of upstream's `cpu_assignment_test.go`.
     #[test]
     fn cpus_are_packed_by_core_socket_and_numa_node() {
         for (name, available, count, expected) in [
@@ -343,8 +341,8 @@ pub(super) mod tests {
             ("DualSocketMultiNumaPerSocketHT", "0-79", 60, "0-29,40-69"),
             ("DualSocketMultiNumaPerSocketHT", "1-39,41-79", 60, "10-39,50-79"),
             ("DualSocketMultiNumaPerSocketHT", "0-79", 64, "0-31,40-71"),
-            // The socket with fewer left goes before the memory node with fewest, as upstream's
-            // `sortAvailableNUMANodes` says.
+            // The fuller socket wins over the fullest NUMA node, as in upstream's
+            // `sortAvailableNUMANodes`.
             ("DualSocketMultiNumaPerSocketHT", "10-20,30-39,50-60,70-79", 1, "10"),
         ] {
             let available_cpus = parse_cpus(available).expect("CPUs");
@@ -358,7 +356,7 @@ pub(super) mod tests {
         assert_eq!(few, Err(why.into()));
     }
 
-    /// Those of `TestCPUAccumulatorFreeCPUs`.
+    /// The cases of `TestCPUAccumulatorFreeCPUs`.
     #[test]
     fn free_cpus_are_ordered_by_fullest_socket_and_core() {
         for (name, free, expected) in [
@@ -375,7 +373,7 @@ pub(super) mod tests {
         }
     }
 
-    /// Four CPUs of two cores, and four of one each.
+    /// Two cores with two CPUs each, and four cores with one.
     #[test]
     fn no_cpu_is_assigned_twice_on_heterogeneous_cores() {
         let machine = topology(8, |cpu| (0, 0, if cpu < 4 { cpu / 2 * 2 } else { cpu }));
@@ -384,7 +382,7 @@ pub(super) mod tests {
         assert_eq!(taken.map(|cpus| cpu_list(&cpus)), Ok("1-2,4-7".into()));
     }
 
-    /// Those of `TestTakeByTopologyNUMAPacked` and
+    /// The cases of `TestTakeByTopologyNUMAPacked` and
     /// `TestTakeByTopologyWithSpreadPhysicalCPUsPreferredOption`.
     #[test]
     fn uncore_cache_and_core_spread_options_change_the_assignment() {

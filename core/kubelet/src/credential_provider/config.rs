@@ -39,7 +39,7 @@ pub struct CredentialProvider {
     pub(super) match_images: Vec<String>,
     #[serde(deserialize_with = "duration")]
     pub(super) default_cache_duration: SignedDuration,
-    /// How it is spoken to.
+    /// The version of the plugin's protocol.
     pub(super) api_version: String,
     /// The plugin's command-line arguments.
     #[serde(default)]
@@ -83,12 +83,12 @@ pub struct TokenAttributes {
     pub(super) optional_annotations: Vec<String>,
 }
 
-/// For whom an answer holds.
+/// Which Pods share a cached response.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq)]
 pub(super) enum CacheType {
     /// For all Pods of the service account.
     ServiceAccount,
-    /// For whoever has the same token.
+    /// For Pods with the same token.
     Token,
 }
 
@@ -186,7 +186,7 @@ impl CredentialProvider {
 /// Whether a pattern could be a URL without its scheme.
 fn check_pattern(pattern: &str) -> Result<(), &'static str> {
     let (host, path) = pattern.split_at(pattern.find('/').unwrap_or(pattern.len()));
-    // What is in brackets is an address with colons.
+    // An IPv6 address in brackets has colons too.
     let port = host.rsplit_once(':').filter(|(_, port)| !port.contains(']'));
     let port = port.map_or("", |(_, port)| port);
     let is_escape = |rest: &str| percent::leading_byte(rest).is_some();
@@ -269,7 +269,7 @@ mod tests {
         assert!(!format!("{read:?}").contains("BAR"), "a value is printed");
     }
 
-    /// What upstream's own tests refuse, in its words where they are its own.
+    /// The cases of upstream's tests, with its messages where they are its own.
     #[test]
     fn invalid_provider_config_is_rejected_with_the_field_path() {
         let with = |more: &str| format!("[{}]", PROVIDER.replace("MORE", more));

@@ -18,7 +18,7 @@ use sha2::{Digest, Sha256};
 use config::{CacheType, duration};
 pub use config::{CredentialProvider, EnvVar, TokenAttributes, merge, read};
 
-/// How many answers of a plugin are remembered: users choose the names of images.
+/// The cache size per plugin; users choose the image names.
 const MAX_ANSWERS: usize = 1000;
 
 /// The fields of a Pod's service account that a plugin receives.
@@ -47,7 +47,7 @@ pub struct Identity {
 pub struct Answer {
     /// Credentials by the registries that they are for.
     pub credentials: BTreeMap<String, AuthConfig>,
-    /// For which images: one, those of a registry, or all that the plugin is asked for.
+    /// An image, a registry, or empty for all images.
     scope: String,
     holds: SignedDuration,
 }
@@ -79,7 +79,7 @@ fn optional_duration<'de, D: Deserializer<'de>>(
     Ok(Option::<Given>::deserialize(from)?.map(|Given(duration)| duration))
 }
 
-/// The answers that hold for the images of a registry, or for all, are found by these.
+/// The cache scopes that apply to an image.
 fn scopes(image: &str) -> [&str; 3] {
     [image, image.split('/').next().unwrap_or_default(), ""]
 }
@@ -164,7 +164,7 @@ impl CredentialProvider {
         self.token_attributes.as_ref().is_some_and(|own| own.cache_type == CacheType::Token)
     }
 
-    /// Who may be given the same answer.
+    /// The cache key for the Pods that may share a response.
     fn audience(&self, identity: Option<&Identity>) -> Audience {
         identity.map(|Identity { account, token }| {
             (account.clone(), self.is_by_token().then(|| Sha256::digest(token).into()))
@@ -172,7 +172,7 @@ impl CredentialProvider {
     }
 }
 
-/// The Pods of an account, or those with a token of this sum; without an account, all.
+/// A service account, and optionally a token's digest; `None` for all Pods.
 type Audience = Option<(ServiceAccount, Option<[u8; 32]>)>;
 
 /// A cache of unexpired plugin responses.
@@ -287,7 +287,8 @@ mod tests {
         assert!(by_token.answer(&written(r#""cacheKeyType": "Image""#), image, Some(&pod)).is_ok());
     }
 
-    /// For whom an answer holds that was given for `a.example.com/b`, to Pod `x` with token `t`.
+    /// Checks who gets the cached response for `a.example.com/b`, fetched for Pod `x` with token
+    /// `t`.
     #[test]
     fn credentials_are_cached_by_key_type_account_and_duration() {
         let asked = "a.example.com/b";

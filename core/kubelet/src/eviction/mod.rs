@@ -33,7 +33,7 @@ pub const IMMEDIATE_GRACE_SECONDS: u64 = 1;
 /// From this priority on a Pod is never evicted: upstream's `SystemCriticalPriority`.
 pub const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
-/// How a Pod is evicted.
+/// A Pod's eviction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Eviction {
     /// The eviction message.
@@ -51,14 +51,14 @@ pub enum Cause {
     StorageLimit,
     /// The node is under resource pressure.
     NodePressure,
-    /// Its node is shut down.
+    /// The node is shutting down.
     NodeShutdown,
     /// A shutdown without `--shutdown-grace-period`: a Pod that can restart is only stopped.
     Reboot,
 }
 
 impl Cause {
-    /// The reason that its status gives.
+    /// The reason in the Pod's status.
     pub(crate) fn reason(self) -> &'static str {
         match self {
             Cause::StorageLimit | Cause::NodePressure => REASON,
@@ -67,7 +67,7 @@ impl Cause {
     }
 }
 
-/// When a node evicts Pods.
+/// The eviction settings.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Config {
     /// The eviction thresholds.
@@ -102,7 +102,7 @@ pub struct Shortage {
     /// The eviction signal.
     pub signal: Signal,
     has_image_fs: bool,
-    /// How much there has to be, and how much there is.
+    /// The threshold, and the available amount.
     threshold: Quantity,
     available: Quantity,
     grace_seconds: Option<u64>,
@@ -112,15 +112,15 @@ pub struct Shortage {
 #[derive(Clone, Debug)]
 pub struct Manager {
     config: Config,
-    /// Since when thresholds are crossed, by their places in the configuration.
+    /// When each threshold was first crossed, by its index in the configuration.
     crossed: BTreeMap<usize, Timestamp>,
-    /// Those that Pods were to be evicted for, until enough is reclaimed.
+    /// Thresholds that caused an eviction, until the minimum reclaim is met.
     unresolved: BTreeSet<usize>,
-    /// When each condition was seen last.
+    /// When each condition was last observed.
     seen: BTreeMap<NodeConditionType, Timestamp>,
 }
 
-/// What is asked of a threshold.
+/// How a threshold is compared.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Measure {
     Threshold,
@@ -164,7 +164,7 @@ impl Manager {
         };
         let due: Vec<&(usize, &Threshold)> = crossed.iter().filter(is_due).collect();
         self.unresolved = due.iter().map(|(at, _)| *at).collect();
-        // Memory comes first: without it nothing else can be done.
+        // Memory pressure is handled first.
         let is_of_memory = |one: &Threshold| one.signal.resource() == "memory";
         let first = due.iter().min_by_key(|(_, threshold)| !is_of_memory(threshold))?;
         Some(self.shortage(first.1, observed))

@@ -67,10 +67,10 @@ pub struct Candidate {
     pub stats: Option<PodStats>,
 }
 
-/// What a Pod takes of what is short.
+/// A Pod's usage of the starved resource.
 struct Usage {
     exceeds_request: bool,
-    /// How much more it takes than it asked for.
+    /// Its usage above its request.
     excess: Quantity,
 }
 
@@ -87,7 +87,7 @@ impl Shortage {
             }
             Signal::NodeFsInodesFree | Signal::ImageFsInodesFree => {
                 let inodes = Quantity::from_units(self.disk_use(stats).inodes);
-                // Nobody can ask for inodes, and yet upstream counts the bytes that were asked for.
+                // Inodes cannot be requested, but upstream subtracts the requested bytes.
                 let excess = &inodes - &request("ephemeral-storage");
                 return Usage { exceeds_request: !inodes.is_zero(), excess };
             }
@@ -95,7 +95,7 @@ impl Shortage {
         Usage { exceeds_request: used > request, excess: &used - &request }
     }
 
-    /// What a Pod has on the disk that is full.
+    /// A Pod's usage on the file system under pressure.
     fn disk_use(&self, stats: &PodStats) -> DiskUse {
         let is_of_images =
             matches!(self.signal, Signal::ImageFsAvailable | Signal::ImageFsInodesFree);
@@ -111,9 +111,9 @@ impl Shortage {
         sum
     }
 
-    /// Puts first whom to evict first: Pods of which nothing is known, then those that use more
-    /// than they asked for; among them the least important, and then the one furthest above.
-    /// Process ids cannot be asked for, so there it is the least important first.
+    /// Sorts by eviction order: Pods without statistics, then those above their requests, then by
+    /// lowest priority and largest excess. PIDs cannot be requested, so for them priority comes
+    /// first.
     pub(super) fn rank(&self, candidates: &mut [Candidate]) {
         candidates.sort_by_cached_key(|Candidate { pod, stats }| {
             let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
@@ -128,7 +128,7 @@ impl Shortage {
         });
     }
 
-    /// What is said of a Pod that is evicted, with the annotations of the event.
+    /// The eviction message, and the Event's annotations.
     pub(super) fn message(&self, candidate: &Candidate) -> (String, BTreeMap<String, String>) {
         let (resource, pod) = (self.signal.resource(), &candidate.pod);
         let (threshold, available) = (&self.threshold, &self.available);
@@ -166,20 +166,20 @@ fn consumption(what: &str, name: &str, used: &str, request: &str, resource: &str
     )
 }
 
-/// The memory that a Pod asks for as a whole.
+/// The Pod-level memory request.
 fn pod_request(pod: &Pod) -> Option<String> {
     let requests = pod.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
     requests.get("memory").map(|request| request.0.clone())
 }
 
-/// Containers that use more than they asked for: how much, and what they asked for.
+/// Containers above their requests, with their usage and request.
 fn exceeding<'a>(
     pod: &'a Pod,
     stats: &'a PodStats,
     resource: &'a str,
 ) -> impl Iterator<Item = (&'a Container, String, String)> {
     let spec = pod.spec.as_ref();
-    // Ephemeral containers cannot ask for anything.
+    // Ephemeral containers have no requests.
     let containers = spec
         .into_iter()
         .flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));

@@ -35,7 +35,7 @@ impl MemoryCheckpoint {
     /// # Errors
     /// It is damaged or another policy's; upstream's words.
     pub(super) fn read(&self, policy: &str) -> Result<(&MachineState, &Assignments), String> {
-        // Without a sum it is from before there were any.
+        // Old checkpoints have no checksum.
         if self.checksum != 0 && self.checksum != self.sum() {
             return Err("checkpoint is corrupted".to_owned());
         }
@@ -108,7 +108,7 @@ fn shown_block(block: &Block) -> String {
 mod tests {
     use super::*;
 
-    /// The valid file of upstream's `TestCheckpointStateRestore`, and what is wrong with others.
+    /// The valid file of upstream's `TestCheckpointStateRestore`, and invalid variants.
     #[test]
     fn upstream_memory_checkpoints_are_restored_or_rejected() {
         let file = |sum: u64| {

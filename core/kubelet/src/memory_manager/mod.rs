@@ -31,7 +31,7 @@ use state::{MachineState, give_back, is_same, take, unused};
 
 const MEMORY: &str = "memory";
 const HUGE_PAGES: &str = "hugepages-";
-/// With more NUMA nodes, there are too many sets of them to go through.
+/// Beyond this, there are too many subsets of NUMA nodes to enumerate.
 const MAX_NODES: usize = 16;
 
 /// Memory of containers by the Pod's uid and the container's name.
@@ -238,7 +238,7 @@ impl MemoryManager {
     }
 }
 
-/// Refuses reservations that do not come to what is kept from Pods.
+/// Checks that the per-node reservations add up to the node's reserved memory.
 fn check_reserved(
     reserved: &ReservedMemory,
     nodes: &[NumaNode],
@@ -326,7 +326,7 @@ impl HintProvider for MemoryManager {
     }
 }
 
-/// The hints by which memory was given out.
+/// The hints that match an existing allocation.
 fn known_hints(own: &[Block], wanted: &Sizes) -> Hints {
     let is_wanted = |block: &Block| wanted.get(&block.kind) == Some(&block.size);
     if own.len() != wanted.len() || !own.iter().all(is_wanted) {
@@ -340,7 +340,7 @@ fn known_hints(own: &[Block], wanted: &Sizes) -> Hints {
 }
 
 impl MemoryManager {
-    /// The memory that a container is to have of certain NUMA nodes.
+    /// The memory that a container gets pinned.
     fn wanted(&self, pod: &Pod, container: &Container) -> Sizes {
         let is_pod_level = pod.spec.as_ref().is_some_and(resources::has_pod_level);
         let is_guaranteed = config::quality(pod) == "Guaranteed";
@@ -359,13 +359,14 @@ impl MemoryManager {
     fn hints_for(&self, pod: &Pod, wanted: &Sizes) -> Hints {
         let hints = if wanted.is_empty() { Vec::new() } else { self.hints(pod, wanted) };
         match hints.is_empty() {
-            // As upstream: who finds nothing has no preference, and fails when it allocates.
+            // As upstream: without candidates there is no preference, and the allocation fails
+            // later.
             true => Hints::new(),
             false => wanted.keys().map(|kind| (kind.clone(), Some(hints.clone()))).collect(),
         }
     }
 
-    /// The sets of NUMA nodes that have so much memory.
+    /// The sets of NUMA nodes that have enough memory.
     fn hints(&self, pod: &Pod, wanted: &Sizes) -> Vec<TopologyHint> {
         let all: NumaNodes = self.machine.keys().copied().collect();
         let (mut least, mut found) = (all.len(), Vec::new());
@@ -392,7 +393,7 @@ impl MemoryManager {
         found.into_iter().map(hint).collect()
     }
 
-    /// Whether one of some nodes has memory for others than those that need just these.
+    /// Whether any of the nodes already serves a different group of nodes.
     fn is_in_other_group(&self, nodes: NumaNodes) -> bool {
         let mut own = nodes.iter().filter_map(|id| self.machine.get(&id));
         own.any(|node| {
@@ -404,8 +405,7 @@ impl MemoryManager {
         })
     }
 
-    /// The nodes that a container gets memory of: those of the hint, or more if they have too
-    /// little.
+    /// The nodes for a container's memory: the hint's, extended if they have too little.
     fn choose(&self, pod: &Pod, wanted: &Sizes, hint: TopologyHint) -> Result<NumaNodes, String> {
         let hints = self.hints(pod, wanted);
         let best = |hints: &mut dyn Iterator<Item = &TopologyHint>| {
@@ -445,7 +445,7 @@ impl MemoryManager {
         })
     }
 
-    /// Memory of nodes that init containers have had and that nobody uses yet.
+    /// Init containers' memory on these nodes that is not reused yet.
     fn reusable(&self, pod: &Pod, nodes: NumaNodes, kind: &str) -> u64 {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let inits = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
@@ -455,8 +455,8 @@ impl MemoryManager {
         own.map(|own| own.size).fold(0, u64::saturating_add)
     }
 
-    /// Takes memory from the init containers before this one; how much there was. All that the
-    /// containers of a Pod have is then what was taken for it.
+    /// Moves memory from earlier init containers to this one, and returns the amount. The Pod's
+    /// assignments then add up to what was allocated for it.
     fn reuse(
         &mut self,
         pod: &Pod,

@@ -25,11 +25,11 @@ pub struct MemoryTable {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NumaNodeState {
-    /// How often some of it was given out.
+    /// The number of allocations that use this node.
     pub(super) number_of_assignments: i64,
     /// By its kind: `memory`, or a size of huge pages.
     pub(super) memory_map: BTreeMap<String, MemoryTable>,
-    /// The nodes that memory is given out from together with this one, itself among them.
+    /// The group of nodes that this one allocates with, including itself.
     pub(super) cells: Vec<u32>,
 }
 
@@ -107,7 +107,7 @@ pub(super) fn take(
     Ok(())
 }
 
-/// Gives memory back.
+/// Releases a block.
 pub(super) fn give_back(machine: &mut MachineState, block: &Block) {
     let mut size = block.size;
     for id in &block.numa_affinity {
@@ -124,7 +124,7 @@ pub(super) fn give_back(machine: &mut MachineState, block: &Block) {
     }
 }
 
-/// Whether a machine is as expected. Which node of a group gave how much does not matter.
+/// Compares machine states. Only each group's totals matter, not its nodes' shares.
 pub(super) fn is_same(machine: &MachineState, expected: &MachineState) -> bool {
     let cells = |node: &NumaNodeState| node.cells.iter().copied().collect::<BTreeSet<u32>>();
     let of_group = |machine: &MachineState, node: &NumaNodeState, kind: &str| {

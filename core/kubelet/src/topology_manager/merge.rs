@@ -6,18 +6,19 @@ use alloc::vec::Vec;
 use super::numa::NumaNodes;
 use super::{Hints, TopologyHint, TopologyManager, TopologyManagerPolicy};
 
-/// Hints of a resource. One of them is chosen of each.
+/// One resource's hints; a merge picks one per resource.
 type ResourceHints = Vec<TopologyHint>;
 
-/// Hints of one of each of some resources, taken together: there are as many as there are sets of
-/// nodes, however many hints there were.
+/// A partial merge of one hint per resource. There are at most as many as there are sets of nodes,
+/// however many hints there were.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Merged {
     /// Nodes that all allow.
     affinity: NumaNodes,
     /// Whether all are preferred and the same.
     preferred: bool,
-    /// What they have to be to be the same; `None` while none cared.
+    /// The affinity that later hints must equal to stay preferred; `None` until one has an
+    /// affinity.
     same: Option<NumaNodes>,
 }
 
@@ -32,7 +33,7 @@ impl Merged {
     }
 }
 
-/// The hints of all resources. Who has no preference is satisfied everywhere.
+/// The hints of all resources. No preference becomes a hint that allows any node.
 fn filtered(providers: &[Hints]) -> Vec<ResourceHints> {
     let any = |preferred| [TopologyHint { affinity: None, preferred }].to_vec();
     let of = |hints: &Option<ResourceHints>| match hints.as_deref() {
@@ -48,8 +49,7 @@ fn filtered(providers: &[Hints]) -> Vec<ResourceHints> {
 }
 
 impl TopologyManager {
-    /// Where the resources of a container or a Pod are best taken from, and whether the policy
-    /// allows that.
+    /// The best merged hint, and whether the policy admits it.
     pub(super) fn merge(&self, providers: &[Hints]) -> (TopologyHint, bool) {
         let mut hints = filtered(providers);
         let is_single = self.policy == TopologyManagerPolicy::SingleNumaNode;
@@ -81,8 +81,8 @@ impl TopologyManager {
         TopologyHint { affinity: Some(affinity), preferred }
     }
 
-    /// What is preferred comes first. Of the rest, it is best to have as many nodes as the resource
-    /// needs that needs most, else fewer, else more.
+    /// Preferred hints come first. Otherwise the best has as many nodes as the widest resource
+    /// needs, then fewer, then more.
     fn rank(&self, one: &Merged, widest: usize) -> impl Ord + use<> {
         let count = one.affinity.len();
         let off = match (one.preferred, count > widest) {
@@ -94,7 +94,7 @@ impl TopologyManager {
         (!one.preferred, off, count, self.distance(one.affinity), order)
     }
 
-    /// How far the nodes of a set are from each other, if that counts.
+    /// The total distance between a set's nodes, with `prefer-closest-numa-nodes`.
     fn distance(&self, nodes: NumaNodes) -> u64 {
         if !self.prefer_closest || self.policy == TopologyManagerPolicy::SingleNumaNode {
             return 0;
@@ -107,14 +107,14 @@ impl TopologyManager {
     }
 }
 
-/// How many nodes the resource needs that needs most.
+/// The largest number of nodes that any one resource needs.
 fn widest_needed(hints: &[ResourceHints]) -> usize {
     let narrowest =
         |own: &ResourceHints| own.iter().filter_map(|hint| hint.affinity).map(NumaNodes::len).min();
     hints.iter().filter_map(narrowest).max().unwrap_or(0)
 }
 
-/// How far nodes are from each other, by their numbers.
+/// Distances between NUMA nodes, by ID.
 pub(super) type Distances = BTreeMap<u32, BTreeMap<u32, u64>>;
 
 #[cfg(test)]
@@ -138,7 +138,7 @@ mod tests {
         [30, 30, 30, 30, 12, 12, 13, 10],
     ];
 
-    /// Four nodes, or eight where those that are near each other are preferred.
+    /// A manager with four nodes, or eight with `prefer-closest-numa-nodes`.
     fn manager(policy: &str, is_closest: bool) -> TopologyManager {
         let count = if is_closest { 8 } else { 4 };
         let node = |id: usize| {
@@ -163,7 +163,7 @@ mod tests {
         TopologyHint { affinity, preferred: preferred == "+" }
     }
 
-    /// Providers with `|` between them, and their resources with `/`.
+    /// Providers are separated by `|`, and their resources by `/`.
     fn hints(text: &str) -> Vec<Hints> {
         let resource = |(at, text): (usize, &str)| {
             let own = match text.trim() {
@@ -211,7 +211,7 @@ mod tests {
         ("1+ 01- | 0+ 1+ 01-", "1+"),
         ("1+ 01- / 0+ 1+ 01-", "1+"),
     ];
-    /// Those of `bestEffortPolicy`, which are those of `restrictedPolicy`.
+    /// The cases of `bestEffortPolicy`, which `restrictedPolicy` shares.
     const BEST_EFFORT: [(&str, &str); 15] = [
         ("01+ 02+ | 01+ 02+", "01+"),
         ("", "all+"),
@@ -273,8 +273,8 @@ mod tests {
         );
     }
 
-    /// As many hints as there are sets of eight nodes, of ten resources: their combinations could
-    /// not be gone through.
+    /// Ten resources with a hint for every subset of eight nodes: too many combinations to
+    /// enumerate.
     #[test]
     fn merging_many_hints_avoids_combinatorial_explosion() {
         let eight = manager("restricted", true);

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 #[serde(transparent)]
 pub struct NumaNodes(u64);
 
-/// Nodes with greater numbers cannot be told apart.
+/// The highest node ID that the mask can hold.
 pub(crate) const MAX_ID: u32 = u64::BITS - 1;
 
 impl FromIterator<u32> for NumaNodes {
@@ -58,7 +58,7 @@ impl NumaNodes {
         (self.len(), self.0)
     }
 
-    /// All sets that can be made of some of them, the smaller ones first.
+    /// All subsets, smallest first.
     pub(crate) fn subsets(self) -> impl Iterator<Item = Self> {
         let ids: Vec<u32> = self.iter().collect();
         (1..=ids.len())
@@ -67,7 +67,7 @@ impl NumaNodes {
     }
 }
 
-/// All choices of so many of some things, in the order that these have.
+/// All combinations of `size` items, in lexicographic order.
 pub(crate) fn combinations<T: Copy>(items: &[T], size: usize) -> impl Iterator<Item = Vec<T>> {
     let mut next = (size <= items.len()).then(|| (0..size).collect::<Vec<usize>>());
     core::iter::from_fn(move || {
@@ -78,7 +78,7 @@ pub(crate) fn combinations<T: Copy>(items: &[T], size: usize) -> impl Iterator<I
     })
 }
 
-/// The places of the next choice out of `count` things.
+/// The indexes of the next combination out of `count` items.
 fn successor(mut places: Vec<usize>, count: usize) -> Option<Vec<usize>> {
     let size = places.len();
     let at = (0..size).rev().find(|at| places[*at] < count - size + at)?;

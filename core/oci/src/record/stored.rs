@@ -164,7 +164,7 @@ stored! {
     #[serde(remote = "cri::SeLinuxOption", default)]
     struct SeLinuxOption { user: String, role: String, r#type: String, level: String }
 
-    // What is skipped went into the runtime specification and is not read again.
+    // Skipped fields went into the runtime specification, and are not read again.
     #[derive(Default)]
     #[serde(remote = "cri::ContainerConfig", default)]
     struct ContainerConfig {

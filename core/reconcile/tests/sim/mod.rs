@@ -60,8 +60,8 @@ const KINDS: [(&str, &str, &str, bool); 36] = [
     ("networking.k8s.io/v1", "NetworkPolicy", "networkpolicies", true),
     ("apiextensions.k8s.io/v1", "CustomResourceDefinition", "customresourcedefinitions", false),
 ];
-/// Others: Events are met by their own controller only, not by those that walk every kind, and
-/// custom kinds have to be defined.
+/// Kinds that controllers of every kind do not watch: Events, which only their own controller sees,
+/// and custom kinds, which need a CRD.
 const OTHERS: [(&str, &str, &str, bool); 15] = [
     ("apiregistration.k8s.io/v1", "APIService", "apiservices", false),
     (
@@ -114,7 +114,7 @@ pub struct Sim {
     seed: u64,
     /// Creations that are refused, by resource.
     pub refuse: Option<(Resource, String)>,
-    /// What is answered to a GET of a path that is no object's.
+    /// Responses to GETs of non-object paths.
     pub pages: BTreeMap<String, Value>,
     pub log: String,
 }
@@ -153,7 +153,7 @@ impl Sim {
         self.now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
     }
 
-    /// Stores an object (as anybody might) and tells the engine.
+    /// Stores an object as another client would, and notifies the engine.
     pub fn put(&mut self, mut tree: Value) -> u64 {
         let (resource, key) = (resource_of(&tree), key_of(&tree));
         let old = self.objects.get(&(resource, key.clone())).map(|(tree, _)| tree.clone());
@@ -185,7 +185,7 @@ impl Sim {
             return self.revision;
         }
         let finalizers = tree["metadata"]["finalizers"].as_array().is_none_or(Vec::is_empty);
-        // The node is done with a Pod that has ended.
+        // A terminal Pod needs no grace period.
         let held = match resource.plural {
             "pods" => {
                 !["Succeeded", "Failed"].iter().any(|phase| tree["status"]["phase"] == *phase)
@@ -199,7 +199,7 @@ impl Sim {
         let bytes = serde_json::to_vec(&tree).unwrap();
         self.objects.insert((resource, key), (tree, self.revision));
         self.engine.handle(resource, &Change::Put(bytes.into(), self.revision));
-        // Of a kind that was defined just now there is nothing yet.
+        // A newly defined kind has no objects yet.
         for resource in self.engine.resources() {
             if !self.engine.view().synced(resource) {
                 self.engine.handle(resource, &Change::Synced(self.revision));
@@ -285,7 +285,7 @@ impl Sim {
         Ok(if emptied { self.remove(resource, object) } else { self.put(tree) })
     }
 
-    /// Answers one question; what is not there is null.
+    /// Answers a query; a missing object is null.
     fn answer(&self, ask: &Ask) -> Value {
         match ask {
             Ask::Get { resource, object, subresource } => {
@@ -598,7 +598,7 @@ pub fn play_all(folder: &str, controllers: fn(&str) -> Vec<Controller>) {
     golden::check_scripts(Path::new(folder), |script| play(script, controllers));
 }
 
-/// Plays one script; what it answers is the script with its answers.
+/// Runs a script, and returns it with its results.
 fn play(text: &str, controllers: fn(&str) -> Vec<Controller>) -> String {
     let mut out = String::new();
     let mut sim: Option<Sim> = None;
@@ -724,7 +724,7 @@ fn summary(tree: &Value) -> String {
     line
 }
 
-/// What the roles of a new cluster let somebody do about certificates of nodes.
+/// What the bootstrap roles allow for node certificates.
 fn may(review: &Value) -> bool {
     let group = match review["resourceAttributes"]["subresource"].as_str() {
         Some("nodeclient") => "system:bootstrappers",

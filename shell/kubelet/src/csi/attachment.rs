@@ -19,8 +19,8 @@ use crate::node_status::own_key;
 
 const ATTACHMENTS: Resource = Resource::new("storage.k8s.io/v1", "volumeattachments");
 
-/// Takes up which volumes may be mounted here since an agent before this one. The Node may be
-/// another than the one that it told of them.
+/// Loads the volumes that an earlier agent may have mounted. The Node object may have been
+/// recreated since.
 pub(crate) async fn adopt(node: &Node, live: &Value) -> Result<(), ClientError> {
     let mut in_use = node.csi.in_use.lock().await;
     match node.csi.volumes.records().await {
@@ -34,7 +34,7 @@ pub(crate) async fn adopt(node: &Node, live: &Value) -> Result<(), ClientError> 
         }
         Err(why) => {
             warn!(why, "failed to reconstruct mounted volumes; leaving them attached");
-            // For no Pod that could let go of them.
+            // Keep them under an empty UID, which no Pod can release.
             in_use.extend(
                 reported_in_use(live).map(|name| (name.to_owned(), [String::new()].into())),
             );
@@ -49,15 +49,15 @@ fn reported_in_use(live: &Value) -> impl Iterator<Item = &str> {
     told.into_iter().flatten().filter_map(Value::as_str)
 }
 
-/// Has the Node's status say what is in use, whatever it says now: a request without an answer may
-/// have been carried out, and one that was given up may be still.
+/// Writes `volumesInUse` unconditionally: an unanswered or cancelled request may have been applied,
+/// or still be.
 async fn report_in_use(node: &Node, in_use: &InUse) -> Result<Value, ClientError> {
     let names: Vec<&String> = in_use.keys().collect();
     let patch = json!({"status": {"volumesInUse": names}});
     node.client.patch(NODES, &own_key(node), "status", PatchType::Merge, &patch).await
 }
 
-/// Puts right what the Node's status says is in use, if that is not so.
+/// Corrects the Node's `volumesInUse` if it is wrong.
 pub(crate) async fn correct(node: &Node, live: &Value) {
     let in_use = node.csi.in_use.lock().await;
     if !reported_in_use(live).eq(in_use.keys().map(String::as_str))
@@ -71,15 +71,15 @@ async fn live(node: &Node) -> Result<Value, String> {
     node.client.get(NODES, &own_key(node)).await.map_err(|error| error.to_string())
 }
 
-/// Has the Node's status say that a Pod uses a volume here; the Node as it is then.
+/// Reports in the Node's status that a Pod uses a volume, and returns the updated Node.
 async fn claim(node: &Node, name: &str, uid: &str) -> Result<Value, String> {
     let mut in_use = node.csi.in_use.lock().await;
-    // Before it is told: this may be given up while the request is on its way.
+    // Record it before the request, which may be applied even if this is cancelled.
     in_use.entry(name.to_owned()).or_default().insert(uid.to_owned());
     report_in_use(node, &in_use).await.map_err(|error| error.to_string())
 }
 
-/// Lets go of the volumes that only this Pod has used: they are unmounted.
+/// Releases the volumes that only this Pod used, after they are unmounted.
 pub(crate) async fn release(node: &Node, uid: &str) -> Result<(), String> {
     let mut in_use = node.csi.in_use.lock().await;
     in_use.retain(|_, pods| {
@@ -87,7 +87,7 @@ pub(crate) async fn release(node: &Node, uid: &str) -> Result<(), String> {
         !pods.is_empty()
     });
     match report_in_use(node, &in_use).await {
-        // Nothing is mounted for a node that the cluster does not have any more.
+        // A deleted Node has no status to update.
         Err(error) if !error.is(Reason::NotFound) => Err(error.to_string()),
         _ => Ok(()),
     }

@@ -10,9 +10,9 @@ use knarr_http::LingeringBody;
 use crate::agent::Node;
 use crate::serve::{Answer, JSON, answer, typed};
 
-/// A message is no larger than gRPC's servers take.
+/// gRPC's default message size limit.
 const MAX_MESSAGE: usize = 4 << 20;
-/// How long a message may take to arrive.
+/// The timeout for reading a message.
 const ARRIVES: Duration = Duration::from_secs(10);
 
 /// Calls a method of a driver, such as `csi.v1.Controller/CreateVolume`.

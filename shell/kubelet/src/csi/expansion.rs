@@ -18,19 +18,19 @@ use crate::{node_status, now, stamp};
 const CLAIMS: Resource = Resource::new("v1", "persistentvolumeclaims");
 const VOLUMES: Resource = Resource::new("v1", "persistentvolumes");
 
-/// What a node knows of a volume's size.
+/// A volume's expansion state.
 #[derive(Default)]
 pub(super) struct Growth {
-    /// What its driver can do.
+    /// Its driver's capabilities.
     pub(super) capabilities: Capabilities,
     /// The size with which it is mounted here.
     size: Option<i64>,
-    /// It cannot grow any more while it is used here.
+    /// It cannot be expanded while it is in use here.
     is_over: bool,
 }
 
 impl VolumeMounter {
-    /// Has a volume that is mounted grow, if that is due; whether it may have to again.
+    /// Expands a mounted volume if that is due. Returns whether to check again later.
     pub(super) async fn grow(&mut self) -> bool {
         let is_persistent = self.volume.mode == LifecycleMode::Persistent;
         if !is_persistent || !self.growth.capabilities.expand_volume || self.growth.is_over {
@@ -109,7 +109,7 @@ impl VolumeMounter {
         node.csi.volumes.expand(client, mounted, &request, bytes).await
     }
 
-    /// Tells the Pod and the claim how it went.
+    /// Records the result as Events on the Pod and the claim.
     fn record_events(&self, claim: &Value, reason: &str, how: &str, more: &str) {
         let name = &self.volume.spec_name;
         let text = format!("MountVolume.NodeExpandVolume {how} for volume {name:?} {more}");

@@ -25,24 +25,24 @@ pub(crate) use registration::register;
 
 use crate::agent::Node;
 
-/// Drivers that come or go while the API server is asked about others.
+/// The length of the queue of driver announcements.
 const MAX_ANNOUNCEMENTS: usize = 16;
 
 /// Volumes that are, or may be, mounted, and the uids of their Pods.
 type InUse = BTreeMap<String, BTreeSet<String>>;
 
-/// What all Pods of the node share.
+/// The node's CSI state.
 pub(crate) struct Csi {
     pub(crate) drivers: Drivers,
     pub(crate) volumes: Volumes,
-    /// What the Node's status is to say is in use here. Locked for as long as that is told.
+    /// The wanted `volumesInUse`. Locked while it is written.
     in_use: Mutex<InUse>,
     /// Counts the changes of the Node object.
     pub(crate) node_changes: watch::Sender<u64>,
 }
 
 impl Csi {
-    /// With the kubelet's folder.
+    /// `dir` is the kubelet's directory.
     pub(crate) fn new(dir: &Path) -> Self {
         let drivers = Drivers::default();
         Self {
@@ -54,7 +54,7 @@ impl Csi {
     }
 }
 
-/// Lets drivers register, for as long as the node runs: also those of devices.
+/// Serves the registration of CSI and DRA drivers.
 pub(crate) async fn serve(node: Arc<Node>) {
     let drivers = Plugins { csi: node.csi.drivers.clone(), dra: node.dra.drivers.clone() };
     let (send, announcements) = mpsc::channel(MAX_ANNOUNCEMENTS);

@@ -29,15 +29,14 @@ use crate::secret_configmap_manager::{SECRETS, request_token, seed};
 use crate::{files, metrics, node_status, now, stamp};
 
 const DRIVERS: Resource = Resource::new("storage.k8s.io/v1", "csidrivers");
-/// What failed is tried again after this, and twice as long each time.
+/// The first retry delay; it doubles each time.
 const FIRST_RETRY: Duration = Duration::from_millis(500);
 const LAST_RETRY: Duration = Duration::from_secs(122);
-/// How often a driver is asked anew that wants to be (`requiresRepublish`).
+/// The republish interval for drivers with `requiresRepublish`.
 const REPUBLISH: Duration = Duration::from_secs(60);
-/// How often it is looked whether a volume has become larger; upstream's kubelet does that whenever
-/// it looks at a Pod.
+/// The interval of checks for expansion. Upstream's kubelet checks at each Pod sync.
 pub(crate) const GROWTH: Duration = Duration::from_secs(30);
-/// What a token is good for if the driver does not say.
+/// The default lifetime of a driver's token.
 const TOKEN_SECONDS: i64 = 3600;
 
 /// Names and values.
@@ -45,7 +44,7 @@ type Texts = BTreeMap<String, String>;
 /// Host paths by the volumes' names.
 type Paths = BTreeMap<String, String>;
 
-/// The task.
+/// The task that mounts a Pod's CSI volumes.
 pub(crate) struct PodMounts {
     mounted: watch::Receiver<Paths>,
     wanted: usize,
@@ -54,7 +53,6 @@ pub(crate) struct PodMounts {
 }
 
 impl PodMounts {
-    /// Begins to mount.
     pub(crate) fn start(node: &Arc<Node>, pod: &Pod, volumes: Vec<Volume>) -> Self {
         let wanted = volumes.len();
         let (tell, mounted) = watch::channel(Paths::new());
@@ -74,20 +72,20 @@ impl PodMounts {
         Self { mounted, wanted, stop, task }
     }
 
-    /// Where they are, once all are mounted.
+    /// The host paths, once all volumes are mounted.
     pub(crate) fn paths(&self) -> Option<Paths> {
         let mounted = self.mounted.borrow();
         (mounted.len() == self.wanted).then(|| mounted.clone())
     }
 
-    /// Waits until one more is mounted. Cancel safe.
+    /// Waits until another volume is mounted. Cancel safe.
     pub(crate) async fn changed(&mut self) {
         if self.mounted.changed().await.is_err() {
             std::future::pending().await
         }
     }
 
-    /// Ends the task, once no driver is at work for it.
+    /// Stops the task, after its driver calls have returned.
     pub(crate) async fn end(self) {
         self.stop.send_replace(true);
         self.task.await.ok();
@@ -167,7 +165,7 @@ impl VolumeMounter {
         Ok(if driver.requires_republish() { Next::Again } else { Next::Done })
     }
 
-    /// The driver's object, if it has one and serves such volumes.
+    /// The CSIDriver object, checked for this volume's mode.
     async fn driver(&self) -> Result<CsiDriver, String> {
         let found = self.node.client.get(DRIVERS, &ObjectKey::new("", &*self.volume.driver)).await;
         let driver = match found {
@@ -223,7 +221,7 @@ impl VolumeMounter {
         Ok(path)
     }
 
-    /// What the driver is told to stage the volume, if it is to.
+    /// The NodeStageVolume request, if the volume needs staging.
     async fn stage_request(
         &self,
         context: MountContext<'_>,
@@ -252,7 +250,7 @@ impl VolumeMounter {
         Ok(MountRequest { publish_context, ..context.publish_request(secrets, tokens) })
     }
 
-    /// Gives what is mounted to the Pod's group.
+    /// Applies the Pod's `fsGroup` to the mounted volume.
     async fn give(&self, path: PathBuf, group: u32) -> Result<(), String> {
         let change = group_change(&self.pod);
         let given = blocking(move || files::give(&path, group, change));
@@ -262,7 +260,7 @@ impl VolumeMounter {
         given.await.map_err(failed).map_err(self.failed("SetUp"))
     }
 
-    /// A Secret that the volume names, if it does.
+    /// Reads a Secret that the volume references, if any.
     pub(super) async fn secrets(
         &self,
         field: &str,
@@ -307,11 +305,11 @@ impl VolumeMounter {
     }
 }
 
-/// What is to be done about a volume that is mounted.
+/// The next step for a mounted volume.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Next {
     /// Nothing.
     Done,
-    /// The driver wants to be asked anew.
+    /// Publish it again later.
     Again,
 }

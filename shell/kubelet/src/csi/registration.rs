@@ -18,10 +18,10 @@ use crate::agent::Node;
 use crate::node_status::own_key;
 
 const CSI_NODES: Resource = Resource::new("storage.k8s.io/v1", "csinodes");
-/// How often something is written that others write to at the same time.
+/// Attempts of a write that conflicts.
 const TRIES: usize = 5;
 
-/// Has the node's volumes attached by the cluster, and a CSINode that belongs to this Node.
+/// Enables controller-managed attachment, and ensures a CSINode that this Node owns.
 pub(crate) async fn register(node: &Node, live: &Value) -> Result<(), ClientError> {
     if live["metadata"]["annotations"][MANAGED_ATTACH] != "true" {
         let patch = json!({"metadata": {"annotations": {MANAGED_ATTACH: "true"}}});
@@ -30,13 +30,13 @@ pub(crate) async fn register(node: &Node, live: &Value) -> Result<(), ClientErro
     own_csi_node(node, live).await.map(drop)
 }
 
-/// The node's CSINode, made if there is none.
+/// The node's CSINode, created if absent.
 async fn own_csi_node(node: &Node, live: &Value) -> Result<Value, ClientError> {
     let (key, uid) = (own_key(node), live["metadata"]["uid"].as_str().unwrap_or_default());
     match node.client.get(CSI_NODES, &key).await {
         Ok(found) if is_owned_by(&found, uid) => return Ok(found),
         Ok(found) => {
-            // Of a Node with the same name that is gone.
+            // It belongs to a deleted Node of the same name.
             let options = json!({"preconditions": {"uid": found["metadata"]["uid"]}});
             node.client.delete(CSI_NODES, &key, &options).await?;
         }
@@ -46,7 +46,7 @@ async fn own_csi_node(node: &Node, live: &Value) -> Result<Value, ClientError> {
     node.client.create(CSI_NODES, "", &csi_node(&node.config.name, uid)).await
 }
 
-/// Passes on which drivers come and go, in that order.
+/// Publishes driver registrations and removals, in order.
 pub(crate) async fn publish_drivers(
     node: Arc<Node>,
     mut announcements: mpsc::Receiver<Announcement>,
@@ -98,7 +98,7 @@ async fn publish_driver(
         None => without_driver(&known, driver),
     };
     let capabilities = match info.map(|info| info.capabilities.as_ref()) {
-        // What it said before holds until it says something else.
+        // Keep the earlier capabilities until the driver reports new ones.
         Some(None) => None,
         own => with_capabilities(&known, driver, own.flatten()),
     };

@@ -20,7 +20,7 @@ const PROTOCOLS: [(&str, Encoding); 3] = [
     ("", Encoding::Binary),
 ];
 
-/// Has the body of an answer sent over a WebSocket, if the request asks for one and it went well.
+/// Sends a successful response's body over a WebSocket, if the request asks for one.
 pub(crate) fn over_socket(request: &mut http::Request<LingeringBody>, log: Answer) -> Answer {
     if !is_wanted(request.headers()) || !log.status().is_success() {
         return log;

@@ -15,7 +15,7 @@ use crate::serve::Answer;
 
 type Why = Box<dyn std::error::Error + Send + Sync>;
 
-/// The answer of whoever serves a URL; both connections are joined when it is an upgrade.
+/// Proxies a request to a URL, and splices the connections after an upgrade.
 pub(super) async fn pass_on(
     url: &str,
     mut request: http::Request<LingeringBody>,
@@ -65,8 +65,8 @@ async fn copy_both(
     let (mut from_server, mut to_server) = split(server);
     let upwards = async {
         if copy(&mut from_client, &mut to_server).await.is_err() {
-            // A command may end without reading its input, and how it ended is still on its way:
-            // what comes is let go until the client has heard that.
+            // A command may exit without reading its input. Discard further input until the client
+            // has received the exit status.
             copy(&mut from_client, &mut sink()).await.ok();
         }
     };

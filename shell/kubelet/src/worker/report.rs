@@ -26,7 +26,7 @@ impl Worker {
         self.report_pending = false;
         let gone = decision.actions.contains(&Action::Forget);
         if gone || is_terminal(&decision.status) {
-            // Before anybody hears of it, and sends another Pod here.
+            // Release its resources before the status is visible and another Pod is scheduled here.
             let uid = pod.metadata.uid.as_deref().unwrap_or_default();
             self.node.admission().remove_pod(&key(pod), uid);
             self.node.free(uid).await;

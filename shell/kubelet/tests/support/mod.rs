@@ -22,18 +22,18 @@ use tokio::sync::{Notify, mpsc};
 
 type Cri<T> = Result<T, CriError>;
 
-/// What it has, and what it was asked for.
+/// The fake runtime's state and recorded calls.
 #[derive(Default)]
 pub(crate) struct State {
     pub(crate) sandboxes: BTreeMap<String, PodSandboxStatus>,
     pub(crate) containers: BTreeMap<String, (Container, ContainerStatus)>,
     /// The calls that changed something, in order.
     pub(crate) calls: Vec<String>,
-    /// What Pods are said to use.
+    /// The usage that it reports for Pods.
     pub(crate) stats: Vec<PodSandboxStats>,
     /// Control groups above those of Pods, with their limits.
     pub(crate) groups: BTreeMap<String, LinuxContainerResources>,
-    /// The files of cgroup v2 that the kernel is said to have.
+    /// The cgroup v2 files that it claims to have.
     pub(crate) v2_files: Vec<&'static str>,
     /// The resources of the container that was created last.
     pub(crate) last_resources: LinuxContainerResources,
@@ -42,18 +42,18 @@ pub(crate) struct State {
     images: BTreeMap<String, Image>,
     listeners: Vec<mpsc::Sender<ContainerEventResponse>>,
     refuses_lists: bool,
-    /// Where whoever calls dies: twice the number of the call before that, and one more if it is to
-    /// have its effect.
+    /// The point where the caller dies: twice the call's index, plus one if the call takes effect
+    /// first.
     pub(crate) death: Option<usize>,
 }
 
-/// The runtime, in the hands of a node and of a test.
+/// A runtime shared by the agent and the test.
 #[derive(Default)]
 pub(crate) struct FakeRuntime {
     state: Mutex<State>,
-    /// Told when a list was refused.
+    /// Notified when a list is refused.
     pub(crate) refused: Notify,
-    /// Told when it is time for whoever calls to die.
+    /// Notified when the caller reaches the point of death.
     pub(crate) death: Notify,
 }
 
@@ -66,7 +66,7 @@ impl FakeRuntime {
         self.state.lock().unwrap()
     }
 
-    /// Notes a call that changes something, before it does.
+    /// Records a mutating call, before its effect.
     async fn begin(&self, call: String) {
         let point = {
             let mut state = self.state();
@@ -76,13 +76,13 @@ impl FakeRuntime {
         self.pass(point).await;
     }
 
-    /// When it has.
+    /// Marks the point after a call's effect.
     async fn end(&self) {
         let point = 2 * self.state().calls.len() - 1;
         self.pass(point).await;
     }
 
-    /// Nobody comes past the point where they are to die.
+    /// Blocks forever at the point of death.
     async fn pass(&self, point: usize) {
         if self.state().death == Some(point) {
             self.death.notify_one();
@@ -100,7 +100,7 @@ impl FakeRuntime {
         Ok(state)
     }
 
-    /// Forgets who listens, and ends the first process of a container.
+    /// Drops all listeners, then makes a container exit.
     pub(crate) fn exit_unheard(&self, id: &str, code: i32) {
         let mut state = self.state();
         state.listeners.clear();

@@ -8,13 +8,13 @@ use knarr_wsstream::Encoding;
 use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
 
-/// Input of the command.
+/// Standard input.
 pub(crate) const STDIN: u8 = 0;
-/// What the command writes.
+/// Standard output.
 pub(crate) const STDOUT: u8 = 1;
-/// What the command complains about.
+/// Standard error.
 pub(crate) const STDERR: u8 = 2;
-/// The `Status` of the whole, last.
+/// The final `Status`.
 pub(crate) const ERROR: u8 = 3;
 /// The terminal's size.
 pub(crate) const RESIZE: u8 = 4;
@@ -41,7 +41,7 @@ pub(crate) struct Protocol {
 /// Version of the subprotocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Version {
-    /// What went wrong is told as a text, and success not at all.
+    /// A failure is sent as text, and a success not at all.
     V1,
     /// Streams end with the connection.
     V4,
@@ -49,7 +49,7 @@ pub(crate) enum Version {
     V5,
 }
 
-/// What a client sent.
+/// A client's message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Input {
     /// For standard input.
@@ -58,7 +58,7 @@ pub(crate) enum Input {
     End,
     /// The terminal has that many columns and rows.
     Size(u16, u16),
-    /// What does not matter.
+    /// An ignored message.
     Nothing,
 }
 
@@ -115,7 +115,7 @@ pub(crate) fn framed(channel: u8, data: &[u8]) -> Bytes {
     message.freeze()
 }
 
-/// How a client is told of the `Status` of the whole, if it is.
+/// The final message for a `Status`, if this version sends one.
 pub(crate) fn last_message(version: Version, status: &Value) -> Option<Vec<u8>> {
     match version {
         Version::V1 if status["status"] == "Success" => None,
@@ -139,7 +139,7 @@ pub(crate) fn exited(code: i32) -> Value {
         "details": {"causes": causes}})
 }
 
-/// The `Status` of what could not be done.
+/// The `Status` of an internal error.
 pub(crate) fn failed(why: &str) -> Value {
     json!({"metadata": {}, "status": "Failure",
         "message": format!("Internal error occurred: {why}"), "reason": "InternalError",

@@ -30,14 +30,14 @@ use tracing::{debug, warn};
 
 use crate::{Inner, unknown};
 
-/// How long a URL is good.
+/// The lifetime of a URL.
 const TOKEN_LIFE: Duration = Duration::from_secs(60);
-/// Most URLs that are good at a time.
+/// The most unused URLs at a time.
 const MAX_IN_FLIGHT: usize = 1000;
-/// After a connection could not be accepted.
+/// The pause after a failed accept.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// What was prepared.
+/// A prepared streaming request.
 pub(crate) enum Request {
     Exec(ExecRequest),
     Attach(AttachRequest),
@@ -57,7 +57,7 @@ impl StreamingServer {
         Ok((Self { address, requests: Mutex::default() }, listener))
     }
 
-    /// The URL that serves a request, once.
+    /// A single-use URL for a request.
     pub(crate) fn url(&self, request: Request) -> Result<String, CriError> {
         let mut token = [0_u8; 16];
         rustix::rand::getrandom(&mut token, rustix::rand::GetRandomFlags::empty())
@@ -86,7 +86,7 @@ impl StreamingServer {
     }
 }
 
-/// Serves for as long as the runtime is there; what is being streamed then goes on to its end.
+/// Serves while the runtime exists. Open streams continue after that.
 pub(crate) async fn serve(inner: Arc<Inner>, listener: TcpListener) {
     let mut connections = JoinSet::new();
     loop {
@@ -94,7 +94,7 @@ pub(crate) async fn serve(inner: Arc<Inner>, listener: TcpListener) {
         match listener.accept().await {
             Ok((stream, _)) => drop(connections.spawn(connection(inner.clone(), stream))),
             Err(error) => {
-                // Out of descriptors, most likely: connections have to end first.
+                // Probably out of file descriptors: wait for connections to close.
                 warn!(%error, "failed to accept a connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }

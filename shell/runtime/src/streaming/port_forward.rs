@@ -27,7 +27,7 @@ use crate::{Inner, blocking};
 
 /// Most bytes of one message.
 const CHUNK: usize = 32 << 10;
-/// Messages that wait for a Pod to read them; then the client waits.
+/// Messages buffered for the Pod; after that the client blocks.
 const WAITING: usize = 16;
 /// Most connections of one client at a time.
 const MAX_CONNECTIONS: usize = 1024;
@@ -51,7 +51,7 @@ const PROTOCOLS: [(&str, Sharing); 4] = [
 
 type Sink = Arc<Mutex<SplitSink<Socket, Message>>>;
 
-/// Where one connection's bytes go on the WebSocket.
+/// One connection's streams or channels on the WebSocket.
 struct Lane {
     sink: Sink,
     kind: Kind,
@@ -75,7 +75,7 @@ impl Lane {
         .await
     }
 
-    /// Ends the connection, with a word when something went wrong.
+    /// Ends the connection, with an error message if it failed.
     async fn end(&self, failure: Option<String>) -> Option<()> {
         let word = failure.unwrap_or_default();
         match self.kind {
@@ -91,7 +91,7 @@ impl Lane {
     }
 }
 
-/// Carries one connection.
+/// Forwards one connection.
 async fn carry(
     inner: Arc<Inner>,
     sandbox: String,
@@ -114,7 +114,7 @@ async fn carry(
     lane.end(failure).await;
 }
 
-/// Copies until the Pod has no more to say; what the client has to say ends by itself.
+/// Copies until the Pod closes its side. The client's side may close earlier.
 async fn copy(
     stream: TcpStream,
     lane: &Lane,
@@ -221,20 +221,20 @@ impl Forwards {
         }
     }
 
-    /// Passes bytes on; waits while the Pod does not take them. Nothing when the client is gone.
+    /// Forwards bytes to the Pod, with backpressure. `None` if the client is gone.
     async fn give(&mut self, id: u32, bytes: Bytes) -> Option<()> {
         let Some((lane, _)) = self.lanes.get(&id) else { return Some(()) };
         tokio::select! {
-            // A connection that has ended takes nothing, and that is no harm.
+            // Data for a closed connection is dropped.
             _ = lane.send(bytes) => Some(()),
             () = stalled(&self.sink) => None,
         }
     }
 
-    /// The client has no more to say on a connection.
+    /// Half-closes a connection.
     fn finish(&mut self, id: u32) {
         if let Some((lane, _)) = self.lanes.get_mut(&id) {
-            // A channel whose other end is gone.
+            // Dropping the sender signals EOF.
             *lane = mpsc::channel(1).0;
         }
     }
@@ -257,7 +257,7 @@ struct Pair {
     error: Option<u32>,
 }
 
-/// SPDY in messages.
+/// SPDY tunnelled in WebSocket messages.
 #[derive(Default)]
 struct Tunnel {
     reader: Reader,
@@ -284,7 +284,7 @@ impl Tunnel {
         Ok(())
     }
 
-    /// Nothing when the client is gone.
+    /// `None` if the client is gone.
     async fn handle(&mut self, forwards: &mut Forwards, frame: Frame) -> Option<()> {
         match frame {
             Frame::Open { stream, headers, .. } => self.open(forwards, stream, &headers).await,

@@ -25,42 +25,40 @@ use crate::{Inner, blocking};
 
 /// Most bytes of one message.
 const CHUNK: usize = 32 << 10;
-/// How often a client is asked whether it is there while a command does not take its input.
+/// The ping interval while a command does not read its input.
 const STALLED: Duration = Duration::from_secs(2);
 
 type Sink = Mutex<SplitSink<Socket, Message>>;
 
-/// The way to the client.
+/// The sending side of the client's connection.
 struct Client {
     sink: Sink,
     encoding: Encoding,
 }
 
 impl Client {
-    /// Sends on a channel; nothing when the client is gone.
+    /// Sends on a channel; `None` if the client is gone.
     async fn send(&self, channel: u8, data: &[u8]) -> Option<()> {
         let message = channels::message(self.encoding, channel, data);
         self.sink.lock().await.send(message).await.ok()
     }
 }
 
-/// What a session is for.
+/// Exec or attach.
 #[derive(Clone, Debug)]
 enum Work {
     /// Run this command.
     Exec(Vec<String>),
-    /// Join what runs.
+    /// Attach to the running process.
     Attach,
 }
 
-/// A session to be.
+/// The parameters of a session.
 #[derive(Clone, Debug)]
 struct Plan {
     /// The container's id.
     container: String,
-    /// What to do there.
     work: Work,
-    /// With which streams.
     streams: StreamOptions,
 }
 
@@ -115,7 +113,7 @@ async fn serve(inner: Arc<Inner>, plan: Plan, protocol: Protocol, socket: Socket
     let status = match blocking(&inner, move |inner| open(inner, &plan)).await {
         Err(why) => channels::failed(&why),
         Ok(session) => {
-            // Clients wait for a first word.
+            // Clients wait for a first message.
             let first = if streams.stdout { STDOUT } else { ERROR };
             if client.send(first, &[]).await.is_none() {
                 return;
@@ -154,7 +152,7 @@ fn open(inner: &Inner, plan: &Plan) -> Result<Session, String> {
     opened.map_err(told)
 }
 
-/// Moves bytes until the session is over: its `Status`, or nothing when the client is gone.
+/// Relays a session's streams, and returns its `Status`; `None` if the client is gone.
 async fn converse(
     mut session: Session,
     work: &Work,
@@ -181,12 +179,12 @@ async fn converse(
     }
 }
 
-/// Sends what a stream brings, until it ends; without a channel it is dropped.
+/// Forwards a stream until EOF. Without a channel its data is discarded.
 async fn pump(from: Option<OwnedFd>, channel: Option<u8>, client: &Client) -> Option<()> {
     let Some(from) = from else { return Some(()) };
     let mut from = pipe::Receiver::from_owned_fd_unchecked(from).ok()?;
     let mut buffer = vec![0; CHUNK];
-    // A terminal that nobody holds any more ends with EIO.
+    // A terminal whose other side is closed returns EIO.
     while let Ok(count @ 1..) = from.read(&mut buffer).await {
         if let Some(channel) = channel {
             client.send(channel, &buffer[..count]).await?;
@@ -195,7 +193,7 @@ async fn pump(from: Option<OwnedFd>, channel: Option<u8>, client: &Client) -> Op
     Some(())
 }
 
-/// Listens to the client until it is gone, or with a `Status` until it detaches.
+/// Handles the client's input until it is gone (`None`) or detaches (a `Status`).
 async fn listen(
     mut session: Session,
     protocol: Protocol,
@@ -234,7 +232,7 @@ async fn listen(
     None
 }
 
-/// Ends when a client that is not listened to is gone.
+/// Pings a client that is not being read, and returns when it is gone.
 pub(super) async fn stalled(sink: &Sink) {
     loop {
         tokio::time::sleep(STALLED).await;
@@ -265,7 +263,7 @@ pub(crate) async fn exit_code(control: OwnedFd) -> Result<i32, Error> {
     }
 }
 
-/// Tells tokio that there was nothing yet.
+/// Converts "no reply yet" to `WouldBlock`, for tokio.
 fn would_block(heard: Result<Option<i32>, Error>) -> std::io::Result<Result<i32, Error>> {
     heard.transpose().ok_or_else(|| std::io::ErrorKind::WouldBlock.into())
 }

@@ -23,15 +23,15 @@ use tracing::debug;
 use super::channels::{CLOSE, ERROR, RESIZE, STDERR, STDIN, STDOUT, Version, framed, last_message};
 
 const SPDY: &str = "SPDY/3.1";
-/// What a client offers, and what is agreed on.
+/// The header for protocol negotiation.
 const VERSIONS: HeaderName = HeaderName::from_static("x-stream-protocol-version");
-/// What it is told where it offers nothing that is served.
+/// Lists the supported protocols when negotiation fails.
 const ACCEPTED: HeaderName = HeaderName::from_static("x-accepted-stream-protocol-versions");
-/// How long a client may take to open its streams, and to go when all is said.
+/// How long a client may take to open its streams, and to disconnect at the end.
 const PATIENCE: Duration = Duration::from_secs(30);
 const CHUNK: usize = 32 << 10;
 
-/// The protocols of commands; without a name it is the last.
+/// The exec protocols; a client that names none gets the last.
 pub(super) const COMMANDS: [(&str, Version); 5] = [
     ("v4.channel.k8s.io", Version::V4),
     ("v3.channel.k8s.io", Version::V1),
@@ -46,7 +46,7 @@ pub(super) fn are_wanted(headers: &HeaderMap) -> bool {
     wanted.is_some_and(|wanted| wanted.eq_ignore_ascii_case(SPDY))
 }
 
-/// Agrees on the first version of the client's that is known here; `serve` gets what belongs to it.
+/// Negotiates the client's first supported version, and passes its parameter to `serve`.
 pub(super) fn upgrade<P: Copy + Send + 'static, F: Future<Output = ()> + Send>(
     request: &mut http::Request<Incoming>,
     known: &[(&'static str, P)],
@@ -87,7 +87,7 @@ fn agreed<P: Copy>(headers: &HeaderMap, known: &[(&'static str, P)]) -> Option<(
 /// A client's connection.
 pub(super) type Client = Box<dyn knarr_wsstream::Connection>;
 
-/// Passes on what both say of connections to ports: it is SPDY in messages, too.
+/// Relays port forwarding, which is SPDY inside WebSocket messages.
 pub(super) async fn tunnel(client: Client, server: Socket) {
     let (mut from_client, mut to_client) = split(client);
     let (mut to_server, mut from_server) = server.split();
@@ -115,7 +115,7 @@ pub(super) async fn tunnel(client: Client, server: Socket) {
     }
 }
 
-/// Passes on what both say of a command.
+/// Relays a command's streams.
 pub(super) async fn command(
     client: Client,
     version: Version,
@@ -133,7 +133,7 @@ pub(super) async fn command(
         writer: Writer::default(),
         streams: BTreeMap::new(),
     };
-    // Nothing can be said on a stream before the client has opened it.
+    // Nothing can be sent on a stream before the client has opened it.
     let wanted = wanted(options);
     let opened = listener.listen(|streams| wanted.iter().all(|one| streams.contains_key(one)));
     let Ok(Some(())) = tokio::time::timeout(PATIENCE, opened).await else { return };
@@ -155,7 +155,7 @@ pub(super) async fn command(
             }
         }
         to_client.lock().await.shutdown().await.ok()?;
-        // What is on its way would be lost if the connection were closed first.
+        // Closing the connection first would lose data in flight.
         tokio::time::sleep(PATIENCE).await;
         Some(())
     };
@@ -172,7 +172,7 @@ fn wanted(options: StreamOptions) -> BTreeSet<u8> {
     all.into_iter().filter(|(_, is_wanted)| *is_wanted).map(|(channel, _)| channel).collect()
 }
 
-/// The last word on a command, as the client's version has it.
+/// A command's final status, in the client's protocol version.
 fn status(version: Version, json: &[u8]) -> Vec<u8> {
     let status = serde_json::from_slice(json).unwrap_or_default();
     last_message(version, &status).unwrap_or_default()
@@ -184,7 +184,7 @@ async fn send_frame(client: &ToClient, frame: Bytes) -> Option<()> {
     client.lock().await.write_all(&frame).await.ok()
 }
 
-/// What a client of a command says.
+/// Reads an exec client's frames.
 struct Listener<'a> {
     from_client: ReadHalf<Client>,
     to_client: &'a ToClient,
@@ -196,7 +196,7 @@ struct Listener<'a> {
 }
 
 impl Listener<'_> {
-    /// Listens until the streams are those that are wanted; nothing when the client is gone.
+    /// Reads until the wanted streams are open; `None` if the client is gone.
     async fn listen(&mut self, are_wanted: impl Fn(&BTreeMap<u8, u32>) -> bool) -> Option<()> {
         let mut buffer = vec![0; CHUNK];
         loop {

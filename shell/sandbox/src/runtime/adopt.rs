@@ -10,11 +10,11 @@ use crate::protocol::{Exit, Running};
 use crate::state::{self, ContainerDir, ContainerRecord, SandboxDir, SandboxRecord};
 use crate::{Error, cleanup};
 
-/// What the state folder has of a sandbox.
+/// The stored records of a sandbox and its containers.
 type Records = (SandboxRecord, Vec<(String, ContainerRecord)>);
 
 impl Inner {
-    /// Adopts a sandbox of the state folder. One that was being made when an agent died is removed.
+    /// Adopts a stored sandbox. One whose creation was interrupted is removed.
     pub(super) fn load(&self, id: &str) -> Result<(), Error> {
         let dir = self.sandbox_dir(id);
         match read(&dir) {
@@ -59,13 +59,14 @@ impl Inner {
             state.containers.insert(container, own);
         }
         state.users.extend(record.spec.users.map(|range| (id.to_string(), range)));
-        // Its shim tells its version before anyone can ask for a container.
+        // Its shim reports its version before any container can be requested.
         let (ready, version) = (PodSandboxState::Ready, 0);
         let sandbox = Sandbox { record, state: ready, netns, version, shim: None };
         state.sandboxes.insert(id.to_string(), sandbox);
     }
 
-    /// Compares what runs with what was known: what ended meanwhile has left its `exit.json`.
+    /// Reconciles the records with the shim's running containers. Those that exited meanwhile have
+    /// an `exit.json`.
     pub(super) fn reconcile(&self, sandbox: &str, version: u32, running: &[Running]) {
         if !self.adopt_late(sandbox) {
             return;
@@ -87,8 +88,8 @@ impl Inner {
         self.lock().unreadable.remove(sandbox);
     }
 
-    /// Notes the end of a container that does not run. One that was ever started never counts as
-    /// new again, even if its files cannot be read: it would run twice.
+    /// Records the exit of a container that does not run. One that was ever started never counts as
+    /// created again, even if its files are unreadable: it would run twice.
     pub(super) fn note_recorded_exit(&self, id: &str, folder: &ContainerDir) {
         if !folder.exit().exists() && !folder.running().exists() {
             return;
@@ -104,7 +105,7 @@ impl Inner {
     }
 }
 
-/// The records of a sandbox and its containers; nothing when it was being made.
+/// The records of a sandbox and its containers; `None` if its creation was interrupted.
 fn read(dir: &SandboxDir) -> io::Result<Option<Records>> {
     let Some(record) = state::read_record(&dir.record(), SandboxRecord::from_json)? else {
         // The record is written before the shim starts, so this one was lost.
@@ -120,7 +121,7 @@ fn read(dir: &SandboxDir) -> io::Result<Option<Records>> {
                 let lost = io::Error::new(io::ErrorKind::InvalidData, "it is missing");
                 return Err(crate::named(&folder.record(), lost));
             }
-            // It was being made or removed.
+            // Its creation or removal was interrupted.
             None => state::remove_dir(&folder.0)?,
         }
     }

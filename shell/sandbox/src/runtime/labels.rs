@@ -12,7 +12,7 @@ use super::{Inner, io_error};
 use crate::Error;
 
 impl Inner {
-    /// The context of what the containers of a new sandbox share. Its level is the Pod's own.
+    /// The SELinux context shared by a new sandbox's containers, with a level unique to the Pod.
     pub(crate) fn shared_label(&self, id: &str, config: &PodSandboxConfig) -> Option<String> {
         let contexts = self.selinux.as_ref()?;
         let asked = config.linux.security_context.selinux_options.clone().unwrap_or_default();
@@ -25,8 +25,8 @@ impl Inner {
         Some(contexts.of_files(&asked, &level).to_string())
     }
 
-    /// Gives a container its contexts, and those of its files to what it mounts. A privileged one
-    /// keeps that of this program.
+    /// Sets a container's SELinux contexts and relabels its mounts. A privileged one keeps this
+    /// process's context.
     pub(crate) fn label(
         &self,
         spec: &mut ContainerSpec,

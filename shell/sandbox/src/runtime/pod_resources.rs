@@ -49,8 +49,8 @@ impl Runtime {
 }
 
 impl Inner {
-    /// Bounds the group of a sandbox, before one of its containers starts or takes more. Where the
-    /// caller asked for limits of the sandbox, those hold.
+    /// Updates a sandbox's memory limit before a container starts or grows. Explicit sandbox limits
+    /// take precedence.
     pub(super) fn bound_memory(&self, sandbox: &str) -> Result<(), Error> {
         let state = self.lock();
         let Some(record) = state.sandboxes.get(sandbox).map(|found| &found.record) else {

@@ -14,7 +14,7 @@ use super::containers::Container;
 use super::{ClientId, Shim, Source};
 use crate::protocol::{AtEnd, Reply};
 
-/// What a pipe is widened to when its container has ended; what all may have.
+/// The size of a pipe after its container has exited: the default maximum for any user.
 const WIDE: usize = 1 << 20;
 
 /// One stream of one attachment.
@@ -23,12 +23,12 @@ pub(super) struct Tap {
     fd: OwnedFd,
     /// What did not fit into the pipe.
     behind: Vec<u8>,
-    /// Its number in the epoll, while it is behind.
+    /// Its epoll token, while it has a backlog.
     source: Option<u64>,
 }
 
 impl Tap {
-    /// Passes bytes on, or keeps them while the pipe is full.
+    /// Writes bytes, or buffers them while the pipe is full.
     pub(super) fn give(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.behind.extend_from_slice(bytes);
         self.flush()
@@ -46,7 +46,7 @@ impl Tap {
         Ok(())
     }
 
-    /// Makes room for the last that comes.
+    /// Enlarges the pipe for the container's last output.
     pub(super) fn widen(&mut self) {
         let _ = rustix::pipe::fcntl_setpipe_size(&self.fd, WIDE);
         let _ = self.flush();
@@ -59,7 +59,7 @@ impl Shim {
             return self.send_reply(client, &Reply::NotRunning);
         };
         for (output, fd) in container.outputs.iter_mut().zip(fds) {
-            // A stream that has ended is told by closing its pipe.
+            // For a stream that has ended, the pipe is closed at once.
             if let Some(output) = output {
                 let _ = rustix::io::ioctl_fionbio(&fd, true);
                 output.taps.push(Tap { client, fd, behind: Vec::new(), source: None });
@@ -80,7 +80,7 @@ impl Shim {
         self.send_reply_with(client, &Reply::Attached, &fds);
     }
 
-    /// Ends whatever attachment a connection stood for.
+    /// Ends a connection's attachment.
     pub(super) fn detach(&mut self, client: ClientId) {
         let ids: Vec<String> = self.containers.keys().cloned().collect();
         for id in ids {
@@ -97,7 +97,7 @@ impl Shim {
         }
     }
 
-    /// A pipe has room again.
+    /// Handles a pipe that is writable again.
     pub(super) fn tap_ready(&mut self, id: &str, stream: usize) {
         let Some(container) = self.containers.get_mut(id) else { return };
         if let Some(output) = &mut container.outputs[stream] {
@@ -106,7 +106,7 @@ impl Shim {
         self.arrange(id, stream);
     }
 
-    /// Listens to the pipes that are full, and to the container's stream only when none is.
+    /// Polls the full pipes, and the container's stream only if none is full.
     pub(super) fn arrange(&mut self, id: &str, stream: usize) {
         let Shim { containers, sources, epoll, next_source, .. } = self;
         let output = containers.get_mut(id).and_then(|c| c.outputs[stream].as_mut());
@@ -150,7 +150,7 @@ impl Shim {
     }
 }
 
-/// What is written to, to reach a container's standard input: its pipe or its terminal.
+/// The descriptor for a container's standard input: its pipe or its terminal.
 fn input_of(container: &Container) -> Option<&OwnedFd> {
     container.input.as_ref().or_else(|| container.terminal())
 }

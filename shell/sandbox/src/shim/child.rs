@@ -35,22 +35,22 @@ const MAX_ACCOUNTS: u64 = 4 << 20;
 /// Exit code of a child that never became the user's program.
 pub(super) const NOT_STARTED: i32 = 128;
 
-/// What a child tells the shim.
+/// A message from a child to the shim.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum ChildMessage {
     /// It failed; the text is for the user.
     Failed(String),
-    /// A terminal's master is beside this message.
+    /// Passes a terminal's master.
     Terminal,
-    /// This process goes on in its place; its handle is beside this message.
+    /// This PID continues in the child's place; its pidfd is passed with the message.
     Successor(i32),
 }
 
-/// How a child comes into its container; runc's words.
+/// How a child enters its container, in runc's terms.
 pub(super) enum InitType<'a> {
     /// It builds the container.
     Standard { dir: &'a ContainerDir, spec: &'a ContainerSpec, hierarchies: &'a Hierarchies },
-    /// It joins one that runs, by a handle of its first process.
+    /// It joins a running one, by a pidfd of its first process.
     Setns { container: BorrowedFd<'a> },
 }
 
@@ -63,15 +63,15 @@ impl InitType<'_> {
     }
 }
 
-/// A namespace of processes in which others live already.
+/// An existing PID namespace.
 pub(super) struct Processes<'a> {
-    /// A handle of one of them.
+    /// A pidfd of one of its processes.
     pub(super) member: BorrowedFd<'a>,
-    /// A folder where its processes are mounted, for a root that has yet to be built.
+    /// Where its procfs is mounted, for a root that is still to be built.
     pub(super) proc: Option<std::path::PathBuf>,
 }
 
-/// A user namespace and what its ids are outside.
+/// A user namespace and its host ID range.
 #[derive(Clone, Copy)]
 pub(super) struct Users<'a> {
     pub(super) namespace: BorrowedFd<'a>,
@@ -81,16 +81,16 @@ pub(super) struct Users<'a> {
 /// Standard input, output and error; none for a terminal.
 pub(super) type Streams = Option<[OwnedFd; 3]>;
 
-/// What a child is to become.
+/// The process that a child is to become.
 pub(super) struct Task<'a> {
     pub(super) init_type: InitType<'a>,
     pub(super) process: &'a Process,
-    /// Where it is to run, unless that is where this process is.
+    /// The PID namespace to join, if any.
     pub(super) processes: Option<Processes<'a>>,
     pub(super) users: Option<Users<'a>>,
 }
 
-/// Becomes the user's program or ends.
+/// Executes the user's program, or exits.
 pub(super) fn run(socket: &OwnedFd, task: &Task<'_>, streams: Streams) -> ! {
     let failure = match prepare(socket, task, streams) {
         Err(failure) => failure,
@@ -114,16 +114,16 @@ fn prepare(socket: &OwnedFd, task: &Task<'_>, streams: Streams) -> Result<Progra
     let process = task.process;
     die_with_the_shim(socket)?;
     sys::reset_signals();
-    // The word to go: the shim has put this process into its control groups.
+    // Wait until the shim has put this process into its cgroups.
     match protocol::receive::<()>(socket) {
         Ok(Some(_)) => {}
         _ => sys::exit_now(NOT_STARTED),
     }
     set_oom_score(process.oom_score_adj)?;
-    // Whoever started the shim may do without huge pages; this program decides for itself. A kernel
-    // that does not know them has none to give back.
+    // Re-enable transparent huge pages, which the agent may have disabled. The call fails on a
+    // kernel without them.
     let _ = sys::prctl(libc::PR_SET_THP_DISABLE, 0, 0);
-    // The keys of whoever started the node, and of other Pods, are none of its business.
+    // Isolate it from the keyrings of the node and of other Pods.
     sys::join_new_keyring().doing(|| "make a keyring".into())?;
     let labelled = process.selinux_label.as_ref().map(|label| (label, NextContext::open()));
     let confined = process.apparmor.as_ref().map(|profile| (profile, NextProgram::open()));
@@ -182,7 +182,8 @@ fn enter(task: &Task<'_>) -> Result<(), Failure> {
     }
 }
 
-/// Joins the namespaces that take rights away, or that only children see.
+/// Joins the user namespace, which drops privileges, and the PID namespace, which only children
+/// enter.
 fn join(task: &Task<'_>) -> Result<(), Failure> {
     if let Some(processes) = &task.processes {
         sys::setns(processes.member, libc::CLONE_NEWPID)
@@ -191,13 +192,13 @@ fn join(task: &Task<'_>) -> Result<(), Failure> {
     let Some(users) = task.users else { return Ok(()) };
     sys::setns(users.namespace, libc::CLONE_NEWUSER).doing(|| "join the user namespace".into())?;
     match task.init_type {
-        // Its root may mount then, but take nothing away of what is mounted.
+        // Its root user can then add mounts, but not remove the existing ones.
         InitType::Standard { .. } => sys::unshare(libc::CLONE_NEWNS).doing(|| "own mounts".into()),
         InitType::Setns { .. } => Ok(()),
     }
 }
 
-/// Ends this process; a sibling goes on in the process namespace that was joined for children.
+/// Forks a sibling in the joined PID namespace, which continues, and exits.
 fn succeed(socket: &OwnedFd) -> Result<(), Failure> {
     sys::close_from(3, &[socket.as_fd()]);
     let (gate, key) =
@@ -212,7 +213,7 @@ fn succeed(socket: &OwnedFd) -> Result<(), Failure> {
         }
         None => {
             drop(key);
-            // Of a sibling that nobody was told of there must be nothing.
+            // A sibling that the shim was not told about must exit.
             match rustix::io::read(&gate, &mut [0u8; 1]) {
                 Ok(1) => Ok(()),
                 _ => sys::exit_now(NOT_STARTED),
@@ -246,8 +247,8 @@ fn set_oom_score(score: i64) -> Result<(), Failure> {
     }
 }
 
-/// Puts the streams where they belong. Pipes and terminals are given to the container's user, who
-/// may open them again (`/dev/stdout`); a device of the node is nobody's to give.
+/// Installs the standard streams. Pipes and terminals are chowned to the container's user, who may
+/// reopen them (`/dev/stdout`); a device of the node never is.
 fn take_streams(
     socket: &OwnedFd,
     task: &Task<'_>,
@@ -298,7 +299,7 @@ fn open_terminal(socket: &OwnedFd) -> Result<[OwnedFd; 3], Failure> {
     open().doing(|| "open a terminal".into())
 }
 
-/// Leads a session of its own, with the terminal if there is one.
+/// Starts a new session, with the terminal if there is one.
 fn lead_session(stdio: Stdio) -> Result<(), Failure> {
     rustix::process::setsid().doing(|| "new session".into())?;
     match stdio {
@@ -308,12 +309,12 @@ fn lead_session(stdio: Stdio) -> Result<(), Failure> {
     }
 }
 
-/// Opens a path of the container, but nothing by way of what processes have open.
+/// Opens a path in the container without following magic links.
 fn open_own(path: &str, flags: OFlags) -> Result<OwnedFd, Errno> {
     beneath::resolve(CWD, path, flags, ResolveFlags::NO_MAGICLINKS)
 }
 
-/// Reads a file of the container: a regular one, and not more than a bound.
+/// Reads an account file of the container, if it is regular, up to a limit.
 fn read_accounts(path: &str, open: impl Fn(&str, OFlags) -> Result<OwnedFd, Errno>) -> String {
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let Ok(file) = open(path, flags).map(fs::File::from) else { return String::new() };
@@ -333,17 +334,18 @@ pub(super) fn identity(
     user::resolve(&process.user, &passwd, &group)
 }
 
-/// Gives up what the process must not have; the order is dictated by what each step needs.
+/// Drops privileges. The order follows from what each step requires.
 fn drop_privileges(process: &Process, identity: &Identity) -> Result<(), Failure> {
     let sets = process.capabilities;
     drop_bounds(sets.bounding);
     if process.no_new_privs {
         sys::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0).doing(|| "no_new_privs".into())?;
     } else {
-        // Without no_new_privs only an administrator may load a filter: before the user changes.
+        // Without no_new_privs, loading a filter needs CAP_SYS_ADMIN, so do it before changing the
+        // user.
         load_filter(process)?;
     }
-    // A folder that only root may enter is entered by root, one that root may not, by the user.
+    // Try as root first, and again as the user for a directory that root cannot enter.
     let entered = enter_cwd(&process.cwd);
     sys::prctl(libc::PR_SET_KEEPCAPS, 1, 0).doing(|| "keep capabilities".into())?;
     sys::set_identity(identity.uid, identity.gid, &identity.groups)
@@ -364,7 +366,7 @@ fn drop_privileges(process: &Process, identity: &Identity) -> Result<(), Failure
     Ok(())
 }
 
-/// Gives up for good what is not in a set of capabilities.
+/// Drops the capabilities outside `kept` from the bounding set.
 pub(super) fn drop_bounds(kept: u64) {
     for bit in (0..=63).filter(|bit| kept >> bit & 1 == 0) {
         // Past the last capability of this kernel the call fails, with nothing to drop.
@@ -382,8 +384,8 @@ fn load_filter(process: &Process) -> Result<(), Failure> {
     sys::load_seccomp(&profile.compile(ARCH), flags).doing(|| "load the seccomp filter".into())
 }
 
-/// Enters the working folder, which must be one of the container's: a path such as
-/// `/proc/1/root` or `/proc/self/fd/7` may lead out of its root, which the kernel tells.
+/// Enters the working directory, and checks that it is inside the container: a path such as
+/// `/proc/1/root` or `/proc/self/fd/7` can lead out of its root.
 fn enter_cwd(cwd: &str) -> Result<(), Failure> {
     chdir(cwd).doing(|| format!("chdir to cwd ({cwd:?})"))?;
     match getcwd(Vec::new()) {
@@ -414,7 +416,7 @@ fn program(process: &Process, identity: &Identity) -> Result<Program, Failure> {
     Ok(Program { path, args: texts(&process.args)?, env: texts(&env)? })
 }
 
-/// Finds a program as a shell does; the texts are those that users know from runc.
+/// Searches `PATH` as a shell does, with runc's error messages.
 fn find_program(name: &str, search: &str) -> Result<String, Failure> {
     if name.contains('/') {
         return match executable(name) {
@@ -437,7 +439,7 @@ fn executable(path: &str) -> Result<(), String> {
     accessat(CWD, path, Access::EXEC_OK, AtFlags::EACCESS).map_err(|error| lower(&error.into()))
 }
 
-/// The kernel's words in lower case and without a number, as Go prints them.
+/// An OS error in lower case and without its number, as Go prints it.
 fn lower(error: &std::io::Error) -> String {
     let text = error.to_string();
     text.split(" (os error").next().unwrap_or(&text).to_lowercase()

@@ -26,52 +26,52 @@ pub(super) struct Container {
     started_at: i64,
     log: Log,
     pub(super) outputs: [Option<Output>; 2],
-    /// The writing end of its standard input, kept so that it does not end.
+    /// The write end of its standard input, held to keep it open.
     pub(super) input: Option<OwnedFd>,
-    /// Attachments that take the input with them when they end.
+    /// Attachments whose end closes the input (`stdinOnce`).
     pub(super) once: Vec<ClientId>,
     setup: Option<Setup>,
     failure: Option<Failure>,
-    /// Who is told of the failure, once nothing is left of the child.
+    /// The client to notify of the failure, once the child is reaped.
     told_of_failure: Option<ClientId>,
-    /// Who waits for its end.
+    /// The clients that wait for its exit.
     stopping: Vec<ClientId>,
     kill_at: Option<Instant>,
 }
 
-/// A child on its way to the user's program.
+/// A child that has not executed the user's program yet.
 struct Setup {
     socket: OwnedFd,
     source: u64,
     client: ClientId,
-    /// Whether its last process is on the way: one that others can see, and may have taken over.
-    /// What it says may be shown, and is followed in nothing.
+    /// Whether its final process has started, which others can see and may have taken over. Its
+    /// messages may then be shown, but are never acted on.
     in_sight: bool,
 }
 
-/// Whether a starting child had said something.
+/// Whether a starting child sent a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Heard {
     Something,
     Nothing,
 }
 
-/// A process run in a container on request.
+/// An exec process.
 pub(super) struct Exec {
     pub(super) client: ClientId,
     process: Forked,
     cgroup: String,
     setup: Option<Setup>,
     failure: Option<Failure>,
-    /// The master, kept open to the end: the kernel would hang up on the session's leader alone,
-    /// which could be gone before [`hang_up`] comes to the others.
+    /// The master, kept open to the end. Closing it would send SIGHUP only to the session leader,
+    /// which could exit before [`hang_up`] reaches the others.
     terminal: Option<OwnedFd>,
     kill_at: Option<Instant>,
     timed_out: bool,
 }
 
 impl Container {
-    /// What `Hello` says of it; nothing while it is starting.
+    /// Its entry in `Hello`; `None` while it is starting.
     pub(super) fn running(&self, id: &str) -> Option<Running> {
         let (id, started_at) = (id.to_string(), self.started_at);
         self.setup.is_none().then_some(Running { id, pid: self.process.pid, started_at })
@@ -189,7 +189,7 @@ impl Shim {
         Ok(())
     }
 
-    /// The process namespace that a new container goes into, if others live there.
+    /// The existing PID namespace that a new container joins, if any.
     fn processes_of(&self, spec: &ContainerSpec) -> Result<Option<Processes<'_>>, Failure> {
         let (process, proc) = match spec.pid {
             NamespaceMode::Container | NamespaceMode::Node => return Ok(None),
@@ -202,7 +202,7 @@ impl Shim {
         Ok(Some(Processes { member: process.pidfd.as_fd(), proc }))
     }
 
-    /// A container that others may enter: while one starts, its mounts may still be the node's.
+    /// A container that others may enter. A starting one may still have the node's mounts.
     fn running(&self, id: &str) -> Result<&Container, Failure> {
         let running = self.containers.get(id).filter(|container| container.setup.is_none());
         running.ok_or_else(|| format!("container {id} is not running"))
@@ -243,8 +243,8 @@ impl Shim {
         }
     }
 
-    /// Hears what a starting child says, if it has said something; the end of its socket means that
-    /// the program runs. Never waits: others may stop the child (SIGSTOP).
+    /// Reads a starting child's next message, if any; EOF means that the program runs. Never
+    /// blocks, since others may stop the child (SIGSTOP).
     pub(super) fn settle(&mut self, source: u64, starting: &Starting) -> Heard {
         let Some(Setup { socket, in_sight, .. }) = self.setup_of(starting) else {
             return Heard::Nothing;
@@ -273,7 +273,7 @@ impl Shim {
         }
     }
 
-    /// Another process goes on in a child's place. Who wanted that one dead wants this one dead.
+    /// Replaces a child with its successor. A pending kill carries over.
     fn succeed(&mut self, starting: &Starting, process: Forked) {
         let pid = process.pid;
         let unwanted = match starting {
@@ -321,7 +321,7 @@ impl Shim {
         }
     }
 
-    /// The child's socket has ended: it runs, unless it said why not or was killed before.
+    /// Handles EOF on the child's socket: it runs, unless it reported a failure or was killed.
     fn container_started(&mut self, id: &str) {
         let container = self.containers.get_mut(id).expect("it was just found");
         let Some(setup) = container.setup.take() else { return };
@@ -429,7 +429,7 @@ impl Shim {
         }
     }
 
-    /// Takes every child that has ended.
+    /// Reaps all exited children.
     pub(super) fn reap(&mut self) {
         let mut info = [0u8; 128];
         while rustix::io::read(&self.signals, &mut info).is_ok() {}
@@ -445,9 +445,8 @@ impl Shim {
         }
     }
 
-    /// Hears all that a process had to say before it ended: it may still wait in its socket, whose
-    /// other end a successor may hold that nobody was told of. Whether another goes on in its
-    /// place.
+    /// Reads an exited process's remaining messages, without waiting for EOF: an unannounced
+    /// successor may hold the other end. Returns whether it has a successor.
     fn has_successor(&mut self, starting: &Starting, ended: &Reaped) -> bool {
         while let Some(source) = self.setup_of(starting).map(|setup| setup.source) {
             if self.settle(source, starting) == Heard::Nothing {
@@ -482,7 +481,7 @@ impl Shim {
         }
         let mut container = self.containers.remove(id).expect("the caller has found it");
         if container.spec.pid != NamespaceMode::Container {
-            // No process namespace of its own has died with its first process.
+            // Without its own PID namespace, its other processes outlive the first.
             let _ = self.hierarchies.kill(&container.spec.cgroup);
         }
         self.sources.retain(|_, source| {
@@ -547,8 +546,8 @@ impl Shim {
     }
 }
 
-/// Ends an exec that nobody listens to any more: everything in its session hears of it, as when a
-/// terminal is closed (what is to outlive that says so, by `nohup`), and its own group is killed.
+/// Ends an exec whose client is gone. Its whole session gets SIGHUP, as when a terminal closes
+/// (`nohup` survives), and its process group is killed.
 pub(super) fn hang_up(hierarchies: &Hierarchies, exec: &Exec) {
     let session = rustix::process::Pid::from_raw(exec.process.pid);
     let ours = |pid: &i32| {
@@ -562,9 +561,9 @@ pub(super) fn hang_up(hierarchies: &Hierarchies, exec: &Exec) {
     kill_session(exec.process.pid);
 }
 
-/// Kills a process that leads a group, with the group; it has not been reaped yet.
+/// Kills an unreaped process and its process group.
 pub(super) fn kill_session(pid: i32) {
-    // Before it leads a group there is only the process itself.
+    // It may not lead a group yet.
     let _ = sys::kill(-pid, libc::SIGKILL);
     let _ = sys::kill(pid, libc::SIGKILL);
 }
@@ -596,7 +595,7 @@ mod tests {
     use super::*;
     use crate::state::{SandboxDir, SandboxRecord};
 
-    /// A shim that starts an exec whose process holds its socket and says nothing.
+    /// A shim with a starting exec whose process holds its socket and sends nothing.
     fn with_silent_exec(dir: &tempfile::TempDir) -> (Shim, OwnedFd) {
         let mut config = PodSandboxConfig::default();
         config.linux.cgroup_parent = "/silent".into();
@@ -621,7 +620,7 @@ mod tests {
         (shim, theirs)
     }
 
-    /// Ends a socket when it has been waited for too long; whether that was so.
+    /// Closes a socket after a timeout. The thread returns whether it timed out.
     fn patience(socket: OwnedFd) -> (Sender<()>, JoinHandle<bool>) {
         let (done, waited) = channel();
         let late = move || {

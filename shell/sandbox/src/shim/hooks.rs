@@ -19,9 +19,9 @@ use crate::state::ContainerDir;
 use crate::sys;
 
 const VERSION: &str = "1.2.0";
-/// Seconds that a hook has which does not say.
+/// A hook's default timeout, in seconds.
 const TIMEOUT: i64 = 60;
-/// Bytes of what a failed hook has said.
+/// The most bytes kept of a failed hook's output.
 const MAX_OUTPUT: u64 = 4096;
 
 /// Runs hooks in order; the first that fails keeps the container from starting.
@@ -49,7 +49,7 @@ fn run_one(hook: &Hook, state: &str) -> Result<(), Failure> {
     let mut command = Command::new(&hook.path);
     command.arg0(name).args(args).env_clear();
     command.envs(hook.env.iter().filter_map(|pair| pair.split_once('=')));
-    // Files: nobody waits for one that does not read, or says a lot.
+    // Use files, so that a hook that does not read, or writes a lot, cannot block.
     let mut input = memory_file().doing(|| "make a file".into())?;
     let mut errors = memory_file().doing(|| "make a file".into())?;
     input.write_all(state.as_bytes()).and_then(|()| input.rewind()).doing(|| "write".into())?;

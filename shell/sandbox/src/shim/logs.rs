@@ -11,7 +11,7 @@ use knarr_oci_core::log::{LogStream, rfc3339_nanos};
 use super::attach::Tap;
 use crate::state;
 
-/// Most bytes taken from one stream before others have their turn.
+/// The most bytes read from one stream before the others are served.
 const TURN: usize = 64 * 1024;
 
 /// The log file of one container.
@@ -21,7 +21,7 @@ pub(super) struct Log {
 }
 
 impl Log {
-    /// An empty path keeps nothing.
+    /// An empty path discards the output.
     pub(super) fn open(path: &str) -> io::Result<Log> {
         let mut log = Log { path: PathBuf::from(path), file: None };
         log.reopen()?;
@@ -49,20 +49,18 @@ impl Log {
 pub(super) struct Output {
     fd: OwnedFd,
     stream: LogStream,
-    /// Its number in the epoll.
+    /// Its epoll token.
     pub(super) source: u64,
-    /// Not listened to, because somebody attached is behind.
+    /// Not polled, because an attached client is behind.
     pub(super) paused: bool,
-    /// Who else gets what it brings.
+    /// Its attachments.
     pub(super) taps: Vec<Tap>,
 }
 
-/// Whether a stream may bring more.
+/// Whether a stream is still open.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum More {
-    /// Later.
     Later,
-    /// Never.
     Ended,
 }
 
@@ -77,7 +75,7 @@ impl Output {
         &self.fd
     }
 
-    /// Moves what is there to the log, at most one turn of it.
+    /// Moves up to one [`TURN`] of output to the log.
     pub(super) fn pump(&mut self, log: &mut Log) -> More {
         let mut buffer = vec![0; TURN];
         let more = match rustix::io::read(self.fd.as_fd(), &mut buffer) {
@@ -91,7 +89,7 @@ impl Output {
                 More::Later
             }
             Err(rustix::io::Errno::AGAIN | rustix::io::Errno::INTR) => More::Later,
-            // A terminal whose other side is closed says EIO.
+            // A terminal whose other side is closed returns EIO.
             Err(_) => More::Ended,
         };
         if more == More::Ended {
@@ -100,7 +98,7 @@ impl Output {
         more
     }
 
-    /// Takes all that is left, after the container has ended.
+    /// Reads the remaining output after the container has exited.
     pub(super) fn drain(mut self, log: &mut Log) {
         use rustix::event::{PollFd, PollFlags, Timespec, poll};
         let readable = |fd: &OwnedFd| {
@@ -108,7 +106,7 @@ impl Output {
             let _ = poll(&mut fds, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }));
             fds[0].revents().contains(PollFlags::IN)
         };
-        // Nobody waits for who is behind any more: all that is left has to fit their pipes.
+        // Slow clients are no longer waited for, so the rest has to fit their pipes.
         self.taps.iter_mut().for_each(Tap::widen);
         while readable(&self.fd) {
             if self.pump(log) == More::Ended {

@@ -30,7 +30,7 @@ use crate::sys::{self, Forked};
 use containers::{Container, Exec};
 use rootfs::{Doing, Failure};
 
-/// What a descriptor in the epoll stands for.
+/// The source of an epoll event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Source {
     Listener,
@@ -47,7 +47,7 @@ enum Source {
         container: String,
         stream: usize,
     },
-    /// The socket to a child on its way to the user's program: a container's or an exec's.
+    /// The socket to a starting child: a container's or an exec's.
     Setup(Starting),
 }
 
@@ -58,7 +58,7 @@ enum Starting {
     Exec(u64),
 }
 
-/// Names a connection of the agent.
+/// Identifies a connection of the agent.
 type ClientId = u64;
 
 struct Shim {
@@ -71,7 +71,7 @@ struct Shim {
     clients: BTreeMap<ClientId, OwnedFd>,
     subscribers: Vec<ClientId>,
     containers: BTreeMap<String, Container>,
-    /// By a number of their own: the process that runs changes on the way.
+    /// By a separate ID, since an exec's PID changes while it starts.
     execs: BTreeMap<u64, Exec>,
     next_exec: u64,
     /// First process of the shared process namespace.
@@ -91,7 +91,7 @@ struct Shim {
 #[must_use]
 pub fn shim_main(args: &[String]) -> ExitCode {
     let [dir, agent] = args else { return ExitCode::from(2) };
-    // Whoever started the agent may have left it something open.
+    // Close descriptors that the agent may have inherited.
     sys::close_from(3, &[]);
     let started = start(SandboxDir(PathBuf::from(dir)), agent);
     let word = match &started {
@@ -106,7 +106,7 @@ pub fn shim_main(args: &[String]) -> ExitCode {
     }
 }
 
-/// From here on the agent's death is none of the shim's business.
+/// Detaches from the agent, so that the shim survives its death.
 fn let_go_of_the_agent() -> io::Result<()> {
     let null = fs::OpenOptions::new().read(true).write(true).open("/dev/null")?;
     for number in 0..=2 {
@@ -116,13 +116,13 @@ fn let_go_of_the_agent() -> io::Result<()> {
 }
 
 fn start(dir: SandboxDir, agent: &str) -> Result<Shim, Failure> {
-    // Until the agent is told of success it must not be outlived: it would not know of the shim.
+    // Die with the agent until it has been told of success: it would not know of the shim.
     sys::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL as u64, 0).doing(|| "prctl".into())?;
     let parent = rustix::process::getppid().map_or(0, |pid| pid.as_raw_nonzero().get());
     if parent.to_string() != agent {
         return Err("the kubelet disconnected".into());
     }
-    // Nobody who sees one of this process's children before it is a program looks into it.
+    // Not dumpable, so that containers cannot inspect a child before it executes its program.
     sys::prctl(libc::PR_SET_DUMPABLE, 0, 0).doing(|| "prctl".into())?;
     sys::prctl(libc::PR_SET_CHILD_SUBREAPER, 1, 0).doing(|| "prctl".into())?;
     sys::prctl(libc::PR_SET_NAME, c"knarr-shim".as_ptr() as u64, 0).doing(|| "prctl".into())?;
@@ -135,7 +135,7 @@ fn start(dir: SandboxDir, agent: &str) -> Result<Shim, Failure> {
         .create(&spec.cgroup, &Default::default(), &spec.device_rules)
         .and_then(|()| hierarchies.add(&spec.cgroup, own))
         .doing(|| "control group".into())?;
-    // Not below what it is, for want of CAP_SYS_RESOURCE, on some machines.
+    // Fails without CAP_SYS_RESOURCE on some machines.
     let _ = fs::write("/proc/self/oom_score_adj", "-998");
     let users = namespaces::enter(spec, &dir.shm())?;
     let shared = spec.pid == NamespaceMode::Pod;
@@ -223,7 +223,7 @@ impl Shim {
         }
     }
 
-    /// Reads one request of a connection, or its end.
+    /// Reads one request from a connection, or its EOF.
     fn hear(&mut self, client: ClientId) {
         let Some(socket) = self.clients.get(&client) else { return };
         match protocol::receive_request(socket) {
@@ -280,7 +280,7 @@ impl Shim {
     fn send_reply_with(&mut self, client: ClientId, reply: &Reply, fds: &[OwnedFd]) {
         let Some(socket) = self.clients.get(&client) else { return };
         let fds: Vec<_> = fds.iter().map(AsFd::as_fd).collect();
-        // An agent that does not read is told nothing more: it reconnects and asks anew.
+        // Drop an agent that does not read; it reconnects and resynchronizes.
         let _ = rustix::io::ioctl_fionbio(socket, true);
         let sent = protocol::send(socket, reply, &fds);
         let _ = rustix::io::ioctl_fionbio(socket, false);

@@ -35,10 +35,10 @@ use crate::overlay::Overlay;
 use crate::state::ContainerDir;
 use crate::sys::{self, Recursion};
 
-/// What failed, in words.
+/// An error message.
 pub(super) type Failure = String;
 
-/// Adds to an error what was being done.
+/// Adds the failed operation to an error.
 pub(super) trait Doing<T> {
     fn doing(self, what: impl FnOnce() -> String) -> Result<T, Failure>;
 }
@@ -102,7 +102,7 @@ pub(super) fn enter(
         root.device(device, user, users.map(|users| users.range))?;
     }
     root.links();
-    // Where it cannot be made, entering it tells why.
+    // If it cannot be created, the chdir reports why.
     let _ = root.make_dir(&spec.process.cwd);
     sys::usual_umask();
     hooks::run(&spec.hooks, container, &point)?;
@@ -120,7 +120,7 @@ pub(super) fn enter(
     Ok(())
 }
 
-/// From here on no mount of this namespace is seen in another.
+/// From here on, no mount propagates out of this namespace.
 fn make_private() -> Result<(), Failure> {
     use rustix::mount::{MountPropagationFlags, mount_change};
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
@@ -139,8 +139,8 @@ fn null_device() -> Result<OwnedFd, Failure> {
     }
 }
 
-/// Leaves this process with an empty root that nobody can write to, and shows the processes of its
-/// namespace at `proc`, in the node's mounts, for containers to come.
+/// Gives this process an empty read-only root, and mounts its namespace's procfs at `proc` on the
+/// node, for later containers.
 pub(super) fn seclude(proc: &Path) -> Result<(), Failure> {
     let mount = |fs: &OwnedFd| {
         let point = rustix::fs::open(proc, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
@@ -157,8 +157,7 @@ pub(super) fn seclude(proc: &Path) -> Result<(), Failure> {
     Root { dir, owner: 0, label: None }.pivot()
 }
 
-/// The processes of a namespace that others live in, as a mount that is attached nowhere: as their
-/// Pod keeps it, or else as the one that is joined sees it.
+/// A detached procfs mount of an existing PID namespace: the Pod's, or else the target container's.
 pub(super) fn proc_of(processes: &Processes<'_>) -> Result<OwnedFd, Failure> {
     let found = match &processes.proc {
         Some(dir) => clone_tree(CWD, &dir.to_string_lossy()).doing(|| "open proc".into())?,
@@ -180,7 +179,7 @@ pub(super) fn proc_of(processes: &Processes<'_>) -> Result<OwnedFd, Failure> {
     if is_on_proc(&found).doing(|| "open proc".into())? { Ok(found) } else { Err("no proc".into()) }
 }
 
-/// Whether something lies in the file system of processes.
+/// Whether a file is on a procfs.
 pub(super) fn is_on_proc(fd: impl AsFd) -> Result<bool, Errno> {
     Ok(rustix::fs::fstatfs(fd)?.f_type == rustix::fs::PROC_SUPER_MAGIC)
 }
@@ -220,7 +219,7 @@ fn open_source(
     Ok(Some(tree))
 }
 
-/// Has a tree show its files as those of a Pod's users, if the Pod has its own.
+/// ID-maps a mount tree, if the Pod has a user namespace.
 fn map_ids(tree: &OwnedFd, users: Option<Users<'_>>) -> std::io::Result<()> {
     users.map_or(Ok(()), |users| sys::map_ids(tree.as_fd(), users.namespace))
 }
@@ -233,7 +232,8 @@ fn clone_tree(dir: BorrowedFd<'_>, path: &str) -> Result<OwnedFd, Errno> {
     rustix::mount::open_tree(dir, path, flags)
 }
 
-/// Lays the writable folder over the layers, which are given to a Pod's own users if it has some.
+/// Mounts the overlay of the writable directory on the layers, which are ID-mapped if the Pod has a
+/// user namespace.
 fn mount_overlay(
     dir: &ContainerDir,
     rootfs: &Rootfs,
@@ -251,8 +251,7 @@ fn mount_overlay(
     overlay.mount(point).doing(|| "mount the overlay".into())
 }
 
-/// The files of an image, or a part of them, as a mount that is attached nowhere. `point` is a
-/// place to put them together.
+/// A detached mount of an image, or of a subPath of it. `point` is where the overlay is assembled.
 fn open_image(
     point: &Path,
     rootfs: &Rootfs,
@@ -268,7 +267,7 @@ fn open_image(
         layers.push(empty.to_string_lossy().into_owned());
     }
     let whole = match layers.as_slice() {
-        // The kernel lays no layer over nothing.
+        // overlayfs refuses a single lower layer without an upper one.
         [only] => Path::new(only),
         layers => {
             fs::create_dir_all(point).doing(|| "make a volume".into())?;
@@ -284,8 +283,8 @@ fn open_image(
     tree.doing(|| format!("open {sub_path:?} of an image"))
 }
 
-/// The layers as folders that belong to a Pod's own users, mounted in this namespace alone, at
-/// places whose names begin with `points`; as they are for one that has none.
+/// The layers as ID-mapped mounts in this namespace, at paths that start with `points`. Without a
+/// user namespace they are returned as they are.
 fn own_layers(
     points: &Path,
     rootfs: &Rootfs,
@@ -343,13 +342,13 @@ fn new_fs(
 /// The container's root folder while it is built.
 struct Root<'a> {
     dir: OwnedFd,
-    /// Whose is what is made in it, user and group.
+    /// The user and group ID of files created in it.
     owner: u32,
     /// The SELinux context of its files.
     label: Option<&'a str>,
 }
 
-/// Whether a path in the container may lead over symbolic links.
+/// Whether path resolution may follow symlinks.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Links {
     Followed,
@@ -368,10 +367,10 @@ impl Root<'_> {
         let fs = new_fs(fs_type, data, label, attributes)?;
         if let Some(label) = self.label.filter(|_| fs_type == "mqueue") {
             let flags = XattrFlags::empty();
-            // The descriptor is for no reading, but leads there.
+            // An O_PATH descriptor needs its /proc path for setxattr.
             let root = fd_path(&fs);
             match rustix::fs::setxattr(root, c"security.selinux", label.as_bytes(), flags) {
-                // The policy has one context for all.
+                // The policy gives this file system a single context.
                 Err(Errno::OPNOTSUPP) => {}
                 done => done?,
             }
@@ -392,7 +391,7 @@ impl Root<'_> {
         beneath::resolve(&self.dir, path, flags | OFlags::CLOEXEC, limit)
     }
 
-    /// Gives what was just made to the container's root.
+    /// Chowns a new file to the container's root user.
     fn own(&self, parent: &OwnedFd, name: &str) -> Result<(), Errno> {
         let (uid, gid) = (Uid::from_raw(self.owner), Gid::from_raw(self.owner));
         match self.owner {
@@ -458,15 +457,15 @@ impl Root<'_> {
         Ok(attach(tree, target)?)
     }
 
-    /// Mounts one of the file systems that every container has; no link leads to its place, so
-    /// that what is hidden in it later is hidden there.
+    /// Mounts a standard file system. Its mount point may not involve a symlink, so that later
+    /// masks apply to it.
     fn fence(&self, path: &str, fs: &OwnedFd) -> Result<(), Failure> {
         self.make_dir(path).doing(|| "target".into())?;
         let target = self.find(path, OFlags::PATH | OFlags::DIRECTORY, Links::Refused);
         self.attach(fs, &target.doing(|| "target".into())?).doing(|| "attach".into())
     }
 
-    /// The options of a file system whose files belong to the container's root and groups.
+    /// Mount options that give a file system's files to the container's root user and groups.
     fn owned(&self, fs_type: &str, data: &str) -> String {
         let owner = self.owner;
         match fs_type {
@@ -543,7 +542,7 @@ impl Root<'_> {
             .doing(|| "attributes".into())
     }
 
-    /// The customary links; where a user's own /dev has something else, that stays.
+    /// Creates the usual links in /dev. Existing entries of a user's own /dev stay.
     fn links(&self) {
         const LINKS: [(&str, &str); 5] = [
             ("fd", "/proc/self/fd"),
@@ -559,7 +558,7 @@ impl Root<'_> {
         }
     }
 
-    /// What is to be hidden or made read-only; a missing one is neither.
+    /// Opens a path to mask or make read-only; `None` if it is missing.
     fn fenced(&self, path: &str) -> Result<Option<OwnedFd>, Failure> {
         let is_kernel_path = ["/proc", "/sys"].iter().any(|dir| Path::new(path).starts_with(dir));
         let links = if is_kernel_path { Links::Refused } else { Links::Followed };
@@ -570,7 +569,7 @@ impl Root<'_> {
         }
     }
 
-    /// Hides a path behind nothing: an empty folder or the node's null device.
+    /// Masks a path with an empty directory or the node's null device.
     fn mask(&self, path: &str, null: &OwnedFd) -> Result<(), Failure> {
         let Some(target) = self.fenced(path)? else { return Ok(()) };
         let stat = rustix::fs::fstat(&target).doing(|| format!("mask {path}"))?;
@@ -580,7 +579,7 @@ impl Root<'_> {
             clone_tree(null.as_fd(), "")
         };
         let cover = cover.doing(|| format!("mask {path}"))?;
-        // Whoever may change the mode of this one changes that of the node's.
+        // Read-only, or a chmod would change the node's device.
         let readonly = u64::from(MountAttrFlags::MOUNT_ATTR_RDONLY.bits());
         sys::mount_setattr(cover.as_fd(), readonly, 0, Recursion::Tree)
             .doing(|| format!("mask {path}"))?;
@@ -599,7 +598,7 @@ impl Root<'_> {
         attach_frozen().doing(|| format!("make {path} read-only"))
     }
 
-    /// Makes this folder the root and lets go of the old one.
+    /// Pivots into this root and unmounts the old one.
     fn pivot(&self) -> Result<(), Failure> {
         rustix::process::fchdir(&self.dir).doing(|| "enter the root".into())?;
         rustix::process::pivot_root(".", ".").doing(|| "change the root".into())?;
@@ -609,7 +608,7 @@ impl Root<'_> {
     }
 }
 
-/// What may be mounted over in /proc, as with runc: lxcfs and the like have their own.
+/// The paths in /proc that may be mounted over, as in runc; lxcfs needs them.
 const IN_PROC: [&str; 10] = [
     "/proc/cpuinfo",
     "/proc/diskstats",

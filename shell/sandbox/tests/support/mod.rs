@@ -16,15 +16,15 @@ use knarr_sandbox::{
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
-/// How the status of a process of `strace` begins.
+/// The start of `/proc/PID/status` for strace.
 const TRACER: &str = "Name:\tstrace\n";
-/// No test of a real container waits longer for anything.
+/// The timeout of every wait in these tests.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The folder of an instance.
+/// An instance's directory.
 pub(crate) enum Folder {
     Own(tempfile::TempDir),
-    /// Another process has made it, and removes it.
+    /// Created and removed by another process.
     Shared(PathBuf),
 }
 
@@ -37,7 +37,7 @@ impl Folder {
     }
 }
 
-/// One instance: everything it makes carries the name of its folder.
+/// A test instance. Everything that it creates carries its directory's name.
 pub(crate) struct World {
     pub(crate) dir: Folder,
     pub(crate) runtime: Option<Runtime>,
@@ -53,7 +53,7 @@ impl World {
         World::with_state("state".into())
     }
 
-    /// One whose state directory has a path of more than 600 bytes.
+    /// An instance whose state directory has a path of more than 600 bytes.
     pub(crate) fn with_long_path() -> World {
         World::with_state(format!("{0}/{0}/{0}/state", "long".repeat(50)).into())
     }
@@ -67,7 +67,7 @@ impl World {
         world.opened()
     }
 
-    /// The one of a folder.
+    /// The instance in a directory.
     pub(crate) fn at(dir: Folder) -> World {
         let name = dir.path().file_name().unwrap().to_str().unwrap().to_string();
         World { dir, runtime: None, events: None, name, selinux: false, state: "state".into() }
@@ -91,7 +91,7 @@ impl World {
         (self.runtime, self.events) = (Some(runtime), Some(events));
     }
 
-    /// Forgets the runtime, as an agent that dies does.
+    /// Drops the runtime, as when an agent dies.
     pub(crate) fn close(&mut self) {
         (self.runtime, self.events) = (None, None);
     }
@@ -179,7 +179,7 @@ impl World {
         id
     }
 
-    /// Waits for the event of a container's end.
+    /// Waits for a container's exit event.
     pub(crate) fn exit_of(&self, id: &str) -> ContainerStatus {
         loop {
             match self.event() {
@@ -234,8 +234,8 @@ impl World {
         assert_eq!(dir_names(&self.state_dir().join("sandboxes")), Vec::<String>::new());
     }
 
-    /// Live processes that belong to this instance, by command line and control group. A zombie
-    /// is what its parent has not read yet: of the killed shims here, this very process.
+    /// This instance's live processes, found by command line and cgroup. Zombies of killed shims,
+    /// whose parent is this process, do not count.
     pub(crate) fn processes(&self) -> Vec<String> {
         let me = std::process::id().to_string();
         let read = |pid: &str, file: &str| {
@@ -252,7 +252,7 @@ impl World {
         pids.filter(|pid| pid.parse::<i32>().is_ok() && *pid != me).filter(ours).collect()
     }
 
-    /// Waits for those who looked at shims: they end after them.
+    /// Waits for the strace processes, which exit after their shims.
     pub(crate) fn wait_for_tracers(&self) {
         for pid in dir_names(Path::new("/proc")).iter().filter_map(|pid| pid.parse().ok()) {
             let read = |file: &str| fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
@@ -307,7 +307,7 @@ impl ExecSync for Runtime {
     }
 }
 
-/// Reads what is there.
+/// Reads the available output.
 fn read(stream: &Option<std::os::fd::OwnedFd>, into: &mut Vec<u8>) {
     let mut chunk = [0; 4096];
     while let Ok(count @ 1..) = rustix::io::read(stream.as_ref().unwrap(), &mut chunk) {
@@ -367,7 +367,7 @@ pub(crate) fn probe(commands: &[&str]) -> ContainerConfig {
         knarr_oci_core::generate::DEFAULT_MASKED_PATHS.map(Into::into).into();
     config.linux.security_context.readonly_paths =
         knarr_oci_core::generate::DEFAULT_READONLY_PATHS.map(Into::into).into();
-    // Logs of several containers of one test must not meet.
+    // Each container of a test needs its own log.
     static NEXT: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
     let number = NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
     config.log_path = format!("c/{number}.log");

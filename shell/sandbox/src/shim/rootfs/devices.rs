@@ -14,11 +14,11 @@ use rustix::io::Errno;
 
 use super::{Doing, Failure, Root, attach, clone_tree, split};
 
-/// What a privileged container has of its own and does not get from the node.
+/// Paths that a privileged container gets its own of, not the node's.
 const NOT_SHARED: [&str; 6] =
     ["/dev/pts", "/dev/ptmx", "/dev/shm", "/dev/mqueue", "/dev/fd", "/dev/console"];
 
-/// A device as the node has it.
+/// A device node of the host.
 pub(in crate::shim) struct HostDevice {
     pub(in crate::shim) kind: FileType,
     pub(in crate::shim) number: u64,

@@ -31,7 +31,7 @@ impl Root<'_> {
     }
 
     fn make(&self, path: &str, kind: Kind) -> Result<OwnedFd, Errno> {
-        // Each path waits for the one after it.
+        // A stack: each path needs the one above it to exist.
         let mut pending = vec![(path.to_owned(), kind)];
         for _ in 0..MAX_STEPS {
             let (path, kind) = pending.pop().expect("the first path stays until it is opened");
@@ -71,7 +71,7 @@ impl Root<'_> {
             }
         };
         match created {
-            // Another container was faster, in a volume that they share.
+            // Another container created it first, in a shared volume.
             Err(Errno::EXIST) => Ok(None),
             created => created.and_then(|()| self.own(&parent, name)).map(|()| None),
         }
