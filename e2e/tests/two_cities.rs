@@ -140,8 +140,7 @@ fn cluster_survives_the_loss_of_a_site_and_then_of_a_region() {
         a.lose(at_a);
         b.kubectl(&format!("run first {POD}"));
         b.kubectl("wait pod/first --for condition=Ready --timeout 25s");
-        // It also starts without that server, even if its configured one accepts connections and
-        // hangs.
+        // It also starts if its configured server accepts connections and hangs.
         worker.end(Signal::TERM);
         let hanging = TcpListener::bind("10.9.0.254:6443").unwrap();
         let worker = node.start(&agent.replace("10.9.0.1", "10.9.0.254"));
