@@ -496,7 +496,7 @@ impl DecisionBuilder<'_> {
         self.replaced.push((run.id.clone(), why));
     }
 
-    /// Kills a running container if it failed a probe or its spec changed.
+    /// Kills a running container if it failed a probe or its spec changed, and applies a resize.
     fn tend(&mut self, view: &PodView<'_>, container: &Container, run: &ContainerStatus) {
         if container_hash::has_changed(container, run) && !is_init(view.spec, container) {
             let word = if is_sidecar(container) { "Init container" } else { "Container" };

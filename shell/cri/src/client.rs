@@ -29,7 +29,7 @@ use crate::{
 
 /// The default call timeout; upstream's `runtimeRequestTimeout`.
 const WITHIN: Duration = Duration::from_secs(120);
-/// Stands in for no timeout, which gRPC cannot express.
+/// Stands in for no timeout: one year, which fits in a `grpc-timeout` header.
 const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);
 /// The response size limit: upstream's, and enough for a command's two full outputs.
 const MAX_MESSAGE: usize = 33 << 20;

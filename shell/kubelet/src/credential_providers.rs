@@ -32,7 +32,7 @@ use crate::{now, worker};
 const PATIENCE: Duration = Duration::from_secs(60);
 /// The lifetime of a Pod's token; the default of a TokenRequest.
 const TOKEN_SECONDS: i64 = 3600;
-/// The most bytes logged of a plugin's standard error.
+/// The most characters logged of a plugin's standard error.
 const MAX_COMPLAINT: usize = 1000;
 
 /// The node's image credential provider configuration.

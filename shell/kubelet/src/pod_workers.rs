@@ -412,7 +412,7 @@ impl PodWorkers {
             return None;
         }
         self.report_reserved_ports(pod).await;
-        // A Pod that started before the agent restarted is admitted again.
+        // A Pod that started before the agent restarted skips the checks below.
         if pod.status.as_ref().is_some_and(|status| status.start_time.is_some()) {
             let promised = self.allocation(pod).applied(pod);
             self.node.admission().add_pod(&accounted(&promised));
@@ -561,7 +561,7 @@ impl PodWorkers {
 
     /// Terminates a Pod that the API no longer has, with a short grace period.
     fn abandon(&mut self, key: &ObjectKey, uid: &str) {
-        // Release its resources at once, although its containers are still terminating.
+        // Stop counting its requests for admission at once, although its containers may still run.
         self.node.admission().remove_pod(key, uid);
         let Some(known) = self.running.get_mut(uid) else { return };
         known.update(deleted(Pod::clone(&known.latest)));

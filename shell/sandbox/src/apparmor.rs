@@ -18,8 +18,8 @@ const LOADED: &str = "/sys/kernel/security/apparmor/profiles";
 const PARSER: [&str; 2] = ["/sbin/apparmor_parser", "/usr/sbin/apparmor_parser"];
 /// The profile of containers that name none.
 const DEFAULT: &str = "knarr-default";
-/// Denies kernel parameters, mounts and other processes, even to root. Namespaces and capabilities
-/// restrict the rest.
+/// Denies mounts, most writes to /proc/sys/kernel and /sys, and signalling or tracing processes
+/// outside this profile, even to root. Namespaces and capabilities restrict the rest.
 const DEFAULT_PROFILE: &str = "
 profile knarr-default flags=(attach_disconnected,mediate_deleted) {
   network,

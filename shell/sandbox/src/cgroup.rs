@@ -179,8 +179,8 @@ impl Hierarchies {
             return self.apply(path, &settings::v2(resources));
         }
         let rows = settings::v1(resources);
-        // The memory limit may not exceed the swap limit, so the right order depends on the current
-        // values.
+        // The memory limit may not exceed the memory+swap limit, so the right order depends on the
+        // current values.
         self.apply(path, &rows)
             .or_else(|_| self.apply(path, &rows.into_iter().rev().collect::<Vec<_>>()))
     }

@@ -204,7 +204,7 @@ pub(crate) fn send_request(
     send_bytes(socket, IN_FILE, &fds)
 }
 
-/// Receives a request. Only the agent is trusted to send one in a file.
+/// Receives a request. It may come in a file, whose read can block: the sender must be trusted.
 pub(crate) fn receive_request(socket: impl AsFd) -> Received<serde_json::Value> {
     let Some((mut bytes, mut fds)) = receive_bytes(socket, RecvFlags::empty())? else {
         return Ok(None);

@@ -189,7 +189,7 @@ fn masked_paths_use_the_host_null_device_despite_dev_symlinks() {
     node.finish();
 }
 
-/// Each of these would change the mode of the node's own device.
+/// A masked file and the standard input are the node's null device; `/dev/null` is not.
 #[test]
 fn container_cannot_chmod_the_host_null_device() {
     let node = node();

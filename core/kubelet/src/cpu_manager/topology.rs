@@ -99,7 +99,7 @@ impl CpuTopology {
         cpus.iter().filter_map(|cpu| self.cpus.get(cpu))
     }
 
-    /// The NUMA nodes with their numbers of free CPUs, fullest first.
+    /// The NUMA nodes with their numbers of free CPUs, in the order of [`Self::fullest_first`].
     pub(super) fn free_nodes(&self, free: &CpuSet) -> Vec<(u32, usize)> {
         let mut nodes: Vec<(u32, usize)> = Vec::new();
         for info in self.fullest_first(free).iter().filter_map(|cpu| self.cpus.get(cpu)) {

@@ -12,7 +12,8 @@ use super::{Inner, io_error};
 use crate::Error;
 
 impl Inner {
-    /// The SELinux context shared by a new sandbox's containers, with a level unique to the Pod.
+    /// The SELinux context shared by a new sandbox's containers. It gets an unused level, unless
+    /// the Pod sets one.
     pub(crate) fn shared_label(&self, id: &str, config: &PodSandboxConfig) -> Option<String> {
         let contexts = self.selinux.as_ref()?;
         let asked = config.linux.security_context.selinux_options.clone().unwrap_or_default();
