@@ -82,15 +82,15 @@ struct Cron<'a> {
 
 impl Cron<'_> {
     fn plan(&self) -> Plan {
-        let mut plan = self.track();
-        if plan.has_requests() || self.row.meta.deleting() {
-            return plan;
+        let tracked = self.track();
+        if tracked.has_requests() || self.row.meta.deleting() {
+            return tracked;
         }
-        plan = self.truncate();
-        if plan.has_requests() || self.tree["spec"]["suspend"] == true {
-            return plan;
+        let mut plan = self.truncate();
+        if !plan.has_requests() && self.tree["spec"]["suspend"] != true {
+            plan = self.start();
         }
-        self.start()
+        tracked.events.into_iter().fold(plan, Plan::with_event)
     }
 
     fn event(&self, kind: EventKind, reason: &'static str, message: String) -> Event {
@@ -101,12 +101,23 @@ impl Cron<'_> {
         items(&self.tree, "/status/active")
     }
 
+    fn is_listed(&self, child: &Child<'_>) -> bool {
+        self.active().any(|one| one["uid"] == *child.row.meta.uid)
+    }
+
+    /// The unfinished Jobs that the concurrency policy covers. As upstream, it does not cover a Job
+    /// from `kubectl create job --from`, although the CronJob owns that one too.
+    fn running(&self) -> impl Iterator<Item = &Child<'_>> {
+        let unfinished = self.jobs.iter().filter(|child| !is_finished(&child.tree));
+        unfinished.filter(|child| self.is_listed(child) || self.time_of(child).is_some())
+    }
+
     /// Updates `status.active` and `status.lastSuccessfulTime`.
     fn track(&self) -> Plan {
         let mut events = Vec::new();
         let uid_of = |child: &Child<'_>| String::from(&*child.row.meta.uid);
         for child in &self.jobs {
-            let listed = self.active().any(|one| one["uid"] == *child.row.meta.uid);
+            let listed = self.is_listed(child);
             if let Some(end) = child.end().filter(|_| listed) {
                 let message =
                     format!("Saw completed job: {}, condition: {end}", child.row.key.name);
@@ -124,8 +135,7 @@ impl Cron<'_> {
             let message = format!("Active job went missing: {}", text(job, "/name"));
             events.push(self.event(EventKind::Normal, "MissingJob", message));
         }
-        let running = self.jobs.iter().filter(|child| !is_finished(&child.tree));
-        let running = running.map(|child| {
+        let running = self.running().map(|child| {
             json!({"kind": "Job", "apiVersion": "batch/v1", "name": child.row.key.name,
                 "namespace": child.row.key.namespace, "uid": child.row.meta.uid,
                 "resourceVersion": child.row.revision.to_string()})
@@ -261,7 +271,7 @@ impl Cron<'_> {
         if self.jobs.iter().any(|child| child.row.key.name == name) {
             return Plan::none();
         }
-        let running: Vec<&Child<'_>> = self.jobs.iter().filter(|c| !is_finished(&c.tree)).collect();
+        let running: Vec<&Child<'_>> = self.running().collect();
         let policy = text(&self.tree, "/spec/concurrencyPolicy");
         if policy == "Forbid" && !running.is_empty() {
             let message = "Not starting job because prior execution is running and concurrency \

@@ -61,3 +61,22 @@ fn resuming_starts_a_run_that_was_missed_after_the_edit() {
     edit(&mut sim, "suspend", false);
     assert_eq!(scheduled(&sim), ["2026-01-01T07:00:00Z"]);
 }
+
+#[test]
+fn concurrency_policy_does_not_cover_a_manual_job() {
+    for policy in ["Replace", "Forbid"] {
+        let mut sim = Sim::new(vec![knarr_controllers_core::cron_job::controller()]);
+        sim.put(json!({"apiVersion": "batch/v1", "kind": "CronJob",
+            "metadata": {"name": "c", "namespace": "a", "uid": "c"},
+            "spec": {"schedule": "0 1 * * *", "timeZone": "UTC", "concurrencyPolicy": policy,
+                "jobTemplate": {"spec": {}}}}));
+        let owner = json!({"apiVersion": "batch/v1", "kind": "CronJob", "name": "c", "uid": "c",
+            "controller": true});
+        sim.put(json!({"apiVersion": "batch/v1", "kind": "Job",
+            "metadata": {"name": "manual", "namespace": "a", "ownerReferences": [owner]}}));
+        wait(&mut sim, HOUR);
+        assert_eq!(scheduled(&sim), [json!("2026-01-01T01:00:00Z"), Value::Null], "{policy}");
+        let active = &sim.all("cronjobs")[0]["status"]["active"];
+        assert_eq!(active.as_array().map(Vec::len), Some(1), "{policy}");
+    }
+}
