@@ -18,7 +18,9 @@ use knarr_reconcile_core::{
 use serde_json::{Value, json};
 
 use crate::facts::{BY_LABEL, Pod, Selects, Workload, selected, selecting};
-use crate::fields::{DISRUPTION_BUDGETS, PODS, drop_missing, int, scaled_up, stamp, text, time};
+use crate::fields::{
+    DISRUPTION_BUDGETS, PODS, REPLICA_SETS, drop_missing, int, scaled_up, stamp, text, time,
+};
 
 /// A Pod in `disruptedPods` that is not deleted within this time counts as healthy again.
 const DELETION_TIMEOUT: SignedDuration = SignedDuration::from_secs(120);
@@ -41,6 +43,7 @@ pub fn controller() -> Controller {
             Watch::new(DISRUPTION_BUDGETS, Wake::Itself)
                 .with_indexes(&[Workload::BY_SELECTOR, SELECTS_ALL]),
             Watch::new(PODS, Wake::With(keys_of_pod)).with_indexes(&[BY_LABEL]),
+            Watch::new(REPLICA_SETS, Wake::Nobody),
         ]),
         reconcile,
     }
@@ -101,7 +104,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         Some(selector) if selector.is_empty() => view.in_namespace(PODS, namespace).collect(),
         Some(selector) => selected(view, PODS, &BY_LABEL, namespace, selector).collect(),
     };
-    let budget = Budget { row, tree: row.tree(), ctx, pods };
+    let budget = Budget { view, row, tree: row.tree(), ctx, pods };
     match budget.expected() {
         Ok((expected, desired)) => {
             let mut plan = budget.status(expected, desired);
@@ -123,6 +126,16 @@ enum Unknown {
     Failed(String),
 }
 
+/// The object whose scale counts for a Pod: its controller, or its ReplicaSet's Deployment. During a
+/// rollout the ReplicaSets add up to more or fewer replicas than the Deployment has.
+fn scaled_owner<'a>(view: &'a InformerCache, pod: &'a CachedObject) -> Option<&'a Owner> {
+    let owner = pod.meta.controller()?;
+    let replica_set = view.get(REPLICA_SETS, &ObjectKey::new(&*pod.key.namespace, &*owner.name));
+    let above =
+        replica_set.filter(|set| set.meta.uid == owner.uid).and_then(|set| set.meta.controller());
+    above.filter(|it| &*it.api_version == "apps/v1" && &*it.kind == "Deployment").or(Some(owner))
+}
+
 /// Why the scale of a Pod's controller was not found.
 fn no_scale(resource: Resource, pod: &CachedObject) -> String {
     let resource = GroupResource { group: resource.group(), resource: resource.plural };
@@ -136,6 +149,7 @@ fn no_scale(resource: Resource, pod: &CachedObject) -> String {
 }
 
 struct Budget<'a> {
+    view: &'a InformerCache,
     row: &'a CachedObject,
     tree: Value,
     ctx: &'a Ctx<'a>,
@@ -165,7 +179,7 @@ impl Budget<'_> {
     fn scale(&self) -> Result<i64, Unknown> {
         let mut owners: BTreeMap<&str, (&Owner, &CachedObject)> = BTreeMap::new();
         for pod in &self.pods {
-            if let Some(owner) = pod.meta.controller() {
+            if let Some(owner) = scaled_owner(self.view, pod) {
                 owners.entry(&owner.uid).or_insert((owner, pod));
             }
         }
@@ -279,7 +293,11 @@ impl Budget<'_> {
             old.cloned().partition(|one| one["type"] == "DisruptionAllowed");
         let since = ours.first().filter(|one| one["status"] == status);
         let since = since.map(|one| text(one, "/lastTransitionTime").to_string());
-        let generation = int(&self.tree, "/metadata/generation");
+        // A failed sync leaves the status's own observedGeneration as it is.
+        let generation = match reason {
+            "SyncFailed" => int(&self.tree, "/status/observedGeneration"),
+            _ => int(&self.tree, "/metadata/generation"),
+        };
         others.push(json!({"type": "DisruptionAllowed", "status": status, "reason": reason,
             "message": message, "observedGeneration": generation,
             "lastTransitionTime": since.unwrap_or_else(|| stamp(self.ctx))}));

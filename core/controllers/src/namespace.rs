@@ -46,13 +46,17 @@ pub fn controller(resources: &[Resource]) -> Controller {
     }
 }
 
-/// Queues a terminating namespace when an object is added to it, and when the last object of a
-/// resource is deleted, but not for each deletion.
+/// Queues a terminating namespace when an object is added to it, when one stays with other
+/// finalizers, and when the last object of a resource is deleted, but not for each deletion.
 fn of_leaving(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let key = namespace_of(delta.latest());
     let leaving = view.get(NAMESPACES, &key.object).is_some_and(|ns| ns.meta.deleting());
     let left = || view.in_namespace(delta.resource, &key.object.name).next().is_some();
-    let matters = || delta.old.is_none() || delta.new.is_none() && !left();
+    let matters = || match (delta.old, delta.new) {
+        (None, _) => true,
+        (Some(old), Some(new)) => old.meta.finalizers != new.meta.finalizers,
+        (Some(_), None) => !left(),
+    };
     if leaving && matters() { Vec::from([key]) } else { Vec::new() }
 }
 

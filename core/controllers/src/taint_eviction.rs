@@ -31,7 +31,8 @@ pub fn controller() -> Controller {
 /// The Pods of a node whose NoExecute taints changed.
 fn on(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let node = delta.latest();
-    if Node::of(node).no_execute.is_empty() || !delta.differs(|node| &Node::of(node).no_execute) {
+    let is_tainted = delta.rows().any(|node| !Node::of(node).no_execute.is_empty());
+    if !is_tainted || !delta.differs(|node| &Node::of(node).no_execute) {
         return Vec::new();
     }
     let pods = view.by_index(PODS, &BY_NODE, &node.key.name);
@@ -53,14 +54,22 @@ fn taints<'a>(view: &'a InformerCache, pod: &CachedObject) -> &'a [NoExecute] {
 fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(PODS, &key.object) else { return Plan::none() };
     let taints = taints(view, row);
-    if taints.is_empty() || row.meta.deleting() {
+    // The UID of a Pod whose eviction is scheduled.
+    let scheduled = Value::from(&*row.meta.uid);
+    let is_scheduled = ctx.soft_state == Some(&scheduled);
+    if row.meta.deleting() || (taints.is_empty() && !is_scheduled) {
         return Plan::none();
     }
     let pod = row.tree();
     let ends = taints.iter().filter_map(|taint| leaves_at(&pod, taint, ctx));
-    let Some(at) = ends.min() else { return Plan::none() };
+    let Some(at) = ends.min() else {
+        let cancelled = is_scheduled.then(|| event(row, "Cancelling deletion of"));
+        return cancelled.into_iter().fold(Plan::none(), Plan::with_event);
+    };
     match Duration::try_from(at.duration_since(ctx.now)) {
-        Ok(wait) if !wait.is_zero() => Plan::none().again_after(wait),
+        Ok(wait) if !wait.is_zero() => {
+            Plan { soft_state: Some(scheduled), ..Plan::none() }.again_after(wait)
+        }
         _ => evict(row, &pod, ctx),
     }
 }
@@ -92,14 +101,18 @@ fn tolerates(toleration: &Value, taint: &NoExecute) -> bool {
             || (!key.is_empty() && *word("/value") == *taint.value))
 }
 
+fn event(pod: &CachedObject, action: &str) -> Event {
+    let message = format!("{action} Pod {}", pod.key);
+    Event::about(pod, "v1", "Pod", EventKind::Normal, "TaintManagerEviction", message)
+}
+
 fn evict(row: &CachedObject, pod: &Value, ctx: &Ctx<'_>) -> Plan {
-    let message = format!("Marking for deletion Pod {}", row.key);
-    let kind = EventKind::Normal;
-    let event = Event::about(row, "v1", "Pod", kind, "TaintManagerEviction", message);
     let text = "Taint manager: deleting due to NoExecute taint";
     let marked = disruption(row, pod, "DeletionByTaintManager", text, ctx);
     let delete = Write::delete(PODS, row);
-    Plan::writes([marked].into()).then([delete].into()).with_event(event)
+    Plan::writes([marked].into())
+        .then([delete].into())
+        .with_event(event(row, "Marking for deletion"))
 }
 
 /// Sets a Pod's DisruptionTarget condition.

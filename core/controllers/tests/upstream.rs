@@ -116,6 +116,20 @@ fn budgets_report_missing_unmanaged_and_shared_pods() {
 }
 
 #[test]
+fn budget_expects_the_deployments_replicas_during_a_surge() {
+    use controllers::{deployment, disruption, replica_set};
+    let running = [deployment::controller(), replica_set::controller(), disruption::controller()];
+    let mut sim = cluster(running, &[workload("Deployment", 3), budget("x", json!({}))]);
+    sim.nodes_work(3);
+    sim.settle();
+    edit(&mut sim, "deployments", |it| {
+        it["spec"]["template"]["spec"]["containers"][0]["image"] = "v2".into();
+    });
+    assert_eq!(sim.all("pods").len(), 4);
+    assert_eq!(sim.all("poddisruptionbudgets")[0]["status"]["expectedPods"], 3);
+}
+
+#[test]
 fn budget_fails_when_a_controller_has_no_scale() {
     for (api_version, kind, message) in [
         ("batch/v1", "Job", "jobs.batch does not implement the scale subresource"),
@@ -187,7 +201,10 @@ fn job_that_a_cron_job_did_not_create_is_reported() {
     let mut sim = cluster([controllers::cron_job::controller()], &objects);
     let expected =
         "Warning UnexpectedJob: Saw a job that the controller did not create or forgot: manual";
-    assert_eq!(events(&mut sim), [expected]);
+    // Each sync reports it, as upstream's.
+    let mut events = events(&mut sim);
+    events.dedup();
+    assert_eq!(events, [expected]);
 }
 
 #[test]

@@ -677,6 +677,10 @@ impl Worker {
         let Action::StartContainer { name, sandbox, attempt } = action else { return Ok(None) };
         let Some(container) = containers(pod).find(|c| c.name == *name) else { return Ok(None) };
         let image = container.image.clone().unwrap_or_default();
+        if !self.pulls.were_for(&image, name, *attempt) {
+            let event = knarr_kubelet_core::pulls::present(&image).about(name);
+            node_status::pod_event(&self.node, pod, &event);
+        }
         let services = service_links::variables(&self.node, pod).await;
         let services = services.map_err(|why| step("CreateContainerConfigError")(&why))?;
         let env_files = self.env_files(&container).await;
@@ -712,10 +716,6 @@ impl Worker {
         let parts = files::prepare_sub_paths(&container, &config.mounts);
         parts.map_err(|error| step("CreateContainerConfigError")(&error))?;
         config.annotations.extend(message.iter().flat_map(|m| m.annotations.clone()));
-        if !self.pulls.were_for(&image, name, *attempt) {
-            let event = knarr_kubelet_core::pulls::present(&image).about(name);
-            node_status::pod_event(&self.node, pod, &event);
-        }
         let own = observed.sandboxes.iter().find(|own| own.id == *sandbox);
         let sandbox_config = self.sandbox_config(pod, own.map_or(0, |own| own.metadata.attempt));
         Ok(Some(Start {
