@@ -9,8 +9,6 @@ const SERVER: &str = r#"
 import base64, http.server, json, ssl, sys, threading
 
 class Webhook(http.server.BaseHTTPRequestHandler):
-    protocol_version = "HTTP/1.1"
-
     def do_POST(self):
         length = int(self.headers["content-length"])
         request = json.loads(self.rfile.read(length))["request"]
@@ -28,7 +26,7 @@ class Webhook(http.server.BaseHTTPRequestHandler):
         body = json.dumps(answer | {"response": response}).encode()
         self.send_response(200)
         self.send_header("content-type", "application/json")
-        self.send_header("content-length", str(len(body)))
+        # No content-length: the body ends with the connection, which has no TLS close_notify.
         self.end_headers()
         self.wfile.write(body)
 

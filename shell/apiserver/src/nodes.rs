@@ -343,7 +343,8 @@ async fn send(
         }
     };
     let name = ServerName::try_from(name.to_owned())?;
-    over(Records(TlsConnector::from(tls).connect(name, tcp).await?), request).await
+    let stream = TlsConnector::from(tls).connect(name, tcp).await?;
+    over(knarr_http::UncleanClose(Records(stream)), request).await
 }
 
 /// Reads one TLS record at a time, as Go does. A kubelet sends each WebSocket frame in its own
@@ -482,6 +483,17 @@ mod tests {
         for node in ["worker.01", "1234"] {
             connection(node).await;
         }
+    }
+
+    #[tokio::test]
+    async fn connection_may_end_without_close_notify() {
+        let (near, mut far) = connection("node").await;
+        far.write_all(b"body").await.expect("there is room");
+        far.flush().await.expect("there is room");
+        drop(far);
+        let mut read = String::new();
+        knarr_http::UncleanClose(near).read_to_string(&mut read).await.expect("a normal end");
+        assert_eq!(read, "body");
     }
 
     #[tokio::test]

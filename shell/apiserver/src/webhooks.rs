@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
 use http::{Request, Uri};
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
@@ -67,7 +67,7 @@ impl Webhooks {
             .body(Full::new(body))?;
         let response = client.request(request).await?;
         let code = response.status().as_u16();
-        let body = Limited::new(response.into_body(), MAX_ANSWER).collect().await?.to_bytes();
+        let body = knarr_http::read_body(response, MAX_ANSWER).await?;
         Ok(WebhookResponse { code, body })
     }
 
@@ -167,7 +167,7 @@ impl ConfiguredWebhook {
 /// The body of a successful response.
 async fn read(response: http::Response<Incoming>) -> Result<Bytes, Failure> {
     let code = response.status();
-    let body = Limited::new(response.into_body(), MAX_ANSWER).collect().await?.to_bytes();
+    let body = knarr_http::read_body(response, MAX_ANSWER).await?;
     match code.is_success() {
         true => Ok(body),
         false => Err(format!("{code}: {}", String::from_utf8_lossy(&body).trim()).into()),

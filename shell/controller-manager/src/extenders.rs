@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use http::Request;
 use http::header::CONTENT_TYPE;
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::Full;
 use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client as Pool;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -73,7 +73,7 @@ async fn post(connection: &Connection, url: &str, body: &Value) -> Result<Value,
     if answer.status() != http::StatusCode::OK {
         return Err(format!("code {}", answer.status().as_u16()).into());
     }
-    let answer = Limited::new(answer.into_body(), MAX_ANSWER).collect().await?.to_bytes();
+    let answer = knarr_http::read_body(answer, MAX_ANSWER).await?;
     Ok(serde_json::from_slice(&answer)?)
 }
 

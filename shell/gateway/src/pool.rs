@@ -141,7 +141,7 @@ impl Pool {
             Some(trust) => {
                 let begun = self.trusts.connect(trust, endpoint.is_http2, stream);
                 let stream = tokio::time::timeout(timeout, begun).await??;
-                self.begin(endpoint, stream).await
+                self.begin(endpoint, knarr_http::UncleanClose(stream)).await
             }
         }
     }
