@@ -23,6 +23,10 @@ impl Containerd {
         let dir = machine.path("containerd");
         fs::create_dir_all(dir.join("net.d")).unwrap();
         Outcome::of(Command::new("mount").args(["-t", "tmpfs", "tmpfs", "/run"])).success();
+        // It always writes CNI results to /var/lib/cni, which other tests would take for a leak.
+        let var_lib = dir.join("var-lib");
+        fs::create_dir(&var_lib).unwrap();
+        Outcome::of(Command::new("mount").arg("--bind").arg(var_lib).arg("/var/lib")).success();
         let place = |name: &str| dir.join(name).display().to_string();
         let config = format!(
             "version = 3\nroot = '{root}'\nstate = '{state}'\n\
