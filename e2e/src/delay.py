@@ -1,5 +1,12 @@
 """Makes two tap devices, and passes each frame from one to the other so many seconds later."""
-import collections, fcntl, os, select, struct, sys, time
+
+import collections
+import fcntl
+import os
+import select
+import struct
+import sys
+import time
 
 TUNSETIFF, IFF_TAP, IFF_NO_PI = 0x400454CA, 0x0002, 0x1000
 

@@ -4,6 +4,7 @@
 A case is `=== TITLE`, its files (`--- file PATH`), `--- run DIRECTORY [FLAG...]`, and the recorded
 `--- stdout` and `--- stderr`. The files are shown as if they were in /k.
 """
+
 import pathlib
 import re
 import subprocess

@@ -1,5 +1,11 @@
 """Builds a k3s server's directories in k3s's and kine's formats, from the values in values.json."""
-import base64, json, os, sqlite3, subprocess, sys, time
+import base64
+import json
+import os
+import sqlite3
+import subprocess
+import sys
+import time
 
 os.chdir(sys.argv[1])
 here = os.getcwd()

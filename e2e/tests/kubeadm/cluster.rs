@@ -12,12 +12,12 @@ use serde_json::Value;
 
 use super::host;
 
-pub(super) const NODE: &str = "node-1";
-pub(super) const API_SERVER: &str = "kube-apiserver";
-pub(super) const CONTROLLER_MANAGER: &str = "kube-controller-manager";
+pub(crate) const NODE: &str = "node-1";
+pub(crate) const API_SERVER: &str = "kube-apiserver";
+pub(crate) const CONTROLLER_MANAGER: &str = "kube-controller-manager";
 pub(super) const SCHEDULER: &str = "kube-scheduler";
-pub(super) const KUBELET: &str = "kubelet";
-pub(super) const PROXY: &str = "kube-proxy";
+pub(crate) const KUBELET: &str = "kubelet";
+pub(crate) const PROXY: &str = "kube-proxy";
 
 /// The arguments in the systemd drop-in of kubeadm's packages.
 const KUBELET_ARGUMENTS: [&str; 3] = [
@@ -29,18 +29,18 @@ const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 /// Whose program runs a component.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Implementation {
+pub(crate) enum Implementation {
     Upstream,
     Knarr,
 }
 
-pub(super) struct Cluster<'a> {
+pub(crate) struct Cluster<'a> {
     machine: &'a Machine,
     /// By component, without the program's name.
-    pub(super) arguments: BTreeMap<&'static str, Vec<String>>,
+    pub(crate) arguments: BTreeMap<&'static str, Vec<String>>,
     running: BTreeMap<&'static str, Running>,
     _etcd: Running,
-    pub(super) containerd: Containerd,
+    pub(crate) containerd: Containerd,
 }
 
 impl<'a> Cluster<'a> {
@@ -54,7 +54,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Runs the phases of `kubeadm init`, and starts upstream's control plane.
-    pub(super) fn without_node(machine: &'a Machine) -> Self {
+    pub(crate) fn without_node(machine: &'a Machine) -> Self {
         host::isolate(machine);
         let containerd = Containerd::start(machine);
         containerd.import(&machine.archive("nginx"));
@@ -79,7 +79,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Starts a component, after stopping the process that runs it now.
-    pub(super) fn run(&mut self, component: &'static str, implementation: Implementation) {
+    pub(crate) fn run(&mut self, component: &'static str, implementation: Implementation) {
         self.stop(component);
         eprintln!("starting {component} of {implementation:?}");
         let mut command = match implementation {
@@ -104,7 +104,7 @@ impl<'a> Cluster<'a> {
     }
 }
 
-pub(super) fn upstream(program: &str) -> PathBuf {
+pub(crate) fn upstream(program: &str) -> PathBuf {
     let path = cached("../upstream/bin").join(program);
     assert!(path.exists(), "{}: run scripts/fetch-upstream first", path.display());
     path

@@ -26,13 +26,15 @@ const MOUNTS: &str = r#"
         mkdir -p "empty$dir"
         mount --bind "empty$dir" $dir
     done
+    # A user namespace may mount /proc only if one without mounts on top exists.
+    mkdir proc; mount -t proc proc proc
     mount --make-rshared /
     rm -rf /etc/kubernetes /etc/knarr /etc/resolv.conf
     echo 'nameserver 127.0.0.1' >/etc/resolv.conf
     echo 1 >/proc/sys/net/ipv4/ip_forward"#;
 
 /// Call it before anything else runs on the machine.
-pub(super) fn isolate(machine: &Machine) {
+pub(crate) fn isolate(machine: &Machine) {
     let dir = machine.path("host");
     fs::create_dir(&dir).unwrap();
     Outcome::of(Command::new("sh").args(["-ec", MOUNTS]).current_dir(&dir)).success();

@@ -1,0 +1,79 @@
+//! Runs the scenarios on upstream's components. `KNARR_BLESS=1` rewrites the records from them;
+//! without it, the records must still be what upstream does. Only `scripts/test --all` runs these.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use knarr_e2e::{Machine, alone_within};
+
+use super::{ALL, configured_image, play, play_proxy, replay_node};
+use crate::kubeadm::cluster::Implementation::Upstream;
+use crate::kubeadm::cluster::{
+    API_SERVER, CONTROLLER_MANAGER, Cluster, KUBELET, NODE, PROXY, upstream,
+};
+
+const TIME_LIMIT: Duration = Duration::from_secs(1400);
+
+fn mode() -> &'static str {
+    if std::env::var_os("KNARR_BLESS").is_some() { "record" } else { "replay" }
+}
+
+fn restart_with(cluster: &mut Cluster<'_>, component: &'static str, flags: &[&str]) {
+    cluster.arguments.get_mut(component).unwrap().extend(flags.iter().map(|&flag| flag.into()));
+    cluster.run(component, Upstream);
+}
+
+fn upstream_node(machine: &Machine) -> Cluster<'_> {
+    let mut cluster = Cluster::without_node(machine);
+    cluster.containerd.import(&configured_image(machine));
+    // On by default since v1.35.
+    let gates = "--feature-gates=ImageVolume=true";
+    restart_with(&mut cluster, API_SERVER, &[gates]);
+    restart_with(&mut cluster, CONTROLLER_MANAGER, &["--leader-elect=false"]);
+    restart_with(&mut cluster, KUBELET, &[gates, "--event-qps=1000", "--event-burst=1000"]);
+    machine.wait(&format!("node/{NODE}"), "condition=Ready");
+    cluster
+}
+
+#[test]
+fn controller_records_are_upstreams_answers() {
+    alone_within(TIME_LIMIT, |machine| {
+        let mut cluster = Cluster::without_node(machine);
+        let flags = ["--leader-elect=false", "--kube-api-qps=500", "--kube-api-burst=500"];
+        restart_with(&mut cluster, CONTROLLER_MANAGER, &flags);
+        play(machine, "controllers.py", mode(), ALL, &[]);
+    });
+}
+
+#[test]
+fn node_records_are_upstreams_answers() {
+    alone_within(TIME_LIMIT, |machine| {
+        let _cluster = upstream_node(machine);
+        play(machine, "node.py", mode(), ALL, &[Path::new("/")]);
+    });
+}
+
+#[test]
+fn proxy_records_are_upstreams_answers() {
+    alone_within(TIME_LIMIT, |machine| {
+        let mut kube_proxy = Command::new(upstream(PROXY));
+        // The size of the conntrack table belongs to the host.
+        kube_proxy.args(["--proxy-mode=nftables", "--conntrack-max-per-core=0"]);
+        play_proxy(machine, mode(), &mut kube_proxy);
+    });
+}
+
+/// Also compares what depends on the machine: mounts, devices, limits, cgroups, the node's files.
+#[test]
+fn node_matches_upstream_on_the_same_machine() {
+    alone_within(TIME_LIMIT, |machine| {
+        let records = machine.path("records");
+        let cluster = upstream_node(machine);
+        play(machine, "node.py", "record", ALL, &[Path::new("/"), &records]);
+        drop(cluster);
+        fs::remove_file(machine.kubeconfig()).unwrap();
+        replay_node(machine, ALL, Some(&records));
+    });
+}
