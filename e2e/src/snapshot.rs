@@ -109,6 +109,10 @@ fn files() -> BTreeSet<String> {
             }
         });
     }
+    // All runtimes share this directory and leave it. What counts is its content.
+    found.remove("/run/netns");
+    let pins = fs::read_dir("/run/netns").into_iter().flatten().flatten();
+    found.extend(pins.map(|pin| pin.path().display().to_string()));
     found
 }
 

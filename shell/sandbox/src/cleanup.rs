@@ -8,8 +8,8 @@ use std::path::Path;
 use knarr_mount::unmount_below;
 
 use crate::cgroup::Hierarchies;
-use crate::protocol;
 use crate::state::{self, Groups, SandboxDir, SandboxGroups};
+use crate::{netns, protocol};
 
 /// Kills and removes all sandboxes of a state directory, and the directory.
 ///
@@ -33,10 +33,17 @@ pub(crate) fn remove_sandbox(hierarchies: &Hierarchies, dir: &SandboxDir) -> io:
     state::remove_dir(&dir.0)
 }
 
-/// Kills all processes of a sandbox, the shim last, and removes its groups.
+/// Unpins a sandbox's network namespace, kills its processes, the shim last, and removes its
+/// groups.
 ///
 /// The Pod's group stays while another sandbox of the same Pod lives in it.
 pub(crate) fn take_down(hierarchies: &Hierarchies, dir: &SandboxDir) -> io::Result<()> {
+    // A pin that cannot be removed must not keep the processes alive.
+    let unpinned = netns::unpin(&dir.0.file_name().unwrap_or_default().to_string_lossy());
+    remove_groups(hierarchies, dir).and(unpinned)
+}
+
+fn remove_groups(hierarchies: &Hierarchies, dir: &SandboxDir) -> io::Result<()> {
     let spec = match state::read(&dir.record()) {
         Ok(SandboxGroups { spec }) => spec,
         Err(error) if error.kind() == ErrorKind::NotFound || state::is_nonsense(&error) => {

@@ -2,20 +2,19 @@
 //!
 //! The life of a Pod, as the kubelet drives it:
 //!
-//! 1. networking creates a network namespace, identified by a path ([`NetworkNs::Path`]);
-//! 2. [`Runtime::run_pod_sandbox`] creates the Pod's cgroup and starts its shim;
+//! 1. [`Runtime::run_pod_sandbox`] creates the Pod's cgroup, starts its shim, and pins the shim's
+//!    network namespace;
+//! 2. networking connects that namespace, by its path ([`Runtime::config_and_netns`]);
 //! 3. for each container [`Runtime::create_container`] (with layers and configuration from the
 //!    image store), then [`Runtime::start_container`];
 //! 4. exits arrive as [`Event`]s; [`Runtime::stop_container`] stops one gracefully; meanwhile
 //!    [`Runtime::exec`] and [`Runtime::attach`] open a [`Session`], [`Runtime::connect`] a socket;
-//! 5. [`Runtime::remove_container`], [`Runtime::stop_pod_sandbox`],
-//!    [`Runtime::remove_pod_sandbox`]; then networking removes its namespace.
+//! 5. networking disconnects it; [`Runtime::remove_container`], [`Runtime::stop_pod_sandbox`],
+//!    [`Runtime::remove_pod_sandbox`].
 //!
 //! The cgroups above the Pod's (`/kubepods/…`) belong to the kubelet: see [`Hierarchies`]. When run
 //! as `pod-shim`, the program must call [`shim_main`] before it starts a thread. Rejected
 //! alternative: one shim per container, which costs memory per container.
-//!
-//! [`NetworkNs::Path`]: knarr_oci_core::spec::NetworkNs::Path
 //!
 //! Invariant: the Pod's shim forks its containers and outlives the kubelet. No thread waits for a
 //! container or command to exit, and a sandbox that cannot be removed does not block a start.
@@ -23,6 +22,7 @@
 mod apparmor;
 mod cgroup;
 mod cleanup;
+mod netns;
 mod overlay;
 mod probe;
 mod propagation;

@@ -40,7 +40,7 @@ use crate::protocol::{self, Exit, Reply, Request};
 use crate::selinux;
 use crate::state::{self, ContainerDir, ContainerRecord, SandboxDir, SandboxRecord};
 use crate::watch::Watcher;
-use crate::{Error, cleanup, sys};
+use crate::{Error, cleanup, netns, sys};
 
 /// How long a shim may take to end a container after SIGKILL.
 const ENDS_WITHIN: Duration = Duration::from_secs(20);
@@ -272,7 +272,12 @@ impl Runtime {
         let netns = match &record.spec.network {
             NetworkNs::Node => None,
             NetworkNs::Path(path) => Some(path.clone()),
-            NetworkNs::New => Some(format!("/proc/{}/ns/net", shim.id())),
+            NetworkNs::New => {
+                if let Err(error) = netns::pin(id, shim.id().cast_signed()) {
+                    tracing::warn!(sandbox = id, %error, "failed to pin a network namespace");
+                }
+                Some(netns::path(id, shim.id().cast_signed()))
+            }
         };
         let state = PodSandboxState::Ready;
         let version = protocol::VERSION;

@@ -8,6 +8,7 @@ mod deaths;
 mod guest;
 mod hostile;
 mod injected_deaths;
+mod netns;
 mod parity;
 mod probes;
 mod propagation;

@@ -384,7 +384,8 @@ fn verbose_info_has_the_pid_and_the_runtime_spec() {
     let netns = |pid| fs::read_link(format!("/proc/{pid}/ns/net")).unwrap();
     assert_eq!(netns(&pod["pid"]), netns(&container["pid"]));
     let path = pod["runtimeSpec"]["linux"]["namespaces"][0]["path"].as_str().unwrap();
-    assert_eq!(fs::read_link(path).unwrap(), netns(&container["pid"]));
+    let inode = std::os::unix::fs::MetadataExt::ino(&fs::metadata(path).unwrap());
+    assert_eq!(netns(&container["pid"]).to_str().unwrap(), format!("net:[{inode}]"));
     world.runtime().stop_pod_sandbox(&sandbox).unwrap();
     for id in [&sandbox, &id] {
         assert_eq!(world.runtime().inspect(id).unwrap()["pid"], 0);

@@ -8,7 +8,7 @@ use knarr_oci_core::spec::NetworkNs;
 use super::{Container, Inner, Sandbox, io_error};
 use crate::protocol::{Exit, Running};
 use crate::state::{self, ContainerDir, ContainerRecord, SandboxDir, SandboxRecord};
-use crate::{Error, cleanup};
+use crate::{Error, cleanup, netns};
 
 /// The stored records of a sandbox and its containers.
 type Records = (SandboxRecord, Vec<(String, ContainerRecord)>);
@@ -50,7 +50,7 @@ impl Inner {
             NetworkNs::Path(path) => Some(path.clone()),
             NetworkNs::New => {
                 let shim = self.hierarchies.processes(&record.spec.cgroup).first().copied();
-                shim.map(|pid| format!("/proc/{pid}/ns/net"))
+                shim.map(|pid| netns::path(id, pid))
             }
         };
         let mut state = self.lock();

@@ -1,6 +1,6 @@
 //! The root file system of a container, built inside its own mount namespace.
 //!
-//! These mounts end with the container. In the node's mount namespace a Pod has at most two mounts,
+//! These mounts end with the container. In the node's mount namespace a Pod has at most two mounts
 //! in its sandbox directory: `shm` and, for a shared PID namespace, `proc`. The runtime unmounts
 //! both when it tears down the sandbox ([`knarr_mount::unmount_below`]).
 //!

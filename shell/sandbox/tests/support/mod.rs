@@ -219,6 +219,7 @@ impl World {
     pub(crate) fn remove_all(&mut self) {
         for sandbox in self.runtime().list_pod_sandbox() {
             self.runtime().remove_pod_sandbox(&sandbox.id).unwrap();
+            assert!(!fs::exists(netns_pin(&sandbox.id)).unwrap(), "a network namespace is left");
         }
         self.close();
         self.assert_clean();
@@ -322,6 +323,11 @@ impl Drop for World {
         let _ = knarr_sandbox::cleanup(&self.state_dir());
         let _ = Hierarchies::detect().unwrap().remove(&format!("/{}", self.name));
     }
+}
+
+/// Where a sandbox's network namespace is pinned.
+pub(crate) fn netns_pin(sandbox: &str) -> String {
+    format!("/var/run/netns/knarr-{sandbox}")
 }
 
 fn dir_names(dir: &Path) -> Vec<String> {
