@@ -33,6 +33,10 @@ fn configure(machine: &Machine, file: &str, content: &str) {
     fs::write(dir.join(file), content).unwrap();
 }
 
+fn unconfigure(machine: &Machine, file: &str) {
+    fs::remove_file(machine.path("root/etc/cni/net.d").join(file)).unwrap();
+}
+
 fn web() -> &'static str {
     "---
 apiVersion: v1
@@ -68,12 +72,13 @@ fn said(program: &str, args: &str) -> String {
     String::from_utf8(done.stdout).unwrap()
 }
 
+fn names(dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.map(|entry| entry.file_name().into_string().unwrap()).collect()
+}
+
 /// The leftover network state of Pods: addresses, links, rules and the node's records.
 fn connected(machine: &Machine) -> Vec<String> {
-    let names = |dir: &Path| -> Vec<String> {
-        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-        entries.map(|entry| entry.file_name().into_string().unwrap()).collect()
-    };
     let mut found = names(&machine.path("addresses/test"));
     found.retain(|name| name.starts_with("10.88.0.") || name.starts_with("fd88"));
     found.extend(names(&machine.path("root/var/lib/knarr/cni")));
@@ -207,7 +212,8 @@ fn cni_failures_are_reported_and_no_config_uses_the_built_in_network() {
         machine.wait("node/node-1", "condition=Ready=False");
         let why = machine.value("node/node-1", ".status.conditions[?(@.type=='Ready')].message");
         assert!(why.contains("NetworkPluginNotReady") && why.contains("00-malformed"), "{why}");
-        fs::remove_dir_all(machine.path("root/etc")).unwrap();
+        unconfigure(machine, "10-x.conf");
+        unconfigure(machine, "00-malformed.conflist");
         fs::remove_file(machine.path("stuck")).unwrap();
         machine.wait("node/node-1", "condition=Ready");
         machine.wait("pod/one", "condition=Ready");
@@ -350,7 +356,7 @@ fn built_in_network_and_cni_provider_never_share_an_address() {
         assert_eq!(address_of_new_pod(machine, "built-in"), "10.42.0.2");
         install_provider(machine);
         assert_eq!(address_of_new_pod(machine, "provided"), "10.42.0.3");
-        fs::remove_dir_all(machine.path("root/etc")).unwrap();
+        unconfigure(machine, "10-x.conf");
         assert_eq!(address_of_new_pod(machine, "built-in-again"), "10.42.0.4");
     });
 }
@@ -386,5 +392,101 @@ fn services_and_policies_work_on_a_bridge_with_the_sysctl_off() {
         let up = machine.start(&format!("{UP} --disable network-policy"));
         up.line("Ready", |line| line.starts_with("Ready"));
         eventually(PATIENCE, "the Service answers without network policies", service);
+    });
+}
+
+/// Appends two plugins to the first configuration by name, as Istio's installer does. `mesh` logs
+/// its calls and fails while `stuck` exists; `tuning` is the reference plugin.
+fn install_mesh(machine: &Machine) {
+    let script = format!(
+        "#!/usr/bin/python3
+import json, os, sys
+previous = json.load(sys.stdin).get('prevResult')
+if os.path.exists({stuck:?}):
+    sys.exit('the agent is not ready')
+call = [os.environ['CNI_COMMAND'], os.environ['CNI_NETNS'], previous]
+print(json.dumps(call), file=open({calls:?}, 'a'), flush=True)
+print(json.dumps(previous))
+",
+        stuck = machine.path("stuck"),
+        calls = machine.path("calls"),
+    );
+    plugin(machine, "mesh", "");
+    fs::write(machine.path("bin/mesh"), script).unwrap();
+    let first = machine.path("root/etc/cni/net.d").join(&configurations(machine)[0]);
+    let mut list: Value = serde_json::from_slice(&fs::read(&first).unwrap()).unwrap();
+    let tuning = json!({"type": "tuning", "sysctl": {"net.core.somaxconn": "777"},
+        "dataDir": machine.path("tuning")});
+    list["plugins"].as_array_mut().unwrap().extend([json!({"type": "mesh"}), tuning]);
+    fs::write(first.with_extension("tmp"), list.to_string()).unwrap();
+    fs::rename(first.with_extension("tmp"), first).unwrap();
+}
+
+fn configurations(machine: &Machine) -> Vec<String> {
+    let mut files = names(&machine.path("root/etc/cni/net.d"));
+    files.sort();
+    files
+}
+
+/// The network namespace and the `prevResult` of the mesh's last call.
+fn last_call(machine: &Machine, command: &str) -> (String, Value) {
+    let calls = fs::read_to_string(machine.path("calls")).unwrap();
+    let calls = calls.lines().map(|line| serde_json::from_str(line).unwrap());
+    let mut calls = calls.filter(|call: &(String, String, Value)| call.0 == command);
+    // Late DELs of failed attempts have no result.
+    calls.rfind(|call| !call.2.is_null()).map(|(_, netns, previous)| (netns, previous)).unwrap()
+}
+
+#[test]
+fn mesh_plugin_is_chained_to_the_built_in_network() {
+    alone(|machine| {
+        let podman = "87-podman-bridge.conflist";
+        configure(machine, podman, r#"{"name": "podman", "plugins": [{"type": "bridge"}]}"#);
+        let start = |flags: &str| {
+            let up = machine.start(&format!("{UP} --cni-bin-dir @bin,/usr/lib/cni {flags}"));
+            up.line("Ready", |line| line.starts_with("Ready"));
+            up
+        };
+        let mut up = start("");
+        machine.import("busybox");
+        fs::write(machine.path("stuck"), "").unwrap();
+        install_mesh(machine);
+        machine.apply(&busybox("one", "sleep 3600"));
+        let events = machine.follow("events --for pod/one --watch");
+        events.line("the plugin's error", |line| line.contains("the agent is not ready"));
+        let (addresses, pins) = (machine.path("root/var/lib/knarr/addresses"), "/run/netns");
+        let is_free = || names(&addresses).is_empty() && names(pins.as_ref()).is_empty();
+        eventually(PATIENCE, "failed attempts keep no address and no namespace", is_free);
+        drop(events);
+
+        fs::remove_file(machine.path("stuck")).unwrap();
+        machine.wait("pod/one", "condition=Ready");
+        let (netns, result) = last_call(machine, "ADD");
+        let address = machine.value("pod/one", ".status.podIP");
+        assert_eq!(result["ips"][0]["address"], format!("{address}/32"));
+        let name = netns.strip_prefix("/var/run/netns/").unwrap();
+        let inside = said("ip", &format!("-n {name} address show eth0"));
+        let mac = result["interfaces"][1]["mac"].as_str().unwrap();
+        assert!(inside.contains(&address) && inside.contains(mac), "{inside}");
+
+        assert!(up.end(Signal::TERM).success());
+        let mut up = start("");
+        machine.kubectl("delete pod one --wait");
+        let deleted = last_call(machine, "DEL");
+        assert_eq!((deleted.0, &deleted.1["ips"]), (netns, &result["ips"]));
+        eventually(PATIENCE, "the address and the namespace are freed", is_free);
+        further_networks(machine);
+        address_of_new_pod(machine, "three");
+        assert_eq!(machine.kubectl("exec three -- cat /proc/sys/net/core/somaxconn").trim(), "777");
+
+        assert!(up.end(Signal::TERM).success());
+        let up = start("--disable pod-network");
+        assert!(up.output().contains("NotReady until it has a CNI provider"));
+        assert_eq!(configurations(machine), ["80-knarr.conflist.disabled", podman]);
+        drop(up);
+        machine.knarr("reset --yes @data @root").success();
+        assert_eq!(configurations(machine), [podman]);
+        fs::remove_dir_all(machine.path("root/etc")).unwrap();
+        machine.assert_as_before();
     });
 }

@@ -14,6 +14,7 @@ use crate::base::confirm::{ConfirmFlags, Unattended};
 use crate::base::fatal::Fatal;
 use crate::base::pid_file::lock;
 use crate::base::{kubeconfig, log_file};
+use crate::config::container_runtime::cni_config;
 use crate::config::instance::InstanceFlags;
 use crate::local::instance::{nodes, pid_dirs, stop, stop_containers};
 
@@ -164,6 +165,7 @@ async fn remove_kernel_state(place: &InstanceFlags, node: &NodePaths) -> Result<
     // The other kernel state of child nodes is in their namespaces, and ends with them.
     for (_, node) in nodes(place) {
         stop_containers(&node).await?;
+        knarr_cni::unpublish(&cni_config(&node).state_dir)?;
         groups.remove(&format!("/knarr-{}", node.instance))?;
         groups.remove(&format!("/knarr-{}-check", node.instance))?;
     }

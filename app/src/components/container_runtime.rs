@@ -16,7 +16,7 @@ use tracing::warn;
 use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;
 use crate::components::cgroups::NodeCgroups;
-use crate::config::container_runtime::{Endpoints, RuntimeConfig};
+use crate::config::container_runtime::{Endpoints, RuntimeConfig, cni_config};
 
 /// Where the Pods' cgroups are.
 pub(crate) struct PodCgroups {
@@ -65,6 +65,8 @@ impl ContainerRuntime {
             }
             Self::Remote(endpoints, paths) => {
                 note(&paths, &endpoints)?;
+                // That runtime would take the built-in network's file for its own network.
+                knarr_cni::unpublish(&cni_config(&paths).state_dir)?;
                 let runtime = Arc::new(connect(endpoints, &paths, cgroups).await?);
                 Ok((Cri { runtime: runtime.clone(), images: runtime.clone() }, runtime.cgroups()))
             }

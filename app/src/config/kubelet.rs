@@ -90,7 +90,7 @@ pub(crate) struct NodeFlags {
     pub(crate) image_service_endpoint: Option<String>,
     /// CNI configuration directory [default: ROOT/etc/cni/net.d].
     ///
-    /// The first file in alphabetical order replaces the built-in Pod network.
+    /// The first provider's file in alphabetical order replaces the built-in Pod network.
     #[arg(long, value_name = "DIR")]
     #[arg(help_heading = "Pod network")]
     pub(crate) cni_conf_dir: Option<PathBuf>,

@@ -15,11 +15,15 @@ use crate::list::Refused;
 /// If it is not a JSON object.
 pub fn result(version: &str, stdout: &[u8]) -> Result<Value, Refused> {
     let read: Result<Value, _> = serde_json::from_slice(stdout);
-    let mut result = match read {
-        Ok(result) if result.is_object() => result,
-        Ok(_) => return Err(Refused::unread("not a JSON object")),
-        Err(error) => return Err(Refused::unread(&error.to_string())),
-    };
+    match read {
+        Ok(result) if result.is_object() => Ok(in_version(version, result)),
+        Ok(_) => Err(Refused::unread("not a JSON object")),
+        Err(error) => Err(Refused::unread(&error.to_string())),
+    }
+}
+
+/// Converts a result, which is a JSON object, to a CNI version.
+pub(crate) fn in_version(version: &str, mut result: Value) -> Value {
     result["cniVersion"] = version.into();
     for ip in result["ips"].as_array_mut().into_iter().flatten() {
         let v6 = ip["address"].as_str().is_some_and(|address| address.contains(':'));
@@ -34,7 +38,7 @@ pub fn result(version: &str, stdout: &[u8]) -> Result<Value, Refused> {
     if result["ips"].is_null() {
         result.as_object_mut().into_iter().for_each(|all| drop(all.remove("ips")));
     }
-    Ok(result)
+    result
 }
 
 impl Refused {

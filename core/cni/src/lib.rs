@@ -11,6 +11,7 @@
 extern crate alloc;
 
 mod answer;
+mod built_in;
 mod call;
 mod list;
 mod networks;
@@ -18,6 +19,9 @@ mod pod;
 mod selection;
 
 pub use answer::{addresses, failure, result};
+pub use built_in::{
+    BUILT_IN, BUILT_IN_CONFIG, BUILT_IN_FILE, BuiltInLink, delegates_to_built_in, is_built_in,
+};
 pub use call::{Attachment, Bandwidth, PortMapping, Verb, Wanted};
 pub use list::{List, Plugin, Refused};
 pub use networks::{NETWORK_STATUS, NETWORKS, attachments, status};

@@ -47,6 +47,9 @@ pub struct List {
     /// other runtimes' attachments.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub wants_gc: bool,
+    /// Whether the plugins follow the built-in network, instead of connecting the Pod themselves.
+    #[serde(skip)]
+    pub is_chained: bool,
 }
 
 /// One plugin of a network.
@@ -111,7 +114,7 @@ impl List {
             false => Vec::from([Plugin::new(config)?]),
             true => plugins(&config)?,
         };
-        Ok(Self { name, version, plugins, wants_gc })
+        Ok(Self { name, version, plugins, wants_gc, is_chained: false })
     }
 
     /// Whether DEL gets `prevResult`.

@@ -7,6 +7,7 @@
 
 mod built_in;
 mod program;
+mod published;
 mod records;
 mod selection;
 
@@ -20,10 +21,12 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use knarr_cni_core::{Attachment, Plugin, Verb, addresses, result};
-pub use knarr_cni_core::{List, Wanted, port_mappings, status};
+pub use knarr_cni_core::{BUILT_IN, BuiltInLink, List, Wanted, port_mappings, status};
 use knarr_sync::lock;
 use serde_json::Value;
 
+use published::Published;
+pub use published::unpublish;
 use records::Records;
 use selection::Selection;
 
@@ -42,7 +45,8 @@ const MAX_STUCK: usize = 128;
 /// Directories and settings for CNI.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The configuration directory. The first file that is not podman's or nerdctl's is used.
+    /// The configuration directory. The first file that is not podman's, nerdctl's or the built-in
+    /// network's is used.
     pub conf_dir: PathBuf,
     /// Whether Pods wait for a configuration, rather than use the built-in network without one.
     pub wait_for_config: bool,
@@ -68,7 +72,7 @@ pub enum CniError {
     NoAddress(String),
     /// A secondary network has too many attachments that cannot be deleted.
     Stuck(String),
-    /// An attachment record cannot be written or read.
+    /// An attachment record or the built-in network's file cannot be written or read.
     Record(PathBuf, io::Error),
 }
 
@@ -120,7 +124,8 @@ impl Cni {
         Ok(Self { config, records, selection: Mutex::default(), built_in })
     }
 
-    /// The currently configured network; `None` without a configuration.
+    /// A provider's network, or else the plugins that are chained to the built-in network; `None`
+    /// for the built-in network alone.
     ///
     /// # Errors
     /// [`CniError::Config`] if the first file is invalid, or [`CniError::NotInitialized`].
@@ -134,9 +139,26 @@ impl Cni {
     }
 
     fn configured(&self) -> Result<Option<List>, CniError> {
-        let (network, selection) = selection::select(&self.config.conf_dir)?;
+        let (network, selection) = selection::select(&self.config)?;
         selection.replace(&mut lock(&self.selection));
         Ok(network)
+    }
+
+    /// Keeps the built-in network's file in the configuration directory while new Pods use that
+    /// network, and disables it otherwise.
+    ///
+    /// # Errors
+    /// [`CniError::Record`].
+    pub fn publish(&self) -> Result<(), CniError> {
+        let Config { conf_dir, state_dir, wait_for_config, .. } = &self.config;
+        let published = Published { conf_dir, state_dir };
+        match self.configured() {
+            _ if *wait_for_config => published.disable(),
+            Ok(Some(list)) if !list.is_chained => published.disable(),
+            Ok(_) => published.enable(),
+            // It may be half written. `check_status` reports it.
+            Err(_) => Ok(()),
+        }
     }
 
     /// Asks the configured network whether it is ready for Pods (STATUS).
@@ -233,6 +255,20 @@ impl Cni {
         }
         self.records().put(&doing)?;
         Ok(given)
+    }
+
+    /// Runs the recorded plugins that are chained to the built-in network, once that has connected
+    /// the Pod.
+    ///
+    /// # Errors
+    /// The first plugin that failed.
+    pub async fn complete_chain(
+        &self,
+        mut begun: Attachment,
+        link: &BuiltInLink<'_>,
+    ) -> Result<(), CniError> {
+        begun.result = Some(link.result(&begun.list.version, &begun.wanted));
+        self.complete(begun).await.map(drop)
     }
 
     /// Deletes a sandbox's attachments, if any, even incomplete ones. Idempotent.

@@ -4,21 +4,23 @@ use std::fs;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use knarr_cni_core::{List, candidates, container_engine};
+use knarr_cni_core::{List, candidates, container_engine, delegates_to_built_in, is_built_in};
 use tracing::{info, warn};
 
-use crate::CniError;
+use crate::{CniError, Config};
 
 /// The longest configuration that is read, in bytes.
 const MAX_CONFIG: u64 = 1 << 20;
-/// Networks of container engines that are skipped; more are an error.
+/// Networks of other programs that are skipped; more are an error.
 const MAX_SKIPPED: usize = 1024;
 
 /// The chosen configuration file, and those that were skipped.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Selection {
     chosen: Option<PathBuf>,
-    /// Each with the container engine that it belongs to.
+    /// The plugins that are chained to the built-in network, if that is used.
+    chained: Vec<String>,
+    /// Each with the program that it belongs to.
     skipped: Vec<(PathBuf, &'static str)>,
     /// Files without content, as after a power cut.
     empty: Vec<PathBuf>,
@@ -37,15 +39,20 @@ impl Selection {
         match &self.chosen {
             chosen if *chosen == previous.chosen => {}
             Some(file) => info!(file = %file.display(), "new Pods use this CNI configuration"),
+            None if !previous.chained.is_empty() => {}
             None => info!("the CNI configuration for Pods was removed"),
+        }
+        if self.chained != previous.chained {
+            info!(plugins = ?self.chained, "the built-in network's chained plugins changed");
         }
         *previous = self;
     }
 }
 
-/// The first network of a directory that is not a container engine's.
-pub(crate) fn select(dir: &Path) -> Result<(Option<List>, Selection), CniError> {
-    let mut selection = Selection::default();
+/// The first provider's network of a directory, whatever the built-in network's file is called.
+/// Without one, the plugins that are chained to the built-in network, if that is enabled.
+pub(crate) fn select(config: &Config) -> Result<(Option<List>, Selection), CniError> {
+    let (dir, mut selection, mut built_in) = (&config.conf_dir, Selection::default(), None);
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((None, selection)),
         entries => entries.map_err(|error| CniError::Config(dir.to_owned(), error.into()))?,
@@ -61,7 +68,12 @@ pub(crate) fn select(dir: &Path) -> Result<(Option<List>, Selection), CniError> 
             selection.empty.push(path);
             continue;
         }
-        let Some(engine) = container_engine(&content) else {
+        if is_built_in(&content) {
+            built_in.get_or_insert((name, content));
+            continue;
+        }
+        let multus = || delegates_to_built_in(&content).then_some("Multus");
+        let Some(engine) = container_engine(&content).or_else(multus) else {
             let list = List::decode(&name, &content);
             let list = list.map_err(|refused| CniError::Config(path.clone(), refused.into()))?;
             return Ok((Some(list), Selection { chosen: Some(path), ..selection }));
@@ -72,10 +84,19 @@ pub(crate) fn select(dir: &Path) -> Result<(Option<List>, Selection), CniError> 
         }
         selection.skipped.push((path, engine));
     }
-    Ok((None, selection))
+    let Some((name, content)) = built_in.filter(|_| !config.wait_for_config) else {
+        return Ok((None, selection));
+    };
+    let chain = List::decode_chain(&name, &content);
+    let chain = chain.map_err(|refused| CniError::Config(dir.join(&name), refused.into()))?;
+    if let Some(chain) = &chain {
+        selection.chosen = Some(dir.join(name));
+        selection.chained = chain.plugins.iter().map(|plugin| plugin.kind.clone()).collect();
+    }
+    Ok((chain, selection))
 }
 
-fn read(path: &Path) -> io::Result<Vec<u8>> {
+pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
     let mut content = Vec::new();
     fs::File::open(path)?.take(MAX_CONFIG).read_to_end(&mut content)?;
     Ok(content)

@@ -52,4 +52,4 @@ pub use probe::Scratch;
 pub use routes::{RouteWatch, RoutesChanged};
 pub use table_watch::TableWatch;
 pub use tcp_md5::sign_segments;
-pub use veth::{Attachment, NetError, Network};
+pub use veth::{Attachment, NetError, Network, VethMacs, gateway};

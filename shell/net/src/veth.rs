@@ -66,6 +66,15 @@ pub struct Attachment {
     pub addresses: Vec<IpAddr>,
 }
 
+/// The MAC addresses of a Pod's veth pair.
+#[derive(Clone, Copy, Debug)]
+pub struct VethMacs {
+    /// Of the host end.
+    pub host: Mac,
+    /// Of the Pod's end.
+    pub pod: Mac,
+}
+
 /// The Pod's side of a veth pair.
 #[derive(Clone, Debug)]
 pub(crate) struct PodEnd {
@@ -137,7 +146,7 @@ impl Network {
     ///
     /// # Errors
     /// [`NetError`]; partial changes are rolled back.
-    pub async fn attach(&self, netns: &Path, want: &Attachment) -> Result<(), NetError> {
+    pub async fn attach(&self, netns: &Path, want: &Attachment) -> Result<VethMacs, NetError> {
         let result = self.connect(netns, want).await;
         if result.is_err() {
             self.detach(&want.link).await.ok();
@@ -145,16 +154,17 @@ impl Network {
         result
     }
 
-    async fn connect(&self, netns: &Path, want: &Attachment) -> Result<(), NetError> {
+    async fn connect(&self, netns: &Path, want: &Attachment) -> Result<VethMacs, NetError> {
         self.detach(&want.link).await?;
         let mtu = match self.pod_mtu {
             Some(mtu) => link_mtu([mtu], &want.addresses),
             None => link_mtu(self.uplink_mtus(&want.addresses).await, &want.addresses),
         };
-        let pod = PodEnd::new(netns, random_mac()?, &want.addresses)?;
-        let link = pod.clone().host_end(random_mac()?, mtu);
+        let macs = VethMacs { host: random_mac()?, pod: random_mac()? };
+        let pod = PodEnd::new(netns, macs.pod, &want.addresses)?;
+        let link = pod.clone().host_end(macs.host, mtu);
         self.create_pod_link(&want.link, &link.spec, &pod).await?;
-        self.manage(&want.link, link).await
+        self.manage(&want.link, link).await.map(|()| macs)
     }
 
     /// Takes over the link of a running Pod from an earlier process, or makes it if it is gone.
@@ -166,7 +176,7 @@ impl Network {
     pub async fn adopt(&self, netns: &Path, want: &Attachment) -> Result<(), NetError> {
         let Some(LinkState { mac: Some(mac), mtu, .. }) = find(&self.host, &want.link).await?
         else {
-            return self.attach(netns, want).await;
+            return self.attach(netns, want).await.map(drop);
         };
         let addresses = want.addresses.clone();
         let pod_mac = within(open_namespace(netns)?, move |handle| {
@@ -353,7 +363,7 @@ async fn set_up_inside(
 }
 
 /// The gateway of a Pod with this address.
-fn gateway(address: IpAddr) -> IpAddr {
+pub fn gateway(address: IpAddr) -> IpAddr {
     if address.is_ipv4() { GATEWAY_V4.into() } else { GATEWAY_V6.into() }
 }
 

@@ -1,4 +1,5 @@
-//! Sandbox networking: CNI plugins if a configuration exists, otherwise the built-in veth.
+//! Sandbox networking: a CNI provider if one is configured, otherwise the built-in veth and the
+//! plugins that are chained to it.
 //!
 //! The configuration is read for each sandbox, so a change applies from the next one. A network is
 //! torn down the same way it was set up.
@@ -8,10 +9,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use knarr_cni::{Cni, List, Wanted};
+use knarr_cni::{BUILT_IN, BuiltInLink, Cni, List, Wanted};
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kube_proxy_core::source_rules;
-use knarr_net::{Attachment, NetfilterError, Network, Pool, PoolError, Subnet, Table, TableWatch};
+use knarr_net::{
+    Attachment, NetfilterError, Network, Pool, PoolError, Subnet, Table, TableWatch, VethMacs,
+};
 use knarr_oci_core::cri::{
     NETWORK_READY, PodSandboxConfig, PodSandboxNetworkStatus, PodSandboxState, RuntimeCondition,
 };
@@ -22,8 +25,7 @@ use tracing::{info, warn};
 use crate::host_ports::PortRules;
 use crate::{Config, Inner, blocking};
 
-/// The names of the built-in network and its interface, in the network status annotation.
-const BUILT_IN: &str = "knarr";
+/// The built-in network's interface, in the network status annotation.
 const LINK: &str = "eth0";
 /// The interval of the cleanup of removed sandboxes' networks.
 const SWEEP_EVERY: Duration = Duration::from_secs(10);
@@ -38,6 +40,8 @@ pub(crate) struct PodNetwork {
     /// The name prefix of the built-in links.
     link_prefix: String,
     cni: Cni,
+    /// Why the built-in network's CNI configuration could not be updated; logged when it changes.
+    publish_error: Mutex<Option<String>>,
     host_ports: PortRules,
     sources: SourceRules,
     addresses_dir: PathBuf,
@@ -94,12 +98,14 @@ impl PodNetwork {
             links: Network::open()?.with_pod_mtu(config.pod_mtu),
             link_prefix: format!("kn{}", config.instance),
             cni,
+            publish_error: Mutex::default(),
             host_ports,
             sources: SourceRules::open(&config.instance)?,
             addresses_dir,
             pool: Mutex::new(pool),
         };
         this.ensure_tables();
+        this.publish();
         let all = sandboxes.list_pod_sandbox();
         for sandbox in all.iter().filter(|sandbox| sandbox.state == PodSandboxState::Ready) {
             if let Err(error) = this.adopt(sandboxes, &sandbox.id).await {
@@ -137,6 +143,16 @@ impl PodNetwork {
             }
         }
         results.iter().all(|(_, result)| result.is_ok())
+    }
+
+    /// Updates the built-in network's CNI configuration. The network works without it.
+    fn publish(&self) {
+        let error = self.cni.publish().err().map(|error| error.to_string());
+        let mut last = lock(&self.publish_error);
+        if let Some(error) = error.as_ref().filter(|_| error != *last) {
+            warn!(error, "failed to update the built-in network's CNI configuration; will retry");
+        }
+        *last = error;
     }
 
     fn pool(&self) -> MutexGuard<'_, Pool> {
@@ -181,12 +197,26 @@ impl PodNetwork {
                 further.push(self.cni.begin(List::further(network)?, wanted)?);
             }
         }
-        if let Some(list) = own {
-            let wanted = Wanted::of(config, sandbox, &netns)?;
-            self.links.loopback(Path::new(&netns)).await?;
-            self.cni.connect(list, wanted).await?;
-        } else {
-            self.built_in(inner, sandbox, config, Path::new(&netns)).await?;
+        match own {
+            Some(chain) if chain.is_chained => {
+                // Recorded first: after a crash, no Pod may run with a link but without its mesh.
+                let begun = self.cni.begin(chain, Wanted::of(config, sandbox, &netns)?)?;
+                let macs = self.built_in(inner, sandbox, config, Path::new(&netns)).await?;
+                let addresses = self.pool().of(sandbox).into_iter();
+                let link = BuiltInLink {
+                    host_name: &self.link(sandbox),
+                    host_mac: macs.host,
+                    pod_mac: macs.pod,
+                    addresses: addresses.map(|ip| (ip, knarr_net::gateway(ip))).collect(),
+                };
+                self.cni.complete_chain(begun, &link).await?;
+            }
+            Some(list) => {
+                let wanted = Wanted::of(config, sandbox, &netns)?;
+                self.links.loopback(Path::new(&netns)).await?;
+                self.cni.connect(list, wanted).await?;
+            }
+            None => _ = self.built_in(inner, sandbox, config, Path::new(&netns)).await?,
         }
         for begun in further {
             self.cni.complete(begun).await?;
@@ -200,7 +230,7 @@ impl PodNetwork {
         sandbox: &str,
         config: &PodSandboxConfig,
         netns: &Path,
-    ) -> Result<(), Why> {
+    ) -> Result<VethMacs, Why> {
         let addresses = self.pool().allocate(sandbox)?;
         if addresses.is_empty() {
             return Err("the node has no Pod address range (podCIDR) yet".into());
@@ -208,11 +238,11 @@ impl PodNetwork {
         // No Pod gets a link before the anti-spoofing rules are loaded.
         self.sources.ensure().map_err(|error| format!("load the source address rules: {error}"))?;
         let want = Attachment { link: self.link(sandbox), addresses };
-        self.links.attach(netns, &want).await?;
+        let macs = self.links.attach(netns, &want).await?;
         let (sandbox, config) = (sandbox.to_owned(), config.clone());
         blocking(inner, move |inner| {
             inner.network.host_ports.add(&sandbox, &config, &want.addresses)?;
-            inner.network.route_loopback(&sandbox)
+            inner.network.route_loopback(&sandbox).map(|()| macs)
         })
         .await
     }
@@ -225,8 +255,21 @@ impl PodNetwork {
     /// Removes a sandbox's network. Idempotent.
     pub(crate) async fn disconnect(&self, sandbox: &str) -> Result<(), Why> {
         self.cni.disconnect(sandbox).await?;
+        self.disconnect_built_in(sandbox).await
+    }
+
+    async fn disconnect_built_in(&self, sandbox: &str) -> Result<(), Why> {
         self.host_ports.remove(sandbox)?;
         Ok(self.links.detach(&self.link(sandbox)).await?)
+    }
+
+    /// Frees the built-in link, host ports and addresses of a sandbox that is gone. They do not
+    /// wait for a plugin whose DEL fails: each attempt to start the Pod would use up an address.
+    pub(crate) async fn release_lost(&self, sandbox: &str) {
+        let disconnected = self.disconnect_built_in(sandbox).await;
+        if let Err(error) = disconnected.and_then(|()| Ok(self.release(sandbox)?)) {
+            warn!(sandbox, %error, "failed to release the address of a lost sandbox");
+        }
     }
 
     /// Releases a removed sandbox's built-in addresses.
@@ -245,7 +288,8 @@ impl PodNetwork {
         if all.is_empty() {
             return String::new();
         }
-        if !built_in.is_empty() {
+        // With chained plugins, their result is already listed.
+        if !built_in.is_empty() && all[0]["interface"] != LINK {
             let ips: Vec<Value> = built_in.iter().map(|ip| json!({"address": ip})).collect();
             all.insert(0, knarr_cni::status(BUILT_IN, LINK, &json!({"ips": ips})));
         }
@@ -272,13 +316,14 @@ pub(crate) async fn end_unconnected(inner: &Arc<Inner>) {
     }
 }
 
-/// Periodically detaches removed sandboxes, and restores the tables when another program changes
-/// them.
+/// Periodically detaches removed sandboxes and updates the built-in network's CNI configuration,
+/// and restores the tables when another program changes them.
 pub(crate) async fn tidy(inner: Arc<Inner>) {
     let sweeping = async {
         loop {
             sweep(&inner).await;
             tokio::time::sleep(SWEEP_EVERY).await;
+            blocking(&inner, |inner| inner.network.publish()).await;
         }
     };
     tokio::join!(sweeping, restore_tables(&inner.network));
@@ -306,6 +351,7 @@ async fn sweep(inner: &Inner) {
     let sandboxes = inner.sandboxes.list_pod_sandbox();
     let is_gone = |id: &&String| sandboxes.iter().all(|sandbox| sandbox.id != **id);
     for id in connected.iter().filter(is_gone) {
+        inner.network.release_lost(id).await;
         if let Err(error) = cni.disconnect(id).await {
             warn!(sandbox = id, %error, "failed to tear down the network of a lost sandbox");
         }

@@ -117,6 +117,7 @@ impl RuntimeService for Runtime {
             self.stop_pod_sandbox(&id).await.ok();
             let gone = id.clone();
             self.blocking(move |inner| inner.sandboxes.remove_pod_sandbox(&gone)).await.ok();
+            self.inner.network.release_lost(&id).await;
             let what = "failed to setup network for sandbox";
             return Err(unknown(format!("{what} {id:?}: {error}")));
         }
