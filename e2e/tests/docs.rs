@@ -9,13 +9,14 @@ use std::process::{Command, Stdio};
 use knarr_e2e::{Machine, Outcome, alone};
 
 /// The pages, each with a test of its own below.
-const PAGES: [&str; 28] = [
+const PAGES: [&str; 29] = [
     "../README",
     "add-ons",
     "backup",
     "certificates",
     "coming-from",
     "compatibility",
+    "compatible-software",
     "dashboard",
     "devices",
     "differences",
