@@ -5,10 +5,12 @@ mod long;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
-use knarr_e2e::{Machine, Outcome, Running, alone};
+use knarr_e2e::{Machine, Outcome, Running, alone, alone_within};
 
 const ALL: &str = ".*";
+const TIME_LIMIT: Duration = Duration::from_secs(1400);
 
 /// A script of `differential/`, run by Debian's Python, which has the `yaml` module.
 fn script(name: &str) -> Command {
@@ -76,7 +78,7 @@ fn main_controller_scenarios_match_upstream() {
 
 #[test]
 fn all_controller_scenarios_match_upstream() {
-    alone(|machine| replay_controllers(machine, ALL));
+    alone_within(TIME_LIMIT, |machine| replay_controllers(machine, ALL));
 }
 
 #[test]
@@ -89,7 +91,7 @@ fn main_node_cases_match_upstream() {
 
 #[test]
 fn all_node_cases_match_upstream() {
-    alone(|machine| {
+    alone_within(TIME_LIMIT, |machine| {
         crate::kubeadm::host::isolate(machine);
         replay_node(machine, ALL, None);
     });

@@ -4,17 +4,14 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use knarr_e2e::{Machine, alone_within};
 
-use super::{ALL, configured_image, play, play_proxy, replay_node};
+use super::{ALL, TIME_LIMIT, configured_image, play, play_proxy, replay_node};
 use crate::kubeadm::cluster::Implementation::Upstream;
 use crate::kubeadm::cluster::{
     API_SERVER, CONTROLLER_MANAGER, Cluster, KUBELET, NODE, PROXY, upstream,
 };
-
-const TIME_LIMIT: Duration = Duration::from_secs(1400);
 
 fn mode() -> &'static str {
     if std::env::var_os("KNARR_BLESS").is_some() { "record" } else { "replay" }

@@ -1,8 +1,9 @@
 //! One test for each program.
 
+use std::fs;
 use std::process::Command;
 
-use knarr_e2e::{Machine, Outcome, PATIENCE, Running, alone, cached, eventually};
+use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone, cached, eventually};
 use serde_json::Value;
 
 /// Starts a cluster, imports an image of `scripts/fetch-programs`, and applies a manifest. In the
@@ -10,14 +11,20 @@ use serde_json::Value;
 fn install(machine: &Machine, image: &str, manifest: &str) -> Running {
     let programs = cached("").parent().unwrap().join("programs");
     assert!(programs.join("stamp").exists(), "run scripts/fetch-programs first");
-    let up = machine.up();
+    // Pods must reach the API server.
+    let up = machine.start(&UP.replace("--bind-address 127.0.0.1", ""));
+    up.line("Ready", |line| line.starts_with("Ready"));
     machine.import("busybox");
     machine.knarr(&format!("images import {}/{image}.tar @root", programs.display())).success();
-    let manifest = manifest
+    let manifest = read(manifest)
         .replace("$PROGRAMS", programs.to_str().unwrap())
         .replace("$MACHINE", machine.path("").to_str().unwrap());
     machine.apply(&manifest);
     up
+}
+
+fn read(manifest: &str) -> String {
+    fs::read_to_string(format!("{}/tests/programs/{manifest}", env!("CARGO_MANIFEST_DIR"))).unwrap()
 }
 
 fn exec(machine: &Machine, pod: &str, script: &str) -> Outcome {
@@ -61,10 +68,10 @@ fn until_value(machine: &Machine, object: &str, path: &str, expected: &str) {
 #[test]
 fn argo_cd_syncs_heals_and_prunes() {
     alone(|machine| {
-        let _up = install(machine, "tools", include_str!("argo_cd.yaml"));
+        let _up = install(machine, "tools", "argo_cd.yaml");
         machine.wait("crd --all", "condition=Established");
         machine.wait("pod --all", "condition=Ready");
-        machine.apply(include_str!("argo_cd_application.yaml"));
+        machine.apply(&read("argo_cd_application.yaml"));
         until_value(machine, "deployment/app", ".status.availableReplicas", "1");
         until_value(machine, "application/app", ".status.health.status", "Healthy");
 
@@ -80,7 +87,7 @@ fn argo_cd_syncs_heals_and_prunes() {
 #[test]
 fn traefik_routes_an_ingress_and_follows_its_endpoints() {
     alone(|machine| {
-        let _up = install(machine, "tools", include_str!("traefik.yaml"));
+        let _up = install(machine, "tools", "traefik.yaml");
         let page = || curl(machine, "traefik", "/hostname", &["--header", "Host: app.test"]);
         until(machine, "one", page);
         machine.kubectl("set selector service/app name=two");
@@ -92,7 +99,7 @@ fn traefik_routes_an_ingress_and_follows_its_endpoints() {
 #[test]
 fn prometheus_discovers_and_scrapes_the_api_server_the_kubelet_and_pods() {
     alone(|machine| {
-        let _up = install(machine, "tools", include_str!("prometheus.yaml"));
+        let _up = install(machine, "tools", "prometheus.yaml");
         let query = |query: &str| {
             let query = ["--data-urlencode", &format!("query={query}")];
             let response = curl(machine, "prometheus", "/api/v1/query", &query);
@@ -108,7 +115,7 @@ fn prometheus_discovers_and_scrapes_the_api_server_the_kubelet_and_pods() {
 #[test]
 fn patroni_fails_over_without_losing_a_row() {
     alone(|machine| {
-        let _up = install(machine, "patroni", include_str!("patroni.yaml"));
+        let _up = install(machine, "patroni", "patroni.yaml");
         let sql = |sql: &str| exec(machine, "client", &format!("psql -At -h db -c \"{sql}\"")).out;
         until(machine, "sync", || sql("select sync_state from pg_stat_replication"));
         sql("create table t as select 42 as n");
@@ -125,7 +132,7 @@ fn patroni_fails_over_without_losing_a_row() {
 #[test]
 fn buildah_builds_an_image_without_privileges() {
     alone(|machine| {
-        let _up = install(machine, "containers", include_str!("buildah.yaml"));
+        let _up = install(machine, "containers", "buildah.yaml");
         until_value(machine, "pod/buildah", ".status.phase", "Succeeded");
         assert!(machine.kubectl("logs buildah").ends_with("built by 0\n"));
     });
@@ -134,7 +141,7 @@ fn buildah_builds_an_image_without_privileges() {
 #[test]
 fn spark_runs_a_job_that_is_submitted_with_the_admin_kubeconfig() {
     alone(|machine| {
-        let _up = install(machine, "java", include_str!("spark.yaml"));
+        let _up = install(machine, "java", "spark.yaml");
         until_value(machine, "pod/submit", ".status.phase", "Succeeded");
         until_value(machine, "pod/driver", ".status.phase", "Succeeded");
         assert!(machine.kubectl("logs driver").contains("Pi is roughly 3.1"));
@@ -154,7 +161,7 @@ fn create_vpn_secret(machine: &Machine) {
 #[test]
 fn openvpn_connects_two_unprivileged_pods() {
     alone(|machine| {
-        let _up = install(machine, "tools", include_str!("openvpn.yaml"));
+        let _up = install(machine, "tools", "openvpn.yaml");
         create_vpn_secret(machine);
         machine.wait("pod/server", "condition=Ready");
         machine.wait("pod/client", "condition=Ready");
@@ -171,7 +178,7 @@ fn openvpn_connects_two_unprivileged_pods() {
 #[test]
 fn docker_in_docker_uses_overlay2_and_passes_its_exec_probe() {
     alone(|machine| {
-        let up = install(machine, "containers", include_str!("docker.yaml"));
+        let up = install(machine, "containers", "docker.yaml");
         machine.wait("pod/dind", "condition=Ready");
         let job = "docker info --format '{{.Driver}}'
             tar -C /usr -c bin/busybox | docker import - busybox >/dev/null
