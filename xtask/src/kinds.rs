@@ -12,9 +12,9 @@ use serde_json::Value;
 
 use crate::flag;
 
-const OUT: &str = "core/api/data/kinds.txt";
+pub(crate) const OUT: &str = "core/api/data/kinds.txt";
 const HEAD: &str = "\
-# The kinds of Kubernetes v1.36 that a default server serves. Written by `cargo xtask kinds`.
+# The kinds that a default server serves. Written by `cargo xtask kinds`.
 # resource group version kind singular scope verbs short-names categories type
 #   /subresource kind-as-served verbs
 ";

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 mod app_layers;
 mod bench;
 mod doc_links;
+mod feature_gates;
 mod feature_tests;
 mod image;
 mod kinds;
@@ -19,6 +20,7 @@ mod time_limits;
 mod tour;
 mod types;
 mod unimplemented_fields;
+mod upstream;
 
 /// A subcommand: name, description and function.
 type Chore = (&'static str, &'static str, fn(&[String]) -> Result<(), String>);
@@ -34,6 +36,11 @@ const CHORES: &[Chore] = &[
     ("types", "write core/schema/data/types.txt: --go-api DIR --go-apimachinery DIR", |args| {
         types::run(args).map(|text| print!("{text}"))
     }),
+    (
+        "upstream",
+        "regenerate kinds, types and feature gates, and print changes: DIR",
+        upstream::run,
+    ),
 ];
 
 fn main() -> ExitCode {

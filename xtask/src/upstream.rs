@@ -1,0 +1,120 @@
+//! `cargo xtask upstream DIR`: regenerates the tables of kinds, fields and feature gates from a
+//! tree of Kubernetes, and prints what changed. That is the work list of a move to its version.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+use crate::{feature_gates, kinds, types};
+
+/// The rows of a table by their qualified names.
+type Rows = BTreeMap<String, String>;
+
+/// A table: its title, its file, and its parser.
+type Table = (&'static str, &'static str, fn(&str) -> Rows);
+
+const TABLES: [Table; 3] = [
+    ("kinds", kinds::OUT, kind_rows),
+    ("fields", types::OUTPUT, field_rows),
+    ("feature gates", feature_gates::OUTPUT, gate_rows),
+];
+
+/// Runs the chore.
+pub fn run(args: &[String]) -> Result<(), String> {
+    let [tree] = args else { return Err("name the root of a Kubernetes source tree".to_owned()) };
+    let before: Vec<Rows> = TABLES.iter().map(read).collect::<Result<_, _>>()?;
+    generate(tree)?;
+    for (table, before) in TABLES.iter().zip(before) {
+        let changes = differences(&before, &read(table)?);
+        println!("{}: {} differences", table.0, changes.len());
+        changes.iter().for_each(|change| println!("  {change}"));
+    }
+    Ok(())
+}
+
+fn read((_, file, parse): &Table) -> Result<Rows, String> {
+    Ok(parse(&fs::read_to_string(file).map_err(|error| format!("{file}: {error}"))?))
+}
+
+fn generate(tree: &str) -> Result<(), String> {
+    let flag = |name: &str, path: &str| [name.to_owned(), format!("{tree}/{path}")];
+    feature_gates::generate(Path::new(tree))?;
+    let mut args = Vec::from(flag("--go-api", "staging/src/k8s.io/api"));
+    args.extend(flag("--go-apimachinery", "staging/src/k8s.io/apimachinery"));
+    if Path::new(tree).join("api/discovery").is_dir() {
+        args.extend(flag("--discovery", "api/discovery"));
+        args.extend(flag("--swagger", "api/openapi-spec/swagger.json"));
+        kinds::run(&args)?;
+    } else {
+        println!("{tree} has no api/discovery: the kinds are not regenerated");
+    }
+    types::run(&args).map(|report| print!("{report}"))
+}
+
+/// Each line's first word and the rest.
+fn lines(table: &str) -> impl Iterator<Item = (&str, &str)> {
+    let rows = table.lines().filter(|line| !line.starts_with('#')).map(str::trim);
+    rows.map(|row| row.split_once(' ').unwrap_or((row, "")))
+}
+
+fn gate_rows(table: &str) -> Rows {
+    lines(table).map(|(name, rest)| (name.to_owned(), rest.to_owned())).collect()
+}
+
+fn kind_rows(table: &str) -> Rows {
+    let (mut rows, mut resource) = (Rows::new(), String::new());
+    for (name, rest) in lines(table) {
+        if name.starts_with('/') {
+            rows.insert(format!("{resource}{name}"), rest.to_owned());
+        } else if let [group, version, rest] = rest.splitn(3, ' ').collect::<Vec<_>>()[..] {
+            resource = format!("{group}/{version}/{name}");
+            rows.insert(resource.clone(), rest.to_owned());
+        }
+    }
+    rows
+}
+
+fn field_rows(table: &str) -> Rows {
+    let (mut rows, mut package, mut owner) = (Rows::new(), "", String::new());
+    for line in table.lines() {
+        if let Some(name) = line.strip_prefix("package ") {
+            package = name;
+        } else if let Some((name, rest)) =
+            line.strip_prefix("type ").and_then(|it| lines(it).next())
+        {
+            owner = format!("{package}.{name}");
+            rows.insert(owner.clone(), rest.to_owned());
+        } else if let Some((name, rest)) = lines(line).next() {
+            rows.insert(format!("{owner}.{name}"), rest.to_owned());
+        }
+    }
+    rows
+}
+
+/// A line per added (`+`), changed (`~`) and removed (`-`) row.
+fn differences(before: &Rows, after: &Rows) -> Vec<String> {
+    let changed = after.iter().filter_map(|(name, new)| match before.get(name) {
+        None => Some(format!("+ {name} {new}")),
+        Some(old) => (old != new).then(|| format!("~ {name} {old} => {new}")),
+    });
+    let removed = before.keys().filter(|name| !after.contains_key(*name));
+    changed.chain(removed.map(|name| format!("- {name}"))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn differences_name_fields_and_subresources_with_their_owner() {
+        let before = "# Header\npackage p\ntype A\n type 1 string ?\n old 2 bool *\n";
+        let after = "package p\ntype A\n type 1 string ! \n new 3 bool * gate=G\n";
+        let wanted =
+            ["+ p.A.new 3 bool * gate=G", "~ p.A.type 1 string ? => 1 string !", "- p.A.old"];
+        assert_eq!(differences(&field_rows(before), &field_rows(after)), wanted);
+        let before = "jobs batch v1 Job\n";
+        let after = "jobs batch v1 Job\n  /status batch/v1.Job get\n";
+        let wanted = ["+ batch/v1/jobs/status batch/v1.Job get"];
+        assert_eq!(differences(&kind_rows(before), &kind_rows(after)), wanted);
+    }
+}
