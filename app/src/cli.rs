@@ -1,6 +1,7 @@
 //! The top-level command line: global flags, the list of subcommands, and dispatch.
 
 mod other_tools;
+mod zpages;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -227,6 +228,9 @@ pub(crate) fn run(args: Vec<String>) -> Result<ExitCode, Fatal> {
         _ => logging::log_to_stderr(cli.verbosity, cli.log_format),
     }
     line.notes.iter().chain(&completed.notes).for_each(|note| tracing::warn!("{note}"));
+    if let Some(process) = zpages::process(Cli::command(), &completed.args) {
+        knarr_metrics::set_process(process);
+    }
     dispatch(cli.command).map(|()| ExitCode::SUCCESS)
 }
 

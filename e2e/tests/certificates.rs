@@ -75,3 +75,25 @@ fn client_certificate_signed_with_openssl_is_accepted() {
         assert_eq!(user["status"]["userInfo"]["username"], "alice");
     });
 }
+
+#[test]
+fn user_uid_is_read_from_the_client_certificate() {
+    alone(|machine| {
+        let _server = machine.server();
+        let whoami = |subject: &str| {
+            let script = format!(
+                "printf 'oid_section=o\\n[o]\\nuserUid=1.3.6.1.4.1.57683.2\\n' > oid.cnf && \
+                 openssl req -config oid.cnf -newkey rsa:2048 -nodes -keyout a.key \
+                 -subj {subject} | \
+                 openssl x509 -req -CA data/pki/ca.crt -CAkey data/pki/ca.key -out a.crt && \
+                 curl -sk --noproxy '*' --cert a.crt --key a.key --json '{{}}' \
+                 https://127.0.0.1:6443/apis/authentication.k8s.io/v1/selfsubjectreviews"
+            );
+            let mut shell = Command::new("sh");
+            let answer = Outcome::of(shell.args(["-c", &script]).current_dir(machine.path("")));
+            serde_json::from_str::<serde_json::Value>(&answer.success()).unwrap()
+        };
+        assert_eq!(whoami("/CN=a/userUid=7")["status"]["userInfo"]["uid"], "7");
+        assert_eq!(whoami("/CN=a/userUid=7/userUid=8")["code"], 401);
+    });
+}

@@ -152,3 +152,24 @@ fn metrics_and_large_lists_are_compressed_on_request() {
         assert_eq!(encoding(&format!("{list}?watch=1&timeoutSeconds=1"), "{"), "");
     });
 }
+
+#[test]
+fn every_component_serves_its_z_pages_to_authorized_clients() {
+    alone(|machine| {
+        let _up = machine.up();
+        let [admin, nobody] =
+            ["a", "b"].map(|name| format!("Authorization: Bearer {}", token(machine, name)));
+        machine.kubectl(
+            "create clusterrolebinding a --clusterrole cluster-admin --serviceaccount default:a",
+        );
+        for (job, scheme, port, _) in TARGETS {
+            for (page, line) in [("statusz", "\nUp: "), ("flagz", "\nfeature-gates=")] {
+                let url = format!("{scheme}://127.0.0.1:{port}/{page}");
+                let get = |bearer: &str| curl(&["-H", bearer, "-w", "%{http_code}", &url]);
+                eventually(PATIENCE, &url, || get(&admin).starts_with(&format!("\n{job} {page}")));
+                assert!(get(&admin).contains(line), "{url}");
+                assert_eq!(get(&nobody).ends_with("403"), job != "kube-proxy", "{url}");
+            }
+        }
+    });
+}

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use knarr_e2e::{Machine, Outcome, PATIENCE, Running, alone};
+use knarr_e2e::{Machine, Outcome, PATIENCE, Running, alone, eventually};
 use serde_json::Value;
 
 /// Starts only an API server.
@@ -584,5 +584,31 @@ fn protobuf_is_served_for_objects_lists_and_watches_but_not_tables() {
         ask(machine, &json, &[], "");
         let table: Value = serde_json::from_slice(&body()).unwrap();
         assert_eq!(table["kind"], "Table");
+    });
+}
+
+#[test]
+fn http2_connection_of_an_unauthenticated_client_is_closed() {
+    alone(|machine| {
+        let _server = with_an_editor(machine, "");
+        let token = machine.kubectl("create token a");
+        let connections = |authorization: &str| {
+            let mut curl = Command::new("curl");
+            curl.args(["-sk", "--noproxy", "*", "--http2", "-H", authorization]);
+            curl.args(["-w", "%{stderr}%{num_connects}", "https://127.0.0.1:6443/livez?[1-5]"]);
+            Outcome::of(&mut curl).err.matches('1').count()
+        };
+        assert_eq!(connections(&format!("Authorization: Bearer {}", token.trim())), 1);
+        assert!(connections("Authorization: Bearer wrong") > 1);
+        assert!(connections("Authorization:") > 1);
+    });
+}
+
+#[test]
+fn api_server_has_an_identity_lease() {
+    alone(|machine| {
+        let _server = serve(machine, "");
+        let get = "get leases -n kube-system -l apiserver.kubernetes.io/identity=kube-apiserver";
+        eventually(PATIENCE, "the Lease", || machine.kubectl(get).contains("apiserver-"));
     });
 }

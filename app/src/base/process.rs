@@ -115,7 +115,8 @@ pub(crate) fn run<F: Future<Output = Result<(), Fatal>>>(
     role: impl FnOnce(ShutdownSignal) -> F,
 ) -> Result<(), Fatal> {
     raise_open_files_limit();
-    set(component::kubernetes_build_info, &[super::version::VERSION, "1", "36"], 1.0);
+    let minor = knarr_api_core::kubernetes_version!(minor).to_string();
+    set(component::kubernetes_build_info, &[super::version::VERSION, "1", &minor], 1.0);
     let mut children = inherited_children();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let result = runtime.block_on(async {

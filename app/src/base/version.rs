@@ -1,8 +1,11 @@
 //! Version constants.
 
+use knarr_api_core::kubernetes_version;
+
 /// The Kubernetes version that knarr implements.
-pub(crate) const KUBERNETES: &str = "v1.36.2";
+pub(crate) const KUBERNETES: &str = kubernetes_version!();
 /// The commit of a release build, set by `scripts/build`.
 pub(crate) const COMMIT: Option<&str> = option_env!("KNARR_COMMIT");
 /// The `gitVersion` reported by `/version`.
-pub(crate) const VERSION: &str = concat!("v1.36.2+knarr", env!("CARGO_PKG_VERSION"));
+pub(crate) const VERSION: &str =
+    concat!(kubernetes_version!(), "+knarr", env!("CARGO_PKG_VERSION"));

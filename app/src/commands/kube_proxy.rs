@@ -59,7 +59,7 @@ pub(crate) struct ProxyFlags {
     /// Root directory of the node; determines the name of the nftables table.
     #[arg(long, default_value = "/", value_name = "DIR")]
     pub(crate) root_dir: PathBuf,
-    /// Only validated: no switchable gate concerns the proxy.
+    /// Only the gates of the z-pages concern the proxy, and `cli` reads those.
     #[command(flatten)]
     _feature_gates: FeatureGates,
 }

@@ -1,7 +1,7 @@
 //! `knarr support-bundle`: collects diagnostics in one archive. It excludes Secrets, ConfigMaps,
 //! keys, and containers' arguments and environment.
 
-mod redact;
+pub(crate) mod redact;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write as _;

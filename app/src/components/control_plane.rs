@@ -148,7 +148,7 @@ impl ControlPlane {
         storage::record_etcd(&config.backend, data)?;
         let pool = config.load_balancer_ranges.clone();
         tokio::spawn(bootstrap::ensure_pool(Arc::downgrade(&server), pool).await?);
-        start_reconcilers(&mut tasks, &server, &shutdown);
+        start_reconcilers(&mut tasks, &server, config, &shutdown);
         if let Some((authority, certificates)) = authority.as_ref().zip(sources.own.as_ref()) {
             bootstrap::ensure_tokens(&server, data, authority.certificate(), joined.known_urls())
                 .await?;
@@ -320,7 +320,13 @@ impl ControlPlane {
     }
 }
 
-fn start_reconcilers(tasks: &mut JoinSet<()>, server: &Arc<Server>, shutdown: &ShutdownSignal) {
+fn start_reconcilers(
+    tasks: &mut JoinSet<()>,
+    server: &Arc<Server>,
+    config: &ControlPlaneConfig,
+    shutdown: &ShutdownSignal,
+) {
+    tasks.spawn(server.clone().maintain_identity(config.host_name.clone(), shutdown.clone()));
     if server.store().is_shared() {
         tasks.spawn(server.clone().stay_announced(shutdown.clone()));
     }

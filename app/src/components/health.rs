@@ -10,12 +10,14 @@ use std::time::Duration;
 
 use http_body_util::Full;
 use hyper::body::Bytes;
+use hyper::header::HeaderValue;
 use hyper::{Request, Response};
 use knarr_client::Client;
 use knarr_controller_manager::Gauges;
 use knarr_http::{Authorizer, LingeringBody, Refusal, gzip, serve_connection};
 use knarr_kube_proxy::Listener;
-use knarr_metrics::{CONTENT_TYPE, health_checked, slis_page};
+use knarr_metrics::zpages::Component;
+use knarr_metrics::{CONTENT_TYPE, health_checked, slis_page, zpage};
 use knarr_pki::{Clients, Identity};
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
@@ -148,7 +150,13 @@ impl Server {
     ) -> Response<Full<Bytes>> {
         let wants_gzip = gzip::is_wanted_for_metrics(&request);
         let (head, _) = request.into_parts();
-        let page = response(match self.check(peer, &head).await {
+        let checked = self.check(peer, &head).await;
+        if checked.is_ok()
+            && let Some(page) = self.zpage(&head)
+        {
+            return page;
+        }
+        let page = response(match checked {
             Ok(()) => self.page(head.uri.path()),
             Err(Refusal::Unauthorized) => (401, "Unauthorized".to_owned()),
             Err(Refusal::Forbidden(why)) => (403, why),
@@ -169,6 +177,16 @@ impl Server {
         }
         let name = &user["username"];
         Err(Refusal::Forbidden(format!("forbidden: User {name} cannot get path {path:?}")))
+    }
+
+    /// Only for authorized clients, so not part of [`Self::page`], which plain HTTP serves too.
+    fn zpage(&self, head: &hyper::http::request::Parts) -> Option<Response<Full<Bytes>>> {
+        let accept = head.headers.get("accept").and_then(|value| value.to_str().ok());
+        let component = Component::elected(self.subject.lease);
+        let page = zpage(component, head.uri.path(), accept.unwrap_or_default())?;
+        let mut response = response((page.code, page.body));
+        response.headers_mut().insert("content-type", HeaderValue::from_static(page.content_type));
+        Some(response)
     }
 
     /// The status code and body for a path. A standby without the Lease is healthy and ready too.

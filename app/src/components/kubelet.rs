@@ -352,7 +352,7 @@ impl NodeBootstrap {
             second_address: node.second_address,
             cluster_dns: ClusterDns { servers, domain: cluster.domain },
             resolv_conf: dns.resolv_conf.clone(),
-            ca: identity.ca.clone(),
+            ca: watch::channel(identity.ca.clone()).1,
             certificates: certificates.subscribe(),
         };
         let (mut config, mut runtime) = node_config(kubelet, paths.clone(), facts);
@@ -413,7 +413,7 @@ pub(super) struct NodeFacts {
     pub(super) second_address: Option<IpAddr>,
     pub(super) cluster_dns: ClusterDns,
     pub(super) resolv_conf: PathBuf,
-    pub(super) ca: String,
+    pub(super) ca: watch::Receiver<String>,
     pub(super) certificates: watch::Receiver<Certificates>,
 }
 

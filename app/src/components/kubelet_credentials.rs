@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use knarr_api_core::Feature;
 use knarr_client::Client;
 use knarr_clock::now;
 use knarr_kubeconfig::Kubeconfig;
@@ -19,7 +20,7 @@ use tracing::{info, warn};
 use crate::base::fatal::Fatal;
 use crate::config::kubelet_standalone::CredentialSettings;
 
-/// The interval of expiry checks, and the pause after a failed request.
+/// The interval of expiry checks and reloads, and the pause after a failed request.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const CLIENT: &str = "kubelet-client";
 const SERVER: &str = "kubelet-server";
@@ -31,6 +32,7 @@ pub(super) struct Credentials {
     config: Kubeconfig,
     client: Client,
     current: watch::Sender<Certificates>,
+    client_ca: watch::Sender<String>,
 }
 
 impl Credentials {
@@ -43,7 +45,8 @@ impl Credentials {
             client: config.client.clone().unwrap_or(none),
             serving: serving_certificate(&settings, name)?,
         });
-        Ok(Self { settings, name: name.to_owned(), config, client, current })
+        let client_ca = watch::Sender::new(client_ca(&settings, &current.borrow().serving)?);
+        Ok(Self { settings, name: name.to_owned(), config, client, current, client_ca })
     }
 
     pub(super) fn server(&self) -> &str {
@@ -59,18 +62,48 @@ impl Credentials {
     }
 
     /// Empty without `--client-ca-file`.
-    pub(super) fn client_ca(&self) -> Result<String, Fatal> {
-        let Some(file) = &self.settings.client_ca_file else { return Ok(String::new()) };
-        let ca = read(file)?;
-        knarr_pki::server_config(&self.current.borrow().serving, Clients::MayShow(&ca))
-            .map_err(|error| Fatal(format!("invalid CA in {}: {error}", file.display())))?;
-        Ok(ca)
+    pub(super) fn client_ca(&self) -> watch::Receiver<String> {
+        self.client_ca.subscribe()
     }
 
     /// Renews both certificates independently: a serving certificate may wait long for approval.
     pub(super) async fn rotate(self, addresses: Vec<IpAddr>) {
         let client = repeat(CLIENT, || self.renew_client());
-        tokio::join!(client, repeat(SERVER, || self.renew_serving(&addresses)));
+        let serving = repeat(SERVER, || self.renew_serving(&addresses));
+        let files = repeat("tls-cert-file", || async { self.reload_serving() });
+        tokio::join!(
+            client,
+            serving,
+            files,
+            repeat("client-ca-file", || async { self.reload_ca() })
+        );
+    }
+
+    /// An invalid or half-replaced pair is an error, and the previous one stays in use.
+    fn reload_serving(&self) -> Result<(), Fatal> {
+        let CredentialSettings { features, rotates_serving, .. } = self.settings;
+        if rotates_serving || !features.has(Feature::ReloadKubeletServerCertificateFile) {
+            return Ok(());
+        }
+        let serving = serving_certificate(&self.settings, &self.name)?;
+        if serving != self.current.borrow().serving {
+            self.current.send_modify(|current| current.serving = serving);
+            info!("reloaded the serving certificate");
+        }
+        Ok(())
+    }
+
+    /// An invalid file is an error, and the previous CA stays in use.
+    fn reload_ca(&self) -> Result<(), Fatal> {
+        if !self.settings.features.has(Feature::ReloadKubeletClientCaFile) {
+            return Ok(());
+        }
+        let ca = client_ca(&self.settings, &self.current.borrow().serving)?;
+        if ca != *self.client_ca.borrow() {
+            self.client_ca.send_replace(ca);
+            info!("reloaded the client CA");
+        }
+        Ok(())
     }
 
     async fn renew_client(&self) -> Result<(), Fatal> {
@@ -161,6 +194,15 @@ fn serving_certificate(settings: &CredentialSettings, name: &str) -> Result<Sign
     Ok(signed)
 }
 
+/// Empty without `--client-ca-file`.
+fn client_ca(settings: &CredentialSettings, serving: &Signed) -> Result<String, Fatal> {
+    let Some(file) = &settings.client_ca_file else { return Ok(String::new()) };
+    let ca = read(file)?;
+    knarr_pki::server_config(serving, Clients::MayShow(&ca))
+        .map_err(|error| Fatal(format!("invalid CA in {}: {error}", file.display())))?;
+    Ok(ca)
+}
+
 fn read(file: &Path) -> Result<String, Fatal> {
     fs::read_to_string(file)
         .map_err(|error| Fatal(format!("failed to read {}: {error}", file.display())))
@@ -204,4 +246,63 @@ fn is_due(signed: &Signed) -> bool {
     Validity::of(&signed.certificate).is_none_or(|Validity { not_before, not_after }| {
         now().as_second() >= not_after - (not_after - not_before) / 5
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use knarr_api_core::Features;
+
+    use super::*;
+
+    /// Writes a new self-signed pair, which is also the client CA.
+    fn write_files(dir: &Path) -> Signed {
+        let identity = Identity { name: "n".into(), dns: vec!["n".into()], ..Identity::default() };
+        let signed = knarr_pki::self_signed(&identity).unwrap();
+        fs::write(dir.join("crt"), &signed.certificate).unwrap();
+        fs::write(dir.join("ca"), &signed.certificate).unwrap();
+        fs::write(dir.join("key"), &signed.key).unwrap();
+        signed
+    }
+
+    async fn load(dir: &Path, features: Features) -> Credentials {
+        let kubeconfig = json!({"current-context": "c", "users": [{"name": "c", "user": {}}],
+            "clusters": [{"name": "c", "cluster": {"server": "https://127.0.0.1:1"}}],
+            "contexts": [{"name": "c", "context": {"cluster": "c", "user": "c"}}]});
+        fs::write(dir.join("kubeconfig"), kubeconfig.to_string()).unwrap();
+        let settings = CredentialSettings {
+            kubeconfig: dir.join("kubeconfig"),
+            bootstrap_kubeconfig: None,
+            cert_dir: dir.to_owned(),
+            rotates_client: false,
+            rotates_serving: false,
+            serving_files: Some((dir.join("crt"), dir.join("key"))),
+            client_ca_file: Some(dir.join("ca")),
+            features,
+        };
+        Credentials::load(settings, "n").await.unwrap()
+    }
+
+    /// The serving certificate and the client CA after a reload, and whether both files were valid.
+    fn reload(credentials: &Credentials) -> ([String; 2], [bool; 2]) {
+        let results = [credentials.reload_serving().is_ok(), credentials.reload_ca().is_ok()];
+        let serving = credentials.certificates().borrow().serving.certificate.clone();
+        ([serving, credentials.client_ca().borrow().clone()], results)
+    }
+
+    #[tokio::test]
+    async fn tls_files_are_reloaded_if_they_are_valid_and_their_gates_are_enabled() {
+        let dir = tempfile::tempdir().unwrap();
+        let (dir, both) = (dir.path(), |it: &Signed| [0, 1].map(|_| it.certificate.clone()));
+        let first = write_files(dir);
+        let disabled = Features::default()
+            .with(Feature::ReloadKubeletServerCertificateFile, false)
+            .with(Feature::ReloadKubeletClientCaFile, false);
+        let (enabled, disabled) = (load(dir, Features::default()).await, load(dir, disabled).await);
+        let second = write_files(dir);
+        assert_eq!(reload(&enabled), (both(&second), [true; 2]));
+        assert_eq!(reload(&disabled), (both(&first), [true; 2]));
+        fs::write(dir.join("crt"), &first.certificate).unwrap();
+        fs::write(dir.join("ca"), "").unwrap();
+        assert_eq!(reload(&enabled), (both(&second), [false; 2]));
+    }
 }

@@ -37,7 +37,7 @@ pub(crate) async fn run(
             domain: node.dns.domain.unwrap_or_default(),
         },
         resolv_conf: node.dns.resolv_conf,
-        ca: credentials.client_ca()?,
+        ca: credentials.client_ca(),
         certificates: credentials.certificates(),
     };
     let (config, runtime) = node_config(kubelet, node.paths.clone(), facts);

@@ -43,7 +43,6 @@ pub(crate) struct ApiServerLoader {
     virtual_ip: Option<IpAddr>,
     max_requests_inflight: u32,
     features: Features,
-    response_compression: bool,
 }
 
 impl ApiServerLoader {
@@ -70,7 +69,6 @@ impl ApiServerLoader {
             max_requests_inflight: flags.max_requests_inflight
                 + flags.max_mutating_requests_inflight,
             features: flags.features(),
-            response_compression: !flags.feature_gates.disables_response_compression,
         }
     }
 
@@ -145,7 +143,7 @@ impl ApiServerLoader {
             authentication,
             max_requests_inflight: self.max_requests_inflight,
             cbor: self.features.has(Feature::CborServingAndStorage),
-            response_compression: self.response_compression,
+            response_compression: self.features.has(Feature::ApiResponseCompression),
             sites: None,
         })
     }

@@ -23,6 +23,8 @@ pub(crate) struct ControlPlaneConfig {
     pub(crate) data_dir: PathBuf,
     /// The cluster's name in kubeconfigs.
     pub(crate) cluster_name: String,
+    /// Determines the name of the API server's identity Lease.
+    pub(crate) host_name: String,
     pub(crate) bind: SocketAddr,
     pub(crate) advertise: IpAddr,
     /// Whether `advertise` is the default route's address, and not a configured one.
@@ -105,6 +107,7 @@ impl ServerFlags {
         Ok(ControlPlaneConfig {
             data_dir: self.data_dir.clone(),
             cluster_name: self.cluster_name(),
+            host_name: host_name(),
             bind: SocketAddr::new(self.bind_address, self.secure_port),
             advertise: self.advertise(),
             is_advertise_detected: self.advertise_address.is_none()

@@ -1,53 +1,31 @@
 //! `--feature-gates`, for every component: a gate of upstream's is switchable, or is accepted only
-//! with the value that describes knarr (`feature_gates.txt`).
+//! with the value that describes knarr ([`FeatureGate`]).
 
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
-use knarr_api_core::{Feature, Features};
+use knarr_api_core::{Feature, FeatureGate, Features, GateState};
 
 const ID: &str = "feature_gates";
-const FIXED: &str = include_str!("feature_gates.txt");
-const SWITCHABLE: [(&str, Gate); 5] = [
-    ("APIResponseCompression", Gate::ResponseCompression),
-    ("CBORServingAndStorage", Gate::Optional(Feature::CborServingAndStorage)),
-    ("ClusterTrustBundle", Gate::Optional(Feature::ClusterTrustBundle)),
-    ("ClusterTrustBundleProjection", Gate::Optional(Feature::ClusterTrustBundleProjection)),
-    ("PodCertificateRequest", Gate::Optional(Feature::PodCertificateRequest)),
-];
-
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Gate {
-    /// Off by default.
-    Optional(Feature),
-    /// On by default.
-    ResponseCompression,
-}
 
 /// The value of `--feature-gates`. Several flag groups of a command may flatten it; they share one
 /// flag.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct FeatureGates {
     pub(crate) enabled: Features,
-    pub(crate) disables_response_compression: bool,
 }
 
 impl FeatureGates {
-    /// Passes the gates that differ from their default to a child process.
-    pub(crate) fn add_to(self, command: &mut std::process::Command) {
-        command.args(SWITCHABLE.iter().filter_map(|(name, gate)| {
-            let value = match gate {
-                Gate::Optional(feature) => self.enabled.has(*feature).then_some(true),
-                Gate::ResponseCompression => self.disables_response_compression.then_some(false),
-            };
-            Some(format!("--feature-gates={name}={}", value?))
-        }));
+    /// Whether a command has the flag.
+    pub(crate) fn is_flag_of(command: &Command) -> bool {
+        command.get_arguments().any(|arg| arg.get_id() == ID)
     }
 
-    fn with(self, gate: Gate, is_enabled: bool) -> Self {
-        match gate {
-            Gate::Optional(it) => Self { enabled: self.enabled.with(it, is_enabled), ..self },
-            Gate::ResponseCompression => {
-                Self { disables_response_compression: !is_enabled, ..self }
+    /// Passes the gates that differ from their default to a child process.
+    pub(crate) fn add_to(self, command: &mut std::process::Command) {
+        for (name, feature) in Feature::GATES {
+            let is_enabled = self.enabled.has(feature);
+            if is_enabled != Features::default().has(feature) {
+                command.arg(format!("--feature-gates={name}={is_enabled}"));
             }
         }
     }
@@ -55,11 +33,11 @@ impl FeatureGates {
 
 impl Args for FeatureGates {
     fn augment_args(command: Command) -> Command {
-        if command.get_arguments().any(|arg| arg.get_id() == ID) {
+        if Self::is_flag_of(&command) {
             return command;
         }
         let help = "Feature gates to enable or disable";
-        let names = SWITCHABLE.map(|(name, _)| name).join(", ");
+        let names = Feature::GATES.map(|(name, _)| name).join(", ");
         let more = "Other gates of Kubernetes are accepted with the value that knarr implements.";
         let arg = Arg::new(ID).long("feature-gates").value_name("NAME=BOOL").value_delimiter(',');
         let arg = arg.help(help).long_help(format!("{help}.\n\nSwitchable: {names}. {more}"));
@@ -74,15 +52,14 @@ impl Args for FeatureGates {
 impl FromArgMatches for FeatureGates {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let entries = matches.get_many::<Entry>(ID).into_iter().flatten().flatten();
-        let gates = entries.fold(Self::default(), |all, (gate, on)| all.with(*gate, *on));
-        let enabled = gates.enabled;
+        let enabled = entries.fold(Features::default(), |all, (gate, on)| all.with(*gate, *on));
         if enabled.has(Feature::ClusterTrustBundleProjection)
             && !enabled.has(Feature::ClusterTrustBundle)
         {
             let why = "--feature-gates: ClusterTrustBundleProjection needs ClusterTrustBundle=true";
             return Err(clap::Error::raw(ErrorKind::ValueValidation, why));
         }
-        Ok(gates)
+        Ok(Self { enabled })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -92,7 +69,7 @@ impl FromArgMatches for FeatureGates {
 }
 
 /// A switchable gate with its value; `None` for an entry that changes nothing.
-type Entry = Option<(Gate, bool)>;
+type Entry = Option<(Feature, bool)>;
 
 /// Splits `[kube:]NAME=BOOL`.
 pub(crate) fn split(entry: &str) -> Result<(&str, bool), String> {
@@ -110,16 +87,8 @@ pub(crate) fn go_bool(text: &str) -> Result<bool, String> {
     }
 }
 
-/// The gates that are not switchable, each with the heading of its section.
-fn fixed() -> impl Iterator<Item = (&'static str, &'static str)> {
-    let lines = FIXED.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let mut heading = "";
-    lines.filter_map(move |line| {
-        if !line.starts_with(' ') {
-            heading = line;
-        }
-        Some((line.strip_prefix(' ')?, heading))
-    })
+fn gates() -> impl Iterator<Item = FeatureGate> {
+    FeatureGate::all().filter(|gate| gate.state != GateState::Marker)
 }
 
 fn parse(entry: &str) -> Result<Entry, String> {
@@ -127,26 +96,25 @@ fn parse(entry: &str) -> Result<Entry, String> {
         return Ok(None);
     }
     let (name, is_enabled) = split(entry)?;
-    if let Some((_, gate)) = SWITCHABLE.iter().find(|(known, _)| *known == name) {
-        return Ok(Some((*gate, is_enabled)));
-    }
-    let Some((_, heading)) = fixed().find(|(known, _)| *known == name) else {
-        let known = fixed().map(|row| row.0).chain(SWITCHABLE.map(|row| row.0));
-        let hint = knarr_gostd_core::spelling::nearest(name, known);
-        let hint = hint.map(|known| format!("; did you mean {known}?")).unwrap_or_default();
-        return Err(format!("unrecognized feature gate: {name}{hint}"));
+    let state = gates().find(|gate| gate.name == name).map(|gate| gate.state);
+    let why = match (name, state, is_enabled) {
+        (_, Some(GateState::Switchable(feature)), _) => return Ok(Some((feature, is_enabled))),
+        (_, Some(GateState::Present), false) => "knarr always has this feature",
+        (_, Some(GateState::Missing), true) => "knarr does not implement this feature",
+        (_, Some(_), _) | ("AllAlpha", _, false) => return Ok(None),
+        ("AllAlpha", ..) => "knarr implements few alpha features, so set gates by name",
+        ("AllBeta", ..) => "knarr cannot switch most beta features, so set gates by name",
+        _ => {
+            let hint = knarr_gostd_core::spelling::nearest(name, gates().map(|gate| gate.name));
+            let hint = hint.map(|known| format!("; did you mean {known}?")).unwrap_or_default();
+            return Err(format!("unrecognized feature gate: {name}{hint}"));
+        }
     };
-    let (accepted, why) = heading.split_once(": ").unwrap_or((heading, ""));
-    match accepted == "any" || accepted.parse() == Ok(is_enabled) {
-        true => Ok(None),
-        false => Err(format!("{name} cannot be {is_enabled}: {why}; remove the entry")),
-    }
+    Err(format!("{name} cannot be {is_enabled}: {why}; remove the entry"))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use clap::Parser as _;
 
     use super::*;
@@ -163,7 +131,9 @@ mod tests {
         }
         assert!(refusal("SidecarContainers=false").contains("always"));
         assert!(refusal("MemoryQoS=true").contains("does not implement"));
-        assert!(refusal("ComponentFlagz=true").contains("does not implement"));
+        assert!(refusal("ContainerCheckpoint=true").contains("does not implement"));
+        assert!(refusal("PodCertificateProjection=true").contains("unrecognized"));
+        assert!(refusal("AllAlpha=true").contains("by name"));
         assert!(refusal("AllBeta=true").contains("by name"));
         assert!(refusal("ClusterTrustBundel=true").ends_with("did you mean ClusterTrustBundle?"));
         assert!(refusal("ClusterTrustBundle").contains("NAME=true"));
@@ -171,9 +141,22 @@ mod tests {
     }
 
     #[test]
-    fn no_feature_gate_is_listed_twice() {
-        let names: Vec<_> = fixed().map(|row| row.0).chain(SWITCHABLE.map(|row| row.0)).collect();
-        assert_eq!(names.iter().collect::<BTreeSet<_>>().len(), names.len());
+    fn names_that_differ_from_upstream_list_are_accepted() {
+        for name in
+            ["AllAlpha", "CustomCPUCFSQuotaPeriod", "RuntimeClassInImageCriApi", "WatchListClient"]
+        {
+            assert_eq!(parse(&format!("{name}=false")), Ok(None), "{name}");
+        }
+    }
+
+    #[test]
+    fn child_process_gets_the_gates_that_differ_from_their_default() {
+        let enabled = Features::default().with(Feature::ComponentFlagz, false);
+        let mut child = std::process::Command::new("knarr");
+        FeatureGates { enabled: enabled.with(Feature::HpaScaleToZero, true) }.add_to(&mut child);
+        let wanted =
+            ["--feature-gates=ComponentFlagz=false", "--feature-gates=HPAScaleToZero=true"];
+        assert_eq!(child.get_args().collect::<Vec<_>>(), wanted);
     }
 
     #[test]
@@ -198,9 +181,9 @@ mod tests {
         let expected = Features::default().with(Feature::PodCertificateRequest, true);
         assert_eq!(up.server.feature_gates.enabled, expected);
         assert_eq!(up.node.feature_gates.enabled, expected);
-        assert!(!up.server.feature_gates.disables_response_compression);
+        assert!(expected.has(Feature::ApiResponseCompression));
         let gates = "APIResponseCompression=false";
         let cli::Command::Up(up) = parse("up", gates).unwrap().command else { panic!("not up") };
-        assert!(up.server.feature_gates.disables_response_compression);
+        assert!(!up.server.feature_gates.enabled.has(Feature::ApiResponseCompression));
     }
 }

@@ -99,6 +99,8 @@ pub(crate) struct CredentialSettings {
     /// A given serving certificate and its key.
     pub(crate) serving_files: Option<(PathBuf, PathBuf)>,
     pub(crate) client_ca_file: Option<PathBuf>,
+    /// Decide whether those files are reloaded.
+    pub(crate) features: knarr_api_core::Features,
 }
 
 /// The validated configuration of `knarr kubelet`.
@@ -134,6 +136,7 @@ impl KubeletFlags {
                 rotates_serving: self.rotate_server_certificates,
                 serving_files: self.tls_cert_file.zip(self.tls_private_key_file),
                 client_ca_file: self.client_ca_file,
+                features: self.node.feature_gates.enabled,
             },
             standalone: StandaloneConfig {
                 cgroup_root: parts.map(|part| format!("/{part}")).collect(),

@@ -31,7 +31,10 @@ pub(crate) async fn run_control_plane(
     local_nodes: &LocalNodes,
     shutdown: ShutdownSignal,
 ) -> Result<(), Fatal> {
-    let config = flags.control_plane()?;
+    let mut config = flags.control_plane()?;
+    // It shares the host name with the first server. Its data directory has its own name.
+    let own = config.data_dir.file_name().unwrap_or_default().to_string_lossy();
+    config.host_name = format!("{}-{own}", config.host_name);
     let plane = ControlPlane::start(&config, local_nodes, shutdown.clone()).await?;
     let Some(mut plane) = plane else { return Ok(()) };
     plane.start_controllers(flags.controllers(), &shutdown).await?;

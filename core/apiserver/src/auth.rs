@@ -38,7 +38,11 @@ pub enum Credential {
         name: String,
         /// The subject's organizations: the groups.
         groups: Vec<String>,
+        /// The subject's UID attribute; empty without one.
+        uid: String,
     },
+    /// A client certificate that the cluster's CA signed, with a subject that names no valid user.
+    Invalid,
     /// A bearer token that is not one of this server's service account tokens.
     Token(String),
     /// A service account token with a valid signature, audience and lifetime.
@@ -90,13 +94,18 @@ pub(crate) fn authenticate(world: &World, credential: &Credential) -> Result<Use
     match credential {
         Credential::None => Ok(User::anonymous()),
         Credential::Component(user) | Credential::Proxied(user) => Ok(user.clone()),
-        Credential::Certificate { name, groups } => {
+        Credential::Certificate { name, groups, uid } => {
             let groups: Vec<&str> = groups.iter().map(String::as_str).collect();
-            Ok(User::new(name, &groups))
+            Ok(User { uid: uid.clone(), ..User::new(name, &groups) })
         }
+        Credential::Invalid => Err(unauthorized()),
         Credential::ServiceAccount(claims) => service_account(world, claims),
         Credential::Token(token) => bootstrap_token(world, token),
     }
+}
+
+pub(crate) fn is_anonymous(user: &User) -> bool {
+    user.name == "system:anonymous" || user.groups.iter().any(|it| it == "system:unauthenticated")
 }
 
 fn unauthorized() -> Status {

@@ -99,7 +99,8 @@ async fn review(
         _ => (admission::Operation::Create, options(info, None)),
     };
     let place = (kind, info.subresource.as_str());
-    let mut attributes = Attributes::new(operation, place, &info.object, None, (user, &options));
+    let (writer, features) = ((user, &options), exchange.world().config.features);
+    let mut attributes = Attributes::new(operation, place, &info.object, None, writer, features);
     admission::review(exchange, &mut attributes, &mut object).await?;
     Ok(object)
 }

@@ -11,7 +11,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use jiff::Timestamp;
 use knarr_api_core::ip::Cidr;
-use knarr_api_core::{Catalog, Features, Kind, Reason, Status};
+use knarr_api_core::{Catalog, Features, Kind, Reason, Status, kubernetes_version};
 use knarr_audit_core::Trail;
 use knarr_auth_core::{Anonymous, Authorizer};
 use knarr_gostd_core::duration::parse_nanos;
@@ -80,7 +80,7 @@ impl Config {
     /// The defaults, for a server at `advertise`.
     pub fn new(advertise: &str, service_cidrs: Vec<Cidr>) -> Self {
         Self {
-            version: "v1.36.0-knarr".into(),
+            version: concat!("v", kubernetes_version!(short), ".0-knarr").into(),
             tokens: TokenPolicy::new(["https://kubernetes.default.svc".into()].into()),
             bootstrap: crate::bootstrap::Scope::All,
             disabled: Vec::new(),
@@ -161,8 +161,11 @@ const MAX_ROUNDS: usize = 32;
 pub(crate) async fn serve(exchange: Exchange, mut request: Request) -> Response {
     request.take_moment();
     let (mut flow, mut labels) = (None, RequestLabels::default());
+    let mut is_unauthenticated = true;
     let answer = async {
-        let (info, user) = identified(&exchange, &request).await?;
+        let (info, user) = authenticated(&exchange, &request).await?;
+        is_unauthenticated = auth::is_anonymous(&user);
+        let user = impersonated(&exchange, &request, &info, user).await?;
         labels = RequestLabels::of(&request, &info);
         let seated;
         (flow, seated) = flow::seat(&exchange, &info, &user).await;
@@ -181,22 +184,36 @@ pub(crate) async fn serve(exchange: Exchange, mut request: Request) -> Response 
     // A forbidden request must not create metric series for its resource.
     let labels = if response.code == 403 { labels.without_resource() } else { labels };
     (response.flow, response.labels) = (flow, labels);
+    response.is_unauthenticated = is_unauthenticated;
     audit::answered(&exchange.world(), &response);
     response
 }
 
 /// Parses and authenticates a request.
-async fn identified(exchange: &Exchange, request: &Request) -> Result<(RequestInfo, User), Status> {
+async fn authenticated(
+    exchange: &Exchange,
+    request: &Request,
+) -> Result<(RequestInfo, User), Status> {
     let world = &exchange.world();
     let info = RequestInfo::parse(request, world.catalog());
     let user = auth::identify(exchange, request).await;
     world.audit.identify(&info.attributes(user.as_ref().unwrap_or(&User::default())));
-    let (user, wanted) = (user?, Attributes::of(&info));
+    Ok((info, user?))
+}
+
+/// The user that a request impersonates, or else its own.
+async fn impersonated(
+    exchange: &Exchange,
+    request: &Request,
+    info: &RequestInfo,
+    user: User,
+) -> Result<User, Status> {
+    let wanted = Attributes::of(info);
     loop {
         let headers = &request.impersonate;
         let other = impersonation::impersonate(&exchange.world(), &user, headers, &wanted);
         if !exchange.settle().await {
-            return Ok((info, other?.unwrap_or(user)));
+            return Ok(other?.unwrap_or(user));
         }
     }
 }

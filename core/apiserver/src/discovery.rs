@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use knarr_api_core::{Catalog, Kind, Status, Subresource};
+use knarr_api_core::{Catalog, Kind, Status, Subresource, kubernetes_version};
 use knarr_gostd_core::fnv::fnv64a;
 use knarr_schema_core::{ApiKind, ApiSubresource, Scope};
 use serde::Serialize;
@@ -74,7 +74,7 @@ pub(crate) fn serve(
         ["openapi", "v3", "api", version] => openapi(catalog, info, "", version),
         ["openapi", "v3", "apis", group, version] => openapi(catalog, info, group, version),
         ["healthz" | "livez" | "readyz", ..]
-        | ["metrics" | "sites"]
+        | ["flagz" | "metrics" | "sites" | "statusz"]
         | ["metrics", "slis"]
         | [".well-known", "openid-configuration"]
         | ["openid", "v1", "jwks"] => Ok(own_page(info)),
@@ -93,8 +93,9 @@ fn own_page(info: &RequestInfo) -> Response {
 
 fn version(world: &World) -> Value {
     let version = &world.config.version;
-    json!({"major": "1", "minor": "36", "emulationMajor": "1", "emulationMinor": "36",
-        "minCompatibilityMajor": "1", "minCompatibilityMinor": "35", "gitVersion": version,
+    let [minor, previous] = [0, 1].map(|back| (kubernetes_version!(minor) - back).to_string());
+    json!({"major": "1", "minor": minor, "emulationMajor": "1", "emulationMinor": minor,
+        "minCompatibilityMajor": "1", "minCompatibilityMinor": previous, "gitVersion": version,
         "gitCommit": "", "gitTreeState": "clean", "buildDate": "", "goVersion": "",
         "compiler": "rustc", "platform": "linux/amd64"})
 }

@@ -33,6 +33,8 @@ mod eviction;
 mod exchange;
 mod filter;
 mod flow;
+mod gated_defaults;
+pub mod identity_lease;
 mod impersonation;
 mod ip_port_allocation;
 mod kinds;

@@ -99,6 +99,8 @@ pub struct Response {
     pub flow: Option<Flow>,
     /// The request's labels in metrics; empty if it was not authenticated.
     pub labels: RequestLabels,
+    /// Whether authentication failed or the client is anonymous.
+    pub is_unauthenticated: bool,
     /// The body.
     pub body: Body,
 }
@@ -116,6 +118,7 @@ impl Response {
             time: None,
             flow: None,
             labels: RequestLabels::default(),
+            is_unauthenticated: false,
             body,
         }
     }

@@ -27,7 +27,7 @@ use crate::exchange::{Content, Exchange};
 use crate::ip_port_allocation::{Charge, Claims};
 use crate::kinds::{self, Strategy};
 use crate::managed_fields::{Conversions, ManagedFields};
-use crate::object::{defaulted_tree, set, set_revision, text, tree_at};
+use crate::object::{set, set_revision, text, tree_at};
 use crate::options::{self, FieldValidation, dry_run, options};
 use crate::patch::Patch;
 use crate::read::{Rendering, list_metadata, object_response, selected};
@@ -479,6 +479,7 @@ impl Write {
             &object,
             None,
             (&user, &options),
+            exchange.world().config.features,
         );
         admission::admit(exchange, &attributes, &mut tree).await?;
         let world = &exchange.world();
@@ -554,7 +555,7 @@ impl Write {
     }
 
     async fn update(&mut self, exchange: &Exchange, live_kv: &KeyValue) -> Result<Decided, Status> {
-        let live = defaulted_tree(exchange.world().schema(), &self.kind, live_kv)?;
+        let live = self.defaulted(&exchange.world(), live_kv)?;
         let mut sent = self.sent(exchange, &live).await?;
         let (kind, user, target) = (self.kind.clone(), self.user.clone(), self.target.clone());
         let options = self.options.clone();
@@ -564,6 +565,7 @@ impl Write {
             &target,
             Some(&live),
             (&user, &options),
+            exchange.world().config.features,
         );
         // A write on behalf of a request was already admitted as that request.
         let admitted = self.subresource != Subresource::Whole;
@@ -630,6 +632,7 @@ impl Write {
                 &self.target,
                 Some(&tree),
                 (&self.user, &self.options),
+                exchange.world().config.features,
             );
             admission::review(exchange, &mut attributes, &mut nothing).await?;
             self.admission_warnings = attributes.into_warnings();

@@ -8,7 +8,7 @@
 //! since, `WAIT seconds` turns the clock, `WEBHOOK url` says what a webhook there
 //! answers, `AUDIT` has requests audited by a policy, `AUTHORIZERS` says who decides,
 //! `PLUGINS +NAME -NAME` which admission plugins are on besides the default ones, or off,
-//! `FEATURES` starts anew with all optional features,
+//! `FEATURES` starts anew with all optional features, `GATE NAME BOOL` switches a feature gate,
 //! `EXTERNAL-IPS CIDR…` where Services may have such,
 //! `ENCRYPTED /key` makes what is stored there unreadable,
 //! `BASE /path` names a collection and the object that
@@ -105,6 +105,11 @@ impl Player {
             }
             "FEATURES" => {
                 self.cluster = Cluster::with_features(knarr_api_core::Features::ALL);
+                String::new()
+            }
+            "GATE" => {
+                let (name, value) = argument.split_once(' ').unwrap();
+                self.cluster.set_gate(name, value.parse().unwrap());
                 String::new()
             }
             "PLUGINS" => {
@@ -284,6 +289,7 @@ golden! {
     deletes
     ephemeral_containers
     escalation
+    feature_gates => switchable_gates_of_workloads
     impersonation
     jobs
     limit_ranges

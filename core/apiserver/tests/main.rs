@@ -12,6 +12,7 @@ mod paging;
 mod query_parameters;
 mod stored_by_releases;
 mod takeover;
+mod unauthenticated;
 mod updates;
 mod upstream_storage;
 mod world;

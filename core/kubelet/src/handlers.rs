@@ -7,6 +7,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_api_core::kubernetes_version;
 use knarr_typed_core::k8s_openapi::api::core::v1::{
     HTTPGetAction, LifecycleHandler, Probe, TCPSocketAction,
 };
@@ -14,6 +15,9 @@ use knarr_typed_core::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use knarr_typed_core::{Container, Pod};
 
 use crate::expansion::Budget;
+
+/// The default `User-Agent` of HTTP and gRPC probes.
+pub const PROBE_USER_AGENT: &str = concat!("kube-probe/", kubernetes_version!(short));
 
 /// One thing to do to a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -125,8 +129,8 @@ impl Target<'_> {
         };
         if !has(headers, "User-Agent") {
             let purpose = match self.purpose {
-                Purpose::Probe => "kube-probe/1.36",
-                Purpose::Lifecycle => "kube-lifecycle/1.36",
+                Purpose::Probe => PROBE_USER_AGENT,
+                Purpose::Lifecycle => concat!("kube-lifecycle/", kubernetes_version!(short)),
             };
             headers.push(("User-Agent".to_owned(), purpose.to_owned()));
         }

@@ -1,4 +1,4 @@
-//! The catalog of knarr's Prometheus metrics, and a writer for the text format.
+//! The catalog of knarr's Prometheus metrics, a writer for the text format, and the z-pages.
 //!
 //! Only `catalog.rs` can construct a [`Metric`], and exporters take name, type, label names and
 //! help from it. `docs/reference/metrics.md` is generated from the catalog, so it is complete.
@@ -9,6 +9,7 @@ extern crate alloc;
 mod buckets;
 mod catalog;
 mod page;
+pub mod zpages;
 
 pub use catalog::*;
 pub use page::Page;

@@ -8,8 +8,10 @@ use alloc::vec::Vec;
 use alloc::{format, vec};
 use core::fmt;
 
+use knarr_api_core::FeatureGate;
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value, json};
+use spin::Once;
 
 use crate::scalar;
 use crate::table::{Field, JsonKind, Presence, Schema, Shape, TypeDef, TypeId};
@@ -500,20 +502,22 @@ fn object<'de, A: MapAccess<'de>>(
     Ok(Value::Object(entries))
 }
 
-/// The feature gates that are off by default in v1.36. Upstream silently drops their fields. The
-/// API server's strategies drop the fields that need more logic.
-const GATES_OFF: [&str; 7] = [
-    "CoordinatedLeaderElection",
-    "DRAListTypeAttributes",
-    "DRANodeAllocatableResources",
-    "DRAWorkloadResourceClaims",
-    "GenericWorkload",
-    "MaxUnavailableStatefulSet",
-    "VolumeLimitScaling",
-];
+/// Disabled gates whose fields decoding keeps. The API server's strategies decide on them, by the
+/// live object or the field's place.
+const GATES_OF_STRATEGIES: [&str; 3] =
+    ["ContainerStopSignals", "CrossNamespaceVolumeDataSource", "ImageVolumeWithDigest"];
 
-fn is_gated_off(field: &Field) -> bool {
-    field.gate().is_some_and(|gate| GATES_OFF.contains(&gate))
+/// The gates whose fields are dropped silently, as upstream drops them by default.
+fn gates_off() -> &'static [&'static str] {
+    static GATES_OFF: Once<Vec<&str>> = Once::new();
+    GATES_OFF.call_once(|| {
+        let off = FeatureGate::all().filter(|gate| gate.is_off()).map(|gate| gate.name);
+        off.filter(|name| !GATES_OF_STRATEGIES.contains(name)).collect()
+    })
+}
+
+pub(crate) fn is_gated_off(field: &Field) -> bool {
+    field.gate().is_some_and(|gates| gates.split(',').any(|gate| gates_off().contains(&gate)))
 }
 
 /// Go decodes these with a decoder of their own, which is not strict.
@@ -555,5 +559,30 @@ fn go_type(schema: &Schema, shape: &Shape) -> String {
         Shape::SchemaOrArray(_) => "v1.JSONSchemaPropsOrArray".into(),
         Shape::SchemaOrBool(_) => "v1.JSONSchemaPropsOrBool".into(),
         Shape::SchemaOrStrings(_) => "v1.JSONSchemaPropsOrStringArray".into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_gate_of_a_field_is_in_the_feature_gate_table() {
+        let words = include_str!("../data/types.txt").split_whitespace();
+        let gates = words.filter_map(|word| word.strip_prefix("gate="));
+        let known: Vec<_> = FeatureGate::all().map(|gate| gate.name).collect();
+        let unknown: Vec<_> =
+            gates.flat_map(|gates| gates.split(',')).filter(|it| !known.contains(it)).collect();
+        assert!(unknown.is_empty(), "add rows to feature_gates.txt: {unknown:?}");
+    }
+
+    #[test]
+    fn only_fields_of_unimplemented_gates_that_are_off_by_default_are_dropped() {
+        for gate in ["CoordinatedLeaderElection", "GenericWorkload", "VolumeLimitScaling"] {
+            assert!(gates_off().contains(&gate), "{gate}");
+        }
+        for gate in ["EnvFiles", "MaxUnavailableStatefulSet", "ContainerCheckpoint"] {
+            assert!(!gates_off().contains(&gate), "{gate}");
+        }
     }
 }

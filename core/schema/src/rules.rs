@@ -182,7 +182,8 @@ fn field_rules(schema: &Schema, id: TypeId) -> Vec<Rule> {
         let useless = zero == Zero::IsNothing && is_nothing(Some(&value), zero);
         (!useless).then_some(Rule::Field(field.name.clone(), value, zero))
     };
-    schema.get(id).fields.iter().filter_map(rule).collect()
+    let fields = schema.get(id).fields.iter();
+    fields.filter(|field| !crate::decode::is_gated_off(field)).filter_map(rule).collect()
 }
 
 fn json(text: &str) -> Value {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use http::HeaderMap;
+use knarr_api_core::{Feature, Features};
 use knarr_apiserver_core::{Credential, User};
 use knarr_gostd_core::percent;
 use knarr_pki::{Authority, PkiError, Roots, Signed, Trust, Usage};
@@ -98,7 +99,11 @@ impl PeerTls {
     }
 
     /// The handshake accepts certificates of both CAs, so each is checked again here.
-    pub(crate) fn identify(&self, chain: Option<&[CertificateDer<'_>]>) -> ClientIdentity {
+    pub(crate) fn identify(
+        &self,
+        chain: Option<&[CertificateDer<'_>]>,
+        features: Features,
+    ) -> ClientIdentity {
         let Some((leaf, rest)) = chain.and_then(<[_]>::split_first) else {
             return ClientIdentity::default();
         };
@@ -108,9 +113,16 @@ impl PeerTls {
         let subject = knarr_pki::peer_identity(chain);
         let names = &self.front_proxy_names;
         let is_named = subject.as_ref().is_some_and(|(name, _)| names.contains(name));
+        let uid = match features.has(Feature::AllowParsingUserUidFromCertAuth) {
+            true => knarr_pki::user_uid(leaf),
+            false => Some(String::new()),
+        };
+        let user = |(name, groups)| {
+            uid.map_or(Credential::Invalid, |uid| Credential::Certificate { name, groups, uid })
+        };
         ClientIdentity {
             is_front_proxy: (is_named || names.is_empty()) && is_from(&self.front_proxies),
-            user: subject.filter(|_| is_from(&self.clients)),
+            user: subject.filter(|_| is_from(&self.clients)).map(user),
         }
     }
 }
@@ -118,8 +130,7 @@ impl PeerTls {
 /// The identity of a verified client certificate.
 #[derive(Clone, Default)]
 pub(crate) struct ClientIdentity {
-    /// Name and groups.
-    user: Option<(String, Vec<String>)>,
+    user: Option<Credential>,
     is_front_proxy: bool,
 }
 
@@ -131,8 +142,7 @@ impl ClientIdentity {
         {
             return Some(Credential::Proxied(user));
         }
-        let (name, groups) = self.user.clone()?;
-        Some(Credential::Certificate { name, groups })
+        self.user.clone()
     }
 }
 

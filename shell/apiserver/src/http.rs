@@ -15,10 +15,10 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited, StreamBody};
 use hyper::body::Frame;
-use knarr_api_core::{Reason, Status};
+use knarr_api_core::{Feature, Reason, Status};
 use knarr_apiserver_core::{Body, Content, Credential, Method, Request, Response};
 use knarr_audit_core::Trail;
-use knarr_http::{LingeringBody, gzip};
+use knarr_http::{CloseConnection, LingeringBody, gzip};
 use knarr_metrics::{apiserver, observe};
 use rustls::ServerConfig;
 use tokio::net::{TcpListener, TcpStream};
@@ -121,7 +121,8 @@ async fn connection(
     let chain = stream.get_ref().1.peer_certificates();
     let validity = chain.and_then(|chain| knarr_pki::Validity::of_der(chain.first()?));
     let expires = validity.map(|validity| validity.not_after);
-    let peer = Peer { identity: server.peer_tls.load().identify(chain), expires, address };
+    let identity = server.peer_tls.load().identify(chain, server.pipeline().features);
+    let peer = Peer { identity, expires, address };
     let closing = drain.clone();
     let handle = move |request| handle(server.clone(), peer.clone(), request, closing.clone());
     let result = knarr_http::serve_connection(stream, handle, drained(&mut drain)).await;
@@ -140,7 +141,7 @@ async fn handle(
         let left = expires - now().as_second();
         observe(apiserver::apiserver_client_certificate_expiration_seconds, &[], left as f64);
     }
-    let method = request.method().clone();
+    let (method, is_http2) = (request.method().clone(), request.version() == http::Version::HTTP_2);
     let path = request.uri().path().to_owned();
     let (request, body, arrived) = receive(&server, &peer, request);
     let mut encoding = Encoding::Json;
@@ -154,8 +155,12 @@ async fn handle(
             }
             server.call_with_body(request, read_body(&server, &content_type, body)).await
         }
-        Err(status) => status.into(),
+        Err(status) => Response { is_unauthenticated: true, ..status.into() },
     };
+    // Streams are cheap for an HTTP/2 client and costly for the server (CVE-2023-44487).
+    let closes = is_http2
+        && response.is_unauthenticated
+        && server.pipeline().features.has(Feature::UnauthenticatedHttp2DosMitigation);
     let mut response = encoding.answer(&server.views().schema, response);
     if is_pretty {
         pretty::indent(&mut response);
@@ -164,7 +169,11 @@ async fn handle(
     debug!(%method, path, code, peer = %peer.address, "request");
     let compress = gzip::is_accepted_by(&arrived.headers)
         && is_compressible(&response, &path, server.response_compression);
-    send(&server, response, arrived, (drain, encoding, compress)).await
+    let mut sent = send(&server, response, arrived, (drain, encoding, compress)).await;
+    if closes {
+        sent.extensions_mut().insert(CloseConnection);
+    }
+    sent
 }
 
 /// Whether a response is a metrics page, or large while `APIResponseCompression` is enabled.
@@ -292,21 +301,23 @@ fn impersonate(headers: &HeaderMap) -> Vec<(String, String)> {
     meant.map(|(name, value)| (name.as_str().to_owned(), text(value))).collect()
 }
 
-/// A certificate takes precedence over a token, as upstream.
+/// A valid certificate takes precedence over a token, as upstream.
 fn credential(
     server: &Server,
     peer: &Peer,
     headers: &HeaderMap,
     websocket_token: Option<String>,
 ) -> Credential {
-    if let Some(credential) = peer.identity.credential(headers) {
-        return credential;
-    }
+    let without_token = match peer.identity.credential(headers) {
+        None => Credential::None,
+        Some(Credential::Invalid) => Credential::Invalid,
+        Some(credential) => return credential,
+    };
     match header(headers, AUTHORIZATION).split_once(' ') {
         Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
             server.credential(token.trim())
         }
-        _ => websocket_token.map_or(Credential::None, |token| server.credential(&token)),
+        _ => websocket_token.map_or(without_token, |token| server.credential(&token)),
     }
 }
 

@@ -17,6 +17,7 @@ mod encryption;
 mod event_cache;
 mod flow_control;
 mod http;
+mod identity_lease;
 mod in_process;
 mod metrics;
 mod node_watch;

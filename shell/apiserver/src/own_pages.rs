@@ -1,14 +1,15 @@
-//! The pages that the server process generates: health, metrics, token keys and OpenAPI.
+//! The pages that the server process generates: health, metrics, z-pages, token keys and OpenAPI.
 
 use knarr_api_core::Status;
 use knarr_apiserver_core::{Body, OPENAPI_V2_PROTOBUF, Response};
-use knarr_metrics::{CONTENT_TYPE, health_checked, slis_page};
+use knarr_metrics::zpages::{Component, ZPage};
+use knarr_metrics::{CONTENT_TYPE, health_checked, slis_page, zpage};
 
 use crate::server::Server;
 
 impl Server {
     /// Fills in the pages about this process.
-    pub(crate) async fn own_pages(&self, mut response: Response) -> Response {
+    pub(crate) async fn own_pages(&self, mut response: Response, accept: &str) -> Response {
         let Body::Own(path) = &response.body else { return response };
         match path.trim_matches('/') {
             "metrics" => {
@@ -19,6 +20,14 @@ impl Server {
             "metrics/slis" => {
                 response = Response::text(200, slis_page());
                 response.content_type = CONTENT_TYPE;
+            }
+            "flagz" | "statusz" => {
+                response = match zpage(Component::API_SERVER, path, accept) {
+                    Some(ZPage { code, content_type, body }) => {
+                        Response { content_type, ..Response::text(code, body) }
+                    }
+                    None => Status::no_such_path().into(),
+                };
             }
             "sites" => {
                 response = match &self.sites {

@@ -421,13 +421,16 @@ impl Server {
         {
             return failed(&error);
         }
+        let accept = (!request.path.starts_with("/api")).then(|| request.accept.clone());
         match self.pump(Call::new(request), body, is_remote, timer).await {
             Ok(Response { body: Body::Watch(_), .. }) if *self.is_cut_off.borrow() => {
                 failed(&StoreError::NoLeader)
             }
             Ok(mut response) => {
                 let labels = std::mem::take(&mut response.labels);
-                Response { labels, ..self.own_pages(response).await }
+                let is_unauthenticated = response.is_unauthenticated;
+                let page = self.own_pages(response, accept.as_deref().unwrap_or_default()).await;
+                Response { labels, is_unauthenticated, ..page }
             }
             Err(error) => failed(&error),
         }

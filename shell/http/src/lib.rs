@@ -18,7 +18,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 pub use delegated_auth::{Authorizer, Refusal};
 pub use lingering::{LingeringBody, Unread};
@@ -29,6 +29,11 @@ const HEADERS: Duration = Duration::from_secs(32);
 const IDLE: Duration = Duration::from_secs(90);
 /// Time for a client to acknowledge the close of an idle connection.
 const CLOSE: Duration = Duration::from_secs(10);
+
+/// A response extension: the connection accepts no further requests (GOAWAY in HTTP/2), and closes
+/// once the open ones are answered.
+#[derive(Clone, Copy, Debug)]
+pub struct CloseConnection;
 
 /// Serves a connection until it ends, is idle, or `drain` completes and its requests are answered.
 ///
@@ -45,13 +50,19 @@ where
 {
     let requests = Requests::default();
     let quiet = requests.clone();
+    let close = Arc::new(Notify::new());
+    let closed = close.clone();
     let service = service_fn(move |request: Request<Incoming>| {
         let is_head = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
         let (request, unread) = LingeringBody::wrap(request);
         // Boxed, or the task of a watch would keep the handler's size until it ends.
         let (open, response) = (requests.open(), Box::pin(handle(request)));
+        let close = close.clone();
         async move {
             let response = response.await;
+            if response.extensions().get::<CloseConnection>().is_some() {
+                close.notify_one();
+            }
             unread.discard().await;
             if is_head {
                 return Ok(without_body(response).map(Either::Right));
@@ -74,6 +85,15 @@ where
         () = quiet.rest(HEADERS, IDLE) => {
             connection.as_mut().graceful_shutdown();
             tokio::time::timeout(CLOSE, connection).await.unwrap_or(Ok(()))
+        }
+        () = closed.notified() => {
+            connection.as_mut().graceful_shutdown();
+            tokio::select! {
+                result = connection => result,
+                // GOAWAY takes effect only once the client acknowledges it.
+                () = quiet.opened_after(CLOSE) => Ok(()),
+                () = quiet.rest(CLOSE, CLOSE) => Ok(()),
+            }
         }
         () = drain => {
             connection.as_mut().graceful_shutdown();
@@ -102,6 +122,20 @@ impl Requests {
     fn open(&self) -> Open {
         self.0.send_modify(|open| *open += 1);
         Open(self.clone())
+    }
+
+    /// Returns when a request arrives later than `grace` from now.
+    async fn opened_after(&self, grace: Duration) {
+        tokio::time::sleep(grace).await;
+        let mut open = self.0.subscribe();
+        let mut before = *open.borrow_and_update();
+        while open.changed().await.is_ok() {
+            let now = *open.borrow_and_update();
+            if now >= before {
+                return;
+            }
+            before = now;
+        }
     }
 
     /// Returns if no request arrives within `first`, or after `idle` without an open one.
@@ -144,6 +178,50 @@ mod tests {
         let (head, body) = sender.send_request(request).await.unwrap().into_parts();
         assert_eq!(body.collect().await.unwrap().to_bytes(), "");
         assert_eq!(head.headers[CONTENT_LENGTH], "2");
+    }
+
+    #[tokio::test]
+    async fn close_connection_ends_an_http2_connection_after_the_response() {
+        let (client, server) = tokio::io::duplex(1 << 16);
+        let handle = |request: Request<LingeringBody>| {
+            let mut response = Response::new(Full::new(Bytes::from("ok")));
+            if request.uri().path() == "/close" {
+                response.extensions_mut().insert(CloseConnection);
+            }
+            async { response }
+        };
+        tokio::spawn(serve_connection(server, handle, std::future::pending()));
+        let handshake =
+            hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(client));
+        let (mut sender, connection) = handshake.await.unwrap();
+        tokio::spawn(connection);
+        let mut get = async |path: &str| {
+            let request = Request::get(format!("http://node{path}")).body(Empty::<Bytes>::new());
+            let response = sender.send_request(request.unwrap()).await.ok()?;
+            Some(response.into_body().collect().await.ok()?.to_bytes())
+        };
+        for path in ["/", "/", "/close"] {
+            assert_eq!(get(path).await.unwrap(), "ok", "{path}");
+        }
+        // Requests that cross the GOAWAY are still answered.
+        for _ in 0..100 {
+            if get("/").await.is_none() {
+                return;
+            }
+        }
+        panic!("the connection stays open");
+    }
+
+    #[tokio::test]
+    async fn only_a_new_request_ends_a_closing_connection() {
+        let (soon, requests) = (Duration::from_millis(5), Requests::default());
+        let open = requests.open();
+        let mut opened = std::pin::pin!(requests.opened_after(Duration::ZERO));
+        assert!(tokio::time::timeout(soon, opened.as_mut()).await.is_err());
+        drop(open);
+        assert!(tokio::time::timeout(soon, opened.as_mut()).await.is_err());
+        drop(requests.open());
+        opened.await;
     }
 
     #[tokio::test]

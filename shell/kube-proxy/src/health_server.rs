@@ -7,8 +7,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use knarr_http::gzip;
 use knarr_kube_proxy_core::{Family, LocalEndpoints, ProxyHealth};
+use knarr_metrics::zpages::Component;
 use knarr_metrics::{
-    CONTENT_TYPE, Page, component_page, health_checked, kube_proxy, observe, slis_page,
+    CONTENT_TYPE, Page, component_page, health_checked, kube_proxy, observe, slis_page, zpage,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -148,7 +149,13 @@ async fn answer(mut stream: TcpStream, subject: Subject) -> std::io::Result<()> 
     let text = String::from_utf8_lossy(&request);
     let path = text.split([' ', '?']).nth(1).unwrap_or_default();
     let family = Family::of(stream.local_addr()?.ip().to_canonical());
-    let (status, mut headers, body) = page(&subject, path, family);
+    let accept = header_values(&text, "accept").next().unwrap_or_default();
+    let (status, mut headers, body) = match (&subject, zpage(Component::PROXY, path, accept)) {
+        (Subject::Proxy(METRICS, _), Some(page)) => {
+            (page.code, format!("content-type: {}\r\n", page.content_type), page.body)
+        }
+        _ => page(&subject, path, family),
+    };
     let mut body = body.into_bytes();
     let is_metrics = matches!(subject, Subject::Proxy(METRICS, _)) && gzip::is_metrics_path(path);
     if status == 200 && is_metrics && accepts_gzip(&text) {
@@ -162,11 +169,13 @@ async fn answer(mut stream: TcpStream, subject: Subject) -> std::io::Result<()> 
     stream.shutdown().await
 }
 
+fn header_values<'a>(request: &'a str, wanted: &'a str) -> impl Iterator<Item = &'a str> {
+    let headers = request.lines().filter_map(|line| line.split_once(':'));
+    headers.filter(move |(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, value)| value)
+}
+
 fn accepts_gzip(request: &str) -> bool {
-    let mut headers = request.lines().filter_map(|line| line.split_once(':'));
-    headers.any(|(name, value)| {
-        name.eq_ignore_ascii_case("accept-encoding") && gzip::is_accepted(value)
-    })
+    header_values(request, "accept-encoding").any(gzip::is_accepted)
 }
 
 #[cfg(test)]

@@ -2,5 +2,5 @@
 
 fn main() -> std::process::ExitCode {
     let args: Vec<_> = std::env::args_os().skip(1).collect();
-    knarr_kubectl::main(&args, "v1.36.2")
+    knarr_kubectl::main(&args, knarr_api_core::kubernetes_version!())
 }

@@ -131,8 +131,8 @@ pub struct NodeConfig {
     pub port: u16,
     /// The port of `/healthz` on 127.0.0.1; 0 for none. A standalone kubelet has its own setting.
     pub healthz_port: u16,
-    /// The cluster's CA, PEM, which verifies clients of the kubelet's server; empty for none.
-    pub ca: String,
+    /// The CA, PEM, which verifies new clients of the kubelet's server; empty for none.
+    pub ca: watch::Receiver<String>,
     /// The node's current certificates; new connections use renewed ones.
     pub certificates: watch::Receiver<Certificates>,
     /// The public key that binds the Node to this machine, see [`knarr_api_core::node_key`].

@@ -23,11 +23,13 @@ impl NodeAttributes {
             ("configz", "configz"),
             ("runningpods", "pods"),
         ];
-        const OWN: [(&str, &str); 4] = [
+        const OWN: [(&str, &str); 6] = [
             ("stats", "stats"),
             ("metrics", "metrics"),
             ("logs", "log"),
             ("checkpoint", "checkpoint"),
+            ("statusz", "statusz"),
+            ("flagz", "configz"),
         ];
         let first = path.trim_start_matches('/').split('/').next().unwrap_or_default();
         let found = |rows: &[(&str, &'static str)]| {
@@ -82,6 +84,8 @@ mod tests {
             ("/logs/", "log"),
             ("/pods", "pods proxy"),
             ("/configz", "configz proxy"),
+            ("/statusz", "statusz"),
+            ("/flagz", "configz"),
             ("/exec/a/b/c", "proxy"),
             ("/metricsx", "proxy"),
             ("/", "proxy"),

@@ -278,7 +278,7 @@ async fn ask_health(at: &str, socket: TcpStream, service: &str) -> Result<u64, R
     let request = Request::post(format!("http://{at}{HEALTH}"))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
-        .header("user-agent", "kube-probe/1.36")
+        .header("user-agent", knarr_kubelet_core::handlers::PROBE_USER_AGENT)
         .body(Full::new(question(service)).map_err(|never: Infallible| match never {}))
         .map_err(broken)?;
     let answer = sender.send_request(request).await.map_err(broken)?;

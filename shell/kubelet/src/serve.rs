@@ -17,7 +17,8 @@ use knarr_gostd_core::percent::decode_query;
 use knarr_http::{Authorizer, LingeringBody, Refusal, gzip};
 use knarr_kubelet_core::logs::{Run, log_of, missing_log};
 use knarr_kubelet_core::stats::{self, NodeStats};
-use knarr_metrics::{CONTENT_TYPE as TEXT, health_checked, slis_page};
+use knarr_metrics::zpages::Component;
+use knarr_metrics::{CONTENT_TYPE as TEXT, health_checked, slis_page, zpage};
 use knarr_pki::Clients;
 use knarr_typed_core::{Pod, Typed};
 use serde_json::{Value, json};
@@ -72,7 +73,8 @@ pub(crate) fn typed(kind: &'static str, mut answer: Answer) -> Answer {
 /// Serves until `drain` is set.
 async fn serve(server: Server, listener: TcpListener, mut drain: watch::Receiver<bool>) {
     let mut certificates = server.node.config.certificates.clone();
-    let mut acceptor = match tls_acceptor(&mut certificates, &server.node.config.ca) {
+    let mut ca = server.node.config.ca.clone();
+    let mut acceptor = match tls_acceptor(&mut certificates, &mut ca) {
         Ok(acceptor) => acceptor,
         Err(error) => return warn!(%error, "failed to load the kubelet's serving certificate"),
     };
@@ -81,8 +83,8 @@ async fn serve(server: Server, listener: TcpListener, mut drain: watch::Receiver
             accepted = listener.accept() => accepted,
             _ = drain.wait_for(|drain| *drain) => return,
         };
-        if certificates.has_changed().unwrap_or(false) {
-            match tls_acceptor(&mut certificates, &server.node.config.ca) {
+        if certificates.has_changed().unwrap_or(false) || ca.has_changed().unwrap_or(false) {
+            match tls_acceptor(&mut certificates, &mut ca) {
                 Ok(renewed) => acceptor = renewed,
                 Err(error) => warn!(%error, "failed to load the renewed serving certificate"),
             }
@@ -102,10 +104,11 @@ async fn serve(server: Server, listener: TcpListener, mut drain: watch::Receiver
 
 fn tls_acceptor(
     certificates: &mut watch::Receiver<crate::Certificates>,
-    ca: &str,
+    ca: &mut watch::Receiver<String>,
 ) -> Result<TlsAcceptor, knarr_pki::PkiError> {
     let serving = certificates.borrow_and_update().serving.clone();
-    let clients = if ca.is_empty() { Clients::Anyone } else { Clients::MayShow(ca) };
+    let ca = ca.borrow_and_update().clone();
+    let clients = if ca.is_empty() { Clients::Anyone } else { Clients::MayShow(&ca) };
     knarr_pki::server_config(&serving, clients).map(TlsAcceptor::from)
 }
 
@@ -181,6 +184,10 @@ impl Server {
     async fn page(&self, path: &str, request: http::Request<LingeringBody>) -> Answer {
         if let Some(checked) = self.node.health.check(path) {
             return checked;
+        }
+        let accept = request.headers().get("accept").and_then(|value| value.to_str().ok());
+        if let Some(page) = zpage(Component::KUBELET, path, accept.unwrap_or_default()) {
+            return typed(page.content_type, answer(page.code, page.body));
         }
         let query = Query::parse(request.uri().query().unwrap_or_default());
         match path.trim_matches('/') {

@@ -124,7 +124,7 @@ impl World {
             second_address: None,
             port: 0,
             healthz_port: 0,
-            ca: authority.certificate().to_owned(),
+            ca: tokio::sync::watch::channel(authority.certificate().to_owned()).1,
             certificates: certificates(&authority),
             node_key: Some("key".to_owned()),
             cloud: Default::default(),

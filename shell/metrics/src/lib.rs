@@ -6,6 +6,9 @@ mod process_stats;
 mod recorder;
 mod registry;
 
+use std::sync::OnceLock;
+
+use knarr_metrics_core::zpages::{Component, Process, ZPage};
 pub use knarr_metrics_core::*;
 pub use process_stats::{open_files, process_page};
 pub use recorder::{add, count, observe, recorded, remove, set};
@@ -34,4 +37,17 @@ pub fn health_checked(path: &str, is_healthy: bool) {
 #[must_use]
 pub fn slis_page() -> String {
     recorded(slis::ALL) + &process_page()
+}
+
+static PROCESS: OnceLock<Process> = OnceLock::new();
+
+/// Enables the z-pages of this process. Only the first call counts.
+pub fn set_process(process: Process) {
+    PROCESS.get_or_init(|| process);
+}
+
+/// A component's `/statusz` or `/flagz`; `None` for other paths, and for a disabled page.
+#[must_use]
+pub fn zpage(component: Component, path: &str, accept: &str) -> Option<ZPage> {
+    PROCESS.get()?.page(component, path, accept, knarr_clock::now())
 }

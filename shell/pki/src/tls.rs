@@ -173,6 +173,21 @@ pub fn peer_identity(certificates: Option<&[CertificateDer<'_>]>) -> Option<(Str
     subject(certificates?.first()?)
 }
 
+/// The user's UID in the subject of a client certificate, DER; empty if it has none. `None` if the
+/// attribute is repeated, empty or not a string.
+pub fn user_uid(der: &[u8]) -> Option<String> {
+    /// 1.3.6.1.4.1.57683.2
+    const UID: [u8; 9] = [0x2b, 6, 1, 4, 1, 0x83, 0xc2, 0x53, 2];
+    let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
+    let attributes = certificate.subject().iter_attributes();
+    let uids: Vec<_> = attributes.filter(|it| it.attr_type().as_bytes() == UID).collect();
+    match uids[..] {
+        [] => Some(String::new()),
+        [uid] => uid.as_str().ok().filter(|uid| !uid.is_empty()).map(str::to_owned),
+        _ => None,
+    }
+}
+
 /// Common name and organizations of a certificate, DER.
 pub(crate) fn subject(der: &[u8]) -> Option<(String, Vec<String>)> {
     let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;

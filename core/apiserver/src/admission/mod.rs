@@ -48,7 +48,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::sync::atomic::Ordering;
 
-use knarr_api_core::{GroupResource, Kind, ObjectKey, Status};
+use knarr_api_core::{Features, GroupResource, Kind, ObjectKey, Status};
 use serde_json::Value;
 use spin::Mutex;
 
@@ -96,6 +96,7 @@ pub(crate) struct Attributes<'a> {
     pub(crate) user: &'a User,
     /// The request's options, such as CreateOptions; `Null` for CONNECT.
     pub(crate) options: &'a Value,
+    pub(crate) features: Features,
     warnings: Mutex<Vec<String>>,
 }
 
@@ -106,6 +107,7 @@ impl<'a> Attributes<'a> {
         object: &'a ObjectKey,
         old: Option<&'a Value>,
         (user, options): (&'a User, &'a Value),
+        features: Features,
     ) -> Self {
         let ObjectKey { namespace, name } = object;
         let (resource, warnings) = (kind.group_resource(), Mutex::default());
@@ -119,6 +121,7 @@ impl<'a> Attributes<'a> {
             old,
             user,
             options,
+            features,
             warnings,
         }
     }

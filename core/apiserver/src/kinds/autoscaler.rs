@@ -3,11 +3,12 @@
 use alloc::format;
 use alloc::vec::Vec;
 
-use knarr_api_core::{Cause, names};
+use knarr_api_core::{Cause, Feature, names};
 use serde_json::Value;
 
 use super::formats;
 use super::part::Part;
+use crate::admission::Attributes;
 
 const SOURCES: [(&str, &str); 5] = [
     ("ContainerResource", "containerResource"),
@@ -20,12 +21,12 @@ const SELECT_POLICIES: [&str; 3] = ["Disabled", "Max", "Min"];
 const MAX_WINDOW: i64 = 3600;
 const MAX_PERIOD: i64 = 1800;
 
-pub(super) fn validate(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
-    let spec = Part::root(tree).get("spec");
+pub(super) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Cause>) {
+    let (spec, live) = (Part::root(tree).get("spec"), attributes.old);
     let (least, most) = (spec.get("minReplicas"), spec.get("maxReplicas"));
     let had_zero = live.is_some_and(|live| live["spec"]["minReplicas"] == 0);
-    if least.int().is_some_and(|least| least < i64::from(!had_zero)) {
-        let low = if had_zero { "0" } else { "1" };
+    let low = i64::from(!had_zero && !attributes.features.has(Feature::HpaScaleToZero));
+    if least.int().is_some_and(|least| least < low) {
         least.invalid(&format!("must be greater than or equal to {low}"), out);
     }
     let count = most.int().unwrap_or(0);

@@ -19,13 +19,26 @@ const POD: [&str; 3] = [
     "spec.ephemeralContainers[].lifecycle.stopSignal",
 ];
 
-/// Fields of Pods and Pod templates whose gates can be enabled. Dropping one causes a warning.
-const SWITCHABLE: [(&str, Feature); 2] = [
+/// Stands for Pods and Pod templates, in place of a resource.
+const POD_TEMPLATE: &str = "";
+
+/// Fields whose gates can be enabled, by resource. Dropping a Pod's causes a warning.
+const SWITCHABLE: [(&str, &str, Feature); 3] = [
     (
+        POD_TEMPLATE,
         "spec.volumes[].projected.sources[].clusterTrustBundle",
         Feature::ClusterTrustBundleProjection,
     ),
-    ("spec.volumes[].projected.sources[].podCertificate", Feature::PodCertificateRequest),
+    (
+        POD_TEMPLATE,
+        "spec.volumes[].projected.sources[].podCertificate",
+        Feature::PodCertificateRequest,
+    ),
+    (
+        "statefulsets",
+        "spec.updateStrategy.rollingUpdate.maxUnavailable",
+        Feature::MaxUnavailableStatefulSet,
+    ),
 ];
 
 /// Other fields, by built-in resource.
@@ -45,20 +58,22 @@ pub(crate) fn drop_disabled(features: Features, attributes: &Attributes<'_>, tre
     let resource = attributes.resource.resource;
     let template = Strategy::of(attributes.kind).pod_template;
     let template = template.or((resource == "pods").then_some(""));
-    let disabled = SWITCHABLE.into_iter().filter(|(_, gate)| !features.has(*gate));
-    let paths = POD.into_iter().chain(disabled.map(|(path, _)| path));
-    let of_pod = paths.filter_map(|path| Some((template?, path)));
-    let own = OTHERS.iter().filter(|(of, _)| *of == resource).map(|(_, path)| ("", *path));
-    for (prefix, path) in of_pod.chain(own) {
+    let disabled = SWITCHABLE.into_iter().filter(|(.., gate)| !features.has(*gate));
+    let disabled = disabled.map(|(of, path, gate)| (of, path, Some(gate)));
+    let of_pod = POD.map(|path| (POD_TEMPLATE, path, None));
+    let others = OTHERS.map(|(of, path)| (of, path, None));
+    for (of, path, gate) in of_pod.into_iter().chain(disabled).chain(others) {
+        let prefix = if of == POD_TEMPLATE { template } else { (of == resource).then_some("") };
+        let Some(prefix) = prefix else { continue };
         let steps = prefix.split_terminator('.').chain(path.split('.'));
         let found = pointers(tree, steps.clone());
         let is_used = |live| !pointers(live, steps.clone()).is_empty();
         if found.is_empty() || attributes.old.is_some_and(is_used) {
             continue;
         }
-        if let Some((_, gate)) = SWITCHABLE.iter().find(|(switchable, _)| *switchable == path) {
+        if let Some(gate) = gate.filter(|_| of == POD_TEMPLATE).map(Feature::gate) {
             let field = steps.collect::<Vec<_>>().join(".");
-            attributes.warn(format!("{field}: dropped, as the feature gate {gate:?} is disabled"));
+            attributes.warn(format!("{field}: dropped, as the feature gate {gate} is disabled"));
         }
         found.iter().for_each(|pointer| remove(tree, pointer, attributes.old));
     }

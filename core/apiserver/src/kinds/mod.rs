@@ -385,7 +385,7 @@ static STRATEGIES: &[Strategy] = &[
         ..counted("batch", "cronjobs")
     },
     Strategy {
-        validate: |attributes, tree, out| autoscaler::validate(tree, attributes.old, out),
+        validate: autoscaler::validate,
         validate_status: status::autoscaler,
         ..row("autoscaling", "horizontalpodautoscalers")
     },

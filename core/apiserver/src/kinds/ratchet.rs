@@ -57,7 +57,8 @@ fn existing(attributes: &Attributes<'_>, live: &Value) -> BTreeMap<Identity, usi
         [(Operation::Create, "", None), (Operation::Update, status, Some(live))]
     {
         let writer = (attributes.user, attributes.options);
-        let again = Attributes::new(operation, (attributes.kind, subresource), &key, old, writer);
+        let place = (attributes.kind, subresource);
+        let again = Attributes::new(operation, place, &key, old, writer, attributes.features);
         let mut counts = BTreeMap::new();
         for cause in all_causes(&again, live) {
             *counts.entry(identity(&cause)).or_insert(0) += 1;

@@ -248,7 +248,7 @@ pub(super) fn stateful_set(attributes: &Attributes<'_>, tree: &Value, out: &mut 
             rolling.invalid_struct(&shown, why, out);
         }
         "OnDelete" => {}
-        "RollingUpdate" => rolling.get("partition").nonnegative(out),
+        "RollingUpdate" => stateful_set_rolling_update(&rolling, out),
         _ => {
             let why = "must be 'RollingUpdate' or 'OnDelete'";
             strategy.invalid_struct(&go_strategy(&strategy), why, out);
@@ -274,6 +274,21 @@ pub(super) fn stateful_set(attributes: &Attributes<'_>, tree: &Value, out: &mut 
     selector_and_template(&Part::root(&shown).get("spec"), "StatefulSet", out);
     if let Some(live) = live {
         stateful_set_stays(&spec, &live["spec"], out);
+    }
+}
+
+fn stateful_set_rolling_update(rolling: &Part<'_>, out: &mut Vec<Cause>) {
+    rolling.get("partition").nonnegative(out);
+    let unavailable = rolling.get("maxUnavailable");
+    if unavailable.value.is_null() {
+        return;
+    }
+    count_or_percent(&unavailable, out);
+    if amount(&unavailable) == 0 {
+        unavailable.invalid("cannot be 0", out);
+    }
+    if percent(unavailable.text()).is_some_and(|share| share > 100) {
+        unavailable.invalid("must not be greater than 100%", out);
     }
 }
 

@@ -7,23 +7,25 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use knarr_api_core::{Kind, Reason, Status};
 use knarr_fieldmanager_core::restore_timestamps;
+use knarr_mvcc_core::KeyValue;
 use knarr_schema_core::{FieldIssue, TypeId};
 use serde_json::Value;
 
 use super::{Operation, Write};
 use crate::call::World;
-use crate::object::{remove, text};
+use crate::object::{defaulted_tree, remove, text};
 use crate::options::FieldValidation;
 use crate::patch::Patch;
 use crate::subresource::Subresource;
-use crate::{decode_errors, stored};
+use crate::{decode_errors, gated_defaults, stored};
 
 pub(super) fn apply_defaults(world: &World, id: TypeId, tree: &mut Value) -> Result<(), Status> {
     let why = "Request entity too large: the CRD's defaults add more than 3 MiB to the object";
-    match world.schema().default(id, tree) {
-        true => Ok(()),
-        false => Err(Status::new(Reason::RequestEntityTooLarge, why)),
+    if !world.schema().default(id, tree) {
+        return Err(Status::new(Reason::RequestEntityTooLarge, why));
     }
+    gated_defaults::apply(world, id, tree);
+    Ok(())
 }
 
 impl Write {
@@ -32,6 +34,13 @@ impl Write {
         let Kind { group, version, kind, .. } = &*self.kind;
         let id = world.schema().kind_type(group, version, kind);
         id.ok_or_else(|| Status::internal(format!("{kind} has no type")))
+    }
+
+    /// The stored object with all defaults, so that a new default is no change of its spec.
+    pub(super) fn defaulted(&self, world: &World, stored: &KeyValue) -> Result<Value, Status> {
+        let mut live = defaulted_tree(world.schema(), &self.kind, stored)?;
+        gated_defaults::apply(world, self.object_type(world)?, &mut live);
+        Ok(live)
     }
 
     /// The type of the subresource's body.

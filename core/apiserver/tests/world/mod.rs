@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use base64::Engine as _;
 use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
-use knarr_api_core::{Features, ObjectKey};
+use knarr_api_core::{Feature, Features, ObjectKey};
 use knarr_apiserver_core::{
     Answer, Ask, Body, Call, Claims, Config, Credential, Method, Moment, PastRange, PastRefusal,
     Plugins, Question, Request, ResourceMetrics, Response, Snapshot, Step, Storage, Usage, User,
@@ -242,6 +242,12 @@ impl Cluster {
         let plugins =
             Plugins::choose(&named('+').collect::<Vec<_>>(), &named('-').collect::<Vec<_>>());
         Arc::make_mut(&mut self.config).plugins = plugins.unwrap();
+    }
+
+    /// Switches a gate that serves no kind, as a restart would.
+    pub fn set_gate(&mut self, name: &str, is_enabled: bool) {
+        let features = &mut Arc::make_mut(&mut self.config).features;
+        *features = features.with(Feature::of_gate(name).unwrap(), is_enabled);
     }
 
     /// Allows `externalIPs` in these ranges, with Pods in 10.42.0.0/16 and a virtual IP 10.0.0.9.
