@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 use core::cmp::Ordering;
 use core::time::Duration;
 
-use knarr_api_core::{LabelSelector, ObjectKey, Resource};
+use knarr_api_core::{Feature, LabelSelector, ObjectKey, Resource};
 use knarr_reconcile_core::{
     Ask, CachedObject, Controller, Ctx, Event, EventKind, InformerCache, Key, Plan, Wake, Watch,
     Write,
@@ -31,6 +31,10 @@ use replicas::{Calculator, Pod, Proposal};
 const AUTOSCALERS: Resource = Resource::new("autoscaling/v2", "horizontalpodautoscalers");
 /// The sync period, in seconds.
 const PERIOD: i64 = 15;
+/// The condition that distinguishes a target that the autoscaler scaled to zero from one that a
+/// user paused in that way.
+const SCALED_TO_ZERO: &str = "ScaledToZero";
+const BELOW_MINIMUM: &str = "Current number of replicas below Spec.MinReplicas";
 
 /// The controller's definition.
 pub fn controller() -> Controller {
@@ -118,21 +122,25 @@ impl<'a> Look<'a> {
         self.tree["status"]["currentMetrics"] = Value::Null;
         let bound = |pointer| int(&self.tree, pointer).unwrap_or(1);
         let (least, most) = (bound("/spec/minReplicas"), bound("/spec/maxReplicas"));
-        let (wanted, reason) = if current == 0 {
+        let (wanted, reason) = if current == 0 && !self.may_scale_from_zero(least) {
             let message = "scaling is disabled since the replica count of the target is zero";
             self.condition("ScalingActive", "False", "ScalingDisabled", message);
+            self.remove_disabled_condition();
             (0, String::new())
         } else if current > most {
             (most, "Current number of replicas above Spec.MaxReplicas".to_string())
-        } else if current < least {
-            (least, "Current number of replicas below Spec.MinReplicas".to_string())
+        } else if (1..least).contains(&current) {
+            (least, BELOW_MINIMUM.to_string())
         } else {
             let proposal = self.measure(&target, current)?;
             let reason = match proposal.replicas.cmp(&current) {
                 Ordering::Greater => format!("{} above target", proposal.metric),
+                _ if current == 0 => BELOW_MINIMUM.to_string(),
                 _ => "All metrics below target".to_string(),
             };
-            (self.normalize(Bounds { least, most }, current, proposal.replicas), reason)
+            // From zero, the scaling policies may allow less than the minimum.
+            let wanted = self.normalize(Bounds { least, most }, current, proposal.replicas);
+            (wanted.max(least), reason)
         };
         self.tree["status"]["desiredReplicas"] = wanted.into();
         if wanted == current {
@@ -140,6 +148,7 @@ impl<'a> Look<'a> {
         }
         let message = format!("the HPA controller was able to update the target scale to {wanted}");
         self.condition("AbleToScale", "True", "SucceededRescale", &message);
+        self.record_scaled_to_zero(wanted);
         self.tree["status"]["lastScaleTime"] = stamp(self.ctx).into();
         self.history.scaled(self.ctx.now, &self.tree["spec"]["behavior"], wanted - current);
         let message = format!("New size: {wanted}; reason: {reason}");
@@ -151,6 +160,44 @@ impl<'a> Look<'a> {
         let Target { resource, object, .. } = target;
         let write = Write::Put { resource, object, subresource: "scale", body: scale };
         Ok(Plan { on_refusal: Some(refused), ..Plan::none().then_reported(write, rescaled) })
+    }
+
+    fn has_scale_to_zero(&self) -> bool {
+        self.ctx.config.features.has(Feature::HpaScaleToZero)
+    }
+
+    /// Whether a metric has a value without Pods.
+    fn has_object_or_external_metric(&self) -> bool {
+        items(&self.tree, "/spec/metrics")
+            .any(|metric| ["Object", "External"].contains(&text(metric, "/type")))
+    }
+
+    fn may_scale_from_zero(&self, least: i64) -> bool {
+        let is_set = |one: &Value| one["type"] == SCALED_TO_ZERO && one["status"] == "True";
+        self.has_scale_to_zero()
+            && items(&self.tree, "/status/conditions").any(is_set)
+            && (least != 0 || self.has_object_or_external_metric())
+    }
+
+    /// Updates the condition `ScaledToZero` after a rescale.
+    fn record_scaled_to_zero(&mut self, replicas: i64) {
+        if replicas == 0 && self.has_object_or_external_metric() {
+            let message = "the HPA controller scaled the workload to zero";
+            self.condition(SCALED_TO_ZERO, "True", "ScaledToZero", message);
+        } else {
+            let message = "the HPA controller did not scale the workload to zero";
+            self.condition(SCALED_TO_ZERO, "False", "NotScaledToZero", message);
+        }
+        self.remove_disabled_condition();
+    }
+
+    /// Removes the condition `ScaledToZero` if its gate is disabled.
+    fn remove_disabled_condition(&mut self) {
+        if !self.has_scale_to_zero()
+            && let Some(conditions) = self.tree["status"]["conditions"].as_array_mut()
+        {
+            conditions.retain(|one| one["type"] != SCALED_TO_ZERO);
+        }
     }
 
     fn target(&mut self) -> Result<Target<'a>, Stop> {

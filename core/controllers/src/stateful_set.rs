@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use jiff::SignedDuration;
-use knarr_api_core::LabelSelector;
+use knarr_api_core::{Feature, LabelSelector};
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Event, EventKind, InformerCache, Key, Plan, Wake, Watch, Write,
 };
@@ -299,9 +299,13 @@ impl Set<'_> {
         if waits { self.wait_for(pod) } else { self.delete(pod) }
     }
 
-    /// Deletes outdated Pods one at a time, highest ordinal first.
+    /// Deletes outdated Pods, highest ordinal first: one at a time, unless the gate
+    /// `MaxUnavailableStatefulSet` is enabled.
     fn roll(&self, waiting: Plan) -> Plan {
         let first = self.start() + self.partition().unwrap_or(0);
+        if self.ctx.config.features.has(Feature::MaxUnavailableStatefulSet) {
+            return self.roll_in_batches(first, waiting);
+        }
         for pod in self.pods.iter().rev().filter(|pod| pod.ordinal >= first) {
             if revision_of(pod.row) != self.update.name() && !pod.row.meta.deleting() {
                 return self.delete(pod);
@@ -311,6 +315,29 @@ impl Set<'_> {
             }
         }
         waiting
+    }
+
+    /// Deletes as many outdated Pods from the ordinal `first` on as `maxUnavailable` allows.
+    /// Missing Pods and those below the partition count as unavailable too.
+    fn roll_in_batches(&self, first: i64, waiting: Plan) -> Plan {
+        let range = self.ordinals();
+        let replicas = self.pods.iter().filter(|pod| range.contains(&pod.ordinal));
+        let alive = replicas.filter(|pod| !pod.row.meta.deleting());
+        let available: i64 = alive.clone().map(|pod| i64::from(self.is_available(pod))).sum();
+        let room = self.max_unavailable() - (self.replicas() - available);
+        let outdated = alive
+            .rev()
+            .filter(|pod| pod.ordinal >= first && revision_of(pod.row) != self.update.name());
+        let batch = outdated.take(usize::try_from(room).unwrap_or(0));
+        slow_start(waiting, batch.map(|pod| self.delete(pod)))
+    }
+
+    /// A percentage is rounded down, but not below 1.
+    fn max_unavailable(&self) -> i64 {
+        let bound = &self.tree["spec"]["updateStrategy"]["rollingUpdate"]["maxUnavailable"];
+        let percent = bound.as_str().and_then(|text| text.strip_suffix('%')?.parse::<i64>().ok());
+        let count = percent.map(|percent| percent * self.replicas() / 100).or(bound.as_i64());
+        count.unwrap_or(1).max(1)
     }
 
     fn success_event(&self, reason: &'static str, verb: &str, pod: &str) -> Event {

@@ -140,6 +140,11 @@ impl History {
         wanted: i64,
     ) -> (i64, Reason) {
         let now = now.as_second();
+        let too_few =
+            ("TooFewReplicas", "the desired replica count is less than the minimum replica count");
+        if wanted < least && behavior.is_null() {
+            return (least, too_few);
+        }
         if wanted > current {
             let fastest = match &behavior["scaleUp"] {
                 Value::Null => (2 * current).max(4),
@@ -166,8 +171,7 @@ impl History {
                     "the desired replica count is decreasing faster than the maximum scale rate";
                 (fastest, ("ScaleDownLimit", why))
             } else {
-                let why = "the desired replica count is less than the minimum replica count";
-                (least, ("TooFewReplicas", why))
+                (least, too_few)
             };
             if wanted < bound {
                 return (bound, reason);

@@ -264,6 +264,9 @@ impl Calculator<'_> {
     /// Computes replicas for a Value target.
     pub(super) fn for_all(&self, used: i64, goal: i64) -> Result<i64, String> {
         let ratio = used as f64 / goal as f64;
+        if self.current == 0 {
+            return Ok(ceil(ratio));
+        }
         if self.tolerates(ratio) {
             return Ok(self.current);
         }
@@ -275,12 +278,13 @@ impl Calculator<'_> {
         Ok(ceil(ratio * ready as f64))
     }
 
-    /// Computes replicas for an AverageValue target. Also returns the current average.
+    /// Computes replicas for an AverageValue target. Also returns the current average, which is the
+    /// total if there are no replicas.
     pub(super) fn for_each(&self, used: i64, goal: i64) -> (i64, i64) {
         let (total, observed) = (used as f64, self.observed as f64);
         let ratio = total / (goal as f64 * observed);
         let wanted = if self.tolerates(ratio) { self.observed } else { ceil(total / goal as f64) };
-        (wanted, ceil(total / observed))
+        (wanted, ceil(total / observed.max(1.0)))
     }
 }
 

@@ -12,7 +12,8 @@ use std::path::Path;
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::{
-    ClientError, GroupResource, LabelSelector, ObjectKey, PatchType, Reason, Resource, Status,
+    ClientError, Feature, Features, GroupResource, LabelSelector, ObjectKey, PatchType, Reason,
+    Resource, Status,
 };
 use knarr_reconcile_core::{
     Ask, Change, Config, Controller, Engine, EventKind, Execution, Finished, KindRow, Outcome,
@@ -126,7 +127,12 @@ pub fn key_of(tree: &Value) -> ObjectKey {
 
 impl Sim {
     pub fn new(controllers: Vec<Controller>) -> Self {
+        Self::with_features(controllers, Features::default())
+    }
+
+    pub fn with_features(controllers: Vec<Controller>, features: Features) -> Self {
         let config = Config {
+            features,
             root_ca: "CA".into(),
             cluster_cidrs: vec!["10.244.0.0/16".into()],
             kinds: kinds(),
@@ -612,9 +618,13 @@ fn play(text: &str, controllers: fn(&str) -> Vec<Controller>) -> String {
             continue;
         };
         if let Some(names) = first.strip_prefix("controllers ") {
-            let wanted: Vec<&str> = names.split(' ').collect();
+            // `+NAME` enables a feature gate.
+            let (gates, wanted): (Vec<&str>, _) =
+                names.split(' ').partition(|it| it.starts_with('+'));
+            let gates = gates.iter().map(|gate| Feature::of_gate(&gate[1..]).unwrap());
+            let features = gates.fold(Features::default(), |all, gate| all.with(gate, true));
             let rows = wanted.iter().flat_map(|name| controllers(name)).collect();
-            sim = Some(Sim::new(rows));
+            sim = Some(Sim::with_features(rows, features));
             out.push('\n');
             continue;
         }
