@@ -70,7 +70,8 @@ fn servers_share(machine: &Machine, whose: Members) {
     let can = other("auth can-i list pods --as eve");
     assert_eq!(can.out.trim(), "yes", "{can}");
     // The second server's start recreated nothing, and one server holds the leases.
-    let holders = machine.values("leases -n kube-system", ".items[*].spec.holderIdentity");
+    let elected = "leases -n kube-system kube-controller-manager kube-scheduler";
+    let holders = machine.values(elected, ".items[*].spec.holderIdentity");
     assert_eq!(holders.len(), 2);
     assert_eq!(holders[0], holders[1]);
     let started = |args: &str| machine.kubectl(args).lines().count();
