@@ -316,3 +316,63 @@ fn volume_whose_directory_is_missing_fails_to_mount() {
 }
 
 const CLAIM_NAME: &str = ".spec.volumes[*].persistentVolumeClaim.claimName";
+
+/// A Pod with a statically provisioned local volume at `@`.
+const LOCAL: &str = "
+apiVersion: v1
+kind: PersistentVolume
+metadata: {name: disk}
+spec:
+  capacity: {storage: 1Gi}
+  accessModes: [ReadWriteOnce]
+  storageClassName: static
+  local: {path: @}
+  nodeAffinity:
+    required: {nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/os, operator: Exists}]}]}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: data}
+spec:
+  accessModes: [ReadWriteOnce]
+  storageClassName: static
+  resources: {requests: {storage: 1Gi}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: p}
+spec:
+  terminationGracePeriodSeconds: 0
+  containers:
+  - name: c
+    image: busybox:1
+    imagePullPolicy: Never
+    command: [sleep, '1000']
+    volumeMounts: [{name: data, mountPath: /data}]
+  volumes: [{name: data, persistentVolumeClaim: {claimName: data}}]
+";
+
+#[test]
+fn bound_local_volume_survives_pod_deletion_and_reset() {
+    alone(|machine| {
+        let mut up = machine.up();
+        machine.import("busybox");
+        let disk = machine.path("disk");
+        fs::create_dir(&disk).unwrap();
+        let run_pod = |file: &str| {
+            machine.apply(&LOCAL.replace('@', disk.to_str().unwrap()));
+            machine.wait("pod/p", "condition=Ready");
+            machine.kubectl(&format!("exec p -- touch /data/{file}"));
+            let uid = machine.value("pod/p", ".metadata.uid");
+            let pod = machine.path("root/var/lib/kubelet/pods").join(uid);
+            assert!(pod.join("volumes/kubernetes.io~local-volume/disk").join(file).exists());
+        };
+        run_pod("first");
+        machine.kubectl("delete pod p");
+        run_pod("second");
+        up.end(Signal::TERM);
+        machine.knarr("reset @data @root --yes").success();
+        assert!(!machine.path("root/var/lib/kubelet/pods").exists());
+        assert!(disk.join("first").exists() && disk.join("second").exists());
+    });
+}

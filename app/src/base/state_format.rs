@@ -11,7 +11,7 @@ use std::{fs, io};
 use crate::base::fatal::Fatal;
 
 /// Incremented by every release that writes state which its predecessor would misread.
-pub(crate) const FORMAT: u32 = 3;
+pub(crate) const FORMAT: u32 = 4;
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Refuses a directory that a newer release has written. Changes nothing.

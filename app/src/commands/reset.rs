@@ -251,4 +251,19 @@ mod tests {
         assert!(remove_pod_dirs(&node, &root).is_ok());
         assert_eq!(fs::read_dir(disk).expect("a directory").count(), 0);
     }
+
+    #[test]
+    fn bound_local_volume_is_unmounted_and_keeps_its_data() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (root, disk) = (dir.path().join("root"), dir.path().join("disk"));
+        let node = NodePaths::new(&root);
+        fs::create_dir_all(disk.join("data")).expect("a directory");
+        for kubelet in [&node.pods, &NodePaths::new(&node.nodes.join("child")).pods] {
+            let target = kubelet.join("pods/uid/volumes/kubernetes.io~local-volume/pv");
+            fs::create_dir_all(&target).expect("a directory");
+            rustix::mount::mount_bind(&disk, &target).expect("this test needs root");
+        }
+        assert!(remove_pod_dirs(&node, &root).is_ok() && remove_state(&node.state).is_ok());
+        assert!(disk.join("data").exists() && !node.pods.exists() && !node.state.exists());
+    }
 }

@@ -29,8 +29,6 @@ pub struct Paths {
     pub logs: String,
     /// The parent cgroup of all this kubelet's Pods.
     pub cgroup: String,
-    /// The directories that volumes have between `volumes` and their name, by volume.
-    pub plugins: BTreeMap<String, &'static str>,
 }
 
 /// The CRI label that links sandboxes and containers to their Pod.

@@ -349,7 +349,7 @@ fn all_referenced_config_maps_secrets_and_tokens_are_needed() {
 
 fn paths() -> Paths {
     let [pod, logs, cgroup] = ["/pods/u", "/logs/d_p_u", "/knarr"].map(str::to_owned);
-    Paths { pod, logs, cgroup, ..Paths::default() }
+    Paths { pod, logs, cgroup }
 }
 
 /// The configuration of the only container, and of its sandbox.

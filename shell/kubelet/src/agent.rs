@@ -25,7 +25,6 @@ use knarr_kubelet_core::node_shutdown::GracePeriod;
 use knarr_kubelet_core::services::Services;
 use knarr_kubelet_core::sysctls::Allowlist as SysctlAllowlist;
 use knarr_kubelet_core::topology_manager::TopologyManagerConfig;
-use knarr_kubelet_core::volume_plugins;
 use knarr_network_policy::SandboxEvent;
 use knarr_oci_core::cri::{ContainerState, RuntimeFeatures, SecurityProfile, VersionResponse};
 use knarr_scheduler_core::NodeAdmission;
@@ -370,10 +369,6 @@ impl Node {
                 .display()
                 .to_string(),
             cgroup: self.cgroup_root(),
-            plugins: match self.config.standalone {
-                Some(_) => volume_plugins::directories(pod),
-                None => BTreeMap::new(),
-            },
         }
     }
 }

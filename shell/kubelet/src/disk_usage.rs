@@ -8,8 +8,10 @@ use std::path::{Path, PathBuf};
 use jiff::{SignedDuration, Timestamp};
 use knarr_cri::Code;
 use knarr_kubelet_core::config::Paths;
+use knarr_kubelet_core::env::Sources;
 use knarr_kubelet_core::ephemeral_storage::{Usage, exceeded, is_bounded};
 use knarr_kubelet_core::eviction::{Cause, Eviction, IMMEDIATE_GRACE_SECONDS, is_critical};
+use knarr_kubelet_core::volume_plugins::{Directories, directories};
 use knarr_mount::disk_usage;
 use knarr_oci_core::cri::ContainerStatus;
 use knarr_typed_core::Pod;
@@ -17,7 +19,7 @@ use tracing::warn;
 
 use crate::agent::{Node, blocking};
 use crate::worker::key;
-use crate::{files, now};
+use crate::{files, now, volume_dirs};
 
 /// How often a Pod is measured.
 const PERIOD: SignedDuration = SignedDuration::from_secs(10);
@@ -48,8 +50,8 @@ impl DiskUsage {
         let on_disk = spec.filter(|v| {
             v.empty_dir.as_ref().is_some_and(|dir| dir.medium.as_deref() != Some("Memory"))
         });
-        let volumes: Vec<_> =
-            on_disk.map(|v| (v.name.clone(), crate::files::volume_dir(&paths, &v.name))).collect();
+        let mut all = directories(pod, &Sources::default());
+        let volumes = on_disk.filter_map(|volume| all.remove_entry(&volume.name)).collect();
         match usage(node, &paths, volumes, runs).await {
             Ok(usage) => {
                 self.eviction = exceeded(pod, &usage).map(|message| Eviction {
@@ -71,7 +73,7 @@ fn bytes(path: &Path) -> io::Result<i64> {
 async fn usage(
     node: &Node,
     paths: &Paths,
-    volumes: Vec<(String, PathBuf)>,
+    volumes: Directories,
     runs: &[ContainerStatus],
 ) -> Result<Usage, Box<dyn std::error::Error + Send + Sync>> {
     let mut containers = BTreeMap::new();
@@ -88,6 +90,8 @@ async fn usage(
         // All runs of a container share one log directory.
         *taken = (*taken).max(layer.saturating_add(logs));
     }
+    let own = paths.clone();
+    let volumes = blocking(move || volume_dirs::resolve(&own, volumes)).await?;
     let measured = |(name, path): (String, PathBuf)| Ok((name, bytes(&path)?));
     let volumes = blocking(move || volumes.into_iter().map(measured).collect::<io::Result<_>>());
     let writable = files::writable(paths);

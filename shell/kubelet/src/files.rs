@@ -14,6 +14,7 @@ use knarr_kubelet_core::allocation::Allocation;
 use knarr_kubelet_core::config::Paths;
 use knarr_kubelet_core::mounts::{SubPathStep, sub_path_failed};
 use knarr_kubelet_core::termination;
+use knarr_kubelet_core::volume_plugins::Directories;
 use knarr_kubelet_core::volumes::{Content, File, GroupChange, Medium};
 use knarr_mount::{beneath, give_all, give_folder, quota, remove_dir_all, unmount_below};
 use knarr_oci_core::cri::Mount;
@@ -22,17 +23,14 @@ use rustix::mount::MountFlags;
 use tracing::warn;
 
 use crate::agent::NodeConfig;
-use crate::atomic;
+use crate::{atomic, volume_dirs};
+
+const NO_PLUGIN: &str = "no volume plugin matched";
 
 static NOSWAP_WARNING: Once = Once::new();
 
 pub(crate) fn dir(path: &Path, mode: u32) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(mode).create(path)
-}
-
-pub(crate) fn volume_dir(paths: &Paths, name: &str) -> PathBuf {
-    let plugin = paths.plugins.get(name).copied().unwrap_or_default();
-    Path::new(&paths.pod).join("volumes").join(plugin).join(name)
 }
 
 fn failed(name: &str) -> impl Fn(String) -> String {
@@ -46,15 +44,17 @@ fn failed(name: &str) -> impl Fn(String) -> String {
 /// One message for each volume that failed.
 pub(crate) fn prepare_pod(
     paths: &Paths,
+    directories: Directories,
     contents: &[(String, Content)],
     group: Option<u32>,
 ) -> Result<BTreeMap<String, String>, Vec<String>> {
     let folders =
         dir(Path::new(&paths.pod), 0o750).and_then(|()| dir(Path::new(&paths.logs), 0o755));
     folders.map_err(|error| vec![error.to_string()])?;
+    let dirs = volume_dirs::resolve(paths, directories).map_err(|why| vec![why])?;
     let (mut made, mut errors) = (BTreeMap::new(), Vec::new());
     for (name, content) in contents {
-        match volume(&volume_dir(paths, name), content, group) {
+        match volume(dirs.get(name).map(PathBuf::as_path), content, group) {
             Ok(path) => drop(made.insert(name.clone(), path.display().to_string())),
             Err(why) => errors.push(failed(name)(why)),
         }
@@ -68,13 +68,15 @@ pub(crate) fn prepare_pod(
 /// The text says which volume and why.
 pub(crate) fn rewrite(
     paths: &Paths,
+    directories: Directories,
     contents: &[(String, Content)],
     group: Option<u32>,
 ) -> Result<Vec<String>, String> {
-    let mut changed = Vec::new();
+    let (dirs, mut changed) = (volume_dirs::resolve(paths, directories)?, Vec::new());
     for (name, content) in contents {
         let Content::Files(_, files, _) = content else { continue };
-        let written = atomic::replace(&volume_dir(paths, name), files, group, crate::now());
+        let own = dirs.get(name).ok_or_else(|| failed(name)(NO_PLUGIN.to_owned()))?;
+        let written = atomic::replace(own, files, group, crate::now());
         if written.map_err(|error| failed(name)(error.to_string()))? {
             changed.push(name.clone());
         }
@@ -82,7 +84,11 @@ pub(crate) fn rewrite(
     Ok(changed)
 }
 
-fn volume(own: &Path, content: &Content, group: Option<u32>) -> Result<PathBuf, String> {
+/// Sets up a volume. `own` is its directory below the Pod's, if it has one.
+fn volume(own: Option<&Path>, content: &Content, group: Option<u32>) -> Result<PathBuf, String> {
+    let plugin = own.and_then(Path::parent);
+    plugin.map_or(Ok(()), |plugin| dir(plugin, 0o750)).map_err(|error| error.to_string())?;
+    let (target, own) = (own, own.ok_or(NO_PLUGIN));
     let made = match content {
         Content::Host(path, kind) => {
             host_path(Path::new(path), kind)?;
@@ -92,19 +98,22 @@ fn volume(own: &Path, content: &Content, group: Option<u32>) -> Result<PathBuf, 
             let path = PathBuf::from(path);
             let made = local(&path, *limit, *is_unused);
             let given = made.and_then(|()| group.map_or(Ok(()), |own| give(&path, own, *change)));
-            return given.map(|()| path).map_err(|error| error.to_string());
+            let bind = |target| volume_dirs::bind_local(&path, target);
+            let bound = given.and_then(|()| target.filter(|_| path.is_dir()).map_or(Ok(()), bind));
+            return bound.map(|()| path).map_err(|error| error.to_string());
         }
-        Content::Nfs { source, options } => nfs(own, source, options),
-        Content::HugePages(size) => huge_pages(own, *size, group),
-        Content::Empty { memory, limit } => empty(own, memory.then_some(*limit), group),
+        Content::Nfs { source, options } => nfs(own?, source, options),
+        Content::HugePages(size) => huge_pages(own?, *size, group),
+        Content::Empty { memory, limit } => empty(own?, memory.then_some(*limit), group),
         Content::Files(medium, files, folders) => {
+            let own = own?;
             let memory =
                 if let Medium::Memory(size) = medium { in_memory(own, *size) } else { Ok(()) };
             memory.and_then(|()| written(own, files, folders, group))
         }
     };
     made.map_err(|error| error.to_string())?;
-    Ok(own.to_owned())
+    Ok(own?.to_owned())
 }
 
 /// Prepares a local volume's directory. A new one is world-writable.
@@ -326,14 +335,20 @@ pub(crate) struct Names {
 /// Writes `/etc/hosts`, `/etc/hostname` and `/etc/resolv.conf` of a Pod's containers.
 pub(crate) fn write_names(paths: &Paths, names: &Names) -> io::Result<()> {
     let pod = Path::new(&paths.pod);
-    fs::write(pod.join("hosts"), &names.hosts)?;
+    fs::write(pod.join(hosts_file(paths)), &names.hosts)?;
     fs::write(pod.join("hostname"), format!("{}\n", names.hostname))?;
     fs::write(pod.join("resolv.conf"), &names.resolv_conf)
 }
 
+/// The name of a Pod's `/etc/hosts`: upstream's, unless it has the file of state format 3.
+fn hosts_file(paths: &Paths) -> &'static str {
+    if Path::new(&paths.pod).join("hosts").exists() { "hosts" } else { "etc-hosts" }
+}
+
 /// The files that every container of a Pod sees: (path inside, path outside).
 pub(crate) fn shared(paths: &Paths) -> Vec<(String, String)> {
-    [("/etc/hosts", "hosts"), ("/etc/hostname", "hostname"), ("/etc/resolv.conf", "resolv.conf")]
+    let hosts = hosts_file(paths);
+    [("/etc/hosts", hosts), ("/etc/hostname", "hostname"), ("/etc/resolv.conf", "resolv.conf")]
         .map(|(inside, name)| (inside.to_owned(), format!("{}/{name}", paths.pod)))
         .to_vec()
 }
@@ -364,8 +379,7 @@ pub(crate) fn writable(paths: &Paths) -> Vec<PathBuf> {
 
 /// Removes a Pod's folders, volumes and logs. Safe to repeat.
 pub(crate) fn remove_pod(paths: &Paths) -> io::Result<()> {
-    // Unmount memory volumes and mounts propagated from containers first: their contents must not
-    // be deleted.
+    // The removal fails at a mount that is left, and never enters it.
     unmount_below(Path::new(&paths.pod))?;
     remove_dir_all(&paths.pod)?;
     remove_dir_all(&paths.logs)
@@ -440,11 +454,12 @@ mod tests {
             let path = volume.display().to_string();
             let local = Content::Local { path, limit: Some(1 << 20), is_unused: true, change };
             let contents = [("data".to_owned(), local)];
-            prepare_pod(&paths, &contents, Some(group)).expect("made for the first Pod");
+            let prepare = || prepare_pod(&paths, Directories::new(), &contents, Some(group));
+            prepare().expect("made for the first Pod");
             let file = volume.join("file");
             fs::write(&file, "").expect("written");
             fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).expect("changed");
-            prepare_pod(&paths, &contents, Some(group)).expect("made for the second Pod");
+            prepare().expect("made for the second Pod");
             assert_eq!(mode(&file), kept, "{change:?}");
         }
     }

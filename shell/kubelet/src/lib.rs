@@ -61,6 +61,7 @@ mod stats;
 mod streams;
 mod system_logs;
 mod trust_bundles;
+mod volume_dirs;
 mod volume_stats;
 mod worker;
 

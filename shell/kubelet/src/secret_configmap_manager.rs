@@ -22,6 +22,7 @@ use knarr_kubelet_core::env::{DownwardContext, Sources};
 use knarr_kubelet_core::pod_certificates::{self, Credential};
 use knarr_kubelet_core::tokens::Token;
 use knarr_kubelet_core::trust_bundles::TrustBundles;
+use knarr_kubelet_core::volume_plugins::{LOCAL_VOLUMES, directories};
 use knarr_kubelet_core::volumes::{
     Content, Need, check_modes, csi_volumes, each_content, ephemeral_claims, fs_group, needs,
     shown, single_pod_volumes,
@@ -36,7 +37,7 @@ use crate::agent::{Node, blocking};
 use crate::csi::{self, PodMounts};
 use crate::dra::PodClaims;
 use crate::trust_bundles::{self, BUNDLES};
-use crate::{files, node_status, now, single_pod_volumes as single_pod, worker};
+use crate::{files, node_status, now, single_pod_volumes as single_pod, volume_dirs, worker};
 
 const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");
 pub(crate) const SECRETS: Resource = Resource::new("v1", "secrets");
@@ -270,12 +271,12 @@ impl PodVolumes {
     }
 
     /// The state of the Pod's CSI mounts and DRA devices, including an earlier agent's.
-    /// ReadWriteOncePod volumes are released with them.
+    /// Local and ReadWriteOncePod volumes are released with them.
     pub(crate) fn driver_mounts(&self, paths: &Paths) -> DriverMounts {
         // If the check fails, assume that it exists.
         let is_there = |dir: &str| Path::new(&paths.pod).join(dir).try_exists().unwrap_or(true);
         let volumes = pod_volumes_dir();
-        let dirs = [&*volumes, CLAIMS_DIR, single_pod::DIR];
+        let dirs = [&*volumes, CLAIMS_DIR, LOCAL_VOLUMES, single_pod::DIR];
         let mounts = self.driver_mounts.as_ref().map(|mounts| mounts.paths().is_some());
         let claims = self.claims.as_ref().map(PodClaims::is_done);
         match (mounts, claims) {
@@ -345,10 +346,10 @@ impl PodVolumes {
             contents.retain(|(_, content)| matches!(content, Content::Host(..)));
             single.clear();
         }
-        let began = std::time::Instant::now();
+        let (dirs, began) = (directories(pod, &self.sources), std::time::Instant::now());
         let made = blocking(move || {
             own.single_pod_volumes.take(Path::new(&paths.pod), &single).map_err(|why| vec![why])?;
-            files::prepare_pod(&paths, &contents, group)
+            files::prepare_pod(&paths, dirs, &contents, group)
         });
         let made = made.await;
         crate::metrics::mounted(crate::metrics::UNKNOWN_PLUGIN, began, made.is_ok());
@@ -385,7 +386,8 @@ impl PodVolumes {
         let contents: Vec<_> =
             each.filter_map(|it| it.map_err(|why| errors.push(why)).ok()).collect();
         let (paths, group) = (node.paths(pod), fs_group(pod));
-        let written = blocking(move || files::rewrite(&paths, &contents, group)).await;
+        let dirs = directories(pod, &self.sources);
+        let written = blocking(move || files::rewrite(&paths, dirs, &contents, group)).await;
         match written {
             Ok(changed) if changed.is_empty() => {}
             Ok(changed) => info!(pod = %worker::key(pod), ?changed, "updated volume contents"),
@@ -504,7 +506,8 @@ pub(crate) async fn let_go(node: &Node, pod_dir: &Path) -> Result<(), String> {
     node.csi.volumes.unmount(pod_dir).await?;
     node.dra.claims.unprepare(pod_dir).await?;
     let dir = pod_dir.to_owned();
-    blocking(move || single_pod::release(&dir)).await.map_err(|error| error.to_string())
+    let release = move || volume_dirs::unbind_local(&dir).and_then(|()| single_pod::release(&dir));
+    blocking(release).await.map_err(|error| error.to_string())
 }
 
 fn disabled_gate(node: &Node, need: &Need) -> Option<Feature> {

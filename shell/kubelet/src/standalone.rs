@@ -17,8 +17,8 @@ use crate::{node_status, now, stamp};
 /// The pause after a failed registration; upstream's longest is 7 s.
 const REGISTER_AGAIN: Duration = Duration::from_secs(2);
 
-/// The settings of a kubelet that replaces upstream's. Its Pods have upstream's cgroups and volume
-/// directories, and its Node is not bound to a key.
+/// The settings of a kubelet that replaces upstream's. Its Pods have upstream's cgroups, and its
+/// Node is not bound to a key.
 #[derive(Clone, Debug)]
 pub struct StandaloneConfig {
     /// The parent of `kubepods`, without a final slash.

@@ -2,6 +2,7 @@
 //! without containers: what the node asks of CRI, and what it tells of it.
 
 mod node_interface;
+mod volume_layout;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,7 +51,7 @@ impl Agent {
 
 impl Drop for Agent {
     fn drop(&mut self) {
-        self.0.take().unwrap().shutdown_background();
+        self.0.take().into_iter().for_each(tokio::runtime::Runtime::shutdown_background);
     }
 }
 
@@ -61,6 +62,13 @@ struct World {
     agent: Agent,
     config: NodeConfig,
     dir: tempfile::TempDir,
+}
+
+impl Drop for World {
+    fn drop(&mut self) {
+        self.agent = Agent(None);
+        knarr_mount::unmount_below(self.dir.path()).ok();
+    }
 }
 
 impl World {
@@ -702,7 +710,7 @@ async fn pod_that_is_deleted_before_its_first_container_fails() {
     world.wait_for_container("/state/waiting/reason", "CreateContainerConfigError").await;
     // The kubelet that first sees the deletion has reported nothing yet.
     let (config, runtime) = (world.config.clone(), world.runtime.clone());
-    drop(world.agent);
+    world.agent = Agent(None);
     world.client.delete(PODS, &ObjectKey::new("default", "p"), &json!({})).await.unwrap();
     world.agent = Agent::start(config, runtime, world.client.clone());
     let status =

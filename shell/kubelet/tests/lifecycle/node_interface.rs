@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 
 use super::*;
 
-async fn eventually(mut holds: impl AsyncFnMut() -> bool) {
+pub(super) async fn eventually(mut holds: impl AsyncFnMut() -> bool) {
     let waiting = async {
         while !holds().await {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -194,7 +194,8 @@ async fn summary_has_the_current_usage_of_a_volume() {
     let mounts = json!({"volumeMounts": [{"name": "v", "mountPath": "/v"}]});
     world.create_spec(json!({"volumes": [{"name": "v", "emptyDir": {}}]}), mounts).await;
     let pod = world.wait_for_phase("p", "Running").await;
-    let volume = format!("pods/{}/volumes/v", pod["metadata"]["uid"].as_str().unwrap());
+    let uid = pod["metadata"]["uid"].as_str().unwrap();
+    let volume = format!("pods/{uid}/volumes/kubernetes.io~empty-dir/v");
     for (file, mebibytes) in [("a", 1), ("b", 2)] {
         fs::write(world.config.pods_dir.join(&volume).join(file), vec![1; 1 << 20]).unwrap();
         eventually(async || {

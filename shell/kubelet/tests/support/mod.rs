@@ -13,7 +13,7 @@ use knarr_oci_core::cri::{
     AttachRequest, Container, ContainerConfig, ContainerEventResponse, ContainerFilter,
     ContainerState, ContainerStats, ContainerStatus, ExecRequest, ExecSyncResponse,
     FilesystemIdentifier, FilesystemUsage, Image, ImageSpec, LinuxContainerResources, MemoryUsage,
-    NETWORK_READY, PodSandbox, PodSandboxConfig, PodSandboxFilter, PodSandboxNetworkStatus,
+    Mount, NETWORK_READY, PodSandbox, PodSandboxConfig, PodSandboxFilter, PodSandboxNetworkStatus,
     PodSandboxState, PodSandboxStats, PodSandboxStatus, PortForwardRequest, RUNTIME_READY,
     RuntimeCondition, RuntimeConfig, StatusResponse, VersionResponse,
 };
@@ -37,6 +37,8 @@ pub(crate) struct State {
     pub(crate) v2_files: Vec<&'static str>,
     /// The resources of the container that was created last.
     pub(crate) last_resources: LinuxContainerResources,
+    /// Its mounts.
+    pub(crate) last_mounts: Vec<Mount>,
     /// The name of a container whose command does not exist.
     pub(crate) unstartable: &'static str,
     images: BTreeMap<String, Image>,
@@ -240,6 +242,7 @@ impl RuntimeService for FakeRuntime {
         let id = format!("{}-{}", config.metadata.name, config.metadata.attempt);
         self.begin(format!("create {id} of {}", config.image.image)).await;
         self.state().last_resources = config.linux.resources.clone();
+        self.state().last_mounts.clone_from(&config.mounts);
         let log = std::path::Path::new(&sandbox_config.log_directory).join(&config.log_path);
         std::fs::create_dir_all(log.parent().unwrap()).unwrap();
         std::fs::write(&log, "").unwrap();

@@ -1,0 +1,128 @@
+//! The layout of Pod directories: upstream's for new Pods, and that of state format 3 for the Pods
+//! that have it.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::node_interface::eventually;
+use super::*;
+
+const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");
+const LOCAL: &str = "volumes/kubernetes.io~local-volume/pv";
+
+fn read(file: impl AsRef<Path>) -> String {
+    fs::read_to_string(file).unwrap_or_default()
+}
+
+fn entries(dir: &Path) -> Vec<String> {
+    let names = fs::read_dir(dir).unwrap().map(|it| it.unwrap().file_name().into_string().unwrap());
+    let mut names: Vec<String> = names.collect();
+    names.sort();
+    names
+}
+
+impl World {
+    /// Creates the Pod `p` with four volumes while no agent runs. Returns its directory and that of
+    /// its local volume, which has a file `note`.
+    async fn create_unseen(&mut self, restart_policy: &str) -> (PathBuf, PathBuf) {
+        self.agent = Agent(None);
+        let local = self.create_folder().await;
+        fs::create_dir(&local).unwrap();
+        fs::write(local.join("note"), "kept").unwrap();
+        let map = json!({"metadata": {"name": "map"}, "data": {"key": "one"}});
+        self.client.create(CONFIG_MAPS, "default", &map).await.unwrap();
+        let token = json!({"sources": [{"serviceAccountToken": {"path": "token"}}]});
+        let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data"}},
+            {"name": "map", "configMap": {"name": "map"}}, {"name": "scratch", "emptyDir": {}},
+            {"name": "token", "projected": token}]);
+        let mounts = ["data", "map", "scratch", "token"]
+            .map(|name| json!({"name": name, "mountPath": format!("/{name}")}));
+        let pod = json!({"metadata": {"name": "p"}, "spec": {"nodeName": "node", "volumes": volumes,
+            "automountServiceAccountToken": false, "restartPolicy": restart_policy,
+            "containers": [{"name": "c", "image": "registry/i:1", "volumeMounts": mounts}]}});
+        let pod = self.client.create(PODS, "default", &pod).await.unwrap();
+        (self.config.pods_dir.join("pods").join(pod["metadata"]["uid"].as_str().unwrap()), local)
+    }
+
+    async fn start_agent_and_pod(&mut self) {
+        self.replace_agent();
+        self.wait_for_phase("p", "Running").await;
+    }
+
+    /// What the newest container has mounted at a path.
+    fn host_path(&self, inside: &str) -> PathBuf {
+        let mounts = self.runtime.state().last_mounts.clone();
+        mounts.into_iter().find(|it| it.container_path == inside).unwrap().host_path.into()
+    }
+}
+
+#[tokio::test]
+async fn new_pod_has_upstream_layout_and_releases_its_local_volume_when_it_ends() {
+    let mut world = World::new().await;
+    let (pod, local) = world.create_unseen("Never").await;
+    world.start_agent_and_pod().await;
+    for (inside, outside) in [
+        ("/map", "volumes/kubernetes.io~configmap/map"),
+        ("/scratch", "volumes/kubernetes.io~empty-dir/scratch"),
+        ("/token", "volumes/kubernetes.io~projected/token"),
+        ("/etc/hosts", "etc-hosts"),
+    ] {
+        assert_eq!(world.host_path(inside), pod.join(outside));
+        assert!(pod.join(outside).exists(), "{outside}");
+    }
+    assert_eq!(read(pod.join(LOCAL).join("note")), "kept");
+    world.runtime.exit_unheard("c-0", 0);
+    eventually(async || !pod.join(LOCAL).exists()).await;
+    assert_eq!(read(local.join("note")), "kept");
+}
+
+#[tokio::test]
+async fn local_volume_is_bound_again_after_a_reboot_and_survives_orphan_cleanup() {
+    let mut world = World::new().await;
+    let (pod, local) = world.create_unseen("Always").await;
+    // A reboot leaves the mount point.
+    fs::create_dir_all(pod.join(LOCAL)).unwrap();
+    world.start_agent_and_pod().await;
+    assert_eq!(read(pod.join(LOCAL).join("note")), "kept");
+
+    world.agent = Agent(None);
+    let at_once = json!({"gracePeriodSeconds": 0});
+    world.client.delete(PODS, &ObjectKey::new("default", "p"), &at_once).await.unwrap();
+    world.runtime = Arc::default();
+    world.replace_agent();
+    eventually(async || !pod.exists()).await;
+    assert_eq!(read(local.join("note")), "kept");
+}
+
+#[tokio::test]
+async fn pod_of_state_format_3_keeps_its_layout_and_its_volumes_are_refreshed() {
+    let mut world = World::new().await;
+    let (pod, local) = world.create_unseen("Always").await;
+    let volumes = pod.join("volumes");
+    for name in ["map", "scratch", "token"] {
+        fs::create_dir_all(volumes.join(name)).unwrap();
+    }
+    fs::write(volumes.join("scratch/file"), "kept").unwrap();
+    fs::write(pod.join("hosts"), "").unwrap();
+    world.start_agent_and_pod().await;
+    for name in ["map", "scratch", "token"] {
+        assert_eq!(world.host_path(&format!("/{name}")), volumes.join(name));
+    }
+    assert_eq!(world.host_path("/etc/hosts"), pod.join("hosts"));
+    assert_eq!(world.host_path("/data"), local);
+    assert_eq!(read(volumes.join("scratch/file")), "kept");
+
+    let (key, two) = (ObjectKey::new("default", "map"), json!({"data": {"key": "two"}}));
+    world.client.patch(CONFIG_MAPS, &key, "", PatchType::Merge, &two).await.unwrap();
+    eventually(async || read(volumes.join("map/key")) == "two").await;
+    // A new agent requests a new token.
+    let first = read(volumes.join("token/token"));
+    world.replace_agent();
+    eventually(async || !["", &*first].contains(&&*read(volumes.join("token/token")))).await;
+    assert_eq!(entries(&volumes), ["map", "scratch", "token"]);
+
+    world.client.delete(PODS, &ObjectKey::new("default", "p"), &json!({})).await.unwrap();
+    world.wait("p", |pod| pod.is_none()).await;
+    assert!(!pod.exists());
+    assert_eq!(read(local.join("note")), "kept");
+}
