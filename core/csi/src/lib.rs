@@ -35,7 +35,8 @@ pub use driver::{ControllerMode, CsiDriver, TokenRequest};
 pub use expansion::{Expansion, volume_size};
 pub use modify::Modify;
 pub use names::{
-    attachment_name, capacity_name, pod_volume_dir, pod_volumes_dir, staging_dir, unique_name,
+    attachment_name, capacity_name, device_publish_dir, device_staging_path, pod_device_link,
+    pod_volume_dir, pod_volumes_dir, staging_dir, unique_name,
 };
 pub use node::{
     MANAGED_ATTACH, NODE_IDS, NodeInfo, csi_node, is_owned_by, node_patch, with_driver,

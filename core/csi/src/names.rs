@@ -10,6 +10,7 @@ use crate::Segments;
 
 /// The name of upstream's volume plugin for CSI, as folders carry it.
 const FOLDER: &str = "kubernetes.io~csi";
+const DEVICES: &str = "plugins/kubernetes.io/csi/volumeDevices";
 
 fn sha256(parts: &[&str]) -> String {
     let mut sum = Sha256::new();
@@ -52,6 +53,21 @@ pub fn pod_volumes_dir() -> String {
 /// The directory of one volume, relative to the Pod's. The mount is `mount` in it.
 pub fn pod_volume_dir(spec_name: &str) -> String {
     format!("volumes/{FOLDER}/{}", spec_name.replace('/', "~"))
+}
+
+/// A block volume's staging path, relative to the kubelet's directory.
+pub fn device_staging_path(spec_name: &str) -> String {
+    format!("{DEVICES}/staging/{spec_name}")
+}
+
+/// The directory of a block volume's target paths, one per Pod UID, relative to the kubelet's.
+pub fn device_publish_dir(spec_name: &str) -> String {
+    format!("{DEVICES}/publish/{spec_name}")
+}
+
+/// The link to a block volume's target path, relative to the Pod's directory.
+pub fn pod_device_link(spec_name: &str) -> String {
+    format!("volumeDevices/{FOLDER}/{spec_name}")
 }
 
 #[cfg(test)]

@@ -178,6 +178,10 @@ pub struct VolumeRecord {
     pub attachment_id: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub volume_lifecycle_mode: String,
+    /// A block volume's name below `volumeDevices`. Up to state format 3 they had none, and the
+    /// paths of a file system.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub device_name: Option<String>,
 }
 
 impl VolumeRecord {
@@ -195,7 +199,8 @@ impl VolumeRecord {
     /// The record for the staging directory.
     pub fn of_staging(volume: &Volume) -> Self {
         let (driver_name, volume_handle) = (volume.driver.clone(), volume.handle.clone());
-        Self { driver_name, volume_handle, ..Self::default() }
+        let device_name = volume.is_block.then(|| volume.spec_name.clone());
+        Self { driver_name, volume_handle, device_name, ..Self::default() }
     }
 
     /// Whether it is about a volume that may be staged.

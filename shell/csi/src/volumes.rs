@@ -2,7 +2,8 @@
 //!
 //! `vol_data.json` is written to the Pod's directory before anything is mounted, and is removed
 //! last, so everything can be undone after any kubelet crash. Operations on one volume are
-//! serialised across all Pods of the node.
+//! serialised across all Pods of the node. The paths that a driver is given follow from the
+//! records, so they stay the same for as long as a volume may be mounted.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,7 +11,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use knarr_csi_core::{
-    MountRequest, Volume, VolumeRecord, pod_volume_dir, pod_volumes_dir, staging_dir,
+    MountRequest, Volume, VolumeRecord, device_publish_dir, device_staging_path, pod_device_link,
+    pod_volume_dir, pod_volumes_dir, staging_dir,
 };
 use knarr_mount::unmount_below;
 use knarr_sync::lock;
@@ -56,10 +58,6 @@ fn failed(step: &str, volume: &Volume) -> impl Fn(String) -> String {
     move |why| format!("MountVolume.{step} failed for volume {name:?} : {why}")
 }
 
-async fn write_record(dir: &Path, record: &VolumeRecord) -> Result<(), String> {
-    write((&dir.join(RECORD), &dir.join(NEXT)), record).await
-}
-
 async fn read_record(dir: &Path) -> io::Result<Option<VolumeRecord>> {
     read(&dir.join(RECORD)).await
 }
@@ -79,10 +77,52 @@ async fn remove_mount_point(dir: &Path) -> Result<(), String> {
     removed.map_err(io_failed(dir))
 }
 
+/// Links a block volume in the Pod's directory to its target path.
+async fn link_device(target: &Path, link: &Path) -> Result<(), String> {
+    make_dir(link.parent().unwrap_or(link)).await?;
+    match fs::symlink(target, link).await {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        linked => linked.map_err(io_failed(link)),
+    }
+}
+
+/// Writes a record and returns it. The paths of one that exists are kept.
+async fn renew_record(dir: &Path, mut record: VolumeRecord) -> Result<VolumeRecord, String> {
+    if let Some(existing) = read_record(dir).await.map_err(io_failed(dir))? {
+        record.device_name = existing.device_name;
+    }
+    make_dir(dir).await?;
+    write((&dir.join(RECORD), &dir.join(NEXT)), &record).await?;
+    Ok(record)
+}
+
 impl Volumes {
     /// Manages the volumes under a kubelet directory.
     pub fn new(dir: PathBuf, drivers: Drivers) -> Self {
         Self { dir, drivers, locks: Mutex::default() }
+    }
+
+    /// The target path of the volume that has its record in `dir`.
+    fn target_path(&self, pod_dir: &Path, dir: &Path, record: &VolumeRecord) -> PathBuf {
+        let uid = pod_dir.file_name().unwrap_or_default();
+        match &record.device_name {
+            Some(name) => self.dir.join(device_publish_dir(name)).join(uid),
+            None => dir.join("mount"),
+        }
+    }
+
+    /// A volume's staging path; `None` unless staging has begun.
+    async fn staging_path(&self, driver: &str, handle: &str) -> Result<Option<PathBuf>, String> {
+        let dir = self.dir.join(staging_dir(driver, handle));
+        let record = read_record(&dir).await.map_err(io_failed(&dir))?;
+        Ok(record.map(|record| self.staging_path_in(&dir, &record)))
+    }
+
+    fn staging_path_in(&self, dir: &Path, record: &VolumeRecord) -> PathBuf {
+        match &record.device_name {
+            Some(name) => self.dir.join(device_staging_path(name)),
+            None => dir.join("globalmount"),
+        }
     }
 
     /// Locks a volume.
@@ -106,7 +146,7 @@ impl Volumes {
         let volume = mount.volume;
         let mut staged = self.lock(&volume.driver, &volume.handle).await;
         let dir = mount.pod_dir.join(pod_volume_dir(&volume.spec_name));
-        self.write_down(mount, &dir).await.map_err(failed("SetUp", volume))?;
+        let record = self.write_down(mount, &dir).await.map_err(failed("SetUp", volume))?;
         let staging = match &mount.stage {
             Some(request) => {
                 let at = self.stage(&mut driver, (volume, request), &mut staged).await;
@@ -114,9 +154,15 @@ impl Volumes {
             }
             None => None,
         };
-        let (target, request) = (dir.join("mount"), (&mount.publish, volume.read_only));
+        let target = self.target_path(mount.pod_dir, &dir, &record);
+        make_dir(target.parent().unwrap_or(&dir)).await.map_err(failed("SetUp", volume))?;
+        let request = (&mount.publish, volume.read_only);
         let published = driver.publish(request, staging.as_deref(), &target).await;
         published.map_err(failed("SetUp", volume))?;
+        if let Some(name) = &record.device_name {
+            let link = mount.pod_dir.join(pod_device_link(name));
+            link_device(&target, &link).await.map_err(failed("SetUp", volume))?;
+        }
         Ok(target)
     }
 
@@ -132,22 +178,24 @@ impl Volumes {
         size: i64,
     ) -> Result<(), ExpandError> {
         let staged = self.lock(&volume.driver, &volume.handle).await;
-        let target = pod_dir.join(pod_volume_dir(&volume.spec_name)).join("mount");
-        let staging = self.dir.join(staging_dir(&volume.driver, &volume.handle));
-        let staging = staged.then(|| staging.join("globalmount"));
+        let dir = pod_dir.join(pod_volume_dir(&volume.spec_name));
+        let record = read_record(&dir).await.map_err(io_failed(&dir));
+        let record = record.map_err(ExpandError::Other)?.unwrap_or_default();
+        let target = self.target_path(pod_dir, &dir, &record);
+        let staging = self.staging_path(&volume.driver, &volume.handle).await;
+        let staging = staging.map_err(ExpandError::Other)?.filter(|_| *staged);
         driver.expand(request, size, staging.as_deref(), &target).await
     }
 
     /// Checks that the Pod may use the volume, and records that it may be mounted.
-    async fn write_down(&self, mount: &Mount<'_>, dir: &Path) -> Result<(), String> {
+    async fn write_down(&self, mount: &Mount<'_>, dir: &Path) -> Result<VolumeRecord, String> {
         let record = VolumeRecord::of_pod(mount.volume, mount.node);
         if mount.volume.is_for_one_pod() && self.is_used_elsewhere(&record, dir).await? {
             let why = "volume uses the ReadWriteOncePod access mode and is already in use by \
                        another pod";
             return Err(why.to_owned());
         }
-        make_dir(dir).await?;
-        write_record(dir, &record).await
+        renew_record(dir, record).await
     }
 
     /// Stages a volume for the node if needed, and returns the staging path.
@@ -158,10 +206,10 @@ impl Volumes {
         staged: &mut Staged,
     ) -> Result<PathBuf, String> {
         let dir = self.dir.join(staging_dir(&volume.driver, &volume.handle));
-        let target = dir.join("globalmount");
+        let record = renew_record(&dir, VolumeRecord::of_staging(volume)).await?;
+        let target = self.staging_path_in(&dir, &record);
         if !*staged {
             make_dir(&target).await?;
-            write_record(&dir, &VolumeRecord::of_staging(volume)).await?;
             driver.stage(request, &target).await?;
             *staged = true;
         }
@@ -176,7 +224,7 @@ impl Volumes {
         let volumes = pod_dir.join(pod_volumes_dir());
         for dir in entries(&volumes).await.map_err(io_failed(&volumes))? {
             if let Some(record) = read_record(&dir).await.map_err(io_failed(&dir))? {
-                self.unmount_one(&dir, &record).await?;
+                self.unmount_one(pod_dir, &dir, &record).await?;
             }
             for name in [RECORD, NEXT] {
                 fs::remove_file(dir.join(name)).await.or_else(absent).map_err(io_failed(&dir))?;
@@ -187,17 +235,28 @@ impl Volumes {
         fs::remove_dir(&volumes).await.or_else(absent).map_err(io_failed(&volumes))
     }
 
-    async fn unmount_one(&self, dir: &Path, record: &VolumeRecord) -> Result<(), String> {
+    async fn unmount_one(
+        &self,
+        pod_dir: &Path,
+        dir: &Path,
+        record: &VolumeRecord,
+    ) -> Result<(), String> {
         let VolumeRecord { driver_name, volume_handle: handle, spec_vol_id: name, .. } = record;
         let failed = |step: &'static str| {
             move |why: String| format!("{step} failed for volume {name:?} : {why}")
         };
         let mut staged = self.lock(driver_name, handle).await;
         let mut driver = self.drivers.get(driver_name).map_err(failed("UnmountVolume.TearDown"))?;
-        let target = dir.join("mount");
+        let target = self.target_path(pod_dir, dir, record);
         let unpublished = driver.unpublish(handle, &target).await;
         unpublished.map_err(failed("UnmountVolume.TearDown"))?;
         remove_mount_point(&target).await?;
+        if let Some(name) = &record.device_name {
+            let link = pod_dir.join(pod_device_link(name));
+            fs::remove_file(&link).await.or_else(absent).map_err(io_failed(&link))?;
+            // It stays while it has another Pod's target path.
+            fs::remove_dir(self.dir.join(device_publish_dir(name))).await.ok();
+        }
         if record.is_persistent() && !self.is_used_elsewhere(record, dir).await? {
             // Clear this before the call: a call that fails may still have taken effect.
             *staged = false;
@@ -210,12 +269,12 @@ impl Volumes {
     /// Undoes [`Self::stage`], if that was ever begun.
     async fn unstage(&self, driver: &mut Driver, record: &VolumeRecord) -> Result<(), String> {
         let dir = self.dir.join(staging_dir(&record.driver_name, &record.volume_handle));
-        if read_record(&dir).await.map_err(io_failed(&dir))?.is_none() {
+        let Some(target) = self.staging_path(&record.driver_name, &record.volume_handle).await?
+        else {
             // An earlier process may have exited between removing the record and its directory.
             fs::remove_dir(&dir).await.ok();
             return Ok(());
-        }
-        let target = dir.join("globalmount");
+        };
         driver.unstage(&record.volume_handle, &target).await?;
         remove_mount_point(&target).await?;
         fs::remove_file(dir.join(RECORD)).await.or_else(absent).map_err(io_failed(&dir))?;

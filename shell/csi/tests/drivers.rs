@@ -29,6 +29,8 @@ struct Fake {
     /// A call that takes effect, but whose response comes too late.
     late: Arc<Mutex<&'static str>>,
     capabilities: Arc<Mutex<Vec<NodeServiceCapability>>>,
+    /// The staging path of each call to stage or unstage, and the target path of the others.
+    paths: Arc<Mutex<Vec<String>>>,
 }
 
 impl Fake {
@@ -62,29 +64,33 @@ impl Fake {
 impl Node for Fake {
     async fn node_stage_volume(
         &self,
-        _: Request<NodeStageVolumeRequest>,
+        request: Request<NodeStageVolumeRequest>,
     ) -> Answer<NodeStageVolumeResponse> {
+        self.paths.lock().unwrap().push(request.into_inner().staging_target_path);
         self.called("stage").map(|()| Response::new(NodeStageVolumeResponse {}))
     }
 
     async fn node_unstage_volume(
         &self,
-        _: Request<NodeUnstageVolumeRequest>,
+        request: Request<NodeUnstageVolumeRequest>,
     ) -> Answer<NodeUnstageVolumeResponse> {
+        self.paths.lock().unwrap().push(request.into_inner().staging_target_path);
         self.called("unstage").map(|()| Response::new(NodeUnstageVolumeResponse {}))
     }
 
     async fn node_publish_volume(
         &self,
-        _: Request<NodePublishVolumeRequest>,
+        request: Request<NodePublishVolumeRequest>,
     ) -> Answer<NodePublishVolumeResponse> {
+        self.paths.lock().unwrap().push(request.into_inner().target_path);
         self.called("publish").map(|()| Response::new(NodePublishVolumeResponse {}))
     }
 
     async fn node_unpublish_volume(
         &self,
-        _: Request<NodeUnpublishVolumeRequest>,
+        request: Request<NodeUnpublishVolumeRequest>,
     ) -> Answer<NodeUnpublishVolumeResponse> {
+        self.paths.lock().unwrap().push(request.into_inner().target_path);
         self.called("unpublish").map(|()| Response::new(NodeUnpublishVolumeResponse {}))
     }
 
@@ -181,13 +187,29 @@ impl World {
     }
 
     async fn mount(&self, volumes: &Volumes, uid: &str, mode: &str) -> Result<PathBuf, String> {
-        let volume = Volume {
-            spec_name: "pv".to_owned(),
-            driver: "d".to_owned(),
-            handle: "h".to_owned(),
-            access_modes: vec![mode.to_owned()],
-            ..Volume::default()
-        };
+        let volume = Volume { access_modes: vec![mode.to_owned()], ..Volume::default() };
+        self.mount_volume(volumes, uid, volume).await
+    }
+
+    async fn mount_block(&self, volumes: &Volumes, uid: &str) -> PathBuf {
+        let volume = Volume { is_block: true, ..Volume::default() };
+        self.mount_volume(volumes, uid, volume).await.unwrap()
+    }
+
+    /// The paths that the driver was given, relative to the kubelet's directory.
+    fn paths(&self) -> Vec<String> {
+        let (paths, dir) = (self.fake.paths.lock().unwrap(), self.dir.path().display());
+        paths.iter().map(|path| path.replace(&format!("{dir}/"), "")).collect()
+    }
+
+    async fn mount_volume(
+        &self,
+        volumes: &Volumes,
+        uid: &str,
+        volume: Volume,
+    ) -> Result<PathBuf, String> {
+        let volume =
+            Volume { spec_name: "pv".into(), driver: "d".into(), handle: "h".into(), ..volume };
         let mount = Mount {
             volume: &volume,
             pod_dir: &self.pod(uid),
@@ -357,4 +379,41 @@ async fn volume_stats_are_requested_only_with_the_capability() {
     let usage = driver.node_get_volume_stats("h", Path::new("/v")).await.unwrap().unwrap();
     assert_eq!(usage[0].total, 7);
     assert_eq!(world.fake.calls(), ["stats h /v"]);
+}
+
+const DEVICES: &str = "plugins/kubernetes.io/csi/volumeDevices";
+
+/// The paths are those in upstream's `pkg/volume/csi/csi_block.go`.
+#[tokio::test]
+async fn block_volume_has_upstream_paths() {
+    let world = with_driver().await;
+    let target = world.mount_block(&world.volumes(), "a").await;
+    let link = world.pod("a").join("volumeDevices/kubernetes.io~csi/pv");
+    assert_eq!(fs::read_link(&link).unwrap(), target);
+    world.volumes().unmount(&world.pod("a")).await.unwrap();
+    let [staging, target] = ["staging/pv", "publish/pv/a"].map(|it| format!("{DEVICES}/{it}"));
+    assert_eq!(world.paths(), [&*staging, &target, &target, &staging]);
+    assert!(!link.is_symlink());
+    for dir in ["staging", "publish"] {
+        assert_eq!(fs::read_dir(world.dir.path().join(DEVICES).join(dir)).unwrap().count(), 0);
+    }
+}
+
+#[tokio::test]
+async fn block_volume_of_state_format_3_keeps_its_paths() {
+    let world = with_driver().await;
+    let staged = knarr_csi_core::staging_dir("d", "h");
+    let published = "pods/a/volumes/kubernetes.io~csi/pv";
+    for dir in [&*staged, published].map(|dir| world.dir.path().join(dir)) {
+        fs::create_dir_all(&dir).unwrap();
+        fs::write(dir.join("vol_data.json"), r#"{"driverName":"d","volumeHandle":"h"}"#).unwrap();
+    }
+    let volumes = world.volumes();
+    world.mount_block(&volumes, "a").await;
+    world.mount_block(&volumes, "b").await;
+    volumes.unmount(&world.pod("a")).await.unwrap();
+    volumes.unmount(&world.pod("b")).await.unwrap();
+    let (staging, old) = (format!("{staged}/globalmount"), format!("{published}/mount"));
+    let new = format!("{DEVICES}/publish/pv/b");
+    assert_eq!(world.paths(), [&*staging, &old, &new, &old, &new, &staging]);
 }
