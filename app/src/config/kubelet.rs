@@ -2,11 +2,13 @@
 
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser};
 use knarr_api_core::quantity::Quantity;
 
+use crate::base::parse::duration_or_zero;
 use crate::config::credential_providers::CredentialProviderFlags;
 use crate::config::dns::DnsFlags;
 use crate::config::feature_gates::FeatureGates;
@@ -148,6 +150,10 @@ pub(crate) struct NodeFlags {
     #[arg(long, default_value_t = 120, value_name = "SECONDS")]
     #[arg(help_heading = "Images")]
     pub(crate) minimum_image_ttl_seconds: i64,
+    /// Time after which an unused image is removed, whatever the disk usage; 0s for never.
+    #[arg(long, default_value = "0s", value_parser = duration_or_zero, value_name = "DURATION")]
+    #[arg(help_heading = "Images")]
+    pub(crate) image_maximum_gc_age: Duration,
     #[command(flatten)]
     pub(crate) resources: NodeResourceFlags,
     /// Size at which a container's log is rotated; negative disables rotation.

@@ -67,7 +67,7 @@ impl Form {
     }
 }
 
-const FIELDS: [(&str, &str, Form); 42] = [
+const FIELDS: [(&str, &str, Form); 43] = [
     ("allowedUnsafeSysctls", "allowed-unsafe-sysctls", Form::Texts),
     ("clusterDNS", "cluster-dns", Form::Texts),
     ("clusterDomain", "cluster-domain", Form::TextOr("")),
@@ -87,6 +87,7 @@ const FIELDS: [(&str, &str, Form); 42] = [
     ("imageServiceEndpoint", "image-service-endpoint", Form::Text),
     ("imageGCHighThresholdPercent", "image-gc-high-threshold", Form::Number),
     ("imageGCLowThresholdPercent", "image-gc-low-threshold", Form::Number),
+    ("imageMaximumGCAge", "image-maximum-gc-age", Form::Duration),
     ("imageMinimumGCAge", "minimum-image-ttl-seconds", Form::Seconds),
     ("kubeReservedCgroup", "kube-reserved-cgroup", Form::Text),
     ("kubeReserved", "kube-reserved", Form::Pairs('=')),
@@ -371,6 +372,7 @@ mod tests {
     fn kubelet_configuration_fields_are_converted_to_flags() {
         let own = "maxPods: 50\nport: 0\nimageMinimumGCAge: 3m0s\nclusterDNS: [10.0.0.10]\n\
             evictionHard: {memory.available: 200Mi, nodefs.available: 5%}\n\
+            imageMaximumGCAge: 12h\n\
             evictionPressureTransitionPeriod: 0s\nsystemReserved: {cpu: 500m}\n\
             featureGates: {ClusterTrustBundle: true, KMSv1: false}\n\
             seccompDefault: true\ntopologyManagerPolicyOptions: {max-allowable-numa-nodes: '9'}\n\
@@ -378,6 +380,7 @@ mod tests {
             registerWithTaints: [{key: a, value: b, effect: NoSchedule}, \
             {key: c, effect: NoExecute}]";
         let expected = json!({"max-pods": "50", "kubelet-port": null,
+            "image-maximum-gc-age": "12h",
             "minimum-image-ttl-seconds": "180", "cluster-dns": "10.0.0.10",
             "eviction-hard": "memory.available<200Mi,nodefs.available<5%",
             "eviction-pressure-transition-period": null, "system-reserved": "cpu=500m",

@@ -103,7 +103,7 @@ impl NodeFlags {
             features: self.feature_gates.enabled,
             system_logs_dir: self.root_dir.join("var/log"),
             configuration: self.configuration.0.clone(),
-            images: images(self, providers, paths.image_archives),
+            images: images(self, providers, paths.image_archives)?,
             eviction: resources.eviction()?,
             reservations: resources.reservations()?,
             cpu_manager: resources.cpu_manager(),
@@ -123,15 +123,22 @@ fn images(
     flags: &NodeFlags,
     providers: CredentialProviderConfig,
     archives: PathBuf,
-) -> ImageConfig {
+) -> Result<ImageConfig, Fatal> {
     let (high, low) = (flags.image_gc_high_threshold, flags.image_gc_low_threshold);
-    ImageConfig {
+    let (min_age, max_age) = (flags.minimum_image_ttl_seconds, flags.image_maximum_gc_age);
+    let gc = ImageGcPolicy::new(high, low, min_age).with_max_age(max_age).ok_or_else(|| {
+        Fatal(format!(
+            "--image-maximum-gc-age (imageMaximumGCAge) must be greater than the minimum age of \
+             {min_age}s"
+        ))
+    })?;
+    Ok(ImageConfig {
         max_parallel_pulls: flags.max_parallel_image_pulls,
         credential_providers: providers,
         archives_dir: flags.image_archives.clone().unwrap_or(archives),
         are_shared: flags.share_images,
-        gc: ImageGcPolicy::new(high, low, flags.minimum_image_ttl_seconds),
-    }
+        gc,
+    })
 }
 
 fn log_rotation(flags: &NodeFlags) -> LogRotationPolicy {

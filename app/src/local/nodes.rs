@@ -167,6 +167,7 @@ impl ChildConfig<'_> {
         ] {
             command.arg(flag).arg(value.to_string());
         }
+        command.arg(format!("--image-maximum-gc-age={}ns", node.image_maximum_gc_age.as_nanos()));
         // With "=": it may be negative.
         command.arg(format!("--container-log-max-size={}", node.container_log_max_size));
         self.flags.server.monitoring.add_to(&mut command);

@@ -1,12 +1,14 @@
 //! Image garbage collection, with upstream's policy.
 //!
 //! Above the high threshold, images are removed down to the low one, least recently used first.
+//! With a maximum age, images that are unused for longer are removed whatever the disk usage.
 //! Images that are in use, pinned or newly pulled are kept.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_oci_core::cri;
@@ -21,20 +23,38 @@ pub struct Policy {
     pub low_percent: u64,
     /// The minimum time since an image was first seen before it may be removed.
     pub min_age: SignedDuration,
+    /// How long an image may be unused; `None` for ever.
+    pub max_age: Option<Duration>,
 }
 
 impl Policy {
     /// Thresholds in percent of the disk, and the least age in seconds.
     #[must_use]
     pub fn new(high_percent: u64, low_percent: u64, min_age_seconds: i64) -> Policy {
-        Policy { high_percent, low_percent, min_age: SignedDuration::from_secs(min_age_seconds) }
+        let min_age = SignedDuration::from_secs(min_age_seconds);
+        Policy { high_percent, low_percent, min_age, max_age: None }
+    }
+
+    /// Sets the maximum age; zero for none. `None` unless it is above the minimum age.
+    #[must_use]
+    pub fn with_max_age(self, age: Duration) -> Option<Policy> {
+        let max_age = (!age.is_zero()).then_some(age);
+        let min_age = Duration::try_from(self.min_age).unwrap_or_default();
+        max_age.is_none_or(|age| age > min_age).then_some(Policy { max_age, ..self })
+    }
+
+    /// The time between two collections: upstream's, or a shorter maximum age.
+    #[must_use]
+    pub fn period(&self) -> Duration {
+        let (shortest, longest) = (Duration::from_secs(1), Duration::from_secs(300));
+        self.max_age.map_or(longest, |age| age.clamp(shortest, longest))
     }
 }
 
 impl Default for Policy {
     /// The kubelet's defaults.
     fn default() -> Policy {
-        Policy { high_percent: 85, low_percent: 80, min_age: SignedDuration::from_mins(2) }
+        Policy::new(85, 80, 120)
     }
 }
 
@@ -132,6 +152,20 @@ impl History {
         let (images, freed) = self.oldest(images, wanted, policy.min_age, now);
         let shortage = (freed < wanted).then(|| shortage(used_percent, capacity, freed));
         Removal { images, shortage }
+    }
+
+    /// The images that have been unused for longer than the maximum age. For one that was never
+    /// used the time counts from when it was first seen, so that a Pod can start with a new image.
+    #[must_use]
+    pub fn expired(&self, images: &[Present], policy: Policy, now: Timestamp) -> Vec<String> {
+        let Some(max_age) = policy.max_age else { return Vec::new() };
+        let is_expired = |record: &Record| {
+            let unused = now.duration_since(record.last_used.max(record.detected));
+            Duration::try_from(unused).is_ok_and(|unused| unused > max_age)
+        };
+        let mut ids = self.unused(images, policy, now);
+        ids.retain(|id| self.0.get(id).is_some_and(is_expired));
+        ids
     }
 
     /// All unused images, regardless of free space.
@@ -239,6 +273,21 @@ mod tests {
         assert!(text.contains("(100% of 1000 B used)") && text.contains("(freed 120 bytes)"));
         let later = history.decide(&images, fuller, Policy::default(), at(1200));
         assert_eq!(later.images, ["c", "young", "a", "b"], "never used comes before used");
+    }
+
+    #[test]
+    fn images_expire_when_they_are_unused_for_longer_than_the_maximum_age() {
+        let (history, images) = world();
+        let expired = |seconds, now| {
+            let policy = Policy::default().with_max_age(Duration::from_secs(seconds));
+            history.expired(&images, policy.unwrap(), at(now))
+        };
+        assert_eq!(expired(0, 9000), [""; 0]);
+        assert_eq!(expired(1000, 1000), [""; 0]);
+        assert_eq!(expired(980, 1000), ["c", "a"]);
+        assert_eq!(expired(200, 1190), ["c", "a", "b"]);
+        assert_eq!(expired(200, 1191), ["c", "young", "a", "b"]);
+        assert_eq!(Policy::default().with_max_age(Duration::from_secs(120)), None);
     }
 
     #[test]

@@ -572,6 +572,8 @@ pub struct Image {
     pub uid: Option<i64>,
     /// User name of the image configuration when not numeric.
     pub username: String,
+    /// Whether the runtime exempts it from garbage collection, as it does its sandbox image.
+    pub pinned: bool,
 }
 
 /// Answer of `version`.

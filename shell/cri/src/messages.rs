@@ -140,7 +140,7 @@ messages! {
     ExecRequest { container_id, cmd, tty, stdin, stdout, stderr }
     AttachRequest { container_id, stdin, tty, stdout, stderr }
     PortForwardRequest { pod_sandbox_id, port }
-    Image { id, repo_tags, repo_digests, size, uid, username }
+    Image { id, repo_tags, repo_digests, size, uid, username, pinned }
     VersionResponse { runtime_name, runtime_version }
     RuntimeCondition { r#type, status, reason, message }
     RuntimeHandler { name, features }

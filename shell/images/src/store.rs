@@ -526,6 +526,7 @@ impl Store {
             size: record.size,
             uid,
             username,
+            pinned: false,
         })
     }
 }

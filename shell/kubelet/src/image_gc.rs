@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use knarr_cri::{Code, CriError};
 use knarr_kubelet_core::image_gc::{Disk, Present};
@@ -12,9 +11,6 @@ use tracing::{info, warn};
 
 use crate::agent::Node;
 use crate::{node_status, now};
-
-/// The garbage collection interval, as upstream's.
-const PERIOD: Duration = Duration::from_secs(300);
 
 /// Collects images for as long as the node runs.
 pub(crate) async fn collect(node: Arc<Node>) {
@@ -29,7 +25,7 @@ pub(crate) async fn collect(node: Arc<Node>) {
             }
         }
         failed_before = outcome.is_err();
-        tokio::time::sleep(PERIOD).await;
+        tokio::time::sleep(node.config.images.gc.period()).await;
     }
 }
 
@@ -38,33 +34,40 @@ pub(crate) async fn delete_unused(node: &Node) -> Result<(), String> {
     let mut history = node.image_history.lock().await;
     let images = images(node).await.map_err(|error| error.to_string())?;
     history.note(&images, now());
-    remove(node, &history.unused(&images, node.config.images.gc, now())).await
+    remove(node, &history.unused(&images, node.config.images.gc, now()), "space").await
 }
 
-async fn remove(node: &Node, ids: &[String]) -> Result<(), String> {
+async fn remove(node: &Node, ids: &[String], reason: &str) -> Result<(), String> {
     for id in ids {
         let removed = node.images.remove_image(&ImageSpec::from(id.as_str())).await;
         removed.map_err(|error| error.to_string())?;
-        info!(id, "removed an image to free disk space");
+        info!(id, reason, "removed an unused image");
     }
     Ok(())
 }
 
 async fn round(node: &Node) -> Result<(), String> {
     let mut history = node.image_history.lock().await;
-    let images = images(node).await.map_err(|error| error.to_string())?;
+    let mut images = images(node).await.map_err(|error| error.to_string())?;
     history.note(&images, now());
     let here = images.iter().map(|image| image.id.as_str()).collect();
     node.pull_records.retain(&here).map_err(|error| error.to_string())?;
+    let expired = history.expired(&images, node.config.images.gc, now());
+    // A failed removal does not stop the collection.
+    let mut by_age = Ok(());
+    for id in &expired {
+        by_age = by_age.and(remove(node, std::slice::from_ref(id), "age").await);
+    }
+    images.retain(|image| !expired.contains(&image.id));
     let disk = disk(node).await?;
     let removal = history.decide(&images, disk, node.config.images.gc, now());
-    remove(node, &removal.images).await?;
+    remove(node, &removal.images, "space").await?;
     match removal.shortage {
         Some(why) => {
             node_status::node_event(node, true, "FreeDiskSpaceFailed", &why);
             Err(why)
         }
-        None => Ok(()),
+        None => by_age,
     }
 }
 
@@ -98,7 +101,7 @@ async fn images(node: &Node) -> Result<Vec<Present>, CriError> {
     }
     let present = |image: Image| {
         let used = used.contains(&image.id);
-        let pinned = node.archives.pins(&image.id);
+        let pinned = image.pinned || node.archives.pins(&image.id);
         Present { id: image.id, size: image.size, used, pinned }
     };
     Ok(node.images.list_images().await?.into_iter().map(present).collect())

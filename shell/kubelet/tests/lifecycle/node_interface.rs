@@ -262,3 +262,20 @@ async fn metrics_cover_the_node_and_container_starts_and_limits() {
         assert!(found, "{metric} {part}:\n{pages}");
     }
 }
+
+#[tokio::test]
+async fn image_is_removed_after_the_maximum_age_unless_it_is_used_or_pinned() {
+    let mut world = World::new().await;
+    world.create("p", "Never").await;
+    world.wait_for_phase("p", "Running").await;
+    for (id, pinned) in [("sandbox", true), ("unused", false)] {
+        let image = knarr_oci_core::cri::Image { id: id.into(), pinned, ..Default::default() };
+        world.runtime.state().images.insert(id.into(), image);
+    }
+    // No disk usage reaches this threshold.
+    let policy = knarr_kubelet::ImageGcPolicy::new(101, 80, 0);
+    world.config.images.gc = policy.with_max_age(Duration::from_millis(1)).unwrap();
+    world.replace_agent();
+    eventually(async || !world.runtime.state().images.contains_key("unused")).await;
+    assert!(world.runtime.state().images.keys().eq(["id-of-registry/i:1", "sandbox"]));
+}

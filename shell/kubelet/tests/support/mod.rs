@@ -41,7 +41,7 @@ pub(crate) struct State {
     pub(crate) last_mounts: Vec<Mount>,
     /// The name of a container whose command does not exist.
     pub(crate) unstartable: &'static str,
-    images: BTreeMap<String, Image>,
+    pub(crate) images: BTreeMap<String, Image>,
     listeners: Vec<mpsc::Sender<ContainerEventResponse>>,
     refuses_lists: bool,
     /// The point where the caller dies: twice the call's index, plus one if the call takes effect
