@@ -446,6 +446,7 @@ pub(super) fn node_config(
         max_pods: kubelet.max_pods,
         static_pod_path: kubelet.static_pod_path,
         pod_pids_limit: kubelet.pod_pids_limit,
+        swap: kubelet.swap,
         shutdown_grace_periods: kubelet.shutdown_grace_periods,
         log_rotation: kubelet.log_rotation,
         cluster_dns: facts.cluster_dns,

@@ -67,7 +67,7 @@ impl Form {
     }
 }
 
-const FIELDS: [(&str, &str, Form); 43] = [
+const FIELDS: [(&str, &str, Form); 44] = [
     ("allowedUnsafeSysctls", "allowed-unsafe-sysctls", Form::Texts),
     ("clusterDNS", "cluster-dns", Form::Texts),
     ("clusterDomain", "cluster-domain", Form::TextOr("")),
@@ -94,6 +94,7 @@ const FIELDS: [(&str, &str, Form); 43] = [
     ("maxParallelImagePulls", "max-parallel-image-pulls", Form::Number),
     ("maxPods", "max-pods", Form::Count),
     ("memoryManagerPolicy", "memory-manager-policy", Form::Text),
+    ("memorySwap.swapBehavior", "swap-behavior", Form::Text),
     ("podPidsLimit", "pod-max-pids", Form::Number),
     ("port", "kubelet-port", Form::Count),
     ("providerID", "provider-id", Form::Text),
@@ -184,7 +185,7 @@ fn convert_with(root: &Node, more_fields: &'static [Field]) -> Converted {
     }
     for (key, value) in root.entries().into_iter().flatten() {
         let name = key.text().unwrap_or_default();
-        match FIELDS.iter().find(|row| row.0 == name) {
+        match FIELDS.iter().find(|row| row.0 == name && !name.contains('.')) {
             None if ["kind", "apiVersion"].contains(&name) => {}
             None => fixed_fields::check("", key, value, &mut out),
             Some(field) => out.add(field, key, value),
@@ -285,7 +286,9 @@ impl FromArgMatches for KubeletConfiguration {
             Some(((*name).to_owned(), untyped(*form, &values.collect::<Vec<_>>())?))
         };
         let mut fields = fixed_fields::effective();
-        FIELDS.iter().filter_map(field).for_each(|(name, value)| fields[name] = value);
+        for (path, value) in FIELDS.iter().filter_map(field) {
+            *path.split('.').fold(&mut fields, |parent, name| &mut parent[name]) = value;
+        }
         let port = fields["port"].as_u64().and_then(|port| port.try_into().ok());
         fields["healthzPort"] = healthz_port(port.unwrap_or_default()).into();
         (fields["kind"], fields["apiVersion"]) = (KIND.into(), VERSION.into());
@@ -372,7 +375,7 @@ mod tests {
     fn kubelet_configuration_fields_are_converted_to_flags() {
         let own = "maxPods: 50\nport: 0\nimageMinimumGCAge: 3m0s\nclusterDNS: [10.0.0.10]\n\
             evictionHard: {memory.available: 200Mi, nodefs.available: 5%}\n\
-            imageMaximumGCAge: 12h\n\
+            imageMaximumGCAge: 12h\nmemorySwap: {swapBehavior: LimitedSwap}\n\
             evictionPressureTransitionPeriod: 0s\nsystemReserved: {cpu: 500m}\n\
             featureGates: {ClusterTrustBundle: true, KMSv1: false}\n\
             seccompDefault: true\ntopologyManagerPolicyOptions: {max-allowable-numa-nodes: '9'}\n\
@@ -380,7 +383,7 @@ mod tests {
             registerWithTaints: [{key: a, value: b, effect: NoSchedule}, \
             {key: c, effect: NoExecute}]";
         let expected = json!({"max-pods": "50", "kubelet-port": null,
-            "image-maximum-gc-age": "12h",
+            "image-maximum-gc-age": "12h", "swap-behavior": "LimitedSwap",
             "minimum-image-ttl-seconds": "180", "cluster-dns": "10.0.0.10",
             "eviction-hard": "memory.available<200Mi,nodefs.available<5%",
             "eviction-pressure-transition-period": null, "system-reserved": "cpu=500m",
@@ -446,6 +449,7 @@ mod tests {
         );
         let authentication = json!({"anonymous": {"enabled": false}, "webhook": {"enabled": true}});
         assert_eq!(own["authentication"], authentication);
+        assert_eq!(own["memorySwap"], json!({"swapBehavior": "NoSwap"}));
         assert_eq!(own["authorization"], json!({"mode": "Webhook"}));
         // Whoever writes that to a file gets the same node.
         let Converted { flags, errors, .. } = converted(&own.to_string());

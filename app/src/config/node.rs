@@ -8,7 +8,7 @@ use std::time::Duration;
 use knarr_host_network::FirewallMode;
 use knarr_kubelet::{
     CloudConfig, CpuManagerConfig, CredentialProviderConfig, EvictionConfig, GracePeriod,
-    ImageConfig, ImageGcPolicy, LogRotationPolicy, MemoryManagerConfig, Reservations,
+    ImageConfig, ImageGcPolicy, LogRotationPolicy, MemoryManagerConfig, Reservations, SwapBehavior,
     SysctlAllowlist, TopologyManagerConfig,
 };
 use knarr_oci_core::cri::SecurityProfile;
@@ -57,6 +57,7 @@ pub(crate) struct KubeletSettings {
     pub(crate) max_pods: u32,
     pub(crate) static_pod_path: Option<PathBuf>,
     pub(crate) pod_pids_limit: Option<u32>,
+    pub(crate) swap: SwapBehavior,
     pub(crate) shutdown_grace_periods: Vec<GracePeriod>,
     pub(crate) log_rotation: LogRotationPolicy,
     pub(crate) port: u16,
@@ -112,6 +113,7 @@ impl NodeFlags {
             max_pods: resources.max_pods,
             static_pod_path: resources.pod_manifest_path.clone(),
             pod_pids_limit: resources.pod_pids_limit(),
+            swap: resources.swap_behavior(),
             shutdown_grace_periods: resources.shutdown_grace_periods()?,
             log_rotation: log_rotation(self),
             port: self.kubelet_port,

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::str::FromStr;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use clap::Args;
 use jiff::SignedDuration;
 use knarr_api_core::quantity::Quantity;
 use knarr_kubelet::{
-    CpuManagerConfig, EvictionConfig, GracePeriod, MemoryManagerConfig, Reservations,
+    CpuManagerConfig, EvictionConfig, GracePeriod, MemoryManagerConfig, Reservations, SwapBehavior,
     TopologyManagerConfig, grace_periods,
 };
 use knarr_kubelet_core::cpu_manager::{CpuManagerPolicy, CpuSet, cpu_list, parse_cpus};
@@ -76,6 +76,13 @@ pub(crate) struct NodeResourceFlags {
     /// Maximum number of processes and threads per Pod; -1 for no limit.
     #[arg(long, default_value_t = -1, allow_hyphen_values = true, value_name = "COUNT")]
     pod_max_pids: i64,
+    /// Whether containers may swap.
+    ///
+    /// With LimitedSwap, containers of Burstable Pods get swap in proportion to their memory
+    /// requests. That needs cgroup v2.
+    #[arg(long, default_value = "NoSwap", value_name = "BEHAVIOR")]
+    #[arg(value_parser = ["NoSwap", "LimitedSwap"])]
+    swap_behavior: String,
     /// Resources reserved for the operating system: cpu, memory, ephemeral-storage, pid.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "RESOURCE=AMOUNT,...")]
     system_reserved: Pairs<'='>,
@@ -321,6 +328,17 @@ impl NodeResourceFlags {
         }
     }
 
+    pub(crate) fn swap_behavior(&self) -> SwapBehavior {
+        if self.swap_behavior == "NoSwap" {
+            return SwapBehavior::NoSwap;
+        }
+        let capacity = knarr_kubelet::swap_capacity();
+        if capacity == 0 || !Path::new("/sys/fs/cgroup/cgroup.controllers").exists() {
+            warn!("LimitedSwap has no effect: it needs cgroup v2, and swap that is on at start");
+        }
+        SwapBehavior::LimitedSwap { capacity }
+    }
+
     /// Passes the flags on to a child node.
     pub(crate) fn add_to(&self, command: &mut Command) {
         if let Some(hard) = &self.eviction_hard {
@@ -332,6 +350,7 @@ impl NodeResourceFlags {
         command
             .arg(format!("--max-pods={}", self.max_pods))
             .arg(format!("--pod-max-pids={}", self.pod_max_pids))
+            .arg(format!("--swap-behavior={}", self.swap_behavior))
             .arg(format!("--system-reserved={}", self.system_reserved))
             .arg(format!("--kube-reserved={}", self.kube_reserved))
             .arg(format!("--enforce-node-allocatable={}", self.enforce_node_allocatable.join(",")))

@@ -18,6 +18,7 @@ use crate::cpu_manager::{CpuAffinity, CpuSet, cpu_list};
 use crate::devices::DeviceOptions;
 use crate::expansion::{Budget, Variables};
 use crate::mounts::{RecursiveReadOnly, devices, mounts};
+use crate::swap::SWAP_MAX;
 use crate::{apparmor, container_hash, huge_pages, oom, resources};
 
 /// A Pod's directories on the node.
@@ -240,7 +241,7 @@ pub struct RunContainerOptions {
     pub target_id: String,
     /// The node's seccomp settings.
     pub seccomp: Seccomp,
-    /// Those of [`UNIFIED`] that the node's cgroups have.
+    /// Those of [`unified`] that the node's cgroups have.
     pub unified: BTreeMap<String, String>,
     /// The node's paths to mask besides the default ones: each CPU's `thermal_throttle`.
     pub masked_paths: Vec<String>,
@@ -256,8 +257,10 @@ impl RunContainerOptions {
 }
 
 /// Files of cgroup v2 that the kubelet sets for every container: an OOM kill ends all its
-/// processes, and it does not swap (`NoSwap`). A runtime refuses a file that the kernel lacks.
-pub const UNIFIED: [(&str, &str); 2] = [("memory.oom.group", "1"), ("memory.swap.max", "0")];
+/// processes, and its swap is limited. A runtime refuses a file that the kernel lacks.
+pub fn unified(swap_limit: u64) -> [(&'static str, String); 2] {
+    [("memory.oom.group", "1".to_owned()), (SWAP_MAX, swap_limit.to_string())]
+}
 
 /// The node's seccomp settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -375,7 +378,7 @@ fn check_non_root(
 }
 
 /// An amount of a resource in its base unit's thousandths (cpu) or units (memory).
-fn amount(
+pub(crate) fn amount(
     list: Option<
         &BTreeMap<
             String,

@@ -51,6 +51,7 @@ pub mod services;
 pub mod static_pods;
 pub mod stats;
 mod status;
+pub mod swap;
 pub mod sysctls;
 pub mod termination;
 pub mod tokens;

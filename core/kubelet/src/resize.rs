@@ -57,10 +57,11 @@ pub(crate) fn needed(pod: &Pod, container: &Container, run: &ContainerStatus) ->
     (updated(&run.resources, &wanted) != run.resources).then_some(Resize::Update(wanted))
 }
 
-/// A sandbox's resources, without the PID limit, which is the node's setting.
+/// A sandbox's resources, without the limits of PIDs and swap, which are the node's settings.
 fn held_by(sandbox: &PodSandboxStatus) -> LinuxContainerResources {
     let held = sandbox.resources.clone().unwrap_or_default();
-    LinuxContainerResources { pids_limit: 0, ..held }
+    let memory_swap_limit_in_bytes = held.memory_limit_in_bytes;
+    LinuxContainerResources { pids_limit: 0, memory_swap_limit_in_bytes, ..held }
 }
 
 /// Whether a Pod-level resize is not applied yet.

@@ -23,6 +23,7 @@ use knarr_kubelet_core::memory_manager::MemoryManagerConfig;
 use knarr_kubelet_core::node_resources::{Reservations, ResourceList};
 use knarr_kubelet_core::node_shutdown::GracePeriod;
 use knarr_kubelet_core::services::Services;
+use knarr_kubelet_core::swap::SwapBehavior;
 use knarr_kubelet_core::sysctls::Allowlist as SysctlAllowlist;
 use knarr_kubelet_core::topology_manager::TopologyManagerConfig;
 use knarr_network_policy::SandboxEvent;
@@ -112,6 +113,8 @@ pub struct NodeConfig {
     pub static_pod_path: Option<PathBuf>,
     /// Maximum number of processes per Pod.
     pub pod_pids_limit: Option<u32>,
+    /// Whether containers may swap.
+    pub swap: SwapBehavior,
     /// Graceful node shutdown periods, in order of Pod priority.
     pub shutdown_grace_periods: Vec<GracePeriod>,
     /// Becomes true when the machine shuts down. The node stops its Pods and then drops it.

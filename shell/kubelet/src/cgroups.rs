@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knarr_cri::CgroupManager;
-use knarr_kubelet_core::config::UNIFIED;
+use knarr_kubelet_core::config::unified;
 use knarr_kubelet_core::eviction::Observation;
 use knarr_kubelet_core::node_resources::{Enforcement, groups};
+use knarr_kubelet_core::swap::{SWAP_MAX, SwapBehavior};
 use knarr_metrics::{kubelet, observe};
 use knarr_oci_core::cri::LinuxContainerResources;
-use knarr_typed_core::Pod;
+use knarr_typed_core::{Container, Pod};
 use tokio::sync::mpsc;
 use tracing::warn;
 
@@ -87,10 +88,24 @@ fn wanted<'a>(
 }
 
 /// The cgroup v2 settings for a container of a Pod whose sandbox exists.
-pub(crate) fn unified_settings(node: &Node) -> BTreeMap<String, String> {
+pub(crate) fn unified_settings(
+    node: &Node,
+    pod: &Pod,
+    container: &Container,
+) -> BTreeMap<String, String> {
+    let swap = swap_behavior(node).limit(pod, container, node.capacity["memory"].value());
     let root = node.cgroup_root();
-    let supported = UNIFIED.iter().filter(|(file, _)| node.cgroups.has_v2_file(&root, file));
-    supported.map(|(file, value)| ((*file).to_owned(), (*value).to_owned())).collect()
+    let all = unified(swap).into_iter();
+    let supported = all.filter(|(file, _)| node.cgroups.has_v2_file(&root, file));
+    supported.map(|(file, value)| (file.to_owned(), value)).collect()
+}
+
+/// The swap behavior of running containers: `NoSwap` without cgroup v2's swap controller.
+pub(crate) fn swap_behavior(node: &Node) -> SwapBehavior {
+    match node.cgroups.has_v2_file(&node.cgroup_root(), SWAP_MAX) {
+        true => node.config.swap,
+        false => SwapBehavior::NoSwap,
+    }
 }
 
 /// The allocatable memory that Pods have left; `None` while there is no Pod cgroup.

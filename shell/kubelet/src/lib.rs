@@ -81,9 +81,11 @@ pub use knarr_kubelet_core::log_rotation::Policy as LogRotationPolicy;
 pub use knarr_kubelet_core::memory_manager::MemoryManagerConfig;
 pub use knarr_kubelet_core::node_resources::Reservations;
 pub use knarr_kubelet_core::node_shutdown::{GracePeriod, grace_periods};
+pub use knarr_kubelet_core::swap::SwapBehavior;
 pub use knarr_kubelet_core::sysctls::Allowlist as SysctlAllowlist;
 pub use knarr_kubelet_core::topology_manager::TopologyManagerConfig;
 pub use log_links::remove_log_links;
+pub use machine::swap_capacity;
 pub use standalone::StandaloneConfig;
 
 use std::time::{SystemTime, UNIX_EPOCH};

@@ -122,6 +122,12 @@ pub(crate) fn memory() -> Observation {
     meminfo(&fs::read_to_string("/proc/meminfo").unwrap_or_default())
 }
 
+/// The machine's swap, in bytes.
+pub fn swap_capacity() -> u64 {
+    let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    crate::stats::bytes_of(&text, "SwapTotal:").unwrap_or(0)
+}
+
 fn meminfo(text: &str) -> Observation {
     let bytes = |name: &str| {
         let line = text.lines().find_map(|line| line.strip_prefix(name));

@@ -129,6 +129,7 @@ fn status(node: &Node, trouble: Option<&str>) -> Value {
     let (config, runtime) = (&node.config, &node.runtime_version);
     let runtime = format!("{}://{}", runtime.runtime_name, runtime.runtime_version);
     let devices = node.devices.counts.borrow();
+    let swap = Some(crate::swap_capacity()).filter(|bytes| *bytes > 0);
     json!({
         "capacity": resources(&node.capacity, &devices.capacity),
         "allocatable": resources(&node.allocatable, &devices.allocatable),
@@ -144,6 +145,7 @@ fn status(node: &Node, trouble: Option<&str>) -> Value {
             "containerRuntimeVersion": runtime,
             "kubeletVersion": config.version, "kubeProxyVersion": "",
             "operatingSystem": "linux", "architecture": architecture(),
+            "swap": swap.map(|bytes| json!({"capacity": bytes})),
         },
     })
 }

@@ -529,7 +529,9 @@ impl PodWorkers {
         let own = &self.node.containers;
         let of_cpus = own.cpus.manager().refuse_resize(promised, wanted);
         let of_memory = || own.memory.manager().refuse_resize(promised, wanted);
-        if let Some(message) = of_cpus.or_else(of_memory) {
+        let swap = crate::cgroups::swap_behavior(&self.node);
+        let of_swap = swap.refuse_resize(&promised.applied(wanted), wanted).map(str::to_owned);
+        if let Some(message) = of_swap.or(of_cpus).or_else(of_memory) {
             return Some((PendingReason::Infeasible, message));
         }
         let refused = self.take(&accounted(wanted)).await.err()?;

@@ -250,7 +250,7 @@ fn process_stats(pids: &[i32]) -> ProcessStats {
 }
 
 /// A figure of `/proc/meminfo`, in bytes.
-fn bytes_of(meminfo: &str, name: &str) -> Option<u64> {
+pub(crate) fn bytes_of(meminfo: &str, name: &str) -> Option<u64> {
     let line = meminfo.lines().find_map(|line| line.strip_prefix(name))?;
     line.split_whitespace().next()?.parse::<u64>().ok().map(|kibibytes| kibibytes * 1024)
 }

@@ -1,6 +1,7 @@
 //! The Pod worker: one Pod's sync loop, which observes, decides, acts and repeats.
 
 mod report;
+mod resources;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -23,9 +24,7 @@ use knarr_kubelet_core::{
 };
 use knarr_mount::beneath;
 use knarr_network_policy::{NewPod, SandboxEvent};
-use knarr_oci_core::cri::{
-    ContainerState, ContainerStatus, Image, ImageSpec, LinuxContainerResources, PodSandboxConfig,
-};
+use knarr_oci_core::cri::{ContainerState, ContainerStatus, Image, ImageSpec, PodSandboxConfig};
 use knarr_oci_core::reference::Reference;
 use knarr_typed_core::{Container, Pod};
 use serde_json::Value;
@@ -401,7 +400,7 @@ impl Worker {
                 Action::UpdateContainerResources { id, resources }
                 | Action::UpdatePodSandboxResources { id, resources } => {
                     let name = resize::failure_name(id);
-                    match self.update_resources(observed, id, resources).await {
+                    match self.update_resources(pod, observed, id, resources).await {
                         Ok(()) => drop(self.failures.remove(&name)),
                         Err(error) => self.fail(pod, name, error),
                     }
@@ -454,29 +453,6 @@ impl Worker {
         }
         let failure = Failure { reason: reason.to_owned(), message, at: now(), times };
         self.failures.insert(name, failure);
-    }
-
-    /// Changes the limits of a sandbox or a container, unless it uses more memory than these allow.
-    async fn update_resources(
-        &self,
-        observed: &Observed,
-        id: &str,
-        resources: &LinuxContainerResources,
-    ) -> Result<(), StepError> {
-        let (runtime, failed) = (&self.node.runtime, step(RESIZE_ERROR));
-        if observed.sandboxes.iter().any(|sandbox| sandbox.id == id) {
-            let updated = runtime.update_pod_sandbox_resources(id, resources).await;
-            return updated.map_err(|error| failed(&error));
-        }
-        let run = observed.containers.iter().find(|run| run.id == id);
-        if let Some(run) = run.filter(|run| resize::lowers_memory(run, resources)) {
-            let stats = runtime.container_stats(id).await.map_err(|error| failed(&error))?;
-            let (limit, usage) = (resources.memory_limit_in_bytes, stats.memory.usage_bytes);
-            let refused = resize::below_usage(run, limit, usage);
-            refused.map_or(Ok(()), |why| Err(failed(&why)))?;
-        }
-        let updated = runtime.update_container_resources(id, resources).await;
-        updated.map_err(|error| failed(&error))
     }
 
     /// Runs a probe in a task of its own.
@@ -657,6 +633,7 @@ impl Worker {
 
     fn sandbox_config(&self, pod: &Pod, attempt: u32) -> Result<PodSandboxConfig, String> {
         let mut wanted = config::sandbox(pod, &self.node.paths(pod), attempt);
+        wanted.linux.resources = wanted.linux.resources.map(|it| self.node.config.swap.of_pod(it));
         if let Some(limit) = self.node.config.pod_pids_limit {
             wanted.linux.resources.get_or_insert_default().pids_limit = limit.into();
         }
@@ -776,7 +753,7 @@ impl Worker {
             huge_pages: huge_pages::resources(self.node.capacity.keys()),
             cdi_devices: self.volumes.cdi_devices(container),
             masked_paths: crate::machine::THERMAL_THROTTLE_PATHS.clone(),
-            unified: crate::cgroups::unified_settings(&self.node),
+            unified: crate::cgroups::unified_settings(&self.node, pod, container),
             seccomp: Seccomp {
                 profiles: own.pods_dir.join("seccomp").display().to_string(),
                 default: own.seccomp_default.clone(),

@@ -124,6 +124,7 @@ impl World {
             max_pods: 110,
             static_pod_path: Some(dir.path().join("manifests")),
             pod_pids_limit: None,
+            swap: Default::default(),
             shutdown_grace_periods: Vec::new(),
             log_rotation: LogRotationPolicy { max_size: 1 << 20, max_files: 2 },
             cluster_dns: Default::default(),
@@ -228,6 +229,26 @@ async fn oom_group_and_no_swap_are_set_where_the_kernel_supports_them() {
         let unified: Vec<_> = unified.iter().map(|(file, value)| (&**file, &**value)).collect();
         assert_eq!(unified, expected);
     }
+}
+
+#[tokio::test]
+async fn limited_swap_is_given_to_a_burstable_container_and_follows_a_resize() {
+    let swap = knarr_kubelet::SwapBehavior::LimitedSwap { capacity: 1 << 40 };
+    let world = World::configured(|config| config.swap = swap).await;
+    world.runtime.state().v2_files = vec!["memory.swap.max"];
+    let memory = |asked, most| json!({"requests": {"memory": asked}, "limits": {"memory": most}});
+    world.create_with("p", "Never", json!({"name": "c", "resources": memory("64Mi", "1Gi")})).await;
+    world.wait_for_phase("p", "Running").await;
+    let limit = || world.runtime.state().containers["c-0"].1.resources.unified.clone();
+    assert_ne!(limit()["memory.swap.max"], "0");
+    let of_pod = world.runtime.state().sandboxes["p-0"].resources.clone();
+    assert_eq!(of_pod.unwrap().memory_swap_limit_in_bytes, -1);
+
+    let refused = world.resize("p", memory("96Mi", "1Gi")).await["status"].to_string();
+    assert!(refused.contains("In-place resize of containers with swap is not"), "{refused}");
+    world.resize("p", memory("64Mi", "64Mi")).await;
+    world.wait("p", |pod| pod.is_some_and(|pod| !is_resizing(pod))).await;
+    assert_eq!(limit()["memory.swap.max"], "0");
 }
 
 #[tokio::test]

@@ -555,6 +555,30 @@ fn hugepage_limit_is_written_to_the_cgroup() {
 }
 
 #[test]
+fn derived_pod_limit_leaves_swap_to_containers_if_the_sandbox_allows_it() {
+    let world = World::new();
+    let mut sandbox = world.sandbox_config();
+    sandbox.linux.resources.get_or_insert_default().memory_swap_limit_in_bytes = -1;
+    let sandbox = world.runtime().run_pod_sandbox(&sandbox, NetworkNs::New).unwrap();
+    let mut config = probe(&["polite", "pause"]);
+    let resources = &mut config.linux.resources;
+    (resources.memory_limit_in_bytes, resources.memory_swap_limit_in_bytes) = (64 << 20, 64 << 20);
+    let read = |file: String| fs::read_to_string(format!("/sys/fs/cgroup{file}")).unwrap();
+    let group = world.group();
+    if Hierarchies::detect().unwrap().is_unified() {
+        resources.unified.insert("memory.swap.max".into(), "1048576".into());
+        let id = world.start(&sandbox, &config);
+        assert_eq!(read(format!("{group}/{id}/memory.swap.max")), "1048576\n");
+        assert_eq!(read(format!("{group}/memory.swap.max")), "max\n");
+    } else {
+        world.start(&sandbox, &config);
+        let limit = read(format!("/memory{group}/memory.memsw.limit_in_bytes"));
+        assert!(limit.trim().parse::<i64>().unwrap() > 1 << 50, "{limit}");
+    }
+    world.finish();
+}
+
+#[test]
 fn resource_limits_are_updated_on_a_running_container() {
     let world = World::new();
     let sandbox = world.sandbox();

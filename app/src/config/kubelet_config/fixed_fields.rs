@@ -35,12 +35,13 @@ pub(super) fn check(parent: &str, key: &Node, value: &Node, out: &mut Converted)
     let name = key.text().unwrap_or_default();
     let siblings = || rows().filter_map(|(path, _)| path.strip_prefix(parent)?.split('.').next());
     if !siblings().any(|sibling| sibling == name) {
-        let with_flags = FIELDS.iter().map(|row| row.0).filter(|_| parent.is_empty());
+        let with_flags = FIELDS.iter().map(|row| row.0);
+        let with_flags = with_flags.filter(|path| parent.is_empty() && !path.contains('.'));
         return out
             .refuse(|| Error::unknown_key(key.position(), name, siblings().chain(with_flags)));
     }
     let path = format!("{parent}{name}");
-    if let Some(field) = out.more_fields.iter().find(|field| field.0 == path) {
+    if let Some(field) = FIELDS.iter().chain(out.more_fields).find(|field| field.0 == path) {
         return out.add(field, key, value);
     }
     let why = match (rows().find(|row| row.0 == path), value.entries()) {

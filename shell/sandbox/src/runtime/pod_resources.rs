@@ -60,6 +60,7 @@ impl Inner {
         if asked.is_some_and(|limits| limits.memory_limit_in_bytes != 0) {
             return Ok(());
         }
+        let may_swap = asked.is_some_and(|limits| limits.memory_swap_limit_in_bytes == UNLIMITED);
         let group = record.spec.cgroup_parent.clone();
         let own = || state.containers.values().filter(|container| container.sandbox == sandbox);
         let is_first = own().all(|container| container.status.state == ContainerState::Created);
@@ -76,7 +77,7 @@ impl Inner {
         };
         let resources = LinuxContainerResources {
             memory_limit_in_bytes: limit,
-            memory_swap_limit_in_bytes: limit,
+            memory_swap_limit_in_bytes: if may_swap { UNLIMITED } else { limit },
             ..LinuxContainerResources::default()
         };
         self.hierarchies.update(&group, &resources).map_err(io_error("limit the Pod's memory"))
