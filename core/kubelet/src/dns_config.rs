@@ -7,6 +7,7 @@ use alloc::vec::Vec;
 use core::fmt::Write;
 use core::net::IpAddr;
 
+use knarr_oci_core::cri::DnsConfig;
 use knarr_typed_core::Pod;
 
 use crate::PodEvent;
@@ -94,23 +95,13 @@ impl Resolver {
         warnings
     }
 
-    fn text(mut self) -> String {
+    fn into_config(mut self) -> DnsConfig {
         self.fit_limits();
-        let mut out = String::new();
-        let mut line = |text: String| writeln!(out, "{text}").expect("a String takes everything");
-        if !self.search.is_empty() {
-            line(format!("search {}", self.search.join(" ")));
-        }
-        self.servers.iter().for_each(|server| line(format!("nameserver {server}")));
-        let words = self.options.iter().map(|(name, value)| match value {
+        let options = self.options.into_iter().map(|(name, value)| match value {
             Some(value) => format!("{name}:{value}"),
-            None => name.clone(),
+            None => name,
         });
-        let words: Vec<String> = words.collect();
-        if !words.is_empty() {
-            line(format!("options {}", words.join(" ")));
-        }
-        out
+        DnsConfig { servers: self.servers, searches: self.search, options: options.collect() }
     }
 }
 
@@ -123,7 +114,12 @@ fn option(word: &str) -> (String, Option<String>) {
 
 /// The `resolv.conf` of a Pod's containers.
 pub fn resolv_conf(pod: &Pod, cluster: &ClusterDns, node: NodeResolvers<'_>) -> String {
-    resolver(pod, cluster, node).text()
+    of_sandbox(pod, cluster, node).resolv_conf()
+}
+
+/// The same settings for the runtime, which passes them to CNI plugins.
+pub fn of_sandbox(pod: &Pod, cluster: &ClusterDns, node: NodeResolvers<'_>) -> DnsConfig {
+    resolver(pod, cluster, node).into_config()
 }
 
 /// The Events about what [`resolv_conf`] omits.

@@ -262,9 +262,7 @@ impl RuntimeService for RemoteRuntime {
         let own = config.clone();
         self.on_host(move |host| host.prepare_sandbox(&own)).await.map_err(unknown)?;
         let limits = config.linux.resources.clone();
-        let uid = config.metadata.uid.clone();
         let mut config = self.encode_sandbox(config);
-        config.dns_config = self.on_host(move |host| host.dns_config(&uid)).await;
         // The sandbox's process gets the seccomp profile that upstream gives it.
         let context = config.linux.as_mut().and_then(|linux| linux.security_context.as_mut());
         if let Some(own) = context {

@@ -17,7 +17,6 @@ use knarr_sync::lock;
 use rustix::fs::FileType;
 
 use crate::users::UserNamespaces;
-use crate::wire::DnsConfig;
 
 /// Manages cgroups by the path that they have with the cgroupfs driver, in each hierarchy.
 pub trait CgroupManager: Send + Sync {
@@ -78,18 +77,6 @@ impl Host {
         let classes = ["", "/burstable", "/besteffort"].into_iter().filter(|_| !uid.contains('/'));
         let mut groups = classes.map(|class| format!("{}{class}/pod{uid}", self.cgroup_root));
         groups.find(|group| self.cgroups.memory_usage(group).is_ok()).unwrap_or_default()
-    }
-
-    /// A Pod's `resolv.conf` for its sandbox. This kubelet mounts the file itself, but containers
-    /// that upstream's kubelet starts in the sandbox get the runtime's.
-    pub(crate) fn dns_config(&self, uid: &str) -> Option<DnsConfig> {
-        let text = fs::read_to_string(self.pods_dir.join(uid).join("resolv.conf")).ok()?;
-        let values = |keyword: &str| {
-            let lines = text.lines().filter_map(|line| line.strip_prefix(keyword));
-            lines.flat_map(str::split_whitespace).map(str::to_owned).collect()
-        };
-        let [servers, searches, options] = ["nameserver ", "search ", "options "].map(values);
-        Some(DnsConfig { servers, searches, options })
     }
 
     /// Creates a sandbox's cgroup and log directory.

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use knarr_kubelet_core::config;
 use knarr_kubelet_core::dns_config::{self, NodeResolvers};
+use knarr_oci_core::cri::DnsConfig;
 use knarr_typed_core::Pod;
 
 use crate::agent::{Node, NodeConfig};
@@ -49,12 +50,15 @@ pub(crate) fn ensure(node: &Node, pod: &Pod, addresses: &[String]) -> std::io::R
     files::write_names(&paths, &of(&node.config, pod, addresses))
 }
 
-/// Writes `resolv.conf` before the sandbox starts, which an external runtime is configured with.
-pub(crate) fn write_resolv_conf(node: &Node, pod: &Pod) -> std::io::Result<()> {
+/// The DNS configuration of a Pod's sandbox.
+pub(crate) fn sandbox_dns(node: &NodeConfig, pod: &Pod) -> DnsConfig {
+    with_resolvers(node, |own| dns_config::of_sandbox(pod, &node.cluster_dns, own))
+}
+
+/// Records Events about what a Pod's DNS configuration omits.
+pub(crate) fn report_dns_limits(node: &Node, pod: &Pod) {
     let cluster = &node.config.cluster_dns;
     for warning in with_resolvers(&node.config, |own| dns_config::warnings(pod, cluster, own)) {
         crate::node_status::pod_event(node, pod, &warning);
     }
-    let file = Path::new(&node.paths(pod).pod).join("resolv.conf");
-    std::fs::write(file, of(&node.config, pod, &[]).resolv_conf)
 }

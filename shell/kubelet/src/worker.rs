@@ -605,7 +605,7 @@ impl Worker {
         let networks = networks::of(&self.node, pod).await;
         wanted.networks = networks.map_err(|error| failed(&error))?;
         let handler = runtime_handler(&self.node, pod).await.map_err(|error| failed(&error))?;
-        etc_files::write_resolv_conf(&self.node, pod).map_err(|error| failed(&error))?;
+        etc_files::report_dns_limits(&self.node, pod);
         let made = runtime.run_pod_sandbox(&wanted, &handler).await;
         let id = made.map_err(|error| failed(&error))?;
         let status = runtime.pod_sandbox_status(&id).await.map_err(|error| failed(&error))?;
@@ -633,6 +633,7 @@ impl Worker {
 
     fn sandbox_config(&self, pod: &Pod, attempt: u32) -> Result<PodSandboxConfig, String> {
         let mut wanted = config::sandbox(pod, &self.node.paths(pod), attempt);
+        wanted.dns_config = Some(etc_files::sandbox_dns(&self.node.config, pod));
         wanted.linux.resources = wanted.linux.resources.map(|it| self.node.config.swap.of_pod(it));
         if let Some(limit) = self.node.config.pod_pids_limit {
             wanted.linux.resources.get_or_insert_default().pids_limit = limit.into();

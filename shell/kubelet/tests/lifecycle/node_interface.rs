@@ -169,13 +169,17 @@ async fn each_volume_that_fails_has_a_failed_mount_event() {
 }
 
 #[tokio::test]
-async fn omitted_name_server_is_reported() {
+async fn omitted_name_server_is_reported_and_the_sandbox_gets_the_others() {
     let world = World::configured(|it| it.cluster_dns.servers = vec!["192.0.2.1".into()]).await;
     let more = json!({"nameservers": ["192.0.2.2", "192.0.2.3", "192.0.2.4"]});
     world.create_spec(json!({"dnsConfig": more}), json!({})).await;
     let message = "Nameserver limits were exceeded, some nameservers have been omitted, the \
                    applied nameserver line is: 192.0.2.1 192.0.2.2 192.0.2.3";
     world.wait_for_event("DNSConfigForming", message).await;
+    world.wait_for_phase("p", "Running").await;
+    let dns = world.runtime.state().last_sandbox.dns_config.clone().unwrap();
+    assert_eq!(dns.servers, ["192.0.2.1", "192.0.2.2", "192.0.2.3"]);
+    assert_eq!(dns.options, ["ndots:5"]);
 }
 
 #[tokio::test]

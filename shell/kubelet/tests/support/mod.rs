@@ -39,6 +39,8 @@ pub(crate) struct State {
     pub(crate) last_resources: LinuxContainerResources,
     /// Its mounts.
     pub(crate) last_mounts: Vec<Mount>,
+    /// The configuration of the sandbox that was run last.
+    pub(crate) last_sandbox: PodSandboxConfig,
     /// The name of a container whose command does not exist.
     pub(crate) unstartable: &'static str,
     pub(crate) images: BTreeMap<String, Image>,
@@ -183,6 +185,7 @@ impl RuntimeService for FakeRuntime {
     async fn run_pod_sandbox(&self, config: &PodSandboxConfig, _: &str) -> Cri<String> {
         let id = format!("{}-{}", config.metadata.name, config.metadata.attempt);
         self.begin(format!("run sandbox {id}")).await;
+        self.state().last_sandbox = config.clone();
         let status = PodSandboxStatus {
             id: id.clone(),
             metadata: config.metadata.clone(),
