@@ -535,3 +535,23 @@ spec:
         registry(machine).display()
     )
 }
+
+#[test]
+fn volume_limit_in_the_csi_node_is_updated_periodically() {
+    alone(|machine| {
+        let _up = machine.up();
+        let driver = driver(machine);
+        registered(&driver);
+        // The last call of its registration.
+        machine.wait(
+            "csinode/node-1",
+            r"jsonpath={.metadata.annotations.csi\.knarr\.io/capabilities}",
+        );
+        fs::write(machine.path("driver/limit"), "3").unwrap();
+        machine.apply(&format!(
+            "{{apiVersion: storage.k8s.io/v1, kind: CSIDriver, metadata: {{name: {NAME}}}, \
+             spec: {{nodeAllocatableUpdatePeriodSeconds: 10}}}}"
+        ));
+        machine.wait("csinode/node-1", "jsonpath={.spec.drivers[0].allocatable.count}=3");
+    });
+}

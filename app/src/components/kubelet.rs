@@ -406,6 +406,9 @@ impl NodeBootstrap {
     }
 }
 
+/// Upstream's `podAttachAndMountTimeout`.
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(123);
+
 /// The parts of the kubelet's configuration that depend on the cluster or the machine.
 pub(super) struct NodeFacts {
     pub(super) name: String,
@@ -447,6 +450,7 @@ pub(super) fn node_config(
         static_pod_path: kubelet.static_pod_path,
         pod_pids_limit: kubelet.pod_pids_limit,
         swap: kubelet.swap,
+        attach_timeout: ATTACH_TIMEOUT,
         shutdown_grace_periods: kubelet.shutdown_grace_periods,
         log_rotation: kubelet.log_rotation,
         cluster_dns: facts.cluster_dns,

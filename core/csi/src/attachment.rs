@@ -15,6 +15,11 @@ pub fn is_attached_to(node: &Value, volume: &str) -> bool {
     attached.into_iter().flatten().any(|attached| attached["name"] == volume)
 }
 
+/// Whether a VolumeAttachment has failed with gRPC's `RESOURCE_EXHAUSTED`.
+pub fn is_resource_exhausted(attachment: &Value) -> bool {
+    attachment["status"]["attachError"]["errorCode"] == 8
+}
+
 /// The publish context that the driver's controller returned when it attached the volume.
 ///
 /// # Errors

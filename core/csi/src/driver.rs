@@ -5,6 +5,7 @@ use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::time::Duration;
 
 use knarr_api_core::{LabelSelector, SelectorError};
 use serde::Deserialize;
@@ -32,6 +33,7 @@ pub struct CsiDriver {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 struct Metadata {
+    name: String,
     #[serde(deserialize_with = "or_default")]
     annotations: BTreeMap<String, String>,
 }
@@ -63,6 +65,7 @@ struct Spec {
     requires_republish: bool,
     #[serde(deserialize_with = "or_default")]
     service_account_token_in_secrets: bool,
+    node_allocatable_update_period_seconds: Option<u64>,
 }
 
 /// A service account token that a driver wants of each Pod.
@@ -90,6 +93,17 @@ impl CsiDriver {
         }
         let failed = |error: SelectorError| format!("CSIDriver: {key}: {}", error.0);
         Some(LabelSelector::parse(nodes).map(|nodes| (mode, nodes)).map_err(failed))
+    }
+
+    /// The object's name.
+    pub fn name(&self) -> &str {
+        &self.metadata.name
+    }
+
+    /// How often a node asks the driver for its volume limit; `None` for only at registration.
+    pub fn allocatable_update_period(&self) -> Option<Duration> {
+        let seconds = self.spec.as_ref()?.node_allocatable_update_period_seconds;
+        seconds.filter(|seconds| *seconds > 0).map(Duration::from_secs)
     }
 
     /// Whether volumes have to be attached to a node before it can mount them.

@@ -27,7 +27,7 @@ mod topology;
 mod volume;
 
 pub use access_mode::AccessMode;
-pub use attachment::{is_attached_to, publish_context};
+pub use attachment::{is_attached_to, is_resource_exhausted, publish_context};
 pub use call::{CallError, call_path};
 pub use capabilities::{CAPABILITIES, DriverCapabilities, capabilities, with_capabilities};
 pub use data_source::{clone_source, snapshot_source};

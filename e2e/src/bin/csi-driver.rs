@@ -2,6 +2,7 @@
 //!
 //! `csi-driver NAME DIR REGISTRY` serves volume `HANDLE` from `DIR/volumes/HANDLE`, and registers
 //! through a socket in REGISTRY. A block volume is the device named in `DIR/volumes/HANDLE/device`.
+//! `DIR/limit` overrides its volume limit.
 //! An inline ephemeral volume is a tmpfs with a file for each attribute and secret of the request.
 //!
 //! Its controller service creates and deletes the directories, and injects faults after doing so.
@@ -194,9 +195,10 @@ impl Node for Driver {
     }
 
     async fn node_get_info(&self, _: Request<NodeGetInfoRequest>) -> Answer<NodeGetInfoResponse> {
+        let limit = fs::read_to_string(self.0.dir.join("limit")).unwrap_or_default();
         Ok(Response::new(NodeGetInfoResponse {
             node_id: "the-node".to_owned(),
-            max_volumes_per_node: 7,
+            max_volumes_per_node: limit.parse().unwrap_or(7),
             accessible_topology: Some(self.topology()),
         }))
     }

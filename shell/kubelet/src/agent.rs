@@ -113,6 +113,8 @@ pub struct NodeConfig {
     pub static_pod_path: Option<PathBuf>,
     /// Maximum number of processes per Pod.
     pub pod_pids_limit: Option<u32>,
+    /// How long a Pod waits for an attachment before a driver's volume limit can reject it.
+    pub attach_timeout: Duration,
     /// Whether containers may swap.
     pub swap: SwapBehavior,
     /// Graceful node shutdown periods, in order of Pod priority.

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::select_all;
@@ -16,7 +16,6 @@ use knarr_api_core::{Feature, ObjectKey, Resource};
 use knarr_client::{Backoff, Client, ClientError, EventType, StreamItem, WatchStream};
 use knarr_csi::CLAIMS_DIR;
 use knarr_csi_core::pod_volumes_dir;
-use knarr_kubelet_core::DriverMounts;
 use knarr_kubelet_core::config::Paths;
 use knarr_kubelet_core::env::{DownwardContext, Sources};
 use knarr_kubelet_core::pod_certificates::{self, Credential};
@@ -27,6 +26,7 @@ use knarr_kubelet_core::volumes::{
     Content, Need, check_modes, csi_volumes, each_content, ephemeral_claims, fs_group, needs,
     shown, single_pod_volumes,
 };
+use knarr_kubelet_core::{DriverMounts, Rejection};
 use knarr_sync::lock;
 use knarr_typed_core::{Container, Pod};
 use serde_json::{Value, json};
@@ -213,6 +213,7 @@ pub(crate) struct PodVolumes {
     paths: BTreeMap<String, String>,
     /// The volumes that CSI drivers mount.
     driver_mounts: Option<PodMounts>,
+    rejection: Arc<OnceLock<Rejection>>,
     /// Devices that drivers prepare.
     claims: Option<PodClaims>,
     last_errors: Vec<String>,
@@ -222,6 +223,11 @@ impl PodVolumes {
     /// The objects that the Pod refers to.
     pub(crate) fn sources(&self) -> &Sources {
         &self.sources
+    }
+
+    /// Why the Pod fails, if the node has reached a driver's volume limit.
+    pub(crate) fn rejection(&self) -> Option<Rejection> {
+        self.rejection.get().cloned()
     }
 
     /// Host paths by the volumes' names.
@@ -365,7 +371,7 @@ impl PodVolumes {
         if volumes.is_empty() {
             return Ok(has_devices);
         }
-        let start = || PodMounts::start(node, pod, volumes);
+        let start = || PodMounts::start(node, pod, volumes, &self.rejection);
         let mounted = self.driver_mounts.get_or_insert_with(start).paths();
         let is_done = has_devices && mounted.is_some();
         self.paths.extend(mounted.into_iter().flatten());

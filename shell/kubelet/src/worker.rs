@@ -300,6 +300,7 @@ impl Worker {
             rejection: admitted
                 .rejection
                 .or_else(|| self.devices.refused.clone())
+                .or_else(|| self.volumes.rejection())
                 .or_else(|| self.node.config.sysctls.reject(pod))
                 .or_else(|| apparmor::reject(pod, self.node.config.has_apparmor)),
             device_health: self.devices.health(&self.node, pod),

@@ -125,6 +125,7 @@ impl World {
             static_pod_path: Some(dir.path().join("manifests")),
             pod_pids_limit: None,
             swap: Default::default(),
+            attach_timeout: Duration::from_millis(100),
             shutdown_grace_periods: Vec::new(),
             log_rotation: LogRotationPolicy { max_size: 1 << 20, max_files: 2 },
             cluster_dns: Default::default(),

@@ -110,11 +110,15 @@ pub(super) async fn attached(
         changes.changed().await.map_err(|error| error.to_string())?;
         now = live(node).await?;
     }
+    publish_context(&volume_attachment(node, volume).await?, &volume.handle)
+}
+
+/// The volume's VolumeAttachment on this node.
+pub(super) async fn volume_attachment(node: &Node, volume: &Volume) -> Result<Value, String> {
     let id = attachment_name(&volume.driver, &volume.handle, &node.config.name);
     let attachment = node.client.get(ATTACHMENTS, &ObjectKey::new("", &*id)).await;
-    let attachment = attachment.map_err(|error| {
+    attachment.map_err(|error| {
         let handle = &volume.handle;
         format!("volume {handle} has GET error for volume attachment {id}: {error}")
-    })?;
-    publish_context(&attachment, &volume.handle)
+    })
 }

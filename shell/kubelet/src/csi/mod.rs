@@ -4,6 +4,7 @@
 //! volumes are mounted by a separate task ([`PodMounts`]), which wakes the Pod worker when it
 //! finishes.
 
+mod allocatable;
 mod attachment;
 mod controller;
 mod expansion;
@@ -37,6 +38,8 @@ pub(crate) struct Csi {
     pub(crate) volumes: Volumes,
     /// The wanted `volumesInUse`. Locked while it is written.
     in_use: Mutex<InUse>,
+    /// Held while a driver's node information is published.
+    publishing: Mutex<()>,
     /// Counts the changes of the Node object.
     pub(crate) node_changes: watch::Sender<u64>,
 }
@@ -49,6 +52,7 @@ impl Csi {
             volumes: Volumes::new(dir.to_owned(), drivers.clone()),
             drivers,
             in_use: Mutex::default(),
+            publishing: Mutex::default(),
             node_changes: watch::Sender::new(0),
         }
     }
@@ -64,5 +68,9 @@ pub(crate) async fn serve(node: Arc<Node>) {
             warn!(%error, "CSI plugin registration stopped");
         }
     };
-    tokio::join!(watch, registration::publish_drivers(node.clone(), announcements));
+    tokio::join!(
+        watch,
+        registration::publish_drivers(node.clone(), announcements),
+        allocatable::follow(&node)
+    );
 }

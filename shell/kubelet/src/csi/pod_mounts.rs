@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -15,6 +15,7 @@ use knarr_csi::{Driver, Mount};
 use knarr_csi_core::{
     CsiDriver, LifecycleMode, MountContext, MountRequest, PodInfo, Token, Volume, credentials,
 };
+use knarr_kubelet_core::Rejection;
 use knarr_kubelet_core::tokens::Token as CachedToken;
 use knarr_kubelet_core::volumes::{Need, fs_group, group_change, pod_info};
 use knarr_typed_core::Pod;
@@ -22,13 +23,14 @@ use serde::Deserialize;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use super::allocatable::exhausted;
 use super::attachment::attached;
 use super::expansion::Growth;
 use crate::agent::{Node, blocking};
 use crate::secret_configmap_manager::{SECRETS, request_token, seed};
 use crate::{files, metrics, node_status, now, stamp};
 
-const DRIVERS: Resource = Resource::new("storage.k8s.io/v1", "csidrivers");
+pub(super) const DRIVERS: Resource = Resource::new("storage.k8s.io/v1", "csidrivers");
 /// The first retry delay; it doubles each time.
 const FIRST_RETRY: Duration = Duration::from_millis(500);
 const LAST_RETRY: Duration = Duration::from_secs(122);
@@ -53,7 +55,13 @@ pub(crate) struct PodMounts {
 }
 
 impl PodMounts {
-    pub(crate) fn start(node: &Arc<Node>, pod: &Pod, volumes: Vec<Volume>) -> Self {
+    /// `rejection` is set if the node cannot attach a volume.
+    pub(crate) fn start(
+        node: &Arc<Node>,
+        pod: &Pod,
+        volumes: Vec<Volume>,
+        rejection: &Arc<OnceLock<Rejection>>,
+    ) -> Self {
         let wanted = volumes.len();
         let (tell, mounted) = watch::channel(Paths::new());
         let stop = watch::Sender::new(false);
@@ -63,6 +71,7 @@ impl PodMounts {
             info: pod_info(pod),
             volume,
             mounted: tell.clone(),
+            rejection: rejection.clone(),
             stop: stop.subscribe(),
             tokens: BTreeMap::new(),
             growth: Growth::default(),
@@ -99,6 +108,7 @@ pub(super) struct VolumeMounter {
     pub(super) info: PodInfo,
     pub(super) volume: Volume,
     mounted: watch::Sender<Paths>,
+    rejection: Arc<OnceLock<Rejection>>,
     stop: watch::Receiver<bool>,
     tokens: BTreeMap<Need, CachedToken>,
     pub(super) growth: Growth,
@@ -148,11 +158,18 @@ impl VolumeMounter {
     async fn mount(&mut self) -> Result<Next, String> {
         let driver = self.driver().await.map_err(self.failed("SetUp"))?;
         let is_persistent = self.volume.mode == LifecycleMode::Persistent;
+        let has_mutable_limit = driver.allocatable_update_period().is_some();
         let publish_context = match is_persistent && driver.requires_attach() {
             false => BTreeMap::new(),
             true => tokio::select! {
                 context = attached(&self.node, &self.volume, &self.info.uid) => {
                     context.map_err(self.failed("WaitForAttach"))?
+                }
+                rejection = exhausted(&self.node, &self.volume), if has_mutable_limit => {
+                    self.rejection.get_or_init(|| rejection);
+                    // Wakes the Pod worker.
+                    self.mounted.send_modify(|_| ());
+                    return Ok(Next::Done);
                 }
                 () = stopped(&self.stop) => return Ok(Next::Done),
             },

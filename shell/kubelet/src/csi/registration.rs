@@ -52,22 +52,45 @@ pub(crate) async fn publish_drivers(
     mut announcements: mpsc::Receiver<Announcement>,
 ) {
     while let Some(Announcement { driver, info, done }) = announcements.recv().await {
-        let mut told = Ok(());
-        for _ in 0..TRIES {
-            told = publish_driver(&node, &driver, info.as_ref()).await;
-            if !matches!(&told, Err(TellError::Api(error)) if error.is(Reason::Conflict)) {
-                break;
-            }
-        }
-        let told = told.map_err(|error| match error {
-            TellError::Api(error) => format!("error updating CSINode object: {error}"),
-            TellError::Collision(why) => format!("error updating Node object: {why}"),
-        });
-        if let Err(error) = &told {
-            warn!(driver, error, "failed to publish a CSI driver's node information");
-        }
-        done.send(told).ok();
+        let _publishing = node.csi.publishing.lock().await;
+        done.send(publish_with_retries(&node, &driver, info.as_ref()).await).ok();
     }
+}
+
+/// Asks a driver for its node information again and publishes it, if the driver is registered.
+pub(super) async fn refresh_driver(node: &Node, driver: &str) {
+    let Ok(mut client) = node.csi.drivers.get(driver) else { return };
+    let info = match client.node_get_info().await {
+        Ok(info) => info,
+        Err(error) => return warn!(driver, error, "failed to get a CSI driver's node information"),
+    };
+    let _publishing = node.csi.publishing.lock().await;
+    // Its removal may have been published during the call.
+    if node.csi.drivers.get(driver).is_ok() {
+        publish_with_retries(node, driver, Some(&info)).await.ok();
+    }
+}
+
+/// Logs a failure too.
+async fn publish_with_retries(
+    node: &Node,
+    driver: &str,
+    info: Option<&NodeInfo>,
+) -> Result<(), String> {
+    let mut told = Ok(());
+    for _ in 0..TRIES {
+        told = publish_driver(node, driver, info).await;
+        if !matches!(&told, Err(TellError::Api(error)) if error.is(Reason::Conflict)) {
+            break;
+        }
+    }
+    let told = told.map_err(|error| match error {
+        TellError::Api(error) => format!("error updating CSINode object: {error}"),
+        TellError::Collision(why) => format!("error updating Node object: {why}"),
+    });
+    told.inspect_err(|error| {
+        warn!(driver, error, "failed to publish a CSI driver's node information")
+    })
 }
 
 enum TellError {

@@ -283,3 +283,26 @@ async fn image_is_removed_after_the_maximum_age_unless_it_is_used_or_pinned() {
     eventually(async || !world.runtime.state().images.contains_key("unused")).await;
     assert!(world.runtime.state().images.keys().eq(["id-of-registry/i:1", "sandbox"]));
 }
+
+#[tokio::test]
+async fn pod_fails_if_its_attachment_exceeds_a_mutable_volume_limit() {
+    let world = World::new().await;
+    let storage = |plural| Resource::new("storage.k8s.io/v1", plural);
+    let driver = json!({"metadata": {"name": "d"},
+        "spec": {"nodeAllocatableUpdatePeriodSeconds": 10}});
+    world.client.create(storage("csidrivers"), "", &driver).await.unwrap();
+    world.create_volume().await;
+    let (attachments, name) =
+        (storage("volumeattachments"), knarr_csi_core::attachment_name("d", "h", "node"));
+    let attachment = json!({"metadata": {"name": name},
+        "spec": {"attacher": "d", "nodeName": "node", "source": {"persistentVolumeName": "pv"}}});
+    world.client.create(attachments, "", &attachment).await.unwrap();
+    let (key, full) =
+        (ObjectKey::new("", name), json!({"status": {"attachError": {"errorCode": 8}}}));
+    world.client.patch(attachments, &key, "status", PatchType::Merge, &full).await.unwrap();
+    let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
+    world.create_spec(json!({"volumes": volumes}), json!({})).await;
+    let pod = world.wait_for_phase("p", "Failed").await;
+    assert_eq!(pod["status"]["reason"], "VolumeAttachmentLimitExceeded");
+    world.node_says(|status| status["volumesInUse"][0].is_null().then_some(())).await;
+}
