@@ -23,9 +23,9 @@ use knarr_kubelet_core::memory_manager::MemoryManagerConfig;
 use knarr_kubelet_core::node_resources::{Reservations, ResourceList};
 use knarr_kubelet_core::node_shutdown::GracePeriod;
 use knarr_kubelet_core::services::Services;
+use knarr_kubelet_core::swap::SwapBehavior;
 use knarr_kubelet_core::sysctls::Allowlist as SysctlAllowlist;
 use knarr_kubelet_core::topology_manager::TopologyManagerConfig;
-use knarr_kubelet_core::volume_plugins;
 use knarr_network_policy::SandboxEvent;
 use knarr_oci_core::cri::{ContainerState, RuntimeFeatures, SecurityProfile, VersionResponse};
 use knarr_scheduler_core::NodeAdmission;
@@ -113,6 +113,10 @@ pub struct NodeConfig {
     pub static_pod_path: Option<PathBuf>,
     /// Maximum number of processes per Pod.
     pub pod_pids_limit: Option<u32>,
+    /// How long a Pod waits for an attachment before a driver's volume limit can reject it.
+    pub attach_timeout: Duration,
+    /// Whether containers may swap.
+    pub swap: SwapBehavior,
     /// Graceful node shutdown periods, in order of Pod priority.
     pub shutdown_grace_periods: Vec<GracePeriod>,
     /// Becomes true when the machine shuts down. The node stops its Pods and then drops it.
@@ -370,10 +374,6 @@ impl Node {
                 .display()
                 .to_string(),
             cgroup: self.cgroup_root(),
-            plugins: match self.config.standalone {
-                Some(_) => volume_plugins::directories(pod),
-                None => BTreeMap::new(),
-            },
         }
     }
 }

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::select_all;
@@ -16,16 +16,17 @@ use knarr_api_core::{Feature, ObjectKey, Resource};
 use knarr_client::{Backoff, Client, ClientError, EventType, StreamItem, WatchStream};
 use knarr_csi::CLAIMS_DIR;
 use knarr_csi_core::pod_volumes_dir;
-use knarr_kubelet_core::DriverMounts;
 use knarr_kubelet_core::config::Paths;
 use knarr_kubelet_core::env::{DownwardContext, Sources};
 use knarr_kubelet_core::pod_certificates::{self, Credential};
 use knarr_kubelet_core::tokens::Token;
 use knarr_kubelet_core::trust_bundles::TrustBundles;
+use knarr_kubelet_core::volume_plugins::{LOCAL_VOLUMES, directories};
 use knarr_kubelet_core::volumes::{
     Content, Need, check_modes, csi_volumes, each_content, ephemeral_claims, fs_group, needs,
     shown, single_pod_volumes,
 };
+use knarr_kubelet_core::{DriverMounts, Rejection};
 use knarr_sync::lock;
 use knarr_typed_core::{Container, Pod};
 use serde_json::{Value, json};
@@ -36,7 +37,7 @@ use crate::agent::{Node, blocking};
 use crate::csi::{self, PodMounts};
 use crate::dra::PodClaims;
 use crate::trust_bundles::{self, BUNDLES};
-use crate::{files, node_status, now, single_pod_volumes as single_pod, worker};
+use crate::{files, node_status, now, single_pod_volumes as single_pod, volume_dirs, worker};
 
 const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");
 pub(crate) const SECRETS: Resource = Resource::new("v1", "secrets");
@@ -212,6 +213,7 @@ pub(crate) struct PodVolumes {
     paths: BTreeMap<String, String>,
     /// The volumes that CSI drivers mount.
     driver_mounts: Option<PodMounts>,
+    rejection: Arc<OnceLock<Rejection>>,
     /// Devices that drivers prepare.
     claims: Option<PodClaims>,
     last_errors: Vec<String>,
@@ -221,6 +223,11 @@ impl PodVolumes {
     /// The objects that the Pod refers to.
     pub(crate) fn sources(&self) -> &Sources {
         &self.sources
+    }
+
+    /// Why the Pod fails, if the node has reached a driver's volume limit.
+    pub(crate) fn rejection(&self) -> Option<Rejection> {
+        self.rejection.get().cloned()
     }
 
     /// Host paths by the volumes' names.
@@ -270,12 +277,12 @@ impl PodVolumes {
     }
 
     /// The state of the Pod's CSI mounts and DRA devices, including an earlier agent's.
-    /// ReadWriteOncePod volumes are released with them.
+    /// Local and ReadWriteOncePod volumes are released with them.
     pub(crate) fn driver_mounts(&self, paths: &Paths) -> DriverMounts {
         // If the check fails, assume that it exists.
         let is_there = |dir: &str| Path::new(&paths.pod).join(dir).try_exists().unwrap_or(true);
         let volumes = pod_volumes_dir();
-        let dirs = [&*volumes, CLAIMS_DIR, single_pod::DIR];
+        let dirs = [&*volumes, CLAIMS_DIR, LOCAL_VOLUMES, single_pod::DIR];
         let mounts = self.driver_mounts.as_ref().map(|mounts| mounts.paths().is_some());
         let claims = self.claims.as_ref().map(PodClaims::is_done);
         match (mounts, claims) {
@@ -345,10 +352,10 @@ impl PodVolumes {
             contents.retain(|(_, content)| matches!(content, Content::Host(..)));
             single.clear();
         }
-        let began = std::time::Instant::now();
+        let (dirs, began) = (directories(pod, &self.sources), std::time::Instant::now());
         let made = blocking(move || {
             own.single_pod_volumes.take(Path::new(&paths.pod), &single).map_err(|why| vec![why])?;
-            files::prepare_pod(&paths, &contents, group)
+            files::prepare_pod(&paths, dirs, &contents, group)
         });
         let made = made.await;
         crate::metrics::mounted(crate::metrics::UNKNOWN_PLUGIN, began, made.is_ok());
@@ -364,7 +371,7 @@ impl PodVolumes {
         if volumes.is_empty() {
             return Ok(has_devices);
         }
-        let start = || PodMounts::start(node, pod, volumes);
+        let start = || PodMounts::start(node, pod, volumes, &self.rejection);
         let mounted = self.driver_mounts.get_or_insert_with(start).paths();
         let is_done = has_devices && mounted.is_some();
         self.paths.extend(mounted.into_iter().flatten());
@@ -385,7 +392,8 @@ impl PodVolumes {
         let contents: Vec<_> =
             each.filter_map(|it| it.map_err(|why| errors.push(why)).ok()).collect();
         let (paths, group) = (node.paths(pod), fs_group(pod));
-        let written = blocking(move || files::rewrite(&paths, &contents, group)).await;
+        let dirs = directories(pod, &self.sources);
+        let written = blocking(move || files::rewrite(&paths, dirs, &contents, group)).await;
         match written {
             Ok(changed) if changed.is_empty() => {}
             Ok(changed) => info!(pod = %worker::key(pod), ?changed, "updated volume contents"),
@@ -504,7 +512,8 @@ pub(crate) async fn let_go(node: &Node, pod_dir: &Path) -> Result<(), String> {
     node.csi.volumes.unmount(pod_dir).await?;
     node.dra.claims.unprepare(pod_dir).await?;
     let dir = pod_dir.to_owned();
-    blocking(move || single_pod::release(&dir)).await.map_err(|error| error.to_string())
+    let release = move || volume_dirs::unbind_local(&dir).and_then(|()| single_pod::release(&dir));
+    blocking(release).await.map_err(|error| error.to_string())
 }
 
 fn disabled_gate(node: &Node, need: &Need) -> Option<Feature> {

@@ -1,6 +1,7 @@
 //! The Pod worker: one Pod's sync loop, which observes, decides, acts and repeats.
 
 mod report;
+mod resources;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -23,9 +24,7 @@ use knarr_kubelet_core::{
 };
 use knarr_mount::beneath;
 use knarr_network_policy::{NewPod, SandboxEvent};
-use knarr_oci_core::cri::{
-    ContainerState, ContainerStatus, Image, ImageSpec, LinuxContainerResources, PodSandboxConfig,
-};
+use knarr_oci_core::cri::{ContainerState, ContainerStatus, Image, ImageSpec, PodSandboxConfig};
 use knarr_oci_core::reference::Reference;
 use knarr_typed_core::{Container, Pod};
 use serde_json::Value;
@@ -301,6 +300,7 @@ impl Worker {
             rejection: admitted
                 .rejection
                 .or_else(|| self.devices.refused.clone())
+                .or_else(|| self.volumes.rejection())
                 .or_else(|| self.node.config.sysctls.reject(pod))
                 .or_else(|| apparmor::reject(pod, self.node.config.has_apparmor)),
             device_health: self.devices.health(&self.node, pod),
@@ -401,7 +401,7 @@ impl Worker {
                 Action::UpdateContainerResources { id, resources }
                 | Action::UpdatePodSandboxResources { id, resources } => {
                     let name = resize::failure_name(id);
-                    match self.update_resources(observed, id, resources).await {
+                    match self.update_resources(pod, observed, id, resources).await {
                         Ok(()) => drop(self.failures.remove(&name)),
                         Err(error) => self.fail(pod, name, error),
                     }
@@ -454,29 +454,6 @@ impl Worker {
         }
         let failure = Failure { reason: reason.to_owned(), message, at: now(), times };
         self.failures.insert(name, failure);
-    }
-
-    /// Changes the limits of a sandbox or a container, unless it uses more memory than these allow.
-    async fn update_resources(
-        &self,
-        observed: &Observed,
-        id: &str,
-        resources: &LinuxContainerResources,
-    ) -> Result<(), StepError> {
-        let (runtime, failed) = (&self.node.runtime, step(RESIZE_ERROR));
-        if observed.sandboxes.iter().any(|sandbox| sandbox.id == id) {
-            let updated = runtime.update_pod_sandbox_resources(id, resources).await;
-            return updated.map_err(|error| failed(&error));
-        }
-        let run = observed.containers.iter().find(|run| run.id == id);
-        if let Some(run) = run.filter(|run| resize::lowers_memory(run, resources)) {
-            let stats = runtime.container_stats(id).await.map_err(|error| failed(&error))?;
-            let (limit, usage) = (resources.memory_limit_in_bytes, stats.memory.usage_bytes);
-            let refused = resize::below_usage(run, limit, usage);
-            refused.map_or(Ok(()), |why| Err(failed(&why)))?;
-        }
-        let updated = runtime.update_container_resources(id, resources).await;
-        updated.map_err(|error| failed(&error))
     }
 
     /// Runs a probe in a task of its own.
@@ -629,7 +606,7 @@ impl Worker {
         let networks = networks::of(&self.node, pod).await;
         wanted.networks = networks.map_err(|error| failed(&error))?;
         let handler = runtime_handler(&self.node, pod).await.map_err(|error| failed(&error))?;
-        etc_files::write_resolv_conf(&self.node, pod).map_err(|error| failed(&error))?;
+        etc_files::report_dns_limits(&self.node, pod);
         let made = runtime.run_pod_sandbox(&wanted, &handler).await;
         let id = made.map_err(|error| failed(&error))?;
         let status = runtime.pod_sandbox_status(&id).await.map_err(|error| failed(&error))?;
@@ -657,6 +634,8 @@ impl Worker {
 
     fn sandbox_config(&self, pod: &Pod, attempt: u32) -> Result<PodSandboxConfig, String> {
         let mut wanted = config::sandbox(pod, &self.node.paths(pod), attempt);
+        wanted.dns_config = Some(etc_files::sandbox_dns(&self.node.config, pod));
+        wanted.linux.resources = wanted.linux.resources.map(|it| self.node.config.swap.of_pod(it));
         if let Some(limit) = self.node.config.pod_pids_limit {
             wanted.linux.resources.get_or_insert_default().pids_limit = limit.into();
         }
@@ -776,7 +755,7 @@ impl Worker {
             huge_pages: huge_pages::resources(self.node.capacity.keys()),
             cdi_devices: self.volumes.cdi_devices(container),
             masked_paths: crate::machine::THERMAL_THROTTLE_PATHS.clone(),
-            unified: crate::cgroups::unified_settings(&self.node),
+            unified: crate::cgroups::unified_settings(&self.node, pod, container),
             seccomp: Seccomp {
                 profiles: own.pods_dir.join("seccomp").display().to_string(),
                 default: own.seccomp_default.clone(),

@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 
 use super::*;
 
-async fn eventually(mut holds: impl AsyncFnMut() -> bool) {
+pub(super) async fn eventually(mut holds: impl AsyncFnMut() -> bool) {
     let waiting = async {
         while !holds().await {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -169,13 +169,17 @@ async fn each_volume_that_fails_has_a_failed_mount_event() {
 }
 
 #[tokio::test]
-async fn omitted_name_server_is_reported() {
+async fn omitted_name_server_is_reported_and_the_sandbox_gets_the_others() {
     let world = World::configured(|it| it.cluster_dns.servers = vec!["192.0.2.1".into()]).await;
     let more = json!({"nameservers": ["192.0.2.2", "192.0.2.3", "192.0.2.4"]});
     world.create_spec(json!({"dnsConfig": more}), json!({})).await;
     let message = "Nameserver limits were exceeded, some nameservers have been omitted, the \
                    applied nameserver line is: 192.0.2.1 192.0.2.2 192.0.2.3";
     world.wait_for_event("DNSConfigForming", message).await;
+    world.wait_for_phase("p", "Running").await;
+    let dns = world.runtime.state().last_sandbox.dns_config.clone().unwrap();
+    assert_eq!(dns.servers, ["192.0.2.1", "192.0.2.2", "192.0.2.3"]);
+    assert_eq!(dns.options, ["ndots:5"]);
 }
 
 #[tokio::test]
@@ -194,7 +198,8 @@ async fn summary_has_the_current_usage_of_a_volume() {
     let mounts = json!({"volumeMounts": [{"name": "v", "mountPath": "/v"}]});
     world.create_spec(json!({"volumes": [{"name": "v", "emptyDir": {}}]}), mounts).await;
     let pod = world.wait_for_phase("p", "Running").await;
-    let volume = format!("pods/{}/volumes/v", pod["metadata"]["uid"].as_str().unwrap());
+    let uid = pod["metadata"]["uid"].as_str().unwrap();
+    let volume = format!("pods/{uid}/volumes/kubernetes.io~empty-dir/v");
     for (file, mebibytes) in [("a", 1), ("b", 2)] {
         fs::write(world.config.pods_dir.join(&volume).join(file), vec![1; 1 << 20]).unwrap();
         eventually(async || {
@@ -260,4 +265,44 @@ async fn metrics_cover_the_node_and_container_starts_and_limits() {
         let found = pages.lines().any(|line| line.starts_with(metric) && line.contains(part));
         assert!(found, "{metric} {part}:\n{pages}");
     }
+}
+
+#[tokio::test]
+async fn image_is_removed_after_the_maximum_age_unless_it_is_used_or_pinned() {
+    let mut world = World::new().await;
+    world.create("p", "Never").await;
+    world.wait_for_phase("p", "Running").await;
+    for (id, pinned) in [("sandbox", true), ("unused", false)] {
+        let image = knarr_oci_core::cri::Image { id: id.into(), pinned, ..Default::default() };
+        world.runtime.state().images.insert(id.into(), image);
+    }
+    // No disk usage reaches this threshold.
+    let policy = knarr_kubelet::ImageGcPolicy::new(101, 80, 0);
+    world.config.images.gc = policy.with_max_age(Duration::from_millis(1)).unwrap();
+    world.replace_agent();
+    eventually(async || !world.runtime.state().images.contains_key("unused")).await;
+    assert!(world.runtime.state().images.keys().eq(["id-of-registry/i:1", "sandbox"]));
+}
+
+#[tokio::test]
+async fn pod_fails_if_its_attachment_exceeds_a_mutable_volume_limit() {
+    let world = World::new().await;
+    let storage = |plural| Resource::new("storage.k8s.io/v1", plural);
+    let driver = json!({"metadata": {"name": "d"},
+        "spec": {"nodeAllocatableUpdatePeriodSeconds": 10}});
+    world.client.create(storage("csidrivers"), "", &driver).await.unwrap();
+    world.create_volume().await;
+    let (attachments, name) =
+        (storage("volumeattachments"), knarr_csi_core::attachment_name("d", "h", "node"));
+    let attachment = json!({"metadata": {"name": name},
+        "spec": {"attacher": "d", "nodeName": "node", "source": {"persistentVolumeName": "pv"}}});
+    world.client.create(attachments, "", &attachment).await.unwrap();
+    let (key, full) =
+        (ObjectKey::new("", name), json!({"status": {"attachError": {"errorCode": 8}}}));
+    world.client.patch(attachments, &key, "status", PatchType::Merge, &full).await.unwrap();
+    let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
+    world.create_spec(json!({"volumes": volumes}), json!({})).await;
+    let pod = world.wait_for_phase("p", "Failed").await;
+    assert_eq!(pod["status"]["reason"], "VolumeAttachmentLimitExceeded");
+    world.node_says(|status| status["volumesInUse"][0].is_null().then_some(())).await;
 }

@@ -13,7 +13,7 @@ use knarr_oci_core::cri::{
     AttachRequest, Container, ContainerConfig, ContainerEventResponse, ContainerFilter,
     ContainerState, ContainerStats, ContainerStatus, ExecRequest, ExecSyncResponse,
     FilesystemIdentifier, FilesystemUsage, Image, ImageSpec, LinuxContainerResources, MemoryUsage,
-    NETWORK_READY, PodSandbox, PodSandboxConfig, PodSandboxFilter, PodSandboxNetworkStatus,
+    Mount, NETWORK_READY, PodSandbox, PodSandboxConfig, PodSandboxFilter, PodSandboxNetworkStatus,
     PodSandboxState, PodSandboxStats, PodSandboxStatus, PortForwardRequest, RUNTIME_READY,
     RuntimeCondition, RuntimeConfig, StatusResponse, VersionResponse,
 };
@@ -37,9 +37,13 @@ pub(crate) struct State {
     pub(crate) v2_files: Vec<&'static str>,
     /// The resources of the container that was created last.
     pub(crate) last_resources: LinuxContainerResources,
+    /// Its mounts.
+    pub(crate) last_mounts: Vec<Mount>,
+    /// The configuration of the sandbox that was run last.
+    pub(crate) last_sandbox: PodSandboxConfig,
     /// The name of a container whose command does not exist.
     pub(crate) unstartable: &'static str,
-    images: BTreeMap<String, Image>,
+    pub(crate) images: BTreeMap<String, Image>,
     listeners: Vec<mpsc::Sender<ContainerEventResponse>>,
     refuses_lists: bool,
     /// The point where the caller dies: twice the call's index, plus one if the call takes effect
@@ -181,6 +185,7 @@ impl RuntimeService for FakeRuntime {
     async fn run_pod_sandbox(&self, config: &PodSandboxConfig, _: &str) -> Cri<String> {
         let id = format!("{}-{}", config.metadata.name, config.metadata.attempt);
         self.begin(format!("run sandbox {id}")).await;
+        self.state().last_sandbox = config.clone();
         let status = PodSandboxStatus {
             id: id.clone(),
             metadata: config.metadata.clone(),
@@ -240,6 +245,7 @@ impl RuntimeService for FakeRuntime {
         let id = format!("{}-{}", config.metadata.name, config.metadata.attempt);
         self.begin(format!("create {id} of {}", config.image.image)).await;
         self.state().last_resources = config.linux.resources.clone();
+        self.state().last_mounts.clone_from(&config.mounts);
         let log = std::path::Path::new(&sandbox_config.log_directory).join(&config.log_path);
         std::fs::create_dir_all(log.parent().unwrap()).unwrap();
         std::fs::write(&log, "").unwrap();
