@@ -122,7 +122,9 @@ fn image_declared_volume_is_a_copy_that_is_removed_with_the_container() {
     fs::create_dir_all(data.join("sub")).unwrap();
     fs::write(data.join("sub/file"), "of the image\n").unwrap();
     fs::hard_link(data.join("sub/file"), data.join("same")).unwrap();
-    symlink("/etc/passwd", data.join("link")).unwrap();
+    let outside = world.layer().join("outside");
+    fs::write(&outside, "").unwrap();
+    symlink(&outside, data.join("link")).unwrap();
     lchown(data.join("link"), Some(5), Some(6)).unwrap();
     rustix::fs::mknodat(CWD, data.join("fifo"), FileType::Fifo, Mode::RUSR, 0).unwrap();
     install_capable_probe(&world, &data.join("capable"));
@@ -139,8 +141,11 @@ fn image_declared_volume_is_a_copy_that_is_removed_with_the_container() {
         world.runtime().start_container(&id).unwrap();
         let commands = "probe stat /data stat /data/sub stat /data/same stat /data/fifo \
                         readlink /data/link cat /data/same write /data/sub/new x";
-        let expected = "33:34 2775 0,0\n33:34 1755 0,0\n33:34 4754 0,0\n0:0 400 0,0\n\
-                        /etc/passwd\nof the image\n/data/sub/new write ok\n";
+        let expected = format!(
+            "33:34 2775 0,0\n33:34 1755 0,0\n33:34 4754 0,0\n0:0 400 0,0\n\
+             {}\nof the image\n/data/sub/new write ok\n",
+            outside.display()
+        );
         let volumes =
             world.state_dir().join(format!("sandboxes/{sandbox}/containers/{id}/volumes"));
         let copy = fs::read_dir(&volumes).unwrap().next().unwrap().unwrap().path();
@@ -155,7 +160,7 @@ fn image_declared_volume_is_a_copy_that_is_removed_with_the_container() {
         world.runtime().remove_container(&id).unwrap();
         assert!(!volumes.exists());
     }
-    assert_eq!(fs::metadata("/etc/passwd").unwrap().uid(), 0, "a link was followed");
+    assert_eq!(fs::metadata(&outside).unwrap().uid(), 0, "a link was followed");
     world.finish();
 }
 
