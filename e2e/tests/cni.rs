@@ -478,6 +478,9 @@ fn mesh_plugin_is_chained_to_the_built_in_network() {
         further_networks(machine);
         address_of_new_pod(machine, "three");
         assert_eq!(machine.kubectl("exec three -- cat /proc/sys/net/core/somaxconn").trim(), "777");
+        // Uninstalling a mesh removes its program.
+        fs::remove_file(machine.path("bin/mesh")).unwrap();
+        machine.kubectl("delete pod three --wait");
 
         assert!(up.end(Signal::TERM).success());
         let up = start("--disable pod-network");

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-use knarr_e2e::{LoopDevice, Outcome, alone};
+use knarr_e2e::{LoopDevice, Outcome, PATIENCE, alone, eventually};
 use rustix::process::Signal;
 
 const SET: &str = "\
@@ -370,6 +370,13 @@ fn bound_local_volume_survives_pod_deletion_and_reset() {
         run_pod("first");
         machine.kubectl("delete pod p");
         run_pod("second");
+        let is_bound =
+            || fs::read_to_string("/proc/self/mountinfo").unwrap().contains("~local-vol");
+        up.end(Signal::TERM);
+        machine.knarr("down --stop-containers @data @root").success();
+        assert!(!is_bound());
+        let mut up = machine.up();
+        eventually(PATIENCE, "the volume is bound again", is_bound);
         up.end(Signal::TERM);
         machine.knarr("reset @data @root --yes").success();
         assert!(!machine.path("root/var/lib/kubelet/pods").exists());

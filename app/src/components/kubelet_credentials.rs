@@ -68,14 +68,11 @@ impl Credentials {
 
     /// Renews both certificates independently: a serving certificate may wait long for approval.
     pub(super) async fn rotate(self, addresses: Vec<IpAddr>) {
-        let client = repeat(CLIENT, || self.renew_client());
-        let serving = repeat(SERVER, || self.renew_serving(&addresses));
-        let files = repeat("tls-cert-file", || async { self.reload_serving() });
         tokio::join!(
-            client,
-            serving,
-            files,
-            repeat("client-ca-file", || async { self.reload_ca() })
+            repeat("renew the client certificate", || self.renew_client()),
+            repeat("renew the serving certificate", || self.renew_serving(&addresses)),
+            repeat("reload the serving certificate", || async { self.reload_serving() }),
+            repeat("reload the client CA", || async { self.reload_ca() }),
         );
     }
 
@@ -85,7 +82,7 @@ impl Credentials {
         if rotates_serving || !features.has(Feature::ReloadKubeletServerCertificateFile) {
             return Ok(());
         }
-        let serving = serving_certificate(&self.settings, &self.name)?;
+        let serving = read_serving(&self.settings)?;
         if serving != self.current.borrow().serving {
             self.current.send_modify(|current| current.serving = serving);
             info!("reloaded the serving certificate");
@@ -129,10 +126,10 @@ impl Credentials {
     }
 }
 
-async fn repeat<F: Future<Output = Result<(), Fatal>>>(certificate: &str, renew: impl Fn() -> F) {
+async fn repeat<F: Future<Output = Result<(), Fatal>>>(operation: &str, run: impl Fn() -> F) {
     loop {
-        if let Err(error) = renew().await {
-            warn!(certificate, %error, "failed to renew a certificate; will retry");
+        if let Err(error) = run().await {
+            warn!(%error, "failed to {operation}; the previous one stays in use; will retry");
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
@@ -179,14 +176,25 @@ fn serving_certificate(settings: &CredentialSettings, name: &str) -> Result<Sign
     if let Some(signed) = stored(dir, SERVER).filter(|_| settings.rotates_serving) {
         return Ok(signed);
     }
-    let own = (dir.join("kubelet.crt"), dir.join("kubelet.key"));
-    let (certificate, key) = settings.serving_files.as_ref().unwrap_or(&own);
+    let (certificate, key) = &serving_files(settings);
     if settings.serving_files.is_none() && !certificate.exists() {
         let names = Identity { name: name.into(), dns: vec![name.into()], ..Identity::default() };
         let signed = knarr_pki::self_signed(&names)?;
         knarr_pki::write_private(key, signed.key.as_bytes())?;
         knarr_pki::write_public(certificate, signed.certificate.as_bytes())?;
     }
+    read_serving(settings)
+}
+
+/// The paths of the serving certificate and its key.
+fn serving_files(settings: &CredentialSettings) -> (PathBuf, PathBuf) {
+    let own = || (settings.cert_dir.join("kubelet.crt"), settings.cert_dir.join("kubelet.key"));
+    settings.serving_files.clone().unwrap_or_else(own)
+}
+
+/// Writes nothing: an operator may be replacing the files.
+fn read_serving(settings: &CredentialSettings) -> Result<Signed, Fatal> {
+    let (certificate, key) = &serving_files(settings);
     let signed = Signed { certificate: read(certificate)?, key: read(key)? };
     knarr_pki::server_config(&signed, Clients::Anyone).map_err(|error| {
         Fatal(format!("invalid serving certificate {}: {error}", certificate.display()))

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use knarr_kubelet_core::volume_plugins::LOCAL_VOLUMES;
 use knarr_paths::NodePaths;
 use rustix::process::Pid;
 use tracing::warn;
@@ -9,6 +10,7 @@ use tracing::warn;
 use crate::base::fatal::Fatal;
 use crate::base::pid_file::{running, terminate};
 use crate::components::container_runtime;
+use crate::components::preflight::has_run;
 use crate::config::container_runtime::cni_config;
 use crate::config::instance::InstanceFlags;
 
@@ -63,6 +65,20 @@ pub(crate) async fn stop_containers(node: &NodePaths) -> Result<(), Fatal> {
     if runtime.exists() {
         knarr_sandbox::cleanup(&runtime)
             .map_err(|error| Fatal(format!("failed to remove containers: {error}")))?;
+    }
+    unbind_local_volumes(node)
+}
+
+/// Otherwise removing the kubelet's directory of a stopped node would delete the volumes' data.
+fn unbind_local_volumes(node: &NodePaths) -> Result<(), Fatal> {
+    // The directory may be another distribution's.
+    if !has_run(node) {
+        return Ok(());
+    }
+    for pod in node.pods.join("pods").read_dir().into_iter().flatten().flatten() {
+        if pod.file_type()?.is_dir() {
+            knarr_mount::unmount_below(&pod.path().join(LOCAL_VOLUMES))?;
+        }
     }
     Ok(())
 }

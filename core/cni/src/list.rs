@@ -48,7 +48,7 @@ pub struct List {
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub wants_gc: bool,
     /// Whether the plugins follow the built-in network, instead of connecting the Pod themselves.
-    #[serde(skip)]
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub is_chained: bool,
 }
 

@@ -298,9 +298,12 @@ impl Budget<'_> {
             "SyncFailed" => int(&self.tree, "/status/observedGeneration"),
             _ => int(&self.tree, "/metadata/generation"),
         };
-        others.push(json!({"type": "DisruptionAllowed", "status": status, "reason": reason,
-            "message": message, "observedGeneration": generation,
-            "lastTransitionTime": since.unwrap_or_else(|| stamp(self.ctx))}));
+        let mut condition = json!({"type": "DisruptionAllowed", "status": status, "reason": reason,
+            "message": message, "lastTransitionTime": since.unwrap_or_else(|| stamp(self.ctx))});
+        if let Some(generation) = generation {
+            condition["observedGeneration"] = generation.into();
+        }
+        others.push(condition);
         others.into()
     }
 }

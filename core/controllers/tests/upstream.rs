@@ -142,6 +142,7 @@ fn budget_fails_when_a_controller_has_no_scale() {
         let sim = cluster([controllers::disruption::controller()], &[pod, budget("x", json!({}))]);
         let status = &sim.all("poddisruptionbudgets")[0]["status"];
         assert_eq!(status["conditions"][0]["message"], message);
+        assert_eq!(status["conditions"][0].get("observedGeneration"), None);
     }
 }
 

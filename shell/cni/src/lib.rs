@@ -293,6 +293,11 @@ impl Cni {
             }
         }
         for plugin in done.list.plugins.iter().rev() {
+            // A mesh removes its program when it is uninstalled, and its Pods must still end.
+            if let (true, Err(why)) = (done.list.is_chained, find(&plugin.kind, &done.bin_dirs)) {
+                tracing::warn!(why, "skipping DEL of a chained CNI plugin");
+                continue;
+            }
             self.call(&done, plugin, Verb::Del).await?;
         }
         self.records().remove(&done.wanted)

@@ -59,6 +59,8 @@ async fn round(node: &Node) -> Result<(), String> {
         by_age = by_age.and(remove(node, std::slice::from_ref(id), "age").await);
     }
     images.retain(|image| !expired.contains(&image.id));
+    // An image that is pulled again starts with a new age.
+    history.note(&images, now());
     let disk = disk(node).await?;
     let removal = history.decide(&images, disk, node.config.images.gc, now());
     remove(node, &removal.images, "space").await?;
