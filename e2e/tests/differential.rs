@@ -1,5 +1,5 @@
-//! Compares the controllers, the scheduler, the node and kube-proxy with upstream's. The scenarios and
-//! upstream's recorded answers are in `differential/`; `long.rs` runs upstream itself.
+//! Compares the controllers, the scheduler, the node and kube-proxy with upstream's. The scenarios
+//! and upstream's recorded answers are in `differential/`; `long.rs` runs upstream itself.
 
 mod long;
 

@@ -126,8 +126,8 @@ enum Unknown {
     Failed(String),
 }
 
-/// The object whose scale counts for a Pod: its controller, or its ReplicaSet's Deployment. During a
-/// rollout the ReplicaSets add up to more or fewer replicas than the Deployment has.
+/// The object whose scale counts for a Pod: its controller, or its ReplicaSet's Deployment.
+/// During a rollout the ReplicaSets add up to more or fewer replicas than the Deployment has.
 fn scaled_owner<'a>(view: &'a InformerCache, pod: &'a CachedObject) -> Option<&'a Owner> {
     let owner = pod.meta.controller()?;
     let replica_set = view.get(REPLICA_SETS, &ObjectKey::new(&*pod.key.namespace, &*owner.name));
