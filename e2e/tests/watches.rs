@@ -15,9 +15,10 @@ rules:
 ";
 
 /// On a node without Pods, sorted.
-const EXPECTED: [&str; 10] = [
+const EXPECTED: [&str; 11] = [
     "bgppeers",
     "clusternetworkpolicies",
+    "csidrivers",
     "endpointslices",
     "ippools",
     "namespaces",

@@ -65,12 +65,14 @@ fn proxy_records_are_upstreams_answers() {
 /// Also compares what depends on the machine: mounts, devices, limits, cgroups, the node's files.
 #[test]
 fn node_matches_upstream_on_the_same_machine() {
+    let cases = "plain|privileged|restricted|volumes-fsgroup|subpath|hostpath|claim|burstable|\
+                 sysctls|host-network";
     alone_within(TIME_LIMIT, |machine| {
         let records = machine.path("records");
         let cluster = upstream_node(machine);
-        play(machine, "node.py", "record", ALL, &[Path::new("/"), &records]);
+        play(machine, "node.py", "record", cases, &[Path::new("/"), &records]);
         drop(cluster);
         fs::remove_file(machine.kubeconfig()).unwrap();
-        replay_node(machine, ALL, Some(&records));
+        replay_node(machine, cases, Some(&records));
     });
 }

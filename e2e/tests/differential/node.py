@@ -39,7 +39,7 @@ MASKS = [
     (r"([ug]id)=\d{5,}", r"\1=MAPPED"),
     (r"(kube-\w+|ubelet)/v?1\.\d+", r"\1/VERSION"),
     (r"back-off \w+ ", "back-off N "),
-    (r"/knarr-\w+/kubepods", "/kubepods"),
+    (r"/knarr-[\w-]+/kubepods", "/kubepods"),
     (r"(/containers/[\w-]+/)[0-9a-f]{8}\b", r"\1ID"),
     (r"(?s)^(.{150}).{300,}(.{150})$", lambda m: f"{m[1]}[{len(m[0])} characters]{m[2]}"),
     (r"[ \t]+", " "),
@@ -244,6 +244,8 @@ class Recording(Run):
 
     def step(self, name, observe):
         if at := self.case["changed_at" if name == "changed" else "at"]:
+            # Upstream measures volumes only every one to two minutes.
+            time.sleep(60 if "Evicted" in at else 0)
             wait_until(
                 f"a status has {at}", lambda: at in json.dumps(self.node.statuses[self.name])
             )

@@ -19,8 +19,8 @@ spec:
     - -ec
     - |
       group=/sys/fs/cgroup
-      if [ -e $group/cgroup.controllers ]; then umount $group; else group=/mnt; fi
-      mount -t cgroup2 none $group
+      if [ -e $group/cgroup.controllers ]; then busybox umount $group; else group=/mnt; fi
+      busybox mount -t cgroup2 none $group
       cd $group
       mkdir -p init
       # The probe's process may be in the way.

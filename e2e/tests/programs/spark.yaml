@@ -27,7 +27,17 @@ data:
       volumes:
       - {name: spark, hostPath: {path: $PROGRAMS/python/pyspark}}
       - {name: config, configMap: {name: spark}}
+  Pi.scala: |
+    object Pi {
+      def main(arguments: Array[String]): Unit = {
+        val spark = new org.apache.spark.SparkContext(new org.apache.spark.SparkConf())
+        val terms = spark.range(0, 100000).map(k => (4 - 8 * (k % 2)) / (2.0 * k + 1))
+        println("Pi is roughly " + terms.sum())
+        spark.stop()
+      }
+    }
   entrypoint: |
+    java -cp "$SPARK_HOME/jars/*" scala.tools.nsc.Main -usejavacp -d /tmp/pi.jar /config/Pi.scala
     if [ "$1" = driver ]; then
       shift
       exec "$SPARK_HOME/bin/spark-submit" --deploy-mode client --conf "spark.driver.bindAddress=$SPARK_DRIVER_BIND_ADDRESS" "$@"
@@ -59,7 +69,7 @@ spec:
         --conf spark.kubernetes.executor.podTemplateFile=/config/pod.yaml \
         --conf spark.kubernetes.driver.request.cores=100m --conf spark.kubernetes.executor.request.cores=100m \
         --conf spark.kubernetes.submission.waitAppCompletion=false --conf spark.executor.instances=1 \
-        --class org.apache.spark.examples.SparkPi local://`ls $SPARK_HOME/examples/jars/spark-examples*.jar`
+        --class Pi local:///tmp/pi.jar
     volumeMounts:
     - {name: spark, mountPath: /opt/spark-home}
     - {name: config, mountPath: /config}
