@@ -10,6 +10,8 @@ use std::time::Duration;
 use knarr_e2e::{Machine, Outcome, Running, alone, alone_within};
 
 const ALL: &str = ".*";
+/// The node cases that need no CSI driver or loop device.
+const NODE_CASES: &str = "(?!csi-|block-).*";
 const TIME_LIMIT: Duration = Duration::from_secs(1400);
 
 /// A script of `differential/`, run by Debian's Python, which has the `yaml` module.
@@ -22,10 +24,13 @@ fn script(name: &str) -> Command {
 
 /// Records or replays the scenarios whose names match `pattern`, or `SCENARIOS` if it is set.
 fn play(machine: &Machine, name: &str, mode: &str, pattern: &str, paths: &[&Path]) {
+    play_with(&mut script(name), machine, mode, pattern, paths);
+}
+
+fn play_with(script: &mut Command, machine: &Machine, mode: &str, pattern: &str, paths: &[&Path]) {
     let pattern = std::env::var("SCENARIOS").unwrap_or_else(|_| pattern.to_owned());
-    let mut command = script(name);
-    command.arg(mode).arg(machine.kubeconfig()).arg(pattern).args(paths);
-    assert!(command.status().unwrap().success(), "{name} {mode} failed");
+    script.arg(mode).arg(machine.kubeconfig()).arg(pattern).args(paths);
+    assert!(script.status().unwrap().success(), "{script:?} failed");
 }
 
 fn configured_image(machine: &Machine) -> PathBuf {
@@ -93,6 +98,6 @@ fn main_node_cases_match_upstream() {
 fn all_node_cases_match_upstream() {
     alone_within(TIME_LIMIT, |machine| {
         crate::kubeadm::host::isolate(machine);
-        replay_node(machine, ALL, None);
+        replay_node(machine, NODE_CASES, None);
     });
 }

@@ -11,8 +11,8 @@ use knarr_e2e::{Machine, Outcome, Running, alone_within, eventually};
 use knarr_test_vm::Stock;
 
 /// Emulation is ten times slower, and other tests run beside it.
-const PATIENCE: Duration = Duration::from_secs(420);
-const LIMIT: Duration = Duration::from_secs(2100);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(420);
+pub(crate) const LIMIT: Duration = Duration::from_secs(2100);
 const GUEST: &str = "10.0.2.15";
 
 /// Makes the guest's network and a certificate for `registry.example`.
@@ -28,7 +28,7 @@ storage: {filesystem: {rootdirectory: registry}}
 http: {addr: '10.0.2.2:5000', tls: {certificate: tls.crt, key: tls.key}}";
 
 /// The guest, and the router and registry of its network.
-struct Host<'a> {
+pub(crate) struct Host<'a> {
     machine: &'a Machine,
     guest: Stock,
     began: Instant,
@@ -37,7 +37,7 @@ struct Host<'a> {
 
 impl<'a> Host<'a> {
     /// Boots it, with `more` files in `/mnt/in`.
-    fn boot(machine: &'a Machine, more: &[&Path]) -> Self {
+    pub(crate) fn boot(machine: &'a Machine, more: &[&Path]) -> Self {
         let began = Instant::now();
         let command = |program: &str| {
             let mut command = Command::new(program);
@@ -72,9 +72,14 @@ impl<'a> Host<'a> {
     }
 
     #[track_caller]
-    fn run(&mut self, script: &str) -> String {
+    pub(crate) fn run(&mut self, script: &str) -> String {
         eprintln!("{:>4} s  {script}", self.began.elapsed().as_secs());
         self.guest.run(script)
+    }
+
+    /// Writes a file in the guest, without logging its contents.
+    pub(crate) fn write(&mut self, path: &str, text: &str) {
+        self.guest.run(&format!("cat >{path} <<'END'\n{text}\nEND"));
     }
 
     /// Installs knarr, starts it, and applies the workload as a user without root.

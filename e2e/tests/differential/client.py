@@ -13,8 +13,10 @@ from collections import defaultdict
 
 import yaml
 
+# The factor by which an emulated node is given more time.
+SLOWDOWN = int(os.environ.get("SLOWDOWN", "1"))
 # How long anything may take before a test gives up.
-PATIENCE = 120
+PATIENCE = 120 * SLOWDOWN
 
 
 def spawn(function, *arguments):

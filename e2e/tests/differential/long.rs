@@ -1,13 +1,16 @@
 //! Runs the scenarios on upstream's components. `KNARR_BLESS=1` rewrites the records from them;
 //! without it, the records must still be what upstream does. Only `scripts/test --all` runs these.
 
+mod cgroup_v2;
+
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 
-use knarr_e2e::{Machine, alone_within};
+use knarr_e2e::{LoopDevice, Machine, Running, alone_within};
 
-use super::{ALL, TIME_LIMIT, configured_image, play, play_proxy, replay_node};
+use super::{ALL, NODE_CASES, TIME_LIMIT, configured_image, play, play_proxy, replay_node};
 use crate::kubeadm::cluster::Implementation::Upstream;
 use crate::kubeadm::cluster::{
     API_SERVER, CONTROLLER_MANAGER, Cluster, KUBELET, NODE, PROXY, upstream,
@@ -48,7 +51,7 @@ fn controller_records_are_upstreams_answers() {
 fn node_records_are_upstreams_answers() {
     alone_within(TIME_LIMIT, |machine| {
         let _cluster = upstream_node(machine);
-        play(machine, "node.py", mode(), ALL, &[Path::new("/")]);
+        play(machine, "node.py", mode(), NODE_CASES, &[Path::new("/")]);
     });
 }
 
@@ -66,7 +69,7 @@ fn proxy_records_are_upstreams_answers() {
 #[test]
 fn node_matches_upstream_on_the_same_machine() {
     let cases = "plain|privileged|restricted|volumes-fsgroup|subpath|hostpath|claim|burstable|\
-                 sysctls|host-network";
+                 sysctls|host-network|logs";
     alone_within(TIME_LIMIT, |machine| {
         let records = machine.path("records");
         let cluster = upstream_node(machine);
@@ -74,5 +77,45 @@ fn node_matches_upstream_on_the_same_machine() {
         drop(cluster);
         fs::remove_file(machine.kubeconfig()).unwrap();
         replay_node(machine, cases, Some(&records));
+    });
+}
+
+/// Starts the test driver with new volumes, and registers it with the kubelet below `root`.
+fn csi_driver(machine: &Machine, root: &Path, device: &LoopDevice) -> Running {
+    let directory = machine.path("driver");
+    fs::remove_dir_all(&directory).ok();
+    for volume in ["files", "read-only", "block"] {
+        fs::create_dir_all(directory.join("volumes").join(volume)).unwrap();
+    }
+    fs::write(directory.join("volumes/block/device"), &device.0).unwrap();
+    machine.apply(
+        "{apiVersion: storage.k8s.io/v1, kind: CSIDriver, metadata: {name: test.csi},
+         spec: {attachRequired: false, podInfoOnMount: true, fsGroupPolicy: File,
+                volumeLifecycleModes: [Persistent, Ephemeral]}}",
+    );
+    let mut command = Command::new(machine.program("csi-driver"));
+    command.arg("test.csi").arg(directory).arg(root.join("var/lib/kubelet/plugins_registry"));
+    let driver = Running::start("the CSI driver", &mut command);
+    driver.line("that it is registered", |line| line == "registered true ");
+    driver
+}
+
+#[test]
+fn csi_and_block_volumes_match_upstream_on_the_same_machine() {
+    let cases = "(csi|block)-.*";
+    alone_within(TIME_LIMIT, |machine| {
+        let records = machine.path("records");
+        let cluster = upstream_node(machine);
+        let device = LoopDevice::new(&machine.path("disk"));
+        symlink(&device.0, machine.path("device")).unwrap();
+        let driver = csi_driver(machine, Path::new("/"), &device);
+        play(machine, "node.py", "record", cases, &[Path::new("/"), &records]);
+        drop((driver, cluster));
+        fs::remove_file(machine.kubeconfig()).unwrap();
+
+        let (_up, root) = (machine.up(), machine.path("root"));
+        machine.import("busybox");
+        let _driver = csi_driver(machine, &root, &device);
+        play(machine, "node.py", "replay", cases, &[&root, &records]);
     });
 }

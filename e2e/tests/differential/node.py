@@ -18,13 +18,13 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import records
-from client import PATIENCE, Client, spawn, status_message, wait_until
-from node_cases import CASES, COMMANDS, DESCRIBE, IMAGE, LOG_QUERIES, OBJECTS, PROCESS
+from client import PATIENCE, SLOWDOWN, Client, spawn, status_message, wait_until
+from node_cases import CASES, CLAIMS, COMMANDS, DESCRIBE, IMAGE, LOG_QUERIES, OBJECTS, PROCESS
 
 # The areas that depend on the kernel, the cgroup version or the file system.
 MACHINE_AREAS = "cgroup dev host kernel limit mount net sysctl".split()
 # A recorded state has lasted this many seconds.
-QUIET = 12
+QUIET = 12 * SLOWDOWN
 STRATEGIC_PATCH = {"Content-Type": "application/strategic-merge-patch+json"}
 MASKS = [
     (r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "UID"),
@@ -78,6 +78,7 @@ class Node:
         self.name = self.client.request("GET", "/api/v1/nodes")["items"][0]["metadata"]["name"]
         self.host_directory = f"{os.path.dirname(kubeconfig)}/host-{os.getpid()}"
         os.makedirs(f"{self.host_directory}/local")
+        os.symlink("../device", f"{self.host_directory}/device")
         # By case: the Pod's statuses so far, its UID, and its Events by name.
         self.statuses, self.uids, self.events = defaultdict(list), {}, defaultdict(dict)
         self.deleted = set()
@@ -131,11 +132,21 @@ class Run:
         base = "/api/v1" if is_cluster_scoped else self.namespace
         self.client.request("POST", f"{base}/{resource}", body)
 
+    def create_claim(self, source, mode):
+        """The claim `data`, bound to a PersistentVolume of the case's name."""
+        spec = {"accessModes": ["ReadWriteOnce"], "storageClassName": "", "volumeMode": mode}
+        size = {"storage": "1Mi"}
+        self.create("persistentvolumes", self.name, {"spec": {**spec, **source, "capacity": size}})
+        claim = {**spec, "volumeName": self.name, "resources": {"requests": size}}
+        self.create("persistentvolumeclaims", "data", {"spec": claim})
+
     def start(self):
         self.create("namespaces", self.name, {})
         for resource, body, cases in OBJECTS:
             if cases is None or self.name in cases:
                 self.create(resource, "data", body)
+        if self.name in CLAIMS:
+            self.create_claim(*CLAIMS[self.name])
         for path in "serviceaccounts/default", "configmaps/kube-root-ca.crt":
             url = f"{self.namespace}/{path}"
             wait_until(f"{path} exists", lambda url=url: self.client.send("GET", url)[0] == 200)
@@ -175,6 +186,9 @@ class Run:
             *pod.glob("*"),
             *pod.glob("*/*"),
             *pod.glob("*/*/*"),
+            *pod.glob("volumes/*~csi/*/*"),
+            *pod.parent.parent.glob(f"plugins/*/csi/volumeDevices/*/{self.name}"),
+            *pod.parent.parent.glob(f"plugins/*/csi/volumeDevices/publish/{self.name}/*"),
             *logs.glob(f"pods/*_{uid}/*/*"),
         ]
         for path in [*paths, *logs.glob(f"containers/p_{self.name}_*")]:
@@ -250,7 +264,7 @@ class Recording(Run):
                 f"a status has {at}", lambda: at in json.dumps(self.node.statuses[self.name])
             )
         # A container has started, and its probes and its deadline have had their time.
-        time.sleep(20 if name == "settled" else 0)
+        time.sleep(20 * SLOWDOWN if name == "settled" else 0)
         state = self.node.state(observe())
         while name != "requests" and state != self.steps.get(name):
             time.sleep(QUIET)

@@ -81,18 +81,32 @@ def host_path(path, kind=""):
     return {"hostPath": {"path": path, "type": kind}}
 
 
-ACCESS = {"accessModes": ["ReadWriteOnce"], "storageClassName": ""}
-LOCAL_VOLUME = {
-    **ACCESS,
-    "capacity": {"storage": "1Mi"},
-    "local": {"path": "HOST_DIRECTORY/local"},
-    "nodeAffinity": {
-        "required": {
-            "nodeSelectorTerms": [
-                {"matchExpressions": [{"key": "kubernetes.io/os", "operator": "Exists"}]}
-            ]
-        }
-    },
+def local_volume(path):
+    term = {"matchExpressions": [{"key": "kubernetes.io/os", "operator": "Exists"}]}
+    return {"local": {"path": path}, "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}}
+
+
+def csi_volume(handle):
+    return {"csi": {"driver": "test.csi", "volumeHandle": handle}}
+
+
+def with_block_device():
+    script = 'stat -c "out|device|%F %a %u:%g" /dev/data; echo "out|read|$(wc -c </dev/data)"'
+    devices = [{"name": "claim", "devicePath": "/dev/data"}]
+    return case(
+        container(script + STAY, volumeDevices=devices), volumes=[{"name": "claim", **CLAIM}]
+    )
+
+
+CLAIM = {"persistentVolumeClaim": {"claimName": "data"}}
+# By case, the source and the mode of the volume behind CLAIM. Cases that start with `csi-` or
+# `block-` need the test driver and a loop device, which long.rs sets up.
+CLAIMS = {
+    "claim": (local_volume("HOST_DIRECTORY/local"), "Filesystem"),
+    "csi-claim": (csi_volume("files"), "Filesystem"),
+    "csi-read-only": (csi_volume("read-only"), "Filesystem"),
+    "csi-block": (csi_volume("block"), "Block"),
+    "block-local": (local_volume("HOST_DIRECTORY/device"), "Block"),
 }
 # The objects named `data`: the resource, the body, and the cases that get it, or None for all.
 OBJECTS = [
@@ -105,12 +119,6 @@ OBJECTS = [
         None,
     ),
     ("secrets", {"stringData": {"a": "secret", "empty": ""}}, None),
-    ("persistentvolumes", {"spec": LOCAL_VOLUME}, ["claim"]),
-    (
-        "persistentvolumeclaims",
-        {"spec": {**ACCESS, "volumeName": "data", "resources": {"requests": {"storage": "1Mi"}}}},
-        ["claim"],
-    ),
     (
         "services",
         {
@@ -266,10 +274,31 @@ CASES = {
     "relative-mount": with_volumes({"disk": EMPTY}, {"name": "disk", "mountPath": "v/relative"}),
     "dotted-mount": with_volumes({"disk": EMPTY}, mount("disk", "a/../b//")),
     "image-volume": with_volumes({"image": {"image": {"reference": IMAGE}}}),
-    "claim": with_volumes(
-        {"claim": {"persistentVolumeClaim": {"claimName": "data"}}},
+    "claim": with_volumes({"claim": CLAIM}, securityContext={**USER, "fsGroup": 3000}),
+    "csi-claim": with_volumes(
+        {"claim": CLAIM},
+        mount("claim", "whole"),
+        mount("claim", "sub", subPath="p/q"),
         securityContext={**USER, "fsGroup": 3000},
     ),
+    "csi-read-only": with_volumes(
+        {"claim": {"persistentVolumeClaim": {"claimName": "data", "readOnly": True}}},
+        securityContext={**USER, "fsGroup": 3000},
+    ),
+    "csi-inline": with_volumes(
+        {
+            "inline": {
+                "csi": {
+                    "driver": "test.csi",
+                    "volumeAttributes": {"a": "b"},
+                    "nodePublishSecretRef": DATA,
+                }
+            }
+        }
+    ),
+    "csi-block": with_block_device(),
+    "block-local": with_block_device(),
+    "unused-volume": case(volumes=[{"name": "unused", "secret": {"secretName": "absent"}}]),
     "env": case(
         container(
             envFrom=[

@@ -1,6 +1,7 @@
 //! Administrative operations on a stock host. `scripts/test --all` runs these.
 
 mod cgroup_driver;
+mod systemd_init;
 
 use std::fs;
 

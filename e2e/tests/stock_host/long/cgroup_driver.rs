@@ -99,7 +99,7 @@ fn kubelet_is_replaced_with_the_systemd_cgroup_driver() {
         let server = machine.start("server @data @kubeconfig --tls-san 10.0.2.2");
         server.line("Ready", |line| line.starts_with("Ready"));
         let kubeconfig = fs::read_to_string(machine.kubeconfig()).unwrap();
-        host.guest.run(&format!("cat >/kubeconfig <<'END'\n{kubeconfig}\nEND"));
+        host.write("/kubeconfig", &kubeconfig);
         host.run("sed -i 's|https://.*:6443|https://10.0.2.2:6443|' /kubeconfig");
         host.run(START_CONTAINERD);
 
