@@ -12,6 +12,12 @@ use serde_json::{Value, json};
 
 use crate::facts::{ORPHANS, Pod, Workload, controlled_by, selected, selecting};
 
+/// An owner reference that names `owner` as the controller.
+pub(crate) fn controller_reference(api_version: &str, kind: &str, owner: &CachedObject) -> Value {
+    json!({"apiVersion": api_version, "kind": kind, "name": owner.key.name,
+        "uid": owner.meta.uid, "controller": true, "blockOwnerDeletion": true})
+}
+
 /// A workload that controls objects through owner references.
 pub(crate) struct Owner<'a> {
     pub(crate) row: &'a CachedObject,
@@ -23,8 +29,7 @@ pub(crate) struct Owner<'a> {
 impl Owner<'_> {
     /// Its controller owner reference.
     pub(crate) fn reference(&self) -> Value {
-        json!({"apiVersion": self.api_version, "kind": self.kind, "name": self.row.key.name,
-            "uid": self.row.meta.uid, "controller": true, "blockOwnerDeletion": true})
+        controller_reference(self.api_version, self.kind, self.row)
     }
 
     fn adopt(&self, resource: Resource, row: &CachedObject) -> Write {

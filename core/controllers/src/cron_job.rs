@@ -15,6 +15,7 @@ use knarr_reconcile_core::{
 };
 use serde_json::{Value, json};
 
+use crate::controller_ref::controller_reference;
 use crate::facts::{BY_CONTROLLER, Selects, Workload, controlled_by};
 use crate::fields::{CRON_JOBS, JOBS, int, items, text, time, timestamp};
 use crate::job::is_finished;
@@ -295,8 +296,7 @@ impl Cron<'_> {
 
     fn job(&self, name: String, due: Timestamp, zone: &TimeZone) -> Write {
         let template = &self.tree["spec"]["jobTemplate"];
-        let owner = json!({"apiVersion": "batch/v1", "kind": "CronJob", "name": self.row.key.name,
-            "uid": self.row.meta.uid, "controller": true, "blockOwnerDeletion": true});
+        let owner = controller_reference("batch/v1", "CronJob", self.row);
         let namespace = &self.row.key.namespace;
         let mut metadata =
             json!({"name": name, "namespace": namespace, "ownerReferences": [owner]});

@@ -11,6 +11,7 @@ use knarr_reconcile_core::{
 };
 use serde_json::{Value, json};
 
+use crate::controller_ref::controller_reference;
 use crate::facts::{BY_VOLUME_CLAIM, Pod};
 use crate::fields::{PERSISTENT_VOLUME_CLAIMS as CLAIMS, PODS, items, text};
 
@@ -45,8 +46,7 @@ fn reconcile(view: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
         return Plan::none();
     };
     let pod = row.tree();
-    let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": row.key.name,
-        "uid": row.meta.uid, "controller": true, "blockOwnerDeletion": true});
+    let owner = controller_reference("v1", "Pod", row);
     let event = |why| Event::about(row, "v1", "Pod", EventKind::Warning, "FailedBinding", why);
     let mut writes = Vec::new();
     for volume in items(&pod, "/spec/volumes").filter(|volume| volume["ephemeral"].is_object()) {

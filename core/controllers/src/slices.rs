@@ -15,6 +15,7 @@ use knarr_api_core::ip::Family;
 use knarr_reconcile_core::{CachedObject, Event, EventKind, InformerCache, Plan, Write};
 use serde_json::{Value, json};
 
+use crate::controller_ref::controller_reference;
 use crate::fields::{ENDPOINT_SLICES, items, suffix, text, timestamp};
 use crate::service_selector::{Readiness, trigger_time};
 
@@ -258,10 +259,8 @@ fn fresh(owned: &Owned<'_>, draft: &Draft<'_>, at: usize) -> Value {
     let mut object = json!({
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
         "metadata": {"generateName": prefix, "name": name, "namespace": owned.namespace,
-            "labels": owned.labels, "ownerReferences": [{
-                "apiVersion": owned.resource.api_version, "kind": owned.kind,
-                "name": owner.key.name, "uid": owner.meta.uid,
-                "controller": true, "blockOwnerDeletion": true}]},
+            "labels": owned.labels, "ownerReferences":
+                [controller_reference(owned.resource.api_version, owned.kind, owner)]},
         "addressType": draft.family, "ports": null_if_empty(draft.ports.clone()),
         "endpoints": null_if_empty(draft.endpoints.clone().into()),
     });

@@ -237,7 +237,9 @@ impl Set<'_> {
             let labels = json!({POD_NAME: pod.row.key.name, POD_INDEX: ordinal.to_string()});
             writes.push(Write::patch(PODS, pod.row, "", json!({"metadata": {"labels": labels}})));
         }
-        (Plan::writes(writes), true)
+        let event = || self.success_event("SuccessfulUpdate", "Update", &pod.row.key.name);
+        let write_events = writes.last().map(|write| write.reported_by(event())).into_iter();
+        (Plan { write_events: write_events.collect(), ..Plan::writes(writes) }, true)
     }
 
     /// The revision for a new Pod of this ordinal.

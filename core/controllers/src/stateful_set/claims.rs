@@ -10,6 +10,7 @@ use knarr_reconcile_core::{CachedObject, Event, EventKind, Plan, Write};
 use serde_json::{Value, json};
 
 use super::Set;
+use crate::controller_ref::controller_reference;
 use crate::fields::{PERSISTENT_VOLUME_CLAIMS, items, text};
 
 /// A claim's possible owners, the StatefulSet and the Pod, and whether each should own it.
@@ -62,6 +63,14 @@ impl Set<'_> {
             claim["metadata"]["namespace"] = self.row.key.namespace.as_str().into();
             for (key, value) in self.selector.exact() {
                 claim["metadata"]["labels"][key] = value.into();
+            }
+            if self.deletes("whenDeleted") {
+                let mut owners: Vec<Value> =
+                    items(&claim, "/metadata/ownerReferences").cloned().collect();
+                if !has_controller(&owners) {
+                    owners.push(controller_reference("apps/v1", "StatefulSet", self.row));
+                    claim["metadata"]["ownerReferences"] = owners.into();
+                }
             }
             let write = Write::create(PERSISTENT_VOLUME_CLAIMS, &self.row.key.namespace, claim);
             let set = &self.row.key.name;
@@ -141,12 +150,10 @@ impl Owners<'_> {
             }
             rest.retain(|one| !named(one));
             if owns {
-                wanted
-                    .push(json!({"apiVersion": api_version, "kind": kind, "name": owner.key.name,
-                    "uid": owner.meta.uid, "controller": true, "blockOwnerDeletion": true}));
+                wanted.push(controller_reference(api_version, kind, owner));
             }
         }
-        if rest.iter().any(|one| one["controller"] == true) {
+        if has_controller(&rest) {
             wanted.clear();
         }
         let owners: Vec<Value> = rest.into_iter().chain(wanted).collect();
@@ -156,4 +163,8 @@ impl Owners<'_> {
         tree["metadata"]["ownerReferences"] = owners.into();
         Some(Write::put_exact(PERSISTENT_VOLUME_CLAIMS, claim, "", tree))
     }
+}
+
+fn has_controller(references: &[Value]) -> bool {
+    references.iter().any(|reference| reference["controller"] == true)
 }
