@@ -9,9 +9,9 @@ use knarr_csi::registration_wire::registration_server::{Registration, Registrati
 use knarr_csi::registration_wire::{
     InfoRequest, PluginInfo, RegistrationStatus, RegistrationStatusResponse,
 };
+use knarr_grpc::incoming;
 use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::Server;
 use tonic::transport::server::Router;
 use tonic::{Request, Response, Status};
@@ -81,8 +81,8 @@ impl Plugin {
         let register = Server::builder().add_service(RegistrationServer::new(self));
         let mut end = signal(SignalKind::terminate()).unwrap();
         tokio::select! {
-            served = service.serve_with_incoming(serving) => served.unwrap(),
-            served = register.serve_with_incoming(registering) => served.unwrap(),
+            served = service.serve_with_incoming(incoming(serving)) => served.unwrap(),
+            served = register.serve_with_incoming(incoming(registering)) => served.unwrap(),
             // Removing the socket unregisters the plugin.
             _ = end.recv() => fs::remove_file(socket).unwrap(),
         }
@@ -93,9 +93,9 @@ impl Plugin {
     }
 }
 
-fn listen(socket: &Path) -> UnixListenerStream {
+fn listen(socket: &Path) -> UnixListener {
     fs::remove_file(socket).ok();
-    UnixListenerStream::new(UnixListener::bind(socket).unwrap())
+    UnixListener::bind(socket).unwrap()
 }
 
 #[tonic::async_trait]
