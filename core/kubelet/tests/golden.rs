@@ -16,8 +16,8 @@ use knarr_kubelet_core::probes::{Outcome, ProbeKind};
 use knarr_kubelet_core::sysctls::Allowlist;
 use knarr_kubelet_core::volumes::image_volumes;
 use knarr_kubelet_core::{
-    Action, Decision, DriverMounts, Failure, ImageState, Memory, Observed, PodEvent, Pull,
-    PullOutcome, Rejection, containers, decide, target_id,
+    Action, Decision, DriverMounts, Failure, FailureReason, ImageState, Memory, Observed, PodEvent,
+    Pull, PullOutcome, Rejection, containers, decide, target_id,
 };
 use knarr_oci_core::cri::{
     ContainerConfig, ContainerState, ContainerStatus, LinuxContainerUser, PodSandboxMetadata,
@@ -32,6 +32,12 @@ const MIDNIGHT: &str = "2026-01-01T00:00:00Z";
 
 fn time(seconds: i64) -> Timestamp {
     MIDNIGHT.parse::<Timestamp>().unwrap() + SignedDuration::from_secs(seconds)
+}
+
+fn failure_reason(name: &str) -> FailureReason {
+    use FailureReason::*;
+    let used = [CreateContainerError, FailedCreatePodSandBox, FailedKillPod, ResizeError];
+    used.into_iter().find(|reason| reason.as_str() == name).unwrap()
 }
 
 fn nanos(seconds: i64) -> i64 {
@@ -92,12 +98,12 @@ impl World {
             ["at", now] => self.now = seconds(now),
             ["do"] => {
                 let actions = std::mem::take(&mut self.last.actions);
-                actions.into_iter().for_each(|action| self.carry_out(action));
+                actions.into_iter().for_each(|action| self.execute(action));
             }
-            ["do", "first"] => self.carry_out(self.last.actions[0].clone()),
+            ["do", "first"] => self.execute(self.last.actions[0].clone()),
             ["image" | "pulled" | "unpulled" | "spec", ..] => self.change_image(&words),
             ["failure", name, reason, times, ..] => {
-                let (reason, message, at) = (reason.to_owned(), rest(4), time(self.now));
+                let (reason, message, at) = (failure_reason(reason), rest(4), time(self.now));
                 let failure = Failure { reason, message, at, times: times.parse().unwrap() };
                 // A bar stands for a space in a name.
                 let name = name.trim_matches('"').replace('|', " ");
@@ -316,7 +322,7 @@ impl World {
     }
 
     /// Executes an action as a runtime would.
-    fn carry_out(&mut self, action: Action) {
+    fn execute(&mut self, action: Action) {
         match action {
             Action::Prepare => self.observed.prepared = true,
             Action::RunSandbox { attempt } => self.make_sandbox(&format!("s{attempt}")),

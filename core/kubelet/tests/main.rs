@@ -4,6 +4,7 @@
 mod certificates;
 mod eviction;
 mod golden;
+mod layers;
 mod limits;
 mod security_context;
 mod topology;

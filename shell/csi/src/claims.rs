@@ -16,6 +16,7 @@ use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
 use crate::dra::DraDriver;
 use crate::driver::Drivers;
+use crate::error::PluginError;
 use crate::records::{absent, entries, io_failed, make_dir, read, write};
 
 /// The subdirectory of a Pod's directory that holds the records.
@@ -64,16 +65,16 @@ impl Claims {
     /// Prepares a claim's devices for a Pod. Idempotent.
     ///
     /// # Errors
-    /// A message for an Event. Some devices may have been prepared.
+    /// Some devices may have been prepared.
     pub async fn prepare(
         &self,
         pod_dir: &Path,
         claim: &ClaimRecord,
-    ) -> Result<Vec<PreparedDevice>, String> {
+    ) -> Result<Vec<PreparedDevice>, PluginError> {
         // Look up all drivers before writing the record: a record for a missing driver would block
         // the Pod's termination.
         let drivers = claim.drivers.iter().map(|name| Ok((name, self.drivers.get(name)?)));
-        let drivers = drivers.collect::<Result<Vec<(&String, DraDriver)>, String>>()?;
+        let drivers = drivers.collect::<Result<Vec<(&String, DraDriver)>, PluginError>>()?;
         let _lock = self.lock(&claim.uid).await;
         let dir = pod_dir.join(CLAIMS_DIR);
         make_dir(&dir).await?;
@@ -89,8 +90,8 @@ impl Claims {
     /// Unprepares those of a Pod's claims that no other Pod uses. Idempotent.
     ///
     /// # Errors
-    /// A human-readable message; some devices may remain prepared.
-    pub async fn unprepare(&self, pod_dir: &Path) -> Result<(), String> {
+    /// Some devices may remain prepared.
+    pub async fn unprepare(&self, pod_dir: &Path) -> Result<(), PluginError> {
         let dir = pod_dir.join(CLAIMS_DIR);
         for file in entries(&dir).await.map_err(io_failed(&dir))? {
             let is_record = file.extension().is_some_and(|kind| kind == KIND);
@@ -104,7 +105,7 @@ impl Claims {
         fs::remove_dir(&dir).await.or_else(absent).map_err(io_failed(&dir))
     }
 
-    async fn unprepare_one(&self, file: &Path, claim: &ClaimRecord) -> Result<(), String> {
+    async fn unprepare_one(&self, file: &Path, claim: &ClaimRecord) -> Result<(), PluginError> {
         let _lock = self.lock(&claim.uid).await;
         if !self.is_used_elsewhere(file).await? {
             for driver in &claim.drivers {
@@ -116,7 +117,7 @@ impl Claims {
     }
 
     /// Whether there is a record of the same claim for another Pod.
-    async fn is_used_elsewhere(&self, file: &Path) -> Result<bool, String> {
+    async fn is_used_elsewhere(&self, file: &Path) -> Result<bool, PluginError> {
         let (pods, name) = (self.dir.join("pods"), file.file_name().unwrap_or_default());
         for pod in entries(&pods).await.map_err(io_failed(&pods))? {
             let other = pod.join(CLAIMS_DIR).join(name);

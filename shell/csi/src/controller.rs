@@ -16,7 +16,7 @@ use tonic_prost::ProstCodec;
 use crate::wire as csi;
 
 /// The call timeout, shorter than the control plane's timeout for the node.
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why a driver was not called.
 #[derive(Debug, PartialEq, Eq)]
@@ -93,7 +93,7 @@ impl Call<'_> {
         let path = PathAndQuery::try_from(format!("/{}", self.method));
         let path = path.map_err(|_| NotCalled::NoSuchMethod)?;
         let mut request = Request::new(message);
-        request.set_timeout(WITHIN);
+        request.set_timeout(TIMEOUT);
         let mut client = Grpc::new(self.channel);
         let answer: Result<_, Status> = async {
             let ready = client.ready().await;

@@ -23,14 +23,15 @@ use crate::device_wire::{
     ContainerPreferredAllocationRequest, Device, DevicePluginOptions, Empty,
     PreStartContainerRequest, PreferredAllocationRequest, RegisterRequest,
 };
-use crate::driver::{connect, format_status};
+use crate::driver::connect;
+use crate::error::PluginError;
 
 const VERSION: &str = "v1beta1";
 /// The call timeout, which is upstream's for PreStartContainer.
-const WITHIN: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An update from a device plugin.
-pub enum DeviceNews {
+pub enum DeviceUpdate {
     /// The plugin's current devices.
     Devices(String, Vec<Device>),
     /// The plugin has disconnected.
@@ -56,12 +57,12 @@ pub struct DevicePlugins(Arc<Mutex<(u64, BTreeMap<String, Plugin>)>>);
 pub async fn serve_registration(
     folder: PathBuf,
     plugins: DevicePlugins,
-    news: mpsc::Sender<DeviceNews>,
+    updates: mpsc::Sender<DeviceUpdate>,
 ) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o750).create(&folder)?;
     remove_sockets(&folder)?;
     let listener = UnixListener::bind(folder.join("kubelet.sock"))?;
-    let registry = Registry { folder, plugins, news };
+    let registry = Registry { folder, plugins, updates };
     let served = Server::builder().add_service(RegistrationServer::new(registry));
     let served = served.serve_with_incoming(knarr_grpc::incoming(listener)).await;
     served.map_err(io::Error::other)
@@ -81,7 +82,7 @@ fn remove_sockets(folder: &Path) -> io::Result<()> {
 struct Registry {
     folder: PathBuf,
     plugins: DevicePlugins,
-    news: mpsc::Sender<DeviceNews>,
+    updates: mpsc::Sender<DeviceUpdate>,
 }
 
 #[tonic::async_trait]
@@ -101,18 +102,19 @@ impl Registration for Registry {
             return Err(Status::invalid_argument(why));
         }
         let socket = self.folder.join(endpoint);
-        let channel = connect(&socket).map_err(Status::invalid_argument)?;
+        let channel = connect(&socket).map_err(|error| Status::invalid_argument(error.message))?;
         let mut client = DevicePluginClient::new(channel);
-        let options = client.get_device_plugin_options(call(Empty {})).await?.into_inner();
+        let options = client.get_device_plugin_options(with_timeout(Empty {})).await?.into_inner();
         let number = self.plugins.insert(&resource, client.clone(), options);
         info!(resource, "registered a device plugin");
-        let (plugins, news) = (self.plugins.clone(), self.news.clone());
+        let (plugins, updates) = (self.plugins.clone(), self.updates.clone());
         tokio::spawn(async move {
-            if let Err(error) = follow(client, &resource, &news).await {
-                warn!(resource, why = format_status(&error), "device plugin disconnected");
+            if let Err(error) = forward_updates(client, &resource, &updates).await {
+                let why = PluginError::from(error).message;
+                warn!(resource, why, "device plugin disconnected");
             }
             if plugins.remove(&resource, number) {
-                news.send(DeviceNews::Gone(resource)).await.ok();
+                updates.send(DeviceUpdate::Gone(resource)).await.ok();
             }
         });
         Ok(Response::new(Empty {}))
@@ -126,24 +128,24 @@ fn is_extended_resource(name: &str) -> bool {
 }
 
 /// Forwards a plugin's ListAndWatch updates.
-async fn follow(
+async fn forward_updates(
     mut client: DevicePluginClient<Channel>,
     resource: &str,
-    news: &mpsc::Sender<DeviceNews>,
+    updates: &mpsc::Sender<DeviceUpdate>,
 ) -> Result<(), Status> {
     let mut stream = client.list_and_watch(Empty {}).await?.into_inner();
     while let Some(list) = stream.message().await? {
-        let devices = DeviceNews::Devices(resource.to_owned(), list.devices);
-        if news.send(devices).await.is_err() {
+        let devices = DeviceUpdate::Devices(resource.to_owned(), list.devices);
+        if updates.send(devices).await.is_err() {
             return Ok(());
         }
     }
     Ok(())
 }
 
-fn call<T>(message: T) -> Request<T> {
+fn with_timeout<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.set_timeout(WITHIN);
+    request.set_timeout(TIMEOUT);
     request
 }
 
@@ -168,9 +170,11 @@ impl DevicePlugins {
         is_it && all.1.remove(resource).is_some()
     }
 
-    fn get(&self, resource: &str) -> Result<Plugin, String> {
+    fn get(&self, resource: &str) -> Result<Plugin, PluginError> {
         let found = lock(&self.0).1.get(resource).cloned();
-        found.ok_or_else(|| format!("endpoint {resource} has been stopped"))
+        found.ok_or_else(|| {
+            PluginError::unregistered(format!("endpoint {resource} has been stopped"))
+        })
     }
 
     /// The plugin's preferred allocation among the available devices; none if it has no preference.
@@ -183,7 +187,7 @@ impl DevicePlugins {
         available: &BTreeSet<String>,
         must_include: &BTreeSet<String>,
         count: usize,
-    ) -> Result<BTreeSet<String>, String> {
+    ) -> Result<BTreeSet<String>, PluginError> {
         let mut plugin = self.get(resource)?;
         if !plugin.options.get_preferred_allocation_available {
             return Ok(BTreeSet::new());
@@ -194,12 +198,10 @@ impl DevicePlugins {
             allocation_size: i32::try_from(count).unwrap_or(i32::MAX),
         };
         let request = PreferredAllocationRequest { container_requests: vec![request] };
-        let answer = plugin.client.get_preferred_allocation(call(request)).await;
+        let answer = plugin.client.get_preferred_allocation(with_timeout(request)).await;
         let answer = answer.map_err(|error| {
-            format!(
-                "device plugin GetPreferredAllocation rpc failed with err: {}",
-                format_status(&error)
-            )
+            PluginError::from(error)
+                .prefixed("device plugin GetPreferredAllocation rpc failed with err: ")
         })?;
         let responses = answer.into_inner().container_responses;
         Ok(responses.into_iter().flat_map(|own| own.device_i_ds).collect())
@@ -213,14 +215,13 @@ impl DevicePlugins {
         &self,
         resource: &str,
         devices: &BTreeSet<String>,
-    ) -> Result<ContainerAllocateResponse, String> {
+    ) -> Result<ContainerAllocateResponse, PluginError> {
         let mut plugin = self.get(resource)?;
         let request = ContainerAllocateRequest { devices_ids: devices.iter().cloned().collect() };
         let request = AllocateRequest { container_requests: vec![request] };
-        let answer =
-            plugin.client.allocate(call(request)).await.map_err(|error| format_status(&error))?;
+        let answer = plugin.client.allocate(with_timeout(request)).await?;
         let first = answer.into_inner().container_responses.into_iter().next();
-        first.ok_or_else(|| "no containers return in allocation response".to_owned())
+        first.ok_or_else(|| PluginError::response("no containers return in allocation response"))
     }
 
     /// Calls `PreStartContainer` for these devices, if the plugin requires it.
@@ -231,18 +232,16 @@ impl DevicePlugins {
         &self,
         resource: &str,
         devices: &BTreeSet<String>,
-    ) -> Result<(), String> {
+    ) -> Result<(), PluginError> {
         let Ok(mut plugin) = self.get(resource) else { return Ok(()) };
         if !plugin.options.pre_start_required {
             return Ok(());
         }
         let request = PreStartContainerRequest { devices_ids: devices.iter().cloned().collect() };
-        let answer = plugin.client.pre_start_container(call(request)).await;
+        let answer = plugin.client.pre_start_container(with_timeout(request)).await;
         answer.map(drop).map_err(|error| {
-            format!(
-                "device plugin PreStartContainer rpc failed with err: {}",
-                format_status(&error)
-            )
+            PluginError::from(error)
+                .prefixed("device plugin PreStartContainer rpc failed with err: ")
         })
     }
 }

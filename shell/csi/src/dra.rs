@@ -15,10 +15,11 @@ use crate::dra_wire::v1::{
     NodeUnprepareResourcesRequest, NodeUnprepareResourcesResponse,
 };
 use crate::dra_wire::{v1, v1beta1};
-use crate::driver::{Drivers, connect, format_status};
+use crate::driver::{Drivers, connect};
+use crate::error::PluginError;
 
 /// The call timeout.
-const WITHIN: Duration = Duration::from_secs(45);
+const TIMEOUT: Duration = Duration::from_secs(45);
 const V1: &str = "v1.DRAPlugin";
 /// The supported gRPC services, as plugins name them.
 pub(crate) const SERVICES: [&str; 2] = [V1, "v1beta1.DRAPlugin"];
@@ -37,9 +38,9 @@ enum Service {
     V1Beta1(v1beta1::dra_plugin_client::DraPluginClient<Channel>),
 }
 
-fn call<T>(message: T) -> Request<T> {
+fn with_timeout<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.set_timeout(WITHIN);
+    request.set_timeout(TIMEOUT);
     request
 }
 
@@ -49,26 +50,32 @@ fn wire(claim: &ClaimRecord) -> Claim {
 }
 
 /// The driver's result for the one claim that was requested.
-fn only<T>(
+fn single_result<T>(
     call: &str,
     claim: &ClaimRecord,
     mut answers: std::collections::BTreeMap<String, T>,
     error: impl Fn(&T) -> &str,
-) -> Result<T, String> {
+) -> Result<T, PluginError> {
     let own = answers.remove(&claim.uid);
     if let Some(uid) = answers.keys().next() {
-        return Err(format!("{call} returned result for unknown claim UID {uid}"));
+        return Err(PluginError::response(format!(
+            "{call} returned result for unknown claim UID {uid}"
+        )));
     }
-    let own = own.ok_or_else(|| format!("{call} skipped 1 ResourceClaims"))?;
+    let own =
+        own.ok_or_else(|| PluginError::response(format!("{call} skipped 1 ResourceClaims")))?;
     match error(&own) {
         "" => Ok(own),
-        why => Err(format!("{call} failed for ResourceClaim {}: {why}", claim.name)),
+        why => Err(PluginError::response(format!(
+            "{call} failed for ResourceClaim {}: {why}",
+            claim.name
+        ))),
     }
 }
 
 impl DraDriver {
     /// A client for the first of a driver's services that is supported. It does not connect yet.
-    pub(crate) fn at(socket: &Path, services: &[String]) -> Result<Self, String> {
+    pub(crate) fn at(socket: &Path, services: &[String]) -> Result<Self, PluginError> {
         let channel = connect(socket)?;
         let mut known = services.iter().filter(|one| SERVICES.contains(&&***one));
         let health = DraResourceHealthClient::new(channel.clone());
@@ -95,8 +102,8 @@ impl DraDriver {
         message: NodePrepareResourcesRequest,
     ) -> Result<Response<NodePrepareResourcesResponse>, Status> {
         match &mut self.service {
-            Service::V1(driver) => driver.node_prepare_resources(call(message)).await,
-            Service::V1Beta1(driver) => driver.node_prepare_resources(call(message)).await,
+            Service::V1(driver) => driver.node_prepare_resources(with_timeout(message)).await,
+            Service::V1Beta1(driver) => driver.node_prepare_resources(with_timeout(message)).await,
         }
     }
 
@@ -105,8 +112,10 @@ impl DraDriver {
         message: NodeUnprepareResourcesRequest,
     ) -> Result<Response<NodeUnprepareResourcesResponse>, Status> {
         match &mut self.service {
-            Service::V1(driver) => driver.node_unprepare_resources(call(message)).await,
-            Service::V1Beta1(driver) => driver.node_unprepare_resources(call(message)).await,
+            Service::V1(driver) => driver.node_unprepare_resources(with_timeout(message)).await,
+            Service::V1Beta1(driver) => {
+                driver.node_unprepare_resources(with_timeout(message)).await
+            }
         }
     }
 
@@ -114,13 +123,13 @@ impl DraDriver {
         &mut self,
         name: &str,
         claim: &ClaimRecord,
-    ) -> Result<Vec<PreparedDevice>, String> {
+    ) -> Result<Vec<PreparedDevice>, PluginError> {
         let message = NodePrepareResourcesRequest { claims: vec![wire(claim)] };
         let answer = self.node_prepare_resources(message).await;
         let answer =
-            answer.map_err(|error| format!("NodePrepareResources: {}", format_status(&error)))?;
+            answer.map_err(|error| PluginError::from(error).prefixed("NodePrepareResources: "))?;
         let answers = answer.into_inner().claims;
-        let own = only("NodePrepareResources", claim, answers, |answer| &answer.error)?;
+        let own = single_result("NodePrepareResources", claim, answers, |answer| &answer.error)?;
         let devices = own.devices.into_iter().map(|device| PreparedDevice {
             requests: device.request_names,
             cdi_devices: device.cdi_device_ids,
@@ -132,13 +141,13 @@ impl DraDriver {
         Ok(devices.collect())
     }
 
-    pub(crate) async fn unprepare(&mut self, claim: &ClaimRecord) -> Result<(), String> {
+    pub(crate) async fn unprepare(&mut self, claim: &ClaimRecord) -> Result<(), PluginError> {
         let message = NodeUnprepareResourcesRequest { claims: vec![wire(claim)] };
         let answer = self.node_unprepare_resources(message).await;
-        let answer =
-            answer.map_err(|error| format!("NodeUnprepareResources: {}", format_status(&error)))?;
+        let answer = answer
+            .map_err(|error| PluginError::from(error).prefixed("NodeUnprepareResources: "))?;
         let answers = answer.into_inner().claims;
-        only("NodeUnprepareResources", claim, answers, |answer| &answer.error).map(drop)
+        single_result("NodeUnprepareResources", claim, answers, |answer| &answer.error).map(drop)
     }
 }
 
@@ -147,7 +156,9 @@ impl Drivers<DraDriver> {
     ///
     /// # Errors
     /// The driver is not registered; the message is upstream's.
-    pub fn get(&self, name: &str) -> Result<DraDriver, String> {
-        self.find(name).ok_or_else(|| format!("DRA driver {name} is not registered"))
+    pub fn get(&self, name: &str) -> Result<DraDriver, PluginError> {
+        self.find(name).ok_or_else(|| {
+            PluginError::unregistered(format!("DRA driver {name} is not registered"))
+        })
     }
 }

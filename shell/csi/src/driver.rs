@@ -12,6 +12,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
 use crate::controller::{self, NotCalled};
+use crate::error::PluginError;
 use crate::wire::controller_client::ControllerClient;
 use crate::wire::controller_service_capability::rpc::Type as ControllerRpc;
 use crate::wire::identity_client::IdentityClient;
@@ -26,7 +27,7 @@ use crate::wire::{
 };
 
 /// The call timeout.
-const WITHIN: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Numbers of `NodeServiceCapability.RPC`.
 const STAGE_UNSTAGE_VOLUME: i32 = 1;
 const GET_VOLUME_STATS: i32 = 2;
@@ -41,42 +42,22 @@ pub struct Driver {
     channel: Channel,
 }
 
-/// Why `NodeExpandVolume` failed, according to the driver.
-#[derive(Debug)]
-pub enum ExpandError {
-    /// The volume cannot be expanded while in use; do not retry.
-    InUse(String),
-    /// The expansion can never succeed.
-    Infeasible(String),
-    /// A retry may succeed.
-    Other(String),
-}
-
 /// Connects lazily, with the authority `localhost`, which Go's servers expect.
-pub(crate) fn connect(socket: &Path) -> Result<Channel, String> {
+pub(crate) fn connect(socket: &Path) -> Result<Channel, PluginError> {
     let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display()));
-    let endpoint = endpoint.map_err(|error| error.to_string())?;
+    let endpoint = endpoint.map_err(PluginError::response)?;
     let origin = tonic::codegen::http::Uri::from_static("http://localhost");
     Ok(endpoint.origin(origin).connect_lazy())
 }
 
-/// An error as upstream's Events show it.
-pub(crate) fn format_status(status: &Status) -> String {
-    let code = match status.code() {
-        Code::Cancelled => "Canceled".to_owned(),
-        other => format!("{other:?}"),
-    };
-    format!("rpc error: code = {code} desc = {}", status.message())
-}
-
-fn call<T>(message: T) -> Request<T> {
+fn with_timeout<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.set_timeout(WITHIN);
+    request.set_timeout(TIMEOUT);
     request
 }
 
 /// A response, or `None` if the driver does not implement the service.
-fn served<T>(answer: Result<tonic::Response<T>, Status>) -> Result<Option<T>, Status> {
+fn if_implemented<T>(answer: Result<tonic::Response<T>, Status>) -> Result<Option<T>, Status> {
     match answer {
         Err(error) if error.code() == Code::Unimplemented => Ok(None),
         answer => answer.map(|answer| Some(answer.into_inner())),
@@ -96,7 +77,7 @@ fn capability(request: &MountRequest) -> VolumeCapability {
     }
 }
 
-fn word(path: &Path) -> String {
+fn path_text(path: &Path) -> String {
     path.display().to_string()
 }
 
@@ -105,7 +86,7 @@ impl Driver {
     ///
     /// # Errors
     /// The path is not a valid socket address.
-    pub fn at(socket: &Path) -> Result<Self, String> {
+    pub fn at(socket: &Path) -> Result<Self, PluginError> {
         connect(socket).map(|channel| Self { node: NodeClient::new(channel.clone()), channel })
     }
 
@@ -121,20 +102,20 @@ impl Driver {
     ///
     /// # Errors
     /// See [`Self::node_get_info`].
-    pub async fn capabilities(&mut self) -> Result<DriverCapabilities, String> {
+    pub async fn capabilities(&mut self) -> Result<DriverCapabilities, PluginError> {
         let node = self.node_get_capabilities().await?;
         let node = node.expand_volume.then(|| "EXPAND_VOLUME".to_owned()).into_iter().collect();
-        let plugin = self.plugin_capabilities().await.map_err(|error| format_status(&error))?;
+        let plugin = self.plugin_capabilities().await?;
         // The Controller service may run in another process, on another socket.
-        let controller =
-            self.controller_capabilities().await.map_err(|error| format_status(&error))?;
+        let controller = self.controller_capabilities().await?;
         Ok(DriverCapabilities { plugin, controller, node })
     }
 
     async fn plugin_capabilities(&self) -> Result<Vec<String>, Status> {
         let mut identity = IdentityClient::new(self.channel.clone());
-        let answer = identity.get_plugin_capabilities(call(GetPluginCapabilitiesRequest {})).await;
-        let listed = served(answer)?.unwrap_or_default().capabilities;
+        let answer =
+            identity.get_plugin_capabilities(with_timeout(GetPluginCapabilitiesRequest {})).await;
+        let listed = if_implemented(answer)?.unwrap_or_default().capabilities;
         let listed = listed.into_iter().filter_map(|own| own.service);
         let names = listed.filter_map(|own| PluginService::try_from(own.r#type).ok());
         Ok(names.map(|own| own.as_str_name().to_owned()).collect())
@@ -143,8 +124,9 @@ impl Driver {
     /// `None` if the socket has no Controller service.
     async fn controller_capabilities(&self) -> Result<Option<Vec<String>>, Status> {
         let mut controller = ControllerClient::new(self.channel.clone());
-        let request = call(ControllerGetCapabilitiesRequest {});
-        let Some(listed) = served(controller.controller_get_capabilities(request).await)? else {
+        let request = with_timeout(ControllerGetCapabilitiesRequest {});
+        let Some(listed) = if_implemented(controller.controller_get_capabilities(request).await)?
+        else {
             return Ok(None);
         };
         let listed = listed.capabilities.into_iter().filter_map(|own| own.rpc);
@@ -155,10 +137,10 @@ impl Driver {
     /// Calls `NodeGetInfo`.
     ///
     /// # Errors
-    /// The driver's error as a human-readable message; the same applies to all calls.
-    pub async fn node_get_info(&mut self) -> Result<NodeInfo, String> {
-        let answer = self.node.node_get_info(call(NodeGetInfoRequest {})).await;
-        let answer = answer.map_err(|error| format_status(&error))?.into_inner();
+    /// The driver's error; the same applies to all calls.
+    pub async fn node_get_info(&mut self) -> Result<NodeInfo, PluginError> {
+        let answer = self.node.node_get_info(with_timeout(NodeGetInfoRequest {})).await;
+        let answer = answer?.into_inner();
         Ok(NodeInfo {
             node_id: answer.node_id,
             max_volumes: answer.max_volumes_per_node,
@@ -171,7 +153,7 @@ impl Driver {
     ///
     /// # Errors
     /// See [`Self::node_get_info`].
-    pub async fn node_get_capabilities(&mut self) -> Result<Capabilities, String> {
+    pub async fn node_get_capabilities(&mut self) -> Result<Capabilities, PluginError> {
         let listed = self.node_rpcs().await?;
         let can = |wanted: i32| listed.contains(&wanted);
         Ok(Capabilities {
@@ -182,9 +164,10 @@ impl Driver {
         })
     }
 
-    async fn node_rpcs(&mut self) -> Result<Vec<i32>, String> {
-        let answer = self.node.node_get_capabilities(call(NodeGetCapabilitiesRequest {})).await;
-        let listed = answer.map_err(|error| format_status(&error))?.into_inner().capabilities;
+    async fn node_rpcs(&mut self) -> Result<Vec<i32>, PluginError> {
+        let answer =
+            self.node.node_get_capabilities(with_timeout(NodeGetCapabilitiesRequest {})).await;
+        let listed = answer?.into_inner().capabilities;
         Ok(listed.into_iter().filter_map(|one| Some(one.rpc?.r#type)).collect())
     }
 
@@ -196,38 +179,44 @@ impl Driver {
         &mut self,
         handle: &str,
         target: &Path,
-    ) -> Result<Option<Vec<VolumeUsage>>, String> {
+    ) -> Result<Option<Vec<VolumeUsage>>, PluginError> {
         if !self.node_rpcs().await?.contains(&GET_VOLUME_STATS) {
             return Ok(None);
         }
-        let message =
-            NodeGetVolumeStatsRequest { volume_id: handle.to_owned(), volume_path: word(target) };
-        let answer = self.node.node_get_volume_stats(call(message)).await;
-        Ok(Some(answer.map_err(|error| format_status(&error))?.into_inner().usage))
+        let message = NodeGetVolumeStatsRequest {
+            volume_id: handle.to_owned(),
+            volume_path: path_text(target),
+        };
+        let answer = self.node.node_get_volume_stats(with_timeout(message)).await;
+        Ok(Some(answer?.into_inner().usage))
     }
 
     pub(crate) async fn stage(
         &mut self,
         request: &MountRequest,
         staging: &Path,
-    ) -> Result<(), String> {
+    ) -> Result<(), PluginError> {
         let message = NodeStageVolumeRequest {
             volume_id: request.volume_id.clone(),
             publish_context: request.publish_context.clone(),
-            staging_target_path: word(staging),
+            staging_target_path: path_text(staging),
             volume_capability: Some(capability(request)),
             secrets: request.secrets.clone(),
             volume_context: request.volume_context.clone(),
         };
-        let answer = self.node.node_stage_volume(call(message)).await;
-        answer.map(drop).map_err(|error| format_status(&error))
+        let answer = self.node.node_stage_volume(with_timeout(message)).await;
+        answer.map(drop).map_err(PluginError::from)
     }
 
-    pub(crate) async fn unstage(&mut self, handle: &str, staging: &Path) -> Result<(), String> {
-        let (volume_id, staging_target_path) = (handle.to_owned(), word(staging));
+    pub(crate) async fn unstage(
+        &mut self,
+        handle: &str,
+        staging: &Path,
+    ) -> Result<(), PluginError> {
+        let (volume_id, staging_target_path) = (handle.to_owned(), path_text(staging));
         let message = NodeUnstageVolumeRequest { volume_id, staging_target_path };
-        let answer = self.node.node_unstage_volume(call(message)).await;
-        answer.map(drop).map_err(|error| format_status(&error))
+        let answer = self.node.node_unstage_volume(with_timeout(message)).await;
+        answer.map(drop).map_err(PluginError::from)
     }
 
     /// `staging` is where the volume was staged, if it was.
@@ -236,19 +225,19 @@ impl Driver {
         (request, readonly): (&MountRequest, bool),
         staging: Option<&Path>,
         target: &Path,
-    ) -> Result<(), String> {
+    ) -> Result<(), PluginError> {
         let message = NodePublishVolumeRequest {
             volume_id: request.volume_id.clone(),
             publish_context: request.publish_context.clone(),
-            staging_target_path: staging.map(word).unwrap_or_default(),
-            target_path: word(target),
+            staging_target_path: staging.map(path_text).unwrap_or_default(),
+            target_path: path_text(target),
             volume_capability: Some(capability(request)),
             readonly,
             secrets: request.secrets.clone(),
             volume_context: request.volume_context.clone(),
         };
-        let answer = self.node.node_publish_volume(call(message)).await;
-        answer.map(drop).map_err(|error| format_status(&error))
+        let answer = self.node.node_publish_volume(with_timeout(message)).await;
+        answer.map(drop).map_err(PluginError::from)
     }
 
     /// Expands a volume's file system. `staging` is where it was staged, if it was.
@@ -258,33 +247,30 @@ impl Driver {
         size: i64,
         staging: Option<&Path>,
         target: &Path,
-    ) -> Result<(), ExpandError> {
+    ) -> Result<(), PluginError> {
         let message = NodeExpandVolumeRequest {
             volume_id: request.volume_id.clone(),
-            volume_path: word(target),
+            volume_path: path_text(target),
             capacity_range: Some(CapacityRange { required_bytes: size, limit_bytes: 0 }),
-            staging_target_path: staging.map(word).unwrap_or_default(),
+            staging_target_path: staging.map(path_text).unwrap_or_default(),
             volume_capability: Some(capability(request)),
             secrets: request.secrets.clone(),
         };
-        let answer = self.node.node_expand_volume(call(message)).await;
-        answer.map(drop).map_err(|error| {
-            let why = format_status(&error);
-            match error.code() {
-                Code::FailedPrecondition => ExpandError::InUse(why),
-                Code::InvalidArgument | Code::OutOfRange | Code::NotFound => {
-                    ExpandError::Infeasible(why)
-                }
-                _ => ExpandError::Other(why),
-            }
-        })
+        let answer = self.node.node_expand_volume(with_timeout(message)).await;
+        answer.map(drop).map_err(PluginError::from)
     }
 
-    pub(crate) async fn unpublish(&mut self, handle: &str, target: &Path) -> Result<(), String> {
-        let message =
-            NodeUnpublishVolumeRequest { volume_id: handle.to_owned(), target_path: word(target) };
-        let answer = self.node.node_unpublish_volume(call(message)).await;
-        answer.map(drop).map_err(|error| format_status(&error))
+    pub(crate) async fn unpublish(
+        &mut self,
+        handle: &str,
+        target: &Path,
+    ) -> Result<(), PluginError> {
+        let message = NodeUnpublishVolumeRequest {
+            volume_id: handle.to_owned(),
+            target_path: path_text(target),
+        };
+        let answer = self.node.node_unpublish_volume(with_timeout(message)).await;
+        answer.map(drop).map_err(PluginError::from)
     }
 }
 
@@ -332,9 +318,11 @@ impl Drivers {
     ///
     /// # Errors
     /// The driver is not registered; the message is upstream's.
-    pub fn get(&self, name: &str) -> Result<Driver, String> {
+    pub fn get(&self, name: &str) -> Result<Driver, PluginError> {
         self.find(name).ok_or_else(|| {
-            format!("driver name {name} not found in the list of registered CSI drivers")
+            let message =
+                format!("driver name {name} not found in the list of registered CSI drivers");
+            PluginError::unregistered(message)
         })
     }
 }

@@ -10,6 +10,7 @@ mod controller;
 mod device_plugins;
 mod dra;
 mod driver;
+mod error;
 pub mod plugins;
 mod records;
 mod volumes;
@@ -43,9 +44,10 @@ mod generated {
 
 pub use claims::{CLAIMS_DIR, ClaimRecord, Claims};
 pub use controller::NotCalled;
-pub use device_plugins::{DeviceNews, DevicePlugins, serve_registration};
+pub use device_plugins::{DevicePlugins, DeviceUpdate, serve_registration};
 pub use dra::DraDriver;
-pub use driver::{Driver, Drivers, ExpandError};
+pub use driver::{Driver, Drivers};
+pub use error::{Fault, PluginError};
 pub use generated::{
     csi as wire, device as device_wire, dra as dra_wire, dra_health as dra_health_wire,
     pod_resources as pod_resources_wire, registration as registration_wire,

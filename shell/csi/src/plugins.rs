@@ -24,7 +24,8 @@ use tonic::transport::Channel;
 use tracing::{info, warn};
 
 use crate::dra::{DraDriver, SERVICES};
-use crate::driver::{Driver, Drivers, connect, format_status};
+use crate::driver::{Driver, Drivers, connect};
+use crate::error::PluginError;
 use crate::registration_wire::registration_client::RegistrationClient;
 use crate::registration_wire::{InfoRequest, PluginInfo, RegistrationStatus};
 
@@ -33,7 +34,7 @@ const MAX_SOCKETS: usize = 256;
 /// The maximum directory depth of a socket.
 const MAX_DEPTH: usize = 3;
 /// The timeout of GetInfo and NotifyRegistrationStatus.
-const WITHIN: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// A failed registration is retried with exponential backoff.
 const FIRST_RETRY: Duration = Duration::from_millis(100);
 const LAST_RETRY: Duration = Duration::from_secs(120);
@@ -54,7 +55,7 @@ pub struct Announcement {
     /// Its node information; `None` when it was deregistered.
     pub info: Option<NodeInfo>,
     /// Receives the result of publishing it.
-    pub done: oneshot::Sender<Result<(), String>>,
+    pub done: oneshot::Sender<Result<(), PluginError>>,
 }
 
 /// Keeps `plugins` in sync with the sockets in `folder`, until watching fails.
@@ -149,7 +150,7 @@ impl Registry {
         let is_gone = |path: &PathBuf, plugin: &mut Plugin| found.get(path) != Some(&plugin.id);
         let gone: Vec<_> = self.plugins.extract_if(.., is_gone).collect();
         for (_, plugin) in gone {
-            self.forget(plugin).await;
+            self.deregister(plugin).await;
         }
         for (path, id) in found {
             self.plugins.entry(path).or_insert_with_key(|path| {
@@ -165,7 +166,7 @@ impl Registry {
         }
     }
 
-    async fn forget(&self, plugin: Plugin) {
+    async fn deregister(&self, plugin: Plugin) {
         plugin.task.abort();
         plugin.task.await.ok();
         let name = lock(&plugin.name).take();
@@ -193,7 +194,7 @@ impl Registration {
     async fn run(self) {
         let mut wait = FIRST_RETRY;
         while let Err(why) = self.register().await {
-            warn!(socket = %self.socket.display(), why, "failed to register a plugin");
+            warn!(socket = %self.socket.display(), why = why.message, "failed to register a plugin");
             tokio::time::sleep(wait).await;
             wait = (wait * 2).min(LAST_RETRY);
         }
@@ -201,7 +202,7 @@ impl Registration {
         while let Err(why) = self.publish_capabilities().await {
             warn!(
                 socket = %self.socket.display(),
-                why,
+                why = why.message,
                 "failed to get a CSI driver's capabilities"
             );
             tokio::time::sleep(wait).await;
@@ -210,7 +211,7 @@ impl Registration {
     }
 
     /// Publishes a CSI driver's capabilities. Its volumes are mounted even if that fails.
-    async fn publish_capabilities(&self) -> Result<(), String> {
+    async fn publish_capabilities(&self) -> Result<(), PluginError> {
         let registered = lock(&self.name).clone();
         let Some((PluginType::Csi, name)) = registered else { return Ok(()) };
         let mut driver = self.drivers.csi.get(&name)?;
@@ -219,22 +220,21 @@ impl Registration {
         self.announce(&name, Some(info)).await
     }
 
-    async fn register(&self) -> Result<(), String> {
+    async fn register(&self) -> Result<(), PluginError> {
         let mut plugin = RegistrationClient::new(connect(&self.socket)?);
         let mut request = Request::new(InfoRequest {});
-        request.set_timeout(WITHIN);
-        let info =
-            plugin.get_info(request).await.map_err(|error| format_status(&error))?.into_inner();
-        let taken = match validate(&info) {
-            Ok(PluginType::Csi) => self.take(&info).await,
-            Ok(PluginType::Dra) => self.take_dra(&info),
-            Err(why) => Err(why),
+        request.set_timeout(TIMEOUT);
+        let info = plugin.get_info(request).await?.into_inner();
+        let registered = match validate(&info) {
+            Ok(PluginType::Csi) => self.register_csi(&info).await,
+            Ok(PluginType::Dra) => self.register_dra(&info),
+            Err(why) => Err(PluginError::response(why)),
         };
-        let heard = notify(&mut plugin, &taken).await;
-        if taken.is_ok() && heard.is_err() {
-            self.let_go().await;
+        let response = notify(&mut plugin, &registered).await;
+        if registered.is_ok() && response.is_err() {
+            self.deregister().await;
         }
-        taken.and(heard)?;
+        registered.and(response)?;
         info!(driver = info.name, kind = info.r#type, "registered a driver");
         Ok(())
     }
@@ -247,41 +247,41 @@ impl Registration {
         }
     }
 
-    fn note(&self, registered: Option<(PluginType, String)>) {
+    fn set_registered(&self, registered: Option<(PluginType, String)>) {
         *lock(&self.name) = registered;
     }
 
     /// Registers a DRA driver, which publishes its devices itself.
-    fn take_dra(&self, plugin: &PluginInfo) -> Result<(), String> {
+    fn register_dra(&self, plugin: &PluginInfo) -> Result<(), PluginError> {
         let name = &plugin.name;
         if self.drivers.dra.get(name).is_ok() {
-            return Err(format!("another driver with the name {name:?} is already registered"));
+            return Err(name_in_use(name));
         }
         let driver = DraDriver::at(self.endpoint(plugin), &plugin.supported_versions)?;
-        self.note(Some((PluginType::Dra, name.clone())));
+        self.set_registered(Some((PluginType::Dra, name.clone())));
         self.drivers.dra.insert(name, driver);
         Ok(())
     }
 
     /// Publishes a CSI driver on the node, and then registers it.
-    async fn take(&self, plugin: &PluginInfo) -> Result<(), String> {
+    async fn register_csi(&self, plugin: &PluginInfo) -> Result<(), PluginError> {
         let name = &plugin.name;
         if self.drivers.csi.get(name).is_ok() {
-            return Err(format!("another driver with the name {name:?} is already registered"));
+            return Err(name_in_use(name));
         }
         let mut driver = Driver::at(self.endpoint(plugin))?;
         let info = driver.node_get_info().await?;
-        self.note(Some((PluginType::Csi, name.clone())));
+        self.set_registered(Some((PluginType::Csi, name.clone())));
         let announced = self.announce(name, Some(info)).await;
         if announced.is_err() {
-            self.let_go().await;
+            self.deregister().await;
         } else {
             self.drivers.csi.insert(name, driver);
         }
         announced
     }
 
-    async fn let_go(&self) {
+    async fn deregister(&self) {
         let registered = lock(&self.name).clone();
         match registered {
             Some((PluginType::Csi, name)) => {
@@ -291,35 +291,37 @@ impl Registration {
             Some((PluginType::Dra, name)) => self.drivers.dra.remove(&name),
             None => {}
         }
-        self.note(None);
+        self.set_registered(None);
     }
 
-    async fn announce(&self, name: &str, info: Option<NodeInfo>) -> Result<(), String> {
-        let (done, heard) = oneshot::channel();
+    async fn announce(&self, name: &str, info: Option<NodeInfo>) -> Result<(), PluginError> {
+        let (done, response) = oneshot::channel();
         let announcement = Announcement { driver: name.to_owned(), info, done };
-        let ends = |_| "the kubelet is stopping".to_owned();
-        self.cluster.send(announcement).await.map_err(|_| "the kubelet is stopping".to_owned())?;
-        heard.await.map_err(ends)?
+        let stopping = || PluginError::node("the kubelet is stopping");
+        self.cluster.send(announcement).await.map_err(|_| stopping())?;
+        response.await.map_err(|_| stopping())?
     }
+}
+
+fn name_in_use(name: &str) -> PluginError {
+    PluginError::response(format!("another driver with the name {name:?} is already registered"))
 }
 
 async fn notify(
     plugin: &mut RegistrationClient<Channel>,
-    taken: &Result<(), String>,
-) -> Result<(), String> {
-    let error = taken
+    registered: &Result<(), PluginError>,
+) -> Result<(), PluginError> {
+    let error = registered
         .as_ref()
         .err()
         .map(|why| format!("RegisterPlugin error -- plugin registration failed with err: {why}"));
-    let status =
-        RegistrationStatus { plugin_registered: taken.is_ok(), error: error.unwrap_or_default() };
+    let status = RegistrationStatus {
+        plugin_registered: registered.is_ok(),
+        error: error.unwrap_or_default(),
+    };
     let mut request = Request::new(status);
-    request.set_timeout(WITHIN);
-    plugin
-        .notify_registration_status(request)
-        .await
-        .map(drop)
-        .map_err(|error| format_status(&error))
+    request.set_timeout(TIMEOUT);
+    plugin.notify_registration_status(request).await.map(drop).map_err(PluginError::from)
 }
 
 /// Checks that a plugin's type and version are supported.

@@ -11,11 +11,13 @@ use serde::de::DeserializeOwned;
 use tokio::fs;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use crate::error::PluginError;
+
 /// A record is a few hundred bytes.
 const MAX_RECORD: u64 = 1 << 16;
 
-pub(crate) fn io_failed(what: &Path) -> impl Fn(io::Error) -> String {
-    move |error| format!("{}: {error}", what.display())
+pub(crate) fn io_failed(what: &Path) -> impl Fn(io::Error) -> PluginError {
+    move |error| PluginError::node(format!("{}: {error}", what.display()))
 }
 
 /// Treats a missing file as success; any other error stays one.
@@ -30,8 +32,8 @@ pub(crate) fn absent(error: io::Error) -> io::Result<()> {
 pub(crate) async fn write(
     (file, next): (&Path, &Path),
     record: &impl Serialize,
-) -> Result<(), String> {
-    let text = serde_json::to_vec(record).map_err(|error| error.to_string())?;
+) -> Result<(), PluginError> {
+    let text = serde_json::to_vec(record).map_err(PluginError::node)?;
     let written = async {
         let mut new = fs::File::create(next).await?;
         new.write_all(&text).await?;
@@ -58,7 +60,7 @@ pub(crate) async fn read<T: DeserializeOwned>(file: &Path) -> io::Result<Option<
     }
 }
 
-pub(crate) async fn make_dir(dir: &Path) -> Result<(), String> {
+pub(crate) async fn make_dir(dir: &Path) -> Result<(), PluginError> {
     let mut builder = fs::DirBuilder::new();
     builder.recursive(true).mode(0o750);
     builder.create(dir).await.map_err(io_failed(dir))

@@ -19,7 +19,8 @@ use knarr_sync::lock;
 use tokio::fs;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
-use crate::driver::{Driver, Drivers, ExpandError};
+use crate::driver::{Driver, Drivers};
+use crate::error::PluginError;
 use crate::records::{absent, entries, io_failed, make_dir, read, write};
 
 const RECORD: &str = "vol_data.json";
@@ -52,10 +53,9 @@ pub struct Mount<'a> {
     pub publish: MountRequest,
 }
 
-/// Upstream's message for a failed mount step.
-fn failed(step: &str, volume: &Volume) -> impl Fn(String) -> String {
-    let (step, name) = (step.to_owned(), volume.spec_name.clone());
-    move |why| format!("MountVolume.{step} failed for volume {name:?} : {why}")
+/// Names the mount step that failed.
+fn failed(step: &str, volume: &Volume) -> impl Fn(PluginError) -> PluginError {
+    move |error| error.during(&format!("MountVolume.{step}"), &volume.spec_name)
 }
 
 async fn read_record(dir: &Path) -> io::Result<Option<VolumeRecord>> {
@@ -64,7 +64,7 @@ async fn read_record(dir: &Path) -> io::Result<Option<VolumeRecord>> {
 
 /// Removes an empty mount point (a directory or a device's file) after the driver has unmounted it,
 /// and unmounts what the driver left. Never removes contents: they may be data.
-async fn remove_mount_point(dir: &Path) -> Result<(), String> {
+async fn remove_mount_point(dir: &Path) -> Result<(), PluginError> {
     let own = dir.to_owned();
     let removed = tokio::task::spawn_blocking(move || {
         unmount_below(&own)?;
@@ -78,7 +78,7 @@ async fn remove_mount_point(dir: &Path) -> Result<(), String> {
 }
 
 /// Links a block volume in the Pod's directory to its target path.
-async fn link_device(target: &Path, link: &Path) -> Result<(), String> {
+async fn link_device(target: &Path, link: &Path) -> Result<(), PluginError> {
     make_dir(link.parent().unwrap_or(link)).await?;
     match fs::symlink(target, link).await {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
@@ -87,7 +87,7 @@ async fn link_device(target: &Path, link: &Path) -> Result<(), String> {
 }
 
 /// Writes a record and returns it. The paths of one that exists are kept.
-async fn renew_record(dir: &Path, mut record: VolumeRecord) -> Result<VolumeRecord, String> {
+async fn renew_record(dir: &Path, mut record: VolumeRecord) -> Result<VolumeRecord, PluginError> {
     if let Some(existing) = read_record(dir).await.map_err(io_failed(dir))? {
         record.device_name = existing.device_name;
     }
@@ -112,7 +112,11 @@ impl Volumes {
     }
 
     /// A volume's staging path; `None` unless staging has begun.
-    async fn staging_path(&self, driver: &str, handle: &str) -> Result<Option<PathBuf>, String> {
+    async fn staging_path(
+        &self,
+        driver: &str,
+        handle: &str,
+    ) -> Result<Option<PathBuf>, PluginError> {
         let dir = self.dir.join(staging_dir(driver, handle));
         let record = read_record(&dir).await.map_err(io_failed(&dir))?;
         Ok(record.map(|record| self.staging_path_in(&dir, &record)))
@@ -141,12 +145,16 @@ impl Volumes {
     /// Mounts a volume for a Pod and returns the mount path. Idempotent.
     ///
     /// # Errors
-    /// A message for a FailedMount Event. The volume may be partly mounted.
-    pub async fn mount(&self, mut driver: Driver, mount: &Mount<'_>) -> Result<PathBuf, String> {
+    /// The volume may be partly mounted.
+    pub async fn mount(
+        &self,
+        mut driver: Driver,
+        mount: &Mount<'_>,
+    ) -> Result<PathBuf, PluginError> {
         let volume = mount.volume;
         let mut staged = self.lock(&volume.driver, &volume.handle).await;
         let dir = mount.pod_dir.join(pod_volume_dir(&volume.spec_name));
-        let record = self.write_down(mount, &dir).await.map_err(failed("SetUp", volume))?;
+        let record = self.record_mount(mount, &dir).await.map_err(failed("SetUp", volume))?;
         let staging = match &mount.stage {
             Some(request) => {
                 let at = self.stage(&mut driver, (volume, request), &mut staged).await;
@@ -176,24 +184,27 @@ impl Volumes {
         (volume, pod_dir): (&Volume, &Path),
         request: &MountRequest,
         size: i64,
-    ) -> Result<(), ExpandError> {
+    ) -> Result<(), PluginError> {
         let staged = self.lock(&volume.driver, &volume.handle).await;
         let dir = pod_dir.join(pod_volume_dir(&volume.spec_name));
-        let record = read_record(&dir).await.map_err(io_failed(&dir));
-        let record = record.map_err(ExpandError::Other)?.unwrap_or_default();
+        let record = read_record(&dir).await.map_err(io_failed(&dir))?.unwrap_or_default();
         let target = self.target_path(pod_dir, &dir, &record);
-        let staging = self.staging_path(&volume.driver, &volume.handle).await;
-        let staging = staging.map_err(ExpandError::Other)?.filter(|_| *staged);
+        let staging = self.staging_path(&volume.driver, &volume.handle).await?;
+        let staging = staging.filter(|_| *staged);
         driver.expand(request, size, staging.as_deref(), &target).await
     }
 
     /// Checks that the Pod may use the volume, and records that it may be mounted.
-    async fn write_down(&self, mount: &Mount<'_>, dir: &Path) -> Result<VolumeRecord, String> {
+    async fn record_mount(
+        &self,
+        mount: &Mount<'_>,
+        dir: &Path,
+    ) -> Result<VolumeRecord, PluginError> {
         let record = VolumeRecord::of_pod(mount.volume, mount.node);
         if mount.volume.is_for_one_pod() && self.is_used_elsewhere(&record, dir).await? {
             let why = "volume uses the ReadWriteOncePod access mode and is already in use by \
                        another pod";
-            return Err(why.to_owned());
+            return Err(PluginError::spec(why));
         }
         renew_record(dir, record).await
     }
@@ -204,7 +215,7 @@ impl Volumes {
         driver: &mut Driver,
         (volume, request): (&Volume, &MountRequest),
         staged: &mut Staged,
-    ) -> Result<PathBuf, String> {
+    ) -> Result<PathBuf, PluginError> {
         let dir = self.dir.join(staging_dir(&volume.driver, &volume.handle));
         let record = renew_record(&dir, VolumeRecord::of_staging(volume)).await?;
         let target = self.staging_path_in(&dir, &record);
@@ -219,8 +230,8 @@ impl Volumes {
     /// Unmounts all volumes of a Pod, including those of an earlier process. Idempotent.
     ///
     /// # Errors
-    /// A human-readable message; some volumes may remain mounted.
-    pub async fn unmount(&self, pod_dir: &Path) -> Result<(), String> {
+    /// Some volumes may remain mounted.
+    pub async fn unmount(&self, pod_dir: &Path) -> Result<(), PluginError> {
         let volumes = pod_dir.join(pod_volumes_dir());
         for dir in entries(&volumes).await.map_err(io_failed(&volumes))? {
             if let Some(record) = read_record(&dir).await.map_err(io_failed(&dir))? {
@@ -240,11 +251,9 @@ impl Volumes {
         pod_dir: &Path,
         dir: &Path,
         record: &VolumeRecord,
-    ) -> Result<(), String> {
+    ) -> Result<(), PluginError> {
         let VolumeRecord { driver_name, volume_handle: handle, spec_vol_id: name, .. } = record;
-        let failed = |step: &'static str| {
-            move |why: String| format!("{step} failed for volume {name:?} : {why}")
-        };
+        let failed = |step: &'static str| move |error: PluginError| error.during(step, name);
         let mut staged = self.lock(driver_name, handle).await;
         let mut driver = self.drivers.get(driver_name).map_err(failed("UnmountVolume.TearDown"))?;
         let target = self.target_path(pod_dir, dir, record);
@@ -267,7 +276,7 @@ impl Volumes {
     }
 
     /// Undoes [`Self::stage`], if that was ever begun.
-    async fn unstage(&self, driver: &mut Driver, record: &VolumeRecord) -> Result<(), String> {
+    async fn unstage(&self, driver: &mut Driver, record: &VolumeRecord) -> Result<(), PluginError> {
         let dir = self.dir.join(staging_dir(&record.driver_name, &record.volume_handle));
         let Some(target) = self.staging_path(&record.driver_name, &record.volume_handle).await?
         else {
@@ -285,7 +294,7 @@ impl Volumes {
     ///
     /// # Errors
     /// A record cannot be read, so the list would be incomplete.
-    pub async fn records(&self) -> Result<Vec<(PathBuf, VolumeRecord)>, String> {
+    pub async fn records(&self) -> Result<Vec<(PathBuf, VolumeRecord)>, PluginError> {
         let mut found = Vec::new();
         let pods = self.dir.join("pods");
         for pod in entries(&pods).await.map_err(io_failed(&pods))? {
@@ -299,7 +308,11 @@ impl Volumes {
     }
 
     /// Whether a volume is, or may be, mounted for a Pod other than the one in `dir`.
-    async fn is_used_elsewhere(&self, record: &VolumeRecord, dir: &Path) -> Result<bool, String> {
+    async fn is_used_elsewhere(
+        &self,
+        record: &VolumeRecord,
+        dir: &Path,
+    ) -> Result<bool, PluginError> {
         let records = self.records().await?;
         Ok(records.iter().any(|(other, theirs)| other != dir && theirs.is_same_volume(record)))
     }

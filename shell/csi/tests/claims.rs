@@ -107,13 +107,13 @@ impl Registration for Fake {
 }
 
 /// A node with the driver and Pod directories.
-struct World {
+struct Fixture {
     dir: tempfile::TempDir,
     fake: Fake,
     plugins: Plugins,
 }
 
-impl World {
+impl Fixture {
     /// Waits until the driver is notified of its registration status.
     async fn with(version: &'static str) -> (Self, String) {
         let dir = tempfile::tempdir().unwrap();
@@ -148,9 +148,9 @@ impl World {
     }
 
     async fn new() -> Self {
-        let (world, heard) = Self::with("v1.DRAPlugin").await;
+        let (fixture, heard) = Self::with("v1.DRAPlugin").await;
         assert_eq!(heard, "registered true ");
-        world
+        fixture
     }
 
     /// The claims as a newly started agent sees them.
@@ -175,68 +175,68 @@ fn is_recorded(pod: &Path) -> bool {
 
 #[tokio::test]
 async fn dra_driver_without_a_supported_version_is_rejected() {
-    let (world, heard) = World::with("v1alpha3.Node").await;
+    let (fixture, heard) = Fixture::with("v1alpha3.Node").await;
     let why = "none of services supported by the plugin ([\"v1alpha3.Node\"]) are supported";
     assert!(heard.starts_with("registered false ") && heard.contains(why), "{heard}");
-    assert!(world.plugins.dra.get("gpu.test").is_err());
+    assert!(fixture.plugins.dra.get("gpu.test").is_err());
 }
 
 #[tokio::test]
 async fn v1beta1_dra_driver_is_called_with_v1beta1() {
-    let (world, heard) = World::with("v1beta1.DRAPlugin").await;
+    let (fixture, heard) = Fixture::with("v1beta1.DRAPlugin").await;
     assert_eq!(heard, "registered true ");
-    world.claims().prepare(&world.pod("a"), &claim()).await.unwrap();
-    assert_eq!(world.fake.calls(), ["as in v1beta1", "prepare gpu records=1"]);
-    world.claims().unprepare(&world.pod("a")).await.unwrap();
+    fixture.claims().prepare(&fixture.pod("a"), &claim()).await.unwrap();
+    assert_eq!(fixture.fake.calls(), ["as in v1beta1", "prepare gpu records=1"]);
+    fixture.claims().unprepare(&fixture.pod("a")).await.unwrap();
 }
 
 #[tokio::test]
 async fn claim_is_recorded_before_prepare_and_unprepared_after_restart() {
-    let world = World::new().await;
-    let devices = world.claims().prepare(&world.pod("a"), &claim()).await.unwrap();
+    let fixture = Fixture::new().await;
+    let devices = fixture.claims().prepare(&fixture.pod("a"), &claim()).await.unwrap();
     assert_eq!(devices[0].cdi_devices, ["test/gpu=0"]);
-    assert_eq!(world.fake.calls(), ["prepare gpu records=1"]);
+    assert_eq!(fixture.fake.calls(), ["prepare gpu records=1"]);
     // A restarted agent finds the previous one's records.
-    *world.fake.refusal.lock().unwrap() = "busy";
-    let why = world.claims().unprepare(&world.pod("a")).await.unwrap_err();
-    assert_eq!(why, "NodeUnprepareResources failed for ResourceClaim gpu: busy");
-    assert!(is_recorded(&world.pod("a")), "it is known until it is undone");
-    *world.fake.refusal.lock().unwrap() = "";
-    world.claims().unprepare(&world.pod("a")).await.unwrap();
-    assert_eq!(world.fake.calls(), ["unprepare gpu", "unprepare gpu"]);
-    assert!(!is_recorded(&world.pod("a")));
-    world.claims().unprepare(&world.pod("a")).await.unwrap();
-    assert_eq!(world.fake.calls(), [""; 0]);
+    *fixture.fake.refusal.lock().unwrap() = "busy";
+    let why = fixture.claims().unprepare(&fixture.pod("a")).await.unwrap_err();
+    assert_eq!(why.message, "NodeUnprepareResources failed for ResourceClaim gpu: busy");
+    assert!(is_recorded(&fixture.pod("a")), "it is known until it is undone");
+    *fixture.fake.refusal.lock().unwrap() = "";
+    fixture.claims().unprepare(&fixture.pod("a")).await.unwrap();
+    assert_eq!(fixture.fake.calls(), ["unprepare gpu", "unprepare gpu"]);
+    assert!(!is_recorded(&fixture.pod("a")));
+    fixture.claims().unprepare(&fixture.pod("a")).await.unwrap();
+    assert_eq!(fixture.fake.calls(), [""; 0]);
 }
 
 #[tokio::test]
 async fn claim_stays_recorded_after_a_failed_prepare() {
-    let world = World::new().await;
-    *world.fake.refusal.lock().unwrap() = "no power";
-    let why = world.claims().prepare(&world.pod("a"), &claim()).await.unwrap_err();
-    assert_eq!(why, "NodePrepareResources failed for ResourceClaim gpu: no power");
-    assert!(is_recorded(&world.pod("a")));
+    let fixture = Fixture::new().await;
+    *fixture.fake.refusal.lock().unwrap() = "no power";
+    let why = fixture.claims().prepare(&fixture.pod("a"), &claim()).await.unwrap_err();
+    assert_eq!(why.message, "NodePrepareResources failed for ResourceClaim gpu: no power");
+    assert!(is_recorded(&fixture.pod("a")));
 }
 
 #[tokio::test]
 async fn shared_claim_is_unprepared_with_its_last_pod() {
-    let world = World::new().await;
-    let claims = world.claims();
+    let fixture = Fixture::new().await;
+    let claims = fixture.claims();
     for uid in ["a", "b"] {
-        claims.prepare(&world.pod(uid), &claim()).await.unwrap();
+        claims.prepare(&fixture.pod(uid), &claim()).await.unwrap();
     }
-    assert_eq!(world.fake.calls(), ["prepare gpu records=1", "prepare gpu records=2"]);
-    claims.unprepare(&world.pod("a")).await.unwrap();
-    assert_eq!(world.fake.calls(), [""; 0], "b has it still");
-    claims.unprepare(&world.pod("b")).await.unwrap();
-    assert_eq!(world.fake.calls(), ["unprepare gpu"]);
+    assert_eq!(fixture.fake.calls(), ["prepare gpu records=1", "prepare gpu records=2"]);
+    claims.unprepare(&fixture.pod("a")).await.unwrap();
+    assert_eq!(fixture.fake.calls(), [""; 0], "b has it still");
+    claims.unprepare(&fixture.pod("b")).await.unwrap();
+    assert_eq!(fixture.fake.calls(), ["unprepare gpu"]);
 }
 
 #[tokio::test]
 async fn claim_of_an_unregistered_driver_is_not_recorded() {
-    let world = World::new().await;
+    let fixture = Fixture::new().await;
     let claim = ClaimRecord { drivers: vec!["other".to_owned()], ..claim() };
-    let why = world.claims().prepare(&world.pod("a"), &claim).await.unwrap_err();
-    assert_eq!(why, "DRA driver other is not registered");
-    assert!(!is_recorded(&world.pod("a")));
+    let why = fixture.claims().prepare(&fixture.pod("a"), &claim).await.unwrap_err();
+    assert_eq!(why.message, "DRA driver other is not registered");
+    assert!(!is_recorded(&fixture.pod("a")));
 }

@@ -10,7 +10,9 @@ use knarr_csi::registration_wire::{
 };
 use knarr_csi::wire::node_server::{Node, NodeServer};
 use knarr_csi::wire::*;
-use knarr_csi::{Announcement, Driver, Drivers, Mount, NotCalled, Plugins, Volumes, plugins};
+use knarr_csi::{
+    Announcement, Driver, Drivers, Fault, Mount, NotCalled, PluginError, Plugins, Volumes, plugins,
+};
 use knarr_csi_core::{MountRequest, Volume};
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
@@ -144,14 +146,14 @@ impl Registration for Fake {
 }
 
 /// A node with the driver `d` and Pod directories.
-struct World {
+struct Fixture {
     dir: tempfile::TempDir,
     fake: Fake,
     drivers: Drivers,
     cluster: mpsc::Receiver<Announcement>,
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let (fake, drivers) = (Fake::default(), Drivers::default());
@@ -186,7 +188,12 @@ impl World {
         self.dir.path().join("pods").join(uid)
     }
 
-    async fn mount(&self, volumes: &Volumes, uid: &str, mode: &str) -> Result<PathBuf, String> {
+    async fn mount(
+        &self,
+        volumes: &Volumes,
+        uid: &str,
+        mode: &str,
+    ) -> Result<PathBuf, PluginError> {
         let volume = Volume { access_modes: vec![mode.to_owned()], ..Volume::default() };
         self.mount_volume(volumes, uid, volume).await
     }
@@ -207,7 +214,7 @@ impl World {
         volumes: &Volumes,
         uid: &str,
         volume: Volume,
-    ) -> Result<PathBuf, String> {
+    ) -> Result<PathBuf, PluginError> {
         let volume =
             Volume { spec_name: "pv".into(), driver: "d".into(), handle: "h".into(), ..volume };
         let mount = Mount {
@@ -222,28 +229,28 @@ impl World {
 }
 
 /// Registers the driver, and waits until it is notified.
-async fn with_driver() -> World {
-    let mut world = World::new();
-    world.fake.serve(&world.socket());
-    assert!(world.told().await, "the cluster hears of it first");
-    while world.fake.calls() != ["registered true"] {
+async fn with_driver() -> Fixture {
+    let mut fixture = Fixture::new();
+    fixture.fake.serve(&fixture.socket());
+    assert!(fixture.told().await, "the cluster hears of it first");
+    while fixture.fake.calls() != ["registered true"] {
         tokio::task::yield_now().await;
     }
-    world
+    fixture
 }
 
 #[tokio::test]
 async fn driver_is_registered_while_its_socket_exists() {
-    let mut world = with_driver().await;
-    assert!(world.drivers.get("d").is_ok());
+    let mut fixture = with_driver().await;
+    assert!(fixture.drivers.get("d").is_ok());
     // It restarts at the same path before the watcher notices.
-    fs::remove_file(world.socket()).unwrap();
-    world.fake.serve(&world.socket());
-    assert!(!world.told().await, "the old one goes first");
-    assert!(world.told().await, "and the new one is registered");
-    fs::remove_file(world.socket()).unwrap();
-    assert!(!world.told().await);
-    assert!(world.drivers.get("d").is_err());
+    fs::remove_file(fixture.socket()).unwrap();
+    fixture.fake.serve(&fixture.socket());
+    assert!(!fixture.told().await, "the old one goes first");
+    assert!(fixture.told().await, "and the new one is registered");
+    fs::remove_file(fixture.socket()).unwrap();
+    assert!(!fixture.told().await);
+    assert!(fixture.drivers.get("d").is_err());
 }
 
 #[tokio::test]
@@ -264,60 +271,61 @@ async fn only_valid_controller_service_calls_are_forwarded() {
 
 #[tokio::test]
 async fn volume_is_staged_once_and_unstaged_after_its_last_pod() {
-    let world = with_driver().await;
-    let volumes = world.volumes();
-    let target = world.mount(&volumes, "a", "ReadWriteOnce").await.unwrap();
-    assert_eq!(target, world.pod("a").join("volumes/kubernetes.io~csi/pv/mount"));
-    world.mount(&volumes, "b", "ReadWriteOnce").await.unwrap();
-    assert_eq!(world.fake.calls(), ["stage", "publish", "publish"]);
-    volumes.unmount(&world.pod("a")).await.unwrap();
-    assert_eq!(world.fake.calls(), ["unpublish"]);
+    let fixture = with_driver().await;
+    let volumes = fixture.volumes();
+    let target = fixture.mount(&volumes, "a", "ReadWriteOnce").await.unwrap();
+    assert_eq!(target, fixture.pod("a").join("volumes/kubernetes.io~csi/pv/mount"));
+    fixture.mount(&volumes, "b", "ReadWriteOnce").await.unwrap();
+    assert_eq!(fixture.fake.calls(), ["stage", "publish", "publish"]);
+    volumes.unmount(&fixture.pod("a")).await.unwrap();
+    assert_eq!(fixture.fake.calls(), ["unpublish"]);
     // A restarted agent unmounts the rest.
-    let volumes = world.volumes();
-    volumes.unmount(&world.pod("b")).await.unwrap();
-    assert_eq!(world.fake.calls(), ["unpublish", "unstage"]);
+    let volumes = fixture.volumes();
+    volumes.unmount(&fixture.pod("b")).await.unwrap();
+    assert_eq!(fixture.fake.calls(), ["unpublish", "unstage"]);
     assert!(volumes.records().await.unwrap().is_empty());
-    volumes.unmount(&world.pod("b")).await.unwrap();
-    assert_eq!(world.fake.calls(), [""; 0]);
-    world.mount(&volumes, "c", "ReadWriteOnce").await.unwrap();
-    assert_eq!(world.fake.calls(), ["stage", "publish"]);
+    volumes.unmount(&fixture.pod("b")).await.unwrap();
+    assert_eq!(fixture.fake.calls(), [""; 0]);
+    fixture.mount(&volumes, "c", "ReadWriteOnce").await.unwrap();
+    assert_eq!(fixture.fake.calls(), ["stage", "publish"]);
 }
 
 #[tokio::test]
 async fn failed_mount_stays_recorded_until_it_is_cleaned_up() {
-    let world = with_driver().await;
-    let volumes = world.volumes();
-    *world.fake.refuses.lock().unwrap() = true;
-    let why = world.mount(&volumes, "a", "ReadWriteOnce").await.unwrap_err();
+    let fixture = with_driver().await;
+    let volumes = fixture.volumes();
+    *fixture.fake.refuses.lock().unwrap() = true;
+    let why = fixture.mount(&volumes, "a", "ReadWriteOnce").await.unwrap_err();
+    assert_eq!(why.fault, Fault::Plugin(tonic::Code::Internal));
     let text = "MountVolume.MountDevice failed for volume \"pv\" : \
                 rpc error: code = Internal desc = not now";
-    assert_eq!(why, text);
-    volumes.unmount(&world.pod("a")).await.unwrap_err();
+    assert_eq!(why.message, text);
+    volumes.unmount(&fixture.pod("a")).await.unwrap_err();
     assert_eq!(volumes.records().await.unwrap().len(), 1, "it is known until it is undone");
-    *world.fake.refuses.lock().unwrap() = false;
-    volumes.unmount(&world.pod("a")).await.unwrap();
-    assert_eq!(world.fake.calls(), ["unpublish", "unstage"]);
+    *fixture.fake.refuses.lock().unwrap() = false;
+    volumes.unmount(&fixture.pod("a")).await.unwrap();
+    assert_eq!(fixture.fake.calls(), ["unpublish", "unstage"]);
 }
 
 #[tokio::test]
 async fn volume_is_staged_again_after_an_uncertain_unstage() {
-    let world = with_driver().await;
-    let volumes = world.volumes();
-    world.mount(&volumes, "a", "ReadWriteOnce").await.unwrap();
-    *world.fake.late.lock().unwrap() = "unstage";
-    volumes.unmount(&world.pod("a")).await.unwrap_err();
-    assert_eq!(world.fake.calls(), ["stage", "publish", "unpublish", "unstage"]);
-    world.mount(&volumes, "b", "ReadWriteOnce").await.unwrap();
-    assert_eq!(world.fake.calls(), ["stage", "publish"]);
+    let fixture = with_driver().await;
+    let volumes = fixture.volumes();
+    fixture.mount(&volumes, "a", "ReadWriteOnce").await.unwrap();
+    *fixture.fake.late.lock().unwrap() = "unstage";
+    volumes.unmount(&fixture.pod("a")).await.unwrap_err();
+    assert_eq!(fixture.fake.calls(), ["stage", "publish", "unpublish", "unstage"]);
+    fixture.mount(&volumes, "b", "ReadWriteOnce").await.unwrap();
+    assert_eq!(fixture.fake.calls(), ["stage", "publish"]);
 }
 
 #[tokio::test]
 async fn unreadable_volume_record_is_not_treated_as_absent() {
-    let world = with_driver().await;
-    let volumes = world.volumes();
-    world.mount(&volumes, "a", "ReadWriteOnce").await.unwrap();
-    world.mount(&volumes, "b", "ReadWriteOnce").await.unwrap();
-    world.fake.calls();
+    let fixture = with_driver().await;
+    let volumes = fixture.volumes();
+    fixture.mount(&volumes, "a", "ReadWriteOnce").await.unwrap();
+    fixture.mount(&volumes, "b", "ReadWriteOnce").await.unwrap();
+    fixture.fake.calls();
     // Reading through a link to itself fails, and not with "not found".
     let spoil = |path: &Path| {
         let saved = path.with_extension("saved");
@@ -329,56 +337,57 @@ async fn unreadable_volume_record_is_not_treated_as_absent() {
             fs::rename(&saved, &path).unwrap();
         }
     };
-    let record = world.pod("b").join("volumes/kubernetes.io~csi/pv/vol_data.json");
-    for path in [&record, &world.pod("b").join("volumes/kubernetes.io~csi")] {
+    let record = fixture.pod("b").join("volumes/kubernetes.io~csi/pv/vol_data.json");
+    for path in [&record, &fixture.pod("b").join("volumes/kubernetes.io~csi")] {
         let mend = spoil(path);
-        volumes.unmount(&world.pod("a")).await.unwrap_err();
-        volumes.unmount(&world.pod("b")).await.unwrap_err();
-        world.mount(&volumes, "c", "ReadWriteOncePod").await.unwrap_err();
-        assert_eq!(world.fake.calls(), ["unpublish"], "b may have it mounted still");
+        volumes.unmount(&fixture.pod("a")).await.unwrap_err();
+        volumes.unmount(&fixture.pod("b")).await.unwrap_err();
+        fixture.mount(&volumes, "c", "ReadWriteOncePod").await.unwrap_err();
+        assert_eq!(fixture.fake.calls(), ["unpublish"], "b may have it mounted still");
         mend();
     }
-    volumes.unmount(&world.pod("a")).await.unwrap();
-    volumes.unmount(&world.pod("b")).await.unwrap();
-    assert_eq!(world.fake.calls(), ["unpublish", "unpublish", "unstage"]);
+    volumes.unmount(&fixture.pod("a")).await.unwrap();
+    volumes.unmount(&fixture.pod("b")).await.unwrap();
+    assert_eq!(fixture.fake.calls(), ["unpublish", "unpublish", "unstage"]);
 }
 
 #[tokio::test]
 async fn empty_or_zeroed_volume_record_is_removed() {
-    let world = with_driver().await;
-    let volumes = world.volumes();
+    let fixture = with_driver().await;
+    let volumes = fixture.volumes();
     for (uid, left) in [("a", ""), ("b", "\0\0\0")] {
-        let dir = world.pod(uid).join("volumes/kubernetes.io~csi/pv");
+        let dir = fixture.pod(uid).join("volumes/kubernetes.io~csi/pv");
         fs::create_dir_all(dir.join("mount")).unwrap();
         fs::write(dir.join("vol_data.json"), left).unwrap();
-        volumes.unmount(&world.pod(uid)).await.unwrap();
-        assert!(!world.pod(uid).join("volumes/kubernetes.io~csi").exists());
+        volumes.unmount(&fixture.pod(uid)).await.unwrap();
+        assert!(!fixture.pod(uid).join("volumes/kubernetes.io~csi").exists());
     }
-    assert_eq!(world.fake.calls(), [""; 0]);
+    assert_eq!(fixture.fake.calls(), [""; 0]);
 }
 
 #[tokio::test]
 async fn read_write_once_pod_volume_is_refused_to_a_second_pod() {
-    let world = with_driver().await;
-    let volumes = world.volumes();
-    world.mount(&volumes, "a", "ReadWriteOncePod").await.unwrap();
-    world.mount(&volumes, "a", "ReadWriteOncePod").await.expect("its own again");
-    let why = world.mount(&volumes, "b", "ReadWriteOncePod").await.unwrap_err();
-    assert!(why.ends_with("is already in use by another pod"), "{why}");
-    volumes.unmount(&world.pod("a")).await.unwrap();
-    world.mount(&volumes, "b", "ReadWriteOncePod").await.expect("it is free");
+    let fixture = with_driver().await;
+    let volumes = fixture.volumes();
+    fixture.mount(&volumes, "a", "ReadWriteOncePod").await.unwrap();
+    fixture.mount(&volumes, "a", "ReadWriteOncePod").await.expect("its own again");
+    let why = fixture.mount(&volumes, "b", "ReadWriteOncePod").await.unwrap_err();
+    assert_eq!(why.fault, Fault::Spec);
+    assert!(why.message.ends_with("is already in use by another pod"), "{why}");
+    volumes.unmount(&fixture.pod("a")).await.unwrap();
+    fixture.mount(&volumes, "b", "ReadWriteOncePod").await.expect("it is free");
 }
 
 #[tokio::test]
 async fn volume_stats_are_requested_only_with_the_capability() {
-    let world = with_driver().await;
-    let mut driver = world.drivers.get("d").unwrap();
+    let fixture = with_driver().await;
+    let mut driver = fixture.drivers.get("d").unwrap();
     assert_eq!(driver.node_get_volume_stats("h", Path::new("/v")).await, Ok(None));
     let rpc = Some(node_service_capability::Rpc { r#type: 2 });
-    world.fake.capabilities.lock().unwrap().push(NodeServiceCapability { rpc });
+    fixture.fake.capabilities.lock().unwrap().push(NodeServiceCapability { rpc });
     let usage = driver.node_get_volume_stats("h", Path::new("/v")).await.unwrap().unwrap();
     assert_eq!(usage[0].total, 7);
-    assert_eq!(world.fake.calls(), ["stats h /v"]);
+    assert_eq!(fixture.fake.calls(), ["stats h /v"]);
 }
 
 const DEVICES: &str = "plugins/kubernetes.io/csi/volumeDevices";
@@ -386,34 +395,34 @@ const DEVICES: &str = "plugins/kubernetes.io/csi/volumeDevices";
 /// The paths are those in upstream's `pkg/volume/csi/csi_block.go`.
 #[tokio::test]
 async fn block_volume_has_upstream_paths() {
-    let world = with_driver().await;
-    let target = world.mount_block(&world.volumes(), "a").await;
-    let link = world.pod("a").join("volumeDevices/kubernetes.io~csi/pv");
+    let fixture = with_driver().await;
+    let target = fixture.mount_block(&fixture.volumes(), "a").await;
+    let link = fixture.pod("a").join("volumeDevices/kubernetes.io~csi/pv");
     assert_eq!(fs::read_link(&link).unwrap(), target);
-    world.volumes().unmount(&world.pod("a")).await.unwrap();
+    fixture.volumes().unmount(&fixture.pod("a")).await.unwrap();
     let [staging, target] = ["staging/pv", "publish/pv/a"].map(|it| format!("{DEVICES}/{it}"));
-    assert_eq!(world.paths(), [&*staging, &target, &target, &staging]);
+    assert_eq!(fixture.paths(), [&*staging, &target, &target, &staging]);
     assert!(!link.is_symlink());
     for dir in ["staging", "publish"] {
-        assert_eq!(fs::read_dir(world.dir.path().join(DEVICES).join(dir)).unwrap().count(), 0);
+        assert_eq!(fs::read_dir(fixture.dir.path().join(DEVICES).join(dir)).unwrap().count(), 0);
     }
 }
 
 #[tokio::test]
 async fn block_volume_of_state_format_3_keeps_its_paths() {
-    let world = with_driver().await;
+    let fixture = with_driver().await;
     let staged = knarr_csi_core::staging_dir("d", "h");
     let published = "pods/a/volumes/kubernetes.io~csi/pv";
-    for dir in [&*staged, published].map(|dir| world.dir.path().join(dir)) {
+    for dir in [&*staged, published].map(|dir| fixture.dir.path().join(dir)) {
         fs::create_dir_all(&dir).unwrap();
         fs::write(dir.join("vol_data.json"), r#"{"driverName":"d","volumeHandle":"h"}"#).unwrap();
     }
-    let volumes = world.volumes();
-    world.mount_block(&volumes, "a").await;
-    world.mount_block(&volumes, "b").await;
-    volumes.unmount(&world.pod("a")).await.unwrap();
-    volumes.unmount(&world.pod("b")).await.unwrap();
+    let volumes = fixture.volumes();
+    fixture.mount_block(&volumes, "a").await;
+    fixture.mount_block(&volumes, "b").await;
+    volumes.unmount(&fixture.pod("a")).await.unwrap();
+    volumes.unmount(&fixture.pod("b")).await.unwrap();
     let (staging, old) = (format!("{staged}/globalmount"), format!("{published}/mount"));
     let new = format!("{DEVICES}/publish/pv/b");
-    assert_eq!(world.paths(), [&*staging, &old, &new, &old, &new, &staging]);
+    assert_eq!(fixture.paths(), [&*staging, &old, &new, &old, &new, &staging]);
 }

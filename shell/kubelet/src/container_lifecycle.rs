@@ -9,17 +9,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use knarr_cri::CriError;
-use knarr_kubelet_core::PodEvent;
+use knarr_kubelet_core::FailureReason::{
+    CreateContainerError, FailedKillPod, PostStartHookError, RunContainerError,
+};
 use knarr_kubelet_core::handlers::{self, Check, Hook};
 use knarr_kubelet_core::termination::{self, MAX_MESSAGE};
+use knarr_kubelet_core::{OrFail, PodEvent, StepError};
 use knarr_oci_core::cri::{ContainerConfig, ContainerStatus, PodSandboxConfig};
 use knarr_typed_core::Pod;
 use tokio::sync::{Notify, watch};
 use tracing::{debug, info};
 
 use crate::agent::{Node, blocking};
-use crate::worker::{StepError, key, step};
-use crate::{log_links, log_rotation, node_status, prober};
+use crate::{key, log_links, log_rotation, node_status, prober};
 
 /// The minimum time between the stop signal and SIGKILL.
 const MIN_GRACE: Duration = Duration::from_secs(2);
@@ -37,7 +39,7 @@ pub(crate) struct Start {
 }
 
 /// A request to stop a container.
-pub(crate) struct End {
+pub(crate) struct Stop {
     pub(crate) id: String,
     pub(crate) name: String,
     pub(crate) grace: Duration,
@@ -54,7 +56,7 @@ pub(crate) struct ContainerLifecycle {
     pub(crate) pod: Arc<Pod>,
     pub(crate) addresses: Vec<String>,
     /// Wakes the Pod's worker.
-    pub(crate) news: Arc<Notify>,
+    pub(crate) wakeup: Arc<Notify>,
 }
 
 impl ContainerLifecycle {
@@ -68,9 +70,9 @@ impl ContainerLifecycle {
             return Ok(());
         }
         let name = start.name.clone();
-        let id = self.begin(start).await?;
+        let id = self.create_and_start(start).await?;
         // Wake the worker, so that it can stop the container during the hook.
-        self.news.notify_one();
+        self.wakeup.notify_one();
         tokio::select! {
             done = self.post_start(&name, &id) => done,
             _ = halt.wait_for(|halt| *halt) => Ok(()),
@@ -82,19 +84,18 @@ impl ContainerLifecycle {
     }
 
     /// Creates and starts a container, and returns its ID.
-    async fn begin(&self, start: Start) -> Result<String, StepError> {
+    async fn create_and_start(&self, start: Start) -> Result<String, StepError> {
         let Self { node, pod, .. } = self;
         let Start { name, sandbox, sandbox_config, config, message } = start;
         let attempt = config.metadata.attempt;
-        let failed = step("CreateContainerError");
         let made = blocking(move || message.as_deref().map_or(Ok(()), message_file)).await;
-        made.map_err(|error| failed(&error))?;
+        made.or_fail(CreateContainerError)?;
         let created = node.runtime.create_container(&sandbox, &config, &sandbox_config).await;
-        let id = created.map_err(|error| failed(&error))?;
+        let id = created.or_fail(CreateContainerError)?;
         self.event(&name, PodEvent::normal("Created", "Container created"));
         // A container that fails to start stays: it is a run, to which the restart policy applies.
         let started = node.runtime.start_container(&id).await;
-        started.map_err(|error| step("RunContainerError")(&error))?;
+        started.or_fail(RunContainerError)?;
         // Its CPUs may have been allocated to another container meanwhile.
         node.containers.cpus_changed.notify_one();
         info!(pod = %key(pod), container = name, attempt, "container started");
@@ -109,44 +110,44 @@ impl ContainerLifecycle {
         let Some(hook) = handlers::hook(&self.pod, name, Hook::PostStart, &self.addresses) else {
             return Ok(());
         };
-        let Err(why) = self.run(hook, id).await else { return Ok(()) };
+        let Err(why) = self.run_hook(hook, id).await else { return Ok(()) };
         self.event(name, PodEvent::warning("FailedPostStartHook", "PostStartHook failed"));
         self.event(name, PodEvent::normal("Killing", "FailedPostStartHook"));
         let grace = Duration::from_secs(knarr_kubelet_core::grace(&self.pod));
         let hook = Some(Hook::PreStop);
         let (id, name, after) = (id.to_owned(), name.to_owned(), Vec::new());
-        self.end(End { id, name, grace, after, hook }).await?;
-        Err(step("PostStartHookError")(&why))
+        self.stop(Stop { id, name, grace, after, hook }).await?;
+        Err(PostStartHookError.because(why))
     }
 
-    async fn run(&self, hook: Result<Check, String>, id: &str) -> Result<(), String> {
+    async fn run_hook(&self, hook: Result<Check, String>, id: &str) -> Result<(), String> {
         prober::hook(&self.node, id, &hook?).await
     }
 
-    /// Stops a container within the grace period: the `preStop` hook, then the signal once it is
-    /// its turn.
-    pub(crate) async fn end(&self, end: End) -> Result<(), StepError> {
-        let End { id, name, grace, after, hook } = end;
+    /// Stops a container within the grace period: the `preStop` hook, then the signal once the
+    /// containers in `after` have exited.
+    pub(crate) async fn stop(&self, stop: Stop) -> Result<(), StepError> {
+        let Stop { id, name, grace, after, hook } = stop;
         let began = Instant::now();
         let hook = hook.filter(|_| !grace.is_zero());
         if let Some(hook) = hook.and_then(|h| handlers::hook(&self.pod, &name, h, &self.addresses))
         {
             // A hook that times out is cancelled, and is not a failure.
-            let ran = tokio::time::timeout(grace, self.run(hook, &id)).await;
+            let ran = tokio::time::timeout(grace, self.run_hook(hook, &id)).await;
             if let Ok(Err(_)) = ran {
                 debug!(pod = %key(&self.pod), container = name, "the preStop hook failed");
                 self.event(&name, PodEvent::warning("FailedPreStopHook", "PreStopHook failed"));
             }
         }
         let left = grace.saturating_sub(began.elapsed());
-        tokio::time::timeout(left, self.ended(&after)).await.ok();
+        tokio::time::timeout(left, self.wait_for_exits(&after)).await.ok();
         let left = grace.saturating_sub(began.elapsed()).max(MIN_GRACE.min(grace));
         let stopped = self.node.runtime.stop_container(&id, left).await;
-        stopped.map_err(|error| step("FailedKillPod")(&error))
+        stopped.or_fail(FailedKillPod)
     }
 
     /// Returns when none of these containers runs.
-    async fn ended(&self, ids: &[String]) {
+    async fn wait_for_exits(&self, ids: &[String]) {
         let mut exits = self.node.exits.subscribe();
         for id in ids {
             while self.node.runs(id).await && exits.changed().await.is_ok() {}

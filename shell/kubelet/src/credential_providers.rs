@@ -23,10 +23,10 @@ use tokio::process::Command;
 use tracing::warn;
 
 use crate::agent::Node;
+use crate::now;
 use crate::pull_records::Holder;
 use crate::pulls::PullCredentials;
 use crate::secret_configmap_manager::{ACCOUNTS, request_token};
-use crate::{now, worker};
 
 /// The plugin timeout, as upstream's.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -92,7 +92,7 @@ impl CredentialProviders {
             match plugin.credentials(node, pod, image).await {
                 Ok(found) => found.into_iter().for_each(|(at, own)| keyring.insert(&at, own)),
                 Err(error) => {
-                    let (pod, provider) = (worker::key(pod), &plugin.provider.name);
+                    let (pod, provider) = (crate::key(pod), &plugin.provider.name);
                     warn!(%pod, image, provider, error, "credential provider failed");
                 }
             }
@@ -116,7 +116,7 @@ async fn account(
     name: &str,
     attributes: &TokenAttributes,
 ) -> Result<Option<ServiceAccount>, String> {
-    let key = ObjectKey::new(worker::key(pod).namespace, name);
+    let key = ObjectKey::new(crate::key(pod).namespace, name);
     let object = node.client.get(ACCOUNTS, &key).await;
     let object = object.map_err(|error| format!("failed to get service account: {error}"))?;
     Ok(attributes.account(&object))

@@ -32,7 +32,8 @@ impl DeviceAllocation {
         if self.is_done || is_going || admitted.rejection.is_some() {
             return;
         }
-        self.refused = node.devices.allocate(pod).await.err().map(|why| unexpected(&why));
+        self.refused =
+            node.devices.allocate(pod).await.err().map(|error| unexpected(&error.message));
         self.is_done = true;
     }
 

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use knarr_csi::device_wire::{ContainerAllocateResponse, Device};
-use knarr_csi::{DeviceNews, DevicePlugins, serve_registration};
+use knarr_csi::{DevicePlugins, DeviceUpdate, PluginError, serve_registration};
 use knarr_kubelet_core::devices::{
     DeviceCheckpoint, DeviceCounts, DeviceManager, DeviceOptions, DeviceRequest, PluginDevice,
 };
@@ -24,7 +24,7 @@ use crate::pod_workers::Look;
 use crate::{files, machine, now};
 
 /// The length of the queue of plugin updates.
-const MAX_NEWS: usize = 64;
+const MAX_UPDATES: usize = 64;
 /// The interval of checks for plugins that are gone for good.
 const PERIOD: Duration = Duration::from_secs(60);
 
@@ -95,17 +95,17 @@ impl Devices {
     }
 
     /// Calls the plugins' Allocate for a Pod's devices.
-    pub(crate) async fn allocate(&self, pod: &Pod) -> Result<(), String> {
+    pub(crate) async fn allocate(&self, pod: &Pod) -> Result<(), PluginError> {
         let mut is_changed = false;
         for container in containers(pod) {
-            let pending = self.manager().pending(pod, container)?;
+            let pending = self.manager().pending(pod, container).map_err(PluginError::spec)?;
             for request in &pending {
                 self.allocate_one(pod, container, request).await?;
                 is_changed = true;
             }
         }
         match is_changed {
-            true => self.write_down().await.map_err(|error| error.to_string()),
+            true => self.write_down().await.map_err(PluginError::node),
             false => Ok(()),
         }
     }
@@ -115,7 +115,7 @@ impl Devices {
         pod: &Pod,
         container: &Container,
         request: &DeviceRequest,
-    ) -> Result<(), String> {
+    ) -> Result<(), PluginError> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let DeviceRequest { resource, available, must_include, count, .. } = request;
         let mut preferred = BTreeSet::new();
@@ -123,16 +123,21 @@ impl Devices {
             let asked = self.plugins.preferred(resource, available, must_include, *count);
             preferred = asked.await?;
         }
-        let devices = self.manager().choose(pod, container, resource, &preferred)?;
+        let devices = self.manager().choose(pod, container, resource, &preferred);
+        let devices = devices.map_err(PluginError::node)?;
         let answer = self.plugins.allocate(resource, &devices).await?;
         match self.manager().answered(uid, &container.name, resource, options(answer)) {
             true => Ok(()),
-            false => Err("the Pod has terminated".to_owned()),
+            false => Err(PluginError::spec("the Pod has terminated")),
         }
     }
 
     /// Calls PreStartContainer, and returns the container settings for its devices.
-    pub(crate) async fn of(&self, uid: &str, container: &str) -> Result<DeviceOptions, String> {
+    pub(crate) async fn pre_start(
+        &self,
+        uid: &str,
+        container: &str,
+    ) -> Result<DeviceOptions, PluginError> {
         let own = self.manager().of_container(uid, container);
         for (resource, devices) in &own {
             self.plugins.pre_start(resource, devices).await?;
@@ -152,7 +157,7 @@ impl Devices {
 
 /// Serves plugin registration, and follows the plugins' devices.
 pub(crate) async fn serve(node: Arc<Node>, looks: mpsc::Sender<Look>) {
-    let (send, mut news) = mpsc::channel(MAX_NEWS);
+    let (send, mut updates) = mpsc::channel(MAX_UPDATES);
     let folder = node.config.pods_dir.join("device-plugins");
     let registration = async {
         let plugins = node.devices.plugins.clone();
@@ -162,9 +167,9 @@ pub(crate) async fn serve(node: Arc<Node>, looks: mpsc::Sender<Look>) {
     };
     let following = async {
         loop {
-            let next = tokio::time::timeout(PERIOD, news.recv()).await;
+            let next = tokio::time::timeout(PERIOD, updates.recv()).await;
             match next {
-                Ok(Some(DeviceNews::Devices(resource, devices))) => {
+                Ok(Some(DeviceUpdate::Devices(resource, devices))) => {
                     let devices: BTreeMap<_, _> = devices.into_iter().map(device).collect();
                     let affected = node.devices.manager().update(&resource, devices);
                     for uid in affected {
@@ -172,7 +177,7 @@ pub(crate) async fn serve(node: Arc<Node>, looks: mpsc::Sender<Look>) {
                         looks.send(Look::Pod(uid)).await.ok();
                     }
                 }
-                Ok(Some(DeviceNews::Gone(resource))) => {
+                Ok(Some(DeviceUpdate::Gone(resource))) => {
                     node.devices.manager().stop(&resource, now());
                 }
                 Ok(None) => return,

@@ -18,8 +18,7 @@ use knarr_typed_core::Pod;
 use tracing::warn;
 
 use crate::agent::{Node, blocking};
-use crate::worker::key;
-use crate::{files, now, volume_dirs};
+use crate::{files, key, now, volume_dirs};
 
 /// How often a Pod is measured.
 const PERIOD: SignedDuration = SignedDuration::from_secs(10);
@@ -39,7 +38,12 @@ impl DiskUsage {
     }
 
     /// Measures a Pod that has a limit, if it is time.
-    pub(crate) async fn look(&mut self, node: &Node, pod: &Pod, runs: &[ContainerStatus]) {
+    pub(crate) async fn measure_if_due(
+        &mut self,
+        node: &Node,
+        pod: &Pod,
+        runs: &[ContainerStatus],
+    ) {
         let due = self.next.is_none_or(|next| next <= now());
         if !due || self.eviction.is_some() || !is_bounded(pod) || is_critical(pod) {
             return;

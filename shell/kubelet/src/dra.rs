@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use knarr_api_core::{Method, ObjectKey, Resource, encoded};
-use knarr_csi::{ClaimRecord, Claims, DraDriver, Drivers};
+use knarr_csi::{ClaimRecord, Claims, DraDriver, Drivers, PluginError};
 use knarr_dra_core::{
     ClaimName, EXTENDED_CLAIM, HealthInfo, PreparedDevice, claim_names, drivers_to_prepare,
     extended_claim_name,
@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 
 use crate::agent::Node;
-use crate::{PODS, node_status, worker};
+use crate::{PODS, node_status};
 
 const RESOURCE_CLAIMS: Resource = Resource::new("resource.k8s.io/v1", "resourceclaims");
 const RESOURCE_SLICES: Resource = Resource::new("resource.k8s.io/v1", "resourceslices");
@@ -152,9 +152,9 @@ impl PodClaims {
             return None;
         }
         let extended = extended.unwrap_or_default();
-        let (tell, prepared) = watch::channel(None);
+        let (sender, prepared) = watch::channel(None);
         let stop = watch::Sender::new(false);
-        let task = tokio::spawn(run(node.clone(), pod.clone(), tell, stop.subscribe()));
+        let task = tokio::spawn(run(node.clone(), pod.clone(), sender, stop.subscribe()));
         Some(Self { prepared, stop, task, extended })
     }
 
@@ -187,7 +187,7 @@ impl PodClaims {
 async fn run(
     node: Arc<Node>,
     pod: Pod,
-    tell: watch::Sender<Option<Prepared>>,
+    sender: watch::Sender<Option<Prepared>>,
     mut stop: watch::Receiver<bool>,
 ) {
     let mut drivers = node.dra.drivers.subscribe();
@@ -198,7 +198,7 @@ async fn run(
             Ok(prepared) => {
                 let uid = pod.metadata.uid.clone().unwrap_or_default();
                 node.dra.prepared().insert(uid, prepared.clone());
-                return drop(tell.send_replace(Some(prepared.devices)));
+                return drop(sender.send_replace(Some(prepared.devices)));
             }
             Err(why) => {
                 let why = format!(
@@ -217,11 +217,11 @@ async fn run(
 
 /// Checks all claims before calling the first driver. Reads the Pod again, since its status may
 /// name newly generated claims.
-async fn prepare(node: &Node, pod: &Pod) -> Result<PodDevices, String> {
-    let key = worker::key(pod);
-    let object = node.client.get(PODS, &key).await.map_err(|error| error.to_string())?;
+async fn prepare(node: &Node, pod: &Pod) -> Result<PodDevices, PluginError> {
+    let key = crate::key(pod);
+    let object = node.client.get(PODS, &key).await.map_err(PluginError::api)?;
     if object["metadata"]["uid"].as_str() != pod.metadata.uid.as_deref() {
-        return Err(format!("pod {key} has been replaced"));
+        return Err(PluginError::spec(format!("pod {key} has been replaced")));
     }
     let ObjectKey { namespace, name: pod_name } = key;
     let mut records = Vec::new();
@@ -231,18 +231,20 @@ async fn prepare(node: &Node, pod: &Pod) -> Result<PodDevices, String> {
             ClaimName::Generated(name) => (name, true),
             ClaimName::Nothing => continue,
             ClaimName::Pending => {
-                return Err(format!(
-                    "pod \"{namespace}/{pod_name}\": ResourceClaim not created yet"
-                ));
+                let why = format!("pod \"{namespace}/{pod_name}\": ResourceClaim not created yet");
+                return Err(PluginError::spec(why));
             }
         };
         let claim = node.client.get(RESOURCE_CLAIMS, &ObjectKey::new(&*namespace, name)).await;
-        let claim = claim.map_err(|error| format!("fetch ResourceClaim {name}: {error}"))?;
+        let claim = claim
+            .map_err(|error| PluginError::api(format!("fetch ResourceClaim {name}: {error}")))?;
+        let drivers =
+            drivers_to_prepare(&object, &claim, is_generated).map_err(PluginError::spec)?;
         let record = ClaimRecord {
             namespace: namespace.clone(),
             name: name.to_owned(),
             uid: claim["metadata"]["uid"].as_str().unwrap_or_default().to_owned(),
-            drivers: drivers_to_prepare(&object, &claim, is_generated)?.into_iter().collect(),
+            drivers: drivers.into_iter().collect(),
         };
         records.push((entry.to_owned(), record));
     }

@@ -22,8 +22,7 @@ use crate::container_lifecycle::{Logs, remove};
 use crate::machine::{self, FileSystem};
 use crate::pod_status::PodStatus;
 use crate::pod_workers::{LocalPod, PodsRequest, has_ended, local_pods};
-use crate::worker::key;
-use crate::{cgroups, image_gc, node_status, now};
+use crate::{cgroups, image_gc, key, node_status, now};
 
 /// How often the node is observed.
 const PERIOD: Duration = Duration::from_secs(10);

@@ -43,6 +43,7 @@ mod pod_certificates;
 mod pod_key;
 mod pod_resources;
 mod pod_status;
+mod pod_volumes;
 mod pod_workers;
 mod probe_tls;
 mod prober;
@@ -91,7 +92,8 @@ pub use standalone::StandaloneConfig;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use jiff::Timestamp;
-use knarr_api_core::Resource;
+use knarr_api_core::{ObjectKey, Resource};
+use knarr_typed_core::Pod;
 
 pub(crate) const PODS: Resource = Resource::new("v1", "pods");
 pub(crate) const NODES: Resource = Resource::new("v1", "nodes");
@@ -108,4 +110,10 @@ pub(crate) fn now() -> Timestamp {
 /// RFC 3339 in whole seconds.
 pub(crate) fn stamp(at: Timestamp) -> String {
     at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
+}
+
+/// A Pod's namespace and name.
+pub(crate) fn key(pod: &Pod) -> ObjectKey {
+    let word = |text: &Option<String>| text.clone().unwrap_or_default();
+    ObjectKey::new(word(&pod.metadata.namespace), word(&pod.metadata.name))
 }

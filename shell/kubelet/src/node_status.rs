@@ -493,7 +493,7 @@ pub(crate) fn claim_event(node: &Node, claim: &Value, warning: bool, reason: &st
 }
 
 fn about(pod: &Pod, container: Option<&str>) -> Value {
-    let key = crate::worker::key(pod);
+    let key = crate::key(pod);
     let mut about = json!({"apiVersion": "v1", "kind": "Pod", "name": key.name,
         "namespace": key.namespace, "uid": pod.metadata.uid});
     if let Some(path) = container.and_then(|name| field_path(pod, name)) {

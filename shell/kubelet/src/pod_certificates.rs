@@ -19,7 +19,7 @@ use tracing::{info, warn};
 
 use crate::agent::{Node, blocking};
 use crate::secret_configmap_manager::{ACCOUNTS, CachedObject, publish, seed, watch_selected};
-use crate::{NODES, node_status, pod_key, worker};
+use crate::{NODES, node_status, pod_key};
 
 const REQUESTS: Resource = Resource::new(Feature::API_VERSION, "podcertificaterequests");
 const FIRST_RETRY: Duration = Duration::from_secs(1);
@@ -56,7 +56,7 @@ impl Issuer {
     async fn run(&self) -> Infallible {
         let mut credential = self.obtain().await;
         loop {
-            let (pod, signer) = (worker::key(&self.pod), &self.source.signer_name);
+            let (pod, signer) = (crate::key(&self.pod), &self.source.signer_name);
             info!(%pod, signer, "a Pod certificate was issued");
             publish(&self.send, CachedObject::Certificate(credential.clone()));
             sleep_until(credential.refresh_at(seed(&self.pod))).await;
@@ -99,7 +99,7 @@ impl Issuer {
                     return pending().await;
                 }
                 Err(error) => {
-                    let pod = worker::key(&self.pod);
+                    let pod = crate::key(&self.pod);
                     warn!(%pod, error, "failed to get a Pod certificate; will retry");
                     publish(&self.send, CachedObject::Refused(error));
                     backoff.sleep().await;
@@ -127,7 +127,7 @@ impl Issuer {
     }
 
     async fn create(&self, stub: &[u8]) -> Result<Value, ClientError> {
-        let (client, namespace) = (&self.node.client, worker::key(&self.pod).namespace);
+        let (client, namespace) = (&self.node.client, crate::key(&self.pod).namespace);
         let account = self.pod.spec.as_ref().and_then(|spec| spec.service_account_name.as_deref());
         let account = ObjectKey::new(&*namespace, account.unwrap_or("default"));
         let account = client.get(ACCOUNTS, &account).await?;
@@ -142,7 +142,7 @@ impl Issuer {
         // The Node authorizer requires the node's name in the selector.
         let fields =
             encoded(&format!("metadata.name={name},spec.nodeName={}", self.node.config.name));
-        let namespace = worker::key(&self.pod).namespace;
+        let namespace = crate::key(&self.pod).namespace;
         let answered = async {
             while receive.changed().await.is_ok() {
                 match receive.borrow_and_update().clone() {

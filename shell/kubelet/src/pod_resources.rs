@@ -31,8 +31,8 @@ use tracing::warn;
 
 use crate::agent::Node;
 use crate::dra::{PodDevices, all_uses};
+use crate::key;
 use crate::pod_workers::{LocalPod, PodsRequest, has_ended, local_pods};
-use crate::worker::key;
 
 /// Serves it for as long as the node runs.
 pub(crate) async fn serve(node: Arc<Node>, pods: mpsc::Sender<PodsRequest>) {

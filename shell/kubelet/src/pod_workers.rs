@@ -31,10 +31,10 @@ use tracing::{debug, info, warn};
 use crate::agent::{Node, blocking};
 use crate::container_manager::Admission;
 use crate::node_status::own_key;
-use crate::secret_configmap_manager::let_go;
+use crate::pod_volumes::release_volumes;
 use crate::static_pods::{self, MirrorPod};
-use crate::worker::{Worker, key};
-use crate::{NODES, PODS, csi, files, now};
+use crate::worker::Worker;
+use crate::{NODES, PODS, csi, files, key, now};
 
 /// The retry delay after the runtime failed to answer.
 const RUNTIME_RETRY: Duration = Duration::from_secs(1);
@@ -614,13 +614,21 @@ impl PodWorkers {
 async fn remove_folders(node: Arc<Node>, uid: String) -> String {
     let paths = files::orphan_paths(&node.config, &uid);
     let mut wait = FIRST_RETRY;
-    while let Err(why) = let_go(&node, Path::new(&paths.pod)).await {
-        warn!(uid, why, "failed to release the volumes or devices of an orphaned Pod; will retry");
+    while let Err(why) = release_volumes(&node, Path::new(&paths.pod)).await {
+        warn!(
+            uid,
+            why = why.to_string(),
+            "failed to release the volumes or devices of an orphaned Pod; will retry"
+        );
         tokio::time::sleep(wait).await;
         wait = (wait * 2).min(LAST_RETRY);
     }
     if let Err(error) = csi::release(&node, &uid).await {
-        warn!(uid, error, "failed to release unused volumes; they stay attached");
+        warn!(
+            uid,
+            error = error.to_string(),
+            "failed to release unused volumes; they stay attached"
+        );
     }
     match blocking(move || files::remove_pod(&paths)).await {
         Ok(()) => info!(uid, "removed the directories of an orphaned Pod"),

@@ -26,7 +26,7 @@ use tracing::{info, warn};
 use crate::agent::Node;
 use crate::docker_config::node_credentials;
 use crate::pull_records::Holder;
-use crate::{node_status, now, worker};
+use crate::{node_status, now};
 
 const SECRETS: Resource = Resource::new("v1", "secrets");
 
@@ -39,7 +39,7 @@ pub(crate) struct Pulls {
 
 impl Pulls {
     /// The last pull of each image.
-    pub(crate) fn seen(&self) -> BTreeMap<String, Pull> {
+    pub(crate) fn snapshot(&self) -> BTreeMap<String, Pull> {
         lock(&self.known).clone()
     }
 
@@ -50,9 +50,9 @@ impl Pulls {
     }
 
     /// Begins a pull for a container's next run.
-    pub(crate) fn begin(
+    pub(crate) fn start(
         &mut self,
-        (node, pod, news): (&Arc<Node>, &Pod, &Arc<Notify>),
+        (node, pod, wakeup): (&Arc<Node>, &Pod, &Arc<Notify>),
         image: &str,
         name: &str,
         attempt: u32,
@@ -65,7 +65,7 @@ impl Pulls {
         let pull =
             Pull { name: name.clone(), attempt, outcome: PullOutcome::Running, failures, error };
         lock(&self.known).insert(image.to_owned(), pull);
-        let (node, pod, news) = (node.clone(), pod.clone(), news.clone());
+        let (node, pod, wakeup) = (node.clone(), pod.clone(), wakeup.clone());
         let (known, image) = (self.known.clone(), image.to_owned());
         self.tasks.spawn(async move {
             let result = pull_with_events(&node, &pod, &name, &image).await;
@@ -78,7 +78,7 @@ impl Pulls {
                     }
                 }
             }
-            news.notify_one();
+            wakeup.notify_one();
         });
     }
 }
@@ -97,14 +97,14 @@ async fn pull_with_events(
         Ok((pulled, took)) => {
             let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
             let (took, waited) = (millis(took), millis(asked.elapsed()));
-            info!(pod = %worker::key(pod), image, took, "image pulled");
+            info!(pod = %crate::key(pod), image, took, "image pulled");
             let found = node.images.image_status(&ImageSpec::from(pulled.as_str())).await;
             let size = found.ok().flatten().map_or(0, |image| image.size);
             record(pulls::done(image, took, waited, size));
             Ok(())
         }
         Err(error) => {
-            warn!(pod = %worker::key(pod), image, error, "failed to pull an image");
+            warn!(pod = %crate::key(pod), image, error, "failed to pull an image");
             pulls::failed(image, &error).into_iter().for_each(record);
             Err(error)
         }
@@ -158,13 +158,13 @@ async fn pull_with(
     let spec = ImageSpec::from(image);
     let mut pulling = node.images.pull_image(&spec, auth);
     for times in 1.. {
-        let patience = Duration::try_from(pulls::progress_after(times)).unwrap_or_default();
-        if let Ok(pulled) = tokio::time::timeout(patience, &mut pulling).await {
+        let timeout = Duration::try_from(pulls::progress_after(times)).unwrap_or_default();
+        if let Ok(pulled) = tokio::time::timeout(timeout, &mut pulling).await {
             return pulled;
         }
         if let Some(PullProgress { fetched, total }) = node.images.pull_progress(&spec).await {
-            let news = pulls::progress(image, fetched, total);
-            node_status::progress_event(node, pod, &news);
+            let event = pulls::progress(image, fetched, total);
+            node_status::progress_event(node, pod, &event);
         }
     }
     pulling.await
@@ -218,7 +218,7 @@ async fn keyring(node: &Arc<Node>, pod: &Pod) -> (Keyring, Vec<String>) {
         };
         if let Err(error) = add_secret(&mut keyring, &secret) {
             warn!(
-                pod = %worker::key(pod),
+                pod = %crate::key(pod),
                 secret = name,
                 error,
                 "ignoring an unusable image pull secret"

@@ -23,13 +23,13 @@ pub(crate) const DIR: &str = "single-pod-volumes";
 pub(crate) struct SinglePodVolumes {
     pods: PathBuf,
     /// Held while checking whether another Pod has a volume.
-    taking: Mutex<()>,
+    acquiring: Mutex<()>,
 }
 
 impl SinglePodVolumes {
     /// `dir` is the kubelet's directory.
     pub(crate) fn new(dir: &Path) -> Self {
-        Self { pods: dir.join("pods"), taking: Mutex::default() }
+        Self { pods: dir.join("pods"), acquiring: Mutex::default() }
     }
 
     /// Gives a Pod all of these volumes, or none: two Pods that each wait for what the other has
@@ -37,12 +37,12 @@ impl SinglePodVolumes {
     ///
     /// # Errors
     /// Another Pod has one; upstream's words.
-    pub(crate) fn take(&self, pod_dir: &Path, volumes: &BTreeSet<String>) -> Result<(), String> {
+    pub(crate) fn acquire(&self, pod_dir: &Path, volumes: &BTreeSet<String>) -> Result<(), String> {
         if volumes.is_empty() {
             return Ok(());
         }
         files::dir(pod_dir, 0o750).map_err(|error| error.to_string())?;
-        let _taking = lock(&self.taking);
+        let _acquiring = lock(&self.acquiring);
         let failed = |name: &str, why: &dyn std::fmt::Display| {
             format!("MountVolume.SetUp failed for volume {name:?} : {why}")
         };
@@ -85,18 +85,18 @@ mod tests {
         let pod = |uid: &str| dir.path().join("pods").join(uid);
         let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
         fs::create_dir_all(pod("other")).expect("a Pod without such volumes");
-        volumes.take(&pod("a"), &names(&["one"])).expect("it is free");
-        volumes.take(&pod("a"), &names(&["one"])).expect("its own again");
-        let why = volumes.take(&pod("b"), &names(&["another", "one"])).expect_err("a has one");
+        volumes.acquire(&pod("a"), &names(&["one"])).expect("it is free");
+        volumes.acquire(&pod("a"), &names(&["one"])).expect("its own again");
+        let why = volumes.acquire(&pod("b"), &names(&["another", "one"])).expect_err("a has one");
         let expected = "MountVolume.SetUp failed for volume \"one\" : volume uses the \
                         ReadWriteOncePod access mode and is already in use by another pod";
         assert_eq!(why, expected);
         // A restarted agent still knows the holder, and a waiting Pod holds none of its volumes.
         let volumes = SinglePodVolumes::new(dir.path());
-        volumes.take(&pod("b"), &names(&["one"])).expect_err("a has it still");
-        volumes.take(&pod("c"), &names(&["another"])).expect("b has none");
+        volumes.acquire(&pod("b"), &names(&["one"])).expect_err("a has it still");
+        volumes.acquire(&pod("c"), &names(&["another"])).expect("b has none");
         release(&pod("a")).expect("removed");
         release(&pod("a")).expect("safe to repeat");
-        volumes.take(&pod("b"), &names(&["one"])).expect("it is free");
+        volumes.acquire(&pod("b"), &names(&["one"])).expect("it is free");
     }
 }

@@ -26,8 +26,7 @@ use crate::agent::{Node, blocking};
 use crate::files::read_rebuildable;
 use crate::logs::watch_folder_for;
 use crate::node_status::own_key;
-use crate::worker::key;
-use crate::{NODES, PODS, now};
+use crate::{NODES, PODS, key, now};
 
 /// The rescan interval, in case a notification is missed.
 const PERIOD: Duration = Duration::from_secs(20);

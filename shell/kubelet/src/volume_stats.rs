@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use knarr_csi::Drivers;
 use knarr_csi::wire::VolumeUsage;
 use knarr_csi::wire::volume_usage::Unit;
+use knarr_csi::{Drivers, PluginError};
 use knarr_kubelet_core::stats::{FsStats, FsUsage, Measure};
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::{Instant, timeout_at};
@@ -88,7 +88,7 @@ impl MountedVolume {
             match asked.await {
                 Ok(Some(usage)) => return of_driver(&usage),
                 Ok(None) => {}
-                Err(error) => {
+                Err(PluginError { message: error, .. }) => {
                     debug!(driver, handle, error, "failed to get a volume's statistics");
                     return None;
                 }

@@ -12,7 +12,7 @@ use knarr_oci_core::cgroup_stats::{CgroupStats, InterfaceStats, Io, Pressure};
 use knarr_typed_core::Pod;
 
 use super::{ContainerStats, FsStats, GroupStats, NodeStats, PodStats, VolumeStats};
-use crate::probes::{Outcome, ProbeKind};
+use crate::sync::probes::{Outcome, ProbeKind};
 
 const NANOS: f64 = 1e9;
 const MICROS: f64 = 1e6;
@@ -143,7 +143,7 @@ pub fn kubelet(node: &NodeStats) -> String {
 /// The `container_type` label of a Pod's container.
 #[must_use]
 pub fn container_type(pod: &Pod, name: &str) -> &'static str {
-    match crate::field_path(pod, name) {
+    match crate::pod::field_path(pod, name) {
         Some(path) if path.starts_with("spec.initContainers") => "init_container",
         Some(path) if path.starts_with("spec.ephemeralContainers") => "ephemeral_container",
         _ => "container",

@@ -20,7 +20,7 @@ pub use metrics::{ProbeCounts, cadvisor, container_type, kubelet, rejection_reas
 pub use summary::summary;
 pub use terminations::new_terminations;
 
-use crate::volumes::claim_name;
+use crate::storage::volumes::claim_name;
 
 /// A node at a moment.
 #[derive(Clone, Debug, Default)]

@@ -18,7 +18,8 @@ use knarr_kubelet_core::env::{self, DownwardContext};
 use knarr_kubelet_core::probes::Outcome;
 use knarr_kubelet_core::volumes::{contents, image_volumes};
 use knarr_kubelet_core::{
-    Action, Decision, Failure, ImageState, Memory, PodEvent, containers, decide, pulls,
+    Action, Decision, Failure, FailureReason, ImageState, Memory, PodEvent, containers, decide,
+    pulls,
 };
 use knarr_oci_core::cri::ContainerConfig;
 use knarr_typed_core::{Container, Pod, Typed};
@@ -241,7 +242,7 @@ impl Worker {
             match action {
                 Action::Prepare => {
                     if let Err(message) = self.prepare(pod).await {
-                        return self.fail(pod, String::new(), "FailedMount", message);
+                        return self.fail(pod, String::new(), FailureReason::FailedMount, message);
                     }
                 }
                 Action::RunSandbox { attempt } => self.runtime.run_sandbox(pod, attempt),
@@ -291,7 +292,7 @@ impl Worker {
             Err(message) => {
                 // An ephemeral container may refer to objects that have not been fetched.
                 self.runtime.observed.prepared = false;
-                return self.fail(pod, name, "CreateContainerConfigError", message);
+                return self.fail(pod, name, FailureReason::CreateContainerConfigError, message);
             }
         };
         if !self.runtime.was_pulled_for(&config.image.image, &name, attempt) {
@@ -333,15 +334,15 @@ impl Worker {
 
     /// Records the failure of a container's step, or the Pod's if `name` is empty. The decisions
     /// retry it after a back-off.
-    fn fail(&mut self, pod: &Pod, name: String, reason: &'static str, message: String) {
+    fn fail(&mut self, pod: &Pod, name: String, reason: FailureReason, message: String) {
         let (shown, text) = match name.is_empty() {
-            true => (reason, message.clone()),
+            true => (reason.as_str(), message.clone()),
             false => ("Failed", format!("Error: {message}")),
         };
         self.record(pod, &PodEvent::warning(shown, text));
         let failures = &mut self.runtime.observed.failures;
         let times = failures.get(&name).map_or(0, |failure| failure.times) + 1;
-        failures.insert(name, Failure { reason: reason.to_owned(), message, at: now(), times });
+        failures.insert(name, Failure { reason, message, at: now(), times });
     }
 
     fn record(&self, pod: &Pod, event: &PodEvent) {

@@ -75,7 +75,10 @@ pub(super) async fn exhausted(node: &Node, volume: &Volume) -> Rejection {
         match volume_attachment(node, volume).await {
             Ok(attachment) if is_resource_exhausted(&attachment) => break,
             Ok(_) => {}
-            Err(why) => warn!(why, "failed to check for the volume attachment limit; will retry"),
+            Err(error) => {
+                let why = error.message;
+                warn!(why, "failed to check for the volume attachment limit; will retry");
+            }
         }
     }
     refresh_driver(node, &volume.driver).await;

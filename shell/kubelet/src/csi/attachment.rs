@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use knarr_api_core::{ObjectKey, Reason, Resource};
 use knarr_client::{ClientError, PatchType};
+use knarr_csi::PluginError;
 use knarr_csi_core::{Volume, attachment_name, is_attached_to, publish_context, unique_name};
 use serde_json::{Value, json};
 use tracing::warn;
@@ -32,7 +33,7 @@ pub(crate) async fn adopt(node: &Node, live: &Value) -> Result<(), ClientError> 
                 pods.extend(uid.map(|uid| uid.to_string_lossy().into_owned()));
             }
         }
-        Err(why) => {
+        Err(PluginError { message: why, .. }) => {
             warn!(why, "failed to reconstruct mounted volumes; leaving them attached");
             // Keep them under an empty UID, which no Pod can release.
             in_use.extend(
@@ -45,8 +46,8 @@ pub(crate) async fn adopt(node: &Node, live: &Value) -> Result<(), ClientError> 
 
 /// The volumes that the Node's status says are in use.
 fn reported_in_use(live: &Value) -> impl Iterator<Item = &str> {
-    let told = live.pointer("/status/volumesInUse").and_then(Value::as_array);
-    told.into_iter().flatten().filter_map(Value::as_str)
+    let names = live.pointer("/status/volumesInUse").and_then(Value::as_array);
+    names.into_iter().flatten().filter_map(Value::as_str)
 }
 
 /// Writes `volumesInUse` unconditionally: an unanswered or cancelled request may have been applied,
@@ -67,20 +68,20 @@ pub(crate) async fn correct(node: &Node, live: &Value) {
     }
 }
 
-async fn live(node: &Node) -> Result<Value, String> {
-    node.client.get(NODES, &own_key(node)).await.map_err(|error| error.to_string())
+async fn get_node(node: &Node) -> Result<Value, ClientError> {
+    node.client.get(NODES, &own_key(node)).await
 }
 
 /// Reports in the Node's status that a Pod uses a volume, and returns the updated Node.
-async fn claim(node: &Node, name: &str, uid: &str) -> Result<Value, String> {
+async fn mark_in_use(node: &Node, name: &str, uid: &str) -> Result<Value, ClientError> {
     let mut in_use = node.csi.in_use.lock().await;
     // Record it before the request, which may be applied even if this is cancelled.
     in_use.entry(name.to_owned()).or_default().insert(uid.to_owned());
-    report_in_use(node, &in_use).await.map_err(|error| error.to_string())
+    report_in_use(node, &in_use).await
 }
 
 /// Releases the volumes that only this Pod used, after they are unmounted.
-pub(crate) async fn release(node: &Node, uid: &str) -> Result<(), String> {
+pub(crate) async fn release(node: &Node, uid: &str) -> Result<(), ClientError> {
     let mut in_use = node.csi.in_use.lock().await;
     in_use.retain(|_, pods| {
         pods.remove(uid);
@@ -88,37 +89,35 @@ pub(crate) async fn release(node: &Node, uid: &str) -> Result<(), String> {
     });
     match report_in_use(node, &in_use).await {
         // A deleted Node has no status to update.
-        Err(error) if !error.is(Reason::NotFound) => Err(error.to_string()),
+        Err(error) if !error.is(Reason::NotFound) => Err(error),
         _ => Ok(()),
     }
 }
 
-/// Waits until a volume is attached to this node; what the driver's controller has said of it.
-/// Cancel safe.
-///
-/// # Errors
-/// Text for people.
+/// Waits until a volume is attached to this node, and returns its publish context. Cancel safe.
 pub(super) async fn attached(
     node: &Node,
     volume: &Volume,
     uid: &str,
-) -> Result<BTreeMap<String, String>, String> {
+) -> Result<BTreeMap<String, String>, PluginError> {
     let name = unique_name(&volume.driver, &volume.handle);
     let mut changes = node.csi.node_changes.subscribe();
-    let mut now = claim(node, &name, uid).await?;
+    let mut now = mark_in_use(node, &name, uid).await.map_err(PluginError::api)?;
     while !is_attached_to(&now, &name) {
-        changes.changed().await.map_err(|error| error.to_string())?;
-        now = live(node).await?;
+        changes.changed().await.map_err(PluginError::node)?;
+        now = get_node(node).await.map_err(PluginError::api)?;
     }
-    publish_context(&volume_attachment(node, volume).await?, &volume.handle)
+    let attachment = volume_attachment(node, volume).await?;
+    publish_context(&attachment, &volume.handle).map_err(PluginError::response)
 }
 
 /// The volume's VolumeAttachment on this node.
-pub(super) async fn volume_attachment(node: &Node, volume: &Volume) -> Result<Value, String> {
+pub(super) async fn volume_attachment(node: &Node, volume: &Volume) -> Result<Value, PluginError> {
     let id = attachment_name(&volume.driver, &volume.handle, &node.config.name);
     let attachment = node.client.get(ATTACHMENTS, &ObjectKey::new("", &*id)).await;
     attachment.map_err(|error| {
         let handle = &volume.handle;
-        format!("volume {handle} has GET error for volume attachment {id}: {error}")
+        let prefix = format!("volume {handle} has GET error for volume attachment {id}: ");
+        PluginError::api(error).prefixed(prefix)
     })
 }

@@ -13,7 +13,7 @@ use crate::serve::{Answer, JSON, answer, typed};
 /// gRPC's default message size limit.
 const MAX_MESSAGE: usize = 4 << 20;
 /// The timeout for reading a message.
-const ARRIVES: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Calls a method of a driver, such as `csi.v1.Controller/CreateVolume`.
 pub(crate) async fn call(
@@ -24,10 +24,10 @@ pub(crate) async fn call(
 ) -> Answer {
     let driver = match node.csi.drivers.get(driver) {
         Ok(driver) => driver,
-        Err(why) => return answer(404, why),
+        Err(error) => return answer(404, error.message),
     };
     let message = Limited::new(request.into_body(), MAX_MESSAGE).collect();
-    let message = match tokio::time::timeout(ARRIVES, message).await {
+    let message = match tokio::time::timeout(READ_TIMEOUT, message).await {
         Ok(Ok(message)) => message.to_bytes(),
         Ok(Err(error)) => return answer(400, error.to_string()),
         Err(_) => return answer(408, "timed out reading the request"),

@@ -4,8 +4,8 @@
 use std::path::Path;
 
 use knarr_api_core::{ObjectKey, Resource};
-use knarr_client::{ClientError, PatchType};
-use knarr_csi::ExpandError;
+use knarr_client::PatchType;
+use knarr_csi::PluginError;
 use knarr_csi_core::{
     Capabilities, CsiDriver, Expansion, LifecycleMode, MountContext, MountRequest, volume_size,
 };
@@ -36,20 +36,19 @@ impl VolumeMounter {
         if !is_persistent || !self.growth.capabilities.expand_volume || self.growth.is_over {
             return false;
         }
-        if let Err(why) = self.expand().await {
+        if let Err(PluginError { message: why, .. }) = self.expand().await {
             warn!(volume = self.volume.spec_name, why, "failed to expand a volume; will retry");
         }
         !self.growth.is_over
     }
 
-    async fn expand(&mut self) -> Result<(), String> {
-        let told = |error: ClientError| error.to_string();
+    async fn expand(&mut self) -> Result<(), PluginError> {
         let client = self.node.client.clone();
         let key = ObjectKey::new("", &*self.volume.spec_name);
-        let volume = client.get(VOLUMES, &key).await.map_err(told)?;
+        let volume = client.get(VOLUMES, &key).await.map_err(PluginError::api)?;
         let word = |name: &str| volume["spec"]["claimRef"][name].as_str().unwrap_or_default();
         let key = ObjectKey::new(word("namespace"), word("name"));
-        let mut claim = client.get(CLAIMS, &key).await.map_err(told)?;
+        let mut claim = client.get(CLAIMS, &key).await.map_err(PluginError::api)?;
         let had = self.growth.size.unwrap_or(i64::MAX);
         let Some(expansion) = Expansion::needed(&claim, &volume, had) else {
             self.growth.size.get_or_insert(volume_size(&volume));
@@ -66,7 +65,10 @@ impl VolumeMounter {
             return Ok(());
         }
         let patch = async |change: Value| {
-            client.patch(CLAIMS, &key, "status", PatchType::Merge, &change).await.map_err(told)
+            client
+                .patch(CLAIMS, &key, "status", PatchType::Merge, &change)
+                .await
+                .map_err(PluginError::api)
         };
         if expansion.is_awaited {
             claim = patch(Expansion::begun(&claim)).await?;
@@ -82,28 +84,25 @@ impl VolumeMounter {
                 Ok(())
             }
             Err(error) => {
-                let is_infeasible = matches!(error, ExpandError::Infeasible(_));
-                self.growth.is_over = matches!(error, ExpandError::InUse(_));
-                let (ExpandError::InUse(why)
-                | ExpandError::Infeasible(why)
-                | ExpandError::Other(why)) = error;
-                let why = format!("Expander.NodeExpand failed to expand the volume : {why}");
+                self.growth.is_over = error.is_in_use();
+                let error = error.prefixed("Expander.NodeExpand failed to expand the volume : ");
                 let at = stamp(now());
-                patch(Expansion::failed(&claim, &why, is_infeasible, &at)).await?;
-                Err(why)
+                patch(Expansion::failed(&claim, &error.message, error.is_infeasible(), &at))
+                    .await?;
+                Err(error)
             }
         }
     }
 
-    async fn call_expand(&self, bytes: i64) -> Result<(), ExpandError> {
+    async fn call_expand(&self, bytes: i64) -> Result<(), PluginError> {
         let Self { node, pod, info, volume, .. } = self;
         let secrets = self.secrets("NodeExpandSecretRef", volume.expand_secret.as_ref()).await;
         let (driver, fs_group) = (&CsiDriver::default(), None);
         let capabilities = self.growth.capabilities;
         let context = MountContext { volume, driver, capabilities, pod: info, fs_group };
-        let secrets = secrets.map_err(ExpandError::Other)?;
+        let secrets = secrets?;
         let request = MountRequest { secrets, ..context.stage_request() };
-        let client = self.client().map_err(ExpandError::Other)?;
+        let client = self.client()?;
         let pod_dir = node.paths(pod).pod;
         let mounted = (volume, Path::new(&pod_dir));
         node.csi.volumes.expand(client, mounted, &request, bytes).await

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use knarr_api_core::{ObjectKey, Reason, Resource};
-use knarr_csi::{Driver, Mount};
+use knarr_csi::{Driver, Mount, PluginError};
 use knarr_csi_core::{
     CsiDriver, LifecycleMode, MountContext, MountRequest, PodInfo, Token, Volume, credentials,
 };
@@ -63,14 +63,14 @@ impl PodMounts {
         rejection: &Arc<OnceLock<Rejection>>,
     ) -> Self {
         let wanted = volumes.len();
-        let (tell, mounted) = watch::channel(Paths::new());
+        let (sender, mounted) = watch::channel(Paths::new());
         let stop = watch::Sender::new(false);
         let mounters = volumes.into_iter().map(|volume| VolumeMounter {
             node: node.clone(),
             pod: pod.clone(),
             info: pod_info(pod),
             volume,
-            mounted: tell.clone(),
+            mounted: sender.clone(),
             rejection: rejection.clone(),
             stop: stop.subscribe(),
             tokens: BTreeMap::new(),
@@ -137,7 +137,7 @@ impl VolumeMounter {
                     }
                 }
                 Err(why) => {
-                    node_status::event(&self.node, &self.pod, true, "FailedMount", &why);
+                    node_status::event(&self.node, &self.pod, true, "FailedMount", &why.message);
                     let wait = retry;
                     retry = (retry * 2).min(LAST_RETRY);
                     wait
@@ -150,12 +150,13 @@ impl VolumeMounter {
         }
     }
 
-    fn failed(&self, step: &str) -> impl Fn(String) -> String {
-        let (step, name) = (step.to_owned(), self.volume.spec_name.clone());
-        move |why| format!("MountVolume.{step} failed for volume {name:?} : {why}")
+    /// Names the mount step that failed.
+    fn failed(&self, step: &str) -> impl Fn(PluginError) -> PluginError + use<> {
+        let (step, name) = (format!("MountVolume.{step}"), self.volume.spec_name.clone());
+        move |error| error.during(&step, &name)
     }
 
-    async fn mount(&mut self) -> Result<Next, String> {
+    async fn mount(&mut self) -> Result<Next, PluginError> {
         let driver = self.driver().await.map_err(self.failed("SetUp"))?;
         let is_persistent = self.volume.mode == LifecycleMode::Persistent;
         let has_mutable_limit = driver.allocatable_update_period().is_some();
@@ -183,24 +184,24 @@ impl VolumeMounter {
     }
 
     /// The CSIDriver object, checked for this volume's mode.
-    async fn driver(&self) -> Result<CsiDriver, String> {
+    async fn driver(&self) -> Result<CsiDriver, PluginError> {
         let found = self.node.client.get(DRIVERS, &ObjectKey::new("", &*self.volume.driver)).await;
         let driver = match found {
-            Ok(found) => CsiDriver::deserialize(found).map_err(|error| error.to_string())?,
+            Ok(found) => CsiDriver::deserialize(found).map_err(PluginError::spec)?,
             Err(error) if error.is(Reason::NotFound) => CsiDriver::default(),
-            Err(error) => return Err(error.to_string()),
+            Err(error) => return Err(PluginError::api(error)),
         };
         let refused = |why| {
-            format!(
+            PluginError::spec(format!(
                 "kubernetes.io/csi: mounter.SetupAt failed to check volume lifecycle mode: {why}"
-            )
+            ))
         };
         driver.supports(&self.volume).map_err(refused)?;
         Ok(driver)
     }
 
     /// The driver, if it is registered.
-    pub(super) fn client(&self) -> Result<Driver, String> {
+    pub(super) fn client(&self) -> Result<Driver, PluginError> {
         let (step, what) = match self.volume.mode {
             LifecycleMode::Persistent => {
                 ("MountDevice", "attacher.MountDevice failed to create newCsiDriverClient")
@@ -208,14 +209,14 @@ impl VolumeMounter {
             LifecycleMode::Ephemeral => ("SetUp", "mounter.SetUpAt failed to get CSI client"),
         };
         let found = self.node.csi.drivers.get(&self.volume.driver);
-        found.map_err(|why| self.failed(step)(format!("kubernetes.io/csi: {what}: {why}")))
+        found.map_err(|why| self.failed(step)(why.prefixed(format!("kubernetes.io/csi: {what}: "))))
     }
 
     async fn call_driver(
         &mut self,
         driver: &CsiDriver,
         publish_context: Texts,
-    ) -> Result<PathBuf, String> {
+    ) -> Result<PathBuf, PluginError> {
         let mut client = self.client()?;
         let capabilities = client.node_get_capabilities().await.map_err(self.failed("SetUp"))?;
         self.growth.capabilities = capabilities;
@@ -233,7 +234,7 @@ impl VolumeMounter {
         };
         let path = node.csi.volumes.mount(client, &mount).await?;
         if let Some(group) = context.group_to_give() {
-            self.give(path.clone(), group).await?;
+            self.apply_fs_group(path.clone(), group).await?;
         }
         Ok(path)
     }
@@ -243,7 +244,7 @@ impl VolumeMounter {
         &self,
         context: MountContext<'_>,
         publish_context: &Texts,
-    ) -> Result<Option<MountRequest>, String> {
+    ) -> Result<Option<MountRequest>, PluginError> {
         let is_persistent = self.volume.mode == LifecycleMode::Persistent;
         if !is_persistent || !context.capabilities.stage_unstage_volume {
             return Ok(None);
@@ -260,7 +261,7 @@ impl VolumeMounter {
         context: MountContext<'_>,
         tokens: &BTreeMap<String, Token>,
         publish_context: Texts,
-    ) -> Result<MountRequest, String> {
+    ) -> Result<MountRequest, PluginError> {
         let secret = self.volume.publish_secret.as_ref();
         let secrets = self.secrets("NodePublishSecretRef", secret).await;
         let secrets = secrets.map_err(self.failed("SetUp"))?;
@@ -268,12 +269,13 @@ impl VolumeMounter {
     }
 
     /// Applies the Pod's `fsGroup` to the mounted volume.
-    async fn give(&self, path: PathBuf, group: u32) -> Result<(), String> {
+    async fn apply_fs_group(&self, path: PathBuf, group: u32) -> Result<(), PluginError> {
         let change = group_change(&self.pod);
         let given = blocking(move || files::give(&path, group, change));
         let handle = &self.volume.handle;
-        let failed =
-            |error: std::io::Error| format!("applyFSGroup failed for vol {handle}: {error}");
+        let failed = |error: std::io::Error| {
+            PluginError::node(format!("applyFSGroup failed for vol {handle}: {error}"))
+        };
         given.await.map_err(failed).map_err(self.failed("SetUp"))
     }
 
@@ -282,23 +284,23 @@ impl VolumeMounter {
         &self,
         field: &str,
         secret: Option<&ObjectKey>,
-    ) -> Result<Texts, String> {
+    ) -> Result<Texts, PluginError> {
         let Some(key) = secret else { return Ok(BTreeMap::new()) };
-        let found = self.node.client.get(SECRETS, key).await.map_err(|error| error.to_string());
-        let read = found.and_then(|secret| credentials(&secret));
-        read.map_err(|why| format!("fetching {field} {key} failed: {why}"))
+        let found = self.node.client.get(SECRETS, key).await.map_err(PluginError::api);
+        let read = found.and_then(|secret| credentials(&secret).map_err(PluginError::spec));
+        read.map_err(|why| why.prefixed(format!("fetching {field} {key} failed: ")))
     }
 
-    /// The tokens that a driver wants, by audience.
-    async fn tokens(&mut self, driver: &CsiDriver) -> Result<BTreeMap<String, Token>, String> {
+    /// The tokens that a driver requests, by audience.
+    async fn tokens(&mut self, driver: &CsiDriver) -> Result<BTreeMap<String, Token>, PluginError> {
         let mut tokens = BTreeMap::new();
         for wanted in driver.token_requests() {
             let seconds = wanted.expiration_seconds.unwrap_or(TOKEN_SECONDS);
             let need = Need::Token(wanted.audience.clone(), seconds);
             let token = self.token(need).await.map_err(|why| {
-                format!(
+                why.prefixed(
                     "kubernetes.io/csi: mounter.SetUpAt failed to get service account token \
-                     attributes: {why}"
+                     attributes: ",
                 )
             })?;
             tokens.insert(wanted.audience.clone(), token);
@@ -306,14 +308,14 @@ impl VolumeMounter {
         Ok(tokens)
     }
 
-    async fn token(&mut self, need: Need) -> Result<Token, String> {
+    async fn token(&mut self, need: Need) -> Result<Token, PluginError> {
         let is_fresh = |token: &&CachedToken| now() < token.renew_at(seed(&self.pod));
         let known = self.tokens.get(&need).filter(is_fresh).cloned();
         let token = match known {
             Some(known) => known,
             None => {
                 let granted = request_token(&self.node, &self.pod, &need).await;
-                granted.map_err(|error| error.to_string())?
+                granted.map_err(PluginError::api)?
             }
         };
         let (text, expires) = (token.text.clone(), stamp(token.expires));

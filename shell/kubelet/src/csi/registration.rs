@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use knarr_api_core::{Reason, Resource};
 use knarr_client::{ClientError, PatchType};
-use knarr_csi::Announcement;
+use knarr_csi::{Announcement, PluginError};
 use knarr_csi_core::{
     CAPABILITIES, MANAGED_ATTACH, NodeInfo, csi_node, is_owned_by, node_patch, with_capabilities,
     with_driver, without_driver,
@@ -62,7 +62,9 @@ pub(super) async fn refresh_driver(node: &Node, driver: &str) {
     let Ok(mut client) = node.csi.drivers.get(driver) else { return };
     let info = match client.node_get_info().await {
         Ok(info) => info,
-        Err(error) => return warn!(driver, error, "failed to get a CSI driver's node information"),
+        Err(PluginError { message: error, .. }) => {
+            return warn!(driver, error, "failed to get a CSI driver's node information");
+        }
     };
     let _publishing = node.csi.publishing.lock().await;
     // Its removal may have been published during the call.
@@ -76,29 +78,33 @@ async fn publish_with_retries(
     node: &Node,
     driver: &str,
     info: Option<&NodeInfo>,
-) -> Result<(), String> {
-    let mut told = Ok(());
+) -> Result<(), PluginError> {
+    let mut published = Ok(());
     for _ in 0..TRIES {
-        told = publish_driver(node, driver, info).await;
-        if !matches!(&told, Err(TellError::Api(error)) if error.is(Reason::Conflict)) {
+        published = publish_driver(node, driver, info).await;
+        if !matches!(&published, Err(PublishError::Api(error)) if error.is(Reason::Conflict)) {
             break;
         }
     }
-    let told = told.map_err(|error| match error {
-        TellError::Api(error) => format!("error updating CSINode object: {error}"),
-        TellError::Collision(why) => format!("error updating Node object: {why}"),
+    let published = published.map_err(|error| match error {
+        PublishError::Api(error) => {
+            PluginError::api(error).prefixed("error updating CSINode object: ")
+        }
+        PublishError::Collision(why) => {
+            PluginError::response(why).prefixed("error updating Node object: ")
+        }
     });
-    told.inspect_err(|error| {
-        warn!(driver, error, "failed to publish a CSI driver's node information")
+    published.inspect_err(|error| {
+        warn!(driver, error = error.message, "failed to publish a CSI driver's node information")
     })
 }
 
-enum TellError {
+enum PublishError {
     Api(ClientError),
     Collision(String),
 }
 
-impl From<ClientError> for TellError {
+impl From<ClientError> for PublishError {
     fn from(error: ClientError) -> Self {
         Self::Api(error)
     }
@@ -108,10 +114,10 @@ async fn publish_driver(
     node: &Node,
     driver: &str,
     info: Option<&NodeInfo>,
-) -> Result<(), TellError> {
+) -> Result<(), PublishError> {
     let key = own_key(node);
     let live = node.client.get(NODES, &key).await?;
-    if let Some(mut patch) = node_patch(&live, driver, info).map_err(TellError::Collision)? {
+    if let Some(mut patch) = node_patch(&live, driver, info).map_err(PublishError::Collision)? {
         patch["metadata"]["resourceVersion"] = live["metadata"]["resourceVersion"].clone();
         node.client.patch(NODES, &key, "", PatchType::Merge, &patch).await?;
     }

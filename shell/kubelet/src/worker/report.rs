@@ -1,5 +1,6 @@
-//! Writes a Pod's status and Events to the API server.
+//! Writes a Pod's status to the API server.
 
+use jiff::{SignedDuration, Timestamp};
 use knarr_client::PatchType;
 use knarr_kubelet_core::static_pods::is_static;
 use knarr_kubelet_core::{Action, Decision, Observed};
@@ -7,32 +8,49 @@ use knarr_typed_core::Pod;
 use serde_json::{Value, json};
 use tracing::debug;
 
-use super::{Worker, key};
+use crate::agent::Node;
 use crate::pod_workers::is_transient;
-use crate::{PODS, networks, node_status};
+use crate::{PODS, key, networks};
+
+/// The retry delay of a failed status update.
+const RETRY: SignedDuration = SignedDuration::from_secs(1);
 
 fn is_terminal(status: &Value) -> bool {
     status["phase"] == "Succeeded" || status["phase"] == "Failed"
 }
 
-impl Worker {
+/// Whether the Pod is finished, so that its resources are released before its status is written.
+pub(super) fn is_final(decision: &Decision) -> bool {
+    decision.actions.contains(&Action::Forget) || is_terminal(&decision.status)
+}
+
+#[derive(Default)]
+pub(super) struct StatusReporter {
+    /// The last patch that the API server accepted.
+    reported: Value,
+    /// The last status update failed.
+    is_pending: bool,
+}
+
+impl StatusReporter {
+    /// When to retry a failed update.
+    pub(super) fn retry_at(&self) -> Option<Timestamp> {
+        self.is_pending.then(|| crate::now() + RETRY)
+    }
+
     /// Patches the status if it has changed. While the final status of a deleted Pod is not
     /// written, its clean-up is taken out of `decision`: a Job waits for that status, and the
     /// containers are its only source.
-    pub(super) async fn report(&mut self, pod: &Pod, observed: &Observed, decision: &mut Decision) {
-        for event in &decision.events {
-            node_status::pod_event(&self.node, pod, event);
-        }
-        self.report_pending = false;
+    pub(super) async fn report(
+        &mut self,
+        node: &Node,
+        pod: &Pod,
+        observed: &Observed,
+        decision: &mut Decision,
+    ) {
+        self.is_pending = false;
         let gone = decision.actions.contains(&Action::Forget);
-        if gone || is_terminal(&decision.status) {
-            // Release its resources before the status is visible and another Pod is scheduled here.
-            let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-            self.node.admission().remove_pod(&key(pod), uid);
-            self.node.free(uid).await;
-            self.devices.are_freed = true;
-        }
-        let metadata = networks::metadata(pod, self.node.api_uid(pod), &observed.sandboxes);
+        let metadata = networks::metadata(pod, node.api_uid(pod), &observed.sandboxes);
         let patch = json!({"metadata": metadata, "status": decision.status});
         if decision.holds_status
             || patch == self.reported
@@ -41,7 +59,7 @@ impl Worker {
             return;
         }
         let key = key(pod);
-        let sent = self.node.client.patch(PODS, &key, "status", PatchType::Merge, &patch).await;
+        let sent = node.client.patch(PODS, &key, "status", PatchType::Merge, &patch).await;
         match sent {
             Ok(_) => {
                 crate::metrics::count_terminations(pod, &self.reported["status"], &decision.status);
@@ -54,7 +72,7 @@ impl Worker {
             }
             Err(error) => {
                 debug!(pod = %key, %error, "failed to update the Pod status");
-                self.report_pending = true;
+                self.is_pending = true;
                 if gone && is_transient(&error) && !is_static(pod) {
                     decision.actions.retain(|action| matches!(action, Action::StopSandbox { .. }));
                 }

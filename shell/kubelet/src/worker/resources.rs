@@ -1,44 +1,43 @@
 //! Applies an in-place resize to a sandbox or a container.
 
+use knarr_kubelet_core::FailureReason::ResizeError;
 use knarr_kubelet_core::swap::SwapBehavior;
-use knarr_kubelet_core::{Observed, containers, resize};
+use knarr_kubelet_core::{Observed, OrFail, StepError, containers, resize};
 use knarr_oci_core::cri::LinuxContainerResources;
 use knarr_typed_core::Pod;
 
-use super::{RESIZE_ERROR, StepError, Worker, step};
+use crate::agent::Node;
 use crate::cgroups::{swap_behavior, unified_settings};
 
-impl Worker {
-    /// Changes the limits of a sandbox or a container, unless it uses more memory than these allow.
-    pub(super) async fn update_resources(
-        &self,
-        pod: &Pod,
-        observed: &Observed,
-        id: &str,
-        resources: &LinuxContainerResources,
-    ) -> Result<(), StepError> {
-        let (runtime, failed) = (&self.node.runtime, step(RESIZE_ERROR));
-        if observed.sandboxes.iter().any(|sandbox| sandbox.id == id) {
-            let resources = self.node.config.swap.of_pod(resources.clone());
-            let updated = runtime.update_pod_sandbox_resources(id, &resources).await;
-            return updated.map_err(|error| failed(&error));
-        }
-        let run = observed.containers.iter().find(|run| run.id == id);
-        if let Some(run) = run.filter(|run| resize::lowers_memory(run, resources)) {
-            let stats = runtime.container_stats(id).await.map_err(|error| failed(&error))?;
-            let (limit, usage) = (resources.memory_limit_in_bytes, stats.memory.usage_bytes);
-            let refused = resize::below_usage(run, limit, usage);
-            refused.map_or(Ok(()), |why| Err(failed(&why)))?;
-        }
-        let mut resources = resources.clone();
-        let container = run.and_then(|run| containers(pod).find(|it| it.name == run.metadata.name));
-        if let Some(container) = container
-            && swap_behavior(&self.node) != SwapBehavior::NoSwap
-        {
-            // A memory limit alone would take its swap away.
-            resources.unified = unified_settings(&self.node, pod, &container);
-        }
-        let updated = runtime.update_container_resources(id, &resources).await;
-        updated.map_err(|error| failed(&error))
+/// Changes the limits of a sandbox or a container, unless it uses more memory than these allow.
+pub(super) async fn update_resources(
+    node: &Node,
+    pod: &Pod,
+    observed: &Observed,
+    id: &str,
+    resources: &LinuxContainerResources,
+) -> Result<(), StepError> {
+    let runtime = &node.runtime;
+    if observed.sandboxes.iter().any(|sandbox| sandbox.id == id) {
+        let resources = node.config.swap.of_pod(resources.clone());
+        let updated = runtime.update_pod_sandbox_resources(id, &resources).await;
+        return updated.or_fail(ResizeError);
     }
+    let run = observed.containers.iter().find(|run| run.id == id);
+    if let Some(run) = run.filter(|run| resize::lowers_memory(run, resources)) {
+        let stats = runtime.container_stats(id).await.or_fail(ResizeError)?;
+        let (limit, usage) = (resources.memory_limit_in_bytes, stats.memory.usage_bytes);
+        let refused = resize::below_usage(run, limit, usage);
+        refused.map_or(Ok(()), |why| Err(ResizeError.because(why)))?;
+    }
+    let mut resources = resources.clone();
+    let container = run.and_then(|run| containers(pod).find(|it| it.name == run.metadata.name));
+    if let Some(container) = container
+        && swap_behavior(node) != SwapBehavior::NoSwap
+    {
+        // A memory limit alone would take its swap away.
+        resources.unified = unified_settings(node, pod, &container);
+    }
+    let updated = runtime.update_container_resources(id, &resources).await;
+    updated.or_fail(ResizeError)
 }

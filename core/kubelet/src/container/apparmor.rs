@@ -1,0 +1,87 @@
+//! Resolves a Pod's AppArmor profile, and rejects the Pod if the node cannot apply it.
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+
+use knarr_oci_core::cri::SecurityProfile;
+use knarr_typed_core::k8s_openapi::api::core::v1::AppArmorProfile;
+use knarr_typed_core::{Container, Pod};
+
+use crate::pod::Rejection;
+
+/// Before a container's name, in the annotation that people used before there was a field.
+const ANNOTATION: &str = "container.apparmor.security.beta.kubernetes.io/";
+
+/// The profile of a container: its own, that of its annotation, or else its Pod's (upstream's
+/// `GetProfile`). None is the runtime's choice.
+pub(crate) fn profile(pod: &Pod, container: &Container) -> Option<SecurityProfile> {
+    let own = container.security_context.as_ref().and_then(|own| own.app_armor_profile.as_ref());
+    let whole = pod.spec.as_ref()?.security_context.as_ref();
+    let whole = whole.and_then(|pod| pod.app_armor_profile.as_ref());
+    own.map(of_field).or_else(|| annotated(pod, &container.name)).or_else(|| whole.map(of_field))
+}
+
+fn of_field(AppArmorProfile { type_, localhost_profile }: &AppArmorProfile) -> SecurityProfile {
+    match (type_.as_str(), localhost_profile) {
+        ("RuntimeDefault", _) => SecurityProfile::RuntimeDefault,
+        ("Localhost", Some(name)) => SecurityProfile::Localhost(name.clone()),
+        _ => SecurityProfile::Unconfined,
+    }
+}
+
+fn annotated(pod: &Pod, container: &str) -> Option<SecurityProfile> {
+    let text = pod.metadata.annotations.as_ref()?.get(&format!("{ANNOTATION}{container}"))?;
+    match text.strip_prefix("localhost/") {
+        Some(name) => Some(SecurityProfile::Localhost(name.to_owned())),
+        None if text == "runtime/default" => Some(SecurityProfile::RuntimeDefault),
+        None => (text == "unconfined").then_some(SecurityProfile::Unconfined),
+    }
+}
+
+/// Rejects a Pod that needs an AppArmor profile on a node without AppArmor. Running Pods continue.
+#[must_use]
+pub fn reject(pod: &Pod, is_enabled: bool) -> Option<Rejection> {
+    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+    if is_enabled || phase.is_some_and(|phase| phase != "Pending") {
+        return None;
+    }
+    let spec = pod.spec.as_ref()?;
+    let all = spec.init_containers.iter().flatten().chain(&spec.containers);
+    let asked = all.filter_map(|container| profile(pod, container));
+    { asked }.find(|asked| *asked != SecurityProfile::Unconfined)?;
+    let message = "Cannot enforce AppArmor: AppArmor is not enabled on the host".into();
+    Some(Rejection { reason: "AppArmor".into(), message })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn container_apparmor_profile_overrides_the_pod_profile() {
+        let annotated = |annotation: &str, pod: &Value, own: &Value| {
+            let context = |profile: &Value| json!({"appArmorProfile": profile});
+            let container = json!({"name": "a", "securityContext": context(own)});
+            let spec = json!({"securityContext": context(pod), "containers": [container]});
+            let annotation = json!({format!("{ANNOTATION}a"): annotation});
+            let pod = json!({"metadata": {"annotations": annotation}, "spec": spec});
+            let pod: Pod = serde_json::from_value(pod).expect("a Pod");
+            let container = &pod.spec.as_ref().expect("a spec").containers[0];
+            (profile(&pod, container), reject(&pod, false).is_some(), reject(&pod, true).is_some())
+        };
+        let of = |pod: &Value, own: &Value| annotated("", pod, own);
+        let (unconfined, none) = (json!({"type": "Unconfined"}), Value::Null);
+        let local = json!({"type": "Localhost", "localhostProfile": "mine"});
+        let mine = || Some(SecurityProfile::Localhost("mine".into()));
+        assert_eq!(of(&none, &none), (None, false, false));
+        assert_eq!(of(&local, &none), (mine(), true, false));
+        assert_eq!(of(&unconfined, &local), (mine(), true, false));
+        let free = || Some(SecurityProfile::Unconfined);
+        assert_eq!(of(&local, &unconfined), (free(), false, false));
+        assert_eq!(annotated("unconfined", &local, &none), (free(), false, false));
+        assert_eq!(annotated("localhost/mine", &none, &none), (mine(), true, false));
+        assert_eq!(annotated("localhost/mine", &none, &unconfined), (free(), false, false));
+    }
+}

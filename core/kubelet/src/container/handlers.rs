@@ -1,0 +1,259 @@
+//! Resolves probe and lifecycle hook handlers: named ports become numbers, and the host defaults to
+//! the Pod's IP.
+
+use alloc::borrow::ToOwned;
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use knarr_api_core::kubernetes_version;
+use knarr_typed_core::k8s_openapi::api::core::v1::{
+    HTTPGetAction, LifecycleHandler, Probe, TCPSocketAction,
+};
+use knarr_typed_core::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use knarr_typed_core::{Container, Pod};
+
+use crate::pod::expansion::Budget;
+
+/// The default `User-Agent` of HTTP and gRPC probes.
+pub const PROBE_USER_AGENT: &str = concat!("kube-probe/", kubernetes_version!(short));
+
+/// One thing to do to a container.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Check {
+    /// Run a command in the container.
+    Exec(Vec<String>),
+    /// Send an HTTP GET.
+    Http(HttpGet),
+    /// Open a TCP connection.
+    Tcp {
+        /// Name or address.
+        host: String,
+        /// Port.
+        port: u16,
+    },
+    /// Ask the gRPC health service, version 1.
+    Grpc {
+        /// Address.
+        host: String,
+        /// Port.
+        port: u16,
+        /// The gRPC service to check; empty checks the whole server.
+        service: String,
+    },
+    /// Sleep for this many seconds.
+    Sleep(u64),
+}
+
+/// A page to get.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HttpGet {
+    /// HTTP or HTTPS. The certificate is not verified.
+    pub scheme: Scheme,
+    /// Name or address to connect to.
+    pub host: String,
+    /// Port.
+    pub port: u16,
+    /// Path and query.
+    pub path: String,
+    /// Headers in order; `Host` among them wins over the address.
+    pub headers: Vec<(String, String)>,
+}
+
+/// The scheme of an HTTP check.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Scheme {
+    /// Plain HTTP.
+    #[default]
+    Http,
+    /// Over TLS.
+    Https,
+}
+
+/// A probe or a hook; it sets `User-Agent`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Purpose {
+    Probe,
+    Lifecycle,
+}
+
+/// The container to check.
+struct Target<'a> {
+    container: &'a Container,
+    address: &'a str,
+    purpose: Purpose,
+}
+
+impl Target<'_> {
+    fn port(&self, port: &IntOrString) -> Result<u16, String> {
+        let number = match port {
+            IntOrString::Int(number) => *number,
+            IntOrString::String(name) => {
+                let mut ports = self.container.ports.iter().flatten();
+                let named = ports.find(|port| port.name.as_ref() == Some(name));
+                match named.map(|port| port.container_port).or_else(|| name.parse().ok()) {
+                    Some(number) => number,
+                    None => return Err(format!("couldn't find port: {name:?}")),
+                }
+            }
+        };
+        let number = u16::try_from(number).ok().filter(|number| *number > 0);
+        number.ok_or_else(|| format!("invalid port number: {}", text(port)))
+    }
+
+    fn host(&self, named: &Option<String>) -> String {
+        named.clone().filter(|host| !host.is_empty()).unwrap_or_else(|| self.address.to_owned())
+    }
+
+    fn http(&self, get: &HTTPGetAction) -> Result<Check, String> {
+        let scheme = match get.scheme.as_deref() {
+            Some("HTTPS") => Scheme::Https,
+            _ => Scheme::Http,
+        };
+        let path = get.path.clone().unwrap_or_default();
+        let path = if path.starts_with('/') { path } else { format!("/{path}") };
+        let headers = get.http_headers.iter().flatten();
+        let mut headers: Vec<(String, String)> =
+            headers.map(|header| (header.name.clone(), header.value.clone())).collect();
+        self.default_headers(&mut headers);
+        let (host, port) = (self.host(&get.host), self.port(&get.port)?);
+        Ok(Check::Http(HttpGet { scheme, host, port, path, headers }))
+    }
+
+    /// Adds upstream's default headers, unless the Pod sets them. An empty `Accept` removes that
+    /// header.
+    fn default_headers(&self, headers: &mut Vec<(String, String)>) {
+        let has = |headers: &[(String, String)], wanted: &str| {
+            headers.iter().any(|(name, _)| name.eq_ignore_ascii_case(wanted))
+        };
+        if !has(headers, "User-Agent") {
+            let purpose = match self.purpose {
+                Purpose::Probe => PROBE_USER_AGENT,
+                Purpose::Lifecycle => concat!("kube-lifecycle/", kubernetes_version!(short)),
+            };
+            headers.push(("User-Agent".to_owned(), purpose.to_owned()));
+        }
+        if !has(headers, "Accept") {
+            headers.push(("Accept".to_owned(), "*/*".to_owned()));
+        }
+        let has_token = |token: &str| {
+            let values = headers.iter().filter(|(name, _)| name.eq_ignore_ascii_case("Connection"));
+            let mut tokens = values.flat_map(|(_, value)| value.split(','));
+            tokens.any(|own| own.trim().eq_ignore_ascii_case(token))
+        };
+        // What Go's transport adds: probes disable keep-alive and compression, hooks neither.
+        let (name, value, is_settled) = match self.purpose {
+            Purpose::Probe => {
+                let upgrades = has_token("upgrade") && has(headers, "Upgrade");
+                ("Connection", "close", has_token("close") || upgrades)
+            }
+            Purpose::Lifecycle => (
+                "Accept-Encoding",
+                "gzip",
+                has(headers, "Accept-Encoding") || has(headers, "Range"),
+            ),
+        };
+        if !is_settled {
+            headers.push((name.to_owned(), value.to_owned()));
+        }
+        let empty =
+            |name: &str, value: &str| name.eq_ignore_ascii_case("Accept") && value.is_empty();
+        headers.retain(|(name, value)| !empty(name, value));
+    }
+
+    fn tcp(&self, socket: &TCPSocketAction) -> Result<Check, String> {
+        Ok(Check::Tcp { host: self.host(&socket.host), port: self.port(&socket.port)? })
+    }
+}
+
+fn text(port: &IntOrString) -> String {
+    match port {
+        IntOrString::Int(number) => number.to_string(),
+        IntOrString::String(name) => name.clone(),
+    }
+}
+
+/// A probe's check. As upstream, its command expands only the container's literal variables.
+pub(crate) fn of_probe(
+    pod: &Pod,
+    container: &Container,
+    probe: &Probe,
+    address: &str,
+) -> Result<Check, String> {
+    let target = Target { container, address, purpose: Purpose::Probe };
+    if let Some(exec) = &probe.exec {
+        let variables = container.env.iter().flatten();
+        let variables: BTreeMap<&str, Option<&str>> =
+            variables.map(|env| (env.name.as_str(), env.value.as_deref())).collect();
+        let mut budget = Budget::of(pod);
+        let expand = |word: &String| budget.expand(word, |name| *variables.get(name)?);
+        let command: Result<_, _> = exec.command.iter().flatten().map(expand).collect();
+        return command.map(Check::Exec).map_err(|why| format!("failed to expand command: {why}"));
+    }
+    if let Some(get) = &probe.http_get {
+        return target.http(get);
+    }
+    if let Some(socket) = &probe.tcp_socket {
+        return target.tcp(socket);
+    }
+    let Some(grpc) = &probe.grpc else {
+        let name = |word: &Option<String>| word.clone().unwrap_or_default();
+        let (pod, namespace) = (name(&pod.metadata.name), name(&pod.metadata.namespace));
+        return Err(format!("missing probe handler for {pod}_{namespace}:{}", container.name));
+    };
+    let port = target.port(&IntOrString::Int(grpc.port))?;
+    let service = grpc.service.clone().unwrap_or_default();
+    Ok(Check::Grpc { host: address.to_owned(), port, service })
+}
+
+/// A lifecycle hook's check.
+fn of_hook(container: &Container, hook: &LifecycleHandler, address: &str) -> Result<Check, String> {
+    let target = Target { container, address, purpose: Purpose::Lifecycle };
+    if let Some(exec) = &hook.exec {
+        return Ok(Check::Exec(exec.command.clone().unwrap_or_default()));
+    }
+    if let Some(get) = &hook.http_get {
+        return target.http(get);
+    }
+    if let Some(sleep) = &hook.sleep {
+        return Ok(Check::Sleep(sleep.seconds.max(0).unsigned_abs()));
+    }
+    Err("Cannot run handler: invalid handler".to_owned())
+}
+
+/// A container lifecycle hook.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hook {
+    /// Right after its process began.
+    PostStart,
+    /// Before the stop signal is sent.
+    PreStop,
+}
+
+/// The handler of a container's lifecycle hook, if it has one.
+///
+/// # Errors
+/// If the hook cannot be run at all.
+pub fn hook(
+    pod: &Pod,
+    container: &str,
+    moment: Hook,
+    addresses: &[String],
+) -> Option<Result<Check, String>> {
+    let container = find(pod, container)?;
+    let lifecycle = container.lifecycle.as_ref()?;
+    let hook = match moment {
+        Hook::PostStart => lifecycle.post_start.as_ref()?,
+        Hook::PreStop => lifecycle.pre_stop.as_ref()?,
+    };
+    let address = addresses.first().map(String::as_str).unwrap_or_default();
+    Some(of_hook(container, hook, address))
+}
+
+/// A container of a Pod by its name.
+pub(crate) fn find<'a>(pod: &'a Pod, name: &str) -> Option<&'a Container> {
+    let spec = pod.spec.as_ref()?;
+    let mut all = spec.init_containers.iter().flatten().chain(&spec.containers);
+    all.find(|container| container.name == name)
+}

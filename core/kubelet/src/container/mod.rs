@@ -1,0 +1,16 @@
+//! The CRI configuration of sandboxes and containers, their handlers, logs and termination
+//! messages.
+
+pub mod apparmor;
+pub mod config;
+pub(crate) mod container_hash;
+pub mod dns_config;
+pub mod handlers;
+pub mod log_rotation;
+pub mod logs;
+pub mod mounts;
+mod oom;
+pub mod running_pods;
+pub mod swap;
+pub mod sysctls;
+pub mod termination;

@@ -1,0 +1,108 @@
+//! Node pressure conditions (MemoryPressure, DiskPressure, PIDPressure) and admission under them.
+
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::vec::Vec;
+
+use knarr_pod_api_core::placement::Toleration;
+use knarr_typed_core::Pod;
+
+use super::{REASON, is_critical};
+use crate::pod::Rejection;
+
+/// A node pressure condition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum NodeConditionType {
+    /// `MemoryPressure`
+    MemoryPressure,
+    /// `DiskPressure`
+    DiskPressure,
+    /// `PIDPressure`
+    PidPressure,
+}
+
+/// A pressure condition for the Node's status.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NodeCondition {
+    /// Its type.
+    pub name: &'static str,
+    /// Whether it holds.
+    pub holds: bool,
+    /// Its reason; that of the event is the same with `Node` for `Kubelet`.
+    pub reason: &'static str,
+    /// The human-readable message.
+    pub message: &'static str,
+}
+
+/// Type, name, and reason and message while it holds and while it does not.
+type Row = (NodeConditionType, &'static str, [(&'static str, &'static str); 2]);
+
+const ROWS: [Row; 3] = [
+    (
+        NodeConditionType::MemoryPressure,
+        "MemoryPressure",
+        [
+            ("KubeletHasInsufficientMemory", "kubelet has insufficient memory available"),
+            ("KubeletHasSufficientMemory", "kubelet has sufficient memory available"),
+        ],
+    ),
+    (
+        NodeConditionType::DiskPressure,
+        "DiskPressure",
+        [
+            ("KubeletHasDiskPressure", "kubelet has disk pressure"),
+            ("KubeletHasNoDiskPressure", "kubelet has no disk pressure"),
+        ],
+    ),
+    (
+        NodeConditionType::PidPressure,
+        "PIDPressure",
+        [
+            ("KubeletHasInsufficientPID", "kubelet has insufficient PID available"),
+            ("KubeletHasSufficientPID", "kubelet has sufficient PID available"),
+        ],
+    ),
+];
+
+/// All three pressure conditions, given those that are true.
+#[must_use]
+pub fn node_conditions(held: &BTreeSet<NodeConditionType>) -> [NodeCondition; 3] {
+    ROWS.map(|(kind, name, [yes, no])| {
+        let holds = held.contains(&kind);
+        let (reason, message) = if holds { yes } else { no };
+        NodeCondition { name, holds, reason, message }
+    })
+}
+
+/// Admission under node pressure. Critical Pods are always admitted; others only if the sole
+/// pressure is on memory and they are not BestEffort or tolerate it.
+///
+/// # Errors
+/// Why it does not.
+pub fn admit(pod: &Pod, held: &BTreeSet<NodeConditionType>) -> Result<(), Rejection> {
+    let is_best_effort = || {
+        let class = pod.status.as_ref().and_then(|status| status.qos_class.as_deref());
+        class == Some("BestEffort")
+    };
+    let is_of_memory = held.iter().eq([&NodeConditionType::MemoryPressure]);
+    if held.is_empty()
+        || is_critical(pod)
+        || is_of_memory && (!is_best_effort() || tolerates_memory_pressure(pod))
+    {
+        return Ok(());
+    }
+    let names = ROWS.iter().filter(|(kind, ..)| held.contains(kind)).map(|(_, name, _)| *name);
+    let names = names.collect::<Vec<_>>().join(" ");
+    Err(Rejection {
+        reason: REASON.into(),
+        message: format!("The node had condition: [{names}]. "),
+    })
+}
+
+fn tolerates_memory_pressure(pod: &Pod) -> bool {
+    let tolerations = pod.spec.iter().flat_map(|spec| spec.tolerations.iter().flatten());
+    let mut tolerations = tolerations.filter_map(|toleration| {
+        serde_json::from_value::<Toleration>(serde_json::to_value(toleration).ok()?).ok()
+    });
+    tolerations.any(|one| one.tolerates("node.kubernetes.io/memory-pressure", "", "NoSchedule"))
+}

@@ -1,0 +1,252 @@
+//! Node-pressure eviction for memory, disk and PIDs: upstream's eviction manager.
+//!
+//! The shell samples the node every ten seconds and calls [`Manager::synchronize`]. Under pressure
+//! it first reclaims unused resources, where that may help, and calls [`Manager::is_resolved`]. If
+//! the pressure remains, [`Shortage::evict`] picks one Pod to evict.
+//!
+//! Invariant: dead containers and unused images are removed before a Pod is evicted for disk
+//! pressure, and no Pod is evicted while the previous victim is still being cleaned up.
+
+mod condition;
+mod rank;
+mod threshold;
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use jiff::{SignedDuration, Timestamp};
+use knarr_api_core::quantity::Quantity;
+use knarr_typed_core::Pod;
+
+use crate::pod::static_pods::is_static;
+
+pub use condition::{NodeCondition, NodeConditionType, admit, node_conditions};
+pub use rank::{Candidate, ContainerUsage, DiskUse, PodStats};
+pub use threshold::{Signal, Threshold, ThresholdConfig, ThresholdValue, default_hard};
+
+/// The reason of evicted Pods.
+pub const REASON: &str = "Evicted";
+/// The reason of Pods terminated by a node shutdown.
+const SHUTDOWN_REASON: &str = "Terminated";
+/// The grace period, in seconds, of an immediate eviction.
+pub const IMMEDIATE_GRACE_SECONDS: u64 = 1;
+/// From this priority on a Pod is never evicted: upstream's `SystemCriticalPriority`.
+pub const CRITICAL_PRIORITY: i32 = 2_000_000_000;
+
+/// A Pod's eviction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Eviction {
+    /// The eviction message.
+    pub message: String,
+    /// The maximum grace period, in seconds.
+    pub grace_seconds: u64,
+    /// Why.
+    pub cause: Cause,
+}
+
+/// Why a Pod is evicted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// The Pod exceeds an ephemeral storage limit.
+    StorageLimit,
+    /// The node is under resource pressure.
+    NodePressure,
+    /// The node is shutting down.
+    NodeShutdown,
+    /// A shutdown without `--shutdown-grace-period`: a Pod that can restart is only stopped.
+    Reboot,
+}
+
+impl Cause {
+    /// The reason in the Pod's status.
+    pub(crate) fn reason(self) -> &'static str {
+        match self {
+            Cause::StorageLimit | Cause::NodePressure => REASON,
+            Cause::NodeShutdown | Cause::Reboot => SHUTDOWN_REASON,
+        }
+    }
+}
+
+/// The eviction settings.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Config {
+    /// The eviction thresholds.
+    pub thresholds: Vec<Threshold>,
+    /// How long a pressure condition stays set after the pressure has ended.
+    pub pressure_transition_period: SignedDuration,
+    /// The maximum grace period for soft evictions, in seconds.
+    pub max_pod_grace_seconds: u64,
+}
+
+/// The observed value of one eviction signal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Observation {
+    /// The available amount.
+    pub available: i64,
+    /// All of it.
+    pub capacity: i64,
+}
+
+/// One sample of the node's eviction signals.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Observations {
+    /// The signals that could be measured.
+    pub signals: BTreeMap<Signal, Observation>,
+    /// Whether images and writable layers have a disk of their own.
+    pub has_image_fs: bool,
+}
+
+/// A starved resource that requires action.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Shortage {
+    /// The eviction signal.
+    pub signal: Signal,
+    has_image_fs: bool,
+    /// The threshold, and the available amount.
+    threshold: Quantity,
+    available: Quantity,
+    grace_seconds: Option<u64>,
+}
+
+/// The eviction manager: tracks crossed thresholds.
+#[derive(Clone, Debug)]
+pub struct Manager {
+    config: Config,
+    /// When each threshold was first crossed, by its index in the configuration.
+    crossed: BTreeMap<usize, Timestamp>,
+    /// Thresholds that caused an eviction, until the minimum reclaim is met.
+    unresolved: BTreeSet<usize>,
+    /// When each condition was last observed.
+    seen: BTreeMap<NodeConditionType, Timestamp>,
+}
+
+/// How a threshold is compared.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Measure {
+    Threshold,
+    /// With the minimum reclaim on top.
+    Reclaim,
+}
+
+impl Threshold {
+    fn is_crossed(&self, observations: &Observations, measure: Measure) -> bool {
+        let Some(seen) = observations.signals.get(&self.signal) else { return false };
+        let mut wanted = self.value.of(seen.capacity);
+        if let Some(more) = self.min_reclaim.as_ref().filter(|_| measure == Measure::Reclaim) {
+            wanted = &wanted + &more.of(seen.capacity);
+        }
+        wanted > Quantity::from_units(seen.available)
+    }
+}
+
+impl Manager {
+    /// Creates a manager without observations.
+    #[must_use]
+    pub fn new(config: Config) -> Manager {
+        let (crossed, unresolved, seen) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
+        Manager { config, crossed, unresolved, seen }
+    }
+
+    /// Processes a sample. Returns the shortage to act on, if any.
+    pub fn synchronize(&mut self, observed: &Observations, now: Timestamp) -> Option<Shortage> {
+        let is_crossed = |(at, threshold): &(usize, &Threshold)| {
+            let is_open = self.unresolved.contains(at);
+            threshold.is_crossed(observed, Measure::Threshold)
+                || is_open && threshold.is_crossed(observed, Measure::Reclaim)
+        };
+        let thresholds = self.config.thresholds.iter().enumerate();
+        let crossed: Vec<(usize, &Threshold)> = thresholds.filter(is_crossed).collect();
+        self.seen.extend(crossed.iter().map(|(_, one)| (one.signal.condition(), now)));
+        let since = |at: &usize| self.crossed.get(at).copied().unwrap_or(now);
+        self.crossed = crossed.iter().map(|(at, _)| (*at, since(at))).collect();
+        let is_due = |(at, one): &&(usize, &Threshold)| {
+            now.duration_since(self.crossed[at]) >= one.grace_period
+        };
+        let due: Vec<&(usize, &Threshold)> = crossed.iter().filter(is_due).collect();
+        self.unresolved = due.iter().map(|(at, _)| *at).collect();
+        // Memory pressure is handled first.
+        let is_of_memory = |one: &Threshold| one.signal.resource() == "memory";
+        let first = due.iter().min_by_key(|(_, threshold)| !is_of_memory(threshold))?;
+        Some(self.shortage(first.1, observed))
+    }
+
+    fn shortage(&self, threshold: &Threshold, observed: &Observations) -> Shortage {
+        let signal = threshold.signal;
+        let Observation { available, capacity } = observed.signals[&signal];
+        let in_bytes = matches!(signal.resource(), "memory" | "ephemeral-storage");
+        let amount = if in_bytes { Quantity::from_bytes } else { Quantity::from_units };
+        Shortage {
+            signal,
+            has_image_fs: observed.has_image_fs,
+            threshold: threshold.value.of(capacity),
+            available: amount(available),
+            grace_seconds: (!threshold.is_hard()).then_some(self.config.max_pod_grace_seconds),
+        }
+    }
+
+    /// Whether all thresholds are satisfied again after reclaiming.
+    #[must_use]
+    pub fn is_resolved(&self, observed: &Observations) -> bool {
+        !self.config.thresholds.iter().any(|one| one.is_crossed(observed, Measure::Reclaim))
+    }
+
+    /// The node's pressure conditions: those observed within the transition period.
+    #[must_use]
+    pub fn conditions(&self, now: Timestamp) -> BTreeSet<NodeConditionType> {
+        let lately =
+            |at: Timestamp| now.duration_since(at) < self.config.pressure_transition_period;
+        self.seen.iter().filter(|(_, at)| lately(**at)).map(|(kind, _)| *kind).collect()
+    }
+}
+
+impl Shortage {
+    /// Whether dead containers and unused images are reclaimed first, because they are on the full
+    /// disk.
+    #[must_use]
+    pub fn is_of_images(&self) -> bool {
+        match self.signal {
+            Signal::ImageFsAvailable | Signal::ImageFsInodesFree => true,
+            Signal::NodeFsAvailable | Signal::NodeFsInodesFree => !self.has_image_fs,
+            _ => false,
+        }
+    }
+
+    /// Whether Pods are ranked by disk usage.
+    #[must_use]
+    pub fn is_of_disk(&self) -> bool {
+        self.signal.condition() == NodeConditionType::DiskPressure
+    }
+
+    /// Chooses the Pod to evict: the highest ranked that is not critical.
+    #[must_use]
+    pub fn evict(&self, mut candidates: Vec<Candidate>) -> Option<Victim> {
+        self.rank(&mut candidates);
+        let victim = candidates.into_iter().find(|candidate| !is_critical(&candidate.pod))?;
+        let (message, annotations) = self.message(&victim);
+        let own = victim.pod.spec.as_ref()?.termination_grace_period_seconds;
+        let grace_seconds = self.grace_seconds.map_or(IMMEDIATE_GRACE_SECONDS, |most| {
+            own.map_or(most, |own| most.min(own.max(0).unsigned_abs())).max(1)
+        });
+        let eviction = Eviction { message, grace_seconds, cause: Cause::NodePressure };
+        Some(Victim { candidate: victim, eviction, annotations })
+    }
+}
+
+/// The Pod chosen for eviction.
+#[derive(Clone, Debug)]
+pub struct Victim {
+    /// The Pod.
+    pub candidate: Candidate,
+    /// How.
+    pub eviction: Eviction,
+    /// The annotations of the eviction Event.
+    pub annotations: BTreeMap<String, String>,
+}
+
+/// Whether a Pod is a critical Pod.
+#[must_use]
+pub fn is_critical(pod: &Pod) -> bool {
+    let priority = pod.spec.as_ref().and_then(|spec| spec.priority);
+    priority.is_some_and(|priority| priority >= CRITICAL_PRIORITY) || is_static(pod)
+}

@@ -1,0 +1,198 @@
+//! Ranks Pods for eviction and builds the eviction message.
+
+use alloc::borrow::ToOwned;
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::cmp::Reverse;
+
+use knarr_api_core::quantity::Quantity;
+use knarr_typed_core::{Container, Pod};
+
+use super::{Shortage, Signal};
+use crate::pod::resources;
+
+/// Disk usage.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskUse {
+    /// Bytes.
+    pub bytes: i64,
+    /// Files and folders.
+    pub inodes: i64,
+}
+
+impl DiskUse {
+    /// Both together.
+    #[must_use]
+    pub fn plus(self, other: DiskUse) -> DiskUse {
+        DiskUse {
+            bytes: self.bytes.saturating_add(other.bytes),
+            inodes: self.inodes.saturating_add(other.inodes),
+        }
+    }
+}
+
+/// A container's resource usage.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ContainerUsage {
+    /// Bytes of its working set, if it runs.
+    pub memory: Option<i64>,
+    /// The usage of its writable layer.
+    pub writable_layer: DiskUse,
+    /// Its logs.
+    pub logs: DiskUse,
+}
+
+/// A Pod's resource usage. Only the starved resource has to be measured.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PodStats {
+    /// Bytes of its working set.
+    pub memory: i64,
+    /// Its processes.
+    pub processes: i64,
+    /// Its containers, by name.
+    pub containers: BTreeMap<String, ContainerUsage>,
+    /// Its volumes on the node's disk.
+    pub volumes: DiskUse,
+}
+
+/// A Pod that may be evicted.
+#[derive(Clone, Debug)]
+pub struct Candidate {
+    /// The Pod.
+    pub pod: Arc<Pod>,
+    /// The Pod's usage, if known.
+    pub stats: Option<PodStats>,
+}
+
+/// A Pod's usage of the starved resource.
+struct Usage {
+    exceeds_request: bool,
+    /// Its usage above its request.
+    excess: Quantity,
+}
+
+impl Shortage {
+    fn usage(&self, pod: &Pod, stats: &PodStats) -> Usage {
+        let request = |name| resources::request(pod, name);
+        let (used, request) = match self.signal {
+            Signal::MemoryAvailable | Signal::AllocatableMemoryAvailable => {
+                (Quantity::from_bytes(stats.memory), request("memory"))
+            }
+            Signal::PidAvailable => (Quantity::from_units(stats.processes), Quantity::default()),
+            Signal::NodeFsAvailable | Signal::ImageFsAvailable => {
+                (Quantity::from_bytes(self.disk_use(stats).bytes), request("ephemeral-storage"))
+            }
+            Signal::NodeFsInodesFree | Signal::ImageFsInodesFree => {
+                let inodes = Quantity::from_units(self.disk_use(stats).inodes);
+                // Inodes cannot be requested, but upstream subtracts the requested bytes.
+                let excess = &inodes - &request("ephemeral-storage");
+                return Usage { exceeds_request: !inodes.is_zero(), excess };
+            }
+        };
+        Usage { exceeds_request: used > request, excess: &used - &request }
+    }
+
+    /// A Pod's usage on the file system under pressure.
+    fn disk_use(&self, stats: &PodStats) -> DiskUse {
+        let is_of_images =
+            matches!(self.signal, Signal::ImageFsAvailable | Signal::ImageFsInodesFree);
+        let (layers, others) = match self.has_image_fs {
+            true => (is_of_images, !is_of_images),
+            false => (true, true),
+        };
+        let mut sum = if others { stats.volumes } else { DiskUse::default() };
+        for container in stats.containers.values() {
+            sum = if layers { sum.plus(container.writable_layer) } else { sum };
+            sum = if others { sum.plus(container.logs) } else { sum };
+        }
+        sum
+    }
+
+    /// Sorts by eviction order: Pods without statistics, then those above their requests, then by
+    /// lowest priority and largest excess. PIDs cannot be requested, so for them priority comes
+    /// first.
+    pub(super) fn rank(&self, candidates: &mut [Candidate]) {
+        candidates.sort_by_cached_key(|Candidate { pod, stats }| {
+            let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
+            let usage = stats.as_ref().map(|stats| self.usage(pod, stats));
+            let is_known = usage.is_some();
+            let is_within = usage.as_ref().is_some_and(|usage| !usage.exceeds_request);
+            let excess = Reverse(usage.map(|usage| usage.excess));
+            match self.signal {
+                Signal::PidAvailable => (false, false, priority, is_known, excess),
+                _ => (is_known, is_within, priority, false, excess),
+            }
+        });
+    }
+
+    /// The eviction message, and the Event's annotations.
+    pub(super) fn message(&self, candidate: &Candidate) -> (String, BTreeMap<String, String>) {
+        let (resource, pod) = (self.signal.resource(), &candidate.pod);
+        let (threshold, available) = (&self.threshold, &self.available);
+        let mut message = format!(
+            "The node was low on resource: {resource}. \
+             Threshold quantity: {threshold}, available: {available}. "
+        );
+        let mut annotations = BTreeMap::new();
+        let Some(stats) = &candidate.stats else { return (message, annotations) };
+        let mut annotate = |key: &str, text: String| annotations.insert(key.to_owned(), text);
+        if let Some(request) = pod_request(pod).filter(|_| resource == "memory") {
+            let name = pod.metadata.name.clone().unwrap_or_default();
+            let used = Quantity::from_bytes(stats.memory).to_string();
+            message += &consumption("Pod", &name, &used, &request, resource);
+            annotate("offending_pod", name);
+            annotate("offending_pod_usage", used);
+        }
+        let (mut names, mut usages) = (Vec::new(), Vec::new());
+        for (container, used, request) in exceeding(pod, stats, resource) {
+            message += &consumption("Container", &container.name, &used, &request, resource);
+            names.push(container.name.as_str());
+            usages.push(used);
+        }
+        annotate("offending_containers", names.join(","));
+        annotate("offending_containers_usage", usages.join(","));
+        annotate("starved_resource", resource.to_owned());
+        (message, annotations)
+    }
+}
+
+fn consumption(what: &str, name: &str, used: &str, request: &str, resource: &str) -> String {
+    format!(
+        "{what} {name} was using {used}, request is {request}, has larger consumption of \
+         {resource}. "
+    )
+}
+
+/// The Pod-level memory request.
+fn pod_request(pod: &Pod) -> Option<String> {
+    let requests = pod.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
+    requests.get("memory").map(|request| request.0.clone())
+}
+
+/// Containers above their requests, with their usage and request.
+fn exceeding<'a>(
+    pod: &'a Pod,
+    stats: &'a PodStats,
+    resource: &'a str,
+) -> impl Iterator<Item = (&'a Container, String, String)> {
+    let spec = pod.spec.as_ref();
+    // Ephemeral containers have no requests.
+    let containers = spec
+        .into_iter()
+        .flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
+    containers.filter_map(move |container| {
+        let usage = stats.containers.get(&container.name)?;
+        let used = Quantity::from_bytes(match resource {
+            "memory" => usage.memory?,
+            "ephemeral-storage" => usage.writable_layer.plus(usage.logs).bytes,
+            _ => return None,
+        });
+        let requests = container.resources.as_ref().and_then(|own| own.requests.as_ref());
+        let request = requests.and_then(|all| all.get(resource)?.0.parse().ok());
+        let request: Quantity = request.unwrap_or_default();
+        (used > request).then(|| (container, used.to_string(), request.to_string()))
+    })
+}

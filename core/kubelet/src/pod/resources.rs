@@ -1,0 +1,184 @@
+//! A Pod's total requests and limits, and the cgroup settings that follow from them.
+
+use alloc::borrow::ToOwned;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::quantity::Quantity;
+use knarr_api_core::resources::is_pod_level;
+use knarr_oci_core::cri::{ContainerStatus, LinuxContainerResources};
+use knarr_typed_core::k8s_openapi::api::core::v1::ResourceRequirements;
+use knarr_typed_core::k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
+use knarr_typed_core::{Container, Pod, PodSpec};
+
+use crate::pod::{is_sidecar, qos_class};
+
+/// The annotation of a container that holds the resources it was made with.
+const ALLOCATED: &str = "io.knarr.allocated-resources";
+const CPU_PERIOD_MICROS: i64 = 100_000;
+const MIN_SHARES: i64 = 2;
+const MIN_QUOTA_MICROS: i64 = 1000;
+const SHARES_PER_CPU: i64 = 1024;
+
+pub(crate) type Amounts = BTreeMap<String, Quantity>;
+type ApiAmounts = BTreeMap<String, ApiQuantity>;
+
+/// The annotations that record a container's resources.
+pub(crate) fn annotations(container: &Container) -> BTreeMap<String, String> {
+    let own = container.resources.clone().unwrap_or_default();
+    let text = serde_json::to_string(&own).ok();
+    text.into_iter().map(|text| (ALLOCATED.to_owned(), text)).collect()
+}
+
+/// The resources that a run was created with.
+pub(crate) fn made_with(run: &ContainerStatus) -> Option<ResourceRequirements> {
+    serde_json::from_str(run.annotations.get(ALLOCATED)?).ok()
+}
+
+/// Whether a Pod has Pod-level resources (upstream's `IsPodLevelResourcesSet`).
+pub(crate) fn has_pod_level(spec: &PodSpec) -> bool {
+    let own = spec.resources.as_ref();
+    let lists = own.into_iter().flat_map(|own| [&own.requests, &own.limits]).flatten();
+    lists.flat_map(BTreeMap::keys).any(|name| is_pod_level(name))
+}
+
+/// The resources of a Pod's cgroup (upstream's `ResourceConfigForPod`).
+pub(crate) fn of_group(pod: &Pod) -> LinuxContainerResources {
+    let Some(spec) = &pod.spec else { return LinuxContainerResources::default() };
+    let totals = PodTotals::new(spec);
+    let class = qos_class(pod);
+    let request = totals.requests.get("cpu").filter(|_| class != "BestEffort");
+    let limit = |name: &str| {
+        let holds = class == "Guaranteed" || class == "Burstable" && totals.limited.contains(name);
+        totals.limits.get(name).filter(|_| holds)
+    };
+    let memory = limit("memory").map_or(0, Quantity::value);
+    cgroup_limits(
+        request.map_or(0, Quantity::milli_value),
+        limit("cpu").map_or(0, Quantity::milli_value),
+        memory,
+    )
+}
+
+/// The cgroup resources of a Pod without Pod-level resources: only CPU shares. Its containers have
+/// their own limits.
+pub(crate) fn share_of(pod: &Pod) -> LinuxContainerResources {
+    let cpu_shares = of_group(pod).cpu_shares;
+    LinuxContainerResources { cpu_shares, ..LinuxContainerResources::default() }
+}
+
+/// A Pod's request, plus its overhead if the request is not zero.
+pub(crate) fn request(pod: &Pod, name: &str) -> Quantity {
+    let Some(spec) = pod.spec.as_ref() else { return Quantity::default() };
+    let sum = Totals::new(spec, |own| own.requests.as_ref()).sum.remove(name);
+    let Some(sum) = sum.filter(|sum| !sum.is_zero()) else { return Quantity::default() };
+    match parsed(spec.overhead.as_ref()).get(name) {
+        Some(overhead) => &sum + overhead,
+        None => sum,
+    }
+}
+
+/// A Pod's total resources, with overhead.
+pub(crate) struct PodTotals {
+    pub(crate) requests: Amounts,
+    pub(crate) limits: Amounts,
+    /// The resources that every container, or the Pod, has a limit for.
+    pub(crate) limited: BTreeSet<String>,
+}
+
+impl PodTotals {
+    pub(crate) fn new(spec: &PodSpec) -> Self {
+        let Totals { sum: mut requests, .. } = Totals::new(spec, |own| own.requests.as_ref());
+        let Totals { sum: mut limits, in_all } = Totals::new(spec, |own| own.limits.as_ref());
+        let mut overhead = parsed(spec.overhead.as_ref());
+        add(&mut requests, &overhead);
+        overhead.retain(|name, _| limits.get(name).is_some_and(|limit| !limit.is_zero()));
+        add(&mut limits, &overhead);
+        Self { requests, limits, limited: in_all }
+    }
+}
+
+/// The sum of a Pod's containers, or its Pod-level amounts.
+struct Totals {
+    sum: Amounts,
+    /// The resources that every container, or the Pod, has an amount for.
+    in_all: BTreeSet<String>,
+}
+
+impl Totals {
+    /// Containers run together; init containers before them, each beside the sidecars that came
+    /// before it.
+    fn new(spec: &PodSpec, list: impl Fn(&ResourceRequirements) -> Option<&ApiAmounts>) -> Totals {
+        let of = |container: &Container| parsed(container.resources.as_ref().and_then(&list));
+        let mut each: Vec<Amounts> = spec.containers.iter().map(of).collect();
+        let (mut sidecars, mut peak) = (Amounts::new(), Amounts::new());
+        for container in spec.init_containers.iter().flatten() {
+            let mut now = sidecars.clone();
+            add(&mut now, &of(container));
+            if is_sidecar(container) {
+                sidecars.clone_from(&now);
+            }
+            at_least(&mut peak, &now);
+            each.push(now);
+        }
+        let mut sum = sidecars;
+        each.iter().take(spec.containers.len()).for_each(|own| add(&mut sum, own));
+        at_least(&mut sum, &peak);
+        let everywhere = |name: &&String| each.iter().all(|own| own.contains_key(*name));
+        let mut in_all: BTreeSet<String> = sum.keys().filter(everywhere).cloned().collect();
+        let whole = parsed(spec.resources.as_ref().and_then(list));
+        in_all.extend(whole.keys().cloned());
+        sum.extend(whole);
+        Totals { sum, in_all }
+    }
+}
+
+fn parsed(list: Option<&ApiAmounts>) -> Amounts {
+    let parsed = |(name, text): (&String, &ApiQuantity)| Some((name.clone(), text.0.parse().ok()?));
+    list.into_iter().flatten().filter_map(parsed).collect()
+}
+
+fn add(to: &mut Amounts, more: &Amounts) {
+    for (name, amount) in more {
+        let sum = to.get(name).map_or_else(|| amount.clone(), |sum| sum + amount);
+        to.insert(name.clone(), sum);
+    }
+}
+
+fn at_least(this: &mut Amounts, other: &Amounts) {
+    for (name, amount) in other {
+        if this.get(name).is_none_or(|own| own < amount) {
+            this.insert(name.clone(), amount.clone());
+        }
+    }
+}
+
+/// A resource's amount, converted by `read` to millicores or bytes.
+pub(crate) fn amount(
+    list: Option<&ApiAmounts>,
+    name: &str,
+    read: fn(&Quantity) -> i64,
+) -> Option<i64> {
+    let text = &list?.get(name)?.0;
+    text.parse::<Quantity>().ok().map(|quantity| read(&quantity))
+}
+
+/// Cgroup limits from millicores and bytes; 0 is unlimited.
+pub(crate) fn cgroup_limits(
+    cpu_request: i64,
+    cpu_limit: i64,
+    memory: i64,
+) -> LinuxContainerResources {
+    let is_limited = cpu_limit > 0;
+    let quota = (cpu_limit.saturating_mul(CPU_PERIOD_MICROS) / 1000).max(MIN_QUOTA_MICROS);
+    LinuxContainerResources {
+        cpu_period: if is_limited { CPU_PERIOD_MICROS } else { 0 },
+        cpu_quota: if is_limited { quota } else { 0 },
+        cpu_shares: (cpu_request.saturating_mul(SHARES_PER_CPU) / 1000).max(MIN_SHARES),
+        memory_limit_in_bytes: memory,
+        // The limit of memory plus swap, so no swap is allowed, as upstream.
+        memory_swap_limit_in_bytes: memory,
+        ..LinuxContainerResources::default()
+    }
+}

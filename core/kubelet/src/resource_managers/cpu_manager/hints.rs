@@ -1,0 +1,174 @@
+//! The CPU manager's topology hints.
+
+use alloc::borrow::ToOwned;
+use alloc::vec::Vec;
+
+use knarr_typed_core::{Container, Pod};
+
+use super::cpu_set::CpuSet;
+use super::options::PolicyOption;
+use super::{CpuManager, CpuManagerPolicy, whole_cpus};
+use crate::pod::Rejection;
+use crate::resource_managers::topology_manager::{
+    HintProvider, Hints, NumaNodes, TopologyHint, containers, pod_request,
+};
+
+fn hints(cpu: Vec<TopologyHint>) -> Hints {
+    [("cpu".to_owned(), Some(cpu))].into()
+}
+
+impl HintProvider for CpuManager {
+    fn topology_hints(&self, pod: &Pod, container: &Container) -> Hints {
+        let count = self.wanted(pod, container);
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        match self.of_container(uid, &container.name) {
+            _ if count == 0 => Hints::new(),
+            Some(own) if own.len() != count => hints(Vec::new()),
+            Some(own) => hints(self.numa_hints(own, &CpuSet::new(), count)),
+            None => hints(self.numa_hints(&self.free(), &self.reusable(pod), count)),
+        }
+    }
+
+    fn pod_topology_hints(&self, pod: &Pod) -> Hints {
+        let count = pod_request(pod, |container| self.wanted(pod, container) as u64);
+        let count = usize::try_from(count).unwrap_or(usize::MAX);
+        if count == 0 {
+            return Hints::new();
+        }
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let mut own = CpuSet::new();
+        for container in containers(pod) {
+            let Some(cpus) = self.of_container(uid, &container.name) else { continue };
+            if cpus.len() != self.wanted(pod, container) {
+                return hints(Vec::new());
+            }
+            own.extend(cpus);
+        }
+        match own.len() == count {
+            true => hints(self.numa_hints(&own, &CpuSet::new(), count)),
+            false => hints(self.numa_hints(&self.free(), &own, count)),
+        }
+    }
+
+    fn allocate(
+        &mut self,
+        pod: &Pod,
+        container: &Container,
+        hint: TopologyHint,
+    ) -> Result<(), Rejection> {
+        self.allocate_near(pod, container, hint.affinity)
+    }
+
+    fn release(&mut self, uid: &str) {
+        self.retain(|own| own != uid);
+    }
+}
+
+impl CpuManager {
+    fn wanted(&self, pod: &Pod, container: &Container) -> usize {
+        match self.policy {
+            CpuManagerPolicy::None => 0,
+            CpuManagerPolicy::Static => whole_cpus(pod, container),
+        }
+    }
+
+    /// The sets of NUMA nodes that have `count` CPUs and include the Pod's own.
+    fn numa_hints(&self, free: &CpuSet, own: &CpuSet, count: usize) -> Vec<TopologyHint> {
+        let all: NumaNodes = self.topology.all(|info| info.numa_node).into_iter().collect();
+        let mut least = all.len();
+        let mut found = Vec::new();
+        for nodes in all.subsets() {
+            let near = self.topology.cpus_where(|info| nodes.contains(info.numa_node));
+            if near.len() >= count {
+                least = least.min(nodes.len());
+            }
+            let matching = own.len() + free.intersection(&near).count();
+            if own.is_subset(&near) && matching >= count {
+                found.push(nodes);
+            }
+        }
+        let hint = |nodes: NumaNodes| {
+            let preferred = nodes.len() == least || self.is_aligned_by_socket(nodes, least);
+            TopologyHint { affinity: Some(nodes), preferred }
+        };
+        found.into_iter().map(hint).collect()
+    }
+
+    /// Whether the NUMA nodes span no more sockets than `least` nodes need.
+    fn is_aligned_by_socket(&self, nodes: NumaNodes, least: usize) -> bool {
+        let sockets = self.topology.all(|info| info.socket).len().max(1);
+        let per_socket = self.topology.all(|info| info.numa_node).len() / sockets;
+        self.options.has(PolicyOption::AlignBySocket)
+            && per_socket > 0
+            && self.topology.sockets(nodes).len() == least.div_ceil(per_socket)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::collections::BTreeMap;
+    use alloc::string::String;
+
+    use serde_json::json;
+
+    use super::super::cpu_set::parse_cpus;
+    use super::super::options::PolicyOptions;
+    use super::super::topology::{CpuInfo, CpuTopology};
+    use super::*;
+
+    /// Upstream's `returnMachineInfo` of `topology_hints_test.go`.
+    fn manager(free: &str, own: &str) -> CpuManager {
+        let info = |cpu: u32| {
+            let node = cpu % 6 / 3;
+            (cpu, CpuInfo { numa_node: node, socket: node, core: cpu % 6, uncore_cache: 1 })
+        };
+        let topology = CpuTopology::new((0..12).map(info).collect());
+        let own = parse_cpus(own).expect("CPUs");
+        let mut exclusive = BTreeMap::new();
+        if !own.is_empty() {
+            exclusive.insert("own".into(), BTreeMap::from([("main".into(), own)]));
+        }
+        let (policy, shared) = (CpuManagerPolicy::Static, parse_cpus(free).expect("CPUs"));
+        let options = PolicyOptions::default();
+        CpuManager { policy, options, topology, reserved: CpuSet::new(), shared, exclusive }
+    }
+
+    fn shown(hints: &Hints) -> String {
+        let text = |hint: &TopologyHint| {
+            let nodes = hint.affinity.into_iter().flat_map(NumaNodes::iter);
+            let nodes: String = nodes.map(|id| alloc::format!("{id}")).collect();
+            alloc::format!("{nodes}{}", if hint.preferred { '+' } else { '-' })
+        };
+        hints["cpu"].iter().flatten().map(text).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn topology_hints_list_numa_nodes_with_enough_cpus() {
+        for (count, free, own, expected) in [
+            (2, "2-11", "", "0+ 1+ 01-"),
+            (5, "2-11", "", "1+ 01-"),
+            (7, "2-11", "", "01+"),
+            (11, "2-11", "", ""),
+            (2, "0,3", "", "01-"),
+            (5, "0-3", "", ""),
+            (2, "", "0,6", "0+ 01-"),
+            (2, "", "3,9", "1+ 01-"),
+            (11, "", "0-10", "01+"),
+            (2, "", "0,3,6,9", ""),
+            (11, "", "0,3,6,9", ""),
+        ] {
+            let resources = json!({"requests": {"cpu": alloc::format!("{count}")}});
+            let pod: Pod = serde_json::from_value(json!({
+                "metadata": {"uid": "own"},
+                "spec": {"containers": [{"name": "main", "resources": resources}]},
+                "status": {"qosClass": "Guaranteed"},
+            }))
+            .expect("a Pod");
+            let manager = manager(free, own);
+            let container = &pod.spec.as_ref().expect("a spec").containers[0];
+            let told = shown(&manager.topology_hints(&pod, container));
+            assert_eq!(told, expected, "{count} of {free:?}, {own:?}");
+            assert_eq!(shown(&manager.pod_topology_hints(&pod)), expected, "{count} of {free:?}");
+        }
+    }
+}

@@ -1,0 +1,341 @@
+//! Node capacity, node allocatable, and the QoS cgroups that enforce them.
+//!
+//! Upstream: `pkg/kubelet/cm`. All Pods share a cgroup that has everything not reserved. Burstable
+//! and BestEffort Pods each have a child cgroup, so CPU is shared in proportion to requests.
+
+use alloc::borrow::ToOwned;
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::String;
+
+use knarr_api_core::quantity::Quantity;
+use knarr_oci_core::cri::LinuxContainerResources;
+use knarr_typed_core::Pod;
+
+use crate::node::eviction::{Signal, Threshold};
+use crate::pod::resources;
+
+/// Amounts by the resources' names.
+pub type ResourceList = BTreeMap<String, Quantity>;
+
+/// The PID resource. Pods cannot request it, so the node does not report it.
+pub const PIDS: &str = "pid";
+/// The resources that can be reserved.
+const RESERVABLE: [&str; 4] = ["cpu", "memory", "ephemeral-storage", PIDS];
+/// The kernel's range of CPU shares.
+const SHARES: core::ops::RangeInclusive<i64> = 2..=262_144;
+
+/// The resources reserved from Pods.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Reservations {
+    /// For the system (`systemReserved`).
+    pub system: ResourceList,
+    /// Reserved for Kubernetes daemons (`kubeReserved`).
+    pub kube: ResourceList,
+    /// The cgroups on which the reservations are enforced.
+    pub enforcement: Enforcement,
+}
+
+/// The cgroups on which node allocatable is enforced (`enforceNodeAllocatable`).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Enforcement {
+    /// Whether all Pods together are limited to the unreserved resources.
+    pub pods: bool,
+    /// The limits of the reserved cgroups.
+    pub groups: BTreeMap<String, LinuxContainerResources>,
+}
+
+impl Default for Enforcement {
+    fn default() -> Self {
+        Self { pods: true, groups: BTreeMap::new() }
+    }
+}
+
+/// The cgroups of the reservations; empty if unset.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ReservedCgroups<'a> {
+    /// The cgroup of the system's reservation.
+    pub system: &'a str,
+    /// The cgroup of the Kubernetes daemons.
+    pub kube: &'a str,
+}
+
+/// Parses a reservation.
+///
+/// # Errors
+/// If the input is invalid; the message is user-facing.
+pub fn reserved(config: &BTreeMap<String, String>) -> Result<ResourceList, String> {
+    let amount = |(name, text): (&String, &String)| {
+        if !RESERVABLE.contains(&name.as_str()) {
+            let known = RESERVABLE.join(", ");
+            return Err(format!("cannot reserve {name:?} resource: only {known}"));
+        }
+        let amount: Quantity = text.parse().map_err(|why| format!("{name}: {text:?}: {why}"))?;
+        match amount.signum() {
+            -1 => Err(format!("{name}: {text:?}: the amount must not be negative")),
+            _ => Ok((name.clone(), amount)),
+        }
+    };
+    config.iter().map(amount).collect()
+}
+
+impl Reservations {
+    /// Parses `enforceNodeAllocatable`.
+    ///
+    /// # Errors
+    /// If the input is invalid; the message is user-facing.
+    pub fn enforced(
+        &self,
+        keys: &[String],
+        cgroups: ReservedCgroups<'_>,
+    ) -> Result<Enforcement, String> {
+        let mut enforcement = Enforcement { pods: false, ..Enforcement::default() };
+        for key in keys {
+            let (group, reserved, needed) = match key.trim_end_matches("-compressible") {
+                "pods" if key == "pods" && !enforcement.pods => {
+                    enforcement.pods = true;
+                    continue;
+                }
+                "none" if key == "none" && keys.len() == 1 => continue,
+                "system-reserved" => (cgroups.system, &self.system, "system-reserved-cgroup"),
+                "kube-reserved" => (cgroups.kube, &self.kube, "kube-reserved-cgroup"),
+                _ => {
+                    return Err(format!(
+                        "{key:?}: expected pods, system-reserved or kube-reserved (the last two \
+                         optionally with -compressible), each at most once, or only none"
+                    ));
+                }
+            };
+            if group.is_empty() {
+                return Err(format!("{key:?} needs --{needed}"));
+            }
+            let mut reserved = reserved.clone();
+            if key.ends_with("-compressible") {
+                reserved.retain(|name, _| name == "cpu");
+            }
+            let limits = limits(&reserved);
+            if enforcement.groups.insert(group.to_owned(), limits).is_some() {
+                return Err(format!("{key:?}: the cgroup {group} already has limits"));
+            }
+        }
+        Ok(enforcement)
+    }
+
+    /// The total reservation of a resource.
+    pub(crate) fn amount(&self, name: &str) -> Quantity {
+        let own = [&self.system, &self.kube].into_iter().filter_map(|own| own.get(name));
+        own.fold(Quantity::default(), |sum, amount| &sum + amount)
+    }
+
+    /// The non-allocatable part of a resource: the reservations plus the eviction threshold.
+    #[must_use]
+    pub fn non_allocatable(
+        &self,
+        name: &str,
+        all: &Quantity,
+        thresholds: &[Threshold],
+    ) -> Quantity {
+        let signal = match name {
+            "memory" => Signal::MemoryAvailable,
+            "ephemeral-storage" => Signal::NodeFsAvailable,
+            _ => return self.amount(name),
+        };
+        let hard = thresholds.iter().find(|one| one.signal == signal && one.is_hard());
+        let hard = hard.map_or(Quantity::default(), |one| one.value.of(all.value()));
+        &self.amount(name) + &hard
+    }
+
+    /// Node allocatable. It is below the enforced limit, so that Pods within their requests are not
+    /// evicted. Huge pages are subtracted from memory.
+    ///
+    /// # Errors
+    /// The node has less than is to be kept from them.
+    pub fn allocatable(
+        &self,
+        capacity: &ResourceList,
+        thresholds: &[Threshold],
+    ) -> Result<ResourceList, String> {
+        let rest = |(name, all): (&String, &Quantity)| match self
+            .non_allocatable(name, all, thresholds)
+        {
+            kept if kept > *all => Err(format!(
+                "{name}: reservations and eviction thresholds total {kept}, but the node has {all}"
+            )),
+            kept => Ok((name.clone(), all - &kept)),
+        };
+        let mut rest: ResourceList = capacity.iter().map(rest).collect::<Result<_, _>>()?;
+        let huge_pages = capacity.iter().filter(|(name, _)| name.starts_with("hugepages-"));
+        let huge_pages = huge_pages.fold(Quantity::default(), |sum, (_, amount)| &sum + amount);
+        if let Some(memory) = rest.get_mut("memory") {
+            *memory = (&*memory - &huge_pages).max(Quantity::default());
+        }
+        Ok(rest)
+    }
+}
+
+/// A reservation as cgroup limits.
+fn limits(reserved: &ResourceList) -> LinuxContainerResources {
+    let value = |name| reserved.get(name).map_or(0, Quantity::value);
+    LinuxContainerResources {
+        cpu_shares: reserved.get("cpu").map_or(0, cpu_shares),
+        memory_limit_in_bytes: value("memory"),
+        pids_limit: value(PIDS),
+        ..LinuxContainerResources::default()
+    }
+}
+
+/// Converts a CPU request to cgroup shares.
+fn cpu_shares(cpu: &Quantity) -> i64 {
+    (cpu.milli_value().saturating_mul(1024) / 1000).clamp(*SHARES.start(), *SHARES.end())
+}
+
+/// The parent cgroups of Pods with their limits, starting with that of all Pods. Its own parent
+/// must not have less CPU.
+#[must_use]
+pub fn groups<'a>(
+    root: &str,
+    reservations: &Reservations,
+    capacity: &ResourceList,
+    pods: impl Iterator<Item = &'a Pod>,
+) -> [(String, LinuxContainerResources); 4] {
+    let rest = |name: &str| {
+        let all = capacity.get(name).cloned().unwrap_or_default();
+        match reservations.enforcement.pods {
+            true => &all - &reservations.amount(name),
+            false => all,
+        }
+    };
+    let whole = LinuxContainerResources {
+        cpu_shares: cpu_shares(&rest("cpu")),
+        memory_limit_in_bytes: rest("memory").value().max(0),
+        pids_limit: rest(PIDS).value().max(0),
+        ..LinuxContainerResources::default()
+    };
+    let class = |pod: &Pod| pod.status.as_ref().and_then(|status| status.qos_class.clone());
+    let burstable = pods.filter(|pod| class(pod).as_deref() == Some("Burstable"));
+    let requests = burstable.map(|pod| resources::request(pod, "cpu"));
+    let requests = requests.fold(Quantity::default(), |sum, request| &sum + &request);
+    let tier = |cpu_shares| LinuxContainerResources { cpu_shares, ..Default::default() };
+    let (above, _) = root.rsplit_once('/').unwrap_or_default();
+    let shares = whole.cpu_shares;
+    [
+        (root.to_owned(), whole),
+        (above.to_owned(), tier(shares)),
+        (format!("{root}/burstable"), tier(cpu_shares(&requests))),
+        (format!("{root}/besteffort"), tier(*SHARES.start())),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::string::ToString;
+    use alloc::vec::Vec;
+
+    use serde_json::json;
+
+    use super::*;
+    use crate::node::eviction::ThresholdConfig;
+
+    fn texts(list: &[(&str, &str)]) -> BTreeMap<String, String> {
+        list.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect()
+    }
+
+    fn list(amounts: &[(&str, &str)]) -> ResourceList {
+        reserved(&texts(amounts)).expect("valid amounts")
+    }
+
+    /// The example of upstream's page on reserving compute resources.
+    fn example() -> (ResourceList, Reservations, Vec<Threshold>) {
+        let capacity = [("cpu", "16"), ("memory", "32Gi"), ("ephemeral-storage", "100Gi")];
+        let kube = list(&[("cpu", "1"), ("memory", "2Gi"), ("ephemeral-storage", "1Gi")]);
+        let system = list(&[("cpu", "500m"), ("memory", "1Gi"), ("ephemeral-storage", "1Gi")]);
+        let hard = texts(&[("memory.available", "500Mi"), ("nodefs.available", "10%")]);
+        let thresholds = ThresholdConfig { hard, ..ThresholdConfig::default() }.thresholds();
+        (
+            list(&capacity),
+            Reservations { system, kube, ..Default::default() },
+            thresholds.expect("valid thresholds"),
+        )
+    }
+
+    #[test]
+    fn allocatable_is_capacity_minus_reservations_and_thresholds() {
+        let (mut capacity, reservations, thresholds) = example();
+        let allocatable = reservations.allocatable(&capacity, &thresholds).expect("enough");
+        let text = |name: &str| allocatable[name].to_string();
+        assert_eq!((text("cpu"), text("memory")), ("14500m".into(), "29196Mi".into()));
+        assert_eq!(allocatable["ephemeral-storage"].value() >> 30, 87, "a little below 88Gi");
+        let huge = [("hugepages-2Mi", Quantity::from_bytes(1 << 30))];
+        capacity.extend(huge.map(|(name, amount)| (name.to_owned(), amount)));
+        let allocatable = reservations.allocatable(&capacity, &thresholds).expect("enough");
+        assert_eq!(allocatable["memory"].to_string(), "28172Mi");
+        assert_eq!(allocatable["hugepages-2Mi"].to_string(), "1Gi");
+        capacity.extend(list(&[("memory", "3Gi")]));
+        let why = reservations.allocatable(&capacity, &thresholds).expect_err("too little");
+        assert!(
+            why.starts_with("memory: reservations and eviction thresholds total 3572Mi"),
+            "{why}"
+        );
+        for wrong in [("gpu", "1"), ("memory", "-1Gi"), ("memory", "much")] {
+            assert!(reserved(&texts(&[wrong])).is_err(), "{wrong:?}");
+        }
+    }
+
+    /// The rules of upstream's `ValidateKubeletConfiguration`.
+    #[test]
+    fn enforce_node_allocatable_is_validated_and_sets_cgroup_limits() {
+        let (_, mut reservations, _) = example();
+        let enforced = |reservations: &Reservations, keys: &str| {
+            let keys: Vec<String> = keys.split(' ').map(ToString::to_string).collect();
+            reservations.enforced(&keys, ReservedCgroups { system: "/system.slice", kube: "" })
+        };
+        assert_eq!(enforced(&reservations, "pods"), Ok(Enforcement::default()));
+        let own = enforced(&reservations, "pods system-reserved").expect("valid");
+        let limits = &own.groups["/system.slice"];
+        assert_eq!((limits.cpu_shares, limits.memory_limit_in_bytes), (512, 1 << 30));
+        let own = enforced(&reservations, "system-reserved-compressible").expect("valid");
+        let limits = &own.groups["/system.slice"];
+        assert_eq!((limits.cpu_shares, limits.memory_limit_in_bytes), (512, 0));
+        for wrong in [
+            "all",
+            "pods pods",
+            "none pods",
+            "pods-compressible",
+            "kube-reserved",
+            "system-reserved system-reserved-compressible",
+        ] {
+            assert!(enforced(&reservations, wrong).is_err(), "{wrong}");
+        }
+        reservations.enforcement = enforced(&reservations, "none").expect("valid");
+        let capacity = list(&[("memory", "32Gi")]);
+        let [(_, whole), ..] = groups("/own/kubepods", &reservations, &capacity, [].iter());
+        assert_eq!(whole.memory_limit_in_bytes, 32 << 30, "Pods may take all");
+    }
+
+    #[test]
+    fn qos_cgroups_get_cpu_shares_from_pod_requests() {
+        let (mut capacity, reservations, _) = example();
+        capacity.extend(list(&[("pid", "32768")]));
+        let pod = |class: &str, cpu: &str| {
+            let resources = json!({"requests": {"cpu": cpu}});
+            let spec = json!({"containers": [{"name": "c", "resources": resources}]});
+            let pod = json!({"spec": spec, "status": {"qosClass": class}});
+            serde_json::from_value::<Pod>(pod).expect("a Pod")
+        };
+        let pods = [pod("Burstable", "500m"), pod("Burstable", "1500m"), pod("Guaranteed", "4")];
+        let [whole, above, burstable, best_effort] =
+            groups("/own/kubepods", &reservations, &capacity, pods.iter());
+        let limits = &whole.1;
+        assert_eq!(limits.memory_limit_in_bytes, 29 << 30, "what triggers evictions is theirs");
+        assert_eq!((limits.cpu_shares, limits.pids_limit), (14_848, 32_768));
+        assert_eq!((above.0.as_str(), above.1.cpu_shares), ("/own", 14_848));
+        assert_eq!(
+            (burstable.0.as_str(), burstable.1.cpu_shares),
+            ("/own/kubepods/burstable", 2048)
+        );
+        assert_eq!(
+            (best_effort.0.as_str(), best_effort.1.cpu_shares),
+            ("/own/kubepods/besteffort", 2)
+        );
+    }
+}

@@ -1,0 +1,242 @@
+//! A container's environment: literal values, references, and `$(NAME)` expansion.
+
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use knarr_api_core::quantity::Quantity;
+use knarr_api_core::resources::is_pod_level;
+use knarr_typed_core::k8s_openapi::api::core::v1::{EnvVarSource, ResourceFieldSelector};
+use knarr_typed_core::k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
+use knarr_typed_core::{Container, Pod};
+
+use crate::pod::expansion::Budget;
+use crate::storage::env_file::{self, EnvFiles};
+pub use crate::storage::sources::Sources;
+
+/// What `execve` counts for a variable besides its name and value: a pointer, `=` and NUL.
+const VARIABLE_OVERHEAD: usize = 10;
+
+/// The node's inputs to the downward API.
+#[derive(Clone, Debug, Default)]
+pub struct DownwardContext {
+    /// Its addresses.
+    pub addresses: Vec<String>,
+    /// The node's addresses.
+    pub node_addresses: Vec<String>,
+    /// Node allocatable, the default for unset limits: (CPU in millicores, memory in bytes).
+    pub allocatable: (i64, i64),
+    /// The same for ephemeral storage, in bytes.
+    pub allocatable_storage: i64,
+    /// Variables of Services: behind the container's own.
+    pub services: BTreeMap<String, String>,
+    /// The env files that variables refer to.
+    pub env_files: EnvFiles,
+}
+
+/// The environment of a container, in order; later values win.
+///
+/// # Errors
+/// When something it refers to is not there (upstream's text), or its references are too large.
+pub fn environment(
+    pod: &Pod,
+    container: &Container,
+    sources: &Sources,
+    downward: &DownwardContext,
+) -> Result<Vec<(String, String)>, String> {
+    let mut budget = Budget::of(pod);
+    let mut envs = imported(container, sources, &mut budget)?;
+    let mut positions: BTreeMap<String, usize> =
+        envs.iter().enumerate().map(|(at, (name, _))| (name.clone(), at)).collect();
+    for env in container.env.iter().flatten() {
+        let failed = |why| format!("failed to expand environment variable {}: {why}", env.name);
+        let value = match (&env.value, &env.value_from) {
+            // An empty `value` gives way to `valueFrom`.
+            (Some(text), source) if !text.is_empty() || source.is_none() => {
+                let lookup = |name: &str| {
+                    let found = positions.get(name).map(|at| &envs[*at].1);
+                    found.or_else(|| downward.services.get(name)).map(String::as_str)
+                };
+                Some(budget.expand(text, lookup).map_err(failed)?)
+            }
+            (_, Some(source)) => {
+                let value = referred(pod, container, source, sources, downward)?;
+                budget.charge(value.as_ref().map_or(0, String::len)).map_err(failed)?;
+                value
+            }
+            (_, None) => Some(String::new()),
+        };
+        if let Some(value) = value {
+            positions.insert(env.name.clone(), envs.len());
+            envs.push((env.name.clone(), value));
+        }
+    }
+    let services = downward.services.iter().filter(|(name, _)| !positions.contains_key(*name));
+    let size = services.clone().map(|(name, value)| name.len() + value.len() + VARIABLE_OVERHEAD);
+    Budget::of(pod).charge(size.sum()).map_err(|why| {
+        format!("failed to add the variables of Services: {why}; set enableServiceLinks to false")
+    })?;
+    Ok(services.map(|(name, value)| (name.clone(), value.clone())).chain(envs).collect())
+}
+
+/// The variables of `envFrom`.
+fn imported(
+    container: &Container,
+    sources: &Sources,
+    budget: &mut Budget,
+) -> Result<Vec<(String, String)>, String> {
+    let mut envs: Vec<(String, String)> = Vec::new();
+    for from in container.env_from.iter().flatten() {
+        let prefix = from.prefix.clone().unwrap_or_default();
+        let (found, name, optional, what) = match (&from.config_map_ref, &from.secret_ref) {
+            (Some(map), _) => {
+                (sources.config_maps.get(&map.name), &map.name, map.optional, "configmap")
+            }
+            (_, Some(secret)) => {
+                (sources.secrets.get(&secret.name), &secret.name, secret.optional, "secret")
+            }
+            _ => continue,
+        };
+        let Some(object) = found else {
+            if optional.unwrap_or(false) {
+                continue;
+            }
+            return Err(format!("{what} {name:?} not found"));
+        };
+        for key in object["data"].as_object().into_iter().flatten().map(|(key, _)| key) {
+            let value = match what {
+                "secret" => sources.secret(name, key),
+                _ => sources.config_map(name, key),
+            };
+            let value = value.unwrap_or_default();
+            let charged = budget.charge(prefix.len() + key.len() + value.len() + VARIABLE_OVERHEAD);
+            charged
+                .map_err(|why| format!("failed to import {what} {name:?} with envFrom: {why}"))?;
+            envs.push((format!("{prefix}{key}"), String::from_utf8_lossy(&value).into_owned()));
+        }
+    }
+    Ok(envs)
+}
+
+fn referred(
+    pod: &Pod,
+    container: &Container,
+    source: &EnvVarSource,
+    sources: &Sources,
+    downward: &DownwardContext,
+) -> Result<Option<String>, String> {
+    let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
+    if let Some(field) = &source.field_ref {
+        return pod_field(pod, &field.field_path, downward).map(Some);
+    }
+    if let Some(key) = &source.file_key_ref {
+        return env_file::value(key, &downward.env_files);
+    }
+    if let Some(field) = &source.resource_field_ref {
+        return resource_field(pod, container, field, downward).map(Some);
+    }
+    let (found, exists, name, key, optional, what) = if let Some(r) = &source.config_map_key_ref {
+        let exists = sources.config_maps.contains_key(&r.name);
+        // `binaryData` is not used for variables.
+        let map = sources.config_maps.get(&r.name);
+        let found = map.and_then(|map| map["data"][&r.key].as_str()).map(|text| text.into());
+        (found, exists, &r.name, &r.key, r.optional, "configmap")
+    } else if let Some(r) = &source.secret_key_ref {
+        let exists = sources.secrets.contains_key(&r.name);
+        (sources.secret(&r.name, &r.key), exists, &r.name, &r.key, r.optional, "secret")
+    } else {
+        return Ok(None);
+    };
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    match found {
+        Some(bytes) => Ok(Some(text(bytes))),
+        None if optional.unwrap_or(false) => Ok(None),
+        None if !exists => Err(format!("{what} {name:?} not found")),
+        None if what == "secret" => {
+            Err(format!("couldn't find key {key} in Secret {namespace}/{name}"))
+        }
+        None => Err(format!("couldn't find key {key} in ConfigMap {namespace}/{name}")),
+    }
+}
+
+/// A field of the Pod by the downward API's path.
+///
+/// # Errors
+/// When the path is not one of those.
+pub fn pod_field(pod: &Pod, path: &str, downward: &DownwardContext) -> Result<String, String> {
+    let metadata = &pod.metadata;
+    let spec = pod.spec.as_ref();
+    let map = |map: &Option<BTreeMap<String, String>>| {
+        let pairs = map.iter().flatten().map(|(key, value)| format!("{key}={value:?}"));
+        pairs.collect::<Vec<_>>().join("\n")
+    };
+    let keyed = |map: &Option<BTreeMap<String, String>>, rest: &str| {
+        let key = rest.strip_suffix("']")?;
+        Some(map.as_ref().and_then(|map| map.get(key)).cloned().unwrap_or_default())
+    };
+    let found = match path {
+        "metadata.name" => metadata.name.clone(),
+        "metadata.namespace" => metadata.namespace.clone(),
+        "metadata.uid" => metadata.uid.clone(),
+        "metadata.labels" => Some(map(&metadata.labels)),
+        "metadata.annotations" => Some(map(&metadata.annotations)),
+        "spec.nodeName" => spec.and_then(|spec| spec.node_name.clone()),
+        "spec.serviceAccountName" => spec.and_then(|spec| spec.service_account_name.clone()),
+        "status.podIP" => downward.addresses.first().cloned(),
+        "status.podIPs" => Some(downward.addresses.join(",")),
+        "status.hostIP" => downward.node_addresses.first().cloned(),
+        "status.hostIPs" => Some(downward.node_addresses.join(",")),
+        path => {
+            let label = path.strip_prefix("metadata.labels['");
+            let annotation = path.strip_prefix("metadata.annotations['");
+            let found = label
+                .and_then(|rest| keyed(&metadata.labels, rest))
+                .or(annotation.and_then(|rest| keyed(&metadata.annotations, rest)));
+            return found.ok_or_else(|| format!("unsupported fieldPath: {path}"));
+        }
+    };
+    Ok(found.unwrap_or_default())
+}
+
+/// A `resourceFieldRef` in units of the divisor, rounded up. A missing limit defaults to the
+/// Pod-level limit, or else the node's allocatable.
+pub(crate) fn resource_field(
+    pod: &Pod,
+    container: &Container,
+    field: &ResourceFieldSelector,
+    downward: &DownwardContext,
+) -> Result<String, String> {
+    let resource = field.resource.as_str();
+    let (list, name) = resource.split_once('.').unwrap_or(("", resource));
+    let asked = container.resources.as_ref();
+    let list = match list {
+        "limits" => asked.and_then(|r| r.limits.as_ref()),
+        "requests" => asked.and_then(|r| r.requests.as_ref()),
+        _ => return Err(format!("unsupported container resource : {resource}")),
+    };
+    let milli = name == "cpu";
+    let read = |text: &str| {
+        let quantity = text.parse::<Quantity>().ok()?;
+        Some(if milli { quantity.milli_value() } else { quantity.value() })
+    };
+    let amount = |list: &BTreeMap<String, ApiQuantity>| read(&list.get(name)?.0);
+    let whole = || {
+        let limits = pod.spec.as_ref()?.resources.as_ref()?.limits.as_ref()?;
+        amount(limits).filter(|limit| *limit > 0 && is_pod_level(name))
+    };
+    let node = match name {
+        "cpu" => downward.allocatable.0,
+        "memory" => downward.allocatable.1,
+        "ephemeral-storage" => downward.allocatable_storage,
+        // Huge pages are never overcommitted.
+        _ => 0,
+    };
+    let value = list.and_then(amount).filter(|value| *value != 0).unwrap_or_else(|| {
+        if resource.starts_with("limits") { whole().unwrap_or(node) } else { 0 }
+    });
+    let divisor =
+        field.divisor.as_ref().and_then(|divisor| read(&divisor.0)).filter(|divisor| *divisor > 0);
+    let divisor = divisor.unwrap_or(if milli { 1000 } else { 1 });
+    Ok(((value + divisor - 1) / divisor).to_string())
+}

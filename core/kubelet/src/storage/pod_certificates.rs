@@ -1,0 +1,146 @@
+//! The `podCertificate` projected volume source: the PodCertificateRequest, the signer's answer,
+//! the time to refresh, and the files.
+//!
+//! Invariant: the private key is only in memory and in the Pod's tmpfs volume.
+
+use alloc::format;
+use alloc::string::String;
+use core::fmt;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use jiff::{SignedDuration, Timestamp};
+use knarr_api_core::{Feature, pem};
+use knarr_typed_core::Pod;
+use knarr_typed_core::k8s_openapi::api::core::v1::PodCertificateProjection;
+use serde_json::{Value, json};
+
+use crate::pod::volumes;
+
+/// Refreshes are spread over this many seconds after `beginRefreshAt`.
+const JITTER_SECONDS: u64 = 300;
+const OVERDUE: SignedDuration = SignedDuration::from_mins(10);
+
+/// A private key in PEM (PKCS#8). `Debug` does not show it.
+#[derive(Clone, PartialEq, Eq)]
+pub struct PrivateKey(String);
+
+impl PrivateKey {
+    /// Wraps a key in DER.
+    pub fn from_pkcs8(der: &[u8]) -> Self {
+        Self(pem::encode("PRIVATE KEY", der))
+    }
+}
+
+impl fmt::Debug for PrivateKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("PrivateKey(..)")
+    }
+}
+
+/// A key with its issued certificate chain.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Credential {
+    key: PrivateKey,
+    chain: String,
+    begin_refresh_at: Timestamp,
+    not_after: Timestamp,
+}
+
+impl Credential {
+    /// When to request the next certificate; `seed` tells Pods apart.
+    pub fn refresh_at(&self, seed: u64) -> Timestamp {
+        let jitter = SignedDuration::from_secs((seed % JITTER_SECONDS).cast_signed());
+        self.begin_refresh_at.checked_add(jitter).unwrap_or(self.begin_refresh_at)
+    }
+
+    /// The warning Events that are due if it is not replaced: time, reason and message.
+    pub fn deadlines(&self) -> [(Timestamp, &'static str, &'static str); 2] {
+        let overdue = self.begin_refresh_at.checked_add(OVERDUE).unwrap_or(self.not_after);
+        [
+            (overdue, "CertificateOverdueForRefresh", "PodCertificate refresh overdue"),
+            (self.not_after, "CertificateExpired", "PodCertificate expired"),
+        ]
+    }
+
+    /// The path and content of each file that the source asks for.
+    pub(crate) fn files<'a>(
+        &self,
+        source: &'a PodCertificateProjection,
+    ) -> impl Iterator<Item = (&'a str, String)> + use<'a> {
+        let all = [
+            (&source.credential_bundle_path, self.key.0.clone() + &self.chain),
+            (&source.key_path, self.key.0.clone()),
+            (&source.certificate_chain_path, self.chain.clone()),
+        ];
+        let wanted = |(path, text): (&'a Option<String>, _)| Some((path.as_deref()?, text));
+        all.into_iter().filter_map(wanted).filter(|(path, _)| !path.is_empty())
+    }
+}
+
+/// A signer's final answer.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// The certificate was issued.
+    Issued(Credential),
+    /// The request was denied or has failed, and is not repeated.
+    Refused {
+        /// The reason of the Event: `Denied` or `Failed`.
+        reason: &'static str,
+        /// The message of the Event.
+        message: String,
+    },
+}
+
+/// The source at an index of a projected volume.
+pub fn source<'a>(pod: &'a Pod, volume: &str, at: usize) -> Option<&'a PodCertificateProjection> {
+    let projected = volumes(pod).find(|own| own.name == volume)?.projected.as_ref()?;
+    projected.sources.as_ref()?.get(at)?.pod_certificate.as_ref()
+}
+
+/// The PodCertificateRequest for a source. `stub` is a PKCS#10 request in DER.
+pub fn request(
+    pod: &Pod,
+    source: &PodCertificateProjection,
+    (node, account): (&Value, &Value),
+    stub: &[u8],
+) -> Value {
+    let (name, uid) = (&pod.metadata.name, &pod.metadata.uid);
+    let (node, account) = (&node["metadata"], &account["metadata"]);
+    json!({"apiVersion": Feature::API_VERSION, "kind": "PodCertificateRequest",
+        "metadata": {"generateName": "req-",
+            "ownerReferences": [{"apiVersion": "v1", "kind": "Pod", "name": name, "uid": uid}]},
+        "spec": {"signerName": source.signer_name, "podName": name, "podUID": uid,
+            "serviceAccountName": account["name"], "serviceAccountUID": account["uid"],
+            "nodeName": node["name"], "nodeUID": node["uid"],
+            "maxExpirationSeconds": source.max_expiration_seconds,
+            "unverifiedUserAnnotations": source.user_annotations,
+            "stubPKCS10Request": STANDARD.encode(stub)}})
+}
+
+/// The answer to the request that was made for `key`; `None` while it is pending.
+pub fn outcome(request: &Value, key: &PrivateKey) -> Option<Outcome> {
+    let text = |at| request.pointer(at).and_then(Value::as_str).unwrap_or_default();
+    let (reason, verb) = match text("/status/conditions/0/type") {
+        "Denied" => ("Denied", "was denied"),
+        "Failed" => ("Failed", "failed"),
+        "Issued" => {
+            let blocks = pem::blocks(text("/status/certificateChain")).into_iter();
+            return Some(Outcome::Issued(Credential {
+                key: key.clone(),
+                chain: blocks.map(|block| pem::encode(pem::CERTIFICATE, &block.der)).collect(),
+                begin_refresh_at: text("/status/beginRefreshAt").parse().ok()?,
+                not_after: text("/status/notAfter").parse().ok()?,
+            }));
+        }
+        _ => return None,
+    };
+    let message = format!(
+        "PodCertificateRequest {}/{} {verb}, reason={:?}, message={:?}",
+        text("/metadata/namespace"),
+        text("/metadata/name"),
+        text("/status/conditions/0/reason"),
+        text("/status/conditions/0/message"),
+    );
+    Some(Outcome::Refused { reason, message })
+}

@@ -1,0 +1,479 @@
+//! Computes the next actions for a Pod (compare upstream's `computePodActions`).
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use jiff::{SignedDuration, Timestamp};
+use knarr_oci_core::cri::{ContainerState, ContainerStatus, PodSandboxState};
+use knarr_typed_core::{Container, Pod};
+
+use crate::container::container_hash;
+use crate::pod::{PodEvent, ephemeral_containers, is_sidecar};
+use crate::sync::backoff::{Backoffs, Ending, retry_at};
+use crate::sync::pod_view::{PodFailure, PodView, is_init, triggers};
+use crate::sync::probes::ProbeKind;
+use crate::sync::pulls::{self, Verdict, Wait};
+use crate::sync::resize::{self, Resize};
+use crate::sync::status::{self, Waiting};
+use crate::sync::{
+    Action, Decision, DriverMounts, FailureReason, Memory, Observed, Replacement, draining,
+};
+
+/// Computes a Pod's next actions and status. `None` if the Pod has no spec.
+pub fn decide(
+    pod: &Pod,
+    observed: &Observed,
+    memory: &mut Memory,
+    now: Timestamp,
+) -> Option<Decision> {
+    let spec = pod.spec.as_ref()?;
+    let due = memory.probes.due(pod, observed, now);
+    let Memory { backoffs, probes, leaving, replaced, resize_progress } = memory;
+    replaced.retain(|id, _| observed.containers.iter().any(|run| run.id == *id));
+    let ephemeral = &ephemeral_containers(spec);
+    let view = PodView { pod, spec, ephemeral, observed, now, probes, replaced };
+    let mut builder = DecisionBuilder {
+        backoffs,
+        decision: Decision::default(),
+        waiting: Waiting::default(),
+        replaced: Vec::new(),
+    };
+    builder.decision.actions = due.actions;
+    builder.decision.wake = due.wake;
+    if view.deleting() {
+        let since = *leaving.get_or_insert(now);
+        builder.terminate(&view, since);
+    } else if view.over() || view.is_stopped_for_reboot() {
+        builder.wind_up(&view);
+    } else {
+        builder.run(&view);
+        builder.decision.events.extend(resize::events(&view, resize_progress));
+    }
+    let DecisionBuilder { mut decision, waiting, replaced: ended, .. } = builder;
+    decision.status = status::status(&view, &waiting);
+    if let Some(until) = view.replacing_until() {
+        decision.holds_status = true;
+        decision.wake = decision.wake.into_iter().chain([until]).min();
+    }
+    replaced.extend(ended);
+    Some(decision)
+}
+
+/// `NAME pod=POD_NAMESPACE(UID)`; `before` precedes the Pod.
+fn pod_of(view: &PodView<'_>, name: &str, before: &str) -> String {
+    let metadata = &view.pod.metadata;
+    let word = |word: &Option<String>| word.clone().unwrap_or_default();
+    let (pod, namespace) = (word(&metadata.name), word(&metadata.namespace));
+    format!("{name} {before}{pod}_{namespace}({})", word(&metadata.uid))
+}
+
+/// Builds a decision.
+struct DecisionBuilder<'b> {
+    backoffs: &'b mut Backoffs,
+    decision: Decision,
+    waiting: Waiting,
+    /// IDs of the runs that are killed now because their spec changed.
+    replaced: Vec<(String, Replacement)>,
+}
+
+impl DecisionBuilder<'_> {
+    fn act(&mut self, action: Action) {
+        self.decision.actions.push(action);
+    }
+
+    fn wake_at(&mut self, at: Timestamp) {
+        let wake = self.decision.wake.map_or(at, |old| old.min(at));
+        self.decision.wake = Some(wake);
+    }
+
+    /// Terminates the Pod: containers first, then sidecars, then its other resources.
+    fn terminate(&mut self, view: &PodView<'_>, since: Timestamp) {
+        let state = view.observed.endpoint_state;
+        let held = draining::hold(view.pod, state, view.grace(), since, view.now);
+        if let Some(until) = held.filter(|_| view.runs_something()) {
+            return self.wake_at(until);
+        }
+        if self.kill_running(view) || !view.observed.starting.is_empty() || self.end_held_back(view)
+        {
+            return;
+        }
+        for sandbox in view.observed.sandboxes.iter().filter(|s| s.state == PodSandboxState::Ready)
+        {
+            self.act(Action::StopSandbox { id: sandbox.id.clone() });
+        }
+        if status::holds_devices(view) && view.final_phase().is_none() {
+            // The terminal phase is reported after this, and needs the containers' exit codes.
+            return self.act(Action::Unmount);
+        }
+        for container in &view.observed.containers {
+            self.act(Action::RemoveContainer { id: container.id.clone() });
+        }
+        for sandbox in &view.observed.sandboxes {
+            self.act(Action::RemoveSandbox { id: sandbox.id.clone() });
+        }
+        self.act(Action::CleanUp);
+        self.act(Action::Forget);
+    }
+
+    /// Kills the running containers, and returns whether there were any. All `preStop` hooks start
+    /// at once; sidecars are signalled last, in reverse order.
+    fn kill_running(&mut self, view: &PodView<'_>) -> bool {
+        let place = |c: &ContainerStatus| {
+            let is_it = |init: &Container| is_sidecar(init) && init.name == c.metadata.name;
+            view.inits().iter().position(is_it).unwrap_or(usize::MAX)
+        };
+        let running = view.observed.containers.iter();
+        let running: Vec<_> = running.filter(|c| c.state == ContainerState::Running).collect();
+        for container in &running {
+            let before = running.iter().filter(|other| place(other) > place(container));
+            let after = before.map(|other| other.id.clone()).collect();
+            let text = format!("Stopping container {}", container.metadata.name);
+            self.kill(view, container, (view.grace(), after), text);
+        }
+        !running.is_empty()
+    }
+
+    /// Kills a container, unless a kill with an equal or earlier deadline is in progress.
+    fn kill(
+        &mut self,
+        view: &PodView<'_>,
+        run: &ContainerStatus,
+        (grace, after): (u64, Vec<String>),
+        text: String,
+    ) {
+        let seconds = SignedDuration::from_secs(i64::try_from(grace).unwrap_or(i64::MAX));
+        let by = view.now.saturating_add(seconds).unwrap_or(Timestamp::MAX);
+        let under_way = view.observed.stopping.get(&run.id);
+        if under_way.is_some_and(|end| *end <= by)
+            || under_way.is_none() && self.held_back(view, &run.id)
+        {
+            return;
+        }
+        if under_way.is_none() {
+            self.event(PodEvent::normal("Killing", text).about(&run.metadata.name));
+        }
+        let name = run.metadata.name.clone();
+        let after = if grace == 0 { Vec::new() } else { after };
+        self.act(Action::Kill { id: run.id.clone(), name, grace, after });
+    }
+
+    /// Ends a run that failed its startup or liveness probe.
+    fn kill_unwell(&mut self, view: &PodView<'_>, container: &Container, run: &ContainerStatus) {
+        let Some(failed) = view.probes.failed(container, run).filter(|_| view.lives(run)) else {
+            return;
+        };
+        let what = match failed {
+            ProbeKind::Startup => "startup",
+            ProbeKind::Liveness | ProbeKind::Readiness => "liveness",
+        };
+        let mut text = format!("Container {} failed {what} probe", container.name);
+        if view.restarts(container, run) {
+            text.push_str(", will be restarted");
+        }
+        self.kill(view, run, (view.grace_after(container, failed), Vec::new()), text);
+    }
+
+    /// Kills a run that is replaced at once.
+    fn replace(
+        &mut self,
+        view: &PodView<'_>,
+        run: &ContainerStatus,
+        why: Replacement,
+        text: String,
+    ) {
+        self.kill(view, run, (view.grace(), Vec::new()), text);
+        self.replaced.push((run.id.clone(), why));
+    }
+
+    /// Kills a running container if it failed a probe or its spec changed, and applies a resize.
+    fn tend(&mut self, view: &PodView<'_>, container: &Container, run: &ContainerStatus) {
+        if container_hash::has_changed(container, run) && !is_init(view.spec, container) {
+            let word = if is_sidecar(container) { "Init container" } else { "Container" };
+            let text = format!("{word} {} definition changed, will be restarted", container.name);
+            return self.replace(view, run, Replacement::Definition, text);
+        }
+        self.kill_unwell(view, container, run);
+        self.resize(view, container, run);
+    }
+
+    /// Resizes a run to its container's resources.
+    fn resize(&mut self, view: &PodView<'_>, container: &Container, run: &ContainerStatus) {
+        match resize::needed(view.pod, container, run) {
+            Some(Resize::Restart) => {
+                let text = format!("Container {} resize requires restart", container.name);
+                self.replace(view, run, Replacement::Resize, text);
+            }
+            Some(Resize::Update(resources))
+                if !self.held_back(view, &resize::failure_name(&run.id)) =>
+            {
+                self.act(Action::UpdateContainerResources { id: run.id.clone(), resources });
+            }
+            _ => {}
+        }
+    }
+
+    /// Stops a terminal Pod. Its logs stay until it is deleted.
+    fn wind_up(&mut self, view: &PodView<'_>) {
+        if let Some(PodFailure { reason, is_warning, message }) = view.failure()
+            && view.final_phase().is_none()
+            && !view.is_told_of_eviction()
+            && self.backoffs.first_telling("", message)
+        {
+            self.event(PodEvent {
+                warning: is_warning,
+                ..PodEvent::normal(reason.to_owned(), message)
+            });
+        }
+        if self.kill_running(view) || !view.observed.starting.is_empty() || self.end_held_back(view)
+        {
+            return;
+        }
+        for sandbox in view.observed.sandboxes.iter().filter(|s| s.state == PodSandboxState::Ready)
+        {
+            self.act(Action::StopSandbox { id: sandbox.id.clone() });
+        }
+        if view.was_evicted() && !view.observed.sandboxes.is_empty() {
+            self.remove_content(view);
+        } else if view.observed.driver_mounts != DriverMounts::None {
+            // Other Pods may be waiting for the volumes.
+            self.act(Action::Unmount);
+        }
+    }
+
+    /// Removes an evicted Pod's containers, files and logs. The sandbox goes last, and marks this
+    /// as unfinished until then.
+    fn remove_content(&mut self, view: &PodView<'_>) {
+        for container in &view.observed.containers {
+            self.act(Action::RemoveContainer { id: container.id.clone() });
+        }
+        self.act(Action::CleanUp);
+        for sandbox in &view.observed.sandboxes {
+            self.act(Action::RemoveSandbox { id: sandbox.id.clone() });
+        }
+    }
+
+    /// Whether a failed termination step is in back-off.
+    fn end_held_back(&mut self, view: &PodView<'_>) -> bool {
+        let failure = view.observed.failures.get("");
+        failure.is_some_and(|failure| failure.reason == FailureReason::FailedKillPod)
+            && self.held_back(view, "")
+    }
+
+    fn run(&mut self, view: &PodView<'_>) {
+        view.deadline().into_iter().for_each(|deadline| self.wake_at(deadline));
+        let Some(sandbox) = view.sandbox() else { return self.make_sandbox(view) };
+        if !view.observed.prepared {
+            // After an agent restart, volumes are checked, not recreated.
+            if view.observed.driver_mounts == DriverMounts::Pending || self.held_back(view, "") {
+                return;
+            }
+            self.act(Action::Prepare);
+        }
+        if view.restarting_all() {
+            return self.reset(view);
+        }
+        if let Some(resources) = resize::needed_by_pod(view, sandbox)
+            && !self.held_back(view, &resize::failure_name(&sandbox.id))
+        {
+            self.act(Action::UpdatePodSandboxResources { id: sandbox.id.clone(), resources });
+        }
+        for container in view.ephemeral {
+            let run = view.newest(&container.name);
+            if run.is_none_or(|run| view.lives_in(run, &sandbox.id)) {
+                self.sync_container(view, &sandbox.id, container);
+            }
+        }
+        if !self.run_inits(view, &sandbox.id) {
+            return;
+        }
+        for container in &view.spec.containers {
+            self.sync_container(view, &sandbox.id, container);
+        }
+    }
+
+    /// Removes all but ephemeral containers, to restart them. Those that triggered it go last.
+    fn reset(&mut self, view: &PodView<'_>) {
+        let lasts = |run: &&ContainerStatus| {
+            run.state == ContainerState::Running
+                && !view.ephemeral.iter().any(|own| own.name == run.metadata.name)
+        };
+        let running: Vec<_> = view.observed.containers.iter().filter(lasts).collect();
+        for run in &running {
+            self.kill(view, run, (0, Vec::new()), "killing".to_owned());
+        }
+        if !running.is_empty() || !view.observed.starting.is_empty() {
+            return;
+        }
+        let all = view.inits().iter().chain(&view.spec.containers);
+        let mut runs: Vec<_> = all
+            .flat_map(|container| {
+                let runs = view.runs(&container.name).into_iter();
+                runs.map(move |run| (triggers(container, run), run.id.clone()))
+            })
+            .collect();
+        runs.sort_by_key(|(is_reason, _)| *is_reason);
+        runs.into_iter().for_each(|(_, id)| self.act(Action::ResetContainer { id }));
+    }
+
+    fn make_sandbox(&mut self, view: &PodView<'_>) {
+        // A lost sandbox's containers are lost with it.
+        let attempt = view.observed.sandboxes.iter().map(|s| s.metadata.attempt + 1).max();
+        for sandbox in &view.observed.sandboxes {
+            self.act(Action::StopSandbox { id: sandbox.id.clone() });
+        }
+        if view.observed.driver_mounts == DriverMounts::Pending || self.held_back(view, "") {
+            return;
+        }
+        self.act(Action::Prepare);
+        self.act(Action::RunSandbox { attempt: attempt.unwrap_or(0) });
+    }
+
+    /// Whether a failed step is in back-off.
+    fn held_back(&mut self, view: &PodView<'_>, name: &str) -> bool {
+        let Some(failure) = view.observed.failures.get(name) else { return false };
+        let at = retry_at(failure.at, failure.times, view.now);
+        if at <= view.now {
+            return false;
+        }
+        self.wake_at(at);
+        true
+    }
+
+    /// Runs init containers in order. Returns whether all are done.
+    fn run_inits(&mut self, view: &PodView<'_>, sandbox: &str) -> bool {
+        // A regular container that ran proves that they completed, even if they were removed.
+        let begun = view
+            .spec
+            .containers
+            .iter()
+            .any(|c| view.newest(&c.name).is_some_and(|run| view.lives_in(run, sandbox)));
+        for container in view.inits() {
+            if is_sidecar(container) {
+                self.sync_container(view, sandbox, container);
+                let run = view.newest(&container.name);
+                if !begun && !run.is_some_and(|run| view.started(container, run)) {
+                    return false;
+                }
+                continue;
+            }
+            let run = view.newest(&container.name).filter(|run| view.lives_in(run, sandbox));
+            let through =
+                run.is_some_and(|run| run.state == ContainerState::Exited && run.exit_code == 0);
+            if !begun && !through {
+                self.sync_container(view, sandbox, container);
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Starts or restarts a container according to its policy.
+    fn sync_container(&mut self, view: &PodView<'_>, sandbox: &str, container: &Container) {
+        let name = container.name.as_str();
+        let runs = view.runs(name);
+        let own = runs.first().filter(|run| view.lives_in(run, sandbox));
+        let mut attempt = view.next_attempt(name);
+        match own {
+            Some(run) if run.state == ContainerState::Running => {
+                return self.tend(view, container, run);
+            }
+            // Wait for a start in progress, including its hook.
+            _ if !view.observed.starting.is_empty() => return,
+            Some(run) if run.state == ContainerState::Created => {
+                // Created but never started, because the agent stopped in between. Recreate it.
+                attempt = run.metadata.attempt;
+                self.act(Action::RemoveContainer { id: run.id.clone() });
+            }
+            Some(run) if view.replaced.contains_key(&run.id) => {}
+            Some(run) => {
+                if !view.restarts(container, run) {
+                    return;
+                }
+                let ending = match view.probes.failed(container, run) {
+                    Some(_) => Ending::Killed(runs.get(1).copied()),
+                    None => Ending::Exited,
+                };
+                let (at, wait) = self.backoffs.next_start(name, run, ending, view.now);
+                if at > view.now {
+                    if self.backoffs.first_wait(name, run) {
+                        let whose = pod_of(view, name, "in pod ");
+                        let text = format!("Back-off restarting failed container {whose}");
+                        self.event(PodEvent::warning("BackOff", text).about(name));
+                    }
+                    self.waiting.crash_loop(name, self.crash_text(view, name, wait));
+                    self.wake_at(at);
+                    return;
+                }
+            }
+            // Only init containers run again in a new sandbox whatever their policy says.
+            None if !is_init(view.spec, container) && view.final_exit_code(container).is_some() => {
+                return;
+            }
+            None => {}
+        }
+        if !self.may_start(view, container, attempt) {
+            return;
+        }
+        // Keep the last run for its logs, and remove older ones.
+        for old in runs.iter().skip(1) {
+            self.act(Action::RemoveContainer { id: old.id.clone() });
+        }
+        let (name, sandbox) = (name.to_owned(), sandbox.to_owned());
+        self.act(Action::StartContainer { name, sandbox, attempt });
+    }
+
+    fn crash_text(&self, view: &PodView<'_>, name: &str, wait: i64) -> String {
+        let wait = match (wait / 60, wait % 60) {
+            (0, seconds) => format!("{seconds}s"),
+            (minutes, seconds) => format!("{minutes}m{seconds}s"),
+        };
+        format!("back-off {wait} restarting failed container={}", pod_of(view, name, "pod="))
+    }
+
+    /// Whether the next run of a container may begin now.
+    fn may_start(&mut self, view: &PodView<'_>, container: &Container, attempt: u32) -> bool {
+        if self.held_back(view, &container.name) {
+            let failure = &view.observed.failures[&container.name];
+            self.waiting.set(&container.name, failure.reason.as_str(), failure.message.clone());
+            return false;
+        }
+        let mut ready = true;
+        for image in pulls::images(view.spec, container, attempt) {
+            let wait = match pulls::judge(view, &image) {
+                Verdict::Ready => continue,
+                Verdict::Unknown => None,
+                Verdict::Pull(wait) => {
+                    self.pull(image.reference, &container.name, attempt);
+                    wait
+                }
+                Verdict::Wait(wait) => Some(wait),
+            };
+            wait.into_iter().for_each(|wait| self.wait(container, wait));
+            ready = false;
+        }
+        ready
+    }
+
+    /// Pulls an image, once for all of the Pod's containers that need it.
+    fn pull(&mut self, wanted: &str, name: &str, attempt: u32) {
+        let begun = |a: &Action| matches!(a, Action::Pull { image, .. } if image == wanted);
+        if !self.decision.actions.iter().any(begun) {
+            let (image, name) = (wanted.to_owned(), name.to_owned());
+            self.act(Action::Pull { image, name, attempt });
+        }
+    }
+
+    fn wait(&mut self, container: &Container, wait: Wait) {
+        wait.again.into_iter().for_each(|again| self.wake_at(again));
+        if self.backoffs.first_telling(&container.name, &wait.telling) {
+            wait.events.into_iter().for_each(|event| self.event(event.about(&container.name)));
+        }
+        self.waiting.set(&container.name, wait.reason, wait.message);
+    }
+
+    fn event(&mut self, event: PodEvent) {
+        self.decision.events.push(event);
+    }
+}

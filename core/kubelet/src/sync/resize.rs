@@ -1,0 +1,279 @@
+//! In-place Pod resize (KEP-1287): applies new resources to running containers.
+//!
+//! The input Pod carries its allocated resources ([`crate::pod::allocation`]). Limits and CPU weight are
+//! updated in the cgroup; if a resource's `resizePolicy` is `RestartContainer`, the container is
+//! recreated.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_oci_core::cri::{
+    ContainerState, ContainerStatus, LinuxContainerResources, PodSandboxStatus,
+};
+use knarr_oci_core::generate::updated;
+use knarr_typed_core::k8s_openapi::api::core::v1::ResourceRequirements;
+use knarr_typed_core::{Container, Pod};
+use serde_json::{Value, json};
+
+use crate::container::config;
+use crate::pod::allocation::{PendingReason, PendingResize};
+use crate::pod::{PodEvent, resources};
+use crate::resource_managers::cpu_manager::UNLIMITED;
+use crate::sync::pod_view::PodView;
+use crate::sync::{Replacement, status};
+
+/// How to give a running container its requested resources.
+pub(crate) enum Resize {
+    /// Update its limits in place.
+    Update(LinuxContainerResources),
+    /// Restart it.
+    Restart,
+}
+
+/// The resize that a container needs, if any.
+pub(crate) fn needed(pod: &Pod, container: &Container, run: &ContainerStatus) -> Option<Resize> {
+    if run.state != ContainerState::Running {
+        return None;
+    }
+    if needs_restart(container, run) {
+        return Some(Resize::Restart);
+    }
+    let all = config::linux_resources(pod, container, 0);
+    let mut wanted = LinuxContainerResources {
+        cpu_period: all.cpu_period,
+        cpu_quota: all.cpu_quota,
+        cpu_shares: all.cpu_shares,
+        memory_limit_in_bytes: all.memory_limit_in_bytes,
+        memory_swap_limit_in_bytes: all.memory_swap_limit_in_bytes,
+        ..LinuxContainerResources::default()
+    };
+    if run.resources.cpu_quota == UNLIMITED {
+        // It has exclusive CPUs.
+        wanted.cpu_quota = UNLIMITED;
+    }
+    if inherited_limit_needs_restart(container, &run.resources, &wanted) {
+        return Some(Resize::Restart);
+    }
+    // An update leaves unset values as they are, such as the CPU period that upstream always sets.
+    (updated(&run.resources, &wanted) != run.resources).then_some(Resize::Update(wanted))
+}
+
+/// A sandbox's resources, without the limits of PIDs and swap, which are the node's settings.
+fn held_by(sandbox: &PodSandboxStatus) -> LinuxContainerResources {
+    let held = sandbox.resources.clone().unwrap_or_default();
+    let memory_swap_limit_in_bytes = held.memory_limit_in_bytes;
+    LinuxContainerResources { pids_limit: 0, memory_swap_limit_in_bytes, ..held }
+}
+
+/// Whether a Pod-level resize is not applied yet.
+pub(crate) fn pod_lacks(view: &PodView<'_>) -> bool {
+    let held = view.sandbox().map(held_by);
+    resources::has_pod_level(view.spec)
+        && held.is_some_and(|held| held != resources::of_group(view.pod))
+}
+
+/// The Pod cgroup's new resources. They are not lowered while a container still has more, since a
+/// cgroup cannot have less than its children.
+pub(crate) fn needed_by_pod(
+    view: &PodView<'_>,
+    sandbox: &PodSandboxStatus,
+) -> Option<LinuxContainerResources> {
+    let held = held_by(sandbox);
+    if !resources::has_pod_level(view.spec) {
+        // A sandbox from an agent that set no shares stays without.
+        let share = resources::share_of(view.pod);
+        return (held.cpu_shares != 0 && held.cpu_shares != share.cpu_shares).then_some(share);
+    }
+    let mut wanted = resources::of_group(view.pod);
+    if containers_lack(view) {
+        let most = |held: i64, wanted: i64| if held == 0 { 0 } else { held.max(wanted) };
+        wanted.cpu_quota = most(held.cpu_quota, wanted.cpu_quota);
+        wanted.cpu_period = if wanted.cpu_quota == 0 { 0 } else { wanted.cpu_period };
+        wanted.memory_limit_in_bytes =
+            most(held.memory_limit_in_bytes, wanted.memory_limit_in_bytes);
+        wanted.memory_swap_limit_in_bytes = wanted.memory_limit_in_bytes;
+    }
+    (wanted != held).then_some(wanted)
+}
+
+/// Whether a container's resize is not applied yet.
+fn containers_lack(view: &PodView<'_>) -> bool {
+    let mut all = view.inits().iter().chain(&view.spec.containers);
+    all.any(|container| {
+        view.newest(&container.name).is_some_and(|run| {
+            view.replaced.get(&run.id) == Some(&Replacement::Resize)
+                || needed(view.pod, container, run).is_some()
+        })
+    })
+}
+
+/// Whether a resource with the policy `RestartContainer` differs from the one that the run started
+/// with.
+fn needs_restart(container: &Container, run: &ContainerStatus) -> bool {
+    let Some(had) = resources::made_with(run) else { return false };
+    let wants = container.resources.clone().unwrap_or_default();
+    restarting_resources(container).any(|name| {
+        let amounts = |own: &ResourceRequirements| {
+            [&own.requests, &own.limits]
+                .map(|list| list.as_ref().and_then(|list| list.get(name).cloned()))
+        };
+        amounts(&had) != amounts(&wants)
+    })
+}
+
+/// The same for the Pod-level limit, which a container without its own inherits.
+fn inherited_limit_needs_restart(
+    container: &Container,
+    held: &LinuxContainerResources,
+    wanted: &LinuxContainerResources,
+) -> bool {
+    let limits = container.resources.as_ref().and_then(|own| own.limits.as_ref());
+    let is_inherited = |name: &&str| limits.is_none_or(|limits| !limits.contains_key(*name));
+    let changes = |name: &str| {
+        let (held, wanted) = match name {
+            "cpu" => (held.cpu_quota, wanted.cpu_quota),
+            _ => (held.memory_limit_in_bytes, wanted.memory_limit_in_bytes),
+        };
+        wanted > 0 && held != wanted
+    };
+    // With a runtime that reports no resources, the container would restart forever.
+    held.cpu_shares != 0 && restarting_resources(container).filter(is_inherited).any(changes)
+}
+
+/// The resources whose `resizePolicy` is `RestartContainer`.
+fn restarting_resources(container: &Container) -> impl Iterator<Item = &str> {
+    let policies = container.resize_policy.iter().flatten();
+    let policies = policies.filter(|policy| policy.restart_policy == "RestartContainer");
+    policies.map(|policy| policy.resource_name.as_str())
+}
+
+/// The name under which [`crate::sync::Observed::failures`] has the failure to change the limits of a run
+/// or a sandbox.
+#[must_use]
+pub fn failure_name(id: &str) -> String {
+    format!("{id} resources")
+}
+
+/// Why a memory limit cannot be lowered: it is below the usage, and would cause an OOM kill.
+#[must_use]
+pub fn below_usage(run: &ContainerStatus, limit: i64, usage: u64) -> Option<String> {
+    let name = &run.metadata.name;
+    (limit > 0 && usage >= limit.unsigned_abs()).then(|| {
+        format!(
+            "cannot decrease memory limits: attempting to set container {name:?} memory limit \
+             ({limit}) below current usage ({usage})"
+        )
+    })
+}
+
+/// Whether new limits lower a container's memory limit.
+#[must_use]
+pub fn lowers_memory(run: &ContainerStatus, resources: &LinuxContainerResources) -> bool {
+    let (old, new) = (run.resources.memory_limit_in_bytes, resources.memory_limit_in_bytes);
+    new > 0 && (old <= 0 || new < old)
+}
+
+/// The resize Events recorded for a Pod. Soft state: if it is lost, they are recorded again.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ResizeProgress {
+    /// The generation that is allocated but not fully applied.
+    under_way: Option<i64>,
+    /// The generation that waits for capacity.
+    pending: Option<i64>,
+    /// The last error.
+    error: Option<String>,
+}
+
+/// The state of a Pod's resize.
+struct Resizing {
+    is_under_way: bool,
+    /// Why it makes no progress.
+    error: Option<String>,
+}
+
+fn resizing(view: &PodView<'_>) -> Resizing {
+    let sandbox = view.sandbox();
+    let runs = view.inits().iter().chain(&view.spec.containers);
+    let runs = runs.filter_map(|container| view.newest(&container.name));
+    let mut ids = runs.map(|run| &run.id).chain(sandbox.map(|sandbox| &sandbox.id));
+    let error = ids.find_map(|id| view.observed.failures.get(&failure_name(id)));
+    Resizing {
+        is_under_way: containers_lack(view) || pod_lacks(view),
+        error: error.map(|failure| failure.message.clone()),
+    }
+}
+
+/// The resize conditions.
+pub(crate) fn conditions(view: &PodView<'_>) -> Vec<Value> {
+    let mut conditions = Vec::new();
+    if let Some(pending) = &view.observed.pending_resize {
+        let why = Some((pending_words(pending).1, pending.message.clone()));
+        conditions.push(status::condition(view, "PodResizePending", true, why));
+    }
+    let Resizing { is_under_way, error } = resizing(view);
+    if is_under_way {
+        let why = error.map(|error| ("Error", error));
+        let mut condition = status::condition(view, "PodResizeInProgress", true, why);
+        if let Some(generation) = view.observed.allocated_generation {
+            condition["observedGeneration"] = generation.into();
+        }
+        conditions.push(condition);
+    }
+    conditions
+}
+
+/// The resize Events that have not been recorded yet.
+pub(crate) fn events(view: &PodView<'_>, progress: &mut ResizeProgress) -> Vec<PodEvent> {
+    let Resizing { is_under_way, error } = resizing(view);
+    let allocated = view.observed.allocated_generation.or(view.pod.metadata.generation);
+    let under_way = allocated.filter(|_| is_under_way);
+    let pending = view.observed.pending_resize.as_ref();
+    let mut news = Vec::new();
+    if under_way.is_some() && progress.under_way != under_way {
+        news.push(event(view.pod, ("ResizeStarted", "started"), under_way, None));
+    }
+    if error.is_some() && progress.error != error {
+        news.push(event(view.pod, ("ResizeError", "error"), under_way, error.as_deref()));
+    }
+    let waiting = pending.and_then(|pending| pending.wanted.generation);
+    if let Some(pending) = pending.filter(|_| progress.pending != waiting) {
+        let wanted = pending.wanted.applied(view.pod);
+        let words = pending_words(pending);
+        news.push(event(&wanted, words, waiting, Some(&pending.message)));
+    }
+    if let Some(generation) = progress.under_way.filter(|_| !is_under_way) {
+        news.push(event(view.pod, ("ResizeCompleted", "completed"), Some(generation), None));
+    }
+    *progress = ResizeProgress { under_way, pending: waiting, error };
+    news
+}
+
+/// The reasons of the event and of the condition.
+fn pending_words(pending: &PendingResize) -> (&'static str, &'static str) {
+    match pending.reason {
+        PendingReason::Deferred => ("ResizeDeferred", "Deferred"),
+        PendingReason::Infeasible => ("ResizeInfeasible", "Infeasible"),
+    }
+}
+
+/// An Event with upstream's summary of the containers' resources.
+fn event(
+    pod: &Pod,
+    (reason, what): (&'static str, &str),
+    generation: Option<i64>,
+    error: Option<&str>,
+) -> PodEvent {
+    let row = |own: &Container| json!({"name": own.name, "resources": own.resources});
+    let list = |list: &[Container]| list.iter().map(row).collect::<Value>();
+    let spec = pod.spec.clone().unwrap_or_default();
+    let mut summary = json!({"containers": list(&spec.containers), "generation": generation});
+    if let Some(inits) = spec.init_containers.filter(|inits| !inits.is_empty()) {
+        summary["initContainers"] = list(&inits);
+    }
+    if let Some(error) = error {
+        summary["error"] = error.into();
+    }
+    let message = format!("Pod resize {what}: {summary}");
+    PodEvent { warning: error.is_some(), ..PodEvent::normal(reason, message) }
+}

@@ -1,0 +1,90 @@
+//! The allocated and actual resources that a Pod's status reports.
+
+use crate::pod::resources::{Amounts, PodTotals, made_with};
+use crate::sync::pod_view::PodView;
+use crate::sync::resize;
+use alloc::borrow::ToOwned;
+use alloc::string::{String, ToString};
+use knarr_api_core::quantity::Quantity;
+use knarr_oci_core::cri::{ContainerState, ContainerStatus};
+use knarr_typed_core::k8s_openapi::api::core::v1::ResourceRequirements;
+use knarr_typed_core::{Container, PodSpec};
+use serde_json::{Value, json};
+
+/// The resources that a Pod's cgroup has.
+const OF_CGROUPS: [&str; 2] = ["cpu", "memory"];
+
+/// Sets `resources` and `allocatedResources` in a container's status.
+pub(crate) fn of_container(
+    view: &PodView<'_>,
+    container: &Container,
+    run: &ContainerStatus,
+    status: &mut Value,
+) {
+    let mut allocated = container.resources.clone().unwrap_or_default();
+    if let Some(requests) = allocated.requests.as_ref().filter(|requests| !requests.is_empty()) {
+        status["allocatedResources"] = json!(requests);
+    }
+    if run.state == ContainerState::Running {
+        inherit_limits(view.spec, &mut allocated);
+    }
+    status["resources"] = json!(match resize::needed(view.pod, container, run) {
+        None => allocated,
+        Some(_) => current_resources(view, run).unwrap_or(allocated),
+    });
+}
+
+/// Upstream reads a container's limits from its cgroup if it has any, so inherited Pod-level limits
+/// appear too.
+fn inherit_limits(spec: &PodSpec, own: &mut ResourceRequirements) {
+    let whole = spec.resources.as_ref().and_then(|whole| whole.limits.as_ref());
+    let Some((own, whole)) = own.limits.as_mut().zip(whole) else { return };
+    for name in OF_CGROUPS {
+        if let (None, Some(limit)) = (own.get(name), whole.get(name)) {
+            own.insert(name.to_owned(), limit.clone());
+        }
+    }
+}
+
+/// The current resources of a run that is being resized: those last reported.
+fn current_resources(view: &PodView<'_>, run: &ContainerStatus) -> Option<ResourceRequirements> {
+    let id = view.container_id(run);
+    let reported = view.reported(&run.metadata.name);
+    let reported = reported.filter(|reported| reported.container_id.as_ref() == Some(&id));
+    reported.and_then(|reported| reported.resources.clone()).or_else(|| made_with(run))
+}
+
+/// Sets the Pod-level `resources` and `allocatedResources`.
+pub(crate) fn of_pod(view: &PodView<'_>, phase: &str, status: &mut Value) {
+    let PodTotals { requests, limits, limited } = PodTotals::new(view.spec);
+    // Once running, these are the Pod cgroup's, which has a limit only if all containers have one.
+    let in_group = |name: &String| phase != "Running" || OF_CGROUPS.contains(&name.as_str());
+    status["resources"] = json!({});
+    if !requests.is_empty() {
+        status["allocatedResources"] = merge_patch(&requests, |_| true);
+    }
+    if resize::pod_lacks(view) {
+        // Keep the last reported values.
+        return;
+    }
+    if !requests.is_empty() {
+        status["resources"]["requests"] = merge_patch(&requests, in_group);
+    }
+    if !limits.is_empty() {
+        let limited = |name: &String| phase != "Running" || limited.contains(name);
+        status["resources"]["limits"] =
+            merge_patch(&limits, |name| in_group(name) && limited(name));
+    }
+}
+
+/// Amounts as a merge patch, with null for those that are not shown.
+fn merge_patch(amounts: &Amounts, is_shown: impl Fn(&String) -> bool) -> Value {
+    if !amounts.keys().any(&is_shown) {
+        return Value::Null;
+    }
+    let text = |(name, amount): (&String, &Quantity)| {
+        let text = is_shown(name).then(|| amount.to_string());
+        (name.clone(), text.map_or(Value::Null, Value::from))
+    };
+    amounts.iter().map(text).collect()
+}

@@ -1,0 +1,504 @@
+//! Generates a Pod's status, with the reasons and messages of upstream's kubelet.
+
+use alloc::borrow::ToOwned;
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use jiff::Timestamp;
+use knarr_oci_core::cri::{ContainerState, ContainerStatus};
+use knarr_typed_core::Container;
+use knarr_typed_core::k8s_openapi::api::core::v1::{
+    ContainerState as ApiContainerState, ContainerStatus as ApiContainerStatus,
+};
+use serde_json::{Value, json};
+
+use crate::container::mounts;
+use crate::node::eviction::{Cause, Eviction};
+use crate::pod::{Rejection, is_sidecar};
+use crate::sync::lost::{NOT_LOCATED, WAS_RUNNING, unknown_state};
+use crate::sync::pod_view::{PodView, is_init};
+use crate::sync::restart::may_restart_all;
+use crate::sync::{DriverMounts, Observed, resize, resource_status};
+
+const OWN_CONDITIONS: [&str; 8] = [
+    "PodReadyToStartContainers",
+    "Initialized",
+    "Ready",
+    "ContainersReady",
+    "PodScheduled",
+    "AllContainersRestarting",
+    "PodResizePending",
+    "PodResizeInProgress",
+];
+
+/// The message of a Pod that exceeded its active deadline.
+pub(crate) const EXPIRED: &str = "Pod was active on the node longer than the specified deadline";
+/// The prefix of a rejected Pod's status message.
+pub(crate) const REJECTED: &str = "Pod was rejected: ";
+/// The total size of a Pod's termination messages, in bytes.
+const MAX_MESSAGES: usize = 12 * 1024;
+
+/// Why containers are not running, by name: (reason, message).
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Waiting(BTreeMap<String, (String, String)>);
+
+impl Waiting {
+    pub(crate) fn set(&mut self, name: &str, reason: &str, message: String) {
+        self.0.insert(name.to_owned(), (reason.to_owned(), message));
+    }
+
+    pub(crate) fn crash_loop(&mut self, name: &str, message: String) {
+        self.set(name, "CrashLoopBackOff", message);
+    }
+}
+
+pub(crate) fn time(at: Timestamp) -> String {
+    at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
+}
+
+fn nanos(at: i64) -> String {
+    time(Timestamp::from_nanosecond(i128::from(at)).unwrap_or_default())
+}
+
+/// Builds the Pod's status.
+pub(crate) fn status(view: &PodView<'_>, waiting: &Waiting) -> Value {
+    if let Some(Rejection { reason, message }) = view.rejection() {
+        let mut status = json!({"phase": "Failed", "reason": reason,
+            "message": format!("{REJECTED}{message}"), "startTime": start_time(view)});
+        set_observed_generation(view, &mut status);
+        return status;
+    }
+    if view.was_rejected() {
+        return json!({"phase": "Failed"});
+    }
+    let mut inits: Vec<Value> = view.inits().iter().map(|c| container(view, waiting, c)).collect();
+    let app = |own: &Container| {
+        let mut status = container(view, waiting, own);
+        if let Some(health) = view.observed.device_health.get(&own.name) {
+            status["allocatedResourcesStatus"] = health.clone().into();
+        }
+        status
+    };
+    let mut apps: Vec<Value> = view.spec.containers.iter().map(app).collect();
+    let phase = phase(view);
+    let conditions = conditions(view, phase, &apps, &inits);
+    if matches!(phase, "Succeeded" | "Failed") && is_stopped(view) {
+        terminate_remaining(&mut apps, &mut inits);
+    }
+    let mut status = json!({
+        "phase": phase,
+        "conditions": conditions,
+        "containerStatuses": sorted_by_name(apps),
+        "startTime": start_time(view),
+    });
+    if let Some(class) = view.pod.status.as_ref().and_then(|s| s.qos_class.clone()) {
+        status["qosClass"] = class.into();
+    }
+    set_observed_generation(view, &mut status);
+    if !inits.is_empty() {
+        status["initContainerStatuses"] = inits.into();
+    }
+    if !view.ephemeral.is_empty() {
+        let all = view.ephemeral.iter().map(|c| ephemeral(container(view, waiting, c)));
+        status["ephemeralContainerStatuses"] = sorted_by_name(all.collect());
+    }
+    if let Some(failure) = view.failure().filter(|_| phase == "Failed") {
+        status["reason"] = failure.reason.into();
+        status["message"] = failure.message.into();
+    }
+    resource_status::of_pod(view, phase, &mut status);
+    addresses(view.observed, &mut status);
+    status
+}
+
+fn start_time(view: &PodView<'_>) -> String {
+    let reported = view.pod.status.as_ref().and_then(|status| status.start_time.as_ref());
+    time(reported.map_or(view.now, |at| at.0))
+}
+
+/// Only the statuses of init containers keep the order of the spec.
+fn sorted_by_name(mut statuses: Vec<Value>) -> Value {
+    statuses.sort_by(|one, other| one["name"].as_str().cmp(&other["name"].as_str()));
+    statuses.into()
+}
+
+/// Reports the containers of a finished Pod as terminated, except those that were still waiting
+/// for an init container (upstream's `TerminatePod`).
+fn terminate_remaining(apps: &mut [Value], inits: &mut [Value]) {
+    let has_run = |status: &Value| {
+        status["state"]["waiting"].is_null() || status["lastState"]["terminated"].is_object()
+    };
+    let has_succeeded = |status: &Value| {
+        ["state", "lastState"].iter().any(|state| status[state]["terminated"]["exitCode"] == 0)
+    };
+    let is_initialized = inits.last().is_none_or(has_succeeded) || apps.iter().any(has_run);
+    let attempted = inits.iter().rposition(has_run).unwrap_or(0) + 1;
+    let apps = apps.iter_mut().filter(|_| is_initialized);
+    for status in inits.iter_mut().take(attempted).chain(apps) {
+        if status["state"]["terminated"].is_null() {
+            status["state"] = unknown_state(NOT_LOCATED);
+            (status["ready"], status["started"]) = (false.into(), false.into());
+        }
+    }
+}
+
+fn set_observed_generation(view: &PodView<'_>, status: &mut Value) {
+    if let Some(generation) = view.pod.metadata.generation {
+        status["observedGeneration"] = generation.into();
+    }
+}
+
+fn addresses(observed: &Observed, status: &mut Value) {
+    for (one, many, list) in
+        [("hostIP", "hostIPs", &observed.node_addresses), ("podIP", "podIPs", &observed.addresses)]
+    {
+        if let Some(first) = list.first() {
+            status[one] = first.as_str().into();
+            // The API takes one address of each family, but a CNI plugin may assign more.
+            let other = list.iter().find(|ip| ip.contains(':') != first.contains(':'));
+            status[many] = [first].into_iter().chain(other).map(|ip| json!({"ip": ip})).collect();
+        }
+    }
+}
+
+/// Pending, Running, Succeeded or Failed.
+fn phase(view: &PodView<'_>) -> &'static str {
+    match reached(view) {
+        // Its devices may be reallocated once the phase is terminal, so release them first.
+        "Succeeded" | "Failed" if view.final_phase().is_none() && holds_devices(view) => "Running",
+        phase => phase,
+    }
+}
+
+pub(crate) fn holds_devices(view: &PodView<'_>) -> bool {
+    let has_claims = view.spec.resource_claims.as_ref().is_some_and(|claims| !claims.is_empty());
+    let status = view.pod.status.as_ref();
+    let has_extended = status.is_some_and(|own| own.extended_resource_claim_status.is_some());
+    (has_claims || has_extended) && view.observed.driver_mounts != DriverMounts::None
+}
+
+fn reached(view: &PodView<'_>) -> &'static str {
+    let newest = |c: &Container| view.newest(&c.name);
+    if let Some(phase) = view.final_phase() {
+        return phase;
+    }
+    if view.failure().is_some() && !something_runs(view) {
+        return "Failed";
+    }
+    // Running sidecars keep the phase; a terminating Pod restarts nothing.
+    let ended = view.over() && (view.init_failed() || !something_runs(view));
+    if ended || view.deleting() && is_stopped(view) {
+        let failed = |c: &Container| view.exit_code(c) != Some(0);
+        let any = view.init_failed() || view.spec.containers.iter().any(failed);
+        return if any { "Failed" } else { "Succeeded" };
+    }
+    let started = |c: &Container| {
+        let begun = |run: &ContainerStatus| match run.state {
+            ContainerState::Created => false,
+            ContainerState::Running => view.lives(run),
+            ContainerState::Exited | ContainerState::Unknown => true,
+        };
+        newest(c).is_some_and(|run| begun(run) || run.metadata.attempt > 0)
+    };
+    // A Pod stays Running while all its containers are restarted.
+    let reported = view.pod.status.as_ref().and_then(|status| status.phase.as_deref());
+    if reported == Some("Running") {
+        return "Running";
+    }
+    // Containers ended for good only because the Pod is deleted count as ended, too.
+    let begun = view.spec.containers.iter().any(started);
+    let all = view.spec.containers.iter().all(started);
+    if begun && (all || view.deleting()) { "Running" } else { "Pending" }
+}
+
+fn something_runs(view: &PodView<'_>) -> bool {
+    view.observed.containers.iter().any(|c| c.state == ContainerState::Running)
+}
+
+/// A start that is under way would run its container after the terminal phase.
+fn is_stopped(view: &PodView<'_>) -> bool {
+    !something_runs(view) && view.observed.starting.is_empty()
+}
+
+/// Truncates a termination message to the container's share of the total.
+fn trimmed<'a>(view: &PodView<'_>, message: &'a str) -> &'a str {
+    let containers = view.spec.containers.len() + view.inits().len() + view.ephemeral.len();
+    &message[..message.floor_char_boundary(MAX_MESSAGES / containers.max(1))]
+}
+
+fn terminated(view: &PodView<'_>, run: &ContainerStatus) -> Value {
+    let reason = match (run.reason.as_str(), run.exit_code) {
+        ("", 0) => "Completed",
+        ("", _) => "Error",
+        (reason, _) => reason,
+    };
+    let mut ended = json!({"exitCode": run.exit_code, "reason": reason,
+        "startedAt": nanos(run.started_at), "finishedAt": nanos(run.finished_at),
+        "containerID": view.container_id(run)});
+    if !run.message.is_empty() {
+        ended["message"] = trimmed(view, &run.message).into();
+    }
+    json!({"terminated": ended})
+}
+
+fn state(view: &PodView<'_>, container: &Container, run: &ContainerStatus) -> Value {
+    match run.state {
+        ContainerState::Running if !view.lives(run) => {
+            json!({"waiting": {"reason": default_wait(view, container)}})
+        }
+        ContainerState::Running => json!({"running": {"startedAt": nanos(run.started_at)}}),
+        ContainerState::Exited => terminated(view, run),
+        ContainerState::Created | ContainerState::Unknown => {
+            json!({"waiting": {"reason": default_wait(view, container)}})
+        }
+    }
+}
+
+/// The default waiting reason of a container that never ran.
+fn default_wait(view: &PodView<'_>, container: &Container) -> &'static str {
+    let is_init = view.inits().iter().any(|init| init.name == container.name);
+    if view.inits().is_empty() && !is_init {
+        return "ContainerCreating";
+    }
+    "PodInitializing"
+}
+
+/// The status of a container that the runtime does not have and that will not run again.
+fn final_reported_status(view: &PodView<'_>, container: &Container) -> Option<Value> {
+    let mut status = serde_json::to_value(view.reported(&container.name)?).ok()?;
+    let is_lost = view.lost_exit_code(&container.name).is_some();
+    let is_final = is_lost && view.deleting() || view.final_exit_code(container).is_some();
+    if !is_final && view.final_phase().is_none() {
+        return None;
+    }
+    if status["state"]["running"].is_object() {
+        status["state"] = unknown_state(NOT_LOCATED);
+        (status["ready"], status["started"]) = (false.into(), false.into());
+    }
+    Some(status)
+}
+
+/// The last reported termination of a removed container; `id` is the current container's.
+fn removed(reported: &ApiContainerStatus, id: &str) -> Value {
+    let ended = |state: &Option<ApiContainerState>| state.as_ref()?.terminated.clone();
+    let other = reported.container_id.as_deref() != Some(id);
+    if id.is_empty() && reported.state.as_ref().is_some_and(|state| state.running.is_some()) {
+        return unknown_state(WAS_RUNNING);
+    }
+    let last = if other { ended(&reported.state) } else { None };
+    let last = last.or_else(|| ended(&reported.last_state));
+    last.map_or(json!({}), |ended| json!({"terminated": ended}))
+}
+
+/// An ephemeral container has no `started` or resources, and is never ready.
+fn ephemeral(mut status: Value) -> Value {
+    status["ready"] = false.into();
+    if let Some(fields) = status.as_object_mut() {
+        let absent = ["started", "resources", "allocatedResources"];
+        fields.retain(|name, _| !absent.contains(&name.as_str()));
+    }
+    status
+}
+
+fn container(view: &PodView<'_>, waiting: &Waiting, container: &Container) -> Value {
+    let runs = view.runs(&container.name);
+    let held = waiting.0.get(&container.name);
+    // An init container runs again in a new sandbox, so why it waits replaces its earlier exit.
+    let runs_again = held.is_some() && is_init(view.spec, container);
+    if runs.is_empty()
+        && !runs_again
+        && let Some(reported) = final_reported_status(view, container)
+    {
+        return reported;
+    }
+    let wait = held.map(|(reason, message)| {
+        let mut state = json!({"waiting": {"reason": reason}});
+        if !message.is_empty() {
+            state["waiting"]["message"] = message.as_str().into();
+        }
+        state
+    });
+    let newest = runs.first();
+    let ended = runs.iter().find(|run| run.state == ContainerState::Exited);
+    let current = match (wait, newest) {
+        (Some(wait), _) => wait,
+        (None, Some(run)) => state(view, container, run),
+        (None, None) => view
+            .inferred_state(container)
+            .unwrap_or_else(|| json!({"waiting": {"reason": default_wait(view, container)}})),
+    };
+    // The previous exit goes into `lastState`, unless it is the current state.
+    let shown_ended = current.get("terminated").is_some();
+    let last = if shown_ended {
+        runs.iter().filter(|run| run.state == ContainerState::Exited).nth(1)
+    } else {
+        ended
+    };
+    let reported = view.reported(&container.name);
+    let id = newest.map_or(String::new(), |run| view.container_id(run));
+    let last = match last {
+        Some(run) => terminated(view, run),
+        None => reported.map_or(json!({}), |status| removed(status, &id)),
+    };
+    let ran_well =
+        newest.is_some_and(|run| run.state == ContainerState::Exited && run.exit_code == 0);
+    let is_init = view.inits().iter().any(|c| c.name == container.name) && !is_sidecar(container);
+    let mut status = json!({
+        "name": container.name, "image": image(container, newest.copied()),
+        "imageID": newest.map_or("", |run| &run.image_ref), "containerID": id,
+        "ready": match is_init {
+            true => ran_well,
+            false => newest.is_some_and(|run| view.ready(container, run)),
+        },
+        "started": newest.is_some_and(|run| view.started(container, run)),
+        "restartCount": newest.map_or_else(
+            || reported.map_or(0, |status| status.restart_count),
+            |run| i32::try_from(run.metadata.attempt).unwrap_or(i32::MAX),
+        ),
+        "state": current,
+        "lastState": last,
+    });
+    if let Some(run) = newest {
+        resource_status::of_container(view, container, run, &mut status);
+    }
+    if let Some(user) = newest.and_then(|run| run.user.linux.as_ref()) {
+        let groups = &user.supplemental_groups;
+        status["user"] =
+            json!({"linux": {"uid": user.uid, "gid": user.gid, "supplementalGroups": groups}});
+    }
+    mounts::add_status(container, view.observed.recursive_read_only, &mut status);
+    status
+}
+
+/// The image of the last container, or that of the spec if the runtime has no name for it.
+fn image<'a>(container: &'a Container, run: Option<&'a ContainerStatus>) -> &'a str {
+    let named = run.filter(|run| !run.image.image.is_empty() && run.image.image != run.image_id);
+    named.map(|run| &*run.image.image).or(container.image.as_deref()).unwrap_or_default()
+}
+
+fn conditions(view: &PodView<'_>, phase: &str, apps: &[Value], inits: &[Value]) -> Value {
+    let is_ready = |status: &&Value| status["ready"] == true;
+    let sidecars = view.inits().iter().zip(inits).filter(|(c, _)| is_sidecar(c)).map(|(_, s)| s);
+    let lasting = sidecars.chain(apps);
+    let unready: Vec<&str> =
+        lasting.filter(|s| !is_ready(s)).filter_map(|s| s["name"].as_str()).collect();
+    // A sidecar is done when it runs, another init container when it has succeeded.
+    let uninitialized: Vec<&str> =
+        inits.iter().filter(|s| !is_ready(s)).filter_map(|s| s["name"].as_str()).collect();
+    let begun = apps.iter().any(|s| s["restartCount"] != 0 || !s["state"]["waiting"].is_object());
+    let over = matches!(phase, "Succeeded" | "Failed");
+    // A Pod stays Initialized even if its init containers run again.
+    let before = view.pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let was = { before }.any(|c| c.type_ == "Initialized" && c.status == "True");
+    let initialized = begun || was || uninitialized.is_empty() || phase == "Succeeded";
+    let named =
+        |text: &str, names: &[&str]| format!("containers with {text}: [{}]", names.join(" "));
+    let readiness = if phase == "Succeeded" {
+        Err(("PodCompleted", String::new()))
+    } else if phase == "Failed" {
+        Err(("PodFailed", String::new()))
+    } else if unready.is_empty() {
+        Ok(())
+    } else {
+        Err(("ContainersNotReady", named("unready status", &unready)))
+    };
+    let initialization = match (initialized, phase) {
+        (true, "Succeeded") => Err(("PodCompleted", String::new())),
+        (true, _) => Ok(()),
+        (false, _) => Err(("ContainersNotInitialized", named("incomplete status", &uninitialized))),
+    };
+    let gates = readiness.clone().and_then(|()| gates(view));
+    let mut list = Vec::new();
+    let sandbox = view.sandbox().is_some() && !view.observed.addresses.is_empty();
+    let mut put = |kind: &str, holds: bool, why: Option<(&str, String)>| {
+        list.push(condition(view, kind, holds, why));
+    };
+    put("PodReadyToStartContainers", sandbox && !over, None);
+    put("Initialized", initialized, initialization.err());
+    put("Ready", gates.is_ok(), gates.err());
+    put("ContainersReady", readiness.is_ok(), readiness.err());
+    put("PodScheduled", true, None);
+    if view.inits().iter().chain(&view.spec.containers).any(may_restart_all) {
+        let started = ("RestartAllContainersStarted", "container exited with restart policy rule");
+        let restarting = view.restarting_all() && !over;
+        let why = restarting.then(|| (started.0, started.1.to_owned()));
+        put("AllContainersRestarting", restarting, why);
+    }
+    let target = "DisruptionTarget";
+    let disruption = disruption(view);
+    if let Some(why) = disruption {
+        put(target, true, Some(("TerminationByKubelet", why.to_owned())));
+    }
+    if !over {
+        list.extend(resize::conditions(view));
+    }
+    let told = |condition: &Value| disruption.is_some() && condition["type"] == target;
+    list.extend(foreign(view).filter(|condition| !told(condition)));
+    list.into()
+}
+
+/// The message of the `DisruptionTarget` condition, if the node disrupts the Pod.
+fn disruption<'a>(view: &PodView<'a>) -> Option<&'a str> {
+    let by_node = |eviction: &&Eviction| eviction.cause != Cause::StorageLimit;
+    match view.eviction().filter(by_node) {
+        Some(eviction) => Some(&eviction.message),
+        None if view.observed.preempted => {
+            Some("Pod was preempted by Kubelet to accommodate a critical pod.")
+        }
+        None => None,
+    }
+}
+
+/// Checks the Pod's readiness gates.
+fn gates(view: &PodView<'_>) -> Result<(), (&'static str, String)> {
+    let told = view.pod.status.as_ref().and_then(|status| status.conditions.as_ref());
+    let unmet = |kind: &str| match told.into_iter().flatten().find(|c| c.type_ == kind) {
+        None => {
+            let what = "corresponding condition of pod readiness gate";
+            Some(format!("{what} {kind:?} does not exist."))
+        }
+        Some(condition) if condition.status != "True" => {
+            let what = format!("the status of pod readiness gate {kind:?} is not \"True\"");
+            Some(format!("{what}, but {}", condition.status))
+        }
+        Some(_) => None,
+    };
+    let gates = view.spec.readiness_gates.iter().flatten();
+    let unmet: Vec<String> = gates.filter_map(|gate| unmet(&gate.condition_type)).collect();
+    match unmet.is_empty() {
+        true => Ok(()),
+        false => Err(("ReadinessGatesNotReady", unmet.join(", "))),
+    }
+}
+
+/// Conditions that other components own, such as `DisruptionTarget`. They are kept unchanged.
+fn foreign(view: &PodView<'_>) -> impl Iterator<Item = Value> {
+    let told = view.pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let foreign = told.filter(|condition| !OWN_CONDITIONS.contains(&condition.type_.as_str()));
+    foreign.filter_map(|condition| serde_json::to_value(condition).ok())
+}
+
+/// A condition; its transition time is kept while its status is.
+pub(crate) fn condition(
+    view: &PodView<'_>,
+    kind: &str,
+    holds: bool,
+    why: Option<(&str, String)>,
+) -> Value {
+    let status = if holds { "True" } else { "False" };
+    let old = view.pod.status.as_ref().and_then(|s| s.conditions.as_ref());
+    let old = old.into_iter().flatten().find(|c| c.type_ == kind && c.status == status);
+    let since = old.and_then(|c| c.last_transition_time.as_ref()).map_or(view.now, |at| at.0);
+    let mut made = json!({"type": kind, "status": status, "lastProbeTime": null,
+        "lastTransitionTime": time(since)});
+    if let Some((reason, message)) = why {
+        made["reason"] = reason.into();
+        if !message.is_empty() {
+            made["message"] = message.into();
+        }
+    }
+    set_observed_generation(view, &mut made);
+    made
+}

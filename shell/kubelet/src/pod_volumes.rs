@@ -1,0 +1,447 @@
+//! Sets up, refreshes and releases a Pod's volumes and DRA devices.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures_util::future::select_all;
+use jiff::{SignedDuration, Timestamp};
+use knarr_api_core::{Feature, ObjectKey, Resource};
+use knarr_client::ClientError;
+use knarr_csi::{CLAIMS_DIR, PluginError};
+use knarr_csi_core::pod_volumes_dir;
+use knarr_kubelet_core::config::Paths;
+use knarr_kubelet_core::env::{DownwardContext, Sources};
+use knarr_kubelet_core::pod_certificates;
+use knarr_kubelet_core::tokens::Token;
+use knarr_kubelet_core::volume_plugins::{LOCAL_VOLUMES, directories};
+use knarr_kubelet_core::volumes::{
+    Content, Need, check_modes, csi_volumes, each_content, ephemeral_claims, fs_group, needs,
+    shown, single_pod_volumes,
+};
+use knarr_kubelet_core::{DriverMounts, FailureReason, OrFail, Rejection, StepError};
+use knarr_typed_core::{Container, Pod};
+use serde_json::Value;
+use tokio::sync::watch;
+use tracing::{info, warn};
+
+use crate::agent::{Node, blocking};
+use crate::csi::{self, PodMounts};
+use crate::dra::PodClaims;
+use crate::secret_configmap_manager::{CachedObject, request_token, seed};
+use crate::{files, node_status, now, single_pod_volumes as single_pod, volume_dirs};
+
+const CLAIMS: Resource = Resource::new("v1", "persistentvolumeclaims");
+const VOLUMES: Resource = Resource::new("v1", "persistentvolumes");
+/// How long a Pod waits for a referenced object. A timeout is reported differently from NotFound.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+/// The retry delay of a refused token request.
+const TOKEN_RETRY: SignedDuration = SignedDuration::from_secs(10);
+
+/// A Pod's volumes, and the objects that they and its environment variables reference.
+#[derive(Default)]
+pub(crate) struct PodVolumes {
+    followed: BTreeMap<Need, watch::Receiver<CachedObject>>,
+    has_changes: bool,
+    tokens: BTreeMap<Need, Token>,
+    /// When to retry a refused token request.
+    token_retry: Option<Timestamp>,
+    shown: [BTreeMap<String, String>; 2],
+    /// The Pod's references at the last [`Self::gather`].
+    needs: BTreeSet<Need>,
+    sources: Sources,
+    paths: BTreeMap<String, String>,
+    is_prepared: bool,
+    /// The volumes that CSI drivers mount.
+    driver_mounts: Option<PodMounts>,
+    rejection: Arc<OnceLock<Rejection>>,
+    /// Devices that drivers prepare.
+    claims: Option<PodClaims>,
+    last_errors: Vec<String>,
+}
+
+impl PodVolumes {
+    /// The objects that the Pod refers to.
+    pub(crate) fn sources(&self) -> &Sources {
+        &self.sources
+    }
+
+    /// Why the Pod fails, if the node has reached a driver's volume limit.
+    pub(crate) fn rejection(&self) -> Option<Rejection> {
+        self.rejection.get().cloned()
+    }
+
+    /// Host paths by the volumes' names.
+    pub(crate) fn paths(&self) -> BTreeMap<String, String> {
+        self.paths.clone()
+    }
+
+    /// Drops all subscriptions and tokens of a Pod that needs no more updates.
+    pub(crate) fn stop_updates(&mut self) {
+        self.followed.clear();
+        self.tokens.clear();
+        (self.has_changes, self.token_retry) = (false, None);
+    }
+
+    /// A container's CDI device names.
+    pub(crate) fn cdi_devices(&self, container: &Container) -> Vec<String> {
+        self.claims.as_ref().map(|claims| claims.cdi_devices(container)).unwrap_or_default()
+    }
+
+    /// Waits until a referenced object changes or a driver finishes. Cancel safe.
+    pub(crate) async fn changed(&mut self) {
+        let followed = async {
+            if self.followed.is_empty() {
+                return std::future::pending().await;
+            }
+            let changes = self.followed.values_mut().map(|seen| Box::pin(seen.changed()));
+            select_all(changes).await.0.ok();
+        };
+        let mounted = async {
+            match &mut self.driver_mounts {
+                Some(mounts) => mounts.changed().await,
+                None => std::future::pending().await,
+            }
+        };
+        let prepared = async {
+            match &mut self.claims {
+                Some(claims) => claims.changed().await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            () = followed => {}
+            () = mounted => {}
+            () = prepared => {}
+        }
+        self.has_changes = true;
+    }
+
+    /// The state of the Pod's CSI mounts and DRA devices, including an earlier agent's.
+    /// Local and ReadWriteOncePod volumes are released with them.
+    pub(crate) fn driver_mounts(&self, paths: &Paths) -> DriverMounts {
+        // If the check fails, assume that it exists.
+        let is_there = |dir: &str| Path::new(&paths.pod).join(dir).try_exists().unwrap_or(true);
+        let volumes = pod_volumes_dir();
+        let dirs = [&*volumes, CLAIMS_DIR, LOCAL_VOLUMES, single_pod::DIR];
+        let mounts = self.driver_mounts.as_ref().map(|mounts| mounts.paths().is_some());
+        let claims = self.claims.as_ref().map(PodClaims::is_done);
+        match (mounts, claims) {
+            (Some(false), _) | (_, Some(false)) => DriverMounts::Pending,
+            (None, None) if !dirs.into_iter().any(is_there) => DriverMounts::None,
+            _ => DriverMounts::Present,
+        }
+    }
+
+    /// Unmounts the Pod's volumes and unprepares its devices.
+    ///
+    /// # Errors
+    /// Some may remain; the call can be repeated.
+    pub(crate) async fn unmount(&mut self, node: &Node, pod: &Pod) -> Result<(), PluginError> {
+        if let Some(mounts) = self.driver_mounts.take() {
+            mounts.end().await;
+        }
+        if let Some(claims) = self.claims.take() {
+            claims.end().await;
+        }
+        release_volumes(node, Path::new(&node.paths(pod).pod)).await?;
+        // It has no attached volumes, and must be able to end without an API server.
+        if knarr_kubelet_core::static_pods::is_static(pod) {
+            return Ok(());
+        }
+        csi::release(node, pod.metadata.uid.as_deref().unwrap_or_default())
+            .await
+            .map_err(PluginError::api)
+    }
+
+    /// When a token is to be replaced.
+    pub(crate) fn wake(&self, pod: &Pod) -> Option<Timestamp> {
+        let renewals = self.tokens.values().map(|token| token.renew_at(seed(pod)));
+        match self.token_retry {
+            Some(again) => Some(again),
+            None => renewals.min(),
+        }
+    }
+
+    /// Whether the volumes' contents need a refresh.
+    pub(crate) fn is_stale(&self, pod: &Pod) -> bool {
+        self.has_changes
+            || self.followed.values().any(|seen| seen.has_changed().unwrap_or(false))
+            || self.shown != shown(pod)
+            || self.needs != needs(pod)
+            || self.wake(pod).is_some_and(|at| at <= now())
+    }
+
+    /// Unmounts everything, then removes the Pod's directories and logs.
+    pub(crate) async fn clean_up(&mut self, node: &Node, pod: &Pod) -> Result<(), StepError> {
+        self.unmount(node, pod).await.or_fail(FailureReason::FailedKillPod)?;
+        node.usage.forget(pod.metadata.uid.as_deref().unwrap_or_default());
+        let paths = node.paths(pod);
+        blocking(move || files::remove_pod(&paths)).await.or_fail(FailureReason::FailedKillPod)
+    }
+
+    /// Whether all volumes and devices are ready.
+    pub(crate) fn is_prepared(&self) -> bool {
+        self.is_prepared
+    }
+
+    /// Sets up the volumes. Drivers may still be mounting some afterwards.
+    pub(crate) async fn prepare(&mut self, node: &Arc<Node>, pod: &Pod) -> Result<(), StepError> {
+        self.is_prepared = self.set_up(node, pod).await.map_err(|mut errors| {
+            // The last one is recorded with the failure of the step.
+            let last = errors.pop().unwrap_or_default();
+            errors.iter().for_each(|why| node_status::event(node, pod, true, "FailedMount", why));
+            FailureReason::FailedMount.because(last)
+        })?;
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        node.usage.note_volumes(uid, self.paths(), &csi_volumes(pod, &self.sources));
+        Ok(())
+    }
+
+    /// Returns whether all volumes and devices are ready.
+    ///
+    /// # Errors
+    /// The message of a FailedMount Event for each volume that failed.
+    async fn set_up(&mut self, node: &Arc<Node>, pod: &Pod) -> Result<bool, Vec<String>> {
+        self.gather(node, pod).await;
+        check_modes(pod, &self.sources).map_err(|why| vec![why])?;
+        let mut errors = Vec::new();
+        let downward = downward_context(node, Vec::new());
+        let each = each_content(pod, &self.sources, &downward).into_iter();
+        let mut contents: Vec<_> =
+            each.filter_map(|it| it.map_err(|why| errors.push(why)).ok()).collect();
+        let (paths, group) = (node.paths(pod), fs_group(pod));
+        let (own, mut single) = (node.clone(), single_pod_volumes(pod, &self.sources));
+        if !errors.is_empty() {
+            // A Pod that cannot start takes no volume and changes no ownership at each retry.
+            contents.retain(|(_, content)| matches!(content, Content::Host(..)));
+            single.clear();
+        }
+        let (dirs, began) = (directories(pod, &self.sources), std::time::Instant::now());
+        let made = blocking(move || {
+            own.single_pod_volumes
+                .acquire(Path::new(&paths.pod), &single)
+                .map_err(|why| vec![why])?;
+            files::prepare_pod(&paths, dirs, &contents, group)
+        });
+        let made = made.await;
+        crate::metrics::mounted(crate::metrics::UNKNOWN_PLUGIN, began, made.is_ok());
+        match made {
+            Ok(paths) if errors.is_empty() => self.paths = paths,
+            made => return Err([errors, made.err().unwrap_or_default()].concat()),
+        }
+        if self.claims.is_none() {
+            self.claims = PodClaims::start(node, pod);
+        }
+        let has_devices = self.claims.as_ref().is_none_or(PodClaims::is_done);
+        let volumes = csi_volumes(pod, &self.sources);
+        if volumes.is_empty() {
+            return Ok(has_devices);
+        }
+        let start = || PodMounts::start(node, pod, volumes, &self.rejection);
+        let mounted = self.driver_mounts.get_or_insert_with(start).paths();
+        let is_done = has_devices && mounted.is_some();
+        self.paths.extend(mounted.into_iter().flatten());
+        Ok(is_done)
+    }
+
+    /// Updates the volumes' contents. A volume whose source is missing stays as it is, with an
+    /// Event.
+    pub(crate) async fn refresh(&mut self, node: &Arc<Node>, pod: &Pod) {
+        self.gather(node, pod).await;
+        let mut errors = Vec::new();
+        let downward = downward_context(node, Vec::new());
+        let each = each_content(pod, &self.sources, &downward).into_iter();
+        let contents: Vec<_> =
+            each.filter_map(|it| it.map_err(|why| errors.push(why)).ok()).collect();
+        let (paths, group) = (node.paths(pod), fs_group(pod));
+        let dirs = directories(pod, &self.sources);
+        let written = blocking(move || files::rewrite(&paths, dirs, &contents, group)).await;
+        match written {
+            Ok(changed) if changed.is_empty() => {}
+            Ok(changed) => info!(pod = %crate::key(pod), ?changed, "updated volume contents"),
+            Err(error) => errors.push(error),
+        }
+        for why in errors.iter().filter(|why| !self.last_errors.contains(why)) {
+            node_status::event(node, pod, true, "FailedMount", why);
+        }
+        self.last_errors = errors;
+    }
+
+    /// Collects the objects that the Pod references; missing ones are left out.
+    async fn gather(&mut self, node: &Arc<Node>, pod: &Pod) {
+        let namespace = pod.metadata.namespace.clone().unwrap_or_default();
+        let needs = needs(pod);
+        for need in needs.iter().filter(|need| !matches!(need, Need::Token(..) | Need::Volume(_))) {
+            if disabled_gate(node, need).is_none() && !self.followed.contains_key(need) {
+                self.followed.extend(subscribe(node, pod, need).map(|seen| (need.clone(), seen)));
+            }
+        }
+        let known = async {
+            for seen in self.followed.values_mut() {
+                seen.wait_for(|seen| *seen != CachedObject::Unknown).await.ok();
+            }
+        };
+        tokio::time::timeout(SYNC_TIMEOUT, known).await.ok();
+        self.has_changes = false;
+        self.shown = shown(pod);
+        self.needs.clone_from(&needs);
+        let mut sources = Sources::default();
+        for (need, seen) in &mut self.followed {
+            add_source(&mut sources, need, seen.borrow_and_update().clone());
+        }
+        self.token_retry = None;
+        for need in needs {
+            if let Some(gate) = disabled_gate(node, &need) {
+                let why = format!("the feature gate {gate:?} is disabled on this node");
+                sources.unknown.insert(need, why);
+                continue;
+            }
+            if let Need::Volume(claim) = &need {
+                match self.volume(node, pod, ObjectKey::new(&*namespace, &**claim)).await {
+                    Ok(volume) => drop(sources.volumes.insert(claim.clone(), volume)),
+                    Err(why) => drop(sources.unknown.insert(need, why)),
+                }
+                continue;
+            }
+            if let Need::Token(audience, seconds) = &need {
+                match self.token(node, pod, &need).await {
+                    Ok(text) => drop(sources.tokens.insert((audience.clone(), *seconds), text)),
+                    Err(why) => drop(sources.unknown.insert(need, why)),
+                }
+            }
+        }
+        self.sources = sources;
+    }
+
+    /// A claim's bound volume, cached for the Pod's lifetime.
+    async fn volume(&mut self, node: &Node, pod: &Pod, claim: ObjectKey) -> Result<Value, String> {
+        if let Some(known) = self.sources.volumes.get(&claim.name) {
+            return Ok(known.clone());
+        }
+        let failed = |error: ClientError| format!("failed to fetch PVC from API server: {error}");
+        let found = node.client.get(CLAIMS, &claim).await.map_err(failed)?;
+        if found["metadata"]["deletionTimestamp"].is_string() {
+            return Err("can't start pod because PVC is being deleted".to_owned());
+        }
+        if ephemeral_claims(pod).contains(&claim.name) && !is_controlled_by(&found, pod) {
+            let ObjectKey { namespace, name } = claim;
+            let pod = pod.metadata.name.as_deref().unwrap_or_default();
+            return Err(format!(
+                "PVC {namespace}/{name} was not created for pod {namespace}/{pod} (pod is not \
+                 owner)"
+            ));
+        }
+        if found["status"]["phase"] != "Bound" {
+            return Err("PVC is not bound".to_owned());
+        }
+        let name = found["spec"]["volumeName"].as_str().unwrap_or_default();
+        let volume = node.client.get(VOLUMES, &ObjectKey::new("", name)).await;
+        let volume = volume.map_err(|error| format!("failed to get PV {name}: {error}"))?;
+        if volume["spec"]["claimRef"]["uid"] != found["metadata"]["uid"] {
+            return Err(format!("PV {name} is bound to another claim"));
+        }
+        Ok(volume)
+    }
+
+    /// A token, renewed when it is due. The last one is kept while renewal fails.
+    async fn token(&mut self, node: &Node, pod: &Pod, need: &Need) -> Result<String, String> {
+        let last = self.tokens.get(need);
+        if let Some(last) = last.filter(|last| now() < last.renew_at(seed(pod))) {
+            return Ok(last.text.clone());
+        }
+        match request_token(node, pod, need).await {
+            Ok(token) => {
+                let text = token.text.clone();
+                self.tokens.insert(need.clone(), token);
+                Ok(text)
+            }
+            Err(error) => {
+                self.token_retry = Some(now() + TOKEN_RETRY);
+                warn!(pod = %crate::key(pod), %error, "failed to get a service account token");
+                match last {
+                    Some(last) if last.is_good(now()) => Ok(last.text.clone()),
+                    Some(_) => Err(format!("token expired and refresh failed: {error}")),
+                    None => Err(format!("failed to fetch token: {error}")),
+                }
+            }
+        }
+    }
+}
+
+/// Unmounts a Pod's CSI volumes, unprepares its devices and releases its ReadWriteOncePod volumes,
+/// including an earlier agent's.
+pub(crate) async fn release_volumes(node: &Node, pod_dir: &Path) -> Result<(), PluginError> {
+    node.csi.volumes.unmount(pod_dir).await?;
+    node.dra.claims.unprepare(pod_dir).await?;
+    let dir = pod_dir.to_owned();
+    let release = move || volume_dirs::unbind_local(&dir).and_then(|()| single_pod::release(&dir));
+    blocking(release).await.map_err(PluginError::node)
+}
+
+fn disabled_gate(node: &Node, need: &Need) -> Option<Feature> {
+    need.gate().filter(|gate| !node.config.features.has(*gate))
+}
+
+/// Subscribes to something that a Pod refers to.
+fn subscribe(node: &Arc<Node>, pod: &Pod, need: &Need) -> Option<watch::Receiver<CachedObject>> {
+    let namespace = match need {
+        Need::Certificate(volume, at) => {
+            let source = pod_certificates::source(pod, volume, *at)?;
+            return Some(crate::pod_certificates::start(node, pod, source.clone()));
+        }
+        Need::TrustBundles => String::new(),
+        _ => pod.metadata.namespace.clone().unwrap_or_default(),
+    };
+    Some(node.objects.subscribe(&node.client, (namespace, need.clone())))
+}
+
+fn add_source(sources: &mut Sources, need: &Need, seen: CachedObject) {
+    let why = match (need, seen) {
+        (Need::ConfigMap(name), CachedObject::Here(object)) => {
+            sources.config_maps.insert(name.clone(), Value::clone(&object));
+            return;
+        }
+        (Need::Secret(name), CachedObject::Here(object)) => {
+            sources.secrets.insert(name.clone(), Value::clone(&object));
+            return;
+        }
+        (_, CachedObject::TrustBundles(bundles)) => {
+            sources.trust_bundles = Some(bundles);
+            return;
+        }
+        (_, CachedObject::Certificate(credential)) => {
+            sources.certificates.insert(need.clone(), credential);
+            return;
+        }
+        (_, CachedObject::Refused(why)) => why,
+        (Need::ConfigMap(_), CachedObject::Unknown) => {
+            "failed to sync configmap cache: timed out waiting for the condition".to_owned()
+        }
+        (Need::Secret(_), CachedObject::Unknown) => {
+            "failed to sync secret cache: timed out waiting for the condition".to_owned()
+        }
+        _ => return,
+    };
+    sources.unknown.insert(need.clone(), why);
+}
+
+fn is_controlled_by(object: &Value, pod: &Pod) -> bool {
+    let mut owners = object["metadata"]["ownerReferences"].as_array().into_iter().flatten();
+    owners.any(|owner| {
+        owner["controller"] == true && owner["uid"].as_str() == pod.metadata.uid.as_deref()
+    })
+}
+
+/// The node's inputs to the downward API, with the Pod's addresses.
+pub(crate) fn downward_context(node: &Node, addresses: Vec<String>) -> DownwardContext {
+    let storage = node.allocatable.get("ephemeral-storage");
+    DownwardContext {
+        addresses,
+        node_addresses: node.config.addresses().collect(),
+        allocatable: node.downward_allocatable(),
+        allocatable_storage: storage.map_or(0, |bytes| bytes.value()),
+        ..DownwardContext::default()
+    }
+}

@@ -1,0 +1,138 @@
+//! Builds the request to start a container: its environment, mounts, devices and limits.
+
+use std::path::Path;
+
+use knarr_kubelet_core::FailureReason::CreateContainerConfigError;
+use knarr_kubelet_core::config::{self, RunContainerOptions, Seccomp};
+use knarr_kubelet_core::env::{self, DownwardContext};
+use knarr_kubelet_core::env_file::{self, EnvFiles};
+use knarr_kubelet_core::volumes::relabelled;
+use knarr_kubelet_core::{Observed, OrFail, StepError, huge_pages, target_id, termination};
+use knarr_mount::beneath;
+use knarr_oci_core::cri::ContainerConfig;
+use knarr_typed_core::{Container, Pod};
+
+use super::images::PodImages;
+use super::sandbox::sandbox_config;
+use crate::agent::{Node, blocking};
+use crate::container_lifecycle::Start;
+use crate::pod_volumes::PodVolumes;
+use crate::pod_volumes::downward_context;
+use crate::{etc_files, files, node_status, service_links};
+
+/// The maximum size of an env file, in bytes.
+const MAX_ENV_FILE: u64 = 1 << 20;
+
+/// The Pod's state from which start requests are built.
+pub(super) struct StartContext<'a> {
+    pub(super) node: &'a Node,
+    pub(super) pod: &'a Pod,
+    pub(super) observed: &'a Observed,
+    pub(super) volumes: &'a PodVolumes,
+    pub(super) images: &'a PodImages,
+}
+
+impl StartContext<'_> {
+    pub(super) async fn request(
+        &self,
+        container: &Container,
+        sandbox: &str,
+        attempt: u32,
+    ) -> Result<Start, StepError> {
+        let Self { node, pod, observed, images, .. } = *self;
+        let (name, image) = (&container.name, container.image.as_deref().unwrap_or_default());
+        if !images.pulls.were_for(image, name, attempt) {
+            let event = knarr_kubelet_core::pulls::present(image).about(name);
+            node_status::pod_event(node, pod, &event);
+        }
+        let downward = DownwardContext {
+            services: service_links::variables(node, pod)
+                .await
+                .or_fail(CreateContainerConfigError)?,
+            env_files: self.env_files(container).await,
+            ..downward_context(node, observed.addresses.clone())
+        };
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let message = termination::message_file(&node.paths(pod), container, attempt);
+        let devices = node.devices.pre_start(uid, name).await;
+        let options = RunContainerOptions {
+            files: message
+                .iter()
+                .map(|m| (m.container_path.clone(), m.host_path.clone()))
+                .collect(),
+            image: images.usable.get(image).cloned().unwrap_or_default(),
+            image_volumes: images.volumes(pod),
+            devices: devices.or_fail(CreateContainerConfigError)?,
+            cpus: node.containers.cpus.manager().affinity(uid, name),
+            memory_nodes: node.containers.memory.manager().numa_nodes(uid, name),
+            target_id: target_id(pod, name, observed).or_fail(CreateContainerConfigError)?,
+            recursive_read_only: observed.recursive_read_only,
+            ..RunContainerOptions::default()
+        };
+        let runtime = &node.runtime_version.runtime_name;
+        if let Some(warning) = knarr_kubelet_core::nvidia::warning(runtime, name, &options.devices)
+        {
+            node_status::pod_event(node, pod, &warning);
+        }
+        let mut config = self.container_config(container, attempt, &downward, options)?;
+        files::prepare_sub_paths(container, &config.mounts).or_fail(CreateContainerConfigError)?;
+        config.annotations.extend(message.iter().flat_map(|m| m.annotations.clone()));
+        let status = observed.sandboxes.iter().find(|status| status.id == sandbox);
+        let sandbox_config = sandbox_config(node, pod, status.map_or(0, |it| it.metadata.attempt));
+        Ok(Start {
+            name: name.clone(),
+            sandbox: sandbox.to_owned(),
+            sandbox_config: sandbox_config.or_fail(CreateContainerConfigError)?,
+            config,
+            message: message.map(|m| m.host_path),
+        })
+    }
+
+    /// Reads the env files that init containers wrote for this container.
+    async fn env_files(&self, container: &Container) -> EnvFiles {
+        let volumes = self.volumes.paths();
+        let files: Vec<(String, String)> = env_file::files(container).collect();
+        if files.is_empty() {
+            return EnvFiles::new();
+        }
+        let read = move |(volume, path): (String, String)| {
+            let text = match volumes.get(&volume) {
+                Some(at) => beneath::read(Path::new(at), &path, MAX_ENV_FILE),
+                None => Err(std::io::ErrorKind::NotFound.into()),
+            };
+            ((volume, path), text.map_err(|error| error.to_string()))
+        };
+        blocking(move || files.into_iter().map(read).collect()).await
+    }
+
+    fn container_config(
+        &self,
+        container: &Container,
+        attempt: u32,
+        downward: &DownwardContext,
+        options: RunContainerOptions,
+    ) -> Result<ContainerConfig, StepError> {
+        let Self { node, pod, volumes, .. } = *self;
+        let envs = env::environment(pod, container, volumes.sources(), downward);
+        etc_files::ensure(node, pod, &downward.addresses).or_fail(CreateContainerConfigError)?;
+        let mut shared = files::shared(&node.paths(pod));
+        shared.extend(options.files);
+        let options = RunContainerOptions {
+            envs: envs.or_fail(CreateContainerConfigError)?,
+            volumes: volumes.paths(),
+            relabelled: relabelled(pod, volumes.sources()),
+            files: shared,
+            node_memory: node.capacity["memory"].value(),
+            huge_pages: huge_pages::resources(node.capacity.keys()),
+            cdi_devices: volumes.cdi_devices(container),
+            masked_paths: crate::machine::THERMAL_THROTTLE_PATHS.clone(),
+            unified: crate::cgroups::unified_settings(node, pod, container),
+            seccomp: Seccomp {
+                profiles: node.config.pods_dir.join("seccomp").display().to_string(),
+                default: node.config.seccomp_default.clone(),
+            },
+            ..options
+        };
+        config::container(pod, container, attempt, &options).or_fail(CreateContainerConfigError)
+    }
+}
