@@ -2,10 +2,10 @@
 //! ingress, and one on an `ifb` device for egress.
 
 use knarr_cni_plugins_core::{Call, Failure, Limit, Limits, Success, ifb_name};
-use knarr_net::nfnetlink::{F_CREATE, F_EXCL, Messages};
+use knarr_net::nfnetlink::{F_CREATE, F_EXCL, Messages, attribute};
 
 use crate::container::result_interface;
-use crate::netns::{Space, during};
+use crate::netns::{Netns, during};
 use crate::route::{Link, link};
 use crate::{PLAIN, Plugin};
 
@@ -21,6 +21,17 @@ pub(crate) const PLUGIN: Plugin = Plugin {
 const NEW_QDISC: u16 = 36;
 const GET_QDISC: u16 = 38;
 const NEW_FILTER: u16 = 44;
+const TCA_KIND: u16 = 1;
+const TCA_OPTIONS: u16 = 2;
+const TCA_TBF_PARMS: u16 = 1;
+const TCA_TBF_RATE64: u16 = 4;
+const TCA_U32_CLASSID: u16 = 1;
+const TCA_U32_SEL: u16 = 5;
+const TCA_U32_ACT: u16 = 7;
+const FIRST_ACTION: u16 = 1;
+const TCA_ACT_KIND: u16 = 1;
+const TCA_ACT_OPTIONS: u16 = 2;
+const TCA_MIRRED_PARMS: u16 = 2;
 const ROOT: u32 = 0xffff_ffff;
 const INGRESS: u32 = 0xffff_fff1;
 /// `ffff:`
@@ -47,26 +58,30 @@ fn bucket(limit: &Limit) -> [u8; 36] {
     all
 }
 
-fn put_limit(host: &mut Space, dev: &Link, limit: &Limit) -> Result<(), Failure> {
+fn put_limit(host: &mut Netns, dev: &Link, limit: &Limit) -> Result<(), Failure> {
     let fill = |out: &mut Messages| {
-        out.text(1, "tbf");
-        out.nest(2, |out| {
-            out.put(1, &bucket(limit));
+        out.text(TCA_KIND, "tbf");
+        out.nest(TCA_OPTIONS, |out| {
+            out.put(TCA_TBF_PARMS, &bucket(limit));
             if limit.rate > u32::MAX.into() {
-                out.put(4, &limit.rate.to_ne_bytes());
+                out.put(TCA_TBF_RATE64, &limit.rate.to_ne_bytes());
             }
         });
     };
-    let made =
-        host.exchange((NEW_QDISC, F_CREATE | F_EXCL), &header(dev, 1 << 16, ROOT, 0), fill, |_| {});
+    let made = host.netlink.exchange(
+        (NEW_QDISC, F_CREATE | F_EXCL),
+        &header(dev, 1 << 16, ROOT, 0),
+        fill,
+        |_| {},
+    );
     made.map_err(during("create qdisc"))
 }
 
 /// Redirects a link's ingress traffic to another link.
-fn redirect(host: &mut Space, from: &Link, to: &Link) -> Result<(), Failure> {
-    let kind = |out: &mut Messages| out.text(1, "ingress");
+fn redirect(host: &mut Netns, from: &Link, to: &Link) -> Result<(), Failure> {
+    let kind = |out: &mut Messages| out.text(TCA_KIND, "ingress");
     let ingress = header(from, INGRESS_HANDLE, INGRESS, 0);
-    let made = host.exchange((NEW_QDISC, F_CREATE | F_EXCL), &ingress, kind, |_| {});
+    let made = host.netlink.exchange((NEW_QDISC, F_CREATE | F_EXCL), &ingress, kind, |_| {});
     made.map_err(during("create ingress qdisc"))?;
     // `struct tc_mirred`: steal the packet and redirect it to the other link's egress.
     let mirred = [0, 0, 4, 0, 0, 1, to.index].map(u32::to_ne_bytes).concat();
@@ -74,26 +89,26 @@ fn redirect(host: &mut Space, from: &Link, to: &Link) -> Result<(), Failure> {
     let mut selector = vec![0; 32];
     (selector[0], selector[2]) = (1, 1);
     let fill = |out: &mut Messages| {
-        out.text(1, "u32");
-        out.nest(2, |out| {
-            out.put(1, &(1_u32 << 16 | 1).to_ne_bytes());
-            out.put(5, &selector);
-            out.nest(7, |out| {
-                out.nest(1, |out| {
-                    out.text(1, "mirred");
-                    out.nest(2, |out| out.put(2, &mirred));
+        out.text(TCA_KIND, "u32");
+        out.nest(TCA_OPTIONS, |out| {
+            out.put(TCA_U32_CLASSID, &(1_u32 << 16 | 1).to_ne_bytes());
+            out.put(TCA_U32_SEL, &selector);
+            out.nest(TCA_U32_ACT, |out| {
+                out.nest(FIRST_ACTION, |out| {
+                    out.text(TCA_ACT_KIND, "mirred");
+                    out.nest(TCA_ACT_OPTIONS, |out| out.put(TCA_MIRRED_PARMS, &mirred));
                 });
             });
         });
     };
     let at = header(from, 0, INGRESS_HANDLE, ALL_PACKETS);
-    let made = host.exchange((NEW_FILTER, F_CREATE | F_EXCL), &at, fill, |_| {});
+    let made = host.netlink.exchange((NEW_FILTER, F_CREATE | F_EXCL), &at, fill, |_| {});
     made.map_err(during("add filter"))
 }
 
 /// The host's end of a container's link.
-fn outer(host: &mut Space, call: &Call, result: &Success) -> Result<Link, Failure> {
-    let inner = Space::open(&call.netns)?.link(&call.interface)?;
+fn outer(host: &mut Netns, call: &Call, result: &Success) -> Result<Link, Failure> {
+    let inner = Netns::open(&call.netns)?.link(&call.interface)?;
     let outer = if inner.kind == "veth" { host.link_at(inner.peer)? } else { None };
     let known = outer.filter(|outer| result.interface(&outer.name, "").is_some());
     known.ok_or_else(|| "no veth peer of container interface found in host ns".into())
@@ -104,7 +119,7 @@ fn add(call: &Call) -> Result<Success, Failure> {
     if limits == Limits::default() {
         return Ok(result);
     }
-    let mut host = Space::host()?;
+    let mut host = Netns::host()?;
     let outer = outer(&mut host, call, &result)?;
     if let Some(limit) = &limits.ingress {
         put_limit(&mut host, &outer, limit)?;
@@ -118,7 +133,7 @@ fn add(call: &Call) -> Result<Success, Failure> {
             // No transmit queue, so that packets wait only in the token bucket.
             out.put(link::QUEUE, &[0; 4]);
         };
-        let made = host.make((&name, "ifb"), link::UP, size, |_| {});
+        let made = host.netlink.create_link((&name, "ifb"), link::UP, size, |_| {});
         made.map_err(during("adding link"))?;
         let ifb = host.link(&name)?;
         redirect(&mut host, &outer, &ifb)?;
@@ -129,12 +144,12 @@ fn add(call: &Call) -> Result<Success, Failure> {
 }
 
 fn del(call: &Call) -> Result<(), Failure> {
-    Space::host()?.delete(&ifb_name(&call.network, &call.container))
+    Netns::host()?.delete(&ifb_name(&call.network, &call.container))
 }
 
 fn check(call: &Call) -> Result<(), Failure> {
     let (limits, result) = (Limits::read(call)?, call.chained()?);
-    let mut host = Space::host()?;
+    let mut host = Netns::host()?;
     if let Some(limit) = &limits.ingress {
         let outer = outer(&mut host, call, &result)?;
         check_limit(&mut host, &outer, limit)?;
@@ -146,24 +161,22 @@ fn check(call: &Call) -> Result<(), Failure> {
     Ok(())
 }
 
-fn check_limit(host: &mut Space, dev: &Link, limit: &Limit) -> Result<(), Failure> {
+fn check_limit(host: &mut Netns, dev: &Link, limit: &Limit) -> Result<(), Failure> {
     let (wanted, mut found) = (bucket(limit), false);
     let each = |bytes: &[u8]| {
         let Some((header, rest)) = bytes.split_first_chunk::<20>() else { return };
         if header[4..8] != dev.index.to_ne_bytes() {
             return;
         }
-        let get = |bytes, kind| {
-            let mut all = knarr_net::nfnetlink::attributes(bytes);
-            all.find(|(k, _)| *k == kind).map(|(_, value)| value)
-        };
-        let bucket = get(rest, 2).and_then(|options| get(options, 1)).unwrap_or_default();
+        let bucket = attribute(rest, TCA_OPTIONS)
+            .and_then(|options| attribute(options, TCA_TBF_PARMS))
+            .unwrap_or_default();
         found |= bucket.len() == 36
             && bucket[8..12] == wanted[8..12]
             && bucket[24..32] == wanted[24..32];
     };
     let dump = knarr_net::nfnetlink::F_DUMP;
-    let asked = host.exchange((GET_QDISC, dump), &header(dev, 0, 0, 0), |_| {}, each);
+    let asked = host.netlink.exchange((GET_QDISC, dump), &header(dev, 0, 0, 0), |_| {}, each);
     asked.map_err(during("list qdiscs"))?;
     match found {
         true => Ok(()),

@@ -13,8 +13,8 @@ use crate::container::{
     self, Duplicates, configure, forward, make_veth, result_interface, set_up_masquerade,
 };
 use crate::ipam::Ipam;
-use crate::netns::{Space, during};
-use crate::route::{Link, link, read_mac};
+use crate::netns::{Netns, during};
+use crate::route::{Link, link};
 use crate::{PLAIN, Plugin, spoof_check};
 
 pub(crate) const PLUGIN: Plugin = Plugin {
@@ -31,11 +31,10 @@ pub(crate) const PLUGIN: Plugin = Plugin {
 /// Settings of a bridge (`IFLA_BR_…`).
 const VLAN_FILTERING: u16 = 7;
 const DEFAULT_VLAN: u16 = 39;
-/// Flags of a bridge's port.
-const HAIRPIN: u16 = 4;
+/// `IFLA_BRPORT_ISOLATED`.
 const ISOLATED: u16 = 33;
 /// The timeout for a bridge port to start forwarding.
-const PATIENCE: Duration = Duration::from_millis(2500);
+const PORT_TIMEOUT: Duration = Duration::from_millis(2500);
 const STEP: Duration = Duration::from_millis(5);
 
 fn add(call: &Call) -> Result<Success, Failure> {
@@ -44,17 +43,17 @@ fn add(call: &Call) -> Result<Success, Failure> {
     if ipam.is_some() && config.disable_container_interface {
         return Err("cannot use IPAM when DisableContainerInterface flag is set".into());
     }
-    let (mut host, mut space) = (Space::host()?, Space::open(&call.netns)?);
+    let (mut host, mut space) = (Netns::host()?, Netns::open(&call.netns)?);
     let bridge = ensure_bridge(&mut host, &config)?;
     let ends = (&mut host, &mut space);
     let (outer, inner) = make_veth(&call.interface, ends, config.link.mtu, &config.mac)?;
     plug(&mut host, (&config, &bridge), &outer, &config.vlans())?;
-    host.set_port(&outer, HAIRPIN, config.hairpin_mode)?;
+    host.set_port(&outer, link::HAIRPIN, config.hairpin_mode)?;
     if config.port_isolation {
         host.set_port(&outer, ISOLATED, true)?;
     }
     if config.mac_spoof_check {
-        spoof_check::set_up(call, &outer.name, &inner.mac)?;
+        spoof_check::set_up(call, &outer.name, &inner.mac_text())?;
     }
     let mut result = Success::default();
     if let Some(ipam) = ipam {
@@ -91,7 +90,7 @@ fn del(call: &Call) -> Result<(), Failure> {
 
 /// Makes a link a port of the bridge, in these VLANs.
 fn plug(
-    host: &mut Space,
+    host: &mut Netns,
     (config, bridge): (&BridgeConfig, &Link),
     port: &Link,
     vlans: &[PortVlan],
@@ -112,7 +111,7 @@ fn vlan_link(config: &BridgeConfig) -> String {
 
 /// Creates that link if necessary. It is the gateway, because the bridge itself is in no VLAN.
 fn ensure_vlan_link(
-    host: &mut Space,
+    host: &mut Netns,
     config: &BridgeConfig,
     bridge: &Link,
 ) -> Result<Link, Failure> {
@@ -120,14 +119,14 @@ fn ensure_vlan_link(
     if let Some(found) = host.find(&name)? {
         return Ok(found);
     }
-    let (outer, inner) = make_veth(&name, (host, &mut Space::host()?), bridge.mtu, "")?;
+    let (outer, inner) = make_veth(&name, (host, &mut Netns::host()?), bridge.mtu, "")?;
     plug(host, (config, bridge), &outer, &[PortVlan::Native(config.vlan)])?;
     host.up(&inner)?;
     host.link(&name)
 }
 
 /// Creates the bridge if necessary.
-fn ensure_bridge(host: &mut Space, config: &BridgeConfig) -> Result<Link, Failure> {
+fn ensure_bridge(host: &mut Netns, config: &BridgeConfig) -> Result<Link, Failure> {
     let (name, mtu) = (&*config.bridge, config.link.mtu);
     let mac = crate::container::new_mac()?;
     let own = |out: &mut Messages| {
@@ -141,7 +140,7 @@ fn ensure_bridge(host: &mut Space, config: &BridgeConfig) -> Result<Link, Failur
             out.put(VLAN_FILTERING, &[1]);
         }
     };
-    match host.make((name, "bridge"), 0, own, filters) {
+    match host.netlink.create_link((name, "bridge"), 0, own, filters) {
         Ok(()) | Err(Errno::EXIST) => {}
         made => made.map_err(during(format!("failed to create bridge {name:?}")))?,
     }
@@ -160,7 +159,7 @@ fn ensure_bridge(host: &mut Space, config: &BridgeConfig) -> Result<Link, Failur
 fn connect(
     call: &Call,
     (config, bridge): (&BridgeConfig, &Link),
-    (host, space): (&mut Space, &mut Space),
+    (host, space): (&mut Netns, &mut Netns),
     mut result: Success,
 ) -> Result<Success, Failure> {
     let gateways = default_gateways(&mut result, config);
@@ -184,7 +183,7 @@ fn connect(
 /// Gives the bridge the gateway address. It may have one IPv4 address, and IPv6 addresses of
 /// different networks.
 fn ensure_address(
-    host: &mut Space,
+    host: &mut Netns,
     bridge: &Link,
     net: IpNet,
     config: &BridgeConfig,
@@ -210,12 +209,11 @@ fn ensure_address(
         return if is_there { Ok(()) } else { Err(failure) };
     }
     // Pin the MAC. Otherwise a bridge takes the lowest of its ports', which changes with them.
-    let mac = read_mac(&bridge.mac)?;
-    host.change(bridge, (0, 0), |out| out.put(link::MAC, &mac))
+    host.change(bridge, (0, 0), |out| out.put(link::MAC, &bridge.mac))
 }
 
-fn wait_for_port(host: &mut Space, name: &str) -> Result<(), Failure> {
-    let end = Instant::now() + PATIENCE;
+fn wait_for_port(host: &mut Netns, name: &str) -> Result<(), Failure> {
+    let end = Instant::now() + PORT_TIMEOUT;
     while host.link(name)?.state != link::IS_UP {
         if Instant::now() > end {
             return Err(format!("bridge port in error state: {name}").into());
@@ -228,13 +226,13 @@ fn wait_for_port(host: &mut Space, name: &str) -> Result<(), Failure> {
 fn check(call: &Call) -> Result<(), Failure> {
     container::check(call, "veth")?;
     let (config, result) = (BridgeConfig::read(call)?, call.chained()?);
-    let mut host = Space::host()?;
+    let mut host = Netns::host()?;
     let bridge = host.link(&config.bridge)?;
     if bridge.kind != "bridge" {
         let name = &bridge.name;
         return Err(format!("Interface {name} does not have link type of bridge").into());
     }
-    let inner = Space::open(&call.netns)?.link(&call.interface)?;
+    let inner = Netns::open(&call.netns)?.link(&call.interface)?;
     let is_port = |port: &Link| port.master == bridge.index && port.name != bridge.name;
     let outer = host.link_at(inner.peer)?.filter(is_port);
     match outer.filter(|outer| result.interface(&outer.name, "").is_some()) {

@@ -7,12 +7,14 @@ use knarr_api_core::ip::Family;
 use knarr_cni_plugins_core::{
     Call, Command, Failure, Interface, IpNet, Route, Success, masquerade, masquerade_chain,
 };
+use knarr_net::nfnetlink::Messages;
+use knarr_net::rtnetlink::put_veth_peer;
 use rustix::io::Errno;
 
 use crate::ipam::{self, Ipam};
 use crate::iptables::Iptables;
-use crate::netns::{Space, during};
-use crate::route::{Known, Link, link, read_mac};
+use crate::netns::{Netns, during};
+use crate::route::{KernelRoute, Link, link, read_mac};
 
 /// The timeout for a link's addresses to become usable.
 const SETTLING: Duration = Duration::from_secs(5);
@@ -33,7 +35,7 @@ pub(crate) enum Duplicates {
 /// container's.
 pub(crate) fn make_veth(
     name: &str,
-    (host, container): (&mut Space, &mut Space),
+    (host, container): (&mut Netns, &mut Netns),
     mtu: u32,
     mac: &str,
 ) -> Result<(Link, Link), Failure> {
@@ -41,26 +43,25 @@ pub(crate) fn make_veth(
     let host_mac = new_mac()?;
     loop {
         let peer = random_name()?;
-        let size = |out: &mut knarr_net::nfnetlink::Messages| {
+        let size = |out: &mut Messages| {
             if mtu != 0 {
                 out.put(link::MTU, &mtu.to_ne_bytes());
             }
         };
         let fd = host.fd();
-        let own = |out: &mut knarr_net::nfnetlink::Messages| {
+        let own = |out: &mut Messages| {
             size(out);
             out.put(link::MAC, &mac);
         };
-        let other = |out: &mut knarr_net::nfnetlink::Messages| {
-            out.nest(1, |out| {
-                out.raw(&[0; 16]);
+        let other = |out: &mut Messages| {
+            put_veth_peer(out, |out| {
                 out.text(link::NAME, &peer);
                 out.put(link::NETNS, &fd.to_ne_bytes());
                 out.put(link::MAC, &host_mac);
                 size(out);
             });
         };
-        match container.make((name, "veth"), 0, own, other) {
+        match container.netlink.create_link((name, "veth"), 0, own, other) {
             Err(Errno::EXIST) if container.find(name)?.is_none() => continue,
             made => made.map_err(during("failed to make veth pair"))?,
         }
@@ -85,13 +86,13 @@ pub(crate) fn random_name() -> Result<String, Failure> {
 
 /// A link as an interface of a CNI result.
 pub(crate) fn result_interface(link: &Link, sandbox: &str) -> Interface {
-    let (name, mac) = (link.name.clone(), link.mac.clone());
+    let (name, mac) = (link.name.clone(), link.mac_text());
     Interface { name, mac, sandbox: sandbox.into(), ..Interface::default() }
 }
 
 /// Gives a container's link the addresses and routes of a result.
 pub(crate) fn configure(
-    space: &mut Space,
+    space: &mut Netns,
     name: &str,
     result: &Success,
     duplicates: Duplicates,
@@ -128,7 +129,7 @@ pub(crate) fn configure(
 
 /// Waits until IPv6 addresses are no longer tentative, because routes cannot use them as a source
 /// before.
-fn settle(space: &mut Space, dev: &Link) -> Result<(), Failure> {
+fn settle(space: &mut Netns, dev: &Link) -> Result<(), Failure> {
     let end = Instant::now() + SETTLING;
     while space.is_settling(dev)? {
         if Instant::now() > end {
@@ -142,7 +143,7 @@ fn settle(space: &mut Space, dev: &Link) -> Result<(), Failure> {
 }
 
 /// Enables IP forwarding for the result's families.
-pub(crate) fn forward(host: &Space, result: &Success) -> Result<(), Failure> {
+pub(crate) fn forward(host: &Netns, result: &Success) -> Result<(), Failure> {
     let has = |family| result.ips.iter().any(|ip| Family::of(ip.address.address) == family);
     let keys = [(Family::V4, "ipv4/ip_forward"), (Family::V6, "ipv6/conf/all/forwarding")];
     for (_, key) in keys.into_iter().filter(|(family, _)| has(*family)) {
@@ -159,7 +160,7 @@ pub(crate) fn set_up_masquerade(call: &Call, result: &Success) -> Result<(), Fai
 
 /// Undoes a complete or partial ADD.
 pub(crate) fn remove(call: &Call) -> Result<(), Failure> {
-    ipam::release_with_link(call, || match Space::left(&call.netns)? {
+    ipam::release_with_link(call, || match Netns::open_existing(&call.netns)? {
         Some(mut space) => space.delete(&call.interface),
         None => Ok(()),
     })?;
@@ -198,7 +199,7 @@ pub(crate) fn check(call: &Call, kind: &str) -> Result<(), Failure> {
         ipam.act(Command::Check)?;
     }
     let result = call.chained()?;
-    let mut space = Space::open(&call.netns)?;
+    let mut space = Netns::open(&call.netns)?;
     let told = result.interface(&call.interface, &call.netns).ok_or_else(|| {
         let (name, netns) = (&call.interface, &call.netns);
         format!("Sandbox in prevResult doesn't match configured netns: {name} in {netns}")
@@ -207,9 +208,10 @@ pub(crate) fn check(call: &Call, kind: &str) -> Result<(), Failure> {
     if dev.kind != kind {
         return Err(format!("Container interface {} not of type {kind}", dev.name).into());
     }
-    if !told.mac.is_empty() && told.mac != dev.mac {
+    if !told.mac.is_empty() && told.mac != dev.mac_text() {
         let (name, mac) = (&dev.name, &told.mac);
-        let why = format!("Interface {name} Mac {mac} doesn't match container Mac: {}", dev.mac);
+        let why =
+            format!("Interface {name} Mac {mac} doesn't match container Mac: {}", dev.mac_text());
         return Err(why.into());
     }
     let addresses = space.addresses(&dev)?;
@@ -222,7 +224,7 @@ pub(crate) fn check(call: &Call, kind: &str) -> Result<(), Failure> {
     for family in Family::ALL {
         let routes = space.routes(family)?;
         for route in result.routes.iter().filter(|r| Family::of(r.dst.address) == family) {
-            let same = |known: &Known| {
+            let same = |known: &KernelRoute| {
                 let Route { dst, gw, .. } = known.route;
                 dst == route.dst && route.gw.is_none_or(|wanted| gw == Some(wanted))
             };

@@ -20,7 +20,7 @@ use knarr_sync::lock;
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
-use crate::netns::{Space, during};
+use crate::netns::{Netns, during};
 use crate::route::{link, read_mac};
 use crate::{MAX_CONFIG, PLAIN, Plugin};
 
@@ -282,7 +282,7 @@ impl Keeper {
     fn lose(&self, call: &Call) {
         fs::remove_file(self.file(call)).ok();
         let down = || -> Result<(), Failure> {
-            let mut space = Space::open(&call.netns)?;
+            let mut space = Netns::open(&call.netns)?;
             let dev = space.link(&call.interface)?;
             space.change(&dev, (0, link::UP), |_| {})
         };
@@ -296,12 +296,12 @@ impl Keeper {
 /// Opens a DHCP socket on the container's link, and builds the request.
 fn open(call: &Call) -> Result<(DhcpSocket, Asking), Failure> {
     let config = DhcpConfig::read(call)?;
-    let mut space = Space::open(&call.netns)?;
+    let mut space = Netns::open(&call.netns)?;
     let dev = space.link(&call.interface)?;
     space.up(&dev)?;
     let socket = space.run(|| DhcpSocket::open(dev.index))?;
     let socket = socket.map_err(during(format!("listen on {}", dev.name)))?;
-    let mac = read_mac(&dev.mac)?.try_into().map_err(|_| "the link has no MAC address")?;
+    let mac = read_mac(&dev.mac_text())?.try_into().map_err(|_| "the link has no MAC address")?;
     let transaction = getrandom::u32().map_err(during("number a transaction"))?;
     Ok((socket, Asking::new(config, mac, &client_id(call), transaction)))
 }

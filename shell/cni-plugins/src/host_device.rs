@@ -8,7 +8,7 @@ use knarr_cni_plugins_core::{Call, Command, DeviceConfig, Failure, Interface, Su
 
 use crate::container::{self, Duplicates, configure, result_interface};
 use crate::ipam::{self, Ipam};
-use crate::netns::{Space, during};
+use crate::netns::{Netns, during};
 use crate::route::{Link, link, read_mac};
 use crate::{PLAIN, Plugin};
 
@@ -51,14 +51,14 @@ fn folder_of(device: &str) -> PathBuf {
     found.or_else(|| virtio.next().map(|entry| entry.path().join("net"))).unwrap_or(pci)
 }
 
-fn find(host: &mut Space, config: &DeviceConfig) -> Result<Link, Failure> {
+fn find(host: &mut Netns, config: &DeviceConfig) -> Result<Link, Failure> {
     if !config.device.is_empty() {
         return host.link(&config.device);
     }
     if !config.hwaddr.is_empty() {
         let wanted = read_mac(&config.hwaddr)?;
         let mut all = host.links()?.into_iter();
-        let found = all.find(|link| read_mac(&link.mac).is_ok_and(|mac| mac == wanted));
+        let found = all.find(|link| link.mac == wanted);
         return found.ok_or_else(|| "failed to find physical interface".into());
     }
     let dir = match &*config.kernel_path {
@@ -70,13 +70,13 @@ fn find(host: &mut Space, config: &DeviceConfig) -> Result<Link, Failure> {
 
 fn add(call: &Call) -> Result<Success, Failure> {
     let config = DeviceConfig::read(call)?;
-    let mut space = Space::open(&call.netns)?;
+    let mut space = Netns::open(&call.netns)?;
     let without_link = is_without_link(&config);
     let interface = if without_link {
         let (name, sandbox) = (call.interface.clone(), call.netns.clone());
         Interface { name, sandbox, ..Interface::default() }
     } else {
-        let mut host = Space::host()?;
+        let mut host = Netns::host()?;
         let dev = find(&mut host, &config).map_err(during("failed to find host device"))?;
         let fd = space.fd();
         // Move and rename in one step, so that the old name never appears in the container.
@@ -106,11 +106,11 @@ fn del(call: &Call) -> Result<(), Failure> {
 }
 
 fn give_back(call: &Call) -> Result<(), Failure> {
-    if let Some(mut space) = Space::left(&call.netns)?
+    if let Some(mut space) = Netns::open_existing(&call.netns)?
         && let Some(dev) = space.find(&call.interface)?
         && !dev.alias.is_empty()
     {
-        let fd = Space::host()?;
+        let fd = Netns::host()?;
         space.change(&dev, (0, link::UP), |out| {
             out.put(link::NETNS, &fd.fd().to_ne_bytes());
             out.text(link::NAME, &dev.alias);
@@ -124,7 +124,7 @@ fn check(call: &Call) -> Result<(), Failure> {
     match is_without_link(&DeviceConfig::read(call)?) {
         true => Ipam::of(call).map_or(Ok(()), |ipam| ipam.act(Command::Check)),
         false => {
-            let dev = Space::open(&call.netns)?.link(&call.interface)?;
+            let dev = Netns::open(&call.netns)?.link(&call.interface)?;
             container::check(call, &dev.kind)
         }
     }

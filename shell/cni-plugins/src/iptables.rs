@@ -6,16 +6,15 @@
 
 use std::net::IpAddr;
 
-use crate::route::text;
 use knarr_api_core::ip::Family;
 use knarr_cni_plugins_core::{Chain, Failure, IpNet, Match, Place, Rule, Sense, Table, Target};
 use knarr_net::nfnetlink::{
     F_ACK, F_APPEND, F_CREATE, F_DUMP, Messages, NetfilterError, Socket, attributes,
 };
+use knarr_net::rtnetlink::{octets, read_text};
 use rustix::io::Errno;
 
 use crate::netns::during;
-use crate::route::octets;
 
 pub(crate) const SUBSYSTEM: u16 = 10;
 const BATCH_BEGIN: u16 = 0x10;
@@ -61,7 +60,7 @@ fn number(family: Family) -> u8 {
 }
 
 /// A rule read from the kernel.
-struct Known {
+struct KernelRoute {
     chain: String,
     handle: [u8; 8],
     /// The names and attributes of its expressions, without counters.
@@ -138,7 +137,7 @@ impl Iptables {
         for family in Family::ALL {
             self.transact((family, Table::Nat), |known, batch| {
                 for name in names {
-                    let leads = |known: &&Known| known.jump().as_deref() == Some(name);
+                    let leads = |known: &&KernelRoute| known.jump().as_deref() == Some(name);
                     if known.iter().any(|known| known.chain == *name || leads(&known)) {
                         let entries = known.iter().filter(leads);
                         entries.for_each(|known| batch.delete(&known.chain, Some(known.handle)));
@@ -159,7 +158,7 @@ impl Iptables {
         let mut found = Vec::new();
         for family in Family::ALL {
             let known = self.rules(family, Table::Nat).map_err(during("list rules"))?;
-            let comments = known.iter().filter_map(Known::comment);
+            let comments = known.iter().filter_map(KernelRoute::comment);
             let between = comments.filter_map(|comment| {
                 Some(comment.strip_prefix(before)?.strip_suffix(behind)?.to_owned())
             });
@@ -174,7 +173,7 @@ impl Iptables {
     fn transact(
         &mut self,
         (family, table): (Family, Table),
-        fill: impl Fn(&[Known], &mut Batch),
+        fill: impl Fn(&[KernelRoute], &mut Batch),
     ) -> Result<(), Failure> {
         for _ in 0..ATTEMPTS {
             let generation = self.generation().map_err(during("read the ruleset generation"))?;
@@ -212,7 +211,7 @@ impl Iptables {
         Ok(found)
     }
 
-    fn rules(&mut self, family: Family, table: Table) -> Result<Vec<Known>, NetfilterError> {
+    fn rules(&mut self, family: Family, table: Table) -> Result<Vec<KernelRoute>, NetfilterError> {
         let (mut ask, mut found) = (Messages::default(), Vec::new());
         ask.begin(SUBSYSTEM << 8 | GET_RULE, F_DUMP, number(family), 0);
         ask.text(1, base(table).0);
@@ -239,33 +238,33 @@ fn groups(chains: &[Chain]) -> Vec<(Family, Table, Vec<Chain>)> {
     groups
 }
 
-fn read_rule(bytes: &[u8]) -> Option<Known> {
+fn read_rule(bytes: &[u8]) -> Option<KernelRoute> {
     let get = |kind| attributes(bytes).find(|(k, _)| *k == kind).map(|(_, value)| value);
     let expressions = attributes(get(4)?).filter_map(|(_, one)| {
         let get = |kind| attributes(one).find(|(k, _)| *k == kind).map(|(_, value)| value);
-        let name = text(get(1)?);
+        let name = read_text(get(1)?);
         (name != "counter").then(|| (name, get(2).unwrap_or_default().to_vec()))
     });
     let expressions = expressions.collect();
-    Some(Known { chain: text(get(2)?), handle: get(3)?.try_into().ok()?, expressions })
+    Some(KernelRoute { chain: read_text(get(2)?), handle: get(3)?.try_into().ok()?, expressions })
 }
 
 fn attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
     attributes(bytes).find(|(k, _)| *k == kind).map(|(_, value)| value)
 }
 
-impl Known {
+impl KernelRoute {
     /// The chain that it jumps to.
     fn jump(&self) -> Option<String> {
         let (_, verdict) = self.expressions.iter().find(|(name, _)| name == "immediate")?;
-        Some(text(attribute(attribute(attribute(verdict, 2)?, 2)?, 2)?))
+        Some(read_text(attribute(attribute(attribute(verdict, 2)?, 2)?, 2)?))
     }
 
     fn comment(&self) -> Option<String> {
         let is_comment = |data: &&Vec<u8>| attribute(data, 1).is_some_and(|n| n == b"comment\0");
         let all = self.expressions.iter().filter(|(name, _)| name == "match");
         let data = all.map(|(_, data)| data).find(is_comment)?;
-        Some(text(attribute(data, 3)?))
+        Some(read_text(attribute(data, 3)?))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use knarr_cni_plugins_core::{Call, Failure, Interface, Ip, Success};
 
-use crate::netns::Space;
+use crate::netns::Netns;
 use crate::route::link;
 use crate::{PLAIN, Plugin};
 
@@ -19,7 +19,7 @@ pub(crate) const PLUGIN: Plugin = Plugin {
 const NAME: &str = "lo";
 
 fn add(call: &Call) -> Result<Success, Failure> {
-    let mut space = Space::open(&call.netns)?;
+    let mut space = Netns::open(&call.netns)?;
     let dev = space.link(NAME)?;
     space.up(&dev)?;
     if let Some(previous) = call.previous()? {
@@ -40,13 +40,13 @@ fn add(call: &Call) -> Result<Success, Failure> {
 }
 
 fn del(call: &Call) -> Result<(), Failure> {
-    let Some(mut space) = Space::left(&call.netns)? else { return Ok(()) };
+    let Some(mut space) = Netns::open_existing(&call.netns)? else { return Ok(()) };
     let dev = space.link(NAME)?;
     space.change(&dev, (0, link::UP), |_| {})
 }
 
 fn check(call: &Call) -> Result<(), Failure> {
-    match Space::open(&call.netns)?.link(NAME)?.flags & link::UP {
+    match Netns::open(&call.netns)?.link(NAME)?.flags & link::UP {
         0 => Err("loopback interface is down".into()),
         _ => Ok(()),
     }

@@ -7,13 +7,12 @@ use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::MetadataExt;
 
 use knarr_cni_plugins_core::Failure;
-use knarr_net::nfnetlink::{F_ACK, Messages, NetfilterError, Socket};
-use rustix::io::Errno;
+use knarr_net::rtnetlink::Rtnetlink;
 
 /// A network namespace.
-pub(crate) struct Space {
+pub(crate) struct Netns {
     file: File,
-    socket: Socket,
+    pub(crate) netlink: Rtnetlink,
 }
 
 /// The namespace of this process, as a path.
@@ -41,7 +40,7 @@ pub(crate) fn during<E: std::fmt::Display>(what: impl Into<String>) -> impl FnOn
     move |error| format!("{what}: {error}").into()
 }
 
-impl Space {
+impl Netns {
     /// The namespace of this process.
     pub(crate) fn host() -> Result<Self, Failure> {
         Self::open(OWN)
@@ -54,12 +53,12 @@ impl Space {
 
     fn try_open(path: &str) -> io::Result<Self> {
         let file = File::open(path)?;
-        let socket = knarr_net::inside(&file, Socket::open_route)?.map_err(io::Error::other)?;
-        Ok(Self { file, socket })
+        let netlink = knarr_net::inside(&file, Rtnetlink::open)??;
+        Ok(Self { file, netlink })
     }
 
     /// As [`Self::open`]; `None` if the namespace is gone, although its mount point may remain.
-    pub(crate) fn left(path: &str) -> Result<Option<Self>, Failure> {
+    pub(crate) fn open_existing(path: &str) -> Result<Option<Self>, Failure> {
         match rustix::fs::statfs(path).is_ok_and(|found| found.f_type == NSFS) {
             true => Self::open(path).map(Some),
             false => Ok(None),
@@ -84,24 +83,5 @@ impl Space {
             false => fs::write(&path, value),
         };
         self.run(write)?.map_err(during::<io::Error>(format!("write {path}")))
-    }
-
-    /// Sends a netlink request. `each` gets every response, starting at the family's header.
-    pub(crate) fn exchange(
-        &mut self,
-        (kind, flags): (u16, u16),
-        header: &[u8],
-        fill: impl FnOnce(&mut Messages),
-        each: impl FnMut(&[u8]),
-    ) -> Result<(), Errno> {
-        let mut ask = Messages::default();
-        ask.begin_with(kind, flags | F_ACK, header);
-        fill(&mut ask);
-        ask.end();
-        match self.socket.exchange(&ask, each) {
-            Ok(()) => Ok(()),
-            Err(NetfilterError::Refused(_, errno) | NetfilterError::Socket(errno)) => Err(errno),
-            Err(NetfilterError::Unanswered) => Err(Errno::NOBUFS),
-        }
     }
 }

@@ -4,7 +4,7 @@ use knarr_cni_plugins_core::{Call, Failure, Success, port_map, port_map_chains};
 use knarr_net::Conntrack;
 
 use crate::iptables::Iptables;
-use crate::netns::{Space, during};
+use crate::netns::{Netns, during};
 use crate::{PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin = Plugin {
@@ -23,8 +23,8 @@ fn add(call: &Call) -> Result<Success, Failure> {
     Iptables::open()?.ensure(&planned.chains)?;
     forget_flows(&planned.udp).map_err(during("delete UDP conntrack entries for these ports"))?;
     if let Some(ip) = planned.local {
-        let mut host = Space::host()?;
-        if let Some(link) = host.way_to(ip)? {
+        let mut host = Netns::host()?;
+        if let Some(link) = host.output_link(ip)? {
             // Otherwise packets from 127.0.0.1 cannot leave the host.
             host.set(&format!("ipv4/conf/{}/route_localnet", link.name), "1")?;
         }

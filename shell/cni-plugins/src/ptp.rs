@@ -6,7 +6,7 @@ use crate::container::{
     self, Duplicates, configure, forward, make_veth, result_interface, set_up_masquerade,
 };
 use crate::ipam::Ipam;
-use crate::netns::Space;
+use crate::netns::Netns;
 use crate::{PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin = Plugin {
@@ -32,7 +32,7 @@ fn add(call: &Call) -> Result<Success, Failure> {
 }
 
 fn connect(call: &Call, config: &PtpConfig, mut result: Success) -> Result<Success, Failure> {
-    let (mut host, mut space) = (Space::host()?, Space::open(&call.netns)?);
+    let (mut host, mut space) = (Netns::host()?, Netns::open(&call.netns)?);
     forward(&host, &result)?;
     let (outer, inner) = make_veth(&call.interface, (&mut host, &mut space), config.link.mtu, "")?;
     result.interfaces = vec![result_interface(&outer, ""), result_interface(&inner, &call.netns)];

@@ -7,8 +7,8 @@ use knarr_api_core::ip::Family;
 use knarr_cni_plugins_core::{Call, Failure, Ip, IpNet, Route, SourceRoutingConfig, Success};
 use rustix::fs::{FlockOperation, flock};
 
-use crate::netns::{Space, during};
-use crate::route::{BOOT, Known, Link, MAIN, SCOPE_LINK};
+use crate::netns::{Netns, during};
+use crate::route::{BOOT, KernelRoute, Link, MAIN_TABLE, SCOPE_LINK};
 use crate::{PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin =
@@ -38,7 +38,7 @@ fn add(call: &Call) -> Result<Success, Failure> {
         of.is_none_or(|link| link.name == call.interface)
     };
     let own: Vec<&Ip> = result.ips.iter().filter(is_own).collect();
-    let (_lock, mut space) = (lock(call)?, Space::open(&call.netns)?);
+    let (_lock, mut space) = (lock(call)?, Netns::open(&call.netns)?);
     if let Some(table) = config.table {
         own.iter().try_for_each(|ip| space.add_rule(ip.address.address, table))?;
         return Ok(result);
@@ -49,7 +49,7 @@ fn add(call: &Call) -> Result<Success, Failure> {
         taken.extend(space.rules(family)?.into_iter().map(|(_, table)| table));
         let known = space.routes(family)?;
         taken.extend(known.iter().filter_map(|known| known.route.table));
-        let main = known.into_iter().filter(|known| known.route.table == Some(MAIN));
+        let main = known.into_iter().filter(|known| known.route.table == Some(MAIN_TABLE));
         routes.extend(main.filter(|known| known.dev == dev.index));
     }
     let mut free = (FIRST_TABLE..).filter(|table| !taken.contains(table));
@@ -63,11 +63,11 @@ fn add(call: &Call) -> Result<Success, Failure> {
 
 /// Adds the rule and the routing table for one source address.
 fn own_table(
-    space: &mut Space,
+    space: &mut Netns,
     dev: &Link,
     ip: &Ip,
     config: &SourceRoutingConfig,
-    (table, routes): (u32, &[Known]),
+    (table, routes): (u32, &[KernelRoute]),
 ) -> Result<(), Failure> {
     let family = Family::of(ip.address.address);
     space.add_rule(ip.address.address, table)?;
@@ -77,42 +77,46 @@ fn own_table(
         space.add_route(dev, &Route { gw: Some(gateway), table: Some(table), ..default })?;
     }
     let net = ip.address.network();
-    let of_address = |known: &&Known| {
-        let Known { route, source, .. } = known;
+    let of_address = |known: &&KernelRoute| {
+        let KernelRoute { route, source, .. } = known;
         let near = |ip: &std::net::IpAddr| net.contains(*ip);
         let plain = source.is_none() && route.gw.is_none();
         plain || source.iter().chain(&route.gw).any(near)
     };
     for known in routes.iter().filter(of_address) {
         let route = Route { table: Some(table), ..known.route.clone() };
-        space.replace_route(dev, &Known { route, ..known.clone() })?;
+        space.replace_route(dev, &KernelRoute { route, ..known.clone() })?;
     }
     Ok(())
 }
 
 /// Removes the link's routes from the main table.
 fn tidy_main(
-    space: &mut Space,
+    space: &mut Netns,
     dev: &Link,
     own: &[&Ip],
     config: &SourceRoutingConfig,
-    routes: &[Known],
+    routes: &[KernelRoute],
 ) -> Result<(), Failure> {
     if config.add_source_hints {
         for ip in own {
             let route = Route { scope: Some(SCOPE_LINK), ..Route::to(ip.address) };
             let source = Some(ip.address.address);
-            space.replace_route(dev, &Known { route, source, dev: dev.index, protocol: BOOT })?;
+            space.replace_route(
+                dev,
+                &KernelRoute { route, source, dev: dev.index, protocol: BOOT },
+            )?;
         }
     }
-    let goes = |known: &&Known| !config.add_source_hints || known.route.scope != Some(SCOPE_LINK);
+    let goes =
+        |known: &&KernelRoute| !config.add_source_hints || known.route.scope != Some(SCOPE_LINK);
     routes.iter().filter(goes).try_for_each(|known| space.delete_route(dev, known))
 }
 
 fn del(call: &Call) -> Result<(), Failure> {
     // ADD failed on this too, so there is nothing to undo.
     let Ok(config) = call.decode::<SourceRoutingConfig>() else { return Ok(()) };
-    let Some(mut space) = Space::left(&call.netns)? else { return Ok(()) };
+    let Some(mut space) = Netns::open_existing(&call.netns)? else { return Ok(()) };
     let _lock = lock(call)?;
     let Some(dev) = space.find(&call.interface)? else { return Ok(()) };
     let own = space.addresses(&dev)?;

@@ -6,9 +6,14 @@ use knarr_net::nfnetlink::Messages;
 
 use crate::container::{self, Duplicates, configure, random_name, result_interface};
 use crate::ipam::Ipam;
-use crate::netns::{Space, during};
+use crate::netns::{Netns, during};
 use crate::route::{Link, link, read_mac};
 use crate::{PLAIN, Plugin};
+
+const IFLA_VLAN_ID: u16 = 1;
+const IFLA_IPVLAN_MODE: u16 = 1;
+const IFLA_MACVLAN_MODE: u16 = 1;
+const IFLA_MACVLAN_BC_QUEUE_LEN: u16 = 7;
 
 /// Mode names with their kernel numbers. The first is the default.
 type Modes = &'static [(&'static str, u32)];
@@ -44,7 +49,7 @@ pub(crate) const VLAN: Plugin = Plugin {
     about: "creates a VLAN interface on a host interface",
     add: |call| {
         add(call, "vlan", |config, out| {
-            out.put(1, &config.vlan_id.to_ne_bytes());
+            out.put(IFLA_VLAN_ID, &config.vlan_id.to_ne_bytes());
             Ok(())
         })
     },
@@ -53,7 +58,7 @@ pub(crate) const VLAN: Plugin = Plugin {
 };
 
 /// Writes the kind-specific link attributes.
-type Tell = fn(&UpperConfig, &mut Messages) -> Result<(), Failure>;
+type PutData = fn(&UpperConfig, &mut Messages) -> Result<(), Failure>;
 
 fn mode(kind: &str, modes: Modes, name: &str) -> Result<u32, Failure> {
     let mut known = modes.iter().filter(|(known, _)| name.is_empty() || *known == name);
@@ -62,30 +67,30 @@ fn mode(kind: &str, modes: Modes, name: &str) -> Result<u32, Failure> {
 }
 
 fn macvlan(config: &UpperConfig, out: &mut Messages) -> Result<(), Failure> {
-    out.put(1, &mode("macvlan", MACVLAN_MODES, &config.mode)?.to_ne_bytes());
+    out.put(IFLA_MACVLAN_MODE, &mode("macvlan", MACVLAN_MODES, &config.mode)?.to_ne_bytes());
     if config.broadcast_queue != 0 {
-        out.put(7, &config.broadcast_queue.to_ne_bytes());
+        out.put(IFLA_MACVLAN_BC_QUEUE_LEN, &config.broadcast_queue.to_ne_bytes());
     }
     Ok(())
 }
 
 fn ipvlan(config: &UpperConfig, out: &mut Messages) -> Result<(), Failure> {
     let mode = mode("ipvlan", IPVLAN_MODES, &config.mode)?;
-    out.put(1, &u16::try_from(mode).expect("there are three").to_ne_bytes());
+    out.put(IFLA_IPVLAN_MODE, &u16::try_from(mode).expect("there are three").to_ne_bytes());
     Ok(())
 }
 
-fn add(call: &Call, kind: &str, tell: Tell) -> Result<Success, Failure> {
+fn add(call: &Call, kind: &str, put_data: PutData) -> Result<Success, Failure> {
     let config = UpperConfig::read(call)?;
     let mut data = Messages::default();
-    tell(&config, &mut data)?;
+    put_data(&config, &mut data)?;
     let ipam = Ipam::of(call);
     // `ipvlan` may take its addresses and its parent link from the previous result.
     let previous = if kind == "ipvlan" { call.previous()? } else { None };
     if kind != "macvlan" && ipam.is_none() && previous.is_none() {
         return Err(format!("{kind} needs an IPAM plugin").into());
     }
-    let mut space = Space::open(&call.netns)?;
+    let mut space = Netns::open(&call.netns)?;
     let dev = make(call, kind, &config, &mut space, (&data, previous.as_ref()))?;
     let made = match (&ipam, previous) {
         (Some(ipam), _) => ipam.add().and_then(|result| {
@@ -105,11 +110,11 @@ fn make(
     call: &Call,
     kind: &str,
     config: &UpperConfig,
-    space: &mut Space,
+    space: &mut Netns,
     (data, previous): (&Messages, Option<&Success>),
 ) -> Result<Link, Failure> {
     let place = if config.link_in_container { call.netns.as_str() } else { "" };
-    let mut near = if place.is_empty() { Space::host()? } else { Space::open(place)? };
+    let mut near = if place.is_empty() { Netns::host()? } else { Netns::open(place)? };
     let below = match (&*config.master, previous) {
         ("", Some(previous)) => match &previous.interfaces[..] {
             [one] if !one.name.is_empty() => near.link(&one.name)?,
@@ -137,7 +142,7 @@ fn make(
         }
         mac.iter().for_each(|mac| out.put(link::MAC, mac));
     };
-    let made = near.make((&name, kind), 0, fill, |out| out.raw(data.bytes()));
+    let made = near.netlink.create_link((&name, kind), 0, fill, |out| out.raw(data.bytes()));
     made.map_err(during(format!("failed to create {kind}")))?;
     let dev = space.link(&name)?;
     // Rename it only now, because its name may be in use on the host.
@@ -147,7 +152,7 @@ fn make(
 }
 
 /// The link of the default route.
-fn default_link(space: &mut Space) -> Result<Link, Failure> {
+fn default_link(space: &mut Netns) -> Result<Link, Failure> {
     for family in knarr_api_core::ip::Family::ALL {
         let routes = space.routes(family)?;
         if let Some(known) = routes.iter().find(|known| known.route.dst.prefix == 0)
@@ -162,7 +167,7 @@ fn default_link(space: &mut Space) -> Result<Link, Failure> {
 fn connect(
     call: &Call,
     kind: &str,
-    space: &mut Space,
+    space: &mut Netns,
     dev: &Link,
     mut result: Success,
 ) -> Result<Success, Failure> {

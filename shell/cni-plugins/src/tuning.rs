@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use knarr_cni_plugins_core::{Call, Failure, Success, Tuning, Wanted, is_allowed, sysctl_path};
 
-use crate::netns::{Space, during};
+use crate::netns::{Netns, during};
 use crate::route::{Link, link, read_mac};
 use crate::{PLAIN, Plugin};
 
@@ -42,7 +42,7 @@ fn add(call: &Call) -> Result<Success, Failure> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(during(ALLOWED)(error)),
     }
-    let mut space = Space::open(&call.netns)?;
+    let mut space = Netns::open(&call.netns)?;
     for (key, value) in &tuning.sysctl {
         let path = sysctl_path(key, &call.interface)?;
         space.run(|| fs::write(&path, value))?.map_err(during(path.clone()))?;
@@ -69,7 +69,7 @@ fn add(call: &Call) -> Result<Success, Failure> {
 /// The link's current values of the settings that are to be changed.
 fn was(dev: &Link, wanted: &Wanted) -> Wanted {
     Wanted {
-        mac: wanted.mac.as_ref().map(|_| dev.mac.clone()),
+        mac: wanted.mac.as_ref().map(|_| dev.mac_text()),
         promisc: wanted.promisc.map(|_| dev.flags & link::PROMISC != 0),
         mtu: wanted.mtu.map(|_| dev.mtu),
         allmulti: wanted.allmulti.map(|_| dev.flags & link::ALLMULTI != 0),
@@ -77,7 +77,7 @@ fn was(dev: &Link, wanted: &Wanted) -> Wanted {
     }
 }
 
-fn change(space: &mut Space, dev: &Link, wanted: &Wanted) -> Result<(), Failure> {
+fn change(space: &mut Netns, dev: &Link, wanted: &Wanted) -> Result<(), Failure> {
     let mac = wanted.mac.as_deref().map(read_mac).transpose()?;
     let (mut on, mut off) = (0, 0);
     for (flag, wanted) in [(link::PROMISC, wanted.promisc), (link::ALLMULTI, wanted.allmulti)] {
@@ -100,7 +100,7 @@ fn del(call: &Call) -> Result<(), Failure> {
     let path = backup(call, &tuning);
     let Ok(text) = fs::read(&path) else { return Ok(()) };
     if let (Some(mut space), Ok(before)) =
-        (Space::left(&call.netns)?, serde_json::from_slice::<Wanted>(&text))
+        (Netns::open_existing(&call.netns)?, serde_json::from_slice::<Wanted>(&text))
         && let Some(dev) = space.find(&call.interface)?
     {
         change(&mut space, &dev, &before)?;
@@ -111,7 +111,7 @@ fn del(call: &Call) -> Result<(), Failure> {
 fn check(call: &Call) -> Result<(), Failure> {
     let tuning = Tuning::read(call)?;
     call.chained()?;
-    let mut space = Space::open(&call.netns)?;
+    let mut space = Netns::open(&call.netns)?;
     for (key, value) in &tuning.sysctl {
         let path = sysctl_path(key, &call.interface)?;
         let now = space.run(|| fs::read_to_string(&path))?.map_err(during(path.clone()))?;

@@ -2,9 +2,10 @@
 
 use knarr_api_core::ip::Family;
 use knarr_cni_plugins_core::{Call, Failure, Route, Success, VrfConfig};
-use knarr_net::nfnetlink::attributes;
+use knarr_net::nfnetlink::attribute;
+use knarr_net::rtnetlink::read_u32;
 
-use crate::netns::{Space, during};
+use crate::netns::{Netns, during};
 use crate::route::{Link, SCOPE_LINK, link};
 use crate::{PLAIN, Plugin};
 
@@ -18,6 +19,8 @@ pub(crate) const PLUGIN: Plugin = Plugin {
     ..PLAIN
 };
 
+const IFLA_VRF_TABLE: u16 = 1;
+
 fn read(call: &Call) -> Result<VrfConfig, Failure> {
     let config: VrfConfig = call.decode()?;
     match config.name.is_empty() {
@@ -28,19 +31,17 @@ fn read(call: &Call) -> Result<VrfConfig, Failure> {
 
 /// The routing table of a domain's link.
 fn table(vrf: &Link) -> u32 {
-    let table = attributes(&vrf.data).find(|(kind, _)| *kind == 1);
-    let table = table.and_then(|(_, value)| value.first_chunk().copied());
-    table.map_or(0, u32::from_ne_bytes)
+    attribute(&vrf.data, IFLA_VRF_TABLE).map_or(0, read_u32)
 }
 
-fn find(space: &mut Space, name: &str) -> Result<Option<Link>, Failure> {
+fn find(space: &mut Netns, name: &str) -> Result<Option<Link>, Failure> {
     match space.find(name)? {
         Some(found) if found.kind != "vrf" => Err(format!("Netlink {name} is not a VRF").into()),
         found => Ok(found),
     }
 }
 
-fn ensure(space: &mut Space, config: &VrfConfig) -> Result<Link, Failure> {
+fn ensure(space: &mut Netns, config: &VrfConfig) -> Result<Link, Failure> {
     let name = &config.name;
     if let Some(found) = find(space, name)? {
         let other = table(&found);
@@ -56,15 +57,16 @@ fn ensure(space: &mut Space, config: &VrfConfig) -> Result<Link, Failure> {
     let taken: Vec<u32> = links.iter().filter(|link| link.kind == "vrf").map(table).collect();
     let free = (1..u32::MAX).find(|table| !taken.contains(table)).unwrap_or_default();
     let wanted = if config.table == 0 { free } else { config.table };
-    let data = |out: &mut knarr_net::nfnetlink::Messages| out.put(1, &wanted.to_ne_bytes());
-    let made = space.make((name, "vrf"), link::UP, |_| {}, data);
+    let data =
+        |out: &mut knarr_net::nfnetlink::Messages| out.put(IFLA_VRF_TABLE, &wanted.to_ne_bytes());
+    let made = space.netlink.create_link((name, "vrf"), link::UP, |_| {}, data);
     made.map_err(during(format!("could not add VRF {name}")))?;
     space.link(name)
 }
 
 fn add(call: &Call) -> Result<Success, Failure> {
     let (config, previous) = (read(call)?, call.chained()?);
-    let mut space = Space::open(&call.netns)?;
+    let mut space = Netns::open(&call.netns)?;
     let vrf = ensure(&mut space, &config)?;
     let dev = space.link(&call.interface)?;
     if dev.master != 0 {
@@ -97,7 +99,7 @@ fn add(call: &Call) -> Result<Success, Failure> {
 fn del(call: &Call) -> Result<(), Failure> {
     // ADD refused that, too.
     let Ok(config) = read(call) else { return Ok(()) };
-    let Some(mut space) = Space::left(&call.netns)? else { return Ok(()) };
+    let Some(mut space) = Netns::open_existing(&call.netns)? else { return Ok(()) };
     let Some(vrf) = find(&mut space, &config.name)? else { return Ok(()) };
     if let Some(dev) = space.find(&call.interface)? {
         space.change(&dev, (0, 0), |out| out.put(link::MASTER, &[0; 4]))?;
@@ -109,7 +111,7 @@ fn del(call: &Call) -> Result<(), Failure> {
 }
 
 fn check(call: &Call) -> Result<(), Failure> {
-    let (config, mut space) = (read(call)?, Space::open(&call.netns)?);
+    let (config, mut space) = (read(call)?, Netns::open(&call.netns)?);
     call.chained()?;
     let (vrf, dev) = (find(&mut space, &config.name)?, space.link(&call.interface)?);
     match vrf.is_some_and(|vrf| vrf.index == dev.master) {

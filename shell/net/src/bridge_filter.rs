@@ -11,18 +11,16 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use futures_util::TryStreamExt;
-use netlink_packet_route::link::{InfoBridge, InfoData, LinkAttribute, LinkInfo, LinkMessage};
-use netlink_packet_route::route::{RouteAttribute, RouteHeader};
-use rtnetlink::{LinkBridge, LinkMessageBuilder};
-
-use crate::links::read_link;
 use crate::monitor::{KernelChange, Monitor};
+use crate::nfnetlink::{Messages, attribute};
 use crate::probe::routed_range;
-use crate::veth::{NetError, Network, during};
+use crate::rtnetlink::{Link, MAIN_TABLE};
+use crate::veth::{NetError, Network, during, refused};
 
 /// Exists while `br_netfilter` is loaded or built in.
 const SYSCTL: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
+/// `IFLA_BR_NF_CALL_IPTABLES` and `IFLA_BR_NF_CALL_IP6TABLES`.
+const OPTIONS: [u16; 2] = [36, 37];
 
 /// Whether `br_netfilter` is loaded, or `modprobe` could load it.
 pub fn has_bridge_netfilter() -> bool {
@@ -36,18 +34,8 @@ fn modprobe(args: &[&str]) -> bool {
     })
 }
 
-/// A bridge's name, and whether it has both options.
-fn read_bridge(link: &LinkMessage) -> Option<(String, bool)> {
-    let infos = link.attributes.iter().find_map(|attribute| match attribute {
-        LinkAttribute::LinkInfo(infos) => Some(infos),
-        _ => None,
-    });
-    let options = infos?.iter().find_map(|info| match info {
-        LinkInfo::Data(InfoData::Bridge(options)) => Some(options),
-        _ => None,
-    })?;
-    let wanted = [InfoBridge::NfCallIpTables(true), InfoBridge::NfCallIp6Tables(true)];
-    Some((read_link(link).0, wanted.iter().all(|option| options.contains(option))))
+fn has_options(bridge: &Link) -> bool {
+    OPTIONS.into_iter().all(|option| attribute(&bridge.data, option) == Some(&[1]))
 }
 
 /// Keeps netfilter enabled on the bridges that a node's Pods are on.
@@ -118,14 +106,9 @@ impl BridgeFilter {
     }
 
     async fn set_options(&mut self) -> Result<(), NetError> {
-        let links: Result<Vec<_>, _> = self.network.host.link().get().execute().try_collect().await;
-        let links = links.map_err(during("list links"))?;
-        let mut found = BTreeMap::new();
-        for link in &links {
-            found.extend(
-                read_bridge(link).map(|(name, is_set)| (name, (link.header.index, is_set))),
-            );
-        }
+        let bridges = self.network.all_links().await?.into_iter().filter(|it| it.kind == "bridge");
+        let found: BTreeMap<_, _> =
+            bridges.map(|it| (it.name.clone(), (it.index, has_options(&it)))).collect();
         let routed = match found.is_empty() {
             true => BTreeMap::new(),
             false => self.pod_links().await?,
@@ -139,10 +122,9 @@ impl BridgeFilter {
                 continue;
             }
             if !is_set {
-                let bridge = LinkMessageBuilder::<LinkBridge>::new(&name);
-                let bridge = bridge.nf_call_iptables(true).nf_call_ip6tables(true).build();
-                let set = self.network.host.link().change(bridge).execute().await;
-                set.map_err(during(format!("set nf_call_iptables on the bridge {name}")))?;
+                let options = |out: &mut Messages| OPTIONS.iter().for_each(|it| out.put(*it, &[1]));
+                let set = self.network.netlink(|host| host.set_bridge(index, options)).await;
+                set.map_err(refused(format!("set nf_call_iptables on the bridge {name}")))?;
                 if known == Some(index) {
                     self.monitor.count_repair();
                     self.network.shared.restored(&format!("link {name} (nf_call_iptables)"));
@@ -155,13 +137,8 @@ impl BridgeFilter {
 
     /// For each Pod address, the link of the longest route to it without a gateway.
     async fn pod_links(&self) -> Result<BTreeMap<IpAddr, String>, NetError> {
-        let routes = self.network.routes_where(|route| {
-            let is_gateway = |it: &RouteAttribute| {
-                matches!(it, RouteAttribute::Gateway(_) | RouteAttribute::Via(_))
-            };
-            route.header.table == RouteHeader::RT_TABLE_MAIN
-                && !route.attributes.iter().any(is_gateway)
-        });
+        let routes =
+            self.network.routes_where(|route| route.table == MAIN_TABLE && !route.has_gateway());
         let routes: Vec<_> = routes.await?.iter().filter_map(routed_range).collect();
         let link = |pod: &IpAddr| {
             let matching = routes.iter().filter(|(range, _)| range.contains(*pod));

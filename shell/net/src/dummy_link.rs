@@ -2,12 +2,10 @@
 
 use std::net::IpAddr;
 
-use futures_util::TryStreamExt;
 use knarr_kube_proxy_core::links::LinkSpec;
-use netlink_packet_route::address::AddressAttribute;
 
 use crate::links::host_prefix;
-use crate::veth::{NetError, Network, during, find};
+use crate::veth::{NetError, Network, refused};
 
 impl Network {
     /// Creates a link (a bridge without ports) with exactly these addresses, so that packets to
@@ -17,7 +15,7 @@ impl Network {
     /// [`NetError`].
     pub async fn anchor(&self, link: &str, addresses: &[IpAddr]) -> Result<(), NetError> {
         self.forget(link).await;
-        if let Some(existing) = find(&self.host, link).await? {
+        if let Some(existing) = self.find(link).await? {
             self.drop_addresses(existing.index, addresses).await?;
         }
         let addresses = addresses.iter().map(|ip| (*ip, host_prefix(*ip))).collect();
@@ -26,14 +24,10 @@ impl Network {
 
     /// Removes the addresses that an earlier run left.
     async fn drop_addresses(&self, index: u32, kept: &[IpAddr]) -> Result<(), NetError> {
-        let mut found = self.host.address().get().set_link_index_filter(index).execute();
-        while let Some(message) = found.try_next().await.map_err(during("list addresses"))? {
-            let is_kept = message.attributes.iter().any(
-                |attribute| matches!(attribute, AddressAttribute::Address(ip) if kept.contains(ip)),
-            );
-            if !is_kept {
-                let gone = self.host.address().del(message).execute().await;
-                gone.map_err(during("remove an address"))?;
+        for found in self.all_addresses().await? {
+            if found.link == index && !kept.contains(&found.address) {
+                let gone = self.netlink(|host| host.delete_address(&found)).await;
+                gone.map_err(refused("remove an address"))?;
             }
         }
         Ok(())

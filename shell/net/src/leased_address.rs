@@ -3,10 +3,9 @@
 
 use std::net::IpAddr;
 
-use futures_util::TryStreamExt;
-use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, CacheInfo};
-
-use crate::veth::{NetError, Network, adding, during};
+use crate::links::host_prefix;
+use crate::rtnetlink::ifa;
+use crate::veth::{NetError, Network, add_address, refused};
 
 impl Network {
     /// Adds an address to a link with a lifetime of `seconds`, or renews it. The kernel does not
@@ -15,12 +14,8 @@ impl Network {
     /// # Errors
     /// [`NetError`].
     pub async fn lend(&self, link: u32, address: IpAddr, seconds: u32) -> Result<(), NetError> {
-        let bits = if address.is_ipv4() { 32 } else { 128 };
-        let mut request = adding(&self.host, link, address, bits);
-        let mut times = CacheInfo::default();
-        times.ifa_valid = seconds;
-        request.message_mut().attributes.push(AddressAttribute::CacheInfo(times));
-        request.execute().await.map_err(during(format!("add address {address}")))
+        let address = (address, host_prefix(address));
+        self.netlink(|host| add_address(host, link, address, Some(seconds))).await
     }
 
     /// Removes an address added by [`Self::lend`], and no other. Idempotent.
@@ -28,13 +23,13 @@ impl Network {
     /// # Errors
     /// [`NetError`].
     pub async fn take_back(&self, address: IpAddr) -> Result<(), NetError> {
-        let mut found = self.host.address().get().set_address_filter(address).execute();
-        while let Some(message) = found.try_next().await.map_err(during("list addresses"))? {
+        for found in self.all_addresses().await? {
             // Only our own leased addresses are deprecated, so that they are never used as a
             // source.
-            if message.header.flags.contains(AddressHeaderFlags::Deprecated) {
-                let gone = self.host.address().del(message).execute().await;
-                gone.map_err(during(format!("remove address {address}")))?;
+            if [found.local, found.address].contains(&address) && found.flags & ifa::DEPRECATED != 0
+            {
+                let gone = self.netlink(|host| host.delete_address(&found)).await;
+                gone.map_err(refused(format!("remove address {address}")))?;
             }
         }
         Ok(())

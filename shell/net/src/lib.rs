@@ -28,6 +28,7 @@ mod nss;
 mod packet;
 mod probe;
 mod routes;
+pub mod rtnetlink;
 mod ruleset;
 mod service_route;
 mod table_watch;

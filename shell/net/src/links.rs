@@ -5,18 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::net::IpAddr;
 
-use futures_util::TryStreamExt;
 use knarr_kube_proxy_core::links::{LinkChange, LinkSpec, LinkState, Mac, Sysctl, local_mac};
 use knarr_sync::lock;
-use netlink_packet_route::address::AddressAttribute;
-use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
-use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourState};
-use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage};
 use nix::net::if_::if_indextoname;
-use rtnetlink::{LinkBridge, LinkUnspec};
 
 use crate::monitor::{KernelChange, Monitor};
-use crate::veth::{NetError, Network, PodEnd, add_address, during, find, lost, neighbour};
+use crate::nfnetlink::Messages;
+use crate::rtnetlink::{Link, MAIN_TABLE, Route, Rtnetlink, link};
+use crate::veth::{NetError, Network, PodEnd, add_address, during, lost, neighbour, refused};
 
 /// `RTPROT_KERNEL`: the routes that come with addresses.
 const KERNEL_PROTOCOL: u8 = 2;
@@ -93,92 +89,43 @@ pub(crate) fn host_prefix(address: IpAddr) -> u8 {
     if address.is_ipv4() { 32 } else { 128 }
 }
 
-/// Parses a link message: its name, the index of its bridge, and its state.
-pub(crate) fn read_link(link: &LinkMessage) -> (String, Option<u32>, LinkState) {
-    let (index, up) = (link.header.index, link.header.flags.contains(LinkFlags::Up));
-    let (mut name, mut bridge) = (String::new(), None);
-    let mut state = LinkState { index, up, ..LinkState::default() };
-    for attribute in &link.attributes {
-        match attribute {
-            LinkAttribute::IfName(own) => name.clone_from(own),
-            LinkAttribute::Address(mac) => state.mac = mac[..].try_into().ok(),
-            LinkAttribute::Mtu(mtu) => state.mtu = *mtu,
-            LinkAttribute::Controller(index) => bridge = Some(*index),
-            _ => {}
-        }
-    }
-    (name, bridge, state)
+/// The part of a link's state that is in its link message, without its bridge.
+pub(crate) fn link_state(link: &Link) -> LinkState {
+    let (up, mac) = (link.flags & link::UP != 0, link.mac[..].try_into().ok());
+    LinkState { index: link.index, up, mac, mtu: link.mtu, ..LinkState::default() }
 }
 
 /// The destination and link of a route that could conflict with a Pod's host route.
-fn host_route(route: &RouteMessage) -> Option<(IpAddr, u32)> {
-    let (mut destination, mut link, mut metric) = (None, None, 0);
-    for attribute in &route.attributes {
-        match attribute {
-            RouteAttribute::Destination(RouteAddress::Inet(v4)) => destination = Some((*v4).into()),
-            RouteAttribute::Destination(RouteAddress::Inet6(v6)) => {
-                destination = Some((*v6).into());
-            }
-            RouteAttribute::Oif(index) => link = Some(*index),
-            RouteAttribute::Priority(priority) => metric = *priority,
-            _ => {}
-        }
-    }
-    let destination: IpAddr = destination?;
-    let is_in_place = route.header.table == RouteHeader::RT_TABLE_MAIN
-        && route.header.destination_prefix_length == host_prefix(destination)
-        && metric == if destination.is_ipv4() { 0 } else { IPV6_METRIC };
-    is_in_place.then_some((destination, link?))
-}
-
-fn neighbour_entry(attributes: &[NeighbourAttribute]) -> Option<(IpAddr, Mac)> {
-    let (mut address, mut mac) = (None, None);
-    for attribute in attributes {
-        match attribute {
-            NeighbourAttribute::Destination(NeighbourAddress::Inet(v4)) => {
-                address = Some((*v4).into());
-            }
-            NeighbourAttribute::Destination(NeighbourAddress::Inet6(v6)) => {
-                address = Some((*v6).into());
-            }
-            NeighbourAttribute::LinkLayerAddress(bytes) => mac = bytes[..].try_into().ok(),
-            _ => {}
-        }
-    }
-    address.zip(mac)
+fn host_route(route: &Route) -> Option<(IpAddr, u32)> {
+    let metric = if route.destination.is_ipv4() { 0 } else { IPV6_METRIC };
+    let is_in_place = route.table == MAIN_TABLE
+        && route.prefix == host_prefix(route.destination)
+        && route.priority.unwrap_or(0) == metric;
+    is_in_place.then_some((route.destination, route.link?))
 }
 
 impl Network {
     /// Reads all links, with the sysctls that `kept` has.
     async fn observe(&self, kept: &BTreeMap<String, KeptLink>) -> Result<Observed, NetError> {
-        let all: Result<Vec<_>, _> = self.host.link().get().execute().try_collect().await;
-        let mut links: BTreeMap<u32, _> = (all.map_err(during("list links"))?.iter())
-            .map(|link| (link.header.index, read_link(link)))
-            .collect();
-        let mut addresses = self.host.address().get().execute();
-        while let Some(found) = addresses.try_next().await.map_err(during("list addresses"))? {
-            let Some((_, _, state)) = links.get_mut(&found.header.index) else { continue };
-            state.addresses.extend(found.attributes.iter().filter_map(|one| match one {
-                AddressAttribute::Address(ip) => Some(*ip),
-                _ => None,
-            }));
+        let entry = |link: &Link| (link.index, (link.name.clone(), link.master, link_state(link)));
+        let mut links: BTreeMap<u32, _> = self.all_links().await?.iter().map(entry).collect();
+        for found in self.all_addresses().await? {
+            let Some((_, _, state)) = links.get_mut(&found.link) else { continue };
+            state.addresses.extend([found.address]);
         }
-        let mut neighbours = self.host.neighbours().get().execute();
-        while let Some(found) = neighbours.try_next().await.map_err(during("list neighbours"))? {
-            if let Some((_, _, state)) = links.get_mut(&found.header.ifindex)
-                && found.header.state == NeighbourState::Permanent
-            {
-                state.neighbours.extend(neighbour_entry(&found.attributes));
-            }
+        let neighbours = self.netlink(Rtnetlink::neighbours).await;
+        for (link, address, mac) in neighbours.map_err(refused("list neighbours"))? {
+            let Some((_, _, state)) = links.get_mut(&link) else { continue };
+            state.neighbours.extend([(address, mac)]);
         }
         let name_of = |index| links.get(&index).map(|(name, ..)| name.clone());
         let routes = self.routes_where(|route| host_route(route).is_some()).await?;
         let routes = routes.iter().filter_map(host_route);
         let routes = routes.filter_map(|(ip, link)| Some((ip, name_of(link)?))).collect();
-        let complete = |(name, bridge, state): &(String, Option<u32>, LinkState)| {
+        let complete = |(name, bridge, state): &(String, u32, LinkState)| {
             let wanted = kept.get(name).into_iter().flat_map(|link| &link.spec.sysctls);
             let sysctls = wanted.copied().filter(|sysctl| sysctl_holds(name, *sysctl)).collect();
-            (name.clone(), LinkState { bridge: bridge.and_then(name_of), sysctls, ..state.clone() })
+            (name.clone(), LinkState { bridge: name_of(*bridge), sysctls, ..state.clone() })
         };
         Ok(Observed { links: links.values().map(complete).collect(), routes })
     }
@@ -189,23 +136,31 @@ impl Network {
         changes: &[LinkChange],
     ) -> Result<(), NetError> {
         for change in changes {
-            let link = LinkUnspec::new_with_index(index);
-            let set = |link| async move {
-                let set = self.host.link().set(link).execute().await;
-                set.map_err(during(format!("set {change} of {name}")))
+            let failed = || refused(format!("set {change} of {name}"));
+            let set = async |kind: u16, value: Vec<u8>| {
+                let set =
+                    self.netlink(|host| host.set_link(index, (0, 0), |out| out.put(kind, &value)));
+                set.await.map_err(failed())
             };
             match change {
-                LinkChange::Mac(mac) => set(link.address(mac.to_vec()).build()).await?,
-                LinkChange::Mtu(mtu) => set(link.mtu(*mtu).build()).await?,
-                LinkChange::Up => set(link.up().build()).await?,
+                LinkChange::Mac(mac) => set(link::MAC, mac.to_vec()).await?,
+                LinkChange::Mtu(mtu) => set(link::MTU, mtu.to_ne_bytes().into()).await?,
+                LinkChange::Up => {
+                    let set = self.netlink(|host| host.set_link(index, (link::UP, 0), |_| {}));
+                    set.await.map_err(failed())?;
+                }
                 LinkChange::Bridge(bridge) => {
-                    let bridge = find(&self.host, bridge).await?.ok_or_else(|| lost(bridge))?;
-                    set(link.controller(bridge.index).build()).await?;
-                    self.reflect(index, name).await?;
+                    let bridge = self.find(bridge).await?.ok_or_else(|| lost(bridge))?;
+                    set(link::MASTER, bridge.index.to_ne_bytes().into()).await?;
+                    self.enable_hairpin(index, name).await?;
                 }
                 LinkChange::Sysctl(sysctl) => write_sysctl(name, *sysctl)?,
-                LinkChange::Address(ip, bits) => add_address(&self.host, index, *ip, *bits).await?,
-                LinkChange::Neighbour(ip, mac) => neighbour(&self.host, index, *ip, mac).await?,
+                LinkChange::Address(ip, bits) => {
+                    self.netlink(|host| add_address(host, index, (*ip, *bits), None)).await?
+                }
+                LinkChange::Neighbour(ip, mac) => {
+                    self.netlink(|host| neighbour(host, index, *ip, mac)).await?
+                }
                 LinkChange::Route(ip) => self.route(index, *ip).await?,
                 LinkChange::RouteConflict(ip, other) => {
                     let why = format!(
@@ -221,7 +176,7 @@ impl Network {
 
     /// Applies all of a spec to a link, of which only the link message was read.
     pub(crate) async fn set_up(&self, name: &str, spec: &LinkSpec) -> Result<(), NetError> {
-        let state = find(&self.host, name).await?.ok_or_else(|| lost(name))?;
+        let state = self.find(name).await?.ok_or_else(|| lost(name))?;
         self.apply((state.index, name), &spec.changes(name, &state, &BTreeMap::new())).await
     }
 
@@ -256,7 +211,7 @@ impl Network {
 
     /// Creates a bridge unless it exists, and reconciles it from now on.
     pub(crate) async fn manage_bridge(&self, name: &str, spec: LinkSpec) -> Result<(), NetError> {
-        let existing = find(&self.host, name).await?.and_then(|link| link.mac);
+        let existing = self.find(name).await?.and_then(|link| link.mac);
         let spec = LinkSpec { up: true, mac: Some(existing.map_or_else(random_mac, Ok)?), ..spec };
         if existing.is_none() {
             self.create_bridge(name, &spec).await?;
@@ -265,9 +220,10 @@ impl Network {
     }
 
     async fn create_bridge(&self, name: &str, spec: &LinkSpec) -> Result<(), NetError> {
-        let mut bridge = LinkBridge::new(name).build();
-        bridge.attributes.extend(spec.mac.map(|mac| LinkAttribute::Address(mac.to_vec())));
-        self.host.link().add(bridge).execute().await.map_err(during(format!("create link {name}")))
+        let mac = |out: &mut Messages| spec.mac.iter().for_each(|mac| out.put(link::MAC, mac));
+        let created =
+            self.netlink(|host| host.create_link((name, "bridge"), link::UP, mac, |_| {}));
+        created.await.map_err(refused(format!("create link {name}")))
     }
 
     /// Repairs one link, and returns a description of the repair, if any.
@@ -283,7 +239,7 @@ impl Network {
             return Ok((!changes.is_empty()).then(|| format!("{name} ({})", changes.join(", "))));
         }
         // A dump can miss a link while others are added or removed.
-        if find(&self.host, name).await?.is_some() {
+        if self.find(name).await?.is_some() {
             return Ok(None);
         }
         match &link.origin {

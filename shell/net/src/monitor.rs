@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::host::HostNetwork;
 use crate::nfnetlink::{Message, NetfilterError, messages, open_socket};
+use crate::rtnetlink::{ifa, rtm};
 
 /// `NFNLGRP_NFTABLES`.
 const NFTABLES_GROUPS: [u32; 1] = [7];
@@ -129,15 +130,19 @@ pub(crate) enum KernelChange {
 fn route_change(message: &Message<'_>) -> Option<KernelChange> {
     let header: &[u8; 4] = message.body.first_chunk()?;
     Some(match message.kind {
-        16 | 17 => KernelChange::Link,
-        20 => KernelChange::AddressAdded { deprecated: header[2] & 0x20 != 0 },
-        21 => KernelChange::AddressRemoved,
-        24 | 25 => KernelChange::Route { protocol: *message.body.get(5)?, prefix: header[1] },
-        28 | 29 => {
+        rtm::NEW_LINK | rtm::DELETE_LINK => KernelChange::Link,
+        rtm::NEW_ADDRESS => {
+            KernelChange::AddressAdded { deprecated: header[2] & ifa::DEPRECATED != 0 }
+        }
+        rtm::DELETE_ADDRESS => KernelChange::AddressRemoved,
+        rtm::NEW_ROUTE | rtm::DELETE_ROUTE => {
+            KernelChange::Route { protocol: *message.body.get(5)?, prefix: header[1] }
+        }
+        rtm::NEW_NEIGHBOUR | rtm::DELETE_NEIGHBOUR => {
             let link = u32::from_ne_bytes(*message.body.get(4..)?.first_chunk()?);
             KernelChange::Neighbour { link }
         }
-        80 => KernelChange::Sysctl,
+        rtm::NEW_NETCONF => KernelChange::Sysctl,
         _ => return None,
     })
 }

@@ -1,5 +1,5 @@
-//! Low-level netlink: messages with nested attributes, batches and replies. Used for netfilter, and
-//! for rtnetlink by callers without an async runtime.
+//! Low-level netlink: messages with nested attributes, batches and replies. Used for netfilter,
+//! rtnetlink and generic netlink.
 //!
 //! The kernel processes a request during `send`, so replies are available when it returns and
 //! nothing blocks. A batch is one datagram and one transaction.
@@ -198,6 +198,11 @@ pub fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     })
 }
 
+/// The value of the first attribute of a kind.
+pub fn attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
+    attributes(bytes).find(|(found, _)| *found == kind).map(|(_, value)| value)
+}
+
 /// One message of a datagram.
 pub(crate) struct Message<'a> {
     pub(crate) kind: u16,
@@ -221,11 +226,15 @@ pub(crate) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
     })
 }
 
+fn plain_socket(protocol: Option<Protocol>) -> Result<OwnedFd, NetfilterError> {
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, protocol)
+        .map_err(NetfilterError::Socket)
+}
+
 /// A non-blocking netlink socket with room for large answers.
 pub(crate) fn open_socket(protocol: Option<Protocol>) -> Result<OwnedFd, NetfilterError> {
-    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let kind = (AddressFamily::NETLINK, SocketType::RAW);
-    let fd = socket_with(kind.0, kind.1, flags, protocol).map_err(NetfilterError::Socket)?;
+    let fd = plain_socket(protocol)?;
     sockopt::set_socket_recv_buffer_size_force(&fd, ANSWERS).map_err(NetfilterError::Socket)?;
     Ok(fd)
 }
@@ -251,8 +260,9 @@ impl Socket {
     ///
     /// # Errors
     /// [`NetfilterError::Socket`].
-    pub fn open_route() -> Result<Self, NetfilterError> {
-        Self::to(None, 0)
+    pub(crate) fn open_route() -> Result<Self, NetfilterError> {
+        // The default buffers suffice for single requests, and larger ones need CAP_NET_ADMIN.
+        Ok(Self { fd: plain_socket(None)?, room: usize::MAX, header: 0 })
     }
 
     /// Opens a generic netlink socket, whose family IDs must be looked up. Its payloads are

@@ -7,11 +7,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
-use futures_util::TryStreamExt;
 use knarr_api_core::ip::Cidr;
 use knarr_kube_proxy_core::links::Sysctl;
-use netlink_packet_route::address::AddressAttribute;
-use netlink_packet_route::link::{LinkAttribute, LinkLayerType};
 use nix::libc;
 use nix::sys::socket::sockopt::{Ipv4RecvTtl, Ipv6RecvHopLimit};
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, setsockopt};
@@ -19,7 +16,8 @@ use socket2::{Domain, SockAddr, SockAddrStorage, SockFilter, SockRef, Socket, Ty
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
-use crate::veth::{NetError, Network, during};
+use crate::rtnetlink::Link;
+use crate::veth::{NetError, Network};
 
 /// The capture length: enough for neighbour discovery with a few options.
 const MAX_FRAME: usize = 512;
@@ -62,34 +60,15 @@ impl Network {
     /// # Errors
     /// [`NetError`].
     pub async fn ethernet_links(&self) -> Result<Vec<EthernetLink>, NetError> {
-        let mut links = Vec::new();
-        let mut all = self.host.link().get().execute();
-        while let Some(message) = all.try_next().await.map_err(during("list links"))? {
-            if message.header.link_layer_type != LinkLayerType::Ether {
-                continue;
-            }
-            let index = message.header.index;
-            let mut link =
-                EthernetLink { index, name: String::new(), mac: [0; 6], addresses: Vec::new() };
-            for attribute in message.attributes {
-                match attribute {
-                    LinkAttribute::IfName(name) => link.name = name,
-                    LinkAttribute::Address(mac) => link.mac = mac.try_into().unwrap_or_default(),
-                    _ => {}
-                }
-            }
-            links.push(link);
-        }
-        let mut all = self.host.address().get().execute();
-        while let Some(message) = all.try_next().await.map_err(during("list addresses"))? {
-            let (index, prefix) = (message.header.index, message.header.prefix_len);
-            let link = links.iter_mut().find(|link| link.index == index);
-            let address = message.attributes.iter().find_map(|attribute| match attribute {
-                AddressAttribute::Address(ip) => Some((*ip, prefix)),
-                _ => None,
-            });
-            link.into_iter().for_each(|link| link.addresses.extend(address));
-        }
+        let (links, addresses) = (self.all_links().await?, self.all_addresses().await?);
+        let ethernet = |link: Link| {
+            let assigned = addresses.iter().filter(|it| it.link == link.index);
+            let addresses = assigned.map(|it| (it.address, it.prefix)).collect();
+            let mac = link.mac.try_into().unwrap_or_default();
+            EthernetLink { index: link.index, name: link.name, mac, addresses }
+        };
+        let mut links: Vec<_> =
+            links.into_iter().filter(|it| it.is_ethernet).map(ethernet).collect();
         links.retain(|link| !link.addresses.is_empty());
         Ok(links)
     }

@@ -2,16 +2,16 @@
 
 use std::fs::File;
 
-use futures_util::TryStreamExt;
 use knarr_api_core::ip::Cidr;
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kube_proxy_core::{Config, Rules};
-use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol};
 use nix::net::if_::if_indextoname;
 use nix::sched::{CloneFlags, unshare};
-use rtnetlink::{LinkBridge, LinkVeth, RouteMessageBuilder};
 
-use crate::veth::{NetError, Network, during, within};
+use crate::nfnetlink::Messages;
+use crate::routes::PROTOCOL;
+use crate::rtnetlink::{Route, link, put_veth_peer};
+use crate::veth::{NetError, Network, during, refused, within};
 use crate::{Table, inside};
 
 /// A temporary network namespace, destroyed with its contents when dropped.
@@ -42,13 +42,12 @@ impl Scratch {
     /// The kernel lacks one of the two drivers.
     pub async fn try_links(&self) -> Result<(), NetError> {
         let namespace = self.0.try_clone().map_err(during("open a namespace"))?;
-        within(namespace, |handle| {
-            Box::pin(async move {
-                let veth = handle.link().add(LinkVeth::new("one", "other").build());
-                veth.execute().await.map_err(during("create a veth pair"))?;
-                let bridge = handle.link().add(LinkBridge::new("bridge").build());
-                bridge.execute().await.map_err(during("create a bridge"))
-            })
+        within(namespace, |netlink| {
+            let peer = |out: &mut Messages| put_veth_peer(out, |out| out.text(link::NAME, "other"));
+            let veth = netlink.create_link(("one", "veth"), 0, |_| {}, peer);
+            veth.map_err(refused("create a veth pair"))?;
+            let bridge = netlink.create_link(("bridge", "bridge"), link::UP, |_| {}, |_| {});
+            bridge.map_err(refused("create a bridge"))
         })
         .await
     }
@@ -74,28 +73,12 @@ impl Network {
     /// # Errors
     /// [`NetError`].
     pub async fn routed_ranges(&self) -> Result<Vec<(Cidr, String)>, NetError> {
-        let mut ranges = Vec::new();
-        let mut all =
-            self.host.route().get(RouteMessageBuilder::<std::net::IpAddr>::new().build()).execute();
-        while let Some(route) = all.try_next().await.map_err(during("list routes"))? {
-            if route.header.protocol != RouteProtocol::Other(b'k') {
-                ranges.extend(routed_range(&route).filter(|(range, _)| range.prefix() > 1));
-            }
-        }
-        Ok(ranges)
+        let routes = self.routes_where(|it| it.protocol != PROTOCOL && it.prefix > 1).await?;
+        Ok(routes.iter().filter_map(routed_range).collect())
     }
 }
 
-pub(crate) fn routed_range(route: &RouteMessage) -> Option<(Cidr, String)> {
-    let (mut network, mut link) = (None, None);
-    for attribute in &route.attributes {
-        match attribute {
-            RouteAttribute::Destination(RouteAddress::Inet(ip)) => network = Some((*ip).into()),
-            RouteAttribute::Destination(RouteAddress::Inet6(ip)) => network = Some((*ip).into()),
-            RouteAttribute::Oif(index) => link = if_indextoname(*index).ok(),
-            _ => {}
-        }
-    }
-    let range = Cidr::new(network?, route.header.destination_prefix_length)?;
-    Some((range, link?.to_string_lossy().into_owned()))
+/// A route's destination and the name of its link.
+pub(crate) fn routed_range(route: &Route) -> Option<(Cidr, String)> {
+    Some((route.range()?, if_indextoname(route.link?).ok()?.to_string_lossy().into_owned()))
 }

@@ -4,27 +4,22 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use futures_util::TryStreamExt;
-use knarr_api_core::ip::Cidr;
+use knarr_api_core::ip::{Cidr, Family};
 use knarr_kube_proxy_core::{PodRoute, RoutePlan, Way};
-use netlink_packet_route::address::AddressAttribute;
-use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteIp6Tunnel, RouteIp6TunnelFlags, RouteIpTunnel,
-    RouteLwEnCapType, RouteLwTunnelEncap, RouteMessage, RouteMetric, RouteProtocol, RouteScope,
-    RouteType,
-};
 use nix::net::if_::if_indextoname;
-use rtnetlink::RouteMessageBuilder;
 
-use crate::links::{host_prefix, read_link};
 use crate::monitor::{KernelChange, Monitor};
-use crate::veth::{NetError, Network, during, find};
+use crate::rtnetlink::{Route, SCOPE_LINK, UNREACHABLE};
+use crate::veth::{NetError, Network, during, refused};
 use crate::{tunnel, wireguard};
 
 /// The protocol number of our routes (`ip route show proto 107`): `k`.
-const PROTOCOL: RouteProtocol = RouteProtocol::Other(b'k');
+pub(crate) const PROTOCOL: u8 = b'k';
 /// Administrators' routes have lower metrics, and take precedence.
 const FIRST_METRIC: u32 = 1024;
+/// Documentation addresses, which follow the default route. Nothing is sent to them.
+const REMOTE_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 255);
+const REMOTE_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1);
 
 /// The result of a route update.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -56,9 +51,7 @@ impl RouteWatch {
             KernelChange::Link | KernelChange::AddressRemoved => true,
             // A virtual IP is a deprecated address, and is renewed all the time.
             KernelChange::AddressAdded { deprecated } => !deprecated,
-            KernelChange::Route { protocol, prefix } => {
-                protocol == u8::from(PROTOCOL) || prefix == 0
-            }
+            KernelChange::Route { protocol, prefix } => protocol == PROTOCOL || prefix == 0,
             _ => false,
         };
         self.0.next(matters).await;
@@ -86,16 +79,8 @@ impl Network {
 
     /// The on-link ranges, each with its link's index.
     pub(crate) async fn links_of_ranges(&self) -> Result<Vec<(u32, Cidr)>, NetError> {
-        let mut ranges = Vec::new();
-        let mut all = self.host.address().get().execute();
-        while let Some(message) = all.try_next().await.map_err(during("list addresses"))? {
-            let (link, prefix) = (message.header.index, message.header.prefix_len);
-            ranges.extend(message.attributes.iter().find_map(|attribute| match attribute {
-                AddressAttribute::Address(ip) => Some((link, Cidr::new(*ip, prefix)?)),
-                _ => None,
-            }));
-        }
-        Ok(ranges)
+        let all = self.all_addresses().await?.into_iter();
+        Ok(all.filter_map(|it| Some((it.link, Cidr::new(it.address, it.prefix)?))).collect())
     }
 
     /// Makes an instance's routes, and the tunnel that they need, exactly those of the plan.
@@ -138,8 +123,8 @@ impl Network {
     ) -> Result<Vec<PodRoute>, NetError> {
         let (tunnel, wireguard) = (tunnel::link_name(instance), wireguard::link_name(instance));
         let links = Links {
-            tunnel: find(&self.host, &tunnel).await?.map(|link| link.index),
-            wireguard: find(&self.host, &wireguard).await?.map(|link| link.index),
+            tunnel: self.find(&tunnel).await?.map(|link| link.index),
+            wireguard: self.find(&wireguard).await?.map(|link| link.index),
         };
         let present = self.pod_routes(metric(instance), links).await?;
         let present: BTreeSet<PodRoute> = present.into_iter().map(|(route, _)| route).collect();
@@ -151,32 +136,20 @@ impl Network {
     pub(crate) async fn uplink_mtus(&self, addresses: &[IpAddr]) -> Vec<u32> {
         let mut mtus = Vec::new();
         for address in addresses {
-            let bits = host_prefix(*address);
-            let request = match address {
-                IpAddr::V4(_) => RouteMessageBuilder::<Ipv4Addr>::new()
-                    .destination_prefix(Ipv4Addr::new(192, 0, 2, 255), bits)
-                    .build(),
-                IpAddr::V6(_) => RouteMessageBuilder::<Ipv6Addr>::new()
-                    .destination_prefix(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1), bits)
-                    .build(),
-            };
-            // An error means that the family has no default route.
-            let Ok(Some(route)) = self.host.route().get(request).execute().try_next().await else {
-                continue;
-            };
-            let links: Vec<u32> = links_of(&route).collect();
-            for link in links {
+            let remote = if address.is_ipv4() { REMOTE_V4.into() } else { REMOTE_V6.into() };
+            // Without a route, the family has no uplink.
+            let Some(route) = self.netlink(|host| host.route_to(remote)).await else { continue };
+            for link in route.links() {
                 mtus.extend(self.mtu_at(link).await);
             }
-            mtus.extend(route_mtu(&route));
+            mtus.extend(route.mtu());
         }
         mtus
     }
 
     /// The MTU of the link with this index, unless it is gone.
     pub(crate) async fn mtu_at(&self, index: u32) -> Option<u32> {
-        let link = self.host.link().get().match_index(index).execute().try_next().await.ok()??;
-        Some(read_link(&link).2.mtu)
+        Some(self.netlink(|host| host.link_at(index)).await.ok()??.mtu)
     }
 
     /// Blocks unencrypted traffic to the cluster's Pod CIDRs until their nodes are known. Traffic
@@ -196,9 +169,9 @@ impl Network {
     }
 
     async fn put_route(&self, route: &PodRoute, metric: u32, links: Links) -> Result<(), NetError> {
-        let message = message(route, metric, links);
-        let added = self.host.route().add(message).replace().execute().await;
-        added.map_err(during(format!("add the route {route}")))
+        let message = kernel_route(route, metric, links);
+        let added = self.netlink(|host| host.replace_route(&message)).await;
+        added.map_err(refused(format!("add the route {route}")))
     }
 
     /// Removes the routes that fail `stays`, and returns their number.
@@ -212,8 +185,8 @@ impl Network {
         gone.retain(|(route, _)| !stays(route));
         let count = gone.len();
         for (route, message) in gone {
-            let removed = self.host.route().del(message).execute().await;
-            removed.map_err(during(format!("remove the route {route}")))?;
+            let removed = self.netlink(|host| host.delete_route(&message)).await;
+            removed.map_err(refused(format!("remove the route {route}")))?;
         }
         Ok(count)
     }
@@ -222,31 +195,25 @@ impl Network {
         &self,
         metric: u32,
         links: Links,
-    ) -> Result<Vec<(PodRoute, RouteMessage)>, NetError> {
+    ) -> Result<Vec<(PodRoute, Route)>, NetError> {
         let ours = self.routes_where(|message| {
-            message.header.protocol == PROTOCOL
-                && message.attributes.contains(&RouteAttribute::Priority(metric))
+            message.protocol == PROTOCOL && message.priority == Some(metric)
         });
         Ok(ours
             .await?
             .into_iter()
-            .filter_map(|message| Some((read(&message, links)?, message)))
+            .filter_map(|message| Some((pod_route(&message, links)?, message)))
             .collect())
     }
 
     pub(crate) async fn routes_where(
         &self,
-        wanted: impl Fn(&RouteMessage) -> bool,
-    ) -> Result<Vec<RouteMessage>, NetError> {
+        wanted: impl Fn(&Route) -> bool,
+    ) -> Result<Vec<Route>, NetError> {
         let mut found = Vec::new();
-        for family in [
-            RouteMessageBuilder::<Ipv4Addr>::new().build(),
-            RouteMessageBuilder::<Ipv6Addr>::new().build(),
-        ] {
-            let mut all = self.host.route().get(family).execute();
-            while let Some(message) = all.try_next().await.map_err(during("list routes"))? {
-                found.extend(Some(message).filter(&wanted));
-            }
+        for family in Family::ALL {
+            let routes = self.netlink(|host| host.routes(family, &wanted)).await;
+            found.extend(routes.map_err(refused("list routes"))?);
         }
         Ok(found)
     }
@@ -257,39 +224,15 @@ impl Network {
     /// # Errors
     /// [`NetError`].
     pub async fn forward_from_uplinks(&self, own: &[IpAddr]) -> Result<(), NetError> {
-        let defaults = self.routes_where(|it| it.header.destination_prefix_length == 0).await?;
-        let mut all = self.host.address().get().execute();
-        let mut uplinks: BTreeSet<u32> = defaults.iter().flat_map(links_of).collect();
-        while let Some(message) = all.try_next().await.map_err(during("list addresses"))? {
-            let has = |ip: &IpAddr| message.attributes.contains(&AddressAttribute::Address(*ip));
-            uplinks.extend(own.iter().any(has).then_some(message.header.index));
-        }
+        let defaults = self.routes_where(|it| it.prefix == 0).await?;
+        let mut uplinks: BTreeSet<u32> = defaults.iter().flat_map(Route::links).collect();
+        let addresses = self.all_addresses().await?.into_iter();
+        uplinks.extend(addresses.filter(|it| own.contains(&it.address)).map(|it| it.link));
         uplinks.into_iter().try_for_each(|index| {
             let name = if_indextoname(index).map_err(during("find the name of a link"))?;
             self.forward_from(&name.to_string_lossy())
         })
     }
-}
-
-/// A route's own MTU metric.
-fn route_mtu(route: &RouteMessage) -> Option<u32> {
-    let metrics = route.attributes.iter().filter_map(|attribute| match attribute {
-        RouteAttribute::Metrics(metrics) => Some(metrics),
-        _ => None,
-    });
-    metrics.flatten().find_map(|metric| match metric {
-        RouteMetric::Mtu(mtu) => Some(*mtu),
-        _ => None,
-    })
-}
-
-/// The output links of a route.
-fn links_of(route: &RouteMessage) -> impl Iterator<Item = u32> {
-    route.attributes.iter().flat_map(|attribute| match attribute {
-        RouteAttribute::Oif(link) => vec![*link],
-        RouteAttribute::MultiPath(hops) => hops.iter().map(|hop| hop.interface_index).collect(),
-        _ => Vec::new(),
-    })
 }
 
 /// The indexes of the tunnel links to other nodes.
@@ -299,82 +242,33 @@ struct Links {
     wireguard: Option<u32>,
 }
 
-fn message(route: &PodRoute, metric: u32, links: Links) -> RouteMessage {
-    let prefix = route.pods.prefix();
-    let mut message = match route.pods.network() {
-        IpAddr::V4(base) => RouteMessageBuilder::<Ipv4Addr>::new()
-            .destination_prefix(base, prefix)
-            .protocol(PROTOCOL)
-            .priority(metric)
-            .scope(match route.way {
-                Way::Gateway(_) | Way::Unreachable => RouteScope::Universe,
-                Way::Tunnel(_) | Way::WireGuard => RouteScope::Link,
-            })
-            .build(),
-        IpAddr::V6(base) => RouteMessageBuilder::<Ipv6Addr>::new()
-            .destination_prefix(base, prefix)
-            .protocol(PROTOCOL)
-            .priority(metric)
-            .build(),
-    };
-    if route.way == Way::Unreachable {
-        message.header.kind = RouteType::Unreachable;
-    }
-    message.attributes.extend(match route.way {
-        Way::Unreachable => vec![],
-        Way::WireGuard => vec![RouteAttribute::Oif(
-            links.wireguard.expect("a plan with peers has a link for them"),
-        )],
-        Way::Gateway(gateway) => vec![RouteAttribute::Gateway(gateway.into())],
-        Way::Tunnel(remote) => vec![
-            RouteAttribute::Oif(links.tunnel.expect("a plan with far nodes has a tunnel")),
-            RouteAttribute::EncapType(match remote {
-                IpAddr::V4(_) => RouteLwEnCapType::Ip,
-                IpAddr::V6(_) => RouteLwEnCapType::Ip6,
-            }),
-            RouteAttribute::Encap(match remote {
-                IpAddr::V4(v4) => vec![RouteLwTunnelEncap::Ip(RouteIpTunnel::Destination(v4))],
-                IpAddr::V6(v6) => vec![
-                    RouteLwTunnelEncap::Ip6(RouteIp6Tunnel::Destination(v6)),
-                    // Receivers drop UDP over IPv6 without a checksum (RFC 8200, 8.1).
-                    RouteLwTunnelEncap::Ip6(RouteIp6Tunnel::Flags(RouteIp6TunnelFlags::Checksum)),
-                ],
-            }),
-        ],
-    });
-    message
-}
-
-fn read(message: &RouteMessage, links: Links) -> Option<PodRoute> {
-    let address = |address: &RouteAddress| match address {
-        RouteAddress::Inet(v4) => Some(IpAddr::from(*v4)),
-        RouteAddress::Inet6(v6) => Some(IpAddr::from(*v6)),
-        _ => None,
-    };
-    let (mut base, mut way) = (None, None);
-    if message.header.kind == RouteType::Unreachable {
-        way = Some(Way::Unreachable);
-    }
-    for attribute in &message.attributes {
-        match attribute {
-            RouteAttribute::Destination(to) => base = address(to),
-            RouteAttribute::Oif(link) if links.wireguard == Some(*link) => {
-                way = Some(Way::WireGuard);
-            }
-            RouteAttribute::Gateway(gateway) => way = address(gateway).map(Way::Gateway),
-            RouteAttribute::Encap(encap) => {
-                let remote = encap.iter().find_map(|part| match part {
-                    RouteLwTunnelEncap::Ip(RouteIpTunnel::Destination(v4)) => Some((*v4).into()),
-                    RouteLwTunnelEncap::Ip6(RouteIp6Tunnel::Destination(v6)) => Some((*v6).into()),
-                    _ => None,
-                });
-                way = remote.map(Way::Tunnel);
-            }
-            _ => {}
+fn kernel_route(route: &PodRoute, metric: u32, links: Links) -> Route {
+    let (network, prefix) = (route.pods.network(), route.pods.prefix());
+    let base = Route { protocol: PROTOCOL, priority: Some(metric), ..Route::to(network, prefix) };
+    let scope = if network.is_ipv4() { SCOPE_LINK } else { 0 };
+    match route.way {
+        Way::Unreachable => Route { kind: UNREACHABLE, ..base },
+        Way::Gateway(gateway) => Route { gateway: Some(gateway), ..base },
+        Way::WireGuard => {
+            let link = links.wireguard.expect("a plan with peers has a link for them");
+            Route { link: Some(link), scope, ..base }
+        }
+        Way::Tunnel(remote) => {
+            let link = links.tunnel.expect("a plan with far nodes has a tunnel");
+            Route { link: Some(link), tunnel: Some(remote), scope, ..base }
         }
     }
-    let pods = Cidr::new(base?, message.header.destination_prefix_length)?;
-    Some(PodRoute { pods, way: way? })
+}
+
+fn pod_route(route: &Route, links: Links) -> Option<PodRoute> {
+    let way = match (route.tunnel, route.gateway) {
+        _ if route.link.is_some() && route.link == links.wireguard => Way::WireGuard,
+        (Some(remote), _) => Way::Tunnel(remote),
+        (None, Some(gateway)) => Way::Gateway(gateway),
+        (None, None) if route.kind == UNREACHABLE => Way::Unreachable,
+        (None, None) => return None,
+    };
+    Some(PodRoute { pods: route.range()?, way })
 }
 
 #[cfg(test)]

@@ -6,9 +6,9 @@
 use std::net::IpAddr;
 
 use knarr_api_core::ip::Cidr;
-use rtnetlink::RouteMessageBuilder;
 
-use crate::veth::{NetError, Network, during, find, lost};
+use crate::rtnetlink::Route;
+use crate::veth::{NetError, Network, lost, refused};
 
 impl Network {
     /// Routes `range` to `link`, a bridge without ports that is created if missing. The route goes
@@ -23,14 +23,10 @@ impl Network {
         source: Option<IpAddr>,
     ) -> Result<(), NetError> {
         self.anchor(link, &[]).await?;
-        let index = find(&self.host, link).await?.ok_or_else(|| lost(link))?.index;
-        let what = format!("add a route for {range}");
-        let route = RouteMessageBuilder::<IpAddr>::new().output_interface(index);
-        let mut route = route.destination_prefix(range.network(), range.prefix());
-        if let Some(source) = source {
-            route = route.and_then(|route| route.pref_source(source));
-        }
-        let route = route.map_err(during(&what))?.build();
-        self.host.route().add(route).replace().execute().await.map_err(during(what))
+        let index = self.find(link).await?.ok_or_else(|| lost(link))?.index;
+        let route =
+            Route { link: Some(index), source, ..Route::to(range.network(), range.prefix()) };
+        let added = self.netlink(|host| host.replace_route(&route)).await;
+        added.map_err(refused(format!("add a route for {range}")))
     }
 }

@@ -9,17 +9,30 @@ use knarr_kube_proxy_core::links::{DEFAULT_MTU, LinkSpec};
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kube_proxy_core::{RoutePlan, TUNNEL_PORT, tunnel_rules};
 use knarr_sync::lock;
-use rtnetlink::LinkVxlan;
 
 use crate::links::{KeptLink, host_prefix, router_sysctls};
-use crate::nfnetlink::NetfilterError;
+use crate::nfnetlink::{Messages, NetfilterError};
 use crate::nft::Table;
 use crate::table_watch::TableWatch;
-use crate::veth::{NetError, Network, during, find, lost};
+use crate::veth::{NetError, Network, during, lost, refused};
 use crate::wireguard;
 
 /// The encapsulation overhead: IPv6, UDP and VXLAN headers.
 const OVERHEAD: u32 = 40 + 8 + 8;
+
+const IFLA_VXLAN_ID: u16 = 1;
+const IFLA_VXLAN_LEARNING: u16 = 7;
+const IFLA_VXLAN_PORT: u16 = 15;
+const IFLA_VXLAN_COLLECT_METADATA: u16 = 25;
+const IFLA_VXLAN_GPE: u16 = 27;
+
+fn vxlan_options(out: &mut Messages) {
+    out.put(IFLA_VXLAN_ID, &0_u32.to_ne_bytes());
+    out.put(IFLA_VXLAN_COLLECT_METADATA, &[1]);
+    out.put(IFLA_VXLAN_LEARNING, &[0]);
+    out.put(IFLA_VXLAN_GPE, &[]);
+    out.put(IFLA_VXLAN_PORT, &TUNNEL_PORT.to_be_bytes());
+}
 
 pub(crate) fn link_name(instance: &str) -> String {
     format!("kn{instance}vx")
@@ -49,8 +62,8 @@ impl Network {
         changed.map_err(during("load the tunnel's filter rules"))
     }
 
-    /// Makes the link if the plan has somebody behind it, and else removes it. Its index. What the
-    /// node itself sends there is from the first address of its Pods' ranges, which no Pod has.
+    /// Creates the link if the plan routes through it, or removes it, and returns its index. The
+    /// node's own packets use the first address of its Pod ranges, which no Pod has.
     ///
     /// # Errors
     /// [`NetError`].
@@ -59,7 +72,7 @@ impl Network {
         instance: &str,
         plan: &RoutePlan,
     ) -> Result<Option<u32>, NetError> {
-        let (name, links) = (link_name(instance), self.host.link());
+        let name = link_name(instance);
         // The link may exist only while the rules that guard it are in force.
         let guard = tunnel_rules(plan, &format!("kn{instance}"), &wireguard::link_name(instance));
         if let Some(guard) = &guard {
@@ -72,11 +85,11 @@ impl Network {
             }
             return Ok(None);
         }
-        if find(&self.host, &name).await?.is_none() {
+        if self.find(&name).await?.is_none() {
             // It has no MAC, so udev has none to replace.
-            let link = LinkVxlan::new(&name, 0).collect_metadata(true).learning(false).gpe();
-            let made = links.add(link.port(TUNNEL_PORT).build()).execute().await;
-            made.map_err(during(format!("create the tunnel {name}")))?;
+            let made =
+                self.netlink(|host| host.create_link((&name, "vxlan"), 0, |_| {}, vxlan_options));
+            made.await.map_err(refused(format!("create the tunnel {name}")))?;
         }
         self.bring_up(&name, OVERHEAD, plan).await.map(Some)
     }
@@ -97,7 +110,7 @@ impl Network {
             ..LinkSpec::default()
         };
         self.manage(name, KeptLink { spec, ..KeptLink::default() }).await?;
-        Ok(find(&self.host, name).await?.ok_or_else(|| lost(name))?.index)
+        Ok(self.find(name).await?.ok_or_else(|| lost(name))?.index)
     }
 
     /// The MTU of the link that has one of these addresses.

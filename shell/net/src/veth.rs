@@ -11,18 +11,17 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use futures_util::TryStreamExt;
 use knarr_kube_proxy_core::links::{DEFAULT_MTU, LinkSpec, LinkState, Mac, Sysctl, link_mtu};
-use netlink_packet_route::AddressFamily;
-use netlink_packet_route::address::AddressHeaderFlags;
-use netlink_packet_route::link::{InfoData, InfoVeth, LinkAttribute};
-use netlink_packet_route::neighbour::NeighbourState;
-use rtnetlink::{AddressAddRequest, Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
+use rustix::io::Errno;
 
 use crate::host::HostNetwork;
-use crate::links::{KeptLink, Origin, host_prefix, random_mac, read_link, router_sysctls};
+use crate::links::{KeptLink, Origin, host_prefix, link_state, random_mac, router_sysctls};
 use crate::namespace::enter;
+use crate::nfnetlink::Messages;
 use crate::nft::Table;
+use crate::rtnetlink::{
+    Address, CREATE, Link, REPLACE, Route, Rtnetlink, SCOPE_LINK, ifa, link, put_veth_peer, rtm,
+};
 
 /// The link-local gateways of Pods. No interface has these addresses.
 const GATEWAY_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
@@ -55,6 +54,11 @@ type Source = Box<dyn std::error::Error + Send + Sync>;
 pub(crate) fn during<E: Into<Source>>(what: impl Into<String>) -> impl FnOnce(E) -> NetError {
     let what = what.into();
     move |error| NetError { what, source: error.into() }
+}
+
+/// Adds the failed operation to the error of an rtnetlink request.
+pub(crate) fn refused(what: impl Into<String>) -> impl FnOnce(Errno) -> NetError {
+    move |errno| during(what)(format!("Received a netlink error message {errno}"))
 }
 
 /// The desired network attachment of a Pod.
@@ -117,7 +121,8 @@ pub(crate) fn open_namespace(netns: &Path) -> Result<File, NetError> {
 /// The links of this node.
 #[derive(Clone)]
 pub struct Network {
-    pub(crate) host: Handle,
+    /// Locked asynchronously, so that a slow request blocks only one of the runtime's threads.
+    host: Arc<tokio::sync::Mutex<Rtnetlink>>,
     pub(crate) shared: Arc<HostNetwork>,
     /// The table that guards tunnels, once it is watched.
     pub(crate) tunnel_table: Arc<Mutex<Option<Table>>>,
@@ -130,10 +135,26 @@ impl Network {
     /// # Errors
     /// Netlink is unavailable.
     pub fn open() -> Result<Self, NetError> {
-        let (connection, host, _) = rtnetlink::new_connection().map_err(during("open netlink"))?;
-        tokio::spawn(connection);
+        let host = Arc::new(Rtnetlink::open().map_err(during("open netlink"))?.into());
         let shared = HostNetwork::current();
         Ok(Self { host, shared, tunnel_table: Arc::default(), pod_mtu: None })
+    }
+
+    /// Runs requests in the host's namespace.
+    pub(crate) async fn netlink<T>(&self, requests: impl FnOnce(&mut Rtnetlink) -> T) -> T {
+        requests(&mut *self.host.lock().await)
+    }
+
+    pub(crate) async fn find(&self, name: &str) -> Result<Option<LinkState>, NetError> {
+        self.netlink(|host| find(host, name)).await
+    }
+
+    pub(crate) async fn all_links(&self) -> Result<Vec<Link>, NetError> {
+        self.netlink(Rtnetlink::links).await.map_err(refused("list links"))
+    }
+
+    pub(crate) async fn all_addresses(&self) -> Result<Vec<Address>, NetError> {
+        self.netlink(Rtnetlink::addresses).await.map_err(refused("list addresses"))
     }
 
     /// Sets the MTU of new Pods; with `None` each gets the uplink's MTU of that moment.
@@ -174,19 +195,16 @@ impl Network {
     /// # Errors
     /// [`NetError`].
     pub async fn adopt(&self, netns: &Path, want: &Attachment) -> Result<(), NetError> {
-        let Some(LinkState { mac: Some(mac), mtu, .. }) = find(&self.host, &want.link).await?
-        else {
+        let Some(LinkState { mac: Some(mac), mtu, .. }) = self.find(&want.link).await? else {
             return self.attach(netns, want).await.map(drop);
         };
         let addresses = want.addresses.clone();
-        let pod_mac = within(open_namespace(netns)?, move |handle| {
-            Box::pin(async move {
-                let link = find(&handle, INSIDE).await?.ok_or_else(|| lost(INSIDE))?;
-                for address in addresses {
-                    neighbour(&handle, link.index, gateway(address), &mac).await?;
-                }
-                link.mac.ok_or_else(|| lost(INSIDE))
-            })
+        let pod_mac = within(open_namespace(netns)?, move |netlink| {
+            let link = find(netlink, INSIDE)?.ok_or_else(|| lost(INSIDE))?;
+            for address in addresses {
+                neighbour(netlink, link.index, gateway(address), &mac)?;
+            }
+            link.mac.ok_or_else(|| lost(INSIDE))
         });
         let pod = PodEnd::new(netns, pod_mac.await?, &want.addresses)?;
         self.manage(&want.link, pod.host_end(mac, mtu)).await
@@ -205,7 +223,7 @@ impl Network {
         self.create_veth((name, mac), (&inside, pod.mac), mtu).await?;
         strict_reverse_path(name)?;
         let addresses = pod.addresses.clone();
-        within(inside, move |handle| Box::pin(set_up_inside(handle, addresses, mac))).await
+        within(inside, move |netlink| set_up_inside(netlink, &addresses, mac)).await
     }
 
     /// Creates a veth pair whose other end is [`INSIDE`] of another namespace from the start, where
@@ -216,27 +234,28 @@ impl Network {
         (netns, peer_mac): (&File, Mac),
         mtu: u32,
     ) -> Result<(), NetError> {
-        let peer = LinkUnspec::new_with_name(INSIDE).address(peer_mac.to_vec()).mtu(mtu);
-        let peer = InfoVeth::Peer(peer.setns_by_fd(netns.as_raw_fd()).build());
-        let veth = LinkVeth::new(name, INSIDE).set_info_data(InfoData::Veth(peer));
-        let veth = veth.address(mac.to_vec()).mtu(mtu).up().build();
-        self.host.link().add(veth).execute().await.map_err(during(format!("create link {name}")))
+        let common = |out: &mut Messages, mac: Mac| {
+            out.put(link::MAC, &mac);
+            out.put(link::MTU, &mtu.to_ne_bytes());
+        };
+        let peer = |out: &mut Messages| {
+            put_veth_peer(out, |out| {
+                out.text(link::NAME, INSIDE);
+                out.put(link::NETNS, &netns.as_raw_fd().to_ne_bytes());
+                common(out, peer_mac);
+            });
+        };
+        let created = self.netlink(|host| {
+            host.create_link((name, "veth"), link::UP, |out| common(out, mac), peer)
+        });
+        created.await.map_err(refused(format!("create link {name}")))
     }
 
     pub(crate) async fn route(&self, link: u32, address: IpAddr) -> Result<(), NetError> {
-        let route = match address {
-            IpAddr::V4(v4) => RouteMessageBuilder::<Ipv4Addr>::new()
-                .destination_prefix(v4, 32)
-                .output_interface(link)
-                .scope(netlink_packet_route::route::RouteScope::Link)
-                .build(),
-            IpAddr::V6(v6) => RouteMessageBuilder::<Ipv6Addr>::new()
-                .destination_prefix(v6, 128)
-                .output_interface(link)
-                .build(),
-        };
-        let added = self.host.route().add(route).replace().execute().await;
-        added.map_err(during(format!("route {address}")))
+        let scope = if address.is_ipv4() { SCOPE_LINK } else { 0 };
+        let route = Route { link: Some(link), scope, ..Route::to(address, host_prefix(address)) };
+        let added = self.netlink(|host| host.replace_route(&route)).await;
+        added.map_err(refused(format!("route {address}")))
     }
 
     /// Lets connections from the node's loopback address go over a Pod's link; other links keep
@@ -254,9 +273,9 @@ impl Network {
     /// [`NetError`].
     pub async fn detach(&self, link: &str) -> Result<(), NetError> {
         self.forget(link).await;
-        let Some(LinkState { index, .. }) = find(&self.host, link).await? else { return Ok(()) };
-        let gone = self.host.link().del(index).execute().await;
-        gone.map_err(during(format!("remove link {link}")))
+        let Some(LinkState { index, .. }) = self.find(link).await? else { return Ok(()) };
+        let gone = self.netlink(|host| host.delete_link(index)).await;
+        gone.map_err(refused(format!("remove link {link}")))
     }
 
     /// Brings the loopback link of a network namespace up.
@@ -264,8 +283,7 @@ impl Network {
     /// # Errors
     /// [`NetError`].
     pub async fn loopback(&self, netns: &Path) -> Result<(), NetError> {
-        within(open_namespace(netns)?, |handle| Box::pin(async move { up(&handle, "lo").await }))
-            .await
+        within(open_namespace(netns)?, |netlink| up(netlink, "lo")).await
     }
 
     /// Names of the links that begin with `prefix`.
@@ -273,15 +291,8 @@ impl Network {
     /// # Errors
     /// [`NetError`].
     pub async fn links(&self, prefix: &str) -> Result<Vec<String>, NetError> {
-        let mut names = Vec::new();
-        let mut all = self.host.link().get().execute();
-        while let Some(link) = all.try_next().await.map_err(during("list links"))? {
-            names.extend(link.attributes.into_iter().filter_map(|attribute| match attribute {
-                LinkAttribute::IfName(name) if name.starts_with(prefix) => Some(name),
-                _ => None,
-            }));
-        }
-        Ok(names)
+        let names = self.all_links().await?.into_iter().map(|link| link.name);
+        Ok(names.filter(|name| name.starts_with(prefix)).collect())
     }
 }
 
@@ -297,43 +308,21 @@ fn strict_reverse_path(link: &str) -> Result<(), NetError> {
 }
 
 /// A link's index, MAC, MTU and whether it is up.
-pub(crate) async fn find(handle: &Handle, name: &str) -> Result<Option<LinkState>, NetError> {
-    let mut found = handle.link().get().match_name(name.to_owned()).execute();
-    match found.try_next().await {
-        Ok(link) => Ok(link.map(|link| read_link(&link).2)),
-        Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -libc_enodev() => {
-            Ok(None)
-        }
-        Err(error) => Err(during(format!("find link {name}"))(error)),
-    }
+pub(crate) fn find(netlink: &mut Rtnetlink, name: &str) -> Result<Option<LinkState>, NetError> {
+    let found = netlink.link(name).map_err(refused(format!("find link {name}")))?;
+    Ok(found.as_ref().map(link_state))
 }
-
-/// ENODEV, which netlink reports for a missing link.
-fn libc_enodev() -> i32 {
-    rustix::io::Errno::NODEV.raw_os_error()
-}
-
-pub(crate) type Job<T> = std::pin::Pin<Box<dyn Future<Output = Result<T, NetError>>>>;
 
 /// Runs a netlink job inside a network namespace, on a new thread that is discarded afterwards.
 pub(crate) async fn within<T: Send + 'static>(
     netns: File,
-    job: impl FnOnce(Handle) -> Job<T> + Send + 'static,
+    job: impl FnOnce(&mut Rtnetlink) -> Result<T, NetError> + Send + 'static,
 ) -> Result<T, NetError> {
     let (send, done) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || {
         let run = || {
             enter(&netns).map_err(during("enter a network namespace"))?;
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_io()
-                .build()
-                .map_err(during("start a runtime"))?;
-            runtime.block_on(async {
-                let (connection, handle, _) =
-                    rtnetlink::new_connection().map_err(during("open netlink"))?;
-                tokio::spawn(connection);
-                job(handle).await
-            })
+            job(&mut Rtnetlink::open().map_err(during("open netlink"))?)
         };
         // The caller may have been cancelled.
         let _ = send.send(run());
@@ -341,23 +330,26 @@ pub(crate) async fn within<T: Send + 'static>(
     done.await.map_err(during("wait for a network namespace"))?
 }
 
-pub(crate) async fn up(handle: &Handle, name: &str) -> Result<(), NetError> {
-    let index = find(handle, name).await?.ok_or_else(|| lost(name))?.index;
-    let up = LinkUnspec::new_with_index(index).up().build();
-    handle.link().set(up).execute().await.map_err(during(format!("bring {name} up")))
+pub(crate) fn up(netlink: &mut Rtnetlink, name: &str) -> Result<(), NetError> {
+    let index = find(netlink, name)?.ok_or_else(|| lost(name))?.index;
+    netlink.set_link(index, (link::UP, 0), |_| {}).map_err(refused(format!("bring {name} up")))
 }
 
-async fn set_up_inside(
-    handle: Handle,
-    addresses: Vec<IpAddr>,
+fn set_up_inside(
+    netlink: &mut Rtnetlink,
+    addresses: &[IpAddr],
     gateway_mac: Mac,
 ) -> Result<(), NetError> {
-    up(&handle, "lo").await?;
-    up(&handle, INSIDE).await?;
-    let index = find(&handle, INSIDE).await?.ok_or_else(|| lost(INSIDE))?.index;
-    for address in addresses {
-        add_address(&handle, index, address, host_prefix(address)).await?;
-        default_route(&handle, index, address, gateway_mac).await?;
+    up(netlink, "lo")?;
+    up(netlink, INSIDE)?;
+    let index = find(netlink, INSIDE)?.ok_or_else(|| lost(INSIDE))?.index;
+    for &address in addresses {
+        add_address(netlink, index, (address, host_prefix(address)), None)?;
+        neighbour(netlink, index, gateway(address), &gateway_mac)?;
+        let route =
+            Route { link: Some(index), is_onlink: true, ..Route::default_via(gateway(address)) };
+        let added = netlink.change_route((rtm::NEW_ROUTE, CREATE), &route);
+        added.map_err(refused("add the default route of Inet"))?;
     }
     Ok(())
 }
@@ -367,59 +359,32 @@ pub fn gateway(address: IpAddr) -> IpAddr {
     if address.is_ipv4() { GATEWAY_V4.into() } else { GATEWAY_V6.into() }
 }
 
-/// Adds an address that is usable immediately.
-pub(crate) async fn add_address(
-    handle: &Handle,
+/// Adds or renews an address that is usable immediately. `lifetime` is in seconds.
+pub(crate) fn add_address(
+    netlink: &mut Rtnetlink,
     link: u32,
-    address: IpAddr,
-    prefix: u8,
+    (address, prefix): (IpAddr, u8),
+    lifetime: Option<u32>,
 ) -> Result<(), NetError> {
-    let request = adding(handle, link, address, prefix);
-    request.execute().await.map_err(during(format!("add address {address}")))
-}
-
-/// Builds that request.
-pub(crate) fn adding(handle: &Handle, link: u32, address: IpAddr, prefix: u8) -> AddressAddRequest {
-    let mut request = handle.address().add(link, address, prefix).replace();
-    if address.is_ipv6() {
-        // The address is unique, and duplicate address detection would delay its use by seconds.
-        request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
-    }
-    request
+    // The address is unique, and duplicate address detection would delay its use by seconds.
+    let flags = if address.is_ipv6() { ifa::NO_DAD } else { 0 };
+    let added = netlink.change_address(
+        (rtm::NEW_ADDRESS, REPLACE),
+        link,
+        (address, prefix),
+        flags,
+        lifetime,
+    );
+    added.map_err(refused(format!("add address {address}")))
 }
 
 /// Adds a permanent neighbour entry, so that no ARP or NDP is needed.
-pub(crate) async fn neighbour(
-    handle: &Handle,
+pub(crate) fn neighbour(
+    netlink: &mut Rtnetlink,
     link: u32,
     address: IpAddr,
     mac: &[u8],
 ) -> Result<(), NetError> {
-    let entry = handle.neighbours().add(link, address).link_layer_address(mac);
-    let added = entry.state(NeighbourState::Permanent).replace().execute().await;
-    added.map_err(during(format!("add the neighbour entry of {address}")))
-}
-
-async fn default_route(
-    handle: &Handle,
-    link: u32,
-    address: IpAddr,
-    mac: Mac,
-) -> Result<(), NetError> {
-    let gateway = gateway(address);
-    neighbour(handle, link, gateway, &mac).await?;
-    let route = match gateway {
-        IpAddr::V4(gateway) => RouteMessageBuilder::<Ipv4Addr>::new()
-            .gateway(gateway)
-            .output_interface(link)
-            .onlink()
-            .build(),
-        IpAddr::V6(gateway) => RouteMessageBuilder::<Ipv6Addr>::new()
-            .gateway(gateway)
-            .output_interface(link)
-            .onlink()
-            .build(),
-    };
-    let added = handle.route().add(route).execute().await;
-    added.map_err(during(format!("add the default route of {:?}", AddressFamily::Inet)))
+    let added = netlink.set_neighbour(link, address, mac);
+    added.map_err(refused(format!("add the neighbour entry of {address}")))
 }

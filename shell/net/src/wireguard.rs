@@ -4,13 +4,13 @@
 
 use std::net::IpAddr;
 
-use knarr_api_core::ip::Cidr;
+use knarr_api_core::ip::{Cidr, Family};
 use knarr_kube_proxy_core::{Peer, PublicKey, RoutePlan, WIREGUARD_PORT};
-use rtnetlink::LinkWireguard;
 use rustix::io::Errno;
 
 use crate::nfnetlink::{F_ACK, F_DUMP, Messages, NetfilterError, Socket, attributes};
-use crate::veth::{NetError, Network, during, find};
+use crate::rtnetlink::{family_number, octets};
+use crate::veth::{NetError, Network, during, refused};
 
 /// The encapsulation overhead: IPv6, UDP and WireGuard headers.
 const OVERHEAD: u32 = 40 + 8 + 32;
@@ -43,6 +43,13 @@ mod peer {
     pub(super) const REPLACE_ALLOWED: u32 = 2;
 }
 
+/// Attributes of an allowed range (`WGALLOWEDIP_A_…`).
+mod allowed {
+    pub(super) const FAMILY: u16 = 1;
+    pub(super) const ADDRESS: u16 = 2;
+    pub(super) const PREFIX: u16 = 3;
+}
+
 /// A WireGuard link, configured through generic netlink.
 struct Device {
     socket: Socket,
@@ -53,12 +60,12 @@ struct Device {
 impl Device {
     fn open(link: &str) -> Result<Self, NetfilterError> {
         let mut socket = Socket::open_generic()?;
-        let mut ask = Messages::default();
-        ask.begin_with(CONTROL, F_ACK, &[GET_FAMILY, 1, 0, 0]);
-        ask.text(FAMILY_NAME, "wireguard");
-        ask.end();
+        let mut request = Messages::default();
+        request.begin_with(CONTROL, F_ACK, &[GET_FAMILY, 1, 0, 0]);
+        request.text(FAMILY_NAME, "wireguard");
+        request.end();
         let mut family = 0;
-        socket.exchange(&ask, |answer| {
+        socket.exchange(&request, |answer| {
             let id = attributes(answer).find(|(kind, _)| *kind == FAMILY_ID);
             let id = id.and_then(|(_, value)| value.first_chunk().copied());
             family = id.map_or(family, u16::from_ne_bytes);
@@ -67,23 +74,23 @@ impl Device {
     }
 
     fn set(&mut self, fill: impl FnOnce(&mut Messages)) -> Result<(), NetfilterError> {
-        let mut tell = Messages::default();
-        tell.begin_with(self.family, F_ACK, &[SET_DEVICE, 1, 0, 0]);
-        tell.text(device::NAME, &self.link);
-        fill(&mut tell);
-        tell.end();
-        self.socket.exchange(&tell, |_| {})
+        let mut out = Messages::default();
+        out.begin_with(self.family, F_ACK, &[SET_DEVICE, 1, 0, 0]);
+        out.text(device::NAME, &self.link);
+        fill(&mut out);
+        out.end();
+        self.socket.exchange(&out, |_| {})
     }
 
     /// The link's public key, if it has one, and those of its peers.
     fn keys(&mut self) -> Result<(Option<PublicKey>, Vec<PublicKey>), NetfilterError> {
-        let mut ask = Messages::default();
-        ask.begin_with(self.family, F_ACK | F_DUMP, &[GET_DEVICE, 1, 0, 0]);
-        ask.text(device::NAME, &self.link);
-        ask.end();
+        let mut request = Messages::default();
+        request.begin_with(self.family, F_ACK | F_DUMP, &[GET_DEVICE, 1, 0, 0]);
+        request.text(device::NAME, &self.link);
+        request.end();
         let (mut own, mut peers) = (None, Vec::new());
         let key = |value: &[u8]| value.try_into().ok().map(PublicKey);
-        self.socket.exchange(&ask, |answer| {
+        self.socket.exchange(&request, |answer| {
             for (kind, value) in attributes(answer) {
                 match kind {
                     device::PUBLIC_KEY => own = key(value),
@@ -104,9 +111,9 @@ impl Device {
         }
         let mut secret = [0; 32];
         getrandom::fill(&mut secret).map_err(|_| NetfilterError::Socket(Errno::IO))?;
-        self.set(|tell| {
-            tell.put(device::PRIVATE_KEY, &secret);
-            tell.put(device::PORT, &WIREGUARD_PORT.to_ne_bytes());
+        self.set(|out| {
+            out.put(device::PRIVATE_KEY, &secret);
+            out.put(device::PORT, &WIREGUARD_PORT.to_ne_bytes());
         })?;
         self.keys()?.0.ok_or(NetfilterError::Unanswered)
     }
@@ -117,50 +124,51 @@ impl Device {
         let gone = known.iter().filter(|key| peers.iter().all(|peer| peer.key != **key));
         let gone: Vec<&PublicKey> = gone.collect();
         for part in gone.chunks(MAX_PEERS) {
-            self.set(|tell| {
-                tell.nest(device::PEERS, |tell| part.iter().for_each(|key| forget(tell, key)));
+            self.set(|out| {
+                out.nest(device::PEERS, |out| {
+                    part.iter().for_each(|key| put_removed_peer(out, key))
+                });
             })?;
         }
         for part in peers.chunks(MAX_PEERS) {
-            self.set(|tell| {
-                tell.nest(device::PEERS, |tell| part.iter().for_each(|peer| describe(tell, peer)));
+            self.set(|out| {
+                out.nest(device::PEERS, |out| part.iter().for_each(|peer| put_peer(out, peer)));
             })?;
         }
         Ok(())
     }
 }
 
-fn forget(tell: &mut Messages, key: &PublicKey) {
-    tell.nest(0, |tell| {
-        tell.put(peer::KEY, &key.0);
-        tell.put(peer::FLAGS, &peer::REMOVE.to_ne_bytes());
+fn put_removed_peer(out: &mut Messages, key: &PublicKey) {
+    out.nest(0, |out| {
+        out.put(peer::KEY, &key.0);
+        out.put(peer::FLAGS, &peer::REMOVE.to_ne_bytes());
     });
 }
 
-fn describe(tell: &mut Messages, peer: &Peer) {
-    tell.nest(0, |tell| {
-        tell.put(peer::KEY, &peer.key.0);
-        tell.put(peer::FLAGS, &peer::REPLACE_ALLOWED.to_ne_bytes());
-        tell.put(peer::ENDPOINT, &socket_address(peer.endpoint));
-        tell.nest(peer::ALLOWED, |tell| peer.allowed.iter().for_each(|range| allow(tell, range)));
+fn put_peer(out: &mut Messages, peer: &Peer) {
+    out.nest(0, |out| {
+        out.put(peer::KEY, &peer.key.0);
+        out.put(peer::FLAGS, &peer::REPLACE_ALLOWED.to_ne_bytes());
+        out.put(peer::ENDPOINT, &socket_address(peer.endpoint));
+        out.nest(peer::ALLOWED, |out| {
+            peer.allowed.iter().for_each(|range| put_allowed(out, range))
+        });
     });
 }
 
-fn allow(tell: &mut Messages, range: &Cidr) {
+fn put_allowed(out: &mut Messages, range: &Cidr) {
     let (family, octets) = family_and_octets(range.network());
-    tell.nest(0, |tell| {
-        tell.put(1, &family.to_ne_bytes());
-        tell.put(2, &octets);
-        tell.put(3, &[range.prefix()]);
+    out.nest(0, |out| {
+        out.put(allowed::FAMILY, &family.to_ne_bytes());
+        out.put(allowed::ADDRESS, &octets);
+        out.put(allowed::PREFIX, &[range.prefix()]);
     });
 }
 
 /// `AF_INET` or `AF_INET6`, and the address.
 fn family_and_octets(address: IpAddr) -> (u16, Vec<u8>) {
-    match address {
-        IpAddr::V4(v4) => (2, v4.octets().to_vec()),
-        IpAddr::V6(v6) => (10, v6.octets().to_vec()),
-    }
+    (family_number(Family::of(address)).into(), octets(address))
 }
 
 /// `struct sockaddr_in` or `sockaddr_in6`.
@@ -182,9 +190,10 @@ impl Network {
     /// [`NetError`], also where the kernel has no WireGuard.
     pub async fn wireguard(&self, instance: &str) -> Result<PublicKey, NetError> {
         let name = link_name(instance);
-        if find(&self.host, &name).await?.is_none() {
-            let made = self.host.link().add(LinkWireguard::new(&name).build()).execute().await;
-            made.map_err(during(format!(
+        if self.find(&name).await?.is_none() {
+            let made =
+                self.netlink(|host| host.create_link((&name, "wireguard"), 0, |_| {}, |_| {}));
+            made.await.map_err(refused(format!(
                 "create the link {name} (needs a kernel with WireGuard, CONFIG_WIREGUARD)"
             )))?;
         }
@@ -192,9 +201,8 @@ impl Network {
         key.map_err(during(format!("generate a key for {name}")))
     }
 
-    /// Has the link encrypt for the plan's peers, and removes it where nothing is to be encrypted.
-    /// Its index. As with tunnels, the node's own packets are from the first address of its Pods'
-    /// ranges.
+    /// Configures the plan's peers and returns the link's index, or removes the link if encryption
+    /// is off. As with tunnels, the node's own packets use the first address of its Pod ranges.
     ///
     /// # Errors
     /// [`NetError`].
