@@ -25,7 +25,9 @@ pub use container::{
 };
 pub use images::{credential_provider, image_archives, image_gc, image_peers};
 pub use node::{cloud_provider, eviction, node_shutdown, platform};
-pub use pod::{PodEvent, Rejection, allocation, containers, field_path, huge_pages, static_pods};
+pub use pod::{
+    PodEvent, Rejection, allocation, containers, field_path, huge_pages, static_pods, used_volumes,
+};
 pub use resource_managers::{
     cpu_manager, devices, memory_manager, node_resources, nvidia, topology_manager,
 };

@@ -9,3 +9,4 @@ mod limits;
 mod security_context;
 mod topology;
 mod values;
+mod volume_use;

@@ -20,7 +20,7 @@ use knarr_kubelet_core::volumes::{
     Content, Need, check_modes, csi_volumes, each_content, ephemeral_claims, fs_group, needs,
     shown, single_pod_volumes,
 };
-use knarr_kubelet_core::{DriverMounts, FailureReason, OrFail, Rejection, StepError};
+use knarr_kubelet_core::{DriverMounts, FailureReason, OrFail, Rejection, StepError, used_volumes};
 use knarr_typed_core::{Container, Pod};
 use serde_json::Value;
 use tokio::sync::watch;
@@ -52,7 +52,8 @@ pub(crate) struct PodVolumes {
     needs: BTreeSet<Need>,
     sources: Sources,
     paths: BTreeMap<String, String>,
-    is_prepared: bool,
+    /// The number of used volumes when all were last ready. It can only grow.
+    prepared: Option<usize>,
     /// The volumes that CSI drivers mount.
     driver_mounts: Option<PodMounts>,
     rejection: Arc<OnceLock<Rejection>>,
@@ -182,18 +183,26 @@ impl PodVolumes {
     }
 
     /// Whether all volumes and devices are ready.
-    pub(crate) fn is_prepared(&self) -> bool {
-        self.is_prepared
+    pub(crate) fn is_prepared(&self, pod: &Pod) -> bool {
+        self.prepared == Some(used_volumes(pod).count())
+    }
+
+    /// Whether they were ready once. Those volumes are refreshed even while a new one fails.
+    pub(crate) fn was_prepared(&self) -> bool {
+        self.prepared.is_some()
     }
 
     /// Sets up the volumes. Drivers may still be mounting some afterwards.
     pub(crate) async fn prepare(&mut self, node: &Arc<Node>, pod: &Pod) -> Result<(), StepError> {
-        self.is_prepared = self.set_up(node, pod).await.map_err(|mut errors| {
+        let is_ready = self.set_up(node, pod).await.map_err(|mut errors| {
             // The last one is recorded with the failure of the step.
             let last = errors.pop().unwrap_or_default();
             errors.iter().for_each(|why| node_status::event(node, pod, true, "FailedMount", why));
             FailureReason::FailedMount.because(last)
         })?;
+        if is_ready {
+            self.prepared = Some(used_volumes(pod).count());
+        }
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         node.usage.note_volumes(uid, self.paths(), &csi_volumes(pod, &self.sources));
         Ok(())
@@ -239,6 +248,10 @@ impl PodVolumes {
         if volumes.is_empty() {
             return Ok(has_devices);
         }
+        // An ephemeral container has added a volume. Mounting the others again is idempotent.
+        if let Some(mounts) = self.driver_mounts.take_if(|it| it.wanted != volumes.len()) {
+            mounts.end().await;
+        }
         let start = || PodMounts::start(node, pod, volumes, &self.rejection);
         let mounted = self.driver_mounts.get_or_insert_with(start).paths();
         let is_done = has_devices && mounted.is_some();
@@ -253,8 +266,10 @@ impl PodVolumes {
         let mut errors = Vec::new();
         let downward = downward_context(node, Vec::new());
         let each = each_content(pod, &self.sources, &downward).into_iter();
-        let contents: Vec<_> =
+        let mut contents: Vec<_> =
             each.filter_map(|it| it.map_err(|why| errors.push(why)).ok()).collect();
+        // A volume that is not set up yet has no tmpfs to write to.
+        contents.retain(|(name, _)| self.paths.contains_key(name));
         let (paths, group) = (node.paths(pod), fs_group(pod));
         let dirs = directories(pod, &self.sources);
         let written = blocking(move || files::rewrite(&paths, dirs, &contents, group)).await;

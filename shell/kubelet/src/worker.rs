@@ -133,16 +133,17 @@ impl Worker {
     async fn refresh_volumes(&mut self, pod: &Pod) {
         if pod.metadata.deletion_timestamp.is_some() || has_ended(pod) {
             self.volumes.stop_updates();
-        } else if self.volumes.is_prepared() && self.volumes.is_stale(pod) {
-            self.volumes.refresh(&self.node, pod).await;
-            self.failures.clear(FailureReason::CreateContainerConfigError);
         } else if self.volumes.is_stale(pod) {
+            if self.volumes.was_prepared() {
+                self.volumes.refresh(&self.node, pod).await;
+                self.failures.clear(FailureReason::CreateContainerConfigError);
+            }
             self.failures.clear(FailureReason::FailedMount);
         }
     }
 
     async fn wait(&mut self, pod: &Pod, decision: &Decision) {
-        let renewal = self.volumes.wake(pod).filter(|_| self.volumes.is_prepared());
+        let renewal = self.volumes.wake(pod).filter(|_| self.volumes.was_prepared());
         let measurement = self.observer.disk_usage.wake().filter(|_| !has_ended(pod));
         let deadlines = [decision.wake, self.reporter.retry_at(), renewal, measurement];
         let timer = async {
@@ -186,7 +187,7 @@ impl Worker {
             images: self.images.observe(node, pod).await,
             pulls: self.images.pulls.snapshot(),
             failures: self.failures.snapshot(),
-            prepared: self.volumes.is_prepared(),
+            prepared: self.volumes.is_prepared(pod),
             driver_mounts: self.volumes.driver_mounts(&node.paths(pod)),
             starting: self.tasks.starting.clone(),
             stopping: self.tasks.stopping.clone(),
@@ -229,7 +230,7 @@ impl Worker {
             }
             // The remaining steps wait until drivers have mounted the volumes, which wakes the
             // worker.
-            if result.is_ok() && *action == Action::Prepare && !self.volumes.is_prepared() {
+            if result.is_ok() && *action == Action::Prepare && !self.volumes.is_prepared(pod) {
                 break;
             }
             let has_failed = result.is_err();

@@ -113,3 +113,14 @@ impl PodEvent {
         Self { container: Some(container.into()), ..self }
     }
 }
+
+/// The volumes that a container mounts or uses as a device. As upstream, no other is set up; a
+/// `fileKeyRef` is not a use. An ephemeral container can add one later.
+pub fn used_volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
+    let mut names = BTreeSet::new();
+    for container in containers(pod) {
+        names.extend(container.volume_mounts.iter().flatten().map(|it| it.name.clone()));
+        names.extend(container.volume_devices.iter().flatten().map(|it| it.name.clone()));
+    }
+    volumes(pod).filter(move |volume| names.contains(&volume.name))
+}

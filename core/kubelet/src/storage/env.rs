@@ -12,6 +12,7 @@ use knarr_typed_core::k8s_openapi::apimachinery::pkg::api::resource::Quantity as
 use knarr_typed_core::{Container, Pod};
 
 use crate::pod::expansion::Budget;
+use crate::pod::used_volumes;
 use crate::storage::env_file::{self, EnvFiles};
 pub use crate::storage::sources::Sources;
 
@@ -131,6 +132,10 @@ fn referred(
         return pod_field(pod, &field.field_path, downward).map(Some);
     }
     if let Some(key) = &source.file_key_ref {
+        let name = &key.volume_name;
+        if !used_volumes(pod).any(|volume| volume.name == *name) {
+            return Err(format!("cannot find the volume {name:?} referenced by FileKeyRef"));
+        }
         return env_file::value(key, &downward.env_files);
     }
     if let Some(field) = &source.resource_field_ref {

@@ -17,6 +17,7 @@ use knarr_typed_core::k8s_openapi::api::core::v1::{
 use knarr_typed_core::{Container, Pod};
 use serde_json::{Value, json};
 
+use crate::pod::used_volumes;
 use crate::pod::{containers, huge_pages, resources, volumes};
 use crate::storage::env::{DownwardContext, Sources, pod_field, resource_field};
 pub use crate::storage::sources::Need;
@@ -114,7 +115,7 @@ pub fn ephemeral_claims(pod: &Pod) -> BTreeSet<String> {
 /// Everything that a Pod refers to.
 pub fn needs(pod: &Pod) -> BTreeSet<Need> {
     let mut needs = BTreeSet::new();
-    for volume in volumes(pod) {
+    for volume in used_volumes(pod) {
         if let Some(map) = &volume.config_map {
             needs.insert(Need::ConfigMap(map.name.clone()));
         }
@@ -199,7 +200,7 @@ pub fn pod_info(pod: &Pod) -> PodInfo {
 
 /// The volumes of a Pod that CSI drivers serve.
 pub fn csi_volumes(pod: &Pod, sources: &Sources) -> Vec<csi::Volume> {
-    volumes(pod).filter_map(|volume| csi_volume(pod, volume, sources)).collect()
+    used_volumes(pod).filter_map(|volume| csi_volume(pod, volume, sources)).collect()
 }
 
 fn csi_volume(pod: &Pod, volume: &Volume, sources: &Sources) -> Option<csi::Volume> {
@@ -213,7 +214,7 @@ fn csi_volume(pod: &Pod, volume: &Volume, sources: &Sources) -> Option<csi::Volu
 
 /// The Pod's non-CSI PersistentVolumes that no other Pod may use at the same time.
 pub fn single_pod_volumes(pod: &Pod, sources: &Sources) -> BTreeSet<String> {
-    let all = volumes(pod).filter_map(|volume| sources.volumes.get(&claim_name(pod, volume)?));
+    let all = used_volumes(pod).filter_map(|volume| sources.volumes.get(&claim_name(pod, volume)?));
     let is_single = |volume: &&Value| {
         let spec = &volume["spec"];
         spec["csi"].is_null() && spec["accessModes"] == json!(["ReadWriteOncePod"])
@@ -263,7 +264,7 @@ pub(crate) fn is_read_only(pod: &Pod, name: &str) -> bool {
     })
 }
 
-/// The content of each volume of a Pod, by name. The runtime mounts image volumes, and drivers
+/// The content of each used volume, by name. The runtime mounts image volumes, and drivers
 /// mount CSI volumes ([`csi_volumes`]).
 ///
 /// # Errors
@@ -300,7 +301,7 @@ pub fn each_content(
     };
     let is_ours =
         |volume: &&Volume| volume.image.is_none() && csi_volume(pod, volume, sources).is_none();
-    volumes(pod).filter(is_ours).map(content).collect()
+    used_volumes(pod).filter(is_ours).map(content).collect()
 }
 
 /// The volumes to relabel with the Pod's SELinux context: all except host and remote ones.

@@ -49,7 +49,7 @@ type Paths = BTreeMap<String, String>;
 /// The task that mounts a Pod's CSI volumes.
 pub(crate) struct PodMounts {
     mounted: watch::Receiver<Paths>,
-    wanted: usize,
+    pub(crate) wanted: usize,
     stop: watch::Sender<bool>,
     task: JoinHandle<()>,
 }

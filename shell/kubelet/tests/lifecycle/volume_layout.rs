@@ -126,3 +126,34 @@ async fn pod_of_state_format_3_keeps_its_layout_and_its_volumes_are_refreshed() 
     assert!(!pod.exists());
     assert_eq!(read(local.join("note")), "kept");
 }
+
+#[tokio::test]
+async fn unused_volume_is_set_up_only_when_an_ephemeral_container_mounts_it() {
+    let world = World::new().await;
+    let volumes = json!([{"name": "map", "configMap": {"name": "map"}},
+        {"name": "unused", "secret": {"secretName": "missing"}}]);
+    let pod = json!({"metadata": {"name": "p"}, "spec": {"nodeName": "node", "volumes": volumes,
+        "automountServiceAccountToken": false,
+        "containers": [{"name": "c", "image": "registry/i:1"}]}});
+    let pod = world.client.create(PODS, "default", &pod).await.unwrap();
+    let pod = world.config.pods_dir.join("pods").join(pod["metadata"]["uid"].as_str().unwrap());
+    world.wait_for_phase("p", "Running").await;
+    assert!(!pod.join("volumes").exists());
+
+    let map = json!({"metadata": {"name": "map"}, "data": {"key": "one"}});
+    world.client.create(CONFIG_MAPS, "default", &map).await.unwrap();
+    let debug = json!({"spec": {"ephemeralContainers": [{"name": "debug", "image": "registry/i:1",
+        "volumeMounts": [{"name": "map", "mountPath": "/map"}]}]}});
+    let key = ObjectKey::new("default", "p");
+    world.client.patch(PODS, &key, "ephemeralcontainers", PatchType::Merge, &debug).await.unwrap();
+    let is_mounted =
+        || world.runtime.state().last_mounts.iter().any(|it| it.container_path == "/map");
+    eventually(async || is_mounted()).await;
+    assert_eq!(read(world.host_path("/map").join("key")), "one");
+
+    // As if an earlier release had set up the other volume.
+    fs::create_dir_all(pod.join("volumes/kubernetes.io~secret/unused")).unwrap();
+    let at_once = json!({"gracePeriodSeconds": 0});
+    world.client.delete(PODS, &key, &at_once).await.unwrap();
+    eventually(async || !pod.exists()).await;
+}

@@ -1,0 +1,39 @@
+//! Which of a Pod's volumes are set up, and what is reported about them.
+
+use knarr_kubelet_core::env::{DownwardContext, Sources, environment};
+use knarr_kubelet_core::volumes::{Need, contents, csi_volumes, needs};
+use knarr_kubelet_core::{containers, used_volumes};
+use knarr_typed_core::Pod;
+use serde_json::{Value, json};
+
+fn pod(spec: Value) -> Pod {
+    serde_json::from_value(json!({"metadata": {"name": "p"}, "spec": spec})).unwrap()
+}
+
+fn mounting(volume: &str) -> Value {
+    json!([{"name": volume, "volumeMounts": [{"name": volume, "mountPath": "/v"}]}])
+}
+
+#[test]
+fn mounts_and_devices_of_all_kinds_of_containers_use_a_volume() {
+    let volumes = ["a", "b", "c", "d"].map(|it| json!({"name": it, "secret": {"secretName": it}}));
+    let device = json!([{"name": "c", "volumeDevices": [{"name": "b", "devicePath": "/b"}]}]);
+    let pod =
+        pod(json!({"volumes": volumes, "initContainers": mounting("a"), "containers": device,
+        "ephemeralContainers": mounting("c")}));
+    assert!(used_volumes(&pod).map(|it| &it.name).eq(["a", "b", "c"]));
+    assert_eq!(needs(&pod), ["a", "b", "c"].map(|it| Need::Secret(it.into())).into());
+}
+
+#[test]
+fn unused_volumes_are_not_set_up_even_for_a_file_key_ref() {
+    let key = json!({"volumeName": "env", "path": "f", "key": "K", "optional": true});
+    let pod = pod(json!({"volumes": [{"name": "env", "emptyDir": {}}, {"name": "s", "secret": {}},
+            {"name": "d", "csi": {"driver": "d"}}],
+        "containers": [{"name": "c", "env": [{"name": "K", "valueFrom": {"fileKeyRef": key}}]}]}));
+    let (sources, downward) = (Sources::default(), DownwardContext::default());
+    assert_eq!(contents(&pod, &sources, &downward), Ok(Vec::new()));
+    assert!(csi_volumes(&pod, &sources).is_empty());
+    let error = environment(&pod, &containers(&pod).next().unwrap(), &sources, &downward);
+    assert_eq!(error.unwrap_err(), "cannot find the volume \"env\" referenced by FileKeyRef");
+}
