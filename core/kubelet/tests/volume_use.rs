@@ -1,8 +1,9 @@
 //! Which of a Pod's volumes are set up, and what is reported about them.
 
 use knarr_kubelet_core::env::{DownwardContext, Sources, environment};
+use knarr_kubelet_core::pulls::{already_present, present};
 use knarr_kubelet_core::volumes::{Need, contents, csi_volumes, needs};
-use knarr_kubelet_core::{containers, used_volumes};
+use knarr_kubelet_core::{Pull, PullOutcome, containers, used_volumes};
 use knarr_typed_core::Pod;
 use serde_json::{Value, json};
 
@@ -36,4 +37,20 @@ fn unused_volumes_are_not_set_up_even_for_a_file_key_ref() {
     assert!(csi_volumes(&pod, &sources).is_empty());
     let error = environment(&pod, &containers(&pod).next().unwrap(), &sources, &downward);
     assert_eq!(error.unwrap_err(), "cannot find the volume \"env\" referenced by FileKeyRef");
+}
+
+#[test]
+fn present_image_volume_gets_a_pulled_event_about_the_pod() {
+    let mut list = mounting("v");
+    list[0]["image"] = "app".into();
+    let pod = pod(json!({"volumes": [{"name": "v", "image": {"reference": "data"}}],
+        "containers": list}));
+    let container = containers(&pod).next().unwrap();
+    let events = |pulled: &str| {
+        let (name, outcome) = ("v".into(), PullOutcome::Done);
+        let pull = Pull { name, attempt: 0, outcome, failures: 0, error: String::new() };
+        already_present(&pod, &container, 0, &[(pulled.into(), pull)].into())
+    };
+    assert_eq!(events("app"), [present("data")]);
+    assert_eq!(events("data"), [present("app").about("v")]);
 }

@@ -43,12 +43,6 @@ impl Pulls {
         lock(&self.known).clone()
     }
 
-    /// Whether the image was pulled for this run of a container.
-    pub(crate) fn were_for(&self, image: &str, name: &str, attempt: u32) -> bool {
-        let known = lock(&self.known);
-        known.get(image).is_some_and(|pull| pull.name == name && pull.attempt == attempt)
-    }
-
     /// Begins a pull for a container's next run.
     pub(crate) fn start(
         &mut self,

@@ -1,12 +1,13 @@
 //! Image pull decisions: use the local image, pull, or wait, with upstream's reasons and messages.
 
 use alloc::borrow::ToOwned;
+use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_typed_core::{Container, PodSpec};
+use knarr_typed_core::{Container, Pod, PodSpec};
 
 use crate::pod::PodEvent;
 use crate::sync::backoff::{delay_end, pull_again_at};
@@ -200,6 +201,23 @@ pub fn progress(image: &str, fetched: u64, total: u64) -> PodEvent {
 pub fn present(image: &str) -> PodEvent {
     let text = "already present on machine and can be accessed by the pod";
     PodEvent::normal("Pulled", format!("Container image {image:?} {text}"))
+}
+
+/// The Events for those images of a container's run that the Pod has not pulled for it. As
+/// upstream, that of an image volume is about the Pod.
+#[must_use]
+pub fn already_present(
+    pod: &Pod,
+    container: &Container,
+    attempt: u32,
+    pulls: &BTreeMap<String, Pull>,
+) -> Vec<PodEvent> {
+    let event = |image: NeededImage<'_>| match (image.run, pulls.get(image.reference)) {
+        (Some(run), Some(pull)) if run == (pull.name.as_str(), pull.attempt) => None,
+        (Some((name, _)), _) => Some(present(image.reference).about(name)),
+        (None, pull) => pull.is_none().then(|| present(image.reference)),
+    };
+    pod.spec.iter().flat_map(|spec| images(spec, container, attempt)).filter_map(event).collect()
 }
 
 /// The Event for a finished pull. `took` excludes queueing and `waited` includes it, both in

@@ -41,8 +41,9 @@ impl StartContext<'_> {
     ) -> Result<Start, StepError> {
         let Self { node, pod, observed, images, .. } = *self;
         let (name, image) = (&container.name, container.image.as_deref().unwrap_or_default());
-        if !images.pulls.were_for(image, name, attempt) {
-            let event = knarr_kubelet_core::pulls::present(image).about(name);
+        for event in
+            knarr_kubelet_core::pulls::already_present(pod, container, attempt, &observed.pulls)
+        {
             node_status::pod_event(node, pod, &event);
         }
         let downward = DownwardContext {
