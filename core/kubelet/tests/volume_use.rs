@@ -2,6 +2,7 @@
 
 use knarr_kubelet_core::env::{DownwardContext, Sources, environment};
 use knarr_kubelet_core::pulls::{already_present, present};
+use knarr_kubelet_core::volume_plugins::local_devices;
 use knarr_kubelet_core::volumes::{Need, contents, csi_volumes, needs};
 use knarr_kubelet_core::{Pull, PullOutcome, containers, used_volumes};
 use knarr_typed_core::Pod;
@@ -53,4 +54,17 @@ fn present_image_volume_gets_a_pulled_event_about_the_pod() {
     };
     assert_eq!(events("app"), [present("data")]);
     assert_eq!(events("data"), [present("app").about("v")]);
+}
+
+#[test]
+fn only_a_local_block_volume_is_linked_by_its_persistent_volume_name() {
+    let pod = pod(json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}],
+        "containers": []}));
+    let devices = |kind: &str, mode: &str| {
+        let spec = json!({kind: {"path": "/dev/sdb"}, "volumeMode": mode});
+        let volumes = [("c".into(), json!({"metadata": {"name": "pv"}, "spec": spec}))].into();
+        local_devices(&pod, &Sources { volumes, ..Sources::default() })
+    };
+    assert_eq!(devices("local", "Block"), [("pv".into(), "/dev/sdb".into())].into());
+    assert!(devices("local", "Filesystem").is_empty() && devices("hostPath", "Block").is_empty());
 }

@@ -15,7 +15,9 @@ use knarr_kubelet_core::config::Paths;
 use knarr_kubelet_core::env::{DownwardContext, Sources};
 use knarr_kubelet_core::pod_certificates;
 use knarr_kubelet_core::tokens::Token;
-use knarr_kubelet_core::volume_plugins::{LOCAL_VOLUMES, directories};
+use knarr_kubelet_core::volume_plugins::{
+    LOCAL_DEVICES, LOCAL_VOLUMES, directories, local_devices,
+};
 use knarr_kubelet_core::volumes::{
     Content, Need, check_modes, csi_volumes, each_content, ephemeral_claims, fs_group, needs,
     shown, single_pod_volumes,
@@ -125,7 +127,7 @@ impl PodVolumes {
         // If the check fails, assume that it exists.
         let is_there = |dir: &str| Path::new(&paths.pod).join(dir).try_exists().unwrap_or(true);
         let volumes = pod_volumes_dir();
-        let dirs = [&*volumes, CLAIMS_DIR, LOCAL_VOLUMES, single_pod::DIR];
+        let dirs = [&*volumes, CLAIMS_DIR, LOCAL_VOLUMES, LOCAL_DEVICES, single_pod::DIR];
         let mounts = self.driver_mounts.as_ref().map(|mounts| mounts.paths().is_some());
         let claims = self.claims.as_ref().map(PodClaims::is_done);
         match (mounts, claims) {
@@ -222,17 +224,21 @@ impl PodVolumes {
             each.filter_map(|it| it.map_err(|why| errors.push(why)).ok()).collect();
         let (paths, group) = (node.paths(pod), fs_group(pod));
         let (own, mut single) = (node.clone(), single_pod_volumes(pod, &self.sources));
+        let mut devices = local_devices(pod, &self.sources);
         if !errors.is_empty() {
             // A Pod that cannot start takes no volume and changes no ownership at each retry.
             contents.retain(|(_, content)| matches!(content, Content::Host(..)));
             single.clear();
+            devices.clear();
         }
         let (dirs, began) = (directories(pod, &self.sources), std::time::Instant::now());
         let made = blocking(move || {
             own.single_pod_volumes
                 .acquire(Path::new(&paths.pod), &single)
                 .map_err(|why| vec![why])?;
-            files::prepare_pod(&paths, dirs, &contents, group)
+            let made = files::prepare_pod(&paths, dirs, &contents, group)?;
+            let linked = volume_dirs::link_local_devices(Path::new(&paths.pod), &devices);
+            linked.map(|()| made).map_err(|error| vec![format!("failed to link a device: {error}")])
         });
         let made = made.await;
         crate::metrics::mounted(crate::metrics::UNKNOWN_PLUGIN, began, made.is_ok());

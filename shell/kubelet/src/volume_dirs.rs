@@ -10,7 +10,9 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use knarr_kubelet_core::config::Paths;
-use knarr_kubelet_core::volume_plugins::{Directories, LOCAL_VOLUMES, with_existing};
+use knarr_kubelet_core::volume_plugins::{
+    Directories, LOCAL_DEVICES, LOCAL_VOLUMES, with_existing,
+};
 use knarr_mount::{remove_dir_all, unmount_below};
 use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
 
@@ -50,11 +52,31 @@ pub(crate) fn bind_local(volume: &Path, target: &Path) -> io::Result<()> {
     Ok(mount_change(target, MountPropagationFlags::DOWNSTREAM)?)
 }
 
-/// Unmounts a terminated Pod's local volumes. Safe to repeat.
+/// Links local block volumes in the Pod's directory to their devices, for node agents.
+pub(crate) fn link_local_devices(
+    pod_dir: &Path,
+    devices: &BTreeMap<String, String>,
+) -> io::Result<()> {
+    let dir = pod_dir.join(LOCAL_DEVICES);
+    for (name, device) in devices {
+        let (link, device) = (dir.join(name), fs::canonicalize(device)?);
+        // A device may have another name after a reboot.
+        if !fs::read_link(&link).is_ok_and(|target| target == device) {
+            files::dir(&dir, 0o750)?;
+            fs::remove_file(&link).or_else(files::absent)?;
+            std::os::unix::fs::symlink(device, link)?;
+        }
+    }
+    Ok(())
+}
+
+/// Unmounts a terminated Pod's local volumes, and removes its device links without following them.
+/// Safe to repeat.
 pub(crate) fn unbind_local(pod_dir: &Path) -> io::Result<()> {
     let dir = pod_dir.join(LOCAL_VOLUMES);
     unmount_below(&dir)?;
-    remove_dir_all(dir)
+    remove_dir_all(dir)?;
+    remove_dir_all(pod_dir.join(LOCAL_DEVICES))
 }
 
 #[cfg(test)]
@@ -141,6 +163,28 @@ mod tests {
         assert!(bound.target.join("disk/file").exists());
         files::remove_pod(&bound.paths).unwrap();
         assert!(bound.volume.join("disk/file").exists());
+    }
+
+    #[test]
+    fn device_link_is_renewed_and_removed_without_touching_its_target() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().canonicalize().unwrap();
+        let [pod, logs] = ["pod", "logs"].map(|name| root.join(name).display().to_string());
+        let paths = Paths { pod, logs, ..Paths::default() };
+        let (pod, link) = (Path::new(&paths.pod), root.join("pod").join(LOCAL_DEVICES).join("pv"));
+        // Directories stand in for devices: a removal that followed the link would empty them.
+        let link_to = |name: &str| {
+            fs::create_dir_all(root.join(name).join("data")).unwrap();
+            let devices = [("pv".to_owned(), root.join(name).display().to_string())];
+            link_local_devices(pod, &devices.into()).unwrap();
+            assert_eq!(fs::read_link(&link).unwrap(), root.join(name));
+        };
+        ["sda", "sda", "sdb"].into_iter().for_each(link_to);
+        unbind_local(pod).unwrap();
+        assert!(!link.is_symlink() && root.join("sdb/data").exists());
+        link_to("sda");
+        files::remove_pod(&paths).unwrap();
+        assert!(!pod.exists() && root.join("sda/data").exists());
     }
 
     #[test]

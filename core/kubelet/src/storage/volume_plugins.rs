@@ -21,6 +21,8 @@ use crate::storage::volumes::claim_name;
 
 /// The directory of the bind mounts of local PersistentVolumes, relative to the Pod's.
 pub const LOCAL_VOLUMES: &str = "volumes/kubernetes.io~local-volume";
+/// The directory of the links to local block volumes, relative to the Pod's.
+pub const LOCAL_DEVICES: &str = "volumeDevices/kubernetes.io~local-volume";
 const NFS_VOLUMES: &str = "volumes/kubernetes.io~nfs";
 
 /// Directories relative to the Pod's, by volume name. Host paths, block devices, images and CSI
@@ -43,6 +45,18 @@ pub fn directories(pod: &Pod, sources: &Sources) -> Directories {
         all.insert(volume.name.clone(), directory);
     }
     all
+}
+
+/// The devices of a Pod's local block volumes, by their links' names in [`LOCAL_DEVICES`].
+#[must_use]
+pub fn local_devices(pod: &Pod, sources: &Sources) -> BTreeMap<String, String> {
+    let device = |volume: &Volume| {
+        let claimed = sources.volumes.get(&claim_name(pod, volume)?)?;
+        let (name, spec) = (claimed["metadata"]["name"].as_str()?, &claimed["spec"]);
+        let path = spec["local"]["path"].as_str().filter(|_| spec["volumeMode"] == "Block")?;
+        Some((name.to_owned(), path.to_owned()))
+    };
+    volumes(pod).filter_map(device).collect()
 }
 
 fn inline(volume: &Volume) -> Option<String> {
