@@ -4,7 +4,9 @@
 mod certificates;
 mod eviction;
 mod golden;
+mod layers;
 mod limits;
 mod security_context;
 mod topology;
 mod values;
+mod volume_use;
