@@ -15,7 +15,7 @@ const READERS: [&str; 9] = [
     "core/kubelet/src",
     "core/scheduler/src",
     "core/oci/src",
-    "core/apiserver/src/admission",
+    "core/admission/src",
     "shell/kubelet/src",
     "shell/sandbox/src",
 ];
@@ -34,7 +34,7 @@ type Types = BTreeMap<String, Vec<(String, String)>>;
 /// Returns the violations.
 pub(crate) fn check(root: &Path) -> Vec<String> {
     let read = |path: &str| fs::read_to_string(root.join(path)).unwrap_or_default();
-    let table = read("core/apiserver/data/unimplemented_fields.txt");
+    let table = read("core/admission/data/unimplemented_fields.txt");
     let rows: Vec<Vec<&str>> = table
         .lines()
         .filter(|line| !line.starts_with('#'))

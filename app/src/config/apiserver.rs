@@ -12,7 +12,7 @@ use knarr_api_core::ip::Cidr;
 use knarr_api_core::{Feature, Features};
 use knarr_apiserver::{EncryptionConfig, Server, ServerConfig};
 use knarr_apiserver_core::bootstrap::{AddOn, Scope};
-use knarr_apiserver_core::{Config, ExternalIps, Plugins};
+use knarr_apiserver_core::{Config, ExternalIps, Plugins, choose_plugins};
 
 use crate::base::fatal::Fatal;
 use crate::base::version::VERSION;
@@ -54,7 +54,7 @@ impl ApiServerLoader {
             pki: PkiFiles { flags: flags.pki.clone(), existing },
             access,
             audit: flags.audit.clone(),
-            plugins: Plugins::choose(
+            plugins: choose_plugins(
                 &flags.enable_admission_plugins,
                 &flags.disable_admission_plugins,
             ),

@@ -10,265 +10,45 @@
 //! sets the identity headers.
 
 use alloc::borrow::ToOwned;
-use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
-use knarr_api_core::{GroupResource, ObjectKey, Status, encoded};
-use knarr_schema_core::filter_paths;
-use serde::Deserialize;
+use knarr_api_core::{GroupResource, ObjectKey, encoded};
+use knarr_apiserver_context_core::api_services::condition;
+use knarr_apiserver_context_core::metadata::seconds;
+use knarr_apiserver_context_core::object::text;
+use knarr_apiserver_context_core::proxy::{ProxyTarget, slices_of};
+use knarr_apiserver_context_core::request::Request;
+use knarr_apiserver_context_core::views::Views;
+use knarr_apiserver_context_core::webhook::ServiceReference;
+use knarr_apiserver_context_core::{Context, User};
 use serde_json::{Value, json};
 
-use crate::call::World;
-use crate::meta::seconds;
-use crate::object::text;
-use crate::request::{Request, User};
-use crate::resource_metrics;
-use crate::response::{ProxyMode, ProxyTarget, Response, Transport};
-use crate::streams::{proxied, service_host, slices_of};
-use crate::views::Views;
-use crate::webhook::ServiceReference;
+use crate::response::Response;
+use crate::streams::{is_proxy, proxied};
 
 pub(crate) const API_SERVICES: GroupResource<'_> =
     GroupResource { group: "apiregistration.k8s.io", resource: "apiservices" };
 
-/// The APIServices that name a Service, and that of `metrics.k8s.io`, by name.
-#[derive(Clone)]
-pub(crate) struct ApiServices(BTreeMap<String, ApiService>);
-
-/// The APIServiceSpec of a group version that is not in the catalog.
-#[derive(Clone, Debug, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct ApiService {
-    pub(crate) group: String,
-    pub(crate) version: String,
-    /// `None` if it is served locally.
-    service: Option<ServiceReference>,
-    /// PEM in base64.
-    #[serde(default)]
-    ca_bundle: String,
-    #[serde(default, rename = "insecureSkipTLSVerify")]
-    insecure: bool,
-    #[serde(default)]
-    group_priority_minimum: i64,
-    #[serde(default)]
-    version_priority: i64,
-    #[serde(skip)]
-    is_available: bool,
-    /// Its APIResources, as last fetched from its server.
-    #[serde(skip)]
-    pub(crate) resources: Vec<Value>,
-    /// Its `/openapi/v2` document, as JSON.
-    #[serde(skip)]
-    openapi: Bytes,
-}
-
-impl Default for ApiServices {
-    fn default() -> Self {
-        let metrics = ApiService::metrics();
-        Self([(metrics.name(), metrics)].into())
-    }
-}
-
-impl ApiServices {
-    /// Adds, replaces or removes (`None`) an APIService.
-    pub(crate) fn put(&mut self, name: String, object: Option<Value>) {
-        let service = object.as_ref().and_then(|tree| {
-            let known = self.0.get(&name);
-            tree["spec"]["service"].as_object()?;
-            Some(ApiService {
-                is_available: condition(tree).is_some_and(|is| is["status"] == "True"),
-                resources: known.map(|known| known.resources.clone()).unwrap_or_default(),
-                openapi: known.map(|known| known.openapi.clone()).unwrap_or_default(),
-                ..ApiService::deserialize(&tree["spec"]).ok()?
-            })
-        });
-        let metrics = Some(ApiService::metrics()).filter(|own| own.name() == name);
-        match service.or(metrics) {
-            Some(service) => drop(self.0.insert(name, service)),
-            None => drop(self.0.remove(&name)),
-        }
-    }
-
-    /// In discovery order, preferred first.
-    pub(crate) fn by_priority(&self) -> Vec<&ApiService> {
-        let mut all: Vec<&ApiService> = self.0.values().collect();
-        all.sort_by_key(|one| (-one.group_priority_minimum, &one.group, -one.version_priority));
-        all
-    }
-
-    pub(crate) fn get(&self, group: &str, version: &str) -> Option<&ApiService> {
-        self.0.get(&format!("{version}.{group}"))
-    }
-
-    fn discovered(&mut self, name: &str, resources: Vec<Value>) {
-        if let Some(service) = self.0.get_mut(name) {
-            service.resources = resources;
-        }
-    }
-}
-
-impl ApiService {
-    /// Whether the API server itself serves it.
-    pub(crate) fn is_built_in(&self) -> bool {
-        self.service.is_none()
-    }
-
-    fn metrics() -> Self {
-        Self {
-            group: resource_metrics::GROUP.to_owned(),
-            version: "v1beta1".to_owned(),
-            service: None,
-            ca_bundle: String::new(),
-            insecure: false,
-            group_priority_minimum: 100,
-            version_priority: 100,
-            is_available: true,
-            resources: resource_metrics::resources(),
-            openapi: Bytes::new(),
-        }
-    }
-
-    fn name(&self) -> String {
-        format!("{}.{}", self.version, self.group)
-    }
-
-    /// Its resources as APIResourceDiscovery.
-    pub(crate) fn discovered(&self) -> Vec<Value> {
-        let kind = |resource: &Value| {
-            let or = |field: &str, own: &String| match text(resource, field) {
-                "" => own.clone(),
-                other => other.to_owned(),
-            };
-            json!({"group": or("/group", &self.group), "version": or("/version", &self.version),
-                "kind": resource["kind"]})
-        };
-        let mut found: Vec<Value> = Vec::new();
-        for resource in &self.resources {
-            let name = text(resource, "/name");
-            let Some((of, subresource)) = name.split_once('/') else {
-                let scope = if resource["namespaced"] == true { "Namespaced" } else { "Cluster" };
-                let mut entry = json!({"resource": name, "responseKind": kind(resource),
-                    "scope": scope, "singularResource": resource["singularName"],
-                    "verbs": resource["verbs"]});
-                for list in ["shortNames", "categories"] {
-                    if let Some(words) = resource.get(list) {
-                        entry[list] = words.clone();
-                    }
-                }
-                found.push(entry);
-                continue;
-            };
-            let entry = json!({"subresource": subresource, "responseKind": kind(resource),
-                "verbs": resource["verbs"]});
-            let of = found.iter_mut().find(|one| one["resource"] == *of);
-            if let Some(subresources) = of.map(|one| &mut one["subresources"]) {
-                match subresources {
-                    Value::Array(list) => list.push(entry),
-                    none => *none = json!([entry]),
-                }
-            }
-        }
-        found
-    }
-
-    fn target(
-        &self,
-        world: &World,
-        target: String,
-        identity: Vec<(String, String)>,
-    ) -> Result<ProxyTarget, Status> {
-        let service = self.service.as_ref().ok_or_else(Status::no_such_path)?;
-        let ServiceReference { namespace, name, port, .. } = service;
-        let key = ObjectKey::new(namespace, name);
-        let services = GroupResource { group: "", resource: "services" };
-        let missing = || Status::not_found(services, name);
-        let kind = world.catalog().preferred(services).ok_or_else(missing)?;
-        let service = world.snapshot.tree(kind, &key).ok_or_else(missing)?;
-        let transport = Transport::Aggregated {
-            name: format!("{name}.{namespace}.svc"),
-            ca_bundle: STANDARD.decode(&self.ca_bundle).map(Bytes::from).unwrap_or_default(),
-            insecure: self.insecure,
-        };
-        let host = service_host(world, &service, &key, &format!("{port}"))?;
-        Ok(ProxyTarget { host, target, transport, mode: ProxyMode::Delegate(identity) })
-    }
-}
-
-impl Views {
-    /// The APIService that serves a path, if it is aggregated: `/apis/GROUP/VERSION/…` or
-    /// `/openapi/v3/apis/GROUP/VERSION`.
-    pub(crate) fn aggregated(&self, path: &str) -> Option<&ApiService> {
-        let path = path.strip_prefix("/openapi/v3").unwrap_or(path);
-        let mut parts = path.strip_prefix("/apis/")?.split('/');
-        let (group, version) = (parts.next()?, parts.next()?);
-        let service = self.api_services.get(group, version)?;
-        service.service.as_ref()?;
-        let mut ours = self.catalog.kinds();
-        let is_ours = ours.any(|kind| kind.group == group && kind.version == version);
-        (!is_ours).then_some(service)
-    }
-
-    /// Whether requests for this path are proxied with their body unread.
-    pub fn passes_on(&self, path: &str) -> bool {
-        crate::streams::is_proxy(path) || self.aggregated(path).is_some()
-    }
-
-    /// The names of the APIServices that are backed by other servers.
-    pub fn aggregated_names(&self) -> Vec<String> {
-        let all = self.api_services.0.iter().filter(|(_, service)| service.service.is_some());
-        all.map(|(name, _)| name.clone()).collect()
-    }
-
-    /// Records an aggregated API server's APIResourceList.
-    pub fn discovered(&mut self, name: &str, list: &Value) {
-        let resources = list["resources"].as_array().cloned().unwrap_or_default();
-        Arc::make_mut(&mut self.api_services).discovered(name, resources);
-    }
-
-    /// Records an aggregated API server's response to [`openapi_request`]. Only its own group
-    /// version is used.
-    pub fn described(&mut self, name: &str, mut document: Value) {
-        let Some(known) = self.api_services.0.get(name) else { return };
-        filter_paths(&mut document, &format!("/apis/{}/{}/", known.group, known.version));
-        let text = serde_json::to_vec(&document).unwrap_or_default();
-        if known.openapi != text
-            && let Some(own) = Arc::make_mut(&mut self.api_services).0.get_mut(name)
-        {
-            own.openapi = text.into();
-        }
-    }
-
-    /// The OpenAPI documents of aggregated API servers, in order of preference.
-    pub fn openapi_elsewhere(&self) -> Vec<Bytes> {
-        let all = self.api_services.by_priority().into_iter();
-        let elsewhere = |own: &&ApiService| {
-            let path = format!("/apis/{}/{}", own.group, own.version);
-            !own.openapi.is_empty() && self.aggregated(&path).is_some()
-        };
-        all.filter(elsewhere).map(|own| own.openapi.clone()).collect()
-    }
-}
-
 /// The request for an aggregated API server's OpenAPI document.
-pub fn openapi_request(world: &World, name: &str) -> Option<ProxyTarget> {
-    let own = world.views.api_services.0.get(name).filter(|own| own.is_available)?;
+pub fn openapi_request(ctx: &Context, name: &str) -> Option<ProxyTarget> {
+    let own = ctx.views.api_services.named(name).filter(|own| own.is_available)?;
     let user = User { name: "system:aggregator".to_owned(), ..User::default() };
-    own.target(world, "/openapi/v2".to_owned(), identity(&user)).ok()
+    own.target(ctx, "/openapi/v2".to_owned(), identity(&user)).ok()
+}
+
+/// Whether requests for this path are proxied with their body unread.
+pub fn is_proxied(views: &Views, path: &str) -> bool {
+    is_proxy(path) || views.aggregated(path).is_some()
 }
 
 /// Proxies a request, if its path is aggregated.
-pub(crate) fn proxy(world: &World, request: &Request, user: &User) -> Option<Response> {
-    let service = world.views.aggregated(&request.path)?;
+pub(crate) fn proxy(ctx: &Context, request: &Request, user: &User) -> Option<Response> {
+    let service = ctx.views.aggregated(&request.path)?;
     let query = if request.query.is_empty() { "" } else { "?" };
     let target = format!("{}{query}{}", request.path, request.query);
-    let target =
-        service.target(world, target, identity(user)).ok().filter(|_| service.is_available);
+    let target = service.target(ctx, target, identity(user)).ok().filter(|_| service.is_available);
     Some(match target {
         Some(target) => proxied(target),
         None => Response::text(503, "service unavailable\n"),
@@ -327,15 +107,15 @@ impl Availability {
 ///
 /// # Errors
 /// If the server cannot be probed.
-pub fn discovery_check(world: &World, name: &str) -> Result<ProxyTarget, Availability> {
+pub fn discovery_check(ctx: &Context, name: &str) -> Result<ProxyTarget, Availability> {
     let gone = || Availability::missing("ServiceNotFound", String::new());
-    let own = world.views.api_services.0.get(name).ok_or_else(gone)?;
+    let own = ctx.views.api_services.named(name).ok_or_else(gone)?;
     let ServiceReference { namespace, name, port, .. } = own.service.as_ref().ok_or_else(gone)?;
     let service = format!("service/{name} in {namespace:?}");
     let key = ObjectKey::new(namespace, name);
     let services = GroupResource { group: "", resource: "services" };
-    let kind = world.catalog().preferred(services);
-    let found = kind.and_then(|kind| world.snapshot.tree(kind, &key)).ok_or_else(|| {
+    let kind = ctx.catalog().preferred(services);
+    let found = kind.and_then(|kind| ctx.snapshot.tree(kind, &key)).ok_or_else(|| {
         Availability::missing("ServiceNotFound", format!("{service} is not present"))
     })?;
     let mut ports = found["spec"]["ports"].as_array().into_iter().flatten();
@@ -345,14 +125,14 @@ pub fn discovery_check(world: &World, name: &str) -> Result<ProxyTarget, Availab
         let why = format!("{service} is not listening on port {port}");
         return Err(Availability::missing("ServicePortError", why));
     }
-    if has_endpoints && slices_of(world, &key).is_empty() {
+    if has_endpoints && slices_of(ctx, &key).is_empty() {
         let why = format!("cannot find endpointslices for {service}");
         return Err(Availability::missing("EndpointsNotFound", why));
     }
     let user = User { name: "system:kube-aggregator".to_owned(), ..User::default() };
     let user = User { groups: ["system:masters".to_owned()].into(), ..user };
     let path = format!("/apis/{}/{}", own.group, own.version);
-    own.target(world, path, identity(&user)).map_err(|_| {
+    own.target(ctx, path, identity(&user)).map_err(|_| {
         let port = service_port.map_or("", |port| text(port, "/name"));
         let why = format!("endpointslices for {service} have no addresses with port name {port:?}");
         Availability::missing("MissingEndpoints", why)
@@ -360,9 +140,9 @@ pub fn discovery_check(world: &World, name: &str) -> Result<ProxyTarget, Availab
 }
 
 /// The strategic merge patch for an APIService's status; `None` if it is up to date.
-pub fn availability(world: &World, name: &str, now: &Availability) -> Option<Value> {
-    let kind = world.catalog().preferred(API_SERVICES)?;
-    let object = world.snapshot.tree(kind, &ObjectKey::new("", name))?;
+pub fn availability(ctx: &Context, name: &str, now: &Availability) -> Option<Value> {
+    let kind = ctx.catalog().preferred(API_SERVICES)?;
+    let object = ctx.snapshot.tree(kind, &ObjectKey::new("", name))?;
     let status = if now.is_available { "True" } else { "False" };
     let old = condition(&object).unwrap_or(&Value::Null);
     if old["status"] == status && old["reason"] == now.reason && old["message"] == *now.message {
@@ -371,12 +151,7 @@ pub fn availability(world: &World, name: &str, now: &Availability) -> Option<Val
     let mut new = json!({"type": "Available", "status": status, "reason": now.reason,
         "message": now.message});
     if old["status"] != status {
-        new["lastTransitionTime"] = seconds(world.now).into();
+        new["lastTransitionTime"] = seconds(ctx.now).into();
     }
     Some(json!({"status": {"conditions": [new]}}))
-}
-
-fn condition(object: &Value) -> Option<&Value> {
-    let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
-    conditions.find(|condition| condition["type"] == "Available")
 }

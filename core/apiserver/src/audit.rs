@@ -4,41 +4,40 @@ use alloc::borrow::ToOwned;
 use alloc::string::String;
 
 use bytes::Bytes;
+use knarr_apiserver_context_core::request::RequestInfo;
+use knarr_apiserver_context_core::{Context, User, rbac};
 use knarr_audit_core::{Level, MAX_OBJECT};
 use serde_json::Value;
 
-use crate::call::World;
-use crate::rbac;
-use crate::request::{RequestInfo, User};
 use crate::response::{Body, Response};
 
 /// Records the impersonated user, and the verb that allowed it.
-pub(crate) fn impersonated(world: &World, user: &User, verb: &str) {
+pub(crate) fn impersonated(ctx: &Context, user: &User, verb: &str) {
     let constraint = if verb == "impersonate" { "" } else { verb };
-    world.audit.note(Level::Metadata, |record| record.impersonated(user.clone(), constraint));
+    ctx.audit.note(Level::Metadata, |record| record.impersonated(user.clone(), constraint));
 }
 
 /// Records the authorization decision and its reason.
 pub(crate) fn authorized(
-    world: &World,
+    ctx: &Context,
     user: &User,
     wanted: &rbac::Attributes,
     refusal: Option<&String>,
 ) {
     let word = if refusal.is_none() { "allow" } else { "forbid" };
-    world.audit.annotate("authorization.k8s.io/decision", || word.to_owned());
-    world.audit.annotate("authorization.k8s.io/reason", || match refusal {
+    ctx.audit.annotate("authorization.k8s.io/decision", || word.to_owned());
+    ctx.audit.annotate("authorization.k8s.io/reason", || match refusal {
         None if user.in_group("system:masters") => String::new(),
-        None => world.views.rbac.grant(user, wanted).unwrap_or_default(),
+        None => ctx.views.rbac.grant(user, wanted).unwrap_or_default(),
         Some(why) => why.clone(),
     });
 }
 
 /// Records the request body: objects decoded, patches as sent.
-pub(crate) fn sent(world: &World, info: &RequestInfo, body: &[u8]) {
+pub(crate) fn sent(ctx: &Context, info: &RequestInfo, body: &[u8]) {
     let object = || {
         let kind = info.kind.as_ref().filter(|_| ["create", "update"].contains(&info.verb))?;
-        let schema = world.schema();
+        let schema = ctx.schema();
         let id = schema.kind_type(&kind.group, &kind.version, &kind.kind)?;
         let mut tree = schema.decode(id, body).ok()?.tree;
         schema.default(id, &mut tree);
@@ -54,15 +53,15 @@ pub(crate) fn sent(world: &World, info: &RequestInfo, body: &[u8]) {
         Some(options)
     };
     if info.verb == "patch" {
-        world.audit.note(Level::Request, |record| record.request_patch(plain()));
+        ctx.audit.note(Level::Request, |record| record.request_patch(plain()));
     } else if !body.is_empty() {
-        request_object(world, || object().or_else(options));
+        request_object(ctx, || object().or_else(options));
     }
 }
 
 /// Records the request object.
-pub(crate) fn request_object(world: &World, object: impl FnOnce() -> Option<Value>) {
-    world.audit.note(Level::Metadata, |record| {
+pub(crate) fn request_object(ctx: &Context, object: impl FnOnce() -> Option<Value>) {
+    ctx.audit.note(Level::Metadata, |record| {
         if let Some(object) = object() {
             record.request_object(object);
         }
@@ -70,13 +69,13 @@ pub(crate) fn request_object(world: &World, object: impl FnOnce() -> Option<Valu
 }
 
 /// Records the response.
-pub(crate) fn answered(world: &World, response: &Response) {
+pub(crate) fn answered(ctx: &Context, response: &Response) {
     let Body::Chunks(chunks) = &response.body else { return };
     let size: usize = chunks.iter().map(Bytes::len).sum();
     let body = || serde_json::from_slice::<Value>(&response.bytes()?).ok();
     let says_status =
         |chunk: &Bytes| str::from_utf8(chunk).is_ok_and(|text| text.contains(r#""kind":"Status""#));
-    world.audit.note(Level::Metadata, |record| {
+    ctx.audit.note(Level::Metadata, |record| {
         // Stored objects come in several chunks, a Status in one.
         let status = matches!(&chunks[..], [chunk] if says_status(chunk)).then(body).flatten();
         if let Some(status) = status.filter(|status| status["kind"] == "Status") {
@@ -84,7 +83,7 @@ pub(crate) fn answered(world: &World, response: &Response) {
             record.response_status(status.unwrap_or_default());
         }
     });
-    world.audit.note(Level::RequestResponse, |record| {
+    ctx.audit.note(Level::RequestResponse, |record| {
         if size > MAX_OBJECT {
             record.response_object(None);
         } else if let Some(object) = body().filter(|body| body["kind"].is_string()) {

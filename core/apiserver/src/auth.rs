@@ -9,88 +9,39 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::{GroupResource, ObjectKey, Reason, Status};
-use knarr_auth_core::Authorizer;
+use knarr_apiserver_context_core::authz::{self, check};
+use knarr_apiserver_context_core::config::Access;
+use knarr_apiserver_context_core::credential::{Claims, Credential};
+use knarr_apiserver_context_core::object::text;
+use knarr_apiserver_context_core::rbac::Attributes;
+use knarr_apiserver_context_core::request::{Request, RequestInfo};
+use knarr_apiserver_context_core::views::Views;
+use knarr_apiserver_context_core::{Context, Exchange, User};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq;
 
-use crate::authz_webhook::Verdict;
-use crate::call::{Access, World};
-use crate::exchange::Exchange;
-use crate::object::text;
-use crate::rbac::Attributes;
-use crate::request::{Request, RequestInfo, User};
-use crate::views::Views;
-use crate::{audit, node_authorizer};
+use crate::audit;
 
 /// A token stays valid this long after its bound object's deletion timestamp.
 const LEEWAY: SignedDuration = SignedDuration::from_secs(60);
 
-/// The credential of a request. The shell verifies signatures; this crate checks that the bearer
-/// still exists.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Credential {
-    /// No credential.
-    None,
-    /// A client certificate that the cluster's CA signed.
-    Certificate {
-        /// The subject's common name: the user.
-        name: String,
-        /// The subject's organizations: the groups.
-        groups: Vec<String>,
-        /// The subject's UID attribute; empty without one.
-        uid: String,
-    },
-    /// A client certificate that the cluster's CA signed, with a subject that names no valid user.
-    Invalid,
-    /// A bearer token that is not one of this server's service account tokens.
-    Token(String),
-    /// A service account token with a valid signature, audience and lifetime.
-    ServiceAccount(Claims),
-    /// A user that the shell authenticated: an in-process component, or the bearer of an externally
-    /// verified token.
-    Component(User),
-    /// The user that an authenticated front proxy names in request headers.
-    Proxied(User),
-}
-
-/// The private claims of a service account token (`kubernetes.io`).
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Claims {
-    /// Namespace of the account.
-    pub namespace: String,
-    /// Name of the account.
-    pub name: String,
-    /// The account's uid, which distinguishes it from a later account of the same name.
-    pub uid: String,
-    /// Name and uid of the Pod the token is bound to.
-    pub pod: Option<(String, String)>,
-    /// Name and uid of the Secret the token is bound to.
-    pub secret: Option<(String, String)>,
-    /// Name and uid of the node that the Pod runs on, or that the token is bound to.
-    pub node: Option<(String, String)>,
-    /// For a legacy token, the name of the Secret that must hold it, and the token's SHA-256.
-    pub legacy: Option<(String, [u8; 32])>,
-    /// The token's own id.
-    pub id: String,
-}
-
 /// Authenticates a request, with external authenticators if needed.
 pub(crate) async fn identify(exchange: &Exchange, request: &Request) -> Result<User, Status> {
-    let world = &exchange.world();
-    let Access { anonymous, has_other_tokens, .. } = &world.config.access;
-    match (&request.credential, authenticate(world, &request.credential)) {
+    let ctx = &exchange.context();
+    let Access { anonymous, has_other_tokens, .. } = &ctx.config.access;
+    match (&request.credential, authenticate(ctx, &request.credential)) {
         (Credential::None, _) if !anonymous.takes(&request.path) => Err(unauthorized()),
         (Credential::Token(token), Err(refusal)) if *has_other_tokens && !token.is_empty() => {
             let whose = exchange.verify_token(token.clone(), Vec::new()).await;
-            authenticate(&exchange.world(), &whose.ok_or(refusal)?.0)
+            authenticate(&exchange.context(), &whose.ok_or(refusal)?.0)
         }
         (_, user) => user,
     }
 }
 
 /// Authenticates a credential locally.
-pub(crate) fn authenticate(world: &World, credential: &Credential) -> Result<User, Status> {
+pub(crate) fn authenticate(ctx: &Context, credential: &Credential) -> Result<User, Status> {
     match credential {
         Credential::None => Ok(User::anonymous()),
         Credential::Component(user) | Credential::Proxied(user) => Ok(user.clone()),
@@ -99,8 +50,8 @@ pub(crate) fn authenticate(world: &World, credential: &Credential) -> Result<Use
             Ok(User { uid: uid.clone(), ..User::new(name, &groups) })
         }
         Credential::Invalid => Err(unauthorized()),
-        Credential::ServiceAccount(claims) => service_account(world, claims),
-        Credential::Token(token) => bootstrap_token(world, token),
+        Credential::ServiceAccount(claims) => service_account(ctx, claims),
+        Credential::Token(token) => bootstrap_token(ctx, token),
     }
 }
 
@@ -113,12 +64,12 @@ fn unauthorized() -> Status {
 }
 
 /// Checks that a token's service account and bound objects still exist.
-fn service_account(world: &World, claims: &Claims) -> Result<User, Status> {
+fn service_account(ctx: &Context, claims: &Claims) -> Result<User, Status> {
     let lives = |resource: &str, namespace: &str, name: &str, uid: &str| {
-        let kind = world.catalog().preferred(GroupResource { group: "", resource })?;
-        let object = world.snapshot.tree(kind, &ObjectKey::new(namespace, name))?;
+        let kind = ctx.catalog().preferred(GroupResource { group: "", resource })?;
+        let object = ctx.snapshot.tree(kind, &ObjectKey::new(namespace, name))?;
         let deleted = text(&object, "/metadata/deletionTimestamp").parse::<Timestamp>();
-        let gone = deleted.is_ok_and(|at| at < world.now - LEEWAY);
+        let gone = deleted.is_ok_and(|at| at < ctx.now - LEEWAY);
         (text(&object, "/metadata/uid") == uid && !gone).then_some(())
     };
     let space = claims.namespace.as_str();
@@ -135,7 +86,7 @@ fn service_account(world: &World, claims: &Claims) -> Result<User, Status> {
             lives(resource, namespace, name, uid).ok_or_else(unauthorized)?;
         }
     }
-    if claims.legacy.as_ref().is_some_and(|legacy| !holds_token(world, space, legacy)) {
+    if claims.legacy.as_ref().is_some_and(|legacy| !holds_token(ctx, space, legacy)) {
         return Err(unauthorized());
     }
     let namespace = &claims.namespace;
@@ -159,9 +110,9 @@ fn service_account(world: &World, claims: &Claims) -> Result<User, Status> {
 }
 
 /// Whether a Secret still holds a legacy token, and has not been invalidated for lack of use.
-fn holds_token(world: &World, namespace: &str, (name, digest): &(String, [u8; 32])) -> bool {
-    let kind = world.catalog().preferred(GroupResource { group: "", resource: "secrets" });
-    let secret = kind.and_then(|kind| world.snapshot.tree(kind, &ObjectKey::new(namespace, name)));
+fn holds_token(ctx: &Context, namespace: &str, (name, digest): &(String, [u8; 32])) -> bool {
+    let kind = ctx.catalog().preferred(GroupResource { group: "", resource: "secrets" });
+    let secret = kind.and_then(|kind| ctx.snapshot.tree(kind, &ObjectKey::new(namespace, name)));
     secret.is_some_and(|secret| {
         text(&secret, "/metadata/deletionTimestamp").is_empty()
             && text(&secret, "/metadata/labels/kubernetes.io~1legacy-token-invalid-since")
@@ -171,24 +122,24 @@ fn holds_token(world: &World, namespace: &str, (name, digest): &(String, [u8; 32
 }
 
 /// A bootstrap token: a Secret `bootstrap-token-ID` in kube-system that is not expired.
-fn bootstrap_token(world: &World, token: &str) -> Result<User, Status> {
+fn bootstrap_token(ctx: &Context, token: &str) -> Result<User, Status> {
     let (id, secret) = token.split_once('.').ok_or_else(unauthorized)?;
     let plain = |word: &str, length: usize| {
         word.len() == length && word.bytes().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit())
     };
-    if !world.config.access.has_bootstrap_tokens || !plain(id, 6) || !plain(secret, 16) {
+    if !ctx.config.access.has_bootstrap_tokens || !plain(id, 6) || !plain(secret, 16) {
         return Err(unauthorized());
     }
     let secrets = GroupResource { group: "", resource: "secrets" };
-    let kind = world.catalog().preferred(secrets).ok_or_else(unauthorized)?;
+    let kind = ctx.catalog().preferred(secrets).ok_or_else(unauthorized)?;
     let name = format!("bootstrap-token-{id}");
-    let object = world.snapshot.tree(kind, &ObjectKey::new("kube-system", name));
+    let object = ctx.snapshot.tree(kind, &ObjectKey::new("kube-system", name));
     let object = object.ok_or_else(unauthorized)?;
     let data = |key: &str| secret_data(&object, key).unwrap_or_default();
     let same = data("token-secret").as_bytes().ct_eq(secret.as_bytes());
     // As upstream, an expiration that cannot be parsed counts as expired.
     let end = data("expiration");
-    let expired = !end.is_empty() && !end.parse::<Timestamp>().is_ok_and(|at| at > world.now);
+    let expired = !end.is_empty() && !end.parse::<Timestamp>().is_ok_and(|at| at > ctx.now);
     let usable = text(&object, "/type") == "bootstrap.kubernetes.io/token"
         && data("usage-bootstrap-authentication") == "true"
         && text(&object, "/metadata/deletionTimestamp").is_empty();
@@ -207,75 +158,21 @@ fn secret_data(secret: &Value, key: &str) -> Option<String> {
 }
 
 /// Asks the authorizers about a request.
-pub(crate) fn authorize(world: &World, user: &User, info: &RequestInfo) -> Result<(), Status> {
+pub(crate) fn authorize(ctx: &Context, user: &User, info: &RequestInfo) -> Result<(), Status> {
     let wanted = Attributes::of(info);
-    let decision = decide(world, user, &wanted);
-    world.verdicts.settled()?;
-    audit::authorized(world, user, &wanted, decision.as_ref().err());
+    let decision = authz::decide(ctx, user, &wanted);
+    ctx.verdicts.settled()?;
+    audit::authorized(ctx, user, &wanted, decision.as_ref().err());
     decision.map_err(|reason| wanted.forbidden(user, &reason))
-}
-
-/// Authorizes, with upstream's error message.
-pub(crate) fn check(world: &World, user: &User, wanted: &Attributes) -> Result<(), Status> {
-    decide(world, user, wanted).map_err(|reason| wanted.forbidden(user, &reason))
-}
-
-pub(crate) fn allowed(world: &World, user: &User, wanted: &Attributes) -> bool {
-    decide(world, user, wanted).is_ok()
-}
-
-/// Runs the authorizers in order until one allows or denies. The error is the combined reason.
-pub(crate) fn decide(world: &World, user: &User, wanted: &Attributes) -> Result<(), String> {
-    if user.in_group("system:masters") {
-        return Ok(());
-    }
-    let mut reasons = Vec::new();
-    for authorizer in &world.config.access.authorizers {
-        match verdict(world, authorizer, user, wanted) {
-            Verdict::Allow => return Ok(()),
-            Verdict::Deny(reason) => return Err(reason),
-            Verdict::NoOpinion(reason) if reason.is_empty() => {}
-            Verdict::NoOpinion(reason) => reasons.push(reason),
-        }
-    }
-    Err(reasons.join("\n"))
-}
-
-fn verdict(world: &World, authorizer: &Authorizer, user: &User, wanted: &Attributes) -> Verdict {
-    let allows = |allows: bool, why: &dyn Fn() -> String| match allows {
-        true => Verdict::Allow,
-        false => Verdict::NoOpinion(why()),
-    };
-    match authorizer {
-        Authorizer::AlwaysAllow => Verdict::Allow,
-        Authorizer::AlwaysDeny => Verdict::NoOpinion("Everything is forbidden.".to_owned()),
-        Authorizer::Node => match node_of(user) {
-            None => Verdict::NoOpinion(String::new()),
-            Some(node) => {
-                let answer = node_authorizer::authorize(world, node, wanted);
-                allows(answer.is_ok(), &|| answer.clone().err().unwrap_or_default())
-            }
-        },
-        Authorizer::Rbac => {
-            let Views { rbac, .. } = &*world.views;
-            allows(rbac.allows(user, wanted), &|| rbac.faults(user, &wanted.namespace))
-        }
-        Authorizer::Webhook(webhook) => world.verdicts.of(webhook, user, wanted),
-    }
-}
-
-/// The node name of a node user, which may be empty.
-pub(crate) fn node_of(user: &User) -> Option<&str> {
-    user.name.strip_prefix("system:node:").filter(|_| user.in_group("system:nodes"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::call::Config;
-    use crate::object::Snapshot;
     use alloc::string::ToString;
     use alloc::sync::Arc;
+    use knarr_apiserver_context_core::config::Config;
+    use knarr_apiserver_context_core::object::Snapshot;
     use knarr_mvcc_core::{Command, Keyspace, LeaseId, Op, Txn};
     use knarr_schema_core::Schema;
     use serde_json::json;
@@ -287,8 +184,8 @@ mod tests {
         keyspace.apply(index, &Command::Txn(Txn { success, ..Txn::default() })).expect("applied");
     }
 
-    /// Runs a check in a world with these objects, at 2026-01-01.
-    fn in_world<R>(objects: &[(&str, Value)], check: impl FnOnce(&World) -> R) -> R {
+    /// Runs a check in a context with these objects, at 2026-01-01.
+    fn in_context<R>(objects: &[(&str, Value)], check: impl FnOnce(&Context) -> R) -> R {
         let mut keyspace = Keyspace::new();
         objects.iter().for_each(|(key, object)| put(&mut keyspace, key, object));
         let revision = keyspace.revision();
@@ -298,7 +195,7 @@ mod tests {
         let config = Config::new("x", Vec::new());
         let now = "2026-01-01T00:00:00Z".parse().expect("a time");
         let (views, config) = (Arc::new(views), Arc::new(config));
-        check(&World {
+        check(&Context {
             snapshot,
             views,
             config,
@@ -336,8 +233,8 @@ mod tests {
         ];
         for (token, change, expected) in cases {
             let key = "/registry/secrets/kube-system/bootstrap-token-abcdef";
-            let user = in_world(&[(key, token_secret(change))], |world| {
-                authenticate(world, &Credential::Token(token.to_owned()))
+            let user = in_context(&[(key, token_secret(change))], |ctx| {
+                authenticate(ctx, &Credential::Token(token.to_owned()))
             });
             assert_eq!(user.is_ok(), expected, "{token}");
             if let Ok(user) = user {

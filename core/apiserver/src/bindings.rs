@@ -9,22 +9,20 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use knarr_admission_core as admission;
 use knarr_api_core::{GroupResource, Kind, ObjectKey, Status};
+use knarr_apiserver_context_core::metadata::seconds;
+use knarr_apiserver_context_core::object::{remove, set, strings, text};
+use knarr_apiserver_context_core::request::{Request, RequestInfo, user_info};
+use knarr_apiserver_context_core::{Attributes, Context, Exchange, User, attributes};
 use serde_json::{Value, json};
 
-use crate::admission::{self, Attributes};
-use crate::auth;
-use crate::call::World;
 use crate::delete::DeleteOptions;
-use crate::exchange::Exchange;
-use crate::meta::seconds;
-use crate::object::{remove, set, strings, text};
 use crate::options::{dry_run, options};
-use crate::request::{Request, RequestInfo, User};
 use crate::response::Response;
 use crate::subresource::Subresource;
 use crate::write::{Operation, Write};
-use crate::{audit, component_status, decode_errors, reviews, streams, token_request};
+use crate::{audit, auth, component_status, decode_errors, reviews, streams, token_request};
 
 /// Serves requests that are not plain reads or writes, such as bindings and evictions.
 pub(crate) async fn serve(
@@ -38,14 +36,14 @@ pub(crate) async fn serve(
     let body = || body(exchange, request, info, kind, user);
     let answer = match (info.group.as_str(), info.resource.as_str(), info.subresource.as_str()) {
         ("authorization.k8s.io", "selfsubjectrulesreviews", _) => {
-            reviews::rules(&exchange.world(), body().await?, user)?
+            reviews::rules(&exchange.context(), body().await?, user)?
         }
         ("authorization.k8s.io", ..) => {
-            reviews::access(&exchange.world(), info, body().await?, user)?
+            reviews::access(&exchange.context(), info, body().await?, user)?
         }
         ("authentication.k8s.io", "selfsubjectreviews", _) => {
             let mut review = body().await?;
-            review["metadata"] = json!({"creationTimestamp": seconds(exchange.world().now)});
+            review["metadata"] = json!({"creationTimestamp": seconds(exchange.context().now)});
             set(&mut review, &["status", "userInfo"], user_info(user));
             Response::json(201, &review)
         }
@@ -64,22 +62,22 @@ pub(crate) async fn serve(
             let name = text(&binding, "/metadata/name");
             let pod = ObjectKey::new(&info.object.namespace, name);
             let pods = GroupResource { group: "", resource: "pods" };
-            let kind = exchange.world().catalog().preferred(pods).cloned();
+            let kind = exchange.context().catalog().preferred(pods).cloned();
             let kind = kind.ok_or_else(Status::no_such_path)?;
             bind(exchange, kind, pod, &binding, info, user).await?
         }
         ("", "pods", "eviction") => evict(exchange, kind, info, &body().await?, user).await?,
-        ("", "pods", "log") => streams::log(&exchange.world(), kind, info, &request.query)?,
+        ("", "pods", "log") => streams::log(&exchange.context(), kind, info, &request.query)?,
         ("", "pods", "exec" | "attach" | "portforward") => {
             connects().await?;
-            streams::session(&exchange.world(), kind, info, user)?
+            streams::session(&exchange.context(), kind, info, user)?
         }
         ("", "componentstatuses", _) => {
-            component_status::serve(&exchange.world(), request, info, kind)?
+            component_status::serve(&exchange.context(), request, info, kind)?
         }
         ("", _, "proxy") => {
             connects().await?;
-            streams::proxy(&exchange.world(), kind, info, request)?
+            streams::proxy(&exchange.context(), kind, info, request)?
         }
         _ => return Ok(None),
     };
@@ -95,11 +93,13 @@ async fn review(
     mut object: Value,
 ) -> Result<Value, Status> {
     let (operation, options) = match info.subresource.as_str() {
-        "exec" | "attach" | "portforward" | "proxy" => (admission::Operation::Connect, Value::Null),
-        _ => (admission::Operation::Create, options(info, None)),
+        "exec" | "attach" | "portforward" | "proxy" => {
+            (attributes::Operation::Connect, Value::Null)
+        }
+        _ => (attributes::Operation::Create, options(info, None)),
     };
     let place = (kind, info.subresource.as_str());
-    let (writer, features) = ((user, &options), exchange.world().config.features);
+    let (writer, features) = ((user, &options), exchange.context().config.features);
     let mut attributes = Attributes::new(operation, place, &info.object, None, writer, features);
     admission::review(exchange, &mut attributes, &mut object).await?;
     Ok(object)
@@ -118,15 +118,15 @@ async fn body(
         .map_err(|error| Status::bad_request(format!("{error}")))?;
     let object = typed(object, kind, &info.subresource)?;
     if info.subresource.is_empty() {
-        check_types(&exchange.world(), kind, &body.json)?;
+        check_types(&exchange.context(), kind, &body.json)?;
     }
-    audit::request_object(&exchange.world(), || Some(object.clone()));
+    audit::request_object(&exchange.context(), || Some(object.clone()));
     review(exchange, info, kind, user, object).await
 }
 
 /// Refuses a body in which a value does not have its field's type.
-fn check_types(world: &World, kind: &Kind, body: &[u8]) -> Result<(), Status> {
-    let schema = world.schema();
+fn check_types(ctx: &Context, kind: &Kind, body: &[u8]) -> Result<(), Status> {
+    let schema = ctx.schema();
     let id = schema.kind_type(&kind.group, &kind.version, &kind.kind);
     match id.map(|id| schema.decode(id, body)) {
         Some(Err(why)) => Err(decode_errors::of_body(&kind.api_version(), &kind.kind, body, &why)),
@@ -147,11 +147,6 @@ fn typed(mut tree: Value, kind: &Kind, subresource: &str) -> Result<Value, Statu
     Ok(tree)
 }
 
-/// A user as authentication.k8s.io/v1 UserInfo.
-pub(crate) fn user_info(user: &User) -> Value {
-    serde_json::to_value(user).expect("plain words have a JSON form")
-}
-
 async fn token_review(exchange: &Exchange, mut review: Value) -> Result<Response, Status> {
     let token = text(&review, "/spec/token").to_owned();
     if token.is_empty() {
@@ -159,8 +154,9 @@ async fn token_review(exchange: &Exchange, mut review: Value) -> Result<Response
     }
     let audiences = strings(&review, "/spec/audiences");
     let whose = exchange.verify_token(token, audiences).await;
-    let user =
-        |(whose, audiences)| Some((auth::authenticate(&exchange.world(), &whose).ok()?, audiences));
+    let user = |(whose, audiences)| {
+        Some((auth::authenticate(&exchange.context(), &whose).ok()?, audiences))
+    };
     match whose.and_then(user) {
         Some((user, audiences)) => {
             set(&mut review, &["status", "authenticated"], true.into());
@@ -197,7 +193,7 @@ pub(crate) fn bound(
     kind: &Kind,
     pod: &Value,
     binding: &Value,
-    world: &World,
+    ctx: &Context,
 ) -> Result<Value, Status> {
     let name = text(pod, "/metadata/name");
     let uid = text(binding, "/metadata/uid");
@@ -231,7 +227,7 @@ pub(crate) fn bound(
     let mut conditions = pod["status"]["conditions"].as_array().cloned().unwrap_or_default();
     conditions.retain(|condition| condition["type"] != "PodScheduled");
     conditions.push(json!({"type": "PodScheduled", "status": "True", "lastProbeTime": null,
-        "lastTransitionTime": seconds(world.now)}));
+        "lastTransitionTime": seconds(ctx.now)}));
     set(&mut pod, &["status", "conditions"], conditions.into());
     Ok(pod)
 }

@@ -4,7 +4,6 @@
 //! As upstream, they are reconciled at every start: missing objects are created and existing ones
 //! are extended ([`updated`]).
 
-use alloc::borrow::ToOwned;
 use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -13,21 +12,14 @@ use core::net::{IpAddr, SocketAddr};
 
 use knarr_api_core::ip::{Class, Family};
 use knarr_api_core::names::GATEWAY_CONTROLLER;
-use knarr_api_core::{Feature, Features};
+use knarr_apiserver_context_core::config::Config;
+use knarr_apiserver_context_core::default_roles;
 use knarr_pod_api_core::storage::LOCAL_PATH_PROVISIONER;
 use serde_json::{Value, json};
 
-use crate::bootstrap_update::AUTOUPDATE;
 pub use crate::bootstrap_update::updated;
-use crate::call::Config;
-use crate::rbac::Rule;
+pub use knarr_apiserver_context_core::add_on::{AddOn, Scope};
 
-const RBAC: &str = include_str!("../data/rbac.txt");
-/// The RBAC objects that feature gates add.
-const GATED_RBAC: [(Feature, &str); 2] = [
-    (Feature::ClusterTrustBundle, include_str!("../data/rbac_cluster_trust_bundle.txt")),
-    (Feature::PodCertificateRequest, include_str!("../data/rbac_pod_certificate_request.txt")),
-];
 /// The CRDs of IPPools and BGPPeers, as an array. `knarr_network_api_core` reads the objects.
 const ANNOUNCEMENTS: &str = include_str!("../data/announcements.json");
 /// The definition of NetworkAttachmentDefinitions, as Multus has it: networks that Pods ask for.
@@ -35,7 +27,6 @@ const NETWORKS: &str = include_str!("../data/network-attachments.json");
 /// The definition of ClusterNetworkPolicies: the standard channel of the network policy API,
 /// v0.2.0, with our own descriptions (see NOTICE).
 const CLUSTER_NETWORK_POLICIES: &str = include_str!("../data/cluster-network-policies.json");
-const API: &str = "rbac.authorization.k8s.io";
 
 /// The roles of controllers that upstream does not have, after `system:controller:`.
 const ADD_ON_ROLES: [&str; 10] = [
@@ -50,79 +41,6 @@ const ADD_ON_ROLES: [&str; 10] = [
     "node-load-balancer",
     "service-ip-repair",
 ];
-
-/// The set of bootstrap objects.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Scope {
-    /// With those of knarr's nodes, DNS, storage, gateway and load balancer.
-    All,
-    /// Only those that upstream's kube-apiserver creates.
-    Upstream,
-}
-
-/// A built-in replacement for a cluster add-on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum AddOn {
-    /// The Ingress and Gateway API controller.
-    Gateway,
-    /// Addresses for LoadBalancer Services.
-    LoadBalancer,
-    /// The local-path provisioner.
-    LocalStorage,
-    /// The resource metrics API.
-    Metrics,
-    /// The cluster DNS.
-    Dns,
-    /// Enforcement of network policies.
-    NetworkPolicy,
-    /// The Service proxy.
-    KubeProxy,
-    /// The Pod network.
-    PodNetwork,
-}
-
-impl AddOn {
-    /// Each add-on with its name, and its name in k3s.
-    pub const NAMES: [(Self, &str, &str); 8] = [
-        (Self::Gateway, "gateway", "traefik"),
-        (Self::LoadBalancer, "load-balancer", "servicelb"),
-        (Self::LocalStorage, "local-storage", "local-storage"),
-        (Self::Metrics, "metrics", "metrics-server"),
-        (Self::Dns, "dns", "coredns"),
-        (Self::NetworkPolicy, "network-policy", "network-policy"),
-        (Self::KubeProxy, "kube-proxy", "kube-proxy"),
-        (Self::PodNetwork, "pod-network", "flannel"),
-    ];
-
-    /// Finds an add-on by either name.
-    pub fn named(name: &str) -> Option<Self> {
-        Self::NAMES.iter().find(|(_, own, k3s)| [*own, *k3s].contains(&name)).map(|row| row.0)
-    }
-
-    /// Its name in `--disable`.
-    pub fn name(self) -> &'static str {
-        Self::NAMES.iter().find(|row| row.0 == self).map_or("", |row| row.1)
-    }
-
-    /// Whether an object is this add-on's own, and not a replacement of the same name.
-    pub fn owns(self, object: &Value) -> bool {
-        let (kind, metadata) = (&object["kind"], &object["metadata"]);
-        match self {
-            Self::Gateway => {
-                let field = if kind == "IngressClass" { "controller" } else { "loadBalancerClass" };
-                object["spec"][field] == GATEWAY_CONTROLLER
-            }
-            Self::LocalStorage => {
-                kind == "StorageClass" && object["provisioner"] == LOCAL_PATH_PROVISIONER
-            }
-            Self::Dns => {
-                let proxy = &metadata["labels"]["service.kubernetes.io/service-proxy-name"];
-                kind == "Service" && proxy == "knarr"
-            }
-            _ => false,
-        }
-    }
-}
 
 /// Every bootstrap object, with `apiVersion` and `kind`, in the order of creation.
 pub fn objects(config: &Config) -> Vec<Value> {
@@ -149,7 +67,7 @@ pub fn objects(config: &Config) -> Vec<Value> {
     for definition in [NETWORKS, CLUSTER_NETWORK_POLICIES] {
         objects.push(serde_json::from_str(definition).expect("it is an object"));
     }
-    objects.extend(rbac(config.features));
+    objects.extend(default_roles::objects(config.features));
     objects.extend(services(config));
     objects.extend(knarr_flowcontrol_core::defaults());
     objects.retain(|object| config.bootstrap == Scope::All || !is_add_on(object));
@@ -255,141 +173,4 @@ pub fn api_server_endpoints(config: &Config, servers: &BTreeSet<IpAddr>) -> Vec<
             "endpoints": ready}),
     ]
     .into()
-}
-
-/// The RBAC objects of the tables. A role that is named again gets more rules.
-fn rbac(features: Features) -> Vec<Value> {
-    let (mut objects, mut current) = (Vec::<Value>::new(), 0);
-    let gated = GATED_RBAC.iter().filter(|(gate, _)| features.has(*gate));
-    let lines = RBAC.lines().chain(gated.flat_map(|(_, table)| table.lines()));
-    for line in lines.filter(|line| !line.starts_with('#')) {
-        if let Some(line) = line.strip_prefix("  ") {
-            objects[current]["rules"].as_array_mut().expect("roles have rules").push(rule(line));
-            continue;
-        }
-        let new = object(line);
-        let is_same =
-            |old: &Value| old["kind"] == new["kind"] && old["metadata"] == new["metadata"];
-        current = objects.iter().position(is_same).unwrap_or(objects.len());
-        if current == objects.len() {
-            objects.push(new);
-        }
-    }
-    fill_aggregated(&mut objects);
-    objects
-}
-
-/// What the Node authorizer lets every node do: the rules of `system:node`, whatever became of
-/// that role.
-pub(crate) fn node_rules(features: Features) -> Vec<Rule> {
-    let role = |object: &&Value| {
-        object["kind"] == "ClusterRole" && object["metadata"]["name"] == "system:node"
-    };
-    let roles = rbac(features);
-    let rules = roles.iter().find(role).and_then(|role| role["rules"].as_array());
-    rules.into_iter().flatten().map(Rule::of).collect()
-}
-
-fn rule(line: &str) -> Value {
-    let list = |word: &str| -> Vec<String> {
-        word.split(',').map(|w| if w == "core" { String::new() } else { w.to_owned() }).collect()
-    };
-    let words: Vec<&str> = line.split(' ').collect();
-    match words[..] {
-        [verbs, "URL", paths] => json!({"verbs": list(verbs), "nonResourceURLs": list(paths)}),
-        [verbs, groups, resources] => {
-            json!({"verbs": list(verbs), "apiGroups": list(groups), "resources": list(resources)})
-        }
-        [verbs, groups, resources, names] => json!({"verbs": list(verbs),
-            "apiGroups": list(groups), "resources": list(resources), "resourceNames": list(names)}),
-        _ => panic!("a rule of rbac.txt has three or four words: {line}"),
-    }
-}
-
-fn object(line: &str) -> Value {
-    let words: Vec<&str> = line.split(' ').collect();
-    let (kind, namespace, words) = match words[..] {
-        ["clusterrole", ref rest @ ..] => ("ClusterRole", None, rest),
-        ["clusterrolebinding", ref rest @ ..] => ("ClusterRoleBinding", None, rest),
-        ["role", namespace, ref rest @ ..] => ("Role", Some(namespace), rest),
-        ["rolebinding", namespace, ref rest @ ..] => ("RoleBinding", Some(namespace), rest),
-        _ => panic!("rbac.txt does not know {line}"),
-    };
-    let mut object = json!({
-        "apiVersion": format!("{API}/v1"), "kind": kind,
-        "metadata": {
-            "name": words[0],
-            "labels": {"kubernetes.io/bootstrapping": "rbac-defaults"},
-            "annotations": {AUTOUPDATE: "true"},
-        },
-    });
-    if let Some(namespace) = namespace {
-        object["metadata"]["namespace"] = namespace.into();
-    }
-    if kind.ends_with("Binding") {
-        let (role_kind, role) = words[1].split_once('/').unwrap_or(("ClusterRole", words[1]));
-        object["roleRef"] = json!({"apiGroup": API, "kind": role_kind, "name": role});
-        object["subjects"] = words[2..].iter().map(|word| subject(word)).collect();
-        return object;
-    }
-    object["rules"] = json!([]);
-    for word in &words[1..] {
-        match word.split_at(1) {
-            ("+", label) => object["metadata"]["labels"][format!("{API}/{label}")] = "true".into(),
-            (_, label) => {
-                let selector = json!({"matchLabels": {format!("{API}/{label}"): "true"}});
-                object["aggregationRule"] = json!({"clusterRoleSelectors": [selector]});
-            }
-        }
-    }
-    object
-}
-
-fn subject(word: &str) -> Value {
-    let (kind, name) = word.split_once(':').expect("Kind:name");
-    match (kind, name.split_once('/')) {
-        ("ServiceAccount", Some((namespace, name))) => {
-            json!({"kind": kind, "namespace": namespace, "name": name})
-        }
-        _ => json!({"apiGroup": API, "kind": kind, "name": name}),
-    }
-}
-
-/// Fills the rules of aggregated roles from the roles they select, innermost first, so that they
-/// work before the aggregation controller has looked at them.
-fn fill_aggregated(objects: &mut [Value]) {
-    let selected = |role: &Value| -> Option<String> {
-        let labels = role.pointer("/aggregationRule/clusterRoleSelectors/0/matchLabels")?;
-        labels.as_object()?.keys().next().cloned()
-    };
-    for name in ["view", "edit", "admin"] {
-        let is =
-            |object: &Value| object["kind"] == "ClusterRole" && object["metadata"]["name"] == name;
-        let Some(at) = objects.iter().position(is) else { continue };
-        let Some(label) = selected(&objects[at]) else { continue };
-        let parts = objects.iter().filter(|o| o["metadata"]["labels"].get(&label).is_some());
-        let rules = parts.flat_map(|o| o["rules"].as_array().cloned().unwrap_or_default());
-        objects[at]["rules"] = rules.collect();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn bootstrap_cluster_roles_include_aggregated_rules() {
-        let objects = rbac(Features::default());
-        let find = |name: &str| {
-            objects.iter().find(|o| o["metadata"]["name"] == name).expect("in the table")
-        };
-        let count = |name: &str| find(name)["rules"].as_array().expect("rules").len();
-        assert!(count("view") > 5);
-        assert!(count("edit") > count("view"));
-        assert!(count("admin") > count("edit"));
-        assert_eq!(find("cluster-admin")["rules"][0]["verbs"], json!(["*"]));
-        let binding = objects.iter().find(|o| o["kind"] == "RoleBinding").expect("in the table");
-        assert_eq!(binding["roleRef"]["kind"], "Role");
-        assert_eq!(binding["subjects"][0]["namespace"], "kube-system");
-    }
 }

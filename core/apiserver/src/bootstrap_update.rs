@@ -4,12 +4,9 @@
 
 use alloc::vec::Vec;
 
+use knarr_apiserver_context_core::default_roles::AUTOUPDATE;
+use knarr_apiserver_context_core::references::items;
 use serde_json::Value;
-
-use crate::references::items;
-
-/// `"false"` keeps an object as its administrator has it.
-pub(crate) const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 
 /// The `live` object with the missing parts of a bootstrap object; `None` if nothing is missing.
 pub fn updated(live: &Value, wanted: &Value) -> Option<Value> {

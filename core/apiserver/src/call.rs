@@ -5,154 +5,21 @@
 
 use alloc::format;
 use alloc::string::String;
-use core::ops::RangeInclusive;
 
-use alloc::sync::Arc;
-use alloc::vec::Vec;
-use jiff::Timestamp;
-use knarr_api_core::ip::Cidr;
-use knarr_api_core::{Catalog, Features, Kind, Reason, Status, kubernetes_version};
-use knarr_audit_core::Trail;
-use knarr_auth_core::{Anonymous, Authorizer};
+use knarr_api_core::{Kind, Reason, Status};
+use knarr_apiserver_context_core::rbac::Attributes;
+use knarr_apiserver_context_core::request::{Request, RequestInfo};
+use knarr_apiserver_context_core::{Exchange, User, usage};
 use knarr_gostd_core::duration::parse_nanos;
-use knarr_schema_core::Schema;
-use knarr_x509_core::x509::VerifySignature;
 
-use crate::admission::Plugins;
-use crate::admission::external_ip_ranger::ExternalIps;
-use crate::admission::pod_security::PodSecurity;
-use crate::authz_webhook::Verdicts;
-use crate::exchange::Exchange;
-use crate::object::Snapshot;
-use crate::rbac::Attributes;
-use crate::read::Rendering;
-use crate::request::{Request, RequestInfo, User};
+use crate::read::{self, Rendering};
 use crate::request_labels::RequestLabels;
 use crate::response::{Body, Response};
-use crate::token_request::TokenPolicy;
-use crate::views::Views;
 use crate::watch::WatchStart;
 use crate::{
-    aggregation, audit, auth, bindings, custom, discovery, flow, impersonation, past, projection,
-    read, resource_metrics, write,
+    aggregation, audit, auth, bindings, discovery, flow, impersonation, past, projection,
+    resource_metrics, write,
 };
-
-/// The API server's configuration.
-#[derive(Clone, Debug)]
-pub struct Config {
-    /// `gitVersion` of `/version`.
-    pub version: String,
-    /// The claims of service account tokens.
-    pub tokens: TokenPolicy,
-    /// The objects that the server creates.
-    pub bootstrap: crate::bootstrap::Scope,
-    /// The built-in add-ons that are switched off.
-    pub disabled: Vec<crate::bootstrap::AddOn>,
-    /// The types of node addresses at which to reach kubelets, the preferred one first; a kubelet's
-    /// certificate must have that address. If empty, it is the `InternalIP`, and the certificate
-    /// must have the node's name.
-    pub kubelet_address_types: Vec<String>,
-    /// The address that `/api` names for clients.
-    pub advertise: String,
-    /// The Service CIDRs, one per family, the primary first.
-    pub service_cidrs: Vec<Cidr>,
-    /// The node port range.
-    pub node_ports: RangeInclusive<u16>,
-    /// Restrictions on the `externalIPs` of Services.
-    pub external_ips: ExternalIps,
-    /// The optional features. [`Views`] must have the same.
-    pub features: Features,
-    /// Verifies the proof of possession in a PodCertificateRequest.
-    pub verify_signature: VerifySignature,
-    /// The enabled admission plugins.
-    pub plugins: Plugins,
-    /// The defaults and exemptions of Pod Security admission.
-    pub pod_security: PodSecurity,
-    /// Authentication and authorization settings.
-    pub access: Access,
-}
-
-impl Config {
-    pub(crate) fn serves_metrics(&self) -> bool {
-        !self.disabled.contains(&crate::bootstrap::AddOn::Metrics)
-    }
-
-    /// The defaults, for a server at `advertise`.
-    pub fn new(advertise: &str, service_cidrs: Vec<Cidr>) -> Self {
-        Self {
-            version: concat!("v", kubernetes_version!(short), ".0-knarr").into(),
-            tokens: TokenPolicy::new(["https://kubernetes.default.svc".into()].into()),
-            bootstrap: crate::bootstrap::Scope::All,
-            disabled: Vec::new(),
-            kubelet_address_types: Vec::new(),
-            advertise: advertise.into(),
-            service_cidrs,
-            node_ports: 30_000..=32_767,
-            features: Features::default(),
-            verify_signature: |_| false,
-            external_ips: ExternalIps::default(),
-            plugins: Plugins::default(),
-            pod_security: PodSecurity::default(),
-            access: Access::default(),
-        }
-    }
-}
-
-/// Authentication and authorization settings.
-#[derive(Clone, Debug)]
-pub struct Access {
-    /// Whether bootstrap tokens authenticate.
-    pub has_bootstrap_tokens: bool,
-    /// Where anonymous requests are allowed.
-    pub anonymous: Anonymous,
-    /// Whether an external token authenticator is configured.
-    pub has_other_tokens: bool,
-    /// The authorizers, in order.
-    pub authorizers: Vec<Authorizer>,
-}
-
-impl Default for Access {
-    fn default() -> Self {
-        Self {
-            anonymous: Anonymous::everywhere(true),
-            has_bootstrap_tokens: true,
-            has_other_tokens: false,
-            authorizers: [Authorizer::Node, Authorizer::Rbac].into(),
-        }
-    }
-}
-
-/// Everything a request may look at, as of one moment.
-#[derive(Clone)]
-pub struct World {
-    /// The objects.
-    pub snapshot: Snapshot,
-    /// The derived caches, at the same revision.
-    pub views: Arc<Views>,
-    /// The API server's configuration.
-    pub config: Arc<Config>,
-    /// The time.
-    pub now: Timestamp,
-    /// Fresh randomness for this step.
-    pub seed: u128,
-    /// Randomness for the object being created. It is stable until a transaction is decided, so a
-    /// restarted attempt repeats the same webhook calls. Set by each call.
-    pub object_seed: u128,
-    /// The request's audit context. Set by each call.
-    pub audit: Trail,
-    /// The results of authorization webhooks. Set by each call.
-    pub verdicts: Verdicts,
-}
-
-impl World {
-    pub(crate) fn catalog(&self) -> &Catalog {
-        &self.views.catalog
-    }
-
-    pub(crate) fn schema(&self) -> &Schema {
-        &self.views.schema
-    }
-}
 
 /// How often a request is restarted at most, each time with more authorization webhook results.
 const MAX_ROUNDS: usize = 32;
@@ -185,7 +52,7 @@ pub(crate) async fn serve(exchange: Exchange, mut request: Request) -> Response 
     let labels = if response.code == 403 { labels.without_resource() } else { labels };
     (response.flow, response.labels) = (flow, labels);
     response.is_unauthenticated = is_unauthenticated;
-    audit::answered(&exchange.world(), &response);
+    audit::answered(&exchange.context(), &response);
     response
 }
 
@@ -194,10 +61,10 @@ async fn authenticated(
     exchange: &Exchange,
     request: &Request,
 ) -> Result<(RequestInfo, User), Status> {
-    let world = &exchange.world();
-    let info = RequestInfo::parse(request, world.catalog());
+    let ctx = &exchange.context();
+    let info = RequestInfo::parse(request, ctx.catalog());
     let user = auth::identify(exchange, request).await;
-    world.audit.identify(&info.attributes(user.as_ref().unwrap_or(&User::default())));
+    ctx.audit.identify(&info.attributes(user.as_ref().unwrap_or(&User::default())));
     Ok((info, user?))
 }
 
@@ -211,7 +78,7 @@ async fn impersonated(
     let wanted = Attributes::of(info);
     loop {
         let headers = &request.impersonate;
-        let other = impersonation::impersonate(&exchange.world(), &user, headers, &wanted);
+        let other = impersonation::impersonate(&exchange.context(), &user, headers, &wanted);
         if !exchange.settle().await {
             return Ok(other?.unwrap_or(user));
         }
@@ -225,7 +92,7 @@ async fn authorized(
     info: RequestInfo,
     user: &User,
 ) -> Result<Response, Status> {
-    auth::authorize(&exchange.world(), user, &info)?;
+    auth::authorize(&exchange.context(), user, &info)?;
     dispatch(exchange, request, info, user).await
 }
 
@@ -241,14 +108,14 @@ async fn dispatch(
     if !request.at.is_empty() {
         return past::serve(exchange, request, info, user).await;
     }
-    if let Some(response) = aggregation::proxy(&exchange.world(), request, user) {
+    if let Some(response) = aggregation::proxy(&exchange.context(), request, user) {
         return Ok(response);
     }
-    if info.group == resource_metrics::GROUP && exchange.world().config.serves_metrics() {
+    if info.group == usage::GROUP && exchange.context().config.serves_metrics() {
         return resource_metrics::serve(exchange, &info).await;
     }
     if !info.is_resource() {
-        return discovery::serve(&exchange.world(), request, &info);
+        return discovery::serve(&exchange.context(), request, &info);
     }
     let kind = info.kind.clone().ok_or_else(Status::no_such_path)?;
     if !serves(&kind, &info) {
@@ -264,8 +131,8 @@ async fn dispatch(
         return Ok(response);
     }
     let answer = match info.verb {
-        "get" | "watch" => match custom::prepared(exchange, exchange.world(), &info, &kind).await {
-            Ok((world, kind)) => read::serve(exchange, &world, request, &info, &kind).await,
+        "get" | "watch" => match past::prepared(exchange, exchange.context(), &info, &kind).await {
+            Ok((ctx, kind)) => read::serve(exchange, &ctx, request, &info, &kind).await,
             Err(status) => Err(status),
         },
         "list" => past::list(exchange, request, &info, &kind, user).await,
@@ -276,7 +143,7 @@ async fn dispatch(
         && let WatchStart::After(after) = spec.start
     {
         let first = knarr_mvcc_core::Revision(after.0.saturating_add(1));
-        spec.hidden_until = past::hidden_until(&exchange.world(), user, &info, first);
+        spec.hidden_until = past::hidden_until(&exchange.context(), user, &info, first);
     }
     response.warnings.extend(kind.definition.deprecation_warning.clone());
     Ok(response)

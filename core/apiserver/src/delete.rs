@@ -7,12 +7,11 @@ use alloc::vec::Vec;
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::{Cause, GroupResource, Kind, Status};
+use knarr_apiserver_context_core::metadata::seconds;
+use knarr_apiserver_context_core::object::{set, strings, text};
+use knarr_apiserver_context_core::request::RequestInfo;
+use knarr_strategies_core::Strategy;
 use serde_json::{Value, json};
-
-use crate::kinds::Strategy;
-use crate::meta::seconds;
-use crate::object::{set, strings, text};
-use crate::request::RequestInfo;
 
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
@@ -232,7 +231,7 @@ fn wanted_finalizers(kind: &Kind, live: &Value, options: &DeleteOptions) -> Vec<
 
 fn set_finalizers(tree: &mut Value, finalizers: Vec<String>) {
     if finalizers.is_empty() {
-        crate::object::remove(tree, &["metadata", "finalizers"]);
+        knarr_apiserver_context_core::object::remove(tree, &["metadata", "finalizers"]);
     } else {
         set(tree, &["metadata", "finalizers"], finalizers.into());
     }

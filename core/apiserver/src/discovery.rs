@@ -8,18 +8,18 @@ use alloc::vec::Vec;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use knarr_api_core::{Catalog, Kind, Status, Subresource, kubernetes_version};
+use knarr_apiserver_context_core::Context;
+use knarr_apiserver_context_core::convert::stored_version;
+use knarr_apiserver_context_core::request::{Request, RequestInfo};
+use knarr_apiserver_context_core::views::Views;
 use knarr_gostd_core::fnv::fnv64a;
 use knarr_schema_core::{ApiKind, ApiSubresource, Scope};
+use knarr_strategies_core::Strategy;
 use serde::Serialize;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::call::World;
-use crate::convert::stored_version;
-use crate::kinds::Strategy;
-use crate::request::{Request, RequestInfo};
 use crate::response::Response;
-use crate::views::Views;
 
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
@@ -28,11 +28,11 @@ pub const OPENAPI_V2_PROTOBUF: &str = "/openapi/v2.pb";
 
 /// Serves the paths that are not about resources.
 pub(crate) fn serve(
-    world: &World,
+    ctx: &Context,
     request: &Request,
     info: &RequestInfo,
 ) -> Result<Response, Status> {
-    let catalog = world.catalog();
+    let catalog = ctx.catalog();
     let parts: Vec<&str> = info.path.split('/').filter(|part| !part.is_empty()).collect();
     if info.verb != "get" && info.verb != "head" {
         return Err(Status::no_such_path());
@@ -42,18 +42,18 @@ pub(crate) fn serve(
         && !request.accept.starts_with("application/json,");
     let json = |tree: Value| Ok(Response::json(200, &tree));
     match parts[..] {
-        ["version"] => json(version(world)),
+        ["version"] => json(version(ctx)),
         ["api" | "apis"] if aggregated => {
-            let mut response = Response::json(200, &aggregated_groups(world, parts[0] == "api"));
+            let mut response = Response::json(200, &aggregated_groups(ctx, parts[0] == "api"));
             response.content_type = AGGREGATED;
             Ok(response)
         }
         ["api"] => json(json!({"kind": "APIVersions", "versions": ["v1"],
             "serverAddressByClientCIDRs":
-                [{"clientCIDR": "0.0.0.0/0", "serverAddress": world.config.advertise}]})),
-        ["apis"] => json(group_list(world)),
+                [{"clientCIDR": "0.0.0.0/0", "serverAddress": ctx.config.advertise}]})),
+        ["apis"] => json(group_list(ctx)),
         ["api", version] => resource_list(catalog, "", version),
-        ["apis", group] => groups(world)
+        ["apis", group] => groups(ctx)
             .into_iter()
             .find(|found| found["name"] == group)
             .map(|mut found| {
@@ -70,7 +70,7 @@ pub(crate) fn serve(
             }
             Ok(page)
         }
-        ["openapi", "v3"] => json(openapi_index(world)),
+        ["openapi", "v3"] => json(openapi_index(ctx)),
         ["openapi", "v3", "api", version] => openapi(catalog, info, "", version),
         ["openapi", "v3", "apis", group, version] => openapi(catalog, info, group, version),
         ["healthz" | "livez" | "readyz", ..]
@@ -91,8 +91,8 @@ fn own_page(info: &RequestInfo) -> Response {
     response
 }
 
-fn version(world: &World) -> Value {
-    let version = &world.config.version;
+fn version(ctx: &Context) -> Value {
+    let version = &ctx.config.version;
     let [minor, previous] = [0, 1].map(|back| (kubernetes_version!(minor) - back).to_string());
     json!({"major": "1", "minor": minor, "emulationMajor": "1", "emulationMinor": minor,
         "minCompatibilityMajor": "1", "minCompatibilityMinor": previous, "gitVersion": version,
@@ -106,13 +106,13 @@ fn group_version(group: &str, version: &str) -> String {
 
 /// Groups with their versions: the built-in ones, those of CRDs by name, and then those of
 /// aggregated API servers. A client resolves an ambiguous name to the first.
-fn group_versions(world: &World) -> Vec<(&str, Vec<&str>)> {
-    let views = &*world.views;
+fn group_versions(ctx: &Context) -> Vec<(&str, Vec<&str>)> {
+    let views = &*ctx.views;
     let mut groups = views.catalog.groups();
     let is_built_in = |group| views.catalog.kinds().any(|kind| kind.group == group && !kind.custom);
     groups.sort_by_cached_key(|(group, _)| Some(*group).filter(|group| !is_built_in(*group)));
     let services = views.api_services.by_priority().into_iter();
-    for service in services.filter(|it| !it.is_built_in() || world.config.serves_metrics()) {
+    for service in services.filter(|it| !it.is_built_in() || ctx.config.serves_metrics()) {
         let (group, version) = (&*service.group, &*service.version);
         match groups.iter_mut().find(|(known, _)| *known == group) {
             Some((_, versions)) if versions.contains(&version) => {}
@@ -124,8 +124,8 @@ fn group_versions(world: &World) -> Vec<(&str, Vec<&str>)> {
 }
 
 /// Every named group, without kind and apiVersion.
-fn groups(world: &World) -> Vec<Value> {
-    let named = group_versions(world).into_iter().filter(|(group, _)| !group.is_empty());
+fn groups(ctx: &Context) -> Vec<Value> {
+    let named = group_versions(ctx).into_iter().filter(|(group, _)| !group.is_empty());
     named
         .map(|(group, versions)| {
             let entry = |v: &&str| json!({"groupVersion": group_version(group, v), "version": v});
@@ -135,8 +135,8 @@ fn groups(world: &World) -> Vec<Value> {
         .collect()
 }
 
-fn group_list(world: &World) -> Value {
-    json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": groups(world)})
+fn group_list(ctx: &Context) -> Value {
+    json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": groups(ctx)})
 }
 
 fn served<'a>(catalog: &'a Catalog, group: &str, version: &str) -> Vec<&'a Kind> {
@@ -241,9 +241,9 @@ fn split(api_version: &str) -> (String, String) {
 }
 
 /// APIGroupDiscoveryList: everything in one answer.
-fn aggregated_groups(world: &World, core: bool) -> Value {
-    let views = &*world.views;
-    let groups = group_versions(world).into_iter().filter(|(group, _)| group.is_empty() == core);
+fn aggregated_groups(ctx: &Context, core: bool) -> Value {
+    let views = &*ctx.views;
+    let groups = group_versions(ctx).into_iter().filter(|(group, _)| group.is_empty() == core);
     let items: Vec<Value> = groups
         .map(|(group, versions)| {
             let versions: Vec<Value> =
@@ -294,22 +294,22 @@ fn discovered_sub(sub: &Subresource) -> Value {
 }
 
 /// `/openapi/v3`: a hash per document, so that clients cache.
-fn openapi_index(world: &World) -> Value {
+fn openapi_index(ctx: &Context) -> Value {
     let mut paths = serde_json::Map::new();
-    for (group, versions) in group_versions(world) {
+    for (group, versions) in group_versions(ctx) {
         for version in versions {
             let path = match group {
                 "" => format!("api/{version}"),
                 group => format!("apis/{group}/{version}"),
             };
-            let kinds = served(world.catalog(), group, version);
-            let elsewhere = world.views.aggregated(&format!("/{path}")).map(|own| &own.resources);
+            let kinds = served(ctx.catalog(), group, version);
+            let elsewhere = ctx.views.aggregated(&format!("/{path}")).map(|own| &own.resources);
             // The built-in metrics API has no document, and clients fail on a dead link.
             if kinds.is_empty() && elsewhere.is_none() {
                 continue;
             }
             let text = format!("{kinds:?}{elsewhere:?}");
-            let hash = fingerprint(text.as_bytes(), world.config.version.as_bytes());
+            let hash = fingerprint(text.as_bytes(), ctx.config.version.as_bytes());
             paths.insert(
                 path.clone(),
                 json!({"serverRelativeURL": format!("/openapi/v3/{path}?hash={hash:016X}")}),

@@ -8,13 +8,11 @@ use alloc::vec::Vec;
 
 use jiff::Timestamp;
 use knarr_api_core::{GroupResource, Kind, LabelSelector, Reason, Status};
+use knarr_apiserver_context_core::metadata::seconds;
+use knarr_apiserver_context_core::object::{key_of, set, text, tree};
+use knarr_apiserver_context_core::{Context, stored};
+use knarr_strategies_core::ip_port_allocation::Charge;
 use serde_json::{Value, json};
-
-use crate::call::World;
-use crate::ip_port_allocation::Charge;
-use crate::meta::seconds;
-use crate::object::{key_of, set, text, tree};
-use crate::stored;
 
 const BUDGETS: GroupResource<'_> =
     GroupResource { group: "policy", resource: "poddisruptionbudgets" };
@@ -30,18 +28,18 @@ fn number(budget: &Value, field: &str) -> i64 {
 ///
 /// # Errors
 /// The budget does not allow it now.
-pub(crate) fn disrupt(world: &World, pod: &Value) -> Result<Option<Charge>, Status> {
+pub(crate) fn disrupt(ctx: &Context, pod: &Value) -> Result<Option<Charge>, Status> {
     let gone = !text(pod, "/metadata/deletionTimestamp").is_empty();
     if gone || matches!(text(pod, "/status/phase"), "Succeeded" | "Failed" | "Pending") {
         return Ok(None);
     }
-    let Some(kind) = world.catalog().preferred(BUDGETS) else { return Ok(None) };
+    let Some(kind) = ctx.catalog().preferred(BUDGETS) else { return Ok(None) };
     let namespace = text(pod, "/metadata/namespace");
     let selects = |budget: &Value| {
         let selector = LabelSelector::from_object(&budget["spec"]["selector"]);
         selector.is_some_and(|selector| selector.matches(&pod["metadata"]["labels"]))
     };
-    let all = world.snapshot.prefix(&kind.namespace_prefix(namespace));
+    let all = ctx.snapshot.prefix(&kind.namespace_prefix(namespace));
     let all = all.into_iter().filter_map(|kv| Some((tree(&kv.value).ok()?, kv)));
     let mut ours = all.filter(|(budget, _)| selects(budget));
     let Some((mut budget, kv)) = ours.next() else { return Ok(None) };
@@ -55,7 +53,7 @@ pub(crate) fn disrupt(world: &World, pod: &Value) -> Result<Option<Charge>, Stat
     }
     let name = key_of(kind, &kv.key).name;
     allow(kind, &name, &budget)?;
-    take_one(&mut budget, text(pod, "/metadata/name"), world.now);
+    take_one(&mut budget, text(pod, "/metadata/name"), ctx.now);
     let value = stored::encode(kind, &mut budget);
     Ok(Some(Charge { name, key: kv.key, revision: kv.mod_revision, value }))
 }

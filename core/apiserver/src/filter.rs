@@ -10,14 +10,13 @@ use core::fmt;
 
 use bytes::Bytes;
 use knarr_api_core::{FieldSelector, Kind, LabelSelector, ObjectKey, Status, json};
+use knarr_apiserver_context_core::object::{field, tree};
+use knarr_apiserver_context_core::request::RequestInfo;
+use knarr_apiserver_context_core::views::Views;
 use knarr_mvcc_core::{KeyRange, Revision};
 use memchr::memmem::Finder;
-use serde::de::{DeserializeSeed, Deserializer as _, IgnoredAny, MapAccess, Visitor};
+use serde::de::{DeserializeSeed, IgnoredAny, MapAccess, Visitor};
 use serde_json::{Map, Value};
-
-use crate::object::{field, tree};
-use crate::request::RequestInfo;
-use crate::views::Views;
 
 const NODE_NAME: &str = "spec.nodeName";
 
@@ -134,11 +133,6 @@ impl Filter {
 pub(crate) fn selectable_fields(kind: &Kind, object: &[u8]) -> Option<Value> {
     let paths = kind.selectable.iter().map(String::as_str).chain(["metadata.namespace"]);
     Fields::for_selectors(paths).or_all(object)
-}
-
-/// The `spec.nodeName` of a stored object.
-pub fn node_name(object: &[u8]) -> Option<String> {
-    field(object, &["spec", "nodeName"]).as_str().filter(|node| !node.is_empty()).map(str::to_owned)
 }
 
 /// A tree of fields to extract. An empty list means the whole value.

@@ -6,16 +6,16 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::{GroupResource, ObjectKey, User};
+use knarr_apiserver_context_core::exchange::Cost;
+use knarr_apiserver_context_core::metadata::seconds;
+use knarr_apiserver_context_core::object::text;
+use knarr_apiserver_context_core::request::RequestInfo;
+use knarr_apiserver_context_core::{Context, Exchange};
 use knarr_flowcontrol_core::Flow;
 use knarr_mvcc_core::KeyRange;
 use serde_json::{Value, json};
 
-use crate::call::World;
-use crate::exchange::Exchange;
 use crate::filter::Filter;
-use crate::meta::seconds;
-use crate::object::text;
-use crate::request::RequestInfo;
 use crate::response::Response;
 
 const GROUP: &str = "flowcontrol.apiserver.k8s.io";
@@ -40,9 +40,9 @@ pub(crate) async fn seat(
     if is_session(info) {
         return (None, Ok(()));
     }
-    let world = exchange.world();
-    let flow = world.views.flow.flow(&info.attributes(user));
-    let seated = exchange.seat(flow.clone(), cost(&world, info)).await;
+    let ctx = exchange.context();
+    let flow = ctx.views.flow.flow(&info.attributes(user));
+    let seated = exchange.seat(flow.clone(), cost(&ctx, info)).await;
     let refused = |()| {
         let text = "Too many requests, please try again later.\n";
         Response { retry_after: Some(1), ..Response::text(429, text) }
@@ -50,25 +50,14 @@ pub(crate) async fn seat(
     (Some(flow), seated.map_err(refused))
 }
 
-/// The input to a request's work estimate.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Cost {
-    /// A number of seats.
-    Seats(u32),
-    /// A write that notifies the watchers of these key prefixes (see [`WatchSpec::place`]).
-    ///
-    /// [`WatchSpec::place`]: crate::WatchSpec::place
-    Watched(Vec<String>),
-}
-
-fn cost(world: &World, info: &RequestInfo) -> Cost {
+fn cost(ctx: &Context, info: &RequestInfo) -> Cost {
     let Some(kind) = &info.kind else { return Cost::Seats(1) };
     let begins = matches!(info.query.get("resourceVersion"), "" | "0");
     match info.verb {
-        "list" => Cost::Seats(list_seats(world, info)),
+        "list" => Cost::Seats(list_seats(ctx, info)),
         // A watch with initial events costs as much as a list.
         "watch" if begins || info.query.flag("sendInitialEvents") => {
-            Cost::Seats(list_seats(world, info))
+            Cost::Seats(list_seats(ctx, info))
         }
         // A token request causes no watch events.
         "create" | "update" | "patch" | "delete" if info.subresource != "token" => {
@@ -87,16 +76,16 @@ fn cost(world: &World, info: &RequestInfo) -> Cost {
 }
 
 /// A list's seats grow with the bytes it loads, estimated from its first object's size.
-fn list_seats(world: &World, info: &RequestInfo) -> u32 {
+fn list_seats(ctx: &Context, info: &RequestInfo) -> u32 {
     let is_named = !info.attributes(&User::default()).name.is_empty();
     let Some(kind) = info.kind.as_ref().filter(|_| !is_named) else { return 1 };
     let filter = Filter::parse(info, kind).unwrap_or_default();
-    let (snapshot, at) = (&world.snapshot, world.snapshot.revision());
+    let (snapshot, at) = (&ctx.snapshot, ctx.snapshot.revision());
     let range = KeyRange::prefix(kind.namespace_prefix(&info.object.namespace).into_bytes());
     let size = snapshot.first(&range).map_or(1, |kv| kv.value.len().max(1));
     let limit = info.query.get("limit").parse().ok().filter(|limit| *limit > 0);
     let limit = MAX_LOADED.div_ceil(size).min(limit.unwrap_or(usize::MAX));
-    let count = match filter.indexed_keys(&world.views, kind, at) {
+    let count = match filter.indexed_keys(&ctx.views, kind, at) {
         Some(keys) => keys.len().min(limit),
         None => snapshot.count(&range, at, limit).unwrap_or_default(),
     };
@@ -115,18 +104,18 @@ pub enum FlowUpkeep {
 
 /// The writes that restore the mandatory objects and update each FlowSchema's condition on whether
 /// its priority level exists.
-pub fn flow_upkeep(world: &World) -> Vec<FlowUpkeep> {
-    let kind = |resource| world.catalog().preferred(GroupResource { group: GROUP, resource });
+pub fn flow_upkeep(ctx: &Context) -> Vec<FlowUpkeep> {
+    let kind = |resource| ctx.catalog().preferred(GroupResource { group: GROUP, resource });
     let (Some(schemas), Some(levels)) = (kind(SCHEMAS), kind(LEVELS)) else { return Vec::new() };
     let due = knarr_flowcontrol_core::due(|kind, name| {
         let of = if kind == "FlowSchema" { schemas } else { levels };
-        world.snapshot.tree(of, &ObjectKey::new("", name))
+        ctx.snapshot.tree(of, &ObjectKey::new("", name))
     });
-    let stored = world.snapshot.prefix(&schemas.prefix());
+    let stored = ctx.snapshot.prefix(&schemas.prefix());
     let stale = stored.iter().filter_map(|kv| {
         let schema: Value = serde_json::from_slice(&kv.value).ok()?;
         let level = text(&schema, "/spec/priorityLevelConfiguration/name");
-        let is_there = world.snapshot.get(levels, &ObjectKey::new("", level)).is_some();
+        let is_there = ctx.snapshot.get(levels, &ObjectKey::new("", level)).is_some();
         let (status, reason, what) = match is_there {
             true => ("False", "Found", "and it exists"),
             false => ("True", "NotFound", "but there is no such object"),
@@ -140,7 +129,7 @@ pub fn flow_upkeep(world: &World) -> Vec<FlowUpkeep> {
             return None;
         }
         let condition = json!({"type": "Dangling", "status": status, "reason": reason,
-            "message": message, "lastTransitionTime": seconds(world.now)});
+            "message": message, "lastTransitionTime": seconds(ctx.now)});
         let patch = json!({"status": {"conditions": [condition]}});
         Some(FlowUpkeep::Status(text(&schema, "/metadata/name").into(), patch))
     });

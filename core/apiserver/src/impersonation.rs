@@ -12,12 +12,11 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::{Status, names};
+use knarr_apiserver_context_core::rbac::Attributes;
+use knarr_apiserver_context_core::{Context, User, authz};
 use knarr_gostd_core::percent;
 
-use crate::call::World;
-use crate::rbac::Attributes;
-use crate::request::User;
-use crate::{audit, auth};
+use crate::audit;
 
 const GROUP: &str = "authentication.k8s.io";
 const EXTRA: &str = "impersonate-extra-";
@@ -87,7 +86,7 @@ fn in_go(user: &User) -> String {
 
 /// Checks impersonation, and returns the impersonated user.
 pub(crate) fn impersonate(
-    world: &World,
+    ctx: &Context,
     requestor: &User,
     headers: &[(String, String)],
     request: &Attributes,
@@ -95,10 +94,10 @@ pub(crate) fn impersonate(
     let Some(wanted) = wanted(headers)? else { return Ok(None) };
     let mut refusal = None;
     for mode in MODES.into_iter().filter(|mode| mode.fits(&wanted, requestor)) {
-        let check = Check { world, requestor, mode };
+        let check = Check { ctx, requestor, mode };
         match check.on_request(request).and_then(|()| check.user(&wanted)) {
             Ok(user) => {
-                audit::impersonated(world, &user, &check.attributes("", "").verb);
+                audit::impersonated(ctx, &user, &check.attributes("", "").verb);
                 return Ok(Some(user));
             }
             Err(status) => refusal = refusal.or(Some(status)),
@@ -153,7 +152,7 @@ impl Mode {
 
 /// One mode, checked for one requestor.
 struct Check<'a> {
-    world: &'a World,
+    ctx: &'a Context,
     requestor: &'a User,
     mode: Mode,
 }
@@ -164,7 +163,7 @@ impl Check<'_> {
     }
 
     fn allowed(&self, wanted: &Attributes) -> Result<(), Status> {
-        auth::check(self.world, self.requestor, wanted)
+        authz::check(self.ctx, self.requestor, wanted)
     }
 
     /// Checks that the requestor may make this request while impersonating.

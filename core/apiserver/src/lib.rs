@@ -4,7 +4,7 @@
 //! body, decoding and defaulting. Then, per attempt: apply to the live object, mutating admission,
 //! prepare, validate, validating admission, commit. A failed compare starts a new attempt. The
 //! pipeline is an `async fn` that can suspend at any point for IO ([`Ask`]); [`Call::step`] resumes
-//! it with the answer and the current [`World`].
+//! it with the answer and the current [`Context`].
 //!
 //! The caller must step again with the answer to every `Ask`, and must not expose a revision before
 //! the store reports it durable.
@@ -12,87 +12,70 @@
 
 extern crate alloc;
 
-mod admission;
 mod aggregation;
 mod audit;
 mod auth;
-mod authz_webhook;
 mod bindings;
 pub mod bootstrap;
 mod bootstrap_update;
 mod call;
 mod component_status;
-mod conversion_webhook;
-mod convert;
-mod custom;
 mod decode_errors;
 mod delete;
 mod discovery;
-mod escalation;
+mod driver;
 mod eviction;
-mod exchange;
 mod filter;
 mod flow;
 mod gated_defaults;
 pub mod identity_lease;
 mod impersonation;
-mod ip_port_allocation;
-mod kinds;
 mod local_api_services;
 mod managed_fields;
-mod meta;
-mod node_authorizer;
-mod object;
 mod options;
 mod past;
 mod patch;
 mod projection;
-mod rbac;
 mod read;
-mod references;
-mod request;
 mod request_labels;
 mod resource_metrics;
 mod response;
 mod reviews;
-mod stored;
 mod streams;
 mod subresource;
-mod table;
 mod takeover;
 mod token_request;
-mod unimplemented_fields;
-mod views;
 mod watch;
-mod webhook;
 mod write;
 
-pub use admission::Plugins;
-pub use admission::external_ip_ranger::ExternalIps;
-pub use admission::node_restriction::is_label_for_others;
-pub use admission::pod_security::{Level, LevelVersion, PodSecurity, Policy, Version};
-pub use aggregation::{Availability, availability, discovery_check, openapi_request};
-pub use auth::{Claims, Credential};
-pub use authz_webhook::{Question, Verdict, Verdicts};
-pub use call::{Access, Config, World};
+pub use aggregation::{Availability, availability, discovery_check, is_proxied, openapi_request};
 pub use discovery::{OPENAPI_V2_PROTOBUF, openapi_document};
-pub use exchange::{Answer, Ask, Call, Content, Step};
-pub use filter::node_name;
-pub use flow::{Cost, FlowUpkeep, flow_upkeep};
-pub use knarr_api_core::EventType;
-pub use knarr_api_core::Method;
+pub use driver::{Call, Step};
+pub use flow::{FlowUpkeep, flow_upkeep};
+pub use knarr_admission_core::choose_plugins;
+pub use knarr_admission_core::node_restriction::is_label_for_others;
+pub use knarr_api_core::{EventType, Method};
+pub use knarr_apiserver_context_core::authz_webhook::{Question, Verdict, Verdicts};
+pub use knarr_apiserver_context_core::config::{Access, Config, ExternalIps, Plugins, TokenPolicy};
+pub use knarr_apiserver_context_core::credential::{Claims, Credential};
+pub use knarr_apiserver_context_core::exchange::{Answer, Ask, Content, Cost};
+pub use knarr_apiserver_context_core::history::{Moment, PastRange, PastRefusal};
+pub use knarr_apiserver_context_core::metadata::uid;
+pub use knarr_apiserver_context_core::object::{Snapshot, Storage, node_name, pieces};
+pub use knarr_apiserver_context_core::pod_security::{Level, LevelVersion, Policy, Version};
+pub use knarr_apiserver_context_core::pod_security_config::PodSecurity;
+pub use knarr_apiserver_context_core::proxy::{ProxyMode, ProxyTarget, Transport};
+pub use knarr_apiserver_context_core::request::{Request, RequestInfo};
+pub use knarr_apiserver_context_core::stored::{
+    Stored, Unreadable, needs_conversion, note_of_a_server,
+};
+pub use knarr_apiserver_context_core::usage::{ResourceMetrics, Usage};
+pub use knarr_apiserver_context_core::views::Views;
+pub use knarr_apiserver_context_core::webhook::{WebhookRequest, WebhookResponse};
+pub use knarr_apiserver_context_core::{Context, User};
 pub use local_api_services::local_api_service_writes;
-pub use meta::uid;
-pub use object::{Snapshot, Storage, pieces};
-pub use past::{Moment, PastRange, PastRefusal};
 pub use projection::{project_event, project_node};
-pub use request::{Request, RequestInfo, User};
 pub use request_labels::{RequestLabels, RequestLine};
-pub use resource_metrics::{ResourceMetrics, Usage};
-pub use response::{Body, ProxyMode, ProxyTarget, Response, Transport};
-pub use stored::{Stored, Unreadable, canonical, needs_conversion, note_of_a_server};
-pub use takeover::{Report, Takeover, Tally, everything};
-pub use token_request::TokenPolicy;
-pub use views::Views;
+pub use response::{Body, Response};
+pub use takeover::{Report, Takeover, Tally, canonical, everything};
 pub use watch::{Seen, Selectable, WatchSpec, WatchStart};
-pub use webhook::{WebhookRequest, WebhookResponse};

@@ -9,11 +9,11 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::{Kind, Method};
+use knarr_apiserver_context_core::Context;
+use knarr_apiserver_context_core::object::{text, tree};
 use serde_json::{Value, json};
 
 use crate::aggregation::API_SERVICES;
-use crate::call::World;
-use crate::object::{text, tree};
 
 const PATH: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
 /// `onstart` for a built-in group version, `true` for that of a CRD.
@@ -46,13 +46,13 @@ const PRIORITIES: &[(&str, (u16, u16))] = &[
 
 /// The requests that create missing local APIServices and delete those of removed CRDs, as method,
 /// path and body. APIServices of users are never changed.
-pub fn local_api_service_writes(world: &World) -> Vec<(Method, String, Value)> {
-    let Some(kind) = world.catalog().preferred(API_SERVICES) else { return Vec::new() };
-    let named = world.catalog().kinds().map(|it| (format!("{}.{}", it.version, it.group), &**it));
+pub fn local_api_service_writes(ctx: &Context) -> Vec<(Method, String, Value)> {
+    let Some(kind) = ctx.catalog().preferred(API_SERVICES) else { return Vec::new() };
+    let named = ctx.catalog().kinds().map(|it| (format!("{}.{}", it.version, it.group), &**it));
     let mut missing: BTreeMap<String, &Kind> = named.collect();
     let mut writes = Vec::new();
     let prefix = kind.prefix();
-    for stored in world.snapshot.prefix(&prefix) {
+    for stored in ctx.snapshot.prefix(&prefix) {
         let name = String::from_utf8_lossy(&stored.key[prefix.len()..]);
         if missing.remove(&*name).is_some() {
             continue;

@@ -8,6 +8,10 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, Kind, Reason, Status};
+use knarr_apiserver_context_core::convert::convert;
+use knarr_apiserver_context_core::object::{remove, set};
+use knarr_apiserver_context_core::request::{Request, RequestInfo};
+use knarr_apiserver_context_core::{Context, Exchange, custom, metadata};
 use knarr_fieldmanager_core::{
     self as fieldmanager, FieldManager, Mode, Refusal, ResetFields, Versions,
 };
@@ -15,14 +19,6 @@ use knarr_schema_core::TypeId;
 use serde_json::{Value, json};
 use spin::Mutex;
 
-use crate::admission::Attributes;
-use crate::call::World;
-use crate::convert::convert;
-use crate::custom;
-use crate::exchange::Exchange;
-use crate::meta;
-use crate::object::{remove, set};
-use crate::request::{Request, RequestInfo};
 use crate::subresource::Subresource;
 
 const MANAGED_FIELDS: [&str; 2] = ["metadata", "managedFields"];
@@ -180,7 +176,7 @@ impl Conversions {
 
 /// Tracks field ownership for a write.
 pub(crate) struct ManagedFields<'a> {
-    pub(crate) world: &'a World,
+    pub(crate) ctx: &'a Context,
     pub(crate) kind: &'a Arc<Kind>,
     pub(crate) subresource: Subresource,
     /// The writer's manager name.
@@ -192,19 +188,19 @@ impl ManagedFields<'_> {
     fn with<T>(&self, act: impl FnOnce(&FieldManager<'_>) -> T) -> T {
         let (api_version, kind) = self.subresource.shows(self.kind);
         act(&FieldManager {
-            schema: self.world.schema(),
+            schema: self.ctx.schema(),
             versions: &self.served(self.subresource),
             api_version: &api_version,
             kind: &kind,
             subresource: self.subresource.name(),
             reset: reset_fields(self.kind, self.subresource),
-            now: &meta::seconds(self.world.now),
+            now: &metadata::seconds(self.ctx.now),
         })
     }
 
     fn served(&self, of: Subresource) -> Served<'_> {
-        let Self { world, kind, conversions, .. } = *self;
-        Served { world, kind, of, conversions }
+        let Self { ctx, kind, conversions, .. } = *self;
+        Served { ctx, kind, of, conversions }
     }
 
     fn scale<T>(&self, act: impl FnOnce(&fieldmanager::Scale<'_>) -> T) -> T {
@@ -273,23 +269,6 @@ pub(crate) fn take(object: &mut Value) -> Option<Value> {
     remove(object, &MANAGED_FIELDS)
 }
 
-/// Restores managed fields that a webhook made invalid, with a warning.
-pub(crate) fn restore_if_invalid(attributes: &Attributes<'_>, before: &Value, after: &mut Value) {
-    let (old, new) = (&before["metadata"]["managedFields"], &after["metadata"]["managedFields"]);
-    if old == new {
-        return;
-    }
-    let Err(why) = fieldmanager::validate(new) else { return };
-    attributes.warn(format!(
-        ".metadata.managedFields was in an invalid state after admission; this could be caused by \
-         an outdated mutating admission controller; please fix your requests: {why}"
-    ));
-    match old {
-        Value::Null => drop(take(after)),
-        old => set(after, &MANAGED_FIELDS, old.clone()),
-    }
-}
-
 fn refused(refusal: Refusal) -> Status {
     let message = refusal.message();
     match refusal {
@@ -309,7 +288,7 @@ fn refused(refusal: Refusal) -> Status {
 
 /// The versions in which a kind is served.
 struct Served<'a> {
-    world: &'a World,
+    ctx: &'a Context,
     kind: &'a Arc<Kind>,
     of: Subresource,
     conversions: &'a Conversions,
@@ -322,14 +301,14 @@ impl Served<'_> {
         if self.kind.group == group && self.kind.version == version {
             return Some(self.kind);
         }
-        let kind = self.world.catalog().kind(api_version, &self.kind.kind)?;
+        let kind = self.ctx.catalog().kind(api_version, &self.kind.kind)?;
         (kind.prefix() == self.kind.prefix()).then_some(kind)
     }
 }
 
 impl Versions for Served<'_> {
     fn kind_type(&self, api_version: &str) -> Option<TypeId> {
-        let schema = self.world.schema();
+        let schema = self.ctx.schema();
         if self.of.projects() {
             let (shown, kind) = self.of.shows(self.kind);
             let (group, version) = shown.split_once('/')?;

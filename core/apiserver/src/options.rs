@@ -5,11 +5,11 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, Status};
+use knarr_apiserver_context_core::request::RequestInfo;
 use serde_json::{Value, json};
 
 use crate::delete::DeleteOptions;
 use crate::managed_fields;
-use crate::request::RequestInfo;
 
 /// How unknown fields are handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,12 +10,12 @@ use alloc::string::String;
 
 use bytes::Bytes;
 use knarr_api_core::Status;
+use knarr_apiserver_context_core::object::tree;
+use knarr_apiserver_context_core::request::{Request, RequestInfo};
 use knarr_mvcc_core::{Event, KeyValue};
 use serde_json::{Map, Value, json};
 
-use crate::object::tree;
 use crate::read::Rendering;
-use crate::request::{Request, RequestInfo};
 
 const PARAMETER: &str = "knarr.io/projection";
 const NETWORK: &str = "network";

@@ -7,24 +7,23 @@ use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::{Cause, Kind, Status};
+use knarr_apiserver_context_core::convert::served;
+use knarr_apiserver_context_core::object::{pieces, served_tree, set_revision, tree};
+use knarr_apiserver_context_core::request::{Query, Request, RequestInfo};
+use knarr_apiserver_context_core::stored::readable;
+use knarr_apiserver_context_core::{Context, Exchange};
 use knarr_mvcc_core::{KeyRange, KeyValue, ReadError, Revision};
+use knarr_tables_core as tables;
+use knarr_tables_core::{RowObject, TableOptions};
 use serde_json::{Value, json};
 
-use crate::call::World;
-use crate::convert::served;
-use crate::exchange::Exchange;
 use crate::filter::Filter;
-use crate::object::{pieces, served_tree, set_revision, tree};
-use crate::request::{Query, Request, RequestInfo};
 use crate::response::{Body, JSON, Response};
-use crate::stored::readable;
 use crate::subresource::Subresource;
-use crate::table::{self, RowObject, TableOptions};
 use crate::watch::{WatchSpec, WatchStart};
 
 /// The form of a response: object, Table or metadata.
@@ -85,42 +84,42 @@ impl Rendering {
 /// Answers a read.
 pub(crate) async fn serve(
     exchange: &Exchange,
-    world: &World,
+    ctx: &Context,
     request: &Request,
     info: &RequestInfo,
     kind: &Arc<Kind>,
 ) -> Result<Response, Status> {
     let rendering = Rendering::requested(request, info)?;
     match info.verb {
-        "get" => get(world, info, kind, rendering),
-        "watch" => watch(world, info, kind, rendering),
-        _ => Ok(list(exchange, world, request, info, kind).await?.response),
+        "get" => get(ctx, info, kind, rendering),
+        "watch" => watch(ctx, info, kind, rendering),
+        _ => Ok(list(exchange, ctx, request, info, kind).await?.response),
     }
 }
 
 fn get(
-    world: &World,
+    ctx: &Context,
     info: &RequestInfo,
     kind: &Arc<Kind>,
     rendering: Rendering,
 ) -> Result<Response, Status> {
-    let found = world.snapshot.get(kind, &info.object);
+    let found = ctx.snapshot.get(kind, &info.object);
     let kv = found.ok_or_else(|| Status::not_found(kind.group_resource(), &info.object.name))?;
     readable(kind, &kv)?;
     if let Some(subresource) =
         Subresource::of(kind, &info.subresource).filter(|subresource| subresource.projects())
     {
-        let object = served_tree(world.schema(), kind, &kv)?;
+        let object = served_tree(ctx.schema(), kind, &kv)?;
         subresource.check_read(kind, &object)?;
         let mut shown = subresource.read(kind, &object);
         if let (Rendering::Table(options), false) = (rendering, kind.custom) {
             let metadata = json!({"resourceVersion": kv.mod_revision.0.to_string()});
-            shown = table::table(kind, [shown].into(), options, metadata, world.now);
+            shown = tables::table(kind, [shown].into(), options, metadata, ctx.now);
         }
         return Ok(Response::json(200, &shown));
     }
-    let value = served(world.schema(), kind, &kv);
-    Ok(object_response(200, kind, rendering, &value, kv.mod_revision, world.now))
+    let value = served(ctx.schema(), kind, &kv);
+    Ok(object_response(200, kind, rendering, &value, kv.mod_revision, ctx.now))
 }
 
 /// The response for one served object.
@@ -154,7 +153,7 @@ pub(crate) fn render(
     let shown = match rendering {
         Rendering::Table(options) => {
             let metadata = json!({"resourceVersion": revision.0.to_string()});
-            table::table(kind, [object].into(), options, metadata, now)
+            tables::table(kind, [object].into(), options, metadata, now)
         }
         Rendering::Metadata => partial(object),
         Rendering::Object => object,
@@ -293,13 +292,13 @@ fn check_options(query: &Query, watch: bool) -> Result<(), Status> {
     }
 }
 
-fn page(world: &World, info: &RequestInfo, range: KeyRange) -> Result<Page, Status> {
-    let (limit, at) = (limit_of(&info.query)?, list_revision(world, info)?);
+fn page(ctx: &Context, info: &RequestInfo, range: KeyRange) -> Result<Page, Status> {
+    let (limit, at) = (limit_of(&info.query)?, list_revision(ctx, info)?);
     let Some(token) = ContinueToken::of(&info.query)? else {
-        return Ok(Page { at, range, limit, since: world.now.as_second(), count: None });
+        return Ok(Page { at, range, limit, since: ctx.now.as_second(), count: None });
     };
     // An inconsistent continuation starts a new lifetime.
-    let since = token.at.map_or(world.now.as_second(), |_| token.since);
+    let since = token.at.map_or(ctx.now.as_second(), |_| token.since);
     Ok(Page { at, range: token.rest_of(range)?, limit, since, count: token.remaining })
 }
 
@@ -331,16 +330,16 @@ pub(crate) fn continued(info: &RequestInfo) -> Result<Option<Revision>, Status> 
 }
 
 /// The revision at which to list.
-pub(crate) fn list_revision(world: &World, info: &RequestInfo) -> Result<Revision, Status> {
+pub(crate) fn list_revision(ctx: &Context, info: &RequestInfo) -> Result<Revision, Status> {
     check_options(&info.query, false)?;
     info.query.int("timeoutSeconds")?;
-    let current = world.snapshot.revision();
+    let current = ctx.snapshot.revision();
     if let Some(token) = ContinueToken::of(&info.query)? {
         if !matches!(info.query.get("resourceVersion"), "" | "0") {
             let why = "specifying resource version is not allowed when using continue";
             return Err(Status::bad_request(why));
         }
-        let age = world.now.as_second().saturating_sub(token.since);
+        let age = ctx.now.as_second().saturating_sub(token.since);
         let is_over = token.at.is_some() && age > LIST_LIFETIME.as_secs();
         return if is_over { Err(token.expired()) } else { Ok(token.at.unwrap_or(current)) };
     }
@@ -390,22 +389,22 @@ pub(crate) fn gone_list(info: &RequestInfo) -> Status {
 
 pub(crate) async fn list(
     exchange: &Exchange,
-    world: &World,
+    ctx: &Context,
     request: &Request,
     info: &RequestInfo,
     kind: &Arc<Kind>,
 ) -> Result<ListPage, Status> {
     let filter = Filter::parse(info, kind)?;
-    let page = page(world, info, filter.range(kind, &info.object.namespace))?;
+    let page = page(ctx, info, filter.range(kind, &info.object.namespace))?;
     let limit = if page.limit == 0 { usize::MAX } else { page.limit };
     let (mut objects, mut has_more) = (Vec::<KeyValue>::new(), false);
-    let indexed = filter.indexed_keys(&world.views, kind, page.at);
+    let indexed = filter.indexed_keys(&ctx.views, kind, page.at);
     let matches = filter.scanner();
-    let mut pieces = world.snapshot.pieces(&page.range, page.at).only(indexed);
+    let mut pieces = ctx.snapshot.pieces(&page.range, page.at).only(indexed);
     while !has_more && let Some(piece) = pieces.next() {
         for kv in piece.map_err(|error| gone(&error, info))? {
             readable(kind, &kv)?;
-            let value = served(world.schema(), kind, &kv);
+            let value = served(ctx.schema(), kind, &kv);
             if !matches(&value) {
                 continue;
             }
@@ -424,7 +423,7 @@ pub(crate) async fn list(
         let after = String::from_utf8_lossy(&last.key).into_owned();
         let mut remaining = None;
         if filter.is_empty() {
-            let count = || world.snapshot.count(&page.range, page.at, 0);
+            let count = || ctx.snapshot.count(&page.range, page.at, 0);
             let all = page.count.map_or_else(count, Ok).map_err(|error| gone(&error, info))?;
             // The count in a token is the client's input.
             remaining = Some(all.saturating_sub(objects.len()).max(1));
@@ -434,10 +433,7 @@ pub(crate) async fn list(
         metadata["continue"] = token.encode().into();
     }
     let rendering = Rendering::requested(request, info)?;
-    Ok(ListPage {
-        response: list_response(kind, rendering, &objects, metadata, world.now),
-        has_more,
-    })
+    Ok(ListPage { response: list_response(kind, rendering, &objects, metadata, ctx.now), has_more })
 }
 
 fn list_response(
@@ -455,7 +451,7 @@ fn list_response(
         });
         let list = match rendering {
             Rendering::Table(options) => {
-                table::table(kind, trees.collect(), options, metadata, now)
+                tables::table(kind, trees.collect(), options, metadata, now)
             }
             _ => {
                 let mut list = json!({"kind": "PartialObjectMetadataList",
@@ -494,7 +490,7 @@ fn item_skip(kind: &Kind) -> usize {
 }
 
 fn watch(
-    world: &World,
+    ctx: &Context,
     info: &RequestInfo,
     kind: &Arc<Kind>,
     rendering: Rendering,
@@ -508,7 +504,7 @@ fn watch(
     let unset = wanted == Revision(0) && (send_initial || !query.has("sendInitialEvents"));
     let start = match send_initial || unset {
         true => WatchStart::Initial,
-        false if wanted == Revision(0) => WatchStart::After(world.snapshot.revision()),
+        false if wanted == Revision(0) => WatchStart::After(ctx.snapshot.revision()),
         false => WatchStart::After(wanted),
     };
     let spec = WatchSpec {
@@ -518,7 +514,7 @@ fn watch(
         bookmarks: query.flag("allowWatchBookmarks"),
         mark_initial: send_initial,
         timeout: timeout.map(|seconds| seconds.clamp(0, MAX_WATCH_SECONDS).unsigned_abs()),
-        audit: world.audit.clone(),
+        audit: ctx.audit.clone(),
         is_projected: crate::projection::is_requested(info),
         kind: kind.clone(),
         filter,
@@ -531,14 +527,14 @@ fn watch(
 
 /// The objects that a collection request selects.
 pub(crate) fn selected(
-    world: &World,
+    ctx: &Context,
     info: &RequestInfo,
     kind: &Kind,
 ) -> Result<Vec<KeyValue>, Status> {
     let filter = Filter::parse(info, kind)?;
-    let all = world.snapshot.all(&filter.range(kind, &info.object.namespace));
+    let all = ctx.snapshot.all(&filter.range(kind, &info.object.namespace));
     all.iter().try_for_each(|kv| readable(kind, kv))?;
-    let is_meant = |kv: &KeyValue| filter.matches(&served(world.schema(), kind, kv));
+    let is_meant = |kv: &KeyValue| filter.matches(&served(ctx.schema(), kind, kv));
     Ok(all.into_iter().filter(is_meant).collect())
 }
 

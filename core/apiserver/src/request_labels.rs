@@ -4,11 +4,11 @@ use alloc::string::String;
 use alloc::sync::Arc;
 
 use knarr_api_core::{Catalog, Kind};
+use knarr_apiserver_context_core::credential::Credential;
+use knarr_apiserver_context_core::request::{Request, RequestInfo};
 
-use crate::auth::Credential;
 use crate::call::serves;
 use crate::flow::is_session;
-use crate::request::{Request, RequestInfo};
 
 /// Upstream's labels. They name only what is served, so a client cannot invent series.
 #[derive(Clone, Debug, Default)]

@@ -2,47 +2,23 @@
 //! scraped only on demand.
 
 use alloc::borrow::ToOwned;
-use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use jiff::Timestamp;
 use knarr_api_core::{GroupResource, LabelSelector, ObjectKey, Reason, Status};
+use knarr_apiserver_context_core::metadata::seconds;
+use knarr_apiserver_context_core::object::{key_of, tree};
+use knarr_apiserver_context_core::proxy::{ProxyMode, ProxyTarget};
+use knarr_apiserver_context_core::request::RequestInfo;
+use knarr_apiserver_context_core::usage::{GROUP, ResourceMetrics, Usage, resources};
+use knarr_apiserver_context_core::{Context, Exchange};
 use serde_json::{Value, json};
 
-use crate::call::World;
-use crate::exchange::Exchange;
-use crate::meta::seconds;
-use crate::object::{key_of, tree};
-use crate::request::RequestInfo;
-use crate::response::{ProxyMode, ProxyTarget, Response};
+use crate::response::Response;
 use crate::streams::server_of;
 
-pub(crate) const GROUP: &str = "metrics.k8s.io";
 const API_VERSION: &str = "metrics.k8s.io/v1beta1";
-
-/// A resource usage sample.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Usage {
-    /// Billionths of a processor, on average over the window.
-    pub cpu_nanocores: u64,
-    /// Bytes.
-    pub memory_bytes: u64,
-}
-
-/// The resource usage of the nodes that responded.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct ResourceMetrics {
-    /// When it was measured.
-    pub timestamp: Timestamp,
-    /// Over how many seconds.
-    pub window: f64,
-    /// By node.
-    pub nodes: BTreeMap<String, Usage>,
-    /// By Pod and container.
-    pub pods: BTreeMap<ObjectKey, BTreeMap<String, Usage>>,
-}
 
 /// Serves the group's discovery document and its objects.
 pub(crate) async fn serve(exchange: &Exchange, info: &RequestInfo) -> Result<Response, Status> {
@@ -58,10 +34,10 @@ pub(crate) async fn serve(exchange: &Exchange, info: &RequestInfo) -> Result<Res
         let text = "the server does not allow this method on the requested resource";
         return Err(Status::new(Reason::MethodNotAllowed, text));
     }
-    let targets = targets(&exchange.world());
+    let targets = targets(&exchange.context());
     let metrics = exchange.resource_metrics(targets).await;
-    let world = exchange.world();
-    let mut items = objects(&world, info, &metrics)?;
+    let ctx = exchange.context();
+    let mut items = objects(&ctx, info, &metrics)?;
     if info.verb == "get" {
         let resource = GroupResource { group: GROUP, resource: &info.resource };
         let missing = || Status::not_found(resource, &format!("{}", info.object));
@@ -77,23 +53,14 @@ fn resource_list() -> Value {
         "resources": resources()})
 }
 
-/// The group's APIResources.
-pub(crate) fn resources() -> Vec<Value> {
-    let resource = |name: &str, kind: &str, namespaced: bool| {
-        json!({"name": name, "singularName": "", "namespaced": namespaced, "kind": kind,
-            "verbs": ["get", "list"]})
-    };
-    [resource("nodes", "NodeMetrics", false), resource("pods", "PodMetrics", true)].into()
-}
-
 /// Each node's resource metrics endpoint.
-fn targets(world: &World) -> Vec<(String, ProxyTarget)> {
+fn targets(ctx: &Context) -> Vec<(String, ProxyTarget)> {
     let nodes = GroupResource { group: "", resource: "nodes" };
-    let Some(kind) = world.catalog().preferred(nodes) else { return Vec::new() };
-    let all = world.snapshot.prefix(&kind.prefix());
+    let Some(kind) = ctx.catalog().preferred(nodes) else { return Vec::new() };
+    let all = ctx.snapshot.prefix(&kind.prefix());
     let targets = all.iter().filter_map(|kv| {
         let node = key_of(kind, &kv.key).name;
-        let (host, transport) = server_of(world, &node).ok()?;
+        let (host, transport) = server_of(ctx, &node).ok()?;
         let target = "/metrics/resource".to_owned();
         Some((node, ProxyTarget { host, target, transport, mode: ProxyMode::Stream }))
     });
@@ -102,12 +69,12 @@ fn targets(world: &World) -> Vec<(String, ProxyTarget)> {
 
 /// The requested metrics objects, with the labels of their Node or Pod.
 fn objects(
-    world: &World,
+    ctx: &Context,
     info: &RequestInfo,
     metrics: &ResourceMetrics,
 ) -> Result<Vec<Value>, Status> {
     let resource = GroupResource { group: "", resource: &info.resource };
-    let kind = world.catalog().preferred(resource).ok_or_else(Status::no_such_path)?;
+    let kind = ctx.catalog().preferred(resource).ok_or_else(Status::no_such_path)?;
     let selector = LabelSelector::parse(info.query.get("labelSelector"));
     let selector = selector.map_err(|why| Status::bad_request(format!("{why}")))?;
     let ObjectKey { namespace, name } = &info.object;
@@ -116,7 +83,7 @@ fn objects(
         namespace => kind.namespace_prefix(namespace),
     };
     let mut objects = Vec::new();
-    for kv in world.snapshot.prefix(&prefix) {
+    for kv in ctx.snapshot.prefix(&prefix) {
         let key = key_of(kind, &kv.key);
         if !name.is_empty() && key.name != *name {
             continue;
@@ -140,7 +107,7 @@ fn objects(
         }
         object["apiVersion"] = API_VERSION.into();
         object["metadata"] = json!({"name": key.name, "labels": labels,
-            "creationTimestamp": seconds(world.now)});
+            "creationTimestamp": seconds(ctx.now)});
         if !key.namespace.is_empty() {
             object["metadata"]["namespace"] = key.namespace.into();
         }

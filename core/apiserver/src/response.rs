@@ -6,6 +6,7 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use jiff::Timestamp;
 use knarr_api_core::Status;
+use knarr_apiserver_context_core::proxy::ProxyTarget;
 use knarr_flowcontrol_core::Flow;
 use serde_json::Value;
 
@@ -14,57 +15,6 @@ use crate::watch::WatchSpec;
 
 /// JSON, the media type of nearly every answer.
 pub(crate) const JSON: &str = "application/json";
-
-/// A request that the shell proxies, for example to a node or a Pod.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ProxyTarget {
-    /// The destination, `host:port`.
-    pub host: String,
-    /// Path and query there.
-    pub target: String,
-    /// How to get there.
-    pub transport: Transport,
-    /// Which parts of the request are proxied.
-    pub mode: ProxyMode,
-}
-
-/// The transport to a [`ProxyTarget`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Transport {
-    /// A kubelet, with the name that its certificate must have. Uses mutual TLS with the cluster's
-    /// certificates.
-    Node(String),
-    /// Plain HTTP.
-    Http,
-    /// TLS without verification, because there is no CA for a Pod's certificate.
-    Https,
-    /// TLS to an aggregated API server, with the front-proxy certificate.
-    Aggregated {
-        /// The name that the server's certificate must have.
-        name: String,
-        /// The CA bundle in PEM; empty uses the system's roots.
-        ca_bundle: Bytes,
-        /// Whether to skip certificate verification.
-        insecure: bool,
-    },
-}
-
-/// Which parts of the request are proxied.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ProxyMode {
-    /// A GET; the answer streams back, a refusal becomes a Status.
-    Stream,
-    /// An upgraded connection and nothing else.
-    Upgrade,
-    /// Proxies the method, headers, body, response and any upgrade. Links in the response are
-    /// rewritten to go through the proxy.
-    Http {
-        /// The path of the proxy itself.
-        prefix: String,
-    },
-    /// Proxies without rewriting, and adds these headers to identify the user.
-    Delegate(Vec<(String, String)>),
-}
 
 /// The body of an answer.
 #[derive(Clone, Debug)]

@@ -7,21 +7,20 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, FieldSelector, LabelSelector, Status};
+use knarr_apiserver_context_core::object::{strings, text};
+use knarr_apiserver_context_core::rbac::Attributes;
+use knarr_apiserver_context_core::references::items;
+use knarr_apiserver_context_core::request::RequestInfo;
+use knarr_apiserver_context_core::{Context, User, authz};
+use knarr_strategies_core::meta::OTHER_NAMESPACE;
+use knarr_strategies_core::validate_review;
 use serde_json::{Value, json};
 
-use crate::auth;
-use crate::call::World;
-use crate::kinds::validate_review;
-use crate::meta::OTHER_NAMESPACE;
-use crate::object::{strings, text};
-use crate::rbac::Attributes;
-use crate::references::items;
-use crate::request::{RequestInfo, User};
 use crate::response::Response;
 
 /// Serves SubjectAccessReview and its Self and Local variants.
 pub(crate) fn access(
-    world: &World,
+    ctx: &Context,
     info: &RequestInfo,
     mut review: Value,
     asker: &User,
@@ -39,8 +38,8 @@ pub(crate) fn access(
     let own = info.resource == "selfsubjectaccessreviews";
     let subject = if own { asker.clone() } else { subject(spec) };
     let wanted = attributes(spec);
-    let (allowed, reason) = match auth::decide(world, &subject, &wanted) {
-        Ok(()) => (true, world.views.rbac.grant(&subject, &wanted).unwrap_or_default()),
+    let (allowed, reason) = match authz::decide(ctx, &subject, &wanted) {
+        Ok(()) => (true, ctx.views.rbac.grant(&subject, &wanted).unwrap_or_default()),
         Err(reason) => (false, reason),
     };
     let mut status = json!({"allowed": allowed});
@@ -167,7 +166,7 @@ fn subject(spec: &Value) -> User {
 }
 
 /// SelfSubjectRulesReview.
-pub(crate) fn rules(world: &World, mut review: Value, user: &User) -> Result<Response, Status> {
+pub(crate) fn rules(ctx: &Context, mut review: Value, user: &User) -> Result<Response, Status> {
     let namespace = text(&review, "/spec/namespace").to_owned();
     if namespace.is_empty() {
         return Err(Status::bad_request("no namespace on request"));
@@ -177,10 +176,10 @@ pub(crate) fn rules(world: &World, mut review: Value, user: &User) -> Result<Res
         rules.push(json!({"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}));
         paths.push(json!({"verbs": ["*"], "nonResourceURLs": ["*"]}));
     }
-    for rule in world.views.rbac.rules_for(user, &namespace) {
+    for rule in ctx.views.rbac.rules_for(user, &namespace) {
         rule.list_into(&mut rules, &mut paths);
     }
-    let node = auth::node_of(user).is_some();
+    let node = authz::node_of(user).is_some();
     review["status"] =
         json!({"resourceRules": rules, "nonResourceRules": paths, "incomplete": node});
     if node {

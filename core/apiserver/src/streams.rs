@@ -7,19 +7,20 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api_core::ip::Class;
 use knarr_api_core::names::node_server_name;
-use knarr_api_core::{Cause, GroupResource, Kind, ObjectKey, Reason, Status, encoded};
+use knarr_api_core::{Cause, GroupResource, Kind, ObjectKey, Status, encoded};
+use knarr_apiserver_context_core::object::text;
+use knarr_apiserver_context_core::proxy::{
+    ProxyMode, ProxyTarget, Transport, joined, proxyable, ready_endpoint,
+};
+use knarr_apiserver_context_core::request::{Query, Request, RequestInfo};
+use knarr_apiserver_context_core::{Context, User};
 use serde_json::{Value, json};
 
 use crate::auth;
-use crate::call::World;
-use crate::object::text;
-use crate::request::{Query, Request, RequestInfo, User};
-use crate::response::{Body, ProxyMode, ProxyTarget, Response, Transport};
+use crate::response::{Body, Response};
 
 const KUBELET_PORT: &str = "10250";
-const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
 pub(crate) fn proxied(target: ProxyTarget) -> Response {
     let mut response = Response::chunks(200, Vec::new());
@@ -30,7 +31,7 @@ pub(crate) fn proxied(target: ProxyTarget) -> Response {
 
 /// A container's log.
 pub(crate) fn log(
-    world: &World,
+    ctx: &Context,
     kind: &Kind,
     info: &RequestInfo,
     query: &str,
@@ -39,7 +40,7 @@ pub(crate) fn log(
     if !wrong.is_empty() {
         return Err(Status::invalid_options("PodLogOptions", &wrong));
     }
-    let pod = pod(world, kind, info)?;
+    let pod = pod(ctx, kind, info)?;
     let container = container_of(&pod, info)?;
     if text(&pod, "/spec/nodeName").is_empty() {
         // As upstream: the log is still empty.
@@ -47,7 +48,7 @@ pub(crate) fn log(
     }
     let ObjectKey { namespace, name } = &info.object;
     let target = format!("/containerLogs/{namespace}/{name}/{container}?{query}");
-    let (host, transport) = node_of(world, &pod)?;
+    let (host, transport) = node_of(ctx, &pod)?;
     Ok(proxied(ProxyTarget { host, target, transport, mode: ProxyMode::Stream }))
 }
 
@@ -84,13 +85,13 @@ fn wrong_log_options(query: &Query) -> Result<Vec<Cause>, Status> {
 
 /// Serves exec, attach and port-forward. They need the `create` verb, whatever the HTTP method.
 pub(crate) fn session(
-    world: &World,
+    ctx: &Context,
     kind: &Kind,
     info: &RequestInfo,
     user: &User,
 ) -> Result<Response, Status> {
-    auth::authorize(world, user, &RequestInfo { verb: "create", ..info.clone() })?;
-    let pod = pod(world, kind, info)?;
+    auth::authorize(ctx, user, &RequestInfo { verb: "create", ..info.clone() })?;
+    let pod = pod(ctx, kind, info)?;
     let ObjectKey { namespace, name } = &info.object;
     // An earlier Pod of this name may still be terminating on the node.
     let uid = text(&pod, "/metadata/uid");
@@ -104,7 +105,7 @@ pub(crate) fn session(
             format!("/{verb}/{namespace}/{name}/{uid}/{container}?{}", options(info)?)
         }
     };
-    let (host, transport) = node_of(world, &pod)?;
+    let (host, transport) = node_of(ctx, &pod)?;
     Ok(proxied(ProxyTarget { host, target, transport, mode: ProxyMode::Upgrade }))
 }
 
@@ -148,7 +149,7 @@ fn options(info: &RequestInfo) -> Result<String, Status> {
 
 /// Proxies HTTP to a node, a Pod or a Service.
 pub(crate) fn proxy(
-    world: &World,
+    ctx: &Context,
     kind: &Kind,
     info: &RequestInfo,
     request: &Request,
@@ -165,18 +166,18 @@ pub(crate) fn proxy(
     })?;
     let key = ObjectKey::new(&info.object.namespace, wanted.name);
     let missing = || Status::not_found(kind.group_resource(), wanted.name);
-    let object = world.snapshot.tree(kind, &key).ok_or_else(missing)?;
+    let object = ctx.snapshot.tree(kind, &key).ok_or_else(missing)?;
     let transport = if wanted.scheme == "https" { Transport::Https } else { Transport::Http };
     let (host, transport) = match info.resource.as_str() {
         "nodes" if wanted.port.is_empty() || wanted.port == kubelet_port(&object) => {
-            server_of(world, wanted.name)?
+            server_of(ctx, wanted.name)?
         }
         "nodes" => {
             let address = address(&object, "InternalIP").unwrap_or(wanted.name).to_owned();
             (joined(proxyable(&address)?, wanted.port), transport)
         }
         "pods" => (pod_host(&object, wanted.port)?, transport),
-        _ => (pod_endpoint(world, &object, &key, wanted.port)?, transport),
+        _ => (pod_endpoint(ctx, &object, &key, wanted.port)?, transport),
     };
     let path = rest(&request.path);
     let prefix = request.path.strip_suffix(path).unwrap_or_default().trim_end_matches('/').into();
@@ -220,10 +221,6 @@ impl<'a> Wanted<'a> {
     }
 }
 
-fn joined(host: &str, port: &str) -> String {
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
-}
-
 fn pod_host(pod: &Value, port: &str) -> Result<String, Status> {
     let containers = pod.pointer("/spec/containers").and_then(Value::as_array);
     let mut ports = containers.into_iter().flatten().filter_map(|c| c.pointer("/ports/0"));
@@ -232,46 +229,19 @@ fn pod_host(pod: &Value, port: &str) -> Result<String, Status> {
     Ok(joined(proxyable(text(pod, "/status/podIP"))?, &port))
 }
 
-/// Refuses a node's or Pod's address that is local to the API server: loopback, link-local or
-/// multicast. It cannot verify who owns any other address.
-fn proxyable(address: &str) -> Result<&str, Status> {
-    use Class::{Broadcast, LinkLocal, LocalMulticast, Loopback, Multicast, Unspecified};
-    let class = address.parse().map_or(Unspecified, Class::of);
-    let forbidden = [Unspecified, Loopback, LinkLocal, LocalMulticast, Multicast, Broadcast];
-    if forbidden.contains(&class) {
-        return Err(Status::bad_request("address not allowed"));
-    }
-    Ok(address)
-}
-
-/// The `host:port` of a webhook's or an APIService's Service. Unlike the target of a proxy request,
-/// it need not be a Pod: an administrator chose the Service.
-pub(crate) fn service_host(
-    world: &World,
-    service: &Value,
-    key: &ObjectKey,
-    port: &str,
-) -> Result<String, Status> {
-    if service["spec"]["type"] == "ExternalName" {
-        return Ok(joined(text(service, "/spec/externalName"), port));
-    }
-    let is_allowed = |endpoint: &Value| proxyable(text(endpoint, "/addresses/0")).is_ok();
-    ready_endpoint(world, service, key, port, is_allowed)
-}
-
 /// A ready endpoint that is a Pod in the Service's namespace. Slices are user-written, so other
 /// addresses are not trusted.
 fn pod_endpoint(
-    world: &World,
+    ctx: &Context,
     service: &Value,
     key: &ObjectKey,
     port: &str,
 ) -> Result<String, Status> {
     let pods = GroupResource { group: "", resource: "pods" };
-    let pods = world.catalog().preferred(pods).ok_or_else(Status::no_such_path)?;
-    ready_endpoint(world, service, key, port, |endpoint| {
+    let pods = ctx.catalog().preferred(pods).ok_or_else(Status::no_such_path)?;
+    ready_endpoint(ctx, service, key, port, |endpoint| {
         let pod = ObjectKey::new(&*key.namespace, text(endpoint, "/targetRef/name"));
-        let pod = world.snapshot.tree(pods, &pod).unwrap_or_default();
+        let pod = ctx.snapshot.tree(pods, &pod).unwrap_or_default();
         let addresses = pod["status"]["podIPs"].as_array().into_iter().flatten();
         let mut addresses = addresses.map(|address| &address["ip"]);
         text(endpoint, "/targetRef/namespace") == key.namespace
@@ -279,82 +249,31 @@ fn pod_endpoint(
     })
 }
 
-/// A random ready endpoint of a Service, for the port of this name or number.
-fn ready_endpoint(
-    world: &World,
-    service: &Value,
-    key: &ObjectKey,
-    wanted: &str,
-    is_allowed: impl Fn(&Value) -> bool,
-) -> Result<String, Status> {
-    let name = &key.name;
-    let unavailable = |why: String| Status::new(Reason::ServiceUnavailable, why);
-    let ports = service.pointer("/spec/ports").and_then(Value::as_array);
-    let ports: Vec<&Value> = ports.into_iter().flatten().collect();
-    let number = wanted.parse::<u64>().ok();
-    let meant = |port: &&&Value| {
-        text(port, "/name") == wanted || number.is_some() && port["port"].as_u64() == number
-    };
-    let port = match (&ports[..], wanted) {
-        ([only], "") => only,
-        _ => ports.iter().find(meant).ok_or_else(|| {
-            unavailable(format!("no service port {wanted:?} found for service {name:?}"))
-        })?,
-    };
-    let hosts: Vec<String> = slices_of(world, key)
-        .iter()
-        .flat_map(|slice| ready(slice, text(port, "/name"), &is_allowed))
-        .collect();
-    let at = usize::try_from(world.seed % (hosts.len().max(1) as u128)).unwrap_or_default();
-    let none = || unavailable(format!("no endpoints available for service {name:?}"));
-    hosts.into_iter().nth(at).ok_or_else(none)
-}
-
-/// The EndpointSlices of a Service.
-pub(crate) fn slices_of(world: &World, service: &ObjectKey) -> Vec<Value> {
-    let slices = GroupResource { group: "discovery.k8s.io", resource: "endpointslices" };
-    let Some(kind) = world.catalog().preferred(slices) else { return Vec::new() };
-    let slices = world.snapshot.prefix(&kind.namespace_prefix(&service.namespace));
-    let slices = slices.iter().filter_map(|kv| crate::object::tree(&kv.value).ok());
-    slices.filter(|slice| slice["metadata"]["labels"][SERVICE_NAME] == *service.name).collect()
-}
-
-/// The addresses of a slice's ready endpoints for a named port.
-fn ready(slice: &Value, port: &str, counts: impl Fn(&Value) -> bool) -> Vec<String> {
-    let list = |name: &str| slice[name].as_array().cloned().unwrap_or_default();
-    let port = list("ports").into_iter().find(|p| text(p, "/name") == port);
-    let Some(port) = port.map(|port| port["port"].to_string()) else { return Vec::new() };
-    let ready =
-        |endpoint: &Value| endpoint.pointer("/conditions/ready") != Some(&Value::Bool(false));
-    let endpoints = list("endpoints").into_iter().filter(ready).filter(counts);
-    endpoints.map(|endpoint| joined(text(&endpoint, "/addresses/0"), &port)).collect()
-}
-
-fn pod(world: &World, kind: &Kind, info: &RequestInfo) -> Result<Value, Status> {
+fn pod(ctx: &Context, kind: &Kind, info: &RequestInfo) -> Result<Value, Status> {
     let missing = || Status::not_found(kind.group_resource(), &info.object.name);
-    world.snapshot.tree(kind, &info.object).ok_or_else(missing)
+    ctx.snapshot.tree(kind, &info.object).ok_or_else(missing)
 }
 
 /// The kubelet address and transport for a Pod's node.
-fn node_of(world: &World, pod: &Value) -> Result<(String, Transport), Status> {
+fn node_of(ctx: &Context, pod: &Value) -> Result<(String, Transport), Status> {
     match text(pod, "/spec/nodeName") {
         "" => {
             let name = text(pod, "/metadata/name");
             Err(Status::bad_request(format!("pod {name} does not have a host assigned")))
         }
-        node => server_of(world, node),
+        node => server_of(ctx, node),
     }
 }
 
 /// A kubelet's `host:port`, and the name to verify. By default that is the node's name, because a
 /// node reports its addresses itself.
-pub(crate) fn server_of(world: &World, node: &str) -> Result<(String, Transport), Status> {
+pub(crate) fn server_of(ctx: &Context, node: &str) -> Result<(String, Transport), Status> {
     let nodes = GroupResource { group: "", resource: "nodes" };
-    let kind = world.catalog().preferred(nodes).ok_or_else(Status::no_such_path)?;
+    let kind = ctx.catalog().preferred(nodes).ok_or_else(Status::no_such_path)?;
     let missing = || Status::not_found(nodes, node);
-    let object = world.snapshot.tree(kind, &ObjectKey::new("", node)).ok_or_else(missing)?;
+    let object = ctx.snapshot.tree(kind, &ObjectKey::new("", node)).ok_or_else(missing)?;
     let port = kubelet_port(&object);
-    let types = &world.config.kubelet_address_types;
+    let types = &ctx.config.kubelet_address_types;
     if types.is_empty() {
         let host = joined(address(&object, "InternalIP").unwrap_or(node), &port);
         return Ok((host, Transport::Node(node_server_name(node))));

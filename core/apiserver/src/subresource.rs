@@ -6,10 +6,9 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::{Kind, LabelSelector, Status};
+use knarr_apiserver_context_core::object::{copy, remove, set};
+use knarr_strategies_core::value_at;
 use serde_json::{Map, Value, json};
-
-use crate::kinds::value_at;
-use crate::object::{copy, remove, set};
 
 /// Upstream's marker for unset replicas.
 const UNSET: i64 = i32::MIN as i64;

@@ -7,10 +7,10 @@ use alloc::vec::Vec;
 
 use bytes::Bytes;
 use knarr_api_core::Catalog;
+use knarr_apiserver_context_core::stored::{self, Stored, Unreadable, note_of_a_server};
 use knarr_mvcc_core::{Item, KeyRange, KeyValue, Keyspace, LeaseId, Meta, Revision, Version};
 use knarr_schema_core::Schema;
-
-use crate::stored::{Stored, canonical, note_of_a_server};
+use knarr_strategies_core::Strategy;
 
 /// knarr's key prefix.
 const REGISTRY: &str = "/registry/";
@@ -137,4 +137,17 @@ fn claim(key: Bytes, value: Bytes, revision: Revision) -> KeyValue {
         version: 1,
         lease: LeaseId(0),
     }
+}
+
+/// Converts a value to knarr's storage format. A canonical value is unchanged.
+///
+/// # Errors
+/// [`Unreadable`].
+pub fn canonical(
+    catalog: &Catalog,
+    schema: &Schema,
+    key: &str,
+    value: &[u8],
+) -> Result<Stored, Unreadable> {
+    stored::canonical(catalog, schema, key, value, |kind, tree| Strategy::of(kind).held(tree))
 }

@@ -6,14 +6,13 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, GroupResource, ObjectKey, Status};
+use knarr_apiserver_context_core::credential::Claims;
+use knarr_apiserver_context_core::metadata::seconds;
+use knarr_apiserver_context_core::object::{set, strings, text};
+use knarr_apiserver_context_core::request::RequestInfo;
+use knarr_apiserver_context_core::{Context, Exchange};
 use serde_json::{Value, json};
 
-use crate::auth::Claims;
-use crate::call::World;
-use crate::exchange::Exchange;
-use crate::meta::seconds;
-use crate::object::{set, strings, text};
-use crate::request::RequestInfo;
 use crate::response::Response;
 
 const KIND: &str = "TokenRequest.authentication.k8s.io";
@@ -25,30 +24,10 @@ const USUAL: i64 = 3600;
 const MOUNTED: i64 = 3607;
 const EXTENDED: i64 = 365 * 24 * 3600;
 
-/// The claims of service account tokens.
-#[derive(Clone, Debug)]
-pub struct TokenPolicy {
-    /// The accepted issuers, at least one. New tokens have the first.
-    pub issuers: Vec<String>,
-    /// The audiences that stand for the API server.
-    pub audiences: Vec<String>,
-    /// The URL of the public keys, if it is not below the issuer's.
-    pub jwks_uri: Option<String>,
-    /// Whether the token that is mounted by default works for a year.
-    pub extends_expiration: bool,
-}
-
-impl TokenPolicy {
-    /// Upstream's defaults for these issuers.
-    pub fn new(issuers: Vec<String>) -> Self {
-        Self { audiences: issuers.clone(), issuers, jwks_uri: None, extends_expiration: true }
-    }
-}
-
-fn find(world: &World, resource: &str, namespace: &str, name: &str) -> Result<Value, Status> {
+fn find(ctx: &Context, resource: &str, namespace: &str, name: &str) -> Result<Value, Status> {
     let resource = GroupResource { group: "", resource };
-    let kind = world.catalog().preferred(resource).ok_or_else(Status::no_such_path)?;
-    let object = world.snapshot.tree(kind, &ObjectKey::new(namespace, name));
+    let kind = ctx.catalog().preferred(resource).ok_or_else(Status::no_such_path)?;
+    let object = ctx.snapshot.tree(kind, &ObjectKey::new(namespace, name));
     object.ok_or_else(|| Status::not_found(resource, name))
 }
 
@@ -66,7 +45,7 @@ pub(crate) async fn serve(
     info: &RequestInfo,
     mut request: Value,
 ) -> Result<Response, Status> {
-    let (claims, audiences, seconds) = wanted(&exchange.world(), info, &mut request)?;
+    let (claims, audiences, seconds) = wanted(&exchange.context(), info, &mut request)?;
     let token = exchange.sign_token(claims, audiences, seconds).await;
     set(&mut request, &["status", "token"], token.into());
     Ok(Response::json(201, &request))
@@ -74,7 +53,7 @@ pub(crate) async fn serve(
 
 /// The claims, audiences and lifetime to sign. Also fills in the rest of the response.
 fn wanted(
-    world: &World,
+    ctx: &Context,
     info: &RequestInfo,
     request: &mut Value,
 ) -> Result<(Claims, Vec<String>, i64), Status> {
@@ -87,7 +66,7 @@ fn wanted(
             return Err(Status::invalid_options(KIND, &[cause]));
         }
     }
-    let account = find(world, "serviceaccounts", namespace, name)?;
+    let account = find(ctx, "serviceaccounts", namespace, name)?;
     let (given, found) = (text(request, "/metadata/uid"), uid(&account));
     if !given.is_empty() && given != found {
         let why = format!(
@@ -103,20 +82,20 @@ fn wanted(
         namespace: namespace.clone(),
         name: name.clone(),
         uid: found.clone(),
-        id: crate::meta::uid(world.seed),
+        id: knarr_apiserver_context_core::metadata::uid(ctx.seed),
         ..Claims::default()
     };
-    bind(world, &request["spec"]["boundObjectRef"], &mut claims)?;
+    bind(ctx, &request["spec"]["boundObjectRef"], &mut claims)?;
     let mut audiences = strings(request, "/spec/audiences");
-    let policy = &world.config.tokens;
+    let policy = &ctx.config.tokens;
     if audiences.is_empty() {
         audiences.clone_from(&policy.audiences);
     }
     let own = audiences.iter().all(|audience| policy.audiences.contains(audience));
     let lasting = policy.extends_expiration && own && claims.pod.is_some() && wanted == MOUNTED;
-    let ends = jiff::Timestamp::from_second(world.now.as_second() + wanted).unwrap_or(world.now);
+    let ends = jiff::Timestamp::from_second(ctx.now.as_second() + wanted).unwrap_or(ctx.now);
     let metadata = json!({"name": name, "namespace": namespace, "uid": found,
-        "creationTimestamp": seconds(world.now)});
+        "creationTimestamp": seconds(ctx.now)});
     set(request, &["metadata"], metadata);
     set(request, &["spec", "audiences"], json!(audiences));
     set(request, &["spec", "expirationSeconds"], wanted.into());
@@ -136,7 +115,7 @@ fn check_life(wanted: i64) -> Result<(), Status> {
 }
 
 /// Binds a token to a Pod, Secret or Node.
-fn bind(world: &World, bound: &Value, claims: &mut Claims) -> Result<(), Status> {
+fn bind(ctx: &Context, bound: &Value, claims: &mut Claims) -> Result<(), Status> {
     if !bound.is_object() {
         return Ok(());
     }
@@ -145,7 +124,7 @@ fn bind(world: &World, bound: &Value, claims: &mut Claims) -> Result<(), Status>
     let namespace = claims.namespace.as_str();
     let object = match (word("apiVersion"), kind) {
         ("v1", "Pod") => {
-            let pod = find(world, "pods", namespace, name)?;
+            let pod = find(ctx, "pods", namespace, name)?;
             if text(&pod, "/spec/serviceAccountName") != claims.name {
                 return Err(Status::bad_request(format!(
                     "cannot bind token for serviceaccount {:?} to pod running with different \
@@ -157,18 +136,18 @@ fn bind(world: &World, bound: &Value, claims: &mut Claims) -> Result<(), Status>
             let node = text(&pod, "/spec/nodeName");
             if !node.is_empty() {
                 // A deleted node is still named in the claims.
-                let found = find(world, "nodes", "", node).unwrap_or_default();
+                let found = find(ctx, "nodes", "", node).unwrap_or_default();
                 claims.node = Some((node.to_owned(), uid(&found)));
             }
             pod
         }
         ("v1", "Secret") => {
-            let secret = find(world, "secrets", namespace, name)?;
+            let secret = find(ctx, "secrets", namespace, name)?;
             claims.secret = named(&secret);
             secret
         }
         ("v1", "Node") => {
-            let node = find(world, "nodes", "", name)?;
+            let node = find(ctx, "nodes", "", name)?;
             claims.node = named(&node);
             node
         }

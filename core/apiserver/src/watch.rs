@@ -11,17 +11,17 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use jiff::Timestamp;
 use knarr_api_core::{EventType, Kind, Reason, Status};
+use knarr_apiserver_context_core::convert::served_builtin;
+use knarr_apiserver_context_core::object::{Snapshot, pieces};
+use knarr_apiserver_context_core::stored::readable;
+use knarr_apiserver_context_core::views::Views;
 use knarr_audit_core::Trail;
 use knarr_mvcc_core::{Event, KeyRange, KeyValue, RangeEnd, Revision};
+use knarr_tables_core::{RowObject, table};
 use serde_json::{Value, json};
 
-use crate::convert::served_builtin;
 use crate::filter::{Filter, selectable_fields};
-use crate::object::{Snapshot, pieces};
 use crate::read::{Rendering, render};
-use crate::stored::readable;
-use crate::table::{RowObject, table};
-use crate::views::Views;
 
 /// The starting point of a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,30 +11,34 @@ use alloc::vec::Vec;
 
 use bytes::Bytes;
 use jiff::Timestamp;
+use knarr_admission_core as admission;
+use knarr_admission_core::resource_quota;
 use knarr_api_core::{Kind, ObjectKey, Reason, Status};
+use knarr_apiserver_context_core::convert::served_builtin;
+use knarr_apiserver_context_core::exchange::Content;
+use knarr_apiserver_context_core::object::{set, set_revision, text, tree_at};
+use knarr_apiserver_context_core::request::{Request, RequestInfo};
+use knarr_apiserver_context_core::{
+    Attributes, Context, Exchange, User, attributes, authz, custom, rbac,
+};
 use knarr_fieldmanager_core::Mode;
 use knarr_mvcc_core::{
     Compare, CompareOp, CompareTarget, KeyRange, KeyValue, LeaseId, Op, OpResponse, Query,
     Revision, Txn, TxnResponse,
 };
+use knarr_strategies_core as strategies;
+use knarr_strategies_core::ip_port_allocation::{Charge, Claims};
+use knarr_strategies_core::{Strategy, meta};
 use serde_json::{Value, json};
 
-use crate::admission::{self, Attributes, resource_quota};
-use crate::call::World;
-use crate::convert::served_builtin;
 use crate::delete::{self, DeleteOptions, Fate};
-use crate::exchange::{Content, Exchange};
-use crate::ip_port_allocation::{Charge, Claims};
-use crate::kinds::{self, Strategy};
-use crate::managed_fields::{Conversions, ManagedFields};
-use crate::object::{set, set_revision, text, tree_at};
+use crate::managed_fields::{self, Conversions, ManagedFields};
 use crate::options::{self, FieldValidation, dry_run, options};
-use crate::patch::Patch;
+use crate::patch::{self, Patch};
 use crate::read::{Rendering, list_metadata, object_response, selected};
-use crate::request::{Request, RequestInfo, User};
 use crate::response::Response;
 use crate::subresource::Subresource;
-use crate::{audit, auth, bindings, custom, eviction, managed_fields, meta, patch, rbac};
+use crate::{audit, bindings, eviction, past};
 
 mod codec;
 mod unsafe_delete;
@@ -81,8 +85,8 @@ pub(crate) async fn serve(
         patch::check_type(kind, &request.content_type)?;
     }
     let body = exchange.body(request).await?;
-    audit::sent(&exchange.world(), info, &body.json);
-    let write = Write::new(&exchange.world(), request, &body, info, user)?;
+    audit::sent(&exchange.context(), info, &body.json);
+    let write = Write::new(&exchange.context(), request, &body, info, user)?;
     match (info.verb, &write.operation) {
         ("deletecollection", _) => write.run_on_all(exchange, info).await,
         (_, Operation::Delete(options)) if options.ignores_read_error => {
@@ -128,7 +132,7 @@ enum Answer {
 impl Write {
     /// Reads the request.
     fn new(
-        world: &World,
+        ctx: &Context,
         request: &Request,
         Content { json: body, duplicates }: &Content,
         info: &RequestInfo,
@@ -160,11 +164,11 @@ impl Write {
         if let (Operation::Patch(_), FieldValidation::Warn | FieldValidation::Strict) =
             (&write.operation, write.validation)
         {
-            write.body_issues = patch::issues(world.schema(), &request.content_type, body);
+            write.body_issues = patch::issues(ctx.schema(), &request.content_type, body);
         }
         write.body_issues.extend(write.validation.of_yaml(applies, duplicates)?);
         if let Operation::Create(_) | Operation::Update(_) = write.operation {
-            let tree = write.decode(world, body)?;
+            let tree = write.decode(ctx, body)?;
             match &mut write.operation {
                 Operation::Create(into) | Operation::Update(into) => *into = tree,
                 _ => {}
@@ -216,7 +220,7 @@ impl Write {
     /// Runs the write and builds the response.
     pub(crate) async fn run(mut self, exchange: &Exchange) -> Result<Response, Status> {
         let (decided, revision) = self.carry_out(exchange).await?;
-        self.response(exchange.world().now, &decided, revision)
+        self.response(exchange.context().now, &decided, revision)
     }
 
     /// Runs the write on every object of a collection, and responds with the list.
@@ -226,9 +230,9 @@ impl Write {
         info: &RequestInfo,
     ) -> Result<Response, Status> {
         let mut items = Vec::<Value>::new();
-        let (world, kind) = custom::prepared(exchange, exchange.world(), info, &self.kind).await?;
-        for kv in selected(&world, info, &kind)? {
-            self.target = crate::object::key_of(&self.kind, &kv.key);
+        let (ctx, kind) = past::prepared(exchange, exchange.context(), info, &self.kind).await?;
+        for kv in selected(&ctx, info, &kind)? {
+            self.target = knarr_apiserver_context_core::object::key_of(&self.kind, &kv.key);
             match self.carry_out(exchange).await {
                 Ok((decided, _)) => items.extend(serde_json::from_slice(&decided.shown).ok()),
                 Err(status) if status.reason == Reason::NotFound => {}
@@ -239,7 +243,7 @@ impl Write {
             200,
             &json!({
                 "kind": format!("{}List", self.kind.kind), "apiVersion": self.kind.api_version(),
-                "metadata": list_metadata(exchange.world().snapshot.revision()), "items": items,
+                "metadata": list_metadata(exchange.context().snapshot.revision()), "items": items,
             }),
         ))
     }
@@ -248,19 +252,19 @@ impl Write {
     async fn carry_out(&mut self, exchange: &Exchange) -> Result<(Decided, Revision), Status> {
         let mut live = None;
         for _ in 0..MAX_ATTEMPTS {
-            let found = live.take().unwrap_or_else(|| self.live(&exchange.world()));
+            let found = live.take().unwrap_or_else(|| self.live(&exchange.context()));
             let served = custom::live(exchange, &self.kind, found.as_ref()).await?;
             let mut decided = self.decide(exchange, served.as_ref()).await?;
-            exchange.world().verdicts.settled()?;
+            exchange.context().verdicts.settled()?;
             let shown = custom::store(exchange, &self.kind, decided.stored.as_mut()).await?;
             decided.shown = shown.unwrap_or_else(|| served_builtin(&self.kind, &decided.shown));
             let unchanged = found.as_ref().filter(|kv| decided.stored.as_ref() == Some(&kv.value));
-            let is_stale = |kv: &KeyValue| exchange.world().snapshot.is_stale(&kv.key);
+            let is_stale = |kv: &KeyValue| exchange.context().snapshot.is_stale(&kv.key);
             if unchanged.is_some_and(|kv| !is_stale(kv)) || self.dry_run {
                 let revision = found.map_or(Revision(0), |kv| kv.mod_revision);
                 return Ok((decided, revision));
             }
-            let mut txn = self.txn(&exchange.world(), &decided, found.as_ref());
+            let mut txn = self.txn(&exchange.context(), &decided, found.as_ref());
             if !self.claim(exchange, &mut decided.claims).await {
                 continue;
             }
@@ -293,10 +297,10 @@ impl Write {
         true
     }
 
-    fn live(&self, world: &World) -> Option<KeyValue> {
+    fn live(&self, ctx: &Context) -> Option<KeyValue> {
         match self.operation {
             Operation::Create(_) => None,
-            _ => world.snapshot.get(&self.kind, &self.target),
+            _ => ctx.snapshot.get(&self.kind, &self.target),
         }
     }
 
@@ -331,7 +335,7 @@ impl Write {
                 if live.is_none() && self.subresource == Subresource::Object =>
             {
                 let (config, mode) = (config.clone(), *mode);
-                let tree = self.applied(&exchange.world(), None, &config, mode)?;
+                let tree = self.applied(&exchange.context(), None, &config, mode)?;
                 self.create(exchange, tree, false).await
             }
             Operation::Delete(options) | Operation::Evict(options) => {
@@ -343,18 +347,18 @@ impl Write {
     }
 
     /// The requested object, in the subresource's form.
-    fn changed(&mut self, world: &World, shown: &Value) -> Result<Value, Status> {
+    fn changed(&mut self, ctx: &Context, shown: &Value) -> Result<Value, Status> {
         match &self.operation {
             Operation::Patch(patch) => {
-                let (schema, id) = (world.schema(), self.type_id(world)?);
+                let (schema, id) = (ctx.schema(), self.type_id(ctx)?);
                 let sent = patch.apply(schema, id, &self.kind, &self.target.name, shown)?;
-                self.decode_tree(world, &sent)
+                self.decode_tree(ctx, &sent)
             }
             Operation::Apply(config, mode) => {
                 let (config, mode) = (config.clone(), *mode);
-                self.applied(world, Some(shown), &config, mode)
+                self.applied(ctx, Some(shown), &config, mode)
             }
-            Operation::Bind(binding) => bindings::bound(&self.kind, shown, binding, world),
+            Operation::Bind(binding) => bindings::bound(&self.kind, shown, binding, ctx),
             Operation::Update(tree) => Ok(tree.clone()),
             _ => Ok(shown.clone()),
         }
@@ -363,12 +367,12 @@ impl Write {
     /// Applies a configuration to the live object, if any.
     fn applied(
         &mut self,
-        world: &World,
+        ctx: &Context,
         live: Option<&Value>,
         config: &Value,
         mode: Mode,
     ) -> Result<Value, Status> {
-        let tree = self.managed_fields(world).apply(live, config, mode)?;
+        let tree = self.managed_fields(ctx).apply(live, config, mode)?;
         let uid = text(&tree, "/metadata/uid");
         if live.is_none() && !uid.is_empty() {
             let why = format!(
@@ -377,18 +381,18 @@ impl Write {
             );
             return Err(Status::conflict(self.kind.group_resource(), &self.target.name, &why));
         }
-        self.decode_tree(world, &tree)
+        self.decode_tree(ctx, &tree)
     }
 
-    fn managed_fields<'a>(&'a self, world: &'a World) -> ManagedFields<'a> {
+    fn managed_fields<'a>(&'a self, ctx: &'a Context) -> ManagedFields<'a> {
         let Self { kind, subresource, manager, conversions, .. } = self;
-        ManagedFields { world, kind, subresource: *subresource, manager, conversions }
+        ManagedFields { ctx, kind, subresource: *subresource, manager, conversions }
     }
 
     /// Updates the managed fields of `new`. Server-side apply has already computed them.
     fn note_managers(
         &self,
-        world: &World,
+        ctx: &Context,
         live: Option<&Value>,
         new: &mut Value,
         given: Option<Value>,
@@ -398,7 +402,7 @@ impl Write {
                 set(new, &["metadata", "managedFields"], applied);
             }
             (Operation::Apply(..), None) => {}
-            (_, given) => self.managed_fields(world).update(live, new, given),
+            (_, given) => self.managed_fields(ctx).update(live, new, given),
         }
     }
 
@@ -406,7 +410,7 @@ impl Write {
         live.ok_or_else(|| Status::not_found(self.kind.group_resource(), &self.target.name))
     }
 
-    fn txn(&self, world: &World, decided: &Decided, live: Option<&KeyValue>) -> Txn {
+    fn txn(&self, ctx: &Context, decided: &Decided, live: Option<&KeyValue>) -> Txn {
         let key = Bytes::copy_from_slice(decided.key.as_bytes());
         let range = KeyRange::single(key.clone());
         let target = match live {
@@ -417,13 +421,13 @@ impl Write {
         let mut failure = [Op::Range(Query::of(range.clone()))].to_vec();
         if live.is_none()
             && self.kind.namespaced()
-            && let Some(namespace) = admission::namespace_key(world, &self.target.namespace)
+            && let Some(namespace) = admission::namespace_key(ctx, &self.target.namespace)
         {
             let target = CompareTarget::Version(0);
             failure.push(Op::Range(Query::of(namespace.clone())));
             compare.push(Compare { range: namespace, op: CompareOp::Greater, target });
         }
-        compare.extend(custom::by_same_definition(world, &self.kind));
+        compare.extend(custom::by_same_definition(ctx, &self.kind));
         let write = match &decided.stored {
             Some(value) => Op::Put { key, value: value.clone(), lease: LeaseId(0) },
             None => Op::Delete { range },
@@ -432,7 +436,7 @@ impl Write {
     }
 
     /// Prepares a sent object for creation.
-    fn new_object(&mut self, world: &World, mut tree: Value, taken: bool) -> Result<Value, Status> {
+    fn new_object(&mut self, ctx: &Context, mut tree: Value, taken: bool) -> Result<Value, Status> {
         meta::check_target(&self.kind, &mut tree, &self.target)?;
         let generated = text(&tree, "/metadata/name").is_empty();
         if taken {
@@ -448,11 +452,11 @@ impl Write {
         }
         let namespace = &self.target.namespace;
         let given = managed_fields::take(&mut tree);
-        meta::prepare_create(&self.kind, &mut tree, namespace, world.now, world.object_seed);
-        let id = self.object_type(world)?;
-        codec::apply_defaults(world, id, &mut tree)?;
-        world.schema().normalize(id, &mut tree);
-        self.note_managers(world, None, &mut tree, given);
+        meta::prepare_create(&self.kind, &mut tree, namespace, ctx.now, ctx.object_seed);
+        let id = self.object_type(ctx)?;
+        codec::apply_defaults(ctx, id, &mut tree)?;
+        ctx.schema().normalize(id, &mut tree);
+        self.note_managers(ctx, None, &mut tree, given);
         Ok(tree)
     }
 
@@ -465,36 +469,36 @@ impl Write {
         let name = text(&sent, "/metadata/name").to_owned();
         let version = text(&sent, "/metadata/resourceVersion").parse::<u64>().unwrap_or_default();
         let again = self.kind.definition.has_webhook.then(|| sent.clone());
-        let mut tree = self.new_object(&exchange.world(), sent, taken)?;
+        let mut tree = self.new_object(&exchange.context(), sent, taken)?;
         while let Some(sent) = &again
             && self.conversions.complete(exchange, false).await?
         {
-            tree = self.new_object(&exchange.world(), sent.clone(), false)?;
+            tree = self.new_object(&exchange.context(), sent.clone(), false)?;
         }
         let object = ObjectKey::new(&*self.target.namespace, name);
         let (kind, user, options) = (self.kind.clone(), self.user.clone(), self.options.clone());
         let mut attributes = Attributes::new(
-            admission::Operation::Create,
+            attributes::Operation::Create,
             (&kind, ""),
             &object,
             None,
             (&user, &options),
-            exchange.world().config.features,
+            exchange.context().config.features,
         );
         admission::admit(exchange, &attributes, &mut tree).await?;
-        let world = &exchange.world();
-        (self.strategy().authorize)(world, &attributes, &tree)?;
-        prepare(world, &attributes, &mut tree);
-        let mut claims = self.strategy().allocate(world, &self.kind, &mut tree, None)?;
-        let mut causes = kinds::validate(world, &attributes, &tree);
-        let id = self.object_type(world)?;
-        let warnings = world.schema().validate(id, &tree, None, false, &mut causes);
+        let ctx = &exchange.context();
+        (self.strategy().authorize)(ctx, &attributes, &tree)?;
+        prepare(ctx, &attributes, &mut tree);
+        let mut claims = self.strategy().allocate(ctx, &self.kind, &mut tree, None)?;
+        let mut causes = strategies::validate(ctx, &attributes, &tree);
+        let id = self.object_type(ctx)?;
+        let warnings = ctx.schema().validate(id, &tree, None, false, &mut causes);
         warnings.into_iter().for_each(|text| attributes.warn(text));
         let name = text(&tree, "/metadata/name").to_owned();
         if !causes.is_empty() {
             return Err(Status::invalid(&self.kind, &name, &causes));
         }
-        self.authorize_create(world)?;
+        self.authorize_create(ctx)?;
         admission::validate(exchange, &mut attributes, &tree).await?;
         // Upstream checks this in storage, so validation and admission answer first.
         if version != 0 {
@@ -502,28 +506,28 @@ impl Write {
             return Err(Status::bad_request(why));
         }
         claims.charges = resource_quota::charges(exchange, &attributes, &tree).await?;
-        let world = &exchange.world();
+        let ctx = &exchange.context();
         self.admission_warnings = attributes.into_warnings();
-        let stored = self.encode(world, None, &mut tree)?;
+        let stored = self.encode(ctx, None, &mut tree)?;
         let key = self.kind.key(&ObjectKey::new(&*self.target.namespace, name));
         let (shown, stored) = (stored.clone(), Some(stored));
         Ok(Decided { shown, stored, code: 201, key, claims })
     }
 
     /// An update or apply that creates the object also needs the `create` permission.
-    fn authorize_create(&self, world: &World) -> Result<(), Status> {
+    fn authorize_create(&self, ctx: &Context) -> Result<(), Status> {
         if matches!(self.operation, Operation::Create(_)) {
             return Ok(());
         }
         let place = (self.kind.group_resource(), self.subresource.name());
-        auth::check(world, &self.user, &rbac::Attributes::on("create", place, &self.target))
+        authz::check(ctx, &self.user, &rbac::Attributes::on("create", place, &self.target))
     }
 
     /// The requested object with its managed fields.
     async fn sent(&mut self, exchange: &Exchange, live: &Value) -> Result<Value, Status> {
         let applies = matches!(self.operation, Operation::Apply(..));
         loop {
-            let sent = self.managed(&exchange.world(), live);
+            let sent = self.managed(&exchange.context(), live);
             if !self.conversions.complete(exchange, applies).await? {
                 return sent;
             }
@@ -531,17 +535,17 @@ impl Write {
     }
 
     /// Like [`Self::sent`], with only the conversions fetched so far.
-    fn managed(&mut self, world: &World, live: &Value) -> Result<Value, Status> {
-        let shown = self.managed_fields(world).shown(live);
-        let mut sent = self.changed(world, &shown)?;
+    fn managed(&mut self, ctx: &Context, live: &Value) -> Result<Value, Status> {
+        let shown = self.managed_fields(ctx).shown(live);
+        let mut sent = self.changed(ctx, &shown)?;
         self.subresource.check_sent(&self.kind, &sent)?;
         meta::check_target(&self.kind, &mut sent, &self.target)?;
         meta::check_expectations(&self.kind, &sent, live)?;
         let given = managed_fields::take(&mut sent);
         // Normalize first: an omitted empty field is no change.
-        let sent_type = self.type_id(world)?;
-        codec::apply_defaults(world, sent_type, &mut sent)?;
-        world.schema().normalize(sent_type, &mut sent);
+        let sent_type = self.type_id(ctx)?;
+        codec::apply_defaults(ctx, sent_type, &mut sent)?;
+        ctx.schema().normalize(sent_type, &mut sent);
         match self.subresource {
             // The server's own changes have no manager.
             Subresource::Whole => {
@@ -549,52 +553,52 @@ impl Write {
                     set(&mut sent, &["metadata", "managedFields"], given);
                 }
             }
-            _ => self.note_managers(world, Some(&shown), &mut sent, given),
+            _ => self.note_managers(ctx, Some(&shown), &mut sent, given),
         }
         Ok(sent)
     }
 
     async fn update(&mut self, exchange: &Exchange, live_kv: &KeyValue) -> Result<Decided, Status> {
-        let live = self.defaulted(&exchange.world(), live_kv)?;
+        let live = self.defaulted(&exchange.context(), live_kv)?;
         let mut sent = self.sent(exchange, &live).await?;
         let (kind, user, target) = (self.kind.clone(), self.user.clone(), self.target.clone());
         let options = self.options.clone();
         let mut attributes = Attributes::new(
-            admission::Operation::Update,
+            attributes::Operation::Update,
             (&kind, self.subresource.name()),
             &target,
             Some(&live),
             (&user, &options),
-            exchange.world().config.features,
+            exchange.context().config.features,
         );
         // A write on behalf of a request was already admitted as that request.
         let admitted = self.subresource != Subresource::Whole;
         if admitted {
             admission::admit(exchange, &attributes, &mut sent).await?;
-            (self.strategy().authorize)(&exchange.world(), &attributes, &sent)?;
+            (self.strategy().authorize)(&exchange.context(), &attributes, &sent)?;
         }
-        let world = &exchange.world();
+        let ctx = &exchange.context();
         let managed = managed_fields::take(&mut sent);
         let mut tree = self.subresource.write(&kind, &live, sent);
-        self.managed_fields(world).carry(&live, managed, &mut tree);
+        self.managed_fields(ctx).carry(&live, managed, &mut tree);
         let mut causes = meta::validate_deletion(&tree, &live);
         meta::preserve_immutable(&mut tree, &live);
         let status_only = self.subresource == Subresource::Status;
         let only_finalizes = meta::only_removes_finalizers(&tree, &live);
         if self.subresource.projects() {
-            codec::apply_defaults(world, self.object_type(world)?, &mut tree)?;
+            codec::apply_defaults(ctx, self.object_type(ctx)?, &mut tree)?;
         }
-        prepare(world, &attributes, &mut tree);
+        prepare(ctx, &attributes, &mut tree);
         // Bindings and status updates do not raise the generation.
         if !matches!(self.operation, Operation::Bind(_)) && !status_only {
             meta::count_generation(&kind, &mut tree, &live);
         }
-        let mut claims = self.strategy().allocate(world, &self.kind, &mut tree, Some(&live))?;
+        let mut claims = self.strategy().allocate(ctx, &self.kind, &mut tree, Some(&live))?;
         if !only_finalizes {
-            causes.extend(kinds::validate(world, &attributes, &tree));
+            causes.extend(strategies::validate(ctx, &attributes, &tree));
         }
-        let id = self.object_type(world)?;
-        let schema = world.schema();
+        let id = self.object_type(ctx)?;
+        let schema = ctx.schema();
         let warnings = schema.validate(id, &tree, Some(&live), status_only, &mut causes);
         warnings.into_iter().for_each(|text| attributes.warn(text));
         if !causes.is_empty() {
@@ -606,11 +610,11 @@ impl Write {
         }
         self.admission_warnings = attributes.into_warnings();
         let key = self.kind.key(&self.target);
-        let world = &exchange.world();
-        let bytes = self.encode(world, Some(&live), &mut tree)?;
+        let ctx = &exchange.context();
+        let bytes = self.encode(ctx, Some(&live), &mut tree)?;
         let over = delete::finished(&self.kind, &tree);
         if over {
-            claims = self.strategy().release(world, &live)?;
+            claims = self.strategy().release(ctx, &live)?;
         }
         let stored = (!over).then(|| bytes.clone());
         Ok(Decided { stored, shown: bytes, code: 200, key, claims })
@@ -627,12 +631,12 @@ impl Write {
         if let Operation::Delete(_) = self.operation {
             let mut nothing = Value::Null;
             let mut attributes = Attributes::new(
-                admission::Operation::Delete,
+                attributes::Operation::Delete,
                 (&self.kind, ""),
                 &self.target,
                 Some(&tree),
                 (&self.user, &self.options),
-                exchange.world().config.features,
+                exchange.context().config.features,
             );
             admission::review(exchange, &mut attributes, &mut nothing).await?;
             self.admission_warnings = attributes.into_warnings();
@@ -640,24 +644,24 @@ impl Write {
             let silent = silent.filter(|_| !options.propagates());
             self.admission_warnings.extend(silent.map(String::from));
         }
-        let world = &exchange.world();
+        let ctx = &exchange.context();
         let key = self.kind.key(&self.target);
         let decided = |stored, shown, claims| Decided { stored, shown, code: 200, key, claims };
         let evicts = matches!(self.operation, Operation::Evict(_));
-        let charges = if evicts { eviction::disrupt(world, &tree)? } else { None };
+        let charges = if evicts { eviction::disrupt(ctx, &tree)? } else { None };
         let charges: Vec<Charge> = charges.into_iter().collect();
-        match delete::fate(&self.kind, &tree, options, world.now) {
+        match delete::fate(&self.kind, &tree, options, ctx.now) {
             Fate::Gone => {
                 self.answer_deletion(self.strategy().returns_deleted);
-                let claims = Claims { charges, ..self.strategy().release(world, &tree)? };
+                let claims = Claims { charges, ..self.strategy().release(ctx, &tree)? };
                 Ok(decided(None, live.value.clone(), claims))
             }
             Fate::Marked(mut tree) => {
                 self.answer_deletion(true);
                 if evicts {
-                    eviction::mark(&mut tree, world.now);
+                    eviction::mark(&mut tree, ctx.now);
                 }
-                let bytes = self.encode(world, None, &mut tree)?;
+                let bytes = self.encode(ctx, None, &mut tree)?;
                 let claims = Claims { charges, ..Claims::default() };
                 Ok(decided(Some(bytes.clone()), bytes, claims))
             }
@@ -684,7 +688,7 @@ impl Write {
         let mut response = if self.answer == Answer::Status {
             self.success(decided)
         } else if self.subresource.projects() {
-            let mut tree = crate::object::tree(&decided.shown)?;
+            let mut tree = knarr_apiserver_context_core::object::tree(&decided.shown)?;
             set_revision(&mut tree, revision);
             Response::json(decided.code, &self.subresource.read(&self.kind, &tree))
         } else {
@@ -703,7 +707,7 @@ impl Write {
             status["code"] = 201.into();
             return Response::json(201, &status);
         }
-        let tree = crate::object::tree(&decided.shown).unwrap_or_default();
+        let tree = knarr_apiserver_context_core::object::tree(&decided.shown).unwrap_or_default();
         status["details"] = json!({"name": self.target.name, "kind": self.kind.plural,
             "uid": text(&tree, "/metadata/uid")});
         if !self.kind.group.is_empty() {
@@ -714,8 +718,8 @@ impl Write {
 }
 
 /// Sets server-owned fields, after mutating admission and before validation.
-fn prepare(world: &World, attributes: &Attributes<'_>, tree: &mut Value) {
+fn prepare(ctx: &Context, attributes: &Attributes<'_>, tree: &mut Value) {
     meta::deduplicate_owners(tree).into_iter().for_each(|text| attributes.warn(text));
-    kinds::drop_disabled(world.config.features, attributes, tree);
-    (Strategy::of(attributes.kind).prepare)(world, attributes, tree);
+    strategies::drop_disabled(ctx.config.features, attributes, tree);
+    (Strategy::of(attributes.kind).prepare)(ctx, attributes, tree);
 }

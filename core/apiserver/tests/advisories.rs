@@ -3,7 +3,7 @@
 use knarr_apiserver_core::Method;
 use serde_json::{Value, json};
 
-use crate::world::{Cluster, Sent};
+use crate::cluster::{Cluster, Sent};
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 

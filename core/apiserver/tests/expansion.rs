@@ -3,7 +3,7 @@
 use knarr_apiserver_core::Method;
 use serde_json::{Value, json};
 
-use crate::world::{Cluster, Sent};
+use crate::cluster::{Cluster, Sent};
 
 fn post(cluster: &mut Cluster, path: &str, body: &Value) -> String {
     cluster.send(&Sent { body: body.to_string(), ..Sent::new(Method::Post, path) })

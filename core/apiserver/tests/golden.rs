@@ -25,7 +25,7 @@ use knarr_apiserver_core::Method;
 use knarr_test_runner::{golden, test_path};
 use serde_json::{Value, json};
 
-use crate::world::{Cluster, Sent};
+use crate::cluster::{Cluster, Sent};
 
 fn check(file: &str) {
     let (path, play) =

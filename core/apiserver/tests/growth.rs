@@ -3,7 +3,7 @@
 use knarr_apiserver_core::Method;
 use serde_json::{Value, json};
 
-use crate::world::{Cluster, KEYS_READ, Sent};
+use crate::cluster::{Cluster, KEYS_READ, Sent};
 
 const RBAC: &str = "rbac.authorization.k8s.io";
 

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod advisories;
+mod cluster;
 mod embedded_crds;
 mod expansion;
 mod golden;
@@ -15,4 +16,3 @@ mod takeover;
 mod unauthenticated;
 mod updates;
 mod upstream_storage;
-mod world;

@@ -3,7 +3,7 @@
 use knarr_apiserver_core::{Body, Method};
 use serde_json::json;
 
-use crate::world::{Cluster, Sent};
+use crate::cluster::{Cluster, Sent};
 
 const SECRETS: &str = "/api/v1/namespaces/shop/secrets";
 

@@ -4,7 +4,7 @@ use base64::Engine as _;
 use knarr_apiserver_core::Method;
 use serde_json::{Value, json};
 
-use crate::world::{Cluster, Sent};
+use crate::cluster::{Cluster, Sent};
 
 const PATH: &str = "/api/v1/namespaces/default/configmaps";
 const OBJECTS: usize = 300;

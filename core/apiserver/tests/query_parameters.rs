@@ -7,7 +7,7 @@ use knarr_schema_core::Schema;
 use knarr_test_runner::seeds;
 use serde_json::{Value, json};
 
-use crate::world::{Cluster, Sent, scattered};
+use crate::cluster::{Cluster, Sent, scattered};
 
 const POD: &str = "/api/v1/namespaces/default/pods/p";
 const PODS: &str = "/api/v1/namespaces/default/pods";

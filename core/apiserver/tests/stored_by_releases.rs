@@ -4,7 +4,7 @@ use knarr_apiserver_core::{Method, Storage};
 use knarr_mvcc_core::{Event, KeyRange, Revision};
 use serde_json::{Value, json};
 
-use crate::world::{Cluster, Sent};
+use crate::cluster::{Cluster, Sent};
 
 const APPS: &str = "/apis/apps/v1/namespaces/default";
 

@@ -8,7 +8,7 @@ use knarr_mvcc_core::{Item, KeyRange, KeyValue, Keyspace, LeaseId, Restore, Revi
 use knarr_schema_core::{Schema, to_cbor};
 use serde_json::{Value, json};
 
-use crate::world::Cluster;
+use crate::cluster::Cluster;
 
 /// A value as upstream writes it.
 fn protobuf(schema: &Schema, object: &Value) -> Bytes {

@@ -2,7 +2,7 @@
 
 use knarr_apiserver_core::{Credential, Method, Request};
 
-use crate::world::Cluster;
+use crate::cluster::Cluster;
 
 #[test]
 fn only_anonymous_and_rejected_clients_are_unauthenticated() {

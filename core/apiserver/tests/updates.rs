@@ -3,7 +3,7 @@
 use knarr_apiserver_core::Method;
 use serde_json::{Value, json};
 
-use crate::world::{Cluster, Sent};
+use crate::cluster::{Cluster, Sent};
 
 const DEPLOYMENT: &str = "/apis/apps/v1/namespaces/default/deployments/d";
 

@@ -9,7 +9,7 @@ use knarr_apiserver_core::{Method, Unreadable, canonical, needs_conversion};
 use knarr_schema_core::Schema;
 use serde_json::{Value, json};
 
-use crate::world::{Cluster, Sent};
+use crate::cluster::{Cluster, Sent};
 
 const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const WIDGETS: &str = "/apis/example.com/v1/namespaces/default/widgets";

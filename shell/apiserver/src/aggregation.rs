@@ -49,7 +49,7 @@ impl Server {
             let mut changes = self.store().watch(range.clone(), self.store().durable());
             let mut described: Option<Instant> = None;
             loop {
-                let before = std::mem::replace(&mut names, self.world().views.aggregated_names());
+                let before = std::mem::replace(&mut names, self.context().views.aggregated_names());
                 for gone in before.iter().filter(|name| !names.contains(name)) {
                     remove(apiserver::aggregator_unavailable_apiservice, &[gone]);
                 }
@@ -83,7 +83,7 @@ impl Server {
                 let prefix = self.views().catalog.preferred(resource).expect("built in").prefix();
                 self.store().watch(KeyRange::prefix(prefix.into_bytes()), since)
             });
-            let writes = local_api_service_writes(&self.world());
+            let writes = local_api_service_writes(&self.context());
             let codes = writes.into_iter().map(|(method, path, body)| {
                 let server = &self;
                 async move { server.send(method, path, &body).await.code }
@@ -105,12 +105,12 @@ impl Server {
 
     /// Checks whether an APIService's server responds, and updates its condition.
     async fn check(self: &Arc<Self>, name: &str) -> bool {
-        let found = match discovery_check(&self.world(), name) {
+        let found = match discovery_check(&self.context(), name) {
             Ok(target) => self.discover(name, target).await,
             Err(missing) => missing,
         };
         set(apiserver::aggregator_unavailable_apiservice, &[name], (!found.is_available).into());
-        if let Some(patch) = availability(&self.world(), name, &found) {
+        if let Some(patch) = availability(&self.context(), name, &found) {
             if !found.is_available {
                 count(apiserver::aggregator_unavailable_apiservice_total, &[name, found.reason]);
             }
@@ -138,7 +138,7 @@ impl Server {
 
     /// Fetches an APIService's OpenAPI document. On failure the previous one stays.
     async fn describe(self: &Arc<Self>, name: &str) {
-        let Some(target) = openapi_request(&self.world(), name) else { return };
+        let Some(target) = openapi_request(&self.context(), name) else { return };
         if let Ok((200, body)) = self.delegate(&target, OwnRequest::default()).await
             && let Ok(document) = serde_json::from_slice(&body)
         {

@@ -253,7 +253,7 @@ impl Server {
             let now = self.store().durable();
             let [mut schemas, mut levels] =
                 ranges.clone().map(|range| self.store().watch(range, now));
-            for upkeep in flow_upkeep(&self.world()) {
+            for upkeep in flow_upkeep(&self.context()) {
                 self.keep_up(upkeep).await;
             }
             tokio::select! {

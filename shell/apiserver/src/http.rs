@@ -210,7 +210,7 @@ fn receive(
     // Before the headers are copied for a backend.
     let token = websocket_token::take(&mut parts.headers);
     let (method, headers) = (parts.method.clone(), parts.headers.clone());
-    let (ours, theirs) = match server.views().passes_on(parts.uri.path()) {
+    let (ours, theirs) = match knarr_apiserver_core::is_proxied(&server.views(), parts.uri.path()) {
         true => (None, Some(body)),
         false => (Some(body), None),
     };

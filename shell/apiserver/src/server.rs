@@ -14,8 +14,8 @@ use futures_util::future::{BoxFuture, join_all};
 use jiff::Timestamp;
 use knarr_api_core::{Kind, Reason, Status};
 use knarr_apiserver_core::{
-    Access, Answer, Ask, Body, Call, Config, Content, Credential, Method, Request, RequestLine,
-    Response, Snapshot, Step, User, Verdicts, Views, WatchSpec, World,
+    Access, Answer, Ask, Body, Call, Config, Content, Context, Credential, Method, Request,
+    RequestLine, Response, Snapshot, Step, User, Verdicts, Views, WatchSpec,
 };
 use knarr_audit_core::Trail;
 use knarr_mvcc_core::{Event, KeyValue, Txn, TxnResponse};
@@ -460,7 +460,7 @@ impl Server {
         let (mut turn, mut level, mut slot) = (None, None::<Arc<Level>>, None);
         loop {
             let queue = level.as_ref().map(|level| level.requests(is_remote));
-            let step = call.step(self.world(), answer);
+            let step = call.step(self.context(), answer);
             slot.take_if(|_| !matches!(step, Step::Ask(Ask::Body)));
             turn.take_if(|_| !matches!(step, Step::Ask(Ask::Commit(_))));
             self.write_audit(call.audit());
@@ -586,7 +586,7 @@ impl Server {
     }
 
     /// The current state for a request.
-    pub(crate) fn world(&self) -> World {
+    pub(crate) fn context(&self) -> Context {
         let mut snapshot = self.snapshot();
         let views = self.views_at(&snapshot);
         // Another request advanced the views further. Their index is valid only at their revision.
@@ -594,7 +594,7 @@ impl Server {
         if at > snapshot.revision() && at <= self.store.durable() {
             snapshot = self::snapshot(&self.store, self.encryption.as_ref(), at);
         }
-        World {
+        Context {
             views,
             snapshot,
             config: self.access.load().config.clone(),

@@ -166,10 +166,10 @@ impl Watcher {
                 if self.spec.node().is_none() && self.spec.range.end != RangeEnd::Single {
                     self.yield_to_others().await;
                 }
-                let world = self.server.world();
-                let revision = world.snapshot.revision();
-                let stored = self.spec.stored(&world.snapshot, &world.views);
-                drop(world);
+                let ctx = self.server.context();
+                let revision = ctx.snapshot.revision();
+                let stored = self.spec.stored(&ctx.snapshot, &ctx.views);
+                drop(ctx);
                 let projections = &self.server.event_cache.projections;
                 if self.spec.is_projected {
                     projections.evict_deleted(&self.spec.range, &stored);

@@ -6,62 +6,62 @@ use alloc::vec::Vec;
 
 use bytes::Bytes;
 use knarr_api_core::{Kind, Reason, Status};
+use knarr_apiserver_context_core::object::{defaulted_tree, remove, text};
+use knarr_apiserver_context_core::{Context, stored};
 use knarr_fieldmanager_core::restore_timestamps;
 use knarr_mvcc_core::KeyValue;
 use knarr_schema_core::{FieldIssue, TypeId};
 use serde_json::Value;
 
-use super::{Operation, Write};
-use crate::call::World;
-use crate::object::{defaulted_tree, remove, text};
 use crate::options::FieldValidation;
 use crate::patch::Patch;
 use crate::subresource::Subresource;
-use crate::{decode_errors, gated_defaults, stored};
+use crate::write::{Operation, Write};
+use crate::{decode_errors, gated_defaults};
 
-pub(super) fn apply_defaults(world: &World, id: TypeId, tree: &mut Value) -> Result<(), Status> {
+pub(super) fn apply_defaults(ctx: &Context, id: TypeId, tree: &mut Value) -> Result<(), Status> {
     let why = "Request entity too large: the CRD's defaults add more than 3 MiB to the object";
-    if !world.schema().default(id, tree) {
+    if !ctx.schema().default(id, tree) {
         return Err(Status::new(Reason::RequestEntityTooLarge, why));
     }
-    gated_defaults::apply(world, id, tree);
+    gated_defaults::apply(ctx, id, tree);
     Ok(())
 }
 
 impl Write {
     /// The type of the object itself.
-    pub(super) fn object_type(&self, world: &World) -> Result<TypeId, Status> {
+    pub(super) fn object_type(&self, ctx: &Context) -> Result<TypeId, Status> {
         let Kind { group, version, kind, .. } = &*self.kind;
-        let id = world.schema().kind_type(group, version, kind);
+        let id = ctx.schema().kind_type(group, version, kind);
         id.ok_or_else(|| Status::internal(format!("{kind} has no type")))
     }
 
     /// The stored object with all defaults, so that a new default is no change of its spec.
-    pub(super) fn defaulted(&self, world: &World, stored: &KeyValue) -> Result<Value, Status> {
-        let mut live = defaulted_tree(world.schema(), &self.kind, stored)?;
-        gated_defaults::apply(world, self.object_type(world)?, &mut live);
+    pub(super) fn defaulted(&self, ctx: &Context, stored: &KeyValue) -> Result<Value, Status> {
+        let mut live = defaulted_tree(ctx.schema(), &self.kind, stored)?;
+        gated_defaults::apply(ctx, self.object_type(ctx)?, &mut live);
         Ok(live)
     }
 
     /// The type of the subresource's body.
-    pub(super) fn type_id(&self, world: &World) -> Result<TypeId, Status> {
+    pub(super) fn type_id(&self, ctx: &Context) -> Result<TypeId, Status> {
         match self.subresource {
-            Subresource::Scale => world
+            Subresource::Scale => ctx
                 .schema()
                 .kind_type("autoscaling", "v1", "Scale")
                 .ok_or_else(|| Status::internal("Scale has no type")),
-            _ => self.object_type(world),
+            _ => self.object_type(ctx),
         }
     }
 
     /// The bytes to be stored, which are those of the live object if nothing has changed.
     pub(super) fn encode(
         &self,
-        world: &World,
+        ctx: &Context,
         live: Option<&Value>,
         tree: &mut Value,
     ) -> Result<Bytes, Status> {
-        world.schema().normalize(self.object_type(world)?, tree);
+        ctx.schema().normalize(self.object_type(ctx)?, tree);
         if let Some(live) = live {
             restore_timestamps(live, tree);
             stay_untracked(live, tree);
@@ -70,10 +70,10 @@ impl Write {
         Ok(stored::encode(&self.kind, tree))
     }
 
-    pub(super) fn decode(&mut self, world: &World, body: &[u8]) -> Result<Value, Status> {
-        let id = self.type_id(world)?;
+    pub(super) fn decode(&mut self, ctx: &Context, body: &[u8]) -> Result<Value, Status> {
+        let id = self.type_id(ctx)?;
         let (api_version, kind) = self.subresource.shows(&self.kind);
-        let decoded = world.schema().decode(id, body);
+        let decoded = ctx.schema().decode(id, body);
         let decoded =
             decoded.map_err(|why| decode_errors::of_body(&api_version, &kind, body, &why))?;
         let sent = (text(&decoded.tree, "/apiVersion"), text(&decoded.tree, "/kind"));
@@ -92,9 +92,9 @@ impl Write {
         Ok(decoded.tree)
     }
 
-    pub(super) fn decode_tree(&mut self, world: &World, tree: &Value) -> Result<Value, Status> {
-        let id = self.type_id(world)?;
-        let decoded = world.schema().decode_value(id, tree).map_err(|error| error.to_string());
+    pub(super) fn decode_tree(&mut self, ctx: &Context, tree: &Value) -> Result<Value, Status> {
+        let id = self.type_id(ctx)?;
+        let decoded = ctx.schema().decode_value(id, tree).map_err(|error| error.to_string());
         let checked = decoded.and_then(|it| self.take_issues(&it.issues).map(|()| it.tree));
         checked.map_err(|why| match &self.operation {
             Operation::Patch(Patch::Strategic(patch)) => decode_errors::of_strategic(patch, &why),

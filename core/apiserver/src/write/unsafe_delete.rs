@@ -6,25 +6,24 @@ use alloc::string::String;
 
 use bytes::Bytes;
 use knarr_api_core::Status;
+use knarr_apiserver_context_core::stored::readable;
+use knarr_apiserver_context_core::{Exchange, authz, rbac};
+use knarr_strategies_core::ip_port_allocation::Claims;
 
-use super::{Decided, Write};
 use crate::delete::ignore_read_error_cause;
-use crate::exchange::Exchange;
-use crate::ip_port_allocation::Claims;
 use crate::response::Response;
-use crate::stored::readable;
-use crate::{auth, rbac};
+use crate::write::{Decided, Write};
 
 const VERB: &str = "unsafe-delete-ignore-read-errors";
 const AUDIT_ANNOTATION: &str = "apiserver.k8s.io/unsafe-delete-ignore-read-error";
 
 impl Write {
     pub(super) async fn delete_unreadable(self, exchange: &Exchange) -> Result<Response, Status> {
-        let world = exchange.world();
-        world.audit.annotate(AUDIT_ANNOTATION, String::new);
+        let ctx = exchange.context();
+        ctx.audit.annotate(AUDIT_ANNOTATION, String::new);
         let resource = self.kind.group_resource();
-        auth::check(&world, &self.user, &rbac::Attributes::on(VERB, (resource, ""), &self.target))?;
-        let live = self.live(&world);
+        authz::check(&ctx, &self.user, &rbac::Attributes::on(VERB, (resource, ""), &self.target))?;
+        let live = self.live(&ctx);
         if readable(&self.kind, self.found(live.as_ref())?).is_ok() {
             let why = "is exclusively used to delete corrupt object(s), try again by removing \
                        this option";
@@ -33,8 +32,8 @@ impl Write {
         }
         let (key, claims) = (self.kind.key(&self.target), Claims::default());
         let decided = Decided { stored: None, shown: Bytes::new(), code: 200, key, claims };
-        let txn = self.txn(&world, &decided, live.as_ref());
-        drop(world);
+        let txn = self.txn(&ctx, &decided, live.as_ref());
+        drop(ctx);
         match exchange.commit(txn).await.succeeded {
             true => Ok(self.success(&decided)),
             false => Err(Status::conflict(resource, &self.target.name, "the object was modified")),

@@ -8,7 +8,7 @@ use knarr_mvcc_core::Revision;
 use knarr_reconcile_core::{Change, Cursor, WatchItem};
 use serde_json::Value;
 
-use super::world::{Cluster, Sent};
+use super::cluster::{Cluster, Sent};
 
 pub const ADMIN: &str = "admin system:masters";
 

@@ -12,8 +12,8 @@ use knarr_mvcc_core::{KeyRange, Revision};
 use serde_json::Value;
 
 use super::check::controller;
+use super::cluster::Cluster;
 use super::machine::is_ready;
-use super::world::Cluster;
 
 const DESIRED: &str = "/metadata/annotations/deployment.kubernetes.io~1desired-replicas";
 

@@ -7,8 +7,8 @@ use knarr_api_core::{LabelSelector, Resource};
 use serde_json::Value;
 
 use super::api::list;
+use super::cluster::Cluster;
 use super::machine::{NODES, PODS, key_of};
-use super::world::Cluster;
 
 const MAX_PODS: usize = 10;
 

@@ -8,7 +8,7 @@ use knarr_reconcile_core::Change;
 use serde_json::{Value, json};
 
 use super::api::{Reflector, request};
-use super::world::Cluster;
+use super::cluster::Cluster;
 
 pub const NODES: Resource = Resource::new("v1", "nodes");
 pub const PODS: Resource = Resource::new("v1", "pods");

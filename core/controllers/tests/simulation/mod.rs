@@ -11,13 +11,13 @@
 mod api;
 mod availability;
 mod check;
+#[allow(dead_code, reason = "the registry's own tests use the rest")]
+#[path = "../../../apiserver/tests/cluster/mod.rs"]
+mod cluster;
 mod machine;
 mod random;
 mod ring;
 mod scheduling;
-#[allow(dead_code, reason = "the registry's own tests use the rest")]
-#[path = "../../../apiserver/tests/world/mod.rs"]
-mod world;
 
 use std::fmt::Display;
 
@@ -29,11 +29,11 @@ use knarr_reconcile_core::{Config, KindRow};
 use knarr_test_runner::seeds;
 use serde_json::{Value, json};
 
+use cluster::Cluster;
 use machine::{Machine, NODES, key_of};
 use random::Random;
 use ring::ControllerManager;
 use scheduling::Scheduling;
-use world::Cluster;
 
 const DEPLOYMENTS: Resource = Resource::new("apps/v1", "deployments");
 const SERVICES: Resource = Resource::new("v1", "services");

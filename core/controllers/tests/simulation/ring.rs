@@ -9,8 +9,8 @@ use serde_json::Value;
 
 use super::Log;
 use super::api::{Reflector, request};
+use super::cluster::Cluster;
 use super::random::Random;
-use super::world::Cluster;
 
 const MANAGER: &str = "system:kube-controller-manager";
 /// Plans carried out at the same time.

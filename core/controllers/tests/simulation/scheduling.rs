@@ -10,9 +10,9 @@ use serde_json::json;
 
 use super::Log;
 use super::api::{Reflector, request};
+use super::cluster::Cluster;
 use super::machine::PODS;
 use super::random::Random;
-use super::world::Cluster;
 
 const NAME: &str = "default-scheduler";
 const USER: &str = "system:kube-scheduler";

@@ -1,0 +1,76 @@
+//! The AlwaysPullImages admission plugin: stops a Pod without pull credentials from using an image
+//! that another Pod pulled to the node.
+
+use alloc::format;
+
+use knarr_api_core::{Cause, Status};
+use knarr_apiserver_context_core::references::containers;
+use knarr_apiserver_context_core::{Attributes, Context, Operation};
+use serde_json::Value;
+
+const ALWAYS: &str = "Always";
+const LISTS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
+
+/// Whether it writes a Pod that names images; an update that names no other ones is let be.
+fn concerns(attributes: &Attributes<'_>, pod: &Value) -> bool {
+    let image = |container: &Value| container["image"].clone();
+    let is_old = |container: &Value| {
+        attributes.old.is_some_and(|old| containers(old).any(|c| image(c) == image(container)))
+    };
+    attributes.target() == ("", "pods", "")
+        && match attributes.operation {
+            Operation::Create => true,
+            Operation::Update => !containers(pod).all(is_old),
+            Operation::Delete | Operation::Connect => false,
+        }
+}
+
+pub(crate) fn admit(
+    _: &Context,
+    attributes: &Attributes<'_>,
+    pod: &mut Value,
+) -> Result<(), Status> {
+    if !concerns(attributes, pod) {
+        return Ok(());
+    }
+    for list in LISTS {
+        for container in pod["spec"][list].as_array_mut().into_iter().flatten() {
+            container["imagePullPolicy"] = ALWAYS.into();
+        }
+    }
+    for volume in pod["spec"]["volumes"].as_array_mut().into_iter().flatten() {
+        if let Some(image) = volume.get_mut("image").filter(|image| image.is_object()) {
+            image["pullPolicy"] = ALWAYS.into();
+        }
+    }
+    Ok(())
+}
+
+/// A webhook may have changed it since.
+pub(crate) fn validate(
+    _: &Context,
+    attributes: &Attributes<'_>,
+    pod: &Value,
+) -> Result<(), Status> {
+    if !concerns(attributes, pod) {
+        return Ok(());
+    }
+    let each = |list| pod["spec"][list].as_array().into_iter().flatten().enumerate();
+    let of_containers = LISTS.into_iter().flat_map(|list| {
+        each(list).map(move |(at, container)| {
+            (format!("spec.{list}[{at}].imagePullPolicy"), &container["imagePullPolicy"])
+        })
+    });
+    let of_volumes = each("volumes").filter(|(_, volume)| volume["image"].is_object());
+    let of_volumes = of_volumes.map(|(at, volume)| {
+        (format!("spec.volumes[{at}].image.pullPolicy"), &volume["image"]["pullPolicy"])
+    });
+    match of_containers.chain(of_volumes).find(|(_, policy)| **policy != ALWAYS) {
+        Some((path, policy)) => {
+            let cause = Cause::not_supported(&*path, policy, &[ALWAYS]);
+            let named = format!("{path}: {}", cause.message);
+            Err(attributes.forbidden(pod, &named))
+        }
+        None => Ok(()),
+    }
+}

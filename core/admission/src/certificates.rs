@@ -1,0 +1,116 @@
+//! The CertificateApproval, CertificateSigning, ClusterTrustBundleAttest and
+//! CertificateSubjectRestriction admission plugins: authorize approval, signing and attestation per
+//! signer, and reject requests for `system:masters`.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::Status;
+use knarr_apiserver_context_core::object::{remove, text};
+use knarr_apiserver_context_core::signers::{certificate_request, may_use_signer};
+use knarr_apiserver_context_core::{Attributes, Context, Operation};
+use serde_json::Value;
+
+const GROUP: &str = "certificates.k8s.io";
+const REQUESTS: &str = "certificatesigningrequests";
+const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
+const MASTERS: &str = "system:masters";
+
+pub(crate) fn approval(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    object: &Value,
+) -> Result<(), Status> {
+    match (attributes.operation, attributes.target()) {
+        (Operation::Update, (GROUP, REQUESTS, "approval")) => {
+            signer_allows(ctx, attributes, object, "approve")
+        }
+        _ => Ok(()),
+    }
+}
+
+pub(crate) fn signing(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    object: &Value,
+) -> Result<(), Status> {
+    let signed = |field: &str| {
+        let part = |tree: &Value| tree["status"].get(field).cloned().unwrap_or_default();
+        part(object) != attributes.old.map(part).unwrap_or_default()
+    };
+    match (attributes.operation, attributes.target()) {
+        (Operation::Update, (GROUP, REQUESTS, "status"))
+            if signed("certificate") || signed("conditions") =>
+        {
+            signer_allows(ctx, attributes, object, "sign")
+        }
+        _ => Ok(()),
+    }
+}
+
+pub(crate) fn attest(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    object: &Value,
+) -> Result<(), Status> {
+    let signer = text(object, "/spec/signerName");
+    if attributes.target() != (GROUP, "clustertrustbundles", "") || signer.is_empty() {
+        return Ok(());
+    }
+    let is_collection = attributes.old.is_some_and(|old| only_changes_gc_fields(object, old));
+    if is_collection || may_use_signer(ctx, attributes.user, "attest", signer) {
+        return Ok(());
+    }
+    let why = format!("user not permitted to attest for signerName {signer:?}");
+    Err(attributes.forbidden(object, &why))
+}
+
+/// Whether an update changes only what the garbage collector writes.
+fn only_changes_gc_fields(new: &Value, old: &Value) -> bool {
+    let rest = |object: &Value| {
+        let mut object = object.clone();
+        for key in ["ownerReferences", "finalizers", "managedFields", "resourceVersion"] {
+            remove(&mut object, &["metadata", key]);
+        }
+        object
+    };
+    rest(new) == rest(old)
+}
+
+/// Asks whether the user may `approve` or `sign` a request.
+fn signer_allows(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    object: &Value,
+    verb: &str,
+) -> Result<(), Status> {
+    // Use the old signer name, so that an update cannot evade the check by changing it.
+    let signer = attributes.old.map_or("", |old| text(old, "/spec/signerName"));
+    if may_use_signer(ctx, attributes.user, verb, signer) {
+        return Ok(());
+    }
+    let why = format!("user not permitted to {verb} requests with signerName {signer:?}");
+    Err(attributes.forbidden(object, &why))
+}
+
+pub(crate) fn subject(
+    _: &Context,
+    attributes: &Attributes<'_>,
+    object: &Value,
+) -> Result<(), Status> {
+    let new =
+        (attributes.operation, attributes.target()) == (Operation::Create, (GROUP, REQUESTS, ""));
+    if !new || text(object, "/spec/signerName") != CLIENT {
+        return Ok(());
+    }
+    let organizations: Vec<String> = match certificate_request(text(object, "/spec/request")) {
+        Some(request) => request.organizations,
+        None => return Err(attributes.forbidden(object, "failed to parse CSR")),
+    };
+    if organizations.iter().any(|group| group == MASTERS) {
+        let why = format!("use of {CLIENT} signer with {MASTERS} group is not allowed");
+        return Err(attributes.forbidden(object, &why));
+    }
+    Ok(())
+}

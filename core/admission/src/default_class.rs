@@ -1,0 +1,64 @@
+//! The DefaultStorageClass and DefaultIngressClass admission plugins: assign the default class to
+//! claims and Ingresses without one. Of several defaults, the newest wins.
+
+use alloc::string::String;
+use core::cmp::Reverse;
+
+use knarr_api_core::{GroupResource, Status};
+use knarr_apiserver_context_core::object::{set, text, tree};
+use knarr_apiserver_context_core::{Attributes, Context, Operation};
+use serde_json::Value;
+
+pub(crate) fn storage(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    claim: &mut Value,
+) -> Result<(), Status> {
+    let new = (attributes.operation, attributes.target())
+        == (Operation::Create, ("", "persistentvolumeclaims", ""));
+    let old = claim["metadata"]["annotations"].get("volume.beta.kubernetes.io/storage-class");
+    if new && old.is_none() && claim["spec"]["storageClassName"].is_null() {
+        let classes = GroupResource { group: "storage.k8s.io", resource: "storageclasses" };
+        let marks = [
+            "storageclass.kubernetes.io/is-default-class",
+            "storageclass.beta.kubernetes.io/is-default-class",
+        ];
+        if let Some(name) = default(ctx, classes, &marks) {
+            set(claim, &["spec", "storageClassName"], name.into());
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn ingress(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    ingress: &mut Value,
+) -> Result<(), Status> {
+    const GROUP: &str = "networking.k8s.io";
+    let new = (attributes.operation, attributes.target())
+        == (Operation::Create, (GROUP, "ingresses", ""));
+    let old = ingress["metadata"]["annotations"].get("kubernetes.io/ingress.class");
+    if new && old.is_none() && ingress["spec"]["ingressClassName"].is_null() {
+        let classes = GroupResource { group: GROUP, resource: "ingressclasses" };
+        let mark = "ingressclass.kubernetes.io/is-default-class";
+        if let Some(name) = default(ctx, classes, &[mark]) {
+            set(ingress, &["spec", "ingressClassName"], name.into());
+        }
+    }
+    Ok(())
+}
+
+/// The name of the class that one of these annotations marks.
+fn default(ctx: &Context, classes: GroupResource<'_>, marks: &[&str]) -> Option<String> {
+    let kind = ctx.catalog().preferred(classes)?;
+    let all = ctx.snapshot.prefix(&kind.prefix());
+    let marked =
+        |class: &Value| marks.iter().any(|mark| class["metadata"]["annotations"][*mark] == "true");
+    let defaults = all.iter().filter_map(|kv| tree(&kv.value).ok()).filter(marked);
+    let word = |class: &Value, field| -> String { text(class, field).into() };
+    let rank = |class: &Value| {
+        (Reverse(word(class, "/metadata/creationTimestamp")), word(class, "/metadata/name"))
+    };
+    defaults.min_by_key(rank).map(|class| word(&class, "/metadata/name"))
+}

@@ -1,0 +1,35 @@
+//! The DefaultTolerationSeconds admission plugin: Pods tolerate a not-ready or unreachable node for
+//! five minutes.
+
+use knarr_api_core::Status;
+use knarr_apiserver_context_core::object::{set, text};
+use knarr_apiserver_context_core::{Attributes, Context, Operation};
+use serde_json::{Value, json};
+
+const SECONDS: i64 = 300;
+
+pub(crate) fn admit(
+    _: &Context,
+    attributes: &Attributes<'_>,
+    pod: &mut Value,
+) -> Result<(), Status> {
+    let written = matches!(attributes.operation, Operation::Create | Operation::Update);
+    if !written || attributes.target() != ("", "pods", "") {
+        return Ok(());
+    }
+    let mut tolerations = pod["spec"]["tolerations"].as_array().cloned().unwrap_or_default();
+    let given = tolerations.len();
+    for key in ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"] {
+        let covered = tolerations[..given].iter().any(|toleration| {
+            let covers_key =
+                matches!(text(toleration, "/key"), own if own == key || own.is_empty());
+            covers_key && matches!(text(toleration, "/effect"), "NoExecute" | "")
+        });
+        if !covered {
+            tolerations.push(json!({"key": key, "operator": "Exists", "effect": "NoExecute",
+                "tolerationSeconds": SECONDS}));
+        }
+    }
+    set(pod, &["spec", "tolerations"], tolerations.into());
+    Ok(())
+}

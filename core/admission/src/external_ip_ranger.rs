@@ -1,0 +1,94 @@
+//! The ExternalIPRanger admission plugin (OpenShift's name; upstream has no such plugin).
+//!
+//! Every node forwards packets for a Service's `externalIPs` to it, whatever their intended
+//! destination (CVE-2020-8554). The cluster's own addresses are therefore rejected, as are those
+//! outside the administrator's allow list, if there is one. Existing entries may stay.
+
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::vec::Vec;
+use core::net::IpAddr;
+
+use knarr_api_core::{GroupResource, Status};
+use knarr_apiserver_context_core::config::ExternalIps;
+use knarr_apiserver_context_core::lookup::find;
+use knarr_apiserver_context_core::object::{strings, tree};
+use knarr_apiserver_context_core::references::items;
+use knarr_apiserver_context_core::{Attributes, Context, Operation};
+use knarr_network_api_core::ip_pool::AddressRange;
+use serde_json::Value;
+
+pub(crate) fn validate(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    service: &Value,
+) -> Result<(), Status> {
+    let written = matches!(attributes.operation, Operation::Create | Operation::Update);
+    if !written || attributes.target() != ("", "services", "") {
+        return Ok(());
+    }
+    let new = &external_ips(service) - &attributes.old.map(external_ips).unwrap_or_default();
+    if new.is_empty() {
+        return Ok(());
+    }
+    match refusal(ctx, &new) {
+        None => Ok(()),
+        Some((ip, why)) => Err(attributes.forbidden(service, &format!("external IP {ip} {why}"))),
+    }
+}
+
+fn refusal(ctx: &Context, new: &BTreeSet<IpAddr>) -> Option<(IpAddr, &'static str)> {
+    let first =
+        |why, is_so: &dyn Fn(IpAddr) -> bool| Some((*new.iter().find(|ip| is_so(**ip))?, why));
+    let ExternalIps { allowed, cluster_cidrs, .. } = &ctx.config.external_ips;
+    let mut inner = ranges(ctx, "networking.k8s.io", "servicecidrs", "/spec/cidrs");
+    inner.extend(cluster_cidrs.iter().copied().map(AddressRange::from));
+    let is_inner = |ip| inner.iter().any(|range| range.contains(ip));
+    if let Some(refusal) = first("is in a Pod CIDR or Service CIDR", &is_inner) {
+        return Some(refusal);
+    }
+    if !allowed.is_empty() {
+        let is_outside = |ip| !allowed.iter().any(|range| range.contains(ip));
+        return first("is not in --service-external-ip-range", &is_outside);
+    }
+    let machines = machines(ctx);
+    let pools = ranges(ctx, "network.knarr.io", "ippools", "/spec/addresses");
+    let why = "belongs to a node, an API server or an IPPool: see --service-external-ip-range";
+    first(why, &|ip| machines.contains(&ip) || pools.iter().any(|range| range.contains(ip)))
+}
+
+fn external_ips(service: &Value) -> BTreeSet<IpAddr> {
+    items(&service["spec"], "externalIPs").filter_map(address).collect()
+}
+
+fn address(text: &Value) -> Option<IpAddr> {
+    text.as_str()?.trim().parse().ok()
+}
+
+/// The addresses of nodes and API servers.
+fn machines(ctx: &Context) -> BTreeSet<IpAddr> {
+    let mut all = BTreeSet::from_iter(ctx.config.external_ips.virtual_ip);
+    for node in list(ctx, "", "nodes") {
+        all.extend(items(&node["status"], "addresses").filter_map(|it| address(&it["address"])));
+    }
+    let servers = find(ctx, "endpoints", "default", "kubernetes").unwrap_or_default();
+    all.extend(items(&servers["subsets"][0], "addresses").filter_map(|it| address(&it["ip"])));
+    all
+}
+
+/// The ranges that the objects of a resource name.
+fn ranges(ctx: &Context, group: &str, resource: &str, pointer: &str) -> Vec<AddressRange> {
+    let mut all = Vec::new();
+    for object in list(ctx, group, resource) {
+        all.extend(
+            strings(&object, pointer).iter().filter_map(|range| range.parse::<AddressRange>().ok()),
+        );
+    }
+    all
+}
+
+fn list(ctx: &Context, group: &str, resource: &str) -> impl Iterator<Item = Value> + use<> {
+    let kind = ctx.catalog().preferred(GroupResource { group, resource });
+    let stored = kind.map(|kind| ctx.snapshot.prefix(&kind.prefix()));
+    stored.into_iter().flatten().filter_map(|kv| tree(&kv.value).ok())
+}

@@ -1,0 +1,36 @@
+//! The LimitPodHardAntiAffinityTopology admission plugin: required anti-affinity is limited to the
+//! Pod's node.
+
+use alloc::format;
+
+use knarr_api_core::Status;
+use knarr_apiserver_context_core::object::text;
+use knarr_apiserver_context_core::references::items;
+use knarr_apiserver_context_core::{Attributes, Context, Operation};
+use serde_json::Value;
+
+const HOSTNAME: &str = "kubernetes.io/hostname";
+
+pub(crate) fn validate(
+    _: &Context,
+    attributes: &Attributes<'_>,
+    pod: &Value,
+) -> Result<(), Status> {
+    let written = matches!(attributes.operation, Operation::Create | Operation::Update);
+    if !written || attributes.target() != ("", "pods", "") {
+        return Ok(());
+    }
+    let rules = &pod["spec"]["affinity"]["podAntiAffinity"];
+    let terms = items(rules, "requiredDuringSchedulingIgnoredDuringExecution");
+    let mut keys = terms.map(|term| text(term, "/topologyKey"));
+    match keys.find(|key| *key != HOSTNAME) {
+        Some(key) => {
+            let why = format!(
+                "affinity.PodAntiAffinity.RequiredDuringScheduling has TopologyKey {key} but only \
+                 key {HOSTNAME} is allowed"
+            );
+            Err(attributes.forbidden(pod, &why))
+        }
+        None => Ok(()),
+    }
+}

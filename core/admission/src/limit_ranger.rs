@@ -1,0 +1,244 @@
+//! The LimitRanger admission plugin: applies a namespace's default requests and limits, and
+//! enforces its minimums and maximums.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::Status;
+use knarr_api_core::quantity::Quantity;
+use knarr_api_core::resources::{
+    Requirement, ResourceList, containers_total, pod_level, resource_list,
+};
+use knarr_apiserver_context_core::lookup::core;
+use knarr_apiserver_context_core::object::{set, text, tree};
+use knarr_apiserver_context_core::{Attributes, Context, Operation};
+use serde_json::Value;
+
+const ANNOTATION: &str = "kubernetes.io/limit-ranger";
+/// The most that a Pod's containers multiplied by the entries of all limits may be.
+const MAX_CHECKS: usize = 20_000;
+
+/// The limits of the namespace's LimitRanges that apply to a request. Existing Pods are checked
+/// only on a resize.
+fn limits(ctx: &Context, attributes: &Attributes<'_>) -> Vec<Value> {
+    let concerns = match attributes.target() {
+        ("", "pods", "") => attributes.operation == Operation::Create,
+        ("", "pods", "resize") => attributes.operation == Operation::Update,
+        ("", "persistentvolumeclaims", "") => {
+            matches!(attributes.operation, Operation::Create | Operation::Update)
+        }
+        _ => false,
+    };
+    let deleted = |old: &Value| !text(old, "/metadata/deletionTimestamp").is_empty();
+    let Some(kind) = core(ctx, "limitranges") else { return Vec::new() };
+    if !concerns || attributes.old.is_some_and(deleted) {
+        return Vec::new();
+    }
+    let ranges = ctx.snapshot.prefix(&kind.namespace_prefix(attributes.namespace));
+    let ranges = ranges.iter().filter_map(|kv| tree(&kv.value).ok());
+    ranges
+        .flat_map(|range| range["spec"]["limits"].as_array().cloned().unwrap_or_default())
+        .collect()
+}
+
+/// Applies default requests and limits to containers.
+pub(crate) fn admit(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    object: &mut Value,
+) -> Result<(), Status> {
+    if attributes.resource.resource != "pods" {
+        return Ok(());
+    }
+    let limits = limits(ctx, attributes);
+    check_size(attributes, object, &limits)?;
+    let of_containers = || limits.iter().filter(|limit| limit["type"] == "Container");
+    let defaults = |field: &str| -> BTreeMap<&String, &Value> {
+        of_containers().filter_map(|limit| limit[field].as_object()).flatten().collect()
+    };
+    let filled = [
+        (Requirement::Requests, "request", defaults("defaultRequest")),
+        (Requirement::Limits, "limit", defaults("default")),
+    ];
+    let mut notes = Vec::new();
+    for (list, word) in
+        [("/spec/containers", "container"), ("/spec/initContainers", "init container")]
+    {
+        for container in
+            object.pointer_mut(list).and_then(Value::as_array_mut).into_iter().flatten()
+        {
+            for (requirement, what, defaults) in &filled {
+                let names = fill(container, *requirement, defaults);
+                if !names.is_empty() {
+                    let name = text(container, "/name");
+                    notes.push(format!("{} {what} for {word} {name}", names.join(", ")));
+                }
+            }
+        }
+    }
+    if !notes.is_empty() {
+        let note = format!("LimitRanger plugin set: {}", notes.join("; "));
+        set(object, &["metadata", "annotations", ANNOTATION], note.into());
+    }
+    Ok(())
+}
+
+fn check_size(attributes: &Attributes<'_>, pod: &Value, limits: &[Value]) -> Result<(), Status> {
+    let count = |list: &str| pod["spec"][list].as_array().map_or(0, Vec::len);
+    let lists = limits.iter().filter_map(Value::as_object).flat_map(|limit| limit.values());
+    let entries: usize = lists.map(|list| list.as_object().map_or(1, |list| list.len())).sum();
+    let containers = count("containers") + count("initContainers");
+    if containers * entries <= MAX_CHECKS {
+        return Ok(());
+    }
+    let why = format!(
+        "{containers} containers times {entries} entries of the namespace's LimitRanges exceed \
+         {MAX_CHECKS}"
+    );
+    Err(attributes.forbidden(pod, &why))
+}
+
+/// Adds the defaults that a container lacks, and returns their resource names.
+fn fill<'a>(
+    container: &mut Value,
+    requirement: Requirement,
+    defaults: &BTreeMap<&'a String, &Value>,
+) -> Vec<&'a str> {
+    let own = &container["resources"][requirement.field()];
+    let missing: Vec<(&String, &Value)> = defaults
+        .iter()
+        .filter(|(name, _)| own.get(name).is_none())
+        .map(|(n, v)| (*n, *v))
+        .collect();
+    for (name, amount) in &missing {
+        set(container, &["resources", requirement.field(), name], (*amount).clone());
+    }
+    missing.into_iter().map(|(name, _)| name.as_str()).collect()
+}
+
+/// Reports every violated limit.
+pub(crate) fn validate(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    object: &Value,
+) -> Result<(), Status> {
+    let mut broken: Vec<String> = Vec::new();
+    let all = limits(ctx, attributes);
+    check_size(attributes, object, &all)?;
+    for limit in all {
+        let kind = text(&limit, "/type");
+        let spec = &object["spec"];
+        let [requests, limits] = [Requirement::Requests, Requirement::Limits];
+        match (attributes.resource.resource, kind) {
+            ("persistentvolumeclaims", "PersistentVolumeClaim") => {
+                let usage =
+                    Usage { requests: resource_list(&spec["resources"]["requests"]), limits: None };
+                usage.check(&limit, &mut broken);
+            }
+            ("pods", "Pod") => {
+                // Upstream does not count Pod-level huge pages here.
+                let total = |which: Requirement| {
+                    let mut total = containers_total(spec, which);
+                    let whole = pod_level(spec, which).into_iter();
+                    total.extend(whole.filter(|(name, _)| !name.starts_with("hugepages-")));
+                    total
+                };
+                let limits = Some(total(limits));
+                Usage { requests: total(requests), limits }.check(&limit, &mut broken);
+            }
+            ("pods", "Container") => {
+                let containers = ["containers", "initContainers"];
+                let containers = containers.iter().filter_map(|list| spec[*list].as_array());
+                for container in containers.flatten() {
+                    let list =
+                        |which: Requirement| resource_list(&container["resources"][which.field()]);
+                    let limits = Some(list(limits));
+                    Usage { requests: list(requests), limits }.check(&limit, &mut broken);
+                }
+            }
+            _ => {}
+        }
+    }
+    // Deduplicate, as upstream's aggregate error does.
+    let mut seen = BTreeSet::new();
+    broken.retain(|why| seen.insert(why.clone()));
+    match &broken[..] {
+        [] => Ok(()),
+        [why] => Err(attributes.forbidden(object, why)),
+        many => Err(attributes.forbidden(object, &format!("[{}]", many.join(", ")))),
+    }
+}
+
+/// The requests and limits of a container, Pod or claim.
+struct Usage {
+    requests: ResourceList,
+    /// `None` for claims, which have no limits.
+    limits: Option<ResourceList>,
+}
+
+impl Usage {
+    fn check(&self, limit: &Value, broken: &mut Vec<String>) {
+        let kind = text(limit, "/type");
+        for (name, least) in resource_list(&limit["min"]) {
+            broken.extend(self.below(
+                &name,
+                &least,
+                &format!("minimum {name} usage per {kind} is {least}"),
+            ));
+        }
+        for (name, most) in resource_list(&limit["max"]) {
+            broken.extend(self.above(
+                &name,
+                &most,
+                &format!("maximum {name} usage per {kind} is {most}"),
+            ));
+        }
+        for (name, ratio) in resource_list(&limit["maxLimitRequestRatio"]) {
+            let rule = format!("{name} max limit to request ratio per {kind} is {ratio}");
+            broken.extend(self.stretched(&name, &ratio, &rule));
+        }
+    }
+
+    fn limit(&self, name: &str) -> Option<&Quantity> {
+        self.limits.as_ref()?.get(name)
+    }
+
+    fn below(&self, name: &str, least: &Quantity, rule: &str) -> Option<String> {
+        match (self.requests.get(name), self.limit(name)) {
+            (None, _) => Some(format!("{rule}.  No request is specified")),
+            (Some(request), _) if request < least => {
+                Some(format!("{rule}, but request is {request}"))
+            }
+            (_, Some(limit)) if limit < least => Some(format!("{rule}, but limit is {limit}")),
+            _ => None,
+        }
+    }
+
+    fn above(&self, name: &str, most: &Quantity, rule: &str) -> Option<String> {
+        let request = self.requests.get(name);
+        match (&self.limits, self.limit(name), request) {
+            (Some(_), None, _) => Some(format!("{rule}.  No limit is specified")),
+            (None, _, None) => Some(format!("{rule}.  No request is specified")),
+            (_, Some(limit), _) if limit > most => Some(format!("{rule}, but limit is {limit}")),
+            (_, _, Some(request)) if request > most => {
+                Some(format!("{rule}, but request is {request}"))
+            }
+            _ => None,
+        }
+    }
+
+    fn stretched(&self, name: &str, ratio: &Quantity, rule: &str) -> Option<String> {
+        let given = |amount: Option<&Quantity>| amount.filter(|amount| !amount.is_zero()).cloned();
+        let Some(request) = given(self.requests.get(name)) else {
+            return Some(format!("{rule}, but no request is specified or request is 0"));
+        };
+        let Some(limit) = given(self.limit(name)) else {
+            return Some(format!("{rule}, but no limit is specified or limit is 0"));
+        };
+        let provided = limit.milli_value() as f64 / request.milli_value() as f64;
+        let most = ratio.milli_value() as f64 / 1000.0;
+        (provided > most).then(|| format!("{rule}, but provided ratio is {provided:.6}"))
+    }
+}

@@ -1,0 +1,259 @@
+//! MutatingAdmissionPolicy: mutations written in CEL (upstream's `plugin/policy/mutating`).
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use knarr_api_core::{Reason, Status};
+use knarr_apiserver_context_core::dynamic_admission::expression::Variables;
+use knarr_apiserver_context_core::dynamic_admission::matching::FailurePolicy;
+use knarr_apiserver_context_core::dynamic_admission::mutations::{Mutation, Mutations};
+use knarr_apiserver_context_core::dynamic_admission::policy::{BUDGET, Invocation, Policies, Uses};
+use knarr_apiserver_context_core::{Attributes, Context, Exchange, Operation};
+use serde_json::{Value, json};
+
+use crate::reinvocation::{Reinvocation, Round};
+use crate::variables::policy_variables;
+use crate::versions::{in_version, read, restore_if_invalid, type_of};
+
+/// Why a mutation failed.
+enum Failure {
+    /// The failure policy decides.
+    Policy(String, Reason),
+    Status(Status),
+}
+
+impl From<String> for Failure {
+    fn from(why: String) -> Self {
+        Self::Policy(why, Reason::Invalid)
+    }
+}
+
+/// Applies a mutation to the object.
+fn mutate(
+    mutation: &Mutation,
+    (ctx, attributes, uses): (&Context, &Attributes<'_>, &Uses),
+    variables: &Variables<'_>,
+    budget: &mut u64,
+    object: &Value,
+) -> Result<Value, Failure> {
+    let (Mutation::ApplyConfiguration(expression) | Mutation::JsonPatch(expression)) = mutation;
+    let value = expression.evaluate(variables, budget)??;
+    let id = type_of(ctx, attributes, &uses.kind).map_err(|_| {
+        let (api_version, kind) = attributes.shown_as(&uses.kind);
+        Failure::Status(Status::new(
+            Reason::ServiceUnavailable,
+            format!(
+                "Resource kind {api_version}, Kind={kind} not found. There can be a delay between \
+                 when CustomResourceDefinitions are created and when they are available."
+            ),
+        ))
+    })?;
+    if let Mutation::ApplyConfiguration(_) = mutation {
+        let mut configuration = to_json(&value)?;
+        for key in ["apiVersion", "kind"] {
+            configuration[key] = object[key].clone();
+        }
+        let schema = ctx.schema();
+        let merged = knarr_fieldmanager_core::merge_patch(schema, id, object, &configuration);
+        let merged = merged.map_err(|why| format!("error applying patch: {why}"))?;
+        return Ok(read(ctx, id, &merged)?.tree);
+    }
+    let patched = match knarr_schema_core::json_patch(object, &operations(&value)?) {
+        Err(why) if why.is_failed_test() => return Ok(object.clone()),
+        patched => patched.map_err(|why| format!("JSON Patch: {why}"))?,
+    };
+    let internal = |why| Failure::Status(Status::internal(why));
+    let decoded = read(ctx, id, &patched).map_err(internal)?;
+    match &decoded.issues[..] {
+        [_, ..] if !uses.kind.custom => {
+            let issues: Vec<String> = decoded.issues.iter().map(|i| format!("{i}")).collect();
+            Err(internal(format!("strict decoding error: {}", issues.join(", "))))
+        }
+        _ => Ok(decoded.tree),
+    }
+}
+
+fn to_json(value: &knarr_cel_core::Value) -> Result<Value, String> {
+    if let knarr_cel_core::Value::Object(object) = value {
+        object.check_types().map_err(|why| format!("type mismatch: {why}"))?;
+    }
+    value.to_json()
+}
+
+/// Converts a CEL list of `JSONPatch{}` to JSON patch operations.
+fn operations(patches: &knarr_cel_core::Value) -> Result<Value, String> {
+    let knarr_cel_core::Value::List(patches) = patches else { return Ok(Value::Null) };
+    let operation = |patch: &knarr_cel_core::Value| {
+        let knarr_cel_core::Value::Object(patch) = patch else { return Ok(Value::Null) };
+        let field = |(name, value)| {
+            let name = format!("{}", knarr_cel_core::Value::from(name));
+            to_json(value).map(|value| (name, value))
+        };
+        Ok(Value::Object(patch.fields.iter().map(field).collect::<Result<_, _>>()?))
+    };
+    patches.items.iter().map(operation).collect::<Result<Vec<_>, String>>().map(Value::Array)
+}
+
+/// A policy, its binding, and namespace and name of the parameter.
+type Key = [String; 4];
+
+/// The state of the mutating policies during one request.
+pub(crate) struct Mutating {
+    policies: Arc<Policies<Mutations>>,
+    reinvocation: Reinvocation<Key>,
+}
+
+/// The result of one round.
+#[derive(Default)]
+struct Outcome {
+    /// Whether any patch was applied, even one without effect.
+    patched: bool,
+    refusals: Vec<(String, Reason)>,
+}
+
+impl Outcome {
+    /// Takes note of what went wrong, unless the policy ignores that.
+    ///
+    /// # Errors
+    /// When no policy decides.
+    fn failed(
+        &mut self,
+        invocation: &Invocation<Mutations>,
+        failure: Failure,
+    ) -> Result<(), Status> {
+        match failure {
+            Failure::Status(status) => return Err(status),
+            Failure::Policy(why, reason) => {
+                if invocation.policy.failure_policy == FailurePolicy::Fail {
+                    let message = format!("{} denied request: {why}", describe(invocation));
+                    self.refusals.push((message, reason));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Mutating {
+    pub(crate) fn new(ctx: &Context) -> Self {
+        let policies = ctx.views.mutating_policies.clone();
+        Self { policies, reinvocation: Reinvocation::default() }
+    }
+
+    /// Evaluates the policies in order. Returns whether the object was patched.
+    pub(crate) async fn dispatch(
+        &mut self,
+        exchange: &Exchange,
+        attributes: &Attributes<'_>,
+        object: &mut Value,
+        round: Round,
+    ) -> Result<bool, Status> {
+        if attributes.operation == Operation::Delete {
+            return Ok(false);
+        }
+        let invocations = self.policies.invocations(exchange, attributes, object).await;
+        if invocations.is_empty() {
+            return Ok(false);
+        }
+        self.reinvocation.begin(round, object);
+        let mut outcome = Outcome::default();
+        for invocation in &invocations {
+            let context = (invocation, round);
+            let invoked = self.invoke(exchange, attributes, object, context, &mut outcome).await;
+            invoked.or_else(|failure| outcome.failed(invocation, failure))?;
+        }
+        if outcome.patched {
+            self.reinvocation.require();
+        }
+        self.reinvocation.end(object);
+        match outcome.refusals.is_empty() {
+            true => Ok(outcome.patched),
+            false => Err(refused(attributes, object, &outcome.refusals)),
+        }
+    }
+
+    async fn invoke(
+        &mut self,
+        exchange: &Exchange,
+        attributes: &Attributes<'_>,
+        object: &mut Value,
+        (invocation, round): (&Invocation<Mutations>, Round),
+        outcome: &mut Outcome,
+    ) -> Result<(), Failure> {
+        let policy = &invocation.policy;
+        let configuring = |why: String| Failure::Policy(why, Reason::Forbidden);
+        let uses = invocation.uses.as_ref().map_err(|why| configuring(why.clone()))?;
+        let (own, kind) = (attributes.kind, &uses.kind);
+        let trees = [object.clone(), attributes.old.cloned().unwrap_or_default()];
+        let trees = in_version(exchange, attributes, (own, kind), trees).await;
+        let mut trees = trees.map_err(|status| configuring(status.message))?;
+        let key = reinvocation_key(invocation, &uses.params);
+        let before = trees[0].clone();
+        {
+            let ctx = exchange.context();
+            let variables = policy_variables(&ctx, attributes, uses, &trees);
+            let mut variables = variables.map_err(Failure::Status)?;
+            if !policy.conditions.hold(&variables).map_err(Failure::from)?
+                || !self.reinvocation.asks(round, &key)
+            {
+                return Ok(());
+            }
+            for mutation in policy.rules.mutations.iter().filter(|_| before.is_object()) {
+                let mut budget = BUDGET;
+                variables.set("object", &trees[0]);
+                let defined = policy.define(&mut variables, &mut budget).map_err(Failure::from);
+                let context = (&ctx, attributes, uses);
+                let patched = defined
+                    .and_then(|()| mutate(mutation, context, &variables, &mut budget, &trees[0]));
+                match patched {
+                    Ok(tree) => {
+                        outcome.patched = true;
+                        trees[0] = tree;
+                    }
+                    Err(failure) => {
+                        outcome.failed(invocation, failure).map_err(Failure::Status)?;
+                    }
+                }
+            }
+        }
+        let [patched, _] = trees;
+        if patched != before {
+            self.reinvocation.require();
+            let own = in_version(exchange, attributes, (kind, own), [patched]).await;
+            let [mut tree] = own.map_err(Failure::Status)?;
+            restore_if_invalid(attributes, object, &mut tree);
+            *object = tree;
+        }
+        self.reinvocation.asked(key, policy.rules.reinvocation);
+        Ok(())
+    }
+}
+
+fn reinvocation_key(invocation: &Invocation<Mutations>, params: &Value) -> Key {
+    let binding = invocation.binding.as_ref().map_or("", |(name, _)| name);
+    let [namespace, name] = ["namespace", "name"].map(|f| params["metadata"][f].as_str());
+    [Some(&*invocation.name), Some(binding), namespace, name]
+        .map(|n| n.unwrap_or_default().to_owned())
+}
+
+fn describe(invocation: &Invocation<Mutations>) -> String {
+    match &invocation.binding {
+        Some((binding, _)) => format!("policy '{}' with binding '{binding}'", invocation.name),
+        None => format!("policy {:?}", invocation.name),
+    }
+}
+
+fn refused(attributes: &Attributes<'_>, object: &Value, refusals: &[(String, Reason)]) -> Status {
+    let mut status = attributes.forbidden(object, "");
+    if let Some((message, reason)) = refusals.first() {
+        (status.message, status.reason) = (message.clone(), *reason);
+    }
+    if let Some(details) = &mut status.details {
+        let causes = refusals.iter().map(|(message, _)| json!({ "message": message }));
+        details["causes"] = causes.collect();
+    }
+    status
+}

@@ -1,0 +1,511 @@
+//! The NodeRestriction admission plugin: limits a kubelet's writes, to contain a compromised node.
+//!
+//! A kubelet may write only its own Node and Pods. It may create only mirror Pods that reference no
+//! API object, because the Node authorizer lets it read whatever its Pods reference.
+
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::{GroupResource, Reason, Status, node_key};
+use knarr_apiserver_context_core::authz::{self, node_of};
+use knarr_apiserver_context_core::lookup::find;
+use knarr_apiserver_context_core::object::{remove, strings, text};
+use knarr_apiserver_context_core::references::{self, items};
+use knarr_apiserver_context_core::{Attributes, Context, Operation, rbac};
+use knarr_pod_api_core::storage::volume_claim;
+use serde_json::Value;
+
+use crate::service_account::is_mirror;
+
+const LEASES: &str = "kube-node-lease";
+/// Labels of Kubernetes' own that a kubelet may set on its node.
+const KUBELET_LABELS: [&str; 11] = [
+    "kubernetes.io/hostname",
+    "topology.kubernetes.io/zone",
+    "topology.kubernetes.io/region",
+    "failure-domain.beta.kubernetes.io/zone",
+    "failure-domain.beta.kubernetes.io/region",
+    "beta.kubernetes.io/instance-type",
+    "node.kubernetes.io/instance-type",
+    "kubernetes.io/os",
+    "kubernetes.io/arch",
+    "beta.kubernetes.io/os",
+    "beta.kubernetes.io/arch",
+];
+const KUBELET_NAMESPACES: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
+
+/// A refusal's reason, or another answer.
+enum Refusal {
+    Forbidden(String),
+    Other(Status),
+}
+
+impl From<String> for Refusal {
+    fn from(why: String) -> Self {
+        Self::Forbidden(why)
+    }
+}
+
+impl From<&str> for Refusal {
+    fn from(why: &str) -> Self {
+        Self::Forbidden(why.into())
+    }
+}
+
+impl From<Status> for Refusal {
+    fn from(status: Status) -> Self {
+        Self::Other(status)
+    }
+}
+
+type Verdict = Result<(), Refusal>;
+
+/// Refuses with a reason unless something holds.
+macro_rules! require {
+    ($holds:expr, $($why:tt)+) => {
+        if !$holds {
+            return Err(format!($($why)+).into());
+        }
+    };
+}
+
+/// A node's write.
+struct Check<'a> {
+    ctx: &'a Context,
+    attributes: &'a Attributes<'a>,
+    node: &'a str,
+    object: &'a Value,
+}
+
+pub(crate) fn admit(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    object: &mut Value,
+) -> Result<(), Status> {
+    let Some(node) = node_of(attributes.user) else { return bootstrap(ctx, attributes, object) };
+    if attributes.operation == Operation::Connect {
+        return Ok(());
+    }
+    let check = Check { ctx, attributes, node, object };
+    check.verdict().map_err(|refusal| match refusal {
+        Refusal::Forbidden(why) => attributes.forbidden(object, &why),
+        Refusal::Other(status) => status,
+    })
+}
+
+/// A join token gets no certificate for a Node that is bound to another machine's key.
+fn bootstrap(ctx: &Context, attributes: &Attributes<'_>, object: &Value) -> Result<(), Status> {
+    let is_request = attributes.operation == Operation::Create
+        && attributes.target() == ("certificates.k8s.io", "certificatesigningrequests", "");
+    if !is_request || !attributes.user.in_group("system:bootstrappers") {
+        return Ok(());
+    }
+    // Validation refuses a request that cannot be parsed.
+    let request = super::certificate_request(text(object, "/spec/request")).unwrap_or_default();
+    let Some(name) = request.common_name.strip_prefix("system:node:") else { return Ok(()) };
+    let key = node_key::encode(&request.public_key);
+    match find(ctx, "nodes", "", name) {
+        Some(node) if node_key::is_bound_to_other(&node, &key) => {
+            Err(attributes.forbidden(object, &node_key::name_taken(name)))
+        }
+        _ => Ok(()),
+    }
+}
+
+impl Check<'_> {
+    fn verdict(&self) -> Verdict {
+        let user = &self.attributes.user.name;
+        require!(!self.node.is_empty(), "could not determine node from user {user:?}");
+        match self.attributes.target() {
+            ("", "pods", "") => self.pod(),
+            ("", "pods", "status") => self.pod_status(),
+            ("", "pods", "eviction") => self.eviction(),
+            ("", "pods", other) => Err(format!(
+                "unexpected pod subresource {other:?}, only 'status' and 'eviction' are allowed"
+            )
+            .into()),
+            ("", "nodes", _) => self.node(),
+            ("", "persistentvolumeclaims", "status") => self.claim_status(),
+            ("", "persistentvolumeclaims", _) => Err("may only update PVC status".into()),
+            ("", "serviceaccounts", "token") => self.token(),
+            ("coordination.k8s.io", "leases", _) => self.lease(),
+            ("storage.k8s.io", "csinodes", _) => {
+                let why = "can only access CSINode with the same name as the requesting node";
+                self.own_name(why)
+            }
+            ("resource.k8s.io", "resourceslices", _) => self.resource_slice(),
+            ("certificates.k8s.io", "certificatesigningrequests", _) => self.certificate_request(),
+            ("certificates.k8s.io", "podcertificaterequests", _) => self.pod_certificate_request(),
+            _ => Ok(()),
+        }
+    }
+
+    fn old(&self) -> &Value {
+        self.attributes.old.unwrap_or(&Value::Null)
+    }
+
+    fn get_pod(&self, name: &str) -> Result<Value, Refusal> {
+        let missing = || Status::not_found(GroupResource { group: "", resource: "pod" }, name);
+        let pod = find(self.ctx, "pods", self.attributes.namespace, name);
+        pod.ok_or_else(|| missing().into())
+    }
+
+    /// A node requests certificates only for its own Pods, with their true identity.
+    fn pod_certificate_request(&self) -> Verdict {
+        let (node, namespace) = (self.node, self.attributes.namespace);
+        let operation = format!("{:?}", self.attributes.operation).to_uppercase();
+        require!(operation == "CREATE", "unexpected operation {operation}");
+        let field = |name: &str| self.object["spec"][name].as_str().unwrap_or_default();
+        let (named, account) = (field("nodeName"), field("serviceAccountName"));
+        require!(
+            named == node,
+            "PodCertificateRequest.Spec.NodeName={named:?}, which is not the requesting node \
+             {node:?}"
+        );
+        self.named_object("node", ("nodes", "", node), field("nodeUID"))?;
+        let pod =
+            self.named_object("pod", ("pods", namespace, field("podName")), field("podUID"))?;
+        let key = format!("{namespace}/{}", field("podName"));
+        require!(
+            text(&pod, "/spec/nodeName") == node,
+            "pod {key:?} is not running on node {node:?} named in the PodCertificateRequest"
+        );
+        require!(!is_mirror(&pod), "pod {key:?} is a mirror pod");
+        let running = text(&pod, "/spec/serviceAccountName");
+        require!(
+            account == running,
+            "PodCertificateRequest for pod {key:?} contains serviceAccountName ({account:?}) that \
+             differs from running pod ({running:?})"
+        );
+        let account = ("serviceaccounts", namespace, account);
+        self.named_object("service account", account, field("serviceAccountUID")).map(drop)
+    }
+
+    /// An object that a PodCertificateRequest names. As upstream, a mismatch is a 500: clients
+    /// retry it, since the object may just have been created.
+    fn named_object(
+        &self,
+        what: &str,
+        (resource, namespace, name): (&str, &str, &str),
+        uid: &str,
+    ) -> Result<Value, Refusal> {
+        let found = find(self.ctx, resource, namespace, name);
+        found.filter(|object| text(object, "/metadata/uid") == uid).ok_or_else(|| {
+            let why = format!(
+                "the PodCertificateRequest names {what} {name:?} with UID {uid:?}, which does not \
+                 exist"
+            );
+            Status::new(Reason::InternalError, why).into()
+        })
+    }
+
+    /// Nodes make and end Pods; only controllers and people change them.
+    fn pod(&self) -> Verdict {
+        let node = self.node;
+        match self.attributes.operation {
+            Operation::Create => self.new_pod(),
+            Operation::Delete => {
+                let own = text(self.old(), "/spec/nodeName") == node;
+                require!(
+                    own,
+                    "node {node:?} can only delete pods with spec.nodeName set to itself"
+                );
+                Ok(())
+            }
+            _ => Err(format!(
+                "unexpected operation \"UPDATE\", node {node:?} can only create and delete mirror \
+                 pods"
+            )
+            .into()),
+        }
+    }
+
+    fn new_pod(&self) -> Verdict {
+        let (node, pod) = (self.node, self.object);
+        require!(
+            is_mirror(pod),
+            "pod does not have {MIRROR:?} annotation, node {node:?} can only create mirror pods"
+        );
+        let bound = text(pod, "/spec/nodeName") == node;
+        require!(bound, "node {node:?} can only create pods with spec.nodeName set to itself");
+        self.owner(&items(&pod["metadata"], "ownerReferences").collect::<Vec<_>>())?;
+        let reference = references::api_object(pod)
+            .map_err(|why| format!("error checking mirror pod for API references: {why}"))?;
+        match reference {
+            Some(what) => {
+                Err(format!("node {node:?} can not create pods that reference {what}").into())
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// A mirror Pod goes with the node that made it.
+    fn owner(&self, owners: &[&Value]) -> Verdict {
+        let node = self.node;
+        let [owner] = owners else {
+            let which = if owners.is_empty() { "an" } else { "a single" };
+            return Err(format!(
+                "node {node:?} can only create pods with {which} owner reference set to itself"
+            )
+            .into());
+        };
+        let own = ["apiVersion", "kind", "name"].map(|field| owner[field].as_str())
+            == [Some("v1"), Some("Node"), Some(node)];
+        require!(own, "node {node:?} can only create pods with an owner reference set to itself");
+        require!(
+            owner["controller"] == true,
+            "node {node:?} can only create pods with a controller owner reference set to itself"
+        );
+        require!(
+            owner["blockOwnerDeletion"] != true,
+            "node {node:?} must not set blockOwnerDeletion on an owner reference"
+        );
+        let missing = || Status::not_found(GroupResource { group: "", resource: "node" }, node);
+        let object = find(self.ctx, "nodes", "", node).ok_or_else(missing)?;
+        let (given, found) = (text(owner, "/uid"), text(&object, "/metadata/uid"));
+        require!(given == found, "node {node} UID mismatch: expected {given} got {found}");
+        Ok(())
+    }
+
+    fn pod_status(&self) -> Verdict {
+        let (node, old) = (self.node, self.old());
+        require!(
+            text(old, "/spec/nodeName") == node,
+            "node {node:?} can only update pod status for pods with spec.nodeName set to itself"
+        );
+        let same =
+            |pointer: &str| filled(self.object.pointer(pointer)) == filled(old.pointer(pointer));
+        require!(same("/metadata/labels"), "node {node:?} cannot update labels through pod status");
+        require!(
+            same("/status/resourceClaimStatuses"),
+            "node {node:?} cannot update resource claim statues"
+        );
+        require!(
+            same("/status/extendedResourceClaimStatus"),
+            "node {node:?} cannot update extended resource claim status"
+        );
+        Ok(())
+    }
+
+    fn eviction(&self) -> Verdict {
+        let node = self.node;
+        let pod = self.get_pod(self.attributes.name)?;
+        let own = text(&pod, "/spec/nodeName") == node;
+        require!(own, "node {node} can only evict pods with spec.nodeName set to itself");
+        Ok(())
+    }
+
+    /// A node reports how far a volume has grown, and nothing else of a claim.
+    fn claim_status(&self) -> Verdict {
+        let rest = |claim: &Value| {
+            let mut claim = claim.clone();
+            remove(&mut claim, &["metadata", "resourceVersion"]);
+            remove(&mut claim, &["metadata", "managedFields"]);
+            for part in
+                ["capacity", "conditions", "allocatedResourceStatuses", "allocatedResources"]
+            {
+                remove(&mut claim, &["status", part]);
+            }
+            claim
+        };
+        let (old, new) = (rest(self.old()), rest(self.object));
+        let node = self.node;
+        let parts = ["metadata", "spec", "status"];
+        let changed: Vec<&str> = parts.into_iter().filter(|part| old[part] != new[part]).collect();
+        require!(
+            changed.is_empty(),
+            "node {node:?} is not allowed to update fields other than status.quantity and \
+             status.conditions: {}",
+            changed.join(", ")
+        );
+        Ok(())
+    }
+
+    fn node(&self) -> Verdict {
+        let (node, requested, old) = (self.node, self.attributes.name, self.old());
+        require!(requested == node, "node {node:?} is not allowed to modify node {requested:?}");
+        if self.attributes.operation == Operation::Delete {
+            return Ok(());
+        }
+        let same =
+            |pointer: &str| filled(self.object.pointer(pointer)) == filled(old.pointer(pointer));
+        let configured = self.object["spec"]["configSource"].is_object();
+        let labels =
+            forbidden_labels(&self.object["metadata"]["labels"], &old["metadata"]["labels"]);
+        if self.attributes.operation == Operation::Create {
+            require!(
+                !configured,
+                "node {node:?} is not allowed to create pods with a non-nil configSource"
+            );
+            require!(
+                labels.is_empty(),
+                "node {node:?} is not allowed to set the following labels: {labels}"
+            );
+            return Ok(());
+        }
+        require!(
+            !configured || same("/spec/configSource"),
+            "node {node:?} is not allowed to update configSource to a new non-nil configSource"
+        );
+        require!(same("/spec/taints"), "node {node:?} is not allowed to modify taints");
+        require!(
+            same("/metadata/ownerReferences"),
+            "node {node:?} is not allowed to modify ownerReferences"
+        );
+        require!(labels.is_empty(), "is not allowed to modify labels: {labels}");
+        let key = node_key::recorded(self.object).unwrap_or_default();
+        require!(!node_key::is_bound_to_other(old, key), "{}", node_key::name_taken(node));
+        Ok(())
+    }
+
+    /// Tokens are for a Pod that this node runs, and for whom that Pod talks to.
+    fn token(&self) -> Verdict {
+        let bound = &self.object["spec"]["boundObjectRef"];
+        let name = text(bound, "/name");
+        let to_pod = text(bound, "/apiVersion") == "v1" && text(bound, "/kind") == "Pod";
+        require!(to_pod && !name.is_empty(), "node requested token not bound to a pod");
+        let uid = text(bound, "/uid");
+        require!(!uid.is_empty(), "node requested token with a pod binding without a uid");
+        let pod = self.get_pod(name)?;
+        require!(
+            uid == text(&pod, "/metadata/uid"),
+            "the UID in the bound object reference ({uid}) does not match the UID in record. The \
+             object might have been deleted and then recreated"
+        );
+        require!(
+            text(&pod, "/spec/nodeName") == self.node,
+            "node requested token bound to a pod scheduled on a different node"
+        );
+        self.audience(&pod)
+    }
+
+    fn audience(&self, pod: &Value) -> Verdict {
+        let audiences = strings(self.object, "/spec/audiences");
+        require!(audiences.len() <= 1, "node may only request 0 or 1 audiences");
+        let audience = audiences.into_iter().next().unwrap_or_default();
+        if self.names_audience(pod, &audience) {
+            return Ok(());
+        }
+        let Attributes { namespace, name, user, .. } = self.attributes;
+        let wanted = rbac::Attributes {
+            verb: "request-serviceaccounts-token-audience".into(),
+            resource: audience.clone(),
+            namespace: (*namespace).into(),
+            name: (*name).into(),
+            ..rbac::Attributes::default()
+        };
+        require!(
+            authz::allowed(self.ctx, user, &wanted),
+            "audience {audience:?} not found in pod spec volume, {} is not authorized to request \
+             tokens for this audience",
+            user.name
+        );
+        Ok(())
+    }
+
+    /// Whether a volume of the Pod wants tokens for this audience, itself or by its CSI driver.
+    fn names_audience(&self, pod: &Value, audience: &str) -> bool {
+        let wants = |source: &Value| {
+            let token = &source["serviceAccountToken"];
+            token.is_object() && text(token, "/audience") == audience
+        };
+        references::projections(pod).any(wants)
+            || items(&pod["spec"], "volumes").any(|volume| {
+                let driver = self.driver(pod, volume);
+                let requests =
+                    driver.iter().flat_map(|driver| items(&driver["spec"], "tokenRequests"));
+                requests.into_iter().any(|request| text(request, "/audience") == audience)
+            })
+    }
+
+    /// The CSI driver behind a volume.
+    fn driver(&self, pod: &Value, volume: &Value) -> Option<Value> {
+        let volume = match volume_claim(pod, volume) {
+            None => volume.clone(),
+            Some(claim) => {
+                let claim =
+                    find(self.ctx, "persistentvolumeclaims", self.attributes.namespace, &claim)?;
+                let volume = text(&claim, "/spec/volumeName");
+                find(self.ctx, "persistentvolumes", "", volume)?["spec"].take()
+            }
+        };
+        let drivers = GroupResource { group: "storage.k8s.io", resource: "csidrivers" };
+        let kind = self.ctx.catalog().preferred(drivers)?;
+        let name = text(&volume, "/csi/driver");
+        self.ctx.snapshot.tree(kind, &knarr_api_core::ObjectKey::new("", name))
+    }
+
+    fn lease(&self) -> Verdict {
+        require!(
+            self.attributes.namespace == LEASES,
+            "can only access leases in the {LEASES:?} system namespace"
+        );
+        self.own_name("can only access node lease with the same name as the requesting node")
+    }
+
+    fn own_name(&self, why: &str) -> Verdict {
+        require!(self.attributes.name == self.node, "{why}");
+        Ok(())
+    }
+
+    fn resource_slice(&self) -> Verdict {
+        let (slice, verb) = match self.attributes.operation {
+            Operation::Create => (self.object, "create"),
+            Operation::Delete => (self.old(), "delete"),
+            _ => return Ok(()),
+        };
+        require!(
+            text(slice, "/spec/nodeName") == self.node,
+            "can only {verb} ResourceSlice with the same NodeName as the requesting node"
+        );
+        Ok(())
+    }
+
+    /// Certificates of nodes are asked for by the node itself.
+    fn certificate_request(&self) -> Verdict {
+        let signer = text(self.object, "/spec/signerName");
+        let nodes =
+            ["kubernetes.io/kubelet-serving", "kubernetes.io/kube-apiserver-client-kubelet"];
+        if self.attributes.operation != Operation::Create || !nodes.contains(&signer) {
+            return Ok(());
+        }
+        let request = super::certificate_request(text(self.object, "/spec/request"));
+        let request = request.ok_or("unable to parse csr: no certificate request in PEM")?;
+        let wanted = format!("system:node:{}", self.node);
+        require!(request.common_name == wanted, "can only create a node CSR with CN={wanted}");
+        Ok(())
+    }
+}
+
+/// A value, unless it is as good as absent.
+fn filled(value: Option<&Value>) -> Option<&Value> {
+    value.filter(|value| match value {
+        Value::Null => false,
+        Value::Array(list) => !list.is_empty(),
+        Value::Object(fields) => !fields.is_empty(),
+        _ => true,
+    })
+}
+
+/// The labels that differ and that no node may set, change or take away on itself, as a list.
+fn forbidden_labels(new: &Value, old: &Value) -> String {
+    let keys = |labels: &Value| -> BTreeSet<String> {
+        labels.as_object().into_iter().flatten().map(|(key, _)| key.clone()).collect()
+    };
+    let all: BTreeSet<String> = keys(new).union(&keys(old)).cloned().collect();
+    let changed = all.into_iter().filter(|key| new.get(key) != old.get(key));
+    changed.filter(|key| is_label_for_others(key)).collect::<Vec<_>>().join(", ")
+}
+
+/// Whether a label is reserved by Kubernetes, so that a kubelet may not set it on its Node.
+pub fn is_label_for_others(label: &str) -> bool {
+    let namespace = label.split_once('/').map_or("", |(namespace, _)| namespace);
+    let below = |domain: &str| {
+        namespace.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+    };
+    let kubelets = KUBELET_LABELS.contains(&label) || KUBELET_NAMESPACES.into_iter().any(below);
+    // `node-restriction.kubernetes.io` is among them.
+    (below("kubernetes.io") || below("k8s.io")) && !kubelets
+}

@@ -1,0 +1,66 @@
+//! The PodResizeValidator admission plugin: rejects a resize that exceeds the node's resources.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::Status;
+use knarr_api_core::quantity::Quantity;
+use knarr_api_core::resources::{Requirement, add, pod_total, resource_list};
+use knarr_apiserver_context_core::lookup::find;
+use knarr_apiserver_context_core::object::text;
+use knarr_apiserver_context_core::{Attributes, Context, Operation};
+use serde_json::{Value, json};
+
+/// Converts a quantity to the number shown in errors.
+type Shown = fn(&Quantity) -> i64;
+
+/// The resizable resources: CPU in millicores, memory in bytes.
+const SHOWN: [(&str, Shown); 2] = [("cpu", Quantity::milli_value), ("memory", Quantity::value)];
+
+pub(crate) fn validate(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    pod: &Value,
+) -> Result<(), Status> {
+    let resize = (Operation::Update, ("", "pods", "resize"));
+    let name = text(pod, "/spec/nodeName");
+    let generation = |pod: &Value| pod["metadata"]["generation"].as_i64();
+    let same = attributes.old.is_some_and(|old| generation(old) == generation(pod));
+    if (attributes.operation, attributes.target()) != resize || same || name.is_empty() {
+        return Ok(());
+    }
+    let node = find(ctx, "nodes", "", name)
+        .ok_or_else(|| attributes.forbidden(pod, &format!("node {name:?} not found")))?;
+    let refused = |why: &str, reason: &str| {
+        let mut status = attributes.forbidden(pod, why);
+        status.details.get_or_insert_default()["causes"] = json!([{"reason": reason}]);
+        Err(status)
+    };
+    let os = node["metadata"]["labels"]["kubernetes.io/os"].as_str().unwrap_or("linux");
+    if os != "linux" {
+        let why = "pod resize is only supported on linux nodes";
+        return refused(&format!("{why}, node {name:?} is {os:?}"), "UnsupportedPlatform");
+    }
+    match beyond(pod, &node) {
+        lacking if lacking.is_empty() => Ok(()),
+        lacking => {
+            let lacking = lacking.join("; ");
+            let why = format!("node didn't have enough allocatable resources: {lacking}");
+            refused(&why, "NodeCapacity")
+        }
+    }
+}
+
+/// The resources that a Pod requests beyond its node's allocatable.
+fn beyond(pod: &Value, node: &Value) -> Vec<String> {
+    let mut requests = pod_total(&pod["spec"], Requirement::Requests);
+    add(&mut requests, &resource_list(&pod["spec"]["overhead"]));
+    let allocatable = resource_list(&node["status"]["allocatable"]);
+    let lacking = |(name, shown): (&str, Shown)| {
+        let has = allocatable.get(name).cloned().unwrap_or_default();
+        let wants = requests.get(name).filter(|wants| **wants > has)?;
+        Some(format!("{name}, requested: {}, allocatable: {}", shown(wants), shown(&has)))
+    };
+    SHOWN.into_iter().filter_map(lacking).collect()
+}

@@ -1,0 +1,533 @@
+//! The table of Pod Security Standards checks, with the minor version that introduced each revision
+//! of a check.
+//!
+//! Upstream: `staging/src/k8s.io/pod-security-admission/policy`. Reasons and details are its texts.
+
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use knarr_apiserver_context_core::object::text;
+use knarr_apiserver_context_core::pod_security::{Level, LevelVersion};
+use knarr_pod_api_core::sysctl::SAFE;
+use serde_json::Value;
+
+/// A Pod or a Pod template.
+#[derive(Clone, Copy)]
+pub(super) struct PodLike<'a> {
+    metadata: &'a Value,
+    spec: &'a Value,
+}
+
+/// A failed check: a short reason and the details.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Violation {
+    pub(super) reason: String,
+    pub(super) detail: String,
+}
+
+type CheckPod = fn(PodLike<'_>) -> Option<Violation>;
+
+struct Check {
+    id: &'static str,
+    level: Level,
+    /// The check for each first minor version, in ascending order.
+    revisions: &'static [(u32, CheckPod)],
+    /// The baseline check that this one replaces.
+    overrides: &'static str,
+}
+
+const fn baseline(id: &'static str, revisions: &'static [(u32, CheckPod)]) -> Check {
+    Check { id, level: Level::Baseline, revisions, overrides: "" }
+}
+
+const fn restricted(
+    id: &'static str,
+    revisions: &'static [(u32, CheckPod)],
+    overrides: &'static str,
+) -> Check {
+    Check { id, level: Level::Restricted, revisions, overrides }
+}
+
+/// In reporting order: by level, then by ID.
+const CHECKS: &[Check] = &[
+    baseline("appArmorProfile", &[(0, app_armor_profile)]),
+    baseline("capabilities_baseline", &[(0, capabilities_baseline)]),
+    baseline("hostNamespaces", &[(0, host_namespaces)]),
+    baseline("hostPathVolumes", &[(0, host_path_volumes)]),
+    baseline("hostPorts", &[(0, host_ports)]),
+    baseline("hostProbesAndHostLifecycle", &[(34, host_probes_and_lifecycle)]),
+    baseline("privileged", &[(0, privileged)]),
+    baseline("procMount", &[(0, proc_mount), (35, |pod| outside_user_namespace(pod, proc_mount))]),
+    baseline(
+        "seLinuxOptions",
+        &[(0, |pod| selinux(pod, &[])), (31, |pod| selinux(pod, SELINUX_31))],
+    ),
+    baseline("seccompProfile_baseline", &[(0, seccomp_annotations), (19, seccomp_baseline)]),
+    baseline(
+        "sysctls",
+        &[
+            (0, |pod| sysctls(pod, 5)),
+            (27, |pod| sysctls(pod, 6)),
+            (29, |pod| sysctls(pod, 10)),
+            (32, |pod| sysctls(pod, 12)),
+        ],
+    ),
+    baseline("windowsHostProcess", &[(0, windows_host_process)]),
+    restricted(
+        "allowPrivilegeEscalation",
+        &[(8, privilege_escalation), (25, |pod| not_on_windows(pod, privilege_escalation))],
+        "",
+    ),
+    restricted(
+        "capabilities_restricted",
+        &[(22, capabilities_restricted), (25, |pod| not_on_windows(pod, capabilities_restricted))],
+        "capabilities_baseline",
+    ),
+    restricted("procMount_restricted", &[(35, proc_mount)], "procMount"),
+    restricted("restrictedVolumes", &[(0, restricted_volumes)], "hostPathVolumes"),
+    restricted(
+        "runAsNonRoot",
+        &[(0, run_as_non_root), (35, |pod| outside_user_namespace(pod, run_as_non_root))],
+        "",
+    ),
+    restricted(
+        "runAsUser",
+        &[(23, run_as_user), (35, |pod| outside_user_namespace(pod, run_as_user))],
+        "",
+    ),
+    restricted(
+        "seccompProfile_restricted",
+        &[(19, seccomp_restricted), (25, |pod| not_on_windows(pod, seccomp_restricted))],
+        "seccompProfile_baseline",
+    ),
+];
+
+/// All violations of a policy in a Pod.
+pub(super) fn evaluate(policy: LevelVersion, pod: PodLike<'_>) -> Vec<Violation> {
+    let minor = policy.version.0.unwrap_or(u32::MAX);
+    let applies = |check: &&Check| {
+        check.level <= policy.level && check.revisions.first().is_some_and(|(min, _)| *min <= minor)
+    };
+    let in_force: Vec<&Check> = CHECKS.iter().filter(applies).collect();
+    let overridden = |id: &str| in_force.iter().any(|check| check.overrides == id);
+    let run = |check: &&Check| {
+        let revision = check.revisions.iter().rev().find(|(min, _)| *min <= minor);
+        revision.and_then(|(_, check_pod)| check_pod(pod))
+    };
+    in_force.iter().filter(|check| !overridden(check.id)).filter_map(run).collect()
+}
+
+impl<'a> PodLike<'a> {
+    pub(super) fn of(pod: &'a Value) -> Self {
+        Self { metadata: &pod["metadata"], spec: &pod["spec"] }
+    }
+
+    fn containers(self) -> impl Iterator<Item = &'a Value> {
+        let lists = ["initContainers", "containers", "ephemeralContainers"];
+        lists.into_iter().flat_map(move |list| self.spec[list].as_array().into_iter().flatten())
+    }
+
+    /// The names of the containers that satisfy `holds`.
+    fn which(self, mut holds: impl FnMut(&'a Value) -> bool) -> Vec<&'a str> {
+        let which = self.containers().filter(|container| holds(container));
+        which.map(|container| text(container, "/name")).collect()
+    }
+
+    fn volumes(self) -> impl Iterator<Item = &'a Value> {
+        self.spec["volumes"].as_array().into_iter().flatten()
+    }
+
+    fn annotations(self) -> impl Iterator<Item = (&'a str, &'a str)> {
+        let annotations = self.metadata["annotations"].as_object().into_iter().flatten();
+        annotations.map(|(key, value)| (key.as_str(), value.as_str().unwrap_or_default()))
+    }
+}
+
+type Words = BTreeSet<String>;
+
+fn violation(reason: &str, detail: String) -> Option<Violation> {
+    Some(Violation { reason: reason.into(), detail })
+}
+
+/// `container "a"`, `containers "a", "b"`.
+fn named<T: AsRef<str>>(one: &str, items: impl IntoIterator<Item = T>) -> String {
+    let items: Vec<T> = items.into_iter().collect();
+    format!("{} {}", plural(one, items.len()), quoted(&items))
+}
+
+fn plural(one: &str, count: usize) -> String {
+    if count == 1 { one.into() } else { format!("{one}s") }
+}
+
+fn uses(count: usize) -> &'static str {
+    if count == 1 { "uses" } else { "use" }
+}
+
+fn quoted<T: AsRef<str>>(items: impl IntoIterator<Item = T>) -> String {
+    let items: Vec<String> =
+        items.into_iter().map(|item| format!("\"{}\"", item.as_ref())).collect();
+    items.join(", ")
+}
+
+/// The places that set a field, such as `pod and container "a"`; `None` if there are none.
+fn setters(pod: bool, containers: &[&str]) -> Option<String> {
+    let pod = pod.then(|| "pod".to_string());
+    let containers = (!containers.is_empty()).then(|| named("container", containers));
+    let all: Vec<String> = pod.into_iter().chain(containers).collect();
+    (!all.is_empty()).then(|| all.join(" and "))
+}
+
+fn outside_user_namespace(pod: PodLike<'_>, check: CheckPod) -> Option<Violation> {
+    if pod.spec["hostUsers"] == false { None } else { check(pod) }
+}
+
+fn not_on_windows(pod: PodLike<'_>, check: CheckPod) -> Option<Violation> {
+    if text(pod.spec, "/os/name") == "windows" { None } else { check(pod) }
+}
+
+fn app_armor_profile(pod: PodLike<'_>) -> Option<Violation> {
+    const KEY: &str = "container.apparmor.security.beta.kubernetes.io/";
+    let mut values = Words::new();
+    let mut forbidden = |holder: &Value| {
+        let Some(profile) = holder.pointer("/securityContext/appArmorProfile") else {
+            return false;
+        };
+        let kind = text(profile, "/type");
+        let bad = !["RuntimeDefault", "Localhost"].contains(&kind);
+        if bad {
+            values.insert(kind.into());
+        }
+        bad
+    };
+    let on_pod = forbidden(pod.spec);
+    let containers = pod.which(forbidden);
+    let allowed =
+        |value: &str| matches!(value, "" | "runtime/default") || value.starts_with("localhost/");
+    let annotations: Words = pod
+        .annotations()
+        .filter(|(key, value)| key.starts_with(KEY) && !allowed(value))
+        .map(|(key, value)| format!("{key}={value:?}"))
+        .collect();
+    let annotated = (!annotations.is_empty()).then(|| plural("annotation", annotations.len()));
+    let setters: Vec<String> = setters(on_pod, &containers).into_iter().chain(annotated).collect();
+    if setters.is_empty() {
+        return None;
+    }
+    let values: Vec<String> = values.into_iter().chain(annotations).collect();
+    violation(
+        &plural("forbidden AppArmor profile", values.len()),
+        format!(
+            "{} must not set AppArmor profile type to {}",
+            setters.join(" and "),
+            quoted(values)
+        ),
+    )
+}
+
+const DEFAULT_CAPABILITIES: [&str; 13] = [
+    "AUDIT_WRITE",
+    "CHOWN",
+    "DAC_OVERRIDE",
+    "FOWNER",
+    "FSETID",
+    "KILL",
+    "MKNOD",
+    "NET_BIND_SERVICE",
+    "SETFCAP",
+    "SETGID",
+    "SETPCAP",
+    "SETUID",
+    "SYS_CHROOT",
+];
+
+fn capabilities<'a>(container: &'a Value, list: &str) -> impl Iterator<Item = &'a str> {
+    let all = container["securityContext"]["capabilities"][list].as_array();
+    all.into_iter().flatten().filter_map(Value::as_str)
+}
+
+/// The containers that add capabilities outside `allowed`, and those capabilities.
+fn adding<'a>(pod: PodLike<'a>, allowed: &[&str]) -> (Vec<&'a str>, Words) {
+    let mut beyond = Words::new();
+    let containers = pod.which(|container| {
+        let bad: Vec<&str> =
+            capabilities(container, "add").filter(|added| !allowed.contains(added)).collect();
+        beyond.extend(bad.iter().map(ToString::to_string));
+        !bad.is_empty()
+    });
+    (containers, beyond)
+}
+
+fn must_not_add((containers, added): &(Vec<&str>, Words)) -> Option<String> {
+    (!containers.is_empty()).then(|| {
+        let (containers, added) = (named("container", containers), quoted(added));
+        format!("{containers} must not include {added} in securityContext.capabilities.add")
+    })
+}
+
+fn capabilities_baseline(pod: PodLike<'_>) -> Option<Violation> {
+    let detail = must_not_add(&adding(pod, &DEFAULT_CAPABILITIES))?;
+    violation("non-default capabilities", detail)
+}
+
+fn capabilities_restricted(pod: PodLike<'_>) -> Option<Violation> {
+    let keeping = pod.which(|container| !capabilities(container, "drop").any(|c| c == "ALL"));
+    let keeping = (!keeping.is_empty()).then(|| {
+        let containers = named("container", keeping);
+        format!("{containers} must set securityContext.capabilities.drop=[\"ALL\"]")
+    });
+    let adding = must_not_add(&adding(pod, &["NET_BIND_SERVICE"]));
+    let details: Vec<String> = keeping.into_iter().chain(adding).collect();
+    if details.is_empty() {
+        return None;
+    }
+    violation("unrestricted capabilities", details.join("; "))
+}
+
+fn host_namespaces(pod: PodLike<'_>) -> Option<Violation> {
+    let fields = ["hostNetwork", "hostPID", "hostIPC"].iter();
+    let set: Vec<String> = fields
+        .filter(|field| pod.spec[**field] == true)
+        .map(|field| format!("{field}=true"))
+        .collect();
+    if set.is_empty() { None } else { violation("host namespaces", set.join(", ")) }
+}
+
+fn host_path_volumes(pod: PodLike<'_>) -> Option<Violation> {
+    let of_host = pod.volumes().filter(|volume| volume["hostPath"].is_object());
+    let names: Vec<&str> = of_host.map(|volume| text(volume, "/name")).collect();
+    if names.is_empty() { None } else { violation("hostPath volumes", named("volume", names)) }
+}
+
+fn host_ports(pod: PodLike<'_>) -> Option<Violation> {
+    let mut ports = Words::new();
+    let containers = pod.which(|container| {
+        let all = container["ports"].as_array().into_iter().flatten();
+        let host: Vec<i64> =
+            all.filter_map(|port| port["hostPort"].as_i64()).filter(|port| *port != 0).collect();
+        ports.extend(host.iter().map(ToString::to_string));
+        !host.is_empty()
+    });
+    if containers.is_empty() {
+        return None;
+    }
+    let ports: Vec<String> = ports.into_iter().collect();
+    let (uses, word) = (uses(containers.len()), plural("hostPort", ports.len()));
+    let detail = format!("{} {uses} {word} {}", named("container", containers), ports.join(", "));
+    violation("hostPort", detail)
+}
+
+fn host_probes_and_lifecycle(pod: PodLike<'_>) -> Option<Violation> {
+    const HANDLERS: [&str; 5] = [
+        "/livenessProbe",
+        "/readinessProbe",
+        "/startupProbe",
+        "/lifecycle/postStart",
+        "/lifecycle/preStop",
+    ];
+    let mut hosts = Words::new();
+    let containers: Words = pod
+        .which(|container| {
+            let handlers = HANDLERS.iter().filter_map(|handler| container.pointer(handler));
+            let named = handlers.flat_map(|handler| {
+                ["/httpGet/host", "/tcpSocket/host"].map(|at| text(handler, at))
+            });
+            let named: Vec<&str> = named.filter(|host| !host.is_empty()).collect();
+            hosts.extend(named.iter().map(ToString::to_string));
+            !named.is_empty()
+        })
+        .into_iter()
+        .map(Into::into)
+        .collect();
+    if containers.is_empty() {
+        return None;
+    }
+    let (uses, reason) = (uses(containers.len()), "probe or lifecycle host");
+    let detail = format!("{} {uses} {}", named("container", &containers), named(reason, &hosts));
+    violation(reason, detail)
+}
+
+fn privileged(pod: PodLike<'_>) -> Option<Violation> {
+    let which = pod.which(|container| container["securityContext"]["privileged"] == true);
+    let who = setters(false, &which)?;
+    violation("privileged", format!("{who} must not set securityContext.privileged=true"))
+}
+
+fn proc_mount(pod: PodLike<'_>) -> Option<Violation> {
+    let mut kinds = Words::new();
+    let which = pod.which(|container| {
+        let kind = text(container, "/securityContext/procMount");
+        let bad = !matches!(kind, "" | "Default");
+        if bad {
+            kinds.insert(kind.into());
+        }
+        bad
+    });
+    let who = setters(false, &which)?;
+    let detail = format!("{who} must not set securityContext.procMount to {}", quoted(kinds));
+    violation("procMount", detail)
+}
+
+const SELINUX: [&str; 4] = ["", "container_t", "container_init_t", "container_kvm_t"];
+const SELINUX_31: &[&str] = &["container_engine_t"];
+
+fn selinux(pod: PodLike<'_>, more: &[&str]) -> Option<Violation> {
+    let (mut types, mut user, mut role) = (Words::new(), false, false);
+    let mut forbidden = |holder: &Value| {
+        let Some(options) = holder.pointer("/securityContext/seLinuxOptions") else {
+            return false;
+        };
+        let kind = text(options, "/type");
+        let bad_type = !SELINUX.contains(&kind) && !more.contains(&kind);
+        if bad_type {
+            types.insert(kind.into());
+        }
+        let (sets_user, sets_role) =
+            (!text(options, "/user").is_empty(), !text(options, "/role").is_empty());
+        user |= sets_user;
+        role |= sets_role;
+        bad_type || sets_user || sets_role
+    };
+    let on_pod = forbidden(pod.spec);
+    let containers = pod.which(forbidden);
+    let who = setters(on_pod, &containers)?;
+    let types = (!types.is_empty()).then(|| named("type", types));
+    let user = user.then(|| "user may not be set".into());
+    let role = role.then(|| "role may not be set".into());
+    let what: Vec<String> = types.into_iter().chain(user).chain(role).collect();
+    let what = what.join("; ");
+    violation(
+        "seLinuxOptions",
+        format!("{who} set forbidden securityContext.seLinuxOptions: {what}"),
+    )
+}
+
+/// The annotations that preceded the seccomp fields.
+fn seccomp_annotations(pod: PodLike<'_>) -> Option<Violation> {
+    const POD: &str = "seccomp.security.alpha.kubernetes.io/pod";
+    const CONTAINER: &str = "container.seccomp.security.alpha.kubernetes.io/";
+    let allowed = |value: &str| {
+        matches!(value, "runtime/default" | "docker/default") || value.starts_with("localhost/")
+    };
+    let names = pod.which(|_| true);
+    let read = |key: &str| {
+        key == POD || key.strip_prefix(CONTAINER).is_some_and(|name| names.contains(&name))
+    };
+    let bad = pod.annotations().filter(|(key, value)| read(key) && !allowed(value));
+    let bad: Words = bad.map(|(key, value)| format!("{key}={value:?}")).collect();
+    if bad.is_empty() {
+        return None;
+    }
+    let (word, list) = (plural("annotation", bad.len()), Vec::from_iter(bad).join(", "));
+    violation("seccompProfile", format!("forbidden {word} {list}"))
+}
+
+fn seccomp_type(holder: &Value) -> Option<&str> {
+    holder.pointer("/securityContext/seccompProfile").map(|profile| text(profile, "/type"))
+}
+
+fn is_confined(kind: &str) -> bool {
+    ["Localhost", "RuntimeDefault"].contains(&kind)
+}
+
+fn seccomp_baseline(pod: PodLike<'_>) -> Option<Violation> {
+    let mut kinds = Words::new();
+    let mut unconfined = |holder: &Value| {
+        let bad = seccomp_type(holder).filter(|kind| !is_confined(kind));
+        kinds.extend(bad.map(Into::into));
+        bad.is_some()
+    };
+    let on_pod = unconfined(pod.spec);
+    let containers = pod.which(unconfined);
+    let who = setters(on_pod, &containers)?;
+    let kinds = quoted(kinds);
+    let detail = format!("{who} must not set securityContext.seccompProfile.type to {kinds}");
+    violation("seccompProfile", detail)
+}
+
+fn seccomp_restricted(pod: PodLike<'_>) -> Option<Violation> {
+    if let Some(explicit) = seccomp_baseline(pod) {
+        return Some(explicit);
+    }
+    if seccomp_type(pod.spec).is_some() {
+        return None;
+    }
+    let unset = pod.which(|container| seccomp_type(container).is_none());
+    let who = setters(false, &unset)?;
+    let what =
+        "must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \"Localhost\"";
+    violation("seccompProfile", format!("pod or {who} {what}"))
+}
+
+fn sysctls(pod: PodLike<'_>, allowed: usize) -> Option<Violation> {
+    let set = pod.spec["securityContext"]["sysctls"].as_array().into_iter().flatten();
+    let names = set.map(|sysctl| text(sysctl, "/name"));
+    let bad: Vec<&str> = names.filter(|name| !SAFE[..allowed].contains(name)).collect();
+    if bad.is_empty() { None } else { violation("forbidden sysctls", bad.join(", ")) }
+}
+
+fn windows_host_process(pod: PodLike<'_>) -> Option<Violation> {
+    let set = |holder: &Value| holder["securityContext"]["windowsOptions"]["hostProcess"] == true;
+    let who = setters(set(pod.spec), &pod.which(set))?;
+    let what = "must not set securityContext.windowsOptions.hostProcess=true";
+    violation("hostProcess", format!("{who} {what}"))
+}
+
+fn privilege_escalation(pod: PodLike<'_>) -> Option<Violation> {
+    let may =
+        pod.which(|container| container["securityContext"]["allowPrivilegeEscalation"] != false);
+    let who = setters(false, &may)?;
+    let detail = format!("{who} must set securityContext.allowPrivilegeEscalation=false");
+    violation("allowPrivilegeEscalation != false", detail)
+}
+
+fn restricted_volumes(pod: PodLike<'_>) -> Option<Violation> {
+    const ALLOWED: [&str; 9] = [
+        "configMap",
+        "csi",
+        "downwardAPI",
+        "emptyDir",
+        "ephemeral",
+        "image",
+        "persistentVolumeClaim",
+        "projected",
+        "secret",
+    ];
+    let (mut names, mut types) = (Vec::new(), Words::new());
+    for volume in pod.volumes() {
+        let sources = volume.as_object().into_iter().flatten();
+        let mut sources =
+            sources.filter(|(key, value)| *key != "name" && !value.is_null()).map(|(key, _)| key);
+        let source = sources.next().map_or("unknown", String::as_str);
+        if !ALLOWED.contains(&source) {
+            names.push(text(volume, "/name"));
+            types.insert(source.into());
+        }
+    }
+    if names.is_empty() {
+        return None;
+    }
+    let (uses, types) = (uses(names.len()), named("restricted volume type", types));
+    violation("restricted volume types", format!("{} {uses} {types}", named("volume", names)))
+}
+
+fn run_as_non_root(pod: PodLike<'_>) -> Option<Violation> {
+    let reason = "runAsNonRoot != true";
+    let asked = |holder: &Value| holder["securityContext"]["runAsNonRoot"].as_bool();
+    let refusing = pod.which(|container| asked(container) == Some(false));
+    if let Some(who) = setters(asked(pod.spec) == Some(false), &refusing) {
+        return violation(reason, format!("{who} must not set securityContext.runAsNonRoot=false"));
+    }
+    if asked(pod.spec) == Some(true) {
+        return None;
+    }
+    let who = setters(false, &pod.which(|container| asked(container).is_none()))?;
+    violation(reason, format!("pod or {who} must set securityContext.runAsNonRoot=true"))
+}
+
+fn run_as_user(pod: PodLike<'_>) -> Option<Violation> {
+    let root = |holder: &Value| holder["securityContext"]["runAsUser"] == 0;
+    let who = setters(root(pod.spec), &pod.which(root))?;
+    violation("runAsUser=0", format!("{who} must not set runAsUser=0"))
+}

@@ -1,0 +1,231 @@
+//! Pod Security admission: applies the Pod Security Standards that a namespace's labels select.
+//!
+//! Pods that violate the enforced level are rejected; warnings cover both Pods and workloads.
+//! Tightening a namespace's policy returns warnings for its existing Pods that violate it.
+//! Upstream: `plugin/pkg/admission/security/podsecurity`.
+
+use alloc::borrow::ToOwned;
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use knarr_api_core::Status;
+use knarr_apiserver_context_core::lookup::{core, find_labels};
+use knarr_apiserver_context_core::object::{text, tree};
+use knarr_apiserver_context_core::pod_security::{Level, LevelVersion, Policy};
+use knarr_apiserver_context_core::pod_security_config::PodSecurity;
+use knarr_apiserver_context_core::workloads::pod_template;
+use knarr_apiserver_context_core::{Attributes, Context, Operation};
+use serde_json::Value;
+
+use checks::{PodLike, Violation, evaluate};
+
+mod checks;
+
+/// How many of a namespace's Pods are checked when its policy becomes stricter.
+const MAX_PODS_CHECKED: usize = 3000;
+/// Subresources of Pods that cannot change what a Pod may do.
+const IGNORED_SUBRESOURCES: [&str; 8] =
+    ["exec", "attach", "binding", "eviction", "log", "portforward", "proxy", "status"];
+
+/// Enforces and warns according to the policy of the object's namespace.
+pub(crate) fn validate(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    object: &Value,
+) -> Result<(), Status> {
+    if attributes.target() == ("", "namespaces", "") {
+        return namespace(ctx, attributes, object);
+    }
+    let is_pod =
+        matches!(attributes.target(), ("", "pods", sub) if !IGNORED_SUBRESOURCES.contains(&sub));
+    let template = || pod_template(attributes, object).map(|(_, template)| template);
+    let pod = if is_pod { Some(object) } else { template() };
+    let written = matches!(attributes.operation, Operation::Create | Operation::Update);
+    let Some(pod) = pod.filter(|_| written) else { return Ok(()) };
+    let note = |key: &str, text: &dyn Fn() -> String| {
+        ctx.audit.annotate(&format!("pod-security.kubernetes.io/{key}"), text);
+    };
+    if let Some(what) = exempt(ctx, attributes) {
+        note("exempt", &|| what.to_owned());
+        return Ok(());
+    }
+    let policy = policy_of(ctx, attributes.namespace);
+    let unchanged = is_pod && attributes.old.is_some_and(|old| !is_significant(object, old));
+    if unchanged && !policy.is_privileged() {
+        return Ok(());
+    }
+    if !policy.is_privileged() && has_exempt_class(ctx, pod) {
+        note("exempt", &|| "runtimeClass".to_owned());
+        return Ok(());
+    }
+    if is_pod {
+        note("enforce-policy", &|| policy.enforce.to_string());
+    }
+    if policy.is_privileged() {
+        return Ok(());
+    }
+    let pod = PodLike::of(pod);
+    let violations = evaluate(policy.audit, pod);
+    if !violations.is_empty() {
+        let what = details(&violations);
+        note("audit-violations", &|| {
+            format!("would violate PodSecurity \"{}\": {what}", policy.audit)
+        });
+    }
+    let violations = if is_pod { evaluate(policy.enforce, pod) } else { Vec::new() };
+    if !violations.is_empty() {
+        let why = format!("violates PodSecurity \"{}\": {}", policy.enforce, details(&violations));
+        let name = text(object, "/metadata/name");
+        return Err(Status::forbidden(attributes.resource, name, &why));
+    }
+    let violations = evaluate(policy.warn, pod);
+    if !violations.is_empty() {
+        let what = details(&violations);
+        attributes.warn(format!("would violate PodSecurity \"{}\": {what}", policy.warn));
+    }
+    Ok(())
+}
+
+fn policy_of(ctx: &Context, namespace: &str) -> Policy {
+    let labels = find_labels(ctx, "namespaces", namespace);
+    Policy::of(&labels, ctx.config.pod_security.defaults).0
+}
+
+/// The exemption that applies to a request, if any.
+fn exempt(ctx: &Context, attributes: &Attributes<'_>) -> Option<&'static str> {
+    let config = &ctx.config.pod_security;
+    if config.exempt_namespaces.iter().any(|name| name == attributes.namespace) {
+        return Some("namespace");
+    }
+    config.exempt_usernames.contains(&attributes.user.name).then_some("user")
+}
+
+fn has_exempt_class(ctx: &Context, pod: &Value) -> bool {
+    let class = text(pod, "/spec/runtimeClassName");
+    ctx.config.pod_security.exempt_runtime_classes.iter().any(|exempt| exempt == class)
+}
+
+/// `host namespaces (hostPID=true), privileged (container "a" must …)`
+fn details(violations: &[Violation]) -> String {
+    let each = violations.iter().map(|Violation { reason, detail }| format!("{reason} ({detail})"));
+    each.collect::<Vec<_>>().join(", ")
+}
+
+/// Whether an update needs a new check: it changes containers or images.
+fn is_significant(pod: &Value, old: &Value) -> bool {
+    let images = |pod: &Value, list: &str| -> Vec<String> {
+        let containers = pod["spec"][list].as_array().into_iter().flatten();
+        containers.map(|container| text(container, "/image").to_owned()).collect()
+    };
+    let changed = |list: &&str| images(pod, list) != images(old, list);
+    ["containers", "initContainers", "ephemeralContainers"].iter().any(changed)
+}
+
+/// Validates a namespace's labels, and warns of existing Pods that violate a stricter policy.
+fn namespace(ctx: &Context, attributes: &Attributes<'_>, object: &Value) -> Result<(), Status> {
+    let config = &ctx.config.pod_security;
+    let read = |tree: &Value| Policy::of(&tree["metadata"]["labels"], config.defaults);
+    let (policy, causes) = read(object);
+    let (old_policy, old_causes) = attributes.old.map(read).unwrap_or_default();
+    let name = text(object, "/metadata/name");
+    if !causes.is_empty() && causes != old_causes {
+        let kind = core(ctx, "namespaces").ok_or_else(Status::no_such_path)?;
+        return Err(Status::invalid(kind, name, &causes));
+    }
+    let (new, was) = (policy.enforce, old_policy.enforce);
+    let stricter = new.level != Level::Privileged
+        && new != was
+        && (new.version != was.version || new.level > was.level);
+    let is_update = attributes.operation == Operation::Update;
+    if config.exempt_namespaces.iter().any(|exempt| exempt == name) {
+        if stricter || !is_update {
+            exempt_warning(object, policy, config)
+                .into_iter()
+                .for_each(|text| attributes.warn(text));
+        }
+    } else if stricter && is_update {
+        violating_pods(ctx, name, new).into_iter().for_each(|text| attributes.warn(text));
+    }
+    Ok(())
+}
+
+/// Warns that labels have no effect on an exempt namespace.
+fn exempt_warning(object: &Value, policy: Policy, config: &PodSecurity) -> Option<String> {
+    if policy.is_privileged() || policy == config.defaults {
+        return None;
+    }
+    let labels = &object["metadata"]["labels"];
+    let modes = [("enforce", policy.enforce), ("audit", policy.audit), ("warn", policy.warn)];
+    let set = modes.iter().filter(|(mode, level)| {
+        let key = format!("pod-security.kubernetes.io/{mode}");
+        let labelled = labels.get(&key).is_some() || labels.get(key + "-version").is_some();
+        level.level != Level::Privileged && labelled
+    });
+    let set: Vec<String> = set.map(|(mode, level)| format!("{mode}={level}")).collect();
+    let (name, set) = (text(object, "/metadata/name"), set.join(", "));
+    Some(format!(
+        "namespace {name:?} is exempt from Pod Security, and the policy ({set}) will be ignored"
+    ))
+}
+
+/// Warnings for a namespace's violating Pods, grouped by violation.
+fn violating_pods(ctx: &Context, namespace: &str, enforce: LevelVersion) -> Vec<String> {
+    let Some(kind) = core(ctx, "pods") else { return Vec::new() };
+    let stored = ctx.snapshot.prefix(&format!("{}{namespace}/", kind.prefix()));
+    let pods: Vec<Value> = stored.iter().filter_map(|kv| tree(&kv.value).ok()).collect();
+    let pods = pods.iter().filter(|pod| !has_exempt_class(ctx, pod));
+    let pods = one_of_each_controller(pods);
+    let mut found: Vec<(String, Vec<&str>)> = Vec::new();
+    for pod in pods.iter().take(MAX_PODS_CHECKED) {
+        let violations = evaluate(enforce, PodLike::of(pod));
+        if violations.is_empty() {
+            continue;
+        }
+        let reasons: Vec<&str> = violations.iter().map(|v| v.reason.as_str()).collect();
+        let (reasons, name) = (reasons.join(", "), text(pod, "/metadata/name"));
+        match found.iter_mut().find(|(known, _)| *known == reasons) {
+            Some((_, names)) => names.push(name),
+            None => found.push((reasons, [name].into())),
+        }
+    }
+    let mut warnings = Vec::new();
+    if pods.len() > MAX_PODS_CHECKED {
+        warnings.push(format!(
+            "new PodSecurity enforce level only checked against the first {MAX_PODS_CHECKED} of {} \
+             existing pods",
+            pods.len()
+        ));
+    }
+    if !found.is_empty() {
+        warnings.push(format!(
+            "existing pods in namespace {namespace:?} violate the new PodSecurity enforce level \
+             \"{enforce}\""
+        ));
+    }
+    let told: BTreeSet<String> =
+        found.iter().map(|(reasons, names)| format_warning(reasons, names)).collect();
+    warnings.into_iter().chain(told).collect()
+}
+
+/// `a (and 2 other pods): privileged`
+fn format_warning(reasons: &str, names: &[&str]) -> String {
+    let first = names.iter().min().copied().unwrap_or_default();
+    match names.len() - 1 {
+        0 => format!("{first}: {reasons}"),
+        1 => format!("{first} (and 1 other pod): {reasons}"),
+        others => format!("{first} (and {others} other pods): {reasons}"),
+    }
+}
+
+/// Orders Pods so that the first of each controller comes before its other replicas.
+fn one_of_each_controller<'a>(pods: impl Iterator<Item = &'a Value>) -> Vec<&'a Value> {
+    let mut controllers = BTreeSet::new();
+    let (first, replicas): (Vec<&Value>, Vec<&Value>) = pods.partition(|pod| {
+        let owners = pod["metadata"]["ownerReferences"].as_array().into_iter().flatten();
+        let mut controller = owners.filter(|owner| owner["controller"] == true);
+        controller.next().is_none_or(|owner| controllers.insert(text(owner, "/uid")))
+    });
+    first.into_iter().chain(replicas).collect()
+}

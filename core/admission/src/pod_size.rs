@@ -1,0 +1,44 @@
+//! Limits the lists of a Pod whose entries cost far more than their size. Upstream has no such
+//! limits, but its kubelet and scheduler do not share a process with the API server.
+
+use alloc::collections::BTreeSet;
+use alloc::format;
+
+use knarr_api_core::Status;
+use knarr_apiserver_context_core::references::{self, items};
+use knarr_apiserver_context_core::{Attributes, Operation};
+use serde_json::Value;
+
+const MAX_ENTRIES: usize = 1000;
+
+/// Checks a Pod that is created or gets an ephemeral container.
+pub(crate) fn validate(attributes: &Attributes<'_>, pod: &Value) -> Result<(), Status> {
+    match (attributes.target(), attributes.operation == Operation::Create) {
+        (("", "pods", ""), true) | (("", "pods", "ephemeralcontainers"), _) => {}
+        _ => return Ok(()),
+    }
+    let counts = [
+        (references_of(pod), "ConfigMaps, Secrets and projected sources"),
+        (scheduling_terms(&pod["spec"]), "Pod affinity terms and topology spread constraints"),
+    ];
+    counts.into_iter().find(|(count, _)| *count > MAX_ENTRIES).map_or(Ok(()), |(count, what)| {
+        Err(attributes
+            .forbidden(pod, &format!("it has {count} {what}; the limit is {MAX_ENTRIES}")))
+    })
+}
+
+/// The kubelet watches or requests each of these.
+fn references_of(pod: &Value) -> usize {
+    let named = [references::secrets(pod), references::config_maps(pod)];
+    let objects: usize = named.iter().map(|names| BTreeSet::from_iter(names).len()).sum();
+    let is_other = |source: &&Value| source["secret"].is_null() && source["configMap"].is_null();
+    objects + references::projections(pod).filter(is_other).count()
+}
+
+/// The scheduler matches each of these against other Pods.
+fn scheduling_terms(spec: &Value) -> usize {
+    let affinities = ["podAffinity", "podAntiAffinity"].map(|field| &spec["affinity"][field]);
+    let lists = affinities.into_iter().filter_map(Value::as_object).flat_map(|it| it.values());
+    let terms: usize = lists.filter_map(Value::as_array).map(|terms| terms.len()).sum();
+    terms + items(spec, "topologySpreadConstraints").count()
+}

@@ -1,0 +1,35 @@
+//! The PodTopologyLabels admission plugin: copies a node's zone and region labels to its Pods.
+
+use knarr_api_core::Status;
+use knarr_apiserver_context_core::lookup::find_labels;
+use knarr_apiserver_context_core::object::{set, text};
+use knarr_apiserver_context_core::{Attributes, Context, Operation};
+use serde_json::Value;
+
+const LABELS: [&str; 2] = ["topology.kubernetes.io/zone", "topology.kubernetes.io/region"];
+
+pub(crate) fn admit(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    object: &mut Value,
+) -> Result<(), Status> {
+    let new = attributes.operation == Operation::Create;
+    let node = match attributes.target() {
+        ("", "pods", "") if new => text(object, "/spec/nodeName"),
+        // The labels of a Binding become the Pod's.
+        ("", "pods", "binding") if text(object, "/target/kind") == "Node" => {
+            text(object, "/target/name")
+        }
+        _ => "",
+    };
+    if node.is_empty() {
+        return Ok(());
+    }
+    let labels = find_labels(ctx, "nodes", node);
+    for label in LABELS {
+        if let Some(value) = labels.get(label) {
+            set(object, &["metadata", "labels", label], value.clone());
+        }
+    }
+    Ok(())
+}

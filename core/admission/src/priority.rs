@@ -1,0 +1,108 @@
+//! The Priority admission plugin: resolves a Pod's PriorityClass to its priority, which users
+//! cannot set directly, and allows only one default class.
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+
+use knarr_api_core::{GroupResource, Kind, ObjectKey, Status};
+use knarr_apiserver_context_core::object::{field, set, text, tree};
+use knarr_apiserver_context_core::{Attributes, Context, Operation};
+use serde_json::{Value, json};
+
+const GROUP: &str = "scheduling.k8s.io";
+
+fn classes(ctx: &Context) -> Option<&Kind> {
+    let resource = GroupResource { group: GROUP, resource: "priorityclasses" };
+    ctx.catalog().preferred(resource).map(|kind| &**kind)
+}
+
+/// The class of Pods that name none; the lowest, should a race have made several.
+fn default_class(ctx: &Context, kind: &Kind) -> Option<Value> {
+    let all = ctx.snapshot.prefix(&kind.prefix());
+    let defaults = all.iter().filter(|kv| field(&kv.value, &["globalDefault"]) == true);
+    defaults.filter_map(|kv| tree(&kv.value).ok()).min_by_key(|class| class["value"].as_i64())
+}
+
+pub(crate) fn admit(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    pod: &mut Value,
+) -> Result<(), Status> {
+    match (attributes.operation, attributes.target()) {
+        (Operation::Create, ("", "pods", "")) => resolve(ctx, attributes, pod),
+        (Operation::Update, ("", "pods", "")) => {
+            for field in ["priority", "preemptionPolicy"] {
+                let old = attributes.old.and_then(|old| old["spec"].get(field));
+                if let (None, Some(old)) = (pod["spec"].get(field), old) {
+                    set(pod, &["spec", field], old.clone());
+                }
+            }
+            Ok(())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The number and the policy of a new Pod's class.
+fn resolve(ctx: &Context, attributes: &Attributes<'_>, pod: &mut Value) -> Result<(), Status> {
+    let Some(kind) = classes(ctx) else { return Ok(()) };
+    let name = text(pod, "/spec/priorityClassName").to_owned();
+    let class = if name.is_empty() {
+        default_class(ctx, kind)
+    } else {
+        let class = ctx.snapshot.tree(kind, &ObjectKey::new("", &name));
+        let why = format!("no PriorityClass with name {name} was found");
+        Some(class.ok_or_else(|| attributes.forbidden(pod, &why))?)
+    };
+    let none = || json!({"value": 0, "preemptionPolicy": "PreemptLowerPriority"});
+    let class = class.unwrap_or_else(none);
+    let spec = &pod["spec"];
+    let (given, computed) = (&spec["priority"], &class["value"]);
+    if !given.is_null() && given.as_i64() != computed.as_i64() {
+        let why = format!(
+            "the integer value of priority ({given}) must not be provided in pod spec; priority \
+             admission controller computed {computed} from the given PriorityClass name"
+        );
+        return Err(attributes.forbidden(pod, &why));
+    }
+    let (given, policy) = (text(spec, "/preemptionPolicy"), text(&class, "/preemptionPolicy"));
+    if spec["preemptionPolicy"].is_string() && !policy.is_empty() && given != policy {
+        let why = format!(
+            "the string value of PreemptionPolicy ({given}) must not be provided in pod spec; \
+             priority admission controller computed {policy} from the given PriorityClass name"
+        );
+        return Err(attributes.forbidden(pod, &why));
+    }
+    set(pod, &["spec", "priority"], class["value"].clone());
+    if !policy.is_empty() {
+        set(pod, &["spec", "preemptionPolicy"], policy.into());
+    }
+    if let Some(name) = class.pointer("/metadata/name") {
+        set(pod, &["spec", "priorityClassName"], name.clone());
+    }
+    Ok(())
+}
+
+/// There is one default class.
+pub(crate) fn validate(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    class: &Value,
+) -> Result<(), Status> {
+    let written = matches!(attributes.operation, Operation::Create | Operation::Update);
+    if !written
+        || attributes.target() != (GROUP, "priorityclasses", "")
+        || class["globalDefault"] != true
+    {
+        return Ok(());
+    }
+    let other = classes(ctx).and_then(|kind| default_class(ctx, kind));
+    let Some(other) = other else { return Ok(()) };
+    let (name, own) = (text(&other, "/metadata/name"), text(class, "/metadata/name"));
+    if attributes.operation == Operation::Update && name == own {
+        return Ok(());
+    }
+    let why =
+        format!("PriorityClass {name} is already marked as default. Only one default can exist");
+    Err(attributes.forbidden(class, &why))
+}

@@ -1,0 +1,68 @@
+//! The ResourceQuota admission plugin: rejects writes that would exceed a namespace's quotas.
+//!
+//! Usage is added to `status.used` in the object's own transaction, which commits only if the quota
+//! is unchanged since the check. Two writers therefore cannot both take the remainder. The
+//! writers of a namespace wait in line, so that they do not invalidate each other's checks.
+
+use alloc::vec::Vec;
+
+use knarr_api_core::{ObjectKey, Status};
+use knarr_apiserver_context_core::lookup::core;
+use knarr_apiserver_context_core::object::{key_of, tree};
+use knarr_apiserver_context_core::{Attributes, Context, Exchange, stored};
+use knarr_quota_core::{Evaluator, shown};
+use knarr_strategies_core::ip_port_allocation::Charge;
+use serde_json::Value;
+
+/// What the quotas of the namespace are charged when the object is written.
+///
+/// # Errors
+/// One of them does not leave enough.
+pub async fn charges(
+    exchange: &Exchange,
+    attributes: &Attributes<'_>,
+    object: &Value,
+) -> Result<Vec<Charge>, Status> {
+    // The quota controller counts the object later.
+    if exchange.is_bootstrap {
+        return Ok(Vec::new());
+    }
+    let ctx = exchange.context();
+    let charges = charges_in(&ctx, attributes, object)?;
+    if charges.is_empty() {
+        return Ok(charges);
+    }
+    let before = ctx.snapshot.revision();
+    drop(ctx);
+    exchange.quota_turn(attributes.namespace).await;
+    let ctx = exchange.context();
+    if ctx.snapshot.revision() == before {
+        return Ok(charges);
+    }
+    charges_in(&ctx, attributes, object)
+}
+
+fn charges_in(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    object: &Value,
+) -> Result<Vec<Charge>, Status> {
+    let evaluator = Evaluator::of(attributes.resource);
+    let kind = core(ctx, "resourcequotas").filter(|_| !attributes.namespace.is_empty());
+    let Some(kind) =
+        kind.filter(|_| evaluator.handles(attributes.subresource, object, attributes.old))
+    else {
+        return Ok(Vec::new());
+    };
+    let mut charges = Vec::new();
+    for kv in ctx.snapshot.prefix(&kind.namespace_prefix(attributes.namespace)) {
+        let Ok(mut quota) = tree(&kv.value) else { continue };
+        let ObjectKey { name, .. } = key_of(kind, &kv.key);
+        let used = evaluator.charge(&quota, object, attributes.old, ctx.now);
+        let Some(used) = used.map_err(|why| attributes.forbidden(object, &why))? else { continue };
+        quota["status"]["used"] = shown(&used);
+        let value = stored::encode(kind, &mut quota);
+        charges.push(Charge { name, key: kv.key, revision: kv.mod_revision, value });
+    }
+    Ok(charges)
+}

@@ -1,0 +1,79 @@
+//! Admission warnings for unsupported Ingress annotations, reserved ports and k3s's CoreDNS
+//! configuration. The objects are still stored; the data plane enforces the restrictions.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::{GroupResource, ObjectKey};
+use knarr_apiserver_context_core::add_on::{AddOn, Scope};
+use knarr_apiserver_context_core::lookup::reserved_ports;
+use knarr_apiserver_context_core::references::items;
+use knarr_apiserver_context_core::workloads::pod_template;
+use knarr_apiserver_context_core::{Attributes, Context, Operation};
+use knarr_ingress_annotations_core::{Review, class, is_served, missing_class};
+use serde_json::Value;
+
+const NETWORKING: &str = "networking.k8s.io";
+
+pub(crate) fn warn(ctx: &Context, attributes: &Attributes<'_>, object: &Value) {
+    if !matches!(attributes.operation, Operation::Create | Operation::Update) {
+        return;
+    }
+    let warnings = match (attributes.target(), pod_template(attributes, object)) {
+        ((NETWORKING, "ingresses", ""), _) => ingress(ctx, object),
+        (("", "services", ""), _) => service(ctx, object),
+        (("", "configmaps", ""), _) => coredns_custom(ctx, attributes),
+        (("", "pods", ""), _) => host_ports(ctx, &object["spec"]),
+        (_, Some((_, template))) => host_ports(ctx, &template["spec"]),
+        _ => return,
+    };
+    warnings.into_iter().for_each(|text| attributes.warn(text));
+}
+
+fn ingress(ctx: &Context, ingress: &Value) -> Vec<String> {
+    let review = Review::of(ingress);
+    let refusal = review.refusal().map(|why| format!("the Ingress is not served: {why}"));
+    let warnings: Vec<String> = refusal.into_iter().chain(review.warning()).collect();
+    let name = class(ingress);
+    let classes = GroupResource { group: NETWORKING, resource: "ingressclasses" };
+    let kind = ctx.catalog().preferred(classes);
+    match kind.and_then(|kind| ctx.snapshot.tree(kind, &ObjectKey::new("", name))) {
+        Some(class) if is_served(&class) => warnings,
+        None if !warnings.is_empty() || !review.applied.is_empty() => {
+            [format!("knarr does not serve the Ingress: {}", missing_class(name))].into()
+        }
+        _ => Vec::new(),
+    }
+}
+
+fn service(ctx: &Context, service: &Value) -> Vec<String> {
+    // Some controllers read their annotations from the backend Service too.
+    let annotations = service["metadata"]["annotations"].as_object().into_iter().flatten();
+    let annotations = annotations.map(|(key, value)| (&**key, value.as_str().unwrap_or_default()));
+    let restricts = |annotation: &(&str, &str)| Review::new([*annotation]).may_restrict;
+    let ignored = |(key, _)| format!("knarr's gateway does not enforce {key} on a Service");
+    let mut warnings: Vec<String> = annotations.filter(restricts).map(ignored).collect();
+    if !service["spec"]["externalIPs"][0].is_null() {
+        warnings.extend(reserved_ports(ctx).service_problems(service, |_| false));
+    }
+    warnings
+}
+
+fn coredns_custom(ctx: &Context, attributes: &Attributes<'_>) -> Vec<String> {
+    let is_ignored = (attributes.namespace, attributes.name) == ("kube-system", "coredns-custom")
+        && ctx.config.bootstrap == Scope::All
+        && !ctx.config.disabled.contains(&AddOn::Dns);
+    let warning = "knarr's DNS does not read coredns-custom: use --stub-domain, or --disable dns \
+                   and install CoreDNS";
+    is_ignored.then(|| String::from(warning)).into_iter().collect()
+}
+
+fn host_ports(ctx: &Context, spec: &Value) -> Vec<String> {
+    let mut ports = items(spec, "containers").flat_map(|container| items(container, "ports"));
+    // Most Pods have none, and are spared the lookup.
+    if ports.all(|port| port["hostPort"].is_null()) {
+        return Vec::new();
+    }
+    reserved_ports(ctx).host_port_problems(spec).collect()
+}

@@ -1,0 +1,87 @@
+//! Warnings for fields that are accepted but not implemented (`data/unimplemented_fields.txt`), and
+//! for fields that upstream has deprecated (`data/deprecated.txt`).
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use knarr_apiserver_context_core::workloads::pod_template;
+use knarr_apiserver_context_core::{Attributes, Operation};
+use serde_json::Value;
+
+const TABLES: [&str; 2] =
+    [include_str!("../data/unimplemented_fields.txt"), include_str!("../data/deprecated.txt")];
+/// Rows about `containers` also apply to init and ephemeral containers.
+const CONTAINERS: &str = "spec.containers[]";
+
+/// One line of the table.
+struct Row {
+    /// `RESOURCE[.GROUP][/SUBRESOURCE]`
+    target: &'static str,
+    /// `FIELD[=VALUE]`, empty for the object itself.
+    field: &'static str,
+    text: &'static str,
+}
+
+fn rows() -> impl Iterator<Item = Row> {
+    let lines = TABLES.into_iter().flat_map(str::lines).filter(|line| !line.starts_with('#'));
+    lines.filter_map(|line| {
+        let (what, rest) = line.split_once(" | ")?;
+        let (target, field) = what.split_once(' ').unwrap_or((what, ""));
+        Some(Row { target, field, text: rest.split_once(" | ")?.1 })
+    })
+}
+
+/// Warns of fields that have no effect.
+pub(crate) fn warn(attributes: &Attributes<'_>, object: &Value) {
+    if !matches!(attributes.operation, Operation::Create | Operation::Update) {
+        return;
+    }
+    let target = match attributes.subresource {
+        "" => attributes.resource.to_string(),
+        subresource => format!("{}/{subresource}", attributes.resource),
+    };
+    let template = pod_template(attributes, object);
+    let adds_ephemeral = target == "pods/ephemeralcontainers";
+    for Row { target: of, field, text } in rows() {
+        let of_containers = field.starts_with(CONTAINERS);
+        let own = of == target || of == "pods" && of_containers && adds_ephemeral;
+        let (own, at) = match template {
+            Some((at, template)) if of == "pods" && !field.is_empty() => (Some(template), at),
+            _ => (own.then_some(object), ""),
+        };
+        let Some(own) = own else { continue };
+        let in_list = |list: &str| field.replace(CONTAINERS, &format!("spec.{list}[]"));
+        let fields = match (of_containers, adds_ephemeral) {
+            (true, true) => Vec::from([in_list("ephemeralContainers")]),
+            (true, false) => Vec::from([field.to_owned(), in_list("initContainers")]),
+            (false, _) => Vec::from([field.to_owned()]),
+        };
+        let found = fields.iter().flat_map(|field| places(own, field, at.to_owned()));
+        found.for_each(|at| match at.as_str() {
+            "" => attributes.warn(text.to_owned()),
+            at => attributes.warn(format!("{at}: {text}")),
+        });
+    }
+}
+
+/// The paths at which an object has a field, with the row's value if it names one.
+fn places(object: &Value, field: &str, at: String) -> Vec<String> {
+    let (path, wanted) = field.split_once('=').unwrap_or((field, ""));
+    let Some((name, rest)) = path.split_once('.').or((!path.is_empty()).then_some((path, "")))
+    else {
+        let fits = wanted.is_empty() || object.as_str() == Some(wanted);
+        return if fits && !object.is_null() { [at].into() } else { Vec::new() };
+    };
+    if object.get(name.trim_end_matches("[]")).is_none() {
+        return Vec::new();
+    }
+    let rest = if wanted.is_empty() { rest.to_owned() } else { format!("{rest}={wanted}") };
+    let at = if at.is_empty() { at } else { at + "." };
+    let Some(list) = name.strip_suffix("[]") else {
+        return places(&object[name], &rest, at + name);
+    };
+    let entries = object[list].as_array().into_iter().flatten().enumerate();
+    entries.flat_map(|(i, entry)| places(entry, &rest, format!("{at}{list}[{i}]"))).collect()
+}

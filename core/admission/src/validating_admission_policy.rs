@@ -1,0 +1,192 @@
+//! ValidatingAdmissionPolicy: validation rules written in CEL (upstream's
+//! `plugin/policy/validating`).
+
+use alloc::borrow::ToOwned;
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::{Reason, Status};
+use knarr_apiserver_context_core::dynamic_admission::expression::Variables;
+use knarr_apiserver_context_core::dynamic_admission::matching::FailurePolicy;
+use knarr_apiserver_context_core::dynamic_admission::policy::{BUDGET, Policy};
+use knarr_apiserver_context_core::dynamic_admission::validations::{Validation, Validations};
+use knarr_apiserver_context_core::{Attributes, Exchange};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::variables::policy_variables;
+use crate::versions::Versions;
+
+const MAX_MESSAGE_LEN: usize = 5 * 1024;
+const MAX_ANNOTATION_LEN: usize = 10 * 1024;
+const AUDITED: &str = "validation.policy.admission.k8s.io/validation_failure";
+
+/// A failed validation.
+struct Refusal {
+    reason: Reason,
+    message: String,
+    /// The index of the validation in the policy.
+    index: usize,
+}
+
+/// A failed validation in the audit log, with upstream's field order.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ValidationFailure<'a> {
+    message: &'a str,
+    policy: &'a str,
+    binding: &'a str,
+    expression_index: usize,
+    validation_actions: &'a [String],
+}
+
+/// The result of evaluating a policy.
+#[derive(Default)]
+struct Evaluation {
+    refusals: Vec<Refusal>,
+    /// Failures that deny the request regardless of the binding's actions.
+    faults: Vec<Refusal>,
+    annotations: Vec<(String, String)>,
+}
+
+/// Applies the failure policy to an evaluation error.
+fn evaluation_error(policy: &Policy<Validations>, message: String) -> Option<Refusal> {
+    let refusal = Refusal { reason: Reason::Invalid, message, index: 0 };
+    (policy.failure_policy == FailurePolicy::Fail).then_some(refusal)
+}
+
+/// Evaluates a policy. Fails if a match condition does, or the cost budget is exhausted.
+fn evaluate(
+    policy: &Policy<Validations>,
+    variables: &mut Variables<'_>,
+) -> Result<Evaluation, String> {
+    let mut evaluation = Evaluation::default();
+    if !policy.conditions.hold(variables)? {
+        return Ok(evaluation);
+    }
+    let mut budget = BUDGET;
+    policy.define(variables, &mut budget)?;
+    for (index, validation) in policy.rules.validations.iter().enumerate() {
+        let failed = match validation.expression.evaluate(variables, &mut budget)? {
+            Ok(knarr_cel_core::Value::Bool(true)) => None,
+            Ok(_) => Some(refusal(validation, variables, &mut budget)?),
+            Err(why) => evaluation_error(policy, why),
+        };
+        evaluation.refusals.extend(failed.map(|refusal| Refusal { index, ..refusal }));
+    }
+    let mut budget = BUDGET;
+    for (key, expression) in &policy.rules.audit_annotations {
+        match expression.evaluate(variables, &mut budget)? {
+            Ok(value) => {
+                let value = value.as_str().unwrap_or_default().trim();
+                let end = value.floor_char_boundary(MAX_ANNOTATION_LEN);
+                evaluation.annotations.push((key.clone(), value[..end].to_owned()));
+            }
+            Err(why) => evaluation.faults.extend(evaluation_error(policy, why)),
+        }
+    }
+    Ok(evaluation)
+}
+
+fn refusal(
+    validation: &Validation,
+    variables: &Variables<'_>,
+    budget: &mut u64,
+) -> Result<Refusal, String> {
+    let text = validation.message_expression.as_ref().map(|text| text.evaluate(variables, budget));
+    let text = text.transpose().map_err(|why| format!("failed messageExpression: {why}"))?;
+    let text = text.and_then(Result::ok);
+    let text = text.as_ref().and_then(|text| text.as_str()).unwrap_or_default().trim();
+    let is_usable = text.len() <= MAX_MESSAGE_LEN && !text.contains('\n');
+    let message = match (if is_usable { text } else { "" }, validation.message.trim()) {
+        ("", "") => format!("failed expression: {}", validation.expression.text.trim()),
+        ("", message) | (message, _) => message.to_owned(),
+    };
+    Ok(Refusal { reason: validation.reason, message, index: 0 })
+}
+
+/// Evaluates all bound policies. All of them warn and audit; the first denial is returned.
+pub(crate) async fn validate(
+    exchange: &Exchange,
+    attributes: &Attributes<'_>,
+    object: &Value,
+) -> Result<(), Status> {
+    let ctx = exchange.context();
+    let policies = ctx.views.validating_policies.clone();
+    let mut versions = Versions::new(exchange, attributes, object);
+    let mut first = None;
+    let mut annotations = BTreeMap::<String, Vec<String>>::new();
+    for invocation in policies.invocations(exchange, attributes, object).await {
+        let policy = &invocation.policy;
+        let mut by = format!("ValidatingAdmissionPolicy '{}'", invocation.name);
+        let (binding, actions) = match &invocation.binding {
+            Some((name, binding)) => {
+                by += &format!(" with binding '{name}'");
+                (&**name, &*binding.validation_actions)
+            }
+            None => ("", &[][..]),
+        };
+        let uses = match invocation.uses {
+            Ok(uses) => versions.get(&uses.kind).await.map(|trees| (uses, trees)),
+            Err(why) => {
+                first = first.or_else(|| Some((by, evaluation_error(policy, why)?)));
+                continue;
+            }
+        };
+        let evaluation = match uses {
+            Ok((uses, trees)) => {
+                let ctx = exchange.context();
+                evaluate(policy, &mut policy_variables(&ctx, attributes, &uses, &trees)?)
+            }
+            Err(status) => Err(status.message),
+        };
+        let Evaluation { refusals, faults, annotations: added } =
+            evaluation.unwrap_or_else(|why| Evaluation {
+                refusals: evaluation_error(policy, why).into_iter().collect(),
+                ..Evaluation::default()
+            });
+        for (key, value) in added.into_iter().filter(|(_, value)| !value.is_empty()) {
+            let values = annotations.entry(format!("{}/{key}", invocation.name)).or_default();
+            if !values.contains(&value) {
+                values.push(value);
+            }
+        }
+        let has = |action: &str| actions.iter().any(|own| own == action);
+        for Refusal { message, index, .. } in &refusals {
+            if has("Warn") {
+                attributes.warn(format!("Validation failed for {by}: {message}"));
+            }
+            if has("Audit") {
+                let failure = ValidationFailure {
+                    message,
+                    policy: &invocation.name,
+                    binding,
+                    expression_index: *index,
+                    validation_actions: actions,
+                };
+                let failure = || serde_json::to_string(&[failure]);
+                ctx.audit.annotate(AUDITED, || failure().expect("plain words have a JSON form"));
+            }
+        }
+        let denies = refusals.into_iter().filter(|_| has("Deny")).chain(faults).next();
+        first = first.or_else(|| Some((by, denies?)));
+    }
+    for (key, values) in annotations {
+        ctx.audit.annotate(&key, || values.join(", "));
+    }
+    first.map_or(Ok(()), |(by, refusal)| Err(refusal.status(&by, attributes, object)))
+}
+
+impl Refusal {
+    fn status(self, by: &str, attributes: &Attributes<'_>, object: &Value) -> Status {
+        let message = format!("{by} denied request: {}", self.message);
+        let mut status = attributes.forbidden(object, &message);
+        (status.reason, status.code) = (self.reason, self.reason.code());
+        if let Some(details) = &mut status.details {
+            details["causes"] = json!([{ "message": message }]);
+        }
+        status
+    }
+}

@@ -1,0 +1,126 @@
+//! Converts a request's object to the API versions that webhooks and policies expect (upstream's
+//! `admission.VersionedAttributes`).
+
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use knarr_api_core::{Kind, Status};
+use knarr_apiserver_context_core::convert::convert;
+use knarr_apiserver_context_core::object::{remove, set};
+use knarr_apiserver_context_core::{Attributes, Context, Exchange, custom};
+use knarr_schema_core::{Decoded, TypeId};
+use serde_json::Value;
+
+/// The object and the old object in one version; `Null` if absent.
+pub(crate) type Trees = Arc<[Value; 2]>;
+
+/// Caches conversions, so that each version is converted once.
+pub(crate) struct Versions<'a> {
+    exchange: &'a Exchange,
+    attributes: &'a Attributes<'a>,
+    object: &'a Value,
+    /// By `apiVersion`.
+    known: BTreeMap<String, Trees>,
+}
+
+impl<'a> Versions<'a> {
+    pub(crate) fn new(
+        exchange: &'a Exchange,
+        attributes: &'a Attributes<'a>,
+        object: &'a Value,
+    ) -> Self {
+        Self { exchange, attributes, object, known: BTreeMap::new() }
+    }
+
+    /// # Errors
+    /// When a conversion webhook does not do it.
+    pub(crate) async fn get(&mut self, kind: &Arc<Kind>) -> Result<Trees, Status> {
+        let version = kind.api_version();
+        if let Some(trees) = self.known.get(&version) {
+            return Ok(trees.clone());
+        }
+        let old = self.attributes.old.cloned().unwrap_or_default();
+        let (own, trees) = (self.attributes.kind, [self.object.clone(), old]);
+        let trees = in_version(self.exchange, self.attributes, (own, kind), trees).await?;
+        let trees = Trees::new(trees);
+        self.known.insert(version, trees.clone());
+        Ok(trees)
+    }
+}
+
+/// Objects in another version of their kind, which they name. What goes through a subresource is
+/// the same in all of them.
+///
+/// # Errors
+/// When a conversion webhook does not do it.
+pub(crate) async fn in_version<const N: usize>(
+    exchange: &Exchange,
+    attributes: &Attributes<'_>,
+    (from, to): (&Kind, &Kind),
+    mut trees: [Value; N],
+) -> Result<[Value; N], Status> {
+    let is_whole = ["", "status"].contains(&attributes.subresource);
+    let by_webhook = is_whole && from.definition.has_webhook && from != to;
+    let (api_version, kind) = attributes.shown_as(if by_webhook { from } else { to });
+    let mut objects: Vec<&mut Value> = trees.iter_mut().filter(|tree| tree.is_object()).collect();
+    for tree in &mut objects {
+        if is_whole && !by_webhook {
+            convert(from, to, tree);
+        }
+        tree["apiVersion"] = api_version.as_str().into();
+        tree["kind"] = kind.as_str().into();
+    }
+    if by_webhook {
+        let sent = objects.iter_mut().map(|tree| tree.take()).collect();
+        let converted = custom::converted(exchange, to, sent).await?;
+        objects.into_iter().zip(converted).for_each(|(tree, converted)| *tree = converted);
+    }
+    Ok(trees)
+}
+
+/// The type of what is sent, in the version of a kind.
+///
+/// # Errors
+/// When it has none.
+pub(crate) fn type_of(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    kind: &Kind,
+) -> Result<TypeId, String> {
+    let (api_version, name) = attributes.shown_as(kind);
+    let (group, version) = api_version.split_once('/').unwrap_or(("", &api_version));
+    let id = ctx.schema().kind_type(group, version, &name);
+    id.ok_or_else(|| format!("{name} has no type"))
+}
+
+/// Reads a patched object, with defaults for what the patch left out.
+///
+/// # Errors
+/// When it does not fit its type.
+pub(crate) fn read(ctx: &Context, id: TypeId, patched: &Value) -> Result<Decoded, String> {
+    let decoded = ctx.schema().decode_value(id, patched);
+    let mut decoded = decoded.map_err(|error| format!("{error}"))?;
+    ctx.schema().default(id, &mut decoded.tree);
+    Ok(decoded)
+}
+
+/// Restores managed fields that a webhook made invalid, with a warning.
+pub(crate) fn restore_if_invalid(attributes: &Attributes<'_>, before: &Value, after: &mut Value) {
+    const PATH: [&str; 2] = ["metadata", "managedFields"];
+    let (old, new) = (&before["metadata"]["managedFields"], &after["metadata"]["managedFields"]);
+    if old == new {
+        return;
+    }
+    let Err(why) = knarr_fieldmanager_core::validate(new) else { return };
+    attributes.warn(format!(
+        ".metadata.managedFields was in an invalid state after admission; this could be caused by \
+         an outdated mutating admission controller; please fix your requests: {why}"
+    ));
+    match old {
+        Value::Null => drop(remove(after, &PATH)),
+        old => set(after, &PATH, old.clone()),
+    }
+}

@@ -1,0 +1,249 @@
+//! The MutatingAdmissionWebhook and ValidatingAdmissionWebhook plugins: call admission webhooks.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use knarr_api_core::{Kind, Status};
+use knarr_apiserver_context_core::dynamic_admission::matching::FailurePolicy;
+use knarr_apiserver_context_core::dynamic_admission::webhooks::Webhook;
+use knarr_apiserver_context_core::webhook::{WebhookRequest, post};
+use knarr_apiserver_context_core::{Attributes, Context, Exchange, metadata};
+use serde_json::Value;
+
+use crate::reinvocation::{Reinvocation, Round};
+use crate::variables::variables;
+use crate::versions::{Trees, Versions, in_version, read, restore_if_invalid, type_of};
+use review::AdmissionResponse;
+
+pub(crate) mod review;
+
+/// Why a webhook call did not admit a request.
+enum Failure {
+    /// The call failed or the response was invalid; the failure policy decides.
+    Calling(String),
+    Refused(Status),
+}
+
+impl Failure {
+    /// Applies the webhook's failure policy.
+    fn judge(self, webhook: &Webhook) -> Result<(), Status> {
+        match self {
+            Self::Calling(_) if webhook.failure_policy == FailurePolicy::Ignore => Ok(()),
+            Self::Calling(why) => {
+                let name = &webhook.name;
+                Err(Status::internal(format!("failed calling webhook {name:?}: {why}")))
+            }
+            Self::Refused(status) => Err(status),
+        }
+    }
+}
+
+/// A prepared webhook call.
+struct Invocation {
+    webhook: Arc<Webhook>,
+    /// The version of the object that it sees.
+    kind: Arc<Kind>,
+    /// The AdmissionReview.
+    review: Value,
+}
+
+impl Invocation {
+    fn new(
+        webhook: &Arc<Webhook>,
+        (kind, trees): (Arc<Kind>, Trees),
+        attributes: &Attributes<'_>,
+        uid: &str,
+    ) -> Result<Self, Failure> {
+        if attributes.is_dry_run() && !["None", "NoneOnDryRun"].contains(&&*webhook.side_effects) {
+            let name = &webhook.name;
+            let why = format!("admission webhook {name:?} does not support dry run");
+            return Err(Failure::Refused(Status::bad_request(why)));
+        }
+        let review = review::request(webhook, attributes, &kind, uid, trees.each_ref());
+        let review = review.map_err(Failure::Calling)?;
+        Ok(Self { webhook: webhook.clone(), kind, review })
+    }
+
+    fn request(&self, ctx: &Context) -> Result<WebhookRequest, String> {
+        let timeout = Duration::from_secs(self.webhook.timeout_seconds);
+        self.webhook.client_config.request(ctx, timeout, &self.review)
+    }
+
+    /// Parses the webhook's response, and forwards its warnings.
+    fn answer(
+        &self,
+        answer: Result<Value, String>,
+        mutating: bool,
+        attributes: &Attributes<'_>,
+    ) -> Result<AdmissionResponse, Failure> {
+        let calling = |why: &str| Failure::Calling(format!("failed to call webhook: {why}"));
+        let answer = answer.map_err(|why| calling(&why))?;
+        let mut response = AdmissionResponse::read(&answer, &self.review, mutating)
+            .map_err(|why| Failure::Calling(format!("received invalid webhook response: {why}")))?;
+        response.warnings.drain(..).for_each(|warning| attributes.warn(warning));
+        match response.allowed {
+            true => Ok(response),
+            false => Err(Failure::Refused(response.refusal(&self.webhook.name))),
+        }
+    }
+
+    /// Applies the webhook's patch; `None` if it changes nothing.
+    fn patched(
+        &self,
+        response: &AdmissionResponse,
+        attributes: &Attributes<'_>,
+        ctx: &Context,
+    ) -> Result<Option<Value>, Failure> {
+        let Some(patch) = response.json_patch().map_err(Failure::Calling)? else { return Ok(None) };
+        let before = &self.review["request"]["object"];
+        if before.is_null() {
+            let name = &self.webhook.name;
+            return Err(Failure::Refused(Status::internal(format!(
+                "admission webhook {name:?} attempted to modify the object, which is not supported \
+                 for this operation"
+            ))));
+        }
+        let internal = |why: String| Failure::Refused(Status::internal(why));
+        let patched = knarr_schema_core::json_patch(before, &patch)
+            .map_err(|error| internal(format!("{error}")))?;
+        let id = type_of(ctx, attributes, &self.kind).map_err(internal)?;
+        let tree = read(ctx, id, &patched).map_err(internal)?.tree;
+        Ok((tree != *before).then_some(tree))
+    }
+}
+
+/// The object in the version that a webhook matches; `None` if it does not match.
+async fn matches(
+    exchange: &Exchange,
+    versions: &mut Versions<'_>,
+    webhook: &Webhook,
+    attributes: &Attributes<'_>,
+    object: &Value,
+) -> Result<Option<(Arc<Kind>, Trees)>, Status> {
+    let ctx = exchange.context();
+    let kind = webhook.matching.matching_kind(&ctx, attributes, object)?;
+    let Some(kind) = kind else { return Ok(None) };
+    let trees = versions.get(&kind).await.map_err(|status| Status::internal(status.message))?;
+    if webhook.match_conditions.is_empty() {
+        return Ok(Some((kind, trees)));
+    }
+    let variables = variables(&ctx, attributes, &kind, &trees);
+    match webhook.match_conditions.hold(&variables) {
+        Ok(hold) => Ok(hold.then_some((kind, trees))),
+        Err(_) if webhook.failure_policy == FailurePolicy::Ignore => Ok(None),
+        Err(why) => Err(Status::forbidden(attributes.resource, attributes.name, &why)),
+    }
+}
+
+/// The mutating webhooks' state during one request. After a change, earlier webhooks with
+/// `IfNeeded` are reinvoked once.
+#[derive(Default)]
+pub(crate) struct Mutating {
+    webhooks: Vec<Arc<Webhook>>,
+    reinvocation: Reinvocation<usize>,
+}
+
+impl Mutating {
+    pub(crate) fn new(ctx: &Context, attributes: &Attributes<'_>) -> Self {
+        if is_exempt(attributes.kind) {
+            return Self::default();
+        }
+        Self { webhooks: ctx.views.mutating_webhooks.iter().cloned().collect(), ..Self::default() }
+    }
+
+    /// Calls the webhooks in order. Returns whether the object changed.
+    pub(crate) async fn dispatch(
+        &mut self,
+        exchange: &Exchange,
+        attributes: &Attributes<'_>,
+        object: &mut Value,
+        round: Round,
+    ) -> Result<bool, Status> {
+        if self.webhooks.is_empty() {
+            return Ok(false);
+        }
+        self.reinvocation.begin(round, object);
+        let mut changed = false;
+        for (at, webhook) in self.webhooks.iter().enumerate() {
+            if !self.reinvocation.asks(round, &at) {
+                continue;
+            }
+            let mut versions = Versions::new(exchange, attributes, object);
+            let matched = matches(exchange, &mut versions, webhook, attributes, object).await?;
+            let Some(seen) = matched else { continue };
+            match mutate(exchange, attributes, webhook, seen).await {
+                Ok(Some(mut tree)) => {
+                    restore_if_invalid(attributes, object, &mut tree);
+                    *object = tree;
+                    changed = true;
+                    self.reinvocation.require();
+                }
+                Ok(None) => {}
+                Err(failure) => failure.judge(webhook)?,
+            }
+            self.reinvocation.asked(at, webhook.reinvocation_policy);
+        }
+        self.reinvocation.end(object);
+        Ok(changed)
+    }
+}
+
+/// The UID of a review, derived from the request's seed.
+fn uid(ctx: &Context, at: usize) -> String {
+    metadata::uid(!ctx.seed ^ at as u128)
+}
+
+/// Calls a webhook, and returns the patched object if it changed.
+async fn mutate(
+    exchange: &Exchange,
+    attributes: &Attributes<'_>,
+    webhook: &Arc<Webhook>,
+    seen: (Arc<Kind>, Trees),
+) -> Result<Option<Value>, Failure> {
+    let ctx = exchange.context();
+    let invocation = Invocation::new(webhook, seen, attributes, &uid(&ctx, 0))?;
+    let request = invocation.request(&ctx);
+    drop(ctx);
+    let answer = post(exchange, [request].into()).await.remove(0);
+    let response = invocation.answer(answer, true, attributes)?;
+    let patched = invocation.patched(&response, attributes, &exchange.context())?;
+    let Some(tree) = patched else { return Ok(None) };
+    let kinds = (&*invocation.kind, &**attributes.kind);
+    let own = in_version(exchange, attributes, kinds, [tree]).await;
+    own.map(|[tree]| Some(tree)).map_err(Failure::Refused)
+}
+
+/// Calls all validating webhooks in parallel; the first denial is returned.
+pub(crate) async fn validate(
+    exchange: &Exchange,
+    attributes: &Attributes<'_>,
+    object: &Value,
+) -> Result<(), Status> {
+    if is_exempt(attributes.kind) {
+        return Ok(());
+    }
+    let ctx = exchange.context();
+    let mut versions = Versions::new(exchange, attributes, object);
+    let mut invocations = Vec::new();
+    for webhook in ctx.views.validating_webhooks.iter() {
+        let matched = matches(exchange, &mut versions, webhook, attributes, object).await?;
+        let Some(seen) = matched else { continue };
+        let uid = uid(&ctx, invocations.len());
+        match Invocation::new(webhook, seen, attributes, &uid) {
+            Ok(invocation) => invocations.push(invocation),
+            Err(failure) => failure.judge(webhook)?,
+        }
+    }
+    let requests = invocations.iter().map(|invocation| invocation.request(&ctx)).collect();
+    drop(ctx);
+    let answers = post(exchange, requests).await;
+    for (invocation, answer) in invocations.iter().zip(answers) {
+        if let Err(failure) = invocation.answer(answer, false, attributes) {
+            failure.judge(&invocation.webhook)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,252 @@
+//! The cache of APIServices, with the discovery and OpenAPI documents of their servers.
+
+use alloc::borrow::ToOwned;
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use knarr_api_core::{GroupResource, ObjectKey, Status};
+use knarr_schema_core::filter_paths;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::context::Context;
+use crate::object::text;
+use crate::proxy::{ProxyMode, ProxyTarget, Transport, service_host};
+use crate::usage;
+use crate::views::Views;
+use crate::webhook::ServiceReference;
+
+/// The APIServices that name a Service, and that of `metrics.k8s.io`, by name.
+#[derive(Clone)]
+pub struct ApiServices(BTreeMap<String, ApiService>);
+
+/// The APIServiceSpec of a group version that is not in the catalog.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ApiService {
+    /// The API group.
+    pub group: String,
+    /// The version within the group.
+    pub version: String,
+    /// `None` if it is served locally.
+    pub service: Option<ServiceReference>,
+    /// PEM in base64.
+    #[serde(default)]
+    ca_bundle: String,
+    #[serde(default, rename = "insecureSkipTLSVerify")]
+    insecure: bool,
+    #[serde(default)]
+    group_priority_minimum: i64,
+    #[serde(default)]
+    version_priority: i64,
+    /// Whether its `Available` condition is true.
+    #[serde(skip)]
+    pub is_available: bool,
+    /// Its APIResources, as last fetched from its server.
+    #[serde(skip)]
+    pub resources: Vec<Value>,
+    /// Its `/openapi/v2` document, as JSON.
+    #[serde(skip)]
+    openapi: Bytes,
+}
+
+impl Default for ApiServices {
+    fn default() -> Self {
+        let metrics = ApiService::metrics();
+        Self([(metrics.name(), metrics)].into())
+    }
+}
+
+impl ApiServices {
+    /// Adds, replaces or removes (`None`) an APIService.
+    pub(crate) fn put(&mut self, name: String, object: Option<Value>) {
+        let service = object.as_ref().and_then(|tree| {
+            let known = self.0.get(&name);
+            tree["spec"]["service"].as_object()?;
+            Some(ApiService {
+                is_available: condition(tree).is_some_and(|is| is["status"] == "True"),
+                resources: known.map(|known| known.resources.clone()).unwrap_or_default(),
+                openapi: known.map(|known| known.openapi.clone()).unwrap_or_default(),
+                ..ApiService::deserialize(&tree["spec"]).ok()?
+            })
+        });
+        let metrics = Some(ApiService::metrics()).filter(|own| own.name() == name);
+        match service.or(metrics) {
+            Some(service) => drop(self.0.insert(name, service)),
+            None => drop(self.0.remove(&name)),
+        }
+    }
+
+    /// In discovery order, preferred first.
+    pub fn by_priority(&self) -> Vec<&ApiService> {
+        let mut all: Vec<&ApiService> = self.0.values().collect();
+        all.sort_by_key(|one| (-one.group_priority_minimum, &one.group, -one.version_priority));
+        all
+    }
+
+    /// The APIService of a group version.
+    pub fn get(&self, group: &str, version: &str) -> Option<&ApiService> {
+        self.0.get(&format!("{version}.{group}"))
+    }
+
+    /// The APIService named `VERSION.GROUP`.
+    pub fn named(&self, name: &str) -> Option<&ApiService> {
+        self.0.get(name)
+    }
+
+    fn discovered(&mut self, name: &str, resources: Vec<Value>) {
+        if let Some(service) = self.0.get_mut(name) {
+            service.resources = resources;
+        }
+    }
+}
+
+impl ApiService {
+    /// Whether the API server itself serves it.
+    pub fn is_built_in(&self) -> bool {
+        self.service.is_none()
+    }
+
+    fn metrics() -> Self {
+        Self {
+            group: usage::GROUP.to_owned(),
+            version: "v1beta1".to_owned(),
+            service: None,
+            ca_bundle: String::new(),
+            insecure: false,
+            group_priority_minimum: 100,
+            version_priority: 100,
+            is_available: true,
+            resources: usage::resources(),
+            openapi: Bytes::new(),
+        }
+    }
+
+    fn name(&self) -> String {
+        format!("{}.{}", self.version, self.group)
+    }
+
+    /// Its resources as APIResourceDiscovery.
+    pub fn discovered(&self) -> Vec<Value> {
+        let kind = |resource: &Value| {
+            let or = |field: &str, own: &String| match text(resource, field) {
+                "" => own.clone(),
+                other => other.to_owned(),
+            };
+            json!({"group": or("/group", &self.group), "version": or("/version", &self.version),
+                "kind": resource["kind"]})
+        };
+        let mut found: Vec<Value> = Vec::new();
+        for resource in &self.resources {
+            let name = text(resource, "/name");
+            let Some((of, subresource)) = name.split_once('/') else {
+                let scope = if resource["namespaced"] == true { "Namespaced" } else { "Cluster" };
+                let mut entry = json!({"resource": name, "responseKind": kind(resource),
+                    "scope": scope, "singularResource": resource["singularName"],
+                    "verbs": resource["verbs"]});
+                for list in ["shortNames", "categories"] {
+                    if let Some(words) = resource.get(list) {
+                        entry[list] = words.clone();
+                    }
+                }
+                found.push(entry);
+                continue;
+            };
+            let entry = json!({"subresource": subresource, "responseKind": kind(resource),
+                "verbs": resource["verbs"]});
+            let of = found.iter_mut().find(|one| one["resource"] == *of);
+            if let Some(subresources) = of.map(|one| &mut one["subresources"]) {
+                match subresources {
+                    Value::Array(list) => list.push(entry),
+                    none => *none = json!([entry]),
+                }
+            }
+        }
+        found
+    }
+
+    /// A request for the path and query `target` to one of its endpoints.
+    pub fn target(
+        &self,
+        ctx: &Context,
+        target: String,
+        identity: Vec<(String, String)>,
+    ) -> Result<ProxyTarget, Status> {
+        let service = self.service.as_ref().ok_or_else(Status::no_such_path)?;
+        let ServiceReference { namespace, name, port, .. } = service;
+        let key = ObjectKey::new(namespace, name);
+        let services = GroupResource { group: "", resource: "services" };
+        let missing = || Status::not_found(services, name);
+        let kind = ctx.catalog().preferred(services).ok_or_else(missing)?;
+        let service = ctx.snapshot.tree(kind, &key).ok_or_else(missing)?;
+        let transport = Transport::Aggregated {
+            name: format!("{name}.{namespace}.svc"),
+            ca_bundle: STANDARD.decode(&self.ca_bundle).map(Bytes::from).unwrap_or_default(),
+            insecure: self.insecure,
+        };
+        let host = service_host(ctx, &service, &key, &format!("{port}"))?;
+        Ok(ProxyTarget { host, target, transport, mode: ProxyMode::Delegate(identity) })
+    }
+}
+
+impl Views {
+    /// The APIService that serves a path, if it is aggregated: `/apis/GROUP/VERSION/…` or
+    /// `/openapi/v3/apis/GROUP/VERSION`.
+    pub fn aggregated(&self, path: &str) -> Option<&ApiService> {
+        let path = path.strip_prefix("/openapi/v3").unwrap_or(path);
+        let mut parts = path.strip_prefix("/apis/")?.split('/');
+        let (group, version) = (parts.next()?, parts.next()?);
+        let service = self.api_services.get(group, version)?;
+        service.service.as_ref()?;
+        let mut ours = self.catalog.kinds();
+        let is_ours = ours.any(|kind| kind.group == group && kind.version == version);
+        (!is_ours).then_some(service)
+    }
+
+    /// The names of the APIServices that are backed by other servers.
+    pub fn aggregated_names(&self) -> Vec<String> {
+        let all = self.api_services.0.iter().filter(|(_, service)| service.service.is_some());
+        all.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Records an aggregated API server's APIResourceList.
+    pub fn discovered(&mut self, name: &str, list: &Value) {
+        let resources = list["resources"].as_array().cloned().unwrap_or_default();
+        Arc::make_mut(&mut self.api_services).discovered(name, resources);
+    }
+
+    /// Records an aggregated API server's OpenAPI document. Only its own group
+    /// version is used.
+    pub fn described(&mut self, name: &str, mut document: Value) {
+        let Some(known) = self.api_services.0.get(name) else { return };
+        filter_paths(&mut document, &format!("/apis/{}/{}/", known.group, known.version));
+        let text = serde_json::to_vec(&document).unwrap_or_default();
+        if known.openapi != text
+            && let Some(own) = Arc::make_mut(&mut self.api_services).0.get_mut(name)
+        {
+            own.openapi = text.into();
+        }
+    }
+
+    /// The OpenAPI documents of aggregated API servers, in order of preference.
+    pub fn openapi_elsewhere(&self) -> Vec<Bytes> {
+        let all = self.api_services.by_priority().into_iter();
+        let elsewhere = |own: &&ApiService| {
+            let path = format!("/apis/{}/{}", own.group, own.version);
+            !own.openapi.is_empty() && self.aggregated(&path).is_some()
+        };
+        all.filter(elsewhere).map(|own| own.openapi.clone()).collect()
+    }
+}
+
+/// The `Available` condition of an APIService.
+pub fn condition(object: &Value) -> Option<&Value> {
+    let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
+    conditions.find(|condition| condition["type"] == "Available")
+}

@@ -1,0 +1,70 @@
+//! The authorizer chain.
+
+use alloc::borrow::ToOwned;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::Status;
+use knarr_auth_core::Authorizer;
+
+use crate::authz_webhook::Verdict;
+use crate::context::Context;
+use crate::node_authorizer;
+use crate::rbac::Attributes;
+use crate::request::User;
+use crate::views::Views;
+
+/// Authorizes, with upstream's error message.
+pub fn check(ctx: &Context, user: &User, wanted: &Attributes) -> Result<(), Status> {
+    decide(ctx, user, wanted).map_err(|reason| wanted.forbidden(user, &reason))
+}
+
+/// Authorizes, without a reason.
+pub fn allowed(ctx: &Context, user: &User, wanted: &Attributes) -> bool {
+    decide(ctx, user, wanted).is_ok()
+}
+
+/// Runs the authorizers in order until one allows or denies. The error is the combined reason.
+pub fn decide(ctx: &Context, user: &User, wanted: &Attributes) -> Result<(), String> {
+    if user.in_group("system:masters") {
+        return Ok(());
+    }
+    let mut reasons = Vec::new();
+    for authorizer in &ctx.config.access.authorizers {
+        match verdict(ctx, authorizer, user, wanted) {
+            Verdict::Allow => return Ok(()),
+            Verdict::Deny(reason) => return Err(reason),
+            Verdict::NoOpinion(reason) if reason.is_empty() => {}
+            Verdict::NoOpinion(reason) => reasons.push(reason),
+        }
+    }
+    Err(reasons.join("\n"))
+}
+
+fn verdict(ctx: &Context, authorizer: &Authorizer, user: &User, wanted: &Attributes) -> Verdict {
+    let allows = |allows: bool, why: &dyn Fn() -> String| match allows {
+        true => Verdict::Allow,
+        false => Verdict::NoOpinion(why()),
+    };
+    match authorizer {
+        Authorizer::AlwaysAllow => Verdict::Allow,
+        Authorizer::AlwaysDeny => Verdict::NoOpinion("Everything is forbidden.".to_owned()),
+        Authorizer::Node => match node_of(user) {
+            None => Verdict::NoOpinion(String::new()),
+            Some(node) => {
+                let answer = node_authorizer::authorize(ctx, node, wanted);
+                allows(answer.is_ok(), &|| answer.clone().err().unwrap_or_default())
+            }
+        },
+        Authorizer::Rbac => {
+            let Views { rbac, .. } = &*ctx.views;
+            allows(rbac.allows(user, wanted), &|| rbac.faults(user, &wanted.namespace))
+        }
+        Authorizer::Webhook(webhook) => ctx.verdicts.of(webhook, user, wanted),
+    }
+}
+
+/// The node name of a node user, which may be empty.
+pub fn node_of(user: &User) -> Option<&str> {
+    user.name.strip_prefix("system:node:").filter(|_| user.in_group("system:nodes"))
+}

@@ -1,0 +1,118 @@
+//! Webhook authorization: pending SubjectAccessReviews and their results.
+//!
+//! Authorizers are called from many places that cannot await. A check without a webhook result is
+//! therefore recorded and provisionally denied. Before it writes anything, the request sends the
+//! recorded checks and restarts with the results.
+
+use alloc::collections::BTreeMap;
+use alloc::string::{String, ToString};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::mem;
+
+use knarr_api_core::{Status, User};
+use knarr_auth_core::Webhook;
+use serde_json::{Value, json};
+use spin::Mutex;
+
+use crate::rbac::Attributes;
+
+/// A question to a webhook.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Question {
+    /// The webhook's name.
+    pub webhook: String,
+    /// The `spec` of a SubjectAccessReview, JSON.
+    pub spec: String,
+}
+
+/// An authorizer's decision.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// Allowed; later authorizers are skipped.
+    Allow,
+    /// Denied, with the reason; later authorizers are skipped.
+    Deny(String),
+    /// No opinion, with the reason; the next authorizer decides.
+    NoOpinion(String),
+}
+
+/// The webhook authorization checks of one call, and their results.
+#[derive(Clone, Debug, Default)]
+pub struct Verdicts(Arc<Mutex<Asked>>);
+
+#[derive(Debug, Default)]
+struct Asked {
+    known: BTreeMap<Question, Verdict>,
+    open: Vec<Question>,
+}
+
+impl Verdicts {
+    pub(crate) fn of(&self, webhook: &Webhook, user: &User, wanted: &Attributes) -> Verdict {
+        let spec = spec(user, wanted);
+        match webhook.is_asked(&spec) {
+            Ok(true) => {}
+            Ok(false) => return Verdict::NoOpinion(String::new()),
+            Err(why) if webhook.denies_on_failure => return Verdict::Deny(why),
+            Err(why) => return Verdict::NoOpinion(why),
+        }
+        let question = Question { webhook: webhook.name.clone(), spec: spec.to_string() };
+        let Asked { known, open } = &mut *self.0.lock();
+        if let Some(verdict) = known.get(&question) {
+            return verdict.clone();
+        }
+        open.push(question);
+        Verdict::Deny("the authorization webhook has not been called yet".to_string())
+    }
+
+    /// Fails while a webhook's decision is still pending.
+    pub fn settled(&self) -> Result<(), Status> {
+        let why = "an authorizer has not been called yet";
+        if self.0.lock().open.is_empty() { Ok(()) } else { Err(Status::internal(why)) }
+    }
+
+    pub(crate) fn take_open(&self) -> Vec<Question> {
+        mem::take(&mut self.0.lock().open)
+    }
+
+    pub(crate) fn learn(&self, answers: impl Iterator<Item = (Question, Verdict)>) {
+        self.0.lock().known.extend(answers);
+    }
+}
+
+/// A selector's requirements, or `Null` if there are none.
+fn selector(requirements: Value) -> Value {
+    match requirements.as_array().is_none_or(Vec::is_empty) {
+        true => Value::Null,
+        false => json!({"requirements": requirements}),
+    }
+}
+
+/// The `spec` of a SubjectAccessReview; what is empty is left out.
+fn spec(user: &User, wanted: &Attributes) -> Value {
+    let mut spec = json!({"user": user.name, "uid": user.uid, "groups": user.groups,
+        "extra": user.extra});
+    let (resource, subresource) = wanted.resource.split_once('/').unwrap_or((&wanted.resource, ""));
+    let (key, mut attributes) = match &wanted.path {
+        Some(path) => ("nonResourceAttributes", json!({"path": path, "verb": wanted.verb})),
+        None => (
+            "resourceAttributes",
+            json!({"namespace": wanted.namespace, "verb": wanted.verb, "group": wanted.group,
+                "version": wanted.version, "resource": resource, "subresource": subresource,
+                "name": wanted.name, "fieldSelector": selector(wanted.fields.requirements()),
+                "labelSelector": selector(wanted.labels.requirements())}),
+        ),
+    };
+    let is_empty = |value: &Value| match value {
+        Value::Null => true,
+        Value::String(text) => text.is_empty(),
+        Value::Array(list) => list.is_empty(),
+        Value::Object(fields) => fields.is_empty(),
+        _ => false,
+    };
+    for object in [&mut spec, &mut attributes] {
+        object.as_object_mut().into_iter().for_each(|object| object.retain(|_, v| !is_empty(v)));
+    }
+    spec[key] = attributes;
+    spec
+}

@@ -1,0 +1,161 @@
+//! Conversion webhooks for CustomResourceDefinitions with `strategy: Webhook`.
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use knarr_api_core::{Kind, Reason, Status};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::exchange::Exchange;
+use crate::metadata;
+use crate::object::{remove, set, text};
+use crate::webhook::{WebhookClientConfig, post};
+
+/// Upstream waits for as long as the request may take.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const GROUP: &str = "apiextensions.k8s.io";
+
+/// `spec.conversion.webhook`.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct WebhookConversion {
+    client_config: WebhookClientConfig,
+    conversion_review_versions: Vec<String>,
+}
+
+/// Converts objects of a kind, all in one ConversionReview.
+///
+/// # Errors
+/// When the webhook does not do it.
+pub(crate) async fn convert(
+    exchange: &Exchange,
+    kind: &Kind,
+    api_version: &str,
+    objects: Vec<Value>,
+) -> Result<Vec<Value>, Status> {
+    let Some(first) = objects.first() else { return Ok(objects) };
+    let (from, name) = (text(first, "/apiVersion"), text(first, "/kind"));
+    let subject = format!("conversion webhook for {from}, Kind={name}");
+    let failed = |why: String| Status::new(Reason::Unknown, format!("{subject} {why}"));
+    let ctx = exchange.context();
+    let definition = ctx.views.definitions.get(&kind.group_resource().to_string());
+    let webhook = definition.map(|definition| &definition.tree["spec"]["conversion"]["webhook"]);
+    let webhook = WebhookConversion::deserialize(webhook.unwrap_or(&Value::Null));
+    let webhook = webhook.map_err(|error| failed(format!("failed: {error}")))?;
+    let known = |version: &&String| ["v1", "v1beta1"].contains(&version.as_str());
+    let version =
+        webhook.conversion_review_versions.iter().find(known).ok_or_else(|| {
+            Status::new(Reason::Unknown, "no supported conversion review versions")
+        })?;
+    let uid = metadata::uid(!ctx.seed);
+    let review = json!({"kind": "ConversionReview", "apiVersion": format!("{GROUP}/{version}"),
+        "request": {"uid": uid, "desiredAPIVersion": api_version, "objects": objects}});
+    let config = &webhook.client_config;
+    let request = config.request_to(config.url(), &ctx, TIMEOUT, &review);
+    let answer = post(exchange, [request].into()).await.pop().unwrap_or(Ok(Value::Null));
+    let answer = answer.and_then(|answer| converted(answer, &review));
+    let converted = answer.map_err(|why| failed(format!("failed: {why}")))?;
+    if converted.len() != objects.len() {
+        let (found, wanted) = (converted.len(), objects.len());
+        return Err(failed(format!("returned {found} objects, expected {wanted}")));
+    }
+    let pairs = objects.iter().zip(converted).enumerate();
+    let checked = pairs.map(|(at, (original, converted))| {
+        check(original, converted, api_version, at, objects.len() == 1)
+    });
+    checked.collect::<Result<_, String>>().map_err(|why| failed(format!("returned {why}")))
+}
+
+/// The objects of an answer to a review.
+fn converted(mut answer: Value, review: &Value) -> Result<Vec<Value>, String> {
+    let (api_version, kind) = (text(&answer, "/apiVersion"), text(&answer, "/kind"));
+    // The older version never looked.
+    let is_strict = review["apiVersion"] == "apiextensions.k8s.io/v1";
+    if is_strict && (kind != "ConversionReview" || review["apiVersion"] != api_version) {
+        return Err(format!(
+            "expected webhook response of {GROUP}/v1, Kind=ConversionReview, got {api_version}, \
+             Kind={kind}"
+        ));
+    }
+    let response = &answer["response"];
+    if !response.is_object() {
+        return Err("no response provided".to_owned());
+    }
+    let (wanted, uid) = (text(review, "/request/uid"), text(response, "/uid"));
+    if is_strict && uid != wanted {
+        return Err(format!("expected response.uid={wanted:?}, got {uid:?}"));
+    }
+    match (text(response, "/result/status"), text(response, "/result/message")) {
+        ("Success", _) => {}
+        (status, "") => {
+            return Err(format!("response.result.status was '{status}', not 'Success'"));
+        }
+        (_, message) => return Err(message.to_owned()),
+    }
+    match answer["response"]["convertedObjects"].take() {
+        Value::Array(objects) => Ok(objects),
+        _ => Ok(Vec::new()),
+    }
+}
+
+/// A converted object is the same one; of its metadata, only labels and annotations may change.
+fn check(
+    original: &Value,
+    mut converted: Value,
+    api_version: &str,
+    at: usize,
+    is_alone: bool,
+) -> Result<Value, String> {
+    let object = if is_alone { "object" } else { "converted object" };
+    let wrong = |why: String| format!("invalid {object} at index {at}: {why}");
+    let same = |what: &str, expected: &str, received: &str| match expected == received {
+        true => Ok(()),
+        false => Err(wrong(format!("invalid {what} (expected {expected}, received {received})"))),
+    };
+    same("groupVersion", api_version, text(&converted, "/apiVersion"))?;
+    same("kind", text(original, "/kind"), text(&converted, "/kind"))?;
+    for (what, field) in [("name", "name"), ("namespace", "namespace"), ("UID", "uid")] {
+        let pointer = format!("/metadata/{field}");
+        let (expected, received) = (text(original, &pointer), text(&converted, &pointer));
+        if expected != received {
+            let why = format!("must have the same {what}: {expected} != {received}");
+            return Err(if is_alone { format!("invalid object: {why}") } else { wrong(why) });
+        }
+    }
+    let metadata = if is_alone { "metadata: " } else { "metadata in object at index " };
+    let at = if is_alone { String::new() } else { format!("{at}: ") };
+    restore_metadata(original, &mut converted)
+        .map_err(|why| format!("invalid {metadata}{at}{why}"))?;
+    Ok(converted)
+}
+
+fn restore_metadata(original: &Value, converted: &mut Value) -> Result<(), String> {
+    let Some(sent) = converted.get_mut("metadata").map(Value::take) else {
+        return Err("missing metadata in converted object".to_owned());
+    };
+    set(converted, &["metadata"], original["metadata"].clone());
+    let mut causes = Vec::new();
+    for field in ["labels", "annotations"] {
+        match &sent[field] {
+            Value::Null => drop(remove(converted, &["metadata", field])),
+            Value::Object(entries) => {
+                if let Some((key, _)) = entries.iter().find(|(_, value)| !value.is_string()) {
+                    return Err(format!(
+                        "metadata.{field}[{key}] must be a string in converted object"
+                    ));
+                }
+                if sent[field] != original["metadata"][field] {
+                    let changed = json!({ field: entries });
+                    metadata::validate_words(&changed, "metadata", &mut causes);
+                }
+                set(converted, &["metadata", field], sent[field].clone());
+            }
+            _ => return Err(format!("invalid metadata.{field} in converted object")),
+        }
+    }
+    causes.first().map_or(Ok(()), |cause| Err(format!("{cause}")))
+}

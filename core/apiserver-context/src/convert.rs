@@ -1,0 +1,173 @@
+//! Version conversion: kinds that are served in more than one group or version.
+//!
+//! The storage version of Event is core/v1, that of HorizontalPodAutoscaler autoscaling/v2. Every
+//! other built-in kind is stored as it is served; custom kinds have `custom`.
+
+use alloc::borrow::{Cow, ToOwned};
+use alloc::string::String;
+
+use bytes::Bytes;
+use knarr_api_core::Kind;
+use knarr_mvcc_core::KeyValue;
+use knarr_schema_core::Schema;
+use serde_json::Value;
+
+use crate::custom;
+use crate::object::tree;
+
+mod autoscaler;
+mod outdated;
+pub(crate) mod storage_version;
+
+/// A served version that is not the storage version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Conversion {
+    Event,
+    Autoscaler,
+}
+
+/// Fields of events.k8s.io/v1 and what they are called in core/v1.
+const EVENT_FIELDS: [(&str, &str); 7] = [
+    ("regarding", "involvedObject"),
+    ("note", "message"),
+    ("reportingController", "reportingComponent"),
+    ("deprecatedSource", "source"),
+    ("deprecatedFirstTimestamp", "firstTimestamp"),
+    ("deprecatedLastTimestamp", "lastTimestamp"),
+    ("deprecatedCount", "count"),
+];
+
+impl Conversion {
+    fn of(kind: &Kind) -> Option<Self> {
+        match (kind.group.as_str(), kind.version.as_str(), kind.plural.as_str()) {
+            ("events.k8s.io", "v1", "events") => Some(Self::Event),
+            ("autoscaling", "v1", "horizontalpodautoscalers") => Some(Self::Autoscaler),
+            _ => None,
+        }
+    }
+}
+
+/// `apiVersion` of the form in which objects of this kind are stored.
+pub fn stored_version(kind: &Kind) -> String {
+    match Conversion::of(kind) {
+        Some(Conversion::Event) => "v1".to_owned(),
+        Some(Conversion::Autoscaler) => "autoscaling/v2".to_owned(),
+        None => kind.api_version(),
+    }
+}
+
+/// Whether `api_version` is the [`stored_version`]. It does not allocate, as lists ask per object.
+pub fn is_stored_version(kind: &Kind, api_version: &str) -> bool {
+    let stored = match Conversion::of(kind) {
+        Some(Conversion::Event) => ("", "v1"),
+        Some(Conversion::Autoscaler) => ("autoscaling", "v2"),
+        None => (kind.group.as_str(), kind.version.as_str()),
+    };
+    api_version.split_once('/').unwrap_or(("", api_version)) == stored
+}
+
+/// Turns an object as it is served into the form that is stored.
+pub fn to_stored(kind: &Kind, tree: &mut Value) {
+    match Conversion::of(kind) {
+        Some(Conversion::Event) => rename(tree, EVENT_FIELDS.iter().copied()),
+        Some(Conversion::Autoscaler) => autoscaler::to_stored(tree),
+        None => {}
+    }
+}
+
+/// An object in the version in which it is judged: the one that has fields for all there is.
+pub fn judged<'v>(kind: &Kind, tree: &'v Value) -> Cow<'v, Value> {
+    if Conversion::of(kind) != Some(Conversion::Autoscaler) {
+        return Cow::Borrowed(tree);
+    }
+    let mut tree = tree.clone();
+    autoscaler::to_stored(&mut tree);
+    Cow::Owned(tree)
+}
+
+/// Turns an object as one version serves it into the form of another version of the same objects.
+pub fn convert(from: &Kind, to: &Kind, tree: &mut Value) {
+    if from != to {
+        to_stored(from, tree);
+        if let Some(conversion) = Conversion::of(to) {
+            to_served(conversion, tree);
+        }
+    }
+}
+
+fn to_served(conversion: Conversion, tree: &mut Value) {
+    match conversion {
+        Conversion::Event => {
+            rename(tree, EVENT_FIELDS.iter().map(|(served, stored)| (*stored, *served)))
+        }
+        Conversion::Autoscaler => autoscaler::to_served(tree),
+    }
+}
+
+fn rename<'a>(tree: &mut Value, fields: impl Iterator<Item = (&'a str, &'a str)>) {
+    let Some(object) = tree.as_object_mut() else { return };
+    for (from, to) in fields {
+        if let Some(value) = object.remove(from) {
+            object.insert(to.to_owned(), value);
+        }
+    }
+}
+
+/// A stored object in the form that this kind is served in; the same bytes for nearly every one.
+pub fn served(schema: &Schema, kind: &Kind, kv: &KeyValue) -> Bytes {
+    if kind.custom { custom::shown(schema, kind, kv) } else { served_builtin(kind, &kv.value) }
+}
+
+/// The same for built-in kinds, from the bytes alone.
+pub fn served_builtin(kind: &Kind, value: &Bytes) -> Bytes {
+    let upgraded = if kind.custom { None } else { storage_version::upgraded(value) };
+    let value = upgraded.as_ref().unwrap_or(value);
+    let changed = match Conversion::of(kind) {
+        None => outdated::defaulted(kind, value),
+        Some(conversion) => tree(value).ok().map(|mut object| {
+            to_served(conversion, &mut object);
+            object
+        }),
+    };
+    let encode =
+        |object| knarr_schema_core::encode(&kind.kind, &kind.api_version(), &object).into();
+    changed.map_or_else(|| value.clone(), encode)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use knarr_api_core::Catalog;
+    use serde_json::json;
+
+    #[test]
+    fn objects_round_trip_between_served_and_stored_versions() {
+        let catalog = Catalog::builtin();
+        let cases = [
+            (
+                "events.k8s.io/v1",
+                "Event",
+                json!({"metadata": {"name": "e"}, "note": "n",
+                "regarding": {"name": "p"}, "reportingController": "c", "deprecatedCount": 3}),
+            ),
+            (
+                "autoscaling/v1",
+                "HorizontalPodAutoscaler",
+                json!({"metadata": {"name": "h"},
+                "spec": {"maxReplicas": 3, "targetCPUUtilizationPercentage": 50}}),
+            ),
+        ];
+        for (api_version, name, object) in cases {
+            let kind = catalog.kind(api_version, name).expect("served");
+            let mut stored = object.clone();
+            to_stored(kind, &mut stored);
+            assert_ne!(stored, object);
+            let bytes = knarr_schema_core::encode(name, &stored_version(kind), &stored).into();
+            let shown = tree(&served_builtin(kind, &bytes)).expect("an object");
+            assert_eq!((&shown["apiVersion"], &shown["kind"]), (&json!(api_version), &json!(name)));
+            for (key, value) in object.as_object().expect("an object") {
+                assert_eq!(&shown[key], value, "{key}");
+            }
+        }
+    }
+}

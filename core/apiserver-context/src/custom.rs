@@ -1,0 +1,215 @@
+//! Conversion of custom resources between their stored and served versions.
+//!
+//! An object is stored in the storage version and schema current when it was written. On read it is
+//! pruned and defaulted with the current schema, then converted by webhook or by rewriting its
+//! version. Objects written in the requested version since the last schema change are not parsed.
+//! The rest of the pipeline sees only the served form.
+//!
+//! Invariant: a write of a custom resource checks in its transaction that the CRD has not changed.
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::ToString;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use bytes::Bytes;
+use knarr_api_core::{GroupResource, Kind, ObjectKey, Status};
+use knarr_mvcc_core::{Compare, CompareOp, CompareTarget, KeyRange, KeyValue, Revision};
+use knarr_schema_core::Schema;
+use serde_json::Value;
+
+use crate::context::Context;
+use crate::conversion_webhook::convert;
+use crate::exchange::Exchange;
+use crate::object::{text, tree, tree_at};
+
+const DEFINITIONS: GroupResource<'_> =
+    GroupResource { group: "apiextensions.k8s.io", resource: "customresourcedefinitions" };
+
+/// A stored object after local conversion.
+enum Found {
+    Served(Bytes),
+    /// To be converted by a webhook.
+    InOtherVersion(Value),
+}
+
+/// Whether missing fields get their default values.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Defaults {
+    Add,
+    Leave,
+}
+
+/// Prunes and defaults an object by the schema of a version.
+fn coerce(schema: &Schema, api_version: &str, object: &mut Value, defaults: Defaults) {
+    let (group, version) = api_version.split_once('/').unwrap_or_default();
+    let id = schema.kind_type(group, version, text(object, "/kind"));
+    // An object that no longer decodes is served unchanged.
+    let Some((id, decoded)) = id.and_then(|id| Some((id, schema.decode_value(id, object).ok()?)))
+    else {
+        return;
+    };
+    *object = decoded.tree;
+    if defaults == Defaults::Add {
+        schema.default(id, object);
+    }
+    schema.normalize(id, object);
+}
+
+fn encode(kind: &Kind, api_version: &str, object: &Value) -> Bytes {
+    knarr_schema_core::encode(&kind.kind, api_version, object).into()
+}
+
+fn find(schema: &Schema, kind: &Kind, kv: &KeyValue) -> Found {
+    let wanted = kind.api_version();
+    let head = format!("{{\"kind\":\"{}\",\"apiVersion\":\"{wanted}\",", kind.kind);
+    let is_wanted = kv.value.starts_with(head.as_bytes());
+    if is_wanted && kv.mod_revision.0 > kind.definition.since {
+        return Found::Served(kv.value.clone());
+    }
+    let Ok(mut object) = tree(&kv.value) else { return Found::Served(kv.value.clone()) };
+    let stored = text(&object, "/apiVersion").to_owned();
+    coerce(schema, &stored, &mut object, Defaults::Add);
+    if !is_wanted {
+        if kind.definition.has_webhook {
+            return Found::InOtherVersion(object);
+        }
+        coerce(schema, &wanted, &mut object, Defaults::Leave);
+    }
+    Found::Served(encode(kind, &wanted, &object))
+}
+
+/// A stored object in its served version, if that needs no webhook.
+pub(crate) fn shown(schema: &Schema, kind: &Kind, kv: &KeyValue) -> Bytes {
+    match find(schema, kind, kv) {
+        Found::Served(value) => value,
+        Found::InOtherVersion(object) => encode(kind, &kind.api_version(), &object),
+    }
+}
+
+/// Converts stored objects to their served version.
+pub async fn served(
+    exchange: &Exchange,
+    ctx: &Context,
+    kind: &Kind,
+    mut found: Vec<KeyValue>,
+) -> Result<Vec<KeyValue>, Status> {
+    let (mut places, mut others) = (Vec::new(), Vec::new());
+    for (at, kv) in found.iter_mut().enumerate() {
+        match find(ctx.schema(), kind, kv) {
+            Found::Served(value) => kv.value = value,
+            Found::InOtherVersion(object) => {
+                places.push(at);
+                others.push(object);
+            }
+        }
+    }
+    let wanted = kind.api_version();
+    let converted = convert(exchange, kind, &wanted, others).await?;
+    for (at, mut object) in places.into_iter().zip(converted) {
+        coerce(ctx.schema(), &wanted, &mut object, Defaults::Leave);
+        found[at].value = encode(kind, &wanted, &object);
+    }
+    Ok(found)
+}
+
+/// The live object for a write, in the request's version.
+pub async fn live(
+    exchange: &Exchange,
+    kind: &Kind,
+    found: Option<&KeyValue>,
+) -> Result<Option<KeyValue>, Status> {
+    match found.cloned() {
+        Some(kv) if kind.custom => {
+            Ok(served(exchange, &exchange.context(), kind, [kv].into()).await?.pop())
+        }
+        found => Ok(found),
+    }
+}
+
+/// Parses stored objects of any kind, in their served version.
+pub(crate) async fn trees(
+    exchange: &Exchange,
+    kind: &Kind,
+    mut found: Vec<KeyValue>,
+) -> Result<Vec<Value>, Status> {
+    if kind.custom {
+        found = served(exchange, &exchange.context(), kind, found).await?;
+    }
+    found.iter().map(|kv| tree_at(kind, kv)).collect()
+}
+
+/// Converts objects to the version of `kind` with its webhook.
+pub async fn converted(
+    exchange: &Exchange,
+    kind: &Kind,
+    objects: Vec<Value>,
+) -> Result<Vec<Value>, Status> {
+    let wanted = kind.api_version();
+    let mut objects = convert(exchange, kind, &wanted, objects).await?;
+    let ctx = exchange.context();
+    objects.iter_mut().for_each(|o| coerce(ctx.schema(), &wanted, o, Defaults::Leave));
+    Ok(objects)
+}
+
+/// Converts an object to the storage version, and returns it as it will be read back; `None` if the
+/// versions are the same.
+pub async fn store(
+    exchange: &Exchange,
+    kind: &Kind,
+    stored: Option<&mut Bytes>,
+) -> Result<Option<Bytes>, Status> {
+    let storage = &kind.definition.storage_version;
+    let Some(stored) = stored.filter(|_| kind.custom && *storage != kind.api_version()) else {
+        return Ok(None);
+    };
+    let mut object = tree(stored)?;
+    if kind.definition.has_webhook {
+        let converted = convert(exchange, kind, storage, [object].into()).await?;
+        object = converted.into_iter().next().unwrap_or_default();
+    }
+    let ctx = exchange.context();
+    coerce(ctx.schema(), storage, &mut object, Defaults::Leave);
+    *stored = encode(kind, storage, &object);
+    let kv = KeyValue { value: stored.clone(), mod_revision: Revision(u64::MAX), ..nothing() };
+    let shown = served(exchange, &ctx, kind, [kv].into()).await?;
+    Ok(shown.into_iter().next().map(|kv| kv.value))
+}
+
+fn nothing() -> KeyValue {
+    KeyValue {
+        key: Bytes::new(),
+        value: Bytes::new(),
+        create_revision: Revision(0),
+        mod_revision: Revision(0),
+        version: 0,
+        lease: knarr_mvcc_core::LeaseId(0),
+    }
+}
+
+/// Stored objects as a watcher of the kind sees them.
+///
+/// # Errors
+/// When the kind is no longer served, or a webhook does not convert them.
+pub async fn watched(
+    exchange: Exchange,
+    kind: Arc<Kind>,
+    found: Vec<KeyValue>,
+) -> Result<Vec<KeyValue>, Status> {
+    let ctx = exchange.context();
+    // Its definition may have changed since the watch began.
+    let Kind { group, version, plural, .. } = &*kind;
+    let kind = ctx.catalog().resource(group, version, plural).ok_or_else(Status::no_such_path)?;
+    served(&exchange, &ctx, kind, found).await
+}
+
+/// A compare that fails the write of a custom object if its CRD has changed since the request
+/// began.
+pub fn by_same_definition(ctx: &Context, kind: &Kind) -> Option<Compare> {
+    let name = kind.group_resource().to_string();
+    let definition = ctx.views.definitions.get(&name).filter(|_| kind.custom)?;
+    let key = ctx.catalog().preferred(DEFINITIONS)?.key(&ObjectKey::new("", name));
+    let target = CompareTarget::Mod(definition.revision);
+    Some(Compare { range: KeyRange::single(key.into_bytes()), op: CompareOp::Equal, target })
+}

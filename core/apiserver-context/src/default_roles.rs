@@ -1,0 +1,158 @@
+//! The default RBAC roles and bindings, parsed from `data/rbac*.txt`.
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::{Feature, Features};
+use serde_json::{Value, json};
+
+use crate::rbac::Rule;
+
+/// `"false"` keeps an object as its administrator has it.
+pub const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
+const RBAC: &str = include_str!("../data/rbac.txt");
+/// The RBAC objects that feature gates add.
+const GATED_RBAC: [(Feature, &str); 2] = [
+    (Feature::ClusterTrustBundle, include_str!("../data/rbac_cluster_trust_bundle.txt")),
+    (Feature::PodCertificateRequest, include_str!("../data/rbac_pod_certificate_request.txt")),
+];
+const API: &str = "rbac.authorization.k8s.io";
+
+/// The RBAC objects of the tables. A role that is named again gets more rules.
+pub fn objects(features: Features) -> Vec<Value> {
+    let (mut objects, mut current) = (Vec::<Value>::new(), 0);
+    let gated = GATED_RBAC.iter().filter(|(gate, _)| features.has(*gate));
+    let lines = RBAC.lines().chain(gated.flat_map(|(_, table)| table.lines()));
+    for line in lines.filter(|line| !line.starts_with('#')) {
+        if let Some(line) = line.strip_prefix("  ") {
+            objects[current]["rules"].as_array_mut().expect("roles have rules").push(rule(line));
+            continue;
+        }
+        let new = object(line);
+        let is_same =
+            |old: &Value| old["kind"] == new["kind"] && old["metadata"] == new["metadata"];
+        current = objects.iter().position(is_same).unwrap_or(objects.len());
+        if current == objects.len() {
+            objects.push(new);
+        }
+    }
+    fill_aggregated(&mut objects);
+    objects
+}
+
+/// What the Node authorizer lets every node do: the rules of `system:node`, whatever became of
+/// that role.
+pub(crate) fn node_rules(features: Features) -> Vec<Rule> {
+    let role = |object: &&Value| {
+        object["kind"] == "ClusterRole" && object["metadata"]["name"] == "system:node"
+    };
+    let roles = objects(features);
+    let rules = roles.iter().find(role).and_then(|role| role["rules"].as_array());
+    rules.into_iter().flatten().map(Rule::of).collect()
+}
+
+fn rule(line: &str) -> Value {
+    let list = |word: &str| -> Vec<String> {
+        word.split(',').map(|w| if w == "core" { String::new() } else { w.to_owned() }).collect()
+    };
+    let words: Vec<&str> = line.split(' ').collect();
+    match words[..] {
+        [verbs, "URL", paths] => json!({"verbs": list(verbs), "nonResourceURLs": list(paths)}),
+        [verbs, groups, resources] => {
+            json!({"verbs": list(verbs), "apiGroups": list(groups), "resources": list(resources)})
+        }
+        [verbs, groups, resources, names] => json!({"verbs": list(verbs),
+            "apiGroups": list(groups), "resources": list(resources), "resourceNames": list(names)}),
+        _ => panic!("a rule of rbac.txt has three or four words: {line}"),
+    }
+}
+
+fn object(line: &str) -> Value {
+    let words: Vec<&str> = line.split(' ').collect();
+    let (kind, namespace, words) = match words[..] {
+        ["clusterrole", ref rest @ ..] => ("ClusterRole", None, rest),
+        ["clusterrolebinding", ref rest @ ..] => ("ClusterRoleBinding", None, rest),
+        ["role", namespace, ref rest @ ..] => ("Role", Some(namespace), rest),
+        ["rolebinding", namespace, ref rest @ ..] => ("RoleBinding", Some(namespace), rest),
+        _ => panic!("rbac.txt does not know {line}"),
+    };
+    let mut object = json!({
+        "apiVersion": format!("{API}/v1"), "kind": kind,
+        "metadata": {
+            "name": words[0],
+            "labels": {"kubernetes.io/bootstrapping": "rbac-defaults"},
+            "annotations": {AUTOUPDATE: "true"},
+        },
+    });
+    if let Some(namespace) = namespace {
+        object["metadata"]["namespace"] = namespace.into();
+    }
+    if kind.ends_with("Binding") {
+        let (role_kind, role) = words[1].split_once('/').unwrap_or(("ClusterRole", words[1]));
+        object["roleRef"] = json!({"apiGroup": API, "kind": role_kind, "name": role});
+        object["subjects"] = words[2..].iter().map(|word| subject(word)).collect();
+        return object;
+    }
+    object["rules"] = json!([]);
+    for word in &words[1..] {
+        match word.split_at(1) {
+            ("+", label) => object["metadata"]["labels"][format!("{API}/{label}")] = "true".into(),
+            (_, label) => {
+                let selector = json!({"matchLabels": {format!("{API}/{label}"): "true"}});
+                object["aggregationRule"] = json!({"clusterRoleSelectors": [selector]});
+            }
+        }
+    }
+    object
+}
+
+fn subject(word: &str) -> Value {
+    let (kind, name) = word.split_once(':').expect("Kind:name");
+    match (kind, name.split_once('/')) {
+        ("ServiceAccount", Some((namespace, name))) => {
+            json!({"kind": kind, "namespace": namespace, "name": name})
+        }
+        _ => json!({"apiGroup": API, "kind": kind, "name": name}),
+    }
+}
+
+/// Fills the rules of aggregated roles from the roles they select, innermost first, so that they
+/// work before the aggregation controller has looked at them.
+fn fill_aggregated(objects: &mut [Value]) {
+    let selected = |role: &Value| -> Option<String> {
+        let labels = role.pointer("/aggregationRule/clusterRoleSelectors/0/matchLabels")?;
+        labels.as_object()?.keys().next().cloned()
+    };
+    for name in ["view", "edit", "admin"] {
+        let is =
+            |object: &Value| object["kind"] == "ClusterRole" && object["metadata"]["name"] == name;
+        let Some(at) = objects.iter().position(is) else { continue };
+        let Some(label) = selected(&objects[at]) else { continue };
+        let parts = objects.iter().filter(|o| o["metadata"]["labels"].get(&label).is_some());
+        let rules = parts.flat_map(|o| o["rules"].as_array().cloned().unwrap_or_default());
+        objects[at]["rules"] = rules.collect();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bootstrap_cluster_roles_include_aggregated_rules() {
+        let objects = objects(Features::default());
+        let find = |name: &str| {
+            objects.iter().find(|o| o["metadata"]["name"] == name).expect("in the table")
+        };
+        let count = |name: &str| find(name)["rules"].as_array().expect("rules").len();
+        assert!(count("view") > 5);
+        assert!(count("edit") > count("view"));
+        assert!(count("admin") > count("edit"));
+        assert_eq!(find("cluster-admin")["rules"][0]["verbs"], json!(["*"]));
+        let binding = objects.iter().find(|o| o["kind"] == "RoleBinding").expect("in the table");
+        assert_eq!(binding["roleRef"]["kind"], "Role");
+        assert_eq!(binding["subjects"][0]["namespace"], "kube-system");
+    }
+}

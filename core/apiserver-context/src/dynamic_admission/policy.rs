@@ -1,0 +1,312 @@
+//! Definitions, bindings and parameters, shared by validating and mutating admission policies
+//! (upstream's `plugin/policy/generic`).
+
+use alloc::borrow::ToOwned;
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use knarr_api_core::{Kind, LabelSelector, ObjectKey};
+use knarr_cel_core::PolicyEnvironment;
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::attributes::Attributes;
+use crate::context::Context;
+use crate::custom;
+use crate::dynamic_admission::expression::{Expression, Variables};
+use crate::dynamic_admission::match_conditions::{MatchCondition, MatchConditions};
+use crate::dynamic_admission::matching::{FailurePolicy, MatchResources};
+use crate::dynamic_admission::webhooks::is_exempt;
+use crate::exchange::Exchange;
+
+/// The cost budget of a policy for one request and one parameter.
+pub const BUDGET: u64 = 10_000_000;
+
+/// A policy's validations or mutations.
+pub(crate) trait Rules: Sized {
+    /// Parses and compiles them from a `spec`.
+    fn read(spec: &Value, environment: PolicyEnvironment) -> Option<Self>;
+}
+
+/// All policies of one kind, with their bindings.
+#[derive(Clone)]
+pub struct Policies<R> {
+    policies: BTreeMap<String, Arc<Policy<R>>>,
+    /// By policy, then by name.
+    bindings: BTreeMap<String, BTreeMap<String, Arc<Binding>>>,
+}
+
+impl<R> Default for Policies<R> {
+    fn default() -> Self {
+        Self { policies: BTreeMap::new(), bindings: BTreeMap::new() }
+    }
+}
+
+impl<R: Rules> Policies<R> {
+    /// Adds, replaces or removes (`None`) a policy.
+    pub(crate) fn put_policy(&mut self, name: String, tree: Option<Value>) {
+        match tree.and_then(|tree| Policy::read(&tree["spec"])) {
+            Some(policy) => drop(self.policies.insert(name, policy.into())),
+            None => drop(self.policies.remove(&name)),
+        }
+    }
+
+    /// Adds, replaces or removes (`None`) a binding.
+    pub(crate) fn put_binding(&mut self, name: String, tree: Option<Value>) {
+        self.bindings.retain(|_, bound| {
+            bound.remove(&name);
+            !bound.is_empty()
+        });
+        if let Some(mut binding) = tree.and_then(|tree| Binding::deserialize(&tree["spec"]).ok()) {
+            binding.match_resources = binding.match_resources.all_without_rules();
+            let bound = self.bindings.entry(binding.policy_name.clone()).or_default();
+            bound.insert(name, binding.into());
+        }
+    }
+
+    /// The invocations for a request, sorted by name.
+    pub async fn invocations(
+        &self,
+        exchange: &Exchange,
+        attributes: &Attributes<'_>,
+        object: &Value,
+    ) -> Vec<Invocation<R>> {
+        let mut out = Vec::new();
+        let ctx = exchange.context();
+        for (name, bound) in self.bindings.iter().filter(|_| !is_exempt(attributes.kind)) {
+            let Some(policy) = self.policies.get(name) else { continue };
+            let invocation = |binding, uses| {
+                let (name, policy) = (name.clone(), policy.clone());
+                Invocation { name, policy, binding, uses }
+            };
+            let Kinds { object: kind, params } = match policy.concerns(&ctx, attributes, object) {
+                Ok(Some(kinds)) => kinds,
+                Ok(None) => continue,
+                Err(why) => {
+                    let why = format!("failed to configure policy: {why}");
+                    out.push(invocation(None, Err(why)));
+                    continue;
+                }
+            };
+            for (name, binding) in bound {
+                let matching = &binding.match_resources;
+                let found = match matching.matching_kind(&ctx, attributes, object) {
+                    Ok(None) => continue,
+                    Ok(_) => {
+                        binding.params(exchange, params.as_deref(), attributes.namespace).await
+                    }
+                    Err(status) => Err(status.message),
+                };
+                let invocation = |uses| invocation(Some((name.clone(), binding.clone())), uses);
+                match found {
+                    Ok(all) => out.extend(
+                        all.into_iter()
+                            .map(|params| invocation(Ok(Uses { kind: kind.clone(), params }))),
+                    ),
+                    Err(why) => {
+                        out.push(invocation(Err(format!("failed to configure binding: {why}"))));
+                    }
+                }
+            }
+        }
+        out
+    }
+}
+
+/// One evaluation: a policy, a binding and a parameter.
+pub struct Invocation<R> {
+    /// The policy's name.
+    pub name: String,
+    /// The compiled policy.
+    pub policy: Arc<Policy<R>>,
+    /// `None` if the policy itself is misconfigured.
+    pub binding: Option<(String, Arc<Binding>)>,
+    /// The inputs, or the configuration error.
+    pub uses: Result<Uses, String>,
+}
+
+/// The inputs of an invocation.
+pub struct Uses {
+    /// The version that the object is converted to.
+    pub kind: Arc<Kind>,
+    /// `Null` if the policy has no parameter.
+    pub params: Value,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct PolicySpec {
+    param_kind: Option<ParamKind>,
+    match_constraints: MatchResources,
+    match_conditions: Vec<MatchCondition>,
+    variables: Vec<Variable>,
+    failure_policy: FailurePolicy,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ParamKind {
+    api_version: String,
+    kind: String,
+}
+
+#[derive(Deserialize)]
+struct Variable {
+    name: String,
+    expression: String,
+}
+
+/// A compiled policy.
+pub struct Policy<R> {
+    param_kind: Option<ParamKind>,
+    matching: MatchResources,
+    /// `spec.matchConditions`.
+    pub conditions: MatchConditions,
+    variables: Vec<(String, Expression)>,
+    /// Applies to configuration and evaluation errors.
+    pub failure_policy: FailurePolicy,
+    /// The validations or mutations.
+    pub rules: R,
+}
+
+struct Kinds {
+    object: Arc<Kind>,
+    params: Option<Arc<Kind>>,
+}
+
+impl<R: Rules> Policy<R> {
+    fn read(tree: &Value) -> Option<Self> {
+        let spec = PolicySpec::deserialize(tree).ok()?;
+        let mut environment = PolicyEnvironment::new(spec.param_kind.is_some());
+        let conditions = MatchConditions::new(&environment.rules, spec.match_conditions);
+        let mut variables = Vec::new();
+        for Variable { name, expression } in spec.variables {
+            let (expression, ty) = Expression::typed(&environment.rules, expression, &[]);
+            environment.define(&name, &ty);
+            variables.push((name, expression));
+        }
+        Some(Self {
+            param_kind: spec.param_kind,
+            matching: spec.match_constraints,
+            conditions,
+            variables,
+            failure_policy: spec.failure_policy,
+            rules: R::read(tree, environment)?,
+        })
+    }
+
+    /// What the policy works with, if the request is its business.
+    ///
+    /// # Errors
+    /// When the policy cannot be used like this.
+    fn concerns(
+        &self,
+        ctx: &Context,
+        attributes: &Attributes<'_>,
+        object: &Value,
+    ) -> Result<Option<Kinds>, String> {
+        let kind = self.matching.matching_kind(ctx, attributes, object);
+        let Some(kind) = kind.map_err(|status| status.message)? else { return Ok(None) };
+        let Some(ParamKind { api_version, kind: name }) = &self.param_kind else {
+            return Ok(Some(Kinds { object: kind, params: None }));
+        };
+        let params = ctx.catalog().kind(api_version, name).cloned().ok_or_else(|| {
+            let slash = if api_version.contains('/') { "" } else { "/" };
+            let name = format!("{slash}{api_version}, Kind={name}");
+            format!("failed to find resource referenced by paramKind: '{name}'")
+        });
+        Ok(Some(Kinds { object: kind, params: Some(params?) }))
+    }
+
+    /// Computes the policy's own variables.
+    ///
+    /// # Errors
+    /// When nothing is left to go on with.
+    pub fn define(&self, variables: &mut Variables<'_>, budget: &mut u64) -> Result<(), String> {
+        let mut all = self.variables.iter();
+        all.try_for_each(|(name, expression)| variables.define(name, expression, budget))
+    }
+}
+
+/// ValidatingAdmissionPolicyBindingSpec and MutatingAdmissionPolicyBindingSpec
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Binding {
+    policy_name: String,
+    #[serde(default)]
+    param_ref: Option<ParamRef>,
+    #[serde(default)]
+    match_resources: MatchResources,
+    /// `Deny`, `Warn` and `Audit`; empty for mutating policies.
+    #[serde(default)]
+    pub validation_actions: Vec<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct ParamRef {
+    name: String,
+    namespace: String,
+    selector: Value,
+    parameter_not_found_action: String,
+}
+
+impl Binding {
+    /// What `params` stands for, one after the other; `Null` without any.
+    ///
+    /// # Errors
+    /// When the binding cannot be used like this.
+    async fn params(
+        &self,
+        exchange: &Exchange,
+        kind: Option<&Kind>,
+        namespace: &str,
+    ) -> Result<Vec<Value>, String> {
+        let (Some(kind), Some(wanted)) = (kind, &self.param_ref) else {
+            return Ok([Value::Null].into());
+        };
+        let namespace = match (kind.namespaced(), &*wanted.namespace) {
+            (true, "") if namespace.is_empty() => {
+                Err("cannot use namespaced paramRef in policy binding that matches cluster-scoped \
+                 resources")
+            }
+            (true, "") => Ok(namespace),
+            (true, own) => Ok(own),
+            (false, "") => Ok(""),
+            (false, _) => {
+                Err("paramRef.namespace must not be provided for a cluster-scoped `paramKind`")
+            }
+        }?;
+        let snapshot = exchange.context().snapshot;
+        let found = match (&*wanted.name, namespace) {
+            ("", "") => snapshot.prefix(&kind.prefix()),
+            ("", namespace) => snapshot.prefix(&kind.namespace_prefix(namespace)),
+            (name, _) => snapshot.get(kind, &ObjectKey::new(namespace, name)).into_iter().collect(),
+        };
+        let found = custom::trees(exchange, kind, found).await;
+        let mut params = found.map_err(|status| status.message)?;
+        if wanted.name.is_empty() {
+            let selector = LabelSelector::from_object(&wanted.selector).unwrap_or_default();
+            params.retain(|tree| selector.matches(&tree["metadata"]["labels"]));
+        }
+        if params.is_empty() && wanted.parameter_not_found_action == "Deny" {
+            return Err(
+                "no params found for policy binding with `Deny` parameterNotFoundAction".to_owned()
+            );
+        }
+        Ok(params)
+    }
+}
+
+/// Whether a mutating webhook or policy runs again after later changes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+pub enum ReinvocationPolicy {
+    /// It runs once.
+    #[default]
+    Never,
+    /// It runs a second time if the object changed.
+    IfNeeded,
+}

@@ -1,0 +1,83 @@
+//! The compiled validations of a ValidatingAdmissionPolicy.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::Reason;
+use knarr_cel_core::{PolicyEnvironment, Type};
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::dynamic_admission::expression::Expression;
+use crate::dynamic_admission::policy::Rules;
+
+/// `spec.validations` and `spec.auditAnnotations`
+#[derive(Clone)]
+pub struct Validations {
+    /// In the policy's order.
+    pub validations: Vec<Validation>,
+    /// Keys and their value expressions.
+    pub audit_annotations: Vec<(String, Expression)>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct AuditAnnotation {
+    key: String,
+    value_expression: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct ValidationSpec {
+    expression: String,
+    message: String,
+    message_expression: String,
+    reason: String,
+}
+
+/// One entry of `spec.validations`.
+#[derive(Clone)]
+pub struct Validation {
+    /// Must evaluate to true.
+    pub expression: Expression,
+    /// The message, unless `message_expression` yields one.
+    pub message: String,
+    /// Computes the message.
+    pub message_expression: Option<Expression>,
+    /// The reason in the denial's Status.
+    pub reason: Reason,
+}
+
+impl Rules for Validations {
+    fn read(spec: &Value, environment: PolicyEnvironment) -> Option<Self> {
+        let validations = Option::<Vec<ValidationSpec>>::deserialize(&spec["validations"]).ok()?;
+        let validation = |validation| Validation::new(validation, &environment);
+        let annotations = Option::<Vec<_>>::deserialize(&spec["auditAnnotations"]).ok()?;
+        let annotation = |AuditAnnotation { key, value_expression }| {
+            let types = [Type::String, Type::Null];
+            (key, Expression::new(&environment.messages, value_expression, &types))
+        };
+        Some(Self {
+            validations: validations.unwrap_or_default().into_iter().map(validation).collect(),
+            audit_annotations: annotations
+                .unwrap_or_default()
+                .into_iter()
+                .map(annotation)
+                .collect(),
+        })
+    }
+}
+
+impl Validation {
+    fn new(spec: ValidationSpec, environment: &PolicyEnvironment) -> Self {
+        let message = Some(spec.message_expression).filter(|text| !text.is_empty());
+        let message = message.map(|m| Expression::new(&environment.messages, m, &[Type::String]));
+        Self {
+            expression: Expression::new(&environment.rules, spec.expression, &[Type::Bool]),
+            message: spec.message,
+            message_expression: message,
+            reason: Reason::parse(&spec.reason).unwrap_or(Reason::Invalid),
+        }
+    }
+}

@@ -1,0 +1,328 @@
+//! Caches derived from the keyspace: RBAC, the objects that each node's Pods reference, and the
+//! catalog with custom kinds.
+//!
+//! A view is a cursor over the history and is as fresh as the snapshot it was advanced to, so an
+//! acknowledged binding applies to the next request. A request may hold a view for a long time;
+//! updates are copy-on-write.
+//!
+//! To add one, add a field, and an entry in [`SOURCES`] for each resource it is derived from.
+
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use bytes::Bytes;
+use knarr_api_core::{Catalog, Features, GroupResource, Kind, ObjectKey};
+use knarr_encryption_core::MARK;
+use knarr_flowcontrol_core::Classes;
+use knarr_mvcc_core::{Event, KeyRange, Revision};
+use knarr_schema_core::Schema;
+use serde_json::Value;
+
+use crate::api_services::ApiServices;
+use crate::convert::served_builtin;
+use crate::crd::{Declared, declared_by};
+use crate::default_roles;
+use crate::dynamic_admission::mutations::Mutations;
+use crate::dynamic_admission::policy::Policies;
+use crate::dynamic_admission::validations::Validations;
+use crate::dynamic_admission::webhooks::Webhooks;
+use crate::node_authorizer::Placement;
+use crate::object::{Snapshot, key_of, tree};
+use crate::rbac::{self, Rbac, Rule};
+use crate::stored::has_known_version;
+
+/// The group of webhook configurations and admission policies.
+pub const ADMISSION: &str = "admissionregistration.k8s.io";
+const FLOW_CONTROL: &str = "flowcontrol.apiserver.k8s.io";
+
+/// Applies an object's change to a view.
+type Put = fn(&mut Views, &Kind, ObjectKey, &Change);
+
+/// The resources that the views are built from.
+const SOURCES: &[(GroupResource<'_>, Put)] = &[
+    (GroupResource { group: rbac::GROUP, resource: "roles" }, Views::put_rights),
+    (GroupResource { group: rbac::GROUP, resource: "clusterroles" }, Views::put_rights),
+    (GroupResource { group: rbac::GROUP, resource: "rolebindings" }, Views::put_rights),
+    (GroupResource { group: rbac::GROUP, resource: "clusterrolebindings" }, Views::put_rights),
+    (
+        GroupResource { group: "apiextensions.k8s.io", resource: "customresourcedefinitions" },
+        Views::put_definition,
+    ),
+    (GroupResource { group: "", resource: "pods" }, Views::put_pod),
+    (
+        GroupResource { group: "apiregistration.k8s.io", resource: "apiservices" },
+        |views, _, object, change| {
+            Arc::make_mut(&mut views.api_services).put(object.name, change.new_tree());
+        },
+    ),
+    (
+        GroupResource { group: ADMISSION, resource: "mutatingwebhookconfigurations" },
+        |views, _, object, change| {
+            Arc::make_mut(&mut views.mutating_webhooks).put(object.name, change.new_tree());
+        },
+    ),
+    (
+        GroupResource { group: ADMISSION, resource: "validatingwebhookconfigurations" },
+        |views, _, object, change| {
+            Arc::make_mut(&mut views.validating_webhooks).put(object.name, change.new_tree());
+        },
+    ),
+    (GroupResource { group: FLOW_CONTROL, resource: "flowschemas" }, |views, _, object, change| {
+        Arc::make_mut(&mut views.flow).put_schema(&object.name, change.new_tree().as_ref());
+    }),
+    (
+        GroupResource { group: FLOW_CONTROL, resource: "prioritylevelconfigurations" },
+        |views, _, object, change| {
+            Arc::make_mut(&mut views.flow).put_level(&object.name, change.new_tree().as_ref());
+        },
+    ),
+    (
+        GroupResource { group: ADMISSION, resource: "validatingadmissionpolicies" },
+        |views, _, object, change| {
+            Arc::make_mut(&mut views.validating_policies)
+                .put_policy(object.name, change.new_tree());
+        },
+    ),
+    (
+        GroupResource { group: ADMISSION, resource: "mutatingadmissionpolicies" },
+        |views, _, object, change| {
+            Arc::make_mut(&mut views.mutating_policies).put_policy(object.name, change.new_tree());
+        },
+    ),
+    (
+        GroupResource { group: ADMISSION, resource: "mutatingadmissionpolicybindings" },
+        |views, _, object, change| {
+            Arc::make_mut(&mut views.mutating_policies).put_binding(object.name, change.new_tree());
+        },
+    ),
+    (
+        GroupResource { group: ADMISSION, resource: "validatingadmissionpolicybindings" },
+        |views, _, object, change| {
+            Arc::make_mut(&mut views.validating_policies)
+                .put_binding(object.name, change.new_tree());
+        },
+    ),
+];
+
+/// An object before and after a change, where known.
+struct Change {
+    old: Option<Bytes>,
+    new: Option<Bytes>,
+    revision: Revision,
+}
+
+impl Change {
+    fn new_tree(&self) -> Option<Value> {
+        tree(self.new.as_ref()?).ok()
+    }
+}
+
+/// A CustomResourceDefinition.
+#[derive(Debug)]
+pub struct Definition {
+    /// The CRD without its versions, whose schemas are large.
+    pub tree: Value,
+    stored: Bytes,
+    /// The revision of this version of it.
+    pub revision: Revision,
+    /// The revision at which its versions last changed.
+    since: Revision,
+    declared: Vec<Declared>,
+}
+
+/// Derived state at one revision.
+#[derive(Clone)]
+pub struct Views {
+    revision: Revision,
+    sources: Arc<[(Arc<Kind>, KeyRange, Put)]>,
+    builtin: Arc<Catalog>,
+    builtin_schema: Arc<Schema>,
+    /// By name.
+    pub definitions: Arc<BTreeMap<String, Arc<Definition>>>,
+    /// Whether the catalog lags behind the definitions.
+    undeclared: bool,
+    /// Whether a webhook or policy could not be decrypted.
+    lacks_policies: bool,
+    /// Whether a Pod could not be decrypted, so that its node is unknown.
+    lacks_pods: bool,
+    /// Built-in and custom kinds.
+    pub catalog: Arc<Catalog>,
+    /// The types behind them.
+    pub schema: Arc<Schema>,
+    /// Roles and their bindings.
+    pub rbac: Arc<Rbac>,
+    /// Which Pods each node runs, and what they refer to.
+    pub(crate) placement: Arc<Placement>,
+    /// The static rules for all nodes.
+    pub(crate) node_rules: Arc<[Rule]>,
+    /// From MutatingWebhookConfigurations.
+    pub mutating_webhooks: Arc<Webhooks>,
+    /// From ValidatingWebhookConfigurations.
+    pub validating_webhooks: Arc<Webhooks>,
+    /// MutatingAdmissionPolicies and their bindings.
+    pub mutating_policies: Arc<Policies<Mutations>>,
+    /// ValidatingAdmissionPolicies and their bindings.
+    pub validating_policies: Arc<Policies<Validations>>,
+    /// The aggregated group versions.
+    pub api_services: Arc<ApiServices>,
+    /// Classifies requests by priority level and flow.
+    pub flow: Arc<Classes>,
+}
+
+impl Views {
+    /// Views of an empty keyspace, without optional features.
+    pub fn new(schema: Schema) -> Self {
+        Self::with_features(schema, Features::default())
+    }
+
+    /// Views of an empty keyspace.
+    pub fn with_features(schema: Schema, features: Features) -> Self {
+        let catalog = Arc::new(Catalog::enabled(features));
+        let sources = SOURCES.iter();
+        let sources = sources
+            .filter_map(|(resource, put)| {
+                let kind = catalog.preferred(*resource)?;
+                Some((kind.clone(), KeyRange::prefix(kind.prefix().into_bytes()), *put))
+            })
+            .collect();
+        let schema = Arc::new(schema);
+        Self {
+            revision: Revision(0),
+            sources,
+            builtin: catalog.clone(),
+            builtin_schema: schema.clone(),
+            definitions: Arc::default(),
+            undeclared: false,
+            lacks_policies: false,
+            lacks_pods: false,
+            catalog,
+            schema,
+            rbac: Arc::default(),
+            placement: Arc::default(),
+            node_rules: default_roles::node_rules(features).into(),
+            mutating_webhooks: Arc::default(),
+            validating_webhooks: Arc::default(),
+            mutating_policies: Arc::default(),
+            validating_policies: Arc::default(),
+            api_services: Arc::default(),
+            flow: Classes::mandatory().into(),
+        }
+    }
+
+    /// The revision these views show.
+    pub fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    /// Whether all admission webhooks and policies could be read. If not, [`Self::begin_anew`]
+    /// loads them once they can be decrypted.
+    pub fn has_all_policies(&self) -> bool {
+        !self.lacks_policies
+    }
+
+    /// Advances the views to the snapshot's revision, rebuilding them if the history in between is
+    /// gone.
+    pub fn advance(&mut self, snapshot: &Snapshot) {
+        for (kind, range, put) in &*self.sources.clone() {
+            let known = self.revision != Revision(0);
+            match snapshot.changes(range, self.revision).filter(|_| known) {
+                Some(events) => {
+                    for Event { key, old, new, revision, .. } in events {
+                        let [old, new] = [old, new].map(|kv| kv.map(|kv| kv.value));
+                        self.look_for_policy(kind, new.as_deref());
+                        put(self, kind, key_of(kind, &key), &Change { old, new, revision });
+                    }
+                }
+                None if known => return self.begin_anew(snapshot),
+                None => {
+                    for kv in snapshot.all(range) {
+                        let revision = kv.mod_revision;
+                        self.look_for_policy(kind, Some(&kv.value));
+                        let change = Change { old: None, new: Some(kv.value), revision };
+                        put(self, kind, key_of(kind, &kv.key), &change);
+                    }
+                }
+            }
+        }
+        if core::mem::take(&mut self.undeclared) {
+            self.declare();
+        }
+        self.revision = snapshot.revision();
+    }
+
+    fn look_for_policy(&mut self, kind: &Kind, stored: Option<&[u8]>) {
+        let is_unreadable = stored.is_some_and(|stored| stored.starts_with(MARK));
+        self.lacks_policies |= kind.group == ADMISSION && is_unreadable;
+    }
+
+    /// Rebuilds the views from the snapshot, dropping deleted objects.
+    pub fn begin_anew(&mut self, snapshot: &Snapshot) {
+        self.revision = Revision(0);
+        self.lacks_policies = false;
+        self.lacks_pods = false;
+        self.rbac = Arc::default();
+        self.placement = Arc::default();
+        self.definitions = Arc::default();
+        self.mutating_webhooks = Arc::default();
+        self.validating_webhooks = Arc::default();
+        self.mutating_policies = Arc::default();
+        self.validating_policies = Arc::default();
+        self.api_services = Arc::default();
+        self.flow = Classes::mandatory().into();
+        self.undeclared = true;
+        self.advance(snapshot);
+    }
+
+    fn put_rights(&mut self, kind: &Kind, object: ObjectKey, change: &Change) {
+        let key = (object.namespace, object.name);
+        Arc::make_mut(&mut self.rbac).put(&kind.plural, key, change.new_tree().as_ref());
+    }
+
+    fn put_definition(&mut self, kind: &Kind, object: ObjectKey, change: &Change) {
+        let definitions = Arc::make_mut(&mut self.definitions);
+        let stored = change.new.as_ref().filter(|new| has_known_version(kind, new));
+        let stored = stored.map(|stored| served_builtin(kind, stored));
+        let Some((mut object_tree, stored)) = stored.and_then(|it| Some((tree(&it).ok()?, it)))
+        else {
+            self.undeclared |= definitions.remove(&object.name).is_some();
+            return;
+        };
+        let (revision, old) = (change.revision, definitions.get(&object.name));
+        let versions = &object_tree["spec"]["versions"];
+        let is_same = |old: &&Arc<Definition>| {
+            tree(&old.stored).is_ok_and(|old| old["spec"]["versions"] == *versions)
+        };
+        let since = old.filter(is_same).map_or(revision, |old| old.since);
+        let declared = declared_by(&object_tree, since.0, old.map_or(&[], |old| &old.declared));
+        object_tree["spec"]["versions"].take();
+        self.undeclared = true;
+        let definition = Definition { tree: object_tree, stored, revision, since, declared };
+        definitions.insert(object.name, Arc::new(definition));
+    }
+
+    fn put_pod(&mut self, _: &Kind, object: ObjectKey, change: &Change) {
+        self.lacks_pods |= change.new.as_ref().is_some_and(|new| new.starts_with(MARK));
+        Placement::put(&mut self.placement, object, change.old.as_deref(), change.new.as_deref());
+    }
+
+    /// The Pods of a node at `revision`; `None` if the views cannot tell.
+    pub fn pods_of(
+        &self,
+        node: &str,
+        revision: Revision,
+    ) -> Option<impl Iterator<Item = &ObjectKey> + use<'_>> {
+        (self.revision == revision && !self.lacks_pods).then(|| self.placement.pods_of(node))
+    }
+
+    /// Rebuilds the catalog and the schema from shared parts; nothing is parsed.
+    fn declare(&mut self) {
+        let declared = || self.definitions.values().flat_map(|definition| &definition.declared);
+        let types = declared().map(|declared| declared.schema.clone());
+        let schema = types.fold((*self.builtin_schema).clone(), Schema::with_type);
+        let served = declared().filter(|declared| declared.is_served);
+        let catalog = (*self.builtin).clone().with(served.map(|declared| declared.kind.clone()));
+        (self.schema, self.catalog) = (Arc::new(schema), Arc::new(catalog));
+    }
+}

@@ -1,0 +1,70 @@
+//! Preparation and validation of APIServices.
+
+use alloc::format;
+use alloc::vec::Vec;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use jiff::Timestamp;
+use knarr_api_core::{Cause, names};
+use knarr_apiserver_context_core::metadata::seconds;
+use knarr_apiserver_context_core::object::set;
+use serde_json::{Value, json};
+
+use crate::part::Part;
+
+/// A local APIService is available at once.
+pub(crate) fn prepare(tree: &mut Value, now: Timestamp) {
+    if tree["spec"]["service"].is_null() {
+        let condition = json!({"type": "Available", "status": "True",
+            "lastTransitionTime": seconds(now), "reason": "Local",
+            "message": "Local APIServices are always available"});
+        set(tree, &["status", "conditions"], json!([condition]));
+    }
+}
+
+pub(crate) fn validate(tree: &Value, out: &mut Vec<Cause>) {
+    let root = Part::root(tree);
+    let spec = root.get("spec");
+    let (group, version) = (spec.get("group"), spec.get("version"));
+    let (name, wanted) =
+        (root.get("metadata").get("name"), format!("{}.{}", version.text(), group.text()));
+    if name.text() != wanted {
+        name.invalid(&format!("must be `spec.version+\".\"+spec.group`: {wanted:?}"), out);
+    }
+    if group.is_empty() && version.text() != "v1" {
+        group.required("only v1 may have an empty group and it better be legacy kube", out);
+    }
+    group.if_set_follows(names::dns1123_subdomain, out);
+    version.follows(names::dns1035_label, out);
+    for (field, most) in [("groupPriorityMinimum", 20_000), ("versionPriority", 1000)] {
+        let priority = spec.get(field);
+        if !(1..=most).contains(&priority.int().unwrap_or(0)) {
+            let why = format!("must be positive and less than {most}");
+            priority.invalid_as(&priority.int().unwrap_or(0).into(), &why, out);
+        }
+    }
+    let (service, bundle) = (spec.get("service"), spec.get("caBundle"));
+    let insecure = spec.get("insecureSkipTLSVerify");
+    let (is_insecure, has_bundle) = (*insecure.value == true, !bundle.is_empty());
+    if !service.is_set() {
+        if has_bundle {
+            let bytes = STANDARD.decode(bundle.text()).map_or(0, |pem| pem.len());
+            let shown = format!("{bytes} bytes").into();
+            bundle.invalid_as(&shown, "local APIServices may not have a caBundle", out);
+        }
+        if is_insecure {
+            insecure.invalid("local APIServices may not have insecureSkipTLSVerify", out);
+        }
+        return;
+    }
+    service.get("namespace").must_be(out);
+    service.get("name").must_be(out);
+    let port = service.get("port");
+    if port.int().is_some_and(|port| !(1..=65_535).contains(&port)) {
+        port.invalid("port is not valid: must be between 1 and 65535, inclusive", out);
+    }
+    if is_insecure && has_bundle {
+        insecure.invalid("may not be true if caBundle is present", out);
+    }
+}

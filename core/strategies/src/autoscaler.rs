@@ -1,0 +1,225 @@
+//! Validation of HorizontalPodAutoscalers.
+
+use alloc::format;
+use alloc::vec::Vec;
+
+use knarr_api_core::{Cause, Feature, names};
+use knarr_apiserver_context_core::Attributes;
+use serde_json::Value;
+
+use crate::formats;
+use crate::part::Part;
+
+const SOURCES: [(&str, &str); 5] = [
+    ("ContainerResource", "containerResource"),
+    ("External", "external"),
+    ("Object", "object"),
+    ("Pods", "pods"),
+    ("Resource", "resource"),
+];
+const SELECT_POLICIES: [&str; 3] = ["Disabled", "Max", "Min"];
+const MAX_WINDOW: i64 = 3600;
+const MAX_PERIOD: i64 = 1800;
+
+pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Cause>) {
+    let (spec, live) = (Part::root(tree).get("spec"), attributes.old);
+    let (least, most) = (spec.get("minReplicas"), spec.get("maxReplicas"));
+    let had_zero = live.is_some_and(|live| live["spec"]["minReplicas"] == 0);
+    let low = i64::from(!had_zero && !attributes.features.has(Feature::HpaScaleToZero));
+    if least.int().is_some_and(|least| least < low) {
+        least.invalid(&format!("must be greater than or equal to {low}"), out);
+    }
+    let count = most.int().unwrap_or(0);
+    match count {
+        0 => most.required("must be set and greater than 0", out),
+        ..0 => most.invalid("must be greater than or equal to 1", out),
+        _ => {}
+    }
+    if least.int().is_some_and(|least| count < least) {
+        most.invalid("must be greater than or equal to `minReplicas`", out);
+    }
+    let target = spec.get("scaleTargetRef");
+    let same = |field: &str| {
+        live.is_some_and(|live| {
+            live["spec"]["scaleTargetRef"][field] == tree["spec"]["scaleTargetRef"][field]
+        })
+    };
+    reference(&target, out);
+    if !(same("apiVersion") && same("kind")) {
+        let in_core = target.get("kind").text() == "ReplicationController";
+        version(&target.get("apiVersion"), in_core, out);
+    }
+    let metrics = spec.get("metrics");
+    metrics.items().for_each(|one| metric(&one, out));
+    let scales_from_zero = |one: Part<'_>| ["Object", "External"].contains(&one.get("type").text());
+    if least.int() == Some(0) && !metrics.items().any(scales_from_zero) {
+        let why = "must specify at least one Object or External metric to support scaling to zero \
+                   replicas";
+        metrics.forbidden(why, out);
+    }
+    for direction in ["scaleUp", "scaleDown"] {
+        rules(&spec.get("behavior").get(direction), out);
+    }
+}
+
+/// A CrossVersionObjectReference, its version aside.
+fn reference(part: &Part<'_>, out: &mut Vec<Cause>) {
+    for field in ["kind", "name"] {
+        part.get(field).must_follow(names::path_segment, out);
+    }
+}
+
+fn version(part: &Part<'_>, may_be_core: bool, out: &mut Vec<Cause>) {
+    match part.text().split('/').count() {
+        count @ (1 | 2) if !may_be_core && (count == 1 || part.text().starts_with('/')) => {
+            part.invalid("apiVersion must specify API group", out)
+        }
+        1 | 2 => {}
+        _ => {
+            let why = format!("unexpected GroupVersion string: {}", part.text());
+            part.invalid(&why, out);
+        }
+    }
+}
+
+fn metric(part: &Part<'_>, out: &mut Vec<Cause>) {
+    let kind = part.get("type");
+    let field = SOURCES.iter().find(|(name, _)| *name == kind.text()).map(|(_, field)| *field);
+    if kind.is_empty() {
+        kind.required("must specify a metric source type", out);
+    }
+    if field.is_none() {
+        // Upstream finds it twice.
+        let kinds = SOURCES.map(|(name, _)| name);
+        kind.not_supported(&kinds, out);
+        kind.not_supported(&kinds, out);
+    }
+    if let Some(field) = field {
+        let source = part.get(field);
+        match source.is_set() {
+            true => check_source(&source, field, out),
+            false => source.required("must populate information for the given metric source", out),
+        }
+    }
+    let set = SOURCES.iter().filter(|(_, source)| part.get(source).is_set());
+    let set: Vec<&str> = set.map(|(_, source)| *source).collect();
+    for other in set.iter().filter(|other| set.len() > 1 && Some(**other) != field) {
+        part.get(other).forbidden("must populate the given metric source only", out);
+    }
+}
+
+fn check_source(source: &Part<'_>, field: &str, out: &mut Vec<Cause>) {
+    let target = source.get("target");
+    let [value, average, utilization] =
+        ["value", "averageValue", "averageUtilization"].map(|name| target.get(name));
+    if field == "object" {
+        reference(&source.get("describedObject"), out);
+        version(&source.get("describedObject").get("apiVersion"), true, out);
+    }
+    if field == "containerResource" {
+        source.get("container").must_follow(names::dns1123_label, out);
+    }
+    if ["resource", "containerResource"].contains(&field) {
+        let name = source.get("name");
+        if name.is_empty() {
+            name.required("must specify a resource name", out);
+        } else if field == "containerResource" {
+            formats::resource_name(&name, name.text(), out);
+        }
+    } else {
+        let name = source.get("metric").get("name");
+        match name.is_empty() {
+            true => name.required("must specify a metric name", out),
+            false => name.follows(names::path_segment, out),
+        }
+    }
+    check_target(&target, out);
+    match field {
+        "resource" | "containerResource" => {
+            if !utilization.is_set() && !average.is_set() {
+                let why = "must set either a target raw value or a target utilization";
+                utilization.required(why, out);
+            }
+            if utilization.is_set() && average.is_set() {
+                let why = "may not set both a target raw value and a target utilization";
+                average.forbidden(why, out);
+            }
+        }
+        "pods" if !average.is_set() => {
+            average.required("must specify a positive target averageValue", out);
+        }
+        "object" if !value.is_set() && !average.is_set() => {
+            average.required("must set either a target value or averageValue", out);
+        }
+        "external" if !value.is_set() && !average.is_set() => {
+            let why = "must set either a target value for metric or a per-pod target";
+            average.required(why, out);
+        }
+        "external" if value.is_set() && average.is_set() => {
+            let why = "may not set both a target value for metric and a per-pod target";
+            value.forbidden(why, out);
+        }
+        _ => {}
+    }
+}
+
+fn check_target(target: &Part<'_>, out: &mut Vec<Cause>) {
+    let kind = target.get("type");
+    if kind.is_empty() {
+        kind.required("must specify a metric target type", out);
+    }
+    if !["Utilization", "Value", "AverageValue"].contains(&kind.text()) {
+        kind.invalid("must be either Utilization, Value, or AverageValue", out);
+    }
+    for name in ["value", "averageValue"] {
+        let part = target.get(name);
+        if part.is_set() && formats::quantity(part.value).is_some_and(|one| one.signum() != 1) {
+            part.invalid("must be positive", out);
+        }
+    }
+    let utilization = target.get("averageUtilization");
+    if utilization.int().is_some_and(|percent| percent < 1) {
+        utilization.invalid("must be greater than 0", out);
+    }
+}
+
+/// HPAScalingRules.
+fn rules(part: &Part<'_>, out: &mut Vec<Cause>) {
+    if !part.is_set() {
+        return;
+    }
+    let window = part.get("stabilizationWindowSeconds");
+    match window.int() {
+        Some(..0) => window.invalid("must be greater than or equal to zero", out),
+        Some(seconds) if seconds > MAX_WINDOW => {
+            window.invalid(&format!("must be less than or equal to {MAX_WINDOW}"), out);
+        }
+        _ => {}
+    }
+    let select = part.get("selectPolicy");
+    if select.is_set() && !SELECT_POLICIES.contains(&select.text()) {
+        select.not_supported(&SELECT_POLICIES, out);
+    }
+    let policies = part.get("policies");
+    if policies.is_empty() {
+        policies.required("must specify at least one Policy", out);
+    }
+    for policy in policies.items() {
+        let (kind, period) = (policy.get("type"), policy.get("periodSeconds"));
+        if !["Percent", "Pods"].contains(&kind.text()) {
+            kind.not_supported(&["Percent", "Pods"], out);
+        }
+        for part in [&policy.get("value"), &period] {
+            if part.int().unwrap_or(0) <= 0 {
+                part.invalid("must be greater than zero", out);
+            }
+        }
+        if period.int().is_some_and(|period| period > MAX_PERIOD) {
+            period.invalid(&format!("must be less than or equal to {MAX_PERIOD}"), out);
+        }
+    }
+    let tolerance = part.get("tolerance");
+    if formats::quantity(tolerance.value).is_some_and(|one| one.signum() < 0) {
+        tolerance.invalid("must be greater than or equal to 0", out);
+    }
+}

@@ -1,0 +1,192 @@
+//! Preparation and validation of CertificateSigningRequests. The requester and the request are
+//! immutable; approvers and signers each write their own part of the status.
+
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::vec::Vec;
+
+use jiff::Timestamp;
+use knarr_api_core::{Cause, names};
+use knarr_apiserver_context_core::metadata::seconds;
+use knarr_apiserver_context_core::object::{set, text};
+use knarr_apiserver_context_core::references::items;
+use knarr_apiserver_context_core::signers::certificate_request;
+use knarr_apiserver_context_core::{Attributes, User};
+use serde_json::{Value, json};
+
+use crate::part::Part;
+
+const ANSWERS: [&str; 2] = ["Approved", "Denied"];
+const LEGACY: &str = "kubernetes.io/legacy-unknown";
+const MAX_SIGNER_DOMAIN: usize = 253;
+const MAX_SIGNER: usize = 571;
+const USAGES: [&str; 23] = [
+    "any",
+    "cert sign",
+    "client auth",
+    "code signing",
+    "content commitment",
+    "crl sign",
+    "data encipherment",
+    "decipher only",
+    "digital signature",
+    "email protection",
+    "encipher only",
+    "ipsec end system",
+    "ipsec tunnel",
+    "ipsec user",
+    "key agreement",
+    "key encipherment",
+    "microsoft sgc",
+    "netscape sgc",
+    "ocsp signing",
+    "s/mime",
+    "server auth",
+    "signing",
+    "timestamping",
+];
+
+pub(crate) fn prepare(attributes: &Attributes<'_>, request: &mut Value, now: Timestamp) {
+    let Some(old) = attributes.old else {
+        let User { name, uid, groups, extra } = attributes.user;
+        set(request, &["spec", "username"], name.as_str().into());
+        set(request, &["spec", "uid"], uid.as_str().into());
+        set(request, &["spec", "groups"], json!(groups));
+        set(request, &["spec", "extra"], json!(extra));
+        return;
+    };
+    request["spec"] = old["spec"].clone();
+    let mut conditions: Vec<Value> = items(&request["status"], "conditions").cloned().collect();
+    for condition in &mut conditions {
+        let kind = text(condition, "/type");
+        let known = items(&old["status"], "conditions").find(|c| text(c, "/type") == kind);
+        if attributes.subresource == "status" && ANSWERS.contains(&kind) {
+            // A signer cannot change the approval conditions.
+            *condition = known.unwrap_or(condition).clone();
+        }
+        let since = known.filter(|known| known["status"] == condition["status"]);
+        let since = since.map(|known| known["lastTransitionTime"].clone());
+        let since = since.filter(|at| !at.is_null()).unwrap_or_else(|| seconds(now).into());
+        for (field, at) in [("lastUpdateTime", seconds(now).into()), ("lastTransitionTime", since)]
+        {
+            if condition[field].is_null() {
+                condition[field] = at;
+            }
+        }
+    }
+    if !conditions.is_empty() {
+        set(request, &["status", "conditions"], conditions.into());
+    }
+}
+
+pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Cause>) {
+    let root = Part::root(tree);
+    match attributes.old {
+        None => spec(&root.get("spec"), out),
+        Some(old) => answer(attributes.subresource, &root.get("status"), &old["status"], out),
+    }
+}
+
+fn spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
+    let [request, usages, signer, seconds] =
+        ["request", "usages", "signerName", "expirationSeconds"].map(|name| spec.get(name));
+    if certificate_request(request.text()).is_none() {
+        request.invalid("PEM block type must be CERTIFICATE REQUEST", out);
+    }
+    usages.must_be(out);
+    usages.items().for_each(|usage| usage.one_of(&USAGES, out));
+    let mut taken = BTreeSet::new();
+    for usage in usages.items().filter(|usage| !taken.insert(usage.text())) {
+        usage.duplicate(usage.value, out);
+    }
+    match signer.text() {
+        LEGACY => signer.invalid("the legacy signerName is not allowed via this API version", out),
+        _ => signer_name(&signer, out),
+    }
+    if seconds.int().is_some_and(|seconds| seconds < 600) {
+        seconds.invalid("may not specify a duration less than 600 seconds (10 minutes)", out);
+    }
+}
+
+pub(crate) fn signer_name(signer: &Part<'_>, out: &mut Vec<Cause>) {
+    if !signer.must_be(out) {
+        return;
+    }
+    let Some((domain, path)) =
+        signer.text().split_once('/').filter(|(_, path)| !path.contains('/'))
+    else {
+        let why = "must be a fully qualified domain and path of the form 'example.com/signer-name'";
+        return signer.invalid(why, out);
+    };
+    if domain.len() > MAX_SIGNER_DOMAIN {
+        signer.too_long(MAX_SIGNER_DOMAIN, out);
+    }
+    let mut labels = |part: &str, rule: fn(&str) -> names::Verdict| {
+        let wrong = part.split('.').find_map(|label| Some((label, rule(label).err()?)));
+        if let Some((label, why)) = wrong {
+            signer.invalid_as(&part.into(), &format!("validating label {label:?}: {why}"), out);
+        }
+    };
+    labels(domain, names::dns1123_label);
+    labels(path, names::dns1123_subdomain);
+    if !domain.contains('.') {
+        let why = "should be a domain with at least two segments separated by dots";
+        signer.invalid_as(&domain.into(), why, out);
+    }
+    signer.at_most(MAX_SIGNER, out);
+}
+
+/// Validates conditions and certificate: each changes only through its subresource, and cannot be
+/// removed.
+fn answer(subresource: &str, status: &Part<'_>, old: &Value, out: &mut Vec<Cause>) {
+    let conditions = status.get("conditions");
+    let of = |status: &Value, kind: &str| -> Vec<Value> {
+        items(status, "conditions").filter(|c| text(c, "/type") == kind).cloned().collect()
+    };
+    let both = ANSWERS.iter().all(|kind| !of(status.value, kind).is_empty());
+    if both {
+        let why = "Approved and Denied conditions are mutually exclusive";
+        conditions.invalid_as(&"Denied".into(), why, out);
+    }
+    let mut taken = BTreeSet::new();
+    for condition in conditions.items() {
+        let kind = condition.get("type");
+        kind.must_be(out);
+        let always = ["Approved", "Denied", "Failed"].contains(&kind.text());
+        let values: &[&str] = if always { &["True"] } else { &["False", "True", "Unknown"] };
+        condition.get("status").one_of(values, out);
+        if !taken.insert(kind.text()) {
+            kind.duplicate(kind.value, out);
+        }
+    }
+    for kind in ["Approved", "Denied", "Failed"] {
+        let (was, is) = (of(old, kind), of(status.value, kind));
+        let approves = subresource == "approval" || kind == "Failed";
+        let what = match is.len().cmp(&was.len()) {
+            core::cmp::Ordering::Less => "remove",
+            core::cmp::Ordering::Greater if !approves => "add",
+            core::cmp::Ordering::Equal if !approves && is != was => "modify",
+            _ => continue,
+        };
+        let why = format!("updates may not {what} a condition of type {kind:?}");
+        conditions.forbidden(&why, out);
+    }
+    let certificate = status.get("certificate");
+    if !certificate.is_empty() && text(old, "/certificate") != certificate.text() {
+        if subresource != "status" {
+            certificate.forbidden("updates may not set certificate content", out);
+        } else if !text(old, "/certificate").is_empty() {
+            certificate.forbidden("updates may not modify existing certificate content", out);
+        } else if !is_certificate(certificate.text()) {
+            let why = "must contain at least one CERTIFICATE PEM block";
+            certificate.invalid_as(&"<certificate data>".into(), why, out);
+        }
+    }
+}
+
+fn is_certificate(encoded: &str) -> bool {
+    use base64::Engine;
+    let pem = base64::engine::general_purpose::STANDARD.decode(encoded).unwrap_or_default();
+    let begin: &[u8] = b"-----BEGIN CERTIFICATE-----";
+    pem.windows(begin.len()).any(|part| part == begin)
+}

@@ -1,0 +1,96 @@
+//! Validation of the `clusterTrustBundle` and `podCertificate` sources of projected volumes.
+
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::vec::Vec;
+
+use knarr_api_core::Cause;
+
+use crate::certificate::signer_name;
+use crate::cluster_trust_bundle;
+use crate::part::Part;
+use crate::pod_certificate_request::{MIN_SECONDS, max_seconds, user_annotations};
+use crate::volume::local_name;
+
+const KEY_TYPES: [&str; 6] =
+    ["RSA3072", "RSA4096", "ECDSAP256", "ECDSAP384", "ECDSAP521", "ED25519"];
+const CERTIFICATE_PATHS: [&str; 3] = ["credentialBundlePath", "keyPath", "certificateChainPath"];
+
+/// Validates one source of `volume`; `taken` has the paths of its earlier sources.
+pub(crate) fn validate<'v>(
+    source: &Part<'v>,
+    volume: &Part<'_>,
+    taken: &mut BTreeSet<&'v str>,
+    out: &mut Vec<Cause>,
+) {
+    let mut take = |path: &Part<'v>, out: &mut Vec<Cause>| {
+        local_name(path, out);
+        if !taken.insert(path.text()) {
+            volume.invalid_as(&path.text().into(), "conflicting duplicate paths", out);
+        }
+    };
+    let bundle = source.get("clusterTrustBundle");
+    if bundle.is_set() {
+        selection(&bundle, out);
+        bundle.get("path").must_be(out);
+        take(&bundle.get("path"), out);
+    }
+    let certificate = source.get("podCertificate");
+    if certificate.is_set() {
+        request(&certificate, out);
+        let paths = CERTIFICATE_PATHS.map(|name| certificate.get(name));
+        paths.iter().filter(|path| !path.is_empty()).for_each(|path| take(path, out));
+        if paths.iter().all(Part::is_empty) {
+            let why =
+                "specify at least one of credentialBundlePath, keyPath, and certificateChainPath";
+            certificate.required(why, out);
+        }
+    }
+}
+
+fn selection(bundle: &Part<'_>, out: &mut Vec<Cause>) {
+    let [name, signer, selector] = ["name", "signerName", "labelSelector"].map(|it| bundle.get(it));
+    match (name.is_set(), signer.is_set()) {
+        (true, true) => bundle.invalid("only one of name and signerName may be used", out),
+        (true, false) => {
+            if name.is_empty() {
+                name.required("must be a valid object name", out);
+            }
+            let signer = name.text().rsplit_once(':').map_or("", |(signer, _)| signer);
+            if let Err(why) = cluster_trust_bundle::name(&signer.replace(':', "/"), name.text()) {
+                for why in why.lines() {
+                    name.invalid(&format!("not a valid clustertrustbundlename: {why}"), out);
+                }
+            }
+            if selector.is_set() {
+                let why = "labelSelector must be unset if name is specified";
+                selector.invalid_struct(&selector.go_selector(), why, out);
+            }
+        }
+        (false, true) => {
+            if signer.is_empty() {
+                signer.required("must be a valid signer name", out);
+            }
+            signer_name(&signer, out);
+            selector.label_selector(out);
+        }
+        (false, false) => bundle.required("either name or signerName must be specified", out),
+    }
+}
+
+fn request(certificate: &Part<'_>, out: &mut Vec<Cause>) {
+    let [signer, key_type, seconds] =
+        ["signerName", "keyType", "maxExpirationSeconds"].map(|name| certificate.get(name));
+    signer_name(&signer, out);
+    user_annotations(&certificate.get("userAnnotations"), out);
+    if !KEY_TYPES.contains(&key_type.text()) {
+        key_type.not_supported(&KEY_TYPES, out);
+    }
+    let max = max_seconds(signer.text());
+    let bound = match seconds.int() {
+        Some(..MIN_SECONDS) => format!(">= {MIN_SECONDS}"),
+        Some(seconds) if seconds > max => format!("<= {max}"),
+        _ => return,
+    };
+    seconds.invalid(&format!("if provided, maxExpirationSeconds must be {bound}"), out);
+}

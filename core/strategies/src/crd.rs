@@ -1,0 +1,71 @@
+//! CustomResourceDefinitions: stored versions, and the start of a deletion.
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::vec::Vec;
+
+use jiff::Timestamp;
+use knarr_apiserver_context_core::crd::versions;
+use knarr_apiserver_context_core::metadata::seconds;
+use knarr_apiserver_context_core::object::{set, strings, text};
+use knarr_apiserver_context_core::references::items;
+use knarr_apiserver_context_core::{Attributes, Context};
+use knarr_mvcc_core::KeyRange;
+use serde_json::{Value, json};
+
+use crate::part::Part;
+use crate::{definition, definition_status};
+
+/// Holds a definition until all of its objects are gone.
+const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
+
+/// Whether names are free is decided with the write itself: there is one catalog.
+pub(crate) fn prepare(ctx: &Context, attributes: &Attributes<'_>, crd: &mut Value) {
+    if attributes.subresource == "status" {
+        // Invalid names stay, for validation to refuse them.
+        let mut causes = Vec::new();
+        definition::accepted_names(&Part::root(crd).get("status"), &mut causes);
+        if !causes.is_empty() {
+            return;
+        }
+    }
+    let storage = versions(crd).find(|version| version["storage"] == true);
+    let storage = storage.map(|version| text(version, "/name").to_owned());
+    let mut stored = strings(crd, "/status/storedVersions");
+    if attributes.subresource.is_empty() && attributes.old.is_some_and(|live| is_unused(ctx, live))
+    {
+        stored.clear();
+    }
+    let storage = storage.filter(|storage| !stored.contains(storage));
+    stored.extend(storage);
+    set(crd, &["status", "storedVersions"], stored.into());
+    definition_status::update(crd, &ctx.views.definitions, ctx.now);
+}
+
+/// Whether a CRD is preinstalled, has its original versions, and has no objects. Upstream would not
+/// have it, so its stored versions must not block the installation of another release.
+fn is_unused(ctx: &Context, live: &Value) -> bool {
+    let mut owners = items(&live["metadata"], "managedFields")
+        .filter(|entry| entry["fieldsV1"]["f:spec"].get("f:versions").is_some())
+        .peekable();
+    let (group, plural) = (text(live, "/spec/group"), text(live, "/spec/names/plural"));
+    let objects = KeyRange::prefix(format!("/registry/{group}/{plural}/").into_bytes());
+    owners.peek().is_some()
+        && owners.all(|entry| entry["manager"] == "kube-apiserver")
+        && matches!(ctx.snapshot.count(&objects, ctx.snapshot.revision(), 1), Ok(0))
+}
+
+/// Marks a definition that is deleted: its objects go first.
+pub(crate) fn mark_deleted(crd: &mut Value, now: Timestamp) {
+    set(crd, &["metadata", "deletionTimestamp"], seconds(now).into());
+    let mut finalizers = strings(crd, "/metadata/finalizers");
+    if !finalizers.iter().any(|finalizer| finalizer == CLEANUP) {
+        finalizers.push(CLEANUP.to_owned());
+    }
+    set(crd, &["metadata", "finalizers"], finalizers.into());
+    let message = "CustomResourceDefinition marked for deletion; CustomResource deletion will \
+                   begin soon";
+    let condition = json!({"type": "Terminating", "status": "True",
+        "reason": "InstanceDeletionPending", "message": message});
+    definition_status::set_condition(crd, condition, now);
+}

@@ -1,0 +1,106 @@
+//! Validation of custom resources beyond their schemas: replicas and finalizer names.
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use knarr_api_core::{Cause, Status};
+use knarr_apiserver_context_core::object::strings;
+use knarr_apiserver_context_core::{Attributes, Context, Operation};
+use serde_json::{Value, json};
+
+use crate::meta::STANDARD_FINALIZERS;
+
+/// Refuses creates while the CRD is being deleted.
+pub(crate) fn authorize(
+    _: &Context,
+    attributes: &Attributes<'_>,
+    tree: &Value,
+) -> Result<(), Status> {
+    match attributes.operation {
+        Operation::Create if attributes.kind.definition.is_terminating => {
+            let why = "create not allowed while custom resource definition is terminating";
+            Err(attributes.forbidden(tree, why))
+        }
+        _ => Ok(()),
+    }
+}
+
+pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Cause>) {
+    if let Some(scale) = &attributes.kind.definition.scale {
+        if attributes.subresource != "status" {
+            replicas(tree, &scale.spec_replicas, out);
+        }
+        replicas(tree, &scale.status_replicas, out);
+        let (at, selector) = (&scale.label_selector, value_at(tree, &scale.label_selector));
+        if let Some(selector) = selector.filter(|value| !at.is_empty() && !value.is_string()) {
+            let why = format!(
+                "{} accessor error: {} is of the type {}, expected string",
+                dotted(at),
+                plain(selector),
+                go_type(selector)
+            );
+            out.push(Cause::invalid(dotted(at), &json!(""), &why));
+        }
+    }
+    let known = attributes.old.map(|old| strings(old, "/metadata/finalizers")).unwrap_or_default();
+    let new = strings(tree, "/metadata/finalizers").into_iter();
+    for name in new.filter(|name| !known.contains(name) && !name.contains('/')) {
+        if !STANDARD_FINALIZERS.contains(&name.as_str()) {
+            let form = if name.contains('.') { " including a path (/)" } else { "" };
+            attributes.warn(format!(
+                "metadata.finalizers: {name:?}: prefer a domain-qualified finalizer name{form} to \
+                 avoid accidental conflicts with other finalizer writers"
+            ));
+        }
+    }
+}
+
+fn replicas(tree: &Value, path: &[String], out: &mut Vec<Cause>) {
+    let Some(value) = value_at(tree, path) else { return };
+    let why = match value.as_i64() {
+        Some(count) if count < 0 => "should be a non-negative integer".into(),
+        Some(count) if count > i64::from(i32::MAX) => {
+            format!("should be less than or equal to {}", i32::MAX)
+        }
+        Some(_) => return,
+        None => {
+            let why = format!(
+                "{} accessor error: {} is of the type {}, expected int64",
+                dotted(path),
+                plain(value),
+                go_type(value)
+            );
+            return out.push(Cause::invalid(dotted(path), &json!(0), &why));
+        }
+    };
+    out.push(Cause::invalid(dotted(path), value, &why));
+}
+
+/// The value at a path; `None` for null.
+pub fn value_at<'v>(tree: &'v Value, path: &[String]) -> Option<&'v Value> {
+    let found = path.iter().try_fold(tree, |at, name| at.get(name));
+    found.filter(|value| !value.is_null())
+}
+
+fn dotted(path: &[String]) -> String {
+    format!(".{}", path.join("."))
+}
+
+/// Formats a value as Go's `%v` does.
+fn plain(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
+fn go_type(value: &Value) -> &'static str {
+    match value {
+        Value::String(_) => "string",
+        Value::Bool(_) => "bool",
+        Value::Array(_) => "[]interface {}",
+        Value::Object(_) => "map[string]interface {}",
+        Value::Number(number) if number.is_f64() => "float64",
+        Value::Number(_) => "int64",
+        Value::Null => "<nil>",
+    }
+}

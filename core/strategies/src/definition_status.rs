@@ -1,0 +1,201 @@
+//! The status of a CustomResourceDefinition: accepted names and conditions (upstream's naming,
+//! establishing, non-structural schema and API approval controllers).
+
+use alloc::borrow::ToOwned;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::format;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use jiff::Timestamp;
+use knarr_api_core::Cause;
+use knarr_apiserver_context_core::crd::{conditions, is_true};
+use knarr_apiserver_context_core::metadata::seconds;
+use knarr_apiserver_context_core::object::{set, strings, text};
+use knarr_apiserver_context_core::views::Definition;
+use serde_json::{Value, json};
+
+use crate::definition::{Approval, approval_state};
+use crate::part::Part;
+use crate::structural;
+
+/// Sets a condition, keeping its transition time if the status is unchanged.
+pub(crate) fn set_condition(crd: &mut Value, mut new: Value, now: Timestamp) {
+    let mut all: Vec<Value> = conditions(crd).cloned().collect();
+    let old = all.iter_mut().find(|old| old["type"] == new["type"]);
+    new["lastTransitionTime"] = match &old {
+        Some(old) if old["status"] == new["status"] && old["lastTransitionTime"].is_string() => {
+            old["lastTransitionTime"].clone()
+        }
+        _ => seconds(now).into(),
+    };
+    match old {
+        Some(old) => *old = new,
+        None => all.push(new),
+    }
+    set(crd, &["status", "conditions"], all.into());
+}
+
+/// Accepts the names that are free, and updates the conditions.
+pub(crate) fn update(crd: &mut Value, others: &BTreeMap<String, Arc<Definition>>, now: Timestamp) {
+    if crd["spec"]["names"] != crd["status"]["acceptedNames"] || !is_true(crd, "NamesAccepted") {
+        let taken = Taken::beside(crd, others);
+        let accepted = crd["status"]["acceptedNames"].clone();
+        let (names, conflict) = accept(&crd["spec"]["names"], accepted, &taken);
+        set(crd, &["status", "acceptedNames"], names);
+        let (status, reason, message) = match conflict {
+            Some((reason, message)) => ("False", reason, message),
+            None => ("True", "NoConflicts", "no conflicts found".to_owned()),
+        };
+        let condition = json!({"type": "NamesAccepted", "status": status, "reason": reason,
+            "message": message});
+        set_condition(crd, condition, now);
+    }
+    if !is_true(crd, "Established") {
+        let (status, reason, message) = match is_true(crd, "NamesAccepted") {
+            true => ("True", "InitialNamesAccepted", "the initial names have been accepted"),
+            false => ("False", "NotAccepted", "not all names are accepted"),
+        };
+        let condition = json!({"type": "Established", "status": status, "reason": reason,
+            "message": message});
+        set_condition(crd, condition, now);
+    }
+    schema(crd, now);
+    approval(crd, now);
+}
+
+/// Only definitions of older clusters have schemas that are not structural.
+fn schema(crd: &mut Value, now: Timestamp) {
+    let mut causes = Vec::new();
+    let spec = Part::root(crd).get("spec");
+    if spec.value["preserveUnknownFields"] == true {
+        spec.get("preserveUnknownFields").invalid("must be false", &mut causes);
+    }
+    for version in spec.get("versions").items() {
+        let schema = version.get("schema").get("openAPIV3Schema");
+        if schema.is_set() {
+            structural::validate(&schema, &mut causes);
+        }
+    }
+    if causes.is_empty() {
+        let others = conditions(crd).filter(|one| one["type"] != "NonStructuralSchema").cloned();
+        let others: Vec<Value> = others.collect();
+        return set(crd, &["status", "conditions"], others.into());
+    }
+    let condition = json!({"type": "NonStructuralSchema", "status": "True", "reason": "Violations",
+        "message": aggregated(causes.iter().map(Cause::to_string).collect())});
+    set_condition(crd, condition, now);
+}
+
+fn approval(crd: &mut Value, now: Timestamp) {
+    let Some((state, message)) = approval_state(crd) else { return };
+    let (status, reason) = match state {
+        Approval::Approved => ("True", "ApprovedAnnotation"),
+        Approval::Bypassed => ("False", "UnapprovedAnnotation"),
+        Approval::Missing => ("False", "MissingAnnotation"),
+        Approval::Invalid => ("False", "InvalidAnnotation"),
+    };
+    let condition = json!({"type": "KubernetesAPIApprovalPolicyConformant", "status": status,
+        "reason": reason, "message": message});
+    set_condition(crd, condition, now);
+}
+
+/// The resource names and kinds used by a group's CRDs.
+#[derive(Default)]
+struct Taken {
+    resources: BTreeSet<String>,
+    kinds: BTreeSet<String>,
+}
+
+impl Taken {
+    /// A definition whose accepted names were overwritten does not conflict with its old ones.
+    fn beside(own: &Value, definitions: &BTreeMap<String, Arc<Definition>>) -> Self {
+        let mut taken = Self::default();
+        let group = text(own, "/spec/group");
+        let trees = definitions.values().map(|definition| &definition.tree).filter(|crd| {
+            crd["metadata"]["name"] != own["metadata"]["name"]
+                || crd["status"]["acceptedNames"] == own["status"]["acceptedNames"]
+        });
+        for crd in trees.filter(|crd| text(crd, "/spec/group") == group) {
+            let names = &crd["status"]["acceptedNames"];
+            let word = |name: &str| names[name].as_str().map(str::to_owned);
+            taken.resources.extend(["plural", "singular"].into_iter().filter_map(word));
+            taken.resources.extend(strings(names, "/shortNames"));
+            taken.kinds.extend(["kind", "listKind"].into_iter().filter_map(word));
+        }
+        taken
+    }
+}
+
+/// The accepted names, and the last conflict that prevents a wanted one.
+fn accept(
+    wanted: &Value,
+    accepted: Value,
+    taken: &Taken,
+) -> (Value, Option<(&'static str, String)>) {
+    let mut names = if accepted.is_object() { accepted.clone() } else { json!({}) };
+    let mut conflict = None;
+    let in_use = |name: &Value| format!("{name} is already in use");
+    let mut take = |field: &str, reason: &'static str, problem: Option<String>| match problem {
+        Some(message) => conflict = Some((reason, message)),
+        None => match wanted.get(field) {
+            Some(value) => names[field] = value.clone(),
+            None => drop(names.as_object_mut().and_then(|names| names.remove(field))),
+        },
+    };
+    let problem = |field: &str, taken: &BTreeSet<String>| {
+        let name = &wanted[field];
+        let is_taken =
+            *name != accepted[field] && taken.contains(text(wanted, &format!("/{field}")));
+        is_taken.then(|| in_use(name))
+    };
+    take("plural", "PluralConflict", problem("plural", &taken.resources));
+    take("singular", "SingularConflict", problem("singular", &taken.resources));
+    let own = strings(&accepted, "/shortNames");
+    let short = strings(wanted, "/shortNames").into_iter();
+    let short = short.filter(|name| !own.contains(name) && taken.resources.contains(name));
+    let short: Vec<String> = short.map(|name| in_use(&name.into())).collect();
+    take("shortNames", "ShortNamesConflict", (!short.is_empty()).then(|| aggregated(short)));
+    take("kind", "KindConflict", problem("kind", &taken.kinds));
+    take("listKind", "ListKindConflict", problem("listKind", &taken.kinds));
+    take("categories", "", None);
+    (names, conflict)
+}
+
+/// Several errors as one, in the form of apimachinery's `Aggregate`.
+fn aggregated(mut errors: Vec<String>) -> String {
+    let mut seen = BTreeSet::new();
+    errors.retain(|error| seen.insert(error.clone()));
+    match &errors[..] {
+        [one] => one.clone(),
+        many => format!("[{}]", many.join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use knarr_apiserver_context_core::crd;
+
+    #[test]
+    fn non_structural_schema_sets_a_condition() {
+        let versions = |schema: Value| {
+            let schema = json!({"openAPIV3Schema": schema});
+            json!([{"name": "v1", "storage": true, "schema": schema}])
+        };
+        let mut crd = json!({"spec": {"group": "example.com", "names": {"plural": "a"},
+            "versions": versions(json!({"properties": {"a": {}}}))}});
+        update(&mut crd, &BTreeMap::new(), Timestamp::UNIX_EPOCH);
+        let found = crd::condition(&crd, "NonStructuralSchema").expect("it violates the rules");
+        let at = "spec.versions[0].schema.openAPIV3Schema";
+        let message = format!(
+            "[{at}.properties[a].type: Required value: must not be empty for specified object \
+             fields, {at}.type: Required value: must not be empty at the root]"
+        );
+        assert_eq!(found["message"], message);
+        crd["spec"]["versions"] = versions(json!({"type": "object"}));
+        update(&mut crd, &BTreeMap::new(), Timestamp::UNIX_EPOCH);
+        assert!(crd::condition(&crd, "NonStructuralSchema").is_none());
+    }
+}

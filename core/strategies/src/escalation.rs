@@ -1,0 +1,157 @@
+//! RBAC privilege escalation prevention: writing or binding a role requires holding its rules
+//! already, or the verb `escalate` on roles, or `bind` on that role.
+
+use alloc::borrow::ToOwned;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::fmt;
+
+use knarr_api_core::{GroupResource, ObjectKey, Status};
+use knarr_apiserver_context_core::object::{remove, text};
+use knarr_apiserver_context_core::rbac::{self, GROUP, Rule};
+use knarr_apiserver_context_core::{Attributes, Context, Operation, User, authz};
+use serde_json::Value;
+
+/// Metadata that the garbage collector may change without an escalation check.
+const COLLECTORS: [&str; 4] = ["ownerReferences", "finalizers", "selfLink", "managedFields"];
+
+/// The most rule parts compared: a short role can expand to a billion.
+const MAX_PARTS: usize = 20_000;
+
+/// Checks a role or binding for privilege escalation.
+pub(crate) fn check(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    object: &Value,
+) -> Result<(), Status> {
+    let user = attributes.user;
+    if user.in_group("system:masters")
+        || attributes.old.is_some_and(|old| only_collected(object, old))
+    {
+        return Ok(());
+    }
+    let why = match attributes.resource.resource {
+        "roles" | "clusterroles" => role(ctx, attributes, object),
+        _ => binding(ctx, attributes, object)?,
+    };
+    why.map_or(Ok(()), |why| Err(attributes.forbidden(object, &why)))
+}
+
+/// Whether an update changes only the garbage collector's fields.
+fn only_collected(new: &Value, old: &Value) -> bool {
+    let rest = |object: &Value| {
+        let mut object = object.clone();
+        COLLECTORS.iter().for_each(|field| drop(remove(&mut object, &["metadata", field])));
+        object
+    };
+    rest(new) == rest(old)
+}
+
+fn role(ctx: &Context, attributes: &Attributes<'_>, object: &Value) -> Option<String> {
+    let Attributes { operation, resource, namespace, user, .. } = attributes;
+    // The name of a new role is not known yet.
+    let name = if *operation == Operation::Create { "" } else { attributes.name };
+    if may(ctx, user, "escalate", namespace, (resource.resource, name)) {
+        return None;
+    }
+    let rules = object["rules"].as_array().into_iter().flatten().map(Rule::of);
+    let lacks = |rules: &[Rule]| missing(ctx, user, namespace, rules);
+    lacks(&rules.collect::<Vec<_>>()).or_else(|| {
+        let aggregates = |role: &Value| {
+            let selectors = role.pointer("/aggregationRule/clusterRoleSelectors");
+            selectors.and_then(Value::as_array).is_some_and(|list| !list.is_empty())
+        };
+        // An aggregated role can gain any permission.
+        let gathers = aggregates(object) || attributes.old.is_some_and(aggregates);
+        (gathers && lacks(&Rule::everything()).is_some())
+            .then(|| "must have cluster-admin privileges to use the aggregationRule".to_owned())
+    })
+}
+
+fn binding(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    object: &Value,
+) -> Result<Option<String>, Status> {
+    let Attributes { namespace, user, .. } = attributes;
+    let name = text(object, "/roleRef/name");
+    let (resource, home) = match text(object, "/roleRef/kind") {
+        "ClusterRole" => ("clusterroles", ""),
+        "Role" => ("roles", *namespace),
+        // Validation gives a better message.
+        _ => return Ok(None),
+    };
+    if may(ctx, user, "bind", namespace, (resource, name)) {
+        return Ok(None);
+    }
+    let missing_role = || Status::not_found(GroupResource { group: GROUP, resource }, name);
+    let rules = ctx.views.rbac.role(home, name).ok_or_else(missing_role)?;
+    Ok(missing(ctx, user, namespace, rules))
+}
+
+fn may(
+    ctx: &Context,
+    user: &User,
+    verb: &str,
+    namespace: &str,
+    (resource, name): (&str, &str),
+) -> bool {
+    let place = (GroupResource { group: GROUP, resource }, "");
+    authz::allowed(ctx, user, &rbac::Attributes::on(verb, place, &ObjectKey::new(namespace, name)))
+}
+
+/// The rules that a user does not hold, in upstream's wording.
+fn missing(ctx: &Context, user: &User, namespace: &str, rules: &[Rule]) -> Option<String> {
+    let own: Vec<&Rule> = ctx.views.rbac.rules_for(user, namespace).collect();
+    let held = |part: &Rule| own.iter().any(|rule| rule.covers(part));
+    let rules: Vec<&Rule> = rules.iter().filter(|rule| !held(rule)).collect();
+    if rules.iter().fold(0, |sum: usize, rule| sum.saturating_add(rule.count())) > MAX_PARTS {
+        return Some(
+            "the rules grant too many permissions to compare with those currently held".to_owned(),
+        );
+    }
+    // Merge parts that differ only in their verb, except for non-resource URLs.
+    let mut lacking: BTreeMap<Rule, Vec<String>> = BTreeMap::new();
+    for mut part in rules.into_iter().flat_map(Rule::parts).filter(|part| !held(part)) {
+        let resource = part.paths.is_empty();
+        let verbs = if resource { core::mem::take(&mut part.verbs) } else { Vec::new() };
+        lacking.entry(part).or_default().extend(verbs);
+    }
+    let told = lacking.into_iter().map(|(mut part, verbs)| {
+        part.verbs.extend(verbs);
+        part.to_string()
+    });
+    let lines: Vec<String> = told.collect::<BTreeSet<_>>().into_iter().collect();
+    (!lines.is_empty()).then(|| {
+        format!(
+            "user {:?} (groups={}) is attempting to grant RBAC permissions not currently held:\n{}",
+            user.name,
+            quoted(&user.groups),
+            lines.join("\n")
+        )
+    })
+}
+
+/// `["a" "b"]`
+fn quoted(words: &[String]) -> String {
+    let words: Vec<String> = words.iter().map(|word| format!("{word:?}")).collect();
+    format!("[{}]", words.join(" "))
+}
+
+impl fmt::Display for Rule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let parts = [
+            ("APIGroups", &self.groups),
+            ("Resources", &self.resources),
+            ("NonResourceURLs", &self.paths),
+            ("ResourceNames", &self.names),
+            ("Verbs", &self.verbs),
+        ];
+        let parts = parts.into_iter().filter(|(_, words)| !words.is_empty());
+        let parts: Vec<String> =
+            parts.map(|(name, words)| format!("{name}:{}", quoted(words))).collect();
+        write!(f, "{{{}}}", parts.join(", "))
+    }
+}

@@ -1,0 +1,126 @@
+//! Validation of Events in both API groups. New-style Events have an `eventTime`.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::{Cause, names};
+use serde_json::Value;
+
+use crate::part::Part;
+
+/// Namespaces allowed for Events about cluster-scoped objects.
+const FREE: [&str; 2] = ["default", "kube-system"];
+
+/// Text fields and their maximum lengths.
+const TEXTS: [(&str, usize); 3] = [("reportingInstance", 128), ("action", 128), ("reason", 128)];
+/// Fields of events.k8s.io/v1, and their names in errors, which are those of core/v1.
+const DEPRECATED: [(&str, &str); 4] = [
+    ("deprecatedFirstTimestamp", "firstTimestamp"),
+    ("deprecatedLastTimestamp", "lastTimestamp"),
+    ("deprecatedCount", "count"),
+    ("deprecatedSource", "source"),
+];
+const RENAMED: [(&str, &str); 2] = [("regarding", "involvedObject"), ("note", "message")];
+const IMMUTABLE: [&str; 7] = [
+    "reason",
+    "type",
+    "eventTime",
+    "action",
+    "related",
+    "reportingController",
+    "reportingInstance",
+];
+const MAX_NOTE: usize = 1024;
+
+/// Validates a core/v1 Event.
+pub(crate) fn older(tree: &Value, out: &mut Vec<Cause>) {
+    both(tree, ["involvedObject", "reportingComponent", "message"], out);
+}
+
+/// Validates an events.k8s.io/v1 Event.
+pub(crate) fn newer(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+    both(tree, ["regarding", "reportingController", "note"], out);
+    let root = Part::root(tree);
+    let series = root.get("series");
+    if series.is_set() && live.is_none_or(|live| live["series"] != *series.value) {
+        if series.get("count").int().unwrap_or_default() < 2 {
+            series.get("count").invalid_as(&"".into(), "should be at least 2", out);
+        }
+        series.get("lastObservedTime").must_be(out);
+    }
+    if let Some(live) = live {
+        return unchanged(&root, live, out);
+    }
+    root.get("eventTime").must_be(out);
+    let kind = root.get("type");
+    if !["Normal", "Warning"].contains(&kind.text()) {
+        kind.invalid_as(&"".into(), &format!("has invalid value: {}", kind.text()), out);
+    }
+    for (field, shown) in DEPRECATED {
+        let part = root.get(field);
+        if !part.is_zero() {
+            part.shown_at(shown.into()).invalid_as(&"".into(), "needs to be unset", out);
+        }
+    }
+}
+
+/// Only the series and the metadata may change.
+fn unchanged(root: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+    let fields = RENAMED.into_iter().chain(DEPRECATED).chain(IMMUTABLE.map(|name| (name, name)));
+    for (field, shown) in fields {
+        let part = root.get(field).shown_at(shown.into());
+        if !["regarding", "related"].contains(&field) || !part.is_set() {
+            part.immutable(&live[field], out);
+        } else if *part.value != live[field] {
+            part.invalid_struct(&go_reference(&part), "field is immutable", out);
+        }
+    }
+}
+
+/// An ObjectReference as Go prints it.
+fn go_reference(part: &Part<'_>) -> String {
+    let fields = [
+        ("Kind", "kind"),
+        ("Namespace", "namespace"),
+        ("Name", "name"),
+        ("UID", "uid"),
+        ("APIVersion", "apiVersion"),
+        ("ResourceVersion", "resourceVersion"),
+        ("FieldPath", "fieldPath"),
+    ];
+    let fields = fields.map(|(go, name)| format!("{go:?}:{:?}", part.get(name).text()));
+    format!("{{{}}}", fields.join(","))
+}
+
+fn both(tree: &Value, [object, controller, note]: [&str; 3], out: &mut Vec<Cause>) {
+    let root = Part::root(tree);
+    let own = root.get("metadata").get("namespace").text();
+    let at = "involvedObject.namespace".into();
+    let namespace = root.get(object).get("namespace").shown_at(at);
+    let is_new = !root.get("eventTime").is_empty();
+    let fits = match namespace.text() {
+        "" if is_new => FREE.contains(&own),
+        "" => own == FREE[0],
+        other => is_new || own == other,
+    };
+    if !fits {
+        namespace.invalid_as(&namespace.text().into(), "does not match event.namespace", out);
+    }
+    if !is_new {
+        return;
+    }
+    root.get(controller).must_be(out);
+    root.get(controller).follows(names::qualified_name, out);
+    for (field, max) in TEXTS {
+        let part = root.get(field);
+        part.must_be(out);
+        if part.text().len() > max {
+            part.invalid_as(&"".into(), &format!("can have at most {max} characters"), out);
+        }
+    }
+    let note = root.get(note).shown_at("message".into());
+    if note.text().len() > MAX_NOTE {
+        note.invalid_as(&"".into(), &format!("can have at most {MAX_NOTE} characters"), out);
+    }
+}

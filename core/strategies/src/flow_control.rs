@@ -1,0 +1,252 @@
+//! Validation of FlowSchemas and PriorityLevelConfigurations.
+
+use alloc::format;
+use alloc::vec::Vec;
+
+use knarr_api_core::{Cause, names};
+use serde_json::Value;
+
+use crate::part::Part;
+
+const ALL: &str = "*";
+/// The mandatory object that keeps the server reachable.
+const EXEMPT: &str = "exempt";
+const VERBS: [&str; 9] =
+    ["create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch"];
+const SUBJECTS: [(&str, &str); 3] =
+    [("Group", "group"), ("ServiceAccount", "serviceAccount"), ("User", "user")];
+const MAX_PRECEDENCE: i64 = 10_000;
+const MAX_QUEUES: i64 = 10_000_000;
+/// The hash bits available for shuffle sharding.
+const MAX_HASH_BITS: u32 = 60;
+
+pub(crate) fn schema(tree: &Value, out: &mut Vec<Cause>) {
+    let root = Part::root(tree);
+    let spec = root.get("spec");
+    let precedence = spec.get("matchingPrecedence");
+    match precedence.int().unwrap_or_default() {
+        ..1 => precedence.invalid("must be a positive value", out),
+        1 if root.get("metadata").get("name").text() != EXEMPT => {
+            let why = "only the schema named 'exempt' may have matchingPrecedence 1";
+            precedence.invalid(why, out);
+        }
+        1..=MAX_PRECEDENCE => {}
+        _ => precedence.invalid(&format!("must not be greater than {MAX_PRECEDENCE}"), out),
+    }
+    let method = spec.get("distinguisherMethod").get("type");
+    let methods = ["ByNamespace", "ByUser"];
+    if spec.get("distinguisherMethod").is_set() && !methods.contains(&method.text()) {
+        let shown = serde_json::json!({"Type": method.text()});
+        out.push(Cause::not_supported(method.path(), &shown, &methods));
+    }
+    let level = spec.get("priorityLevelConfiguration").get("name");
+    match level.is_empty() {
+        true => level.required("must reference a priority level", out),
+        false => level.follows(names::dns1123_subdomain, out),
+    }
+    spec.get("rules").items().for_each(|rule| with_subjects(&rule, out));
+}
+
+fn with_subjects(rule: &Part<'_>, out: &mut Vec<Cause>) {
+    let subjects = rule.get("subjects");
+    if subjects.is_empty() {
+        subjects.required("subjects must contain at least one value", out);
+    }
+    subjects.items().for_each(|one| subject(&one, out));
+    let (resources, others) = (rule.get("resourceRules"), rule.get("nonResourceRules"));
+    if resources.is_empty() && others.is_empty() {
+        let why = "at least one of resourceRules and nonResourceRules has to be non-empty";
+        rule.required(why, out);
+    }
+    for rule in resources.items() {
+        verbs(&rule.get("verbs"), out);
+        some(&rule.get("apiGroups"), "resource rules must supply at least one api group", out);
+        alone(&rule.get("apiGroups"), "api groups", out);
+        some(&rule.get("resources"), "resource rules must supply at least one resource", out);
+        alone(&rule.get("resources"), "resources", out);
+        namespaces(&rule, out);
+    }
+    for rule in others.items() {
+        verbs(&rule.get("verbs"), out);
+        let urls = rule.get("nonResourceURLs");
+        some(&urls, "nonResourceURLs must contain at least one value", out);
+        if !alone(&urls, "non-resource URLs", out) {
+            urls.items().for_each(|url| path(&url, out));
+        }
+    }
+}
+
+fn some(list: &Part<'_>, why: &str, out: &mut Vec<Cause>) {
+    if list.is_empty() {
+        list.required(why, out);
+    }
+}
+
+/// Requires that a wildcard is the only entry. Returns whether there is one.
+fn alone(list: &Part<'_>, others: &str, out: &mut Vec<Cause>) -> bool {
+    let has_all = list.items().any(|item| item.text() == ALL);
+    if has_all && list.items().count() > 1 {
+        list.invalid(&format!("if '*' is present, must not specify other {others}"), out);
+    }
+    has_all
+}
+
+fn verbs(list: &Part<'_>, out: &mut Vec<Cause>) {
+    some(list, "verbs must contain at least one value", out);
+    if !alone(list, "verbs", out) && list.items().any(|verb| !VERBS.contains(&verb.text())) {
+        list.not_supported(&VERBS, out);
+    }
+}
+
+fn namespaces(rule: &Part<'_>, out: &mut Vec<Cause>) {
+    let list = rule.get("namespaces");
+    if *rule.get("clusterScope").value != true {
+        let why = "resource rules that are not cluster scoped must supply at least one namespace";
+        some(&list, why, out);
+    }
+    if alone(&list, "namespaces", out) {
+        return;
+    }
+    for name in list.items() {
+        if let Err(why) = names::dns1123_label(name.text()) {
+            let why = format!("each member of this list must be '*' or a DNS-1123 label; {why}");
+            name.invalid(&why, out);
+        }
+    }
+}
+
+fn path(url: &Part<'_>, out: &mut Vec<Cause>) {
+    let text = url.text();
+    let why = match text {
+        "/" => return,
+        "" => "must not be empty",
+        _ if !text.starts_with('/') => "must start with slash",
+        _ if text.contains(' ') => "must not contain white-space",
+        _ if text.contains("//") => "must not contain double slash",
+        _ if text.contains(ALL) && (text.matches(ALL).count() > 1 || !text.ends_with("/*")) => {
+            "wildcard can only do suffix matching"
+        }
+        _ => return,
+    };
+    url.invalid(why, out);
+}
+
+/// A union: the field that `kind` names, and no other.
+fn subject(subject: &Part<'_>, out: &mut Vec<Cause>) {
+    let kind = subject.get("kind");
+    let Some((kind, field)) = SUBJECTS.iter().find(|(name, _)| *name == kind.text()) else {
+        return kind.not_supported(&SUBJECTS.map(|(name, _)| name), out);
+    };
+    let own = subject.get(field);
+    let name = own.get("name");
+    if !own.is_set() {
+        own.required(&format!("{field} is required when subject kind is '{kind}'"), out);
+    } else if name.must_be(out) && *kind == "ServiceAccount" && name.text() != ALL {
+        name.follows(names::dns1123_subdomain, out);
+    }
+    if own.is_set() && *kind == "ServiceAccount" {
+        let namespace = own.get("namespace");
+        match namespace.is_empty() {
+            true => namespace.required("must specify namespace for service account", out),
+            false => namespace.follows(names::dns1123_label, out),
+        }
+    }
+    for (kind, other) in SUBJECTS.iter().filter(|(_, other)| other != field) {
+        let stray = subject.get(other);
+        if stray.is_set() {
+            stray
+                .forbidden(&format!("{other} is forbidden when subject kind is not '{kind}'"), out);
+        }
+    }
+}
+
+pub(crate) fn priority_level(tree: &Value, out: &mut Vec<Cause>) {
+    let root = Part::root(tree);
+    let spec = root.get("spec");
+    let [kind, limited, exempt] = ["type", "limited", "exempt"].map(|name| spec.get(name));
+    let is_exempt = root.get("metadata").get("name").text() == EXEMPT;
+    if is_exempt != (kind.text() == "Exempt") {
+        kind.invalid("must be 'Exempt' if and only if `name` is 'exempt'", out);
+    }
+    match kind.text() {
+        "Exempt" => {
+            if limited.is_set() {
+                limited.forbidden("must be nil if the type is not Limited", out);
+            }
+            shares(&exempt, out);
+            percent(&exempt, out);
+        }
+        "Limited" => {
+            if exempt.is_set() {
+                exempt.forbidden("must be nil if the type is Limited", out);
+            }
+            match limited.is_set() {
+                true => limits(&limited, out),
+                false => limited.required("must not be empty when type is Limited", out),
+            }
+        }
+        _ => kind.not_supported(&["Exempt", "Limited"], out),
+    }
+}
+
+fn shares(part: &Part<'_>, out: &mut Vec<Cause>) {
+    let shares = part.get("nominalConcurrencyShares");
+    if shares.int().is_some_and(|shares| shares < 0) {
+        shares.invalid("must be a non-negative integer", out);
+    }
+}
+
+fn percent(part: &Part<'_>, out: &mut Vec<Cause>) {
+    let lendable = part.get("lendablePercent");
+    if lendable.is_set() {
+        lendable.within(0, 100, out);
+    }
+}
+
+fn limits(limited: &Part<'_>, out: &mut Vec<Cause>) {
+    shares(limited, out);
+    let response = limited.get("limitResponse");
+    let (kind, queuing) = (response.get("type"), response.get("queuing"));
+    match (kind.text(), queuing.is_set()) {
+        ("Reject", true) => {
+            queuing.forbidden("must be nil if limited.limitResponse.type is not Limited", out);
+        }
+        ("Queue", false) => {
+            queuing.required("must not be empty if limited.limitResponse.type is Limited", out);
+        }
+        ("Queue", true) => queues(&queuing, out),
+        ("Reject", false) => {}
+        _ => kind.not_supported(&["Queue", "Reject"], out),
+    }
+    percent(limited, out);
+    let borrowing = limited.get("borrowingLimitPercent");
+    if borrowing.int().is_some_and(|percent| percent < 0) {
+        borrowing.invalid("if specified, must be a non-negative integer", out);
+    }
+}
+
+fn queues(queuing: &Part<'_>, out: &mut Vec<Cause>) {
+    let [length, queues, hand] =
+        ["queueLengthLimit", "queues", "handSize"].map(|name| queuing.get(name));
+    let [limit, count, size] = [&length, &queues, &hand].map(|p| p.int().unwrap_or_default());
+    if limit <= 0 {
+        length.invalid("must be positive", out);
+    }
+    match count {
+        ..1 => queues.invalid("must be positive", out),
+        1..=MAX_QUEUES => {}
+        _ => queues.invalid(&format!("must not be greater than {MAX_QUEUES}"), out),
+    }
+    let hands = || u64::try_from(count).ok()?.checked_pow(u32::try_from(size).ok()?);
+    if size <= 0 {
+        hand.invalid("must be positive", out);
+    } else if size > count {
+        hand.invalid(&format!("should not be greater than queues ({count})"), out);
+    } else if hands().is_none_or(|hands| hands > 1 << MAX_HASH_BITS) {
+        let why = format!(
+            "required entropy bits of deckSize {count} and handSize {size} should not be greater \
+             than {MAX_HASH_BITS}"
+        );
+        hand.invalid(&why, out);
+    }
+}

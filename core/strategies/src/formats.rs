@@ -1,0 +1,161 @@
+//! Validation of single values other than names: ports, environment variables, keys, paths.
+
+use alloc::format;
+use alloc::vec::Vec;
+
+use knarr_api_core::Cause;
+use knarr_api_core::names::{self, Verdict};
+use knarr_api_core::quantity::Quantity;
+use serde_json::Value;
+
+use crate::part::Part;
+
+/// The name of an environment variable.
+pub(crate) fn variable(name: &str) -> Verdict {
+    let fits = |c: char| matches!(c, ' '..='~') && c != '=';
+    match name.chars().all(fits) {
+        true => Ok(()),
+        false => Err("a valid environment variable name must consist only of printable ASCII \
+            characters other than '='"
+            .into()),
+    }
+}
+
+/// A path inside a volume.
+pub(crate) fn local_path(part: &Part<'_>, out: &mut Vec<Cause>) {
+    if part.text().starts_with('/') {
+        part.invalid("must be a relative path", out);
+    }
+    no_backsteps(part, out);
+}
+
+/// A path that does not go up.
+pub(crate) fn no_backsteps(part: &Part<'_>, out: &mut Vec<Cause>) {
+    if part.text().split('/').any(|step| step == "..") {
+        part.invalid("must not contain '..'", out);
+    }
+}
+
+/// The bits of a file's mode.
+pub(crate) fn file_mode(part: &Part<'_>, out: &mut Vec<Cause>) {
+    if part.int().is_some_and(|mode| !(0..=0o777).contains(&mode)) {
+        part.invalid("must be a number between 0 and 0777 (octal), both inclusive", out);
+    }
+}
+
+/// A port by number or name; true if it is right.
+pub(crate) fn port(part: &Part<'_>, out: &mut Vec<Cause>) {
+    match part.value {
+        Value::String(_) => drop(port_name(part, out)),
+        _ => part.within(1, 65_535, out),
+    }
+}
+
+/// The name of a port (RFC 6335); true if it is right.
+pub(crate) fn port_name(part: &Part<'_>, out: &mut Vec<Cause>) -> bool {
+    let before = out.len();
+    for why in names::port_name_problems(part.text()) {
+        part.invalid(why, out);
+    }
+    out.len() == before
+}
+
+/// A count or a share (`25%`), neither below zero.
+pub(crate) fn count_or_percent(part: &Part<'_>, out: &mut Vec<Cause>) {
+    match part.value {
+        Value::String(text) if percent(text).is_none() => part.invalid(
+            "a valid percent string must be a numeric string followed by an ending '%' (e.g. \
+             '1%',  or '93%', regex used for validation is '[0-9]+%')",
+            out,
+        ),
+        _ => part.nonnegative(out),
+    }
+}
+
+/// `25` of `25%`.
+pub(crate) fn percent(text: &str) -> Option<i64> {
+    let digits = text.strip_suffix('%')?;
+    let all = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
+    all.then(|| digits.parse().unwrap_or(i64::MAX))
+}
+
+const STANDARD: &str = " cpu memory ephemeral-storage requests.cpu requests.memory \
+requests.ephemeral-storage limits.cpu limits.memory limits.ephemeral-storage pods resourcequotas \
+services replicationcontrollers secrets configmaps persistentvolumeclaims storage \
+requests.storage services.nodeports services.loadbalancers ";
+
+/// An amount, if it is one.
+pub(crate) fn quantity(value: &Value) -> Option<Quantity> {
+    value.as_str()?.parse().ok()
+}
+
+/// Huge pages, as they are or as a quota calls them.
+fn is_huge_page(name: &str) -> bool {
+    name.strip_prefix("requests.").unwrap_or(name).starts_with("hugepages-")
+}
+
+/// Whether ResourceQuotas limit it by this name, without a domain.
+pub(crate) fn is_quota_resource_name(name: &str) -> bool {
+    is_huge_page(name) || name != "storage" && STANDARD.contains(&format!(" {name} "))
+}
+
+/// The name of a resource of whatever kind.
+pub(crate) fn standard_resource_name(at: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
+    let is_known =
+        name.contains('/') || is_huge_page(name) || STANDARD.contains(&format!(" {name} "));
+    let why = match names::qualified_name(name) {
+        Err(why) => why,
+        Ok(()) if is_known => return,
+        Ok(()) => "must be a standard resource type or fully qualified".into(),
+    };
+    at.invalid_as(&name.into(), &why, out);
+}
+
+/// The name of a resource that a container may ask for.
+pub(crate) fn resource_name(at: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
+    standard_resource_name(at, name, out);
+    let mut fault = |why: &str| at.invalid_as(&name.into(), why, out);
+    let plain = !name.contains('/');
+    let huge = name.starts_with("hugepages-");
+    if plain && !huge && !matches!(name, "cpu" | "memory" | "ephemeral-storage") {
+        fault("must be a standard resource for containers");
+    } else if !is_native(name) && !is_extended(name) {
+        fault("doesn't follow extended resource name standard");
+    }
+}
+
+/// Whether Kubernetes itself counts it.
+pub(crate) fn is_native(name: &str) -> bool {
+    !name.contains('/') || name.contains("kubernetes.io/")
+}
+
+/// Whether more of it may be promised than there is.
+pub(crate) fn is_overcommitted(name: &str) -> bool {
+    is_native(name) && !name.starts_with("hugepages-")
+}
+
+/// Whether a node's device plugins count it; such are whole numbers and never overcommitted.
+pub fn is_extended(name: &str) -> bool {
+    let quota = format!("requests.{name}");
+    !is_native(name) && !name.starts_with("requests.") && names::qualified_name(&quota).is_ok()
+}
+
+/// `acme.io/foo`
+pub(crate) fn domain_prefixed_path(part: &Part<'_>, out: &mut Vec<Cause>) {
+    if !part.must_be(out) {
+        return;
+    }
+    let parts = part.text().split_once('/');
+    let Some((domain, path)) = parts.filter(|(a, b)| !a.is_empty() && !b.is_empty()) else {
+        return part.invalid("must be a domain-prefixed path (such as \"acme.io/foo\")", out);
+    };
+    if let Err(why) = names::dns1123_subdomain(domain) {
+        part.invalid_as(&domain.into(), &why, out);
+    }
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-._~%!$&'()*+,;=:".contains(c);
+    if !path.chars().all(is_plain) {
+        let why = "Invalid path (regex used for validation is \
+                   '[A-Za-z0-9/\\-._~%!$&'()*+,;=:]+')";
+        part.invalid_as(&path.into(), why, out);
+    }
+}

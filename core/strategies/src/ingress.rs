@@ -1,0 +1,151 @@
+//! Validation of Ingresses and IngressClasses.
+
+use alloc::format;
+use alloc::vec::Vec;
+
+use knarr_api_core::{Cause, names};
+use serde_json::Value;
+
+use crate::part::Part;
+use crate::{formats, networking};
+
+const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
+/// Substrings and suffixes that Exact and Prefix paths may not have.
+const SEQUENCES: [&str; 5] = ["//", "/./", "/../", "%2f", "%2F"];
+const SUFFIXES: [&str; 2] = ["/..", "/."];
+const MAX_CONTROLLER: usize = 250;
+const WILDCARD: &str = "a wildcard DNS-1123 subdomain must start with '*.', followed by a valid \
+DNS subdomain, which must consist of lower case alphanumeric characters, '-' or '.' and end with \
+an alphanumeric character (e.g. '*.example.com', regex used for validation is \
+'\\*\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')";
+
+pub(crate) fn ingress(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+    let root = Part::root(tree);
+    let spec = root.get("spec");
+    let (default, rules) = (spec.get("defaultBackend"), spec.get("rules"));
+    if !default.is_set() && rules.is_empty() {
+        let why = "either `defaultBackend` or `rules` must be specified";
+        spec.invalid_as(rules.value, why, out);
+    }
+    if default.is_set() {
+        backend(&default, out);
+    }
+    for rule in rules.items() {
+        let name = rule.get("host");
+        networking::no_address(&name, out);
+        name.if_set_follows(host, out);
+        let http = rule.get("http");
+        if http.is_set() {
+            http.get("paths").must_be(out);
+        }
+        http.get("paths").items().for_each(|one| path(&one, out));
+    }
+    for tls in spec.get("tls").items() {
+        tls.get("hosts").items().for_each(|name| name.follows(host, out));
+        tls.get("secretName").if_set_follows(names::dns1123_subdomain, out);
+    }
+    let class = spec.get("ingressClassName");
+    if class.is_set() {
+        class.follows(names::dns1123_subdomain, out);
+    }
+    let older = root.get("metadata").get("annotations").get(CLASS_ANNOTATION);
+    if live.is_none() && older.is_set() && class.is_set() && older.text() != class.text() {
+        let older = older.shown_at(format!("annotations.{CLASS_ANNOTATION}"));
+        older.invalid("must match `ingressClassName` when both are specified", out);
+    }
+}
+
+/// Validates a host name, which may start with a wildcard label.
+fn host(name: &str) -> names::Verdict {
+    match name.strip_prefix("*.") {
+        _ if !name.contains('*') => names::dns1123_subdomain(name),
+        Some(rest) if names::dns1123_subdomain(rest).is_ok() => Ok(()),
+        _ => Err(WILDCARD.into()),
+    }
+}
+
+fn path(part: &Part<'_>, out: &mut Vec<Cause>) {
+    let (kind, path) = (part.get("pathType"), part.get("path"));
+    let text = path.text();
+    let shown = &Value::from(text);
+    let is_compared = ["Exact", "Prefix"].contains(&kind.text());
+    if !kind.is_set() {
+        return kind.required("pathType must be specified", out);
+    }
+    if !is_compared && kind.text() != "ImplementationSpecific" {
+        kind.not_supported(&["Exact", "ImplementationSpecific", "Prefix"], out);
+    } else if !text.starts_with('/') && (is_compared || !text.is_empty()) {
+        path.invalid_as(shown, "must be an absolute path", out);
+    }
+    for sequence in SEQUENCES.iter().filter(|one| is_compared && text.contains(**one)) {
+        path.invalid_as(shown, &format!("must not contain '{sequence}'"), out);
+    }
+    for suffix in SUFFIXES.iter().filter(|one| is_compared && text.ends_with(**one)) {
+        path.invalid_as(shown, &format!("cannot end with '{suffix}'"), out);
+    }
+    backend(&part.get("backend"), out);
+}
+
+fn backend(backend: &Part<'_>, out: &mut Vec<Cause>) {
+    let nothing = &Value::from("");
+    let (service, resource) = (backend.get("service"), backend.get("resource"));
+    match (service.is_set(), resource.is_set()) {
+        (true, true) => {
+            backend.invalid_as(nothing, "cannot set both resource and service backends", out);
+        }
+        (false, false) => {
+            backend.invalid_as(nothing, "resource or service backend is required", out);
+        }
+        (false, true) => reference(&resource, out),
+        (true, false) => {
+            service.get("name").must_follow(names::dns1123_label, out);
+            let (name, number) =
+                (service.get("port").get("name"), service.get("port").get("number"));
+            match (name.is_empty(), number.int().unwrap_or_default()) {
+                (true, 0) => backend.required("port name or number is required", out),
+                (true, _) => number.within(1, 65_535, out),
+                (false, 0) => formats::port(&name, out),
+                (false, _) => {
+                    backend.invalid_as(nothing, "cannot set both port name & port number", out);
+                }
+            }
+        }
+    }
+}
+
+/// A TypedLocalObjectReference.
+fn reference(part: &Part<'_>, out: &mut Vec<Cause>) {
+    if part.get("apiGroup").is_set() {
+        part.get("apiGroup").follows(names::dns1123_subdomain, out);
+    }
+    part.get("kind").must_follow(names::path_segment, out);
+    part.get("name").must_follow(names::path_segment, out);
+}
+
+pub(crate) fn class(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+    let spec = Part::root(tree).get("spec");
+    let controller = spec.get("controller");
+    if let Some(live) = live {
+        controller.immutable(&live["spec"]["controller"], out);
+    }
+    if controller.text().len() > MAX_CONTROLLER {
+        controller.too_long(MAX_CONTROLLER, out);
+    }
+    formats::domain_prefixed_path(&controller, out);
+    let parameters = spec.get("parameters");
+    if !parameters.is_set() {
+        return;
+    }
+    reference(&parameters, out);
+    let (scope, namespace) = (parameters.get("scope"), parameters.get("namespace"));
+    match (scope.text(), namespace.is_set()) {
+        ("Namespace", false) => {
+            namespace.required("`parameters.scope` is set to 'Namespace'", out);
+        }
+        ("Namespace", true) => namespace.follows(names::dns1123_label, out),
+        ("Cluster", true) => namespace.forbidden("`parameters.scope` is set to 'Cluster'", out),
+        ("Cluster", false) => {}
+        ("", _) => scope.required("", out),
+        _ => scope.not_supported(&["Cluster", "Namespace"], out),
+    }
+}

@@ -1,0 +1,172 @@
+//! Validation of a PodSpec's scheduling fields, other than affinity.
+
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::vec::Vec;
+
+use knarr_api_core::{Cause, names};
+
+use crate::part::Part;
+
+const ACTIONS: [&str; 2] = ["DoNotSchedule", "ScheduleAnyway"];
+
+pub(crate) fn validate(spec: &Part<'_>, out: &mut Vec<Cause>) {
+    let name = spec.get("os").get("name");
+    if spec.get("os").is_set() {
+        let systems = ["linux", "windows"];
+        match name.text() {
+            "" => name.required("cannot be empty", out),
+            word if systems.contains(&word) => {}
+            _ => name.shown_at(spec.get("os").path()).not_supported(&systems, out),
+        }
+    }
+    for gate in spec.get("readinessGates").items() {
+        gate.get("conditionType").follows(names::qualified_name, out);
+    }
+    gates(&spec.get("schedulingGates"), out);
+    let constraints: Vec<Part<'_>> = spec.get("topologySpreadConstraints").items().collect();
+    for (at, constraint) in constraints.iter().enumerate() {
+        spread(constraint, &constraints[at + 1..], out);
+    }
+}
+
+fn gates(list: &Part<'_>, out: &mut Vec<Cause>) {
+    let mut seen = BTreeSet::new();
+    for gate in list.items() {
+        let name = gate.get("name").shown_at(gate.path());
+        name.follows(names::qualified_name, out);
+        if !seen.insert(name.text()) {
+            name.duplicate(name.value, out);
+        }
+    }
+}
+
+/// Validates a TopologySpreadConstraint; `others` are those after it.
+fn spread(part: &Part<'_>, others: &[Part<'_>], out: &mut Vec<Cause>) {
+    let [skew, key, action, domains] =
+        ["maxSkew", "topologyKey", "whenUnsatisfiable", "minDomains"].map(|name| part.get(name));
+    if skew.int().unwrap_or_default() <= 0 {
+        skew.invalid("must be greater than zero", out);
+    }
+    if key.is_empty() {
+        key.required("can not be empty", out);
+    }
+    if !ACTIONS.contains(&action.text()) {
+        action.not_supported(&ACTIONS, out);
+    }
+    let pair = |part: &Part<'_>| {
+        format!("{{{}, {}}}", part.get("topologyKey").text(), part.get("whenUnsatisfiable").text())
+    };
+    if others.iter().any(|other| pair(other) == pair(part)) {
+        part.get("{topologyKey, whenUnsatisfiable}").duplicate(&pair(part).into(), out);
+    }
+    if domains.is_set() {
+        if domains.int().unwrap_or_default() <= 0 {
+            domains.invalid("must be greater than zero", out);
+        }
+        if action.text() != ACTIONS[0] {
+            let why = format!(
+                "can only use minDomains if whenUnsatisfiable={}, not {}",
+                ACTIONS[0],
+                action.text()
+            );
+            domains.invalid(&why, out);
+        }
+    }
+    for policy in ["nodeAffinityPolicy", "nodeTaintsPolicy"].map(|name| part.get(name)) {
+        if policy.is_set() && !["Honor", "Ignore"].contains(&policy.text()) {
+            policy.not_supported(&["Honor", "Ignore"], out);
+        }
+    }
+    label_keys(part, out);
+    part.get("labelSelector").label_selector(out);
+}
+
+/// `matchLabelKeys` and `mismatchLabelKeys` of an affinity term or a spread constraint. A Pod's
+/// selector already has a requirement for each key, so only a second one is an error.
+pub(crate) fn label_keys(term: &Part<'_>, out: &mut Vec<Cause>) {
+    let [selector, matching, mismatching] =
+        ["labelSelector", "matchLabelKeys", "mismatchLabelKeys"].map(|name| term.get(name));
+    for keys in [&matching, &mismatching].into_iter().filter(|keys| !keys.is_empty()) {
+        match selector.is_set() {
+            true => keys.items().for_each(|key| key.follows(names::qualified_name, out)),
+            false => keys.forbidden("must not be specified when labelSelector is not set", out),
+        }
+    }
+    let mut seen: BTreeSet<&str> = selector.get("matchLabels").entries().map(|e| e.0).collect();
+    let keys = selector.get("matchExpressions").items().map(|rule| rule.get("key").text());
+    let repeated: BTreeSet<&str> = keys.filter(|key| !seen.insert(key)).collect();
+    let excluded: BTreeSet<&str> = mismatching.items().map(|key| key.text()).collect();
+    for (at, key) in matching.items().enumerate() {
+        if repeated.contains(key.text()) {
+            let key = key.shown_at(format!("{}[{at}]", term.path()));
+            key.invalid("exists in both matchLabelKeys and labelSelector", out);
+        }
+        if excluded.contains(key.text()) {
+            key.invalid("exists in both matchLabelKeys and mismatchLabelKeys", out);
+        }
+    }
+}
+
+/// Validates `spec.resourceClaims` and the containers' references to them.
+pub(crate) fn claims(spec: &Part<'_>, out: &mut Vec<Cause>) {
+    let mut names = BTreeSet::new();
+    for claim in spec.get("resourceClaims").items() {
+        let [name, own, template] =
+            ["name", "resourceClaimName", "resourceClaimTemplateName"].map(|one| claim.get(one));
+        match name.text() {
+            "" => name.required("", out),
+            text if !names.insert(text) => name.duplicate(name.value, out),
+            _ => name.follows(names::dns1123_label, out),
+        }
+        own.if_given_follows(names::dns1123_subdomain, out);
+        template.if_given_follows(names::dns1123_subdomain, out);
+        let why = match (own.is_set(), template.is_set()) {
+            (true, true) => {
+                "at most one of `resourceClaimName` or `resourceClaimTemplateName` may be specified"
+            }
+            (false, false) => {
+                "must specify one of: `resourceClaimName`, `resourceClaimTemplateName`"
+            }
+            _ => continue,
+        };
+        let shown = format!(
+            "{{\"Name\":{},\"ResourceClaimName\":{},\"ResourceClaimTemplateName\":{}}}",
+            name.value, own.value, template.value
+        );
+        claim.invalid_struct(&shown, why, out);
+    }
+    let known: Vec<&str> = names.into_iter().collect();
+    for list in ["containers", "initContainers"] {
+        for container in spec.get(list).items() {
+            let taken = container.get("resources").get("claims");
+            claim_requests(&taken, out);
+            for claim in taken.items().filter(|claim| !known.contains(&claim.get("name").text())) {
+                let rest = match known.is_empty() {
+                    true => " which is empty".into(),
+                    false => format!(": {}", known.join(", ")),
+                };
+                claim.get("name").shown_at(claim.path()).not_found(out);
+                if let Some(cause) = out.last_mut() {
+                    cause.message +=
+                        &format!(": must be one of the names in pod.spec.resourceClaims{rest}");
+                }
+            }
+        }
+    }
+}
+
+/// A container uses a claim as a whole or single requests of it, and each once.
+fn claim_requests(list: &Part<'_>, out: &mut Vec<Cause>) {
+    let (mut seen, mut claims) = (BTreeSet::new(), BTreeSet::new());
+    for claim in list.items() {
+        let (name, request) = (claim.get("name").text(), claim.get("request").text());
+        claim.get("request").if_set_follows(names::dns1123_label, out);
+        let is_used = !claims.insert(name);
+        if seen.contains(&(name, "")) || is_used && request.is_empty() {
+            claim.duplicate(&name.into(), out);
+        } else if !seen.insert((name, request)) {
+            claim.duplicate(&format!("{name}/{request}").into(), out);
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! The Pod strategy: initial phase and QoS class, grace period, and update validation.
+
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::vec::Vec;
+
+use jiff::Timestamp;
+use knarr_api_core::{Cause, names};
+use knarr_apiserver_context_core::Attributes;
+use knarr_apiserver_context_core::metadata::seconds;
+use knarr_apiserver_context_core::object::{copy, text};
+use knarr_pod_api_core::placement::apply_match_label_keys;
+use serde_json::{Value, json};
+
+use crate::part::Part;
+use crate::{pod_resize, pod_spec, pod_update};
+
+/// Sets a Pod's server-owned fields.
+pub(crate) fn prepare(attributes: &Attributes<'_>, pod: &mut Value, now: Timestamp) {
+    match (attributes.old, attributes.subresource) {
+        (None, _) => begin(pod, now),
+        (Some(live), "status") => preserve_reported(pod, live),
+        _ => {}
+    }
+}
+
+/// Keeps the owners, and the QoS class and observed generations if a status update omits them
+/// (upstream's `preserveOldObservedGeneration`).
+fn preserve_reported(pod: &mut Value, live: &Value) {
+    copy(&live["metadata"], &mut pod["metadata"], "ownerReferences");
+    let old = &live["status"];
+    for field in ["qosClass", "observedGeneration"] {
+        if pod["status"][field].is_null() {
+            copy(old, &mut pod["status"], field);
+        }
+    }
+    let mut before: Vec<&Value> = old["conditions"].as_array().into_iter().flatten().collect();
+    let conditions = pod["status"].get_mut("conditions").and_then(Value::as_array_mut);
+    for condition in conditions.into_iter().flatten() {
+        // A condition type may occur more than once.
+        let at = before.iter().position(|other| other["type"] == condition["type"]);
+        let Some(other) = at.map(|at| before.remove(at)) else { continue };
+        if condition["observedGeneration"].is_null() {
+            copy(other, condition, "observedGeneration");
+        }
+    }
+}
+
+/// Initializes a new Pod: phase Pending, QoS class, and selectors from `matchLabelKeys`.
+fn begin(pod: &mut Value, now: Timestamp) {
+    apply_match_label_keys(pod);
+    let class = qos_class(pod);
+    pod["status"] = json!({"phase": "Pending", "qosClass": class});
+    if pod["spec"]["schedulingGates"].as_array().is_some_and(|gates| !gates.is_empty()) {
+        pod["status"]["conditions"] = json!([{"type": "PodScheduled", "status": "False",
+            "reason": "SchedulingGated", "lastTransitionTime": seconds(now),
+            "message": "Scheduling is blocked due to non-empty scheduling gates"}]);
+    }
+}
+
+/// A Pod's grace period in seconds; 0 if it is unscheduled or terminal.
+pub(crate) fn grace(pod: &Value, asked: Option<i64>) -> i64 {
+    let ended = matches!(text(pod, "/status/phase"), "Succeeded" | "Failed");
+    if text(pod, "/spec/nodeName").is_empty() || ended {
+        return 0;
+    }
+    let own = pod.pointer("/spec/terminationGracePeriodSeconds").and_then(Value::as_i64);
+    let wanted = asked.or(own).unwrap_or(30);
+    // A negative period becomes 1, so that the kubelet still sees the deletion.
+    if wanted < 0 { 1 } else { wanted }
+}
+
+/// Guaranteed, Burstable or BestEffort, by the requests and limits of all containers, or those of
+/// the Pod as a whole if it has some.
+pub(crate) fn qos_class(pod: &Value) -> &'static str {
+    let spec = &pod["spec"];
+    let asks = |owner: &Value| {
+        ["requests", "limits"].iter().any(|list| !amounts(&owner["resources"][list]).is_empty())
+    };
+    let lists = ["containers", "initContainers"];
+    let containers = lists.iter().flat_map(|list| spec[list].as_array().into_iter().flatten());
+    let whole = spec["resources"].is_object();
+    let owners: Vec<&Value> = if whole { [spec].into() } else { containers.collect() };
+    let any = owners.iter().any(|owner| asks(owner));
+    let guaranteed = owners.iter().all(|owner| {
+        let [requests, limits] = ["requests", "limits"].map(|l| amounts(&owner["resources"][l]));
+        ["cpu", "memory"].iter().all(|resource| {
+            let limit = limits.get(resource);
+            limit.is_some() && requests.get(resource) == limit
+        })
+    });
+    match (any, guaranteed) {
+        (false, _) => "BestEffort",
+        (true, true) => "Guaranteed",
+        (true, false) => "Burstable",
+    }
+}
+
+/// The cpu and memory amounts that are not zero.
+fn amounts(list: &Value) -> BTreeMap<&str, &str> {
+    let list = list.as_object().into_iter().flatten();
+    list.filter_map(|(key, value)| Some((key.as_str(), value.as_str()?)))
+        .filter(|(key, value)| matches!(*key, "cpu" | "memory") && *value != "0")
+        .collect()
+}
+
+/// Marks the mirror Pod of a static Pod.
+pub(crate) const MIRROR: &str = "kubernetes.io/config.mirror";
+
+pub(crate) fn validate(attributes: &Attributes<'_>, pod: &Value, out: &mut Vec<Cause>) {
+    let root = Part::root(pod);
+    let spec = root.get("spec");
+    // As upstream, status and binding updates skip spec validation, except for `nodeName`.
+    if let (Some(live), "binding" | "status") = (attributes.old, attributes.subresource) {
+        spec.get("nodeName").if_set_follows(names::dns1123_subdomain, out);
+        return mirror(&root.get("metadata").get("annotations"), live, out);
+    }
+    annotations(&root.get("metadata").get("annotations"), &spec, out);
+    pod_spec::validate(&spec, out);
+    // Only templates may have whitespace around an image.
+    for list in ["containers", "initContainers", "ephemeralContainers"] {
+        for image in spec.get(list).items().map(|container| container.get("image")) {
+            if image.text() != image.text().trim() {
+                image.invalid("must not have leading or trailing whitespace", out);
+            }
+        }
+    }
+    for volume in spec.get("volumes").items().filter(|volume| volume.get("image").is_set()) {
+        volume.get("image").get("reference").must_be(out);
+    }
+    if let Some(live) = attributes.old {
+        mirror(&root.get("metadata").get("annotations"), live, out);
+        if live["spec"] == pod["spec"] && !is_refused_resize(attributes, live) {
+            // An unchanged spec is not validated again.
+            return;
+        }
+    }
+    match (attributes.old, attributes.subresource) {
+        (None, _) => created(&spec, out),
+        (Some(live), "ephemeralcontainers") => ephemeral_containers(&spec, live, out),
+        (Some(live), "resize") => pod_resize::validate(pod, live, out),
+        (Some(live), _) => pod_update::validate(&spec, &live["spec"], out),
+    }
+}
+
+/// Validates the well-known annotations of a Pod or template.
+pub(crate) fn annotations(all: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
+    if all.key(MIRROR).is_set() && spec.get("nodeName").is_empty() {
+        all.key(MIRROR).invalid("must set spec.nodeName if mirror pod annotation is set", out);
+    }
+    let cost = all.key("controller.kubernetes.io/pod-deletion-cost");
+    let is_plain = cost.text() == "0" || !cost.text().starts_with(['0', '+']);
+    if cost.is_set() && !(is_plain && cost.text().parse::<i32>().is_ok()) {
+        cost.invalid("must be a 32bit integer", out);
+    }
+}
+
+/// Some Pods refuse even a resize that changes nothing.
+fn is_refused_resize(attributes: &Attributes<'_>, live: &Value) -> bool {
+    attributes.subresource == "resize" && pod_resize::unresizable(live).is_some()
+}
+
+/// The mirror annotation is immutable.
+fn mirror(annotations: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+    let (new, old) = (annotations.key(MIRROR), &live["metadata"]["annotations"][MIRROR]);
+    match old {
+        old if new.value == old => {}
+        Value::Null => new.forbidden("may not add mirror pod annotation", out),
+        _ => new.forbidden("may not remove or update mirror pod annotation", out),
+    }
+}
+
+/// Forbids what a Pod may not have at creation.
+fn created(spec: &Part<'_>, out: &mut Vec<Cause>) {
+    let inits = spec.get("initContainers").items();
+    for init in inits.filter(|init| init.get("restartPolicy").text() != "Always") {
+        for policy in init.get("resizePolicy").items().map(|own| own.get("restartPolicy")) {
+            if policy.text() == "RestartContainer" {
+                let why = "must not be set to 'RestartContainer' for non-sidecar initContainers";
+                policy.invalid(why, out);
+            }
+        }
+    }
+    if !spec.get("ephemeralContainers").is_empty() {
+        spec.get("ephemeralContainers").forbidden("cannot be set on create", out);
+    }
+    if !spec.get("nodeName").is_empty() && !spec.get("schedulingGates").is_empty() {
+        let why = "cannot be set until all schedulingGates have been cleared";
+        spec.get("nodeName").forbidden(why, out);
+    }
+}
+
+/// Ephemeral containers may be added, but not changed or removed.
+fn ephemeral_containers(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+    if !live["metadata"]["annotations"][MIRROR].is_null() {
+        let why = "static pods do not support ephemeral containers";
+        *out = [Cause::forbidden("", why)].into();
+        return;
+    }
+    let list = spec.get("ephemeralContainers");
+    for old in live["spec"]["ephemeralContainers"].as_array().into_iter().flatten() {
+        let name = text(old, "/name");
+        let what = match list.items().find(|new| new.get("name").text() == name) {
+            Some(new) if new.value == old => continue,
+            Some(_) => "changed",
+            None => "removed",
+        };
+        let why = format!("existing ephemeral containers {name:?} may not be {what}");
+        list.forbidden(&why, out);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn qos_class_follows_requests_and_limits() {
+        let pod = |resources: Value| json!({"spec": {"containers": [{"resources": resources}]}});
+        let both = json!({"cpu": "1", "memory": "1Gi"});
+        assert_eq!(qos_class(&pod(json!({}))), "BestEffort");
+        // Defaulting has already filled in missing requests.
+        assert_eq!(qos_class(&pod(json!({"requests": both, "limits": both}))), "Guaranteed");
+        assert_eq!(qos_class(&pod(json!({"requests": both}))), "Burstable");
+        let less = json!({"requests": {"cpu": "0", "memory": "1Gi"}, "limits": both});
+        assert_eq!(qos_class(&pod(less)), "Burstable");
+        let mut whole = pod(json!({}));
+        whole["spec"]["resources"] = json!({"requests": both, "limits": both});
+        assert_eq!(qos_class(&whole), "Guaranteed");
+    }
+}

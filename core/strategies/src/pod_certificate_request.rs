@@ -1,0 +1,159 @@
+//! Validation of a PodCertificateRequest's spec, which is immutable and proves that the requester
+//! has the private key.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use knarr_api_core::{Cause, names};
+use knarr_apiserver_context_core::{Attributes, Context};
+use knarr_x509_core::x509::{PublicKey, Scheme, Signed, VerifySignature};
+use serde_json::Value;
+
+use crate::certificate::signer_name;
+use crate::part::Part;
+use crate::pod_certificate_status;
+
+/// The shortest lifetime of a certificate.
+pub(crate) const MIN_SECONDS: i64 = 3600;
+const MAX_UID: usize = 128;
+const MAX_PROOF_BYTES: usize = 10 << 10;
+const MAX_ANNOTATIONS: usize = 256 << 10;
+const UNKNOWN_KEY: &str = "unknown public key type; supported types are Ed25519, ECDSA, and RSA";
+
+pub(crate) fn validate(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    tree: &Value,
+    out: &mut Vec<Cause>,
+) {
+    let spec = Part::root(tree).get("spec");
+    match (attributes.old, attributes.subresource) {
+        (None, _) => {
+            identity(&spec, out);
+            proof(&spec, ctx.config.verify_signature, out);
+        }
+        (Some(live), "status") => {
+            pod_certificate_status::validate(ctx, attributes, (tree, live), out);
+        }
+        (Some(live), _) => spec.immutable(&live["spec"], out),
+    }
+}
+
+/// The longest lifetime that may be requested from a signer.
+pub(crate) fn max_seconds(signer: &str) -> i64 {
+    let domain = signer.split('/').next().unwrap_or_default();
+    let is_builtin = domain == "kubernetes.io" || domain.ends_with(".kubernetes.io");
+    86_400 * if is_builtin { 1 } else { 91 }
+}
+
+pub(crate) fn user_annotations(map: &Part<'_>, out: &mut Vec<Cause>) {
+    for key in map.entries().map(|(key, _)| key.to_lowercase()) {
+        let why = match names::qualified_name(&key) {
+            _ if key.is_empty() => {
+                map.required("", out);
+                continue;
+            }
+            Err(why) => why,
+            Ok(()) if key.contains('/') => continue,
+            Ok(()) => "must be a domain-prefixed key (such as \"acme.io/foo\")".into(),
+        };
+        map.invalid_as(&key.into(), &why, out);
+    }
+    let size: usize = map.entries().map(|(key, value)| key.len() + value.text().len()).sum();
+    if size > MAX_ANNOTATIONS {
+        map.too_long(MAX_ANNOTATIONS, out);
+    }
+}
+
+/// The content of a field of bytes.
+pub(crate) fn bytes(field: &Part<'_>) -> Vec<u8> {
+    STANDARD.decode(field.text()).unwrap_or_default()
+}
+
+fn identity(spec: &Part<'_>, out: &mut Vec<Cause>) {
+    let signer = spec.get("signerName");
+    signer_name(&signer, out);
+    user_annotations(&spec.get("unverifiedUserAnnotations"), out);
+    for object in ["pod", "serviceAccount", "node"] {
+        spec.get(&format!("{object}Name")).follows(names::dns1123_subdomain, out);
+        let uid = spec.get(&format!("{object}UID"));
+        if uid.is_empty() {
+            uid.invalid_as(&"".into(), "must not be empty", out);
+        }
+        uid.at_most(MAX_UID, out);
+    }
+    let (seconds, max) = (spec.get("maxExpirationSeconds"), max_seconds(signer.text()));
+    if !(MIN_SECONDS..=max).contains(&seconds.int().unwrap_or_default()) {
+        seconds.invalid(&format!("must be in the range [{MIN_SECONDS}, {max}]"), out);
+    }
+}
+
+fn proof(spec: &Part<'_>, verify: VerifySignature, out: &mut Vec<Cause>) {
+    let fields = ["stubPKCS10Request", "pkixPublicKey", "proofOfPossession"].map(|it| spec.get(it));
+    let is_given = fields.each_ref().map(|field| !field.is_empty());
+    if !matches!(is_given, [true, false, false] | [false, true, true]) {
+        let why =
+            "exactly one of (stubPKCS10Request) or (pkixPublicKey, proofOfPossession) must be set";
+        return spec.invalid_struct("", why, out);
+    }
+    if let Some(field) = fields.iter().find(|field| bytes(field).len() > MAX_PROOF_BYTES) {
+        return field.too_long(MAX_PROOF_BYTES, out);
+    }
+    match is_given[0] {
+        true => stub_request(&fields[0], verify, out),
+        false => signed_uid(spec, verify, out),
+    }
+}
+
+fn stub_request(field: &Part<'_>, verify: VerifySignature, out: &mut Vec<Cause>) {
+    let der = bytes(field);
+    let Some(signed) = Signed::of_request(&der) else {
+        return field.invalid_struct("", "must be a valid PKCS#10 CSR", out);
+    };
+    if signed.key == PublicKey::Other {
+        field.invalid_struct("", UNKNOWN_KEY, out);
+    } else if let Some((size, why)) = size_error(signed.key, "P256, P384, or P521") {
+        field.invalid_as(&size.into(), &why, out);
+    } else if !verify(&signed) {
+        field.invalid_struct("", "invalid signature", out);
+    }
+}
+
+/// The deprecated proof: a public key, and its signature of the Pod's UID.
+fn signed_uid(spec: &Part<'_>, verify: VerifySignature, out: &mut Vec<Cause>) {
+    let (field, proof) = (spec.get("pkixPublicKey"), spec.get("proofOfPossession"));
+    let (der, signature) = (bytes(&field), &bytes(&proof));
+    let Some(key) = PublicKey::from_der(&der) else {
+        return field.invalid("must be a valid PKIX-serialized public key", out);
+    };
+    let scheme = Some(match key {
+        PublicKey::Ed25519(_) => Scheme::Ed25519,
+        PublicKey::Ecdsa(..) => Scheme::Ecdsa(256),
+        PublicKey::Rsa(..) => Scheme::RsaPss,
+        PublicKey::Other => return field.invalid(UNKNOWN_KEY, out),
+    });
+    let message = spec.get("podUID").text().as_bytes();
+    if let Some((size, why)) = size_error(key, "P256 or P384") {
+        field.invalid_as(&size.into(), &why, out);
+    } else if !verify(&Signed { key, scheme, message, signature }) {
+        proof.invalid_struct("", "could not verify proof-of-possession signature", out);
+    }
+}
+
+/// The size of a key that is not allowed, and the rule.
+fn size_error(key: PublicKey<'_>, curves: &str) -> Option<(String, String)> {
+    match key {
+        PublicKey::Ecdsa(bits @ ..256, _) => Some((
+            format!("curve P-{bits}"),
+            format!("elliptic public keys must use curve {curves}"),
+        )),
+        PublicKey::Rsa(modulus, _) if ![3072, 4096].contains(&(modulus.len() * 8)) => {
+            let why = "RSA keys must have modulus size 3072 or 4096";
+            Some((format!("{}-bit modulus", modulus.len() * 8), why.into()))
+        }
+        _ => None,
+    }
+}

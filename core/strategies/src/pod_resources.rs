@@ -1,0 +1,69 @@
+//! Validation of Pod-level resources (`spec.resources`): upstream's `validatePodResources`.
+
+use alloc::format;
+use alloc::vec::Vec;
+
+use knarr_api_core::Cause;
+use knarr_api_core::resources::{
+    Requirement, ResourceList, containers_total, is_pod_level, pod_level,
+};
+use serde_json::Value;
+
+use crate::part::Part;
+use crate::{container, formats};
+
+/// As upstream lists them.
+const SUPPORTED: [&str; 3] = ["cpu", "hugepages-", "memory"];
+
+pub(crate) fn validate(spec: &Part<'_>, out: &mut Vec<Cause>) {
+    let part = spec.get("resources");
+    if !part.is_set() {
+        return;
+    }
+    if spec.get("os").get("name").text() == "windows" {
+        return part.forbidden("may not be set for a windows pod", out);
+    }
+    if part.get("claims").is_set() {
+        part.get("claims").forbidden("claims may not be set for Resources at pod-level", out);
+    }
+    container::requirements(&part, resource_name, out);
+    holds_containers(&part, spec.value, out);
+}
+
+fn resource_name(at: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
+    let before = out.len();
+    formats::standard_resource_name(at, name, out);
+    if out.len() == before && !is_pod_level(name) {
+        out.push(Cause::not_supported(&*at.path(), &name.into(), &SUPPORTED));
+    }
+}
+
+/// Containers do not ask for more than their Pod.
+fn holds_containers(part: &Part<'_>, spec: &Value, out: &mut Vec<Cause>) {
+    let mut sums = |requirement: Requirement, counts: fn(&str) -> bool| {
+        let list = part.get(requirement.field());
+        let together = containers_total(spec, requirement);
+        for (name, sum) in together.iter().filter(|(name, _)| counts(name)) {
+            if pod_level(spec, requirement).get(name).is_some_and(|whole| sum > whole) {
+                let what = requirement.field();
+                let why =
+                    format!("must be greater than or equal to aggregate container {what} of {sum}");
+                list.key(name).invalid(&why, out);
+            }
+        }
+    };
+    sums(Requirement::Requests, |_| true);
+    sums(Requirement::Limits, |name| name.starts_with("hugepages-"));
+    let limits: ResourceList = pod_level(spec, Requirement::Limits);
+    for (i, own) in spec["containers"].as_array().into_iter().flatten().enumerate() {
+        let own = Part::root(own).get("resources").get("limits");
+        for (name, limit) in own.entries() {
+            let Some(whole) = limits.get(name) else { continue };
+            if formats::quantity(limit.value).is_some_and(|limit| limit > *whole) {
+                let path = format!("{}.containers[{i}][{name}].limits", part.path());
+                let why = format!("must be less than or equal to pod limits of {whole}");
+                limit.shown_at(path).invalid(&why, out);
+            }
+        }
+    }
+}

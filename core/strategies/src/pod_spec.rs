@@ -1,0 +1,289 @@
+//! Validation of a PodSpec, in Pods and templates, in upstream's order.
+
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::vec::Vec;
+
+use knarr_api_core::{Cause, names};
+
+use crate::part::Part;
+use crate::security::{self, Users};
+use crate::volume::{self, Volumes};
+use crate::{container, placement, pod_os, pod_resources};
+
+/// Taint effects.
+pub(crate) const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
+
+const MAX_HOSTNAME: usize = 64;
+
+/// Init, regular and ephemeral containers.
+pub(crate) fn all_containers<'v>(spec: &Part<'v>) -> impl Iterator<Item = Part<'v>> + use<'v> {
+    let lists = ["initContainers", "containers", "ephemeralContainers"].map(|name| spec.get(name));
+    lists.into_iter().flat_map(|list| list.items())
+}
+
+pub(crate) fn validate(spec: &Part<'_>, out: &mut Vec<Cause>) {
+    super::networking::pod_names(spec, out);
+    let volumes = volume::all(&spec.get("volumes"), out);
+    containers(spec, &volumes, out);
+    pod_resources::validate(spec, out);
+    host_network(spec, out);
+    spec.get("restartPolicy").one_of(&["Always", "OnFailure", "Never"], out);
+    let policies = ["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"];
+    spec.get("dnsPolicy").one_of(&policies, out);
+    spec.get("nodeSelector").labels(out);
+    security::pod(spec, out);
+    affinity(&spec.get("affinity"), out);
+    placement::validate(spec, out);
+    placement::claims(spec, out);
+    // Overhead is validated as a container's limits.
+    let overhead = serde_json::json!({"limits": spec.get("overhead").value});
+    container::resources(&Part::root(&overhead).shown_at(spec.get("overhead").path()), out);
+    security::host_users(spec, out);
+    words_of(spec, out);
+    spec.get("tolerations").items().for_each(|item| toleration(&item, out));
+    spec.get("priorityClassName").if_set_follows(names::dns1123_subdomain, out);
+    spec.get("runtimeClassName").if_given_follows(names::dns1123_subdomain, out);
+    if spec.get("preemptionPolicy").is_set() {
+        spec.get("preemptionPolicy").one_of(&["PreemptLowerPriority", "Never"], out);
+    }
+    hostname_override(spec, out);
+    pod_os::validate(spec, out);
+    env_file_volumes(spec, out);
+}
+
+fn hostname_override(spec: &Part<'_>, out: &mut Vec<Cause>) {
+    let name = spec.get("hostnameOverride");
+    for other in ["setHostnameAsFQDN", "hostNetwork"] {
+        if name.is_set() && spec.value[other] == true {
+            name.forbidden(&format!("may not be specified when {other} is true"), out);
+        }
+    }
+    name.at_most(MAX_HOSTNAME, out);
+    name.if_given_follows(names::dns1123_subdomain, out);
+}
+
+/// Variables are read only from files in emptyDir volumes.
+fn env_file_volumes(spec: &Part<'_>, out: &mut Vec<Cause>) {
+    let variables = all_containers(spec).flat_map(|container| container.get("env").items());
+    let from_files = variables.filter(|one| one.value["valueFrom"]["fileKeyRef"].is_object());
+    for name in from_files.map(|one| one.get("valueFrom").get("fileKeyRef").get("volumeName")) {
+        match spec.get("volumes").items().find(|volume| volume.value["name"] == *name.value) {
+            None => name.not_found(out),
+            Some(volume) if volume.get("emptyDir").is_set() => {}
+            Some(_) => name.invalid("referenced volume must be of type emptyDir", out),
+        }
+    }
+}
+
+fn words_of(spec: &Part<'_>, out: &mut Vec<Cause>) {
+    spec.get("serviceAccountName").if_set_follows(names::dns1123_subdomain, out);
+    spec.get("nodeName").if_set_follows(names::dns1123_subdomain, out);
+    if spec.get("activeDeadlineSeconds").is_set() {
+        spec.get("activeDeadlineSeconds").within(1, i64::from(i32::MAX), out);
+    }
+    spec.get("hostname").if_set_follows(names::dns1123_label, out);
+    spec.get("subdomain").if_set_follows(names::dns1123_label, out);
+}
+
+fn containers(spec: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
+    let (mut taken, users) = (BTreeSet::new(), Users::of(spec));
+    let list = spec.get("containers");
+    list.must_be(out);
+    for part in list.items() {
+        container::common(&part, volumes, users, out);
+        unique(&part, &mut taken, out);
+        container::lifecycle_and_probes(&part, out);
+        sleeps(&part, spec, out);
+        container::restarts(&part, out);
+    }
+    container::host_ports(list.items(), out);
+    for part in spec.get("initContainers").items() {
+        container::common(&part, volumes, users, out);
+        unique(&part, &mut taken, out);
+        container::host_ports(core::iter::once(part.clone()), out);
+        match part.get("restartPolicy").text() {
+            "Always" => container::lifecycle_and_probes(&part, out),
+            _ => container::nothing_running(&part, out),
+        }
+        container::restarts(&part, out);
+    }
+    let lasting = taken.clone();
+    for part in spec.get("ephemeralContainers").items() {
+        container::common(&part, volumes, users, out);
+        unique(&part, &mut taken, out);
+        let target = part.get("targetContainerName");
+        if !target.is_empty() && !lasting.contains(target.text()) {
+            target.not_found(out);
+        }
+        container::ephemeral(&part, out);
+    }
+    let policy = spec.get("restartPolicy").text();
+    for part in ["initContainers", "containers"].into_iter().flat_map(|list| spec.get(list).items())
+    {
+        container::resize_policy(&part, policy, out);
+    }
+}
+
+/// A sleep hook may not exceed the grace period.
+fn sleeps(container: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
+    let grace = spec.get("terminationGracePeriodSeconds").int().unwrap_or_default();
+    for hook in ["postStart", "preStop"].map(|name| container.get("lifecycle").get(name)) {
+        let sleep = hook.get("sleep");
+        let seconds = sleep.get("seconds");
+        if sleep.is_set() && !(0..=grace).contains(&seconds.int().unwrap_or_default()) {
+            let why = format!(
+                "must be non-negative and less than terminationGracePeriodSeconds ({grace})"
+            );
+            seconds.shown_at(sleep.path()).invalid(&why, out);
+        }
+    }
+}
+
+fn unique<'v>(part: &Part<'v>, taken: &mut BTreeSet<&'v str>, out: &mut Vec<Cause>) {
+    let name = part.get("name");
+    if !taken.insert(name.text()) {
+        name.duplicate(&name.text().into(), out);
+    }
+}
+
+/// With `hostNetwork`, each `hostPort` must equal its `containerPort`.
+fn host_network(spec: &Part<'_>, out: &mut Vec<Cause>) {
+    if spec.get("hostNetwork").value != true {
+        return;
+    }
+    for container in spec.get("containers").items() {
+        for port in container.get("ports").items() {
+            let host = port.get("hostPort");
+            if host.int().is_some() && host.int() != port.get("containerPort").int() {
+                host.invalid("must match `containerPort` when `hostNetwork` is true", out);
+            }
+        }
+    }
+}
+
+fn affinity(part: &Part<'_>, out: &mut Vec<Cause>) {
+    const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
+    const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
+    let node = part.get("nodeAffinity");
+    if node.get(REQUIRED).is_set() {
+        node_selector(&node.get(REQUIRED), out);
+    }
+    for term in node.get(PREFERRED).items() {
+        weight(&term, out);
+        node_term(&term.get("preference"), out);
+    }
+    for pods in ["podAffinity", "podAntiAffinity"].map(|name| part.get(name)) {
+        pods.get(REQUIRED).items().for_each(|term| pod_term(&term, out));
+        for term in pods.get(PREFERRED).items() {
+            weight(&term, out);
+            pod_term(&term.get("podAffinityTerm"), out);
+        }
+    }
+}
+
+/// A required NodeSelector. Unlike a preference, it may compare only with valid label values.
+pub(crate) fn node_selector(selector: &Part<'_>, out: &mut Vec<Cause>) {
+    let terms = selector.get("nodeSelectorTerms");
+    if terms.is_empty() {
+        terms.required("must have at least one node selector term", out);
+    }
+    for term in terms.items() {
+        node_term(&term, out);
+        let values = term.get("matchExpressions").items().flat_map(|r| r.get("values").items());
+        values.for_each(|value| value.follows(names::label_value, out));
+    }
+}
+
+fn weight(term: &Part<'_>, out: &mut Vec<Cause>) {
+    let weight = term.get("weight");
+    if !(1..=100).contains(&weight.int().unwrap_or_default()) {
+        let shown = weight.int().unwrap_or_default().into();
+        weight.invalid_as(&shown, "must be in the range 1-100", out);
+    }
+}
+
+fn node_term(term: &Part<'_>, out: &mut Vec<Cause>) {
+    for rule in term.get("matchExpressions").items() {
+        let values = rule.get("values");
+        rule.selector_values(out);
+        match rule.get("operator").text() {
+            "Gt" | "Lt" if values.items().count() != 1 => {
+                let why = "must be specified single value when `operator` is 'Lt' or 'Gt'";
+                values.required(why, out);
+            }
+            "In" | "NotIn" | "Exists" | "DoesNotExist" | "Gt" | "Lt" => {}
+            _ => rule.get("operator").invalid("not a valid selector operator", out),
+        }
+        rule.get("key").follows(names::qualified_name, out);
+    }
+    for rule in term.get("matchFields").items() {
+        let (key, values) = (rule.get("key"), rule.get("values"));
+        match rule.get("operator").text() {
+            "In" | "NotIn" if values.items().count() != 1 => {
+                let why = "must be only one value when `operator` is 'In' or 'NotIn' for node \
+                           field selector";
+                values.required(why, out);
+            }
+            "In" | "NotIn" => {}
+            _ => rule.get("operator").invalid("not a valid selector operator", out),
+        }
+        match key.text() {
+            "metadata.name" => {
+                values.items().for_each(|name| name.follows(names::dns1123_subdomain, out));
+            }
+            _ => key.invalid("not a valid field selector key", out),
+        }
+    }
+}
+
+fn pod_term(term: &Part<'_>, out: &mut Vec<Cause>) {
+    term.get("labelSelector").label_selector(out);
+    term.get("namespaceSelector").label_selector(out);
+    for name in term.get("namespaces").items() {
+        if let Err(why) = names::dns1123_label(name.text()) {
+            term.get("namespace").invalid_as(name.value, &why, out);
+        }
+    }
+    placement::label_keys(term, out);
+    let key = term.get("topologyKey");
+    if key.is_empty() {
+        key.required("can not be empty", out);
+    }
+    key.follows(names::qualified_name, out);
+}
+
+pub(crate) fn toleration(part: &Part<'_>, out: &mut Vec<Cause>) {
+    let [key, operator, value, effect] =
+        ["key", "operator", "value", "effect"].map(|name| part.get(name));
+    key.if_set_follows(names::qualified_name, out);
+    if key.is_empty() && operator.text() != "Exists" {
+        operator.invalid_as(
+            &operator.text().into(),
+            "operator must be Exists when `key` is empty, which means \"match all values and all \
+             keys\"",
+            out,
+        );
+    }
+    if part.get("tolerationSeconds").is_set() && effect.text() != "NoExecute" {
+        let why = "effect must be 'NoExecute' when `tolerationSeconds` is set";
+        effect.invalid_as(&effect.text().into(), why, out);
+    }
+    match operator.text() {
+        "Equal" | "" => {
+            if let Err(why) = names::label_value(value.text()) {
+                operator.invalid_as(value.value, &why, out);
+            }
+        }
+        "Exists" if !value.is_empty() => {
+            let why = "value must be empty when `operator` is 'Exists'";
+            operator.invalid_as(value.value, why, out);
+        }
+        "Exists" => {}
+        "Lt" | "Gt" => operator.not_supported(&["Equal", "Exists", "Lt", "Gt"], out),
+        _ => operator.not_supported(&["Equal", "Exists"], out),
+    }
+    if !effect.is_empty() && !EFFECTS.contains(&effect.text()) {
+        effect.not_supported(&EFFECTS, out);
+    }
+}

@@ -1,0 +1,144 @@
+//! Validation of updates to a Pod's spec: upstream's `ValidatePodUpdate`.
+
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::Cause;
+use knarr_apiserver_context_core::object::text;
+use serde_json::Value;
+
+use crate::part::Part;
+
+const MAY_CHANGE: &str = "pod updates may not change fields other than \
+`spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,\
+`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` \
+(allow it to be set to 1 if it was previously negative)";
+const ONLY_ADDITIONS: &str = "only additions are allowed (no mutations or deletions)";
+const CONTAINERS: [&str; 2] = ["containers", "initContainers"];
+const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
+
+fn list<'v>(object: &'v Value, name: &str) -> &'v [Value] {
+    object[name].as_array().map_or(&[], Vec::as_slice)
+}
+
+pub(crate) fn validate(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+    for name in CONTAINERS {
+        if list(spec.value, name).len() != list(live, name).len() {
+            let why = "pod updates may not add or remove containers";
+            return spec.get(name).forbidden(why, out);
+        }
+        for image in spec.get(name).items().map(|container| container.get("image")) {
+            if image.text().trim() != image.text() {
+                image.invalid("must not have leading or trailing whitespace", out);
+            }
+        }
+    }
+    if !deadline(&spec.get("activeDeadlineSeconds"), &live["activeDeadlineSeconds"], out) {
+        return;
+    }
+    tolerations(&spec.get("tolerations"), live, out);
+    scheduling_gates(&spec.get("schedulingGates"), live, out);
+    let is_gated = !list(live, "schedulingGates").is_empty();
+    if is_gated {
+        node_selector(&spec.get("nodeSelector"), live, out);
+        node_affinity(&spec.get("affinity").get("nodeAffinity"), live, out);
+    }
+    if fixed(spec.value, is_gated) != fixed(live, is_gated) {
+        spec.forbidden(MAY_CHANGE, out);
+    }
+}
+
+/// `activeDeadlineSeconds` may only decrease. Returns whether to validate the rest.
+fn deadline(new: &Part<'_>, live: &Value, out: &mut Vec<Cause>) -> bool {
+    match (new.int(), live.as_i64()) {
+        (Some(new_seconds), Some(old)) if old < new_seconds => {
+            new.invalid("must be less than or equal to previous value", out);
+            return false;
+        }
+        (None, Some(_)) => new.invalid("must not update from a positive integer to nil value", out),
+        _ => {}
+    }
+    true
+}
+
+fn tolerations(new: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+    let bare = |toleration: &Value| {
+        let mut bare = toleration.clone();
+        bare.as_object_mut().map(|fields| fields.remove("tolerationSeconds"));
+        bare
+    };
+    let kept: Vec<Value> = new.items().map(|toleration| bare(toleration.value)).collect();
+    if list(live, "tolerations").iter().any(|old| !kept.contains(&bare(old))) {
+        let why = "existing toleration can not be modified except its tolerationSeconds";
+        new.forbidden(why, out);
+    }
+}
+
+fn scheduling_gates(new: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+    let old: BTreeSet<&str> =
+        list(live, "schedulingGates").iter().map(|gate| text(gate, "/name")).collect();
+    for name in new.items().map(|gate| gate.get("name")) {
+        if !old.contains(name.text()) {
+            let why = format!(
+                "only deletion is allowed, but found new scheduling gate '{}'",
+                name.text()
+            );
+            name.forbidden(&why, out);
+        }
+    }
+}
+
+/// A gated Pod's node selector may only gain entries.
+fn node_selector(new: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+    let mut old = live["nodeSelector"].as_object().into_iter().flatten();
+    if old.any(|(key, value)| new.key(key).value != value) {
+        let why = "only additions to spec.nodeSelector are allowed (no mutations or deletions)";
+        new.invalid(why, out);
+    }
+}
+
+fn node_affinity(new: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+    let old = list(&live["affinity"]["nodeAffinity"][REQUIRED], "nodeSelectorTerms");
+    let terms = new.get(REQUIRED).get("nodeSelectorTerms");
+    if !old.is_empty() && old.len() != terms.items().count() {
+        let why = "no additions/deletions to non-empty NodeSelectorTerms list are allowed";
+        return terms.invalid(why, out);
+    }
+    for (new, old) in terms.items().zip(old) {
+        let parts = ["matchExpressions", "matchFields"];
+        let selects = |term: &Value| parts.iter().any(|part| !list(term, part).is_empty());
+        let grows = |part: &&str| list(new.value, part).starts_with(list(old, part));
+        if selects(new.value) && !selects(old) || !parts.iter().all(grows) {
+            new.invalid(ONLY_ADDITIONS, out);
+        }
+    }
+}
+
+/// The spec without the mutable fields, which are validated separately.
+fn fixed(spec: &Value, is_gated: bool) -> Value {
+    let mut spec = spec.clone();
+    for name in CONTAINERS {
+        for container in spec.get_mut(name).and_then(Value::as_array_mut).into_iter().flatten() {
+            container.as_object_mut().map(|container| container.remove("image"));
+        }
+    }
+    let mut open: Vec<String> =
+        ["activeDeadlineSeconds", "tolerations", "schedulingGates"].map(String::from).to_vec();
+    if is_gated {
+        open.push("nodeSelector".into());
+        let affinity = spec.get_mut("affinity").and_then(Value::as_object_mut);
+        let rest = affinity.map(|affinity| {
+            affinity.remove("nodeAffinity");
+            affinity.len()
+        });
+        if rest == Some(0) {
+            open.push("affinity".into());
+        }
+    }
+    for field in open {
+        spec.as_object_mut().map(|spec| spec.remove(&field));
+    }
+    spec
+}

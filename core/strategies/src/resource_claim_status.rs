@@ -1,0 +1,399 @@
+//! Validation of a ResourceClaim's status: allocation, reservations and device status. Each part
+//! has a different writer and is authorized separately.
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::net::IpAddr;
+
+use knarr_api_core::json::items;
+use knarr_api_core::{Cause, GroupResource, ObjectKey, Status, names};
+use knarr_apiserver_context_core::object::text;
+use knarr_apiserver_context_core::{Attributes, Context, authz, rbac};
+use serde_json::Value;
+
+use crate::device_claim::{
+    self, RequestNames, configuration, driver_name, itself, json_object, list, pool_name, set,
+};
+use crate::part::Part;
+use crate::resource_slice::{binding_conditions, node_selector};
+
+const MAX_RESERVED_FOR: usize = 256;
+const MAX_RESULTS: usize = 32;
+/// The limit for class and claim configurations together.
+const MAX_CONFIG: usize = 64;
+const MAX_CONDITIONS: usize = 8;
+const MAX_REASON: usize = 1024;
+const MAX_MESSAGE: usize = 32 * 1024;
+const MAX_IPS: usize = 16;
+const MAX_INTERFACE_NAME: usize = 256;
+const MAX_HARDWARE_ADDRESS: usize = 128;
+const ADMIN_ACCESS: &str = "resource.kubernetes.io/admin-access";
+const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
+const REASON: &str = "a condition reason must start with alphabetic character, optionally followed \
+                      by a string of alphanumeric characters or '_,:', and must end with an \
+                      alphanumeric character or '_' (e.g. 'my_name',  or 'MY_NAME',  or 'MyName', \
+                      \u{20}or 'ReasonA,ReasonB',  or 'ReasonA:ReasonB', regex used for validation \
+                      is '[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?')";
+
+/// The identity of a device or a share of it.
+fn device_of(entry: &Value) -> [&str; 4] {
+    ["driver", "pool", "device", "shareID"].map(|field| entry[field].as_str().unwrap_or_default())
+}
+
+fn shown(device: [&str; 4]) -> String {
+    let [driver, pool, device, share] = device;
+    format!(r#"{{"Driver":{driver:?},"Pool":{pool:?},"Device":{device:?},"ShareID":{share:?}}}"#)
+}
+
+fn allocated(claim: &Value) -> impl Iterator<Item = &Value> {
+    items(claim, "/status/allocation/devices/results")
+}
+
+/// Drops the status of deallocated devices, so that the deallocating client need not.
+pub(crate) fn prepare(tree: &mut Value, live: Option<&Value>) {
+    let Some(live) = live else { return };
+    let kept: Vec<[String; 4]> =
+        allocated(tree).map(|one| device_of(one).map(String::from)).collect();
+    let gone = |entry: &Value| {
+        let device = device_of(entry);
+        allocated(live).any(|one| device_of(one) == device)
+            && !kept.iter().any(|one| *one == device)
+    };
+    let Some(devices) = tree["status"]["devices"].as_array_mut() else { return };
+    devices.retain(|entry| !gone(entry));
+    if devices.is_empty()
+        && let Some(status) = tree["status"].as_object_mut()
+    {
+        status.remove("devices");
+    }
+}
+
+/// Checks the permissions for admin access, allocation and device status.
+pub(crate) fn authorize(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    tree: &Value,
+) -> Result<(), Status> {
+    let mut causes = Vec::new();
+    match attributes.old {
+        None => admin_access(ctx, attributes, "spec", tree, &mut causes),
+        Some(live) if attributes.subresource == "status" => {
+            if !allocated(live).any(|one| one["adminAccess"] == true) {
+                admin_access(ctx, attributes, "status", tree, &mut causes);
+            }
+            binding(ctx, attributes, (tree, live), &mut causes);
+            if tree["status"]["allocation"].is_object() {
+                device_status(ctx, attributes, (tree, live), &mut causes);
+            }
+        }
+        Some(_) => {}
+    }
+    match causes.is_empty() {
+        true => Ok(()),
+        false => Err(Status::invalid(attributes.kind, attributes.name, &causes)),
+    }
+}
+
+/// Admin access requires a namespace with the admin label.
+fn admin_access(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    of: &str,
+    tree: &Value,
+    out: &mut Vec<Cause>,
+) {
+    let requests = match attributes.resource.resource {
+        "resourceclaimtemplates" => "/spec/spec/devices/requests",
+        _ => "/spec/devices/requests",
+    };
+    let at = match of {
+        "status" => allocated(tree)
+            .position(|one| one["adminAccess"] == true)
+            .map(|at| format!("status.allocation.devices.results[{at}].adminAccess")),
+        _ => items(tree, requests)
+            .position(|one| one["exactly"]["adminAccess"] == true)
+            .map(|at| format!("spec.devices.requests[{at}].adminAccess")),
+    };
+    let Some(at) = at else { return };
+    let kind = ctx.catalog().preferred(GroupResource { group: "", resource: "namespaces" });
+    let key = ObjectKey::new("", attributes.namespace);
+    let namespace = kind.and_then(|kind| ctx.snapshot.tree(kind, &key)).unwrap_or_default();
+    if namespace["metadata"]["labels"][ADMIN_ACCESS] != "true" {
+        let why = format!(
+            "admin access to devices requires the `{ADMIN_ACCESS}: true` label on the containing \
+             namespace"
+        );
+        out.push(Cause::forbidden(at, &why));
+    }
+}
+
+/// The request's verb: `update` or `patch`.
+fn verb(attributes: &Attributes<'_>) -> &'static str {
+    if attributes.options["kind"] == "PatchOptions" { "patch" } else { "update" }
+}
+
+fn allows(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    (verb, subresource): (&str, &str),
+    object: &ObjectKey,
+) -> Result<(), String> {
+    let wanted = rbac::Attributes::on(verb, (attributes.resource, subresource), object);
+    authz::check(ctx, attributes.user, &wanted).map_err(|status| status.message)
+}
+
+fn binding(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    (tree, live): (&Value, &Value),
+    out: &mut Vec<Cause>,
+) {
+    let same = |field: &str| tree["status"][field] == live["status"][field];
+    if same("allocation") && same("reservedFor") {
+        return;
+    }
+    let verb = verb(attributes);
+    if let Err(why) = allows(ctx, attributes, (verb, "binding"), &ObjectKey::new("", "")) {
+        let why = format!(
+            "changing status.allocation or status.reservedFor requires \
+             resource=\"resourceclaims/binding\", verb=\"{verb}\" permission: {why}"
+        );
+        out.push(Cause::forbidden("status.allocation", &why));
+    }
+}
+
+/// Writing a device's status needs a permission for its driver; there is a separate one for the
+/// claim's own node.
+fn device_status(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    (tree, live): (&Value, &Value),
+    out: &mut Vec<Cause>,
+) {
+    let devices = |claim| items(claim, "/status/devices");
+    let changed = |these, those| {
+        let new = devices(these).filter(move |one| !devices(those).any(|other| other == *one));
+        new.map(|one| text(one, "/driver").to_owned())
+    };
+    let mut drivers: Vec<String> = changed(tree, live).chain(changed(live, tree)).collect();
+    drivers.sort_unstable();
+    drivers.dedup();
+    let request = verb(attributes);
+    let mut verbs = Vec::from([format!("arbitrary-node:{request}")]);
+    if is_on_node(attributes, tree) {
+        verbs.insert(0, format!("associated-node:{request}"));
+    }
+    for driver in drivers {
+        let object = ObjectKey::new(attributes.namespace, &*driver);
+        let ask = |verb: &String| allows(ctx, attributes, (verb, "driver"), &object);
+        let answers: Vec<_> = verbs.iter().map(ask).collect();
+        if let (false, Some(Err(why))) = (answers.iter().any(Result::is_ok), answers.first()) {
+            let verbs = verbs.join(" ");
+            let why = format!(
+                "changing status.devices requires resource=\"resourceclaims/driver\", \
+                 verb=\"[{verbs}]\" permission: {why}"
+            );
+            out.push(Cause::forbidden("status.devices", &why));
+        }
+    }
+}
+
+/// Whether the user is a service account on the only node that the devices are on.
+fn is_on_node(attributes: &Attributes<'_>, tree: &Value) -> bool {
+    let terms = &tree["status"]["allocation"]["nodeSelector"]["nodeSelectorTerms"];
+    let nodes = attributes.user.extra.get(NODE_NAME);
+    let Some([node]) = nodes.map(Vec::as_slice) else { return false };
+    let alone = serde_json::json!([{"matchFields": [
+        {"key": "metadata.name", "operator": "In", "values": [node]},
+    ]}]);
+    attributes.user.service_account().is_some() && *terms == alone
+}
+
+pub(crate) fn validate(tree: &Value, live: &Value, out: &mut Vec<Cause>) {
+    let root = Part::root(tree);
+    let status = root.get("status");
+    let (allocation, reserved) = (status.get("allocation"), status.get("reservedFor"));
+    let uid = |part: &Part<'_>| part.get("uid").text().into();
+    set(&reserved, MAX_RESERVED_FOR, uid, out, &mut |consumer, out| {
+        for field in ["resource", "name", "uid"] {
+            consumer.get(field).must_be(out);
+        }
+    });
+    devices(&status.get("devices"), tree, out);
+    if !reserved.is_empty() && !allocation.is_set() {
+        reserved.forbidden("may not be specified when `allocated` is not set", out);
+    } else if tree["metadata"]["deletionTimestamp"].is_string() {
+        let known = |one: Part<'_>| items(live, "/status/reservedFor").any(|old| old == one.value);
+        if !reserved.items().all(known) {
+            let why = "new entries may not be added while `deallocationRequested` or \
+                       `deletionTimestamp` are set";
+            reserved.forbidden(why, out);
+        }
+    }
+    match &live["status"]["allocation"] {
+        _ if !allocation.is_set() => {}
+        Value::Null => {
+            let names = RequestNames::of(&root.get("spec").get("devices"));
+            allocation_result(&allocation, &names, out);
+        }
+        old => allocation.immutable(old, out),
+    }
+}
+
+fn allocation_result(allocation: &Part<'_>, names: &RequestNames<'_>, out: &mut Vec<Cause>) {
+    let devices = allocation.get("devices");
+    list(&devices.get("results"), MAX_RESULTS, out, &mut |result, out| {
+        names.check(&result.get("request"), out);
+        device_names(result, out);
+        binding_conditions(result, out);
+        share_id(&result.get("shareID"), out);
+    });
+    list(&devices.get("config"), MAX_CONFIG, out, &mut |config, out| {
+        config.get("source").one_of(&["FromClaim", "FromClass"], out);
+        names.check_all(&config.get("requests"), out);
+        configuration(config, out);
+    });
+    if allocation.get("nodeSelector").is_set() {
+        node_selector(&allocation.get("nodeSelector"), out);
+    }
+}
+
+fn device_names(part: &Part<'_>, out: &mut Vec<Cause>) {
+    driver_name(&part.get("driver"), out);
+    pool_name(&part.get("pool"), out);
+    part.get("device").follows(names::dns1123_label, out);
+}
+
+fn share_id(part: &Part<'_>, out: &mut Vec<Cause>) {
+    let uid = part.text();
+    let is_plain = |text: &str| {
+        let lengths = text.split('-').map(str::len);
+        lengths.eq([8, 4, 4, 4, 12]) && text.bytes().all(|c| c == b'-' || c.is_ascii_hexdigit())
+    };
+    let why = match uid.len() {
+        _ if !part.is_set() => return,
+        36 if !is_plain(uid) => "error validating uid: invalid UUID format".to_string(),
+        36 if !uid.contains(|c: char| c.is_ascii_uppercase()) => return,
+        32 | 36 | 38 | 45 => "uid must be in RFC 4122 normalized form, \
+                              `xxxxxxxx-xxxx-xxxx-xxxx-xxxxxxxxxxxx` with lowercase hexadecimal \
+                              characters"
+            .to_string(),
+        length => format!("error validating uid: invalid UUID length: {length}"),
+    };
+    part.invalid(&why, out);
+}
+
+fn devices(part: &Part<'_>, claim: &Value, out: &mut Vec<Cause>) {
+    let all: Vec<Part<'_>> = part.items().collect();
+    for device in &all {
+        device_names(device, out);
+        share_id(&device.get("shareID"), out);
+        let id = device_of(device.value);
+        if !allocated(claim).any(|one| device_of(one) == id) {
+            device.invalid_struct(&shown(id), "must be an allocated device in the claim", out);
+        }
+        conditions(&device.get("conditions"), out);
+        json_object(&device.get("data"), out);
+        network(&device.get("networkData"), out);
+    }
+    for (at, device) in all.iter().enumerate() {
+        let id = device_of(device.value);
+        if all[..at].iter().any(|other| device_of(other.value) == id) {
+            device.duplicate_struct(&shown(id), out);
+        }
+    }
+}
+
+fn conditions(part: &Part<'_>, out: &mut Vec<Cause>) {
+    let all: Vec<Part<'_>> = part.items().collect();
+    if all.len() > MAX_CONDITIONS {
+        part.too_many(all.len(), MAX_CONDITIONS, out);
+    }
+    for (at, condition) in all.iter().enumerate() {
+        let [kind, status, reason, message] =
+            ["type", "status", "reason", "message"].map(|field| condition.get(field));
+        if all[..at].iter().any(|other| other.get("type").text() == kind.text()) {
+            kind.duplicate(&kind.text().into(), out);
+        }
+        kind.follows(names::qualified_name, out);
+        if !["False", "True", "Unknown"].contains(&status.text()) {
+            status.not_supported(&["False", "True", "Unknown"], out);
+        }
+        if condition.get("observedGeneration").int().is_some_and(|generation| generation < 0) {
+            let why = "must be greater than or equal to zero";
+            condition.get("observedGeneration").invalid(why, out);
+        }
+        condition.get("lastTransitionTime").must_be(out);
+        if reason.must_be(out) {
+            if !is_reason(reason.text()) {
+                reason.invalid(REASON, out);
+            }
+            if reason.text().len() > MAX_REASON {
+                reason.too_long(MAX_REASON, out);
+            }
+        }
+        if message.text().len() > MAX_MESSAGE {
+            message.too_long(MAX_MESSAGE, out);
+        }
+    }
+}
+
+fn is_reason(text: &str) -> bool {
+    let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | ',' | ':');
+    text.starts_with(|c: char| c.is_ascii_alphabetic())
+        && text.chars().all(fits)
+        && !text.ends_with([',', ':'])
+}
+
+fn network(part: &Part<'_>, out: &mut Vec<Cause>) {
+    for (field, max) in
+        [("interfaceName", MAX_INTERFACE_NAME), ("hardwareAddress", MAX_HARDWARE_ADDRESS)]
+    {
+        if part.get(field).text().len() > max {
+            part.get(field).too_long(max, out);
+        }
+    }
+    set(
+        &part.get("ips"),
+        MAX_IPS,
+        itself,
+        out,
+        &mut |address, out| match canonical(address.text()) {
+            None => address.invalid(
+                "must be a valid address in CIDR form, (e.g. 10.9.8.7/24 or 2001:db8::1/64)",
+                out,
+            ),
+            Some(canonical) if canonical != address.text() => {
+                address.invalid(&format!("must be in canonical form ({canonical:?})"), out);
+            }
+            Some(_) => {}
+        },
+    );
+}
+
+/// The canonical form of an address with a prefix. Leading zeros are accepted.
+fn canonical(text: &str) -> Option<String> {
+    let (address, prefix) = text.split_once('/')?;
+    let plain = |part: &str| match part.trim_start_matches('0') {
+        "" if !part.is_empty() => "0".to_owned(),
+        rest => rest.to_owned(),
+    };
+    let address = match address.contains(':') {
+        true => address.parse::<IpAddr>().ok()?,
+        false => address.split('.').map(plain).collect::<Vec<_>>().join(".").parse().ok()?,
+    };
+    let (prefix, max) = (prefix.parse::<u8>().ok()?, if address.is_ipv4() { 32 } else { 128 });
+    let address = address.to_canonical();
+    let shift = if address.is_ipv4() && max == 128 { 96 } else { 0 };
+    (prefix <= max).then(|| format!("{address}/{}", prefix.saturating_sub(shift)))
+}
+
+/// Validates a claim or its status.
+pub(crate) fn claim(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Cause>) {
+    match attributes.old {
+        Some(live) if attributes.subresource == "status" => validate(tree, live, out),
+        live => device_claim::claim(tree, live, out),
+    }
+}

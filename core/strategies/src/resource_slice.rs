@@ -1,0 +1,386 @@
+//! Preparation and validation of ResourceSlices, in which DRA drivers publish devices.
+
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use jiff::Timestamp;
+use knarr_api_core::quantity::Quantity;
+use knarr_api_core::{Cause, names};
+use knarr_apiserver_context_core::Attributes;
+use knarr_apiserver_context_core::metadata::seconds;
+use knarr_apiserver_context_core::object::{set as put, text};
+use serde_json::Value;
+
+use crate::device_claim::{driver_name, list, name_of, pool_name, qualified_name, set, taint};
+use crate::formats::quantity;
+use crate::part::Part;
+
+const MAX_DEVICES: usize = 128;
+/// With taints or counters.
+const MAX_ADVANCED_DEVICES: usize = 64;
+const MAX_COUNTER_SETS: usize = 8;
+const MAX_COUNTERS: usize = 32;
+const MAX_CONSUMPTIONS: usize = 2;
+const MAX_ENTRIES: usize = 32;
+const MAX_ATTRIBUTE_VALUES: usize = 48;
+const MAX_ATTRIBUTE: usize = 64;
+const MAX_TAINTS: usize = 16;
+const MAX_CONDITIONS: usize = 4;
+const MAX_VALUES: usize = 10;
+const SELECTIONS: [&str; 4] = ["nodeName", "nodeSelector", "allNodes", "perDeviceNodeSelection"];
+
+pub(crate) fn slice(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+    let spec = Part::root(tree).get("spec");
+    let pool = spec.get("pool");
+    driver_name(&spec.get("driver"), out);
+    pool_name(&pool.get("name"), out);
+    let (count, generation) = (pool.get("resourceSliceCount"), pool.get("generation"));
+    let number = count.int().unwrap_or_default();
+    if number <= 0 {
+        count.invalid_as(&number.into(), "must be greater than zero", out);
+    }
+    if generation.int().is_some_and(|number| number < 0) {
+        generation.invalid("must be greater than or equal to zero", out);
+    }
+    if let Some(live) = live.map(|live| &live["spec"]) {
+        pool.get("name").immutable(&live["pool"]["name"], out);
+        spec.get("driver").immutable(&live["driver"], out);
+        spec.get("nodeName").immutable(&live["nodeName"], out);
+    }
+    slice_nodes(&spec, out);
+    let (counters, devices) = (spec.get("sharedCounters"), spec.get("devices"));
+    if counters.is_set() && devices.is_set() {
+        let why = "only one of `sharedCounters` or `devices` is allowed";
+        spec.invalid_as(&"".into(), why, out);
+    }
+    let is_advanced = devices.items().any(|device| {
+        !device.get("taints").is_empty() || !device.get("consumesCounters").is_empty()
+    });
+    let max = if is_advanced { MAX_ADVANCED_DEVICES } else { MAX_DEVICES };
+    let is_per_device = spec.get("perDeviceNodeSelection").value == &Value::Bool(true);
+    set(&devices, max, name_of, out, &mut |one, out| device(one, is_per_device, out));
+    set(&counters, MAX_COUNTER_SETS, name_of, out, &mut |set, out| {
+        set.get("name").must_follow(names::dns1123_label, out);
+        amounts(&set.get("counters"), out);
+    });
+}
+
+/// Sets `timeAdded` of device taints.
+pub(crate) fn prepare(tree: &mut Value, live: Option<&Value>, now: Timestamp) {
+    let known = Part::root(live.unwrap_or(&Value::Null)).get("spec").get("devices");
+    let devices = tree["spec"].get_mut("devices").and_then(Value::as_array_mut);
+    for device in devices.into_iter().flatten() {
+        let name = device["name"].clone();
+        let taints = device.get_mut("taints").and_then(Value::as_array_mut).into_iter().flatten();
+        for taint in taints.filter(|taint| taint["timeAdded"].is_null()) {
+            // An unchanged taint keeps its time, so that applying it again writes nothing.
+            let same = known.items().filter(|old| old.value["name"] == name);
+            let same = same.flat_map(|old| old.get("taints").items()).find(|old| {
+                ["key", "value", "effect"].iter().all(|field| old.value[field] == taint[field])
+            });
+            let time = same.and_then(|old| old.value.get("timeAdded")).cloned();
+            put(taint, &["timeAdded"], time.unwrap_or_else(|| seconds(now).into()));
+        }
+    }
+}
+
+pub(crate) fn warn(attributes: &Attributes<'_>, tree: &Value) {
+    let driver = text(tree, "/spec/driver");
+    if driver.contains(|c: char| c.is_uppercase()) {
+        attributes.warn(format!(
+            "spec.driver: driver names should be lowercase; {driver:?} contains uppercase \
+             characters"
+        ));
+    }
+}
+
+/// The node selection fields that a slice or device sets, as upstream prints them.
+fn selections(
+    part: &Part<'_>,
+    fields: &[&str],
+    empty_name: &str,
+    out: &mut Vec<Cause>,
+) -> Vec<String> {
+    let mut used = Vec::new();
+    for field in fields {
+        let value = part.get(field);
+        match value.value {
+            Value::Null => continue,
+            Value::Bool(false) => {
+                value.invalid("must be either unset or set to true", out);
+                continue;
+            }
+            Value::String(name) if name.is_empty() => {
+                value.invalid(empty_name, out);
+                continue;
+            }
+            Value::String(_) => value.follows(names::dns1123_subdomain, out),
+            Value::Object(_) => node_selector(&value, out),
+            _ => {}
+        }
+        used.push(format!("`{field}`"));
+    }
+    used
+}
+
+fn slice_nodes(spec: &Part<'_>, out: &mut Vec<Cause>) {
+    let empty = "must be either unset or set to a non-empty string";
+    let used = selections(spec, &SELECTIONS, empty, out);
+    let why = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is \
+               required";
+    match &used[..] {
+        [] => spec.required(why, out),
+        [_] => {}
+        used => {
+            let why = format!("{why}, but multiple fields are set");
+            spec.invalid_as(&format!("{{{}}}", used.join(", ")).into(), &why, out);
+        }
+    }
+    let terms = spec.get("nodeSelector").get("nodeSelectorTerms");
+    if spec.get("nodeSelector").is_set() && terms.items().count() != 1 {
+        terms.invalid("must have exactly one node selector term", out);
+    }
+}
+
+/// A NodeSelector (v1).
+pub(crate) fn node_selector(selector: &Part<'_>, out: &mut Vec<Cause>) {
+    let terms = selector.get("nodeSelectorTerms");
+    if terms.is_empty() {
+        terms.required("must have at least one node selector term", out);
+    }
+    for term in terms.items() {
+        term.get("matchExpressions").items().for_each(|one| node_labels(&one, out));
+        term.get("matchFields").items().for_each(|one| node_field(&one, out));
+    }
+}
+
+fn node_labels(requirement: &Part<'_>, out: &mut Vec<Cause>) {
+    let (operator, values) = (requirement.get("operator"), requirement.get("values"));
+    match operator.text() {
+        "In" | "NotIn" if values.is_empty() => {
+            values.required("must be specified when `operator` is 'In' or 'NotIn'", out);
+        }
+        "Exists" | "DoesNotExist" if !values.is_empty() => {
+            let why = "may not be specified when `operator` is 'Exists' or 'DoesNotExist'";
+            values.forbidden(why, out);
+        }
+        "Gt" | "Lt" if values.items().count() != 1 => {
+            let why = "must be specified single value when `operator` is 'Lt' or 'Gt'";
+            values.required(why, out);
+        }
+        "In" | "NotIn" | "Exists" | "DoesNotExist" | "Gt" | "Lt" => {}
+        _ => operator.invalid("not a valid selector operator", out),
+    }
+    requirement.get("key").follows(names::qualified_name, out);
+    values.items().for_each(|value| value.follows(names::label_value, out));
+}
+
+fn node_field(requirement: &Part<'_>, out: &mut Vec<Cause>) {
+    let (operator, values) = (requirement.get("operator"), requirement.get("values"));
+    match operator.text() {
+        "In" | "NotIn" if values.items().count() != 1 => values.required(
+            "must be only one value when `operator` is 'In' or 'NotIn' for node field selector",
+            out,
+        ),
+        "In" | "NotIn" => {}
+        _ => operator.invalid("not a valid selector operator", out),
+    }
+    match requirement.get("key").text() {
+        "metadata.name" => {
+            values.items().for_each(|value| value.follows(names::dns1123_subdomain, out));
+        }
+        _ => requirement.get("key").invalid("not a valid field selector key", out),
+    }
+}
+
+fn device(device: &Part<'_>, is_per_device: bool, out: &mut Vec<Cause>) {
+    device.get("name").follows(names::dns1123_label, out);
+    let (attributes, capacity) = (device.get("attributes"), device.get("capacity"));
+    let values = attributes.entries().count();
+    let count = values + capacity.entries().count();
+    for (count, max, what) in [
+        (count, MAX_ENTRIES, "attributes and capacities"),
+        (values, MAX_ATTRIBUTE_VALUES, "attribute values"),
+    ] {
+        if count > max {
+            let why = format!("the total number of {what} must not exceed {max}");
+            device.invalid_as(&count.into(), &why, out);
+        }
+    }
+    for (name, value) in attributes.entries() {
+        qualified_name(&attributes, name, out);
+        attribute(&value, out);
+    }
+    let is_shared = device.get("allowMultipleAllocations").value == &Value::Bool(true);
+    for (name, amount) in capacity.entries() {
+        qualified_name(&capacity, name, out);
+        let policy = amount.get("requestPolicy");
+        match policy.is_set() {
+            true if is_shared => request_policy(&amount.get("value"), &policy, out),
+            true => policy.forbidden("allowMultipleAllocations must be true", out),
+            false => {}
+        }
+    }
+    list(&device.get("taints"), MAX_TAINTS, out, &mut taint);
+    let set_name = |part: &Part<'_>| part.get("counterSet").text().into();
+    let consumed = device.get("consumesCounters");
+    set(&consumed, MAX_CONSUMPTIONS, set_name, out, &mut |consumption, out| {
+        consumption.get("counterSet").must_follow(names::dns1123_label, out);
+        amounts(&consumption.get("counters"), out);
+    });
+    device_nodes(device, is_per_device, out);
+    binding_conditions(device, out);
+}
+
+fn device_nodes(device: &Part<'_>, is_per_device: bool, out: &mut Vec<Cause>) {
+    let fields = &SELECTIONS[..3];
+    if !is_per_device {
+        if fields.iter().any(|field| device.get(field).is_set()) {
+            let why = "`nodeName`, `nodeSelector` and `allNodes` can only be set if \
+                       `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
+            device.invalid_as(&Value::Null, why, out);
+        }
+        return;
+    }
+    let why = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is required when \
+               `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
+    match &selections(device, fields, "must not be empty", out)[..] {
+        [] => device.required(why, out),
+        [_] => {}
+        used => device.invalid_as(&format!("{{{}}}", used.join(", ")).into(), why, out),
+    }
+}
+
+/// Counters of a set.
+fn amounts(counters: &Part<'_>, out: &mut Vec<Cause>) {
+    let count = counters.entries().count();
+    match count {
+        0 => counters.required("", out),
+        1..=MAX_COUNTERS => {
+            for (name, _) in counters.entries() {
+                if let Err(why) = names::dns1123_label(name) {
+                    counters.invalid_as(&name.into(), &why, out);
+                }
+            }
+        }
+        _ => counters.too_many(count, MAX_COUNTERS, out),
+    }
+}
+
+fn attribute(attribute: &Part<'_>, out: &mut Vec<Cause>) {
+    let [text, version] = ["string", "version"].map(|field| attribute.get(field));
+    if text.text().len() > MAX_ATTRIBUTE {
+        text.too_long(MAX_ATTRIBUTE, out);
+    }
+    if version.is_set() {
+        if knarr_cel_core::Semver::parse(version.text()).is_err() {
+            version.invalid("must be a string compatible with semver.org spec 2.0.0", out);
+        }
+        if version.text().len() > MAX_ATTRIBUTE {
+            version.too_long(MAX_ATTRIBUTE, out);
+        }
+    }
+    let why = "exactly one value must be specified";
+    match attribute.entries().count() {
+        0 => attribute.invalid_as(&"".into(), why, out),
+        1 => {}
+        _ => attribute.invalid(why, out),
+    }
+}
+
+fn request_policy(capacity: &Part<'_>, policy: &Part<'_>, out: &mut Vec<Cause>) {
+    let [default, values, range] =
+        ["default", "validValues", "validRange"].map(|field| policy.get(field));
+    let capacity = quantity(capacity.value).unwrap_or_default();
+    let (has_values, has_range) = (!values.is_empty(), range.is_set());
+    match quantity(default.value) {
+        _ if has_values && has_range => policy.forbidden(
+            "exactly one policy can be specified, cannot specify \"validValues\" and \
+             \"validRange\" at the same time",
+            out,
+        ),
+        None if has_values => default.required("required when validValues is defined", out),
+        None if has_range => default.required("required when validRange is defined", out),
+        Some(default) if has_values => valid_values(&values, &default, &capacity, out),
+        Some(default) if has_range => valid_range(&range, &default, &capacity, out),
+        _ => {}
+    }
+}
+
+fn valid_values(values: &Part<'_>, default: &Quantity, capacity: &Quantity, out: &mut Vec<Cause>) {
+    let amount = |part: &Part<'_>| quantity(part.value).unwrap_or_default();
+    let items: Vec<Part<'_>> = values.items().collect();
+    for pair in items.windows(2).filter(|pair| amount(&pair[0]) > amount(&pair[1])) {
+        pair[1].invalid("values must be sorted in ascending order", out);
+    }
+    let key = |part: &Part<'_>| quantity(part.value).unwrap_or_default().value().to_string().into();
+    set(values, MAX_VALUES, key, out, &mut |value, out| {
+        if amount(value) > *capacity {
+            value.invalid(&format!("option is larger than capacity value: {capacity}"), out);
+        }
+    });
+    if items.len() > MAX_VALUES || !items.iter().any(|value| amount(value) == *default) {
+        let why = "default value is not valid according to the requestPolicy";
+        values.invalid_as(&default.to_string().into(), why, out);
+    }
+}
+
+fn valid_range(range: &Part<'_>, default: &Quantity, capacity: &Quantity, out: &mut Vec<Cause>) {
+    let [low, high, step] = ["min", "max", "step"].map(|field| range.get(field));
+    let [min, max, size] = [&low, &high, &step].map(|part| quantity(part.value));
+    let Some(min) = min else { return low.required("required when validRange is defined", out) };
+    let mut judge =
+        |at: &Part<'_>, is_wrong: bool, shown: &Quantity, why: &str, than: &Quantity| {
+            if is_wrong {
+                at.invalid_as(&shown.to_string().into(), &format!("{why}: {than}"), out);
+            }
+        };
+    judge(&low, min > *capacity, &min, "min is larger than capacity value", capacity);
+    judge(&low, *default < min, default, "default is less than min", &min);
+    if let Some(max) = &max {
+        judge(&high, min > *max, &min, "min is larger than max", max);
+        judge(&high, max > capacity, max, "max is larger than capacity value", capacity);
+        judge(&high, default > max, default, "default is more than max", max);
+    }
+    let Some(size) = size else { return };
+    let first = &min + &size;
+    let why = format!("one step {first} is larger than capacity value");
+    judge(&step, first > *capacity, &size, &why, capacity);
+    for value in [Some(default), max.as_ref()].into_iter().flatten() {
+        if (value.value() - min.value()) % size.value().max(1) != 0 {
+            let why = format!("value is not a multiple of a given step ({size}) from ({min})");
+            step.invalid_as(&value.to_string().into(), &why, out);
+        }
+    }
+}
+
+/// Validates `bindingConditions` and `bindingFailureConditions`.
+pub(crate) fn binding_conditions(device: &Part<'_>, out: &mut Vec<Cause>) {
+    let [wanted, failures] =
+        ["bindingConditions", "bindingFailureConditions"].map(|field| device.get(field));
+    for part in [&wanted, &failures] {
+        list(part, MAX_CONDITIONS, out, &mut |one, out| one.follows(names::qualified_name, out));
+    }
+    for part in [&wanted, &failures] {
+        let items: Vec<Part<'_>> = part.items().collect();
+        for (at, item) in items.iter().enumerate() {
+            if items[..at].iter().any(|other| other.value == item.value) {
+                item.duplicate(item.value, out);
+            }
+            let is_failure = core::ptr::eq(part, &failures);
+            if is_failure && wanted.items().any(|other| other.value == item.value) {
+                let why = "bindingFailureConditions must not overlap with bindingConditions";
+                item.invalid(why, out);
+            }
+        }
+    }
+    let (one, other) = ("bindingConditions", "bindingFailureConditions");
+    for (part, beside, field, with) in
+        [(&wanted, &failures, one, other), (&failures, &wanted, other, one)]
+    {
+        if part.is_empty() && !beside.is_empty() {
+            part.invalid(&format!("{field} are required to use {with}"), out);
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! Validation of status updates, for the kinds whose rules are short. Each function takes the new
+//! status and the live object.
+
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::vec::Vec;
+
+use knarr_api_core::{Cause, names};
+use knarr_jsonpath_core::JsonPath;
+use serde_json::Value;
+
+use crate::networking;
+use crate::part::Part;
+
+const CONDITION_STATUSES: [&str; 3] = ["False", "True", "Unknown"];
+const REASON_RULE: &str = "a condition reason must start with alphabetic character, optionally \
+followed by a string of alphanumeric characters or '_,:', and must end with an alphanumeric \
+character or '_' (e.g. 'my_name',  or 'MY_NAME',  or 'MyName',  or 'ReasonA,ReasonB',  or \
+'ReasonA:ReasonB', regex used for validation is '[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?')";
+const MAX_REASON: usize = 1024;
+const MAX_MESSAGE: usize = 32 * 1024;
+const MAX_ATTACHMENT_METADATA: usize = 256 * 1024;
+
+/// Deployments, ReplicaSets and ReplicationControllers.
+pub(crate) fn replicas(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+    replica_counts(status, "readyReplicas", out);
+    collisions(status, live, out);
+}
+
+pub(crate) fn stateful_set(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+    replica_counts(status, "status.readyReplicas", out);
+    collisions(status, live, out);
+}
+
+pub(crate) fn daemon_set(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+    counts(status, live, out);
+    collisions(status, live, out);
+}
+
+/// No number directly in the status is negative.
+pub(crate) fn counts(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
+    status.entries().for_each(|(name, _)| status.get(name).nonnegative(out));
+}
+
+/// `ready` is the name of `readyReplicas` in upstream's message.
+fn replica_counts(status: &Part<'_>, ready: &str, out: &mut Vec<Cause>) {
+    counts(status, &Value::Null, out);
+    let count = |name: &str| status.get(name).int().unwrap_or_default();
+    let mut at_most = |name: &str, limit: &str, shown: &str| {
+        if status.get(name).is_set() && count(name) > count(limit) {
+            status.get(name).invalid(&format!("cannot be greater than {shown}"), out);
+        }
+    };
+    for name in [
+        "fullyLabeledReplicas",
+        "updatedReplicas",
+        "readyReplicas",
+        "currentReplicas",
+        "availableReplicas",
+    ] {
+        at_most(name, "replicas", "status.replicas");
+    }
+    at_most("availableReplicas", "readyReplicas", ready);
+}
+
+fn collisions(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+    let count = status.get("collisionCount");
+    if count.int() < live["status"]["collisionCount"].as_i64() {
+        count.invalid_as(&count.int().unwrap_or_default().into(), "cannot be decremented", out);
+    }
+}
+
+pub(crate) fn autoscaler(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
+    ["currentReplicas", "desiredReplicas"]
+        .iter()
+        .for_each(|name| status.get(name).nonnegative(out));
+}
+
+pub(crate) fn disruption_budget(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
+    conditions(&status.get("conditions"), out);
+    for name in ["disruptionsAllowed", "currentHealthy", "desiredHealthy", "expectedPods"] {
+        status.get(name).nonnegative(out);
+    }
+}
+
+pub(crate) fn namespace(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+    let (wanted, why) = match live["metadata"]["deletionTimestamp"] {
+        Value::Null => ("Active", "may only be 'Active' if `deletionTimestamp` is empty"),
+        _ => ("Terminating", "may only be 'Terminating' if `deletionTimestamp` is not empty"),
+    };
+    if status.get("phase").text() != wanted {
+        status.get("Phase").invalid_as(status.get("phase").value, why, out);
+    }
+}
+
+pub(crate) fn service(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+    let list = status.get("loadBalancer").get("ingress");
+    if live["spec"]["type"] != "LoadBalancer" && !list.is_empty() {
+        return list.forbidden("may only be used when `spec.type` is 'LoadBalancer'", out);
+    }
+    ingress(status, live, out);
+    for entry in list.items() {
+        let mode = entry.get("ipMode");
+        match entry.get("ip").is_empty() && mode.is_set() {
+            true => mode.forbidden("may not be specified when `ip` is not set", out),
+            false => mode.if_given_one_of(&["Proxy", "VIP"], out),
+        }
+    }
+}
+
+pub(crate) fn ingress(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
+    for entry in status.get("loadBalancer").get("ingress").items() {
+        if !entry.get("ip").is_empty() {
+            networking::address(&entry.get("ip"), out);
+        }
+        entry.get("hostname").if_set_follows(names::dns1123_subdomain, out);
+        networking::no_address(&entry.get("hostname"), out);
+    }
+}
+
+/// FlowSchemas and PriorityLevelConfigurations.
+pub(crate) fn flow_control(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
+    let mut seen = BTreeSet::new();
+    for kind in status.get("conditions").items().map(|condition| condition.get("type")) {
+        if !seen.insert(kind.text()) {
+            kind.duplicate(&kind.text().into(), out);
+        }
+        kind.must_be(out);
+    }
+}
+
+pub(crate) fn api_service(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
+    for condition in status.get("conditions").items() {
+        condition.get("status").if_given_one_of(&["True", "False", "Unknown"], out);
+    }
+}
+
+pub(crate) fn admission_policy(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
+    for warning in status.get("typeChecking").get("expressionWarnings").items() {
+        warning.get("warning").must_be(out);
+        let field = warning.get("fieldRef");
+        let path = field.text().trim();
+        if path.is_empty() {
+            field.required("", out);
+        } else if let Err(why) = JsonPath::parse(&format!("{{{path}}}")) {
+            field.invalid_as(&path.into(), &format!("invalid JSONPath: {why}"), out);
+        }
+    }
+    conditions(&status.get("conditions"), out);
+}
+
+/// The length of error messages is not limited: they come from CSI drivers as they are.
+pub(crate) fn attachment(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
+    let metadata = status.get("attachmentMetadata");
+    let size: usize = metadata.entries().map(|(key, value)| key.len() + value.text().len()).sum();
+    if size > MAX_ATTACHMENT_METADATA {
+        metadata.too_long(MAX_ATTACHMENT_METADATA, out);
+    }
+    for error in ["attachError", "detachError"] {
+        status.get(error).get("errorCode").within(0, i32::MAX.into(), out);
+    }
+}
+
+/// A list of `metav1.Condition`.
+pub(crate) fn conditions(list: &Part<'_>, out: &mut Vec<Cause>) {
+    let mut seen = BTreeSet::new();
+    for condition in list.items() {
+        let [kind, generation, reason, message] =
+            ["type", "observedGeneration", "reason", "message"].map(|name| condition.get(name));
+        if !seen.insert(kind.text()) {
+            kind.duplicate(kind.value, out);
+        }
+        kind.follows(names::qualified_name, out);
+        condition.get("status").if_given_one_of(&CONDITION_STATUSES, out);
+        if generation.int().is_some_and(|number| number < 0) {
+            generation.invalid("must be greater than or equal to zero", out);
+        }
+        condition.get("lastTransitionTime").must_be(out);
+        if reason.must_be(out) && !is_reason(reason.text()) {
+            reason.invalid(REASON_RULE, out);
+        }
+        reason.at_most(MAX_REASON, out);
+        message.at_most(MAX_MESSAGE, out);
+    }
+}
+
+fn is_reason(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_alphabetic())
+        && !text.ends_with([',', ':'])
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "_,:".contains(c))
+}

@@ -1,0 +1,241 @@
+//! Validation of storage.k8s.io: classes, CSIDrivers, CSINodes, VolumeAttachments and capacities.
+
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::vec::Vec;
+
+use knarr_api_core::{Cause, names};
+use knarr_apiserver_context_core::{Attributes, authz};
+use serde_json::Value;
+
+use crate::part::Part;
+use crate::volume_source::driver_name;
+use crate::{formats, persistent_volume};
+
+const MAX_PARAMETERS: usize = 512;
+const MAX_PARAMETERS_SIZE: usize = 256 * 1024;
+const MAX_NODE_ID: usize = 256;
+const MIN_TOKEN_SECONDS: i64 = 600;
+const MAX_TOKEN_SECONDS: i64 = 1 << 32;
+
+pub(crate) fn class(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+    let root = Part::root(tree);
+    if let Some(live) = live {
+        for field in ["parameters", "provisioner", "reclaimPolicy", "volumeBindingMode"] {
+            root.get(field).immutable(&live[field], out);
+        }
+        return;
+    }
+    provisioner(&root.get("provisioner"), out);
+    parameters(&root.get("parameters"), out);
+    for (field, known) in [
+        ("reclaimPolicy", ["Delete", "Retain"]),
+        ("volumeBindingMode", ["Immediate", "WaitForFirstConsumer"]),
+    ] {
+        let part = root.get(field);
+        if field != "reclaimPolicy" || !part.is_empty() {
+            part.if_given_one_of(&known, out);
+        }
+    }
+    let mut seen = BTreeSet::new();
+    for term in root.get("allowedTopologies").items() {
+        topology(&term, out);
+        let expressions = term.get("matchLabelExpressions");
+        let selected = expressions.items().map(|expression| {
+            (expression.get("key").text(), BTreeSet::from_iter(expression.get("values").texts()))
+        });
+        if !seen.insert(selected.collect::<BTreeSet<_>>()) && !expressions.is_empty() {
+            expressions.duplicate(&"".into(), out);
+        }
+    }
+}
+
+/// Validates a provisioner name; upper case is allowed.
+fn provisioner(part: &Part<'_>, out: &mut Vec<Cause>) {
+    if part.must_be(out)
+        && let Err(why) = names::qualified_name(&part.text().to_ascii_lowercase())
+    {
+        part.invalid(&why, out);
+    }
+}
+
+fn parameters(part: &Part<'_>, out: &mut Vec<Cause>) {
+    if part.entries().count() > MAX_PARAMETERS {
+        return part.too_long(MAX_PARAMETERS, out);
+    }
+    if part.entries().any(|(key, _)| key.is_empty()) {
+        part.invalid_as(&"".into(), "field can not be empty.", out);
+    }
+    let size = part.entries().map(|(key, value)| key.len() + value.text().len()).sum::<usize>();
+    if size > MAX_PARAMETERS_SIZE {
+        part.too_long(MAX_PARAMETERS_SIZE, out);
+    }
+}
+
+fn topology(term: &Part<'_>, out: &mut Vec<Cause>) {
+    let expressions = term.get("matchLabelExpressions");
+    if expressions.is_empty() {
+        expressions.duplicate(&"".into(), out);
+    }
+    let mut keys = BTreeSet::new();
+    for expression in expressions.items() {
+        let (key, values) = (expression.get("key"), expression.get("values"));
+        values.must_be(out);
+        let mut seen = BTreeSet::new();
+        for value in values.items().filter(|value| !seen.insert(value.text())) {
+            value.duplicate(value.value, out);
+        }
+        key.follows(names::qualified_name, out);
+        if !keys.insert(key.text()) {
+            key.duplicate(key.value, out);
+        }
+    }
+}
+
+pub(crate) fn attributes_class(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+    let root = Part::root(tree);
+    for field in ["driverName", "parameters"] {
+        if live.is_some_and(|live| live[field] != tree[field]) {
+            root.get(field).forbidden(&format!("updates to {field} are forbidden."), out);
+        }
+    }
+    provisioner(&root.get("driverName"), out);
+    parameters(&root.get("parameters"), out);
+    if root.get("parameters").is_empty() {
+        root.get("parameters").required("must contain at least one key/value pair", out);
+    }
+}
+
+pub(crate) fn driver(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+    let spec = Part::root(tree).get("spec");
+    let policy = spec.get("fsGroupPolicy");
+    let policies = ["File", "None", "ReadWriteOnceWithFSType"];
+    if policy.is_set() && !policies.contains(&policy.text()) {
+        policy.not_supported(&policies, out);
+    }
+    let mut audiences = BTreeSet::new();
+    for request in spec.get("tokenRequests").items() {
+        let (audience, seconds) = (request.get("audience"), request.get("expirationSeconds"));
+        if !audiences.insert(audience.text()) {
+            audience.duplicate(&audience.text().into(), out);
+            continue;
+        }
+        match seconds.int() {
+            Some(..MIN_TOKEN_SECONDS) => {
+                seconds.invalid("may not specify a duration less than 10 minutes", out);
+            }
+            Some(count) if count > MAX_TOKEN_SECONDS => {
+                seconds.invalid("may not specify a duration larger than 2^32 seconds", out);
+            }
+            _ => {}
+        }
+    }
+    let (modes, known) = (spec.get("volumeLifecycleModes"), ["Persistent", "Ephemeral"]);
+    for mode in modes.items().filter(|mode| !known.contains(&mode.text())) {
+        mode.shown_at(modes.path()).not_supported(&known, out);
+    }
+    let in_secrets = spec.get("serviceAccountTokenInSecrets");
+    if in_secrets.is_set() && spec.get("tokenRequests").is_empty() {
+        let why = "serviceAccountTokenInSecrets is set but no tokenRequests are specified";
+        in_secrets.invalid(why, out);
+    }
+    let period = spec.get("nodeAllocatableUpdatePeriodSeconds");
+    if period.int().is_some_and(|seconds| seconds < 10) {
+        period.invalid("must be greater than or equal to 10 seconds", out);
+    }
+    if let Some(live) = live {
+        let attach = spec.get("attachRequired").shown_at("spec.attachedRequired".into());
+        attach.immutable(&live["spec"]["attachRequired"], out);
+        modes.immutable(&live["spec"]["volumeLifecycleModes"], out);
+    }
+}
+
+pub(crate) fn node(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Cause>) {
+    let drivers = Part::root(tree).get("spec").get("drivers");
+    // knarr's kubelet replaces the entry of a driver that registers again in one write.
+    if let Some(live) = attributes.old.filter(|_| authz::node_of(attributes.user).is_none()) {
+        drivers_stay(&drivers, &live["spec"]["drivers"], out);
+    }
+    let mut names = BTreeSet::new();
+    for driver in drivers.items() {
+        let name = driver.get("name");
+        driver_name(&name, out);
+        let id = driver.get("nodeID");
+        if id.must_be(out) && id.text().len() > MAX_NODE_ID {
+            id.invalid(&format!("must be {MAX_NODE_ID} characters or less"), out);
+        }
+        driver.get("allocatable").get("count").nonnegative(out);
+        if !names.insert(name.text()) {
+            name.duplicate(name.value, out);
+        }
+        let mut keys = BTreeSet::new();
+        for key in driver.get("topologyKeys").items().map(|key| key.shown_at(driver.path())) {
+            if !keys.insert(key.text()) {
+                key.duplicate(key.value, out);
+            }
+            key.follows(names::qualified_name, out);
+        }
+    }
+}
+
+/// Of a driver that stays registered, only `allocatable` may change.
+fn drivers_stay(drivers: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+    for old in Part::root(live).items() {
+        let new = drivers.items().find(|new| new.value["name"] == old.value["name"]);
+        let identity = |driver: &Part<'_>| {
+            (driver.value["nodeID"].clone(), driver.get("topologyKeys").texts())
+        };
+        if let Some(new) = new.filter(|new| identity(new) != identity(&old)) {
+            let shown = new.go_struct(&[
+                ("Name", "name"),
+                ("NodeID", "nodeID"),
+                ("TopologyKeys", "topologyKeys"),
+                ("Allocatable", ""),
+            ]);
+            drivers.invalid_struct(&shown, "field is immutable", out);
+        }
+    }
+}
+
+pub(crate) fn attachment(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+    let spec = Part::root(tree).get("spec");
+    driver_name(&spec.get("attacher"), out);
+    let source = spec.get("source");
+    let (inline, volume) = (source.get("inlineVolumeSpec"), source.get("persistentVolumeName"));
+    let why = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
+    match (inline.is_set(), volume.is_set()) {
+        (false, false) => source.required(why, out),
+        (true, true) => source.forbidden(why, out),
+        (false, true) if volume.is_empty() => {
+            volume.required("must specify non empty persistentVolumeName", out);
+        }
+        (false, true) => volume.follows(names::dns1123_subdomain, out),
+        (true, false) => persistent_volume::inline_spec(&inline, out),
+    }
+    spec.get("nodeName").follows(names::dns1123_subdomain, out);
+    if live.is_some_and(|live| live["spec"] != *spec.value) {
+        let source = source.go_struct(&[
+            ("PersistentVolumeName", "persistentVolumeName"),
+            ("InlineVolumeSpec", "inlineVolumeSpec"),
+        ]);
+        let [attacher, node] = ["attacher", "nodeName"].map(|name| spec.get(name).value);
+        let shown = format!("{{\"Attacher\":{attacher},\"Source\":{source},\"NodeName\":{node}}}");
+        spec.invalid_struct(&shown, "field is immutable", out);
+    }
+}
+
+pub(crate) fn capacity(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+    let root = Part::root(tree);
+    if let Some(live) = live {
+        for field in ["nodeTopology", "storageClassName"] {
+            root.get(field).immutable(&live[field], out);
+        }
+        return;
+    }
+    root.get("nodeTopology").label_selector(out);
+    root.get("storageClassName").follows(names::dns1123_subdomain, out);
+    let capacity = root.get("capacity");
+    if formats::quantity(capacity.value).is_some_and(|amount| amount.signum() < 0) {
+        capacity.invalid("must be greater than or equal to 0", out);
+    }
+}

@@ -1,0 +1,227 @@
+//! Validation of a Pod's volumes, in upstream's order.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::format;
+use alloc::vec::Vec;
+
+use knarr_api_core::quantity::Quantity;
+use knarr_api_core::{Cause, names};
+use serde_json::Value;
+
+use crate::part::Part;
+use crate::persistent_volume::claim_spec;
+use crate::volume_source::{self, Owner};
+use crate::{certificate_projection, container, formats};
+
+/// The volume sources, in upstream's order of validation.
+const SOURCES: &str = "emptyDir hostPath gitRepo gcePersistentDisk awsElasticBlockStore secret nfs \
+iscsi glusterfs persistentVolumeClaim rbd cinder cephfs flocker downwardAPI fc flexVolume \
+configMap azureFile vsphereVolume quobyte photonPersistentDisk portworxVolume scaleIO azureDisk \
+storageos projected csi ephemeral image";
+
+/// Volumes by their names.
+pub(crate) type Volumes<'v> = BTreeMap<&'v str, &'v Value>;
+
+/// Validates all volumes, and returns the valid ones.
+pub(crate) fn all<'v>(list: &Part<'v>, out: &mut Vec<Cause>) -> Volumes<'v> {
+    let mut right = Volumes::new();
+    for volume in list.items() {
+        let before = out.len();
+        source(&volume, out);
+        let name = volume.get("name");
+        name.must_follow(names::dns1123_label, out);
+        if right.contains_key(name.text()) {
+            name.duplicate(name.value, out);
+        }
+        if out.len() == before {
+            right.insert(name.text(), volume.value);
+        }
+    }
+    right
+}
+
+fn source(volume: &Part<'_>, out: &mut Vec<Cause>) {
+    let sources = SOURCES.split(' ').map(|name| (name, volume.get(name)));
+    let mut set = sources.filter(|(_, part)| part.is_set());
+    match set.next() {
+        None => volume.required("must specify a volume type", out),
+        Some(("emptyDir", part)) => {
+            let limit = part.get("sizeLimit").text().parse::<Quantity>();
+            if limit.is_ok_and(|limit| limit < Quantity::default()) {
+                let why = "SizeLimit field must be a valid resource quantity";
+                part.get("sizeLimit").forbidden(why, out);
+            }
+        }
+        Some(("secret", part)) => files(&part, "secretName", out),
+        Some(("configMap", part)) => files(&part, "name", out),
+        Some(("downwardAPI", part)) => {
+            formats::file_mode(&part.get("defaultMode"), out);
+            part.get("items").items().for_each(|item| downward(&item, &part, out));
+        }
+        Some(("projected", part)) => projected(&part, out),
+        Some(("persistentVolumeClaim", part)) => drop(part.get("claimName").must_be(out)),
+        Some(("ephemeral", part)) => {
+            let template = part.get("volumeClaimTemplate");
+            match template.is_set() {
+                true => {
+                    template.get("metadata").template_metadata(out);
+                    claim_spec(&template.get("spec"), out);
+                }
+                false => template.required("", out),
+            }
+        }
+        Some(("image", part)) => {
+            part.get("pullPolicy").one_of(&["Always", "IfNotPresent", "Never"], out);
+        }
+        Some((kind, _)) => volume_source::validate(volume, kind, Owner::Pod, out),
+    }
+    set.for_each(|(_, part)| part.forbidden("may not specify more than 1 volume type", out));
+}
+
+/// Validates a ConfigMap or Secret volume.
+fn files(part: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
+    part.get(name).must_be(out);
+    formats::file_mode(&part.get("defaultMode"), out);
+    part.get("items").items().for_each(|item| key_to_path(&item, out));
+}
+
+fn key_to_path(item: &Part<'_>, out: &mut Vec<Cause>) {
+    let path = item.get("path");
+    item.get("key").must_be(out);
+    path.must_be(out);
+    local_name(&path, out);
+    formats::file_mode(&item.get("mode"), out);
+}
+
+/// Validates a path inside a volume. Names that start with `..` are reserved.
+pub(crate) fn local_name(path: &Part<'_>, out: &mut Vec<Cause>) {
+    formats::local_path(path, out);
+    if path.text().starts_with("..") && !path.text().starts_with("../") {
+        path.invalid("must not start with '..'", out);
+    }
+}
+
+const FIELDS: [&str; 5] = [
+    "metadata.annotations",
+    "metadata.labels",
+    "metadata.name",
+    "metadata.namespace",
+    "metadata.uid",
+];
+const RESOURCES: [&str; 6] = [
+    "limits.cpu",
+    "limits.ephemeral-storage",
+    "limits.memory",
+    "requests.cpu",
+    "requests.ephemeral-storage",
+    "requests.memory",
+];
+
+const HUGE: [&str; 2] = ["limits.hugepages-", "requests.hugepages-"];
+const CPU_UNITS: &str = "1m and 1";
+const UNITS: &str = "1, 1k, 1M, 1G, 1T, 1P, 1E, 1Ki, 1Mi, 1Gi, 1Ti, 1Pi, 1Ei";
+
+/// A file of the downward API; upstream names its source, not the item.
+fn downward(item: &Part<'_>, source: &Part<'_>, out: &mut Vec<Cause>) {
+    let item = item.shown_at(source.path());
+    let path = item.get("path");
+    path.must_be(out);
+    local_name(&path, out);
+    let (field, resource) = (item.get("fieldRef"), item.get("resourceFieldRef"));
+    match (field.is_set(), resource.is_set()) {
+        (true, both) => {
+            container::field_ref(&field, &FIELDS, out);
+            if both {
+                let why = "fieldRef and resourceFieldRef can not be specified simultaneously";
+                item.invalid_as(&"resource".into(), why, out);
+            }
+        }
+        (false, true) => {
+            if resource.get("containerName").must_be(out) {
+                resource_ref(&resource, out);
+            }
+        }
+        (false, false) => item.required("one of fieldRef and resourceFieldRef is required", out),
+    }
+    formats::file_mode(&item.get("mode"), out);
+}
+
+/// Validates a `resourceFieldRef` and its divisor.
+pub(crate) fn resource_ref(part: &Part<'_>, out: &mut Vec<Cause>) {
+    let (name, divisor) = (part.get("resource"), part.get("divisor"));
+    let is_huge = |name: &str| HUGE.iter().any(|prefix| name.starts_with(prefix));
+    if name.must_be(out) && !is_huge(name.text()) && !RESOURCES.contains(&name.text()) {
+        name.not_supported(&RESOURCES, out);
+    }
+    let (units, what) = match name.text() {
+        "limits.cpu" | "requests.cpu" => (CPU_UNITS, "cpu"),
+        "limits.memory" | "requests.memory" => (UNITS, "memory"),
+        name if is_huge(name) => (UNITS, "hugepages"),
+        name if RESOURCES.contains(&name) => (UNITS, "local ephemeral storage"),
+        _ => return,
+    };
+    let is_known = units.replace(" and ", ", ").split(", ").any(|unit| unit == divisor.text());
+    if !is_known && !["", "0"].contains(&divisor.text()) {
+        let why = format!("only divisor's values {units} are supported with the {what} resource");
+        divisor.invalid_as(name.value, &why, out);
+    }
+}
+
+/// Validates a projected volume; its sources' paths must not conflict.
+fn projected(part: &Part<'_>, out: &mut Vec<Cause>) {
+    formats::file_mode(&part.get("defaultMode"), out);
+    let mut taken = BTreeSet::new();
+    for source in part.get("sources").items() {
+        projection(&source, part, &mut taken, out);
+        certificate_projection::validate(&source, part, &mut taken, out);
+        let kinds = source
+            .value
+            .as_object()
+            .map_or(0, |kinds| kinds.values().filter(|kind| !kind.is_null()).count());
+        if kinds > 1 {
+            source.forbidden("may not specify more than 1 volume type per source", out);
+        }
+    }
+}
+
+fn projection<'v>(
+    source: &Part<'v>,
+    whole: &Part<'_>,
+    taken: &mut BTreeSet<&'v str>,
+    out: &mut Vec<Cause>,
+) {
+    for kind in ["secret", "configMap", "downwardAPI"] {
+        let part = source.get(kind);
+        let named = kind != "downwardAPI";
+        if part.is_set() && named {
+            part.get("name").must_be(out);
+        }
+        for item in part.get("items").items() {
+            if named {
+                key_to_path(&item, out);
+            } else {
+                downward(&item, &part, out);
+            }
+            let path = item.get("path").text();
+            if !path.is_empty() && !taken.insert(path) {
+                let shown = if named { part.get("name").text() } else { path };
+                whole.invalid_as(&shown.into(), "conflicting duplicate paths", out);
+            }
+        }
+    }
+    let token = source.get("serviceAccountToken");
+    if token.is_set() {
+        let seconds = token.get("expirationSeconds");
+        match seconds.int() {
+            Some(..600) => seconds.invalid("may not specify a duration less than 10 minutes", out),
+            Some(4_294_967_297..) => {
+                seconds.invalid("may not specify a duration larger than 2^32 seconds", out);
+            }
+            _ => {}
+        }
+        let path = token.get("path").shown_at(whole.get("path").path());
+        if path.must_be(out) {
+            local_name(&path, out);
+        }
+    }
+}

@@ -1,0 +1,447 @@
+//! API warnings for valid but probably unintended values, with upstream's texts. Warnings for
+//! individual deprecated fields are in `data/deprecated.txt`.
+
+use alloc::borrow::ToOwned;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use knarr_api_core::names;
+use knarr_api_core::quantity::Quantity;
+use knarr_apiserver_context_core::workloads::pod_template;
+use knarr_apiserver_context_core::{Attributes, Operation};
+use serde_json::Value;
+
+use crate::part::Part;
+
+const NODE_LABELS: &[(&str, &str)] = &[
+    ("beta.kubernetes.io/arch", r#"deprecated since v1.14; use "kubernetes.io/arch" instead"#),
+    ("beta.kubernetes.io/os", r#"deprecated since v1.14; use "kubernetes.io/os" instead"#),
+    (
+        "failure-domain.beta.kubernetes.io/region",
+        r#"deprecated since v1.17; use "topology.kubernetes.io/region" instead"#,
+    ),
+    (
+        "failure-domain.beta.kubernetes.io/zone",
+        r#"deprecated since v1.17; use "topology.kubernetes.io/zone" instead"#,
+    ),
+    (
+        "beta.kubernetes.io/instance-type",
+        r#"deprecated since v1.17; use "node.kubernetes.io/instance-type" instead"#,
+    ),
+    ("app.kubernetes.io/created-by", "deprecated since v1.9"),
+    (
+        "scheduler.alpha.kubernetes.io/preferAvoidPods",
+        "deprecated since v1.22; use Taints and Tolerations instead",
+    ),
+    ("node-role.kubernetes.io/master", r#"use "node-role.kubernetes.io/control-plane" instead"#),
+];
+
+/// Deprecated annotations, by resource.
+const ANNOTATIONS: &[(&str, &str, &str)] = &[
+    (
+        "pods",
+        "scheduler.alpha.kubernetes.io/critical-pod",
+        r#"non-functional in v1.16+; use the "priorityClassName" field instead"#,
+    ),
+    (
+        "pods",
+        "security.alpha.kubernetes.io/sysctls",
+        r#"non-functional in v1.11+; use the "sysctls" field instead"#,
+    ),
+    (
+        "pods",
+        "security.alpha.kubernetes.io/unsafe-sysctls",
+        r#"non-functional in v1.11+; use the "sysctls" field instead"#,
+    ),
+    (
+        "persistentvolumes",
+        "volume.beta.kubernetes.io/storage-class",
+        r#"deprecated since v1.8; use "storageClassName" attribute instead"#,
+    ),
+    (
+        "persistentvolumes",
+        "volume.beta.kubernetes.io/mount-options",
+        r#"deprecated since v1.31; use "mountOptions" attribute instead"#,
+    ),
+    (
+        "persistentvolumeclaims",
+        "volume.beta.kubernetes.io/storage-class",
+        r#"deprecated since v1.8; use "storageClassName" attribute instead"#,
+    ),
+    (
+        "serviceaccounts",
+        "kubernetes.io/enforce-mountable-secrets",
+        "deprecated in v1.32+; prefer separate namespaces to isolate access to mounted secrets",
+    ),
+];
+
+/// The limit on warnings; those about pairs could grow quadratically.
+const ENOUGH: usize = 50;
+
+/// Resources whose names become part of Pod names.
+const NAMES_OF_PODS: &[(&str, &str)] = &[
+    ("pods", "the Pod's hostname"),
+    ("deployments", "Pod names and hostnames"),
+    ("replicasets", "Pod names and hostnames"),
+    ("statefulsets", "Pod names and hostnames"),
+    ("daemonsets", "Pod names and hostnames"),
+    ("replicationcontrollers", "Pod names and hostnames"),
+    ("jobs", "Pod names and hostnames"),
+    ("cronjobs", "Pod names and hostnames"),
+];
+
+/// Adds the warnings for a create or update.
+pub fn warn(attributes: &Attributes<'_>, object: &Value) {
+    let is_new = attributes.operation == Operation::Create;
+    if !(is_new || attributes.operation == Operation::Update) || !attributes.subresource.is_empty()
+    {
+        return;
+    }
+    let mut out = Vec::new();
+    let root = Part::root(object);
+    let resource = attributes.resource.resource;
+    if is_new {
+        name(resource, &root, &mut out);
+    }
+    match (resource, pod_template(attributes, object)) {
+        ("pods", _) if is_new => pod(&root, &mut out),
+        // On any change of the spec.
+        (_, Some((at, template)))
+            if attributes.old.is_none_or(|old| old["spec"] != object["spec"]) =>
+        {
+            if let ("jobs" | "cronjobs", Some(path)) = (resource, at.strip_suffix(".template")) {
+                indexes(&root, path, &mut out);
+            }
+            let template = Part::root(template).shown_at(at.to_owned());
+            pod(&template, &mut out);
+            grace(&template.get("spec"), &mut out);
+        }
+        ("services", _) => service(&root, &mut out),
+        ("ingresses", _) if is_new => ingress(&root, &mut out),
+        ("persistentvolumeclaims", _) => fractions(&root.get("spec").get("resources"), &mut out),
+        _ => {}
+    }
+    if resource == "cronjobs" && !is_new && root.get("spec").get("schedule").text().contains("TZ") {
+        out.push(
+            "cannot use TZ or CRON_TZ in spec.spec.schedule, use timeZone instead, see \
+             https://kubernetes.io/docs/concepts/workloads/controllers/cron-jobs/ for more details"
+                .to_owned(),
+        );
+    }
+    if resource != "pods" {
+        annotations(resource, &root, &mut out);
+    }
+    out.into_iter().for_each(|text| attributes.warn(text));
+}
+
+fn name(resource: &str, object: &Part<'_>, out: &mut Vec<String>) {
+    let used = NAMES_OF_PODS.iter().find(|(of, _)| *of == resource);
+    let name = object.get("metadata").get("name");
+    if let (Some((_, used)), Err(why)) = (used, names::dns1123_label(name.text())) {
+        out.push(format!(
+            "metadata.name: this is used in {used}, which can result in surprising behavior; a DNS \
+             label is recommended: [{}]",
+            why.replace('\n', " ")
+        ));
+    }
+}
+
+/// Warns if `completedIndexes` of an Indexed Job could outgrow its status.
+fn indexes(object: &Part<'_>, path: &str, out: &mut Vec<String>) {
+    let spec = path.split('.').fold(object.clone(), |part, field| part.get(field));
+    let above = |field: &str, most: i64| spec.get(field).int().is_some_and(|count| count > most);
+    let indexed = spec.get("completionMode").text() == "Indexed";
+    if indexed && above("completions", 100_000) && above("parallelism", 10_000) {
+        out.push(format!(
+            "{path}: In Indexed Jobs with a number of completions higher than 10^5 and a \
+             parallelism higher than 10^4, Kubernetes might not be able to track completedIndexes \
+             when a big number of indexes fail"
+        ));
+    }
+}
+
+fn annotations(resource: &str, object: &Part<'_>, out: &mut Vec<String>) {
+    let there = object.get("metadata").get("annotations");
+    for (_, key, text) in ANNOTATIONS.iter().filter(|(of, ..)| *of == resource) {
+        let annotation = there.key(key);
+        if annotation.is_set() {
+            out.push(format!("{}: {text}", annotation.path()));
+        }
+    }
+}
+
+fn node_label(key: &str) -> Option<&'static str> {
+    NODE_LABELS.iter().find(|(label, _)| *label == key).map(|(_, text)| *text)
+}
+
+/// Warnings for a Pod or a Pod template.
+fn pod(pod: &Part<'_>, out: &mut Vec<String>) {
+    let spec = pod.get("spec");
+    for (key, value) in spec.get("nodeSelector").entries() {
+        out.extend(node_label(key).map(|text| format!("{}: {text}", value.path())));
+    }
+    node_affinity(&spec.get("affinity").get("nodeAffinity"), out);
+    for constraint in spec.get("topologySpreadConstraints").items() {
+        let key = constraint.get("topologyKey");
+        let text = node_label(key.text());
+        out.extend(text.map(|text| format!("{}: {} is {text}", key.path(), key.text())));
+        no_selector(&constraint, out);
+    }
+    annotations("pods", pod, out);
+    overlapping_paths(&spec.get("volumes"), out);
+    repeated(&spec.get("hostAliases"), "ip", out);
+    repeated(&spec.get("imagePullSecrets"), "name", out);
+    for secret in spec.get("imagePullSecrets").items().filter(|one| one.get("name").is_empty()) {
+        out.push(format!("{}: invalid empty name \"\"", secret.get("name").path()));
+    }
+    let lists = ["initContainers", "containers"];
+    let containers: Vec<Part<'_>> = lists.iter().flat_map(|list| spec.get(list).items()).collect();
+    for container in &containers {
+        fractions(&container.get("resources"), out);
+        hidden_variables(&container.get("env"), out);
+    }
+    ports(&containers, out);
+    pod_affinity(&spec.get("affinity"), out);
+}
+
+/// A Pod's value has already been changed to 1.
+fn grace(spec: &Part<'_>, out: &mut Vec<String>) {
+    let grace = spec.get("terminationGracePeriodSeconds");
+    if grace.int().is_some_and(|seconds| seconds < 0) {
+        let why = "must be >= 0; negative values are invalid and will be treated as 1";
+        out.push(format!("{}: {why}", grace.path()));
+    }
+}
+
+const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
+const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
+
+fn node_affinity(affinity: &Part<'_>, out: &mut Vec<String>) {
+    let terms = affinity.get(REQUIRED).get("nodeSelectorTerms").items();
+    let terms = terms.chain(affinity.get(PREFERRED).items().map(|term| term.get("preference")));
+    for key in terms.flat_map(|term| term.get("matchExpressions").items()).map(|it| it.get("key")) {
+        let text = node_label(key.text());
+        out.extend(text.map(|text| format!("{}: {} is {text}", key.path(), key.text())));
+    }
+}
+
+fn pod_affinity(affinity: &Part<'_>, out: &mut Vec<String>) {
+    for kind in ["podAffinity", "podAntiAffinity"].map(|kind| affinity.get(kind)) {
+        kind.get(REQUIRED).items().for_each(|term| no_selector(&term, out));
+        let preferred = kind.get(PREFERRED).items();
+        preferred.for_each(|term| no_selector(&term.get("podAffinityTerm"), out));
+    }
+}
+
+fn no_selector(of: &Part<'_>, out: &mut Vec<String>) {
+    let selector = of.get("labelSelector");
+    if !selector.is_set() {
+        out.push(format!("{}: a null labelSelector results in matching no pod", selector.path()));
+    }
+}
+
+/// Warns of duplicate keys in a list.
+fn repeated(list: &Part<'_>, key: &str, out: &mut Vec<String>) {
+    let mut seen = BTreeSet::new();
+    for item in list.items().map(|item| item.get(key)) {
+        if !seen.insert(item.text()) {
+            out.push(format!("{}: duplicate {key} {:?}", item.path(), item.text()));
+        }
+    }
+}
+
+/// Warns of fractional byte values.
+fn fractions(resources: &Part<'_>, out: &mut Vec<String>) {
+    for name in ["memory", "ephemeral-storage", "storage"] {
+        for amount in ["limits", "requests"].map(|list| resources.get(list).key(name)) {
+            let quantity = amount.text().parse::<Quantity>();
+            if quantity.is_ok_and(|quantity| quantity.milli_value() % 1000 != 0) {
+                let why = "is invalid, must be an integer";
+                let (path, text) = (amount.path(), amount.text());
+                out.push(format!("{path}: fractional byte value {text:?} {why}"));
+            }
+        }
+    }
+}
+
+/// Warns of a repeated variable, unless it refers to its earlier value.
+fn hidden_variables(variables: &Part<'_>, out: &mut Vec<String>) {
+    let mut seen = BTreeSet::new();
+    for variable in variables.items() {
+        let name = variable.get("name").text();
+        let (value, before) = (variable.get("value").text(), format!("$({name})"));
+        let adds =
+            value != before && value.contains(&before) && !variable.get("valueFrom").is_set();
+        if !seen.insert(name) && !adds {
+            out.push(format!(
+                "{}: hides previous definition of {name:?}, which may be dropped when using apply",
+                variable.path()
+            ));
+        }
+    }
+}
+
+fn ports(containers: &[Part<'_>], out: &mut Vec<String>) {
+    let all: Vec<Part<'_>> =
+        containers.iter().flat_map(|container| container.get("ports").items()).collect();
+    let host = |port: &Part<'_>| {
+        (port.get("hostPort").int().unwrap_or_default(), port.get("hostIP").text().to_owned())
+    };
+    let mut known: BTreeMap<(Option<i64>, &str), Vec<&Part<'_>>> = BTreeMap::new();
+    for port in &all {
+        let (number, ip) = host(port);
+        let key = (port.get("containerPort").int(), port.get("protocol").text());
+        let others = known.entry(key).or_default();
+        for other in others.iter() {
+            if out.len() > ENOUGH {
+                return;
+            }
+            let (other_number, other_ip) = host(other);
+            let what = match (number == other_number, ip == other_ip) {
+                (true, true) => "duplicate",
+                _ if number == 0 || other_number == 0 => "overlapping",
+                (true, false) if ip.is_empty() || other_ip.is_empty() => "dangerously ambiguous",
+                _ => continue,
+            };
+            out.push(format!("{}: {what} port definition with {}", port.path(), other.path()));
+        }
+        others.push(port);
+    }
+    let mut named: BTreeMap<&str, String> = BTreeMap::new();
+    for port in all.iter().filter(|port| !port.get("name").is_empty()) {
+        let (name, path) = (port.get("name").text(), port.path());
+        match named.get(name) {
+            Some(first) => out.push(format!(
+                "{path}: duplicate port name {name:?} with {first}, services and probes that \
+                 select ports by name will use {first}"
+            )),
+            None => drop(named.insert(name, path)),
+        }
+    }
+}
+
+/// A path in a volume, and its source.
+type VolumePath = (String, String);
+
+fn overlapping_paths(volumes: &Part<'_>, out: &mut Vec<String>) {
+    for volume in volumes.items() {
+        let name = volume.get("name").text();
+        let of = |source: &Part<'_>, key: &str, kind: &str| {
+            format!("{kind} {:?}", source.get(key).text())
+        };
+        let (map, secret) = (volume.get("configMap"), volume.get("secret"));
+        for (source, kind) in [
+            (&map, of(&map, "name", "ConfigMap")),
+            (&secret, of(&secret, "secretName", "Secret")),
+            (&volume.get("downwardAPI"), "DownwardAPI".to_owned()),
+        ] {
+            report(name, &kind, paths(source, ""), out);
+        }
+        let mut all = Vec::new();
+        for source in volume.get("projected").get("sources").items() {
+            let (map, secret) = (source.get("configMap"), source.get("secret"));
+            all.extend(paths(&map, &of(&map, "name", "ConfigMap")));
+            all.extend(paths(&secret, &of(&secret, "name", "Secret")));
+            all.extend(paths(&source.get("downwardAPI"), "DownwardAPI"));
+            let token = source.get("serviceAccountToken").get("path");
+            all.extend(token.is_set().then(|| (token.text().into(), "ServiceAccountToken".into())));
+            all.extend(certificate_paths(&source));
+        }
+        report(name, "Projected", all, out);
+    }
+}
+
+fn certificate_paths(source: &Part<'_>) -> [VolumePath; 4] {
+    let (bundle, certificate) = (source.get("clusterTrustBundle"), source.get("podCertificate"));
+    let name = bundle.get(if bundle.get("name").is_set() { "name" } else { "signerName" }).text();
+    [
+        (bundle.get("path"), &*format!("ClusterTrustBundle {name:?}")),
+        (certificate.get("certificateChainPath"), "PodCertificate chain"),
+        (certificate.get("keyPath"), "PodCertificate key"),
+        (certificate.get("credentialBundlePath"), "PodCertificate credential bundle"),
+    ]
+    .map(|(path, from)| (path.text().trim_end_matches('/').to_owned(), from.to_owned()))
+}
+
+fn paths(source: &Part<'_>, from: &str) -> Vec<VolumePath> {
+    let paths = source.get("items").items().map(|item| item.get("path").text());
+    paths.map(|path| (path.trim_end_matches('/').to_owned(), from.to_owned())).collect()
+}
+
+fn report(volume: &str, kind: &str, paths: Vec<VolumePath>, out: &mut Vec<String>) {
+    let shown = |(path, from): &VolumePath| match &**from {
+        "" => format!("{path:?}"),
+        from => format!("{path:?} ({from})"),
+    };
+    // Paths get a trailing slash, so that a directory's contents sort directly after it.
+    let mut known: BTreeMap<String, Vec<usize>> = BTreeMap::new();
+    for (at, path) in paths.iter().enumerate().filter(|(_, path)| !path.0.is_empty()) {
+        let own = format!("{}/", path.0);
+        let above = own.match_indices('/').map(|(end, _)| &own[..=end]);
+        let above = above.filter_map(|outer| known.get(outer)).flatten();
+        let within = known.range(own.clone()..).take_while(|(inner, _)| inner.starts_with(&own));
+        let within = within.filter(|(inner, _)| **inner != own).flat_map(|(_, all)| all);
+        let others: BTreeSet<usize> = above.chain(within).take(ENOUGH).copied().collect();
+        for other in others {
+            if out.len() > ENOUGH {
+                return;
+            }
+            let both = format!("{} with {}", shown(path), shown(&paths[other]));
+            out.push(format!("volume {volume:?} ({kind}): overlapping paths: {both}"));
+        }
+        known.entry(own).or_default().push(at);
+    }
+}
+
+fn service(service: &Part<'_>, out: &mut Vec<String>) {
+    let spec = service.get("spec");
+    let hints = service.get("metadata").get("annotations");
+    if hints.key("service.kubernetes.io/topology-aware-hints").is_set() {
+        out.push(
+            "annotation service.kubernetes.io/topology-aware-hints is deprecated, please use \
+             service.kubernetes.io/topology-mode instead"
+                .to_string(),
+        );
+    }
+    let kind = spec.get("type").text();
+    let is_headless = kind == "ClusterIP" && spec.get("clusterIP").text() == "None";
+    let external = !spec.get("externalIPs").is_empty();
+    let affinity = spec.get("sessionAffinity").text();
+    let ignored = [
+        (!spec.get("loadBalancerIP").is_empty(), "loadBalancerIP"),
+        (external, "externalIPs"),
+        (!["", "None"].contains(&affinity), "SessionAffinity"),
+    ];
+    for (_, field) in ignored.iter().filter(|(is_set, _)| is_headless && *is_set) {
+        out.push(format!("spec.{field} is ignored for headless services"));
+    }
+    let is_name = kind == "ExternalName";
+    if external && !is_headless {
+        out.push(match is_name {
+            true => "spec.externalIPs is ignored when spec.type is \"ExternalName\"".to_string(),
+            false => "spec.externalIPs is deprecated and may no longer be implemented in some \
+                      clusters"
+                .to_string(),
+        });
+    }
+    if !is_name && !spec.get("externalName").is_empty() {
+        let why = "spec.externalName is ignored when spec.type is not \"ExternalName\"";
+        out.push(why.to_string());
+    }
+    if spec.get("trafficDistribution").text() == "PreferClose" {
+        let why = "spec.trafficDistribution: \"PreferClose\" is deprecated; use \"PreferSameZone\"";
+        out.push(why.to_string());
+    }
+}
+
+fn ingress(ingress: &Part<'_>, out: &mut Vec<String>) {
+    let annotation = "kubernetes.io/ingress.class";
+    let is_annotated = ingress.get("metadata").get("annotations").key(annotation).is_set();
+    if is_annotated && !ingress.get("spec").get("ingressClassName").is_set() {
+        out.push(format!(
+            "annotation {annotation:?} is deprecated, please use 'spec.ingressClassName' instead"
+        ));
+    }
+}

@@ -1,0 +1,243 @@
+//! Validation of MutatingWebhookConfigurations and ValidatingWebhookConfigurations.
+
+use alloc::borrow::ToOwned;
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::{Cause, names};
+use knarr_apiserver_context_core::dynamic_admission::expression::compile;
+use knarr_cel_core::{Environment, Type, admission_environment};
+use serde_json::Value;
+
+use crate::part::Part;
+
+const OPERATIONS: [&str; 5] = ["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
+const REVIEW_VERSIONS: [&str; 2] = ["v1", "v1beta1"];
+const FORM: &str = "; desired format: https://host[/path]";
+
+pub(crate) fn configuration(tree: &Value, out: &mut Vec<Cause>) {
+    let mut names = BTreeSet::new();
+    for webhook in Part::root(tree).get("webhooks").items() {
+        judge(&webhook, out);
+        let name = webhook.get("name");
+        if !name.is_empty() && !names.insert(name.text()) {
+            name.duplicate(name.value, out);
+        }
+    }
+}
+
+fn judge(webhook: &Part<'_>, out: &mut Vec<Cause>) {
+    qualified(&webhook.get("name"), out);
+    webhook.get("rules").items().for_each(|entry| rule(&entry, out));
+    for (field, allowed) in [
+        ("failurePolicy", ["Fail", "Ignore"]),
+        ("matchPolicy", ["Equivalent", "Exact"]),
+        ("sideEffects", ["None", "NoneOnDryRun"]),
+        ("reinvocationPolicy", ["IfNeeded", "Never"]),
+    ] {
+        let part = webhook.get(field);
+        match part.is_set() {
+            true if !allowed.contains(&part.text()) => part.not_supported(&allowed, out),
+            false if field == "sideEffects" => {
+                part.required(&format!("must specify one of {}", allowed.join(", ")), out);
+            }
+            _ => {}
+        }
+    }
+    let timeout = webhook.get("timeoutSeconds");
+    if timeout.int().is_some_and(|seconds| !(1..=30).contains(&seconds)) {
+        timeout.invalid("the timeout value must be between 1 and 30 seconds", out);
+    }
+    webhook.get("namespaceSelector").label_selector(out);
+    webhook.get("objectSelector").label_selector(out);
+    match_conditions(&webhook.get("matchConditions"), admission_environment(), out);
+    client_config(&webhook.get("clientConfig"), out);
+    review_versions(&webhook.get("admissionReviewVersions"), out);
+}
+
+const MAX_CONDITIONS: usize = 64;
+
+/// A list of MatchConditions.
+pub(crate) fn match_conditions(
+    conditions: &Part<'_>,
+    environment: &Environment,
+    out: &mut Vec<Cause>,
+) {
+    let count = conditions.items().count();
+    if count > MAX_CONDITIONS {
+        conditions.too_many(count, MAX_CONDITIONS, out);
+    }
+    let mut names = BTreeSet::new();
+    for condition in conditions.items() {
+        let (expression, name) = (condition.get("expression"), condition.get("name"));
+        let text = expression.text().trim();
+        if text.is_empty() {
+            expression.required("", out);
+        } else if let Err(why) = compile(environment, text, &[Type::Bool]) {
+            expression.invalid(&why, out);
+        }
+        name.must_follow(names::qualified_name, out);
+        if !name.is_empty() && !names.insert(name.text()) {
+            name.duplicate(name.value, out);
+        }
+    }
+}
+
+/// A domain of three segments or more.
+fn qualified(name: &Part<'_>, out: &mut Vec<Cause>) {
+    if !name.must_be(out) {
+        return;
+    }
+    match names::dns1123_subdomain(name.text()) {
+        Err(why) => name.invalid(&why, out),
+        Ok(()) if name.text().split('.').count() < 3 => {
+            let why = "should be a domain with at least three segments separated by dots";
+            name.invalid(why, out);
+        }
+        Ok(()) => {}
+    }
+}
+
+pub(crate) fn rule(rule: &Part<'_>, out: &mut Vec<Cause>) {
+    for (field, others) in
+        [("operations", "operations"), ("apiGroups", "API groups"), ("apiVersions", "API versions")]
+    {
+        let list = rule.get(field);
+        let texts = list.texts();
+        if list.must_be(out) && texts.len() > 1 && texts.iter().any(|text| text == "*") {
+            list.invalid(&format!("if '*' is present, must not specify other {others}"), out);
+        }
+    }
+    for operation in rule.get("operations").items() {
+        if !OPERATIONS.contains(&operation.text()) {
+            operation.not_supported(&OPERATIONS, out);
+        }
+    }
+    for version in rule.get("apiVersions").items() {
+        version.must_be(out);
+    }
+    resources(&rule.get("resources"), out);
+    let scope = rule.get("scope");
+    let scopes = ["*", "Cluster", "Namespaced"];
+    if scope.is_set() && !scopes.contains(&scope.text()) {
+        scope.not_supported(&scopes, out);
+    }
+}
+
+/// Validates `RESOURCE[/SUBRESOURCE]` entries, where either part may be `*`. Overlaps are refused.
+fn resources(list: &Part<'_>, out: &mut Vec<Cause>) {
+    list.must_be(out);
+    let (mut all_subresources, mut all_resources) = (BTreeSet::new(), BTreeSet::new());
+    let mut is_named = false;
+    for entry in list.items() {
+        let text = entry.text();
+        if !entry.must_be(out) {
+            continue;
+        }
+        let Some((resource, sub)) = text.split_once('/') else {
+            is_named = text != "*";
+            continue;
+        };
+        let said = [
+            (all_subresources.contains(resource), format!("{resource}/*")),
+            (all_resources.contains(sub), format!("*/{sub}")),
+        ];
+        for (_, other) in said.iter().filter(|(is_said, _)| *is_said) {
+            entry.invalid(&format!("if '{other}' is present, must not specify {text}"), out);
+        }
+        if sub == "*" {
+            all_subresources.insert(resource);
+        }
+        if resource == "*" {
+            all_resources.insert(sub);
+        }
+    }
+    let texts = list.texts();
+    let has = |wanted: &str| texts.iter().any(|text| text == wanted);
+    if texts.len() > 1 && has("*/*") {
+        list.invalid("if '*/*' is present, must not specify other resources", out);
+    }
+    if has("*") && is_named {
+        let why = "if '*' is present, must not specify other resources without subresources";
+        list.invalid(why, out);
+    }
+}
+
+/// A WebhookClientConfig.
+pub(crate) fn client_config(config: &Part<'_>, out: &mut Vec<Cause>) {
+    let (url, service) = (config.get("url"), config.get("service"));
+    match (url.is_set(), service.is_set()) {
+        (true, false) => check_url(&url, out),
+        (false, true) => check_service(&service, out),
+        _ => config.required("exactly one of url or service is required", out),
+    }
+}
+
+fn check_url(url: &Part<'_>, out: &mut Vec<Cause>) {
+    let text = url.text();
+    let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
+    let (rest, fragment) = rest.split_once('#').unwrap_or((rest, ""));
+    let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+    let authority = if scheme.is_empty() { "" } else { rest.split('/').next().unwrap_or_default() };
+    let (user, host) = authority.rsplit_once('@').unwrap_or(("", authority));
+    for (is_wrong, shown, why) in [
+        (scheme != "https", scheme, format!("'https' is the only allowed URL scheme{FORM}")),
+        (host.is_empty(), host, format!("host must be specified{FORM}")),
+        (!user.is_empty(), user, "user information is not permitted in the URL".to_owned()),
+        (!fragment.is_empty(), fragment, "fragments are not permitted in the URL".to_owned()),
+        (!query.is_empty(), query, "query parameters are not permitted in the URL".to_owned()),
+    ] {
+        if is_wrong {
+            url.invalid_as(&shown.into(), &why, out);
+        }
+    }
+}
+
+fn check_service(service: &Part<'_>, out: &mut Vec<Cause>) {
+    service.get("name").must_be(out);
+    service.get("namespace").must_be(out);
+    let port = service.get("port");
+    if port.int().is_some_and(|port| !(1..=65_535).contains(&port)) {
+        port.invalid("port is not valid: must be between 1 and 65535, inclusive", out);
+    }
+    let path = service.get("path");
+    let text = path.text();
+    match text {
+        "" | "/" => return,
+        "//" => return path.invalid("segment[0] may not be empty", out),
+        _ if !text.starts_with('/') => path.invalid("must start with a '/'", out),
+        _ => {}
+    }
+    // As upstream, skip the first character without checking that it is a slash.
+    let segments = text.chars().skip(1).collect::<String>();
+    let segments = segments.strip_suffix('/').unwrap_or(&segments).split('/').enumerate();
+    for (at, segment) in segments {
+        match names::dns1123_subdomain(segment) {
+            _ if segment.is_empty() => {
+                path.invalid(&format!("segment[{at}] may not be empty"), out);
+            }
+            Err(why) => path.invalid(&format!("segment[{at}]: {why}"), out),
+            Ok(()) => {}
+        }
+    }
+}
+
+/// Versions of the reviews that a webhook understands.
+pub(crate) fn review_versions(versions: &Part<'_>, out: &mut Vec<Cause>) {
+    let known = REVIEW_VERSIONS.join(", ");
+    if versions.is_empty() {
+        return versions.required(&format!("must specify one of {known}"), out);
+    }
+    let mut seen = BTreeSet::new();
+    for version in versions.items() {
+        match seen.insert(version.text()) {
+            true => version.follows(names::dns1035_label, out),
+            false => version.invalid("duplicate version", out),
+        }
+    }
+    if !REVIEW_VERSIONS.iter().any(|version| seen.contains(version)) {
+        versions.invalid(&format!("must include at least one of {known}"), out);
+    }
+}

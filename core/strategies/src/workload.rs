@@ -1,0 +1,345 @@
+//! Validation of Deployments, ReplicaSets, StatefulSets, DaemonSets and their Pod templates.
+
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use knarr_api_core::{Cause, LabelSelector, names};
+use knarr_apiserver_context_core::Attributes;
+use knarr_apiserver_context_core::metadata::validate_words;
+use knarr_apiserver_context_core::object::set;
+use serde_json::{Value, json};
+
+use crate::formats::count_or_percent;
+use crate::part::Part;
+use crate::persistent_volume::claim_spec;
+use crate::{pod, pod_spec};
+
+/// The annotation with a DaemonSet's template generation.
+const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
+
+pub(crate) fn deployment(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+    let spec = Part::root(tree).get("spec");
+    spec.get("replicas").nonnegative(out);
+    selector_and_template(&spec, "ReplicaSet", out);
+    strategy(&spec.get("strategy"), out);
+    let ready = spec.get("minReadySeconds");
+    ready.nonnegative(out);
+    spec.get("revisionHistoryLimit").nonnegative(out);
+    let deadline = spec.get("progressDeadlineSeconds");
+    deadline.nonnegative(out);
+    if deadline.int().is_some_and(|deadline| deadline <= ready.int().unwrap_or_default()) {
+        deadline.invalid("must be greater than minReadySeconds", out);
+    }
+    selector_stays(&spec, live, out);
+}
+
+pub(crate) fn replica_set(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+    let spec = Part::root(tree).get("spec");
+    spec.get("replicas").nonnegative(out);
+    spec.get("minReadySeconds").nonnegative(out);
+    selector_and_template(&spec, "ReplicaSet", out);
+    selector_stays(&spec, live, out);
+}
+
+fn selector_stays(spec: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
+    if let Some(live) = live {
+        spec.get("selector").immutable(&live["spec"]["selector"], out);
+    }
+}
+
+/// `maker` is the controller's kind.
+fn selector_and_template(spec: &Part<'_>, maker: &str, out: &mut Vec<Cause>) {
+    let (selector, template) = (spec.get("selector"), spec.get("template"));
+    let (is_daemon, before) = (maker == "DaemonSet", out.len());
+    selector.label_selector(out);
+    let is_sound = out.len() == before;
+    let is_empty =
+        selector.get("matchLabels").is_empty() && selector.get("matchExpressions").is_empty();
+    let labels = template.get("metadata").get("labels");
+    let matcher = LabelSelector::from_object(selector.value).filter(|_| selector.is_set());
+    let matches = matcher.is_some_and(|matcher| matcher.matches(labels.value));
+    let mut faults = Vec::new();
+    if is_sound && !matches {
+        labels.invalid("`selector` does not match template `labels`", &mut faults);
+    }
+    if is_daemon {
+        out.append(&mut faults);
+    }
+    if !selector.is_set() && !is_daemon {
+        selector.required("", out);
+    } else if selector.is_set() && is_empty {
+        let kind = if maker == "ReplicaSet" { "Deployment" } else { maker };
+        selector.invalid(&format!("empty selector is invalid for {}", kind.to_lowercase()), out);
+    }
+    out.append(&mut faults);
+    if !is_sound && !is_daemon {
+        let why = if maker == "ReplicaSet" { "invalid label selector" } else { "" };
+        selector.invalid_struct(&selector.go_selector(), why, out);
+    } else {
+        pod_template(&template, out);
+    }
+    if is_sound || maker != "ReplicaSet" {
+        lasting(&template.get("spec"), maker, out);
+    }
+}
+
+/// Pods of such a controller must always restart, and have no deadline.
+fn lasting(pod: &Part<'_>, maker: &str, out: &mut Vec<Cause>) {
+    if pod.get("restartPolicy").text() != "Always" {
+        pod.get("restartPolicy").not_supported(&["Always"], out);
+    }
+    if pod.get("activeDeadlineSeconds").is_set() {
+        let why = format!("activeDeadlineSeconds in {maker} is not Supported");
+        pod.get("activeDeadlineSeconds").forbidden(&why, out);
+    }
+}
+
+pub(crate) fn replication_controller(tree: &Value, out: &mut Vec<Cause>) {
+    let spec = Part::root(tree).get("spec");
+    let (selector, template) = (spec.get("selector"), spec.get("template"));
+    spec.get("minReadySeconds").nonnegative(out);
+    selector.must_be(out);
+    spec.get("replicas").nonnegative(out);
+    if !template.is_set() {
+        return template.required("", out);
+    }
+    let labels = template.get("metadata").get("labels");
+    if selector.entries().any(|(key, value)| labels.value[key] != *value.value) {
+        labels.invalid("`selector` does not match template `labels`", out);
+    }
+    pod_template(&template, out);
+    lasting(&template.get("spec"), "ReplicationController", out);
+}
+
+pub(crate) fn controller_revision(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+    let root = Part::root(tree);
+    let data = root.get("data");
+    match data.value {
+        Value::Null => data.required("data is mandatory", out),
+        Value::Object(_) => {}
+        _ => data.required("data must be a valid JSON object", out),
+    }
+    root.get("revision").nonnegative(out);
+    if let Some(live) = live {
+        data.immutable(&live["data"], out);
+    }
+}
+
+/// Validates a Pod template.
+pub(crate) fn pod_template(template: &Part<'_>, out: &mut Vec<Cause>) {
+    validate_words(template.get("metadata").value, &template.path(), out);
+    let spec = template.get("spec");
+    let annotations = template.get("metadata").get("annotations");
+    pod::annotations(&annotations.shown_at(template.get("annotations").path()), &spec, out);
+    pod_spec::validate(&spec, out);
+    if !spec.get("ephemeralContainers").is_empty() {
+        let why = "ephemeral containers not allowed in pod template";
+        spec.get("ephemeralContainers").forbidden(why, out);
+    }
+}
+
+fn strategy(strategy: &Part<'_>, out: &mut Vec<Cause>) {
+    let rolling = strategy.get("rollingUpdate");
+    match strategy.get("type").text() {
+        "Recreate" if rolling.is_set() => {
+            rolling.forbidden("may not be specified when strategy `type` is 'Recreate'", out);
+        }
+        "Recreate" => {}
+        "RollingUpdate" if !rolling.is_set() => {
+            rolling.required("this should be defaulted and never be nil", out);
+        }
+        "RollingUpdate" => rolling_update(&rolling, out),
+        _ => unknown_strategy(strategy, &["Recreate", "RollingUpdate"], out),
+    }
+}
+
+fn unknown_strategy(strategy: &Part<'_>, known: &[&str], out: &mut Vec<Cause>) {
+    strategy.unsupported_struct(&go_strategy(strategy), known, out);
+}
+
+/// Formats a strategy that has only a type, as Go does.
+fn go_strategy(strategy: &Part<'_>) -> String {
+    format!("{{\"Type\":{:?},\"RollingUpdate\":null}}", strategy.get("type").text())
+}
+
+fn rolling_update(rolling: &Part<'_>, out: &mut Vec<Cause>) {
+    let (unavailable, surge) = (rolling.get("maxUnavailable"), rolling.get("maxSurge"));
+    count_or_percent(&unavailable, out);
+    count_or_percent(&surge, out);
+    if amount(&unavailable) == 0 && amount(&surge) == 0 {
+        unavailable.invalid("may not be 0 when `maxSurge` is 0", out);
+    }
+    if percent(unavailable.text()).is_some_and(|share| share > 100) {
+        unavailable.invalid("must not be greater than 100%", out);
+    }
+}
+
+/// An integer or a percentage.
+fn amount(part: &Part<'_>) -> i64 {
+    part.int().or_else(|| percent(part.text())).unwrap_or(0)
+}
+
+/// Updates a DaemonSet's template generation.
+pub(crate) fn count_templates(tree: &mut Value, live: Option<&Value>) {
+    let number = |tree: &Value| {
+        tree["metadata"]["annotations"][TEMPLATE_GENERATION].as_str().and_then(|n| n.parse().ok())
+    };
+    let number: i64 = match live {
+        None => number(tree).unwrap_or(0).max(1),
+        Some(live) => {
+            let changed = live["spec"]["template"] != tree["spec"]["template"];
+            number(live).unwrap_or(1) + i64::from(changed)
+        }
+    };
+    set(tree, &["metadata", "annotations", TEMPLATE_GENERATION], number.to_string().into());
+}
+
+pub(crate) fn daemon_set(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+    let spec = Part::root(tree).get("spec");
+    selector_and_template(&spec, "DaemonSet", out);
+    spec.get("minReadySeconds").nonnegative(out);
+    spec.get("revisionHistoryLimit").nonnegative(out);
+    let strategy = spec.get("updateStrategy");
+    match strategy.get("type").text() {
+        "OnDelete" => {}
+        "RollingUpdate" => one_of_two(&strategy.get("rollingUpdate"), out),
+        _ => unknown_strategy(&strategy, &["RollingUpdate", "OnDelete"], out),
+    }
+    selector_stays(&spec, live, out);
+}
+
+/// Exactly one of `maxUnavailable` and `maxSurge` must be non-zero.
+fn one_of_two(rolling: &Part<'_>, out: &mut Vec<Cause>) {
+    let (unavailable, surge) = (rolling.get("maxUnavailable"), rolling.get("maxSurge"));
+    for part in [&unavailable, &surge] {
+        count_or_percent(part, out);
+        if percent(part.text()).is_some_and(|share| share > 100) {
+            part.invalid("must not be greater than 100%", out);
+        }
+    }
+    match (amount(&unavailable), amount(&surge)) {
+        (0, 0) => unavailable.required("cannot be 0 when maxSurge is 0", out),
+        (0, _) | (_, 0) => {}
+        _ => surge.invalid("may not be set when maxUnavailable is non-zero", out),
+    }
+}
+
+pub(crate) fn stateful_set(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Cause>) {
+    let (spec, live) = (Part::root(tree).get("spec"), attributes.old);
+    if spec.get("revisionHistoryLimit").int().is_some_and(|limit| limit < 0) {
+        let why = "spec.revisionHistoryLimit: a negative value retains all historical revisions; a \
+                   value >= 0 is recommended";
+        attributes.warn(why.into());
+    }
+    let policy = spec.get("podManagementPolicy");
+    if !["OrderedReady", "Parallel"].contains(&policy.text()) {
+        policy.invalid("must be 'OrderedReady' or 'Parallel'", out);
+    }
+    let strategy = spec.get("updateStrategy");
+    let rolling = strategy.get("rollingUpdate");
+    match strategy.get("type").text() {
+        "OnDelete" if rolling.is_set() => {
+            let [partition, unavailable] =
+                ["partition", "maxUnavailable"].map(|name| rolling.get(name).value);
+            let shown = format!("{{\"Partition\":{partition},\"MaxUnavailable\":{unavailable}}}");
+            let why = "only allowed for updateStrategy 'RollingUpdate'";
+            rolling.invalid_struct(&shown, why, out);
+        }
+        "OnDelete" => {}
+        "RollingUpdate" => stateful_set_rolling_update(&rolling, out),
+        _ => {
+            let why = "must be 'RollingUpdate' or 'OnDelete'";
+            strategy.invalid_struct(&go_strategy(&strategy), why, out);
+        }
+    }
+    let retention = spec.get("persistentVolumeClaimRetentionPolicy");
+    for field in ["whenDeleted", "whenScaled"] {
+        if retention.is_set() {
+            retention.get(field).one_of(&["Retain", "Delete"], out);
+        }
+    }
+    for claim in spec.get("volumeClaimTemplates").items() {
+        claim_spec(&claim.get("spec"), out);
+    }
+    for number in ["replicas", "minReadySeconds"] {
+        spec.get(number).nonnegative(out);
+    }
+    spec.get("ordinals").get("start").nonnegative(out);
+    if live.is_none() {
+        spec.get("serviceName").if_set_follows(names::dns1123_label, out);
+    }
+    let shown = with_its_own(tree);
+    selector_and_template(&Part::root(&shown).get("spec"), "StatefulSet", out);
+    if let Some(live) = live {
+        stateful_set_stays(&spec, &live["spec"], out);
+    }
+}
+
+fn stateful_set_rolling_update(rolling: &Part<'_>, out: &mut Vec<Cause>) {
+    rolling.get("partition").nonnegative(out);
+    let unavailable = rolling.get("maxUnavailable");
+    if unavailable.value.is_null() {
+        return;
+    }
+    count_or_percent(&unavailable, out);
+    if amount(&unavailable) == 0 {
+        unavailable.invalid("cannot be 0", out);
+    }
+    if percent(unavailable.text()).is_some_and(|share| share > 100) {
+        unavailable.invalid("must not be greater than 100%", out);
+    }
+}
+
+/// A StatefulSet whose template has what the controller sets per Pod: a volume for each claim
+/// template, and no name from the template.
+fn with_its_own(tree: &Value) -> Value {
+    let mut tree = tree.clone();
+    let mut seen = BTreeSet::new();
+    let claims: Vec<Value> = Part::root(&tree)
+        .get("spec")
+        .get("volumeClaimTemplates")
+        .items()
+        .map(|claim| claim.get("metadata").get("name").text())
+        .filter(|name| seen.insert(*name))
+        .map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}))
+        .collect();
+    let pod = &mut tree["spec"]["template"]["spec"];
+    for field in ["hostname", "subdomain"] {
+        knarr_apiserver_context_core::object::remove(pod, &[field]);
+    }
+    let own = pod["volumes"].as_array().cloned().unwrap_or_default();
+    let own =
+        own.into_iter().filter(|one| !claims.iter().any(|claim| claim["name"] == one["name"]));
+    let volumes: Vec<Value> = own.chain(claims.iter().cloned()).collect();
+    if !volumes.is_empty() {
+        pod["volumes"] = volumes.into();
+    }
+    tree
+}
+
+fn stateful_set_stays(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+    const CHANGEABLE: [&str; 7] = [
+        "replicas",
+        "ordinals",
+        "template",
+        "updateStrategy",
+        "revisionHistoryLimit",
+        "persistentVolumeClaimRetentionPolicy",
+        "minReadySeconds",
+    ];
+    let fixed = |tree: &Value| {
+        let mut tree = tree.clone();
+        CHANGEABLE.iter().for_each(|field| {
+            drop(knarr_apiserver_context_core::object::remove(&mut tree, &[*field]))
+        });
+        tree
+    };
+    if fixed(spec.value) != fixed(live) {
+        let why = "updates to statefulset spec for fields other than 'replicas', 'ordinals', \
+                   'template', 'updateStrategy', 'revisionHistoryLimit', \
+                   'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden";
+        spec.forbidden(why, out);
+    }
+}

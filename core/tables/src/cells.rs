@@ -1,0 +1,675 @@
+//! Computed table cells.
+
+use alloc::borrow::ToOwned;
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use jiff::Timestamp;
+use knarr_apiserver_context_core::object::{strings, text};
+use serde_json::Value;
+
+use crate::{field, human, items, joined, number, pairs, since};
+
+/// The cell of a column whose function does not exist; a test checks for it.
+pub(crate) const UNKNOWN_FUNCTION: &str = "<no such function>";
+
+/// Computes a cell with the named function.
+pub(crate) fn cell(function: &str, object: &Value, now: Timestamp) -> Value {
+    let made: String = match function {
+        "age" => since(text(object, "/metadata/creationTimestamp"), now),
+        "none" => "<none>".to_owned(),
+        "health" if text(object, "/conditions/0/status") == "True" => "Healthy".to_owned(),
+        "health" => "Unhealthy".to_owned(),
+        "pod_ready" => pod(object, now).ready,
+        "pod_status" => pod(object, now).status,
+        "pod_restarts" => pod(object, now).restarts,
+        "pod_gates" => pod_gates(object),
+        "containers" => names(object, "/spec/template/spec/containers", "/name"),
+        "images" => names(object, "/spec/template/spec/containers", "/image"),
+        "job_containers" => {
+            names(object, "/spec/jobTemplate/spec/template/spec/containers", "/name")
+        }
+        "job_images" => names(object, "/spec/jobTemplate/spec/template/spec/containers", "/image"),
+        "template_containers" => names(object, "/template/spec/containers", "/name"),
+        "template_images" => names(object, "/template/spec/containers", "/image"),
+        "template_labels" => pairs(&field(object, ".template.metadata.labels")),
+        "user_annotations" => pairs(&object["spec"]["unverifiedUserAnnotations"]),
+        "selector" => selector(&object["spec"]["selector"]),
+        "map_selector" => pairs(&object["spec"]["selector"]),
+        "pod_selector" => selector(&object["spec"]["podSelector"]),
+        "node_selector" => pairs(&field(object, ".spec.template.spec.nodeSelector")),
+        "ready_of_spec" => {
+            format!(
+                "{}/{}",
+                number(object, "/status/readyReplicas"),
+                number(object, "/spec/replicas")
+            )
+        }
+        "data" => return data(object).into(),
+        "suspend" if object["spec"]["suspend"] == true => "True".to_owned(),
+        "suspend" => "False".to_owned(),
+        "last_schedule" => match text(object, "/status/lastScheduleTime") {
+            "" => "<none>".to_owned(),
+            at => since(at, now),
+        },
+        "claim_state" => claim_state(object),
+        "role" => format!("{}/{}", text(object, "/roleRef/kind"), text(object, "/roleRef/name")),
+        "owner" => controller(object),
+        "hpa_reference" => {
+            let target = &object["spec"]["scaleTargetRef"];
+            format!("{}/{}", text(target, "/kind"), text(target, "/name"))
+        }
+        "hpa_targets" => hpa_targets(object),
+        "api_service" => match text(object, "/spec/service/name") {
+            "" => "Local".to_owned(),
+            name => format!("{}/{name}", text(object, "/spec/service/namespace")),
+        },
+        "available" => available(object),
+        "dangling" => condition(object, "Dangling").unwrap_or_default().to_owned(),
+        "param_kind" => match &object["spec"]["paramKind"] {
+            Value::Null => String::new(),
+            kind => format!("{}/{}", text(kind, "/apiVersion"), text(kind, "/kind")),
+        },
+        "param_ref" => param_ref(&object["spec"]["paramRef"]),
+        "certificate_state" => certificate_state(object).to_owned(),
+        "event_count" => return event_count(object).into(),
+        function => {
+            let made = networking(function, object).or_else(|| storage(function, object));
+            return made.map_or_else(|| grouped(function, object, now), Value::from);
+        }
+    };
+    made.into()
+}
+
+fn networking(function: &str, object: &Value) -> Option<String> {
+    Some(match function {
+        "endpoints" => endpoints(object),
+        "slice_ports" => more(items(object, "/ports").map(slice_port).collect()),
+        "slice_endpoints" => more(slice_endpoints(object)),
+        "cidrs" => strings(object, "/spec/cidrs").join(","),
+        "parent_ref" => parent_ref(object),
+        "hosts" => hosts(object),
+        "ingress_ports" if items(object, "/spec/tls").next().is_some() => "80, 443".to_owned(),
+        "ingress_ports" => "80".to_owned(),
+        "ingress_address" => load_balancer(object),
+        "ingress_class_name" => class_name(object, &["ingressclass.kubernetes.io"]),
+        "ingress_class_parameters" => match &object["spec"]["parameters"] {
+            Value::Null => "<none>".to_owned(),
+            parameters => {
+                let kind = qualified(text(parameters, "/kind"), text(parameters, "/apiGroup"));
+                format!("{kind}/{}", text(parameters, "/name"))
+            }
+        },
+        "external_ip" => external_ip(object),
+        "ports" => ports(object),
+        _ => return None,
+    })
+}
+
+fn storage(function: &str, object: &Value) -> Option<String> {
+    let is_bound = || !text(object, "/spec/volumeName").is_empty();
+    Some(match function {
+        "volume_status" if object["metadata"]["deletionTimestamp"].is_string() => {
+            "Terminating".to_owned()
+        }
+        "volume_status" => text(object, "/status/phase").to_owned(),
+        "volume_class" => {
+            let beta =
+                &object["metadata"]["annotations"]["volume.beta.kubernetes.io/storage-class"];
+            beta.as_str().unwrap_or(text(object, "/spec/storageClassName")).to_owned()
+        }
+        "volume_modes" => access_modes(&object["spec"]),
+        "volume_bound_modes" | "volume_bound_capacity" if !is_bound() => String::new(),
+        "volume_bound_modes" => access_modes(&object["status"]),
+        "volume_bound_capacity" => {
+            object["status"]["capacity"]["storage"].as_str().unwrap_or("0").to_owned()
+        }
+        "claim" => match text(object, "/spec/claimRef/name") {
+            "" => String::new(),
+            name => format!("{}/{name}", text(object, "/spec/claimRef/namespace")),
+        },
+        "storage_class_name" => {
+            class_name(object, &["storageclass.kubernetes.io", "storageclass.beta.kubernetes.io"])
+        }
+        "token_requests" if items(object, "/spec/tokenRequests").next().is_none() => {
+            "<unset>".to_owned()
+        }
+        "token_requests" => names(object, "/spec/tokenRequests", "/audience"),
+        "lifecycle_modes" => strings(object, "/spec/volumeLifecycleModes").join(","),
+        _ => return None,
+    })
+}
+
+/// A class's name, marked if it has `is-default-class` with one of these annotation prefixes.
+fn class_name(class: &Value, prefixes: &[&str]) -> String {
+    let annotations = &class["metadata"]["annotations"];
+    let is_default =
+        prefixes.iter().any(|it| annotations[format!("{it}/is-default-class")] == "true");
+    format!("{}{}", text(class, "/metadata/name"), if is_default { " (default)" } else { "" })
+}
+
+/// `name.group`, or the name alone in the core group.
+fn qualified(name: &str, group: &str) -> String {
+    if group.is_empty() { name.to_owned() } else { format!("{name}.{group}") }
+}
+
+/// An object's controller, such as `daemonset.apps/a`.
+fn controller(object: &Value) -> String {
+    let mut owners = items(object, "/metadata/ownerReferences");
+    let Some(owner) = owners.find(|owner| owner["controller"] == true) else {
+        return "<none>".to_owned();
+    };
+    let group = text(owner, "/apiVersion").split_once('/').map_or("", |(group, _)| group);
+    let kind = qualified(text(owner, "/kind"), group).to_ascii_lowercase();
+    format!("{kind}/{}", text(owner, "/name"))
+}
+
+/// An APIService's Available condition, with the reason unless it is True.
+fn available(service: &Value) -> String {
+    let found = items(service, "/status/conditions").find(|it| it["type"] == "Available");
+    match found.map(|it| (text(it, "/status"), text(it, "/reason"))) {
+        None => "Unknown".to_owned(),
+        Some((status @ "True", _) | (status, "")) => status.to_owned(),
+        Some((status, reason)) => format!("{status} ({reason})"),
+    }
+}
+
+/// A policy binding's parameters. For a selector, upstream prints the Go struct instead.
+fn param_ref(reference: &Value) -> String {
+    match (text(reference, "/namespace"), text(reference, "/name")) {
+        (_, "") if reference["selector"].is_null() => String::new(),
+        (_, "") => selector(&reference["selector"]),
+        ("", name) => format!("*/{name}"),
+        (namespace, name) => format!("{namespace}/{name}"),
+    }
+}
+
+fn certificate_state(request: &Value) -> &str {
+    let mut types = items(request, "/status/conditions").map(|it| text(it, "/type"));
+    types.rfind(|it| ["Issued", "Denied", "Failed"].contains(it)).unwrap_or("Pending")
+}
+
+/// A ResourceClaim's STATE column.
+fn claim_state(claim: &Value) -> String {
+    let is_deleted = !text(claim, "/metadata/deletionTimestamp").is_empty();
+    let is_allocated = claim["status"]["allocation"].is_object();
+    let states = [
+        (is_deleted, "deleted"),
+        (!is_allocated && !is_deleted, "pending"),
+        (is_allocated, "allocated"),
+        (is_allocated && items(claim, "/status/reservedFor").next().is_some(), "reserved"),
+    ];
+    let states: Vec<&str> = states.iter().filter(|(so, _)| *so).map(|(_, state)| *state).collect();
+    states.join(",")
+}
+
+/// The functions whose names begin with their kind.
+fn grouped(function: &str, object: &Value, now: Timestamp) -> Value {
+    let made = match function.split_once('_') {
+        Some(("job", rest)) => job(rest, object, now),
+        Some(("node", rest)) => node(rest, object),
+        Some(("event", rest)) => event(rest, object, now),
+        Some(("csr", "duration")) => match object["spec"]["expirationSeconds"].as_i64() {
+            Some(seconds) => human(seconds),
+            None => "<none>".to_owned(),
+        },
+        Some(("csr", _)) => csr_condition(object),
+        Some(("quota", "requests")) => quota(object, |name| !name.starts_with("limits.")),
+        Some(("quota", _)) => quota(object, |name| name.starts_with("limits.")),
+        Some(("subjects", kind)) => {
+            let subjects = items(object, "/subjects").filter(|s| text(s, "/kind") == kind);
+            let shown = subjects.map(|subject| match (kind, text(subject, "/name")) {
+                ("ServiceAccount", name) => format!("{}/{name}", text(subject, "/namespace")),
+                (_, name) => name.to_owned(),
+            });
+            shown.collect::<Vec<_>>().join(", ")
+        }
+        _ => UNKNOWN_FUNCTION.to_owned(),
+    };
+    made.into()
+}
+
+fn condition<'a>(object: &'a Value, kind: &str) -> Option<&'a str> {
+    let found = items(object, "/status/conditions").find(|c| text(c, "/type") == kind)?;
+    Some(text(found, "/status"))
+}
+
+/// A Pod's computed columns.
+struct PodCells {
+    ready: String,
+    status: String,
+    restarts: String,
+}
+
+fn restartable<'a>(pod: &'a Value, name: &str) -> Option<&'a Value> {
+    items(pod, "/spec/initContainers")
+        .find(|c| text(c, "/name") == name)
+        .filter(|c| text(c, "/restartPolicy") == "Always")
+}
+
+/// Counts over container statuses.
+#[derive(Default)]
+struct Tally {
+    restarts: i64,
+    last: String,
+    ready: usize,
+}
+
+impl Tally {
+    fn add(&mut self, status: &Value) {
+        self.restarts += number(status, "/restartCount");
+        let at = text(status, "/lastState/terminated/finishedAt");
+        if at > self.last.as_str() {
+            self.last = at.to_owned();
+        }
+    }
+}
+
+fn terminated(state: &Value, prefix: &str) -> String {
+    let ended = &state["terminated"];
+    match (text(ended, "/reason"), number(ended, "/signal")) {
+        ("", 0) => format!("{prefix}ExitCode:{}", number(ended, "/exitCode")),
+        ("", signal) => format!("{prefix}Signal:{signal}"),
+        (reason, _) => format!("{prefix}{reason}"),
+    }
+}
+
+fn pod(pod: &Value, now: Timestamp) -> PodCells {
+    let mut status = match text(pod, "/status/reason") {
+        "" => text(pod, "/status/phase").to_owned(),
+        reason => reason.to_owned(),
+    };
+    if items(pod, "/status/conditions").any(|c| text(c, "/reason") == "SchedulingGated") {
+        status = "SchedulingGated".to_owned();
+    }
+    let sidecars = items(pod, "/spec/initContainers")
+        .filter(|c| text(c, "/restartPolicy") == "Always")
+        .count();
+    let total = items(pod, "/spec/containers").count() + sidecars;
+    let (mut tally, sidecar_tally, initializing) = init_containers(pod);
+    if let Some(reason) = &initializing {
+        status = reason.clone();
+    }
+    if initializing.is_none() || condition(pod, "Initialized") == Some("True") {
+        let ready = tally.ready;
+        tally = Tally { ready, ..sidecar_tally };
+        app_containers(pod, &mut tally, &mut status);
+    }
+    if !text(pod, "/metadata/deletionTimestamp").is_empty() {
+        let over = matches!(text(pod, "/status/phase"), "Succeeded" | "Failed");
+        if text(pod, "/status/reason") == "NodeLost" {
+            status = "Unknown".to_owned();
+        } else if !over {
+            status = "Terminating".to_owned();
+        }
+    }
+    let restarts = match (tally.restarts, tally.last.as_str()) {
+        (count, "") | (count @ 0, _) => count.to_string(),
+        (count, last) => format!("{count} ({} ago)", since(last, now)),
+    };
+    PodCells { ready: format!("{}/{total}", tally.ready), status, restarts }
+}
+
+/// Tallies of all init containers and of the sidecars among them, and what the first unfinished one
+/// is doing.
+fn init_containers(pod: &Value) -> (Tally, Tally, Option<String>) {
+    let (mut all, mut sidecars) = (Tally::default(), Tally::default());
+    let count = items(pod, "/spec/initContainers").count();
+    for (at, status) in items(pod, "/status/initContainerStatuses").enumerate() {
+        let sidecar = restartable(pod, text(status, "/name")).is_some();
+        all.add(status);
+        if sidecar {
+            sidecars.add(status);
+        }
+        let state = &status["state"];
+        let waiting = text(state, "/waiting/reason");
+        if state["terminated"].is_object() && number(state, "/terminated/exitCode") == 0 {
+            continue;
+        }
+        if sidecar && status["started"] == true {
+            all.ready += usize::from(status["ready"] == true);
+            continue;
+        }
+        let reason = if state["terminated"].is_object() {
+            terminated(state, "Init:")
+        } else if !waiting.is_empty() && waiting != "PodInitializing" {
+            format!("Init:{waiting}")
+        } else {
+            format!("Init:{at}/{count}")
+        };
+        return (all, sidecars, Some(reason));
+    }
+    (all, sidecars, None)
+}
+
+fn app_containers(pod: &Value, tally: &mut Tally, status: &mut String) {
+    let (mut running, mut error) = (false, String::new());
+    for container in items(pod, "/status/containerStatuses").rev() {
+        tally.add(container);
+        let state = &container["state"];
+        let waiting = text(state, "/waiting/reason");
+        if !waiting.is_empty() {
+            *status = waiting.to_owned();
+        } else if state["terminated"].is_object() {
+            *status = terminated(state, "");
+            if number(state, "/terminated/exitCode") != 0 {
+                error.clone_from(status);
+            }
+        } else if container["ready"] == true && state["running"].is_object() {
+            running = true;
+            tally.ready += 1;
+        }
+    }
+    if status == "Completed" {
+        if running && condition(pod, "Ready") == Some("True") {
+            *status = "Running".to_owned();
+        } else if !error.is_empty() {
+            *status = error;
+        } else if running {
+            *status = "NotReady".to_owned();
+        }
+    }
+}
+
+fn pod_gates(pod: &Value) -> String {
+    let gates: Vec<_> = items(pod, "/spec/readinessGates").collect();
+    if gates.is_empty() {
+        return "<none>".to_owned();
+    }
+    let open = gates.iter().filter(|g| condition(pod, text(g, "/conditionType")) == Some("True"));
+    format!("{}/{}", open.count(), gates.len())
+}
+
+/// A LabelSelector as text, sorted by key.
+fn selector(selector: &Value) -> String {
+    let labels = selector["matchLabels"].as_object().into_iter().flatten();
+    let labels = labels.map(|(key, value)| {
+        (key.as_str(), format!("{key}={}", value.as_str().unwrap_or_default()))
+    });
+    let expressions = items(selector, "/matchExpressions").map(|expression| {
+        let key = text(expression, "/key");
+        let mut values = strings(expression, "/values");
+        values.sort();
+        let shown = match text(expression, "/operator") {
+            "Exists" => key.to_owned(),
+            "DoesNotExist" => format!("!{key}"),
+            operator => format!("{key} {} ({})", operator.to_ascii_lowercase(), values.join(",")),
+        };
+        (key, shown)
+    });
+    let mut requirements: Vec<_> = labels.chain(expressions).collect();
+    requirements.sort_by_key(|(key, _)| *key);
+    joined(requirements.into_iter().map(|(_, shown)| shown))
+}
+
+/// The current and target values of an autoscaler's first two metrics.
+fn hpa_targets(object: &Value) -> String {
+    let mut shown = Vec::new();
+    for (at, spec) in items(object, "/spec/metrics").enumerate() {
+        let mut field = text(spec, "/type").to_owned();
+        field.get_mut(..1).into_iter().for_each(str::make_ascii_lowercase);
+        let current = items(object, "/status/currentMetrics").nth(at);
+        let current = current.map_or(&Value::Null, |status| &status[&field]["current"]);
+        let (source, target) = (&spec[&field], &spec[&field]["target"]);
+        let is_resource = source.get("metric").is_none();
+        let (of, end) = match target.get("averageValue") {
+            Some(_) if field == "pods" || is_resource => ("averageValue", ""),
+            Some(_) => ("averageValue", " (avg)"),
+            None if is_resource => ("averageUtilization", ""),
+            None => ("value", ""),
+        };
+        let cell = |value: &Value, missing: &str| match value {
+            Value::Null => missing.to_owned(),
+            Value::String(amount) => amount.clone(),
+            percent => format!("{percent}%"),
+        };
+        let name = if is_resource { format!("{}: ", text(source, "/name")) } else { String::new() };
+        let (current, wanted) = (cell(&current[of], "<unknown>"), cell(&target[of], "<auto>"));
+        shown.push(format!("{name}{current}/{wanted}{end}"));
+    }
+    match shown.len() {
+        0 => "<none>".to_owned(),
+        1 | 2 => shown.join(", "),
+        count => format!("{} + {} more...", shown[..2].join(", "), count - 2),
+    }
+}
+
+fn data(object: &Value) -> usize {
+    let count = |key: &str| object[key].as_object().map_or(0, serde_json::Map::len);
+    count("data") + count("binaryData")
+}
+
+/// The first three, and how many more.
+fn more(items: Vec<String>) -> String {
+    match items.len() {
+        0 => "<unset>".to_owned(),
+        1..=3 => items.join(","),
+        count => format!("{} + {} more...", items[..3].join(","), count - 3),
+    }
+}
+
+fn endpoints(object: &Value) -> String {
+    if items(object, "/subsets").next().is_none() {
+        return "<none>".to_owned();
+    }
+    let mut shown = Vec::new();
+    for subset in items(object, "/subsets") {
+        let ips = || items(subset, "/addresses").map(|address| text(address, "/ip"));
+        if items(subset, "/ports").next().is_none() {
+            shown.extend(ips().map(str::to_owned));
+        }
+        for port in items(subset, "/ports").map(|port| number(port, "/port")) {
+            shown.extend(ips().map(|ip| match ip.contains(':') {
+                true => format!("[{ip}]:{port}"),
+                false => format!("{ip}:{port}"),
+            }));
+        }
+    }
+    if shown.is_empty() { String::new() } else { more(shown) }
+}
+
+fn slice_port(port: &Value) -> String {
+    match port["port"].as_i64() {
+        Some(number) => number.to_string(),
+        None => port["name"].as_str().unwrap_or("*").to_owned(),
+    }
+}
+
+fn parent_ref(address: &Value) -> String {
+    let word = |field: &str| text(address, &format!("/spec/parentRef/{field}"));
+    let resource = qualified(word("resource"), word("group")).to_ascii_lowercase();
+    let parts = [&resource, word("namespace"), word("name")];
+    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("/")
+}
+
+fn slice_endpoints(object: &Value) -> Vec<String> {
+    let addresses = items(object, "/endpoints").flat_map(|endpoint| items(endpoint, "/addresses"));
+    addresses.filter_map(Value::as_str).map(str::to_owned).collect()
+}
+
+/// The first three hosts of an Ingress. As upstream, the rest counts rules, not hosts.
+fn hosts(object: &Value) -> String {
+    let mut rules = items(object, "/spec/rules").map(|rule| text(rule, "/host"));
+    let hosts: Vec<_> = rules.by_ref().filter(|host| !host.is_empty()).take(3).collect();
+    match rules.next() {
+        _ if hosts.is_empty() => "*".to_owned(),
+        None => hosts.join(","),
+        Some(_) => {
+            format!("{} + {} more...", hosts.join(","), items(object, "/spec/rules").count() - 3)
+        }
+    }
+}
+
+fn load_balancer(object: &Value) -> String {
+    let ingress = items(object, "/status/loadBalancer/ingress");
+    let shown = ingress.map(|point| match text(point, "/ip") {
+        "" => text(point, "/hostname"),
+        ip => ip,
+    });
+    let shown: BTreeSet<_> = shown.filter(|address| !address.is_empty()).collect();
+    Vec::from_iter(shown).join(",")
+}
+
+fn external_ip(service: &Value) -> String {
+    let own = items(service, "/spec/externalIPs").filter_map(Value::as_str).map(str::to_owned);
+    let own: Vec<_> = own.collect();
+    match text(service, "/spec/type") {
+        "ExternalName" => text(service, "/spec/externalName").to_owned(),
+        "LoadBalancer" => {
+            let given = load_balancer(service);
+            let all: Vec<_> = (!given.is_empty()).then_some(given).into_iter().chain(own).collect();
+            if all.is_empty() { "<pending>".to_owned() } else { all.join(",") }
+        }
+        _ => joined(own.into_iter()),
+    }
+}
+
+fn ports(service: &Value) -> String {
+    joined(items(service, "/spec/ports").map(|port| {
+        let protocol = text(port, "/protocol");
+        match number(port, "/nodePort") {
+            0 => format!("{}/{protocol}", port["port"]),
+            node => format!("{}:{node}/{protocol}", port["port"]),
+        }
+    }))
+}
+
+/// The `accessModes` of a spec or status, abbreviated.
+fn access_modes(part: &Value) -> String {
+    let all = [
+        ("ReadWriteOnce", "RWO"),
+        ("ReadOnlyMany", "ROX"),
+        ("ReadWriteMany", "RWX"),
+        ("ReadWriteOncePod", "RWOP"),
+    ];
+    let listed = all.iter().filter(|(mode, _)| items(part, "/accessModes").any(|it| it == mode));
+    listed.map(|(_, short)| *short).collect::<Vec<_>>().join(",")
+}
+
+fn job(what: &str, job: &Value, now: Timestamp) -> String {
+    let is = |kind: &str| condition(job, kind) == Some("True");
+    match what {
+        "completions" => match job["spec"]["completions"].as_i64() {
+            Some(wanted) => format!("{}/{wanted}", number(job, "/status/succeeded")),
+            None => match number(job, "/spec/parallelism") {
+                0 | 1 => format!("{}/1", number(job, "/status/succeeded")),
+                n => format!("{}/1 of {n}", number(job, "/status/succeeded")),
+            },
+        },
+        "duration" => {
+            let at = |pointer: &str| text(job, pointer).parse::<Timestamp>().ok();
+            let end = at("/status/completionTime").unwrap_or(now);
+            let start = at("/status/startTime");
+            start.map_or(String::new(), |start| human(end.as_second() - start.as_second()))
+        }
+        _ if is("Complete") => "Complete".to_owned(),
+        _ if is("Failed") => "Failed".to_owned(),
+        _ if !text(job, "/metadata/deletionTimestamp").is_empty() => "Terminating".to_owned(),
+        _ if is("Suspended") => "Suspended".to_owned(),
+        _ if is("FailureTarget") => "FailureTarget".to_owned(),
+        _ if is("SuccessCriteriaMet") => "SuccessCriteriaMet".to_owned(),
+        _ => "Running".to_owned(),
+    }
+}
+
+fn node(what: &str, node: &Value) -> String {
+    let address = |kind: &str| {
+        let found = items(node, "/status/addresses").find(|a| text(a, "/type") == kind);
+        found.map_or("<none>", |a| text(a, "/address")).to_owned()
+    };
+    match what {
+        "status" => {
+            let ready = match condition(node, "Ready") {
+                Some("True") => "Ready",
+                Some(_) => "NotReady",
+                None => "Unknown",
+            };
+            let closed = node["spec"]["unschedulable"] == true;
+            format!("{ready}{}", if closed { ",SchedulingDisabled" } else { "" })
+        }
+        "roles" => {
+            let labels = node["metadata"]["labels"].as_object().into_iter().flatten();
+            let roles = labels.filter_map(|(key, value)| match key.as_str() {
+                "kubernetes.io/role" => value.as_str(),
+                key => key.strip_prefix("node-role.kubernetes.io/"),
+            });
+            let roles: BTreeSet<_> = roles.filter(|role| !role.is_empty()).collect();
+            joined(roles.into_iter().map(str::to_owned))
+        }
+        "kernel" => {
+            let info = &node["status"]["nodeInfo"];
+            let kernel = Some(text(info, "/kernelVersion")).filter(|kernel| !kernel.is_empty());
+            match (kernel.unwrap_or("<unknown>"), text(info, "/architecture")) {
+                (kernel, "") => kernel.to_owned(),
+                (kernel, architecture) => format!("{kernel} ({architecture})"),
+            }
+        }
+        "internal_ip" => address("InternalIP"),
+        _ => address("ExternalIP"),
+    }
+}
+
+fn event(what: &str, event: &Value, now: Timestamp) -> String {
+    let first = match text(event, "/firstTimestamp") {
+        "" => text(event, "/eventTime"),
+        at => at,
+    };
+    let series = text(event, "/series/lastObservedTime");
+    let last = match (series, text(event, "/lastTimestamp")) {
+        ("", "") => first,
+        ("", last) => last,
+        (series, _) => series,
+    };
+    match what {
+        "last_seen" => since(last, now),
+        "first_seen" => since(first, now),
+        "object" => {
+            let kind = text(event, "/involvedObject/kind").to_ascii_lowercase();
+            match text(event, "/involvedObject/name") {
+                "" => kind,
+                name => format!("{kind}/{name}"),
+            }
+        }
+        "source" => {
+            let either = |old: &str, new: &str| match text(event, old) {
+                "" => text(event, new),
+                old => old,
+            };
+            let component = either("/source/component", "/reportingComponent");
+            match either("/source/host", "/reportingInstance") {
+                "" => component.to_owned(),
+                instance => format!("{component}, {instance}"),
+            }
+        }
+        _ => text(event, "/message").trim().to_owned(),
+    }
+}
+
+fn event_count(event: &Value) -> i64 {
+    match event["series"].is_object() {
+        true => number(event, "/series/count"),
+        false => number(event, "/count").max(1),
+    }
+}
+
+fn csr_condition(csr: &Value) -> String {
+    let has = |kind: &&str| condition(csr, kind).is_some();
+    let mut shown = Vec::from([["Denied", "Approved"].into_iter().find(has).unwrap_or("Pending")]);
+    shown.extend(Some("Failed").filter(has));
+    if !text(csr, "/status/certificate").is_empty() {
+        shown.push("Issued");
+    }
+    shown.join(",")
+}
+
+fn quota(object: &Value, wanted: impl Fn(&str) -> bool) -> String {
+    let hard = object["status"]["hard"].as_object().into_iter().flatten();
+    let shown = hard.filter(|(name, _)| wanted(name)).map(|(name, limit)| {
+        let used = text(&object["status"]["used"], &format!("/{}", name.replace('/', "~1")));
+        let used = if used.is_empty() { "0" } else { used };
+        format!("{name}: {used}/{}", limit.as_str().unwrap_or_default())
+    });
+    shown.collect::<Vec<_>>().join(", ")
+}
