@@ -53,18 +53,6 @@ pub struct Metric {
     pub help: &'static str,
 }
 
-impl Metric {
-    /// Pairs each label name with its value.
-    ///
-    /// # Panics
-    /// If there are more values than labels.
-    pub fn label_set<V, const N: usize>(&self, values: [V; N]) -> [(&'static str, V); N] {
-        debug_assert_eq!(self.labels.len(), N, "labels of {}", self.name);
-        let mut names = self.labels.iter();
-        values.map(|value| (*names.next().expect("each value has a label"), value))
-    }
-}
-
 /// Metrics that are served together: a section of the reference.
 #[derive(Debug)]
 pub struct Section {

@@ -1,13 +1,13 @@
 //! The Prometheus text format, version 0.0.4.
-//!
-//! `prometheus-client` writes only OpenMetrics, which appends `_total` to every counter sample and
-//! omits it from the `TYPE` line. That would change the names and types that upstream exports.
 
+use alloc::format;
 use alloc::string::String;
 use core::fmt::{Display, Write};
-use core::time::Duration;
 
 use crate::{Kind, Metric};
+
+/// Smaller bucket bounds have an exponent: `le="1e-8"`.
+const MIN_DECIMAL_BOUND: f64 = 1e-6;
 
 /// The body of a metrics response. A metric without samples is omitted.
 ///
@@ -31,18 +31,21 @@ impl Page {
         &mut self,
         metric: &Metric,
         labels: &[&str],
-        buckets: impl IntoIterator<Item = (Duration, u64)>,
-        totals: impl FnOnce() -> (Duration, u64),
+        buckets: impl IntoIterator<Item = (f64, u64)>,
+        totals: impl FnOnce() -> (f64, u64),
     ) {
         debug_assert_eq!(metric.kind, Kind::Histogram, "{}", metric.name);
         for (bound, count) in buckets {
-            let bound = alloc::format!("{}", bound.as_secs_f64());
+            let bound = match bound > 0.0 && bound < MIN_DECIMAL_BOUND {
+                true => format!("{bound:e}"),
+                false => format!("{bound}"),
+            };
             self.line(metric, "_bucket", labels, Some(&bound), &count);
         }
         // Read after the buckets, so that concurrent observations cannot make one exceed `+Inf`.
         let (sum, count) = totals();
         self.line(metric, "_bucket", labels, Some("+Inf"), &count);
-        self.line(metric, "_sum", labels, None, &sum.as_secs_f64());
+        self.line(metric, "_sum", labels, None, &sum);
         self.line(metric, "_count", labels, None, &count);
     }
 
@@ -108,8 +111,8 @@ b{x="\"\\",y="\n"} 0.5
         let metric =
             Metric { name: "h", kind: Kind::Histogram, labels: &["x"], buckets: &[], help: "H." };
         let mut page = Page::default();
-        let buckets = [(Duration::from_millis(2), 1)];
-        page.histogram(&metric, &["1"], buckets, || (Duration::from_millis(1500), 3));
+        let buckets = [(0.002, 1)];
+        page.histogram(&metric, &["1"], buckets, || (1.5, 3));
         let expected = r#"# HELP h H.
 # TYPE h histogram
 h_bucket{x="1",le="0.002"} 1

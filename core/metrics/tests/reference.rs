@@ -5,12 +5,6 @@ use std::path::{Path, PathBuf};
 
 use knarr_metrics_core::{Metric, SECTIONS, Section};
 
-/// Ways to export an undeclared metric, each with the only file that may use it.
-const WRITERS: [(&str, &str); 2] = [
-    ("# TYPE", "core/metrics/src/page.rs"),
-    ("prometheus_client::registry", "shell/metrics/src/registry.rs"),
-];
-
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
@@ -80,9 +74,7 @@ fn every_declared_metric_is_exported() {
 #[test]
 fn no_metric_bypasses_the_catalog() {
     for (path, code) in sources() {
-        for (mark, writer) in WRITERS {
-            let is_allowed = path.ends_with(writer) || !code.contains(mark);
-            assert!(is_allowed, "{}: declare the metric in core/metrics", path.display());
-        }
+        let is_allowed = path.ends_with("core/metrics/src/page.rs") || !code.contains("# TYPE");
+        assert!(is_allowed, "{}: declare the metric in core/metrics", path.display());
     }
 }

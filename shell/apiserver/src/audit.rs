@@ -3,14 +3,13 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use knarr_audit_core::{Event, Origin, Policy, Trail};
 use knarr_kubeconfig::Kubeconfig;
-use knarr_metrics::apiserver;
+use knarr_metrics::{Family, apiserver};
 use knarr_pki::PkiError;
-use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
@@ -50,18 +49,16 @@ pub struct AuditWebhook {
     pub batch_max_wait: Duration,
 }
 
-/// Counts of events, by upstream's names.
-#[derive(Clone, Default)]
+/// The audit metrics of one server.
 pub(crate) struct AuditCounts {
-    pub(crate) events: Counter,
+    pub(crate) events: AtomicU64,
     /// Dropped events, by backend.
-    pub(crate) errors: Family<[(&'static str, &'static str); 1], Counter>,
+    pub(crate) errors: Family,
 }
 
-impl AuditCounts {
-    fn count_lost(&self, plugin: &'static str, events: u64) {
-        let labels = apiserver::apiserver_audit_error_total.label_set([plugin]);
-        self.errors.get_or_create(&labels).inc_by(events);
+impl Default for AuditCounts {
+    fn default() -> Self {
+        Self { events: 0.into(), errors: Family::new(apiserver::apiserver_audit_error_total) }
     }
 }
 
@@ -69,7 +66,7 @@ impl AuditCounts {
 pub(crate) struct Audit {
     policy: Arc<Policy>,
     outlets: Vec<Outlet>,
-    counts: AuditCounts,
+    counts: Arc<AuditCounts>,
 }
 
 /// An encoded event, and its share of the queue's size.
@@ -87,7 +84,7 @@ struct Outlet {
 
 impl Audit {
     /// Opens the backends.
-    pub(crate) fn new(config: AuditConfig, counts: AuditCounts) -> Result<Self, PkiError> {
+    pub(crate) fn new(config: AuditConfig, counts: Arc<AuditCounts>) -> Result<Self, PkiError> {
         let mut outlets = Vec::new();
         if let Some(log) = config.log {
             let write = match log.format {
@@ -126,10 +123,10 @@ impl Audit {
     /// Queues the trail's pending events.
     pub(crate) fn write(&self, trail: &Trail) {
         for event in trail.take() {
-            self.counts.events.inc();
+            self.counts.events.fetch_add(1, Ordering::Relaxed);
             for outlet in &self.outlets {
                 if !outlet.send(&event) {
-                    self.counts.count_lost(outlet.plugin, 1);
+                    self.counts.errors.add(&[outlet.plugin], 1);
                 }
             }
         }
@@ -180,7 +177,7 @@ fn write_down(mut file: AuditFile, mut queue: UnboundedReceiver<Item>, counts: &
         batch.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(BATCH));
         if let Err(error) = batch.iter().try_for_each(|(line, _)| file.write(line)) {
             warn!(%error, "failed to write audit events; dropping them");
-            counts.count_lost("log", batch.len() as u64);
+            counts.errors.add(&["log"], batch.len() as u64);
         }
     }
 }
@@ -191,7 +188,7 @@ async fn call_webhook(
     webhook: AuditWebhook,
     mut queue: UnboundedReceiver<Item>,
     end: Arc<Notify>,
-    counts: AuditCounts,
+    counts: Arc<AuditCounts>,
 ) {
     while let Some(first) = queue.recv().await {
         let due = Instant::now() + webhook.batch_max_wait;
@@ -206,7 +203,7 @@ async fn call_webhook(
         }
         if let Err(error) = post(&client, &webhook, &batch).await {
             warn!(%error, events = batch.len(), "failed to send audit events; dropping them");
-            counts.count_lost("webhook", batch.len() as u64);
+            counts.errors.add(&["webhook"], batch.len() as u64);
         }
     }
 }

@@ -6,12 +6,9 @@ use std::time::{Duration, Instant};
 
 use knarr_api_core::GroupResource;
 use knarr_apiserver_core::{Cost, FlowUpkeep, Method, flow_upkeep};
-use knarr_flowcontrol_core::{Classes, Flow, Refusal, Seats, Ticket, Work};
-use knarr_metrics::{Registry, apiserver};
+use knarr_flowcontrol_core::{Classes, Figures, Flow, Refusal, Seats, Ticket, Work};
+use knarr_metrics::{Family, Page, apiserver};
 use knarr_mvcc_core::KeyRange;
-use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{oneshot, watch};
 use tracing::warn;
 
@@ -22,25 +19,14 @@ const PATIENCE: Duration = Duration::from_secs(15);
 /// A delay after changes, so that objects created together are processed together.
 const SETTLE: Duration = Duration::from_millis(100);
 
-type Labels = [(&'static str, String); 2];
-
-/// The metrics, under upstream's names.
-#[derive(Default)]
-struct Counts {
-    dispatched: Family<Labels, Counter>,
-    rejected: Family<[(&'static str, String); 3], Counter>,
-    executing: [Family<Labels, Gauge>; 2],
-    waiting: [Family<Labels, Gauge>; 2],
-    nominal: Family<[(&'static str, String); 1], Gauge>,
-}
-
 /// A server's API priority and fairness state.
 pub(crate) struct FlowControl {
     state: Mutex<State>,
     /// The queue timeout.
     patience: Duration,
     began: Instant,
-    counts: Counts,
+    dispatched: Family,
+    rejected: Family,
 }
 
 struct State {
@@ -123,7 +109,13 @@ impl FlowControl {
     fn with_patience(total: u32, patience: Duration) -> Arc<Self> {
         let (seats, waiting, watches) = (Seats::new(total), HashMap::new(), HashMap::new());
         let state = Mutex::new(State { seats, classes: None, waiting, watches });
-        Arc::new(Self { state, patience, began: Instant::now(), counts: Counts::default() })
+        Arc::new(Self {
+            state,
+            patience,
+            began: Instant::now(),
+            dispatched: Family::new(apiserver::apiserver_flowcontrol_dispatched_requests_total),
+            rejected: Family::new(apiserver::apiserver_flowcontrol_rejected_requests_total),
+        })
     }
 
     fn now(&self) -> f64 {
@@ -157,20 +149,10 @@ impl FlowControl {
         flow: &Flow,
         cost: &Cost,
     ) -> Result<Seat, Refusal> {
-        let labels = apiserver::apiserver_flowcontrol_dispatched_requests_total
-            .label_set([flow.level.clone(), flow.schema.clone()]);
         let seated = self.wait(classes, flow, cost).await;
         match &seated {
-            Ok(_) => drop(self.counts.dispatched.get_or_create(&labels).inc()),
-            Err(refusal) => {
-                let [(_, level), (_, schema)] = labels;
-                let labels = apiserver::apiserver_flowcontrol_rejected_requests_total.label_set([
-                    level,
-                    schema,
-                    refusal.word().to_owned(),
-                ]);
-                self.counts.rejected.get_or_create(&labels).inc();
-            }
+            Ok(_) => self.dispatched.add(&[&flow.level, &flow.schema], 1),
+            Err(refusal) => self.rejected.add(&[&flow.level, &flow.schema, refusal.word()], 1),
         }
         seated
     }
@@ -198,46 +180,28 @@ impl FlowControl {
         }
     }
 
-    /// Registers the flow control metrics.
-    pub(crate) fn register(&self, registry: &mut Registry) {
-        let Counts { dispatched, rejected, executing, waiting, nominal } = &self.counts;
-        for (metric, family) in [
-            (apiserver::apiserver_flowcontrol_current_executing_requests, &executing[0]),
-            (apiserver::apiserver_flowcontrol_current_executing_seats, &executing[1]),
-            (apiserver::apiserver_flowcontrol_current_inqueue_requests, &waiting[0]),
-            (apiserver::apiserver_flowcontrol_current_inqueue_seats, &waiting[1]),
-        ] {
-            registry.add(metric, family.clone());
-        }
-        registry.add(apiserver::apiserver_flowcontrol_nominal_limit_seats, nominal.clone());
-        let metric = apiserver::apiserver_flowcontrol_dispatched_requests_total;
-        registry.add(metric, dispatched.clone());
-        registry.add(apiserver::apiserver_flowcontrol_rejected_requests_total, rejected.clone());
-    }
-
-    /// Updates the gauges.
-    pub(crate) fn measure(&self, classes: &Arc<Classes>) {
-        let Counts { executing, waiting, nominal, .. } = &self.counts;
-        executing.iter().chain(waiting).for_each(Family::clear);
+    /// Adds the flow control metrics to a page.
+    pub(crate) fn write_metrics(&self, classes: &Arc<Classes>, page: &mut Page) {
         let mut state = self.state();
         state.share(classes);
-        for ((level, schema), figures) in state.seats.figures() {
-            let labels =
-                apiserver::apiserver_flowcontrol_current_inqueue_seats.label_set([level, schema]);
-            for (family, figure) in [
-                (&executing[0], figures.executing_requests),
-                (&executing[1], figures.executing_seats),
-                (&waiting[0], figures.waiting_requests),
-                (&waiting[1], figures.waiting_seats),
-            ] {
-                family.get_or_create(&labels).set(i64::from(figure));
+        let figures = state.seats.figures();
+        let mut gauge = |metric, value: fn(&Figures) -> u32| {
+            for ((level, schema), figures) in &figures {
+                page.sample(metric, &[level, schema], value(figures));
             }
-        }
+        };
+        gauge(apiserver::apiserver_flowcontrol_current_executing_requests, |it| {
+            it.executing_requests
+        });
+        gauge(apiserver::apiserver_flowcontrol_current_executing_seats, |it| it.executing_seats);
+        gauge(apiserver::apiserver_flowcontrol_current_inqueue_requests, |it| it.waiting_requests);
+        gauge(apiserver::apiserver_flowcontrol_current_inqueue_seats, |it| it.waiting_seats);
         for (level, seats) in state.seats.nominal() {
-            let labels =
-                apiserver::apiserver_flowcontrol_nominal_limit_seats.label_set([level.to_owned()]);
-            nominal.get_or_create(&labels).set(i64::from(seats));
+            page.sample(apiserver::apiserver_flowcontrol_nominal_limit_seats, &[level], seats);
         }
+        drop(state);
+        self.dispatched.write(page);
+        self.rejected.write(page);
     }
 }
 

@@ -1,35 +1,25 @@
 //! Metrics of the API server, under upstream's names.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use knarr_apiserver_core::{Body, Response};
-use knarr_metrics::{Registry, apiserver, component_page, count, observe, replication};
+use knarr_metrics::{Page, apiserver, component_page, count, observe, replication};
 use knarr_store::Store;
-use prometheus_client::metrics::gauge::ConstGauge;
 
-use crate::audit::AuditCounts;
-use crate::flow_control::FlowControl;
+use crate::server::Server;
 
-/// The metrics that one server keeps itself.
-pub struct Metrics {
-    registry: Registry,
-    pub(crate) audit: AuditCounts,
-}
-
-impl Metrics {
-    pub(crate) fn new(flow_control: &FlowControl) -> Self {
-        let mut registry = Registry::default();
-        flow_control.register(&mut registry);
-        let audit = AuditCounts::default();
-        registry.add(apiserver::apiserver_audit_event_total, audit.events.clone());
-        registry.add(apiserver::apiserver_audit_error_total, audit.errors.clone());
-        Self { registry, audit }
-    }
-
+impl Server {
     /// The `/metrics` page.
-    pub(crate) fn render(&self, store: &Store) -> String {
+    pub(crate) fn metrics_page(&self) -> String {
+        let mut page = Page::default();
+        write_store_gauges(self.store(), &mut page);
+        self.flow_control.write_metrics(&self.views().flow, &mut page);
+        let events = self.audit_counts.events.load(Ordering::Relaxed);
+        page.sample(apiserver::apiserver_audit_event_total, &[], events);
+        self.audit_counts.errors.write(&mut page);
         let gateway = knarr_metrics::recorded(knarr_metrics::gateway::ALL);
-        component_page(gauges(store).text() + &self.registry.text() + &gateway, apiserver::ALL)
+        component_page(page.into_text() + &gateway, apiserver::ALL)
     }
 }
 
@@ -73,9 +63,9 @@ impl RequestTimer {
     }
 }
 
-/// The gauges that are read from the store and the kernel at each scrape.
-fn gauges(store: &Store) -> Registry {
-    let (mut registry, weights) = (Registry::default(), store.weights());
+/// Adds the gauges that are read from the store at each scrape.
+fn write_store_gauges(store: &Store, page: &mut Page) {
+    let weights = store.weights();
     for (metric, value) in [
         (apiserver::knarr_store_revision, store.durable().0 as f64),
         (apiserver::knarr_store_live_bytes, weights.live as f64),
@@ -84,13 +74,12 @@ fn gauges(store: &Store) -> Registry {
         (apiserver::knarr_store_archive_bytes, weights.archive as f64),
         (apiserver::knarr_store_refused_writes, weights.refused as f64),
     ] {
-        registry.add(metric, ConstGauge::new(value));
+        page.sample(metric, &[], value);
     }
     if let Some(millis) = store.group().and_then(|group| group.borrow().behind_since(store.now())) {
-        registry.add(replication::knarr_group_lag_seconds, ConstGauge::new(millis as f64 / 1000.0));
+        page.sample(replication::knarr_group_lag_seconds, &[], millis as f64 / 1000.0);
     }
     for (metric, value) in store.corruption_gauges() {
-        registry.add(metric, ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX)));
+        page.sample(metric, &[], value);
     }
-    registry
 }

@@ -13,8 +13,7 @@ impl Server {
         let Body::Own(path) = &response.body else { return response };
         match path.trim_matches('/') {
             "metrics" => {
-                self.flow_control.measure(&self.views().flow);
-                response = Response::text(200, self.metrics.render(self.store()));
+                response = Response::text(200, self.metrics_page());
                 response.content_type = CONTENT_TYPE;
             }
             "metrics/slis" => {

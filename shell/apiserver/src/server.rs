@@ -26,6 +26,7 @@ use rustls::ClientConfig;
 use tokio::sync::watch;
 use tracing::warn;
 
+use crate::audit::AuditCounts;
 use crate::audit::{Audit, AuditConfig};
 use crate::authentication::{Authentication, AuthenticationConfig};
 use crate::authorization::Authorization;
@@ -33,7 +34,7 @@ use crate::credentials::{Credentials, PeerTls};
 use crate::encryption::{Encryption, EncryptionConfig};
 use crate::event_cache::EventCache;
 use crate::flow_control::FlowControl;
-use crate::metrics::{Metrics, RequestTimer};
+use crate::metrics::RequestTimer;
 use crate::node_watch::Dispatchers;
 use crate::openapi::Documents;
 use crate::past;
@@ -136,7 +137,7 @@ pub struct Server {
     pub(crate) cbor: bool,
     pub(crate) response_compression: bool,
     access: ArcSwap<AccessControl>,
-    pub(crate) metrics: Metrics,
+    pub(crate) audit_counts: Arc<AuditCounts>,
     pub(crate) peer_tls: ArcSwap<PeerTls>,
     pub(crate) pod_tls: Arc<ClientConfig>,
     pub(crate) dispatchers: Dispatchers,
@@ -186,8 +187,8 @@ impl Server {
             None => None,
         };
         let flow_control = FlowControl::new(config.max_requests_inflight);
-        let metrics = Metrics::new(&flow_control);
-        let audit = config.audit.map(|config| Audit::new(config, metrics.audit.clone()));
+        let audit_counts = Arc::<AuditCounts>::default();
+        let audit = config.audit.map(|config| Audit::new(config, audit_counts.clone()));
         let access = AccessControl::new(config.pipeline, config.authentication, None)?;
         let features = access.config.features;
         let may_be_unreadable = encryption.is_some();
@@ -208,7 +209,7 @@ impl Server {
             cbor: config.cbor,
             response_compression: config.response_compression,
             access: ArcSwap::from_pointee(access),
-            metrics,
+            audit_counts,
             peer_tls: ArcSwap::from_pointee(peer_tls),
             pod_tls,
             dispatchers: Dispatchers::default(),

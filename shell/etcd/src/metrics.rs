@@ -156,7 +156,8 @@ fn labels(path: &str) -> [&str; 3] {
 }
 
 fn histogram(page: &mut Page, metric: &Metric, labels: &[&str], values: &Histogram) {
-    page.histogram(metric, labels, values.buckets(), || (values.sum(), values.count()));
+    let buckets = values.buckets().map(|(bound, count)| (bound.as_secs_f64(), count));
+    page.histogram(metric, labels, buckets, || (values.sum().as_secs_f64(), values.count()));
 }
 
 fn read(counter: &AtomicU64) -> u64 {

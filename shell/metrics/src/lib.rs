@@ -4,15 +4,13 @@
 
 mod process_stats;
 mod recorder;
-mod registry;
 
 use std::sync::OnceLock;
 
 use knarr_metrics_core::zpages::{Component, Process, ZPage};
 pub use knarr_metrics_core::*;
 pub use process_stats::{open_files, process_page};
-pub use recorder::{add, count, observe, recorded, remove, set};
-pub use registry::Registry;
+pub use recorder::{Family, add, count, observe, recorded, remove, set};
 
 /// The `Content-Type` of a page.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";

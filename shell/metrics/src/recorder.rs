@@ -1,109 +1,78 @@
 //! The counters, gauges and histograms of this process.
 
 use std::collections::HashMap;
-use std::fmt;
-use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{LazyLock, Mutex, PoisonError, RwLock};
 
-use knarr_metrics_core::{Kind, Metric, SECTIONS};
-use prometheus_client::encoding::{EncodeLabel, EncodeLabelSet, LabelSetEncoder};
-use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::{Family, MetricConstructor};
-use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::metrics::histogram::Histogram;
-
-use crate::Registry;
+use knarr_metrics_core::{Kind, Metric, Page, SECTIONS};
+use knarr_sync::lock;
 
 /// The most series of one metric. Further ones are not recorded.
 const MAX_SERIES: usize = 10_000;
 
-static FAMILIES: LazyLock<HashMap<&str, Values>> = LazyLock::new(|| {
+static FAMILIES: LazyLock<HashMap<&str, Family>> = LazyLock::new(|| {
     let metrics = SECTIONS.iter().flat_map(|section| section.metrics);
-    metrics.map(|metric| (metric.name, Values::new(metric))).collect()
+    metrics.map(|metric| (metric.name, Family::new(metric))).collect()
 });
 
-enum Values {
-    Counter(Limited<Counter>),
-    Gauge(Limited<Gauge<f64, AtomicU64>>),
-    Histogram(Limited<Histogram, Buckets>),
+/// The series of one metric. The functions of this module use the process's own.
+pub struct Family {
+    metric: &'static Metric,
+    /// By label values, joined with line breaks.
+    series: RwLock<HashMap<String, Mutex<Series>>>,
 }
 
-impl Values {
-    fn new(metric: &Metric) -> Self {
-        match metric.kind {
-            Kind::Counter => Self::Counter(Limited::new(Counter::default)),
-            Kind::Gauge => Self::Gauge(Limited::new(Gauge::default)),
-            Kind::Histogram => Self::Histogram(Limited::new(Buckets(metric.buckets))),
+#[derive(Default)]
+struct Series {
+    /// A counter's value, or a histogram's number of observations.
+    count: u64,
+    /// A gauge's value, or a histogram's sum.
+    value: f64,
+    /// The cumulative count of each bucket.
+    buckets: Vec<u64>,
+}
+
+impl Family {
+    /// A family without series.
+    #[must_use]
+    pub fn new(metric: &'static Metric) -> Self {
+        Self { metric, series: RwLock::default() }
+    }
+
+    /// Adds to a counter.
+    pub fn add(&self, labels: &[&str], amount: u64) {
+        self.update(Kind::Counter, labels, |it| it.count = it.count.wrapping_add(amount));
+    }
+
+    fn update(&self, kind: Kind, labels: &[&str], change: impl FnOnce(&mut Series)) {
+        let Metric { name, buckets, .. } = self.metric;
+        assert_eq!(self.metric.kind, kind, "type of {name}");
+        debug_assert_eq!(self.metric.labels.len(), labels.len(), "labels of {name}");
+        let key = labels.join("\n");
+        if let Some(series) = self.series.read().unwrap_or_else(PoisonError::into_inner).get(&key) {
+            return change(&mut lock(series));
         }
-    }
-}
-
-#[derive(Clone)]
-struct Buckets(&'static [f64]);
-
-impl MetricConstructor<Histogram> for Buckets {
-    fn new_metric(&self) -> Histogram {
-        Histogram::new(self.0.iter().copied())
-    }
-}
-
-/// The label values of a series, in one allocation.
-#[derive(Clone, Debug, Eq)]
-struct Labels {
-    names: &'static [&'static str],
-    values: String,
-}
-
-impl Labels {
-    fn new(metric: &Metric, values: &[&str]) -> Self {
-        debug_assert_eq!(metric.labels.len(), values.len(), "labels of {}", metric.name);
-        Self { names: metric.labels, values: values.join("\n") }
-    }
-}
-
-// Within a family, the names are always the same.
-impl PartialEq for Labels {
-    fn eq(&self, other: &Self) -> bool {
-        self.values == other.values
-    }
-}
-
-impl std::hash::Hash for Labels {
-    fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
-        self.values.hash(state);
-    }
-}
-
-impl EncodeLabelSet for Labels {
-    fn encode(&self, encoder: &mut LabelSetEncoder) -> fmt::Result {
-        let mut pairs = self.names.iter().copied().zip(self.values.split('\n'));
-        pairs.try_for_each(|pair| EncodeLabel::encode(&pair, encoder.encode_label()))
-    }
-}
-
-/// A family of at most [`MAX_SERIES`].
-struct Limited<M, C = fn() -> M> {
-    family: Family<Labels, M, C>,
-    series: AtomicUsize,
-}
-
-impl<M, C: MetricConstructor<M>> Limited<M, C> {
-    fn new(constructor: C) -> Self {
-        Self { family: Family::new_with_constructor(constructor), series: AtomicUsize::new(0) }
-    }
-
-    fn update(&self, labels: &Labels, change: impl FnOnce(&M)) {
-        if let Some(value) = self.family.get(labels) {
-            return change(&value);
-        }
-        if self.series.load(Ordering::Relaxed) < MAX_SERIES {
-            self.series.fetch_add(1, Ordering::Relaxed);
-            change(&self.family.get_or_create(labels));
+        let mut all = self.series.write().unwrap_or_else(PoisonError::into_inner);
+        if all.len() < MAX_SERIES || all.contains_key(&key) {
+            let new = || Mutex::new(Series { buckets: vec![0; buckets.len()], ..<_>::default() });
+            change(&mut lock(all.entry(key).or_insert_with(new)));
         }
     }
 
-    fn is_used(&self) -> bool {
-        self.series.load(Ordering::Relaxed) > 0
+    /// Adds every series to a page.
+    pub fn write(&self, page: &mut Page) {
+        let metric = self.metric;
+        for (key, series) in &*self.series.read().unwrap_or_else(PoisonError::into_inner) {
+            let labels: Vec<&str> = key.split('\n').take(metric.labels.len()).collect();
+            let Series { count, value, buckets } = &*lock(series);
+            match metric.kind {
+                Kind::Counter => page.sample(metric, &labels, count),
+                Kind::Gauge => page.sample(metric, &labels, value),
+                Kind::Histogram => {
+                    let buckets = metric.buckets.iter().copied().zip(buckets.iter().copied());
+                    page.histogram(metric, &labels, buckets, || (*value, *count));
+                }
+            }
+        }
     }
 }
 
@@ -114,42 +83,37 @@ pub fn count(metric: &Metric, labels: &[&str]) {
 
 /// Adds to a counter. Adding 0 makes the series exist, so that `increase()` sees its first event.
 pub fn add(metric: &Metric, labels: &[&str], amount: u64) {
-    let Values::Counter(family) = &FAMILIES[metric.name] else { panic!("not a counter") };
-    family.update(&Labels::new(metric, labels), |counter| _ = counter.inc_by(amount));
+    FAMILIES[metric.name].add(labels, amount);
 }
 
 /// Sets a gauge.
 pub fn set(metric: &Metric, labels: &[&str], value: f64) {
-    let Values::Gauge(family) = &FAMILIES[metric.name] else { panic!("not a gauge") };
-    family.update(&Labels::new(metric, labels), |gauge| _ = gauge.set(value));
+    FAMILIES[metric.name].update(Kind::Gauge, labels, |series| series.value = value);
 }
 
 /// Removes a series of a gauge.
 pub fn remove(metric: &Metric, labels: &[&str]) {
-    let Values::Gauge(gauges) = &FAMILIES[metric.name] else { panic!("not a gauge") };
-    let is_removed = gauges.family.remove(&Labels::new(metric, labels));
-    gauges.series.fetch_sub(is_removed.into(), Ordering::Relaxed);
+    let all = &FAMILIES[metric.name].series;
+    all.write().unwrap_or_else(PoisonError::into_inner).remove(&labels.join("\n"));
 }
 
 /// Adds a value, usually seconds, to a histogram.
 pub fn observe(metric: &Metric, labels: &[&str], value: f64) {
-    let Values::Histogram(family) = &FAMILIES[metric.name] else { panic!("not a histogram") };
-    family.update(&Labels::new(metric, labels), |histogram| histogram.observe(value));
+    FAMILIES[metric.name].update(Kind::Histogram, labels, |series| {
+        series.count += 1;
+        series.value += value;
+        for (count, bound) in series.buckets.iter_mut().zip(metric.buckets) {
+            *count += u64::from(value <= *bound);
+        }
+    });
 }
 
 /// What has been recorded of some metrics, in the text format.
 #[must_use]
 pub fn recorded(metrics: &[&'static Metric]) -> String {
-    let mut registry = Registry::default();
-    for metric in metrics {
-        match &FAMILIES[metric.name] {
-            Values::Counter(all) if all.is_used() => registry.add(metric, all.family.clone()),
-            Values::Gauge(all) if all.is_used() => registry.add(metric, all.family.clone()),
-            Values::Histogram(all) if all.is_used() => registry.add(metric, all.family.clone()),
-            _ => {}
-        }
-    }
-    registry.text()
+    let mut page = Page::default();
+    metrics.iter().for_each(|metric| FAMILIES[metric.name].write(&mut page));
+    page.into_text()
 }
 
 #[cfg(test)]
