@@ -24,7 +24,7 @@ impl Format {
         let text = match self {
             Self::Text => text.to_owned(),
             Self::Json => serde_json::to_string_pretty(tree)?,
-            Self::Yaml => serde_saphyr::to_string(tree)?,
+            Self::Yaml => knarr_yaml_core::to_string(tree),
         };
         println!("{}", text.trim_end());
         Ok(())

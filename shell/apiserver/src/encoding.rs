@@ -93,7 +93,7 @@ impl Encoding {
         let tree = || serde_json::from_slice::<Value>(json).ok();
         match self {
             Self::Json => None,
-            Self::Yaml => Some((YAML, serde_saphyr::to_string(&tree()?).ok()?.into())),
+            Self::Yaml => Some((YAML, knarr_yaml_core::to_string(&tree()?).into())),
             Self::Protobuf => Some((PROTOBUF, schema.json_to_protobuf(json).ok()?.into())),
             Self::Cbor => Some((CBOR, to_cbor(&tree()?).into())),
         }

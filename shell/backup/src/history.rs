@@ -232,16 +232,12 @@ pub fn show(
         note(&mut matched, &ranges, &kv.key);
         let text = match (object(kv), form) {
             (Some(tree), Encoding::Json) => tree.to_string() + "\n",
-            (Some(tree), Encoding::Yaml) => format!("---\n{}", yaml(&tree)),
+            (Some(tree), Encoding::Yaml) => format!("---\n{}", knarr_yaml_core::to_string(&tree)),
             (None, _) => format!("# {}\n{}\n", lossy(&kv.key), lossy(&kv.value)),
         };
         out.write_all(text.as_bytes())?;
     }
     Ok(matched)
-}
-
-fn yaml(tree: &Value) -> String {
-    serde_saphyr::to_string(tree).unwrap_or_else(|_| format!("{tree:#}\n"))
 }
 
 fn lossy(bytes: &[u8]) -> String {
