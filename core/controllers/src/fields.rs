@@ -72,11 +72,7 @@ const LETTERS: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 
 /// Upstream's five random letters, from a seed.
 pub(crate) fn suffix(seed: u64) -> String {
-    // SplitMix64: neighbouring seeds give unrelated names.
-    let mut mixed = seed.wrapping_add(0x9E37_79B9_7F4A_7C15);
-    mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-    mixed ^= mixed >> 31;
+    let mut mixed = knarr_random_core::Random(seed).draw();
     let mut out = String::new();
     for _ in 0..5 {
         out.push(char::from(LETTERS[(mixed % 27) as usize]));

@@ -76,11 +76,8 @@ fn corrupt_kine_database_does_not_panic_or_hang() {
             Command::new("python3").args(["-c", script]).arg(&path).status().unwrap().success()
         );
         let intact = fs::read(path).unwrap();
-        let mut state = seed;
-        let mut random = |below: usize| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            (state >> 33) as usize % below
-        };
+        let mut generator = knarr_random_core::Random(seed);
+        let mut random = |end| generator.index(end);
         for _ in 0..300 {
             let mut file = intact.clone();
             for _ in 0..=random(20) {

@@ -5,6 +5,7 @@ use knarr_kubeconfig_core::{
     ClientConfig, Config, Error, MemoryHost, Overrides, Paths, PluginPolicy, Sources, in_cluster,
     load_leniently, namespace, path, plan_writes, resolve,
 };
+use knarr_random_core::Random;
 use serde_json::{Value, json};
 
 const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -111,16 +112,6 @@ fn paths_are_cleaned_as_in_go() {
         assert_eq!(path::clean(text), cleaned);
     }
     assert_eq!(["a", "/a", "a/b"].map(path::dir), [".", "/", "a"]);
-}
-
-/// A linear congruential generator.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, end: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-        (self.0 >> 33) % end
-    }
 }
 
 #[test]

@@ -2,9 +2,8 @@
 
 use knarr_kubeconfig_core::{MemoryHost, PluginPolicy};
 use knarr_kubectl_core::cli::{Action, FlagType, FlagValue, Invocation, Lookup, Table, dispatch};
+use knarr_random_core::Random;
 use knarr_test_runner::seeds;
-
-use crate::random::Random;
 
 fn action<'t>(table: &'t Table, args: &[&str]) -> knarr_kubectl_core::Result<Action<'t>> {
     let args: Vec<String> = args.iter().map(|arg| arg.to_string()).collect();
@@ -70,8 +69,8 @@ fn flag_spelling_and_position_do_not_change_parsing() {
         let spellings =
             Vec::from_iter(spellings.into_iter().chain(joined.iter().map(|it| vec![&**it])));
         let mut args = vec!["rollout", "status", "deploy", "web"];
-        let at = random.below(args.len() + 1);
-        args.splice(at..at, spellings[random.below(spellings.len())].clone());
+        let at = random.index(args.len() + 1);
+        args.splice(at..at, spellings[random.index(spellings.len())].clone());
         let flags = invocation(&table, &args);
         assert_eq!((flags.command.path, flags.text("namespace")), ("rollout status", value));
         assert_eq!(flags.args, ["deploy", "web"]);
@@ -99,8 +98,8 @@ fn arbitrary_command_lines_do_not_panic() {
         let mut random = Random(seed);
         let mut args =
             vec![random.pick(&["get", "delete", "__complete", "help", "-", ""]).to_owned()];
-        for _ in 0..random.below(4) {
-            args.push((0..random.below(5)).map(|_| random.pick(&pieces)).collect());
+        for _ in 0..random.index(4) {
+            args.push((0..random.index(5)).map(|_| random.pick(&pieces)).collect());
         }
         let _ = action(&table, &args.iter().map(String::as_str).collect::<Vec<_>>());
         for kind in [FlagType::Int, FlagType::Duration, FlagType::List, FlagType::Map] {

@@ -5,5 +5,4 @@ mod command_line;
 mod manifests;
 mod patches;
 mod proxy;
-mod random;
 mod recorded;

@@ -4,11 +4,10 @@ use knarr_kubectl_core::patch::{
     Conflicts, DiffError, MergeRules, merge_three_way, merge_two_way, strategic_three_way,
     strategic_two_way,
 };
+use knarr_random_core::Random;
 use knarr_schema_core::{Schema, merge_patch};
 use knarr_test_runner::seeds;
 use serde_json::{Value, json};
-
-use crate::random::Random;
 
 fn pod(random: &mut Random) -> Value {
     let mut containers = Vec::new();

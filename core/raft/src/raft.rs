@@ -3,6 +3,8 @@
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
+use knarr_random_core::Random;
+
 use crate::ballot::Ballot;
 use crate::config::Config;
 use crate::epoch::Fence;
@@ -76,7 +78,7 @@ pub struct Raft {
     pub(crate) outbox: Outbox,
     /// Members that should not lead; see [`Raft::avoid_as_leaders`].
     pub(crate) avoided: Vec<MemberId>,
-    random: u64,
+    random: Random,
 }
 
 impl Raft {
@@ -104,7 +106,7 @@ impl Raft {
             leader_commit: commit,
             outbox: Outbox::new(hard_state),
             avoided: Vec::new(),
-            random: config.seed,
+            random: Random(config.seed),
             config,
         };
         // A sole voter campaigns at once.
@@ -120,14 +122,8 @@ impl Raft {
 
     /// Resets the election deadline to a random time, one to two election timeouts from now.
     pub(crate) fn put_off_campaign(&mut self) {
-        // SplitMix64.
-        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.random;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^= mixed >> 31;
         let timeout = self.config.election_timeout;
-        self.campaign_at = self.now + timeout + mixed % timeout.max(1);
+        self.campaign_at = self.now + timeout + self.random.below(timeout);
     }
 
     pub(crate) fn pass(&mut self, now: Millis) {

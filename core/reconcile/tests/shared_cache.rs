@@ -153,11 +153,9 @@ fn list_all(cache: &mut SharedCache, server: &State, random: &mut impl FnMut(u64
 
 #[test]
 fn every_subscriber_converges_to_the_server() {
-    seeds::for_each(20, |mut seed| {
-        let mut random = |below: u64| {
-            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            (seed >> 33) % below
-        };
+    seeds::for_each(20, |seed| {
+        let mut generator = knarr_random_core::Random(seed);
+        let mut random = |end| generator.below(end);
         let (mut cache, mut server) = (SharedCache::default(), State::new());
         let mut consumers: Vec<Consumer> = Vec::new();
         list_all(&mut cache, &server, &mut random);

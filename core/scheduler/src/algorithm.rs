@@ -14,6 +14,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
+use knarr_random_core::Random;
 
 use crate::cache::{Cache, NodeIndex};
 use crate::diagnosis::{FitError, histogram};
@@ -119,12 +120,12 @@ pub(crate) struct SchedulingAlgorithm {
     cycles: u64,
     /// Where the next search begins, so that all nodes get their turn.
     next_start: usize,
-    random: u64,
+    random: Random,
 }
 
 impl SchedulingAlgorithm {
     pub(crate) fn new(seed: u64) -> Self {
-        Self { shared: BTreeMap::new(), cycles: 0, next_start: 0, random: seed }
+        Self { shared: BTreeMap::new(), cycles: 0, next_start: 0, random: Random(seed) }
     }
 
     /// The best node for a Pod, or why there is none.
@@ -281,7 +282,7 @@ impl SchedulingAlgorithm {
         }
         let best = totals.iter().copied().max().unwrap_or(0);
         let ties = totals.iter().filter(|total| **total == best).count() as u64;
-        let chosen = (self.next_random() % ties.max(1)) as usize;
+        let chosen = (self.random.draw() % ties.max(1)) as usize;
         let mut best = feasible.iter().zip(&totals).filter(|(_, total)| **total == best);
         best.nth(chosen).map_or(feasible[0], |(at, _)| *at)
     }
@@ -324,7 +325,7 @@ impl SchedulingAlgorithm {
         state: &CycleState<'_>,
         nodes: &[(NodeIndex, Code)],
     ) -> PostFilterResult {
-        let random = self.next_random();
+        let random = self.random.draw();
         if !state.profile().preempts {
             return PostFilterResult { nomination: Nomination::None, message: String::new() };
         }
@@ -340,20 +341,11 @@ impl SchedulingAlgorithm {
 
     /// A random uid (RFC 9562, version 4).
     pub(crate) fn next_uuid(&mut self) -> String {
-        let random = u128::from(self.next_random()) << 64 | u128::from(self.next_random());
+        let random = u128::from(self.random.draw()) << 64 | u128::from(self.random.draw());
         let random = random & !(0xf << 76 | 0b11 << 62) | 4 << 76 | 0b10 << 62;
         let digits = alloc::format!("{random:032x}");
         let parts = [&digits[..8], &digits[8..12], &digits[12..16], &digits[16..20], &digits[20..]];
         parts.join("-")
-    }
-
-    /// SplitMix64.
-    fn next_random(&mut self) -> u64 {
-        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut word = self.random;
-        word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        word ^ (word >> 31)
     }
 }
 

@@ -4,11 +4,11 @@
 use knarr_api_core::ObjectKey;
 use knarr_scheduler_core::{Action, BindingOutcome, Kind};
 
-use crate::cluster::random::Random;
+use crate::cluster::random::Generator;
 use crate::cluster::{Cluster, naive};
 
 /// Runs the pending actions, and returns the node that the Pod was bound to.
-fn settle(cluster: &mut Cluster, random: &mut Random) -> Option<String> {
+fn settle(cluster: &mut Cluster, random: &mut Generator) -> Option<String> {
     let mut chosen = None;
     while let Some(action) = cluster.scheduler.poll(cluster.now) {
         if let Action::Bind(pod, binding) = action {
@@ -16,7 +16,7 @@ fn settle(cluster: &mut Cluster, random: &mut Random) -> Option<String> {
             cluster.scheduler.handle_binding(&pod, BindingOutcome::Bound, cluster.now);
             chosen = binding["target"]["name"].as_str().map(str::to_owned);
         }
-        if random.one_in(2) {
+        if random.0.one_in(2) {
             cluster.deliver(Kind::Pod);
         }
     }
@@ -24,9 +24,9 @@ fn settle(cluster: &mut Cluster, random: &mut Random) -> Option<String> {
 }
 
 fn compare(seed: u64) {
-    let mut random = Random(seed);
+    let mut random = Generator::new(seed);
     let mut cluster = Cluster::new(seed);
-    for number in 0..1 + random.below(20) {
+    for number in 0..1 + random.0.below(20) {
         let node = random.node(number);
         cluster.put(node);
     }
@@ -34,7 +34,7 @@ fn compare(seed: u64) {
     for number in 0..60 {
         let mut pod = random.pod(number);
         pod["spec"]["preemptionPolicy"] = "Never".into();
-        if random.one_in(5) {
+        if random.0.one_in(5) {
             let mut node = cluster.all(Kind::Node).next().unwrap().1.clone();
             node["status"]["images"] = random.images();
             cluster.put(node);
@@ -58,7 +58,7 @@ fn compare(seed: u64) {
         }
         // Free some room, and keep waiting Pods from taking it before the next one.
         cluster.remove(Kind::Pod, &ObjectKey::new("x", format!("p{number}")));
-        if !random.one_in(4) {
+        if !random.0.one_in(4) {
             let mut kept = pod;
             kept["metadata"]["name"] = format!("kept{number}").into();
             cluster.put(kept);

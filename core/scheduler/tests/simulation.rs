@@ -13,7 +13,7 @@ use knarr_test_runner::seeds;
 use serde_json::Value;
 
 use crate::cluster;
-use crate::cluster::random::Random;
+use crate::cluster::random::Generator;
 use crate::cluster::{Cluster, naive};
 
 /// A binding without a response. It takes effect before the next one for that Pod, or never.
@@ -24,7 +24,7 @@ struct Lost {
 
 struct Simulation {
     seed: u64,
-    random: Random,
+    random: Generator,
     cluster: Cluster,
     /// The requests in flight, which complete in any order.
     requests: Vec<Action>,
@@ -41,7 +41,7 @@ impl Simulation {
     fn new(seed: u64) -> Self {
         let mut simulation = Self {
             seed,
-            random: Random(seed),
+            random: Generator::new(seed),
             cluster: Cluster::new(seed),
             requests: Vec::new(),
             lost: Vec::new(),
@@ -50,7 +50,7 @@ impl Simulation {
             created: 0,
             log: String::new(),
         };
-        for number in 0..2 + simulation.random.below(6) {
+        for number in 0..2 + simulation.random.0.below(6) {
             let node = simulation.random.node(number);
             simulation.cluster.put(node);
         }
@@ -59,12 +59,12 @@ impl Simulation {
 
     fn any_pod(&mut self) -> Option<ObjectKey> {
         let pods: Vec<&ObjectKey> = self.cluster.all(Kind::Pod).map(|(key, _)| key).collect();
-        (!pods.is_empty()).then(|| self.random.pick(&pods).clone())
+        (!pods.is_empty()).then(|| self.random.0.pick(&pods).clone())
     }
 
     fn any_node(&mut self) -> Value {
         let nodes: Vec<&Value> = self.cluster.all(Kind::Node).map(|(_, node)| node).collect();
-        self.random.pick(&nodes).clone()
+        self.random.0.pick(&nodes).clone()
     }
 
     /// Removes the terminating Pods, as their kubelets would.
@@ -77,7 +77,7 @@ impl Simulation {
 
     /// Makes a random change to the cluster.
     fn disturb(&mut self) {
-        match self.random.below(20) {
+        match self.random.0.below(20) {
             0..=9 => {
                 self.created += 1;
                 let pod = self.random.pod(self.created);
@@ -88,7 +88,7 @@ impl Simulation {
                     let (pod, _) = self.cluster.get(Kind::Pod, &key).unwrap().clone();
                     self.cluster.remove(Kind::Pod, &key);
                     // Sometimes recreate a Pod with the same name.
-                    if self.random.one_in(3) {
+                    if self.random.0.one_in(3) {
                         let mut again = self.random.pod(0);
                         again["metadata"]["name"] = pod["metadata"]["name"].clone();
                         self.cluster.put(again);
@@ -120,12 +120,12 @@ impl Simulation {
     }
 
     fn step(&mut self) {
-        match self.random.below(8) {
+        match self.random.0.below(8) {
             0 if !self.calm => self.disturb(),
             0..=2 => drop(self.cluster.deliver(Kind::Pod)),
             3 => drop(self.cluster.deliver(Kind::Node)),
             4 | 5 if !self.requests.is_empty() => {
-                let at = self.random.below(self.requests.len() as u64) as usize;
+                let at = self.random.0.below(self.requests.len() as u64) as usize;
                 let action = self.requests.swap_remove(at);
                 self.answer(action);
             }
@@ -143,7 +143,7 @@ impl Simulation {
         let (landing, others) = lost.into_iter().partition(|lost| lost.pod.uid == pod.uid);
         self.lost = others;
         for Lost { pod, binding } in landing {
-            if self.random.one_in(2) {
+            if self.random.0.one_in(2) {
                 drop(self.cluster.bind(&pod, &binding));
             }
         }
@@ -155,7 +155,7 @@ impl Simulation {
             Action::Extend(_) => unreachable!("there are no extenders"),
             Action::Bind(pod, binding) => {
                 self.land(&pod);
-                let trouble = if self.calm { 9 } else { self.random.below(10) };
+                let trouble = if self.calm { 9 } else { self.random.0.below(10) };
                 let outcome = match trouble {
                     0 => BindingOutcome::Refused("trouble".to_owned()),
                     1 => {
@@ -187,7 +187,7 @@ impl Simulation {
                 }
             }
             Action::Preempt(pod, patch) => {
-                let refused = !self.calm && self.random.one_in(4);
+                let refused = !self.calm && self.random.0.one_in(4);
                 if refused || self.cluster.preempt(&pod, &patch).is_err() {
                     self.cluster.scheduler.handle_preemption_failed(&pod, now);
                 } else {

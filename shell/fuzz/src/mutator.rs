@@ -3,6 +3,8 @@
 
 use std::ops::Range;
 
+use knarr_random_core::Random;
+
 const MAX_INPUT: usize = 32 << 10;
 /// The limits of length fields: fixed-width, varint, DER and CBOR.
 const EXTREMES: [&[u8]; 14] = [
@@ -44,14 +46,14 @@ impl Framing {
 }
 
 pub(crate) struct Mutator<'a> {
-    state: u64,
+    random: Random,
     corpus: &'a [Vec<u8>],
     framing: Option<Framing>,
 }
 
 impl<'a> Mutator<'a> {
     pub(crate) fn new(seed: u64, corpus: &'a [Vec<u8>], framing: Option<Framing>) -> Self {
-        Self { state: seed, corpus, framing }
+        Self { random: Random(seed), corpus, framing }
     }
 
     pub(crate) fn next_input(&mut self) -> Vec<u8> {
@@ -62,30 +64,26 @@ impl<'a> Mutator<'a> {
         input
     }
 
-    /// SplitMix64.
-    fn below(&mut self, end: usize) -> usize {
-        self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.state ^ self.state >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((mixed ^ mixed >> 31) % end as u64) as usize
-    }
-
     fn pick<'s, T>(&mut self, choices: &'s [T]) -> &'s T {
-        &choices[self.below(choices.len())]
+        &choices[self.random.index(choices.len())]
     }
 
     fn range(&mut self, length: usize) -> Range<usize> {
-        let (start, longest) = (self.below(length + 1), *self.pick(&[1, 2, 4, 16, 64]));
-        start..length.min(start + 1 + self.below(longest))
+        let (start, longest) = (self.random.index(length + 1), *self.pick(&[1, 2, 4, 16, 64]));
+        start..length.min(start + 1 + self.random.index(longest))
     }
 
     /// Mostly small, because long inputs are slow.
     fn repetitions(&mut self) -> usize {
-        if self.below(40) == 0 { MAX_INPUT } else { *self.pick(&[2, 2, 2, 2, 3, 5, 20, 130, 300]) }
+        if self.random.index(40) == 0 {
+            MAX_INPUT
+        } else {
+            *self.pick(&[2, 2, 2, 2, 3, 5, 20, 130, 300])
+        }
     }
 
     fn mutate(&mut self, bytes: &mut Vec<u8>) {
-        let framing = self.framing.filter(|_| self.below(16) != 0);
+        let framing = self.framing.filter(|_| self.random.index(16) != 0);
         match framing.and_then(|framing| Some((framing, framing.split(bytes)?))) {
             Some((framing, mut elements)) => {
                 self.mutate_elements(framing, &mut elements);
@@ -104,8 +102,8 @@ impl<'a> Mutator<'a> {
         let donor = self.pick(self.corpus);
         let donated = &donor[self.range(donor.len())];
         let byte = bytes.get(at).copied().unwrap_or_default();
-        let (range, new) = match self.below(12) {
-            0..=2 => overwritten(&[byte ^ 1 << self.below(8)]),
+        let (range, new) = match self.random.index(12) {
+            0..=2 => overwritten(&[byte ^ 1 << self.random.index(8)]),
             3 => overwritten(&[byte.wrapping_add(*self.pick(&[1, 0xff]))]),
             4 => overwritten(self.pick::<&[u8]>(&EXTREMES)),
             5 => (range, self.pick(&EXTREMES).to_vec()),
@@ -123,16 +121,16 @@ impl<'a> Mutator<'a> {
 
     /// Picks an element in proportion to its size, and mostly descends into it.
     fn mutate_elements(&mut self, framing: Framing, elements: &mut Vec<Element>) {
-        let [first, second] = [(); 2].map(|()| self.below(elements.len()));
+        let [first, second] = [(); 2].map(|()| self.random.index(elements.len()));
         let sizes = elements.iter().map(|(_, content)| content.len() + 1);
-        let mut left = self.below(sizes.clone().sum());
+        let mut left = self.random.index(sizes.clone().sum());
         let passed = sizes.map_while(|size| left.checked_sub(size).map(|rest| left = rest));
         let at = passed.count();
         let (tag, content) = &mut elements[at];
-        match self.below(40) {
+        match self.random.index(40) {
             0 => drop(elements.remove(at)),
             1 => elements.swap(first, second),
-            2 => tag[0] ^= 1 << self.below(8),
+            2 => tag[0] ^= 1 << self.random.index(8),
             3 => elements.insert(first, self.donated_element(framing)),
             4 => {
                 let count = self.repetitions().min(MAX_INPUT / (content.len() + 2));
@@ -153,7 +151,7 @@ impl<'a> Mutator<'a> {
     /// An element of the corpus, at any depth.
     fn donated_element(&mut self, framing: Framing) -> Element {
         let mut element = (vec![0], self.pick(self.corpus).clone());
-        for _ in 0..=self.below(8) {
+        for _ in 0..=self.random.index(8) {
             let Some(children) = framing.split(&element.1) else { break };
             element = self.pick(&children).clone();
         }

@@ -8,6 +8,7 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use knarr_random_core::Random;
 use knarr_sync::lock;
 
 use crate::clock::{Clock, SystemClock};
@@ -21,36 +22,6 @@ use crate::writer::Writer;
 
 /// The unit a power cut keeps or loses.
 const SECTOR: usize = 512;
-
-/// A small random number generator (splitmix64): one seed, one sequence, forever.
-#[derive(Clone, Debug)]
-pub struct Rng(u64);
-
-impl Rng {
-    /// The sequence of a seed.
-    pub fn new(seed: u64) -> Self {
-        Self(seed)
-    }
-
-    /// The next number.
-    pub fn draw(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    /// A number below `n`, which is at least 1.
-    pub fn below(&mut self, n: u64) -> u64 {
-        self.draw() % n
-    }
-
-    /// True once in `n`.
-    pub fn one_in(&mut self, n: u64) -> bool {
-        self.below(n) == 0
-    }
-}
 
 /// A manually advanced clock.
 #[derive(Debug, Default)]
@@ -174,7 +145,7 @@ impl SimDisk {
     /// sector, size and directory change. Open files become invalid; faults and scheduled crashes
     /// are cleared.
     pub fn crash(&self, seed: u64) {
-        let mut rng = Rng::new(seed);
+        let mut rng = Random(seed);
         let mut platter = self.lock();
         platter.note("crash", &[seed], &[]);
         // The share of unsynced data that survives: none, about half, or nearly all.
@@ -269,7 +240,7 @@ impl SimDisk {
 }
 
 /// One thing survives with odds of (odds - 1) in odds.
-fn survives(rng: &mut Rng, odds: u64) -> bool {
+fn survives(rng: &mut Random, odds: u64) -> bool {
     !rng.one_in(odds)
 }
 
@@ -346,7 +317,7 @@ impl Inode {
         }
     }
 
-    fn crash(&mut self, rng: &mut Rng, odds: u64) {
+    fn crash(&mut self, rng: &mut Random, odds: u64) {
         for pending in self.pending.drain(..) {
             match pending {
                 Pending::Grow(len) => {

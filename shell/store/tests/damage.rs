@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use knarr_random_core::Random;
 use knarr_store::mvcc::{Command, KeyRange, LeaseId, Op, RangeResult, Revision, Txn};
-use knarr_store::sim::{Rng, SimDisk};
+use knarr_store::sim::SimDisk;
 use knarr_store::{
     ArchiveConfig, Disk as _, Engine, Entry, Identity, OpenError, PastError, StoreConfig,
 };
@@ -166,7 +167,7 @@ fn newer_format_is_refused_with_the_required_version() {
 #[test]
 fn torn_log_tail_is_truncated_permanently() {
     for seed in 0..300 {
-        let mut rng = Rng::new(seed);
+        let mut rng = Random(seed);
         let disk = SimDisk::default();
         let mut engine = open(&disk).unwrap();
         write(&mut engine, 0..5);
@@ -302,7 +303,7 @@ fn reordered_checkpoint_records_are_refused() {
 #[test]
 fn opening_garbage_files_does_not_panic() {
     for seed in 0..200 {
-        let mut rng = Rng::new(seed);
+        let mut rng = Random(seed);
         let (disk, _) = filled();
         let names = disk.list().unwrap();
         for _ in 0..1 + rng.below(3) {

@@ -6,10 +6,11 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use knarr_random_core::Random;
 use knarr_store::mvcc::{
     Command, Event, KeyRange, Keyspace, LeaseId, Op, Restore, Revision, Segment, Txn,
 };
-use knarr_store::sim::{Pump, Rng, SimClock, SimDisk};
+use knarr_store::sim::{Pump, SimClock, SimDisk};
 use knarr_store::{
     ArchiveConfig, Disk, Engine, Entry, ExpiredRenewals, HistoryCache, Past, PastError, Renewals,
     Store, StoreConfig, WatchError, purge_history,
@@ -75,7 +76,7 @@ impl Rig {
     }
 
     /// Cuts the power, somewhere in the pending background jobs, and starts again.
-    fn crash(&mut self, rng: &mut Rng, config: StoreConfig) {
+    fn crash(&mut self, rng: &mut Random, config: StoreConfig) {
         self.disk.crash_after(rng.below(16));
         while self.pump.work() {}
         self.disk.crash(rng.draw());
@@ -115,21 +116,21 @@ impl Rig {
     }
 }
 
-fn random_key(rng: &mut Rng) -> String {
+fn random_key(rng: &mut Random) -> String {
     match rng.one_in(2) {
         true => format!("{LEASES}n/{}", rng.below(6)),
         false => format!("{PODS}{}/{}", rng.below(3), rng.below(20)),
     }
 }
 
-fn random_ops(rng: &mut Rng) -> Vec<Op> {
+fn random_ops(rng: &mut Random) -> Vec<Op> {
     let mut keys = vec![random_key(rng)];
     keys.extend(Some(random_key(rng)).filter(|key| *key != keys[0] && rng.one_in(8)));
     let op = |key| if rng.one_in(6) { delete(key) } else { put(key, rng.below(200) as usize) };
     keys.into_iter().map(op).collect()
 }
 
-fn random_range(rng: &mut Rng) -> KeyRange {
+fn random_range(rng: &mut Random) -> KeyRange {
     match rng.below(6) {
         0 => KeyRange::prefix(""),
         1 => KeyRange::prefix(LEASES),
@@ -141,7 +142,7 @@ fn random_range(rng: &mut Rng) -> KeyRange {
 }
 
 /// Reads and watches at a revision; returns how many of the two were refused.
-async fn probe(rig: &Rig, rng: &mut Rng, at: Revision, is_recent: bool) -> usize {
+async fn probe(rig: &Rig, rng: &mut Random, at: Revision, is_recent: bool) -> usize {
     let (range, past) = (random_range(rng), rig.store.past());
     let limit = [1, 2, 7, usize::MAX][rng.below(4) as usize];
     let mut refused = 0;
@@ -179,7 +180,7 @@ fn history_matches_the_model_except_for_expired_renewals() {
     const TICK_MS: u64 = 100;
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     knarr_test_runner::seeds::for_each(6, |seed| {
-        let mut rng = Rng::new(seed);
+        let mut rng = Random(seed);
         let history_cache = HistoryCache { percent: 5000 * (seed as usize % 3), age_ms: 150_000 };
         let config = StoreConfig { history_cache, ..config() };
         // It begins as an older release, which keeps renewals with all other history.
@@ -291,7 +292,7 @@ async fn first_renewals_file_continues_the_existing_history_without_a_gap() {
     // Without a checkpoint, every start replays the whole log.
     let config = StoreConfig { checkpoint_bytes: 64 << 20, ..config() };
     let mut rig = Rig::new(StoreConfig { archive: ArchiveConfig::default(), ..config.clone() });
-    let (mut rng, leases) = (Rng::new(1), KeyRange::prefix(LEASES));
+    let (mut rng, leases) = (Random(1), KeyRange::prefix(LEASES));
     (0..500).for_each(|_| rig.write(put(format!("{LEASES}n/k"), 500)));
     rig.crash(&mut rng, config.clone());
     let held = rig.store.read(|keyspace, _| keyspace.history_bytes());
@@ -349,7 +350,7 @@ async fn watches_that_resume_after_a_crash_share_the_catch_up() {
     // First with all history in memory, and then with nearly all on disk.
     for history_bytes in [64 << 20, 100_000] {
         let config = StoreConfig { history_bytes, checkpoint_bytes: 2 << 20, ..config() };
-        let (mut rig, mut rng) = (Rig::new(config.clone()), Rng::new(1));
+        let (mut rig, mut rng) = (Rig::new(config.clone()), Random(1));
         // The last segment is not indexed until it is complete: here it has ten revisions.
         for step in 1..REVISIONS + 10 {
             rig.write(match step % 100 {

@@ -12,8 +12,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use knarr_random_core::Random;
 use knarr_store::mvcc::*;
-use knarr_store::sim::{Fault, Rng, SimDisk};
+use knarr_store::sim::{Fault, SimDisk};
 use knarr_store::{
     ArchiveConfig, ArchiveJob, CheckpointJob, Engine, Entry, OpenError, SegmentJob, StoreConfig,
     StoreError,
@@ -34,7 +35,7 @@ fn config() -> StoreConfig {
 }
 
 struct Run {
-    rng: Rng,
+    rng: Random,
     disk: SimDisk,
     engine: Engine,
     /// The state after all acknowledged commands.
@@ -75,7 +76,7 @@ impl Run {
         let engine = Engine::open(Arc::new(disk.clone()), config()).unwrap();
         disk.set_fault(lies);
         Self {
-            rng: Rng::new(seed),
+            rng: Random(seed),
             disk,
             engine,
             reference: Keyspace::new(),
@@ -316,7 +317,7 @@ fn same(actual: &Keyspace, expected: &Keyspace) {
     assert_eq!(leases(actual), leases(expected));
 }
 
-fn command(rng: &mut Rng) -> Command {
+fn command(rng: &mut Random) -> Command {
     let lease = LeaseId(rng.below(4) as i64);
     match rng.below(12) {
         0 => Command::Compact { revision: Revision(rng.below(60)) },
@@ -328,9 +329,9 @@ fn command(rng: &mut Rng) -> Command {
     }
 }
 
-fn txn(rng: &mut Rng) -> Txn {
-    let key = |rng: &mut Rng| Bytes::from(format!("k{}", rng.below(9)));
-    let put = |rng: &mut Rng| {
+fn txn(rng: &mut Random) -> Txn {
+    let key = |rng: &mut Random| Bytes::from(format!("k{}", rng.below(9)));
+    let put = |rng: &mut Random| {
         let lease = LeaseId(if rng.one_in(6) { 1 + rng.below(3) as i64 } else { 0 });
         let value = vec![b'a' + rng.below(26) as u8; rng.below(700) as usize];
         Op::Put { key: key(rng), value: value.into(), lease }

@@ -19,6 +19,7 @@ use knarr_audit_core::{Origin, Trail};
 use knarr_mvcc_core::{
     Command, Compacted, Event, KeyRange, KeyValue, Keyspace, LeaseId, Op, ReadError, Revision, Txn,
 };
+use knarr_random_core::{GAMMA, mix};
 use knarr_schema_core::Schema;
 use serde_json::{Value, json};
 
@@ -627,12 +628,7 @@ fn convert(review: &Value, mut response: Value) -> Bytes {
 
 /// 128 bits that look random, the same for the same number (SplitMix64).
 pub fn scattered(number: u64) -> u128 {
-    let half = |seed: u64| {
-        let mixed = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        u128::from(mixed ^ (mixed >> 31))
-    };
+    let half = |seed: u64| u128::from(mix(seed.wrapping_mul(GAMMA)));
     half(number) << 64 | half(number + 1_000_000)
 }
 

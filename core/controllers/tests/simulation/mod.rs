@@ -15,7 +15,6 @@ mod check;
 #[path = "../../../apiserver/tests/cluster/mod.rs"]
 mod cluster;
 mod machine;
-mod random;
 mod ring;
 mod scheduling;
 
@@ -25,13 +24,13 @@ use bytes::Bytes;
 use jiff::SignedDuration;
 use knarr_api_core::{ApiRequest, Method, PatchType, Resource};
 use knarr_mvcc_core::{KeyRange, Revision};
+use knarr_random_core::Random;
 use knarr_reconcile_core::{Config, KindRow};
 use knarr_test_runner::seeds;
 use serde_json::{Value, json};
 
 use cluster::Cluster;
 use machine::{Machine, NODES, key_of};
-use random::Random;
 use ring::ControllerManager;
 use scheduling::Scheduling;
 
@@ -100,7 +99,7 @@ struct Simulation {
 impl Simulation {
     fn new(seed: u64, log: Log) -> Self {
         let mut random = Random(seed);
-        let machines = (0..2 + random.below(3)).map(Machine::new).collect();
+        let machines = (0..2 + random.index(3)).map(Machine::new).collect();
         Self {
             random,
             cluster: Cluster::new(),
@@ -123,7 +122,7 @@ impl Simulation {
     fn any(&mut self, resource: Resource) -> Option<Value> {
         let mut objects = api::list(&mut self.cluster, resource);
         objects.retain(|object| !is_systems(object));
-        self.random.take(&mut objects)
+        self.random.remove(&mut objects)
     }
 
     fn create(&mut self, resource: Resource, object: Value) {
@@ -138,20 +137,20 @@ impl Simulation {
     fn create_deployment(&mut self) {
         self.created += 1;
         let name = format!("d{}", self.created);
-        let namespace = match self.random.below(3) {
+        let namespace = match self.random.index(3) {
             0 => self.any(NAMESPACES).map_or("default".into(), |found| key_of(&found).name),
             _ => "default".to_owned(),
         };
-        let strategy = match self.random.below(3) {
+        let strategy = match self.random.index(3) {
             0 => json!({"type": "Recreate"}),
             _ => self.rolling_update(),
         };
-        let replicas = self.random.below(5);
+        let replicas = self.random.index(5);
         self.create_app((&namespace, &name), replicas, &strategy);
     }
 
     fn rolling_update(&mut self) -> Value {
-        let (surge, unavailable) = match self.random.below(5) {
+        let (surge, unavailable) = match self.random.index(5) {
             0 => (json!("25%"), json!("25%")),
             1 => (json!(0), json!(1)),
             2 => (json!(3), json!(2)),
@@ -184,10 +183,10 @@ impl Simulation {
     /// Scales a Deployment to fewer than `limit` replicas, or changes its image.
     fn change_deployment(&mut self, limit: usize) {
         let Some(found) = self.any(DEPLOYMENTS) else { return };
-        let spec = match self.random.below(2) {
-            0 => json!({"replicas": self.random.below(limit)}),
+        let spec = match self.random.index(2) {
+            0 => json!({"replicas": self.random.index(limit)}),
             _ => {
-                let image = format!("i:{}", self.random.below(3));
+                let image = format!("i:{}", self.random.index(3));
                 json!({"template": {"spec": {"containers": [{"name": "c", "image": image}]}}})
             }
         };
@@ -197,7 +196,7 @@ impl Simulation {
 
     fn delete(&mut self, resource: Resource) {
         let Some(found) = self.any(resource) else { return };
-        let policy = ["Background", "Foreground", "Orphan"][self.random.below(3)];
+        let policy = ["Background", "Foreground", "Orphan"][self.random.index(3)];
         let policy = if resource == DEPLOYMENTS { policy } else { "Background" };
         let options = json!({"propagationPolicy": policy});
         let target = resource.object_path(&key_of(&found), "");
@@ -206,7 +205,7 @@ impl Simulation {
 
     /// Something happens.
     fn disturb(&mut self) {
-        let what = self.random.below(25);
+        let what = self.random.index(25);
         self.log.line(format_args!("disturbance {what}"));
         match what {
             0..=4 => self.create_deployment(),
@@ -225,21 +224,21 @@ impl Simulation {
             14 => self.delete(NAMESPACES),
             15 => self.delete(NODES),
             16 => {
-                let at = self.random.below(self.machines.len());
+                let at = self.random.index(self.machines.len());
                 self.machines[at].up = !self.machines[at].up;
             }
             17 => self.ring.restart(&config()),
-            18 => self.scheduling = Scheduling::new(self.random.next()),
+            18 => self.scheduling = Scheduling::new(self.random.draw()),
             19 | 20 => self.ring.disconnect(&mut self.random),
             21 => self.scheduling.disconnect(&mut self.random),
             22 => {
-                if let Some((user, request)) = self.random.take(&mut self.ring.stray) {
+                if let Some((user, request)) = self.random.remove(&mut self.ring.stray) {
                     drop(api::request(&mut self.cluster, &user, &request));
                 }
             }
             23 => self.ring.delays_replica_sets ^= true,
             _ => {
-                let seconds = 1 << self.random.below(7);
+                let seconds = 1 << self.random.index(7);
                 self.wait(seconds);
             }
         }
@@ -254,8 +253,8 @@ impl Simulation {
 
     /// One of all who have something to do does it; whether anybody had.
     fn step(&mut self) -> bool {
-        let trouble = if self.calm { 9 } else { self.random.below(60) };
-        let first = self.random.below(7);
+        let trouble = if self.calm { 9 } else { self.random.index(60) };
+        let first = self.random.index(7);
         (0..7).any(|turn| self.act((first + turn) % 7, trouble))
     }
 
@@ -264,13 +263,13 @@ impl Simulation {
         let Self { random, cluster, ring, scheduling, machines, log, .. } = self;
         match who {
             0 => ring.hear(cluster, random),
-            1 => ring.poll(now, random.next(), log),
+            1 => ring.poll(now, random.draw(), log),
             2 => ring.answer(cluster, random, trouble, now),
             3 => scheduling.hear(cluster),
             4 => scheduling.poll(now, log),
             5 => scheduling.answer(cluster, random, trouble, now),
             _ => {
-                let at = random.below(machines.len());
+                let at = random.index(machines.len());
                 machines[at..].iter_mut().any(|machine| machine.work(cluster))
                     || machines[..at].iter_mut().any(|machine| machine.work(cluster))
             }
@@ -343,7 +342,7 @@ impl Simulation {
             }
             simulation.change_deployment(9);
             simulation.ring.delays_replica_sets = simulation.random.one_in(2);
-            for _ in 0..simulation.random.below(120) {
+            for _ in 0..simulation.random.index(120) {
                 simulation.step();
             }
         }

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use knarr_api_core::{ApiRequest, ClientError, Resource};
+use knarr_random_core::Random;
 use knarr_reconcile_core::{Config, Engine, Execution, Finished, Outcome, Step, WorkItem};
 use serde_json::Value;
 
 use super::Log;
 use super::api::{Reflector, request};
 use super::cluster::Cluster;
-use super::random::Random;
 
 const MANAGER: &str = "system:kube-controller-manager";
 /// Plans carried out at the same time.
@@ -94,14 +94,14 @@ impl ControllerManager {
 
     /// Some watch breaks.
     pub fn disconnect(&mut self, random: &mut Random) {
-        let at = random.below(self.reflectors.len());
+        let at = random.index(self.reflectors.len());
         self.reflectors.values_mut().nth(at).expect("there are many").disconnect();
     }
 
     /// Lets one watch, any, tell one thing.
     pub fn hear(&mut self, cluster: &mut Cluster, random: &mut Random) -> bool {
         let count = self.reflectors.len();
-        let first = random.below(count);
+        let first = random.index(count);
         for at in (0..count).map(|at| (first + at) % count) {
             let (resource, reflector) =
                 self.reflectors.iter_mut().nth(at).expect("it is one of them");
@@ -139,12 +139,12 @@ impl ControllerManager {
             self.delays_replica_sets && self.flights[*at].user.contains(":replicaset-controller")
         };
         let mut due = (0..self.flights.len()).filter(|at| !is_delayed(at)).collect();
-        let Some(at) = random.take(&mut due) else { return false };
+        let Some(at) = random.remove(&mut due) else { return false };
         let flight = &mut self.flights[at];
         let open = |at: &usize| flight.answers[*at].is_none();
         let open: Vec<usize> = (0..flight.answers.len()).filter(open).collect();
         if !open.is_empty() {
-            let which = open[random.below(open.len())];
+            let which = open[random.index(open.len())];
             let sent = &flight.requests[which];
             let unknown = Err(ClientError::Unknown("trouble".to_owned()));
             let answer = match trouble {

@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 use knarr_api_core::{ApiRequest, ClientError, Method, PatchType, Reason};
+use knarr_random_core::Random;
 use knarr_reconcile_core::Change;
 use knarr_scheduler_core::{
     Action, BindingOutcome, Configuration, Kind, PreBindRequest, Scheduler,
@@ -12,7 +13,6 @@ use super::Log;
 use super::api::{Reflector, request};
 use super::cluster::Cluster;
 use super::machine::PODS;
-use super::random::Random;
 
 const NAME: &str = "default-scheduler";
 const USER: &str = "system:kube-scheduler";
@@ -38,7 +38,7 @@ impl Scheduling {
     }
 
     pub fn disconnect(&mut self, random: &mut Random) {
-        self.watches[random.below(Kind::ALL.len())].1.disconnect();
+        self.watches[random.index(Kind::ALL.len())].1.disconnect();
     }
 
     pub fn hear(&mut self, cluster: &mut Cluster) -> bool {
@@ -75,7 +75,7 @@ impl Scheduling {
         trouble: usize,
         now: Timestamp,
     ) -> bool {
-        let Some(action) = random.take(&mut self.requests) else { return false };
+        let Some(action) = random.remove(&mut self.requests) else { return false };
         let scheduler = &mut self.scheduler;
         match action {
             Action::Extend(_) => unreachable!("there are no extenders"),

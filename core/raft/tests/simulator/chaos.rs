@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use knarr_raft_core::{Loss, Member, MemberId, Members, Raft, ReadMode, Role, State};
+use knarr_random_core::Random;
 
-use super::random::Random;
 use super::world::{ELECTION, Event, Trace, World, members};
 
 /// The duration of fault injection.
@@ -85,17 +85,17 @@ fn first_members(random: &mut Random) -> Members {
 /// Sends a client request to a random member.
 fn client(world: &mut World, random: &mut Random) {
     let ids: Vec<MemberId> = world.members.keys().copied().collect();
-    let any = random.pick(&ids).expect("there are members");
+    let any = random.pick(&ids);
     // Prefer members that believe they lead, including stale leaders.
     let rafts = world.members.values().filter_map(|member| member.raft());
     let leaders = rafts.filter(|raft| raft.state() == State::Leader).map(Raft::id);
-    let leader = random.pick(&leaders.collect::<Vec<_>>());
+    let leader = random.try_pick(&leaders.collect::<Vec<_>>());
     let id = leader.filter(|_| random.percent(80)).unwrap_or(any);
     if random.percent(40) {
         world.read(id);
     } else {
         for _ in 0..=random.below(3) {
-            let mut command = random.next().to_le_bytes().to_vec();
+            let mut command = random.draw().to_le_bytes().to_vec();
             command.resize(8 + random.below(30) as usize, 0);
             world.write(id, command);
         }
@@ -104,20 +104,20 @@ fn client(world: &mut World, random: &mut Random) {
 
 fn trouble(world: &mut World, random: &mut Random, faults: &Faults) {
     let ids: Vec<MemberId> = world.members.keys().copied().collect();
-    let (one, other) = (random.pick(&ids).expect("some"), random.pick(&ids).expect("some"));
+    let (one, other) = (random.pick(&ids), random.pick(&ids));
     match random.below(20) {
         0..=2 => cut(world, random, one, other),
         3..=5 => heal(world),
         6 => {
-            world.network.loss_percent = random.pick(&[0, 1, 5, 20]).expect("some");
-            world.network.repeat_percent = random.pick(&[0, 5, 30]).expect("some");
-            world.network.delay = random.pick(&[(1, 3), (1, 30), (10, 15)]).expect("some");
+            world.network.loss_percent = random.pick(&[0, 1, 5, 20]);
+            world.network.repeat_percent = random.pick(&[0, 5, 30]);
+            world.network.delay = random.pick(&[(1, 3), (1, 30), (10, 15)]);
         }
         7..=9 => crash(world, random, one),
         10 if random.percent(20) => ids.into_iter().for_each(|id| crash(world, random, id)),
         10 | 11 => {
             let disk = &mut world.members.get_mut(&one).expect("it exists").disk;
-            disk.latency = random.pick(&[0, 2, 10, 60]).expect("some");
+            disk.latency = random.pick(&[0, 2, 10, 60]);
             disk.is_full = random.percent(20);
         }
         12 => {
@@ -149,8 +149,7 @@ fn cut(world: &mut World, random: &mut Random, one: MemberId, other: MemberId) {
         }
         // Isolates one member: inbound, outbound or both.
         2 => {
-            let (hears, speaks) =
-                random.pick(&[(true, false), (false, true), (false, false)]).expect("some");
+            let (hears, speaks) = random.pick(&[(true, false), (false, true), (false, false)]);
             links.extend(ids.iter().filter(|_| !hears).map(|id| (*id, one)));
             links.extend(ids.iter().filter(|_| !speaks).map(|id| (one, *id)));
         }
@@ -203,7 +202,7 @@ fn change(world: &mut World, random: &mut Random) {
     let Some((raft, now)) = leader(world).filter(|_| is_settled) else { return };
     let mut members = raft.membership().members.clone();
     for _ in 0..=random.below(2) {
-        let id = random.pick(&ids).expect("some");
+        let id = random.pick(&ids);
         let role = match members.get(&id).map(|member| member.role) {
             _ if lost.contains(&id) => None,
             None if id >= 8 => Some(Role::Witness),
@@ -270,7 +269,7 @@ fn promote(world: &mut World, random: &mut Random, promoted: Role) {
     let rafts = || world.members.values().filter_map(|member| member.raft());
     let candidates: Vec<MemberId> =
         rafts().filter(|raft| role(raft) == Some(promoted)).map(Raft::id).collect();
-    let Some(id) = random.pick(&candidates) else { return };
+    let Some(id) = random.try_pick(&candidates) else { return };
     let links = ids.iter().flat_map(|other| [(*other, id), (id, *other)]);
     world.network.cut.extend(links);
     world.run_until(world.now + 2 * ELECTION);

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use knarr_raft_core::{Body, Campaign, Entry, MemberId, Message, Position, Raft, Term};
 
+use super::disk::digest;
 use super::disk::{Machine, bytes};
-use super::random::digest;
 
 /// What one epoch has committed.
 #[derive(Clone, Debug, Default)]

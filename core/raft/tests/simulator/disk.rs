@@ -6,8 +6,7 @@ use knarr_raft_core::{
     Entry, HardState, Membership, Message, Payload, Position, Received, ReceivedPiece, Restored,
     Snapshot, WitnessState,
 };
-
-use super::random::{Random, digest, mix};
+use knarr_random_core::{Random, mix};
 
 /// The state machine: a count and a digest of the applied entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -178,4 +177,9 @@ impl Disk {
         let (_, machine) = self.stored.snapshots.iter().find(of)?;
         Some(machine.encode().split_off(offset as usize))
     }
+}
+
+/// Extends the digest `from` with more bytes.
+pub fn digest(from: u64, bytes: &[u8]) -> u64 {
+    bytes.iter().fold(mix(from + 1), |sum, byte| mix(sum ^ u64::from(*byte)))
 }

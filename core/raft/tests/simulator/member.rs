@@ -184,7 +184,7 @@ impl Member {
         write.replies
     }
 
-    pub fn crash(&mut self, random: &mut super::random::Random) {
+    pub fn crash(&mut self, random: &mut knarr_random_core::Random) {
         self.running = None;
         self.disk.crash(random);
     }

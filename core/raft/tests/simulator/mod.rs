@@ -5,7 +5,6 @@ mod chaos;
 mod check;
 mod disk;
 mod member;
-mod random;
 mod script;
 mod world;
 

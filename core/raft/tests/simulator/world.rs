@@ -9,11 +9,11 @@ use knarr_raft_core::{
     Body, Config, Fence, Member as Role_, MemberId, Members, Membership, Message, ReadMode, Role,
     Snapshot, State,
 };
+use knarr_random_core::Random;
 
 use super::check::Check;
 use super::disk::{Disk, Machine, Stored};
 use super::member::{Clock, Core, Member};
-use super::random::Random;
 
 pub const ELECTION: u64 = 100;
 const HEARTBEAT: u64 = 20;
@@ -98,7 +98,7 @@ impl World {
                 inflight_bytes: 160,
                 uncommitted_bytes: 400,
                 learner_lag: 300,
-                ..Config::new(id, random.next())
+                ..Config::new(id, random.draw())
             };
             let mut stored = Stored::default();
             if first.contains_key(&id) {

@@ -73,11 +73,8 @@ async fn mutate(server: &Arc<Server>, random: &mut impl FnMut(usize) -> usize) {
 async fn indexed_and_unindexed_watches_and_lists_agree() {
     let mut compared = 0;
     for seed in 0..12_u64 {
-        let mut state = seed;
-        let mut random = |below: usize| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            (state >> 33) as usize % below
-        };
+        let mut generator = knarr_random_core::Random(seed);
+        let mut random = |end| generator.index(end);
         let server = test_server::start(&SPACES).await;
         let (mut pairs, mut revisions) = (Vec::new(), vec![server.store().durable()]);
         for _ in 0..80 {

@@ -275,15 +275,15 @@ mod tests {
     use knarr_raft_core::{Entry, Member, Payload, Position};
 
     use super::*;
-    use crate::sim::Rng;
+    use knarr_random_core::Random;
 
-    fn position(rng: &mut Rng) -> Position {
+    fn position(rng: &mut Random) -> Position {
         Position { term: Term(rng.below(9)), index: rng.draw() }
     }
 
-    fn membership(rng: &mut Rng) -> Membership {
+    fn membership(rng: &mut Random) -> Membership {
         let roles = [Role::Voter, Role::Witness, Role::Learner];
-        let member = |rng: &mut Rng| {
+        let member = |rng: &mut Random| {
             let role = roles[rng.below(3) as usize];
             (rng.draw(), Member { role, priority: rng.below(256) as u8 })
         };
@@ -291,11 +291,11 @@ mod tests {
         Membership { outgoing, ..Membership::new((0..3).map(|_| member(rng)).collect()) }
     }
 
-    fn bytes(rng: &mut Rng) -> Bytes {
+    fn bytes(rng: &mut Random) -> Bytes {
         (0..rng.below(40)).map(|_| rng.draw() as u8).collect::<Vec<u8>>().into()
     }
 
-    fn entry(rng: &mut Rng) -> Entry {
+    fn entry(rng: &mut Random) -> Entry {
         let payload = match rng.one_in(4) {
             true => Payload::Membership(membership(rng)),
             false => Payload::Command(bytes(rng)),
@@ -303,7 +303,7 @@ mod tests {
         Entry { position: position(rng), payload }
     }
 
-    fn body(rng: &mut Rng) -> Body {
+    fn body(rng: &mut Random) -> Body {
         let beat = Beat { round: rng.draw(), sent_at: rng.draw(), transfers: rng.draw() };
         let campaign = [Campaign::PreVote, Campaign::Vote][rng.below(2) as usize];
         match rng.below(13) {
@@ -320,7 +320,7 @@ mod tests {
             4 => Body::Matched { index: rng.draw() },
             5 => Body::Rejected { index: rng.draw(), hint: position(rng) },
             6 => {
-                let start = |rng: &mut Rng| EpochStart {
+                let start = |rng: &mut Random| EpochStart {
                     term: Term(rng.draw()),
                     committed: rng.draw(),
                     last: position(rng),
@@ -342,8 +342,8 @@ mod tests {
         }
     }
 
-    fn standing(rng: &mut Rng) -> ClusterStatus {
-        let status = |rng: &mut Rng| MemberStatus {
+    fn standing(rng: &mut Random) -> ClusterStatus {
+        let status = |rng: &mut Random| MemberStatus {
             id: rng.draw(),
             role: [Role::Voter, Role::Witness, Role::Learner][rng.below(3) as usize],
             match_index: rng.draw(),
@@ -355,7 +355,7 @@ mod tests {
         ClusterStatus { leader: rng.draw(), commit: rng.draw(), members, losses }
     }
 
-    fn frame(rng: &mut Rng) -> Frame {
+    fn frame(rng: &mut Random) -> Frame {
         let id = LeaseId(rng.draw() as i64);
         match rng.below(13) {
             12 => {
@@ -413,7 +413,7 @@ mod tests {
 
     #[test]
     fn frames_round_trip() {
-        let mut rng = Rng::new(1);
+        let mut rng = Random(1);
         for _ in 0..5000 {
             let frame = frame(&mut rng);
             assert_eq!(Frame::decode(frame.encode()), Some(frame));
@@ -424,7 +424,7 @@ mod tests {
     /// they are long.
     #[test]
     fn truncated_frames_are_rejected_and_corrupt_ones_do_not_panic() {
-        let mut rng = Rng::new(2);
+        let mut rng = Random(2);
         for _ in 0..5000 {
             let encoded = frame(&mut rng).encode();
             let cut = rng.below(encoded.len() as u64) as usize;

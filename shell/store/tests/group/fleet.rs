@@ -9,13 +9,14 @@ use std::sync::{Arc, Mutex};
 use std::task::Poll;
 
 use knarr_etcd::{EtcdConfig, EtcdServer, Joiner, Named};
+use knarr_random_core::Random;
 use knarr_store::group::consensus::{
     AddressBook, Member, Members, ReadMode, Role, Start, StartOptions, Versions,
 };
 use knarr_store::group::{
     GroupConfig, GroupStatus, copy_shared_state, plan_start, prepare_start, preview_force,
 };
-use knarr_store::sim::{Pump, Rng, SimClock, SimDisk};
+use knarr_store::sim::{Pump, SimClock, SimDisk};
 use knarr_store::{Disk, Identity, OpenError, Store, StoreConfig};
 
 use super::world::{ELECTION, JOINER, Line, Pending, Wire, config, poll};
@@ -51,7 +52,7 @@ pub struct Process {
 }
 
 pub struct Fleet {
-    pub rng: Rng,
+    pub rng: Random,
     pub machines: Vec<Machine>,
     /// Whether members are given the present addresses of all, as by `--initial-cluster`.
     pub names_addresses: bool,
@@ -89,7 +90,7 @@ impl Fleet {
     pub fn new(seed: u64, machines: usize, voters: usize) -> Self {
         let machine = |at| Machine { url: format!("m{at}"), ..Machine::default() };
         let machines = (0..machines).map(machine).collect();
-        let (rng, clock) = (Rng::new(seed), Arc::default());
+        let (rng, clock) = (Random(seed), Arc::default());
         let mut fleet = Self { rng, machines, names_addresses: false, clock };
         let ids: Vec<u64> = (0..voters).map(|_| fleet.rng.draw()).collect();
         let first: Members =

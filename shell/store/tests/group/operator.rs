@@ -13,9 +13,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use knarr_etcd::EtcdServer;
+use knarr_random_core::Random;
 use knarr_store::group::consensus::{Membership, Start};
 use knarr_store::mvcc::*;
-use knarr_store::sim::Rng;
 use knarr_store::{
     Clock as _, HashCheck, Identity, PastError, Store, StoreConfig, advance_items,
     read_etcd_snapshot, restore,
@@ -47,7 +47,7 @@ struct Run {
     /// The revisions of all acknowledged writes, with their epoch and true time.
     revisions: BTreeMap<Revision, (Epoch, u64)>,
     /// Draws the clock's errors.
-    clock_rng: Rng,
+    clock_rng: Random,
     /// The backup that was restored last, and its contents.
     backup: Option<(Vec<u8>, Vec<KeyValue>)>,
     seen: Seen,
@@ -66,7 +66,7 @@ pub fn run(seed: u64) -> Seen {
         states,
         had_flag: [false; MACHINES],
         revisions,
-        clock_rng: Rng::new(!seed),
+        clock_rng: Random(!seed),
         backup,
         seen,
     };

@@ -7,12 +7,13 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+use knarr_random_core::Random;
 use knarr_store::group::consensus::{Member, Members, ReadMode, Role, StartOptions, Versions};
 use knarr_store::group::{
     GroupConfig, GroupStatus, Network, WitnessStore, copy_shared_state, prepare_start,
 };
 use knarr_store::mvcc::*;
-use knarr_store::sim::{Pump, Rng, SimClock, SimDisk};
+use knarr_store::sim::{Pump, SimClock, SimDisk};
 use knarr_store::{
     ArchiveConfig, Clock as _, Disk, Identity, OpenError, Store, StoreConfig, StoreError,
 };
@@ -73,7 +74,7 @@ pub struct Node {
 }
 
 pub struct World {
-    pub rng: Rng,
+    pub rng: Random,
     pub nodes: BTreeMap<u64, Node>,
     /// From whom nothing comes to whom.
     pub cut: BTreeSet<(u64, u64)>,
@@ -111,7 +112,7 @@ impl World {
     pub fn new(seed: u64, roles: &[Role], reads: ReadMode) -> Self {
         let members = roles.iter().map(|role| Member { role: *role, priority: 0 });
         let mut world = Self {
-            rng: Rng::new(seed),
+            rng: Random(seed),
             nodes: BTreeMap::new(),
             cut: BTreeSet::new(),
             wire: Wire::default(),

@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use knarr_random_core::Random;
 use knarr_store::mvcc::*;
-use knarr_store::sim::{Fault, Pump, Rng, SimClock, SimDisk};
+use knarr_store::sim::{Fault, Pump, SimClock, SimDisk};
 use knarr_store::{
     ArchiveConfig, AutoCompaction, Clock as _, OpenError, PastError, Store, StoreConfig,
     StoreError, Watch, WatchError, WatchNotifier,
@@ -28,7 +29,7 @@ const STEPS: usize = 220;
 type Answering = Pin<Box<dyn Future<Output = Result<Answer, StoreError>>>>;
 
 pub struct Run {
-    rng: Rng,
+    rng: Random,
     disk: SimDisk,
     clock: Arc<SimClock>,
     config: StoreConfig,
@@ -137,7 +138,7 @@ fn poll<F: Future + ?Sized>(future: Pin<&mut F>) -> Poll<F::Output> {
 
 impl Run {
     pub fn new(seed: u64, lies: Fault) -> Self {
-        let mut rng = Rng::new(seed);
+        let mut rng = Random(seed);
         let past = [Past::Kept, Past::Kept, Past::OnDisk, Past::Short][rng.below(4) as usize];
         let config = StoreConfig {
             segment_bytes: 4096,

@@ -1,18 +1,18 @@
 //! What the clients of a run ask for: few keys and few leases, so that they meet.
 
 use bytes::Bytes;
+use knarr_random_core::Random;
 use knarr_store::mvcc::*;
-use knarr_store::sim::Rng;
 
-fn key(rng: &mut Rng) -> Bytes {
+fn key(rng: &mut Random) -> Bytes {
     Bytes::from(format!("k{}", rng.below(6)))
 }
 
-pub fn lease(rng: &mut Rng) -> LeaseId {
+pub fn lease(rng: &mut Random) -> LeaseId {
     LeaseId(1 + rng.below(5) as i64)
 }
 
-pub fn range(rng: &mut Rng) -> KeyRange {
+pub fn range(rng: &mut Random) -> KeyRange {
     match rng.below(4) {
         0 => KeyRange::prefix(""),
         1 => KeyRange { start: key(rng), end: RangeEnd::Before(key(rng)) },
@@ -22,7 +22,7 @@ pub fn range(rng: &mut Rng) -> KeyRange {
 }
 
 /// A read of the present, or of a past that may be gone or not there yet.
-pub fn query(rng: &mut Rng, now: Revision) -> Query {
+pub fn query(rng: &mut Random, now: Revision) -> Query {
     let at = match rng.below(3) {
         0 => Revision((now.0 + 2).saturating_sub(rng.below(14))),
         _ => Revision(0),
@@ -32,7 +32,7 @@ pub fn query(rng: &mut Rng, now: Revision) -> Query {
     Query { at, limit, part, ..Query::of(range(rng)) }
 }
 
-pub fn command(rng: &mut Rng, now: Revision, clock: u64) -> Command {
+pub fn command(rng: &mut Random, now: Revision, clock: u64) -> Command {
     match rng.below(20) {
         0 | 1 => Command::Compact { revision: Revision((now.0 + 1).saturating_sub(rng.below(8))) },
         2 | 3 => {
@@ -65,7 +65,7 @@ pub fn marker() -> Command {
 }
 
 /// A unique value, sometimes a long one so that files fill up.
-fn value(rng: &mut Rng) -> Bytes {
+fn value(rng: &mut Random) -> Bytes {
     let mut value = format!("{:x}", rng.draw()).into_bytes();
     if rng.one_in(3) {
         value.resize(200 + rng.below(500) as usize, b'.');
@@ -73,12 +73,12 @@ fn value(rng: &mut Rng) -> Bytes {
     value.into()
 }
 
-fn put(rng: &mut Rng) -> Op {
+fn put(rng: &mut Random) -> Op {
     let lease = if rng.one_in(4) { lease(rng) } else { LeaseId(0) };
     Op::Put { key: key(rng), value: value(rng), lease }
 }
 
-fn txn(rng: &mut Rng, now: Revision, depth: u64) -> Txn {
+fn txn(rng: &mut Random, now: Revision, depth: u64) -> Txn {
     let mut txn = Txn { success: vec![op(rng, now, depth)], ..Txn::default() };
     if rng.one_in(2) {
         txn.compare.push(compare(rng, now));
@@ -90,7 +90,7 @@ fn txn(rng: &mut Rng, now: Revision, depth: u64) -> Txn {
     txn
 }
 
-fn op(rng: &mut Rng, now: Revision, depth: u64) -> Op {
+fn op(rng: &mut Random, now: Revision, depth: u64) -> Op {
     match rng.below(10) {
         0 | 1 => Op::Range(query(rng, now)),
         2 => Op::Delete { range: range(rng) },
@@ -100,7 +100,7 @@ fn op(rng: &mut Rng, now: Revision, depth: u64) -> Op {
     }
 }
 
-fn compare(rng: &mut Rng, now: Revision) -> Compare {
+fn compare(rng: &mut Random, now: Revision) -> Compare {
     let target = match rng.below(4) {
         0 => CompareTarget::Mod(Revision(now.0.saturating_sub(rng.below(4)))),
         1 => CompareTarget::Lease(lease(rng)),
