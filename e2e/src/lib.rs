@@ -26,6 +26,7 @@ pub use browser::Browser;
 pub use cases::Case;
 pub use containerd::Containerd;
 pub use etcd::{Etcd, Members};
+pub use knarr_test_runner::wait::{PATIENCE, eventually, eventually_some};
 pub use kubectl::Follow;
 pub use lan::Neighbour;
 pub use loop_device::LoopDevice;
@@ -34,19 +35,3 @@ pub use plugin::Plugin;
 pub use process::{Outcome, Running};
 pub use relay::relay;
 pub use snapshot::Snapshot;
-
-/// How long anything may take before a test gives up; generous, as the machine may be busy.
-pub const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
-
-/// Waits until `is_true` holds.
-///
-/// # Panics
-/// It does not within `limit`.
-#[track_caller]
-pub fn eventually(limit: std::time::Duration, what: &str, mut is_true: impl FnMut() -> bool) {
-    let began = std::time::Instant::now();
-    while !is_true() {
-        assert!(began.elapsed() < limit, "timed out waiting until {what}");
-        std::thread::sleep(limit / 600);
-    }
-}

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use knarr_e2e::{Etcd, Machine, Members, Outcome, PATIENCE, Running, alone, relay};
+use knarr_e2e::{Etcd, Machine, Members, Outcome, PATIENCE, Running, alone, eventually, relay};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -297,11 +297,8 @@ fn smallest_member_quota_raises_nospace_for_the_whole_group() {
         etcdctl(0, "del key- --prefix");
         etcdctl(0, "compact 5");
         etcdctl(0, "defrag --cluster");
-        let began = Instant::now();
-        while (0..3).any(|n| !etcdctl(n, "alarm list").is_empty()) {
-            assert!(began.elapsed() < PATIENCE, "the alarm does not end");
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        let is_clear = |n| etcdctl(n, "alarm list").is_empty();
+        eventually(PATIENCE, "the alarm ends", || (0..3).all(is_clear));
         etcdctl(0, "alarm disarm");
         put(1, "key", &value).success();
     });

@@ -5,9 +5,8 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
-use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone};
+use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone, eventually};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -113,11 +112,7 @@ fn kubectl_works_without_root_after_sudo_knarr_up() {
         assert!(second.contains("already running") && second.contains("--name"), "{second}");
         let log = machine.path("root/var/log/knarr.log");
         sh(&format!("head -c 11M /dev/zero >> {}", log.display()));
-        let began = Instant::now();
-        while !log.with_extension("log.1").exists() {
-            assert!(began.elapsed() < PATIENCE, "the log is not rotated");
-            std::thread::sleep(Duration::from_millis(100));
-        }
+        eventually(PATIENCE, "the log is rotated", || log.with_extension("log.1").exists());
         machine.note_cgroups();
         let whole = fs::read_to_string(kube.join("config")).unwrap();
         killed_while_writing(machine, "reset @data @root --yes");

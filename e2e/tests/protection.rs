@@ -2,11 +2,10 @@
 
 use std::fs;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use knarr_e2e::{Machine, Outcome, PATIENCE, Running, alone, eventually};
+use knarr_e2e::{Machine, Outcome, PATIENCE, Running, alone, eventually, eventually_some};
 use serde_json::Value;
 
 /// Starts only an API server.
@@ -19,18 +18,6 @@ fn serve(machine: &Machine, flags: &str) -> Running {
 
 fn write(machine: &Machine, name: &str, text: &str) {
     fs::write(machine.path(name), text).unwrap();
-}
-
-/// Polls until `look` returns a value.
-fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let end = Instant::now() + PATIENCE;
-    loop {
-        if let Some(found) = look() {
-            return found;
-        }
-        assert!(Instant::now() < end, "{what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
 }
 
 const POLICY: &str = "
@@ -112,7 +99,7 @@ fn audit_log_and_webhook_follow_the_audit_policy() {
                 events.filter(|e| e["verb"] == "watch").map(|e| e["stage"].clone()).collect();
             (stages == ["ResponseStarted", "ResponseComplete"]).then_some(())
         };
-        until("a watch has a beginning and an end", watches);
+        eventually_some(PATIENCE, "a watch has a beginning and an end", watches);
         let log = log();
         assert!(!log.contains("hidden") && !log.contains("aGlkZGVu"), "a secret is told: {log}");
         let secret = &events(&log, "secrets")[0];
@@ -392,7 +379,7 @@ fn oidc_and_webhooks_authenticate_and_authorize_requests() {
         // An issuer may rotate its key without changing the key ID.
         renew_issuer(machine);
         let ann = token(machine, &claims("knarr", now + 600));
-        until("the new key", || {
+        eventually_some(PATIENCE, "the new key", || {
             bearer(machine, &ann, "auth whoami").status.success().then_some(())
         });
     });
@@ -415,7 +402,7 @@ fn authentication_config_is_reloaded_on_change() {
         let server = serve(machine, "--authentication-config @access.yaml");
         assert_eq!(answer(), "200");
         anonymous(false);
-        until("the new rules", || (answer() == "401").then_some(()));
+        eventually_some(PATIENCE, "the new rules", || (answer() == "401").then_some(()));
         // An invalid file leaves the old configuration in place.
         write(machine, "access.yaml", "anonymous: [");
         server.line("the refusal", |line| line.contains("keeping the old one"));
@@ -471,7 +458,7 @@ fn priority_and_fairness_rejects_excess_requests_with_429() {
         let until_seat = |is_taken: bool| {
             let gauge = "current_executing_requests{priority_level=\"narrow\"";
             let is_held = |line: &str| line.contains(gauge) && line.ends_with(" 1");
-            until("the seat", || {
+            eventually_some(PATIENCE, "the seat", || {
                 (machine.kubectl("get --raw /metrics").lines().any(is_held) == is_taken)
                     .then_some(())
             });

@@ -6,9 +6,8 @@ use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
-use knarr_e2e::{Machine, Outcome, PATIENCE, Running, alone};
+use knarr_e2e::{Machine, Outcome, PATIENCE, Running, alone, eventually};
 use rustix::process::Pid;
 
 /// Starts systemd in its own cgroup. `$0` is the unit directory, `$1` the socket notified after
@@ -121,11 +120,8 @@ fn systemd_service_starts_at_boot_and_restarts_keep_pods_running() {
 
         // A responsive process keeps feeding the watchdog.
         let heard = || systemd.property("WatchdogTimestampMonotonic");
-        let (before, began) = (heard(), Instant::now());
-        while heard() == before {
-            assert!(began.elapsed() < PATIENCE, "the watchdog hears nothing");
-            std::thread::sleep(Duration::from_millis(200));
-        }
+        let before = heard();
+        eventually(PATIENCE, "the watchdog is notified", || heard() != before);
         let state = ["Result", "NRestarts", "MainPID"].map(|name| systemd.property(name));
         assert_eq!(state, ["success", "0", &second]);
         // systemd restarts one that hangs.

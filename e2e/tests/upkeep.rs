@@ -2,9 +2,8 @@
 //! are easy to accept and then ignore.
 
 use std::fs;
-use std::time::{Duration, Instant};
 
-use knarr_e2e::{Machine, PATIENCE, UP, alone};
+use knarr_e2e::{Machine, PATIENCE, UP, alone, eventually};
 
 /// Five Pods that show all of it within one look of the node.
 const PODS: &str = r#"
@@ -138,11 +137,7 @@ fn node_enforces_storage_limits_log_rotation_and_pod_options() {
 
         let uid = machine.value("pod/talker", ".metadata.uid");
         let logs = machine.path(&format!("root/var/log/pods/default_talker_{uid}/main"));
-        let began = Instant::now();
-        while fs::read_dir(&logs).unwrap().count() < 2 {
-            assert!(began.elapsed() < PATIENCE, "the log is not rotated");
-            std::thread::sleep(Duration::from_millis(200));
-        }
+        eventually(PATIENCE, "the log is rotated", || fs::read_dir(&logs).unwrap().count() >= 2);
         machine
             .follow("logs talker -f --tail=1")
             .line("a number", |line| line.parse::<u32>().is_ok());

@@ -6,16 +6,15 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use knarr_cni_plugins::find;
 use knarr_net::Namespace;
+use knarr_test_runner::wait::{PATIENCE, eventually};
 use serde_json::{Value, json};
 
 const REFERENCE: &str = "/usr/lib/cni";
 /// The variable that makes this program the daemon, with its socket path.
 const DAEMON: &str = "KNARR_TEST_DHCP_SOCKET";
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A process that ends with its test.
 struct Process(Child);
@@ -138,11 +137,7 @@ impl Host {
     /// Starts a daemon, ours or the reference plugin's, and waits until it listens.
     fn daemon(&self, mut command: Command) -> Process {
         let daemon = Process(command.stdout(Stdio::null()).spawn().unwrap());
-        let end = Instant::now() + PATIENCE;
-        while UnixStream::connect(self.socket()).is_err() {
-            assert!(Instant::now() < end, "no daemon listens");
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        eventually(PATIENCE, "the daemon listens", || UnixStream::connect(self.socket()).is_ok());
         daemon
     }
 

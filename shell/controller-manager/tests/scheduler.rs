@@ -55,19 +55,14 @@ fn start(client: &Client, configuration: Configuration) -> Running {
 impl Running {
     /// Waits for these numbers of scheduled and unschedulable Pods.
     async fn until(&self, scheduled: u64, unschedulable: usize) {
-        let done = async {
-            loop {
-                if let Some(Figures::Scheduler(pending, attempts)) = self.gauges.get()
-                    && attempts.scheduled == scheduled
-                    && pending.unschedulable == unschedulable
-                {
-                    return;
-                }
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
+        let is_done = || {
+            matches!(self.gauges.get(), Some(Figures::Scheduler(pending, attempts))
+            if attempts.scheduled == scheduled && pending.unschedulable == unschedulable)
         };
-        let result = tokio::time::timeout(PATIENCE, done).await;
-        result.unwrap_or_else(|_| panic!("only {:?}", self.gauges.get()));
+        knarr_test_runner::eventually!(
+            format!("the counts match: {:?}", self.gauges.get()),
+            is_done()
+        );
     }
 
     async fn stop(self) {

@@ -12,6 +12,7 @@ use knarr_network_api_core::bgp_peer::BGP_PEERS;
 use knarr_network_api_core::ip_pool::IP_POOLS;
 use knarr_pki::Authority;
 use knarr_reconcile_core::Change;
+use knarr_test_runner::eventually;
 
 use super::*;
 
@@ -126,28 +127,20 @@ fn has_session(socket: &Path) -> bool {
     ask(socket, "show protocols node").contains("Established")
 }
 
-async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let end = Instant::now() + PATIENCE * 2;
-    while !is_so() {
-        assert!(Instant::now() < end, "never: {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
-
 #[test]
 fn password_protected_peer_keeps_routes_during_graceful_restart() {
     let bird = Bird::new(BIRD);
     let (socket, runtime) = (bird.socket(), tokio::runtime::Runtime::new().unwrap());
     let meets = || async {
-        until("a session with a route", || has_session(&socket) && has_route(&socket)).await;
+        eventually!("a session with a route", has_session(&socket) && has_route(&socket));
     };
     bird.speak(true, meets(), Told::Restart);
-    runtime.block_on(until("the end of the session", || !has_session(&socket)));
+    runtime.block_on(async { eventually!("the end of the session", !has_session(&socket)) });
     assert!(has_route(&socket), "{}", ask(&socket, "show protocols all node"));
     // Routes are dropped after a farewell, and without graceful restart.
     for (graceful_restart, last) in [(true, Told::Farewell), (false, Told::Restart)] {
         bird.speak(graceful_restart, meets(), last);
-        runtime.block_on(until("no route", || !has_route(&socket)));
+        runtime.block_on(async { eventually!("no route", !has_route(&socket)) });
     }
 }
 
@@ -183,12 +176,12 @@ fn deleted_bgp_peer_gets_an_administrative_shutdown() {
     let speaks = async {
         let (mut cluster, runtime) = (cluster(), Handle::current());
         let mut speakers = Speakers::new(Passwords { client, runtime }, PodRouters::default());
-        until("a router that listens", || socket.exists()).await;
+        eventually!("a router that listens", socket.exists());
         speakers.follow(&cluster);
-        until("a session", || has_session(&socket)).await;
+        eventually!("a session", has_session(&socket));
         cluster.apply(BGP_PEERS, &Change::Deleted(ROUTER.into(), 2)).unwrap();
         speakers.follow(&cluster);
-        until("no session", || !has_session(&socket)).await;
+        eventually!("no session", !has_session(&socket));
         let said = ask(&socket, "show protocols all node");
         assert!(said.contains("Received: Administrative shutdown"), "{said}");
         speakers.finish().await;

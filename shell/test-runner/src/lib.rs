@@ -1,7 +1,8 @@
-//! Runners for golden tests and seeded simulations. Used only as a dev-dependency.
+//! Golden files, seeded simulations and polling. Only tests use it.
 
 pub mod golden;
 pub mod seeds;
+pub mod wait;
 
 /// The path of a file or directory in the calling crate's `tests` directory.
 #[macro_export]

@@ -4,7 +4,6 @@
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
-use std::time::{Duration, Instant};
 
 use knarr_etcdpb::etcdserverpb as pb;
 use knarr_etcdpb::etcdserverpb::kv_client::KvClient;
@@ -83,19 +82,15 @@ impl Etcd {
     /// Waits until a member answers.
     pub async fn answers(&self, n: usize) {
         let endpoint = &self.members[n].endpoint;
-        let deadline = Instant::now() + Duration::from_secs(60);
-        loop {
-            let asked = async {
-                let mut client = KvClient::connect(endpoint.clone()).await.ok()?;
-                let key = b"a"[..].into();
-                client.range(pb::RangeRequest { key, ..Default::default() }).await.ok()
-            };
-            if asked.await.is_some() {
-                return;
-            }
-            assert!(Instant::now() < deadline, "etcd at {endpoint} does not answer");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        let read = async || {
+            let mut client = KvClient::connect(endpoint.clone()).await.ok()?;
+            let key = b"a"[..].into();
+            client.range(pb::RangeRequest { key, ..Default::default() }).await.ok()
+        };
+        knarr_test_runner::eventually!(
+            format!("etcd at {endpoint} answers"),
+            read().await.is_some()
+        );
     }
 }
 
