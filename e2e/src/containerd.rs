@@ -70,14 +70,14 @@ impl Containerd {
         format!("unix://{}", self.dir.join("sock").display())
     }
 
-    /// What its own client says of its Kubernetes part.
+    /// Runs `ctr` in the Kubernetes namespace, and returns its output.
     pub fn ctr(&self, args: &str) -> String {
         let mut command = Command::new(cached("ctr"));
         command.arg("--address").arg(self.dir.join("sock")).args(["--namespace", "k8s.io"]);
         Outcome::of(command.args(args.split(' '))).success()
     }
 
-    /// What it has said.
+    /// Its log output.
     pub fn output(&self) -> String {
         self.process.output()
     }

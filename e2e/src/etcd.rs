@@ -6,7 +6,7 @@ use rustix::process::Signal;
 
 use crate::{Machine, Running};
 
-/// Whose members they are.
+/// The implementation of the members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Members {
     /// Debian's etcd.
@@ -31,7 +31,7 @@ impl<'a> Etcd<'a> {
         Self::start_of(Members::Debian, machine, count, scheme, flags)
     }
 
-    /// The same of somebody's members.
+    /// The same, with a choice of implementation.
     pub fn start_of(
         whose: Members,
         machine: &'a Machine,

@@ -68,7 +68,7 @@ impl Plugin {
         }
     }
 
-    /// Serves and registers until it is told to end.
+    /// Serves and registers until it is stopped.
     ///
     /// # Panics
     /// It cannot.

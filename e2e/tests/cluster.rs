@@ -16,7 +16,7 @@ fn with_web(machine: &Machine) -> Running {
     up
 }
 
-/// What a restart of knarr must preserve: Pod UIDs, IPs, container IDs and restart counts.
+/// The state that a restart must preserve: Pod UIDs, IPs, container IDs and restart counts.
 fn identities(machine: &Machine) -> Vec<String> {
     let row = "{.metadata.uid}/{.status.podIP}/{.status.containerStatuses[0].containerID}\
                /{.status.containerStatuses[0].restartCount}/{.status.phase}";

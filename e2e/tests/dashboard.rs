@@ -302,7 +302,7 @@ fn sites_view_shows_members_and_failure_tolerance() {
     alone(|machine| {
         let up = machine.start(&format!("{UP} --servers 3"));
         up.line("Ready", |line| line.starts_with("Ready"));
-        // The first server's own address: without a leader, nobody holds the virtual IP.
+        // The first server's own address: without a leader, the virtual IP is unassigned.
         let config = std::fs::read_to_string(machine.kubeconfig()).unwrap();
         std::fs::write(machine.path("first"), config.replace(".101:6443", ".1:6443")).unwrap();
         let dashboard = Dashboard::start(machine, "--kubeconfig @first");

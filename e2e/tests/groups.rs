@@ -40,7 +40,7 @@ fn ready(member: &Running) {
     member.line("that it serves", |line| line.starts_with("Ready"));
 }
 
-/// What `knarr sites` says at member `n`.
+/// The output of `knarr sites` at member `n`.
 fn sites(machine: &Machine, n: usize) -> Value {
     let told = machine.knarr(&format!("sites --data-dir @etcd-{n} -o json")).success();
     serde_json::from_str(&told).unwrap()
@@ -186,7 +186,7 @@ fn members_are_upgraded_one_by_one() {
     });
 }
 
-/// What `etcdctl downgrade` sends, which Debian's does not have.
+/// Sends the request of `etcdctl downgrade`, a command that Debian's etcdctl lacks.
 #[track_caller]
 fn downgrade(action: &str, version: &str, expected: &str) {
     let body = serde_json::json!({"action": action, "version": version}).to_string();

@@ -17,7 +17,7 @@ use rustix::process::Signal;
 /// bcrypt of `secret`.
 const USERS: &str = "user:$2y$05$abcdefghijklmnopqrstuuOQiyCxlgf/oeuTqixKmWdcYUh4Hjl0a\n";
 
-/// Who may read a registry.
+/// The clients that may read a registry.
 enum Readers {
     All,
     User,

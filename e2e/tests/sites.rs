@@ -102,7 +102,7 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// What `knarr sites` says there.
+    /// The output of `knarr sites` at this site.
     fn sites(&self) -> Value {
         let told = self.machine.knarr(&format!("sites --data-dir @{} -o json", self.name));
         serde_json::from_str(&told.success()).unwrap()
@@ -350,7 +350,7 @@ fn promoted_follower_site_continues_alone_and_old_sites_rejoin() {
             let unseen = lists[0].lines().find(|line| line.ends_with("create unseen"));
             assert!(unseen.is_some(), "{} does not list it: {}", site.name, lists[0]);
             assert!(!lists[0].contains("received"), "{}", lists[0]);
-            // What both groups had is not sent again.
+            // The history that both groups share is not sent again.
             let output = site.member.as_ref().unwrap().output();
             assert!(output.contains("reusing the local"), "{} was sent everything", site.name);
         }

@@ -5,7 +5,7 @@ mod check;
 mod go;
 mod resolve;
 
-use resolve::{Expr, FieldRow, Row, TypeName, World};
+use resolve::{Expr, FieldRow, GoSources, Row, TypeName};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -43,7 +43,7 @@ struct Sources {
 /// kinds come from the discovery documents, or else from the existing table.
 pub(crate) fn run(args: &[String]) -> Result<String, String> {
     let sources = parse_args(args)?;
-    let mut world = World::new(go_roots(&sources));
+    let mut world = GoSources::new(go_roots(&sources));
     let kinds = match &sources.discovery {
         Some(dir) => served_kinds(dir)?,
         None => known_kinds()?,

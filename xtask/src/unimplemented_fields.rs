@@ -54,7 +54,7 @@ pub(crate) fn check(root: &Path) -> Vec<String> {
     let words = words(root);
     let types = types(&read("core/schema/data/types.txt"));
     let mut sweep = Sweep { types: &types, words: &words, kept: &kept, unread: Vec::new() };
-    sweep.look("io.k8s.api.core.v1.PodSpec", "", &mut BTreeSet::new());
+    sweep.visit("io.k8s.api.core.v1.PodSpec", "", &mut BTreeSet::new());
     broken.extend(sweep.unread.iter().map(|field| {
         format!("Pods' spec.{field}: nothing reads it; list it in unimplemented_fields.txt")
     }));
@@ -113,7 +113,7 @@ struct Sweep<'a> {
 }
 
 impl Sweep<'_> {
-    fn look(&mut self, kind: &str, at: &str, seen: &mut BTreeSet<String>) {
+    fn visit(&mut self, kind: &str, at: &str, seen: &mut BTreeSet<String>) {
         if !seen.insert(kind.to_owned()) {
             return;
         }
@@ -129,7 +129,7 @@ impl Sweep<'_> {
             if !known {
                 self.unread.push(path);
             } else if !is_volume || self.words.contains(&snake(name)) {
-                self.look(kind, &path, seen);
+                self.visit(kind, &path, seen);
             }
         }
     }

@@ -12,7 +12,7 @@ const ALWAYS: &str = "Always";
 const LISTS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
 
 /// Whether it writes a Pod that names images; an update that names no other ones is let be.
-fn concerns(attributes: &Attributes<'_>, pod: &Value) -> bool {
+fn sets_images(attributes: &Attributes<'_>, pod: &Value) -> bool {
     let image = |container: &Value| container["image"].clone();
     let is_old = |container: &Value| {
         attributes.old.is_some_and(|old| containers(old).any(|c| image(c) == image(container)))
@@ -30,7 +30,7 @@ pub(crate) fn admit(
     attributes: &Attributes<'_>,
     pod: &mut Value,
 ) -> Result<(), Status> {
-    if !concerns(attributes, pod) {
+    if !sets_images(attributes, pod) {
         return Ok(());
     }
     for list in LISTS {
@@ -52,7 +52,7 @@ pub(crate) fn validate(
     attributes: &Attributes<'_>,
     pod: &Value,
 ) -> Result<(), Status> {
-    if !concerns(attributes, pod) {
+    if !sets_images(attributes, pod) {
         return Ok(());
     }
     let each = |list| pod["spec"][list].as_array().into_iter().flatten().enumerate();

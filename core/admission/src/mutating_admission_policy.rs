@@ -115,10 +115,7 @@ struct Outcome {
 }
 
 impl Outcome {
-    /// Takes note of what went wrong, unless the policy ignores that.
-    ///
-    /// # Errors
-    /// When no policy decides.
+    /// Records a failure, unless the failure policy ignores it. A `Status` is returned at once.
     fn failed(
         &mut self,
         invocation: &Invocation<Mutations>,
@@ -196,8 +193,8 @@ impl Mutating {
             let ctx = exchange.context();
             let variables = policy_variables(&ctx, attributes, uses, &trees);
             let mut variables = variables.map_err(Failure::Status)?;
-            if !policy.conditions.hold(&variables).map_err(Failure::from)?
-                || !self.reinvocation.asks(round, &key)
+            if !policy.conditions.all_match(&variables).map_err(Failure::from)?
+                || !self.reinvocation.should_invoke(round, &key)
             {
                 return Ok(());
             }
@@ -227,7 +224,7 @@ impl Mutating {
             restore_if_invalid(attributes, object, &mut tree);
             *object = tree;
         }
-        self.reinvocation.asked(key, policy.rules.reinvocation);
+        self.reinvocation.record_invocation(key, policy.rules.reinvocation);
         Ok(())
     }
 }

@@ -360,7 +360,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Tokens are for a Pod that this node runs, and for whom that Pod talks to.
+    /// A node may request tokens only for its own Pods, and only for their audiences.
     fn token(&self) -> Verdict {
         let bound = &self.object["spec"]["boundObjectRef"];
         let name = text(bound, "/name");

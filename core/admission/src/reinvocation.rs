@@ -43,11 +43,11 @@ impl<K: Ord> Reinvocation<K> {
     }
 
     /// Whether `key` is invoked in this round.
-    pub(crate) fn asks(&self, round: Round, key: &K) -> bool {
+    pub(crate) fn should_invoke(&self, round: Round, key: &K) -> bool {
         round == Round::First || self.wanted.contains(key)
     }
 
-    pub(crate) fn asked(&mut self, key: K, policy: ReinvocationPolicy) {
+    pub(crate) fn record_invocation(&mut self, key: K, policy: ReinvocationPolicy) {
         if policy == ReinvocationPolicy::IfNeeded {
             self.invoked.insert(key);
         }

@@ -14,10 +14,7 @@ use knarr_quota_core::{Evaluator, shown};
 use knarr_strategies_core::ip_port_allocation::Charge;
 use serde_json::Value;
 
-/// What the quotas of the namespace are charged when the object is written.
-///
-/// # Errors
-/// One of them does not leave enough.
+/// The charges of a write to the namespace's quotas. Fails if one would be exceeded.
 pub async fn charges(
     exchange: &Exchange,
     attributes: &Attributes<'_>,

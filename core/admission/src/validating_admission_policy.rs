@@ -63,7 +63,7 @@ fn evaluate(
     variables: &mut Variables<'_>,
 ) -> Result<Evaluation, String> {
     let mut evaluation = Evaluation::default();
-    if !policy.conditions.hold(variables)? {
+    if !policy.conditions.all_match(variables)? {
         return Ok(evaluation);
     }
     let mut budget = BUDGET;

@@ -10,10 +10,7 @@ use serde_json::Value;
 
 use crate::webhook::review;
 
-/// What the expressions of an invocation see.
-///
-/// # Errors
-/// When the namespace is gone.
+/// The variables of a policy invocation. Fails if the namespace does not exist.
 pub(crate) fn policy_variables<'a>(
     ctx: &'a Context,
     attributes: &'a Attributes<'_>,

@@ -235,7 +235,7 @@ impl Views {
     }
 
     /// The OpenAPI documents of aggregated API servers, in order of preference.
-    pub fn openapi_elsewhere(&self) -> Vec<Bytes> {
+    pub fn aggregated_openapi(&self) -> Vec<Bytes> {
         let all = self.api_services.by_priority().into_iter();
         let elsewhere = |own: &&ApiService| {
             let path = format!("/apis/{}/{}", own.group, own.version);

@@ -150,7 +150,7 @@ fn restore_metadata(original: &Value, converted: &mut Value) -> Result<(), Strin
                 }
                 if sent[field] != original["metadata"][field] {
                     let changed = json!({ field: entries });
-                    metadata::validate_words(&changed, "metadata", &mut causes);
+                    metadata::validate_labels_and_annotations(&changed, "metadata", &mut causes);
                 }
                 set(converted, &["metadata", field], sent[field].clone());
             }

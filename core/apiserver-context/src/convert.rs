@@ -75,8 +75,8 @@ pub fn to_stored(kind: &Kind, tree: &mut Value) {
     }
 }
 
-/// An object in the version in which it is judged: the one that has fields for all there is.
-pub fn judged<'v>(kind: &Kind, tree: &'v Value) -> Cow<'v, Value> {
+/// An object in the version in which it is validated: the one that has all fields.
+pub fn for_validation<'v>(kind: &Kind, tree: &'v Value) -> Cow<'v, Value> {
     if Conversion::of(kind) != Some(Conversion::Autoscaler) {
         return Cow::Borrowed(tree);
     }

@@ -30,8 +30,8 @@ pub(crate) struct Declared {
     pub(crate) is_served: bool,
 }
 
-/// What a definition declares, the preferred version first; its schemas are as they are `since` a
-/// revision. Unchanged schemas are shared with `old`, which may have compiled them.
+/// The versions of an established CRD, the preferred one first. `since` is the revision at which
+/// its schemas last changed. Unchanged schemas are shared with `old`, which may have compiled them.
 pub(crate) fn declared_by(crd: &Value, since: u64, old: &[Declared]) -> Vec<Declared> {
     if !is_true(crd, "Established") {
         return Vec::new();

@@ -172,12 +172,13 @@ pub async fn store(
     let ctx = exchange.context();
     coerce(ctx.schema(), storage, &mut object, Defaults::Leave);
     *stored = encode(kind, storage, &object);
-    let kv = KeyValue { value: stored.clone(), mod_revision: Revision(u64::MAX), ..nothing() };
+    let kv =
+        KeyValue { value: stored.clone(), mod_revision: Revision(u64::MAX), ..empty_key_value() };
     let shown = served(exchange, &ctx, kind, [kv].into()).await?;
     Ok(shown.into_iter().next().map(|kv| kv.value))
 }
 
-fn nothing() -> KeyValue {
+fn empty_key_value() -> KeyValue {
     KeyValue {
         key: Bytes::new(),
         value: Bytes::new(),

@@ -42,8 +42,8 @@ pub fn objects(features: Features) -> Vec<Value> {
     objects
 }
 
-/// What the Node authorizer lets every node do: the rules of `system:node`, whatever became of
-/// that role.
+/// The Node authorizer's static rules: the default rules of `system:node`, even if that role was
+/// edited or deleted.
 pub(crate) fn node_rules(features: Features) -> Vec<Rule> {
     let role = |object: &&Value| {
         object["kind"] == "ClusterRole" && object["metadata"]["name"] == "system:node"

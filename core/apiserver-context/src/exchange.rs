@@ -40,7 +40,7 @@ pub enum Ask {
         /// The lifetime, in seconds.
         seconds: i64,
     },
-    /// Find out whose a token is.
+    /// Authenticate a bearer token.
     VerifyToken {
         /// The token.
         token: String,
@@ -113,7 +113,7 @@ pub enum Answer {
     Past(Result<PastRange, PastRefusal>),
 }
 
-/// What lies between a request and its shell.
+/// The state that a request and the shell share.
 #[derive(Default)]
 struct Slots {
     /// Read once, however often the request begins again.
@@ -166,7 +166,7 @@ impl Exchange {
             return Ok(body.clone().into());
         }
         if self.slots.lock().body.is_none() {
-            let Answer::Body(body) = self.ask(Ask::Body).await else { misanswered() };
+            let Answer::Body(body) = self.ask(Ask::Body).await else { wrong_answer() };
             self.slots.lock().body = Some(body);
         }
         self.slots.lock().body.clone().expect("it was read")
@@ -174,20 +174,20 @@ impl Exchange {
 
     /// See [`Ask::Seat`].
     pub async fn seat(&self, flow: Flow, cost: Cost) -> Result<(), ()> {
-        let Answer::Seat(seat) = self.ask(Ask::Seat(flow, cost)).await else { misanswered() };
+        let Answer::Seat(seat) = self.ask(Ask::Seat(flow, cost)).await else { wrong_answer() };
         seat
     }
 
     /// See [`Ask::Commit`].
     pub async fn commit(&self, txn: Txn) -> TxnResponse {
-        let Answer::Committed(response) = self.ask(Ask::Commit(txn)).await else { misanswered() };
+        let Answer::Committed(response) = self.ask(Ask::Commit(txn)).await else { wrong_answer() };
         response
     }
 
     /// See [`Ask::SignToken`].
     pub async fn sign_token(&self, claims: Claims, audiences: Vec<String>, seconds: i64) -> String {
         let ask = Ask::SignToken { claims, audiences, seconds };
-        let Answer::Signed(token) = self.ask(ask).await else { misanswered() };
+        let Answer::Signed(token) = self.ask(ask).await else { wrong_answer() };
         token
     }
 
@@ -198,20 +198,20 @@ impl Exchange {
         audiences: Vec<String>,
     ) -> Option<(Credential, Vec<String>)> {
         let ask = Ask::VerifyToken { token, audiences };
-        let Answer::Verified(whose) = self.ask(ask).await else { misanswered() };
+        let Answer::Verified(whose) = self.ask(ask).await else { wrong_answer() };
         whose
     }
 
-    /// Asks webhooks what was left open; whether there was anything, so that what was decided
-    /// without them has to be decided again.
-    pub async fn settle(&self) -> bool {
+    /// Sends the pending questions to the authorization webhooks. Returns true if there were any:
+    /// decisions made without their verdicts must be repeated.
+    pub async fn resolve_verdicts(&self) -> bool {
         let verdicts = self.context().verdicts;
         let open = verdicts.take_open();
         if open.is_empty() {
             return false;
         }
         let asked = self.ask(Ask::Authorize(open.clone())).await;
-        let Answer::Authorized(answers) = asked else { misanswered() };
+        let Answer::Authorized(answers) = asked else { wrong_answer() };
         verdicts.learn(open.into_iter().zip(answers));
         true
     }
@@ -221,7 +221,7 @@ impl Exchange {
         requests: Vec<WebhookRequest>,
     ) -> Vec<Result<WebhookResponse, String>> {
         let Answer::Webhooks(answers) = self.ask(Ask::Webhooks(requests)).await else {
-            misanswered()
+            wrong_answer()
         };
         answers
     }
@@ -232,24 +232,24 @@ impl Exchange {
         nodes: Vec<(String, ProxyTarget)>,
     ) -> Arc<ResourceMetrics> {
         let asked = self.ask(Ask::ResourceMetrics(nodes)).await;
-        let Answer::ResourceMetrics(metrics) = asked else { misanswered() };
+        let Answer::ResourceMetrics(metrics) = asked else { wrong_answer() };
         metrics
     }
 
     /// See [`Ask::Pause`].
     pub async fn pause(&self) {
-        let Answer::Paused = self.ask(Ask::Pause).await else { misanswered() };
+        let Answer::Paused = self.ask(Ask::Pause).await else { wrong_answer() };
     }
 
     /// See [`Ask::Yield`].
     pub async fn yield_now(&self) {
-        let Answer::Paused = self.ask(Ask::Yield).await else { misanswered() };
+        let Answer::Paused = self.ask(Ask::Yield).await else { wrong_answer() };
     }
 
     /// See [`Ask::QuotaTurn`].
     pub async fn quota_turn(&self, namespace: &str) {
         let ask = Ask::QuotaTurn(namespace.into());
-        let Answer::Paused = self.ask(ask).await else { misanswered() };
+        let Answer::Paused = self.ask(ask).await else { wrong_answer() };
     }
 
     /// See [`Ask::Past`].
@@ -261,13 +261,13 @@ impl Exchange {
         compacted: bool,
     ) -> Result<PastRange, PastRefusal> {
         let ask = Ask::Past { range, at, limit, compacted };
-        let Answer::Past(found) = self.ask(ask).await else { misanswered() };
+        let Answer::Past(found) = self.ask(ask).await else { wrong_answer() };
         found
     }
 }
 
-fn misanswered() -> ! {
-    panic!("the shell answered something else than it was asked")
+fn wrong_answer() -> ! {
+    panic!("the shell's answer does not match the IO request")
 }
 
 /// The input to a request's work estimate.

@@ -36,7 +36,7 @@ pub fn generated_name(prefix: &str, seed: u128) -> String {
 }
 
 /// Labels and annotations, of an object or of a template.
-pub fn validate_words(metadata: &Value, at: &str, causes: &mut Vec<Cause>) {
+pub fn validate_labels_and_annotations(metadata: &Value, at: &str, causes: &mut Vec<Cause>) {
     let mut report = |field: &str, shown: &str, verdict: names::Verdict| {
         for why in verdict.err().iter().flat_map(|why| why.split('\n')) {
             causes.push(Cause::invalid(format!("{at}.{field}"), &shown.into(), why));

@@ -36,7 +36,7 @@ enum Target {
     ResourceClaim,
 }
 
-/// What a Pod refers to, in its namespace.
+/// The objects that a Pod references, in its namespace.
 type References = Vec<(Target, String)>;
 
 /// The Pods of one node.
@@ -153,7 +153,7 @@ impl Placement {
         self.node(node).into_iter().flat_map(Pods::keys)
     }
 
-    /// What the Pods of a node refer to: namespace, kind, name.
+    /// The objects that a node's Pods reference: namespace, kind, name.
     fn of(&self, node: &str) -> impl Iterator<Item = (&str, Target, &str)> {
         let pods = self.node(node).into_iter().flatten();
         pods.flat_map(|(pod, references)| {

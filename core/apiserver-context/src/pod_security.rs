@@ -12,7 +12,7 @@ use serde_json::Value;
 /// The prefix of a namespace's labels that PodSecurity reads.
 const PREFIX: &str = "pod-security.kubernetes.io/";
 
-/// How strict a policy is, in ascending order.
+/// A Pod Security level, in ascending order of strictness.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
     /// Allows everything.
@@ -64,7 +64,7 @@ impl Version {
 /// A level of one version, shown as `restricted:latest`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LevelVersion {
-    /// How strict.
+    /// The level.
     pub level: Level,
     /// By which version's rules.
     pub version: Version,

@@ -88,9 +88,13 @@ impl PodSecurity {
             audit: mode("audit", &defaults.audit, &defaults.audit_version),
         };
         let Exemptions { usernames, namespaces, runtime_classes } = &exemptions;
-        causes.extend(judge("namespaces", namespaces, names::dns1123_label));
-        causes.extend(judge("runtimeClasses", runtime_classes, names::dns1123_subdomain));
-        causes.extend(judge("usernames", usernames, |name| match name {
+        causes.extend(validate_exemptions("namespaces", namespaces, names::dns1123_label));
+        causes.extend(validate_exemptions(
+            "runtimeClasses",
+            runtime_classes,
+            names::dns1123_subdomain,
+        ));
+        causes.extend(validate_exemptions("usernames", usernames, |name| match name {
             "" => Err("username must not be empty".into()),
             _ => Ok(()),
         }));
@@ -123,7 +127,11 @@ fn read<T: Default>(
     })
 }
 
-fn judge(list: &str, names: &[String], rule: fn(&str) -> names::Verdict) -> Vec<Cause> {
+fn validate_exemptions(
+    list: &str,
+    names: &[String],
+    rule: fn(&str) -> names::Verdict,
+) -> Vec<Cause> {
     let mut seen = BTreeSet::new();
     let wrong = names.iter().enumerate().filter_map(|(index, name)| {
         let field = format!("exemptions.{list}[{index}]");

@@ -19,7 +19,7 @@ pub struct ProxyTarget {
     pub host: String,
     /// Path and query there.
     pub target: String,
-    /// How to get there.
+    /// The protocol and TLS settings.
     pub transport: Transport,
     /// Which parts of the request are proxied.
     pub mode: ProxyMode,

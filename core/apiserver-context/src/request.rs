@@ -72,7 +72,7 @@ impl Request {
     /// Whether a possibly stale state at `have` can serve this request. That holds for reads that
     /// name an older revision, and for pages about the process, which show no objects. Every other
     /// request must see all earlier writes, if only for its authorization.
-    pub fn content_with(&self, have: Revision) -> bool {
+    pub fn accepts_stale(&self, have: Revision) -> bool {
         if self.path.starts_with("/at/") || !self.at.is_empty() {
             return false;
         }
@@ -85,7 +85,7 @@ impl Request {
     }
 
     /// Moves a `/at/WHEN` prefix from the path to `at`.
-    pub fn take_moment(&mut self) {
+    pub fn strip_time_prefix(&mut self) {
         let Some(rest) = self.path.strip_prefix("/at/") else { return };
         let (at, rest) = rest.split_once('/').unwrap_or((rest, ""));
         self.at = percent::decode(at).into_owned();

@@ -42,10 +42,10 @@ type Put = fn(&mut Views, &Kind, ObjectKey, &Change);
 
 /// The resources that the views are built from.
 const SOURCES: &[(GroupResource<'_>, Put)] = &[
-    (GroupResource { group: rbac::GROUP, resource: "roles" }, Views::put_rights),
-    (GroupResource { group: rbac::GROUP, resource: "clusterroles" }, Views::put_rights),
-    (GroupResource { group: rbac::GROUP, resource: "rolebindings" }, Views::put_rights),
-    (GroupResource { group: rbac::GROUP, resource: "clusterrolebindings" }, Views::put_rights),
+    (GroupResource { group: rbac::GROUP, resource: "roles" }, Views::put_rbac),
+    (GroupResource { group: rbac::GROUP, resource: "clusterroles" }, Views::put_rbac),
+    (GroupResource { group: rbac::GROUP, resource: "rolebindings" }, Views::put_rbac),
+    (GroupResource { group: rbac::GROUP, resource: "clusterrolebindings" }, Views::put_rbac),
     (
         GroupResource { group: "apiextensions.k8s.io", resource: "customresourcedefinitions" },
         Views::put_definition,
@@ -216,7 +216,7 @@ impl Views {
         self.revision
     }
 
-    /// Whether all admission webhooks and policies could be read. If not, [`Self::begin_anew`]
+    /// Whether all admission webhooks and policies could be read. If not, [`Self::rebuild`]
     /// loads them once they can be decrypted.
     pub fn has_all_policies(&self) -> bool {
         !self.lacks_policies
@@ -231,15 +231,15 @@ impl Views {
                 Some(events) => {
                     for Event { key, old, new, revision, .. } in events {
                         let [old, new] = [old, new].map(|kv| kv.map(|kv| kv.value));
-                        self.look_for_policy(kind, new.as_deref());
+                        self.note_undecryptable_policy(kind, new.as_deref());
                         put(self, kind, key_of(kind, &key), &Change { old, new, revision });
                     }
                 }
-                None if known => return self.begin_anew(snapshot),
+                None if known => return self.rebuild(snapshot),
                 None => {
                     for kv in snapshot.all(range) {
                         let revision = kv.mod_revision;
-                        self.look_for_policy(kind, Some(&kv.value));
+                        self.note_undecryptable_policy(kind, Some(&kv.value));
                         let change = Change { old: None, new: Some(kv.value), revision };
                         put(self, kind, key_of(kind, &kv.key), &change);
                     }
@@ -252,13 +252,13 @@ impl Views {
         self.revision = snapshot.revision();
     }
 
-    fn look_for_policy(&mut self, kind: &Kind, stored: Option<&[u8]>) {
+    fn note_undecryptable_policy(&mut self, kind: &Kind, stored: Option<&[u8]>) {
         let is_unreadable = stored.is_some_and(|stored| stored.starts_with(MARK));
         self.lacks_policies |= kind.group == ADMISSION && is_unreadable;
     }
 
     /// Rebuilds the views from the snapshot, dropping deleted objects.
-    pub fn begin_anew(&mut self, snapshot: &Snapshot) {
+    pub fn rebuild(&mut self, snapshot: &Snapshot) {
         self.revision = Revision(0);
         self.lacks_policies = false;
         self.lacks_pods = false;
@@ -275,7 +275,7 @@ impl Views {
         self.advance(snapshot);
     }
 
-    fn put_rights(&mut self, kind: &Kind, object: ObjectKey, change: &Change) {
+    fn put_rbac(&mut self, kind: &Kind, object: ObjectKey, change: &Change) {
         let key = (object.namespace, object.name);
         Arc::make_mut(&mut self.rbac).put(&kind.plural, key, change.new_tree().as_ref());
     }

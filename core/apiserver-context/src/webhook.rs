@@ -19,7 +19,7 @@ use crate::context::Context;
 use crate::exchange::Exchange;
 use crate::proxy::service_host;
 
-/// How a webhook is reached (admissionregistration/v1 and apiextensions/v1 `WebhookClientConfig`).
+/// `WebhookClientConfig` of admissionregistration/v1 and apiextensions/v1.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct WebhookClientConfig {
@@ -72,10 +72,7 @@ pub struct WebhookResponse {
 }
 
 impl WebhookClientConfig {
-    /// The request that takes `body` there.
-    ///
-    /// # Errors
-    /// When nobody is there who could take it.
+    /// A POST of `body` to the webhook. Fails if its Service has no ready endpoint.
     pub fn request(
         &self,
         ctx: &Context,
@@ -91,10 +88,7 @@ impl WebhookClientConfig {
         self.service.as_ref().map_or_else(|| self.url.clone(), ServiceReference::url)
     }
 
-    /// The request that takes `body` to this URL of it.
-    ///
-    /// # Errors
-    /// When nobody is there who could take it.
+    /// Like [`Self::request`], with a given URL.
     pub(crate) fn request_to(
         &self,
         url: String,

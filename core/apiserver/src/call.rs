@@ -26,7 +26,7 @@ const MAX_ROUNDS: usize = 32;
 
 /// Serves a request. The body is not read until the request is authorized.
 pub(crate) async fn serve(exchange: Exchange, mut request: Request) -> Response {
-    request.take_moment();
+    request.strip_time_prefix();
     let (mut flow, mut labels) = (None, RequestLabels::default());
     let mut is_unauthenticated = true;
     let answer = async {
@@ -41,7 +41,7 @@ pub(crate) async fn serve(exchange: Exchange, mut request: Request) -> Response 
         }
         for _ in 0..MAX_ROUNDS {
             let answer = authorized(&exchange, &request, info.clone(), &user).await;
-            if !exchange.settle().await {
+            if !exchange.resolve_verdicts().await {
                 return answer;
             }
         }
@@ -79,7 +79,7 @@ async fn impersonated(
     loop {
         let headers = &request.impersonate;
         let other = impersonation::impersonate(&exchange.context(), &user, headers, &wanted);
-        if !exchange.settle().await {
+        if !exchange.resolve_verdicts().await {
             return Ok(other?.unwrap_or(user));
         }
     }

@@ -12,7 +12,7 @@ use serde_json::Value;
 const MAX_EXCERPT: usize = 30;
 
 /// The body is JSON, but no valid object of this kind.
-pub(crate) fn unfit(api_version: &str, kind: &str, why: &dyn Display) -> Status {
+pub(crate) fn invalid_object(api_version: &str, kind: &str, why: &dyn Display) -> Status {
     let version = api_version.rsplit('/').next().unwrap_or_default();
     Status::bad_request(format!(
         "{kind} in version {version:?} cannot be handled as a {kind}: {why}"
@@ -26,7 +26,7 @@ pub(crate) fn unrecognized(kind: &str, why: &dyn Display) -> Status {
 }
 
 pub(crate) fn of_body(api_version: &str, kind: &str, body: &[u8], error: &DecodeError) -> Status {
-    let DecodeError::Syntax(why) = error else { return unfit(api_version, kind, error) };
+    let DecodeError::Syntax(why) = error else { return invalid_object(api_version, kind, error) };
     let start = &body[..body.len().min(MAX_EXCERPT)];
     let excerpt = match start.first() {
         None => "<empty>".into(),

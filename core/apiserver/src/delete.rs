@@ -146,7 +146,7 @@ fn refused(cause: Cause) -> Status {
 }
 
 /// The effect of a delete on an object.
-pub(crate) enum Fate {
+pub(crate) enum Deletion {
     /// It is removed now.
     Gone,
     /// It stays, marked, until its finalizers or its node are done.
@@ -178,28 +178,33 @@ pub(crate) fn check_preconditions(
 }
 
 /// Decides whether a delete removes an object or marks it.
-pub(crate) fn fate(kind: &Kind, live: &Value, options: &DeleteOptions, now: Timestamp) -> Fate {
+pub(crate) fn deletion(
+    kind: &Kind,
+    live: &Value,
+    options: &DeleteOptions,
+    now: Timestamp,
+) -> Deletion {
     let marked = !text(live, "/metadata/deletionTimestamp").is_empty();
     let mut tree = live.clone();
     if let Some(mark) = Strategy::of(kind).mark_deleted {
         if !marked {
             mark(&mut tree, now);
         }
-        return Fate::Marked(tree);
+        return Deletion::Marked(tree);
     }
     set_finalizers(&mut tree, wanted_finalizers(kind, live, options));
     let grace = (Strategy::of(kind).grace)(live, options.grace);
     let held = !strings(&tree, "/metadata/finalizers").is_empty()
         || !strings(&tree, "/spec/finalizers").is_empty() && kind.plural == "namespaces";
     if !held && grace == 0 {
-        return Fate::Gone;
+        return Deletion::Gone;
     }
     if kind.plural == "namespaces" && kind.group.is_empty() {
         if !marked {
             set(&mut tree, &["metadata", "deletionTimestamp"], seconds(now).into());
         }
         set(&mut tree, &["status", "phase"], "Terminating".into());
-        return Fate::Marked(tree);
+        return Deletion::Marked(tree);
     }
     let shorter = tree["metadata"]["deletionGracePeriodSeconds"].as_i64().is_none_or(|g| grace < g);
     if !marked || shorter {
@@ -210,7 +215,7 @@ pub(crate) fn fate(kind: &Kind, live: &Value, options: &DeleteOptions, now: Time
             set(&mut tree, &["metadata", "generation"], (generation + 1).into());
         }
     }
-    Fate::Marked(tree)
+    Deletion::Marked(tree)
 }
 
 /// The object's finalizers after applying the propagation policy.
@@ -251,47 +256,54 @@ mod tests {
     use knarr_api_core::Catalog;
     use serde_json::json;
 
-    fn fate_of(kind: &str, live: Value, options: &DeleteOptions) -> Option<Value> {
+    fn deletion_of(kind: &str, live: Value, options: &DeleteOptions) -> Option<Value> {
         let catalog = Catalog::builtin();
         let kind = catalog.kind("v1", kind).expect("served");
-        match fate(kind, &live, options, Timestamp::UNIX_EPOCH) {
-            Fate::Gone => None,
-            Fate::Marked(tree) => Some(tree),
+        match deletion(kind, &live, options, Timestamp::UNIX_EPOCH) {
+            Deletion::Gone => None,
+            Deletion::Marked(tree) => Some(tree),
         }
     }
 
     #[test]
     fn only_scheduled_pods_get_a_deletion_grace_period() {
         let running = json!({"metadata": {}, "spec": {"nodeName": "n"}});
-        let marked = fate_of("Pod", running.clone(), &DeleteOptions::default()).expect("marked");
+        let marked =
+            deletion_of("Pod", running.clone(), &DeleteOptions::default()).expect("marked");
         assert_eq!(marked["metadata"]["deletionGracePeriodSeconds"], 30);
         assert_eq!(marked["metadata"]["deletionTimestamp"], "1970-01-01T00:00:30Z");
         let force = DeleteOptions { grace: Some(0), ..DeleteOptions::default() };
-        assert!(fate_of("Pod", running, &force).is_none());
+        assert!(deletion_of("Pod", running, &force).is_none());
         let pending = json!({"metadata": {}, "spec": {}});
-        assert!(fate_of("Pod", pending, &DeleteOptions::default()).is_none());
-        assert!(fate_of("ConfigMap", json!({"metadata": {}}), &DeleteOptions::default()).is_none());
+        assert!(deletion_of("Pod", pending, &DeleteOptions::default()).is_none());
+        assert!(
+            deletion_of("ConfigMap", json!({"metadata": {}}), &DeleteOptions::default()).is_none()
+        );
     }
 
     #[test]
     fn terminating_namespace_has_no_grace_period_and_keeps_its_deletion_time() {
         let live = json!({"metadata": {}, "spec": {"finalizers": ["kubernetes"]}});
-        let mut marked = fate_of("Namespace", live, &DeleteOptions::default()).expect("marked");
+        let mut marked = deletion_of("Namespace", live, &DeleteOptions::default()).expect("marked");
         assert_eq!(marked["metadata"], json!({"deletionTimestamp": "1970-01-01T00:00:00Z"}));
         marked["metadata"]["deletionTimestamp"] = "1969-01-01T00:00:00Z".into();
-        assert_eq!(fate_of("Namespace", marked.clone(), &DeleteOptions::default()), Some(marked));
+        assert_eq!(
+            deletion_of("Namespace", marked.clone(), &DeleteOptions::default()),
+            Some(marked)
+        );
     }
 
     #[test]
     fn finalizers_defer_deletion() {
         let held = json!({"metadata": {"finalizers": ["a/b"]}});
-        let marked = fate_of("ConfigMap", held, &DeleteOptions::default()).expect("marked");
+        let marked = deletion_of("ConfigMap", held, &DeleteOptions::default()).expect("marked");
         assert_eq!(marked["metadata"]["deletionGracePeriodSeconds"], 0);
         let foreground = DeleteOptions {
             propagation: Some(Propagation::Foreground),
             ..DeleteOptions::default()
         };
-        let marked = fate_of("ConfigMap", json!({"metadata": {}}), &foreground).expect("marked");
+        let marked =
+            deletion_of("ConfigMap", json!({"metadata": {}}), &foreground).expect("marked");
         assert_eq!(marked["metadata"]["finalizers"], json!([FOREGROUND]));
     }
 }

@@ -24,11 +24,9 @@ fn number(budget: &Value, field: &str) -> i64 {
     budget["status"][field].as_i64().unwrap_or(0)
 }
 
-/// What an eviction takes off the Pod's budget, if it has one and it counts.
-///
-/// # Errors
-/// The budget does not allow it now.
-pub(crate) fn disrupt(ctx: &Context, pod: &Value) -> Result<Option<Charge>, Status> {
+/// The update of the Pod's PodDisruptionBudget, if one applies. Fails if the budget allows no
+/// disruption now.
+pub(crate) fn charge_budget(ctx: &Context, pod: &Value) -> Result<Option<Charge>, Status> {
     let gone = !text(pod, "/metadata/deletionTimestamp").is_empty();
     if gone || matches!(text(pod, "/status/phase"), "Succeeded" | "Failed" | "Pending") {
         return Ok(None);
@@ -53,7 +51,7 @@ pub(crate) fn disrupt(ctx: &Context, pod: &Value) -> Result<Option<Charge>, Stat
     }
     let name = key_of(kind, &kv.key).name;
     allow(kind, &name, &budget)?;
-    take_one(&mut budget, text(pod, "/metadata/name"), ctx.now);
+    record_disruption(&mut budget, text(pod, "/metadata/name"), ctx.now);
     let value = stored::encode(kind, &mut budget);
     Ok(Some(Charge { name, key: kv.key, revision: kv.mod_revision, value }))
 }
@@ -112,7 +110,7 @@ fn too_many(why: &str, retry_after: Option<i64>) -> Status {
     status
 }
 
-fn take_one(budget: &mut Value, pod: &str, now: Timestamp) {
+fn record_disruption(budget: &mut Value, pod: &str, now: Timestamp) {
     let left = number(budget, "disruptionsAllowed") - 1;
     set(budget, &["status", "disruptionsAllowed"], left.into());
     set(budget, &["status", "disruptedPods", pod], seconds(now).into());

@@ -151,10 +151,8 @@ impl Conversions {
         object.clone()
     }
 
-    /// Converts what was found missing; whether there is something new.
-    ///
-    /// # Errors
-    /// When the webhook fails and the request cannot do without.
+    /// Fetches the missing conversion, and returns whether there was one. A failure of the webhook
+    /// fails only an apply.
     pub(crate) async fn complete(
         &mut self,
         exchange: &Exchange,
@@ -249,7 +247,12 @@ impl ManagedFields<'_> {
     }
 
     /// Copies the managed fields of a subresource's body to the object.
-    pub(crate) fn carry(&self, live: &Value, sent: Option<Value>, object: &mut Value) {
+    pub(crate) fn copy_from_subresource(
+        &self,
+        live: &Value,
+        sent: Option<Value>,
+        object: &mut Value,
+    ) {
         let of_object = &live["metadata"]["managedFields"];
         let sent = match sent {
             Some(sent) if self.subresource.projects() => {

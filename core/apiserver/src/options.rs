@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::delete::DeleteOptions;
 use crate::managed_fields;
 
-/// How unknown fields are handled.
+/// The `fieldValidation` option.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FieldValidation {
     Ignore,
@@ -20,10 +20,8 @@ pub(crate) enum FieldValidation {
 }
 
 impl FieldValidation {
-    /// What there is to say of keys that stand twice in YAML.
-    ///
-    /// # Errors
-    /// When that refuses a configuration that `applies`; other writes say it with all issues.
+    /// The warnings for duplicate keys in a YAML body. A strict apply fails here; other strict
+    /// writes report them with the other decoding errors.
     pub(crate) fn of_yaml(
         self,
         applies: bool,

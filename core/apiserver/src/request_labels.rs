@@ -59,7 +59,7 @@ impl RequestLabels {
     }
 }
 
-/// What is needed to label a request later, if the pipeline does not answer it.
+/// The method and target of a request, to label it if the pipeline does not answer it.
 pub struct RequestLine(Request);
 
 impl RequestLine {

@@ -179,7 +179,7 @@ pub(crate) fn proxy(
         "pods" => (pod_host(&object, wanted.port)?, transport),
         _ => (pod_endpoint(ctx, &object, &key, wanted.port)?, transport),
     };
-    let path = rest(&request.path);
+    let path = proxy_suffix(&request.path);
     let prefix = request.path.strip_suffix(path).unwrap_or_default().trim_end_matches('/').into();
     let (target, mode) = (format!("/{path}{query}"), ProxyMode::Http { prefix });
     Ok(proxied(ProxyTarget { host, target, transport, mode }))
@@ -194,8 +194,8 @@ pub(crate) fn is_proxy(path: &str) -> bool {
     )
 }
 
-/// What follows `/proxy/` in a path, as it was written.
-fn rest(path: &str) -> &str {
+/// The path after `/proxy/`, still percent-encoded.
+fn proxy_suffix(path: &str) -> &str {
     let namespaced = path.split('/').nth(3) == Some("namespaces");
     path.splitn(if namespaced { 9 } else { 7 }, '/')
         .nth(if namespaced { 8 } else { 6 })
@@ -322,9 +322,9 @@ mod tests {
 
     #[test]
     fn proxy_path_is_forwarded_verbatim() {
-        assert_eq!(rest("/api/v1/nodes/n/proxy/a%2Fb/"), "a%2Fb/");
-        assert_eq!(rest("/api/v1/nodes/n/proxy"), "");
-        assert_eq!(rest("/api/v1/namespaces/x/pods/p:80/proxy/a/b"), "a/b");
+        assert_eq!(proxy_suffix("/api/v1/nodes/n/proxy/a%2Fb/"), "a%2Fb/");
+        assert_eq!(proxy_suffix("/api/v1/nodes/n/proxy"), "");
+        assert_eq!(proxy_suffix("/api/v1/namespaces/x/pods/p:80/proxy/a/b"), "a/b");
         assert!(is_proxy("/api/v1/namespaces/x/services/https:s:web/proxy/"));
         assert!(!is_proxy("/api/v1/namespaces/x/pods/proxy"));
         assert!(!is_proxy("/api/v1/namespaces/proxy/pods/x"));

@@ -65,11 +65,11 @@ impl Takeover {
     pub fn take(&mut self, kv: &KeyValue) {
         let name = String::from_utf8_lossy(&kv.key);
         let Some(rest) = name.strip_prefix(&self.prefix) else {
-            return self.leave_out("keys outside of the prefix");
+            return self.count_skipped("keys outside of the prefix");
         };
         let key = REGISTRY.to_string() + rest;
         if let Some(what) = note_of_a_server(&key) {
-            return self.leave_out(what);
+            return self.count_skipped(what);
         }
         match canonical(&self.catalog, &self.schema, &key, &kv.value) {
             Ok(stored) => self.accept(kv, &key, stored),
@@ -81,7 +81,7 @@ impl Takeover {
         }
     }
 
-    fn leave_out(&mut self, what: &'static str) {
+    fn count_skipped(&mut self, what: &'static str) {
         *self.report.left_out.entry(what).or_default() += 1;
     }
 

@@ -129,19 +129,23 @@ impl WatchSpec {
     }
 
     /// Extracts the custom resources from events for conversion. Return them with
-    /// [`WatchSpec::put_back`].
-    pub fn take_out(&self, events: &mut [Event]) -> Vec<KeyValue> {
-        events.iter_mut().flat_map(|event| self.looked_at(event)).map(|kv| kv.clone()).collect()
+    /// [`WatchSpec::restore_objects`].
+    pub fn extract_objects(&self, events: &mut [Event]) -> Vec<KeyValue> {
+        events
+            .iter_mut()
+            .flat_map(|event| self.filtered_versions(event))
+            .map(|kv| kv.clone())
+            .collect()
     }
 
-    /// Puts the converted objects from [`WatchSpec::take_out`] back into their events.
-    pub fn put_back(&self, events: &mut [Event], objects: Vec<KeyValue>) {
-        let places = events.iter_mut().flat_map(|event| self.looked_at(event));
+    /// Puts the converted objects from [`WatchSpec::extract_objects`] back into their events.
+    pub fn restore_objects(&self, events: &mut [Event], objects: Vec<KeyValue>) {
+        let places = events.iter_mut().flat_map(|event| self.filtered_versions(event));
         places.zip(objects).for_each(|(place, object)| *place = object);
     }
 
     /// Without a selector, the old version of a changed object is not needed.
-    fn looked_at<'e>(
+    fn filtered_versions<'e>(
         &self,
         event: &'e mut Event,
     ) -> impl Iterator<Item = &'e mut KeyValue> + use<'e> {

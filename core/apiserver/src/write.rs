@@ -31,7 +31,7 @@ use knarr_strategies_core::ip_port_allocation::{Charge, Claims};
 use knarr_strategies_core::{Strategy, meta};
 use serde_json::{Value, json};
 
-use crate::delete::{self, DeleteOptions, Fate};
+use crate::delete::{self, DeleteOptions, Deletion};
 use crate::managed_fields::{self, Conversions, ManagedFields};
 use crate::options::{self, FieldValidation, dry_run, options};
 use crate::patch::{self, Patch};
@@ -219,7 +219,7 @@ impl Write {
 
     /// Runs the write and builds the response.
     pub(crate) async fn run(mut self, exchange: &Exchange) -> Result<Response, Status> {
-        let (decided, revision) = self.carry_out(exchange).await?;
+        let (decided, revision) = self.execute(exchange).await?;
         self.response(exchange.context().now, &decided, revision)
     }
 
@@ -233,7 +233,7 @@ impl Write {
         let (ctx, kind) = past::prepared(exchange, exchange.context(), info, &self.kind).await?;
         for kv in selected(&ctx, info, &kind)? {
             self.target = knarr_apiserver_context_core::object::key_of(&self.kind, &kv.key);
-            match self.carry_out(exchange).await {
+            match self.execute(exchange).await {
                 Ok((decided, _)) => items.extend(serde_json::from_slice(&decided.shown).ok()),
                 Err(status) if status.reason == Reason::NotFound => {}
                 Err(status) => return Err(status),
@@ -249,7 +249,7 @@ impl Write {
     }
 
     /// Decides and commits, and retries on a conflict. Returns the decision and its revision.
-    async fn carry_out(&mut self, exchange: &Exchange) -> Result<(Decided, Revision), Status> {
+    async fn execute(&mut self, exchange: &Exchange) -> Result<(Decided, Revision), Status> {
         let mut live = None;
         for _ in 0..MAX_ATTEMPTS {
             let found = live.take().unwrap_or_else(|| self.live(&exchange.context()));
@@ -273,7 +273,7 @@ impl Write {
             if response.succeeded {
                 return Ok((decided, response.revision));
             }
-            live = Some(self.found_instead(response)?);
+            live = Some(self.conflicting_object(response)?);
         }
         let why = "the object has been modified; please apply your changes to the latest version \
                    and try again";
@@ -305,7 +305,7 @@ impl Write {
     }
 
     /// The live object that a failed transaction read.
-    fn found_instead(&self, response: TxnResponse) -> Result<Option<KeyValue>, Status> {
+    fn conflicting_object(&self, response: TxnResponse) -> Result<Option<KeyValue>, Status> {
         let mut found = response.responses.into_iter().filter_map(|response| match response {
             OpResponse::Range(found) => Some(found.kvs.into_iter().next()),
             _ => None,
@@ -580,7 +580,7 @@ impl Write {
         let ctx = &exchange.context();
         let managed = managed_fields::take(&mut sent);
         let mut tree = self.subresource.write(&kind, &live, sent);
-        self.managed_fields(ctx).carry(&live, managed, &mut tree);
+        self.managed_fields(ctx).copy_from_subresource(&live, managed, &mut tree);
         let mut causes = meta::validate_deletion(&tree, &live);
         meta::preserve_immutable(&mut tree, &live);
         let status_only = self.subresource == Subresource::Status;
@@ -648,15 +648,15 @@ impl Write {
         let key = self.kind.key(&self.target);
         let decided = |stored, shown, claims| Decided { stored, shown, code: 200, key, claims };
         let evicts = matches!(self.operation, Operation::Evict(_));
-        let charges = if evicts { eviction::disrupt(ctx, &tree)? } else { None };
+        let charges = if evicts { eviction::charge_budget(ctx, &tree)? } else { None };
         let charges: Vec<Charge> = charges.into_iter().collect();
-        match delete::fate(&self.kind, &tree, options, ctx.now) {
-            Fate::Gone => {
+        match delete::deletion(&self.kind, &tree, options, ctx.now) {
+            Deletion::Gone => {
                 self.answer_deletion(self.strategy().returns_deleted);
                 let claims = Claims { charges, ..self.strategy().release(ctx, &tree)? };
                 Ok(decided(None, live.value.clone(), claims))
             }
-            Fate::Marked(mut tree) => {
+            Deletion::Marked(mut tree) => {
                 self.answer_deletion(true);
                 if evicts {
                     eviction::mark(&mut tree, ctx.now);

@@ -1,21 +1,18 @@
-//! Golden scripts: requests go in, answers come out. `KNARR_BLESS=1` rewrites the answers.
+//! Golden scripts: requests in, responses out. `KNARR_BLESS=1` rewrites the responses, except those
+//! in `upstream*.txt`, which were recorded from upstream's server.
 //!
-//! A script is a list of blocks with an empty line between them. A block is a request
-//! (`METHOD /path?query`), its settings (`as: user group…`, `accept: …`, `type: …`, `agent: …`,
-//! `show: /pointer…`, `impersonate-user: name` and its kin) and its body, YAML unless it begins
-//! with `{` or `[`; the answer follows as lines that begin with `=> `. Other blocks:
-//! `WATCH /path?query` opens a watch and shows what it begins with, `EVENTS` shows what it has seen
-//! since, `WAIT seconds` turns the clock, `WEBHOOK url` says what a webhook there
-//! answers, `AUDIT` has requests audited by a policy, `AUTHORIZERS` says who decides,
-//! `PLUGINS +NAME -NAME` which admission plugins are on besides the default ones, or off,
-//! `FEATURES` starts anew with all optional features, `GATE NAME BOOL` switches a feature gate,
-//! `EXTERNAL-IPS CIDR…` where Services may have such,
-//! `ENCRYPTED /key` makes what is stored there unreadable,
-//! `BASE /path` names a collection and the object that
-//! `TRY path = json; path -` lines vary and create in a dry run, `LIVE /path` the object that they
-//! vary and update in a dry run; both take `as:`. Who owns which fields is left out where a script
-//! does not ask for it (`show: /metadata/managedFields`). The answers in `upstream*.txt` are those
-//! of upstream's own server and are not rewritten.
+//! Blocks are separated by empty lines. A request block has `METHOD /path?query`, its settings
+//! (`as: user group…`, `accept: …`, `type: …`, `agent: …`, `show: /pointer…`, `impersonate-user:
+//! name` and the like) and its body, which is YAML unless it begins with `{` or `[`. The response
+//! follows in lines that begin with `=> `, without managed fields unless `show` names them.
+//!
+//! Other blocks: `WATCH /path?query` opens a watch and shows its initial events, and `EVENTS` the
+//! later ones. `WAIT seconds` advances the clock. `WEBHOOK url` sets a webhook's response, `AUDIT`
+//! the audit policy, `AUTHORIZERS` the authorizers, `PLUGINS +NAME -NAME` the admission plugins,
+//! `GATE NAME BOOL` a feature gate, and `EXTERNAL-IPS CIDR…` the allowed external IPs. `FEATURES`
+//! restarts with all optional features. `ENCRYPTED /key` makes a value unreadable. `BASE /path`
+//! names a collection and an object, which `TRY path = json; path -` lines vary and create in a dry
+//! run; after `LIVE /path` they update an object instead. Both take `as:`.
 
 use std::fmt::Write as _;
 use std::fs;

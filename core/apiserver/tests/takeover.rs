@@ -1,4 +1,4 @@
-//! What upstream's API server stores becomes what is stored here.
+//! Tests the conversion from upstream's storage format.
 
 #[allow(dead_code, reason = "scripts need more of it")]
 use bytes::Bytes;

@@ -73,7 +73,7 @@ struct GroupResources {
     resource_names: Vec<String>,
 }
 
-/// What a policy decided about a request.
+/// An audit policy's decision for a request.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Verdict {
     pub(crate) level: Level,

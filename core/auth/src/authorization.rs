@@ -94,9 +94,17 @@ struct AuthorizerConfiguration {
 struct WebhookConfiguration {
     #[serde(deserialize_with = "duration")]
     timeout: Duration,
-    #[serde(rename = "authorizedTTL", default = "five_minutes", deserialize_with = "duration")]
+    #[serde(
+        rename = "authorizedTTL",
+        default = "default_authorized_ttl",
+        deserialize_with = "duration"
+    )]
     authorized: Duration,
-    #[serde(rename = "unauthorizedTTL", default = "half_a_minute", deserialize_with = "duration")]
+    #[serde(
+        rename = "unauthorizedTTL",
+        default = "default_unauthorized_ttl",
+        deserialize_with = "duration"
+    )]
     unauthorized: Duration,
     subject_access_review_version: String,
     #[serde(default)]
@@ -128,11 +136,11 @@ struct MatchCondition {
     expression: String,
 }
 
-fn five_minutes() -> Duration {
+fn default_authorized_ttl() -> Duration {
     Duration::from_secs(5 * 60)
 }
 
-fn half_a_minute() -> Duration {
+fn default_unauthorized_ttl() -> Duration {
     Duration::from_secs(30)
 }
 

@@ -26,10 +26,8 @@ struct Endpoint {
     access_token: String,
 }
 
-/// Where a claim is told that the claims of a token lack; `None` if nowhere.
-///
-/// # Errors
-/// What is wrong with what they say of it.
+/// The source of a distributed claim; `None` if the token has the claim itself, or names no source.
+/// Fails if `_claim_names` or `_claim_sources` is malformed.
 pub(crate) fn source(claims: &Value, claim: &str) -> Result<Option<ClaimSource>, String> {
     let names = &claims["_claim_names"];
     if claims.get(claim).is_some() || names.is_null() {

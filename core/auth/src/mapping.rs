@@ -282,11 +282,16 @@ impl Authenticator {
             }
         }
         let user = User { name, uid, groups, extra };
-        self.judge(claims, &activation, &user)?;
+        self.check_rules(claims, &activation, &user)?;
         Ok(user)
     }
 
-    fn judge(&self, claims: &Value, activation: &Variables, user: &User) -> Result<(), String> {
+    fn check_rules(
+        &self,
+        claims: &Value,
+        activation: &Variables,
+        user: &User,
+    ) -> Result<(), String> {
         for (claim, wanted) in &self.required {
             match claims.get(claim) {
                 None => {

@@ -30,7 +30,7 @@ pub(crate) fn check(
     checker.check(expr);
     let Checker { mut known, types, issues, .. } = checker;
     match issues.is_empty() {
-        true => Ok(types.iter().map(|ty| known.settle(ty)).collect()),
+        true => Ok(types.iter().map(|ty| known.finalize(ty)).collect()),
         false => Err(issues),
     }
 }
@@ -212,7 +212,7 @@ impl Checker<'_> {
             });
         }
         result.unwrap_or_else(|| {
-            args.iter_mut().for_each(|arg| *arg = self.known.settle(arg));
+            args.iter_mut().for_each(|arg| *arg = self.known.finalize(arg));
             let signature = match call.member {
                 true => format!("{}.({})", args[0], joined(&args[1..])),
                 false => format!("({})", joined(&args)),

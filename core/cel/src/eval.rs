@@ -280,14 +280,14 @@ impl<'a> Evaluator<'a> {
             Value::List(list) => {
                 for (at, item) in list.items.iter().enumerate() {
                     let first = if has_two { Value::Int(at as i64) } else { item.clone() };
-                    if !self.turn(loop_, depth, first, item)? {
+                    if !self.run_iteration(loop_, depth, first, item)? {
                         break;
                     }
                 }
             }
             Value::Map(map) => {
                 for (key, value) in &**map {
-                    if !self.turn(loop_, depth, key.into(), value)? {
+                    if !self.run_iteration(loop_, depth, key.into(), value)? {
                         break;
                     }
                 }
@@ -301,7 +301,7 @@ impl<'a> Evaluator<'a> {
     }
 
     /// Runs one iteration of a comprehension, and returns whether to continue.
-    fn turn(
+    fn run_iteration(
         &mut self,
         loop_: &'a Comprehension,
         depth: usize,
@@ -376,10 +376,7 @@ fn has(operand: &Value, field: &Value) -> bool {
     }
 }
 
-/// What a list or a map has there.
-///
-/// # Errors
-/// When it is no index for a list.
+/// The element at an index or key. Fails if the key is no valid list index.
 fn find(value: &Value, key: &Value) -> Result<Option<Value>, Error> {
     match value {
         Value::Map(map) => Ok(Key::of(key).and_then(|key| map.get(&key).cloned())),

@@ -73,10 +73,7 @@ fn blank(text: &str) -> usize {
     }
 }
 
-/// What the text begins with, and its length.
-///
-/// # Errors
-/// How far it was read until it was no token any more.
+/// The first token and its length. The error is the length of the invalid prefix.
 fn token(text: &str) -> Result<(Kind, usize), usize> {
     let first = text.chars().next().map_or(0, char::len_utf8);
     if let Some((prefix, is_raw, is_bytes)) = quoted(text) {
@@ -180,10 +177,7 @@ fn escape(text: &str) -> Result<usize, usize> {
     Ok(at)
 }
 
-/// What a literal of text says.
-///
-/// # Errors
-/// When it names a character that there is none of.
+/// The value of a string literal. Fails on an escape that is no valid code point.
 pub(crate) fn text_of(literal: &str) -> Result<String, String> {
     let mut text = String::new();
     for part in parts(literal) {
@@ -196,10 +190,7 @@ pub(crate) fn text_of(literal: &str) -> Result<String, String> {
     Ok(text)
 }
 
-/// What a literal of bytes says.
-///
-/// # Errors
-/// When it names a character by its number.
+/// The value of a bytes literal. Fails on a Unicode escape.
 pub(crate) fn bytes_of(literal: &str) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     for part in parts(literal) {

@@ -41,7 +41,7 @@ fn lines(text: &str) -> impl Iterator<Item = &str> {
     text.lines().filter(|line| !line.is_empty() && !line.starts_with("# "))
 }
 
-fn judge(line: &str) -> Result<(), String> {
+fn check_case(line: &str) -> Result<(), String> {
     let (source, wanted) = line.rsplit_once(" => ").unwrap_or((line, "true"));
     let found = run(source);
     if let Some(why) = wanted.strip_prefix('!') {
@@ -55,20 +55,20 @@ fn judge(line: &str) -> Result<(), String> {
     if is_same { Ok(()) } else { Err(format!("{found}")) }
 }
 
-fn judge_all(text: &str) {
-    let wrong = |line| judge(line).err().map(|found| format!("{line}\n    {found}\n"));
+fn check_cases(text: &str) {
+    let wrong = |line| check_case(line).err().map(|found| format!("{line}\n    {found}\n"));
     let wrong: Vec<String> = lines(text).filter_map(wrong).collect();
     assert!(wrong.is_empty(), "{} are wrong:\n{}", wrong.len(), wrong.concat());
 }
 
 #[test]
 fn cel_conformance_cases_pass() {
-    judge_all(include_str!("../tests/conformance.txt"));
+    check_cases(include_str!("../tests/conformance.txt"));
 }
 
 #[test]
 fn cel_libraries_match_kubernetes() {
-    judge_all(include_str!("../tests/libraries.txt"));
+    check_cases(include_str!("../tests/libraries.txt"));
 }
 
 /// `EXPRESSION => MIN..MAX [COST] [| NAME: TYPE; … | PATH SIZE; …]`

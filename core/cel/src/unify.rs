@@ -124,7 +124,7 @@ impl Substitution {
     }
 
     /// The final type, with `dyn` for unbound variables.
-    pub(crate) fn settle(&mut self, ty: &Type) -> Type {
+    pub(crate) fn finalize(&mut self, ty: &Type) -> Type {
         settled(&self.resolve(ty))
     }
 

@@ -52,7 +52,7 @@ fn pod(node: usize) -> Value {
 fn work(sim: &mut Sim) {
     let jobs: Vec<WorkItem> = std::iter::from_fn(|| sim.engine.poll(sim.now, 0)).collect();
     for job in jobs {
-        let done = sim.carry_out(job);
+        let done = sim.execute(job);
         sim.engine.finish(&done.job, done.outcome, sim.now);
     }
 }

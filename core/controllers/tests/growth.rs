@@ -1,4 +1,4 @@
-//! What a change costs the controllers does not depend on how much else there is.
+//! Tests that the cost of a change does not depend on the number of other objects.
 
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_reconcile_core::Config;
@@ -83,7 +83,7 @@ fn cluster(size: usize) -> Sim {
     sim
 }
 
-/// What happens to it, and how many objects the controllers visit for each.
+/// Makes several changes, and returns the number of objects that the controllers visit for each.
 fn costs(sim: &mut Sim) -> Vec<(&'static str, u64)> {
     let mut costs = Vec::new();
     let mut step = |what, change: &dyn Fn(&mut Sim)| {
@@ -139,7 +139,7 @@ fn reconcile_cost_does_not_grow_with_cluster_size() {
     assert!(grown.is_empty(), "{grown:#?}");
 }
 
-/// What it costs to give a load balancer address and to take one back, where so many are given.
+/// The cost of assigning and of releasing a load balancer address, with `given` addresses in use.
 fn costs_of_addresses(given: usize) -> [u64; 2] {
     let config = Config { kinds: sim::kinds(), ..Config::default() };
     let mut sim = Sim::new(knarr_controllers_core::all(&config));

@@ -1,4 +1,4 @@
-//! What one NetworkPolicy may make of a cluster's Pods.
+//! Tests the limits on the work that one NetworkPolicy causes.
 
 use serde_json::{Value, json};
 

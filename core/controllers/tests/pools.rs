@@ -98,7 +98,7 @@ fn play(sim: &mut Sim, act: &Act) {
                     _ => true,
                 };
                 if job.plan.stages.iter().flatten().all(is_there) {
-                    let done = sim.carry_out(job);
+                    let done = sim.execute(job);
                     sim.engine.finish(&done.job, done.outcome, sim.now);
                 } else {
                     let outcome = knarr_reconcile_core::Outcome::Failed(Vec::new(), None);

@@ -1,4 +1,4 @@
-//! What a rolling update promises at every single write, over many sizes and bounds.
+//! Tests the invariants of a rolling update after every write, over many sizes and bounds.
 
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_reconcile_core::Config;

@@ -16,7 +16,7 @@ pub struct Finding {
     pub causes: Vec<Finding>,
     /// Commands or described changes, the smallest first.
     pub remedies: Vec<String>,
-    /// What was not checked, when no problem was found.
+    /// The checks that were not possible, if no problem was found.
     pub unchecked: Vec<String>,
     /// Whether it says that an object has no known problem.
     pub is_healthy: bool,

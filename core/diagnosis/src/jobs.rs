@@ -20,7 +20,7 @@ fn is_finished(job: &Object<'_>) -> bool {
 }
 
 /// The problem of a Job; `None` if it is complete or runs normally.
-pub(crate) fn trouble(job: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+pub(crate) fn job_problem(job: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     if job.condition_is("Complete", "True").is_some() {
         return None;
     }
@@ -64,7 +64,7 @@ pub(crate) fn cron_job(cron: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
     jobs.sort_by_key(|job| core::cmp::Reverse(job.text("/metadata/creationTimestamp")));
     // A run that has only just begun does not clear the failure of the one before.
     let finished = jobs.iter().position(is_finished).map_or(jobs.len(), |at| at + 1);
-    let last = jobs[..finished].iter().find_map(|job| trouble(job, cluster));
+    let last = jobs[..finished].iter().find_map(|job| job_problem(job, cluster));
     if let Some(last) = last {
         return Some(cron.finding("has not completed its last Job").because([last]));
     }

@@ -114,7 +114,7 @@ const EXPLAINERS: &[(&str, Explainer, &str)] = &[
         "its headless Service, while all Pods are ready",
     ),
     ("daemonsets.apps", workloads::daemon_set, ""),
-    ("jobs.batch", jobs::trouble, "whether a Job that is still running will complete"),
+    ("jobs.batch", jobs::job_problem, "whether a Job that is still running will complete"),
     ("cronjobs.batch", jobs::cron_job, ""),
     ("horizontalpodautoscalers.autoscaling", autoscaling::explain, ""),
     ("poddisruptionbudgets.policy", disruption::explain, ""),

@@ -33,7 +33,7 @@ pub(crate) fn explain(namespace: &Object<'_>, cluster: &Snapshot) -> Option<Find
     let contents = CONTENTS.into_iter().flat_map(|resource| {
         let objects = cluster.objects(resource, namespace.name());
         objects.filter(|it| !has_checked_owner(it)).filter_map(move |object| match resource {
-            JOBS => jobs::trouble(&object, cluster),
+            JOBS => jobs::job_problem(&object, cluster),
             _ => crate::explain(&resource.to_string(), &object, cluster),
         })
     });

@@ -70,7 +70,7 @@ fn failed(pod: &Object<'_>, cluster: &Snapshot) -> Finding {
     let [reason, message] = ["/status/reason", "/status/message"].map(|at| pod.text(at));
     if reason.is_empty() {
         let ended = container::all(pod).filter_map(|it| it.failure(cluster));
-        return finding.because(ended).because(surroundings(pod, cluster));
+        return finding.because(ended).because(environment_problems(pod, cluster));
     }
     let cause = Finding::new(format!("{reason}: {message}"));
     finding.because([match reason {
@@ -106,7 +106,7 @@ fn on_node(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     causes.extend(unexplained.filter_map(|container| container.explain(cluster)));
     causes.extend(outlived(pod, &containers));
     if containers.iter().any(Container::has_run) {
-        causes.extend(surroundings(pod, cluster));
+        causes.extend(environment_problems(pod, cluster));
     }
     if causes.is_empty() && is_waiting {
         causes.extend(volumes::of_pod(pod, cluster));
@@ -126,7 +126,7 @@ fn on_node(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
 }
 
 /// Problems with the network or its permissions that may be why a Pod's programs fail.
-fn surroundings(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
+fn environment_problems(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let mut causes = hosts::unreachable(pod, cluster);
     causes.extend(network_policy::blocked_dns(pod, cluster));
     let name = pod.text("/spec/serviceAccountName");

@@ -31,7 +31,7 @@ pub(crate) fn of_pod(spec: &Value) -> Vec<Finding> {
         let limits = pairs(limits).map(|pair| ("limits", pair));
         let all = limits.chain(requests.map(|pair| ("requests", pair)));
         all.filter_map(move |(field, (name, amount))| {
-            slip(&format!("{owner}resources.{field}.{name}"), name, amount)
+            unit_mistake(&format!("{owner}resources.{field}.{name}"), name, amount)
         })
     });
     each.collect()
@@ -40,10 +40,12 @@ pub(crate) fn of_pod(spec: &Value) -> Vec<Finding> {
 /// The slips in a map of sizes, such as a quota's `hard`.
 pub(crate) fn of_sizes(field: &str, list: &Value) -> Vec<Finding> {
     let sizes = pairs(list).filter(|(name, _)| !name.ends_with("cpu"));
-    sizes.filter_map(|(name, amount)| slip(&format!("{field}.{name}"), name, amount)).collect()
+    sizes
+        .filter_map(|(name, amount)| unit_mistake(&format!("{field}.{name}"), name, amount))
+        .collect()
 }
 
-fn slip(field: &str, resource: &str, amount: &str) -> Option<Finding> {
+fn unit_mistake(field: &str, resource: &str, amount: &str) -> Option<Finding> {
     let quantity: Quantity = amount.parse().ok().filter(|it: &Quantity| it.signum() > 0)?;
     let (whole, milli) = (quantity.value(), quantity.milli_value());
     let unit = if resource.ends_with("memory") { "Mi" } else { "Gi" };

@@ -54,7 +54,7 @@ fn last_check(tree: &Value) -> String {
     }
 }
 
-/// What needs an operator: corruption alarms, and callers that may be a second cluster.
+/// Conditions that need an operator: corruption alarms, and callers that may be a second cluster.
 fn warnings(tree: &Value) -> String {
     let list = |name: &str| tree[name].as_array().into_iter().flatten();
     let alarms = list("members").filter_map(|member| {

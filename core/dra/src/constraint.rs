@@ -30,7 +30,7 @@ impl<'a> Constraint<'a> {
     }
 
     /// Whether it applies to a request, by its own name or by its parent's.
-    fn concerns(&self, request: &str) -> bool {
+    fn applies_to(&self, request: &str) -> bool {
         let base = request.split_once('/').map_or(request, |(base, _)| base);
         let mut requests = self.fields.requests.iter();
         self.fields.requests.is_empty() || requests.any(|own| **own == *request || **own == *base)
@@ -38,7 +38,7 @@ impl<'a> Constraint<'a> {
 
     /// Adds a device if it satisfies the constraint.
     pub(crate) fn add(&mut self, request: &str, device: &'a Device) -> bool {
-        if !self.concerns(request) {
+        if !self.applies_to(request) {
             return true;
         }
         let (name, is_match) = match &self.fields.match_attribute {
@@ -57,7 +57,7 @@ impl<'a> Constraint<'a> {
 
     /// Removes the device that was added last.
     pub(crate) fn remove(&mut self, request: &str) {
-        if self.concerns(request) {
+        if self.applies_to(request) {
             self.chosen.pop();
         }
     }

@@ -119,16 +119,16 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
             steps.take(0)?;
             step = match step {
                 Step::Done => return Ok(Some(self.chosen)),
-                Step::Forward(at) => self.go_on(at, &mut choices, steps)?,
+                Step::Forward(at) => self.advance(at, &mut choices, steps)?,
                 Step::Back(failure) => match choices.pop() {
                     None => return Ok(None),
-                    Some(choice) => self.go_back(choice, failure, &mut choices, steps)?,
+                    Some(choice) => self.backtrack(choice, failure, &mut choices, steps)?,
                 },
             }
         }
     }
 
-    fn go_on(
+    fn advance(
         &mut self,
         at: Position,
         choices: &mut Vec<Choice>,
@@ -156,14 +156,14 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
         let Some(candidate) = all.as_ref().map(|all| all[at.device]) else {
             return self.choose(at, Location::default(), choices, steps);
         };
-        if !self.take(&at, candidate)? {
+        if !self.choose_device(&at, candidate)? {
             return Ok(Step::Back(Failure::NoDevice));
         }
         choices.push(Choice::Device(at, None));
         Ok(Step::Forward(Position { device: at.device + 1, ..at }))
     }
 
-    fn go_back(
+    fn backtrack(
         &mut self,
         choice: Choice,
         failure: Failure,
@@ -177,7 +177,7 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
                 Ok(self.alternative(at, tried + 1, all_too_many, choices))
             }
             Choice::Device(at, next) => {
-                self.give_back(at.claim);
+                self.undo_choice(at.claim);
                 match next.filter(|_| failure == Failure::NoDevice) {
                     Some(next) => self.choose(at, next, choices, steps),
                     None => Ok(Step::Back(failure)),
@@ -214,7 +214,7 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
             steps.take(0)?;
             if self.is_free(&at, &candidate)
                 && self.is_selectable(&at, here, &candidate, steps)?
-                && self.take(&at, candidate)?
+                && self.choose_device(&at, candidate)?
             {
                 choices.push(Choice::Device(at, Some(next)));
                 return Ok(Step::Forward(Position { device: at.device + 1, ..at }));
@@ -286,7 +286,7 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
     ///
     /// # Errors
     /// It is one of all that are asked for, and a constraint forbids it.
-    fn take(&mut self, at: &Position, candidate: Candidate<'a>) -> Result<bool, String> {
+    fn choose_device(&mut self, at: &Position, candidate: Candidate<'a>) -> Result<bool, String> {
         let (device, request) = (candidate.device, self.request(at).request);
         let fields = &device.fields;
         let is_tainted = fields.taints.iter().any(|taint| {
@@ -308,7 +308,7 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
         }
         if !self.constrain(at, &candidate) {
             if takes_counters {
-                self.give_counters_back(&candidate);
+                self.release_counters(&candidate);
             }
             let claim = &self.claims[at.claim];
             return match self.request(at).all {
@@ -352,12 +352,12 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
         }
         let is_enough = counters.values().all(|left| left.signum() >= 0);
         if !is_enough {
-            self.give_counters_back(candidate);
+            self.release_counters(candidate);
         }
         is_enough
     }
 
-    fn give_counters_back(&mut self, candidate: &Candidate<'a>) {
+    fn release_counters(&mut self, candidate: &Candidate<'a>) {
         for (counter, amount) in consumption(candidate.device) {
             if let Some(left) = self.pools[candidate.pool].counters.get_mut(&counter) {
                 *left = &*left + amount;
@@ -366,7 +366,7 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
     }
 
     /// Undoes a claim's last choice.
-    fn give_back(&mut self, claim: usize) {
+    fn undo_choice(&mut self, claim: usize) {
         let Some(chosen) = self.chosen[claim].pop() else { return };
         let id = &chosen.candidate.device.id;
         if let Some(claims) = self.taken.get_mut(id) {
@@ -376,7 +376,7 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
             }
         }
         if chosen.takes_counters {
-            self.give_counters_back(&chosen.candidate);
+            self.release_counters(&chosen.candidate);
         }
         let data = &mut self.claims[claim];
         let request = &*data.requests[chosen.request][chosen.alternative].request.name;

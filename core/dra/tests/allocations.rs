@@ -1,5 +1,5 @@
-//! What upstream's allocator of v1.36.2 makes of the cases of its own tests, with the features that
-//! are on by default: a case and its answer a line.
+//! Compares with upstream's allocator (v1.36.2) on the cases of its own tests, with default feature
+//! gates. Each line has a case and its result.
 
 use knarr_api_core::json::elements;
 use knarr_dra_core::{

@@ -1,5 +1,5 @@
-//! What selectors may cost, and what is wrong with some: the expected values are those of
-//! upstream's own tests of v1.36.2 (`cel/compile_test.go`).
+//! Tests the cost limit and the errors of selectors. The expected values are from upstream's
+//! `cel/compile_test.go` (v1.36.2).
 
 use knarr_dra_core::{CheckError, Selector};
 

@@ -89,11 +89,11 @@ pub struct Kms {
     /// `unix:///path` of its socket.
     pub endpoint: String,
     /// How long a call may take.
-    #[serde(default = "three_seconds", deserialize_with = "duration")]
+    #[serde(default = "default_timeout", deserialize_with = "duration")]
     pub timeout: Duration,
 }
 
-fn three_seconds() -> Duration {
+fn default_timeout() -> Duration {
     Duration::from_secs(3)
 }
 

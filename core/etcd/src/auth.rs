@@ -384,7 +384,7 @@ impl Auth {
 
     fn role_grant(&self, name: &str, permission: Option<Permission>) -> Result<Role, AuthError> {
         let permission = permission.ok_or(AuthError::PermissionNotGiven)?;
-        if !permission.makes_sense() {
+        if !permission.is_valid() {
             return Err(AuthError::InvalidAuthMgmt);
         }
         let mut role = self.role(name)?.clone();
@@ -463,7 +463,7 @@ impl Permission {
         self.key == other.key && self.range_end == other.range_end
     }
 
-    fn makes_sense(&self) -> bool {
+    fn is_valid(&self) -> bool {
         let end = &self.range_end[..];
         PermissionType::try_from(self.grade).is_ok()
             && !self.key.is_empty()

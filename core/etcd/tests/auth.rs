@@ -1,5 +1,5 @@
 //! Golden scripts of users, roles and permissions: `> ` lines are commands, the lines below them
-//! the answers. `KNARR_BLESS=1` writes the answers anew.
+//! the answers. `KNARR_BLESS=1` rewrites the answers.
 
 use std::fmt::Write as _;
 

@@ -40,7 +40,7 @@ fn read(bytes: &[u8]) -> Result<Buckets, String> {
     Ok(buckets)
 }
 
-/// What bbolt's check demands: every page below the high-water mark belongs to one tree, once.
+/// bbolt's consistency check: every page below the high-water mark belongs to one tree, once.
 fn check_pages(bytes: &[u8]) {
     let number = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap());
     let mut seen = vec![false; bytes.len() / PAGE];

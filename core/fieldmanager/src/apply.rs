@@ -142,7 +142,7 @@ impl FieldManager<'_> {
         if let Some(last) = &last {
             new = self.prune(new, last, &own, &others);
         }
-        self.take(live, &new, &mut others, mode)?;
+        self.remove_from_managers(live, &new, &mut others, mode)?;
         strip(&mut own.fields);
         own.time = match new == *live {
             true => last.and_then(|last| last.time),

@@ -118,7 +118,7 @@ impl FieldManager<'_> {
                     &empty
                 }
             };
-            self.note(live, new, &mut entries, manager);
+            self.transfer_changes(live, new, &mut entries, manager);
         }
         set_managed_fields(new, entries);
     }
@@ -149,9 +149,11 @@ impl FieldManager<'_> {
     }
 
     /// Transfers the fields that differ between two objects to `manager`.
-    fn note(&self, old: &Value, new: &Value, entries: &mut Vec<Entry>, manager: &str) {
+    fn transfer_changes(&self, old: &Value, new: &Value, entries: &mut Vec<Entry>, manager: &str) {
         self.reconcile(entries);
-        let Ok(comparison) = self.take(old, new, entries, Mode::Force) else { return };
+        let Ok(comparison) = self.remove_from_managers(old, new, entries, Mode::Force) else {
+            return;
+        };
         let entry = self.entry(manager, comparison.changed, Some(self.now.to_owned()));
         if !entry.fields.is_empty() {
             match entries.iter_mut().find(|earlier| earlier.is(&entry)) {
@@ -190,7 +192,7 @@ impl FieldManager<'_> {
     }
 
     /// Removes the changed fields from their managers, or returns those managers as conflicts.
-    fn take(
+    fn remove_from_managers(
         &self,
         old: &Value,
         new: &Value,

@@ -231,7 +231,7 @@ impl Rule {
             && match request.path {
                 Some(path) => {
                     let mut rules = self.non_resource_rules.iter();
-                    rules.any(|rule| has(&rule.verbs, request.verb) && rule.leads_to(path))
+                    rules.any(|rule| has(&rule.verbs, request.verb) && rule.matches_path(path))
                 }
                 None => self.resource_rules.iter().any(|rule| rule.matches(request)),
             }
@@ -252,7 +252,7 @@ impl Subject {
 
 impl NonResourceRule {
     /// A path also matches everything below it.
-    fn leads_to(&self, path: &str) -> bool {
+    fn matches_path(&self, path: &str) -> bool {
         self.urls.iter().any(|url| {
             let below = path.strip_prefix(url.trim_end_matches('*').trim_end_matches('/'));
             url == "*" || below.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))

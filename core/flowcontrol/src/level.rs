@@ -52,7 +52,7 @@ struct Queue {
 
 /// A waiting or executing request.
 #[derive(Clone, Debug)]
-struct Guest {
+struct Occupant {
     schema: String,
     work: Work,
     queue: Option<usize>,
@@ -75,7 +75,7 @@ pub(crate) struct Level {
     pub(crate) taken: u32,
     pub(crate) waiting: usize,
     queues: Vec<Queue>,
-    guests: BTreeMap<Ticket, Guest>,
+    guests: BTreeMap<Ticket, Occupant>,
     /// The virtual time, and the real time of its last update.
     virtual_time: f64,
     at: f64,
@@ -96,7 +96,7 @@ impl Level {
     }
 
     /// Advances virtual time, more slowly when more queues share the seats.
-    fn pass(&mut self, now: f64, limit: u32) {
+    fn advance_time(&mut self, now: f64, limit: u32) {
         let busy = self.queues.iter().filter(|queue| !queue.is_idle());
         let (count, wanted) = busy.fold((0u32, 0u32), |(count, seats), queue| {
             (count + 1, seats + queue.seats + queue.waiting_seats)
@@ -108,7 +108,7 @@ impl Level {
         self.at = now;
     }
 
-    /// Admits a request, and returns whether it runs at once. If not, [`Level::call`] dispatches it
+    /// Admits a request, and returns whether it runs at once. If not, [`Level::dispatch`] dispatches it
     /// later.
     pub(crate) fn enter(
         &mut self,
@@ -117,13 +117,13 @@ impl Level {
         (now, limit): (f64, u32),
     ) -> Result<bool, Refusal> {
         let (schema, seats) = (flow.schema.clone(), work.seats());
-        let mut guest = Guest { schema, work, queue: None, since: None, lingers: false };
+        let mut guest = Occupant { schema, work, queue: None, since: None, lingers: false };
         match self.limited.as_ref().map(Limited::queuing) {
             None => guest.since = Some(now),
             Some(None) if self.has_room(seats, limit) => guest.since = Some(now),
             Some(None) => return Err(Refusal::ConcurrencyLimit),
             Some(Some(queuing)) => {
-                self.pass(now, limit);
+                self.advance_time(now, limit);
                 let at = self.queue_of(flow, queuing).ok_or(Refusal::QueueFull)?;
                 let queue = &mut self.queues[at];
                 if queue.is_idle() {
@@ -156,7 +156,7 @@ impl Level {
     }
 
     /// Dispatches the next request, if it fits.
-    pub(crate) fn call(&mut self, now: f64, limit: u32) -> Option<Ticket> {
+    pub(crate) fn dispatch(&mut self, now: f64, limit: u32) -> Option<Ticket> {
         if self.waiting == 0 {
             return None;
         }
@@ -166,7 +166,7 @@ impl Level {
         if !self.has_room(seats, limit) {
             return None;
         }
-        self.pass(now, limit);
+        self.advance_time(now, limit);
         let queue = &mut self.queues[at];
         queue.waiting.pop_front();
         queue.waiting_seats -= seats;
@@ -185,7 +185,7 @@ impl Level {
     /// Finishes or cancels a request. For one that lingers, returns the seconds after which to call
     /// this again.
     pub(crate) fn leave(&mut self, ticket: Ticket, (now, limit): (f64, u32)) -> Option<f64> {
-        self.pass(now, limit);
+        self.advance_time(now, limit);
         let guest = self.guests.get_mut(&ticket)?;
         let mut queue = guest.queue.map(|at| &mut self.queues[at]);
         let (Work { initial, lingers, .. }, seats) = (guest.work, guest.work.seats());

@@ -96,7 +96,7 @@ impl Seats {
     ///
     /// # Errors
     /// Why it is not taken in.
-    pub fn arrive(&mut self, flow: &Flow, work: Work, now: f64) -> Result<Ticket, Refusal> {
+    pub fn enqueue(&mut self, flow: &Flow, work: Work, now: f64) -> Result<Ticket, Refusal> {
         self.next += 1;
         let (ticket, limit) = (self.next, self.limit(&flow.level));
         let level = self.levels.entry(flow.level.clone()).or_default();
@@ -120,14 +120,14 @@ impl Seats {
     }
 
     /// The tickets to dispatch, after a request arrived or left.
-    pub fn call(&mut self, now: f64) -> Vec<Ticket> {
+    pub fn dispatch(&mut self, now: f64) -> Vec<Ticket> {
         let mut called = mem::take(&mut self.called);
         let waiting = self.levels.iter().filter(|(_, level)| level.waiting > 0);
         let waiting: Vec<String> = waiting.map(|(name, _)| name.to_owned()).collect();
         for name in waiting {
             loop {
                 let limit = self.limit(&name);
-                let next = self.levels.get_mut(&name).and_then(|level| level.call(now, limit));
+                let next = self.levels.get_mut(&name).and_then(|level| level.dispatch(now, limit));
                 let Some(next) = next else { break };
                 called.push(next);
             }
@@ -203,23 +203,23 @@ mod tests {
         let exempt = json!({"type": "Exempt", "exempt": {}});
         let mut seats = seats(2, &[("a", limited(1, 0, queuing)), ("b", reject), ("c", exempt)]);
         let (a, b, c) = (flow("a", "x"), flow("b", "x"), flow("c", "x"));
-        let first = seats.arrive(&a, reads(1), 0.0).unwrap();
-        assert_eq!(seats.call(0.0), [first]);
-        let second = seats.arrive(&a, reads(1), 0.0).unwrap();
-        assert!(seats.call(0.0).is_empty());
-        assert_eq!(seats.arrive(&a, reads(1), 0.0), Err(Refusal::QueueFull));
-        let other = seats.arrive(&b, reads(1), 0.0).unwrap();
-        assert_eq!(seats.arrive(&b, reads(1), 0.0), Err(Refusal::ConcurrencyLimit));
-        let free = [(); 9].map(|()| seats.arrive(&c, reads(5), 0.0).unwrap());
-        assert_eq!(seats.call(0.0), [&[other][..], &free].concat());
+        let first = seats.enqueue(&a, reads(1), 0.0).unwrap();
+        assert_eq!(seats.dispatch(0.0), [first]);
+        let second = seats.enqueue(&a, reads(1), 0.0).unwrap();
+        assert!(seats.dispatch(0.0).is_empty());
+        assert_eq!(seats.enqueue(&a, reads(1), 0.0), Err(Refusal::QueueFull));
+        let other = seats.enqueue(&b, reads(1), 0.0).unwrap();
+        assert_eq!(seats.enqueue(&b, reads(1), 0.0), Err(Refusal::ConcurrencyLimit));
+        let free = [(); 9].map(|()| seats.enqueue(&c, reads(5), 0.0).unwrap());
+        assert_eq!(seats.dispatch(0.0), [&[other][..], &free].concat());
         seats.leave(first, 1.0);
-        assert_eq!(seats.call(1.0), [second]);
+        assert_eq!(seats.dispatch(1.0), [second]);
         // A cancelled request frees its place in the queue.
-        let third = seats.arrive(&a, reads(1), 1.0).unwrap();
+        let third = seats.enqueue(&a, reads(1), 1.0).unwrap();
         seats.leave(third, 1.0);
-        let fourth = seats.arrive(&a, reads(1), 1.0).unwrap();
+        let fourth = seats.enqueue(&a, reads(1), 1.0).unwrap();
         seats.leave(second, 1.0);
-        assert_eq!(seats.call(1.0), [fourth]);
+        assert_eq!(seats.dispatch(1.0), [fourth]);
     }
 
     #[test]
@@ -228,13 +228,13 @@ mod tests {
         let mut seats =
             seats(20, &[("a", limited(1, 0, queuing())), ("b", limited(1, 50, queuing()))]);
         for _ in 0..20 {
-            seats.arrive(&flow("a", "x"), reads(1), 0.0).unwrap();
+            seats.enqueue(&flow("a", "x"), reads(1), 0.0).unwrap();
         }
-        assert_eq!(seats.call(0.0).len(), 15, "ten of its own and half of the others");
+        assert_eq!(seats.dispatch(0.0).len(), 15, "ten of its own and half of the others");
         for _ in 0..20 {
-            seats.arrive(&flow("b", "x"), reads(1), 0.0).unwrap();
+            seats.enqueue(&flow("b", "x"), reads(1), 0.0).unwrap();
         }
-        assert_eq!(seats.call(0.0).len(), 10, "what is its own is there at once");
+        assert_eq!(seats.dispatch(0.0).len(), 10, "what is its own is there at once");
     }
 
     #[test]
@@ -248,14 +248,14 @@ mod tests {
         assert_eq!(write(1000, 5), Work { initial: 1, last: 5, lingers: 0.1 });
         let queuing = json!({"queues": 1, "handSize": 1, "queueLengthLimit": 9});
         let mut seats = seats(4, &[("a", limited(1, 0, queuing))]);
-        let wide = seats.arrive(&flow("a", "x"), write(40, 4), 0.0).unwrap();
-        assert_eq!(seats.call(0.0), [wide]);
-        let next = seats.arrive(&flow("a", "y"), reads(1), 0.0).unwrap();
-        assert!(seats.call(0.0).is_empty());
+        let wide = seats.enqueue(&flow("a", "x"), write(40, 4), 0.0).unwrap();
+        assert_eq!(seats.dispatch(0.0), [wide]);
+        let next = seats.enqueue(&flow("a", "y"), reads(1), 0.0).unwrap();
+        assert!(seats.dispatch(0.0).is_empty());
         assert_eq!(seats.leave(wide, 1.0), Some(0.005));
-        assert!(seats.call(1.0).is_empty());
+        assert!(seats.dispatch(1.0).is_empty());
         assert_eq!(seats.leave(wide, 1.005), None);
-        assert_eq!(seats.call(1.005), [next]);
+        assert_eq!(seats.dispatch(1.005), [next]);
         assert_eq!(seats.leave(next, 2.0), None);
         assert!(seats.figures().is_empty());
     }
@@ -268,13 +268,13 @@ mod tests {
             [("a", limited(1, 0, queuing())), ("b", limited(1, 100, queuing())), ("c", exempt)];
         let mut seats = seats(20, &levels);
         for _ in 0..6 {
-            seats.arrive(&flow("c", "x"), reads(1), 0.0).unwrap();
+            seats.enqueue(&flow("c", "x"), reads(1), 0.0).unwrap();
         }
-        assert_eq!(seats.call(0.0).len(), 6);
+        assert_eq!(seats.dispatch(0.0).len(), 6);
         for _ in 0..20 {
-            seats.arrive(&flow("a", "x"), reads(1), 0.0).unwrap();
+            seats.enqueue(&flow("a", "x"), reads(1), 0.0).unwrap();
         }
-        assert_eq!(seats.call(0.0).len(), 14, "ten of its own and what is left of the others'");
+        assert_eq!(seats.dispatch(0.0).len(), 14, "ten of its own and what is left of the others'");
         let exempt = ("c".to_owned(), "s".to_owned());
         assert_eq!(seats.figures()[&exempt].executing_requests, 6);
     }
@@ -296,13 +296,13 @@ mod tests {
             });
             for _ in 0..4 {
                 // Requests beyond its queues are rejected.
-                let _ = seats.arrive(&flow("a", "flood"), reads(1), now);
+                let _ = seats.enqueue(&flow("a", "flood"), reads(1), now);
             }
             if tick % 20 == 0 {
                 let who = format!("small{}", tick % 7);
-                small.insert(seats.arrive(&flow("a", &who), reads(1), now).unwrap(), now);
+                small.insert(seats.enqueue(&flow("a", &who), reads(1), now).unwrap(), now);
             }
-            for ticket in seats.call(now) {
+            for ticket in seats.dispatch(now) {
                 let is_small = small.remove(&ticket).is_some();
                 running.push((now + if is_small { 0.02 } else { 0.2 }, ticket));
             }

@@ -125,7 +125,7 @@ impl<C> Router<C> {
         one.name == other.name || is_same_service && is_same_port()
     }
 
-    /// What the status of an Ingress says about its `auth-url`.
+    /// The problem with an Ingress's `auth-url`, for its status.
     pub(crate) fn auth_problem(&self, offer: &Offer<C>) -> Option<AuthProblem> {
         let (mut failure, mut warning, mut is_total) = (None, None, true);
         for ((name, port), claim) in offer.claims.iter().filter(|it| it.1.role != Role::Canary) {

@@ -4,7 +4,7 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use crate::facts::ListenerSpec;
-use crate::listeners::spoken;
+use crate::listeners::supported_protocol;
 use crate::router::Protocol;
 
 /// An index of listeners for conflict checks, whose cost does not grow with their number.
@@ -20,7 +20,7 @@ impl<'a> Listeners<'a> {
     /// A listener's port, protocol and hostname; `None` for an unknown protocol. UDP ports are
     /// separate from TCP ones.
     fn place(spec: &ListenerSpec) -> Option<(Place, Wanted<'_>)> {
-        let protocol = spoken(spec)?.protocol;
+        let protocol = supported_protocol(spec)?.protocol;
         let host = spec.hostname.as_deref().unwrap_or_default();
         let host = host.strip_prefix('*').unwrap_or(host);
         Some(((spec.port, protocol == Protocol::Udp), (protocol, host)))

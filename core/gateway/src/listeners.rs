@@ -23,7 +23,7 @@ use crate::status::{Condition, INSECURE, OVERLAPPING};
 use crate::table::Terms;
 
 /// A supported listener protocol.
-pub(crate) struct Spoken {
+pub(crate) struct SupportedProtocol {
     name: &'static str,
     mode: &'static str,
     pub(crate) protocol: Protocol,
@@ -33,13 +33,28 @@ pub(crate) struct Spoken {
 
 const HTTP_ROUTES: &[Kind] = &[Kind::HttpRoute, Kind::GrpcRoute];
 
-const PROTOCOLS: [Spoken; 6] = [
-    Spoken { name: "HTTP", mode: "", protocol: Protocol::Http, kinds: HTTP_ROUTES },
-    Spoken { name: "HTTPS", mode: "Terminate", protocol: Protocol::Tls, kinds: HTTP_ROUTES },
-    Spoken { name: "TLS", mode: "Terminate", protocol: Protocol::Tls, kinds: &[Kind::TlsRoute] },
-    Spoken { name: "TLS", mode: "Passthrough", protocol: Protocol::Tls, kinds: &[Kind::TlsRoute] },
-    Spoken { name: "TCP", mode: "", protocol: Protocol::Tcp, kinds: &[Kind::TcpRoute] },
-    Spoken { name: "UDP", mode: "", protocol: Protocol::Udp, kinds: &[Kind::UdpRoute] },
+const PROTOCOLS: [SupportedProtocol; 6] = [
+    SupportedProtocol { name: "HTTP", mode: "", protocol: Protocol::Http, kinds: HTTP_ROUTES },
+    SupportedProtocol {
+        name: "HTTPS",
+        mode: "Terminate",
+        protocol: Protocol::Tls,
+        kinds: HTTP_ROUTES,
+    },
+    SupportedProtocol {
+        name: "TLS",
+        mode: "Terminate",
+        protocol: Protocol::Tls,
+        kinds: &[Kind::TlsRoute],
+    },
+    SupportedProtocol {
+        name: "TLS",
+        mode: "Passthrough",
+        protocol: Protocol::Tls,
+        kinds: &[Kind::TlsRoute],
+    },
+    SupportedProtocol { name: "TCP", mode: "", protocol: Protocol::Tcp, kinds: &[Kind::TcpRoute] },
+    SupportedProtocol { name: "UDP", mode: "", protocol: Protocol::Udp, kinds: &[Kind::UdpRoute] },
 ];
 
 /// A resolved listener.
@@ -288,7 +303,7 @@ fn addresses(
 }
 
 /// A listener's protocol; `None` if it is unsupported.
-pub(crate) fn spoken(spec: &ListenerSpec) -> Option<&'static Spoken> {
+pub(crate) fn supported_protocol(spec: &ListenerSpec) -> Option<&'static SupportedProtocol> {
     let mode = spec.tls.as_ref().and_then(|tls| tls.mode.as_deref());
     let usual = if matches!(&*spec.protocol, "HTTPS" | "TLS") { "Terminate" } else { "" };
     let mode = mode.unwrap_or(usual);
@@ -302,7 +317,7 @@ fn listener<C: Clone + PartialEq>(
     (cluster, config): (&Cluster<C>, &Config),
     references: &mut BTreeSet<Id>,
 ) -> Listener<C> {
-    let spoken = spoken(spec);
+    let spoken = supported_protocol(spec);
     let is_passthrough = spoken.is_some_and(|spoken| spoken.mode == "Passthrough");
     let (kinds, unknown_kinds) = kinds(spec, spoken.map_or(&[], |spoken| spoken.kinds));
     let needs_certificate = spoken.is_some_and(|spoken| spoken.mode == "Terminate");
@@ -363,7 +378,7 @@ fn listener<C: Clone + PartialEq>(
 /// A listener's `Accepted` condition, which does not depend on its references.
 fn accepted_listener(
     spec: &ListenerSpec,
-    spoken: Option<&Spoken>,
+    spoken: Option<&SupportedProtocol>,
     conflict: Option<&'static str>,
     config: &Config,
 ) -> Condition {

@@ -448,7 +448,7 @@ impl<C: Clone + PartialEq> Model<C> {
     fn listener_set(&mut self, key: &Key) -> (Offer<C>, Option<Value>) {
         let id = (Kind::ListenerSet, key.clone());
         let before = (self.cluster.sets.remove(key), self.cluster.listeners.remove(&id));
-        let (offer, status) = self.look_at_set(key);
+        let (offer, status) = self.evaluate_set(key);
         self.touch(&id);
         let now = (self.cluster.sets.get(key), self.cluster.listeners.get(&id));
         if (before.0.as_ref(), before.1.as_ref()) != now {
@@ -459,7 +459,7 @@ impl<C: Clone + PartialEq> Model<C> {
         (offer, status)
     }
 
-    fn look_at_set(&mut self, key: &Key) -> (Offer<C>, Option<Value>) {
+    fn evaluate_set(&mut self, key: &Key) -> (Offer<C>, Option<Value>) {
         let Some(set) = self.cluster.listener_sets.get(key) else { return Default::default() };
         let gateway_key = set.gateway();
         let mut offer = Offer::default();

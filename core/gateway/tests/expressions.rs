@@ -1,11 +1,11 @@
-//! What routes may ask of the gateway with regular expressions.
+//! Tests the limits on regular expressions in routes.
 
-use crate::world::World;
+use crate::world::Fixture;
 
 const REFUSED: &str = "Accepted=False(UnsupportedValue)";
 
-fn world() -> World {
-    let mut world = World::new();
+fn world() -> Fixture {
+    let mut world = Fixture::new();
     world.line("gatewayclass knarr knarr.io/gateway");
     for namespace in ["a", "b"] {
         let listener = "{name: http, port: 80, protocol: HTTP}";

@@ -1,21 +1,20 @@
-//! Golden scripts: objects in, requests and TLS names asked about, statuses told.
+//! Golden scripts: objects and requests in, routing decisions and statuses out.
 //!
-//! A line of a script says `KIND NAMESPACE/NAME REST`: an object of that kind is there now, with
-//! REST (YAML in one line) as its `spec`, or for a Service its ports, for a slice its addresses.
-//! `annotations` in a spec goes to the metadata.
-//! `delete KIND NAMESPACE/NAME` takes it away. Objects are the older the earlier they are in the
-//! script. Other lines ask: `GET http://HOST/PATH`, `certificate NAME`, `clients NAME`,
-//! `connect tls 443 NAME`; at
-//! the address of the last `at ADDRESS`. `own ADDRESS…` begins anew with addresses for single
-//! Gateways. `record` writes the record of hostnames, `restart` begins anew with the same objects.
-//! What follows `=> ` is the answer; `KNARR_BLESS=1` writes it anew.
+//! `KIND NAMESPACE/NAME REST` creates or replaces an object. REST is its `spec` as one line of
+//! YAML, a Service's ports, or a slice's addresses. `annotations` in a spec moves to the metadata.
+//! `delete KIND NAMESPACE/NAME` deletes it. Earlier objects are older.
+//!
+//! Queries go to the address of the last `at ADDRESS`: `GET http://HOST/PATH`, `certificate NAME`,
+//! `clients NAME`, `connect tls 443 NAME`. `own ADDRESS…` restarts with addresses for single
+//! Gateways, `record` writes the record of hostnames, and `restart` restarts with the same objects.
+//! Results follow `=> `; `KNARR_BLESS=1` rewrites them.
 
 use knarr_test_runner::{golden, test_path};
 
-use crate::world::World;
+use crate::world::Fixture;
 
 fn run(script: &str) -> String {
-    let mut world = World::new();
+    let mut world = Fixture::new();
     let mut out = String::new();
     for line in script.lines().filter(|line| !line.starts_with("=> ")) {
         out.push_str(line);
@@ -35,7 +34,7 @@ fn routing_matches_golden_scripts() {
 /// Tenants can create any number of ListenerSets.
 #[test]
 fn gateway_accepts_only_the_oldest_100_listener_sets() {
-    let mut world = World::new();
+    let mut world = Fixture::new();
     world.line("gatewayclass knarr knarr.io/gateway");
     world.line(
         "gateway a/g {gatewayClassName: knarr, allowedListeners: {namespaces: {from: All}}, \

@@ -3,7 +3,7 @@
 use knarr_gateway_core::Protocol;
 use serde_json::{Value, json};
 
-use crate::world::World;
+use crate::world::Fixture;
 
 /// The first line of a PEM certificate, in base64.
 const CA: &str = "LS0tLS1CRUdJTiBDRVJUSUZJQ0FURS0tLS0t";
@@ -36,8 +36,8 @@ fn with_tls(mut ingress: Value) -> Value {
 }
 
 /// A world with these Ingresses, each in its namespace.
-fn world_of(ingresses: &[(&str, Value)]) -> World {
-    let mut world = World::new();
+fn world_of(ingresses: &[(&str, Value)]) -> Fixture {
+    let mut world = Fixture::new();
     world.line("class nginx knarr.io/gateway");
     world.line(&format!("credentials a/ca {{ca.crt: {CA}}}"));
     for (at, (namespace, ingress)) in ingresses.iter().enumerate() {
@@ -156,7 +156,7 @@ fn auth_url_is_refused_until_its_path_has_a_rule_in_the_namespace() {
     for site in &sites {
         for url in ["http://$host/app/oauth2/auth", "http://h.example/app/oauth2/auth"] {
             let (mut world, proxy) = (world_of(&[]), dotted(&oauth2("h", "/app/oauth2/auth")));
-            let ask = |world: &World| world.ask("GET", "http://h.example/app/admin/users/all");
+            let ask = |world: &Fixture| world.ask("GET", "http://h.example/app/admin/users/all");
             let admin = dotted(&protected("h", "/app/admin/users", url));
             world.line(&format!("ingress a/site {}", dotted(site)));
             let status = world.line(&format!("ingress a/admin {admin}"));

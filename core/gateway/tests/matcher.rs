@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use crate::world::World;
+use crate::world::Fixture;
 
 /// A match, in which each part is optional.
 #[derive(Clone, Debug)]
@@ -72,7 +72,7 @@ proptest! {
         method in prop::sample::select(vec!["GET", "POST"]),
         header in prop::sample::select(vec!["1", "2", "3"]),
     ) {
-        let mut world = World::new();
+        let mut world = Fixture::new();
         world.line("gatewayclass knarr knarr.io/gateway");
         let listener = "{name: http, port: 80, protocol: HTTP}";
         world.line(&format!("gateway a/g {{gatewayClassName: knarr, listeners: [{listener}]}}"));

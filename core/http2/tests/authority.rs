@@ -47,7 +47,7 @@ fn huffman(codes: &[(u32, u32)]) -> Vec<u8> {
     literal(128, &bits.collect::<Vec<_>>().chunks(8).map(byte).collect::<Vec<_>>())
 }
 
-/// What the server reads after the preface, when `frames` arrive in pieces of a size.
+/// The rewritten bytes after the preface, when `frames` arrive in chunks of `size`.
 fn rewritten(frames: &[u8], size: usize) -> Vec<u8> {
     let (mut rewriter, mut output) = (AuthorityRewriter::default(), Vec::new());
     [PREFACE, frames].concat().chunks(size).for_each(|piece| rewriter.push(piece, &mut output));

@@ -2,7 +2,7 @@
 //!
 //! This decides what happens if an annotation is unimplemented or invalid.
 
-/// What an annotation means for access to the backend.
+/// An annotation's effect on access to the backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Meaning {
     /// A source allow list.

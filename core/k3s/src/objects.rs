@@ -51,7 +51,7 @@ const K3S_PROVISIONER: &str = "rancher.io/local-path";
 const SECRETS: &str = "/registry/secrets/";
 const TRAEFIK_CHART: &str = "/registry/helm.cattle.io/helmcharts/kube-system/traefik";
 
-/// What an import does not carry over unchanged.
+/// The objects that an import changes or omits.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// The number of dropped objects, by reason.

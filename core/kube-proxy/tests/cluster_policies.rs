@@ -1,12 +1,11 @@
-//! Golden scripts: a cluster's Pods and policies in, who reaches whom out.
+//! Golden scripts: a cluster's Pods and policies in, allowed connections out.
 //!
-//! `namespace NAME LABELS`; `pod NAMESPACE/NAME LABELS [@PORT=PROTOCOL/NUMBER…] ADDRESS…` is one of
-//! this node, `far …` one elsewhere, `node NAME LABELS ADDRESS…` a node; `policy NAME SPEC` is a
-//! ClusterNetworkPolicy, `networkpolicy NAMESPACE/NAME SPEC` what it says; `gone …` for any of
-//! them.
-//! What peers mean is told as the controller does. `try FROM TO PROTOCOL/PORT…` asks for each
-//! connection, at those ends that are on this node. A step ends at an empty line; with `table` in
-//! it, what changed of the table is shown. `KNARR_BLESS=1` rewrites the answers.
+//! `namespace NAME LABELS` adds a namespace, `pod NAMESPACE/NAME LABELS [@PORT=PROTOCOL/NUMBER…]
+//! ADDRESS…` a local Pod, `far …` a Pod on another node, and `node NAME LABELS ADDRESS…` a node.
+//! `policy NAME SPEC` adds a ClusterNetworkPolicy, and `networkpolicy NAMESPACE/NAME SPEC` a
+//! NetworkPolicy. `gone …` deletes any of them. Peers are resolved as the controller does. `try
+//! FROM TO PROTOCOL/PORT…` tests connections at their local ends. A step ends at an empty line; if
+//! it has `table`, the changes of the table are shown. `KNARR_BLESS=1` rewrites the results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -48,7 +47,7 @@ type Labels = BTreeMap<String, String>;
 
 /// A cluster, and one node's view of it.
 #[derive(Default)]
-struct World {
+struct Fixture {
     node: Policies,
     namespaces: BTreeMap<String, Labels>,
     /// By `NAMESPACE/NAME`.
@@ -59,7 +58,7 @@ struct World {
     slices: BTreeSet<String>,
 }
 
-impl World {
+impl Fixture {
     fn line(&mut self, line: &str) -> String {
         let (verb, rest) = line.split_once(' ').unwrap_or((line, ""));
         let (name, spec) = rest.split_once(' ').unwrap_or((rest, ""));
@@ -120,7 +119,7 @@ impl World {
     }
 
     /// Publishes the peer slices of all policies, as the controller does.
-    fn tell(&mut self) {
+    fn publish(&mut self) {
         let mut slices = BTreeMap::new();
         for policy in self.policies.values() {
             for (id, peer) in policy.peers() {
@@ -224,7 +223,7 @@ fn show(delta: &Delta) -> String {
 }
 
 fn run(script: &str) -> String {
-    let (mut world, mut out) = (World::default(), String::new());
+    let (mut world, mut out) = (Fixture::default(), String::new());
     for step in script.split("\n\n") {
         let lines: Vec<&str> = step.lines().filter(|line| !line.starts_with("=>")).collect();
         let is_question = |line: &&str| line.starts_with("try ") || *line == "table";
@@ -235,7 +234,7 @@ fn run(script: &str) -> String {
                 world.line(said);
             }
         }
-        world.tell();
+        world.publish();
         let delta = world.node.plan();
         for said in &lines[first..] {
             out += &format!("{said}\n");
@@ -253,17 +252,17 @@ fn cluster_policy_verdicts_match_golden_scripts() {
 }
 
 /// A policy for all Pods, with an egress rule for `count` networks.
-fn with_networks(count: u32, action: &str) -> (World, Delta) {
+fn with_networks(count: u32, action: &str) -> (Fixture, Delta) {
     let network = |at: u32| format!("{}/32", std::net::Ipv4Addr::from(0x0b00_0000 + 2 * at));
     let networks: Vec<String> = (0..count).map(network).collect();
     let rule = json!({"action": action, "to": [{"networks": networks}]});
-    let mut world = World::default();
+    let mut world = Fixture::default();
     world.line("namespace a {}");
     world.line("pod a/one {} 10.42.0.1");
     world.line(&format!(
         "policy p {{tier: Admin, subject: {{namespaces: {{}}}}, egress: [{rule}]}}"
     ));
-    world.tell();
+    world.publish();
     let delta = world.node.plan();
     (world, delta)
 }
@@ -284,8 +283,8 @@ fn networks_are_programmed_once_and_too_many_fail_closed() {
 }
 
 /// A Pod with one ingress rule per label, and peer Pods with all combinations of these labels.
-fn labelled(labels: u32, ports: impl Fn(u32) -> std::ops::Range<u32>) -> World {
-    let mut world = World::default();
+fn labelled(labels: u32, ports: impl Fn(u32) -> std::ops::Range<u32>) -> Fixture {
+    let mut world = Fixture::default();
     let rules = (0..labels).map(|bit| {
         let peer = json!({"pods": {"podSelector": {"matchLabels": {format!("b{bit}"): "1"}}}});
         let port = |port| json!({"tcp": {"destinationPort": {"number": port}}});
@@ -303,7 +302,7 @@ fn labelled(labels: u32, ports: impl Fn(u32) -> std::ops::Range<u32>) -> World {
         let labels = set.collect::<Vec<_>>().join(", ");
         world.line(&format!("far b/p{at} {{{labels}}} 10.43.{}.{}", at / 256, at % 256));
     }
-    world.tell();
+    world.publish();
     world.node.plan();
     world
 }
@@ -341,7 +340,7 @@ fn old_policy_applies_until_the_new_peers_are_published() {
              ingress: [{{action: Deny, from: [{peer}]}}]}}"
         )
     };
-    let mut world = World::default();
+    let mut world = Fixture::default();
     for said in [
         "namespace a {name: a}",
         "namespace b {name: b}",
@@ -353,9 +352,9 @@ fn old_policy_applies_until_the_new_peers_are_published() {
     ] {
         world.line(said);
     }
-    world.tell();
+    world.publish();
     world.node.plan();
-    let tried = |world: &World| {
+    let tried = |world: &Fixture| {
         ["b/two", "c/three"].map(|from| world.attempt(&format!("{from} a/one tcp/80")))
     };
     let [denied, passes] = ["=> tcp/80 ingress\n", "=> tcp/80 passes\n"].map(String::from);
@@ -363,14 +362,14 @@ fn old_policy_applies_until_the_new_peers_are_published() {
     world.line(&deny("c"));
     world.node.plan();
     assert_eq!(tried(&world), [denied.clone(), passes.clone()]);
-    world.tell();
+    world.publish();
     world.node.plan();
     assert_eq!(tried(&world), [passes, denied]);
 }
 
 #[test]
 fn local_pods_match_peers_without_waiting_for_the_controller() {
-    let mut world = World::default();
+    let mut world = Fixture::default();
     let peer = "{namespaces: {matchLabels: {name: b}}}";
     for said in [
         "namespace a {name: a}",
@@ -383,7 +382,7 @@ fn local_pods_match_peers_without_waiting_for_the_controller() {
     ] {
         world.line(said);
     }
-    world.tell();
+    world.publish();
     world.node.plan();
     world.line("pod b/two {} 10.42.0.2");
     world.node.plan();

@@ -17,7 +17,7 @@ use knarr_test_runner::{golden, test_path};
 use serde_json::{Value, json};
 
 #[derive(Default)]
-struct World {
+struct Fixture {
     services: Services,
     rules: Rules,
     /// A second instance that only receives the changes, without planning deltas.
@@ -26,7 +26,7 @@ struct World {
     told: String,
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
         let rules = || Rules::new(Config::default());
         Self { rules: rules(), learned: rules(), ..Self::default() }
@@ -79,7 +79,7 @@ impl World {
             }
             "all" => {
                 let everything = self.rules.everything();
-                self.tell(&everything);
+                self.publish(&everything);
             }
             other => panic!("no verb {other}"),
         }
@@ -93,10 +93,10 @@ impl World {
         let nodes = Nodes { place, all: own.clone(), own, kubelet_ports: [10_250].into() };
         self.learned.learn(Some(nodes.clone()), &self.services, &BTreeSet::new());
         let delta = self.rules.set_nodes(nodes, &self.services);
-        self.tell(&delta);
+        self.publish(&delta);
     }
 
-    fn tell(&mut self, delta: &Delta) {
+    fn publish(&mut self, delta: &Delta) {
         for element in &delta.remove {
             writeln!(self.told, "=> - {}", show_element(element)).unwrap();
         }
@@ -119,7 +119,7 @@ impl World {
         let delta = self.rules.plan(&self.services, &changed);
         self.learned.learn(None, &self.services, &changed);
         assert_eq!(self.learned.everything(), self.rules.everything());
-        self.tell(&delta);
+        self.publish(&delta);
         if self.told.is_empty() {
             self.told.push_str("=> nothing\n");
         }
@@ -128,7 +128,7 @@ impl World {
 }
 
 fn run(script: &str) -> String {
-    let mut world = World::new();
+    let mut world = Fixture::new();
     let mut out = String::new();
     for step in script.trim_end().split("\n\n") {
         let lines: Vec<&str> = step.lines().filter(|line| !line.starts_with("=> ")).collect();

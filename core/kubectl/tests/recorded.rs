@@ -87,7 +87,7 @@ fn play(script: &str) -> String {
             }
             ("$", line) => {
                 let world =
-                    World { host: &host, schema: &schema, mapper: &mapper, objects: &objects };
+                    Fixture { host: &host, schema: &schema, mapper: &mapper, objects: &objects };
                 let Output { out, err, files } = world.run(&table, line);
                 let changed = files.iter().map(|(file, tree)| format!("{file}: {tree}"));
                 for text in out.into_iter().chain(err).chain(changed) {
@@ -131,7 +131,7 @@ impl Output {
 }
 
 #[derive(Clone, Copy)]
-struct World<'a> {
+struct Fixture<'a> {
     host: &'a MemoryHost,
     schema: &'a Schema,
     mapper: &'a Mapper,
@@ -140,12 +140,12 @@ struct World<'a> {
 
 /// One command, run the way the shell runs it.
 struct Run<'a> {
-    world: World<'a>,
+    world: Fixture<'a>,
     flags: &'a Invocation<'a>,
     namespace: Namespace,
 }
 
-impl World<'_> {
+impl Fixture<'_> {
     fn run(self, table: &Table, line: &str) -> Output {
         let (mut args, mut output) = (split(line), Output::default());
         if args[0] == "run" {
@@ -240,7 +240,7 @@ impl<'a> Run<'a> {
     }
 
     fn generate(&self, output: &mut Output) -> Result<()> {
-        let (flags, World { host, schema, mapper, .. }) = (self.flags, self.world);
+        let (flags, Fixture { host, schema, mapper, .. }) = (self.flags, self.world);
         let generator = Generator { flags, host, schema, namespace: &self.namespace, seed: 0 };
         let object = match flags.command.name() {
             "expose" => generator.expose(self.named(&flags.args)?.1)?,

@@ -114,7 +114,7 @@ impl Cluster {
             BGP_PEERS => self.routers.apply(change).map(|_| false)?,
             _ => {
                 let changed = self.services.apply(resource, change)?;
-                let addresses = changed.iter().flat_map(|key| self.note(key)).collect();
+                let addresses = changed.iter().flat_map(|key| self.update_addresses(key)).collect();
                 self.refresh(addresses);
                 false
             }
@@ -202,7 +202,7 @@ impl Cluster {
     }
 
     /// Updates a Service's load balancer addresses. Returns its old and new ones.
-    fn note(&mut self, key: &Key) -> BTreeSet<IpAddr> {
+    fn update_addresses(&mut self, key: &Key) -> BTreeSet<IpAddr> {
         let balancer = self
             .services
             .get(key)

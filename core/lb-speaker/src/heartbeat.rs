@@ -65,7 +65,7 @@ pub struct Peers {
 
 impl Peers {
     /// Records a heartbeat.
-    pub fn hear(&mut self, from: IpAddr, heartbeat: Heartbeat, now: Time) {
+    pub fn receive_heartbeat(&mut self, from: IpAddr, heartbeat: Heartbeat, now: Time) {
         self.heard.insert(from, (now, heartbeat));
     }
 
@@ -102,11 +102,11 @@ mod tests {
     fn peer_is_dead_after_missed_heartbeats_but_not_before_the_first() {
         let mut peers = Peers::default();
         assert!(peers.is_alive(ONE, at(100_000)) && !peers.is_heard(ONE, at(100_000)));
-        peers.hear(ONE, Heartbeat::Alive, at(100_000));
+        peers.receive_heartbeat(ONE, Heartbeat::Alive, at(100_000));
         assert!(peers.is_alive(ONE, at(100_699)) && !peers.is_alive(ONE, at(100_700)));
-        peers.hear(ONE, Heartbeat::Alive, at(100_800));
+        peers.receive_heartbeat(ONE, Heartbeat::Alive, at(100_800));
         assert!(peers.is_alive(ONE, at(100_900)));
-        peers.hear(ONE, Heartbeat::Leaving, at(100_950));
+        peers.receive_heartbeat(ONE, Heartbeat::Leaving, at(100_950));
         assert!(!peers.is_alive(ONE, at(100_950)));
         peers.retain(|_| false);
         assert!(peers.is_alive(ONE, at(200_000)));

@@ -17,7 +17,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// The pending announcements of an address.
 #[derive(Clone, Copy, Debug)]
-struct Telling {
+struct PendingAnnouncements {
     left: u8,
     next: Time,
 }
@@ -84,7 +84,7 @@ pub enum Reaction {
 /// The addresses that this node answers for.
 #[derive(Clone, Debug, Default)]
 pub struct Layer2 {
-    addresses: BTreeMap<IpAddr, Telling>,
+    addresses: BTreeMap<IpAddr, PendingAnnouncements>,
 }
 
 impl Layer2 {
@@ -92,7 +92,9 @@ impl Layer2 {
     pub fn set(&mut self, addresses: &BTreeSet<IpAddr>, now: Time) {
         self.addresses.retain(|address, _| addresses.contains(address));
         for address in addresses {
-            self.addresses.entry(*address).or_insert(Telling { left: REPEATS, next: now });
+            self.addresses
+                .entry(*address)
+                .or_insert(PendingAnnouncements { left: REPEATS, next: now });
         }
     }
 
@@ -125,7 +127,7 @@ impl Layer2 {
         let mut due = Vec::new();
         for (address, telling) in &mut self.addresses {
             if telling.left > 0 && telling.next <= now {
-                *telling = Telling { left: telling.left - 1, next: now + PAUSE };
+                *telling = PendingAnnouncements { left: telling.left - 1, next: now + PAUSE };
                 due.push(*address);
             }
         }

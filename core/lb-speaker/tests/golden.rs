@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 
 /// The cluster as each of its nodes sees it.
 #[derive(Default)]
-struct World {
+struct Fixture {
     views: BTreeMap<String, Cluster>,
     /// The nodes that are cut off from the API.
     cut: BTreeSet<String>,
@@ -32,7 +32,7 @@ struct World {
     now: Time,
 }
 
-impl World {
+impl Fixture {
     fn apply(&mut self, resource: Resource, object: &Value, gone: bool) {
         let bytes = Bytes::from(serde_json::to_vec(object).unwrap());
         let change = if gone { Change::Deleted(bytes, 1) } else { Change::Put(bytes, 1) };
@@ -105,7 +105,7 @@ impl World {
             "heard" | "left" => {
                 let peer = self.views.values().next().unwrap().peer(name).unwrap();
                 let said = if verb == "left" { Heartbeat::Leaving } else { Heartbeat::Alive };
-                self.peers.hear(peer.address, said, self.now);
+                self.peers.receive_heartbeat(peer.address, said, self.now);
             }
             "cut" => drop(self.cut.insert(name.to_owned())),
             "back" => {
@@ -168,7 +168,7 @@ fn node(name: &str, node: &Value) -> Value {
 }
 
 fn run(script: &str) -> String {
-    let mut world = World::default();
+    let mut world = Fixture::default();
     let mut out = String::new();
     for step in script.trim_end().split("\n\n") {
         for line in step.lines().filter(|line| !line.starts_with("=> ")) {
@@ -184,7 +184,7 @@ fn run(script: &str) -> String {
 
 #[test]
 fn announcer_sends_heartbeats_to_a_not_ready_successor() {
-    let mut world = World::default();
+    let mut world = Fixture::default();
     let script = "node n1 {address: 192.0.2.1}
         node n2 {address: 192.0.2.2}
         pool lan {addresses: [192.0.2.0/24]}
@@ -201,7 +201,7 @@ fn announcer_sends_heartbeats_to_a_not_ready_successor() {
 /// A node dies just after a heartbeat, and the next one checks at any phase of its interval.
 #[test]
 fn next_node_announces_the_address_within_a_second() {
-    let mut world = World::default();
+    let mut world = Fixture::default();
     let script = "node n1 {address: 192.0.2.1}
         node n2 {address: 192.0.2.2}
         pool lan {addresses: [192.0.2.0/24]}

@@ -60,7 +60,7 @@ impl Component {
 /// Values by flag name.
 pub type Flags = BTreeMap<String, String>;
 
-/// What the pages show of a process.
+/// The details of a process that the z-pages show.
 #[derive(Debug)]
 pub struct Process {
     /// When it started.

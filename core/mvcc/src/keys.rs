@@ -191,9 +191,9 @@ impl Keys {
         let keys = &mut blocks.items[inner];
         keys.items.remove(at);
         keys.next.remove(at);
-        if settle(&mut blocks.items, inner) {
+        if merge_blocks(&mut blocks.items, inner) {
             blocks.measure();
-            settle(&mut self.blocks, outer);
+            merge_blocks(&mut self.blocks, outer);
         }
     }
 }
@@ -206,7 +206,7 @@ fn kept(at: usize) -> usize {
 
 /// After a removal, drops an empty block or merges two small ones. Returns whether a block was
 /// removed.
-fn settle<T: Ordered>(blocks: &mut Vec<Block<T>>, at: usize) -> bool {
+fn merge_blocks<T: Ordered>(blocks: &mut Vec<Block<T>>, at: usize) -> bool {
     let (len, next) = (blocks[at].items.len(), at + 1);
     if len == 0 {
         blocks.remove(at);

@@ -118,7 +118,7 @@ impl Keyspace {
     /// The state as items. Cheap handles only: values are shared, not copied.
     pub fn snapshot(&self) -> impl Iterator<Item = Item> + '_ {
         let mut walk = self.walk(self.floor());
-        core::iter::from_fn(move || self.walk_on(&mut walk)).flatten()
+        core::iter::from_fn(move || self.next_piece(&mut walk)).flatten()
     }
 
     /// Begins an incremental snapshot, with `budget` bytes of history plus any that is pinned. That
@@ -168,7 +168,7 @@ impl Keyspace {
     /// # Panics
     /// When the history was not held, as after [`Keyspace::end_walk`], and when the state was
     /// replaced.
-    pub fn walk_on(&self, walk: &mut Walk) -> Option<Vec<Item>> {
+    pub fn next_piece(&self, walk: &mut Walk) -> Option<Vec<Item>> {
         assert_eq!(walk.replaced, self.replaced, "the state that is read was replaced");
         match &mut walk.stage {
             Stage::Head(head) => {

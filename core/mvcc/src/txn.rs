@@ -66,10 +66,10 @@ impl Keyspace {
     ///
     /// # Errors
     /// [`Refusal::Compacted`].
-    pub fn recalls(&self, command: &Command) -> Result<(), Refusal> {
+    pub fn check_in_memory(&self, command: &Command) -> Result<(), Refusal> {
         match command {
             Command::Txn(txn) => self.recalls_txn(txn),
-            Command::Under { command, .. } => self.recalls(command),
+            Command::Under { command, .. } => self.check_in_memory(command),
             _ => Ok(()),
         }
     }
@@ -136,14 +136,14 @@ impl Keyspace {
         self.recalls_txn(txn)?;
         let mut path = Path::new();
         self.decide(txn, &mut path)?;
-        Ok(self.look(txn, &mut path.into_iter()))
+        Ok(self.read_branch(txn, &mut path.into_iter()))
     }
 
-    fn look(&self, txn: &Txn, path: &mut impl Iterator<Item = bool>) -> TxnResponse {
+    fn read_branch(&self, txn: &Txn, path: &mut impl Iterator<Item = bool>) -> TxnResponse {
         let succeeded = path.next().expect("decide() walked the same transactions");
         let answers = branch(txn, succeeded).iter().filter_map(|op| match op {
             Op::Range(query) => Some(OpResponse::Range(self.read_inside(query))),
-            Op::Txn(nested) => Some(OpResponse::Txn(self.look(nested, path))),
+            Op::Txn(nested) => Some(OpResponse::Txn(self.read_branch(nested, path))),
             _ => None,
         });
         let responses = answers.collect();

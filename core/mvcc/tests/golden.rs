@@ -1,6 +1,6 @@
 //! Golden scripts: lines that begin with `> ` are commands, the lines below them the answers.
 //!
-//! `KNARR_BLESS=1` writes the answers anew. Ranges: `k`, `a..c`, `a..`, `p*`, `*`.
+//! `KNARR_BLESS=1` rewrites the answers. Ranges: `k`, `a..c`, `a..`, `p*`, `*`.
 
 use std::fmt::Write as _;
 

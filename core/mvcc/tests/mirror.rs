@@ -1,4 +1,4 @@
-//! A mirror shows what its original shows, however often it is told the same.
+//! Tests that a mirror equals its source, even if events are delivered repeatedly.
 
 use bytes::Bytes;
 use knarr_mvcc_core::*;

@@ -106,7 +106,7 @@ fn step() -> impl Strategy<Value = Step> {
 fn restart(keyspace: &mut Keyspace, budget: usize) -> Keyspace {
     let mut restore = Restore::new();
     let mut walk = keyspace.begin_walk(budget);
-    while let Some(items) = keyspace.walk_on(&mut walk) {
+    while let Some(items) = keyspace.next_piece(&mut walk) {
         for item in items {
             restore.push(Item::decode(&item.encode()).unwrap()).unwrap();
         }

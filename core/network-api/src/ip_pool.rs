@@ -162,7 +162,7 @@ pub struct IpPool {
     pub namespaces: LabelSelector,
     /// Selects the nodes that announce its addresses.
     pub nodes: LabelSelector,
-    /// How they do.
+    /// The protocol by which those nodes announce its addresses.
     pub announcement: Announcement,
     /// The attributes that they advertise by BGP.
     pub path: BgpPath,

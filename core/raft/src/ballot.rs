@@ -45,7 +45,7 @@ impl Ballot {
     }
 
     /// Records a message from this term's leader.
-    pub(crate) fn hear(&mut self, now: Millis, leader: MemberId, transfers: Option<u64>) {
+    pub(crate) fn record_leader(&mut self, now: Millis, leader: MemberId, transfers: Option<u64>) {
         (self.leader, self.heard_from) = (Some(leader), Some(leader));
         self.heard_at = now;
         let before = if self.heard_of.0 == self.term { self.heard_of.1 } else { 0 };

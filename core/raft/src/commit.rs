@@ -153,7 +153,7 @@ impl Raft {
             let outgoing = crate::membership::Members::new();
             let membership = crate::Membership { outgoing, ..membership.clone() };
             self.append_own(Payload::Membership(membership));
-            self.meet_members((None, 0));
+            self.sync_progress((None, 0));
         }
     }
 

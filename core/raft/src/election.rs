@@ -18,7 +18,7 @@ impl Raft {
 
     /// Votes for itself, and sends a vote request to every other member.
     pub(crate) fn campaign(&mut self, campaign: Campaign, transfer: Option<u64>) {
-        self.put_off_campaign();
+        self.reset_election_timer();
         self.votes.clear();
         let next = self.term().next();
         match campaign {
@@ -53,16 +53,16 @@ impl Raft {
     pub(crate) fn answer_request(&mut self, request: &Message) {
         if self.state == State::Leader {
             // A leader is bound by its own lease.
-            self.ballot.hear(self.now, self.config.id, Some(self.lead.transfers));
+            self.ballot.record_leader(self.now, self.config.id, Some(self.lead.transfers));
         }
         let term = self.term();
         let answer = self.ballot.answer(self.now, request, self.log.last());
         if self.term() > term {
-            self.stand_down();
+            self.step_down();
         }
         if let Some(answer) = answer {
             if matches!(answer.body, Body::Vote { campaign: Campaign::Vote, granted: true }) {
-                self.put_off_campaign();
+                self.reset_election_timer();
             }
             self.send_durable(answer);
         }
@@ -102,10 +102,10 @@ impl Raft {
     pub(crate) fn become_leader(&mut self, first: Payload) {
         let previous = (self.ballot.heard_from, self.ballot.heard_at);
         self.state = State::Leader;
-        self.ballot.hear(self.now, self.config.id, Some(0));
+        self.ballot.record_leader(self.now, self.config.id, Some(0));
         self.lead = Leadership::default();
         self.append_own(first);
-        self.meet_members(previous);
+        self.sync_progress(previous);
         self.tick();
         self.broadcast();
     }

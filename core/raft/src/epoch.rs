@@ -134,7 +134,7 @@ impl Raft {
     /// # Errors
     /// [`PromoteError`].
     pub fn promote(&mut self, now: Millis) -> Result<(), PromoteError> {
-        self.pass(now);
+        self.advance_time(now);
         let id = self.config.id;
         if self.membership().role(id).is_none() || self.is_fenced() {
             return Err(PromoteError::NotMember);

@@ -9,7 +9,7 @@ use crate::term::{MemberId, Position};
 
 impl Raft {
     /// Handles a message that only the leader of this term can send.
-    pub(crate) fn obey(&mut self, message: Message) {
+    pub(crate) fn handle_leader_message(&mut self, message: Message) {
         let from = message.from;
         let transfers = match &message.body {
             Body::Heartbeat { beat, .. } => Some(beat.transfers),
@@ -17,8 +17,8 @@ impl Raft {
         };
         debug_assert!(self.state != State::Leader, "a term has one leader");
         self.state = State::Follower;
-        self.ballot.hear(self.now, from, transfers);
-        self.put_off_campaign();
+        self.ballot.record_leader(self.now, from, transfers);
+        self.reset_election_timer();
         self.join_epoch();
         if self.is_fenced() {
             if let Body::Heartbeat { epochs, .. } = message.body {

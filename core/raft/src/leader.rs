@@ -41,7 +41,7 @@ impl Raft {
     /// Keeps a [`Progress`] for each member of the latest membership. A new one counts as
     /// responsive for an election timeout, except the previous leader `before`, which was last
     /// heard earlier.
-    pub(crate) fn meet_members(&mut self, before: (Option<MemberId>, Millis)) {
+    pub(crate) fn sync_progress(&mut self, before: (Option<MemberId>, Millis)) {
         let (now, last) = (self.now, self.log.last().index);
         let membership = self.log.membership().1;
         self.lead.progress.retain(|id, _| membership.role(*id).is_some());
@@ -152,7 +152,7 @@ impl Raft {
         }
         if self.heard_by_majority() + self.config.election_timeout <= now {
             self.ballot.leader = None;
-            return self.stand_down();
+            return self.step_down();
         }
         if self.lead.transfer.is_some_and(|(_, until)| until <= now) {
             self.lead.transfer = None;
@@ -267,7 +267,7 @@ impl Raft {
     /// Starts a leadership transfer to another voter; false if that is not possible. Proposals are
     /// refused until it completes or an election timeout passes.
     pub fn transfer_leader(&mut self, now: Millis, to: MemberId) -> bool {
-        self.pass(now);
+        self.advance_time(now);
         let may = self.state == State::Leader
             && self.membership().may_lead(to)
             && to != self.config.id

@@ -48,7 +48,7 @@ impl Raft {
     /// # Errors
     /// [`ProposeError`]; nothing was appended.
     pub fn propose(&mut self, now: Millis, commands: Vec<Bytes>) -> Result<Position, ProposeError> {
-        self.pass(now);
+        self.advance_time(now);
         self.check_leads()?;
         let bytes: usize = commands.iter().map(Bytes::len).sum();
         let waiting = self.lead.uncommitted_bytes;
@@ -70,7 +70,7 @@ impl Raft {
         now: Millis,
         members: Members,
     ) -> Result<Position, ProposeError> {
-        self.pass(now);
+        self.advance_time(now);
         self.check_leads()?;
         self.check_change(&members)?;
         let mut membership = self.membership().clone();
@@ -78,7 +78,7 @@ impl Raft {
         let outgoing = mem::replace(&mut membership.members, members);
         membership.outgoing = if is_joint { outgoing } else { Members::new() };
         self.append_own(Payload::Membership(membership));
-        self.meet_members((None, 0));
+        self.sync_progress((None, 0));
         self.broadcast();
         Ok(self.log.last())
     }

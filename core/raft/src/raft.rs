@@ -111,7 +111,7 @@ impl Raft {
         };
         // A sole voter campaigns at once.
         if !raft.is_alone() {
-            raft.put_off_campaign();
+            raft.reset_election_timer();
         }
         raft
     }
@@ -121,12 +121,12 @@ impl Raft {
     }
 
     /// Resets the election deadline to a random time, one to two election timeouts from now.
-    pub(crate) fn put_off_campaign(&mut self) {
+    pub(crate) fn reset_election_timer(&mut self) {
         let timeout = self.config.election_timeout;
         self.campaign_at = self.now + timeout + self.random.below(timeout);
     }
 
-    pub(crate) fn pass(&mut self, now: Millis) {
+    pub(crate) fn advance_time(&mut self, now: Millis) {
         self.now = self.now.max(now);
     }
 
@@ -137,7 +137,7 @@ impl Raft {
 
     /// Runs the timers that are due.
     pub fn handle_timeout(&mut self, now: Millis) {
-        self.pass(now);
+        self.advance_time(now);
         if self.now < self.poll_timeout() {
         } else if self.state == State::Leader {
             self.tick();
@@ -146,13 +146,13 @@ impl Raft {
         } else {
             // The leader has timed out.
             self.ballot.leader = None;
-            self.put_off_campaign();
+            self.reset_election_timer();
         }
     }
 
     /// Handles a message from another member.
     pub fn step(&mut self, now: Millis, message: Message) {
-        self.pass(now);
+        self.advance_time(now);
         if message.to != self.config.id {
             return;
         }
@@ -171,7 +171,9 @@ impl Raft {
             return self.answer_late(&message);
         }
         match &message.body {
-            Body::Append { .. } | Body::Heartbeat { .. } | Body::Snapshot(_) => self.obey(message),
+            Body::Append { .. } | Body::Heartbeat { .. } | Body::Snapshot(_) => {
+                self.handle_leader_message(message)
+            }
             Body::TimeoutNow { transfers } => self.take_over(*transfers),
             Body::Vote { campaign, granted } => self.count(message.from, *campaign, *granted),
             Body::ReadIndexResponse { context, index } => self.read_from_leader(*context, *index),
@@ -183,14 +185,14 @@ impl Raft {
     /// Enters a later term as a follower.
     pub(crate) fn follow(&mut self, term: Term) {
         self.ballot.adopt(term);
-        self.stand_down();
+        self.step_down();
     }
 
     /// Becomes a follower in the same term.
-    pub(crate) fn stand_down(&mut self) {
+    pub(crate) fn step_down(&mut self) {
         self.state = State::Follower;
         self.lead = Leadership::default();
-        self.put_off_campaign();
+        self.reset_election_timer();
     }
 
     /// A message with the current term.

@@ -19,7 +19,7 @@ impl Raft {
     /// Requests a linearizable read, answered by a [`ReadState`] with the same context. It may be
     /// lost on a leader change, so the caller retries. Returns false if there is no leader.
     pub fn read_index(&mut self, now: u64, context: u64) -> bool {
-        self.pass(now);
+        self.advance_time(now);
         match self.leader().filter(|_| !self.is_fenced()) {
             Some(leader) if leader == self.config.id => self.begin_read(leader, context),
             Some(leader) => self.send(self.message(leader, Body::ReadIndex { context })),

@@ -164,7 +164,7 @@ impl Raft {
 
     /// Everything up to the [`Ready`] of this number is durable.
     pub fn persisted(&mut self, now: Millis, number: u64) {
-        self.pass(now);
+        self.advance_time(now);
         self.outbox.persisted = self.outbox.persisted.max(number);
         while let Some((_, last, truncations)) =
             self.outbox.writes.pop_front_if(|(write, ..)| *write <= number)

@@ -57,7 +57,7 @@ impl Witness {
             self.ballot.adopt(message.term);
         }
         if message.term == self.ballot.term {
-            self.ballot.hear(self.now, message.from, transfers);
+            self.ballot.record_leader(self.now, message.from, transfers);
             if let Body::Advance { last } = message.body {
                 self.last = self.last.max(last);
             }

@@ -146,7 +146,7 @@ impl Engine {
             self.wake(&delta);
         }
         if matches!(change, Change::Restarted(_) | Change::Synced(_)) {
-            self.look_what_is_synced();
+            self.update_synced();
         }
         self.queues.iter_mut().for_each(|queue| queue.seen(resource, &self.view));
     }
@@ -168,7 +168,7 @@ impl Engine {
         }
     }
 
-    fn look_what_is_synced(&mut self) {
+    fn update_synced(&mut self) {
         for (controller, synced) in self.controllers.iter().zip(&mut self.synced) {
             let watched = controller.watches.iter().map(|watch| match watch.resource {
                 // A custom kind whose objects cannot be read must not stop the rest.
@@ -240,7 +240,7 @@ impl Engine {
     /// once relist number `asked` has completed.
     pub fn distrust(&mut self, resource: Resource, asked: u64) {
         self.view.distrust(resource, asked);
-        self.look_what_is_synced();
+        self.update_synced();
     }
 
     /// The next plan to carry out, if a key is ready.

@@ -151,7 +151,7 @@ impl Queue {
     }
 
     /// Makes a key idle. It is forgotten unless it has a timer or soft state.
-    pub(crate) fn rest(&mut self, key: &Key, timer: Option<Timestamp>) {
+    pub(crate) fn make_idle(&mut self, key: &Key, timer: Option<Timestamp>) {
         self.set_timer(key, timer);
         match (timer, self.state(key).soft_state.take()) {
             (None, None) => drop(self.states.remove(key)),

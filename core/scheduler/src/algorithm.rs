@@ -19,7 +19,7 @@ use knarr_random_core::Random;
 use crate::cache::{Cache, NodeIndex};
 use crate::diagnosis::{FitError, histogram};
 use crate::dry_run::DryRun;
-use crate::extender::{Conversation, Interruption};
+use crate::extender::{ExtenderResponses, Interruption};
 use crate::framework::{
     Code, CycleState, Nomination, PluginSet, PostFilterResult, Rejection, Status, run_filters,
 };
@@ -134,7 +134,7 @@ impl SchedulingAlgorithm {
         key: &ObjectKey,
         pod: &PodInfo,
         cache: &Cache,
-        conversation: &Conversation,
+        conversation: &ExtenderResponses,
     ) -> Result<NodeIndex, Unplaced> {
         let start = self.next_start;
         let found = self.find(key, pod, cache, conversation);
@@ -151,7 +151,7 @@ impl SchedulingAlgorithm {
         key: &ObjectKey,
         pod: &PodInfo,
         cache: &Cache,
-        conversation: &Conversation,
+        conversation: &ExtenderResponses,
     ) -> Result<NodeIndex, Arc<FitError>> {
         if cache.len() == 0 {
             return Err(Arc::new(FitError::no_nodes()));

@@ -1,7 +1,7 @@
 //! Scheduler extenders: external HTTP services that filter, prioritize, preempt and bind.
 //!
 //! No other Pod is scheduled during an extender call. Each call is made once per attempt: the
-//! algorithm restarts after every response and reuses the earlier ones ([`Conversation`]).
+//! algorithm restarts after every response and reuses the earlier ones ([`ExtenderResponses`]).
 
 use alloc::borrow::Cow;
 use alloc::boxed::Box;
@@ -235,7 +235,7 @@ type Answer = Result<Value, String>;
 
 /// The extenders' responses within one scheduling attempt.
 #[derive(Default)]
-pub(crate) struct Conversation {
+pub(crate) struct ExtenderResponses {
     uid: String,
     answers: BTreeMap<(usize, Topic), Answer>,
     interruption: RefCell<Option<Interruption>>,
@@ -243,7 +243,7 @@ pub(crate) struct Conversation {
     pub(crate) since: Option<u64>,
 }
 
-impl Conversation {
+impl ExtenderResponses {
     pub(crate) fn new(uid: &str) -> Self {
         Self { uid: uid.into(), ..Self::default() }
     }

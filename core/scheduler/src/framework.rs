@@ -14,7 +14,7 @@ use core::cell::Cell;
 use knarr_api_core::ObjectKey;
 
 use crate::cache::{Cache, NodeIndex};
-use crate::extender::Conversation;
+use crate::extender::ExtenderResponses;
 use crate::node_info::{Node, NodeInfo};
 use crate::plugins::{PLUGINS, inter_pod_affinity, pod_topology_spread, volume_restrictions};
 use crate::pod_index::PodCount;
@@ -69,7 +69,7 @@ pub(crate) struct CycleState<'a> {
     /// Whether a node was rejected because the Pod's devices are allocated elsewhere.
     pub(crate) has_misplaced_claim: Cell<bool>,
     /// The extenders' responses, if there are extenders.
-    pub(crate) conversation: Option<&'a Conversation>,
+    pub(crate) conversation: Option<&'a ExtenderResponses>,
 }
 
 impl<'a> CycleState<'a> {
@@ -181,12 +181,12 @@ pub(crate) struct PostFilterResult {
     pub(crate) message: String,
 }
 
-/// What a plugin does at each extension point, `None` where it has no say.
+/// A plugin's function for each extension point that it implements.
 ///
-/// Answers of `filter` and `score` about a node depend on the node and the Pod's spec. They are
-/// kept for all Pods of one signature, until the node changes, or the set of nodes and their images
-/// ([`Cache::epoch`]). What depends on other nodes is for `cluster_filter` and `cluster_score`,
-/// which are asked each time.
+/// The results of `filter` and `score` depend only on the node and the Pod's spec. They are cached
+/// for all Pods of one signature until the node changes, or the set of nodes and their images
+/// ([`Cache::epoch`]). Results that depend on other nodes belong in `cluster_filter` and
+/// `cluster_score`, which are not cached.
 pub(crate) struct Plugin {
     /// Upstream's name.
     pub(crate) name: &'static str,

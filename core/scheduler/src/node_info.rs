@@ -178,7 +178,7 @@ impl Node {
     }
 }
 
-fn take_one<T: PartialEq>(from: &mut Vec<T>, it: &T) {
+fn remove_one<T: PartialEq>(from: &mut Vec<T>, it: &T) {
     if let Some(at) = from.iter().position(|one| one == it) {
         from.swap_remove(at);
     }
@@ -224,8 +224,8 @@ impl NodeInfo {
     pub(crate) fn remove_pod(&mut self, pod: &PodInfo) {
         self.requested.subtract(&pod.requests);
         self.non_zero_requested.subtract(&pod.non_zero_requests);
-        pod.host_ports.iter().for_each(|port| take_one(&mut self.used_ports, port));
-        pod.claim_keys().for_each(|claim| take_one(&mut self.claims, &claim));
+        pod.host_ports.iter().for_each(|port| remove_one(&mut self.used_ports, port));
+        pod.claim_keys().for_each(|claim| remove_one(&mut self.claims, &claim));
         self.pods -= 1;
     }
 }

@@ -213,7 +213,7 @@ pub(crate) struct PodMeta {
     pub(crate) preempts: bool,
 }
 
-/// What the plugins know of a Pod.
+/// The fields of a Pod that plugins read.
 pub(crate) struct PodInfo {
     /// Unique in this process.
     pub(crate) id: u64,

@@ -183,7 +183,7 @@ impl Scheduler {
     /// because they may have been written without a watch showing it yet.
     fn release_claims(&mut self, binding: &BindingCycle, new: Option<&ObjectKey>) {
         let (pod, devices) = (&binding.pod, &self.cache.listers.devices);
-        let requests = dynamic_resources::give_up(devices, (&*pod.info, &*pod.uid), new);
+        let requests = dynamic_resources::deallocate_unready(devices, (&*pod.info, &*pod.uid), new);
         if !requests.is_empty() {
             self.actions.push_back(Action::PreBind(pod.reference(), requests));
         }

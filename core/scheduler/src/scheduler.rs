@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use crate::algorithm::{SchedulingAlgorithm, Unplaced};
 use crate::cache::{Cache, CachedPod, NodeChange, NodeIndex, PodChange};
 use crate::configuration::Configuration;
-use crate::extender::{self, Conversation, ExtenderCall, Interruption, field};
+use crate::extender::{self, ExtenderCall, ExtenderResponses, Interruption, field};
 use crate::framework::{Candidate, ClusterEvent, Nomination};
 use crate::listers::Kind;
 use crate::pod_info::{
@@ -132,7 +132,7 @@ struct Progress {
 /// An attempt that waits for an extender.
 struct Interrupted {
     pod: QueuedPodInfo,
-    conversation: Conversation,
+    conversation: ExtenderResponses,
     call: Box<ExtenderCall>,
     is_answered: bool,
 }
@@ -477,7 +477,7 @@ impl Scheduler {
                 Some(attempt) => (attempt.pod, attempt.conversation),
                 None => {
                     let pod = self.queue.pop(now)?;
-                    let conversation = Conversation::new(&pod.uid);
+                    let conversation = ExtenderResponses::new(&pod.uid);
                     (pod, conversation)
                 }
             };
@@ -535,7 +535,7 @@ impl Scheduler {
     fn schedule_one(
         &mut self,
         mut pod: QueuedPodInfo,
-        mut conversation: Conversation,
+        mut conversation: ExtenderResponses,
         now: Timestamp,
     ) {
         let key = pod.key.clone();

@@ -1,4 +1,4 @@
-//! What a node says to Pods that were sent to it.
+//! Tests a node's admission of the Pods bound to it.
 
 use knarr_api_core::ObjectKey;
 use knarr_scheduler_core::NodeAdmission;

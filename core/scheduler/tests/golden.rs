@@ -1,7 +1,7 @@
-//! Golden scripts: which Pod goes where, and what is said of one that goes nowhere.
+//! Golden scripts: the placement of Pods, and the messages of unschedulable ones.
 //!
 //! A script is plain text: commands, each with the YAML documents that follow it, and below a line
-//! `----` what the scheduler did. `KNARR_BLESS=1` writes the answers anew.
+//! `----` what the scheduler did. `KNARR_BLESS=1` rewrites the answers.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -39,14 +39,14 @@ impl Script {
         self.cluster.deliver_all();
         let mut left = 200;
         while let Some(action) = self.cluster.scheduler.poll(self.cluster.now) {
-            self.carry_out(action);
+            self.execute(action);
             self.cluster.deliver_all();
             left -= 1;
             assert!(left > 0, "it never settles:\n{}", self.log);
         }
     }
 
-    fn carry_out(&mut self, action: Action) {
+    fn execute(&mut self, action: Action) {
         let Self { cluster, log, .. } = self;
         match action {
             Action::Bind(pod, binding) => {

@@ -135,7 +135,8 @@ impl Validator {
 
     /// Validates a default value against the schema.
     fn validate_default(&self, value: &Value, path: &str) -> Vec<Cause> {
-        let mut causes = self.judge(self.schema(), Place { value, old: None, path: "" }).causes;
+        let mut causes =
+            self.validate_value(self.schema(), Place { value, old: None, path: "" }).causes;
         causes.iter_mut().for_each(|cause| cause.field = joined(path, &cause.field));
         let is_resource = self.schema()["x-kubernetes-embedded-resource"] == true;
         if let Some(rules) = Rules::new(self.schema(), is_resource).filter(|_| causes.is_empty()) {
@@ -150,7 +151,7 @@ impl Validator {
     }
 
     fn all(&self, schema: &Value, place: Place<'_>, prefix: &str) -> Vec<Cause> {
-        let mut causes = self.judge(schema, place).causes;
+        let mut causes = self.validate_value(schema, place).causes;
         let repeats = |value| {
             let mut out = Vec::new();
             repeated(schema, value, "", &mut out);
@@ -164,32 +165,32 @@ impl Validator {
         causes
     }
 
-    fn judge(&self, schema: &Value, place: Place<'_>) -> Outcome {
+    fn validate_value(&self, schema: &Value, place: Place<'_>) -> Outcome {
         let mut out = Outcome::default();
         if place.old == Some(place.value) || !schema.is_object() {
             return out;
         }
-        self.judge_type(schema, place, &mut out);
+        self.validate_type(schema, place, &mut out);
         if place.value.is_null() {
-            judge_enum(schema, place, &mut out);
+            validate_enum(schema, place, &mut out);
             return out;
         }
-        self.judge_logic(schema, place, &mut out);
+        self.validate_logic(schema, place, &mut out);
         match place.value {
-            Value::String(text) => self.judge_string(schema, text, place.path, &mut out),
-            Value::Number(_) => judge_number(schema, place, &mut out),
-            Value::Array(items) => self.judge_items(schema, items, place, &mut out),
+            Value::String(text) => self.validate_string(schema, text, place.path, &mut out),
+            Value::Number(_) => validate_number(schema, place, &mut out),
+            Value::Array(items) => self.validate_items(schema, items, place, &mut out),
             _ => {}
         }
-        judge_enum(schema, place, &mut out);
+        validate_enum(schema, place, &mut out);
         if let Value::Object(_) = place.value {
-            self.judge_properties(schema, place, &mut out);
+            self.validate_properties(schema, place, &mut out);
         }
         out.matches += 1;
         out
     }
 
-    fn judge_type(&self, schema: &Value, place: Place<'_>, out: &mut Outcome) {
+    fn validate_type(&self, schema: &Value, place: Place<'_>, out: &mut Outcome) {
         let types: &[&str] = match schema["type"].as_str() {
             _ if schema["x-kubernetes-int-or-string"] == true => &["integer", "string"],
             Some(one) => &[one],
@@ -214,10 +215,10 @@ impl Validator {
         }
     }
 
-    fn judge_logic(&self, schema: &Value, place: Place<'_>, out: &mut Outcome) {
+    fn validate_logic(&self, schema: &Value, place: Place<'_>, out: &mut Outcome) {
         let results = |list: &str| -> Vec<Outcome> {
             let schemas = schema[list].as_array().into_iter().flatten();
-            schemas.map(|schema| self.judge(schema, place)).collect()
+            schemas.map(|schema| self.validate_value(schema, place)).collect()
         };
         let about = |why: &str| {
             let why = format!("{:?} must {why}", place.path);
@@ -255,13 +256,13 @@ impl Validator {
             let none = if valid == 0 { ". None validated" } else { "" };
             out.causes.push(about(&format!("validate all the schemas (allOf){none}")));
         }
-        if schema["not"].is_object() && self.judge(&schema["not"], place).is_valid() {
+        if schema["not"].is_object() && self.validate_value(&schema["not"], place).is_valid() {
             out.causes.push(about("not validate the schema (not)"));
         }
         out.matches += 1;
     }
 
-    fn judge_string(&self, schema: &Value, text: &str, path: &str, out: &mut Outcome) {
+    fn validate_string(&self, schema: &Value, text: &str, path: &str, out: &mut Outcome) {
         let length = text.chars().count();
         let bound =
             |name: &str| schema[name].as_u64().and_then(|bound| usize::try_from(bound).ok());
@@ -295,14 +296,14 @@ impl Validator {
         regex.and_then(Option::as_ref).is_some_and(|regex| regex.is_match(text))
     }
 
-    fn judge_items(&self, schema: &Value, items: &[Value], place: Place<'_>, out: &mut Outcome) {
+    fn validate_items(&self, schema: &Value, items: &[Value], place: Place<'_>, out: &mut Outcome) {
         let before = place.old.map(|old| entries_by_key(schema, old));
         let before = before.filter(|before| !before.is_empty());
         for (at, value) in items.iter().enumerate() {
             let path = format!("{}[{at}]", place.path);
             let same = before.as_ref().and_then(|all| all.get(&keys_of(schema, value).to_string()));
             let old = same.and_then(|at| place.old?.get(*at));
-            out.merge(self.judge(&schema["items"], Place { value, old, path: &path }));
+            out.merge(self.validate_value(&schema["items"], Place { value, old, path: &path }));
         }
         let (path, length) = (place.path, items.len());
         let bound =
@@ -317,7 +318,7 @@ impl Validator {
         out.matches += 1;
     }
 
-    fn judge_properties(&self, schema: &Value, place: Place<'_>, out: &mut Outcome) {
+    fn validate_properties(&self, schema: &Value, place: Place<'_>, out: &mut Outcome) {
         let entries = place.value.as_object().into_iter().flatten();
         let (path, count) = (place.path, entries.clone().count());
         let bound =
@@ -337,7 +338,7 @@ impl Validator {
             let dot = if path.is_empty() { "" } else { "." };
             let path = format!("{path}{dot}{name}");
             let old = place.old.and_then(|old| old.get(name));
-            out.merge(self.judge(inner, Place { value, old, path: &path }));
+            out.merge(self.validate_value(inner, Place { value, old, path: &path }));
         }
         let required = schema["required"].as_array().into_iter().flatten();
         for name in
@@ -422,7 +423,7 @@ fn wrong_type(path: &str, wanted: &str, found: &str) -> Cause {
     Cause::type_invalid(path, &found.into(), &why)
 }
 
-fn judge_enum(schema: &Value, place: Place<'_>, out: &mut Outcome) {
+fn validate_enum(schema: &Value, place: Place<'_>, out: &mut Outcome) {
     let Some(allowed) = schema["enum"].as_array().filter(|allowed| !allowed.is_empty()) else {
         return;
     };
@@ -435,7 +436,7 @@ fn judge_enum(schema: &Value, place: Place<'_>, out: &mut Outcome) {
     }
 }
 
-fn judge_number(schema: &Value, place: Place<'_>, out: &mut Outcome) {
+fn validate_number(schema: &Value, place: Place<'_>, out: &mut Outcome) {
     let (path, Some(number)) = (place.path, place.value.as_f64()) else { return };
     if schema["type"] == "integer" && schema["format"] == "int32" {
         let fits = place.value.as_i64().is_some_and(|number| i32::try_from(number).is_ok());

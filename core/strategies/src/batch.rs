@@ -286,12 +286,12 @@ fn success_policy(spec: &Part<'_>, out: &mut Vec<Cause>) {
         let why = "at least one rules must be specified when the successPolicy is specified";
         rules.required(why, out);
     }
-    few(&rules, MAX_RULES, out);
+    max_items(&rules, MAX_RULES, out);
     let completions = spec.get("completions").int().unwrap_or(0);
     rules.items().for_each(|rule| success_rule(&rule, completions, out));
 }
 
-fn few(list: &Part<'_>, most: usize, out: &mut Vec<Cause>) {
+fn max_items(list: &Part<'_>, most: usize, out: &mut Vec<Cause>) {
     let count = list.items().count();
     if count > most {
         list.too_many(count, most, out);
@@ -368,7 +368,7 @@ fn failure_policy(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let names = ["containers", "initContainers"]
         .map(|list| pod.get(list).items().map(|one| one.get("name").text()).collect::<Vec<_>>());
     let names = names.concat();
-    few(&spec.get("podFailurePolicy").get("rules"), MAX_RULES, out);
+    max_items(&spec.get("podFailurePolicy").get("rules"), MAX_RULES, out);
     for rule in spec.get("podFailurePolicy").get("rules").items() {
         let action = rule.get("action");
         let actions = ["Count", "FailIndex", "FailJob", "Ignore"];
@@ -384,7 +384,7 @@ fn failure_policy(spec: &Part<'_>, out: &mut Vec<Cause>) {
         if codes.is_set() {
             exit_codes(&codes, &names, out);
         }
-        few(&conditions, MAX_RULES, out);
+        max_items(&conditions, MAX_RULES, out);
         for condition in conditions.items() {
             condition.get("type").follows(names::qualified_name, out);
             valid_value(&condition.get("status"), &["False", "True", "Unknown"], out);
@@ -425,7 +425,7 @@ fn exit_codes(codes: &Part<'_>, containers: &[&str], out: &mut Vec<Cause>) {
     if values.is_empty() {
         values.invalid("at least one value is required", out);
     }
-    few(&values, MAX_EXIT_CODES, out);
+    max_items(&values, MAX_EXIT_CODES, out);
     let mut seen = BTreeSet::new();
     for value in values.items() {
         if operator.text() == "In" && value.int() == Some(0) {

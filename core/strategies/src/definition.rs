@@ -54,7 +54,7 @@ pub(crate) fn definition(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause
             versions.invalid("must contain unique version names", out);
         }
     }
-    said_by_versions(&versions, live, out);
+    validate_per_version(&versions, live, out);
     if versions.items().filter(|version| version.get("storage").value == true).count() != 1 {
         versions.invalid("must have exactly one version marked as storage version", out);
     }
@@ -113,7 +113,7 @@ fn name_formats(all: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Validates the per-version fields. Unchanged ones are not validated again.
-fn said_by_versions(versions: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
+fn validate_per_version(versions: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
     let before = live.and_then(|live| live["spec"]["versions"].as_array());
     let each = |name: &'static str| {
         let same = move |one: &Value, other: &Value| {
@@ -121,7 +121,7 @@ fn said_by_versions(versions: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cau
         };
         let is_known =
             move |version: &Value| before.into_iter().flatten().any(|old| same(old, version));
-        said(versions, name)
+        per_version(versions, name)
             .into_iter()
             .filter(move |(version, part)| part.is_set() && !is_known(version.value))
     };
@@ -144,7 +144,7 @@ fn said_by_versions(versions: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cau
 }
 
 /// One field of each version. If all are equal, upstream reports it once, under `spec`.
-fn said<'v>(versions: &Part<'v>, name: &str) -> Vec<(Part<'v>, Part<'v>)> {
+fn per_version<'v>(versions: &Part<'v>, name: &str) -> Vec<(Part<'v>, Part<'v>)> {
     let mut all: Vec<_> =
         versions.items().map(|version| (version.clone(), version.get(name))).collect();
     if all.windows(2).all(|pair| pair[0].1.value == pair[1].1.value) {

@@ -74,7 +74,7 @@ impl Update<'_> {
         self.new["status"][field] != self.old["status"][field]
     }
 
-    fn turns(&self, condition: &str) -> bool {
+    fn condition_changed(&self, condition: &str) -> bool {
         is_true(self.new, condition) != is_true(self.old, condition)
     }
 
@@ -86,11 +86,12 @@ impl Update<'_> {
     fn ends(&self, status: &Part<'_>, out: &mut Vec<Cause>) {
         let conditions = status.get("conditions");
         let is = |kind: &str| is_true(self.new, kind);
-        let turns = |kinds: [&str; 2]| kinds.into_iter().any(|kind| self.turns(kind));
-        if turns(["Complete", "Failed"]) && is("Complete") && is("Failed") {
+        let turns = |kinds: [&str; 2]| kinds.into_iter().any(|kind| self.condition_changed(kind));
+        if condition_changed(["Complete", "Failed"]) && is("Complete") && is("Failed") {
             wrong(&conditions, "cannot set Complete=True and Failed=true conditions", out);
         }
-        if turns(["Complete", "FailureTarget"]) && is("Complete") && is("FailureTarget") {
+        if condition_changed(["Complete", "FailureTarget"]) && is("Complete") && is("FailureTarget")
+        {
             wrong(&conditions, "cannot set Complete=True and FailureTarget=true conditions", out);
         }
     }
@@ -98,7 +99,7 @@ impl Update<'_> {
     fn times(&self, status: &Part<'_>, out: &mut Vec<Cause>) {
         let [start, end] = ["startTime", "completionTime"].map(|field| status.get(field));
         let is_complete = is_true(self.new, "Complete");
-        if self.turns("Complete") || self.changes("completionTime") {
+        if self.condition_changed("Complete") || self.changes("completionTime") {
             if end.is_set() && !is_complete {
                 let why = "cannot set completionTime when there is no Complete=True condition";
                 end.invalid(why, out);
@@ -114,14 +115,14 @@ impl Update<'_> {
         }
         let conditions = status.get("conditions");
         let is = |kind: &str| is_true(self.new, kind);
-        if (self.turns("Failed") || self.changes("failedIndexes"))
+        if (self.condition_changed("Failed") || self.changes("failedIndexes"))
             && is("Failed")
             && !is("FailureTarget")
         {
             let why = "cannot set Failed=True condition without the FailureTarget=true condition";
             wrong(&conditions, why, out);
         }
-        if (self.turns("Complete") || self.turns("SuccessCriteriaMet"))
+        if (self.condition_changed("Complete") || self.condition_changed("SuccessCriteriaMet"))
             && is_complete
             && !is("SuccessCriteriaMet")
         {

@@ -200,7 +200,7 @@ const fn workload(group: &'static str, resource: &'static str) -> Strategy {
 }
 
 /// A strategy for an RBAC resource.
-const fn rights(resource: &'static str) -> Strategy {
+const fn rbac_resource(resource: &'static str) -> Strategy {
     Strategy {
         name: names::path_segment,
         creates_on_update: true,
@@ -482,15 +482,18 @@ static STRATEGIES: &[Strategy] = &[
         allows_bare_finalizers: true,
         ..row("node.k8s.io", "runtimeclasses")
     },
-    Strategy { validate: |_, tree, out| access::role(tree, true, out), ..rights("roles") },
-    Strategy { validate: |_, tree, out| access::role(tree, false, out), ..rights("clusterroles") },
+    Strategy { validate: |_, tree, out| access::role(tree, true, out), ..rbac_resource("roles") },
+    Strategy {
+        validate: |_, tree, out| access::role(tree, false, out),
+        ..rbac_resource("clusterroles")
+    },
     Strategy {
         validate: |attributes, tree, out| access::binding(tree, attributes.old, true, out),
-        ..rights("rolebindings")
+        ..rbac_resource("rolebindings")
     },
     Strategy {
         validate: |attributes, tree, out| access::binding(tree, attributes.old, false, out),
-        ..rights("clusterrolebindings")
+        ..rbac_resource("clusterrolebindings")
     },
     Strategy {
         validate: |attributes, tree, out| access::priority_class(tree, attributes.old, out),
@@ -620,9 +623,10 @@ impl Strategy {
     /// Validates everything but the metadata.
     fn validate(&self, attributes: &Attributes<'_>, tree: &Value) -> Causes {
         let mut causes = Vec::new();
-        let judged = |tree| convert::judged(attributes.kind, tree);
-        let tree = judged(tree);
-        let same = |live| tree.get("spec").is_some() && judged(live)["spec"] == tree["spec"];
+        let judged = |tree| convert::for_validation(attributes.kind, tree);
+        let tree = for_validation(tree);
+        let same =
+            |live| tree.get("spec").is_some() && for_validation(live)["spec"] == tree["spec"];
         // An unchanged spec is not validated again.
         if self.judges_status || !attributes.old.is_some_and(same) {
             (self.validate)(attributes, &tree, &mut causes);

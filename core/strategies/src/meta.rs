@@ -8,7 +8,9 @@ use alloc::vec::Vec;
 
 use jiff::Timestamp;
 use knarr_api_core::{Cause, Kind, ObjectKey, Reason, Status, names};
-use knarr_apiserver_context_core::metadata::{generated_name, seconds, uid, validate_words};
+use knarr_apiserver_context_core::metadata::{
+    generated_name, seconds, uid, validate_labels_and_annotations,
+};
 use knarr_apiserver_context_core::object::{remove, set, strings, text};
 use serde_json::{Value, json};
 
@@ -152,7 +154,7 @@ pub(crate) fn validate(kind: &Kind, tree: &Value) -> Vec<Cause> {
         let why = "must be greater than or equal to 0";
         causes.push(Cause::invalid("metadata.generation", generation, why));
     }
-    validate_words(&tree["metadata"], "metadata", &mut causes);
+    validate_labels_and_annotations(&tree["metadata"], "metadata", &mut causes);
     validate_owners(&tree["metadata"], &mut causes);
     validate_finalizers(kind, &tree["metadata"]["finalizers"], &mut causes);
     causes

@@ -68,7 +68,7 @@ pub(crate) fn endpoints(tree: &Value, out: &mut Vec<Cause>) {
 }
 
 /// A list that holds no more than so many; true if so.
-fn few(list: &Part<'_>, max: usize, out: &mut Vec<Cause>) -> bool {
+fn max_items(list: &Part<'_>, max: usize, out: &mut Vec<Cause>) -> bool {
     let count = list.items().count();
     if count > max {
         list.too_many(count, max, out);
@@ -86,13 +86,13 @@ pub(crate) fn endpoint_slice(tree: &Value, live: Option<&Value>, out: &mut Vec<C
     slice_ports(&root.get("ports"), out);
     let endpoints = root.get("endpoints");
     let unchanged = live.is_some_and(|live| live["endpoints"] == *endpoints.value);
-    if !unchanged && few(&endpoints, MAX_ENDPOINTS, out) {
+    if !unchanged && max_items(&endpoints, MAX_ENDPOINTS, out) {
         endpoints.items().for_each(|endpoint| slice_endpoint(&endpoint, kind.text(), out));
     }
 }
 
 fn slice_ports(ports: &Part<'_>, out: &mut Vec<Cause>) {
-    if !few(ports, MAX_PORTS, out) {
+    if !max_items(ports, MAX_PORTS, out) {
         return;
     }
     let mut seen = BTreeSet::new();
@@ -112,7 +112,7 @@ fn slice_endpoint(endpoint: &Part<'_>, kind: &str, out: &mut Vec<Cause>) {
     if addresses.is_empty() {
         addresses.required("must contain at least 1 address", out);
     }
-    few(&addresses, MAX_ADDRESSES, out);
+    max_items(&addresses, MAX_ADDRESSES, out);
     for address in addresses.items() {
         match Family::parse(kind) {
             Some(family) => {
@@ -136,7 +136,7 @@ fn slice_endpoint(endpoint: &Part<'_>, kind: &str, out: &mut Vec<Cause>) {
 
 fn hint_names(list: &Part<'_>, rule: fn(&str) -> names::Verdict, out: &mut Vec<Cause>) {
     let mut seen = BTreeSet::new();
-    if few(list, MAX_HINTS, out) {
+    if max_items(list, MAX_HINTS, out) {
         for name in list.items().map(|item| item.get("name")) {
             if !seen.insert(name.text()) {
                 name.duplicate(name.value, out);

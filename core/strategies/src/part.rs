@@ -290,7 +290,9 @@ impl<'v> Part<'v> {
 
     /// The metadata of a claim template, which has only labels and annotations.
     pub(crate) fn template_metadata(&self, out: &mut Vec<Cause>) {
-        knarr_apiserver_context_core::metadata::validate_words(self.value, &self.path, out);
+        knarr_apiserver_context_core::metadata::validate_labels_and_annotations(
+            self.value, &self.path, out,
+        );
         for (name, value) in self.entries() {
             let is_given = !value.is_zero() || name == "deletionGracePeriodSeconds";
             if is_given && !["labels", "annotations"].contains(&name) {

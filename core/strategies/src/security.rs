@@ -89,7 +89,7 @@ pub(crate) fn pod(spec: &Part<'_>, out: &mut Causes) {
     part.get("seLinuxChangePolicy").if_given_one_of(&["Recursive"], out);
 }
 
-/// What a Pod with a user namespace of its own may not share with the node.
+/// Forbids the host namespaces that a Pod with its own user namespace may not share.
 pub(crate) fn host_users(spec: &Part<'_>, out: &mut Causes) {
     if Users::of(spec) == Users::Host {
         return;

@@ -20,7 +20,7 @@ const FORM: &str = "; desired format: https://host[/path]";
 pub(crate) fn configuration(tree: &Value, out: &mut Vec<Cause>) {
     let mut names = BTreeSet::new();
     for webhook in Part::root(tree).get("webhooks").items() {
-        judge(&webhook, out);
+        validate_webhook(&webhook, out);
         let name = webhook.get("name");
         if !name.is_empty() && !names.insert(name.text()) {
             name.duplicate(name.value, out);
@@ -28,7 +28,7 @@ pub(crate) fn configuration(tree: &Value, out: &mut Vec<Cause>) {
     }
 }
 
-fn judge(webhook: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_webhook(webhook: &Part<'_>, out: &mut Vec<Cause>) {
     qualified(&webhook.get("name"), out);
     webhook.get("rules").items().for_each(|entry| rule(&entry, out));
     for (field, allowed) in [

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, LabelSelector, names};
 use knarr_apiserver_context_core::Attributes;
-use knarr_apiserver_context_core::metadata::validate_words;
+use knarr_apiserver_context_core::metadata::validate_labels_and_annotations;
 use knarr_apiserver_context_core::object::set;
 use serde_json::{Value, json};
 
@@ -81,12 +81,12 @@ fn selector_and_template(spec: &Part<'_>, maker: &str, out: &mut Vec<Cause>) {
         pod_template(&template, out);
     }
     if is_sound || maker != "ReplicaSet" {
-        lasting(&template.get("spec"), maker, out);
+        long_running_pod(&template.get("spec"), maker, out);
     }
 }
 
 /// Pods of such a controller must always restart, and have no deadline.
-fn lasting(pod: &Part<'_>, maker: &str, out: &mut Vec<Cause>) {
+fn long_running_pod(pod: &Part<'_>, maker: &str, out: &mut Vec<Cause>) {
     if pod.get("restartPolicy").text() != "Always" {
         pod.get("restartPolicy").not_supported(&["Always"], out);
     }
@@ -110,7 +110,7 @@ pub(crate) fn replication_controller(tree: &Value, out: &mut Vec<Cause>) {
         labels.invalid("`selector` does not match template `labels`", out);
     }
     pod_template(&template, out);
-    lasting(&template.get("spec"), "ReplicationController", out);
+    long_running_pod(&template.get("spec"), "ReplicationController", out);
 }
 
 pub(crate) fn controller_revision(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
@@ -129,7 +129,7 @@ pub(crate) fn controller_revision(tree: &Value, live: Option<&Value>, out: &mut 
 
 /// Validates a Pod template.
 pub(crate) fn pod_template(template: &Part<'_>, out: &mut Vec<Cause>) {
-    validate_words(template.get("metadata").value, &template.path(), out);
+    validate_labels_and_annotations(template.get("metadata").value, &template.path(), out);
     let spec = template.get("spec");
     let annotations = template.get("metadata").get("annotations");
     pod::annotations(&annotations.shown_at(template.get("annotations").path()), &spec, out);

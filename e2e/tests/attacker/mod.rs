@@ -6,14 +6,14 @@ use std::process::Stdio;
 
 use knarr_e2e::{Machine, Outcome};
 
-/// A kubeconfig and whoever holds it.
+/// A user with a kubeconfig.
 pub struct Attacker<'m> {
     machine: &'m Machine,
     kubeconfig: PathBuf,
 }
 
 impl<'m> Attacker<'m> {
-    /// Who holds this kubeconfig.
+    /// The user of this kubeconfig.
     pub fn holding(machine: &'m Machine, kubeconfig: PathBuf) -> Self {
         assert!(kubeconfig.exists(), "{}", kubeconfig.display());
         Self { machine, kubeconfig }
@@ -50,19 +50,19 @@ impl<'m> Attacker<'m> {
         Outcome::from(child.wait_with_output().unwrap())
     }
 
-    /// What they may do; the answer.
+    /// Asserts that a command is allowed, and returns its output.
     #[track_caller]
     pub fn may(&self, args: &str) -> String {
         self.tries(args, "").success()
     }
 
-    /// What they may not do, and why not.
+    /// Asserts that a command is refused with this message.
     #[track_caller]
     pub fn may_not(&self, args: &str, why: &str) {
         self.may_not_send(args, "", why);
     }
 
-    /// What they may not create or apply, and why not.
+    /// The same for a command that reads a manifest.
     #[track_caller]
     pub fn may_not_send(&self, args: &str, input: &str, why: &str) {
         let refusal = self.tries(args, input).failure();

@@ -178,7 +178,7 @@ fn node_reports_network_policy_unavailable_while_it_cannot_enforce() {
         deny_ingress(machine, "closed");
         eventually(PATIENCE, "the policy holds", || !client.reaches(&closed.ip, 80));
 
-        // The kernel lets nobody else write a table while its owner lives.
+        // The kernel lets only its owner write an owned table.
         let table = sh("nft list tables | grep policies");
         let table = table.trim();
         let mut owner = Command::new("nft").arg("-i").stdin(Stdio::piped()).spawn().unwrap();
@@ -334,7 +334,7 @@ fn tunnel_and_its_rules_are_restored() {
     });
 }
 
-/// What Docker does to the chain when it starts; `variant` is `nft` or `legacy`.
+/// Changes the chain as Docker does at its start; `variant` is `nft` or `legacy`.
 fn start_docker(variant: &str) {
     for program in ["iptables", "ip6tables"] {
         sh(&format!(

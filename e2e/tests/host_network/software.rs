@@ -146,7 +146,7 @@ impl Bus {
         Running::start("NetworkManager", &mut self.script("network-manager", start))
     }
 
-    /// What `nmcli` says of a link's state; empty if it cannot tell.
+    /// A link's state according to `nmcli`; empty on failure.
     pub fn device_state(&self, link: &str) -> String {
         let run = format!("$X/usr/bin/nmcli -g GENERAL.STATE device show {link}");
         Outcome::of(&mut self.script("network-manager", &run)).out

@@ -27,7 +27,7 @@ const KUBELET_ARGUMENTS: [&str; 3] = [
 ];
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
-/// Whose program runs a component.
+/// The implementation that runs a component.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Implementation {
     Upstream,

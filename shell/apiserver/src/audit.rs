@@ -97,7 +97,7 @@ impl Audit {
             let errors = counts.clone();
             std::thread::Builder::new()
                 .name("audit-log".to_owned())
-                .spawn(move || write_down(file, queue, &errors))
+                .spawn(move || write_log(file, queue, &errors))
                 .map_err(|error| PkiError::Material(error.to_string()))?;
             outlets.push(outlet);
         }
@@ -171,7 +171,7 @@ impl Outlet {
 }
 
 /// The log's thread: writes queued events in batches.
-fn write_down(mut file: AuditFile, mut queue: UnboundedReceiver<Item>, counts: &AuditCounts) {
+fn write_log(mut file: AuditFile, mut queue: UnboundedReceiver<Item>, counts: &AuditCounts) {
     while let Some(first) = queue.blocking_recv() {
         let mut batch = vec![first];
         batch.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(BATCH));

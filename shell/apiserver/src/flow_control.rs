@@ -91,8 +91,8 @@ impl State {
         }
     }
 
-    fn call(&mut self, now: f64) {
-        for ticket in self.seats.call(now) {
+    fn dispatch(&mut self, now: f64) {
+        for ticket in self.seats.dispatch(now) {
             // A request that was cancelled meanwhile releases its seats on drop.
             if let Some(waiting) = self.waiting.remove(&ticket) {
                 waiting.send(()).ok();
@@ -132,7 +132,7 @@ impl FlowControl {
         let mut state = self.state();
         state.waiting.remove(&ticket);
         let lingers = state.seats.leave(ticket, now);
-        state.call(now);
+        state.dispatch(now);
         lingers
     }
 
@@ -168,10 +168,10 @@ impl FlowControl {
             let mut state = self.state();
             state.share(classes);
             let work = state.work(cost, state.seats.widest(&flow.level));
-            let ticket = state.seats.arrive(flow, work, now)?;
+            let ticket = state.seats.enqueue(flow, work, now)?;
             let (call, turn) = oneshot::channel();
             state.waiting.insert(ticket, call);
-            state.call(now);
+            state.dispatch(now);
             (Seat { control: self.clone(), ticket }, turn)
         };
         match tokio::time::timeout(self.patience, turn).await {

@@ -304,14 +304,14 @@ impl NodeWatch {
             return Ok(events);
         }
         loop {
-            if let Some(events) = self.take()? {
+            if let Some(events) = self.pop_events()? {
                 return Ok(events);
             }
             self.notify.notified().await;
         }
     }
 
-    fn take(&mut self) -> Result<Option<Vec<Event>>, WatchError> {
+    fn pop_events(&mut self) -> Result<Option<Vec<Event>>, WatchError> {
         let mut state = lock(&self.dispatcher.state);
         let has_ended = state.has_ended;
         let queue = state.queue(&self.node, &self.notify);

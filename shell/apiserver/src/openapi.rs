@@ -38,7 +38,7 @@ impl Documents {
     pub(crate) fn get(&self, views: &Views, path: &str) -> Option<Bytes> {
         let mut made = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // The Weak keeps the allocation, so another catalog cannot reuse its address.
-        let elsewhere = views.openapi_elsewhere();
+        let elsewhere = views.aggregated_openapi();
         if made.catalog.as_ptr() != Arc::as_ptr(&views.catalog) || made.elsewhere != elsewhere {
             let (catalog, packed) = (Arc::downgrade(&views.catalog), VecDeque::new());
             *made = Made { catalog, elsewhere, packed };
@@ -72,7 +72,7 @@ fn make(views: &Views, path: &str) -> Option<Vec<u8>> {
     drop(descriptions);
     if path.starts_with("openapi/v2") {
         document = openapi_v2(&document);
-        for text in views.openapi_elsewhere() {
+        for text in views.aggregated_openapi() {
             let theirs = serde_json::from_slice(&text).expect("it was a tree");
             merge_document(&mut document, theirs);
         }

@@ -15,7 +15,7 @@ pub(crate) struct QuotaQueues(Mutex<HashMap<String, Weak<Queue>>>);
 
 impl QuotaQueues {
     /// Waits for the namespace's turn, which ends when the guard is dropped.
-    pub(crate) async fn turn(&self, namespace: String) -> OwnedMutexGuard<()> {
+    pub(crate) async fn acquire(&self, namespace: String) -> OwnedMutexGuard<()> {
         self.queue(namespace).lock_owned().await
     }
 

@@ -234,7 +234,7 @@ impl Server {
             let Some(server) = server.upgrade() else { return };
             if !server.views().has_all_policies() {
                 let snapshot = server.snapshot();
-                server.change_views(|views| views.begin_anew(&snapshot));
+                server.change_views(|views| views.rebuild(&snapshot));
             }
         }
     }
@@ -417,7 +417,7 @@ impl Server {
             labels: line.labels(&self.views().catalog),
             ..refused(error)
         };
-        if (is_withheld || !request.content_with(self.store.durable()))
+        if (is_withheld || !request.accepts_stale(self.store.durable()))
             && let Err(error) = self.fresh().await
         {
             return failed(&error);
@@ -488,7 +488,7 @@ impl Server {
                     Answer::Committed(response)
                 }
                 Step::Ask(Ask::QuotaTurn(namespace)) => {
-                    turn = Some(self.quota_queues.turn(namespace).await);
+                    turn = Some(self.quota_queues.acquire(namespace).await);
                     Answer::Paused
                 }
                 Step::Ask(Ask::Yield) => {

@@ -139,7 +139,7 @@ impl Watcher {
             } else if self.events.is_empty() {
                 self.fill().await?;
             } else {
-                self.look().await?;
+                self.filter_pending().await?;
             }
         }
     }
@@ -219,13 +219,13 @@ impl Watcher {
     }
 
     /// Filters the pending events into the queue.
-    async fn look(&mut self) -> Result<(), WatcherEnd> {
+    async fn filter_pending(&mut self) -> Result<(), WatcherEnd> {
         if let Some(oldest) = self.spec.unreadable_deletion(&self.events) {
             return Err(WatcherEnd::Expired { after: Revision(oldest.0 - 1), oldest });
         }
-        let objects = self.spec.take_out(&mut self.events);
+        let objects = self.spec.extract_objects(&mut self.events);
         let objects = self.served(objects).await?;
-        self.spec.put_back(&mut self.events, objects);
+        self.spec.restore_objects(&mut self.events, objects);
         let (spec, cache) = (&self.spec, &self.server.event_cache);
         let seen = std::mem::take(&mut self.events).into_iter().filter_map(|event| {
             spec.see(&event, |stored| cache.selectable(spec, event.revision, stored))

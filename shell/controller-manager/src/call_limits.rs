@@ -16,7 +16,7 @@ pub(crate) struct Callees(Arc<Mutex<BTreeMap<String, Arc<Semaphore>>>>);
 
 impl Callees {
     /// Waits for a permit to call the method at `path`.
-    pub(crate) async fn turn(&self, path: &str) -> Option<OwnedSemaphorePermit> {
+    pub(crate) async fn acquire_permit(&self, path: &str) -> Option<OwnedSemaphorePermit> {
         let callee = path.rsplit_once('/').map_or(path, |(callee, _)| callee);
         let turns = {
             let mut all = lock(&self.0);
@@ -38,13 +38,14 @@ mod tests {
     async fn concurrent_calls_are_limited_per_node_and_driver() {
         let callees = Callees::default();
         let mut calls = Vec::new();
-        while let Some(turn) = callees.turn("/nodes/a/csi/d/CreateVolume").now_or_never() {
+        while let Some(turn) = callees.acquire_permit("/nodes/a/csi/d/CreateVolume").now_or_never()
+        {
             calls.push(turn);
         }
         assert_eq!(calls.len(), MAX_CALLS);
-        assert!(callees.turn("/nodes/a/csi/d/DeleteVolume").now_or_never().is_none());
-        assert!(callees.turn("/nodes/b/csi/d/CreateVolume").now_or_never().is_some());
+        assert!(callees.acquire_permit("/nodes/a/csi/d/DeleteVolume").now_or_never().is_none());
+        assert!(callees.acquire_permit("/nodes/b/csi/d/CreateVolume").now_or_never().is_some());
         calls.pop();
-        assert!(callees.turn("/nodes/a/csi/d/DeleteVolume").now_or_never().is_some());
+        assert!(callees.acquire_permit("/nodes/a/csi/d/DeleteVolume").now_or_never().is_some());
     }
 }

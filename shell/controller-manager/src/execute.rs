@@ -37,7 +37,7 @@ async fn guarded(
 
 impl PlanExecutor {
     /// Executes a job's plan, and returns its outcome.
-    pub(crate) async fn carry_out(self, job: WorkItem) -> (WorkItem, Outcome) {
+    pub(crate) async fn execute(self, job: WorkItem) -> (WorkItem, Outcome) {
         let key = job.key.object.clone();
         let mut execution = Execution::new(job);
         while let Some(step) = execution.next() {
@@ -60,7 +60,7 @@ impl PlanExecutor {
     async fn answer(&self, ask: &Ask) -> Result<Value, ClientError> {
         if let Some(request) = ask.request() {
             let _turn = match ask {
-                Ask::Post { path, .. } => self.callees.turn(path).await,
+                Ask::Post { path, .. } => self.callees.acquire_permit(path).await,
                 _ => None,
             };
             let answer = self.client.request(&request).await;

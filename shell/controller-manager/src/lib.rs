@@ -107,7 +107,7 @@ pub async fn run(ring: ControllerManager, mut drain: watch::Receiver<bool>) {
                 callees: callees.clone(),
             };
             let set = if job.plan.waits_for_others() { &mut calls } else { &mut jobs };
-            set.spawn(executor.carry_out(job));
+            set.spawn(executor.execute(job));
         }
         let queues = engine.queue_stats();
         timers.iter_mut().zip(&queues).for_each(|(timer, queue)| timer.update(queue, woke));

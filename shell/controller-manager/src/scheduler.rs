@@ -107,7 +107,7 @@ impl Pump {
                 && let Some(action) = scheduler.poll(now())
             {
                 record_intervals(&mut scheduler);
-                self.carry_out(action);
+                self.execute(action);
             }
             record_intervals(&mut scheduler);
             gauges.set(Some(Figures::Scheduler(scheduler.pending(), scheduler.attempts())));
@@ -132,7 +132,7 @@ impl Pump {
         }
     }
 
-    fn carry_out(&mut self, action: Action) {
+    fn execute(&mut self, action: Action) {
         let client = self.client.clone();
         match action {
             Action::Bind(pod, binding) => {

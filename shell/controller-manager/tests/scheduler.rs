@@ -1,5 +1,5 @@
-//! The scheduler on a real API server in this process: every Pod gets a node, and whoever is told
-//! to stop does so at once and leaves the rest to the next.
+//! Runs the scheduler against an in-process API server: every Pod gets a node, and a stopped
+//! scheduler exits at once and leaves the remaining Pods to its successor.
 
 use std::sync::Arc;
 use std::time::Duration;

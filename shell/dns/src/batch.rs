@@ -29,10 +29,10 @@ impl Batch {
 
     /// Waits for a datagram, and receives the queued ones, up to [`SIZE`].
     pub(crate) async fn receive(&mut self, socket: &UdpSocket) -> io::Result<()> {
-        socket.async_io(Interest::READABLE, || self.take(socket)).await
+        socket.async_io(Interest::READABLE, || self.receive_batch(socket)).await
     }
 
-    fn take(&mut self, socket: &UdpSocket) -> io::Result<()> {
+    fn receive_batch(&mut self, socket: &UdpSocket) -> io::Result<()> {
         self.received.clear();
         let room = self.room.chunks_exact_mut(LONGEST);
         let mut room: Vec<_> = room.map(|room| [IoSliceMut::new(room)]).collect();

@@ -89,7 +89,7 @@ impl Answerer {
         let limit = limit.unwrap_or(query.udp_limit);
         match self.first(&query, client, limit) {
             First::Reply(reply) => Some(reply),
-            rest => Some(self.rest(&query, rest, limit).await),
+            rest => Some(self.resolve_upstream(&query, rest, limit).await),
         }
     }
 
@@ -129,7 +129,7 @@ impl Answerer {
     }
 
     /// Completes a query that needs upstream servers.
-    async fn rest(&self, query: &Query, first: First, limit: usize) -> Vec<u8> {
+    async fn resolve_upstream(&self, query: &Query, first: First, limit: usize) -> Vec<u8> {
         let fail = |code| Reply::new(query, code, limit).finish();
         match first {
             First::Reply(reply) => reply,
@@ -317,7 +317,7 @@ fn wait(
     let (answerer, socket) = (answerer.clone(), socket.clone());
     drop(tokio::spawn(async move {
         let limit = query.udp_limit;
-        let reply = answerer.rest(&query, rest, limit).await;
+        let reply = answerer.resolve_upstream(&query, rest, limit).await;
         socket.send_to(&reply, client).await.ok();
         drop(slot);
     }));

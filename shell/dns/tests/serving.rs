@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 /// The rest of the world: `www.example.com`, a long answer that needs TCP, and nothing else.
-struct World {
+struct Upstream {
     address: SocketAddr,
     asked: Arc<AtomicUsize>,
     tasks: JoinSet<()>,
@@ -39,13 +39,13 @@ fn says(query: &Query, limit: usize) -> Vec<u8> {
     reply.finish()
 }
 
-impl World {
+impl Upstream {
     async fn new() -> Self {
-        Self::that(says).await
+        Self::answering(says).await
     }
 
     /// One that answers in its own way.
-    async fn that(says: fn(&Query, usize) -> Vec<u8>) -> Self {
+    async fn answering(says: fn(&Query, usize) -> Vec<u8>) -> Self {
         let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = tcp.local_addr().unwrap();
         let udp = UdpSocket::bind(address).await.unwrap();
@@ -158,7 +158,7 @@ fn code(reply: &[u8]) -> u8 {
 
 #[tokio::test]
 async fn cluster_and_external_names_are_resolved() {
-    let world = World::new().await;
+    let world = Upstream::new().await;
     let dns = Served::new(vec![world.address]).await;
     assert_eq!(dns.addresses("web.a.svc.cluster.local").await, ["10.43.0.5"]);
     assert_eq!(dns.addresses("www.example.com").await, ["192.0.2.0"]);
@@ -167,7 +167,7 @@ async fn cluster_and_external_names_are_resolved() {
     assert_eq!(code(&dns.ask("loop.a.svc.cluster.local").await), Code::ServFail as u8);
     assert_eq!(code(&dns.ask("none.example.com").await), Code::NxDomain as u8);
     assert_eq!(code(&dns.ask("none.a.svc.cluster.local").await), Code::NxDomain as u8);
-    // Nobody knows: there is no server for it.
+    // No upstream server is configured for this name.
     assert_eq!(code(&dns.ask("example.org").await), Code::ServFail as u8);
     drop(world.tasks);
 }
@@ -205,7 +205,7 @@ async fn batched_queries_are_each_answered_to_their_sender() {
 
 #[tokio::test]
 async fn search_path_is_resolved_in_one_round_trip() {
-    let world = World::new().await;
+    let world = Upstream::new().await;
     let dns = Served::new(vec![world.address]).await;
     assert_eq!(dns.addresses("web.a.a.svc.cluster.local").await, ["10.43.0.5"]);
     assert_eq!(dns.addresses("www.example.com.a.svc.cluster.local").await, ["192.0.2.0"]);
@@ -216,7 +216,7 @@ async fn search_path_is_resolved_in_one_round_trip() {
 
 #[tokio::test]
 async fn concurrent_queries_are_forwarded_once_and_cached() {
-    let world = World::new().await;
+    let world = Upstream::new().await;
     let dns = Arc::new(Served::new(vec![world.address]).await);
     let mut asking = JoinSet::new();
     for _ in 0..20 {
@@ -233,7 +233,7 @@ async fn concurrent_queries_are_forwarded_once_and_cached() {
 
 #[tokio::test]
 async fn large_answer_is_truncated_over_udp_and_complete_over_tcp() {
-    let world = World::new().await;
+    let world = Upstream::new().await;
     let dns = Served::new(vec![world.address]).await;
     let short = dns.ask("long.example.com").await;
     assert!(short[2] & 2 != 0, "it says that it is cut");
@@ -247,7 +247,7 @@ async fn large_answer_is_truncated_over_udp_and_complete_over_tcp() {
 
 #[tokio::test]
 async fn unreachable_upstream_server_is_skipped() {
-    let world = World::new().await;
+    let world = Upstream::new().await;
     let down = UdpSocket::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let dns = Served::new(vec![down, world.address]).await;
     assert_eq!(dns.addresses("www.example.com").await, ["192.0.2.0"]);
@@ -256,7 +256,7 @@ async fn unreachable_upstream_server_is_skipped() {
 
 #[tokio::test]
 async fn malformed_datagrams_do_not_stop_the_server() {
-    let world = World::new().await;
+    let world = Upstream::new().await;
     let dns = Served::new(vec![world.address]).await;
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     for length in [0, 1, 11, 12, 40, 600] {
@@ -267,8 +267,9 @@ async fn malformed_datagrams_do_not_stop_the_server() {
 
 #[tokio::test]
 async fn servfail_falls_through_to_the_next_upstream_server() {
-    let failing = World::that(|query, limit| Reply::new(query, Code::ServFail, limit).finish());
-    let (failing, world) = (failing.await, World::new().await);
+    let failing =
+        Upstream::answering(|query, limit| Reply::new(query, Code::ServFail, limit).finish());
+    let (failing, world) = (failing.await, Upstream::new().await);
     let dns = Served::new(vec![failing.address, world.address]).await;
     assert_eq!(dns.addresses("www.example.com").await, ["192.0.2.0"]);
 }
@@ -286,7 +287,7 @@ fn says_once(query: &Query, limit: usize) -> Vec<u8> {
 
 #[tokio::test]
 async fn stale_answer_is_served_while_upstream_servers_fail() {
-    let world = World::that(says_once).await;
+    let world = Upstream::answering(says_once).await;
     let dns = Served::new(vec![world.address]).await;
     assert_eq!(dns.addresses("www.example.com").await, ["192.0.2.1"]);
     // Until it has ended.
@@ -310,7 +311,8 @@ fn says_anew(query: &Query, limit: usize) -> Vec<u8> {
 
 #[tokio::test]
 async fn silent_upstream_server_does_not_cause_stale_answers() {
-    let (silent, world) = (UdpSocket::bind("127.0.0.1:0").await.unwrap(), World::that(says_anew));
+    let (silent, world) =
+        (UdpSocket::bind("127.0.0.1:0").await.unwrap(), Upstream::answering(says_anew));
     let world = world.await;
     let dns = Served::new(vec![silent.local_addr().unwrap(), world.address]).await;
     assert_eq!(dns.addresses("www.example.com").await, ["192.0.2.1"]);
@@ -331,7 +333,7 @@ async fn by_tls(authority: &Authority) -> (SocketAddr, Arc<AtomicUsize>, JoinSet
     tasks.spawn(async move {
         loop {
             let (stream, _) = listener.accept().await.unwrap();
-            // Who does not trust it breaks off.
+            // A client that does not trust the certificate aborts the handshake.
             let Ok(mut stream) = acceptor.accept(stream).await else { continue };
             // The first is closed behind one answer, the next has two.
             for _ in 0..=count.fetch_add(1, Ordering::SeqCst) {

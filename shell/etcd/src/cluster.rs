@@ -176,7 +176,8 @@ impl EtcdServer {
         let mut left = self.store.read(|keyspace, _| recorded_ids(keyspace, LEAVING));
         left.retain(|id| *id != own.id && members.iter().all(|member| member.id != *id));
         let cleared = left.into_iter().flat_map(|id| facts(id, None));
-        self.note(cleared.chain(facts(own.id, Some((&own, &self.config.site)))).collect()).await
+        self.write_settings(cleared.chain(facts(own.id, Some((&own, &self.config.site)))).collect())
+            .await
     }
 
     /// The members and the former members, which a new epoch has to fence.
@@ -185,7 +186,7 @@ impl EtcdServer {
     }
 
     /// Writes settings, unless they already have these values.
-    async fn note(&self, facts: Vec<Fact>) -> Result<(), StoreError> {
+    async fn write_settings(&self, facts: Vec<Fact>) -> Result<(), StoreError> {
         loop {
             let (expect, entries) = self.store.read(|keyspace, _| {
                 let settings = keyspace.settings();
@@ -221,7 +222,7 @@ impl EtcdServer {
         let own = self.store.identity().member;
         self.store.set_crowded(self.full_members().iter().any(|id| *id != own));
         let is_full = self.store.weights().is_full();
-        self.note(vec![(setting(FULL, own), is_full.then(Bytes::new))]).await
+        self.write_settings(vec![(setting(FULL, own), is_full.then(Bytes::new))]).await
     }
 
     /// The agreed cluster version, if any.
@@ -302,7 +303,7 @@ impl EtcdServer {
             true if has_joined => {
                 let facts = facts(id, Some((&own, &site)));
                 if self.group_now().leader.is_some() {
-                    self.note(facts).await.map_err(|error| error.to_string())?;
+                    self.write_settings(facts).await.map_err(|error| error.to_string())?;
                 }
                 return Ok(());
             }
@@ -312,7 +313,9 @@ impl EtcdServer {
             _ => {}
         }
         self.make_room(&own).await?;
-        self.note(facts(id, Some((&own, &site)))).await.map_err(|error| error.to_string())?;
+        self.write_settings(facts(id, Some((&own, &site))))
+            .await
+            .map_err(|error| error.to_string())?;
         self.store.change_member(id, Some(member)).await.map_err(|error| error.to_string())?;
         tracing::info!(name = own.name, site, role = ?member.role, "member {id:x} has joined");
         Ok(())
@@ -346,7 +349,7 @@ impl EtcdServer {
             }
             let removed = self.store.change_member(old.id, None).await;
             removed.map_err(|error| error.to_string())?;
-            self.note(facts(old.id, None)).await.map_err(|error| error.to_string())?;
+            self.write_settings(facts(old.id, None)).await.map_err(|error| error.to_string())?;
         }
         Ok(())
     }
@@ -361,12 +364,12 @@ impl EtcdServer {
     /// # Errors
     /// [`StoreError`].
     pub async fn remove(&self, id: u64) -> Result<(), StoreError> {
-        self.note(vec![(setting(LEAVING, id), Some(Bytes::new()))]).await?;
+        self.write_settings(vec![(setting(LEAVING, id), Some(Bytes::new()))]).await?;
         match self.store.change_member(id, None).await {
             Ok(()) if id == self.store.identity().member => Ok(()),
-            Ok(()) => self.note(facts(id, None)).await,
+            Ok(()) => self.write_settings(facts(id, None)).await,
             Err(refusal @ StoreError::Group(_)) => {
-                self.note(vec![(setting(LEAVING, id), None)]).await.and(Err(refusal))
+                self.write_settings(vec![(setting(LEAVING, id), None)]).await.and(Err(refusal))
             }
             // The change may still take effect.
             Err(error) => Err(error),
@@ -429,7 +432,7 @@ impl Cluster for EtcdServer {
         getrandom::fill(&mut id).map_err(|error| Status::internal(error.to_string()))?;
         let id = u64::from_le_bytes(id);
         let member = pb::Member { id, peer_ur_ls, is_learner, ..pb::Member::default() };
-        self.note(facts(id, Some((&member, "")))).await.map_err(failed)?;
+        self.write_settings(facts(id, Some((&member, "")))).await.map_err(failed)?;
         // It is promoted once it has caught up. As a voter before that, it would only weaken the
         // quorum.
         let learner = Member { role: Role::Learner, priority: u8::from(!is_learner) };
@@ -471,7 +474,7 @@ impl Cluster for EtcdServer {
             }
             let moved = pb::Member { peer_ur_ls, ..known };
             let fact = (setting(MEMBERS, id), Some(moved.encode_to_vec().into()));
-            self.note(vec![fact]).await.map_err(failed)?;
+            self.write_settings(vec![fact]).await.map_err(failed)?;
         }
         let (header, members) = (self.header_now(), self.members());
         Ok(Response::new(pb::MemberUpdateResponse { header, members }))

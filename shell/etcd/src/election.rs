@@ -146,7 +146,7 @@ impl Election for Elections {
 
 impl EtcdServer {
     fn may_read(&self, caller: &Caller, name: &Bytes) -> Result<(), Status> {
-        self.judge(&self.auth(), caller, &[Need { right: Right::Read, range: below(name) }])
+        self.authorize(&self.auth(), caller, &[Need { right: Right::Read, range: below(name) }])
     }
 }
 

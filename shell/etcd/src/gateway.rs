@@ -117,7 +117,7 @@ pub(crate) fn page((code, content_type, text): Page) -> Response<Body> {
 }
 
 /// The 404 response.
-pub(crate) fn nothing() -> Response<Body> {
+pub(crate) fn not_found() -> Response<Body> {
     page((404, "text/plain; charset=utf-8", "404 page not found\n".to_owned()))
 }
 
@@ -128,7 +128,7 @@ pub(crate) async fn answer(services: &Services, request: Request<Body>) -> Respo
     let Some(method) = method else {
         return match path.starts_with("/v3/") {
             true => page((404, "text/plain; charset=utf-8", "Not Found\n".to_owned())),
-            false => nothing(),
+            false => not_found(),
         };
     };
     if request.method() != Method::POST {

@@ -89,7 +89,7 @@ pub(crate) async fn serve(
             });
             again |= committed;
             again |= outbox.poll_send(&mut write, cx)?;
-            if !again && ear.rest() {
+            if !again && ear.mark_idle() {
                 return Poll::Pending;
             }
         }
@@ -129,7 +129,7 @@ impl Ear {
     }
 
     /// Marks the task as idle. Returns false if it was woken meanwhile.
-    fn rest(&self) -> bool {
+    fn mark_idle(&self) -> bool {
         let (order, otherwise) = (Ordering::SeqCst, Ordering::SeqCst);
         self.state.compare_exchange(AT_WORK, RESTING, order, otherwise).is_ok()
     }
@@ -354,9 +354,9 @@ mod tests {
         ear.task.register(&woken.clone().into());
         ear.attend();
         ear.wake_by_ref();
-        assert!(!ear.rest(), "there is more to do");
+        assert!(!ear.mark_idle(), "there is more to do");
         ear.attend();
-        assert!(ear.rest());
+        assert!(ear.mark_idle());
         assert_eq!(times(), 0, "who is at work need not be woken");
         ear.wake_by_ref();
         ear.wake_by_ref();

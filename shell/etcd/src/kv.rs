@@ -17,7 +17,7 @@ impl EtcdServer {
     pub(crate) async fn run(&self, caller: &Caller, asked: Asked) -> Result<TxnResponse, Status> {
         let Asked { txn, needs, leases } = asked;
         if txn.only_reads() {
-            self.judge(&self.auth(), caller, &needs)?;
+            self.authorize(&self.auth(), caller, &needs)?;
             txn.check().map_err(refused)?;
             self.fresh().await?;
             return self.store.read(|keyspace, _| keyspace.read_txn(&txn)).map_err(refused);
@@ -26,7 +26,7 @@ impl EtcdServer {
             // Attaching a key to a lease needs write permission on the lease's other keys.
             let held = leases.iter().flat_map(|id| self.lease_needs(*id, Right::Write));
             let all: Vec<Need> = needs.iter().cloned().chain(held).collect();
-            self.judge(auth, caller, &all)
+            self.authorize(auth, caller, &all)
         };
         match self.commit(caller, Command::Txn(txn), judge).await? {
             Answer::Txn(response) => Ok(response),
@@ -54,7 +54,7 @@ impl Kv for EtcdServer {
         if !request.get_ref().serializable {
             self.fresh().await?;
         }
-        self.judge(&self.auth(), &caller, &[need])?;
+        self.authorize(&self.auth(), &caller, &[need])?;
         let (revision, found) =
             self.store.read(|keyspace, revision| (revision, keyspace.query(&query)));
         let found = match found {
@@ -105,7 +105,7 @@ impl Kv for EtcdServer {
         let caller = self.caller(&request)?;
         let revision = revision(request.get_ref().revision);
         // As in etcd, any authenticated user may compact.
-        let judge = |auth: &_| self.judge(auth, &caller, &[]);
+        let judge = |auth: &_| self.authorize(auth, &caller, &[]);
         self.commit(&caller, Command::Compact { revision }, judge).await?;
         Ok(Response::new(pb::CompactionResponse { header: self.header_now() }))
     }

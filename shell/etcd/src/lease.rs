@@ -37,7 +37,7 @@ impl Lease for Leases {
         let pb::LeaseGrantRequest { id, ttl } = *request.get_ref();
         let (id, ttl_secs) = (LeaseId(id), ttl.max(MIN_TTL));
         let command = Command::LeaseGrant { id, ttl_secs, now: self.0.store.now() };
-        let judge = |auth: &_| self.0.judge(auth, &caller, &[]);
+        let judge = |auth: &_| self.0.authorize(auth, &caller, &[]);
         match self.0.commit(&caller, command, judge).await? {
             Answer::LeaseGrant { id, ttl_secs } => Ok(Response::new(pb::LeaseGrantResponse {
                 header: self.0.header_now(),
@@ -57,7 +57,7 @@ impl Lease for Leases {
         let id = LeaseId(request.get_ref().id);
         let judge = |auth: &_| {
             let needs = self.0.lease_needs(id, Right::Write);
-            self.0.judge(auth, &caller, &needs)
+            self.0.authorize(auth, &caller, &needs)
         };
         match self.0.commit(&caller, Command::LeaseRevoke { id }, judge).await? {
             Answer::LeaseRevoke(revision) => {
@@ -90,7 +90,7 @@ impl Lease for Leases {
         let pb::LeaseTimeToLiveRequest { id, keys: wanted } = *request.get_ref();
         let needs: Vec<Need> =
             if wanted { self.0.lease_needs(LeaseId(id), Right::Read) } else { Vec::new() };
-        self.0.judge(&self.0.auth(), &caller, &needs)?;
+        self.0.authorize(&self.0.auth(), &caller, &needs)?;
         let header = self.0.header_now();
         let gone = pb::LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() };
         let left = self.0.store.lease_left(LeaseId(id)).await.map_err(failed)?;
@@ -108,7 +108,7 @@ impl Lease for Leases {
         request: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
         let caller = self.0.caller(&request)?;
-        self.0.judge(&self.0.auth(), &caller, &[])?;
+        self.0.authorize(&self.0.auth(), &caller, &[])?;
         let status = |lease: &knarr_mvcc_core::Lease| pb::LeaseStatus { id: lease.id.0 };
         let leases = self.0.store.read(|keyspace, _| keyspace.leases().map(status).collect());
         Ok(Response::new(pb::LeaseLeasesResponse { header: self.0.header_now(), leases }))

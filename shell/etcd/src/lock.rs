@@ -78,7 +78,7 @@ impl EtcdServer {
     async fn session(&self, caller: &Caller) -> Result<LeaseId, Status> {
         let command =
             Command::LeaseGrant { id: LeaseId(0), ttl_secs: SESSION_TTL, now: self.store.now() };
-        let judge = |auth: &_| self.judge(auth, caller, &[]);
+        let judge = |auth: &_| self.authorize(auth, caller, &[]);
         match self.commit(caller, command, judge).await? {
             Answer::LeaseGrant { id, .. } => Ok(id),
             other => unreachable!("a lease grant answered {other:?}"),

@@ -151,7 +151,12 @@ impl EtcdServer {
     }
 
     /// Authorizes a caller for all of `needs`.
-    pub(crate) fn judge(&self, auth: &Auth, caller: &Caller, needs: &[Need]) -> Result<(), Status> {
+    pub(crate) fn authorize(
+        &self,
+        auth: &Auth,
+        caller: &Caller,
+        needs: &[Need],
+    ) -> Result<(), Status> {
         self.refuse_if_corrupt()?;
         self.unprotected(needs)?;
         auth.permits(caller.name(auth)?, needs).map_err(denied)
@@ -190,13 +195,13 @@ impl EtcdServer {
     ) -> Result<Answer, Status> {
         loop {
             let auth = self.auth();
-            judge(&auth)?;
+            authorize(&auth)?;
             if !auth.enabled() {
                 return self.store.command(command).await.map_err(failed);
             }
             let (settings, command) = (auth.settings(), Box::new(command.clone()));
             match self.store.command(Command::Under { settings, command }).await {
-                // Somebody else's rights changed meanwhile, or the caller's: it is judged anew.
+                // Users or roles changed concurrently, so the call is authorized again.
                 Err(StoreError::Refused(Refusal::SettingsChanged(_))) => {
                     tracing::debug!(?caller, "users or roles changed; authorizing again");
                 }

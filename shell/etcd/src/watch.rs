@@ -159,7 +159,7 @@ impl Session {
     fn admit(&mut self, request: &pb::WatchCreateRequest) -> Result<i64, String> {
         let range = watched_range(request);
         let need = Need { right: Right::Read, range };
-        let judged = self.server.judge(&self.server.auth(), &self.caller, &[need]);
+        let judged = self.server.authorize(&self.server.auth(), &self.caller, &[need]);
         judged.map_err(|status| status.message().to_owned())?;
         match u64::try_from(request.watch_id) {
             Err(_) => Err("etcdserver: the watch ID is negative".to_owned()),

@@ -21,7 +21,7 @@
 //! | 20271 | a page of the database was not the one expected | below |
 //! | 20418 | a member that had been paused answered from its past | several members |
 //!
-//! "Several members" waits for consensus: one member has nobody to differ from or to lag behind.
+//! "Several members" waits for consensus: one member cannot diverge or lag.
 //! That a watch which is resumed after a crash does not go back, and that no read is stale, the
 //! simulation of the store shows for one (`shell/store/tests/linearizable`).
 

@@ -32,7 +32,7 @@ const SECRETS: Resource = Resource::new("v1", "secrets");
 
 /// A command for a router's session.
 #[derive(Clone, Debug, PartialEq)]
-enum Told {
+enum Directive {
     Routes(Routes),
     /// End the session, so that the router drops the routes at once.
     Farewell,
@@ -40,7 +40,7 @@ enum Told {
     Restart,
 }
 
-impl Told {
+impl Directive {
     fn is_last(&self) -> bool {
         !matches!(self, Self::Routes(_))
     }
@@ -83,7 +83,7 @@ pub(crate) struct Speakers {
 /// The task of one router's session.
 struct Speaking {
     router: Router,
-    told: watch::Sender<Told>,
+    told: watch::Sender<Directive>,
     task: JoinSet<()>,
 }
 
@@ -113,7 +113,7 @@ impl Speakers {
                 || speaking.router.own != cluster.addresses()
         });
         for (name, speaking) in gone {
-            speaking.told.send_replace(Told::Farewell);
+            speaking.told.send_replace(Directive::Farewell);
             self.leaving.insert(name, speaking);
         }
         self.leaving.retain(|_, speaking| speaking.task.try_join_next().is_none());
@@ -124,8 +124,9 @@ impl Speakers {
                 let router = Router { name: name.to_owned(), peer: peer.clone(), own, pod_routers };
                 router.start(self.leaving.remove(name), self.passwords.clone())
             });
-            let routes =
-                Told::Routes(routes.clone().into_iter().chain(cluster.pod_routes(peer)).collect());
+            let routes = Directive::Routes(
+                routes.clone().into_iter().chain(cluster.pod_routes(peer)).collect(),
+            );
             speaking.told.send_if_modified(|told| {
                 let differs = *told != routes;
                 *told = routes;
@@ -137,7 +138,7 @@ impl Speakers {
     /// Ends all sessions.
     pub(crate) async fn finish(self) {
         for speaking in self.speakers.values() {
-            speaking.told.send_replace(Told::Restart);
+            speaking.told.send_replace(Directive::Restart);
         }
         for mut speaking in self.speakers.into_values().chain(self.leaving.into_values()) {
             speaking.task.join_next().await;
@@ -149,8 +150,8 @@ impl Router {
     /// Starts a session once the previous one has closed, because routers accept one connection per
     /// node.
     fn start(self, before: Option<Speaking>, passwords: Passwords) -> Speaking {
-        let (told, hear) = watch::channel(Told::Routes(Routes::new()));
-        let speaks = self.clone().speak(hear, passwords);
+        let (told, hear) = watch::channel(Directive::Routes(Routes::new()));
+        let speaks = self.clone().run_session(hear, passwords);
         let mut task = JoinSet::new();
         task.spawn(async move {
             if let Some(mut before) = before {
@@ -161,7 +162,7 @@ impl Router {
         Speaking { router: self, told, task }
     }
 
-    async fn speak(self, mut told: watch::Receiver<Told>, passwords: Passwords) {
+    async fn run_session(self, mut told: watch::Receiver<Directive>, passwords: Passwords) {
         while !told.borrow().is_last() {
             let password = match &self.peer.password_key {
                 Some(key) => passwords.get(key.clone()).await.map(Some),
@@ -172,7 +173,7 @@ impl Router {
                 Err(error) => Err(error),
             };
             // A stopping node no longer changes its routes, so other nodes must not change theirs.
-            if *told.borrow() != Told::Restart {
+            if *told.borrow() != Directive::Restart {
                 self.pod_routers.send_if_modified(|all| all.remove(&self.name).is_some());
             }
             if told.borrow().is_last() {
@@ -183,7 +184,7 @@ impl Router {
             }
             tokio::select! {
                 () = tokio::time::sleep(RETRY) => {}
-                Ok(_) = told.wait_for(Told::is_last) => return,
+                Ok(_) = told.wait_for(Directive::is_last) => return,
             }
         }
     }
@@ -191,7 +192,7 @@ impl Router {
     /// Runs one connection to its end.
     async fn converse(
         &self,
-        told: &mut watch::Receiver<Told>,
+        told: &mut watch::Receiver<Directive>,
         password: Option<&[u8]>,
     ) -> io::Result<()> {
         let to = SocketAddr::new(self.peer.address, self.peer.port);
@@ -201,7 +202,7 @@ impl Router {
         }
         let mut stream = tokio::select! {
             connected = timeout(PATIENCE, socket.connect(to)) => connected??,
-            Ok(_) = told.wait_for(Told::is_last) => return Ok(()),
+            Ok(_) = told.wait_for(Directive::is_last) => return Ok(()),
         };
         stream.set_nodelay(true)?;
         let began = Instant::now();
@@ -226,9 +227,9 @@ impl Router {
                     length => session.receive(&buffer[..length], began.elapsed()),
                 },
                 Ok(()) = told.changed() => match &*told.borrow_and_update() {
-                    Told::Routes(routes) => { session.set_routes(routes); Ok(()) }
-                    Told::Farewell => Err(session.close(Problem::SHUTDOWN)),
-                    Told::Restart => Err(session.leave()),
+                    Directive::Routes(routes) => { session.set_routes(routes); Ok(()) }
+                    Directive::Farewell => Err(session.close(Problem::SHUTDOWN)),
+                    Directive::Restart => Err(session.leave()),
                 },
                 () = sleep_until(deadline) => session.handle_timeout(began.elapsed()),
             };

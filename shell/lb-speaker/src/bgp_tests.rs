@@ -81,7 +81,12 @@ impl Bird {
     }
 
     /// Runs a session until `done` completes, and then sends it `last`.
-    fn speak(&self, graceful_restart: bool, done: impl Future<Output = ()> + Send, last: Told) {
+    fn run_session(
+        &self,
+        graceful_restart: bool,
+        done: impl Future<Output = ()> + Send,
+        last: Directive,
+    ) {
         let text = r#"{"spec": {"peerAddress": "192.0.2.1", "peerASN": 64512, "myASN": 64513}}"#;
         let peer: BgpPeer = serde_json::from_str(text).unwrap();
         let peer = BgpPeer { graceful_restart, ..peer };
@@ -95,7 +100,7 @@ impl Bird {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.unwrap().block_on(async {
                 let route = ("203.0.113.10/32".parse().unwrap(), Default::default());
-                let (tell, mut told) = watch::channel(Told::Routes(Routes::from([route])));
+                let (tell, mut told) = watch::channel(Directive::Routes(Routes::from([route])));
                 let speaks = async {
                     while !told.borrow().is_last() {
                         // BIRD starts listening a moment after it starts.
@@ -134,12 +139,12 @@ fn password_protected_peer_keeps_routes_during_graceful_restart() {
     let meets = || async {
         eventually!("a session with a route", has_session(&socket) && has_route(&socket));
     };
-    bird.speak(true, meets(), Told::Restart);
+    bird.run_session(true, meets(), Directive::Restart);
     runtime.block_on(async { eventually!("the end of the session", !has_session(&socket)) });
     assert!(has_route(&socket), "{}", ask(&socket, "show protocols all node"));
     // Routes are dropped after a farewell, and without graceful restart.
-    for (graceful_restart, last) in [(true, Told::Farewell), (false, Told::Restart)] {
-        bird.speak(graceful_restart, meets(), last);
+    for (graceful_restart, last) in [(true, Directive::Farewell), (false, Directive::Restart)] {
+        bird.run_session(graceful_restart, meets(), last);
         runtime.block_on(async { eventually!("no route", !has_route(&socket)) });
     }
 }

@@ -63,7 +63,7 @@ impl Announcer {
     }
 
     /// Schedules a reconciliation now, because the cluster has changed.
-    pub(crate) fn look_again(&mut self) {
+    pub(crate) fn schedule_reconcile(&mut self) {
         self.next = Some(Instant::now());
     }
 
@@ -78,7 +78,7 @@ impl Announcer {
         };
         tokio::select! {
             Some(frame) = self.frames.1.recv() => Event::Frame(frame),
-            (from, heartbeat) = hear(self.heartbeats.as_ref()) => Event::Heartbeat(from, heartbeat),
+            (from, heartbeat) = receive_heartbeat(self.heartbeats.as_ref()) => Event::Heartbeat(from, heartbeat),
             () = tick => Event::Tick,
         }
     }
@@ -93,12 +93,12 @@ impl Announcer {
             }
             Event::Heartbeat(from, heartbeat) => {
                 let lived = self.peers.is_alive(from, now);
-                self.peers.hear(from, heartbeat, now);
+                self.peers.receive_heartbeat(from, heartbeat, now);
                 if lived != self.peers.is_alive(from, now) {
-                    self.look_again();
+                    self.schedule_reconcile();
                 }
             }
-            Event::Tick => self.look(cluster).await,
+            Event::Tick => self.reconcile(cluster).await,
         }
     }
 
@@ -116,7 +116,7 @@ impl Announcer {
     }
 
     /// Reconciles the announcements, and schedules the next run.
-    async fn look(&mut self, cluster: &Cluster) {
+    async fn reconcile(&mut self, cluster: &Cluster) {
         self.next = None;
         if !cluster.is_synced() {
             return;
@@ -144,7 +144,7 @@ impl Announcer {
         let expected = |ip| self.duties.predecessors.iter().any(|peer| peer.address == ip);
         self.peers.retain(expected);
         if is_new || self.looked.is_none_or(|looked| looked.elapsed() >= LOOK) {
-            self.look_at_links(cluster, now).await;
+            self.refresh_links(cluster, now).await;
         }
         self.send_heartbeat(Heartbeat::Alive);
         self.ports.values_mut().for_each(|port| port.announce(now));
@@ -168,13 +168,13 @@ impl Announcer {
             && let Some((length, from)) = socket.try_receive(&mut buffer)
         {
             if let Some(heartbeat) = Heartbeat::decode(&buffer[..length]) {
-                self.peers.hear(from, heartbeat, now);
+                self.peers.receive_heartbeat(from, heartbeat, now);
             }
         }
     }
 
     /// Assigns the addresses to their links.
-    async fn look_at_links(&mut self, cluster: &Cluster, now: Time) {
+    async fn refresh_links(&mut self, cluster: &Cluster, now: Time) {
         let links = match self.network.ethernet_links().await {
             Ok(links) => links,
             Err(error) => return warn!(%error, "failed to list network interfaces"),
@@ -221,7 +221,7 @@ impl Announcer {
     }
 }
 
-async fn hear(socket: Option<&(Peer, NearSocket)>) -> (IpAddr, Heartbeat) {
+async fn receive_heartbeat(socket: Option<&(Peer, NearSocket)>) -> (IpAddr, Heartbeat) {
     let Some((_, socket)) = socket else { return std::future::pending().await };
     let mut buffer = [0; 16];
     loop {

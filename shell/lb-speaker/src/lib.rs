@@ -155,7 +155,7 @@ async fn announce(
     loop {
         tokio::select! {
             () = watches.changed() => {
-                announcer.look_again();
+                announcer.schedule_reconcile();
                 speakers.follow(&watches.cluster);
             }
             event = announcer.next() => announcer.handle(event, &watches.cluster).await,

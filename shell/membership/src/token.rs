@@ -31,7 +31,7 @@ pub const SECRETS: Resource = Resource::new("v1", "secrets");
 /// The `type` of a bootstrap token Secret.
 pub const SECRET_TYPE: &str = "bootstrap.kubernetes.io/token";
 
-/// What a token lets a machine join as.
+/// The role in which a token lets a machine join.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// A node.

@@ -108,7 +108,7 @@ pub fn observe(metric: &Metric, labels: &[&str], value: f64) {
     });
 }
 
-/// What has been recorded of some metrics, in the text format.
+/// The recorded series of some metrics, in the text format.
 #[must_use]
 pub fn recorded(metrics: &[&'static Metric]) -> String {
     let mut page = Page::default();

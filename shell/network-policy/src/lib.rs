@@ -107,9 +107,9 @@ pub async fn run(
         };
         tokio::select! {
             Some((resource, change)) = items.recv() => {
-                enforcer.take(resource, &change);
+                enforcer.handle_change(resource, &change);
                 while let Ok((resource, change)) = items.try_recv() {
-                    enforcer.take(resource, &change);
+                    enforcer.handle_change(resource, &change);
                 }
             }
             Some(event) = sandboxes.recv() => enforcer.handle(event),
@@ -226,7 +226,7 @@ impl Enforcer {
         })
     }
 
-    fn take(&mut self, resource: Resource, change: &Change) {
+    fn handle_change(&mut self, resource: Resource, change: &Change) {
         if resource == PODS {
             self.pods.apply(change, &mut self.policies);
         } else if let Err(error) = self.policies.apply(resource, change) {
@@ -308,7 +308,7 @@ mod tests {
             ip link add cni0 up type bridge; ip address add 10.88.0.1/24 dev cni0");
         let mut enforcer = Enforcer::open("test", BridgeFilter::open().unwrap()).unwrap();
         for resource in [PODS, Services::SLICES, NETWORK_POLICIES, CLUSTER_NETWORK_POLICIES] {
-            enforcer.take(resource, &Change::Synced(1));
+            enforcer.handle_change(resource, &Change::Synced(1));
         }
         let failure = || HostNetwork::current().policy_tables().borrow().bridge_failure.clone();
         let mut bridged = start(&mut enforcer, "10.88.0.2");

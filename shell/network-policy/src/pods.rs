@@ -145,12 +145,12 @@ mod tests {
 
     /// A node where every Pod of a namespace is isolated.
     #[derive(Default)]
-    struct World {
+    struct Fixture {
         pods: Pods,
         policies: Policies,
     }
 
-    impl World {
+    impl Fixture {
         fn new() -> Self {
             let mut world = Self::default();
             let policy = json!({"metadata": {"namespace": "a", "name": "deny"},
@@ -191,7 +191,7 @@ mod tests {
             (put(&pod("one", "Failed")), false),
             (deleted(&pod("one", "Running")), true),
         ] {
-            let mut world = World::new();
+            let mut world = Fixture::new();
             assert!(begun_before || world.start("one"));
             assert!(world.api(&put(&pod("one", "Running"))));
             assert!(world.api(&last), "{last:?}");
@@ -202,7 +202,7 @@ mod tests {
 
     #[test]
     fn pod_missing_from_a_relist_stays_isolated_until_stopped() {
-        let mut world = World::new();
+        let mut world = Fixture::new();
         world.start("one");
         world.api(&put(&pod("one", "Running")));
         world.api(&Change::Restarted(1));
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn finished_pod_with_a_stopped_sandbox_is_not_isolated() {
-        let mut world = World::new();
+        let mut world = Fixture::new();
         world.start("one");
         world.stop("one");
         world.api(&put(&pod("one", "Running")));
@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn reused_pod_ip_gets_the_policies_of_the_new_pod() {
-        let mut world = World::new();
+        let mut world = Fixture::new();
         world.start("one");
         world.api(&deleted(&pod("one", "Running")));
         let mut next = pod("next", "Running");

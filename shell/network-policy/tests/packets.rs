@@ -20,7 +20,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::namespaces::{Namespace, block_on, ip, nft, open};
 
-struct World {
+struct Fixture {
     node: Namespace,
     one: Namespace,
     two: Namespace,
@@ -28,7 +28,7 @@ struct World {
     table: Table,
 }
 
-impl World {
+impl Fixture {
     /// A node with Pods 10.88.0.2 and 10.88.0.3, each in a namespace of its own name, and
     /// 203.0.113.5 outside.
     fn new() -> Self {
@@ -129,7 +129,7 @@ fn from_two(action: &str, port: u16) -> Value {
 
 #[test]
 fn new_deny_rule_blocks_established_connections() {
-    let mut world = World::new();
+    let mut world = Fixture::new();
     let to: SocketAddr = "10.88.0.2:8080".parse().expect("an address");
     let (_, mut stream) = world.two.run(move || open(to)).expect("nobody forbids it");
     world.policy("deny", "Admin", &from_two("Deny", 8080));
@@ -148,8 +148,8 @@ fn new_deny_rule_blocks_established_connections() {
 /// Each tier decides only where the earlier ones do not.
 #[test]
 fn tiers_apply_in_the_order_admin_network_policy_baseline() {
-    let mut world = World::new();
-    let reached = |world: &World| {
+    let mut world = Fixture::new();
+    let reached = |world: &Fixture| {
         let answers = ["10.88.0.2:8080", "[fd88::2]:8080"].map(|to| world.two.ask(to).is_ok());
         assert_eq!(answers[0], answers[1], "both families are alike");
         answers[0]
@@ -169,7 +169,7 @@ fn tiers_apply_in_the_order_admin_network_policy_baseline() {
 /// The kernel has separate maps for single ports, for ranges and for all other ports.
 #[test]
 fn single_ports_port_ranges_and_all_ports_are_allowed() {
-    let mut world = World::new();
+    let mut world = Fixture::new();
     let outside = json!({"from": [{"ipBlock": {"cidr": "203.0.113.0/24"}}]});
     let cases = [
         (json!([{"ports": [{"port": 8080}]}]), true),
@@ -187,7 +187,7 @@ fn single_ports_port_ranges_and_all_ports_are_allowed() {
 
 #[test]
 fn egress_deny_rule_blocks_a_network() {
-    let mut world = World::new();
+    let mut world = Fixture::new();
     assert!(world.one.ask("203.0.113.5:8080").is_ok());
     let deny = json!({"egress": [{"action": "Deny", "to": [{"networks": ["203.0.113.0/24"]}]}]});
     world.policy("deny", "Admin", &deny);
@@ -212,8 +212,8 @@ fn raw(protocol: i32) -> UdpSocket {
 /// A port rule cannot classify such a packet, so it must be dropped.
 #[test]
 fn packet_too_short_for_ports_does_not_bypass_a_port_rule() {
-    let mut world = World::new();
-    let passes = |world: &World, bytes: &'static [u8]| {
+    let mut world = Fixture::new();
+    let passes = |world: &Fixture, bytes: &'static [u8]| {
         let inbox = world.one.run(|| raw(UNKNOWN));
         world.two.run(move || raw(UNKNOWN).send_to(bytes, "10.88.0.2:0").expect("sent"));
         inbox.recv(&mut [0; 64]).is_ok()
@@ -237,7 +237,7 @@ fn sctp_init(port: u16) -> Vec<u8> {
 /// It uses raw sockets, because not every kernel has SCTP sockets.
 #[test]
 fn sctp_is_matched_only_by_sctp_ports() {
-    let mut world = World::new();
+    let mut world = Fixture::new();
     world.isolate(&json!([{"ports": [{"protocol": "TCP", "port": 80},
         {"protocol": "SCTP", "port": 8080}, {"protocol": "SCTP", "port": 90, "endPort": 92}]}]));
     for (port, passes) in [(8080, true), (92, true), (93, false), (80, false)] {
@@ -250,7 +250,7 @@ fn sctp_is_matched_only_by_sctp_ports() {
 
 #[test]
 fn ip_block_exceptions_are_denied() {
-    let mut world = World::new();
+    let mut world = Fixture::new();
     for (to, cidr, own, around) in [
         ("10.88.0.2:8080", "10.88.0.0/24", "10.88.0.3/32", ["10.88.0.2/32", "10.88.0.4/30"]),
         ("[fd88::2]:8080", "::/0", "fd88::3/128", ["fd88::2/128", "fd88::4/126"]),
@@ -270,9 +270,9 @@ fn calls_netfilter(bridge: &str) -> bool {
 
 #[test]
 fn policies_apply_between_pods_on_a_bridge_with_the_sysctls_off() {
-    let mut world = World::bridged();
+    let mut world = Fixture::bridged();
     let reached =
-        |world: &World| ["10.88.0.2:8080", "[fd88::2]:8080"].map(|to| world.two.ask(to).is_ok());
+        |world: &Fixture| ["10.88.0.2:8080", "[fd88::2]:8080"].map(|to| world.two.ask(to).is_ok());
     // The links need a moment for their carriers.
     assert!((0..60).any(|_| reached(&world) == [true; 2]));
     world.isolate(&json!([]));

@@ -92,7 +92,7 @@ impl CheckpointJob {
             if bytes.len() - start >= CHUNK {
                 Record::seal(bytes, start, number, self.term, 0);
                 number += 1;
-                out.rest(&self.pace)?;
+                out.throttle(&self.pace)?;
                 start = Record::begin(out.file.put());
             }
         }
@@ -132,14 +132,14 @@ impl Output {
     }
 
     /// Once a full piece is buffered, writes it and pauses for throttling.
-    fn rest(&mut self, pace: &Pace) -> io::Result<()> {
+    fn throttle(&mut self, pace: &Pace) -> io::Result<()> {
         if self.file.pending() >= pace.piece() {
             self.file.write()?;
             if self.file.end() - self.synced >= SYNC_EVERY {
                 self.file.sync()?;
                 self.synced = self.file.end();
             }
-            pace.rest(self.start);
+            pace.throttle(self.start);
             self.start = Instant::now();
         }
         Ok(())

@@ -44,9 +44,9 @@ const FORGET_PIECE: usize = 64;
 /// A command and its encoding.
 #[derive(Clone, Debug)]
 pub struct Entry {
-    /// What to apply.
+    /// The decoded command.
     pub command: Command,
-    /// What to log.
+    /// Its encoding, for the log.
     pub bytes: Vec<u8>,
 }
 
@@ -137,7 +137,7 @@ impl Engine {
             saved: None,
             hashing: Hashing::default(),
         };
-        engine.hold();
+        engine.pin_history();
         engine
     }
 
@@ -155,7 +155,7 @@ impl Engine {
     }
 
     /// Pins the history that is not archived yet.
-    fn hold(&mut self) {
+    fn pin_history(&mut self) {
         let archived = self.archive.as_ref().map_or(Revision(u64::MAX), |archive| archive.end());
         write_lock(&self.keyspace).hold(archived);
     }
@@ -175,8 +175,8 @@ impl Engine {
     ///
     /// # Errors
     /// [`Refusal::Compacted`].
-    pub fn recalls(&self, command: &Command) -> Result<(), Refusal> {
-        read_lock(&self.keyspace).recalls(command)
+    pub fn check_in_memory(&self, command: &Command) -> Result<(), Refusal> {
+        read_lock(&self.keyspace).check_in_memory(command)
     }
 
     /// The state; it never holds anything that is not durable.
@@ -284,17 +284,15 @@ impl Engine {
             || self.hashing.is_running
     }
 
-    /// Goes on with another state, which other members have made.
-    ///
-    /// # Errors
-    /// `Failed`: the history on disk cannot begin anew.
+    /// Replaces the state with another member's snapshot. Fails if the history on disk cannot be
+    /// reset.
     pub(crate) fn replace(&mut self, state: Keyspace) -> Result<(), StoreError> {
         if let Some(archive) = &self.archive {
             archive.reset(state.floor()).map_err(|error| self.fail(&error))?;
         }
         self.hashing.due = None;
         write_lock(&self.keyspace).replace(state);
-        self.hold();
+        self.pin_history();
         Ok(())
     }
 
@@ -424,7 +422,7 @@ impl Engine {
     pub fn end_archive(&mut self, result: io::Result<()>) {
         self.archiving = Archiving::Idle(0);
         let (Err(error), Some(archive)) = (result, self.archive.clone()) else {
-            return self.hold();
+            return self.pin_history();
         };
         tracing::warn!(%error, "failed to archive history");
         let (bytes, newest) = {
@@ -440,7 +438,7 @@ impl Engine {
             }
         }
         self.archiving = Archiving::Idle(if shed { 0 } else { bytes + budget / 4 });
-        self.hold();
+        self.pin_history();
     }
 
     /// Handles the result of a checkpoint, and removes the files that it replaces.
@@ -534,11 +532,11 @@ impl Engine {
     }
 
     fn fail(&self, error: &io::Error) -> StoreError {
-        self.give_up(error.to_string())
+        self.fail_permanently(error.to_string())
     }
 
     /// Fails the store permanently.
-    pub(crate) fn give_up(&self, why: String) -> StoreError {
+    pub(crate) fn fail_permanently(&self, why: String) -> StoreError {
         tracing::error!(why, "the store failed and rejects all writes");
         StoreError::Failed(self.failed.get_or_init(|| why.into()).clone())
     }

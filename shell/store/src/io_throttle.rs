@@ -41,7 +41,7 @@ impl Pace {
     }
 
     /// Sleeps for as long as has passed since `start`, unless unthrottled.
-    pub(crate) fn rest(&self, start: Instant) {
+    pub(crate) fn throttle(&self, start: Instant) {
         if !self.is_hurried() {
             thread::sleep(start.elapsed());
         }

@@ -53,7 +53,7 @@ impl Iterator for Items {
             if let Some(item) = self.read.next() {
                 return Some(item);
             }
-            self.read = read_lock(&self.keyspace).walk_on(&mut self.walk)?.into_iter();
+            self.read = read_lock(&self.keyspace).next_piece(&mut self.walk)?.into_iter();
         }
     }
 }

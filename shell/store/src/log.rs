@@ -189,7 +189,7 @@ impl Log {
     /// the bytes written.
     ///
     /// # Errors
-    /// The disk's; the log must not be used any more then, as nobody knows what the disk holds.
+    /// The disk's; the log must not be used any more then, as its content is unknown.
     pub(crate) fn append<'a>(
         &mut self,
         payloads: impl Iterator<Item = &'a [u8]>,

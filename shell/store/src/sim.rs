@@ -541,7 +541,7 @@ impl Pump {
     pub fn step(&mut self) -> bool {
         let Some(writer) = &mut self.writer else { return false };
         let Some(message) = writer.poll() else { return false };
-        if let Some(done) = writer.turn(message)
+        if let Some(done) = writer.run_once(message)
             && let Some(writer) = self.writer.take()
         {
             writer.close(done);

@@ -249,7 +249,7 @@ impl Store {
         let _ = checks.wait_for(|status| !self.is_corrupt_by(status)).await;
     }
 
-    /// What this member knows from its group's corruption checks.
+    /// The results of the group's corruption checks, as this member knows them.
     pub fn check_status(&self) -> CheckStatus {
         self.checks().map(|checks| checks.borrow().clone()).unwrap_or_default()
     }

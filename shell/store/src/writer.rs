@@ -125,7 +125,7 @@ impl Desk {
             let Some(writer) = held.as_mut() else { return };
             match writer.poll() {
                 Some(message) => {
-                    if let Some(done) = writer.turn(message)
+                    if let Some(done) = writer.run_once(message)
                         && let Some(writer) = held.take()
                     {
                         return writer.close(done);
@@ -157,7 +157,7 @@ impl AtHand<'_> {
     pub(crate) fn commit(mut self, job: Box<Job>) {
         let writer = self.0.as_mut().expect("it was there");
         let sleeps_until = writer.wake_at();
-        or_abort(|| writer.turn(Message::Write(job)));
+        or_abort(|| writer.run_once(Message::Write(job)));
         writer.untidy = writer.engine.forget();
         if writer.held.is_some() || writer.untidy || writer.wake_at() != sleeps_until {
             // A closed queue has no thread to wake.
@@ -182,13 +182,13 @@ fn or_abort<R>(work: impl FnOnce() -> R) -> R {
 
 impl Writer {
     /// Handles one message and the due timers. Returns the waiter of a shutdown.
-    pub(crate) fn turn(&mut self, message: Message) -> Option<oneshot::Sender<()>> {
+    pub(crate) fn run_once(&mut self, message: Message) -> Option<oneshot::Sender<()>> {
         match message {
             Message::Write(job) if self.group.is_some() => self.submit(*job),
             Message::Write(job) => self.commit(*job),
             Message::Wake => {}
             Message::Done(what, number) => self.end_of(what, number),
-            Message::Group(input) => self.hear(input),
+            Message::Group(input) => self.handle_input(input),
             Message::Close(done) if self.resigns() => {
                 self.leaving = Some((done, self.clock.now() + HANDOVER));
             }
@@ -317,7 +317,7 @@ impl Writer {
         let taken = jobs.iter().map(|job| job.room as usize).sum();
         let (mut entries, mut replies) = (Vec::with_capacity(jobs.len()), Vec::new());
         for job in jobs {
-            if let Err(refusal) = self.engine.recalls(&job.command) {
+            if let Err(refusal) = self.engine.check_in_memory(&job.command) {
                 // A caller that no longer waits is no error.
                 let _ = job.reply.send(Ok(Err(refusal)));
             } else {

@@ -22,7 +22,7 @@ pub(crate) struct Decl {
     pub(crate) imports: BTreeMap<String, String>,
 }
 
-/// What stands behind the name.
+/// The definition of a named type.
 pub(crate) enum Body {
     Struct(Vec<Member>),
     /// `type X = v1.Y`: the same type by another name.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 /// The Go source roots and the packages parsed so far.
-pub(crate) struct World {
+pub(crate) struct GoSources {
     roots: Vec<(String, PathBuf)>,
     packages: BTreeMap<String, Package>,
 }
@@ -70,9 +70,9 @@ struct Resolved {
     is_struct: bool,
 }
 
-impl World {
-    pub(crate) fn new(roots: Vec<(String, PathBuf)>) -> World {
-        World { roots, packages: BTreeMap::new() }
+impl GoSources {
+    pub(crate) fn new(roots: Vec<(String, PathBuf)>) -> GoSources {
+        GoSources { roots, packages: BTreeMap::new() }
     }
 
     fn package(&mut self, path: &str) -> Result<&Package, String> {

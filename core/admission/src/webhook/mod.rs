@@ -29,7 +29,7 @@ enum Failure {
 
 impl Failure {
     /// Applies the webhook's failure policy.
-    fn judge(self, webhook: &Webhook) -> Result<(), Status> {
+    fn apply_policy(self, webhook: &Webhook) -> Result<(), Status> {
         match self {
             Self::Calling(_) if webhook.failure_policy == FailurePolicy::Ignore => Ok(()),
             Self::Calling(why) => {
@@ -131,7 +131,7 @@ async fn matches(
         return Ok(Some((kind, trees)));
     }
     let variables = variables(&ctx, attributes, &kind, &trees);
-    match webhook.match_conditions.hold(&variables) {
+    match webhook.match_conditions.all_match(&variables) {
         Ok(hold) => Ok(hold.then_some((kind, trees))),
         Err(_) if webhook.failure_policy == FailurePolicy::Ignore => Ok(None),
         Err(why) => Err(Status::forbidden(attributes.resource, attributes.name, &why)),
@@ -168,7 +168,7 @@ impl Mutating {
         self.reinvocation.begin(round, object);
         let mut changed = false;
         for (at, webhook) in self.webhooks.iter().enumerate() {
-            if !self.reinvocation.asks(round, &at) {
+            if !self.reinvocation.should_invoke(round, &at) {
                 continue;
             }
             let mut versions = Versions::new(exchange, attributes, object);
@@ -182,9 +182,9 @@ impl Mutating {
                     self.reinvocation.require();
                 }
                 Ok(None) => {}
-                Err(failure) => failure.judge(webhook)?,
+                Err(failure) => failure.apply_policy(webhook)?,
             }
-            self.reinvocation.asked(at, webhook.reinvocation_policy);
+            self.reinvocation.record_invocation(at, webhook.reinvocation_policy);
         }
         self.reinvocation.end(object);
         Ok(changed)
@@ -234,7 +234,7 @@ pub(crate) async fn validate(
         let uid = uid(&ctx, invocations.len());
         match Invocation::new(webhook, seen, attributes, &uid) {
             Ok(invocation) => invocations.push(invocation),
-            Err(failure) => failure.judge(webhook)?,
+            Err(failure) => failure.apply_policy(webhook)?,
         }
     }
     let requests = invocations.iter().map(|invocation| invocation.request(&ctx)).collect();
@@ -242,7 +242,7 @@ pub(crate) async fn validate(
     let answers = post(exchange, requests).await;
     for (invocation, answer) in invocations.iter().zip(answers) {
         if let Err(failure) = invocation.answer(answer, false, attributes) {
-            failure.judge(&invocation.webhook)?;
+            failure.apply_policy(&invocation.webhook)?;
         }
     }
     Ok(())

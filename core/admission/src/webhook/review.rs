@@ -18,10 +18,7 @@ use serde_json::{Value, json};
 const V1: &str = "admission.k8s.io/v1";
 const V1BETA1: &str = "admission.k8s.io/v1beta1";
 
-/// What a webhook is asked.
-///
-/// # Errors
-/// When it takes no version that is known here.
+/// The AdmissionReview for a webhook. Fails if it accepts no known version.
 pub(super) fn request(
     webhook: &Webhook,
     attributes: &Attributes<'_>,

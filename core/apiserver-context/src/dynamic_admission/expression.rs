@@ -20,10 +20,7 @@ const PER_CALL_LIMIT: u64 = 1_000_000;
 const OUT_OF_BUDGET: &str = "validation failed due to running out of cost budget, no further \
                              validation rules will be run";
 
-/// Makes an expression ready to be run, whose value must be of one of these types if any are given.
-///
-/// # Errors
-/// Upstream's text.
+/// Compiles an expression, whose result must have one of `types` unless that is empty.
 pub fn compile(
     environment: &Environment,
     expression: &str,
@@ -72,10 +69,7 @@ impl Expression {
         }
     }
 
-    /// Its value; what it costs is taken from the budget.
-    ///
-    /// # Errors
-    /// Why it has none; outside: nothing is left to go on with.
+    /// Evaluates it, and charges `budget`. The outer error means that the budget is exhausted.
     pub fn evaluate(
         &self,
         variables: &Variables<'_>,
@@ -144,10 +138,8 @@ impl<'a> Variables<'a> {
         self.values.insert(name.to_owned(), Ok(value.into()));
     }
 
-    /// Computes `variables.NAME`. Whoever refers to it learns why it has no value.
-    ///
-    /// # Errors
-    /// When nothing is left to go on with.
+    /// Evaluates `variables.NAME`. An error is stored, and reported by the expressions that use the
+    /// variable. Fails only if the cost budget is exhausted.
     pub fn define(
         &mut self,
         name: &str,

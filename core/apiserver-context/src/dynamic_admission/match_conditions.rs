@@ -41,11 +41,8 @@ impl MatchConditions {
         self.0.is_empty()
     }
 
-    /// Whether they hold. One that does not decides, whatever is wrong with others.
-    ///
-    /// # Errors
-    /// Why it cannot be told.
-    pub fn hold(&self, variables: &Variables<'_>) -> Result<bool, String> {
+    /// Whether all are true. A false condition takes precedence over the errors of others.
+    pub fn all_match(&self, variables: &Variables<'_>) -> Result<bool, String> {
         let mut budget = BUDGET;
         let mut errors = Vec::new();
         for condition in &self.0 {

@@ -84,10 +84,7 @@ impl MatchResources {
         self
     }
 
-    /// The version in which the object is to be seen, if the request is one of these.
-    ///
-    /// # Errors
-    /// When the namespace that is asked for its labels is gone.
+    /// The version that the rules match, if any. Fails if a selector needs a missing namespace.
     pub fn matching_kind(
         &self,
         ctx: &Context,
@@ -114,10 +111,7 @@ impl MatchResources {
         matching(&self.exclude_resource_rules).is_none().then(|| matching(&self.rules))?
     }
 
-    /// Whether the labels of the object, as it was or will be, and of its namespace are right.
-    ///
-    /// # Errors
-    /// When the namespace is gone.
+    /// Whether the selectors match the old or new object, and its namespace.
     fn selects(
         &self,
         ctx: &Context,

@@ -82,15 +82,16 @@ impl<R: Rules> Policies<R> {
                 let (name, policy) = (name.clone(), policy.clone());
                 Invocation { name, policy, binding, uses }
             };
-            let Kinds { object: kind, params } = match policy.concerns(&ctx, attributes, object) {
-                Ok(Some(kinds)) => kinds,
-                Ok(None) => continue,
-                Err(why) => {
-                    let why = format!("failed to configure policy: {why}");
-                    out.push(invocation(None, Err(why)));
-                    continue;
-                }
-            };
+            let Kinds { object: kind, params } =
+                match policy.matching_kinds(&ctx, attributes, object) {
+                    Ok(Some(kinds)) => kinds,
+                    Ok(None) => continue,
+                    Err(why) => {
+                        let why = format!("failed to configure policy: {why}");
+                        out.push(invocation(None, Err(why)));
+                        continue;
+                    }
+                };
             for (name, binding) in bound {
                 let matching = &binding.match_resources;
                 let found = match matching.matching_kind(&ctx, attributes, object) {
@@ -198,11 +199,9 @@ impl<R: Rules> Policy<R> {
         })
     }
 
-    /// What the policy works with, if the request is its business.
-    ///
-    /// # Errors
-    /// When the policy cannot be used like this.
-    fn concerns(
+    /// The kinds of the object and the parameter; `None` if the request does not match. Fails if
+    /// the policy is misconfigured.
+    fn matching_kinds(
         &self,
         ctx: &Context,
         attributes: &Attributes<'_>,
@@ -221,10 +220,7 @@ impl<R: Rules> Policy<R> {
         Ok(Some(Kinds { object: kind, params: Some(params?) }))
     }
 
-    /// Computes the policy's own variables.
-    ///
-    /// # Errors
-    /// When nothing is left to go on with.
+    /// Evaluates `spec.variables`. Fails if the cost budget is exhausted.
     pub fn define(&self, variables: &mut Variables<'_>, budget: &mut u64) -> Result<(), String> {
         let mut all = self.variables.iter();
         all.try_for_each(|(name, expression)| variables.define(name, expression, budget))
@@ -255,10 +251,8 @@ struct ParamRef {
 }
 
 impl Binding {
-    /// What `params` stands for, one after the other; `Null` without any.
-    ///
-    /// # Errors
-    /// When the binding cannot be used like this.
+    /// The parameter objects, or a single `Null` without a `paramRef`. Fails if the binding is
+    /// misconfigured.
     async fn params(
         &self,
         exchange: &Exchange,

@@ -56,7 +56,7 @@ pub struct Webhook {
     /// Dry runs need `None` or `NoneOnDryRun`.
     pub side_effects: String,
     /// The timeout of a call.
-    #[serde(default = "ten")]
+    #[serde(default = "default_timeout")]
     pub timeout_seconds: u64,
     /// The preferred one first.
     pub admission_review_versions: Vec<String>,
@@ -65,7 +65,7 @@ pub struct Webhook {
     pub reinvocation_policy: ReinvocationPolicy,
 }
 
-fn ten() -> u64 {
+fn default_timeout() -> u64 {
     10
 }
 

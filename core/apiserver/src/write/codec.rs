@@ -64,7 +64,7 @@ impl Write {
         ctx.schema().normalize(self.object_type(ctx)?, tree);
         if let Some(live) = live {
             restore_timestamps(live, tree);
-            stay_untracked(live, tree);
+            skip_empty_tracking(live, tree);
         }
         stored::check_depth(tree)?;
         Ok(stored::encode(&self.kind, tree))
@@ -88,7 +88,7 @@ impl Write {
             return Err(decode_errors::unrecognized(&kind, &format_args!("got kind {}", sent.1)));
         }
         self.take_issues(&decoded.issues)
-            .map_err(|why| decode_errors::unfit(&api_version, &kind, &why))?;
+            .map_err(|why| decode_errors::invalid_object(&api_version, &kind, &why))?;
         Ok(decoded.tree)
     }
 
@@ -120,7 +120,7 @@ impl Write {
 }
 
 /// An apply that owns no field does not start field tracking, which would cause a write.
-fn stay_untracked(live: &Value, tree: &mut Value) {
+fn skip_empty_tracking(live: &Value, tree: &mut Value) {
     let entries = tree["metadata"]["managedFields"].as_array();
     let owns_nothing = |all: &Vec<Value>| all.iter().all(|e| e["manager"] == "before-first-apply");
     if live["metadata"]["managedFields"].is_null() && entries.is_some_and(owns_nothing) {

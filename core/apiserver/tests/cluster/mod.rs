@@ -36,7 +36,7 @@ thread_local! {
 pub struct Sent {
     pub method: Method,
     pub target: String,
-    /// Name, groups and extras (`key=value`), `-` for nobody, `token:…` for a bearer token.
+    /// Name, groups and extras (`key=value`); `-` is anonymous, and `token:…` a bearer token.
     pub user: String,
     pub accept: String,
     pub content_type: String,
@@ -326,10 +326,10 @@ impl Cluster {
     }
 
     pub fn call(&mut self, request: Request, body: &str) -> Response {
-        self.carry(Call::new(request), body)
+        self.drive(Call::new(request), body)
     }
 
-    fn carry<T>(&mut self, mut call: Call<T>, body: &str) -> T {
+    fn drive<T>(&mut self, mut call: Call<T>, body: &str) -> T {
         let mut answer = None;
         self.seed += 1;
         loop {
@@ -546,7 +546,7 @@ impl Cluster {
         }
         // Scripts of custom and of built-in kinds see the same randomness.
         let seed = self.seed;
-        let served = self.carry(Call::served(spec.kind().clone(), stored), "").unwrap();
+        let served = self.drive(Call::served(spec.kind().clone(), stored), "").unwrap();
         self.seed = seed;
         served
     }
@@ -559,9 +559,9 @@ impl Cluster {
         let found = self.keyspace.get().events(&spec.range, after, upto, usize::MAX);
         match found {
             Ok(mut batch) => {
-                let objects = spec.take_out(&mut batch.events);
+                let objects = spec.extract_objects(&mut batch.events);
                 let objects = self.served(&spec, objects);
-                spec.put_back(&mut batch.events, objects);
+                spec.restore_objects(&mut batch.events, objects);
                 let see = |event| spec.see(event, |stored| spec.decode(stored).into());
                 for seen in batch.events.iter().filter_map(see) {
                     spec.encode(&seen, self.now, &mut out);
@@ -671,7 +671,7 @@ fn refusal(code: u16, status: &Value) -> String {
 
 /// An authorization webhook that lets `ann` read and create, denies Secrets, and has no opinion
 /// otherwise.
-fn judged(question: &Question) -> Verdict {
+fn webhook_verdict(question: &Question) -> Verdict {
     let spec: Value = serde_json::from_str(&question.spec).unwrap();
     let resource = &spec["resourceAttributes"];
     match (resource["resource"].as_str(), spec["user"].as_str(), resource["verb"].as_str()) {

@@ -66,15 +66,27 @@ pub(super) const ROWS: &[Row] = &[
             "kubernetes.authorization.ResourceCheck.(string) kubernetes.authorization.Decision",
         ],
     ),
-    ("errored", ONE, Run::Plain(|args| said(args, |said| said.error.is_some().into())), BOOL),
-    ("allowed", ONE, Run::Plain(|args| said(args, |said| said.allowed.into())), BOOL),
+    (
+        "errored",
+        ONE,
+        Run::Plain(|args| decision_field(args, |said| said.error.is_some().into())),
+        BOOL,
+    ),
+    ("allowed", ONE, Run::Plain(|args| decision_field(args, |said| said.allowed.into())), BOOL),
     (
         "error",
         ONE,
-        Run::Plain(|args| said(args, |said| said.error.clone().unwrap_or_default().into())),
+        Run::Plain(|args| {
+            decision_field(args, |said| said.error.clone().unwrap_or_default().into())
+        }),
         TEXT,
     ),
-    ("reason", ONE, Run::Plain(|args| said(args, |said| said.reason.as_str().into())), TEXT),
+    (
+        "reason",
+        ONE,
+        Run::Plain(|args| decision_field(args, |said| said.reason.as_str().into())),
+        TEXT,
+    ),
 ];
 const BOOL: &[&str] = &["kubernetes.authorization.Decision.() bool"];
 const TEXT: &[&str] = &["kubernetes.authorization.Decision.() string"];
@@ -130,7 +142,7 @@ fn check(activation: &dyn Activation, args: &[Value]) -> Outcome {
     Ok(Extension::Decision(activation.authorize(asked)).into())
 }
 
-fn said(args: &[Value], of: fn(&Decision) -> Value) -> Outcome {
+fn decision_field(args: &[Value], of: fn(&Decision) -> Value) -> Outcome {
     let [Value::Extension(decision)] = args else { return unsupported() };
     match &**decision {
         Extension::Decision(decision) => Ok(of(decision)),

@@ -53,7 +53,7 @@ pub struct Reflector {
     selector: String,
     cursor: Cursor,
     stream: Option<Stream>,
-    /// How often it was asked to read everything anew.
+    /// The number of relists requested.
     asked: u64,
 }
 
@@ -63,7 +63,7 @@ impl Reflector {
         Self { resource, user, selector, cursor: Cursor::default(), stream: None, asked: 0 }
     }
 
-    /// Has everything read anew; how often that was asked for.
+    /// Requests a relist, and returns the number of such requests.
     pub fn restart(&mut self) -> u64 {
         self.asked += 1;
         self.cursor.begin_anew();

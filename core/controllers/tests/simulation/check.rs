@@ -1,4 +1,4 @@
-//! What has to hold: always, and when everything has come to rest.
+//! The invariants of the simulation, and the conditions of its final state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +29,7 @@ pub fn always(cluster: &mut Cluster) {
         let here = pods.iter().filter(|pod| pod["spec"]["nodeName"] == name);
         let here: Vec<&Value> = here.filter(|pod| pod["status"]["phase"] != "Failed").collect();
         assert!(here.len() <= MAX_PODS, "{name} has too many Pods: {here:#?}");
-        // What a node of the same name left behind has addresses of another range.
+        // Pods of an earlier node with the same name have addresses in another range.
         let own = range.strip_suffix("0/24").unwrap_or("none");
         for address in here.iter().map(|pod| text(pod, "/status/podIP")) {
             let new = !address.starts_with(own) || addresses.insert(address);

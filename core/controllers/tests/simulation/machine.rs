@@ -73,7 +73,7 @@ impl Machine {
                 json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": self.name}});
             let create = ApiRequest::new(Method::Post, NODES.path(""), Some(object));
             self.ask(cluster, &create).expect("a node may register");
-            // What it had belongs to a node of the past.
+            // The old Pod CIDR belonged to the deleted Node.
             (self.range, node) = (None, self.ask(cluster, &patch));
         }
         let node = node.expect("a node may say how it is");
@@ -87,13 +87,13 @@ impl Machine {
             return false;
         }
         match self.watch.next(cluster) {
-            Some(change) => self.hear(&change),
+            Some(change) => self.deliver_event(&change),
             None => return self.act(cluster),
         }
         true
     }
 
-    fn hear(&mut self, change: &Change) {
+    fn deliver_event(&mut self, change: &Change) {
         let read = |bytes: &[u8]| -> Value { serde_json::from_slice(bytes).expect("an object") };
         match change {
             Change::Restarted(_) => self.pods.clear(),

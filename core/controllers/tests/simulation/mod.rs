@@ -1,12 +1,12 @@
-//! The whole cluster under a seed that decides everything: the API's pipeline on a keyspace in
-//! memory, the controllers, the scheduler, and nodes that are models. Watches are late and break,
-//! requests and answers are lost, nodes fall silent, controllers and scheduler begin anew.
+//! Simulates a whole cluster from a seed: the request pipeline on a keyspace in memory, the
+//! controllers, the scheduler, and models of nodes. Watches are late and break, requests and
+//! responses are lost, nodes stop reporting, and controllers and scheduler restart.
 //!
-//! What holds all the time: no two Pods have one address, no two nodes one range, no node has more
-//! Pods than it takes, and rolling updates keep minimum availability. What holds in the end:
-//! everything is as its owner wants it. The same seed twice gives the same.
+//! Invariants: Pod addresses and node CIDRs are unique, no node exceeds its Pod capacity, and
+//! rolling updates keep minimum availability. In the end, every object matches its owner's spec.
+//! The same seed gives the same run.
 //!
-//! `KNARR_SEEDS` says how many seeds run, `KNARR_SEED` runs one and prints what happened.
+//! `KNARR_SEEDS` sets the number of seeds; `KNARR_SEED` runs one and prints its log.
 
 mod api;
 mod availability;
@@ -66,7 +66,7 @@ fn config() -> Config {
     }
 }
 
-/// What happened.
+/// The log of a run.
 #[derive(Default)]
 struct Log {
     text: String,
@@ -112,7 +112,7 @@ impl Simulation {
         }
     }
 
-    /// Somebody asks for something; that it may come to nothing is part of it.
+    /// Sends a user's request, which may fail.
     fn request(&mut self, request: &ApiRequest) {
         let answer = api::request(&mut self.cluster, api::ADMIN, request);
         let answer = answer.map_or_else(|error| error.to_string(), |_| "done".to_owned());
@@ -262,10 +262,10 @@ impl Simulation {
         let now = self.cluster.now();
         let Self { random, cluster, ring, scheduling, machines, log, .. } = self;
         match who {
-            0 => ring.hear(cluster, random),
+            0 => ring.deliver_event(cluster, random),
             1 => ring.poll(now, random.draw(), log),
             2 => ring.answer(cluster, random, trouble, now),
-            3 => scheduling.hear(cluster),
+            3 => scheduling.deliver_event(cluster),
             4 => scheduling.poll(now, log),
             5 => scheduling.answer(cluster, random, trouble, now),
             _ => {
@@ -276,8 +276,8 @@ impl Simulation {
         }
     }
 
-    /// Runs until nobody has work left, including retries after lost requests.
-    fn rest(&mut self) {
+    /// Runs until all components are idle, including retries after lost requests.
+    fn run_until_idle(&mut self) {
         self.ring.delays_replica_sets = false;
         for _ in 0..3 {
             while self.step() {}
@@ -330,7 +330,7 @@ impl Simulation {
         let controllers = only.map(|name| format!("{name}-controller")).into();
         simulation.ring = ControllerManager::new(&Config { controllers, ..config() });
         simulation.wait(1);
-        simulation.rest();
+        simulation.run_until_idle();
         // The nodes learn their Pod CIDRs with their next heartbeat.
         simulation.wait(20);
         let strategy = simulation.rolling_update();
@@ -338,7 +338,7 @@ impl Simulation {
         for change in 0..changes {
             // Most changes meet a cluster at rest, and others one that is still reacting.
             if change == 0 || !simulation.random.one_in(3) {
-                simulation.rest();
+                simulation.run_until_idle();
             }
             simulation.change_deployment(9);
             simulation.ring.delays_replica_sets = simulation.random.one_in(2);
@@ -350,7 +350,7 @@ impl Simulation {
     }
 }
 
-/// What is there from the beginning.
+/// Whether it is a bootstrap object.
 fn is_systems(object: &Value) -> bool {
     let key = key_of(object);
     let systems = |name: &str| name.starts_with("kube-") || name == "default";

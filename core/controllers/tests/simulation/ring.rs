@@ -55,7 +55,7 @@ pub struct ControllerManager {
     engine: Engine,
     reflectors: BTreeMap<Resource, Reflector>,
     flights: Vec<Flight>,
-    /// Requests that nobody waits for any more, and that may still arrive.
+    /// Abandoned requests, which may still arrive.
     pub stray: Vec<(String, ApiRequest)>,
     /// Whether the ReplicaSet controller's requests are held up, so that its statuses are late.
     pub delays_replica_sets: bool,
@@ -99,7 +99,7 @@ impl ControllerManager {
     }
 
     /// Lets one watch, any, tell one thing.
-    pub fn hear(&mut self, cluster: &mut Cluster, random: &mut Random) -> bool {
+    pub fn deliver_event(&mut self, cluster: &mut Cluster, random: &mut Random) -> bool {
         let count = self.reflectors.len();
         let first = random.index(count);
         for at in (0..count).map(|at| (first + at) % count) {
@@ -158,12 +158,12 @@ impl ControllerManager {
             flight.answers[which] = Some(answer);
         }
         if flight.answers.iter().all(Option::is_some) {
-            self.go_on(at, now);
+            self.resume(at, now);
         }
         true
     }
 
-    fn go_on(&mut self, at: usize, now: Timestamp) {
+    fn resume(&mut self, at: usize, now: Timestamp) {
         let flight = &mut self.flights[at];
         if !flight.requests.is_empty() {
             let answers = std::mem::take(&mut flight.answers).into_iter().flatten().collect();

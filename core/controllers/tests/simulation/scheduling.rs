@@ -41,7 +41,7 @@ impl Scheduling {
         self.watches[random.index(Kind::ALL.len())].1.disconnect();
     }
 
-    pub fn hear(&mut self, cluster: &mut Cluster) -> bool {
+    pub fn deliver_event(&mut self, cluster: &mut Cluster) -> bool {
         for (kind, watch) in &mut self.watches {
             if let Some(change) = watch.next(cluster) {
                 let (kind, scheduler) = (*kind, &mut self.scheduler);

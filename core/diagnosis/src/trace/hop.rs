@@ -148,7 +148,7 @@ impl Client<'_> {
         };
         let ends = step.ends;
         steps.push(step);
-        steps.extend((!ends).then(|| self.arrive(pod, port)));
+        steps.extend((!ends).then(|| self.destination_state(pod, port)));
         Ok((kind, steps))
     }
 
@@ -223,7 +223,7 @@ impl Client<'_> {
     }
 
     /// The state of the destination Pod.
-    fn arrive(&self, to: &Object<'_>, port: u16) -> Step {
+    fn destination_state(&self, to: &Object<'_>, port: u16) -> Step {
         let mut statuses = to.list("/status/containerStatuses");
         let runs = statuses.any(|status| status["state"]["running"].is_object());
         let unready = pod::explain(to, self.cluster);

@@ -42,7 +42,7 @@ impl Client<'_> {
         let config = resolv_conf(&typed(&self.pod)?, &dns, Default::default());
         let asks = |server: &String| config.lines().any(|it| it == format!("nameserver {server}"));
         let asks_cluster = dns.servers.iter().any(asks);
-        if asks_cluster && let Some(refused) = self.may_not_ask()? {
+        if asks_cluster && let Some(refused) = self.dns_policy_denial()? {
             steps.push(Step::end("name", refused));
             return Ok(Vec::new());
         }
@@ -62,7 +62,7 @@ impl Client<'_> {
     }
 
     /// The network policy that blocks queries to cluster DNS, if any.
-    fn may_not_ask(&self) -> Result<Option<Finding>, Unknown> {
+    fn dns_policy_denial(&self) -> Result<Option<Finding>, Unknown> {
         let Some((from, to)) = pair(&self.addresses, &servers(&self.zone)) else { return Ok(None) };
         let question = Connection { from, to, protocol: Protocol::Udp, port: 53 };
         let (access, why) = judge(&self.pod, Direction::Egress, &question, self.cluster)?;

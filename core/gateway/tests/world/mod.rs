@@ -39,7 +39,7 @@ const KINDS: [(&str, Kind); 19] = [
 const GENERATION: i64 = 7;
 
 /// The model, and the router of the moment.
-pub struct World {
+pub struct Fixture {
     model: Model<String>,
     router: Router<String>,
     /// The dedicated address that requests arrive at; `None` for a shared one.
@@ -154,7 +154,7 @@ fn status(update: &StatusUpdate) -> String {
     told
 }
 
-impl World {
+impl Fixture {
     pub fn new() -> Self {
         Self::with(Vec::new())
     }

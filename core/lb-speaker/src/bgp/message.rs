@@ -267,14 +267,14 @@ pub(super) fn withdraw(prefixes: &[Cidr]) -> Vec<Vec<u8>> {
 
 /// The session parameters for encoding a path.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Telling<'a> {
+pub(super) struct PathEncoding<'a> {
     pub(super) speaker: &'a Speaker,
     /// Whether the peer is in the same AS (iBGP).
     pub(super) internal: bool,
     pub(super) four_octets: bool,
 }
 
-impl Telling<'_> {
+impl PathEncoding<'_> {
     /// The messages that announce routes of one family through this speaker. Empty if it has no
     /// next hop of that family.
     pub(super) fn announce(&self, prefixes: &[Cidr], path: &BgpPath) -> Vec<Vec<u8>> {

@@ -9,7 +9,7 @@ use knarr_api_core::ip::{Cidr, Family};
 use knarr_network_api_core::ip_pool::BgpPath;
 
 use super::Speaker;
-use super::message::{self, Message, Open, Problem, Telling};
+use super::message::{self, Message, Open, PathEncoding, Problem};
 use crate::Time;
 
 /// The timeout for the peer's OPEN.
@@ -132,7 +132,7 @@ impl Session {
                 // The routes that wait in the output answer this request too.
                 Ok(Some(Message::RouteRefresh)) if is_refreshed => {}
                 Ok(Some(message)) => {
-                    self.take(message, now)?;
+                    self.handle_message(message, now)?;
                     is_refreshed |= message == Message::RouteRefresh;
                 }
                 Err(problem) => return Err(self.close(problem)),
@@ -140,7 +140,7 @@ impl Session {
         }
     }
 
-    fn take(&mut self, message: Message, now: Time) -> Result<(), Ended> {
+    fn handle_message(&mut self, message: Message, now: Time) -> Result<(), Ended> {
         self.heard = now;
         match (self.state, message) {
             (_, Message::Notification(problem)) => return Err(Ended::ByPeer(problem)),
@@ -169,11 +169,11 @@ impl Session {
         }
         self.hold = (hold > 0).then(|| Duration::from_secs(hold.into()));
         self.state = State::OpenConfirm(open);
-        self.speak(now);
+        self.send_updates(now);
         Ok(())
     }
 
-    fn speak(&mut self, now: Time) {
+    fn send_updates(&mut self, now: Time) {
         self.output.extend(message::keepalive());
         self.spoken = now;
     }
@@ -198,7 +198,7 @@ impl Session {
             return Err(self.close(Problem::HOLD_TIMER_EXPIRED));
         }
         if self.pause().is_some_and(|pause| self.spoken + pause <= now) {
-            self.speak(now);
+            self.send_updates(now);
         }
         Ok(())
     }
@@ -207,7 +207,7 @@ impl Session {
     fn update(&mut self) {
         let State::Established(open) = self.state else { return };
         let Some(mut wanted) = self.wanted.clone() else { return };
-        let telling = Telling {
+        let telling = PathEncoding {
             speaker: &self.speaker,
             internal: open.asn == self.speaker.asn,
             four_octets: open.four_octets,

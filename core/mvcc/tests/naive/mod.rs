@@ -1,5 +1,5 @@
-//! The keyspace as etcd describes it and nobody would build it: every state it ever had, kept
-//! whole. What is true here is true because it is simple. For the tests of every crate.
+//! A reference model of etcd's keyspace that keeps a full copy of every state. It is simple enough
+//! to be checked by reading. The tests of several crates use it.
 #![allow(dead_code, reason = "no test needs all of it")]
 #![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 

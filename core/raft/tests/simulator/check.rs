@@ -1,4 +1,4 @@
-//! What must never happen, checked as it runs.
+//! Raft's safety properties, checked during a run.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use knarr_raft_core::{Body, Campaign, Entry, MemberId, Message, Position, Raft, 
 use super::disk::digest;
 use super::disk::{Machine, bytes};
 
-/// What one epoch has committed.
+/// The committed entries of one epoch.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     /// Each applied entry and the state after it.

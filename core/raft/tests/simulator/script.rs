@@ -1,5 +1,5 @@
 //! Golden scripts: lines that begin with `>` are done, the lines below them are what happened.
-//! `KNARR_BLESS=1` writes them anew.
+//! `KNARR_BLESS=1` rewrites them.
 //!
 //! | command | what it does |
 //! | --- | --- |

@@ -2,7 +2,7 @@
 //! engine, and prints every plan.
 //!
 //! A script is plain text: commands, each with the YAML documents that follow it, and below a line
-//! `---- ` what came of it. `KNARR_BLESS=1` writes the answers anew.
+//! `---- ` what came of it. `KNARR_BLESS=1` rewrites the answers.
 #![allow(dead_code, reason = "not every test file uses all of it")]
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -392,7 +392,7 @@ impl Sim {
     }
 
     /// Carries out a plan.
-    pub fn carry_out(&mut self, job: WorkItem) -> Finished {
+    pub fn execute(&mut self, job: WorkItem) -> Finished {
         let mut execution = Execution::new(job);
         while let Some(step) = execution.next() {
             let answers = match step {
@@ -422,7 +422,7 @@ impl Sim {
         };
         writeln!(self.log, "{name} {key}").unwrap();
         print(&job.plan, &mut self.log);
-        let Finished { job, outcome, .. } = self.carry_out(job);
+        let Finished { job, outcome, .. } = self.execute(job);
         self.engine.finish(&job, outcome, self.now);
         Some(job)
     }
@@ -734,7 +734,7 @@ fn summary(tree: &Value) -> String {
     line
 }
 
-/// What the bootstrap roles allow for node certificates.
+/// Whether the bootstrap roles allow this review of a node certificate.
 fn may(review: &Value) -> bool {
     let group = match review["resourceAttributes"]["subresource"].as_str() {
         Some("nodeclient") => "system:bootstrappers",

@@ -93,7 +93,7 @@ fn reason(words: &Words<'_>, rejection: &Rejection) -> String {
 }
 
 /// Schedules a Pod, and formats the result as in the recorded file.
-fn judge(scheduler: &mut Scheduler, pod: &Value, words: &Words<'_>) -> String {
+fn schedule_and_format(scheduler: &mut Scheduler, pod: &Value, words: &Words<'_>) -> String {
     let cache = &mut scheduler.cache;
     let bytes = pod.to_string();
     let pod =
@@ -101,7 +101,7 @@ fn judge(scheduler: &mut Scheduler, pod: &Value, words: &Words<'_>) -> String {
     let pod = pod.unwrap();
     let (cache, algorithm) = (&scheduler.cache, &mut scheduler.algorithm);
     let state = CycleState::new(&pod.key, &pod.info, cache);
-    let chosen = algorithm.schedule(&pod.key, &pod.info, cache, &Conversation::default());
+    let chosen = algorithm.schedule(&pod.key, &pod.info, cache, &ExtenderResponses::default());
     let mut line = Vec::new();
     match pre_filter(&state) {
         Err(_) => line.push("-".to_string()),
@@ -199,7 +199,7 @@ fn scheduling_decisions_match_upstream() {
         assert_eq!(sum(&tree.to_string()), known, "another cluster: ask upstream anew");
         let mut scheduler = load(&objects);
         for (pod, expected) in pods.iter().zip(&mut lines) {
-            let ours = judge(&mut scheduler, pod, &words);
+            let ours = schedule_and_format(&mut scheduler, pod, &words);
             count += 1;
             let name = pod["metadata"]["name"].as_str().unwrap();
             if !agree(&ours, expected) && !SLIPS.contains(&(seed, name)) {

@@ -218,11 +218,8 @@ fn deallocate(key: ObjectKey, claim: &ResourceClaim) -> PreBindRequest {
     PreBindRequest { verb, kind, key, subresource, body }
 }
 
-/// What has to happen before a Pod can be bound to a node: its claims get devices there, and keep
-/// them for it. Until watches say so, nobody else gets the devices.
-///
-/// # Errors
-/// Somebody was faster.
+/// The requests that allocate and reserve a Pod's claims on a node before its binding. The devices
+/// count as allocated until the watches confirm it. Fails if they were allocated meanwhile.
 pub(crate) fn requests(
     (devices, names, mut steps): (&mut DraManager, &ResourceNames, u64),
     (pod_key, pod, uid): (&ObjectKey, &PodInfo, &str),
@@ -294,7 +291,7 @@ pub(crate) fn progress(
 
 /// The requests that deallocate the claims that are not ready and that no other Pod has reserved,
 /// so that other devices are tried, and that remove the `new` claim.
-pub(crate) fn give_up(
+pub(crate) fn deallocate_unready(
     devices: &DraManager,
     (pod, uid): (&PodInfo, &str),
     new: Option<&ObjectKey>,

@@ -105,7 +105,7 @@ impl Cluster {
         self.watches.entry(kind).or_default()
     }
 
-    /// Lets a watch begin anew; it tells the objects as they are now.
+    /// Restarts a watch, which lists the current objects.
     pub fn relist(&mut self, kind: Kind) {
         let objects = self.objects.iter().filter(|((of, _), _)| *of == kind);
         let objects: Vec<(Value, u64)> = objects.map(|(_, object)| object.clone()).collect();
@@ -166,7 +166,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Has claims get their volumes and devices; the rest is for whoever binds them.
+    /// Executes the pre-bind requests for volumes and devices.
     pub fn pre_bind(&mut self, requests: &[PreBindRequest]) {
         for PreBindRequest { verb, kind, key, body, .. } in requests {
             match verb {

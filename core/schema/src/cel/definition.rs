@@ -26,7 +26,7 @@ pub fn validate_rules(schema: &Json, path: &str) -> Vec<Cause> {
         Some(Rules(root)) => check.visit(schema, &root, path, Some(1), None),
         None => check.undeclared(schema, path),
     }
-    check.judge_total(path);
+    check.validate_total(path);
     check.causes
 }
 
@@ -133,7 +133,7 @@ impl Check {
         }
     }
 
-    fn judge_total(&mut self, path: &str) {
+    fn validate_total(&mut self, path: &str) {
         if self.total <= TOTAL_LIMIT {
             return;
         }

@@ -270,10 +270,8 @@ impl Findings {
         flow
     }
 
-    /// What the rule's own expression says, if that is a message.
-    ///
-    /// # Errors
-    /// When no further rule may run.
+    /// The result of the rule's `messageExpression`, if it is a valid message. Fails if no further
+    /// rule may run.
     fn message(
         &mut self,
         rule: &Rule,

@@ -52,7 +52,7 @@ struct Expression {
     uses_old_self: bool,
 }
 
-/// What an expression is for.
+/// The purpose of an expression.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
     Rule,

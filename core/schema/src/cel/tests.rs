@@ -18,7 +18,7 @@ fn read(json: &str) -> Json {
     serde_json::from_str(json).expect(json)
 }
 
-fn judge(schema: &Json, object: &Json, old: Option<&Json>) -> Vec<String> {
+fn validate_value(schema: &Json, object: &Json, old: Option<&Json>) -> Vec<String> {
     let rules = Rules::new(schema, false).expect("there is a rule");
     let findings = rules.validate(schema, object, old, "root");
     findings.causes.iter().map(ToString::to_string).collect()
@@ -37,7 +37,7 @@ fn validation_rules_are_typed_by_the_schema() {
                 let (rule, wanted) = line.split_once(" => ").unwrap_or((line, ""));
                 let schema = json!({"type": "object", "properties": properties,
                     "x-kubernetes-validations": [{"rule": rule}]});
-                let found = judge(&schema, &object, old.as_ref());
+                let found = validate_value(&schema, &object, old.as_ref());
                 let fits = match wanted {
                     "" => found.is_empty(),
                     wanted => found.len() == 1 && found[0].contains(wanted),
@@ -107,12 +107,12 @@ fn failed_rule_uses_its_message_reason_and_field_path() {
             "root.f: Duplicate value: \"a\"",
         ),
     ] {
-        let found = judge(&with_rule(text.clone(), rule), &json!({"f": "a"}), None);
+        let found = validate_value(&with_rule(text.clone(), rule), &json!({"f": "a"}), None);
         assert_eq!(found, [wrong]);
     }
     let object = json!({"type": "object", "properties": {"in": {"type": "integer"}}});
     let schema = with_rule(object, json!({"rule": "false", "fieldPath": ".in", "message": "no"}));
-    assert_eq!(judge(&schema, &json!({"f": {}}), None), ["root.f.in: Invalid value: no"]);
+    assert_eq!(validate_value(&schema, &json!({"f": {}}), None), ["root.f.in: Invalid value: no"]);
 }
 
 #[test]
@@ -120,9 +120,9 @@ fn optional_old_self_rule_runs_on_create() {
     let rule = json!({"rule": "oldSelf.orValue(0) < self", "optionalOldSelf": true});
     let schema = with_rule(json!({"type": "integer"}), rule);
     let (low, high) = (json!({"f": 0}), json!({"f": 5}));
-    assert_eq!(judge(&schema, &low, None).len(), 1);
-    assert!(judge(&schema, &high, None).is_empty());
-    assert_eq!(judge(&schema, &low, Some(&high)).len(), 1);
+    assert_eq!(validate_value(&schema, &low, None).len(), 1);
+    assert!(validate_value(&schema, &high, None).is_empty());
+    assert_eq!(validate_value(&schema, &low, Some(&high)).len(), 1);
 }
 
 #[test]
@@ -146,14 +146,14 @@ fn rules_are_limited_by_per_call_and_total_cost_budgets() {
     let list = json!({"type": "array", "items": {"type": "integer"}});
     let rule = "self.all(x, self.all(y, x == y))";
     let object = json!({"f": alloc::vec![1; 725]});
-    let found = judge(&with_rule(list.clone(), json!({"rule": rule})), &object, None);
+    let found = validate_value(&with_rule(list.clone(), json!({"rule": rule})), &object, None);
     assert!(found[0].contains("call cost exceeds limit for rule: self.all"), "{found:?}");
     // Each rule is within its own limit, but the total is not.
     let mut schema = with_rule(list, json!({"rule": "self.map(x, self.map(y, y)).size() > 0"}));
     let rules = schema["properties"]["f"]["x-kubernetes-validations"].as_array_mut();
     let rules = rules.expect("it has rules");
     rules.resize(50, rules[0].clone());
-    let found = judge(&schema, &json!({"f": alloc::vec![1; 200]}), None);
+    let found = validate_value(&schema, &json!({"f": alloc::vec![1; 200]}), None);
     assert_eq!(found.len(), 1, "{found:?}");
     assert!(found[0].contains("running out of cost budget"), "{found:?}");
 }

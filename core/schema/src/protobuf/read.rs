@@ -60,7 +60,7 @@ enum Found<'s> {
 }
 
 impl TypeDef {
-    /// What `number` means in the message at `path` of this type.
+    /// The field with this `number` in the message at `path` of this type.
     fn numbered(&self, mut path: [u16; 3], number: u32) -> Option<Found<'_>> {
         let level = path.iter().position(|n| *n == 0)?;
         path[level] = u16::try_from(number).ok()?;

@@ -39,7 +39,7 @@ pub(crate) fn allocate(
     let invalid = |causes: Wrong| Status::invalid(kind, &name, &causes);
     let mut pool = Pool::of(ctx, service)?;
     let settled = families::is_settled(service, live);
-    families::settle(service, live, &pool.offered).map_err(invalid)?;
+    families::set_families(service, live, &pool.offered).map_err(invalid)?;
     if !settled {
         pool.addresses(service, live)?.map_err(invalid)?;
     }

@@ -45,7 +45,7 @@ pub(super) fn is_settled(service: &Value, live: Option<&Value>) -> bool {
 }
 
 /// Sets the IP family policy and families. `offered` are the cluster's families, primary first.
-pub(super) fn settle(
+pub(super) fn set_families(
     service: &mut Value,
     live: Option<&Value>,
     offered: &[Family],

@@ -1,4 +1,4 @@
-//! What memory has let go: reads and watches go on below it, from disk.
+//! Tests that reads and watches of history that is no longer in memory are served from disk.
 
 use knarr_mvcc_core::{LeaseId, Op, Revision, Txn};
 use knarr_store::StoreConfig;

@@ -1,12 +1,12 @@
-//! Golden scripts: `> ` lines are asked, the lines below them are the answers. `KNARR_BLESS=1`
-//! writes the answers anew: etcd's where an etcd can give them.
+//! Golden scripts: lines with `> ` are requests, and the lines below them the responses.
+//! `KNARR_BLESS=1` rewrites the responses, with etcd's where etcd can give them.
 //!
-//! `> WHO PATH JSON` posts to `/v3/PATH` as each of `a,b,-` (`-` has no token), with bytes written
-//! as text; `> WHO PATH N JSON…` sends a stream of messages and takes the first N answers; `> raw
-//! PATH BODY` sends the body as it is and shows all that comes. `> login NAME PASSWORD` is for a
-//! token, `> forge NAME TOKEN` makes one up. Of our own: `> serve OPTION=…` begins again with
-//! settings, `> advance MS` moves the clock, `> restart` opens the same disk again, `> own-put KEY
-//! lease=ID` writes past the server.
+//! `> WHO PATH JSON` posts to `/v3/PATH` as each user of `a,b,-` (`-` has no token), with bytes
+//! written as text. `> WHO PATH N JSON…` streams messages and reads N responses. `> raw PATH BODY`
+//! sends the body unchanged and shows the whole response. `> login NAME PASSWORD` gets a token, and
+//! `> forge NAME TOKEN` forges one. For knarr only: `> serve OPTION=…` starts over with these
+//! settings, `> advance MS` advances the clock, `> restart` reopens the disk, and `> own-put KEY
+//! lease=ID` writes directly to the store.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;

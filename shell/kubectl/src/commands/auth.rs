@@ -103,7 +103,7 @@ pub(super) fn reconcile<'a>(cx: &'a Context<'a>) -> Result<()> {
                 match plan.operation.filter(|_| !writer.is_local()) {
                     None => Ok(plan),
                     Some(operation) => Ok(rbac::Reconciled {
-                        object: carry_out(&writer, &info, operation, &plan.object)?,
+                        object: execute(&writer, &info, operation, &plan.object)?,
                         ..plan
                     }),
                 }
@@ -121,7 +121,7 @@ fn retry<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     settled.unwrap_or_else(attempt)
 }
 
-fn carry_out(
+fn execute(
     writer: &Writer<'_>,
     info: &Info<'_>,
     operation: Operation,

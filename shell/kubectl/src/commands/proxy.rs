@@ -75,7 +75,7 @@ pub(super) fn run(cx: &Context<'_>) -> Result<()> {
     })
 }
 
-/// Whoever can connect has the user's permissions, so only the user can.
+/// Restricts the socket to its owner, because every client gets the owner's permissions.
 fn bind_privately(path: &str) -> Result<UnixListener> {
     if std::fs::symlink_metadata(path).is_ok_and(|it| it.file_type().is_socket()) {
         std::fs::remove_file(path).map_err(failed("remove", path))?;

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::site;
 use crate::group::reachable;
 
-/// What a promotion of this member would lose, and the reason if it would be refused.
+/// The data that a promotion of this member would lose, and the reason if it would be refused.
 pub(crate) async fn outlook(server: &EtcdServer, store: &Store) -> Value {
     let (placed, own) = (server.placed(), store.identity().member);
     let status = store.group().map(|group| group.borrow().clone()).unwrap_or_default();

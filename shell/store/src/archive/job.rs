@@ -50,7 +50,7 @@ impl ArchiveJob {
         let mut left = read_lock(&self.keyspace).history_bytes();
         let mut start = Instant::now();
         series.append(|after, out| {
-            self.pace.rest(start);
+            self.pace.throttle(start);
             let keyspace = read_lock(&self.keyspace);
             if left <= self.budget && after.0 + 1 >= keyspace.compacted().0 {
                 return None;

@@ -43,7 +43,7 @@ pub(crate) enum Access {
     Reader,
 }
 
-/// What a read does about [renewals](crate::Renewals) that are past their retention.
+/// A read's handling of [renewals](crate::Renewals) that are past their retention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExpiredRenewals {
     /// It fails with [`PastError::RenewalsExpired`].

@@ -41,7 +41,7 @@ impl Turn {
     }
 
     /// Returns the next state, and the revision to compact to if this server won the round.
-    fn judge(self, answer: &TxnResponse) -> (Self, Option<Revision>) {
+    fn after_round(self, answer: &TxnResponse) -> (Self, Option<Revision>) {
         let revision = answer.revision;
         if answer.succeeded {
             let compact = Some(self.revision).filter(|revision| revision.0 > 0);
@@ -62,15 +62,15 @@ pub(crate) async fn run(link: Link, every: Duration) {
     let mut turn = Turn::default();
     loop {
         sleep(every).await;
-        if let Err(error) = take(&link, &mut turn).await {
+        if let Err(error) = compete(&link, &mut turn).await {
             tracing::warn!(%error, "failed to compact etcd");
         }
     }
 }
 
-async fn take(link: &Link, turn: &mut Turn) -> Result<(), StoreError> {
+async fn compete(link: &Link, turn: &mut Turn) -> Result<(), StoreError> {
     let answer = link.txn(&turn.bid()).await?;
-    let (next, compact) = turn.judge(&answer);
+    let (next, compact) = turn.after_round(&answer);
     *turn = next;
     let Some(revision) = compact else { return Ok(()) };
     link.compact(revision).await?;
@@ -95,7 +95,7 @@ mod tests {
         };
         let mut done = Vec::new();
         for turn in turns {
-            let (next, compact) = known[*turn].judge(&apply(known[*turn].bid()));
+            let (next, compact) = known[*turn].after_round(&apply(known[*turn].bid()));
             known[*turn] = next;
             done.push(compact.map(|revision| revision.0));
             // A client writes between two rounds.

@@ -151,7 +151,7 @@ impl Mirror {
                 () = &mut left => return End::Broken("a request went unanswered".to_owned()),
             };
             let end = match answer {
-                Ok(Some(answer)) => self.take(answer, &mut pieces),
+                Ok(Some(answer)) => self.handle_response(answer, &mut pieces),
                 Ok(None) => Some(End::Broken("it ended".to_owned())),
                 Err(status) => Some(End::Broken(chain(&status))),
             };
@@ -210,7 +210,11 @@ impl Mirror {
     }
 
     /// Handles a watch response. A fragmented one is applied when its last fragment arrives.
-    fn take(&mut self, answer: pb::WatchResponse, pieces: &mut Vec<mvccpb::Event>) -> Option<End> {
+    fn handle_response(
+        &mut self,
+        answer: pb::WatchResponse,
+        pieces: &mut Vec<mvccpb::Event>,
+    ) -> Option<End> {
         if answer.compact_revision > 0 {
             return Some(End::Compacted);
         }

@@ -195,7 +195,7 @@ impl Member {
     }
 
     /// Handles a frame from another member.
-    pub(super) fn hear(&mut self, now: u64, from: MemberId, frame: Frame, engine: &Engine) {
+    pub(super) fn handle_input(&mut self, now: u64, from: MemberId, frame: Frame, engine: &Engine) {
         if frame.sender().is_some_and(|sender| sender != from) {
             return tracing::warn!("ignoring a message from member {from:x}: sender ID mismatch");
         }
@@ -240,18 +240,18 @@ impl Member {
         if new.is_empty() || self.takes_commands(engine) && self.raft.propose(now, new).is_ok() {
             return;
         }
-        self.taken.1.give_back(from, session, &tickets);
+        self.taken.1.forget_tickets(from, session, &tickets);
         self.network.send(from, Frame::Declined(term, tickets).encode());
     }
 
     /// Runs all work that is ready.
-    pub(super) fn turn(&mut self, now: u64, engine: &mut Engine, can_write: bool) -> Done {
+    pub(super) fn run_once(&mut self, now: u64, engine: &mut Engine, can_write: bool) -> Done {
         let mut done = Done { is_full: !can_write, ..Done::default() };
         self.raft.handle_timeout(now);
         self.fence_former(now, engine);
         if self.advance(now, engine, &mut done).is_err() || !done.is_partial {
             self.save(now, engine);
-            self.give_up(now, engine, &mut done);
+            self.fail_waiters(now, engine, &mut done);
             self.promote(now);
         }
         self.compare_hashes(now, engine);
@@ -285,7 +285,7 @@ impl Member {
                 return Ok(());
             }
             let syncs = ready.must_persist() && !done.is_full;
-            self.take(now, engine, ready, done)?;
+            self.handle_ready(now, engine, ready, done)?;
             self.answer_waiting(now, engine, done);
             let has_news = done.has_applied || !done.readers.is_empty();
             if syncs && has_news && self.first_commands(engine).is_empty() {
@@ -297,7 +297,7 @@ impl Member {
 
     /// Handles one [`Ready`]. Its committed entries are already durable, so they are applied before
     /// the new ones are written.
-    fn take(
+    fn handle_ready(
         &mut self,
         now: u64,
         engine: &mut Engine,
@@ -305,7 +305,7 @@ impl Member {
         done: &mut Done,
     ) -> Result<(), StoreError> {
         if let Some(why) = stopped(&ready) {
-            return Err(engine.give_up(why));
+            return Err(engine.fail_waiters(why));
         }
         ready.messages.into_iter().for_each(|message| self.send(now, engine, message));
         self.disk.add(ready.number, ready.hard_state, ready.pieces, ready.entries);
@@ -384,7 +384,7 @@ impl Member {
     ) -> Result<(), StoreError> {
         let Position { term, index } = snapshot.position;
         let loaded = load(engine.disk(), index, engine.config());
-        let mut state = loaded.map_err(|error| engine.give_up(error.to_string()))?.keyspace;
+        let mut state = loaded.map_err(|error| engine.fail_waiters(error.to_string()))?.keyspace;
         state.renew_all(now);
         engine.replace(state)?;
         self.applied = (term, index);
@@ -426,7 +426,7 @@ impl Member {
                     && !payload.is_empty()
                 {
                     let (command, waiting) = self.command(now, payload).ok_or_else(|| {
-                        engine.give_up(format!(
+                        engine.fail_waiters(format!(
                             "entry {position} is of a newer version: start a newer knarr"
                         ))
                     })?;
@@ -443,8 +443,10 @@ impl Member {
             }
             done.has_applied = true;
             // The history that a command reads may have been trimmed since it was proposed.
-            let told: Vec<bool> =
-                commands.iter().map(|(_, command, _)| engine.recalls(command).is_ok()).collect();
+            let told: Vec<bool> = commands
+                .iter()
+                .map(|(_, command, _)| engine.check_in_memory(command).is_ok())
+                .collect();
             let outcomes =
                 engine.apply(commands.iter().map(|(index, command, _)| (*index, command)));
             if let Some(marker) = entries.last().filter(|entry| is_marker(entry)) {
@@ -585,12 +587,12 @@ impl Member {
 
     /// Fails the waiters that have timed out, or all of them if the store has failed or its disk is
     /// full.
-    fn give_up(&mut self, now: u64, engine: &Engine, done: &mut Done) {
+    fn fail_waiters(&mut self, now: u64, engine: &Engine, done: &mut Done) {
         if let Some(why) = engine.failure().get() {
             let why = StoreError::Failed(why.clone());
             self.commands.drain().for_each(|waiting| done.answer(waiting, Err(why.clone())));
-            self.reads.give_up(u64::MAX, &why);
-            self.questions.give_up(u64::MAX, &why);
+            self.reads.fail_waiters(u64::MAX, &why);
+            self.questions.fail_waiters(u64::MAX, &why);
         } else if done.is_full {
             // The other members may still commit a forwarded command, but this one cannot apply it.
             let why = || StoreError::Unknown("this member's disk is full".into());
@@ -603,8 +605,8 @@ impl Member {
         for (waiting, error) in self.commands.late(now) {
             done.answer(waiting, Err(error));
         }
-        self.reads.give_up(now, &StoreError::NoLeader);
-        self.questions.give_up(now, &StoreError::NoLeader);
+        self.reads.fail_waiters(now, &StoreError::NoLeader);
+        self.questions.fail_waiters(now, &StoreError::NoLeader);
     }
 
     /// Publishes the group's status.

@@ -34,7 +34,7 @@ impl Writer {
     pub(crate) fn step_raft(&mut self) {
         for _ in 0..TOGETHER {
             match self.held.take().or_else(|| self.queue.take()) {
-                Some(Message::Group(input)) => self.hear(input),
+                Some(Message::Group(input)) => self.handle_input(input),
                 Some(Message::Write(job)) => self.submit(*job),
                 other => {
                     self.held = other;
@@ -52,7 +52,7 @@ impl Writer {
         let can_write = !self.usage.disk_full();
         let Some(member) = &mut self.group else { return false };
         member.wall_ms = self.clock.wall();
-        let done = member.turn(now, &mut self.engine, can_write);
+        let done = member.run_once(now, &mut self.engine, can_write);
         if can_write {
             self.note_room(!done.is_full);
         }
@@ -77,7 +77,8 @@ impl Writer {
     pub(crate) fn submit(&mut self, job: Job) {
         let Some(job) = self.admitted(job, &mut 0) else { return };
         let (now, has_room) = (self.clock.now(), self.has_room());
-        let refused = match (self.engine.failure().get(), self.engine.recalls(&job.command)) {
+        let refused = match (self.engine.failure().get(), self.engine.check_in_memory(&job.command))
+        {
             (Some(why), _) => Err(StoreError::Failed(why.clone())),
             (None, Err(refusal)) => Ok(Err(refusal)),
             (None, Ok(())) if !has_room => Err(self.engine.full()),
@@ -99,13 +100,13 @@ impl Writer {
         !read_lock(&self.engine.keyspace()).admits(command, limit, &mut 0)
     }
 
-    pub(crate) fn hear(&mut self, input: Input) {
+    pub(crate) fn handle_input(&mut self, input: Input) {
         let now = self.clock.now();
         let Some(member) = &mut self.group else { return };
         match input {
             Input::Frame(from, bytes, room) => {
                 match Frame::decode(bytes) {
-                    Some(frame) => member.hear(now, from, frame, &self.engine),
+                    Some(frame) => member.handle_input(now, from, frame, &self.engine),
                     None => tracing::warn!("failed to decode a message from member {from:x}"),
                 }
                 self.frames.add_permits(room as usize);

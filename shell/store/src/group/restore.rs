@@ -29,7 +29,7 @@ struct Journal {
 }
 
 impl Journal {
-    fn take(&mut self, record: Record) {
+    fn apply_record(&mut self, record: Record) {
         match record {
             Record::HardState(hard_state) => self.hard_state = hard_state,
             Record::Entry(entry) => {
@@ -58,7 +58,7 @@ impl Journal {
             // An empty record is only a marker.
             if !record.payload.is_empty() {
                 let record = Record::decode(Bytes::copy_from_slice(record.payload));
-                self.take(record.ok_or("the record is invalid")?);
+                self.apply_record(record.ok_or("the record is invalid")?);
             }
             Ok(())
         })?;
@@ -219,7 +219,7 @@ pub(crate) fn recover(
         Some(journal.read(&disk, files.segments)?)
     } else if files.checkpoints.is_empty() {
         let snapshot = Snapshot { membership: first.clone(), ..Snapshot::default() };
-        journal.take(Record::Checkpoint(snapshot));
+        journal.apply_record(Record::Checkpoint(snapshot));
         None
     } else {
         return Err(OpenError::corrupt("the log", 0, "all segments are missing"));
@@ -267,7 +267,7 @@ mod tests {
         for record in records {
             let again = Record::decode(record.encode().into());
             assert_eq!(again.as_ref(), Some(&record));
-            journal.take(record);
+            journal.apply_record(record);
         }
         let restored = journal.restored().expect("nothing is missing");
         let position = |entry: &Entry| (entry.position.term.0, entry.position.index);
@@ -292,7 +292,7 @@ mod tests {
     #[test]
     fn gap_in_the_log_is_rejected() {
         let mut journal = Journal::default();
-        [entry(1, 1), entry(1, 3)].into_iter().for_each(|record| journal.take(record));
+        [entry(1, 1), entry(1, 3)].into_iter().for_each(|record| journal.apply_record(record));
         assert!(journal.restored().is_err());
     }
 }

@@ -23,7 +23,7 @@ use crate::log::Log;
 use crate::record::{FileHeader, Magic};
 use crate::recovery::{self, Recovered, io_error};
 
-/// What forcing a member into a new epoch would do.
+/// The effect of forcing a member into a new epoch.
 #[derive(Debug)]
 pub struct ForcePreview {
     /// The state that the new epoch begins with. All of the log counts, also entries that were
@@ -54,7 +54,7 @@ pub fn plan_start(disk: &dyn Disk, options: StartOptions) -> Result<Start, OpenE
 }
 
 /// What [`Start::Force`] would do to a member's directory, which is not changed. `None` if the
-/// member is alone already, and nobody is left to fence.
+/// member is alone already, and there is no member to fence.
 ///
 /// # Errors
 /// [`OpenError`].

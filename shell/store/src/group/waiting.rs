@@ -96,7 +96,7 @@ impl Taken {
     }
 
     /// Forgets the tickets of commands that failed to append, so that a resend is no duplicate.
-    pub(super) fn give_back(&mut self, from: MemberId, session: u64, tickets: &[u64]) {
+    pub(super) fn forget_tickets(&mut self, from: MemberId, session: u64, tickets: &[u64]) {
         if let Some((_, taken)) = self.0.get_mut(&(from, session)) {
             tickets.iter().for_each(|ticket| _ = taken.remove(&ticket.wrapping_sub(session)));
         }
@@ -351,7 +351,7 @@ impl Reads {
         }
     }
 
-    pub(super) fn give_up(&mut self, now: u64, why: &StoreError) {
+    pub(super) fn fail_waiters(&mut self, now: u64, why: &StoreError) {
         let asked = self.asked.iter_mut().map(|(.., askers)| askers);
         let applying = self.applying.iter_mut().map(|(_, askers)| askers);
         for askers in asked.chain(applying).chain([&mut self.next]) {
@@ -445,7 +445,7 @@ impl Questions {
         }
     }
 
-    pub(super) fn give_up(&mut self, now: u64, why: &StoreError) {
+    pub(super) fn fail_waiters(&mut self, now: u64, why: &StoreError) {
         for (_, asked) in self.waiting.extract_if(.., |_, asked| asked.until <= now) {
             let _ = asked.asker.send(Err(why.clone()));
         }
@@ -521,7 +521,7 @@ mod tests {
         assert_eq!(taken.new_ones(7, copy()).len(), 0, "its ticket is no longer held");
         let restarted = Proposal { session: 50, ..copy() };
         assert_eq!(taken.new_ones(7, restarted).len(), 1);
-        taken.give_back(7, 50, &[100]);
+        taken.forget_tickets(7, 50, &[100]);
         assert_eq!(taken.new_ones(7, Proposal { session: 50, ..copy() }).len(), 1);
     }
 }

@@ -100,7 +100,7 @@ impl WitnessStore {
     ///
     /// # Errors
     /// A disk error. The on-disk state is then unknown, and the witness must restart.
-    pub fn hear(
+    pub fn handle_input(
         &mut self,
         now: u64,
         frames: impl IntoIterator<Item = (MemberId, Bytes)>,
@@ -155,7 +155,7 @@ impl WitnessStore {
         let work = move || {
             while let Ok(first) = frames.recv() {
                 let waiting = frames.try_iter().take(TOGETHER);
-                match self.hear(clock.now(), iter::once(first).chain(waiting)) {
+                match self.handle_input(clock.now(), iter::once(first).chain(waiting)) {
                     Ok(answers) => {
                         for (to, frame) in answers {
                             network.send(to, frame);
@@ -220,7 +220,7 @@ mod tests {
     fn answer(witness: &mut WitnessStore, from: MemberId, term: u64, body: Body) -> Option<Body> {
         let message = Message { from, to: OWN.member, term: Term(term), body };
         let frame = Frame::Raft(message).encode();
-        let mut answers = witness.hear(LATER, [(from, frame)]).expect("the disk is well");
+        let mut answers = witness.handle_input(LATER, [(from, frame)]).expect("the disk is well");
         match Frame::decode(answers.pop()?.1)? {
             Frame::Raft(answer) => Some(answer.body),
             _ => None,

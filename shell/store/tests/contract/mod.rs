@@ -40,12 +40,12 @@ enum Subject {
 
 #[tokio::test]
 async fn contract_holds_on_the_embedded_store() {
-    judge("embedded", async || (Subject::Store(embedded()), ())).await;
+    run_scripts("embedded", async || (Subject::Store(embedded()), ())).await;
 }
 
 #[tokio::test]
 async fn contract_holds_on_the_knarr_etcd_server() {
-    judge("server", async || {
+    run_scripts("server", async || {
         let (endpoint, served) = server().await;
         (Subject::Etcd(Oracle::connect(&endpoint).await), served)
     })
@@ -54,7 +54,7 @@ async fn contract_holds_on_the_knarr_etcd_server() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn contract_holds_on_an_external_store_backed_by_knarr_etcd() {
-    judge("external on a server", async || {
+    run_scripts("external on a server", async || {
         let (endpoint, served) = server().await;
         (Subject::Store(external(&endpoint).await), served)
     })
@@ -63,7 +63,7 @@ async fn contract_holds_on_an_external_store_backed_by_knarr_etcd() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn contract_holds_on_an_external_store_backed_by_etcd() {
-    judge("external", async || {
+    run_scripts("external", async || {
         let etcd = Etcd::start().await;
         (Subject::Store(external(etcd.endpoint()).await), etcd)
     })
@@ -72,7 +72,7 @@ async fn contract_holds_on_an_external_store_backed_by_etcd() {
 
 #[tokio::test]
 async fn contract_holds_on_etcd_itself() {
-    judge("etcd", async || {
+    run_scripts("etcd", async || {
         let etcd = Etcd::start().await;
         (Subject::Etcd(Oracle::connect(etcd.endpoint()).await), etcd)
     })
@@ -105,7 +105,7 @@ async fn external(endpoint: &str) -> Store {
 }
 
 /// Runs every script against a new subject, keeping its server alive meanwhile.
-async fn judge<Server>(name: &str, new: impl AsyncFn() -> (Subject, Server)) {
+async fn run_scripts<Server>(name: &str, new: impl AsyncFn() -> (Subject, Server)) {
     let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/contract/golden");
     let mut scripts: Vec<_> = fs::read_dir(&dir).unwrap().map(|e| e.unwrap().path()).collect();
     scripts.sort();

@@ -1,4 +1,4 @@
-//! What the external backend promises when etcd's members die, hang, or forget.
+//! Tests the external backend when etcd's members crash, hang or lose data.
 #![allow(clippy::print_stdout, reason = "what it measured")]
 
 use std::collections::BTreeMap;

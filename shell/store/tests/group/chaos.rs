@@ -16,7 +16,7 @@ use super::check::What;
 use super::clients::{Clients, next};
 use super::naive::Model;
 use super::traffic;
-use super::world::{ELECTION, JOINER, Pending, World, poll};
+use super::world::{ELECTION, JOINER, Pending, Simulation, poll};
 
 const STEPS: usize = 8000;
 const DRIFT_PERCENT: u8 = 10;
@@ -34,7 +34,7 @@ impl Seen {
 }
 
 struct Run {
-    world: World,
+    world: Simulation,
     clients: Clients,
     /// The operator's pending request.
     change: Option<(&'static str, Pending<()>)>,
@@ -50,7 +50,7 @@ struct Run {
 /// Plays a seed to the end, and checks it; a hash of all that was answered and written.
 pub fn run(seed: u64) -> (u64, Seen) {
     let reads = [ReadMode::Index, ReadMode::Lease { drift_percent: DRIFT_PERCENT }];
-    let mut world = World::new(seed, GROUPS[seed as usize % 3], reads[seed as usize % 2]);
+    let mut world = Simulation::new(seed, GROUPS[seed as usize % 3], reads[seed as usize % 2]);
     let first = if seed % 5 < 2 { begin_checks(&mut world) } else { Model::new() };
     let (clients, current) = (Clients::new(first, Seen::default()), world.ids().collect());
     let mut run = Run {
@@ -75,7 +75,7 @@ pub fn run(seed: u64) -> (u64, Seen) {
 }
 
 /// Raises a new group to the version with corruption checks, and returns the resulting state.
-fn begin_checks(world: &mut World) -> Model {
+fn begin_checks(world: &mut Simulation) -> Model {
     let entries = vec![(VERSION, Some(KNOWS_HASHES.to_string().into()))];
     let store = world.store(1);
     world.wait(store.command(Command::Settings(Change { expect: 0, entries }))).unwrap();

@@ -11,7 +11,7 @@ use super::chaos::Seen;
 use super::check::{Call, FOREVER, Past, Told, What, check_from};
 use super::naive::Model;
 use super::traffic;
-use super::world::{Pending, World, poll};
+use super::world::{Pending, Simulation, poll};
 
 const CLIENTS: usize = 5;
 const WATCHERS: usize = 4;
@@ -97,7 +97,7 @@ impl Clients {
     }
 
     /// Some client looks for its answer, or calls.
-    pub fn call(&mut self, world: &mut World, store: Store) {
+    pub fn call(&mut self, world: &mut Simulation, store: Store) {
         let at = world.rng.below(CLIENTS as u64) as usize;
         if self.clients[at].is_some() {
             return self.look(at);
@@ -171,7 +171,7 @@ impl Clients {
     }
 
     /// Grants a lease, or renews one: the older ones seldom, so that they end.
-    pub fn renew(&mut self, world: &mut World, store: Store) {
+    pub fn renew(&mut self, world: &mut Simulation, store: Store) {
         let alive = self.held.iter().rev().filter(|(_, held)| held.ended.is_none());
         let alive: Vec<_> = alive.map(|(id, _)| *id).take(3).collect();
         let known = alive.get(world.rng.below(4) as usize).copied();
@@ -213,7 +213,7 @@ impl Clients {
     }
 
     /// A watcher begins, or reads. When its member is gone, and now and then, it resumes here.
-    pub fn watch(&mut self, world: &mut World, store: &Store) {
+    pub fn watch(&mut self, world: &mut Simulation, store: &Store) {
         if self.watchers.len() < WATCHERS {
             // A member that joins may not have come to this epoch yet.
             let after = store.durable().max(self.began_at());

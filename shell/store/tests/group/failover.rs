@@ -3,7 +3,7 @@
 use knarr_store::group::consensus::ReadMode;
 use knarr_store::group::consensus::Role::{self, Learner, Voter, Witness};
 
-use super::world::{ELECTION, World};
+use super::world::{ELECTION, Simulation};
 
 /// Five seconds with the default election timeout of one second.
 const LIMIT: u64 = 5 * ELECTION;
@@ -11,24 +11,24 @@ const LIMIT: u64 = 5 * ELECTION;
 /// Three voters, and two data centers with a witness and a remote follower.
 const TOPOLOGIES: [&[Role]; 2] = [&[Voter; 3], &[Voter, Voter, Witness, Learner]];
 
-type Fault = fn(&mut World, u64);
+type Fault = fn(&mut Simulation, u64);
 
 const FAULTS: [(&str, Fault); 4] = [
-    ("crash", World::crash),
-    ("partition", World::isolate),
+    ("crash", Simulation::crash),
+    ("partition", Simulation::isolate),
     ("outbound partition", |world, id| world.cut.extend(world.ids().map(|other| (id, other)))),
     ("inbound partition", |world, id| world.cut.extend(world.ids().map(|other| (other, id)))),
 ];
 
-fn group(seed: u64, roles: &[Role]) -> World {
-    let mut world = World::new(seed, roles, ReadMode::Index);
+fn group(seed: u64, roles: &[Role]) -> Simulation {
+    let mut world = Simulation::new(seed, roles, ReadMode::Index);
     world.write(1).unwrap();
     world.settle(ELECTION);
     world
 }
 
 /// The virtual time that a write through a member takes.
-fn write_time(world: &mut World, member: u64) -> u64 {
+fn write_time(world: &mut Simulation, member: u64) -> u64 {
     let began = world.now;
     world.write(member).unwrap();
     world.now - began

@@ -11,7 +11,7 @@ use knarr_store::{Disk as _, StoreError};
 
 use super::fleet::Fleet;
 use super::operator::{contents, put};
-use super::world::{CHECK, ELECTION, World, poll};
+use super::world::{CHECK, ELECTION, Simulation, poll};
 
 fn write(fleet: &mut Fleet, at: usize, key: &'static str) {
     let store = fleet.process(at).store.clone();
@@ -233,7 +233,7 @@ fn hash_mismatch_without_a_majority_alarms_but_all_members_serve() {
     }
 }
 
-fn agree(world: &mut World, version: u32) {
+fn agree(world: &mut Simulation, version: u32) {
     let store = world.store(1);
     let expect = store.read(|state, _| state.settings().version());
     let entries = vec![(VERSION, Some(version.to_string().into()))];
@@ -244,7 +244,7 @@ fn agree(world: &mut World, version: u32) {
 
 #[test]
 fn no_hash_is_sent_before_all_members_support_version_3() {
-    let mut world = World::new(0, &[Role::Voter; 3], ReadMode::Index);
+    let mut world = Simulation::new(0, &[Role::Voter; 3], ReadMode::Index);
     agree(&mut world, 2);
     assert_eq!(world.store(1).check_status().last_check, None);
     agree(&mut world, 3);
@@ -253,7 +253,7 @@ fn no_hash_is_sent_before_all_members_support_version_3() {
 
 #[test]
 fn member_too_old_for_its_group_is_refused_before_any_write() {
-    let mut world = World::new(0, &[Role::Voter; 3], ReadMode::Index);
+    let mut world = Simulation::new(0, &[Role::Voter; 3], ReadMode::Index);
     agree(&mut world, 3);
     world.crash(2);
     world.versions = Versions { oldest: 1, newest: 2 };
@@ -265,7 +265,7 @@ fn member_too_old_for_its_group_is_refused_before_any_write() {
 
 #[test]
 fn segment_with_a_corrupt_header_is_not_deleted() {
-    let mut world = World::new(0, &[Role::Voter], ReadMode::Index);
+    let mut world = Simulation::new(0, &[Role::Voter], ReadMode::Index);
     let segments = |disk: &SimDisk| -> Vec<String> {
         disk.list().unwrap().into_iter().filter(|name| name.starts_with("log-")).collect()
     };

@@ -1,4 +1,4 @@
-//! What seeds seldom come to, step by step.
+//! Scripted scenarios that random seeds rarely reach.
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -16,27 +16,27 @@ use knarr_store::{StoreError, WatchError};
 
 use super::clients::next;
 use super::traffic;
-use super::world::{ELECTION, JOINER, World, config, poll};
+use super::world::{ELECTION, JOINER, Simulation, config, poll};
 
 /// The id of the learner, in groups that have one.
 const FAR: u64 = 4;
 
 /// A group with a leader and one committed write.
-fn group(seed: u64, roles: &[Role]) -> World {
-    let mut world = World::new(seed, roles, ReadMode::Index);
+fn group(seed: u64, roles: &[Role]) -> Simulation {
+    let mut world = Simulation::new(seed, roles, ReadMode::Index);
     world.write(1).unwrap();
     world
 }
 
 /// Three voters. Returns the leader and one follower.
-fn three() -> (World, u64, u64) {
+fn three() -> (Simulation, u64, u64) {
     let world = group(0, &[Voter; 3]);
     let leader = world.leader();
     (world, leader, leader % 3 + 1)
 }
 
 /// A group whose learner is partitioned while the others keep writing.
-fn apart(seed: u64) -> World {
+fn apart(seed: u64) -> Simulation {
     let mut world = group(seed, &[Voter, Voter, Voter, Learner]);
     for id in world.ids() {
         let refused = world.wait(world.store(id).promote()).unwrap_err();
@@ -216,7 +216,7 @@ fn read_index_response_from_before_a_restart_is_ignored() {
 #[test]
 fn lease_read_needs_no_quorum_round_trip() {
     for reads in [ReadMode::Index, ReadMode::Lease { drift_percent: 10 }] {
-        let mut world = World::new(0, &[Voter; 3], reads);
+        let mut world = Simulation::new(0, &[Voter; 3], reads);
         world.write(1).unwrap();
         world.isolate(world.leader());
         let read = world.wait(world.store(world.leader()).fresh());

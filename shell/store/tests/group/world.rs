@@ -73,10 +73,10 @@ pub struct Node {
     votes: BTreeMap<u64, u64>,
 }
 
-pub struct World {
+pub struct Simulation {
     pub rng: Random,
     pub nodes: BTreeMap<u64, Node>,
-    /// From whom nothing comes to whom.
+    /// The directed links that drop all frames.
     pub cut: BTreeSet<(u64, u64)>,
     pub wire: Wire,
     /// Milliseconds. No member's clock goes faster.
@@ -107,7 +107,7 @@ pub fn config(member: u64) -> StoreConfig {
     }
 }
 
-impl World {
+impl Simulation {
     /// A group that begins with members 1, 2, …
     pub fn new(seed: u64, roles: &[Role], reads: ReadMode) -> Self {
         let members = roles.iter().map(|role| Member { role: *role, priority: 0 });

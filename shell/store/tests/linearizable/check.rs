@@ -1,10 +1,9 @@
-//! Whether a concurrent history can be true: is there an order of its calls, each somewhere between
-//! its beginning and its end, in which the naive model gives exactly these answers and tells the
-//! watchers exactly this? (Wing and Gong's search, with Lowe's memory of what was tried.)
+//! Checks a concurrent history for linearizability: is there an order of its calls, each between
+//! its start and its end, in which the reference model gives the same responses and watch events?
+//! (Wing and Gong's search, with Lowe's memoization.)
 //!
-//! Revisions make it cheap. A write that was answered says where it belongs, so there is nothing to
-//! guess but which of the calls that nobody heard of again did happen, and when; and of each
-//! revision the watchers say what it changed.
+//! Revisions make this cheap. An acknowledged write has a known position, and watchers report the
+//! changes of each revision, so only the calls without a response have to be guessed.
 
 use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -195,7 +194,7 @@ impl Search<'_> {
             .partition(|&at| self.must(at));
         for at in certain.iter().copied().chain(doubtful) {
             let (mark, begun) = (self.model.mark(), self.begun);
-            let step = self.take(at);
+            let step = self.linearize(at);
             if matches!(step, Step::Moved) || matches!(step, Step::Idle) && self.must(at) {
                 self.put(at);
                 if self.go() {
@@ -215,7 +214,7 @@ impl Search<'_> {
     /// Whether a call may come next and changes nothing.
     fn idle(&mut self, at: usize) -> bool {
         let mark = self.model.mark();
-        match self.take(at) {
+        match self.linearize(at) {
             Step::Idle => true,
             Step::Moved => {
                 self.model.rewind(&mark);
@@ -273,7 +272,7 @@ impl Search<'_> {
     }
 
     /// Linearizes a call next, if its response matches the model.
-    fn take(&mut self, at: usize) -> Step {
+    fn linearize(&mut self, at: usize) -> Step {
         let (now, _) = self.model.now();
         let aside = &self.model.aside;
         let fits = match &self.calls[at].what {

@@ -1,14 +1,11 @@
-//! Clients that write, read and watch at once, on a store without threads whose disk and clock
-//! misbehave by seed; and a checker that decides whether what they were told can be true. Seeds
-//! differ in what they are short of: history that memory or only the disk keeps, or nobody; memory
-//! that refuses writes; and stores that compact by themselves.
+//! Linearizability tests: concurrent clients write, read and watch on a single-threaded store, with
+//! disk and clock faults by seed. Seeds also vary where history is kept (memory, disk or neither),
+//! the memory budget, and automatic compaction.
 //!
-//! * `run` – one run; `traffic` – what its clients ask for; `check` – the checker; `bad` –
-//!   histories that the checker must refuse; `naive` – the model it believes; `room` – what that
-//!   weighs.
+//! `run` executes one seed, `traffic` generates requests, and `check` is the checker. `bad` has
+//! histories that it must reject, `naive` is its reference model, and `room` computes sizes.
 //!
-//! A failing seed says how to run it alone, and then shows its history: `KNARR_SEED=n`.
-//! `KNARR_SEEDS=n` runs more of them.
+//! `KNARR_SEED=n` replays a seed and shows its history. `KNARR_SEEDS=n` sets the number of seeds.
 
 mod bad;
 pub(crate) mod check;

@@ -1,4 +1,4 @@
-//! What a state weighs, counted anew each time: whether a store may say that it has no room.
+//! Recomputes the size of a state, to check that a store refuses writes only when it is full.
 
 use bytes::Bytes;
 use knarr_store::mvcc::*;

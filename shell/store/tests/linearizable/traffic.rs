@@ -1,4 +1,4 @@
-//! What the clients of a run ask for: few keys and few leases, so that they meet.
+//! Generates the clients' requests, on few keys and leases so that they conflict.
 
 use bytes::Bytes;
 use knarr_random_core::Random;

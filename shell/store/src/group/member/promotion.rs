@@ -31,7 +31,7 @@ impl Member {
         let begun = self.raft.promote(now);
         begun.map_err(|error| StoreError::Group(error.to_string().into()))?;
         // The pending requests were meant for the old group.
-        self.questions.give_up(u64::MAX, &StoreError::NoLeader);
+        self.questions.fail_waiters(u64::MAX, &StoreError::NoLeader);
         tracing::warn!(
             term = %self.raft.term(),
             "promoted this member; continuing without the other members"
