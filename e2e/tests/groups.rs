@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use knarr_e2e::{Etcd, Machine, Members, Outcome, PATIENCE, Running, alone, relay};
+use knarr_e2e::{Etcd, Machine, Members, Outcome, PATIENCE, Running, alone, eventually, relay};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -40,7 +40,7 @@ fn ready(member: &Running) {
     member.line("that it serves", |line| line.starts_with("Ready"));
 }
 
-/// What `knarr sites` says at member `n`.
+/// The output of `knarr sites` at member `n`.
 fn sites(machine: &Machine, n: usize) -> Value {
     let told = machine.knarr(&format!("sites --data-dir @etcd-{n} -o json")).success();
     serde_json::from_str(&told).unwrap()
@@ -186,7 +186,7 @@ fn members_are_upgraded_one_by_one() {
     });
 }
 
-/// What `etcdctl downgrade` sends, which Debian's does not have.
+/// Sends the request of `etcdctl downgrade`, a command that Debian's etcdctl lacks.
 #[track_caller]
 fn downgrade(action: &str, version: &str, expected: &str) {
     let body = serde_json::json!({"action": action, "version": version}).to_string();
@@ -297,11 +297,8 @@ fn smallest_member_quota_raises_nospace_for_the_whole_group() {
         etcdctl(0, "del key- --prefix");
         etcdctl(0, "compact 5");
         etcdctl(0, "defrag --cluster");
-        let began = Instant::now();
-        while (0..3).any(|n| !etcdctl(n, "alarm list").is_empty()) {
-            assert!(began.elapsed() < PATIENCE, "the alarm does not end");
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        let is_clear = |n| etcdctl(n, "alarm list").is_empty();
+        eventually(PATIENCE, "the alarm ends", || (0..3).all(is_clear));
         etcdctl(0, "alarm disarm");
         put(1, "key", &value).success();
     });

@@ -15,7 +15,7 @@ const READERS: [&str; 9] = [
     "core/kubelet/src",
     "core/scheduler/src",
     "core/oci/src",
-    "core/apiserver/src/admission",
+    "core/admission/src",
     "shell/kubelet/src",
     "shell/sandbox/src",
 ];
@@ -34,7 +34,7 @@ type Types = BTreeMap<String, Vec<(String, String)>>;
 /// Returns the violations.
 pub(crate) fn check(root: &Path) -> Vec<String> {
     let read = |path: &str| fs::read_to_string(root.join(path)).unwrap_or_default();
-    let table = read("core/apiserver/data/unimplemented_fields.txt");
+    let table = read("core/admission/data/unimplemented_fields.txt");
     let rows: Vec<Vec<&str>> = table
         .lines()
         .filter(|line| !line.starts_with('#'))
@@ -54,7 +54,7 @@ pub(crate) fn check(root: &Path) -> Vec<String> {
     let words = words(root);
     let types = types(&read("core/schema/data/types.txt"));
     let mut sweep = Sweep { types: &types, words: &words, kept: &kept, unread: Vec::new() };
-    sweep.look("io.k8s.api.core.v1.PodSpec", "", &mut BTreeSet::new());
+    sweep.visit("io.k8s.api.core.v1.PodSpec", "", &mut BTreeSet::new());
     broken.extend(sweep.unread.iter().map(|field| {
         format!("Pods' spec.{field}: nothing reads it; list it in unimplemented_fields.txt")
     }));
@@ -113,7 +113,7 @@ struct Sweep<'a> {
 }
 
 impl Sweep<'_> {
-    fn look(&mut self, kind: &str, at: &str, seen: &mut BTreeSet<String>) {
+    fn visit(&mut self, kind: &str, at: &str, seen: &mut BTreeSet<String>) {
         if !seen.insert(kind.to_owned()) {
             return;
         }
@@ -129,7 +129,7 @@ impl Sweep<'_> {
             if !known {
                 self.unread.push(path);
             } else if !is_volume || self.words.contains(&snake(name)) {
-                self.look(kind, &path, seen);
+                self.visit(kind, &path, seen);
             }
         }
     }

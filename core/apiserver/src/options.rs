@@ -5,13 +5,13 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, Status};
+use knarr_apiserver_context_core::request::RequestInfo;
 use serde_json::{Value, json};
 
 use crate::delete::DeleteOptions;
 use crate::managed_fields;
-use crate::request::RequestInfo;
 
-/// How unknown fields are handled.
+/// The `fieldValidation` option.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FieldValidation {
     Ignore,
@@ -20,10 +20,8 @@ pub(crate) enum FieldValidation {
 }
 
 impl FieldValidation {
-    /// What there is to say of keys that stand twice in YAML.
-    ///
-    /// # Errors
-    /// When that refuses a configuration that `applies`; other writes say it with all issues.
+    /// The warnings for duplicate keys in a YAML body. A strict apply fails here; other strict
+    /// writes report them with the other decoding errors.
     pub(crate) fn of_yaml(
         self,
         applies: bool,

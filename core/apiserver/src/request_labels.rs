@@ -4,11 +4,11 @@ use alloc::string::String;
 use alloc::sync::Arc;
 
 use knarr_api_core::{Catalog, Kind};
+use knarr_apiserver_context_core::credential::Credential;
+use knarr_apiserver_context_core::request::{Request, RequestInfo};
 
-use crate::auth::Credential;
 use crate::call::serves;
 use crate::flow::is_session;
-use crate::request::{Request, RequestInfo};
 
 /// Upstream's labels. They name only what is served, so a client cannot invent series.
 #[derive(Clone, Debug, Default)]
@@ -59,7 +59,7 @@ impl RequestLabels {
     }
 }
 
-/// What is needed to label a request later, if the pipeline does not answer it.
+/// The method and target of a request, to label it if the pipeline does not answer it.
 pub struct RequestLine(Request);
 
 impl RequestLine {

@@ -11,17 +11,17 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use jiff::Timestamp;
 use knarr_api_core::{EventType, Kind, Reason, Status};
+use knarr_apiserver_context_core::convert::served_builtin;
+use knarr_apiserver_context_core::object::{Snapshot, pieces};
+use knarr_apiserver_context_core::stored::readable;
+use knarr_apiserver_context_core::views::Views;
 use knarr_audit_core::Trail;
 use knarr_mvcc_core::{Event, KeyRange, KeyValue, RangeEnd, Revision};
+use knarr_tables_core::{RowObject, table};
 use serde_json::{Value, json};
 
-use crate::convert::served_builtin;
 use crate::filter::{Filter, selectable_fields};
-use crate::object::{Snapshot, pieces};
 use crate::read::{Rendering, render};
-use crate::stored::readable;
-use crate::table::{RowObject, table};
-use crate::views::Views;
 
 /// The starting point of a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,19 +129,23 @@ impl WatchSpec {
     }
 
     /// Extracts the custom resources from events for conversion. Return them with
-    /// [`WatchSpec::put_back`].
-    pub fn take_out(&self, events: &mut [Event]) -> Vec<KeyValue> {
-        events.iter_mut().flat_map(|event| self.looked_at(event)).map(|kv| kv.clone()).collect()
+    /// [`WatchSpec::restore_objects`].
+    pub fn extract_objects(&self, events: &mut [Event]) -> Vec<KeyValue> {
+        events
+            .iter_mut()
+            .flat_map(|event| self.filtered_versions(event))
+            .map(|kv| kv.clone())
+            .collect()
     }
 
-    /// Puts the converted objects from [`WatchSpec::take_out`] back into their events.
-    pub fn put_back(&self, events: &mut [Event], objects: Vec<KeyValue>) {
-        let places = events.iter_mut().flat_map(|event| self.looked_at(event));
+    /// Puts the converted objects from [`WatchSpec::extract_objects`] back into their events.
+    pub fn restore_objects(&self, events: &mut [Event], objects: Vec<KeyValue>) {
+        let places = events.iter_mut().flat_map(|event| self.filtered_versions(event));
         places.zip(objects).for_each(|(place, object)| *place = object);
     }
 
     /// Without a selector, the old version of a changed object is not needed.
-    fn looked_at<'e>(
+    fn filtered_versions<'e>(
         &self,
         event: &'e mut Event,
     ) -> impl Iterator<Item = &'e mut KeyValue> + use<'e> {

@@ -1,4 +1,4 @@
-//! What upstream's API server stores becomes what is stored here.
+//! Tests the conversion from upstream's storage format.
 
 #[allow(dead_code, reason = "scripts need more of it")]
 use bytes::Bytes;
@@ -8,7 +8,7 @@ use knarr_mvcc_core::{Item, KeyRange, KeyValue, Keyspace, LeaseId, Restore, Revi
 use knarr_schema_core::{Schema, to_cbor};
 use serde_json::{Value, json};
 
-use crate::world::Cluster;
+use crate::cluster::Cluster;
 
 /// A value as upstream writes it.
 fn protobuf(schema: &Schema, object: &Value) -> Bytes {

@@ -3,6 +3,8 @@
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
+use knarr_random_core::Random;
+
 use crate::ballot::Ballot;
 use crate::config::Config;
 use crate::epoch::Fence;
@@ -76,7 +78,7 @@ pub struct Raft {
     pub(crate) outbox: Outbox,
     /// Members that should not lead; see [`Raft::avoid_as_leaders`].
     pub(crate) avoided: Vec<MemberId>,
-    random: u64,
+    random: Random,
 }
 
 impl Raft {
@@ -104,12 +106,12 @@ impl Raft {
             leader_commit: commit,
             outbox: Outbox::new(hard_state),
             avoided: Vec::new(),
-            random: config.seed,
+            random: Random(config.seed),
             config,
         };
         // A sole voter campaigns at once.
         if !raft.is_alone() {
-            raft.put_off_campaign();
+            raft.reset_election_timer();
         }
         raft
     }
@@ -119,18 +121,12 @@ impl Raft {
     }
 
     /// Resets the election deadline to a random time, one to two election timeouts from now.
-    pub(crate) fn put_off_campaign(&mut self) {
-        // SplitMix64.
-        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.random;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^= mixed >> 31;
+    pub(crate) fn reset_election_timer(&mut self) {
         let timeout = self.config.election_timeout;
-        self.campaign_at = self.now + timeout + mixed % timeout.max(1);
+        self.campaign_at = self.now + timeout + self.random.below(timeout);
     }
 
-    pub(crate) fn pass(&mut self, now: Millis) {
+    pub(crate) fn advance_time(&mut self, now: Millis) {
         self.now = self.now.max(now);
     }
 
@@ -141,7 +137,7 @@ impl Raft {
 
     /// Runs the timers that are due.
     pub fn handle_timeout(&mut self, now: Millis) {
-        self.pass(now);
+        self.advance_time(now);
         if self.now < self.poll_timeout() {
         } else if self.state == State::Leader {
             self.tick();
@@ -150,13 +146,13 @@ impl Raft {
         } else {
             // The leader has timed out.
             self.ballot.leader = None;
-            self.put_off_campaign();
+            self.reset_election_timer();
         }
     }
 
     /// Handles a message from another member.
     pub fn step(&mut self, now: Millis, message: Message) {
-        self.pass(now);
+        self.advance_time(now);
         if message.to != self.config.id {
             return;
         }
@@ -175,7 +171,9 @@ impl Raft {
             return self.answer_late(&message);
         }
         match &message.body {
-            Body::Append { .. } | Body::Heartbeat { .. } | Body::Snapshot(_) => self.obey(message),
+            Body::Append { .. } | Body::Heartbeat { .. } | Body::Snapshot(_) => {
+                self.handle_leader_message(message)
+            }
             Body::TimeoutNow { transfers } => self.take_over(*transfers),
             Body::Vote { campaign, granted } => self.count(message.from, *campaign, *granted),
             Body::ReadIndexResponse { context, index } => self.read_from_leader(*context, *index),
@@ -187,14 +185,14 @@ impl Raft {
     /// Enters a later term as a follower.
     pub(crate) fn follow(&mut self, term: Term) {
         self.ballot.adopt(term);
-        self.stand_down();
+        self.step_down();
     }
 
     /// Becomes a follower in the same term.
-    pub(crate) fn stand_down(&mut self) {
+    pub(crate) fn step_down(&mut self) {
         self.state = State::Follower;
         self.lead = Leadership::default();
-        self.put_off_campaign();
+        self.reset_election_timer();
     }
 
     /// A message with the current term.

@@ -14,8 +14,8 @@ use futures_util::future::{BoxFuture, join_all};
 use jiff::Timestamp;
 use knarr_api_core::{Kind, Reason, Status};
 use knarr_apiserver_core::{
-    Access, Answer, Ask, Body, Call, Config, Content, Credential, Method, Request, RequestLine,
-    Response, Snapshot, Step, User, Verdicts, Views, WatchSpec, World,
+    Access, Answer, Ask, Body, Call, Config, Content, Context, Credential, Method, Request,
+    RequestLine, Response, Snapshot, Step, User, Verdicts, Views, WatchSpec,
 };
 use knarr_audit_core::Trail;
 use knarr_mvcc_core::{Event, KeyValue, Txn, TxnResponse};
@@ -26,6 +26,7 @@ use rustls::ClientConfig;
 use tokio::sync::watch;
 use tracing::warn;
 
+use crate::audit::AuditCounts;
 use crate::audit::{Audit, AuditConfig};
 use crate::authentication::{Authentication, AuthenticationConfig};
 use crate::authorization::Authorization;
@@ -33,7 +34,7 @@ use crate::credentials::{Credentials, PeerTls};
 use crate::encryption::{Encryption, EncryptionConfig};
 use crate::event_cache::EventCache;
 use crate::flow_control::FlowControl;
-use crate::metrics::{Metrics, RequestTimer};
+use crate::metrics::RequestTimer;
 use crate::node_watch::Dispatchers;
 use crate::openapi::Documents;
 use crate::past;
@@ -136,7 +137,7 @@ pub struct Server {
     pub(crate) cbor: bool,
     pub(crate) response_compression: bool,
     access: ArcSwap<AccessControl>,
-    pub(crate) metrics: Metrics,
+    pub(crate) audit_counts: Arc<AuditCounts>,
     pub(crate) peer_tls: ArcSwap<PeerTls>,
     pub(crate) pod_tls: Arc<ClientConfig>,
     pub(crate) dispatchers: Dispatchers,
@@ -186,8 +187,8 @@ impl Server {
             None => None,
         };
         let flow_control = FlowControl::new(config.max_requests_inflight);
-        let metrics = Metrics::new(&flow_control);
-        let audit = config.audit.map(|config| Audit::new(config, metrics.audit.clone()));
+        let audit_counts = Arc::<AuditCounts>::default();
+        let audit = config.audit.map(|config| Audit::new(config, audit_counts.clone()));
         let access = AccessControl::new(config.pipeline, config.authentication, None)?;
         let features = access.config.features;
         let may_be_unreadable = encryption.is_some();
@@ -208,7 +209,7 @@ impl Server {
             cbor: config.cbor,
             response_compression: config.response_compression,
             access: ArcSwap::from_pointee(access),
-            metrics,
+            audit_counts,
             peer_tls: ArcSwap::from_pointee(peer_tls),
             pod_tls,
             dispatchers: Dispatchers::default(),
@@ -233,7 +234,7 @@ impl Server {
             let Some(server) = server.upgrade() else { return };
             if !server.views().has_all_policies() {
                 let snapshot = server.snapshot();
-                server.change_views(|views| views.begin_anew(&snapshot));
+                server.change_views(|views| views.rebuild(&snapshot));
             }
         }
     }
@@ -416,7 +417,7 @@ impl Server {
             labels: line.labels(&self.views().catalog),
             ..refused(error)
         };
-        if (is_withheld || !request.content_with(self.store.durable()))
+        if (is_withheld || !request.accepts_stale(self.store.durable()))
             && let Err(error) = self.fresh().await
         {
             return failed(&error);
@@ -460,7 +461,7 @@ impl Server {
         let (mut turn, mut level, mut slot) = (None, None::<Arc<Level>>, None);
         loop {
             let queue = level.as_ref().map(|level| level.requests(is_remote));
-            let step = call.step(self.world(), answer);
+            let step = call.step(self.context(), answer);
             slot.take_if(|_| !matches!(step, Step::Ask(Ask::Body)));
             turn.take_if(|_| !matches!(step, Step::Ask(Ask::Commit(_))));
             self.write_audit(call.audit());
@@ -487,7 +488,7 @@ impl Server {
                     Answer::Committed(response)
                 }
                 Step::Ask(Ask::QuotaTurn(namespace)) => {
-                    turn = Some(self.quota_queues.turn(namespace).await);
+                    turn = Some(self.quota_queues.acquire(namespace).await);
                     Answer::Paused
                 }
                 Step::Ask(Ask::Yield) => {
@@ -586,7 +587,7 @@ impl Server {
     }
 
     /// The current state for a request.
-    pub(crate) fn world(&self) -> World {
+    pub(crate) fn context(&self) -> Context {
         let mut snapshot = self.snapshot();
         let views = self.views_at(&snapshot);
         // Another request advanced the views further. Their index is valid only at their revision.
@@ -594,7 +595,7 @@ impl Server {
         if at > snapshot.revision() && at <= self.store.durable() {
             snapshot = self::snapshot(&self.store, self.encryption.as_ref(), at);
         }
-        World {
+        Context {
             views,
             snapshot,
             config: self.access.load().config.clone(),

@@ -139,7 +139,7 @@ impl Watcher {
             } else if self.events.is_empty() {
                 self.fill().await?;
             } else {
-                self.look().await?;
+                self.filter_pending().await?;
             }
         }
     }
@@ -166,10 +166,10 @@ impl Watcher {
                 if self.spec.node().is_none() && self.spec.range.end != RangeEnd::Single {
                     self.yield_to_others().await;
                 }
-                let world = self.server.world();
-                let revision = world.snapshot.revision();
-                let stored = self.spec.stored(&world.snapshot, &world.views);
-                drop(world);
+                let ctx = self.server.context();
+                let revision = ctx.snapshot.revision();
+                let stored = self.spec.stored(&ctx.snapshot, &ctx.views);
+                drop(ctx);
                 let projections = &self.server.event_cache.projections;
                 if self.spec.is_projected {
                     projections.evict_deleted(&self.spec.range, &stored);
@@ -219,13 +219,13 @@ impl Watcher {
     }
 
     /// Filters the pending events into the queue.
-    async fn look(&mut self) -> Result<(), WatcherEnd> {
+    async fn filter_pending(&mut self) -> Result<(), WatcherEnd> {
         if let Some(oldest) = self.spec.unreadable_deletion(&self.events) {
             return Err(WatcherEnd::Expired { after: Revision(oldest.0 - 1), oldest });
         }
-        let objects = self.spec.take_out(&mut self.events);
+        let objects = self.spec.extract_objects(&mut self.events);
         let objects = self.served(objects).await?;
-        self.spec.put_back(&mut self.events, objects);
+        self.spec.restore_objects(&mut self.events, objects);
         let (spec, cache) = (&self.spec, &self.server.event_cache);
         let seen = std::mem::take(&mut self.events).into_iter().filter_map(|event| {
             spec.see(&event, |stored| cache.selectable(spec, event.revision, stored))

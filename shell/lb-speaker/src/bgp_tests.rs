@@ -12,6 +12,7 @@ use knarr_network_api_core::bgp_peer::BGP_PEERS;
 use knarr_network_api_core::ip_pool::IP_POOLS;
 use knarr_pki::Authority;
 use knarr_reconcile_core::Change;
+use knarr_test_runner::eventually;
 
 use super::*;
 
@@ -80,7 +81,12 @@ impl Bird {
     }
 
     /// Runs a session until `done` completes, and then sends it `last`.
-    fn speak(&self, graceful_restart: bool, done: impl Future<Output = ()> + Send, last: Told) {
+    fn run_session(
+        &self,
+        graceful_restart: bool,
+        done: impl Future<Output = ()> + Send,
+        last: Directive,
+    ) {
         let text = r#"{"spec": {"peerAddress": "192.0.2.1", "peerASN": 64512, "myASN": 64513}}"#;
         let peer: BgpPeer = serde_json::from_str(text).unwrap();
         let peer = BgpPeer { graceful_restart, ..peer };
@@ -94,7 +100,7 @@ impl Bird {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.unwrap().block_on(async {
                 let route = ("203.0.113.10/32".parse().unwrap(), Default::default());
-                let (tell, mut told) = watch::channel(Told::Routes(Routes::from([route])));
+                let (tell, mut told) = watch::channel(Directive::Routes(Routes::from([route])));
                 let speaks = async {
                     while !told.borrow().is_last() {
                         // BIRD starts listening a moment after it starts.
@@ -126,28 +132,20 @@ fn has_session(socket: &Path) -> bool {
     ask(socket, "show protocols node").contains("Established")
 }
 
-async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let end = Instant::now() + PATIENCE * 2;
-    while !is_so() {
-        assert!(Instant::now() < end, "never: {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
-
 #[test]
 fn password_protected_peer_keeps_routes_during_graceful_restart() {
     let bird = Bird::new(BIRD);
     let (socket, runtime) = (bird.socket(), tokio::runtime::Runtime::new().unwrap());
     let meets = || async {
-        until("a session with a route", || has_session(&socket) && has_route(&socket)).await;
+        eventually!("a session with a route", has_session(&socket) && has_route(&socket));
     };
-    bird.speak(true, meets(), Told::Restart);
-    runtime.block_on(until("the end of the session", || !has_session(&socket)));
+    bird.run_session(true, meets(), Directive::Restart);
+    runtime.block_on(async { eventually!("the end of the session", !has_session(&socket)) });
     assert!(has_route(&socket), "{}", ask(&socket, "show protocols all node"));
     // Routes are dropped after a farewell, and without graceful restart.
-    for (graceful_restart, last) in [(true, Told::Farewell), (false, Told::Restart)] {
-        bird.speak(graceful_restart, meets(), last);
-        runtime.block_on(until("no route", || !has_route(&socket)));
+    for (graceful_restart, last) in [(true, Directive::Farewell), (false, Directive::Restart)] {
+        bird.run_session(graceful_restart, meets(), last);
+        runtime.block_on(async { eventually!("no route", !has_route(&socket)) });
     }
 }
 
@@ -183,12 +181,12 @@ fn deleted_bgp_peer_gets_an_administrative_shutdown() {
     let speaks = async {
         let (mut cluster, runtime) = (cluster(), Handle::current());
         let mut speakers = Speakers::new(Passwords { client, runtime }, PodRouters::default());
-        until("a router that listens", || socket.exists()).await;
+        eventually!("a router that listens", socket.exists());
         speakers.follow(&cluster);
-        until("a session", || has_session(&socket)).await;
+        eventually!("a session", has_session(&socket));
         cluster.apply(BGP_PEERS, &Change::Deleted(ROUTER.into(), 2)).unwrap();
         speakers.follow(&cluster);
-        until("no session", || !has_session(&socket)).await;
+        eventually!("no session", !has_session(&socket));
         let said = ask(&socket, "show protocols all node");
         assert!(said.contains("Received: Administrative shutdown"), "{said}");
         speakers.finish().await;

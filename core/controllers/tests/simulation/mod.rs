@@ -1,23 +1,22 @@
-//! The whole cluster under a seed that decides everything: the API's pipeline on a keyspace in
-//! memory, the controllers, the scheduler, and nodes that are models. Watches are late and break,
-//! requests and answers are lost, nodes fall silent, controllers and scheduler begin anew.
+//! Simulates a whole cluster from a seed: the request pipeline on a keyspace in memory, the
+//! controllers, the scheduler, and models of nodes. Watches are late and break, requests and
+//! responses are lost, nodes stop reporting, and controllers and scheduler restart.
 //!
-//! What holds all the time: no two Pods have one address, no two nodes one range, no node has more
-//! Pods than it takes, and rolling updates keep minimum availability. What holds in the end:
-//! everything is as its owner wants it. The same seed twice gives the same.
+//! Invariants: Pod addresses and node CIDRs are unique, no node exceeds its Pod capacity, and
+//! rolling updates keep minimum availability. In the end, every object matches its owner's spec.
+//! The same seed gives the same run.
 //!
-//! `KNARR_SEEDS` says how many seeds run, `KNARR_SEED` runs one and prints what happened.
+//! `KNARR_SEEDS` sets the number of seeds; `KNARR_SEED` runs one and prints its log.
 
 mod api;
 mod availability;
 mod check;
+#[allow(dead_code, reason = "the registry's own tests use the rest")]
+#[path = "../../../apiserver/tests/cluster/mod.rs"]
+mod cluster;
 mod machine;
-mod random;
 mod ring;
 mod scheduling;
-#[allow(dead_code, reason = "the registry's own tests use the rest")]
-#[path = "../../../apiserver/tests/world/mod.rs"]
-mod world;
 
 use std::fmt::Display;
 
@@ -25,15 +24,15 @@ use bytes::Bytes;
 use jiff::SignedDuration;
 use knarr_api_core::{ApiRequest, Method, PatchType, Resource};
 use knarr_mvcc_core::{KeyRange, Revision};
+use knarr_random_core::Random;
 use knarr_reconcile_core::{Config, KindRow};
 use knarr_test_runner::seeds;
 use serde_json::{Value, json};
 
+use cluster::Cluster;
 use machine::{Machine, NODES, key_of};
-use random::Random;
 use ring::ControllerManager;
 use scheduling::Scheduling;
-use world::Cluster;
 
 const DEPLOYMENTS: Resource = Resource::new("apps/v1", "deployments");
 const SERVICES: Resource = Resource::new("v1", "services");
@@ -67,7 +66,7 @@ fn config() -> Config {
     }
 }
 
-/// What happened.
+/// The log of a run.
 #[derive(Default)]
 struct Log {
     text: String,
@@ -100,7 +99,7 @@ struct Simulation {
 impl Simulation {
     fn new(seed: u64, log: Log) -> Self {
         let mut random = Random(seed);
-        let machines = (0..2 + random.below(3)).map(Machine::new).collect();
+        let machines = (0..2 + random.index(3)).map(Machine::new).collect();
         Self {
             random,
             cluster: Cluster::new(),
@@ -113,7 +112,7 @@ impl Simulation {
         }
     }
 
-    /// Somebody asks for something; that it may come to nothing is part of it.
+    /// Sends a user's request, which may fail.
     fn request(&mut self, request: &ApiRequest) {
         let answer = api::request(&mut self.cluster, api::ADMIN, request);
         let answer = answer.map_or_else(|error| error.to_string(), |_| "done".to_owned());
@@ -123,7 +122,7 @@ impl Simulation {
     fn any(&mut self, resource: Resource) -> Option<Value> {
         let mut objects = api::list(&mut self.cluster, resource);
         objects.retain(|object| !is_systems(object));
-        self.random.take(&mut objects)
+        self.random.remove(&mut objects)
     }
 
     fn create(&mut self, resource: Resource, object: Value) {
@@ -138,20 +137,20 @@ impl Simulation {
     fn create_deployment(&mut self) {
         self.created += 1;
         let name = format!("d{}", self.created);
-        let namespace = match self.random.below(3) {
+        let namespace = match self.random.index(3) {
             0 => self.any(NAMESPACES).map_or("default".into(), |found| key_of(&found).name),
             _ => "default".to_owned(),
         };
-        let strategy = match self.random.below(3) {
+        let strategy = match self.random.index(3) {
             0 => json!({"type": "Recreate"}),
             _ => self.rolling_update(),
         };
-        let replicas = self.random.below(5);
+        let replicas = self.random.index(5);
         self.create_app((&namespace, &name), replicas, &strategy);
     }
 
     fn rolling_update(&mut self) -> Value {
-        let (surge, unavailable) = match self.random.below(5) {
+        let (surge, unavailable) = match self.random.index(5) {
             0 => (json!("25%"), json!("25%")),
             1 => (json!(0), json!(1)),
             2 => (json!(3), json!(2)),
@@ -184,10 +183,10 @@ impl Simulation {
     /// Scales a Deployment to fewer than `limit` replicas, or changes its image.
     fn change_deployment(&mut self, limit: usize) {
         let Some(found) = self.any(DEPLOYMENTS) else { return };
-        let spec = match self.random.below(2) {
-            0 => json!({"replicas": self.random.below(limit)}),
+        let spec = match self.random.index(2) {
+            0 => json!({"replicas": self.random.index(limit)}),
             _ => {
-                let image = format!("i:{}", self.random.below(3));
+                let image = format!("i:{}", self.random.index(3));
                 json!({"template": {"spec": {"containers": [{"name": "c", "image": image}]}}})
             }
         };
@@ -197,7 +196,7 @@ impl Simulation {
 
     fn delete(&mut self, resource: Resource) {
         let Some(found) = self.any(resource) else { return };
-        let policy = ["Background", "Foreground", "Orphan"][self.random.below(3)];
+        let policy = ["Background", "Foreground", "Orphan"][self.random.index(3)];
         let policy = if resource == DEPLOYMENTS { policy } else { "Background" };
         let options = json!({"propagationPolicy": policy});
         let target = resource.object_path(&key_of(&found), "");
@@ -206,7 +205,7 @@ impl Simulation {
 
     /// Something happens.
     fn disturb(&mut self) {
-        let what = self.random.below(25);
+        let what = self.random.index(25);
         self.log.line(format_args!("disturbance {what}"));
         match what {
             0..=4 => self.create_deployment(),
@@ -225,21 +224,21 @@ impl Simulation {
             14 => self.delete(NAMESPACES),
             15 => self.delete(NODES),
             16 => {
-                let at = self.random.below(self.machines.len());
+                let at = self.random.index(self.machines.len());
                 self.machines[at].up = !self.machines[at].up;
             }
             17 => self.ring.restart(&config()),
-            18 => self.scheduling = Scheduling::new(self.random.next()),
+            18 => self.scheduling = Scheduling::new(self.random.draw()),
             19 | 20 => self.ring.disconnect(&mut self.random),
             21 => self.scheduling.disconnect(&mut self.random),
             22 => {
-                if let Some((user, request)) = self.random.take(&mut self.ring.stray) {
+                if let Some((user, request)) = self.random.remove(&mut self.ring.stray) {
                     drop(api::request(&mut self.cluster, &user, &request));
                 }
             }
             23 => self.ring.delays_replica_sets ^= true,
             _ => {
-                let seconds = 1 << self.random.below(7);
+                let seconds = 1 << self.random.index(7);
                 self.wait(seconds);
             }
         }
@@ -254,8 +253,8 @@ impl Simulation {
 
     /// One of all who have something to do does it; whether anybody had.
     fn step(&mut self) -> bool {
-        let trouble = if self.calm { 9 } else { self.random.below(60) };
-        let first = self.random.below(7);
+        let trouble = if self.calm { 9 } else { self.random.index(60) };
+        let first = self.random.index(7);
         (0..7).any(|turn| self.act((first + turn) % 7, trouble))
     }
 
@@ -263,22 +262,22 @@ impl Simulation {
         let now = self.cluster.now();
         let Self { random, cluster, ring, scheduling, machines, log, .. } = self;
         match who {
-            0 => ring.hear(cluster, random),
-            1 => ring.poll(now, random.next(), log),
+            0 => ring.deliver_event(cluster, random),
+            1 => ring.poll(now, random.draw(), log),
             2 => ring.answer(cluster, random, trouble, now),
-            3 => scheduling.hear(cluster),
+            3 => scheduling.deliver_event(cluster),
             4 => scheduling.poll(now, log),
             5 => scheduling.answer(cluster, random, trouble, now),
             _ => {
-                let at = random.below(machines.len());
+                let at = random.index(machines.len());
                 machines[at..].iter_mut().any(|machine| machine.work(cluster))
                     || machines[..at].iter_mut().any(|machine| machine.work(cluster))
             }
         }
     }
 
-    /// Runs until nobody has work left, including retries after lost requests.
-    fn rest(&mut self) {
+    /// Runs until all components are idle, including retries after lost requests.
+    fn run_until_idle(&mut self) {
         self.ring.delays_replica_sets = false;
         for _ in 0..3 {
             while self.step() {}
@@ -331,7 +330,7 @@ impl Simulation {
         let controllers = only.map(|name| format!("{name}-controller")).into();
         simulation.ring = ControllerManager::new(&Config { controllers, ..config() });
         simulation.wait(1);
-        simulation.rest();
+        simulation.run_until_idle();
         // The nodes learn their Pod CIDRs with their next heartbeat.
         simulation.wait(20);
         let strategy = simulation.rolling_update();
@@ -339,11 +338,11 @@ impl Simulation {
         for change in 0..changes {
             // Most changes meet a cluster at rest, and others one that is still reacting.
             if change == 0 || !simulation.random.one_in(3) {
-                simulation.rest();
+                simulation.run_until_idle();
             }
             simulation.change_deployment(9);
             simulation.ring.delays_replica_sets = simulation.random.one_in(2);
-            for _ in 0..simulation.random.below(120) {
+            for _ in 0..simulation.random.index(120) {
                 simulation.step();
             }
         }
@@ -351,7 +350,7 @@ impl Simulation {
     }
 }
 
-/// What is there from the beginning.
+/// Whether it is a bootstrap object.
 fn is_systems(object: &Value) -> bool {
     let key = key_of(object);
     let systems = |name: &str| name.starts_with("kube-") || name == "default";

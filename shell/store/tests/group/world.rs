@@ -7,12 +7,13 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+use knarr_random_core::Random;
 use knarr_store::group::consensus::{Member, Members, ReadMode, Role, StartOptions, Versions};
 use knarr_store::group::{
     GroupConfig, GroupStatus, Network, WitnessStore, copy_shared_state, prepare_start,
 };
 use knarr_store::mvcc::*;
-use knarr_store::sim::{Pump, Rng, SimClock, SimDisk};
+use knarr_store::sim::{Pump, SimClock, SimDisk};
 use knarr_store::{
     ArchiveConfig, Clock as _, Disk, Identity, OpenError, Store, StoreConfig, StoreError,
 };
@@ -72,10 +73,10 @@ pub struct Node {
     votes: BTreeMap<u64, u64>,
 }
 
-pub struct World {
-    pub rng: Rng,
+pub struct Simulation {
+    pub rng: Random,
     pub nodes: BTreeMap<u64, Node>,
-    /// From whom nothing comes to whom.
+    /// The directed links that drop all frames.
     pub cut: BTreeSet<(u64, u64)>,
     pub wire: Wire,
     /// Milliseconds. No member's clock goes faster.
@@ -106,12 +107,12 @@ pub fn config(member: u64) -> StoreConfig {
     }
 }
 
-impl World {
+impl Simulation {
     /// A group that begins with members 1, 2, …
     pub fn new(seed: u64, roles: &[Role], reads: ReadMode) -> Self {
         let members = roles.iter().map(|role| Member { role: *role, priority: 0 });
         let mut world = Self {
-            rng: Rng::new(seed),
+            rng: Random(seed),
             nodes: BTreeMap::new(),
             cut: BTreeSet::new(),
             wire: Wire::default(),
