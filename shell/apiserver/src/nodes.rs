@@ -21,12 +21,12 @@ use knarr_api_core::{Reason, Status};
 use knarr_apiserver_core::{ProxyMode, ProxyTarget, Response, Transport};
 use knarr_audit_core::Trail;
 use knarr_http::LingeringBody;
+use knarr_http_client::{Filtered, ReadFilter, UncleanClose, send_once};
 use knarr_pki::Trust;
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncBufRead, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 use tracing::{debug, warn};
 
 use crate::audit::Open;
@@ -329,7 +329,7 @@ async fn send(
     tcp.set_nodelay(true)?;
     let host = target.host.rsplit_once(':').map_or(target.host.as_str(), |(host, _)| host);
     let (tls, name) = match &target.transport {
-        Transport::Http => return over(tcp, request).await,
+        Transport::Http => return Ok(send_once(tcp, request).await?),
         Transport::Node(name) => (server.peer_tls.load().kubelets.clone(), name.as_str()),
         Transport::Https => (server.pod_tls.clone(), host.trim_matches(['[', ']'])),
         Transport::Aggregated { name, ca_bundle, insecure } => {
@@ -344,54 +344,27 @@ async fn send(
     };
     let name = ServerName::try_from(name.to_owned())?;
     let stream = TlsConnector::from(tls).connect(name, tcp).await?;
-    over(knarr_http::UncleanClose(Records(stream)), request).await
+    Ok(send_once(Filtered(Filtered(stream, Records), UncleanClose), request).await?)
 }
 
 /// Reads one TLS record at a time, as Go does. A kubelet sends each WebSocket frame in its own
 /// record, and the proxy must keep that: clients that poll the socket, such as Python's, miss a
 /// second frame in a record.
-struct Records<S>(TlsStream<S>);
+struct Records;
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Records<S> {
+impl<S: AsyncBufRead + Unpin> ReadFilter<S> for Records {
     fn poll_read(
-        mut self: Pin<&mut Self>,
+        &mut self,
+        mut stream: Pin<&mut S>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let record = ready!(Pin::new(&mut self.0).poll_fill_buf(cx))?;
+        let record = ready!(stream.as_mut().poll_fill_buf(cx))?;
         let len = record.len().min(buf.remaining());
         buf.put_slice(&record[..len]);
-        Pin::new(&mut self.0).consume(len);
+        stream.consume(len);
         Poll::Ready(Ok(()))
     }
-}
-
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Records<S> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, buf)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
-    }
-}
-
-async fn over(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    request: http::Request<BoxBody<Bytes, hyper::Error>>,
-) -> Result<http::Response<Incoming>, Failure> {
-    let io = TokioIo::new(stream);
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await?;
-    tokio::spawn(connection.with_upgrades());
-    Ok(sender.send_request(request).await?)
 }
 
 /// Splices the client's upgraded connection with the backend's.
@@ -437,11 +410,12 @@ mod tests {
     use knarr_pki::{Authority, Clients, Identity, Usage, client_config, server_config};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
     use tokio_rustls::TlsAcceptor;
+    use tokio_rustls::client::TlsStream;
 
     /// An API server's connection to a node, and the node's end.
     async fn connection(
         node: &str,
-    ) -> (Records<DuplexStream>, tokio_rustls::server::TlsStream<DuplexStream>) {
+    ) -> (Filtered<TlsStream<DuplexStream>, Records>, tokio_rustls::server::TlsStream<DuplexStream>) {
         let dir = tempfile::tempdir().expect("a directory");
         let authority = Authority::load_or_create(dir.path()).expect("a CA");
         let name = node_server_name(node);
@@ -453,7 +427,7 @@ mod tests {
         let connecting =
             TlsConnector::from(trusting).connect(ServerName::try_from(name).expect(node), near);
         let (near, far) = tokio::join!(connecting, acceptor.accept(far));
-        (Records(near.expect(node)), far.expect(node))
+        (Filtered(near.expect(node), Records), far.expect(node))
     }
 
     #[test]
@@ -492,7 +466,7 @@ mod tests {
         far.flush().await.expect("there is room");
         drop(far);
         let mut read = String::new();
-        knarr_http::UncleanClose(near).read_to_string(&mut read).await.expect("a normal end");
+        Filtered(near, UncleanClose).read_to_string(&mut read).await.expect("a normal end");
         assert_eq!(read, "body");
     }
 

@@ -13,15 +13,11 @@ use http::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
 use http::{Request, Uri};
 use http_body_util::Full;
 use hyper::body::Incoming;
-use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
 use knarr_apiserver_core::{WebhookRequest, WebhookResponse};
-use knarr_client::{Dialer, Session};
+use knarr_client::{Session, http_options};
+use knarr_http_client::{Connector, Options, Pool, read_body, root_cause};
 use knarr_kubeconfig::Kubeconfig;
 use knarr_pki::{PkiError, Trust};
-use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 
 /// The response size limit, larger than any object with its patch.
@@ -33,11 +29,10 @@ const MAX_CLIENTS: usize = 256;
 const PATIENCE: Duration = Duration::from_secs(30);
 
 type Failure = Box<dyn Error + Send + Sync>;
-type WebhookClient = Client<HttpsConnector<HttpConnector>, Full<Bytes>>;
 
 /// Webhook clients, by server name and CA bundle.
 #[derive(Default)]
-pub(crate) struct Webhooks(Mutex<HashMap<(String, Bytes), WebhookClient>>);
+pub(crate) struct Webhooks(Mutex<HashMap<(String, Bytes), Pool>>);
 
 impl Webhooks {
     /// Sends all requests at once; answers come in the same order.
@@ -67,7 +62,7 @@ impl Webhooks {
             .body(Full::new(body))?;
         let response = client.request(request).await?;
         let code = response.status().as_u16();
-        let body = knarr_http::read_body(response, MAX_ANSWER).await?;
+        let body = read_body(response, MAX_ANSWER).await?;
         Ok(WebhookResponse { code, body })
     }
 
@@ -87,7 +82,7 @@ impl Webhooks {
         answer.unwrap_or_else(late).map_err(|error: Failure| reason(&*error, url))
     }
 
-    fn client(&self, name: &str, ca: Bytes) -> Result<WebhookClient, Failure> {
+    fn client(&self, name: &str, ca: Bytes) -> Result<Pool, Failure> {
         let mut clients = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (name.to_owned(), ca);
         if let Some(client) = clients.get(&key) {
@@ -99,7 +94,8 @@ impl Webhooks {
         };
         let config = knarr_pki::client_config(trust, None)?;
         let name = ServerName::try_from(name.trim_matches(['[', ']']).to_owned())?;
-        let client = connect((*config).clone(), name);
+        let options = Options { server_name: Some(name), requires_tls: true, ..Options::default() };
+        let client = Connector::new(config, options).into_pool();
         if clients.len() >= MAX_CLIENTS {
             clients.clear();
         }
@@ -108,31 +104,15 @@ impl Webhooks {
     }
 }
 
-fn connect(config: ClientConfig, name: ServerName<'static>) -> WebhookClient {
-    let mut http = HttpConnector::new();
-    http.enforce_http(false);
-    http.set_nodelay(true);
-    let connector = HttpsConnectorBuilder::new()
-        .with_tls_config(config)
-        .https_only()
-        .with_server_name_resolver(FixedServerNameResolver::new(name))
-        .enable_http1()
-        .wrap_connector(http);
-    Client::builder(TokioExecutor::new()).build(connector)
-}
-
 /// A webhook configured by a kubeconfig file.
 pub(crate) struct ConfiguredWebhook {
     url: Uri,
-    session: Session<ConfiguredClient>,
+    session: Session<Pool>,
 }
 
-type ConfiguredClient = Client<HttpsConnector<Dialer>, Full<Bytes>>;
-
-fn connect_configured(config: &Kubeconfig) -> Result<ConfiguredClient, PkiError> {
+fn connect_configured(config: &Kubeconfig) -> Result<Pool, PkiError> {
     let tls = knarr_pki::client_config(config.trust(), config.client.as_ref())?;
-    let connector = Dialer::connector((*tls).clone(), &config.transport, None)?;
-    Ok(Client::builder(TokioExecutor::new()).build(connector))
+    Ok(Connector::new(tls, http_options(&config.transport)?).into_pool())
 }
 
 impl ConfiguredWebhook {
@@ -167,7 +147,7 @@ impl ConfiguredWebhook {
 /// The body of a successful response.
 async fn read(response: http::Response<Incoming>) -> Result<Bytes, Failure> {
     let code = response.status();
-    let body = knarr_http::read_body(response, MAX_ANSWER).await?;
+    let body = read_body(response, MAX_ANSWER).await?;
     match code.is_success() {
         true => Ok(body),
         false => Err(format!("{code}: {}", String::from_utf8_lossy(&body).trim()).into()),
@@ -176,10 +156,7 @@ async fn read(response: http::Response<Incoming>) -> Result<Bytes, Failure> {
 
 /// The root cause, in Go's wording for errors that users search for.
 fn reason(error: &(dyn Error + 'static), address: &str) -> String {
-    let mut cause = error;
-    while let Some(source) = cause.source() {
-        cause = source;
-    }
+    let cause = root_cause(error);
     match cause.downcast_ref::<io::Error>().map(io::Error::kind) {
         Some(io::ErrorKind::ConnectionRefused) => {
             format!("dial tcp {address}: connect: connection refused")

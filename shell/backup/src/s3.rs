@@ -12,13 +12,9 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::{Method, Request, Response, StatusCode, Uri};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
 use knarr_clock::now;
 use knarr_gostd_core::percent;
-use knarr_images::Connector;
+use knarr_http_client::{Connector, Options, Pool, Proxy};
 use knarr_pki::Trust;
 use sha2::{Digest as _, Sha256};
 use tokio::runtime::{Builder, Runtime};
@@ -53,7 +49,7 @@ pub struct Object {
     bucket_path: String,
     key: String,
     credentials: Credentials,
-    client: Client<HttpsConnector<Connector>, Full<Bytes>>,
+    client: Pool,
     runtime: Runtime,
 }
 
@@ -228,14 +224,11 @@ fn locate(endpoint: Option<&str>, region: &str, bucket: &str) -> (String, String
     }
 }
 
-fn client() -> Result<Client<HttpsConnector<Connector>, Full<Bytes>>, Error> {
+fn client() -> Result<Pool, Error> {
     let tls = knarr_pki::client_config(Trust::System, None);
     let tls = tls.map_err(|error| Error::S3(format!("failed to configure TLS: {error}")))?;
-    let mut tcp = HttpConnector::new();
-    tcp.enforce_http(false);
-    let tls = HttpsConnectorBuilder::new().with_tls_config((*tls).clone()).https_or_http();
-    let connector = tls.enable_http1().wrap_connector(Connector::new(tcp));
-    Ok(Client::builder(TokioExecutor::new()).build(connector))
+    let options = Options { proxy: Proxy::from_environment(), ..Options::default() };
+    Ok(Connector::new(tls, options).into_pool())
 }
 
 /// The signed parts of a request.

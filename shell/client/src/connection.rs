@@ -4,7 +4,6 @@
 //! once per request or, after a failure, lets the waiting requests dial one after another, which
 //! delays failover by a connect timeout each.
 
-use std::error::Error;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -13,17 +12,15 @@ use http::{Request, Response, Uri};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
-use hyper_rustls::HttpsConnector;
-use hyper_util::client::legacy::Client as Pool;
 use hyper_util::client::legacy::connect::Connection as _;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use knarr_http_client::{BoxError, Connector, Options, Pool, with_causes};
 use knarr_kubeconfig::TransportOptions;
 use knarr_pki::PkiError;
 use knarr_sync::lock;
 use tokio::sync::watch;
-use tower_service::Service;
 
-use crate::dialer::{Dialer, with_causes};
+use crate::http_options;
 
 /// When a silent server counts as gone.
 pub(crate) struct Timeouts {
@@ -45,7 +42,7 @@ pub(crate) enum SendError {
 enum Sender {
     Http2(SendRequest<Full<Bytes>>),
     /// For a proxy that does not negotiate HTTP/2: a connection per concurrent request.
-    Http1(Box<Pool<HttpsConnector<Dialer>, Full<Bytes>>>),
+    Http1(Box<Pool>),
 }
 
 /// The outcome of a dial; `None` while it is in progress.
@@ -53,7 +50,7 @@ type Dial = watch::Receiver<Option<Result<Sender, String>>>;
 
 /// The connection to the server that was used last. It is dialled on demand.
 pub(crate) struct Connection {
-    connector: HttpsConnector<Dialer>,
+    connector: Connector,
     timeouts: &'static Timeouts,
     current: Mutex<Option<(String, Dial)>>,
 }
@@ -64,9 +61,9 @@ impl Connection {
         options: &TransportOptions,
         timeouts: &'static Timeouts,
     ) -> Result<Self, PkiError> {
-        let mut tls = tls.clone();
-        tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        let connector = Dialer::connector(tls, options, Some(timeouts.connect))?;
+        let (connect_timeout, alpn) = (Some(timeouts.connect), &["h2", "http/1.1"]);
+        let options = Options { connect_timeout, alpn, ..http_options(options)? };
+        let connector = Connector::new(tls.clone().into(), options);
         Ok(Self { connector, timeouts, current: Mutex::new(None) })
     }
 
@@ -140,15 +137,14 @@ fn is_usable(dial: &Dial) -> bool {
 }
 
 async fn dial(
-    mut connector: HttpsConnector<Dialer>,
+    connector: Connector,
     url: String,
     timeouts: &Timeouts,
-) -> Result<Sender, Box<dyn Error + Send + Sync>> {
+) -> Result<Sender, BoxError> {
     let uri: Uri = url.parse()?;
-    std::future::poll_fn(|cx| connector.poll_ready(cx)).await?;
-    let stream = connector.call(uri).await?;
+    let stream = connector.clone().connect(uri).await?;
     if !stream.connected().is_negotiated_h2() {
-        return Ok(Sender::Http1(Box::new(Pool::builder(TokioExecutor::new()).build(connector))));
+        return Ok(Sender::Http1(Box::new(connector.into_pool())));
     }
     let mut builder = Builder::new(TokioExecutor::new());
     builder

@@ -7,9 +7,9 @@
 
 mod backoff;
 mod connection;
-mod dialer;
 mod initial_list;
 mod metrics;
+mod options;
 mod remote;
 mod retry;
 mod servers;
@@ -29,8 +29,8 @@ use knarr_pki::PkiError;
 use serde_json::Value;
 
 pub use backoff::Backoff;
-pub use dialer::Dialer;
 pub use knarr_api_core::{ClientError, EventType, Method, PatchType};
+pub use options::http_options;
 pub use remote::http_method;
 pub use retry::{is_transient, retry};
 pub use session::Session;

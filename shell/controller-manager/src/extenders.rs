@@ -7,16 +7,12 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
 use futures_util::future::join_all;
 use http::Request;
 use http::header::CONTENT_TYPE;
 use http_body_util::Full;
-use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client as Pool;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
 use knarr_client::Client;
+use knarr_http_client::{Connector, Options, Pool, read_body};
 use knarr_pki::{Signed, Trust};
 use knarr_scheduler_core::{Extender, ExtenderCall, ExtenderTls};
 use rustls::pki_types::ServerName;
@@ -32,7 +28,7 @@ type Failure = Box<dyn Error + Send + Sync>;
 struct Connection {
     url: String,
     timeout: Duration,
-    pool: Pool<HttpsConnector<HttpConnector>, Full<Bytes>>,
+    pool: Pool,
 }
 
 /// The connection to each extender, or its configuration error.
@@ -73,7 +69,7 @@ async fn post(connection: &Connection, url: &str, body: &Value) -> Result<Value,
     if answer.status() != http::StatusCode::OK {
         return Err(format!("code {}", answer.status().as_u16()).into());
     }
-    let answer = knarr_http::read_body(answer, MAX_ANSWER).await?;
+    let answer = read_body(answer, MAX_ANSWER).await?;
     Ok(serde_json::from_slice(&answer)?)
 }
 
@@ -89,21 +85,12 @@ fn connect(extender: &Extender) -> Result<Connection, Failure> {
     let client = Signed { certificate: pem(cert_file, cert_data)?, key: pem(key_file, key_data)? };
     let client = Some(client).filter(|client| !client.certificate.is_empty());
     let config = knarr_pki::client_config(trust, client.as_ref())?;
-    let mut http = HttpConnector::new();
-    http.enforce_http(false);
-    http.set_nodelay(true);
-    let builder = HttpsConnectorBuilder::new().with_tls_config((*config).clone()).https_or_http();
-    let connector = match &*tls.server_name {
-        "" => builder.enable_http1().wrap_connector(http),
-        name => {
-            let name = FixedServerNameResolver::new(ServerName::try_from(name.to_owned())?);
-            builder.with_server_name_resolver(name).enable_http1().wrap_connector(http)
-        }
-    };
+    let server_name = Some(tls.server_name).filter(|name| !name.is_empty());
+    let server_name = server_name.map(ServerName::try_from).transpose()?;
     Ok(Connection {
         url: extender.url_prefix.trim_end_matches('/').to_owned(),
         timeout: if extender.http_timeout.is_zero() { TIMEOUT } else { extender.http_timeout },
-        pool: Pool::builder(TokioExecutor::new()).build(connector),
+        pool: Connector::new(config, Options { server_name, ..Options::default() }).into_pool(),
     })
 }
 

@@ -5,16 +5,12 @@ use std::hash::{Hash, Hasher};
 use std::sync::{Arc, Mutex};
 
 use knarr_gateway_core::{AltName, BackendTls, Redacted};
-use knarr_pki::{Roots, verify_tls12_signature, verify_tls13_signature};
+use knarr_pki::{Roots, ServerPolicy, client_config_with_policy};
 use knarr_sync::lock;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
-use rustls::crypto::CryptoProvider;
-use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::sign::SingleCertAndKey;
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
+use rustls::{CertificateError, ClientConfig, Error};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -68,18 +64,10 @@ impl Trusts {
         }
         // Drop the entries that the router no longer refers to.
         known.retain(|(trust, _), _| Arc::strong_count(&trust.0) > 1);
-        let provider = Arc::new(default_provider());
-        let verifier = Verifier::new(&trust.0, provider.clone());
-        let config =
-            ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-        let config = config.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
-        let mut config = match &trust.0.identity {
-            Some(Redacted([chain, key])) => {
-                let pair = keys::read(chain.as_bytes(), key.as_bytes()).map_err(Error::General)?;
-                config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(pair.0)))
-            }
-            None => config.with_no_client_auth(),
-        };
+        let identity = trust.0.identity.as_ref().map(|Redacted([chain, key])| {
+            keys::read(chain.as_bytes(), key.as_bytes()).map(|pair| pair.0).map_err(Error::General)
+        });
+        let mut config = client_config_with_policy(Verifier::new(&trust.0), identity.transpose()?)?;
         config.enable_sni = !trust.0.omits_sni;
         config.alpn_protocols = vec![if is_http2 { b"h2".to_vec() } else { b"http/1.1".to_vec() }];
         let config = Arc::new(config);
@@ -94,11 +82,10 @@ struct Verifier {
     roots: Roots,
     names: Vec<AltName>,
     accepts_any: bool,
-    provider: Arc<CryptoProvider>,
 }
 
 impl Verifier {
-    fn new(wanted: &BackendTls, provider: Arc<CryptoProvider>) -> Self {
+    fn new(wanted: &BackendTls) -> Self {
         let mut roots = Roots::from_readable(&wanted.authorities);
         if wanted.authorities.is_empty() && !wanted.skips_verification {
             roots = roots.with_system();
@@ -107,7 +94,6 @@ impl Verifier {
             roots,
             names: wanted.names.clone(),
             accepts_any: wanted.skips_verification,
-            provider,
         }
     }
 
@@ -137,42 +123,18 @@ fn has_uri(certificate: &CertificateDer<'_>, wanted: &str) -> bool {
     names.into_iter().any(|name| matches!(name, GeneralName::URI(uri) if *uri == wanted))
 }
 
-impl ServerCertVerifier for Verifier {
-    fn verify_server_cert(
+impl ServerPolicy for Verifier {
+    fn verify(
         &self,
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         asked: &ServerName<'_>,
-        _: &[u8],
         now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
+    ) -> Result<(), Error> {
         if self.accepts_any {
-            return Ok(ServerCertVerified::assertion());
+            return Ok(());
         }
         let parsed = self.roots.verify_server_chain(certificate, intermediates, now)?;
-        self.has_name(certificate, &parsed, asked)?;
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
+        self.has_name(certificate, &parsed, asked)
     }
 }

@@ -170,7 +170,7 @@ impl Arrival {
         let proxy = Proxy { current, port, client, handshake, outdated, forwarded, pool, open };
         let proxy = Arc::new(proxy);
         let position = Position::default();
-        let stream = Escaping::new(stream, position.clone());
+        let stream = Escaping::wrap(stream, position.clone());
         let service = service_fn(move |request: Request<Incoming>| {
             if request.body().is_end_stream() && !request.headers().contains_key(UPGRADE) {
                 position.request_ended();

@@ -14,6 +14,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use knarr_http::LingeringBody;
+use knarr_http_client::{Filtered, UncleanClose};
 use knarr_sync::lock;
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -141,7 +142,7 @@ impl Pool {
             Some(trust) => {
                 let begun = self.trusts.connect(trust, endpoint.is_http2, stream);
                 let stream = tokio::time::timeout(timeout, begun).await??;
-                self.begin(endpoint, knarr_http::UncleanClose(stream)).await
+                self.begin(endpoint, Filtered(stream, UncleanClose)).await
             }
         }
     }

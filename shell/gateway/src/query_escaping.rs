@@ -13,7 +13,8 @@ use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use knarr_http_client::{Filtered, ReadFilter};
+use tokio::io::{AsyncRead, ReadBuf};
 
 /// The next byte starts a request.
 const AT_START: u8 = 0;
@@ -32,23 +33,23 @@ impl Position {
     }
 }
 
-/// A client connection.
-pub(crate) struct Escaping<S> {
-    stream: S,
+/// The read side of a client connection.
+pub(crate) struct Escaping {
     position: Position,
     /// Bytes that did not fit into the caller's buffer.
     rest: Bytes,
 }
 
-impl<S> Escaping<S> {
-    pub(crate) fn new(stream: S, position: Position) -> Self {
-        Self { stream, position, rest: Bytes::new() }
+impl Escaping {
+    pub(crate) fn wrap<S>(stream: S, position: Position) -> Filtered<S, Self> {
+        Filtered(stream, Self { position, rest: Bytes::new() })
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Escaping<S> {
+impl<S: AsyncRead> ReadFilter<S> for Escaping {
     fn poll_read(
-        mut self: Pin<&mut Self>,
+        &mut self,
+        stream: Pin<&mut S>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
@@ -58,13 +59,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for Escaping<S> {
             return Poll::Ready(Ok(()));
         }
         if self.position.0.load(Relaxed) != AT_START {
-            ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+            ready!(stream.poll_read(cx, buffer))?;
             self.position.0.store(UNKNOWN, Relaxed);
             return Poll::Ready(Ok(()));
         }
         let mut space = [MaybeUninit::uninit(); 8 << 10];
         let mut read = ReadBuf::uninit(&mut space);
-        ready!(Pin::new(&mut self.stream).poll_read(cx, &mut read))?;
+        ready!(stream.poll_read(cx, &mut read))?;
         self.position
             .0
             .store(if is_one_head(read.filled()) { AFTER_HEAD } else { UNKNOWN }, Relaxed);
@@ -74,36 +75,6 @@ impl<S: AsyncRead + Unpin> AsyncRead for Escaping<S> {
         buffer.put_slice(now);
         self.rest = Bytes::copy_from_slice(later);
         Poll::Ready(Ok(()))
-    }
-}
-
-impl<S: AsyncWrite + Unpin> AsyncWrite for Escaping<S> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        parts: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, parts)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }
 

@@ -4,7 +4,6 @@
 mod delegated_auth;
 pub mod gzip;
 mod lingering;
-mod unclean_close;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -23,7 +22,6 @@ use tokio::sync::{Notify, watch};
 
 pub use delegated_auth::{Authorizer, Refusal};
 pub use lingering::{LingeringBody, Unread};
-pub use unclean_close::{UncleanClose, read_body};
 
 /// Time for the first request, and for the headers of each; upstream's value.
 const HEADERS: Duration = Duration::from_secs(32);

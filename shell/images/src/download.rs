@@ -20,7 +20,6 @@ use crate::Peers;
 use crate::blobs::digest_text;
 use crate::failures::Failures;
 use crate::registry::{ATTEMPTS, RegistryError, Repository, pause};
-use crate::transport::causes;
 
 /// The most chunks buffered for the disk.
 const MAX_CHUNKS: usize = 32;
@@ -266,7 +265,7 @@ async fn fill(
                     break Err(broken("the download is too slow".to_owned()));
                 }
             }
-            Ok(Some(Err(error))) => break Err(broken(causes(&error))),
+            Ok(Some(Err(error))) => break Err(broken(knarr_http_client::with_causes(&error))),
             Err(_) => break Err(broken("the download stalled".to_owned())),
         }
     };

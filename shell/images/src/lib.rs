@@ -31,7 +31,6 @@ mod import;
 mod keyed_lock;
 mod lookup;
 mod pax;
-mod proxied;
 mod pull;
 mod registry;
 mod store;
@@ -47,7 +46,6 @@ use knarr_oci_core::reference::ReferenceError;
 
 pub use builtin_image::OWN_IMAGE;
 pub use hosts::{Scheme, check_registries};
-pub use proxied::Connector;
 pub use pull::{PeerBody, Peers, Progress, PullOptions, Puller, Stage, Watcher};
 pub use registry::RegistryError;
 pub use store::{Store, Unpacked};

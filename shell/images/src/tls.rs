@@ -26,7 +26,7 @@ pub(crate) enum Verification {
 pub(crate) fn client_config(
     host: &Host,
     verification: Verification,
-) -> Result<ClientConfig, RegistryError> {
+) -> Result<Arc<ClientConfig>, RegistryError> {
     let bundles = host.ca.iter().map(|file| read(file)).collect::<Result<Vec<_>, _>>()?;
     let bundle = bundles.join("\n");
     let trust = match verification {
@@ -38,12 +38,11 @@ pub(crate) fn client_config(
         Some((crt, key)) => Some(Signed { certificate: read(crt)?, key: read(key)? }),
         None => None,
     };
-    let config = knarr_pki::client_config(trust, client.as_ref()).map_err(|error| {
+    knarr_pki::client_config(trust, client.as_ref()).map_err(|error| {
         let files = host.ca.iter().chain(host.client.iter().flat_map(|(crt, key)| [crt, key]));
         let files: Vec<String> = files.map(|file| file.display().to_string()).collect();
         RegistryError::Config(format!("cannot use {}: {error}", files.join(", ")))
-    })?;
-    Ok(Arc::unwrap_or_clone(config))
+    })
 }
 
 fn read(file: &Path) -> Result<String, RegistryError> {

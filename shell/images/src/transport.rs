@@ -10,17 +10,12 @@ use http::header::{
     AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, LOCATION, PROXY_AUTHORIZATION, USER_AGENT,
 };
 use http::{Method, Request, Response, Uri};
-use http_body_util::{BodyExt, Empty, Limited};
+use http_body_util::Full;
 use hyper::body::Incoming;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
+use knarr_http_client::{Connector, Options, Pool, Proxy, read_body, with_causes};
 use knarr_oci_core::no_proxy::is_loopback;
-use tower_service::Service;
 
 use crate::hosts::Host;
-use crate::proxied::Connector;
 use crate::registry::RegistryError;
 use crate::tls::{Verification, client_config, is_tls_failure};
 
@@ -36,25 +31,21 @@ pub(crate) struct Transport {
     remote: Route,
     /// Replaces `remote` for loopback hosts, whose certificates are not verified.
     loopback: Option<Route>,
-    proxies: Connector,
+    proxy: Proxy,
     headers: HeaderMap,
 }
 
 /// A connection pool with one TLS configuration.
 struct Route {
-    connector: HttpsConnector<Connector>,
-    client: Client<HttpsConnector<Connector>, Empty<Bytes>>,
+    connector: Connector,
+    client: Pool,
 }
 
 impl Route {
-    fn new(host: &Host, verification: Verification, tcp: Connector) -> Result<Self, RegistryError> {
-        let builder =
-            HttpsConnectorBuilder::new().with_tls_config(client_config(host, verification)?);
-        let connector = builder.https_or_http().enable_http1().wrap_connector(tcp);
-        Ok(Self {
-            client: Client::builder(TokioExecutor::new()).build(connector.clone()),
-            connector,
-        })
+    fn new(host: &Host, verification: Verification, proxy: Proxy) -> Result<Self, RegistryError> {
+        let options = Options { connect_timeout: Some(CONNECT_TIMEOUT), proxy, ..Options::default() };
+        let connector = Connector::new(client_config(host, verification)?, options);
+        Ok(Self { client: connector.clone().into_pool(), connector })
     }
 }
 
@@ -70,12 +61,8 @@ impl Transport {
     /// # Errors
     /// Its certificates or headers are of no use.
     pub(crate) fn new(host: &Host) -> Result<Transport, RegistryError> {
-        let mut tcp = HttpConnector::new();
-        tcp.set_nodelay(true);
-        tcp.enforce_http(false);
-        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        let proxies = Connector::new(tcp);
-        let route = |verification| Route::new(host, verification, proxies.clone());
+        let proxy = Proxy::from_environment();
+        let route = |verification| Route::new(host, verification, proxy.clone());
         let remote = route(if host.skip_verify { Verification::Off } else { Verification::On })?;
         let loopback = host.trusts_loopback.then(|| route(Verification::Off)).transpose()?;
         let mut headers = HeaderMap::new();
@@ -84,7 +71,7 @@ impl Transport {
             let name = HeaderName::try_from(name).map_err(|_| bad())?;
             headers.insert(name, HeaderValue::try_from(value).map_err(|_| bad())?);
         }
-        Ok(Transport { remote, loopback, proxies, headers })
+        Ok(Transport { remote, loopback, proxy, headers })
     }
 
     fn route(&self, uri: &Uri) -> &Route {
@@ -95,7 +82,7 @@ impl Transport {
     /// Whether the server of an `https` URL speaks TLS, regardless of its certificate.
     pub(crate) async fn speaks_tls(&self, url: &str) -> bool {
         let Ok(uri) = url.parse::<Uri>() else { return false };
-        let handshake = self.route(&uri).connector.clone().call(uri);
+        let handshake = self.route(&uri).connector.clone().connect(uri);
         let outcome = tokio::time::timeout(PROBE_TIMEOUT, handshake).await;
         outcome.is_ok_and(|outcome| outcome.err().is_none_or(|error| is_tls_failure(&*error)))
     }
@@ -153,17 +140,17 @@ impl Transport {
     ) -> Result<Response<Incoming>, RegistryError> {
         let failed =
             |why: String| RegistryError::Unreachable(format!("{method} {}: {why}", shown(url)));
-        let mut request = Request::builder().method(method).uri(url).body(Empty::new());
+        let mut request = Request::builder().method(method).uri(url).body(Full::default());
         let request = request.as_mut().map_err(|error| RegistryError::Broken(error.to_string()))?;
         *request.headers_mut() = headers.clone();
         let agent = HeaderValue::from_static(concat!("knarr/", env!("CARGO_PKG_VERSION")));
         request.headers_mut().entry(USER_AGENT).or_insert(agent);
-        if let Some(proof) = self.proxies.proxy_authorization(request.uri()) {
+        if let Some(proof) = self.proxy.authorization(request.uri()) {
             request.headers_mut().insert(PROXY_AUTHORIZATION, proof);
         }
         let answer = self.route(request.uri()).client.request(std::mem::take(request));
         match tokio::time::timeout(ANSWER_TIMEOUT, answer).await {
-            Ok(answer) => answer.map_err(|error| failed(causes(&error))),
+            Ok(answer) => answer.map_err(|error| failed(with_causes(&error))),
             Err(_) => Err(failed("request timed out".to_owned())),
         }
     }
@@ -178,26 +165,14 @@ pub(crate) async fn body(
     limit: usize,
     what: &str,
 ) -> Result<Bytes, RegistryError> {
-    let whole = Limited::new(response.into_body(), limit).collect();
-    match tokio::time::timeout(ANSWER_TIMEOUT, whole).await {
-        Ok(Ok(whole)) => Ok(whole.to_bytes()),
+    match tokio::time::timeout(ANSWER_TIMEOUT, read_body(response, limit)).await {
+        Ok(Ok(whole)) => Ok(whole),
         Ok(Err(error)) if error.is::<http_body_util::LengthLimitError>() => {
             Err(RegistryError::Broken(format!("{what} is longer than {limit} bytes")))
         }
-        Ok(Err(error)) => Err(RegistryError::Unreachable(format!("{what}: {}", causes(&*error)))),
+        Ok(Err(error)) => Err(RegistryError::Unreachable(format!("{what}: {}", with_causes(&*error)))),
         Err(_) => Err(RegistryError::Unreachable(format!("{what}: timed out"))),
     }
-}
-
-/// An error with its causes.
-pub(crate) fn causes(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(inner) = cause {
-        text = format!("{text}: {inner}");
-        cause = inner.source();
-    }
-    text
 }
 
 /// A URL for messages, without its query, which may hold a signature.

@@ -10,11 +10,9 @@ use http::header::{self, HeaderName};
 use http::{Method, StatusCode, Uri};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
-use hyper_rustls::HttpsConnector;
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::TokioExecutor;
 use knarr_api_core::encoded;
-use knarr_client::{Dialer, Session};
+use knarr_client::{Session, http_options};
+use knarr_http_client::{Connector, Options, Pool};
 use knarr_kubeconfig::Kubeconfig;
 use knarr_kubectl_core::{Error, Result, ServerError, go_json};
 use knarr_pki::PkiError;
@@ -47,7 +45,6 @@ pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     RUNTIME.spawn(task);
 }
 
-type Pool = Client<HttpsConnector<Dialer>, Full<Bytes>>;
 type Response = http::Response<Incoming>;
 
 /// One request.
@@ -299,10 +296,10 @@ impl Api {
 fn pool(config: &Kubeconfig) -> std::result::Result<Pool, PkiError> {
     // Without TLS, there is no reason to load the system's CAs.
     let trust = if config.transport.plaintext { knarr_pki::Trust::Anyone } else { config.trust() };
-    let mut tls = Arc::unwrap_or_clone(knarr_pki::client_config(trust, config.client.as_ref())?);
-    tls.alpn_protocols = vec![b"http/1.1".to_vec()];
-    let connector = Dialer::connector(tls, &config.transport, Some(CONNECT_TIMEOUT))?;
-    Ok(Client::builder(TokioExecutor::new()).pool_idle_timeout(IDLE_TIMEOUT).build(connector))
+    let tls = knarr_pki::client_config(trust, config.client.as_ref())?;
+    let (connect_timeout, alpn) = (Some(CONNECT_TIMEOUT), &["http/1.1"]);
+    let options = Options { connect_timeout, alpn, ..http_options(&config.transport)? };
+    Ok(Connector::new(tls, options).into_pool_with_idle_timeout(IDLE_TIMEOUT))
 }
 
 fn block_until<T>(
@@ -315,8 +312,7 @@ fn block_until<T>(
 }
 
 fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
-    let chain = std::iter::successors(Some(error), |error| (*error).source());
-    files::cause(chain.last().unwrap_or(error))
+    files::cause(knarr_http_client::root_cause(error))
 }
 
 pub(crate) fn parse(bytes: &[u8]) -> Result<Value> {

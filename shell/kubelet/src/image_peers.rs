@@ -15,12 +15,11 @@ use bytes::Bytes;
 use http::header::HOST;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Empty};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
 use knarr_api_core::encoded;
 use knarr_api_core::json::{items, text};
 use knarr_api_core::names::node_server_name;
 use knarr_client::{Client, ClientError};
+use knarr_http_client::send_once;
 use knarr_kubelet_core::image_peers::{ImagePeer, ImagePeers as Nodes, proof};
 use knarr_pki::Trust;
 use knarr_sync::lock;
@@ -158,11 +157,9 @@ impl ImagePeers {
         let own = self.certificates.borrow().client.clone();
         let tls = knarr_pki::client_config(Trust::Nodes(&self.ca), Some(&own))?;
         let stream = TlsConnector::from(tls).connect(name, stream).await?;
-        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        tokio::spawn(connection);
         let target = format!("{PATH}{}", proof(digest, &self.name));
         let request = http::Request::get(target).header(HOST, &peer.name);
-        let response = sender.send_request(request.body(Empty::<Bytes>::new())?).await?;
+        let response = send_once(stream, request.body(Empty::<Bytes>::new())?).await?;
         let is_given = response.status() == http::StatusCode::OK;
         Ok(is_given.then(|| response.into_body().boxed_unsync()))
     }

@@ -27,11 +27,11 @@ pub use sec1::to_sec1;
 pub use signer::Signer;
 pub use sni::NamedCertificate;
 pub use tls::{
-    Clients, Trust, certified_key, client_config, key_of, only_certificates, peer_identity,
+    Clients, Trust, certified_key, client_config, client_config_with_policy, key_of, only_certificates, peer_identity,
     server_config, server_config_with_sni, split_certificates, user_uid,
 };
 pub use validity::{Validity, ends_at, is_fresh};
-pub use verifier::{Roots, verify_tls12_signature, verify_tls13_signature};
+pub use verifier::{Roots, ServerPolicy, any_client_verifier};
 
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};

@@ -3,14 +3,13 @@
 
 use std::sync::{Arc, OnceLock};
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
+use rustls::{ClientConfig, Error};
 use sha2::{Digest, Sha256};
 
 use crate::authority::PkiError;
-use crate::verifier::{ALGORITHMS, Roots, verify_tls12_signature, verify_tls13_signature};
+use crate::tls::{client_config_with_policy, material};
+use crate::verifier::{Roots, ServerPolicy};
 
 /// The hash by which a CA is known in join tokens: SHA-256 of its DER form, in hex.
 ///
@@ -26,53 +25,30 @@ fn hash(der: &[u8]) -> String {
     Sha256::digest(der).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Learns the CA of a server while a handshake checks it against a hash.
+/// Accepts a server whose CA has the hash `wanted`, and stores that CA.
 #[derive(Debug)]
 struct Pinned {
     wanted: String,
     ca: Arc<OnceLock<String>>,
 }
 
-impl ServerCertVerifier for Pinned {
-    fn verify_server_cert(
+impl ServerPolicy for Pinned {
+    fn verify(
         &self,
         leaf: &CertificateDer<'_>,
         chain: &[CertificateDer<'_>],
         name: &ServerName<'_>,
-        _ocsp: &[u8],
         now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
+    ) -> Result<(), Error> {
         let ca = chain.last().filter(|ca| hash(ca) == self.wanted);
         let ca = ca.ok_or_else(|| {
             Error::General("the server's CA is not the one that the join token names".to_owned())
         })?;
         let mut roots = Roots::empty();
         roots.add(ca.clone())?;
-        let verified = roots.verify_server(leaf, &[], name, now)?;
+        roots.verify_server(leaf, &[], name, now)?;
         self.ca.get_or_init(|| pem(ca));
-        Ok(verified)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        ALGORITHMS.supported_schemes()
+        Ok(())
     }
 }
 
@@ -91,13 +67,8 @@ fn pem(der: &[u8]) -> String {
 /// When TLS cannot be set up.
 pub fn pinned_config(hash: &str) -> Result<(ClientConfig, Arc<OnceLock<String>>), PkiError> {
     let ca = Arc::new(OnceLock::new());
-    let verifier = Arc::new(Pinned { wanted: hash.to_ascii_lowercase(), ca: ca.clone() });
-    let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
-        .with_safe_default_protocol_versions()
-        .map_err(|error| PkiError::Material(error.to_string()))?
-        .dangerous()
-        .with_custom_certificate_verifier(verifier)
-        .with_no_client_auth();
+    let policy = Pinned { wanted: hash.to_ascii_lowercase(), ca: ca.clone() };
+    let config = client_config_with_policy(policy, None).map_err(material)?;
     Ok((config, ca))
 }
 

@@ -13,7 +13,7 @@ use rustls::{ClientConfig, ServerConfig};
 use crate::authority::{PkiError, Signed, named_for_nodes};
 use crate::certificate::Certificate;
 use crate::sni::{NamedCertificate, Resolver};
-use crate::verifier::{ClientAuth, ClientVerifier, Roots, ServerVerifier};
+use crate::verifier::{ClientAuth, ClientVerifier, Roots, ServerPolicy, ServerVerifier, TrustedServers};
 
 pub(crate) fn material(error: impl std::fmt::Display) -> PkiError {
     PkiError::Material(error.to_string())
@@ -130,15 +130,15 @@ pub enum Trust<'a> {
 }
 
 impl Trust<'_> {
-    fn verifier(self) -> Result<ServerVerifier, PkiError> {
-        let with_system = |own| ServerVerifier::WithSystem(own, OnceLock::new());
+    fn policy(self) -> Result<TrustedServers, PkiError> {
+        let with_system = |own| TrustedServers::WithSystem(own, OnceLock::new());
         Ok(match self {
-            Self::Anyone => ServerVerifier::Any,
-            Self::Authority(ca) | Self::Bundle(ca) => ServerVerifier::Roots(Roots::from_pem(ca)?),
+            Self::Anyone => TrustedServers::Any,
+            Self::Authority(ca) | Self::Bundle(ca) => TrustedServers::Roots(Roots::from_pem(ca)?),
             // The CA's key signs for nodes' servers under another name.
             Self::Nodes(ca) => {
                 let named = Roots::from_pem(&named_for_nodes()?)?;
-                ServerVerifier::Roots(Roots::from_pem(ca)?.renamed(&named))
+                TrustedServers::Roots(Roots::from_pem(ca)?.renamed(&named))
             }
             Self::System => with_system(Roots::empty()),
             Self::SystemAnd(ca) => with_system(Roots::from_pem(ca)?),
@@ -154,18 +154,27 @@ pub fn client_config(
     trust: Trust<'_>,
     client: Option<&Signed>,
 ) -> Result<Arc<ClientConfig>, PkiError> {
+    let policy = trust.policy()?;
+    let key = client.map(key_of).transpose()?;
+    Ok(Arc::new(client_config_with_policy(policy, key).map_err(material)?))
+}
+
+/// As [`client_config`], for rules that a [`Trust`] cannot express.
+///
+/// # Errors
+/// The crypto provider supports no TLS version.
+pub fn client_config_with_policy(
+    policy: impl ServerPolicy,
+    client: Option<Arc<CertifiedKey>>,
+) -> Result<ClientConfig, rustls::Error> {
     let builder = ClientConfig::builder_with_provider(default_provider().into())
-        .with_safe_default_protocol_versions()
-        .map_err(material)?
+        .with_safe_default_protocol_versions()?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(trust.verifier()?));
-    let config = match client {
-        Some(signed) => {
-            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key_of(signed)?)))
-        }
+        .with_custom_certificate_verifier(Arc::new(ServerVerifier(Box::new(policy))));
+    Ok(match client {
+        Some(key) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key))),
         None => builder.with_no_client_auth(),
-    };
-    Ok(Arc::new(config))
+    })
 }
 
 /// Common name and organizations of a verified peer.

@@ -1,6 +1,7 @@
 //! The rustls verifiers for servers and clients. They check the certificate chain
 //! ([`crate::chain`]), the host name and the handshake signature.
 
+use std::fmt::Debug;
 use std::sync::{Arc, LazyLock, OnceLock};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -107,9 +108,8 @@ impl Roots {
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        verify_server_name(&self.verify_server_chain(leaf, intermediates, now)?, name)?;
-        Ok(ServerCertVerified::assertion())
+    ) -> Result<(), Error> {
+        verify_server_name(&self.verify_server_chain(leaf, intermediates, now)?, name)
     }
 
     /// Checks a server's chain. The caller must check the name of the certificate it gets.
@@ -137,15 +137,78 @@ impl Roots {
     }
 }
 
-/// Which server certificates a client accepts. All of them must have signed the handshake.
+/// Decides which server certificates a client accepts.
+pub trait ServerPolicy: Debug + Send + Sync + 'static {
+    /// Checks the chain that the server `name` presented. The caller checks the handshake
+    /// signature.
+    ///
+    /// # Errors
+    /// The certificate is refused.
+    fn verify(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        now: UnixTime,
+    ) -> Result<(), Error>;
+}
+
+/// The policy of a [`crate::Trust`].
 #[derive(Debug)]
-pub(crate) enum ServerVerifier {
-    /// Any: encrypted, not authenticated.
+pub(crate) enum TrustedServers {
+    /// Encrypted, not authenticated.
     Any,
     Roots(Roots),
     /// These roots and the system's, which are read at the first handshake.
     WithSystem(Roots, OnceLock<Roots>),
 }
+
+impl ServerPolicy for TrustedServers {
+    fn verify(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let roots = match self {
+            Self::Any => return Ok(()),
+            Self::Roots(roots) => roots,
+            Self::WithSystem(own, all) => all.get_or_init(|| own.clone().with_system()),
+        };
+        roots.verify_server(leaf, intermediates, name, now)
+    }
+}
+
+/// The methods that rustls's traits for server and client verifiers have in common.
+macro_rules! verify_handshake_signatures {
+    () => {
+        fn verify_tls12_signature(
+            &self,
+            message: &[u8],
+            certificate: &CertificateDer<'_>,
+            signed: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            verify_tls12_signature(message, certificate, signed)
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            certificate: &CertificateDer<'_>,
+            signed: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            verify_tls13_signature(message, certificate, signed)
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            ALGORITHMS.supported_schemes()
+        }
+    };
+}
+
+#[derive(Debug)]
+pub(crate) struct ServerVerifier(pub(crate) Box<dyn ServerPolicy>);
 
 impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
@@ -156,35 +219,10 @@ impl ServerCertVerifier for ServerVerifier {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let roots = match self {
-            Self::Any => return Ok(ServerCertVerified::assertion()),
-            Self::Roots(roots) => roots,
-            Self::WithSystem(own, all) => all.get_or_init(|| own.clone().with_system()),
-        };
-        roots.verify_server(leaf, intermediates, name, now)
+        self.0.verify(leaf, intermediates, name, now).map(|()| ServerCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        ALGORITHMS.supported_schemes()
-    }
+    verify_handshake_signatures!();
 }
 
 /// Whether a client has to present a certificate.
@@ -194,29 +232,36 @@ pub(crate) enum ClientAuth {
     Required,
 }
 
-/// Accepts the client certificates of some roots.
 #[derive(Debug)]
-pub(crate) struct ClientVerifier {
-    roots: Roots,
-    webpki: Arc<dyn ClientCertVerifier>,
-    auth: ClientAuth,
+pub(crate) enum ClientVerifier {
+    /// See [`any_client_verifier`].
+    Any,
+    Roots { roots: Roots, webpki: Arc<dyn ClientCertVerifier>, auth: ClientAuth },
+}
+
+/// A verifier that requests a client certificate, and accepts none or any whose key the client has.
+pub fn any_client_verifier() -> Arc<dyn ClientCertVerifier> {
+    Arc::new(ClientVerifier::Any)
 }
 
 impl ClientVerifier {
     pub(crate) fn new(roots: Roots, auth: ClientAuth) -> Result<Self, PkiError> {
         let (store, provider) = (roots.webpki.clone().into(), default_provider().into());
         let webpki = WebPkiClientVerifier::builder_with_provider(store, provider).build();
-        Ok(Self { roots, webpki: webpki.map_err(material)?, auth })
+        Ok(Self::Roots { roots, webpki: webpki.map_err(material)?, auth })
     }
 }
 
 impl ClientCertVerifier for ClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
-        self.auth == ClientAuth::Required
+        matches!(self, Self::Roots { auth: ClientAuth::Required, .. })
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.webpki.root_hint_subjects()
+        match self {
+            Self::Any => &[],
+            Self::Roots { webpki, .. } => webpki.root_hint_subjects(),
+        }
     }
 
     fn verify_client_cert(
@@ -225,40 +270,20 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        match self.roots.path((leaf, intermediates), Purpose::Client, now)?.needs_webpki() {
-            true => self.webpki.verify_client_cert(leaf, intermediates, now),
+        let Self::Roots { roots, webpki, .. } = self else {
+            return Ok(ClientCertVerified::assertion());
+        };
+        match roots.path((leaf, intermediates), Purpose::Client, now)?.needs_webpki() {
+            true => webpki.verify_client_cert(leaf, intermediates, now),
             false => Ok(ClientCertVerified::assertion()),
         }
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        ALGORITHMS.supported_schemes()
-    }
+    verify_handshake_signatures!();
 }
 
 /// As rustls's function of this name, but for certificates of any version.
-///
-/// # Errors
-/// The signature is wrong.
-pub fn verify_tls12_signature(
+fn verify_tls12_signature(
     message: &[u8],
     certificate: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,
@@ -273,10 +298,7 @@ pub fn verify_tls12_signature(
 }
 
 /// As rustls's function of this name, but for certificates of any version.
-///
-/// # Errors
-/// The signature is wrong.
-pub fn verify_tls13_signature(
+fn verify_tls13_signature(
     message: &[u8],
     certificate: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,

@@ -31,10 +31,7 @@ pub(super) async fn pass_on(
     asked.headers_mut().insert(HOST, authority.parse()?);
     let stream = TcpStream::connect(authority).await?;
     stream.set_nodelay(true)?;
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(connection.with_upgrades());
-    let mut answer = sender.send_request(asked).await?;
+    let mut answer = knarr_http_client::send_once(stream, asked).await?;
     if answer.status() == http::StatusCode::SWITCHING_PROTOCOLS {
         tokio::spawn(join(client, hyper::upgrade::on(&mut answer), is_websocket));
         return Ok(answer.map(|_| Empty::new().boxed_unsync()));

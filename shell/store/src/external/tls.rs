@@ -7,8 +7,7 @@ use std::path::{Path, PathBuf};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::connect::HttpConnector;
+use knarr_http_client::{Connector, Options};
 use knarr_pki::{Signed, Trust};
 use tonic::codegen::Service;
 use tonic::transport::{Channel, Endpoint, Uri};
@@ -58,7 +57,7 @@ impl Tls {
         Ok(endpoint.connect_with_connector_lazy(FixedTarget { https, target }))
     }
 
-    fn connector(&self, timeout: Duration) -> Result<HttpsConnector<HttpConnector>, String> {
+    fn connector(&self, timeout: Duration) -> Result<Connector, String> {
         let authority = self.authority.as_deref().map(read).transpose()?;
         let client = match &self.client {
             Some((crt, key)) => Some(Signed { certificate: read(crt)?, key: read(key)? }),
@@ -67,12 +66,9 @@ impl Tls {
         let trust = authority.as_deref().map_or(Trust::System, Trust::Authority);
         let config = knarr_pki::client_config(trust, client.as_ref())
             .map_err(|error| format!("cannot use {}: {error}", self.file_names()))?;
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        tcp.set_nodelay(true);
-        tcp.set_connect_timeout(Some(timeout));
-        let builder = HttpsConnectorBuilder::new().with_tls_config((*config).clone());
-        Ok(builder.https_only().enable_http2().wrap_connector(tcp))
+        let (connect_timeout, alpn) = (Some(timeout), &["h2"]);
+        let options = Options { connect_timeout, alpn, requires_tls: true, ..Options::default() };
+        Ok(Connector::new(config, options))
     }
 
     fn file_names(&self) -> String {

@@ -1,0 +1,220 @@
+//! Proxies: the one that a kubeconfig names, and those of the environment.
+
+use std::sync::{Arc, Once};
+use std::time::Duration;
+
+use http::{HeaderValue, Uri};
+use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
+use hyper_util::client::proxy::matcher::{Intercept, Matcher};
+use knarr_oci_core::no_proxy::NoProxy;
+use knarr_pki::{PkiError, Trust};
+use rustls::ClientConfig;
+use tower_service::Service;
+use tracing::warn;
+
+use crate::connector::{Io, Protocol, tcp_connector};
+use crate::{BoxError, Connector, Options, with_causes};
+
+const HTTP_PORT: u16 = 80;
+const HTTPS_PORT: u16 = 443;
+const SOCKS_PORT: u16 = 1080;
+
+/// Selects the proxy of a connection. The default is none.
+#[derive(Clone, Default)]
+pub struct Proxy(Option<Arc<Source>>);
+
+enum Source {
+    /// With the TLS configuration for an HTTPS proxy, which trusts the system's CAs.
+    Url(Intercept, Arc<ClientConfig>),
+    Environment(Matcher, NoProxy),
+}
+
+impl Proxy {
+    /// An HTTP, HTTPS or SOCKS5 proxy through which every connection is tunnelled.
+    ///
+    /// # Errors
+    /// The URL is invalid or has another scheme.
+    pub fn from_url(url: &str) -> Result<Self, PkiError> {
+        let matcher = Matcher::builder().all(url.to_owned()).build();
+        let proxy = matcher.intercept(&Uri::from_static("https://server"));
+        let is_supported = |proxy: &Intercept| {
+            matches!(proxy.uri().scheme_str(), Some("http" | "https" | "socks5" | "socks5h"))
+        };
+        // The URL may contain a password.
+        let invalid = || PkiError::Material("invalid proxy URL: use http, https or socks5".into());
+        let proxy = proxy.filter(is_supported).ok_or_else(invalid)?;
+        Ok(Self(Some(Arc::new(Source::Url(proxy, knarr_pki::client_config(Trust::System, None)?)))))
+    }
+
+    /// The HTTP proxies of `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`: HTTPS is tunnelled, and
+    /// plain HTTP requests are sent to the proxy. As in Go, `ALL_PROXY` has no effect.
+    pub fn from_environment() -> Self {
+        Self::from_variables(|name| std::env::var(name).ok())
+    }
+
+    fn from_variables(environment: impl Fn(&str) -> Option<String>) -> Self {
+        let variable = |name: &str| {
+            let mut values = [name, &name.to_lowercase()].map(&environment).into_iter().flatten();
+            values.find(|value| !value.is_empty()).unwrap_or_default()
+        };
+        let (http, https) = (variable("HTTP_PROXY"), variable("HTTPS_PROXY"));
+        if https.is_empty() && !variable("ALL_PROXY").is_empty() {
+            static WARNED: Once = Once::new();
+            WARNED.call_once(|| warn!("ALL_PROXY is ignored; set HTTPS_PROXY to use a proxy"));
+        }
+        let proxies = Matcher::builder().http(http).https(https).build();
+        Self(Some(Arc::new(Source::Environment(proxies, NoProxy::parse(&variable("NO_PROXY"))))))
+    }
+
+    /// The `Proxy-Authorization` header for a request that is sent to a proxy, not tunnelled.
+    pub fn authorization(&self, to: &Uri) -> Option<HeaderValue> {
+        let proxy = self.environment_proxy(to).filter(|_| to.scheme_str() == Some("http"))?;
+        proxy.basic_auth().cloned()
+    }
+
+    fn environment_proxy(&self, to: &Uri) -> Option<Intercept> {
+        let Source::Environment(proxies, no_proxy) = self.0.as_deref()? else { return None };
+        proxies.intercept(to).filter(|_| !no_proxy.matches(to.host().unwrap_or_default(), port(to)))
+    }
+
+    /// Opens the connection that carries the server's TLS, if there is any.
+    pub(crate) async fn connect(
+        &self,
+        to: Uri,
+        timeout: Option<Duration>,
+    ) -> Result<(Box<dyn Io>, Protocol), BoxError> {
+        if let Some(Source::Url(proxy, tls)) = self.0.as_deref() {
+            let failed = |error: BoxError| format!("proxyconnect: {}", with_causes(&*error));
+            return Ok((tunnel(proxy, tls, &to, timeout).await.map_err(failed)?, Protocol::Http1));
+        }
+        let Some(proxy) = self.environment_proxy(&to) else {
+            let stream = tcp_connector(timeout).call(to).await?;
+            return Ok((Box::new(stream.into_inner()), Protocol::Http1));
+        };
+        let connected = connect_to_http_proxy(&proxy, to, timeout).await;
+        connected.map_err(|it| format!("via proxy {}: {}", proxy.uri(), with_causes(&*it)).into())
+    }
+}
+
+async fn tunnel(
+    proxy: &Intercept,
+    tls: &Arc<ClientConfig>,
+    to: &Uri,
+    connect_timeout: Option<Duration>,
+) -> Result<Box<dyn Io>, BoxError> {
+    let (url, to) = (with_port(proxy.uri())?, with_port(to)?);
+    if matches!(url.scheme_str(), Some("http" | "https")) {
+        let direct = Connector::new(tls.clone(), Options { connect_timeout, ..Options::default() });
+        return Ok(with_auth(Tunnel::new(url, direct), proxy).call(to).await?.into_inner().0);
+    }
+    let mut socks = SocksV5::new(url, tcp_connector(connect_timeout));
+    if let Some((user, password)) = proxy.raw_auth() {
+        socks = socks.with_auth(user.to_owned(), password.to_owned());
+    }
+    Ok(Box::new(socks.call(to).await?.into_inner()))
+}
+
+async fn connect_to_http_proxy(
+    proxy: &Intercept,
+    to: Uri,
+    timeout: Option<Duration>,
+) -> Result<(Box<dyn Io>, Protocol), BoxError> {
+    let (url, mut tcp) = (proxy.uri().clone(), tcp_connector(timeout));
+    if url.scheme_str() != Some("http") {
+        return Err("only http:// proxies can be used".into());
+    }
+    let (stream, protocol) = match to.scheme_str() == Some("https") {
+        true => (with_auth(Tunnel::new(url, tcp), proxy).call(to).await?, Protocol::Http1),
+        false => (tcp.call(url).await?, Protocol::Http1Proxy),
+    };
+    Ok((Box::new(stream.into_inner()), protocol))
+}
+
+fn with_auth<C>(tunnel: Tunnel<C>, proxy: &Intercept) -> Tunnel<C> {
+    match proxy.basic_auth() {
+        Some(credentials) => tunnel.with_auth(credentials.clone()),
+        None => tunnel,
+    }
+}
+
+fn port(uri: &Uri) -> u16 {
+    uri.port_u16().unwrap_or(match uri.scheme_str() {
+        Some("http") => HTTP_PORT,
+        Some("https") => HTTPS_PORT,
+        _ => SOCKS_PORT,
+    })
+}
+
+/// Adds the scheme's default port, which hyper-util's proxies do not know.
+fn with_port(uri: &Uri) -> Result<Uri, BoxError> {
+    let (scheme, host) = (uri.scheme_str().unwrap_or_default(), uri.host().unwrap_or_default());
+    Ok(format!("{scheme}://{host}:{}", port(uri)).parse::<Uri>()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
+    fn environment(variables: &[(&str, &str)]) -> Proxy {
+        let find = |name: &str| variables.iter().find(|(own, _)| *own == name);
+        Proxy::from_variables(|name| find(name).map(|(_, value)| (*value).to_owned()))
+    }
+
+    #[test]
+    fn proxy_env_vars_are_read_like_go() {
+        let uri = |url: &str| url.parse::<Uri>().expect("a URL");
+        let no_proxy = ("no_proxy", "*.corp.example,host:5003,secure:443");
+        let proxied = environment(&[("HTTPS_PROXY", "proxy:3128"), no_proxy]);
+        for direct in ["https://a.corp.example", "https://host:5003", "https://secure", "http://a"]
+        {
+            assert!(proxied.environment_proxy(&uri(direct)).is_none(), "{direct}");
+        }
+        assert!(proxied.environment_proxy(&uri("https://host:5004")).is_some());
+        let socks = environment(&[("ALL_PROXY", "socks5://proxy:1080")]);
+        assert!(socks.environment_proxy(&uri("https://host")).is_none());
+    }
+
+    #[test]
+    fn proxy_password_is_never_sent_into_a_tunnel() {
+        let proxy = "http://user:secret@proxy:3128";
+        let proxied = environment(&[("HTTP_PROXY", proxy), ("HTTPS_PROXY", proxy)]);
+        let header = |url: &str| proxied.authorization(&url.parse().expect("a URL"));
+        assert_eq!(header("http://host").expect("a header"), "Basic dXNlcjpzZWNyZXQ=");
+        assert_eq!((header("https://host"), header("http://localhost")), (None, None));
+    }
+
+    /// The request line that a proxy receives for this URL; `None` if it is bypassed.
+    async fn request_line(url: &str) -> Option<String> {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let proxy = format!("http://{}", listener.local_addr().expect("its address"));
+        let proxy = environment(&[("HTTP_PROXY", &proxy), ("https_proxy", &proxy)]);
+        let tls = knarr_pki::client_config(Trust::Anyone, None).expect("a TLS configuration");
+        let client = Connector::new(tls, Options { proxy, ..Options::default() }).into_pool();
+        let asked = client.get(url.parse().expect("a URL"));
+        let answered = async {
+            let (mut stream, _) = listener.accept().await.expect("a connection");
+            let mut text = [0; 1024];
+            let length = stream.read(&mut text).await.expect("a request");
+            stream.write_all(b"HTTP/1.1 403 No\r\ncontent-length: 0\r\n\r\n").await.expect("sent");
+            String::from_utf8_lossy(&text[..length]).lines().next().map(str::to_owned)
+        };
+        tokio::select! {
+            biased;
+            line = answered => line,
+            _ = asked => None,
+        }
+    }
+
+    #[tokio::test]
+    async fn proxy_gets_http_as_absolute_urls_and_https_as_connect() {
+        let plain = request_line("http://registry.example.org/v2/").await;
+        assert_eq!(plain.as_deref(), Some("GET http://registry.example.org/v2/ HTTP/1.1"));
+        let secure = request_line("https://registry.example.org/v2/").await;
+        assert_eq!(secure.as_deref(), Some("CONNECT registry.example.org:443 HTTP/1.1"));
+        // Loopback URLs bypass the proxy.
+        assert_eq!(request_line("http://127.0.0.1:1/v2/").await, None);
+        assert_eq!(request_line("http://localhost:1/v2/").await, None);
+    }
+}
