@@ -1,16 +1,12 @@
 //! Parses durations, booleans and YAML files in Go's syntax, as upstream's flags use it.
 
-use std::fs::File;
-use std::io::{self, Read as _};
 use std::path::Path;
 use std::time::Duration;
 
 use jiff::SignedDuration;
 use knarr_gostd_core::duration::parse_wide;
+pub(crate) use knarr_paths::read_file;
 use knarr_yaml_core::Document;
-
-/// The size of a configuration file, in bytes.
-const MAX_FILE: u64 = 16 << 20;
 
 /// Parses a Go duration such as `1m30s`. Rejects zero.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
@@ -36,15 +32,6 @@ pub(crate) fn parse_bool(text: &str) -> Result<bool, String> {
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
         _ => Err(format!("invalid boolean {text:?}: expected true or false")),
     }
-}
-
-/// Reads a file of at most [`MAX_FILE`] bytes.
-pub(crate) fn read_file(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    if File::open(path)?.take(MAX_FILE + 1).read_to_end(&mut bytes)? as u64 > MAX_FILE {
-        return Err(io::Error::other(format!("the file is larger than {} MiB", MAX_FILE >> 20)));
-    }
-    Ok(bytes)
 }
 
 /// Reads a configuration file. The caller adds the path to the error.

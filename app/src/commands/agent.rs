@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use knarr_informer::KnownServers;
+use knarr_node_identity::{Identity, NO_TOKEN, hashes, is_own_cluster, stored_ca};
 use clap::Args;
 use knarr_api_core::ip::Cidr;
 use knarr_membership::token::{JoinToken, TokenSource};
@@ -14,11 +16,10 @@ use crate::base::output::print_line;
 use crate::base::parse::duration;
 use crate::base::process::{ShutdownSignal, or_end_of_stdin};
 use crate::base::{sd_notify, version_skew};
-use crate::components::connection::KnownServers;
 use crate::components::kubelet::{NodeBootstrap, PreparedNode, node_name};
-use crate::components::node_identity::{self, Identity};
+use crate::components::node_identity::token_reader;
 use crate::components::node_shutdown::{self, StopPods};
-use crate::components::{node_trust, preflight};
+use crate::components::preflight;
 use crate::config::kubelet::NodeFlags;
 use crate::config::monitoring::MonitoringFlags;
 
@@ -84,7 +85,7 @@ async fn join(
     let token = TokenSource { text: flags.token, file: flags.token_file };
     let state = flags.node.paths().state;
     let servers =
-        KnownServers::new(&flags.server, Some(node_identity::file(&state, "servers"))).urls();
+        KnownServers::new(&flags.server, Some(knarr_node_identity::file(&state, "servers"))).urls();
     let ca = cluster_ca(&servers, &token, &state).await?;
     version_skew::check_node(&servers, &ca).await?;
     let name =
@@ -94,7 +95,7 @@ async fn join(
     let bootstrap = NodeBootstrap {
         settings: flags.node.settings(),
         cluster_cidrs: flags.cluster_cidr,
-        identity: Identity { name, state, server: flags.server, ca, token, signer: None },
+        identity: Identity { name, state, server: flags.server, ca, read_token: token_reader(token), signer: None },
         follows_cluster: true,
         check_interval: flags.certificate_check_interval,
         stop_pods,
@@ -107,7 +108,7 @@ async fn join(
 
 /// The CAs of the cluster to join: the stored ones, unless the token names another cluster.
 async fn cluster_ca(servers: &str, token: &TokenSource, state: &Path) -> Result<String, Fatal> {
-    let stored = node_identity::stored_ca(state);
+    let stored = stored_ca(state);
     let token = match (token.read(), &stored) {
         (Err(error), Some(_)) => {
             warn!(%error, "continuing with the existing node certificate");
@@ -116,15 +117,15 @@ async fn cluster_ca(servers: &str, token: &TokenSource, state: &Path) -> Result<
         (text, _) => text?.map(|text| JoinToken::parse(&text)).transpose()?,
     };
     let is_own = |ca: &String| {
-        token.as_ref().is_none_or(|it| node_trust::is_own_cluster(&it.ca_hash, ca, state))
+        token.as_ref().is_none_or(|it| is_own_cluster(&it.ca_hash, ca, state))
     };
     let stored = stored.filter(is_own);
     let hashes = match (&stored, token) {
-        (Some(bundle), _) => node_trust::hashes(bundle),
+        (Some(bundle), _) => hashes(bundle),
         (None, Some(token)) => vec![check_token(token)?.ca_hash],
         (None, None) => Vec::new(),
     };
-    let mut why = node_identity::NO_TOKEN.to_owned();
+    let mut why = NO_TOKEN.to_owned();
     for hash in hashes {
         match knarr_client::fetch_ca(servers, &hash).await {
             Ok(ca) => return Ok(stored.unwrap_or(ca)),

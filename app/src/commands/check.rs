@@ -9,8 +9,7 @@ use clap::{Args, Subcommand};
 use crate::base::fatal::Fatal;
 use crate::base::process;
 use crate::commands::check::host::HostFlags;
-use crate::commands::check::network::NetworkFlags;
-use crate::commands::check::network::probe::{self, ProbeFlags};
+use crate::commands::check::network::{NetworkFlags, ProbeFlags};
 use crate::config::instance::InstanceFlags;
 
 /// Flags of `knarr check`.
@@ -41,7 +40,7 @@ pub(crate) fn run(flags: CheckFlags) -> Result<(), Fatal> {
     match flags.command {
         CheckCommand::Host(flags) => process::run(|_| host::run(flags)),
         CheckCommand::Network(flags) => process::run(|shutdown| network::run(flags, shutdown)),
-        CheckCommand::Probe(flags) => probe::run(&flags),
+        CheckCommand::Probe(flags) => network::run_probe(&flags),
         CheckCommand::Upgrade(flags) => upgrade::run(&flags),
     }
 }

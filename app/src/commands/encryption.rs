@@ -6,6 +6,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use knarr_client::discovery::{self, Served};
 use clap::{Args, Subcommand};
 use knarr_api_core::json::{items, text};
 use knarr_api_core::{Method, Reason, encoded};
@@ -20,7 +21,6 @@ use crate::base::confirm::{ConfirmFlags, Unattended};
 use crate::base::fatal::Fatal;
 use crate::base::parse::read_file;
 use crate::commands::token::{Cluster, ClusterFlags};
-use crate::components::discovery::{self, Served};
 use crate::components::storage::random_bytes;
 use crate::config::storage::own_encryption_file;
 

@@ -66,7 +66,7 @@ pub(crate) async fn run(flags: ResetFlags) -> Result<(), Fatal> {
     let _stores = lock_all(place)?;
     kubeconfig::uninstall(&place.data_dir);
     // Otherwise the kubelet's directories belong to another distribution.
-    let has_node = crate::components::preflight::has_run(&node);
+    let has_node = knarr_check::host::has_run(&node);
     remove_kernel_state(place, &node).await?;
     if has_node {
         remove_pod_dirs(&node, &place.root_dir)?;

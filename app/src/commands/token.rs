@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use knarr_client::discovery;
 use clap::{Args, Subcommand, ValueEnum};
 use jiff::Timestamp;
 use knarr_api_core::Reason;
@@ -23,7 +24,6 @@ use crate::base::address;
 use crate::base::fatal::Fatal;
 use crate::base::output::Format;
 use crate::base::parse::duration_or_zero;
-use crate::components::discovery;
 
 /// Flags of `knarr token`.
 #[derive(Clone, Debug, Args)]

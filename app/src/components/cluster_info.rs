@@ -13,7 +13,6 @@ use tracing::warn;
 
 use crate::base::address;
 use crate::base::fatal::Fatal;
-use crate::components::connection;
 use crate::config::control_plane::ControlPlaneConfig;
 
 const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");
@@ -103,7 +102,7 @@ impl ClusterInfo {
 
     /// Reads the ConfigMap. Without one, as in an upstream cluster, the ranges are empty.
     pub(crate) async fn fetch(client: &Client) -> Result<Self, Fatal> {
-        match connection::get(client, CONFIG_MAPS, &ObjectKey::new(NAMESPACE, NAME)).await {
+        match client.get_with_retry(CONFIG_MAPS, &ObjectKey::new(NAMESPACE, NAME)).await {
             Ok(map) => Ok(Self::read(&map)),
             Err(error) if error.is(Reason::NotFound) || error.is(Reason::Forbidden) => {
                 warn!("the cluster has no ConfigMap {NAMESPACE}/{NAME}: use --cluster-cidr");
@@ -171,7 +170,7 @@ pub(crate) async fn reserve(client: &Client, ports: &ReservedPorts) -> Result<()
 
 /// The reserved ports for a node whose kubelet listens on `kubelet`.
 pub(crate) async fn node_ports(client: &Client, kubelet: u16) -> Result<ReservedPorts, Fatal> {
-    let service = match connection::get(client, SERVICES, &reserved_ports::key()).await {
+    let service = match client.get_with_retry(SERVICES, &reserved_ports::key()).await {
         // Upstream's server has no such Service.
         Err(error) if error.is(Reason::NotFound) => Value::Null,
         result => result?,

@@ -34,7 +34,7 @@ use crate::components::cluster_info::{ClusterInfo, DOMAIN, server_ports};
 use crate::components::credentials::CredentialSources;
 use crate::components::virtual_ip::VirtualIpHolder;
 use crate::components::{
-    backup_schedule, connection, controller_manager, etcd, gateway, health, manifests,
+    backup_schedule, connection, controller_manager, etcd, gateway, health,
     missed_rotation, recovery, scheduler, storage,
 };
 use crate::config::control_plane::{ControlPlaneConfig, ControllersConfig, HostTasks};
@@ -190,11 +190,11 @@ impl ControlPlane {
         }
         let Some(dir) = tasks.manifests else { return };
         // An administrator's `kubectl apply`, so unlike a controller it is not limited by RBAC.
-        let client = self.server.clone().client(User::new(manifests::USER, &["system:masters"]));
+        let client = self.server.clone().client(User::new(knarr_manifests::USER, &["system:masters"]));
         let (restored, mut shutdown) = (self.restored.clone(), shutdown.clone());
         self.tasks.spawn(async move {
             tokio::select! {
-                () = manifests::run(dir, client, restored) => {}
+                () = knarr_manifests::run(dir, client, crate::base::address::host_name, restored) => {}
                 _ = shutdown.wait_for(|shutdown| *shutdown) => {}
             }
         });

@@ -10,7 +10,6 @@ use tracing::warn;
 
 use crate::base::fatal::Fatal;
 use crate::components::cluster_info::ClusterInfo;
-use crate::components::connection;
 use crate::config::dns::DnsSettings;
 
 const SERVICES: Resource = Resource::new("v1", "services");
@@ -26,7 +25,7 @@ pub(crate) async fn addresses(
     if !settings.addresses.is_empty() {
         return Ok(settings.addresses.clone());
     }
-    match connection::get(client, SERVICES, &ObjectKey::new("kube-system", "kube-dns")).await {
+    match client.get_with_retry(SERVICES, &ObjectKey::new("kube-system", "kube-dns")).await {
         Ok(service) => {
             let list = service.pointer("/spec/clusterIPs").and_then(|list| list.as_array());
             let texts = list.into_iter().flatten().filter_map(|text| text.as_str());

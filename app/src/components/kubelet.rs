@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use knarr_node_identity::Identity;
 use knarr_api_core::ip::{Cidr, Family};
 use knarr_apiserver_core::bootstrap::AddOn;
 use knarr_client::Client;
@@ -14,7 +15,7 @@ use knarr_dns::DnsConfig;
 use knarr_host_network::HostNetworkConfig;
 use knarr_images::Peers;
 use knarr_informer::Informers;
-use knarr_kube_proxy::{ProxyConfig, ProxyListeners};
+use knarr_kube_proxy::{ProxyConfig, ProxyListeners, loopback};
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kubelet::{Certificates, ImagePeers, NodeConfig};
 use knarr_kubelet_core::dns_config::ClusterDns;
@@ -36,10 +37,11 @@ use crate::base::version::VERSION;
 use crate::base::{pid_file, state_format};
 use crate::components::cluster_info::{self, ClusterInfo};
 use crate::components::container_runtime::{ContainerRuntime, Nodes, PodCgroups};
-use crate::components::node_identity::{self, Identity};
+use crate::components::node_identity::follow_cluster;
 use crate::components::node_shutdown::StopPods;
-use crate::components::{dns, health, loopback_proxy, preflight, service_route};
+use crate::components::{dns, health, preflight, service_route};
 use crate::config::container_runtime::RuntimeConfig;
+use crate::config::publish::Published;
 use crate::config::monitoring::ComponentAddresses;
 use crate::config::node::{KubeletSettings, NodeSettings};
 use crate::config::{kubelet_config, ranges};
@@ -80,12 +82,24 @@ impl NodeBootstrap {
         let disabled = self.follows_cluster.then(|| node.disabled.clone());
         tasks.spawn(async move {
             tokio::select! {
-                () = self.identity.renew(&client, certificates, self.check_interval) => {}
-                () = self.identity.follow_cluster(&client, disabled, self.check_interval) => {}
+                () = self.identity.rotate(&client, certificates, self.check_interval) => {}
+                () = follow_cluster(&self.identity, &client, disabled, self.check_interval) => {}
             }
         });
         node.run(shutdown).await
     }
+}
+
+/// Binds the `--publish` ports.
+async fn publish_ports(wanted: &[Published]) -> Result<Vec<(TcpListener, u16)>, Fatal> {
+    let mut listeners = Vec::new();
+    for Published { at, port } in wanted {
+        let listener = TcpListener::bind(at).await.map_err(|error| {
+            Fatal(format!("--publish {at}:{port}: failed to listen on {at}: {error}"))
+        })?;
+        listeners.push((listener, *port));
+    }
+    Ok(listeners)
 }
 
 /// A node that has its certificates, its addresses and the cluster's settings.
@@ -178,7 +192,7 @@ impl PreparedNode {
         let dns = optional(dns.map(|dns| knarr_dns::run(dns, informers.clone(), shutdown.clone())));
         let announce = AnnounceConfig { node_name: self.config.name.clone(), pod_routers };
         let announce = knarr_lb_speaker::run(announce, informers.clone(), shutdown.clone());
-        let local = loopback_proxy::run(informers.clone(), self.published, shutdown.clone());
+        let local = loopback::run(informers.clone(), self.published, shutdown.clone());
         let local = async {
             local.await;
             Ok(())
@@ -248,7 +262,7 @@ pub(crate) fn node_name(
     former: Option<&str>,
     state: &Path,
 ) -> Result<String, Fatal> {
-    let stored = node_identity::stored_name(state);
+    let stored = knarr_node_identity::stored_name(state);
     let name = match (configured, stored) {
         (Some(configured), Some(stored)) if former == Some(&stored) => {
             tracing::warn!(
@@ -312,7 +326,7 @@ impl NodeBootstrap {
         let Self { settings, identity, .. } = self;
         let paths = &settings.paths;
         ranges::node_ips(&settings.addresses)?;
-        let published = loopback_proxy::listen(&settings.published).await?;
+        let published = publish_ports(&settings.published).await?;
         claim_dirs(paths)?;
         let (client, certificates) = identity.connect().await?;
         let cluster = self.cluster_info(&client).await?;
@@ -492,7 +506,7 @@ mod tests {
         let state = tempfile::tempdir().unwrap();
         let name = |former| node_name(Some("01"), former, state.path()).unwrap();
         assert_eq!(name(Some("1.0")), "01");
-        let file = node_identity::file(state.path(), "for");
+        let file = knarr_node_identity::file(state.path(), "for");
         knarr_pki::write_private(&file, b"1.0 10.0.0.1").unwrap();
         assert_eq!([Some("1.0"), Some("1.1"), None].map(name), ["1.0", "01", "01"]);
     }

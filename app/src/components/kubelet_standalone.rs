@@ -1,5 +1,6 @@
 //! Starts the kubelet alone, on an external runtime and with the permissions of a node.
 
+use knarr_node_identity::Credentials;
 use knarr_informer::Informers;
 use knarr_kubelet::NodeConfig;
 use knarr_kubelet_core::dns_config::ClusterDns;
@@ -10,7 +11,6 @@ use crate::base::process::ShutdownSignal;
 use crate::base::sd_notify;
 use crate::components::container_runtime::{ContainerRuntime, PodCgroups};
 use crate::components::kubelet::{NodeFacts, addresses, claim_dirs, node_config};
-use crate::components::kubelet_credentials::Credentials;
 use crate::config::kubelet_standalone::StandaloneSettings;
 use crate::config::ranges;
 

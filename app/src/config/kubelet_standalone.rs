@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
+use knarr_node_identity::CredentialSettings;
 use knarr_kubelet::StandaloneConfig;
 use knarr_paths::NodePaths;
 
@@ -87,20 +88,6 @@ pub(crate) struct KubeletFlags {
     node: NodeFlags,
     #[command(flatten)]
     _upstream: UpstreamMeaning,
-}
-
-/// Where the kubelet's credentials come from.
-pub(crate) struct CredentialSettings {
-    pub(crate) kubeconfig: PathBuf,
-    pub(crate) bootstrap_kubeconfig: Option<PathBuf>,
-    pub(crate) cert_dir: PathBuf,
-    pub(crate) rotates_client: bool,
-    pub(crate) rotates_serving: bool,
-    /// A given serving certificate and its key.
-    pub(crate) serving_files: Option<(PathBuf, PathBuf)>,
-    pub(crate) client_ca_file: Option<PathBuf>,
-    /// Decide whether those files are reloaded.
-    pub(crate) features: knarr_api_core::Features,
 }
 
 /// The validated configuration of `knarr kubelet`.

@@ -22,3 +22,19 @@ impl Published {
         Ok(Self { at, port })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn published_ports_are_parsed_in_docker_syntax() {
+        let read = |text: &str| Published::parse(text).map(|p| (p.at.to_string(), p.port));
+        assert_eq!(read("8080:80"), Ok(("127.0.0.1:8080".to_owned(), 80)));
+        assert_eq!(read("0.0.0.0:8080:80"), Ok(("0.0.0.0:8080".to_owned(), 80)));
+        assert_eq!(read("[::1]:8080:80"), Ok(("[::1]:8080".to_owned(), 80)));
+        for bad in ["80", "x:80", "8080:x", "8080:80:x", "99999:80", ""] {
+            assert!(read(bad).is_err(), "{bad}");
+        }
+    }
+}

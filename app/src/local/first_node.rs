@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use knarr_node_identity::Identity;
 use knarr_api_core::node_key;
 use knarr_client::Backoff;
 use knarr_kubelet::CredentialProviderConfig;
@@ -18,7 +19,6 @@ use crate::base::process::ShutdownSignal;
 use crate::base::sd_notify;
 use crate::components::control_plane::{ControlPlane, bootstrap_client, client_of};
 use crate::components::kubelet::{self, NodeBootstrap, PreparedNode};
-use crate::components::node_identity::Identity;
 use crate::components::node_shutdown::StopPods;
 use crate::components::preflight;
 use crate::config::local::UpFlags;
@@ -163,7 +163,7 @@ impl FirstNode<'_> {
             // Format 1 set neither the label nor a key.
             let label = node["metadata"]["labels"].get("node-role.kubernetes.io/control-plane");
             if is_only && (label.is_some() || node_key::recorded(&node).is_none()) {
-                return identity.release_name(&admin).await;
+                return Ok(identity.release_name(&admin).await?);
             }
             let taken = node_key::name_taken(&identity.name);
             tracing::warn!("the API server is ready, but the node cannot register: {taken}");

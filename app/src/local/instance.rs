@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use knarr_check::host::has_run;
 use knarr_kubelet_core::volume_plugins::LOCAL_VOLUMES;
 use knarr_paths::NodePaths;
 use rustix::process::Pid;
@@ -10,7 +11,6 @@ use tracing::warn;
 use crate::base::fatal::Fatal;
 use crate::base::pid_file::{running, terminate};
 use crate::components::container_runtime;
-use crate::components::preflight::has_run;
 use crate::config::container_runtime::cni_config;
 use crate::config::instance::InstanceFlags;
 

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use knarr_node_identity::Identity;
 use knarr_api_core::ip::{Cidr, Family};
 use knarr_kubelet_core::cpu_manager::CpuManagerPolicy;
 use knarr_kubelet_core::memory_manager::MemoryManagerPolicy;
@@ -20,7 +21,7 @@ use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;
 use crate::base::{pid_file, process};
 use crate::components::control_plane::{self, ControlPlane};
-use crate::components::node_identity::Identity;
+use crate::components::node_identity::token_reader;
 use crate::config::local::UpFlags;
 use crate::config::registration::Label;
 use crate::local::imported_images;
@@ -354,5 +355,6 @@ pub(crate) fn local_identity(
 ) -> Identity {
     let token = TokenSource { text: None, file: Some(knarr_paths::token(&flags.server.data_dir)) };
     let (server, ca) = (plane.local_url.clone(), plane.authority().bundle());
-    Identity { name, state, server, ca, token, signer: Some(plane.authority().signer()) }
+    let signer = Some(plane.authority().signer());
+    Identity { name, state, server, ca, read_token: token_reader(token), signer }
 }

@@ -5,14 +5,13 @@ use std::sync::Arc;
 use knarr_api_core::Resource;
 use knarr_apiserver::Server;
 use knarr_apiserver_core::User;
-use knarr_client::{Client, StreamItem, is_transient, retry};
+use knarr_client::{START_TIMEOUT, Client, StreamItem, is_transient, retry};
 use serde_json::Value;
 use tokio::sync::watch;
 
 use crate::base::fatal::Fatal;
 use crate::base::output::print_line;
 use crate::base::sd_notify;
-use crate::components::connection::START_TIMEOUT;
 
 pub(crate) const NODES: Resource = Resource::new("v1", "nodes");
 const LEASES: Resource = Resource::new("coordination.k8s.io/v1", "leases");

@@ -19,6 +19,7 @@ mod health;
 pub mod host_firewall;
 mod host_ports;
 pub mod links;
+pub mod loopback;
 mod model;
 pub mod nft;
 mod nodes;

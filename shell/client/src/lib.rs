@@ -7,6 +7,7 @@
 
 mod backoff;
 mod connection;
+pub mod discovery;
 mod initial_list;
 mod metrics;
 mod options;
@@ -32,7 +33,7 @@ pub use backoff::Backoff;
 pub use knarr_api_core::{ClientError, EventType, Method, PatchType};
 pub use options::http_options;
 pub use remote::http_method;
-pub use retry::{is_transient, retry};
+pub use retry::{START_TIMEOUT, is_transient, retry};
 pub use session::Session;
 pub use stream::{EventSource, StreamItem, WatchError, WatchStream, proxied_events};
 
@@ -199,6 +200,14 @@ impl Client {
     /// [`ClientError`].
     pub async fn get(&self, resource: Resource, object: &ObjectKey) -> Result<Value, ClientError> {
         self.json(Method::Get, &resource.object_path(object, ""), JSON, None).await
+    }
+
+    /// As [`Client::get`], but retries transient errors for up to [`START_TIMEOUT`].
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn get_with_retry(&self, resource: Resource, object: &ObjectKey) -> Result<Value, ClientError> {
+        retry(START_TIMEOUT, || self.get(resource, object), is_transient).await
     }
 
     /// Reads a collection; `query` is the encoded query, empty for all of it.

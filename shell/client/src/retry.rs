@@ -9,6 +9,8 @@ use tracing::warn;
 
 use crate::Backoff;
 
+/// How long a starting component waits for an API server that has gone away.
+pub const START_TIMEOUT: Duration = Duration::from_mins(2);
 const FIRST_DELAY: Duration = Duration::from_millis(100);
 const MAX_DELAY: Duration = Duration::from_secs(7);
 

@@ -1,6 +1,7 @@
 //! The equivalent of client-go's `tools/cache` and `tools/record`: a reflector ([`reflect`]) that
 //! keeps an informer cache current, shared [`Informers`], and an Event [`Recorder`].
 
+mod known_servers;
 mod recorder;
 mod reflector;
 mod shared;
@@ -10,6 +11,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use jiff::Timestamp;
 
 pub use knarr_reconcile_core::Subset;
+pub use known_servers::KnownServers;
 pub use recorder::{Recorder, RecorderTask};
 pub use reflector::{Restart, Scope, reflect};
 pub use shared::Informers;

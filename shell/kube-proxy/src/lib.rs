@@ -6,6 +6,7 @@
 
 mod health_server;
 mod latency;
+pub mod loopback;
 mod sync_loop;
 mod upstream_rules;
 

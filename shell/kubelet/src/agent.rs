@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
+use knarr_node_identity::is_name_taken;
 use knarr_client::{Backoff, Client, ClientError};
 use knarr_cri::{CgroupManager, CriError, ImageService, RuntimeService};
 use knarr_informer::{Informers, Scope};
@@ -45,7 +46,6 @@ use crate::dra::{self, Dra};
 use crate::health::Health;
 use crate::image_archives::{self, Archives};
 use crate::instrumented_runtime::instrumented;
-use crate::join::is_name_taken;
 use crate::pod_workers::{Look, PodWorkers, PodsRequest, follow_events};
 use crate::pull_records::PullRecords;
 use crate::secret_configmap_manager::ObjectCache;

@@ -29,7 +29,6 @@ mod image_archives;
 mod image_gc;
 mod image_peers;
 mod instrumented_runtime;
-mod join;
 mod local_volumes;
 mod log_links;
 mod log_rotation;
@@ -69,10 +68,6 @@ pub use agent::{AgentError, Cri, ImageConfig, NodeConfig, run};
 pub use credential_providers::CredentialProviderConfig;
 pub use docker_config::node_credentials;
 pub use image_peers::ImagePeers;
-pub use join::{
-    Certificates, JoinError, issue, join, renew, request_client_certificate,
-    request_serving_certificate,
-};
 pub use knarr_kubelet_core::cloud_provider::CloudConfig;
 pub use knarr_kubelet_core::cpu_manager::CpuManagerConfig;
 pub use knarr_kubelet_core::eviction::Config as EvictionConfig;
@@ -84,6 +79,7 @@ pub use knarr_kubelet_core::node_shutdown::{GracePeriod, grace_periods};
 pub use knarr_kubelet_core::swap::SwapBehavior;
 pub use knarr_kubelet_core::sysctls::Allowlist as SysctlAllowlist;
 pub use knarr_kubelet_core::topology_manager::TopologyManagerConfig;
+pub use knarr_node_identity::Certificates;
 pub use log_links::remove_log_links;
 pub use machine::swap_capacity;
 pub use standalone::StandaloneConfig;
@@ -96,8 +92,6 @@ use knarr_api_core::Resource;
 pub(crate) const PODS: Resource = Resource::new("v1", "pods");
 pub(crate) const NODES: Resource = Resource::new("v1", "nodes");
 pub(crate) const LEASES: Resource = Resource::new("coordination.k8s.io/v1", "leases");
-pub(crate) const REQUESTS: Resource =
-    Resource::new("certificates.k8s.io/v1", "certificatesigningrequests");
 
 /// The wall clock.
 pub(crate) fn now() -> Timestamp {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use knarr_node_identity::{claim_name, is_name_taken};
 use knarr_api_core::{ObjectKey, Reason, node_key};
 use knarr_client::{ClientError, PatchType, is_transient};
 use knarr_cri::CriError;
@@ -28,7 +29,6 @@ use tokio::sync::mpsc;
 use tracing::warn;
 
 use crate::agent::Node;
-use crate::join::{claim_name, is_name_taken};
 use crate::logs::watch_folder;
 use crate::{LEASES, NODES, csi, local_volumes, now, stamp};
 

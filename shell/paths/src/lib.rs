@@ -1,9 +1,23 @@
 //! The on-disk layout: paths below a control plane's data directory and below a node's root.
 
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use knarr_gostd_core::fnv::fnv64a;
+
+/// The size limit of a configuration file, in bytes.
+const MAX_FILE: u64 = 16 << 20;
+
+/// Reads a configuration file, and refuses one that is too large.
+pub fn read_file(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if File::open(path)?.take(MAX_FILE + 1).read_to_end(&mut bytes)? as u64 > MAX_FILE {
+        return Err(io::Error::other(format!("the file is larger than {} MiB", MAX_FILE >> 20)));
+    }
+    Ok(bytes)
+}
 
 /// The store's own directory.
 pub fn store(data: &Path) -> PathBuf {

@@ -4,6 +4,8 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use knarr_client::discovery;
+use knarr_node_identity::{ISSUER, TRUSTED, hashes};
 use clap::{Args, ValueEnum};
 use knarr_api_core::json::{items, text};
 use knarr_client::Client;
@@ -15,8 +17,6 @@ use crate::base::fatal::Fatal;
 use crate::base::parse::duration;
 use crate::commands::token::{Cluster, ClusterFlags};
 use crate::components::cluster_info::ClusterInfo;
-use crate::components::discovery;
-use crate::components::node_trust::{ISSUER, TRUSTED, hashes};
 
 const POLL: Duration = Duration::from_millis(250);
 const RESTART_TIMEOUT: Duration = Duration::from_mins(2);

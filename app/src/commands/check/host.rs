@@ -1,5 +1,6 @@
 //! `knarr check host`: runs the preflight checks and prints every finding.
 
+use knarr_check::host::{Finding, Severity, bridge_netfilter, firewall, mount_propagation, node, overlaps, port};
 use clap::Args;
 use knarr_api_core::ip::Cidr;
 use knarr_paths::NodePaths;
@@ -8,10 +9,7 @@ use serde_json::json;
 use crate::base::fatal::Fatal;
 use crate::base::output::Format;
 use crate::base::pid_file;
-use crate::components::preflight::{
-    Finding, Severity, bridge_netfilter, firewall, mount_propagation, node, overlaps, port,
-    require_root,
-};
+use crate::components::preflight::require_root;
 use crate::config::instance::InstanceFlags;
 
 /// The settings of `knarr up` that the checks depend on.

@@ -11,6 +11,8 @@ use std::path::Path;
 /// Also ends a cycle of symbolic links.
 const MAX_DEPTH: usize = 8;
 const STICKY: u32 = 0o1000;
+const GROUP_WRITE: u32 = 0o020;
+const OTHER_WRITE: u32 = 0o002;
 
 /// Changes with a file's content: inode, size and ctime. Some file systems fix the mtime.
 pub(super) type Stamp = (u64, u64, i64, i64);
@@ -68,8 +70,8 @@ fn trusted(path: &Path) -> io::Result<Metadata> {
     let user = rustix::process::geteuid().as_raw();
     for place in real.ancestors().chain(named.ancestors().skip(1)) {
         let found = fs::metadata(place)?;
-        let others = if found.gid() == 0 { 0o002 } else { 0o022 };
-        // In a sticky directory such as /tmp, nobody can replace another user's entry.
+        let others = if found.gid() == 0 { OTHER_WRITE } else { GROUP_WRITE | OTHER_WRITE };
+        // In a sticky directory such as /tmp, no user can replace another's entry.
         let is_sticky = place != real && found.mode() & STICKY != 0;
         let remedy = match () {
             () if ![0, user].contains(&found.uid()) => "chown root",
@@ -82,4 +84,24 @@ fn trusted(path: &Path) -> io::Result<Metadata> {
         )));
     }
     fs::metadata(real)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[test]
+    fn hidden_files_are_skipped_and_world_writable_ones_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        for (name, mode) in [("a.yml", 0o644), ("b.json", 0o646), (".c.yaml", 0o644), ("d", 0o644)] {
+            let file = fs::File::create(dir.path().join(name)).unwrap();
+            file.set_permissions(fs::Permissions::from_mode(mode)).unwrap();
+        }
+        let listing = list(dir.path());
+        assert_eq!(Vec::from_iter(listing.keys()), ["a.yml", "b.json"]);
+        assert!(listing["a.yml"].is_ok());
+        assert!(listing["b.json"].as_ref().is_err_and(|why| why.contains("chmod go-w")));
+    }
 }

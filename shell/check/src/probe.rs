@@ -6,78 +6,61 @@ use std::net::{IpAddr, TcpListener, TcpStream, ToSocketAddrs as _};
 use std::thread;
 use std::time::Duration;
 
-use clap::Args;
+use knarr_check_core::objects::{Page, Target, WEB};
 use nix::ifaddrs::getifaddrs;
-
-use crate::base::fatal::Fatal;
-use crate::commands::check::network::objects::{Page, Target, WEB};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Connections are retried, as packet rules lag behind the API.
 const ATTEMPTS: usize = 6;
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum size of a request or response, in bytes.
 const MAX_LENGTH: u64 = 1 << 16;
 
-/// Flags of `knarr check probe`.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct ProbeFlags {
-    /// Run as a server on this port.
-    #[arg(long, value_name = "PORT")]
-    serve: Option<u16>,
-    /// Targets to connect to.
-    #[arg(value_name = "JSON", value_parser = |text: &str| serde_json::from_str::<Target>(text))]
-    targets: Vec<Target>,
-}
-
-pub(crate) fn run(flags: &ProbeFlags) -> Result<(), Fatal> {
-    Ok(flags.serve.map_or_else(|| ask_all(&flags.targets), serve)?)
-}
-
-fn serve(port: u16) -> io::Result<()> {
+/// Responds to clients. Returns only if the port cannot be bound.
+pub fn serve(port: u16) -> io::Result<()> {
     // A machine may be without IPv6.
     let listener =
         TcpListener::bind(("::", port)).or_else(|_| TcpListener::bind(("0.0.0.0", port)));
     for stream in listener?.incoming().flatten() {
-        thread::spawn(move || answer(stream));
+        thread::spawn(move || respond(stream));
     }
     Ok(())
 }
 
-fn answer(mut stream: TcpStream) -> io::Result<()> {
+fn respond(mut stream: TcpStream) -> io::Result<()> {
     stream.set_read_timeout(Some(TIMEOUT))?;
     let mut line = String::new();
     BufReader::new((&stream).take(MAX_LENGTH)).read_line(&mut line)?;
     let text = match serde_json::from_str(&line)? {
         Page::Who => stream.peer_addr()?.ip().to_string(),
         Page::Own => own_addresses()?.join(" "),
-        Page::Local => ask("127.0.0.1", WEB, Page::Who)?,
+        Page::Local => request("127.0.0.1", WEB, Page::Who)?,
     };
     stream.write_all(text.as_bytes())
 }
 
-/// Connects to all targets concurrently, and prints the log that `verdict::Seen` parses.
-fn ask_all(targets: &[Target]) -> io::Result<()> {
-    own_addresses()?.iter().for_each(|address| println!("own {address}"));
+/// Connects to all targets concurrently, and logs the lines that `ClientLog` parses.
+pub fn request_all(targets: &[Target], log: fn(String)) -> io::Result<()> {
+    own_addresses()?.iter().for_each(|address| log(format!("own {address}")));
     thread::scope(|scope| {
         for target in targets {
-            scope.spawn(|| report(target));
+            scope.spawn(|| report(target, log));
         }
     });
     Ok(())
 }
 
-fn report(Target { key, host, port, page, .. }: &Target) {
+fn report(Target { key, host, port, page, .. }: &Target, log: fn(String)) {
     for _ in 0..ATTEMPTS {
-        match ask(host, *port, *page) {
-            Ok(answer) => return println!("got {key} {answer}"),
-            Err(error) => println!("failed {key} {error}"),
+        match request(host, *port, *page) {
+            Ok(answer) => return log(format!("got {key} {answer}")),
+            Err(error) => log(format!("failed {key} {error}")),
         }
-        thread::sleep(PAUSE);
+        thread::sleep(RETRY_DELAY);
     }
 }
 
-fn ask(host: &str, port: u16, page: Page) -> io::Result<String> {
+fn request(host: &str, port: u16, page: Page) -> io::Result<String> {
     let address = (host, port).to_socket_addrs()?.next().ok_or(io::ErrorKind::NotFound)?;
     let mut stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
@@ -93,4 +76,19 @@ fn own_addresses() -> io::Result<Vec<String>> {
         v4.or(address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))
     });
     Ok(addresses.map(|address| address.to_string()).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn server_reports_the_source_address_and_its_own_addresses() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        thread::spawn(move || listener.incoming().flatten().try_for_each(respond));
+        assert_eq!(request("127.0.0.1", port, Page::Who).unwrap(), "127.0.0.1");
+        let own = request("127.0.0.1", port, Page::Own).unwrap();
+        assert!(own.split(' ').any(|address| address == "127.0.0.1"), "{own}");
+    }
 }

@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 
 use knarr_api_core::json::items;
 use knarr_api_core::{Method, ObjectKey, Reason, Resource, encoded};
+use knarr_client::discovery::{self, Served};
 use knarr_client::{Client, ClientError};
+use knarr_paths::read_file;
 use knarr_manifests_core::{
     FIELD_MANAGER, LABEL, NAMESPACE, Reference, State, Status, annotated, is_prunable, parse,
 };
@@ -18,12 +20,9 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use self::files::{Listing, Stamp};
-use crate::base::address::host_name;
-use crate::base::parse::read_file;
-use crate::components::discovery::{self, Served};
 
 /// The user in audit logs.
-pub(super) const USER: &str = "system:knarr-manifests";
+pub const USER: &str = "system:knarr-manifests";
 const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");
 const APPLY: &str = "application/apply-patch+yaml";
 /// A change is applied once two listings agree, so that a file is not read while it is written.
@@ -37,10 +36,11 @@ const MAX_ERRORS: usize = 10;
 /// The characters of one error. A ConfigMap has a size limit.
 const MAX_ERROR: usize = 1000;
 
-/// Follows a directory. Never returns.
-pub(super) async fn run(dir: PathBuf, client: Client, mut restored: watch::Receiver<()>) {
+/// Follows a directory. `host_name` identifies this server in the status of its files, and
+/// `restored` signals an in-place restore. Never returns.
+pub async fn run(dir: PathBuf, client: Client, host_name: fn() -> String, mut restored: watch::Receiver<()>) {
     let (mut previous, mut handled) = (files::list(&dir), None);
-    let mut applier = Applier { dir, client, applied: BTreeMap::new(), served: BTreeMap::new() };
+    let mut applier = Applier::new(dir, client, host_name);
     let (mut retry, mut pause, mut changed) = (None::<Instant>, POLL, Instant::now());
     loop {
         if restored.has_changed().unwrap_or(false) {
@@ -70,6 +70,7 @@ pub(super) async fn run(dir: PathBuf, client: Client, mut restored: watch::Recei
 struct Applier {
     dir: PathBuf,
     client: Client,
+    host_name: fn() -> String,
     /// The files that need no more work.
     applied: BTreeMap<String, Stamp>,
     /// Discovery by API version, for one pass.
@@ -94,6 +95,10 @@ impl Manifests {
 }
 
 impl Applier {
+    fn new(dir: PathBuf, client: Client, host_name: fn() -> String) -> Self {
+        Self { dir, client, host_name, applied: BTreeMap::new(), served: BTreeMap::new() }
+    }
+
     fn read(&self, listing: &Listing, known: &BTreeMap<String, Status>, server: &str) -> Manifests {
         let read = |(file, stamp): (&String, &Result<Stamp, String>)| {
             let read = |_| read_file(self.dir.join(file)).map_err(|error| error.to_string());
@@ -124,7 +129,7 @@ impl Applier {
         let maps = self.client.list(CONFIG_MAPS, NAMESPACE, &selector).await?;
         let known = items(&maps, "/items").filter_map(Status::read);
         let known: BTreeMap<_, _> = known.map(|status| (status.file.clone(), status)).collect();
-        let server = host_name();
+        let server = (self.host_name)();
         let manifests = Manifests { is_settled, ..self.read(listing, &known, &server) };
         // A file changed while it was read.
         if files::list(&self.dir) != *listing {
@@ -289,5 +294,68 @@ impl Applier {
         let target = format!("{}?fieldManager=knarr&force=true", CONFIG_MAPS.object_path(&key, ""));
         let map = status.to_config_map();
         discovery::send(&self.client, Method::Patch, &target, APPLY, &map).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::sync::{Arc, Mutex};
+
+    use bytes::Bytes;
+    use knarr_client::{EventSource, InProcess, RawRequest};
+
+    use super::*;
+
+    /// An API server with Secrets and ConfigMaps, by path.
+    #[derive(Default)]
+    struct Server(Mutex<BTreeMap<String, Value>>);
+
+    #[async_trait::async_trait]
+    impl InProcess for Server {
+        async fn send(&self, request: RawRequest<'_>) -> Result<(u16, Bytes), ClientError> {
+            let mut objects = self.0.lock().unwrap();
+            let path = request.target.split('?').next().unwrap();
+            let response = match request.method {
+                Method::Patch => {
+                    let mut object: Value = serde_json::from_slice(&request.body).unwrap();
+                    object["metadata"]["uid"] = "1".into();
+                    object["metadata"]["namespace"] = path.split('/').nth(4).into();
+                    objects.insert(path.to_owned(), object.clone());
+                    object
+                }
+                Method::Delete => objects.remove(path).unwrap(),
+                _ if path == "/api/v1" => {
+                    json!({"resources": [{"kind": "Secret", "name": "secrets", "namespaced": true}]})
+                }
+                _ if path.ends_with("/configmaps") => {
+                    let maps = objects.values().filter(|it| it["kind"] == "ConfigMap");
+                    json!({"items": Vec::from_iter(maps)})
+                }
+                _ => objects[path].clone(),
+            };
+            Ok((200, response.to_string().into()))
+        }
+
+        async fn watch(&self, _: RawRequest<'_>) -> Result<Box<dyn EventSource>, ClientError> {
+            unreachable!("nothing is watched")
+        }
+    }
+
+    #[tokio::test]
+    async fn removed_object_is_pruned_once_the_directory_is_settled_and_readable() {
+        let (dir, server) = (tempfile::tempdir().unwrap(), Arc::new(Server::default()));
+        let (dir, client) = (dir.path(), Client::in_process(server.clone()));
+        let mut applier = Applier::new(dir.to_owned(), client, || "server".to_owned());
+        let mut secrets_after = async |file: &str, text: &str, is_settled| {
+            fs::write(dir.join(file), text).unwrap();
+            applier.reconcile(&files::list(dir), is_settled).await.unwrap();
+            server.0.lock().unwrap().values().filter(|it| it["kind"] == "Secret").count()
+        };
+        let secret = |name| format!("apiVersion: v1\nkind: Secret\nmetadata: {{name: {name}}}\n");
+        assert_eq!(secrets_after("a.yaml", &[secret("x"), secret("y")].join("---\n"), true).await, 2);
+        assert_eq!(secrets_after("a.yaml", &secret("x"), false).await, 2);
+        assert_eq!(secrets_after("b.yaml", "[", true).await, 2);
+        assert_eq!(secrets_after("b.yaml.skip", "", true).await, 1);
     }
 }

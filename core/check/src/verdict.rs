@@ -1,37 +1,43 @@
-//! Evaluates the clients' logs against the nine rules of the network model. Performs no I/O.
+//! Evaluates the clients' logs against the nine rules of the network model.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use alloc::borrow::ToOwned;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::net::IpAddr;
 
 use knarr_api_core::ip::Cidr;
-pub(super) use knarr_api_core::json::text;
+use knarr_api_core::json::text;
 use serde_json::Value;
 
-use crate::commands::check::network::objects::{HOST, PEER, Page, Target, WEB};
+use crate::objects::{HOST, PEER, Page, SERVICE_PORT, Target, WEB};
 
 /// The fields of a Node that the checks use.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct NodeInfo {
-    pub(super) name: String,
-    pub(super) ready: bool,
+pub struct NodeInfo {
+    /// Its name.
+    pub name: String,
+    /// Whether it is Ready.
+    pub ready: bool,
     /// Its InternalIPs.
-    pub(super) addresses: Vec<IpAddr>,
-    pub(super) pod_cidrs: Vec<Cidr>,
+    addresses: Vec<IpAddr>,
+    pod_cidrs: Vec<Cidr>,
 }
 
 /// A Pod of the check.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Probe {
-    pub(super) name: String,
-    pub(super) node: String,
-    pub(super) addresses: Vec<IpAddr>,
+pub struct TestPod {
+    name: String,
+    node: String,
+    addresses: Vec<IpAddr>,
     /// Whether it uses the host network.
-    pub(super) host: bool,
+    host: bool,
 }
 
 /// A client's parsed log.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Seen {
+pub struct ClientLog {
     /// The addresses it sees for itself.
     own: BTreeSet<IpAddr>,
     /// Answers by target.
@@ -42,17 +48,22 @@ pub(crate) struct Seen {
 
 /// The input of all checks.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Findings {
-    pub(super) nodes: Vec<NodeInfo>,
-    pub(super) servers: Vec<Probe>,
-    pub(super) clients: Vec<(Probe, Seen)>,
+pub struct Findings {
+    /// All nodes, Ready or not.
+    pub nodes: Vec<NodeInfo>,
+    /// The server Pods outside the host network.
+    pub servers: Vec<TestPod>,
+    /// The client Pods and their logs.
+    pub clients: Vec<(TestPod, ClientLog)>,
     /// The Service's cluster IPs.
-    pub(super) services: Vec<String>,
-    pub(super) node_port: u16,
+    pub services: Vec<String>,
+    /// The Service's node port.
+    pub node_port: u16,
 }
 
 impl NodeInfo {
-    pub(super) fn read(node: &Value) -> Self {
+    /// Reads a Node.
+    pub fn read(node: &Value) -> Self {
         let list = |pointer: &str| {
             node.pointer(pointer).and_then(Value::as_array).cloned().unwrap_or_default()
         };
@@ -68,8 +79,9 @@ impl NodeInfo {
     }
 }
 
-impl Probe {
-    pub(super) fn read(pod: &Value) -> Self {
+impl TestPod {
+    /// Reads a Pod.
+    pub fn read(pod: &Value) -> Self {
         let ips = pod.pointer("/status/podIPs").and_then(Value::as_array);
         Self {
             name: text(pod, "/metadata/name").to_owned(),
@@ -90,22 +102,22 @@ fn address(text: &str) -> Option<IpAddr> {
     bare.parse::<IpAddr>().ok().map(|address| address.to_canonical())
 }
 
-impl Seen {
+impl ClientLog {
     /// Reads lines `own ADDRESS`, `got TARGET ANSWER` and `failed TARGET ERROR`.
-    pub(super) fn read(log: &str) -> Self {
-        let mut seen = Self::default();
+    pub fn read(log: &str) -> Self {
+        let mut log = Self::default();
         for line in log.lines() {
             let mut words = line.splitn(3, ' ');
             let (verb, word) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
             let rest = words.next().unwrap_or_default().trim().to_owned();
             match verb {
-                "own" => seen.own.extend(address(word)),
-                "got" => drop(seen.got.insert(word.to_owned(), rest)),
-                "failed" => drop(seen.failed.insert(word.to_owned(), rest)),
+                "own" => log.own.extend(address(word)),
+                "got" => drop(log.got.insert(word.to_owned(), rest)),
+                "failed" => drop(log.failed.insert(word.to_owned(), rest)),
                 _ => {}
             }
         }
-        seen
+        log
     }
 
     fn answer(&self, key: &str) -> Result<&str, String> {
@@ -118,12 +130,12 @@ impl Seen {
 
 impl Findings {
     /// The Ready nodes.
-    pub(super) fn usable(&self) -> impl Iterator<Item = &NodeInfo> {
+    pub fn ready_nodes(&self) -> impl Iterator<Item = &NodeInfo> {
         self.nodes.iter().filter(|node| node.ready)
     }
 
     /// The endpoints that every client connects to.
-    pub(super) fn targets(&self) -> Vec<Target> {
+    pub fn targets(&self) -> Vec<Target> {
         let mut targets = Vec::new();
         let mut add = |key: String, host: &dyn ToString, port: u16, page: Page| {
             let by_name = key == "name";
@@ -139,55 +151,55 @@ impl Findings {
             add(format!("own/{name}/peer"), ip, PEER, Page::Own);
             add(format!("local/{name}"), ip, PEER, Page::Local);
         }
-        for ip in self.usable().flat_map(|node| &node.addresses) {
+        for ip in self.ready_nodes().flat_map(|node| &node.addresses) {
             add(format!("node/{ip}"), ip, HOST, Page::Who);
             add(format!("nodeport/{ip}"), ip, self.node_port, Page::Who);
         }
         for ip in &self.services {
-            add(format!("service/{ip}"), ip, 80, Page::Who);
+            add(format!("service/{ip}"), ip, SERVICE_PORT, Page::Who);
         }
-        add("name".to_owned(), &"web", 80, Page::Who);
+        add("name".to_owned(), &"web", SERVICE_PORT, Page::Who);
         targets
     }
 
     /// Each check's name and its failures; none if it passed.
-    pub(super) fn verdicts(&self) -> [(&'static str, Vec<String>); 9] {
+    pub fn verdicts(&self) -> [(&'static str, Vec<String>); 9] {
         [
-            ("every Pod has a unique IP", self.own_ip()),
-            ("all Pods share one flat address space", self.flat()),
-            ("all containers of a Pod have the Pod's IP", self.smallest()),
-            ("containers of a Pod share one network namespace", self.shared()),
-            ("Pods reach Pods without NAT", self.containers()),
-            ("nodes and Pods reach each other without NAT", self.between()),
+            ("every Pod has a unique IP", self.unique_pod_ips()),
+            ("all Pods share one flat address space", self.flat_address_space()),
+            ("all containers of a Pod have the Pod's IP", self.container_addresses()),
+            ("containers of a Pod share one network namespace", self.shared_namespace()),
+            ("Pods reach Pods without NAT", self.pod_to_pod_without_nat()),
+            ("nodes and Pods reach each other without NAT", self.node_to_pod_without_nat()),
             ("a Pod sees its own IP as others see it", self.same_address()),
-            ("Services are reachable from Pods and nodes", self.services()),
-            ("node ports forward to Pods", self.inward()),
+            ("Services are reachable from Pods and nodes", self.service_reachability()),
+            ("node ports forward to Pods", self.node_ports()),
         ]
     }
 
-    fn pod_clients(&self) -> impl Iterator<Item = &(Probe, Seen)> {
+    fn pod_clients(&self) -> impl Iterator<Item = &(TestPod, ClientLog)> {
         self.clients.iter().filter(|(client, _)| !client.host)
     }
 
-    fn host_clients(&self) -> impl Iterator<Item = &(Probe, Seen)> {
+    fn host_clients(&self) -> impl Iterator<Item = &(TestPod, ClientLog)> {
         self.clients.iter().filter(|(client, _)| client.host)
     }
 
-    fn pods(&self) -> impl Iterator<Item = &Probe> {
+    fn pods(&self) -> impl Iterator<Item = &TestPod> {
         self.servers.iter().chain(self.pod_clients().map(|(client, _)| client))
     }
 
     /// Each server Pod with the key of each of its addresses.
-    fn pod_targets(&self) -> impl Iterator<Item = (&Probe, String)> {
-        let keys = |server: &Probe| -> Vec<String> {
+    fn pod_targets(&self) -> impl Iterator<Item = (&TestPod, String)> {
+        let keys = |server: &TestPod| -> Vec<String> {
             server.addresses.iter().map(|ip| format!("pod/{}/{ip}", server.name)).collect()
         };
         self.servers.iter().flat_map(move |s| keys(s).into_iter().map(move |key| (s, key)))
     }
 
-    fn own_ip(&self) -> Vec<String> {
+    fn unique_pod_ips(&self) -> Vec<String> {
         let mut why = Vec::new();
-        let mut seen: BTreeMap<IpAddr, &str> = BTreeMap::new();
+        let mut owners: BTreeMap<IpAddr, &str> = BTreeMap::new();
         let nodes: BTreeSet<IpAddr> =
             self.nodes.iter().flat_map(|node| node.addresses.iter().copied()).collect();
         for pod in self.servers.iter() {
@@ -195,7 +207,7 @@ impl Findings {
                 why.push(format!("{} has no address", pod.name));
             }
             for ip in &pod.addresses {
-                if let Some(other) = seen.insert(*ip, &pod.name) {
+                if let Some(other) = owners.insert(*ip, &pod.name) {
                     why.push(format!("{} and {other} have the same address {ip}", pod.name));
                 }
                 if nodes.contains(ip) {
@@ -206,7 +218,7 @@ impl Findings {
         why
     }
 
-    fn flat(&self) -> Vec<String> {
+    fn flat_address_space(&self) -> Vec<String> {
         let mut why = Vec::new();
         for (at, node) in self.nodes.iter().enumerate() {
             let others = self.nodes[at + 1..].iter();
@@ -227,10 +239,10 @@ impl Findings {
                 }
             }
         }
-        for (client, seen) in self.pod_clients() {
+        for (client, log) in self.pod_clients() {
             for (server, key) in self.pod_targets() {
-                if let Err(what) = seen.answer(&key) {
-                    why.push(format!("{}: {what}", way(client, server)));
+                if let Err(what) = log.answer(&key) {
+                    why.push(format!("{}: {what}", path(client, server)));
                 }
             }
         }
@@ -238,18 +250,18 @@ impl Findings {
     }
 
     /// The first response that any client got for a target.
-    fn heard(&self, key: &str) -> Result<&str, String> {
-        let mut answers = self.clients.iter().map(|(_, seen)| seen.answer(key));
+    fn first_response(&self, key: &str) -> Result<&str, String> {
+        let mut answers = self.clients.iter().map(|(_, log)| log.answer(key));
         let first = answers.next().unwrap_or(Err("no client ran".to_owned()));
         if first.is_ok() { first } else { answers.find(Result::is_ok).unwrap_or(first) }
     }
 
-    fn smallest(&self) -> Vec<String> {
-        let own = |server: &Probe, container: &str| -> Result<BTreeSet<IpAddr>, String> {
-            let answer = self.heard(&format!("own/{}/{container}", server.name))?;
+    fn container_addresses(&self) -> Vec<String> {
+        let own = |server: &TestPod, container: &str| -> Result<BTreeSet<IpAddr>, String> {
+            let answer = self.first_response(&format!("own/{}/{container}", server.name))?;
             Ok(answer.split_whitespace().filter_map(address).collect())
         };
-        let one = |server: &Probe| -> Option<String> {
+        let one = |server: &TestPod| -> Option<String> {
             match (own(server, "web"), own(server, "peer")) {
                 (Ok(web), Ok(peer)) if web == peer => {
                     let missing = server.addresses.iter().find(|ip| !web.contains(*ip));
@@ -265,8 +277,8 @@ impl Findings {
         self.servers.iter().filter_map(one).collect()
     }
 
-    fn shared(&self) -> Vec<String> {
-        let one = |server: &Probe| match self.heard(&format!("local/{}", server.name)) {
+    fn shared_namespace(&self) -> Vec<String> {
+        let one = |server: &TestPod| match self.first_response(&format!("local/{}", server.name)) {
             Ok(answer) if address(answer).is_some_and(|ip| ip.is_loopback()) => None,
             Ok(answer) => {
                 Some(format!("{}: a loopback connection came from {answer:?}", server.name))
@@ -276,31 +288,31 @@ impl Findings {
         self.servers.iter().filter_map(one).collect()
     }
 
-    fn containers(&self) -> Vec<String> {
+    fn pod_to_pod_without_nat(&self) -> Vec<String> {
         let mut why = Vec::new();
-        for (client, seen) in self.pod_clients() {
+        for (client, log) in self.pod_clients() {
             for (server, key) in self.pod_targets() {
-                let as_it_is = |ip| client.addresses.contains(&ip);
-                why.extend(unchanged(seen.answer(&key), as_it_is, &way(client, server)));
+                let is_source = |ip| client.addresses.contains(&ip);
+                why.extend(check_source_address(log.answer(&key), is_source, &path(client, server)));
             }
         }
         why
     }
 
-    fn between(&self) -> Vec<String> {
+    fn node_to_pod_without_nat(&self) -> Vec<String> {
         let mut why = Vec::new();
-        for (client, seen) in self.host_clients() {
+        for (client, log) in self.host_clients() {
             for (server, key) in self.pod_targets() {
-                let as_it_is = |ip| seen.own.contains(&ip);
-                why.extend(unchanged(seen.answer(&key), as_it_is, &way(client, server)));
+                let is_source = |ip| log.own.contains(&ip);
+                why.extend(check_source_address(log.answer(&key), is_source, &path(client, server)));
             }
         }
-        for (client, seen) in self.pod_clients() {
-            for node in self.usable() {
+        for (client, log) in self.pod_clients() {
+            for node in self.ready_nodes() {
                 for ip in &node.addresses {
-                    let as_it_is = |ip| client.addresses.contains(&ip);
-                    let way = format!("{} on {} to node {}", client.name, client.node, node.name);
-                    why.extend(unchanged(seen.answer(&format!("node/{ip}")), as_it_is, &way));
+                    let is_source = |ip| client.addresses.contains(&ip);
+                    let path = format!("{} on {} to node {}", client.name, client.node, node.name);
+                    why.extend(check_source_address(log.answer(&format!("node/{ip}")), is_source, &path));
                 }
             }
         }
@@ -309,28 +321,28 @@ impl Findings {
 
     fn same_address(&self) -> Vec<String> {
         let mut why = Vec::new();
-        for (client, seen) in self.pod_clients() {
-            if let Some(ip) = client.addresses.iter().find(|ip| !seen.own.contains(ip)) {
+        for (client, log) in self.pod_clients() {
+            if let Some(ip) = client.addresses.iter().find(|ip| !log.own.contains(ip)) {
                 why.push(format!(
                     "{}: its status has {ip}, which is not assigned inside the Pod",
                     client.name
                 ));
             }
             for (server, key) in self.pod_targets() {
-                let as_it_is = |ip| seen.own.contains(&ip);
-                why.extend(unchanged(seen.answer(&key), as_it_is, &way(client, server)));
+                let is_source = |ip| log.own.contains(&ip);
+                why.extend(check_source_address(log.answer(&key), is_source, &path(client, server)));
             }
         }
         why
     }
 
-    fn services(&self) -> Vec<String> {
+    fn service_reachability(&self) -> Vec<String> {
         let mut why = Vec::new();
-        for (client, seen) in &self.clients {
+        for (client, log) in &self.clients {
             let ips = self.services.iter().map(|ip| format!("service/{ip}"));
             for key in ips.chain((!client.host).then(|| "name".to_owned())) {
-                if let Err(error) = seen.answer(&key) {
-                    let Probe { name, node, .. } = client;
+                if let Err(error) = log.answer(&key) {
+                    let TestPod { name, node, .. } = client;
                     why.push(format!("{name} on {node} to a Service ({key}): {error}"));
                 }
             }
@@ -338,66 +350,68 @@ impl Findings {
         why
     }
 
-    fn inward(&self) -> Vec<String> {
+    fn node_ports(&self) -> Vec<String> {
         let mut why = Vec::new();
-        for (client, seen) in &self.clients {
-            for node in self.usable() {
+        for (client, log) in &self.clients {
+            for node in self.ready_nodes() {
                 for ip in &node.addresses {
-                    if let Err(error) = seen.answer(&format!("nodeport/{ip}")) {
-                        let Probe { name, node: own, .. } = client;
+                    if let Err(error) = log.answer(&format!("nodeport/{ip}")) {
+                        let TestPod { name, node: own, .. } = client;
                         let port = self.node_port;
                         why.push(format!("{name} on {own} to {}:{port}: {error}", node.name));
                     }
                 }
             }
         }
-        let inner = self.services().into_iter().chain(self.flat());
+        let inner = self.service_reachability().into_iter().chain(self.flat_address_space());
         why.extend(inner.take(1).map(|first| format!("caused by: {first}")));
         why
     }
 }
 
-fn way(client: &Probe, server: &Probe) -> String {
+fn path(client: &TestPod, server: &TestPod) -> String {
     format!("{} on {} to {} on {}", client.name, client.node, server.name, server.node)
 }
 
 /// Returns a failure unless the response shows that the client's source address was preserved.
-fn unchanged(
+fn check_source_address(
     answer: Result<&str, String>,
-    as_it_is: impl Fn(IpAddr) -> bool,
-    way: &str,
+    is_source: impl Fn(IpAddr) -> bool,
+    path: &str,
 ) -> Option<String> {
     match answer {
-        Err(what) => Some(format!("{way}: {what}")),
+        Err(what) => Some(format!("{path}: {what}")),
         Ok(text) => match address(text) {
-            Some(ip) if as_it_is(ip) => None,
-            Some(ip) => Some(format!("{way}: seen as {ip} (NAT)")),
-            None => Some(format!("{way}: unexpected response {text:?}")),
+            Some(ip) if is_source(ip) => None,
+            Some(ip) => Some(format!("{path}: seen as {ip} (NAT)")),
+            None => Some(format!("{path}: unexpected response {text:?}")),
         },
     }
 }
 
 /// Whether a Pod or Node has the condition `Ready`.
-pub(super) fn ready(pod: &Value) -> bool {
+pub fn ready(pod: &Value) -> bool {
     let conditions = pod.pointer("/status/conditions").and_then(Value::as_array);
     conditions.into_iter().flatten().any(|c| c["type"] == "Ready" && c["status"] == "True")
 }
 
 #[cfg(test)]
 mod tests {
+    use alloc::vec;
+
     use super::*;
 
     fn ip(text: &str) -> IpAddr {
         text.parse().expect("an address")
     }
 
-    fn probe(name: &str, node: &str, address: &str, host: bool) -> Probe {
+    fn probe(name: &str, node: &str, address: &str, host: bool) -> TestPod {
         let addresses = vec![ip(address)];
-        Probe { name: name.to_owned(), node: node.to_owned(), addresses, host }
+        TestPod { name: name.to_owned(), node: node.to_owned(), addresses, host }
     }
 
-    /// Two nodes on which everything holds.
-    fn sound() -> Findings {
+    /// Two nodes that pass every check.
+    fn healthy() -> Findings {
         let node = |name: &str, n: u8| NodeInfo {
             name: name.to_owned(),
             ready: true,
@@ -434,7 +448,7 @@ mod tests {
                 };
                 log += &format!("got {} {answer}\n", target.key);
             }
-            findings.clients.push((client, Seen::read(&log)));
+            findings.clients.push((client, ClientLog::read(&log)));
         }
         findings
     }
@@ -446,44 +460,44 @@ mod tests {
 
     #[test]
     fn healthy_network_passes_all_checks() {
-        assert_eq!(failing(&sound()), [0; 0], "{:?}", sound().verdicts());
+        assert_eq!(failing(&healthy()), [0; 0], "{:?}", healthy().verdicts());
     }
 
     #[test]
     fn failed_probe_reports_its_last_error() {
-        let seen = Seen::read("failed a timed out\nfailed a refused\nfailed b refused\ngot b ok\n");
-        assert_eq!(seen.answer("a"), Err("no response: refused".to_owned()));
-        assert_eq!(seen.answer("b"), Ok("ok"));
+        let log = ClientLog::read("failed a timed out\nfailed a refused\nfailed b refused\ngot b ok\n");
+        assert_eq!(log.answer("a"), Err("no response: refused".to_owned()));
+        assert_eq!(log.answer("b"), Ok("ok"));
     }
 
     #[test]
     fn each_network_fault_fails_the_matching_checks() {
-        let heard = |key: &str, answer: Option<&str>, of: usize| {
-            let mut findings = sound();
-            for (at, (_, seen)) in findings.clients.iter_mut().enumerate() {
+        let failing_with = |key: &str, answer: Option<&str>, of: usize| {
+            let mut findings = healthy();
+            for (at, (_, log)) in findings.clients.iter_mut().enumerate() {
                 if of == at || of == 9 {
-                    seen.got.remove(key);
-                    seen.got.extend(answer.map(|answer| (key.to_owned(), answer.to_owned())));
+                    log.got.remove(key);
+                    log.got.extend(answer.map(|answer| (key.to_owned(), answer.to_owned())));
                 }
             }
             failing(&findings)
         };
-        let mut same = sound();
+        let mut same = healthy();
         same.servers[1].addresses = same.servers[0].addresses.clone();
         assert!(failing(&same).contains(&1));
-        let mut overlap = sound();
+        let mut overlap = healthy();
         overlap.nodes[1].pod_cidrs = vec!["10.42.0.0/16".parse().expect("a range")];
         assert_eq!(failing(&overlap), [2, 9]);
-        assert_eq!(heard("own/server-0/peer", Some("10.42.1.9"), 9), [3]);
-        assert_eq!(heard("local/server-0", None, 9), [4]);
-        assert_eq!(heard("pod/server-1/10.42.2.2", Some("10.44.0.1"), 0), [5, 7]);
-        assert_eq!(heard("pod/server-1/10.42.2.2", None, 0), [2, 5, 7, 9]);
-        assert_eq!(heard("pod/server-1/10.42.2.2", Some("10.42.1.1"), 2), [6]);
-        assert_eq!(heard("node/10.44.0.2", Some("10.44.0.1"), 0), [6]);
-        assert_eq!(heard("name", None, 0), [8, 9]);
-        assert_eq!(heard("service/10.43.0.9", None, 2), [8, 9]);
-        assert_eq!(heard("nodeport/10.44.0.2", None, 0), [9]);
-        let mut blind = sound();
+        assert_eq!(failing_with("own/server-0/peer", Some("10.42.1.9"), 9), [3]);
+        assert_eq!(failing_with("local/server-0", None, 9), [4]);
+        assert_eq!(failing_with("pod/server-1/10.42.2.2", Some("10.44.0.1"), 0), [5, 7]);
+        assert_eq!(failing_with("pod/server-1/10.42.2.2", None, 0), [2, 5, 7, 9]);
+        assert_eq!(failing_with("pod/server-1/10.42.2.2", Some("10.42.1.1"), 2), [6]);
+        assert_eq!(failing_with("node/10.44.0.2", Some("10.44.0.1"), 0), [6]);
+        assert_eq!(failing_with("name", None, 0), [8, 9]);
+        assert_eq!(failing_with("service/10.43.0.9", None, 2), [8, 9]);
+        assert_eq!(failing_with("nodeport/10.44.0.2", None, 0), [9]);
+        let mut blind = healthy();
         blind.clients[0].1.own.clear();
         assert_eq!(failing(&blind), [7]);
     }

@@ -2,31 +2,51 @@
 //! continues with what the other has stored.
 
 use std::fs;
+use std::future::ready;
 use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use knarr_api_core::Feature;
+use knarr_api_core::{Feature, Features};
 use knarr_client::Client;
 use knarr_clock::now;
 use knarr_kubeconfig::Kubeconfig;
-use knarr_kubelet::{Certificates, request_client_certificate, request_serving_certificate};
 use knarr_pki::{Clients, Identity, Signed, Validity};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use crate::base::fatal::Fatal;
-use crate::config::kubelet_standalone::CredentialSettings;
+use crate::rotation::{RETRY, repeat};
+use crate::{Certificates, Error, request};
 
-/// The interval of expiry checks and reloads, and the pause after a failed request.
+/// The interval of expiry checks and reloads.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const CLIENT: &str = "kubelet-client";
 const SERVER: &str = "kubelet-server";
 
+/// Where the kubelet's credentials come from.
+pub struct CredentialSettings {
+    /// `--kubeconfig`; TLS bootstrap writes it.
+    pub kubeconfig: PathBuf,
+    /// `--bootstrap-kubeconfig`.
+    pub bootstrap_kubeconfig: Option<PathBuf>,
+    /// `--cert-dir`.
+    pub cert_dir: PathBuf,
+    /// `--rotate-certificates`.
+    pub rotates_client: bool,
+    /// `--rotate-server-certificates`.
+    pub rotates_serving: bool,
+    /// A given serving certificate and its key.
+    pub serving_files: Option<(PathBuf, PathBuf)>,
+    /// `--client-ca-file`.
+    pub client_ca_file: Option<PathBuf>,
+    /// Decide whether those files are reloaded.
+    pub features: Features,
+}
+
 /// A kubelet's client and certificates.
-pub(super) struct Credentials {
+pub struct Credentials {
     settings: CredentialSettings,
     name: String,
     config: Kubeconfig,
@@ -37,7 +57,7 @@ pub(super) struct Credentials {
 
 impl Credentials {
     /// Needs an API server only for TLS bootstrap.
-    pub(super) async fn load(settings: CredentialSettings, name: &str) -> Result<Self, Fatal> {
+    pub async fn load(settings: CredentialSettings, name: &str) -> Result<Self, Error> {
         let config = client_config(&settings, name).await?;
         let client = Client::connect(&config)?.named("kubelet");
         let none = Signed { certificate: String::new(), key: String::new() };
@@ -49,35 +69,45 @@ impl Credentials {
         Ok(Self { settings, name: name.to_owned(), config, client, current, client_ca })
     }
 
-    pub(super) fn server(&self) -> &str {
+    /// The API server's URL.
+    pub fn server(&self) -> &str {
         &self.config.server
     }
 
-    pub(super) fn client(&self) -> Client {
+    /// A client that follows the rotation.
+    pub fn client(&self) -> Client {
         self.client.clone()
     }
 
-    pub(super) fn certificates(&self) -> watch::Receiver<Certificates> {
+    /// The current certificates, and those that replace them.
+    pub fn certificates(&self) -> watch::Receiver<Certificates> {
         self.current.subscribe()
     }
 
     /// Empty without `--client-ca-file`.
-    pub(super) fn client_ca(&self) -> watch::Receiver<String> {
+    pub fn client_ca(&self) -> watch::Receiver<String> {
         self.client_ca.subscribe()
     }
 
     /// Renews both certificates independently: a serving certificate may wait long for approval.
-    pub(super) async fn rotate(self, addresses: Vec<IpAddr>) {
+    pub async fn rotate(self, addresses: Vec<IpAddr>) {
+        let report = |operation: &'static str| {
+            move |error: Error| {
+                warn!(%error, "failed to {operation}; the previous one stays in use; will retry");
+            }
+        };
+        let (renew_client, renew_serving) = (|| self.renew_client(), || self.renew_serving(&addresses));
+        let reload_serving = || ready(self.reload_serving());
         tokio::join!(
-            repeat("renew the client certificate", || self.renew_client()),
-            repeat("renew the serving certificate", || self.renew_serving(&addresses)),
-            repeat("reload the serving certificate", || async { self.reload_serving() }),
-            repeat("reload the client CA", || async { self.reload_ca() }),
+            repeat(CHECK_INTERVAL, renew_client, report("renew the client certificate")),
+            repeat(CHECK_INTERVAL, renew_serving, report("renew the serving certificate")),
+            repeat(CHECK_INTERVAL, reload_serving, report("reload the serving certificate")),
+            repeat(CHECK_INTERVAL, || ready(self.reload_ca()), report("reload the client CA")),
         );
     }
 
     /// An invalid or half-replaced pair is an error, and the previous one stays in use.
-    fn reload_serving(&self) -> Result<(), Fatal> {
+    fn reload_serving(&self) -> Result<(), Error> {
         let CredentialSettings { features, rotates_serving, .. } = self.settings;
         if rotates_serving || !features.has(Feature::ReloadKubeletServerCertificateFile) {
             return Ok(());
@@ -91,7 +121,7 @@ impl Credentials {
     }
 
     /// An invalid file is an error, and the previous CA stays in use.
-    fn reload_ca(&self) -> Result<(), Fatal> {
+    fn reload_ca(&self) -> Result<(), Error> {
         if !self.settings.features.has(Feature::ReloadKubeletClientCaFile) {
             return Ok(());
         }
@@ -103,40 +133,31 @@ impl Credentials {
         Ok(())
     }
 
-    async fn renew_client(&self) -> Result<(), Fatal> {
+    async fn renew_client(&self) -> Result<(), Error> {
         if !self.settings.rotates_client || !is_due(&self.current.borrow().client) {
             return Ok(());
         }
-        let renewed = request_client_certificate(&self.client, &self.name).await?;
+        let renewed = request::client_certificate(&self.client, &self.name).await?;
         store(&self.settings.cert_dir, CLIENT, &renewed)?;
         self.client.set_credentials(&self.config.with_client(renewed.clone()))?;
         self.current.send_modify(|current| current.client = renewed);
         Ok(())
     }
 
-    async fn renew_serving(&self, addresses: &[IpAddr]) -> Result<(), Fatal> {
+    async fn renew_serving(&self, addresses: &[IpAddr]) -> Result<(), Error> {
         let dir = &self.settings.cert_dir;
         if !self.settings.rotates_serving || stored(dir, SERVER).is_some_and(|it| !is_due(&it)) {
             return Ok(());
         }
-        let renewed = request_serving_certificate(&self.client, &self.name, addresses).await?;
+        let renewed = request::serving_certificate(&self.client, &self.name, addresses).await?;
         store(dir, SERVER, &renewed)?;
         self.current.send_modify(|current| current.serving = renewed);
         Ok(())
     }
 }
 
-async fn repeat<F: Future<Output = Result<(), Fatal>>>(operation: &str, run: impl Fn() -> F) {
-    loop {
-        if let Err(error) = run().await {
-            warn!(%error, "failed to {operation}; the previous one stays in use; will retry");
-        }
-        tokio::time::sleep(CHECK_INTERVAL).await;
-    }
-}
-
 /// The kubeconfig with the newest valid certificate, after TLS bootstrap if there is none.
-async fn client_config(settings: &CredentialSettings, name: &str) -> Result<Kubeconfig, Fatal> {
+async fn client_config(settings: &CredentialSettings, name: &str) -> Result<Kubeconfig, Error> {
     let CredentialSettings { kubeconfig, cert_dir, .. } = settings;
     let rotated = stored(cert_dir, CLIENT).filter(|_| settings.rotates_client);
     let why = match (Kubeconfig::read(kubeconfig), rotated) {
@@ -151,19 +172,19 @@ async fn client_config(settings: &CredentialSettings, name: &str) -> Result<Kube
         (Ok(_), None) => format!("the certificate in {} has expired", kubeconfig.display()),
         (Err(error), _) => error.to_string(),
     };
-    let Some(file) = &settings.bootstrap_kubeconfig else { return Err(Fatal(why)) };
+    let Some(file) = &settings.bootstrap_kubeconfig else { return Err(Error::File(why)) };
     let bootstrap = Kubeconfig::read(file)
-        .map_err(|error| Fatal(format!("{why}; TLS bootstrap failed too: {error}")))?;
+        .map_err(|error| Error::File(format!("{why}; TLS bootstrap failed too: {error}")))?;
     let client = Client::connect(&bootstrap)?.named("kubelet");
     let signed = loop {
-        match request_client_certificate(&client, name).await {
+        match request::client_certificate(&client, name).await {
             Ok(signed) => break signed,
             Err(error) => warn!(%error, "TLS bootstrap failed; will retry"),
         }
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tokio::time::sleep(RETRY).await;
     };
     store(cert_dir, CLIENT, &signed)?;
-    let mut tree: Value = serde_json::from_str(&bootstrap.render("default"))?;
+    let mut tree: Value = serde_json::from_str(&bootstrap.render("default")).map_err(|it| Error::File(it.to_string()))?;
     let pair = current(cert_dir, CLIENT);
     tree["users"][0]["user"] = json!({"client-certificate": pair, "client-key": pair});
     knarr_pki::write_private(kubeconfig, format!("{tree:#}\n").as_bytes())?;
@@ -171,7 +192,7 @@ async fn client_config(settings: &CredentialSettings, name: &str) -> Result<Kube
 }
 
 /// The given certificate, the one that the cluster signed, or a self-signed one.
-fn serving_certificate(settings: &CredentialSettings, name: &str) -> Result<Signed, Fatal> {
+fn serving_certificate(settings: &CredentialSettings, name: &str) -> Result<Signed, Error> {
     let dir = &settings.cert_dir;
     if let Some(signed) = stored(dir, SERVER).filter(|_| settings.rotates_serving) {
         return Ok(signed);
@@ -193,27 +214,27 @@ fn serving_files(settings: &CredentialSettings) -> (PathBuf, PathBuf) {
 }
 
 /// Writes nothing: an operator may be replacing the files.
-fn read_serving(settings: &CredentialSettings) -> Result<Signed, Fatal> {
+fn read_serving(settings: &CredentialSettings) -> Result<Signed, Error> {
     let (certificate, key) = &serving_files(settings);
     let signed = Signed { certificate: read(certificate)?, key: read(key)? };
     knarr_pki::server_config(&signed, Clients::Anyone).map_err(|error| {
-        Fatal(format!("invalid serving certificate {}: {error}", certificate.display()))
+        Error::File(format!("invalid serving certificate {}: {error}", certificate.display()))
     })?;
     Ok(signed)
 }
 
 /// Empty without `--client-ca-file`.
-fn client_ca(settings: &CredentialSettings, serving: &Signed) -> Result<String, Fatal> {
+fn client_ca(settings: &CredentialSettings, serving: &Signed) -> Result<String, Error> {
     let Some(file) = &settings.client_ca_file else { return Ok(String::new()) };
     let ca = read(file)?;
     knarr_pki::server_config(serving, Clients::MayShow(&ca))
-        .map_err(|error| Fatal(format!("invalid CA in {}: {error}", file.display())))?;
+        .map_err(|error| Error::File(format!("invalid CA in {}: {error}", file.display())))?;
     Ok(ca)
 }
 
-fn read(file: &Path) -> Result<String, Fatal> {
+fn read(file: &Path) -> Result<String, Error> {
     fs::read_to_string(file)
-        .map_err(|error| Fatal(format!("failed to read {}: {error}", file.display())))
+        .map_err(|error| Error::File(format!("failed to read {}: {error}", file.display())))
 }
 
 fn current(dir: &Path, prefix: &str) -> PathBuf {
@@ -229,7 +250,7 @@ fn stored(dir: &Path, prefix: &str) -> Option<Signed> {
 }
 
 /// Writes a dated file, and points the link of the current pair to it.
-fn store(dir: &Path, prefix: &str, Signed { certificate, key }: &Signed) -> Result<(), Fatal> {
+fn store(dir: &Path, prefix: &str, Signed { certificate, key }: &Signed) -> Result<(), Error> {
     let file = dir.join(format!("{prefix}-{}.pem", now().strftime("%Y-%m-%d-%H-%M-%S")));
     knarr_pki::write_private(&file, format!("{}\n{key}", certificate.trim_end()).as_bytes())?;
     let link = dir.join(format!("{prefix}-updated.pem"));
@@ -240,7 +261,7 @@ fn store(dir: &Path, prefix: &str, Signed { certificate, key }: &Signed) -> Resu
     unlinked
         .and_then(|()| std::os::unix::fs::symlink(&file, &link))
         .and_then(|()| fs::rename(&link, current(dir, prefix)))
-        .map_err(|error| Fatal(format!("failed to link {}: {error}", file.display())))?;
+        .map_err(|error| Error::File(format!("failed to link {}: {error}", file.display())))?;
     info!(file = %file.display(), "stored a certificate");
     Ok(())
 }
@@ -258,8 +279,6 @@ fn is_due(signed: &Signed) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use knarr_api_core::Features;
-
     use super::*;
 
     /// Writes a new self-signed pair, which is also the client CA.

@@ -7,36 +7,32 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use knarr_api_core::{Method, ObjectKey, Resource, pem};
-use knarr_apiserver_core::bootstrap::AddOn;
+use knarr_api_core::{Method, ObjectKey, pem};
 use knarr_client::{Client, PatchType};
 use knarr_kubeconfig::Kubeconfig;
 use knarr_pki::{is_signed_by, rotation, split_certificates};
 use serde_json::json;
-use tracing::{debug, info, warn};
+use tracing::debug;
 
-use crate::base::fatal::Fatal;
-use crate::base::process;
-use crate::components::cluster_info::ClusterInfo;
-use crate::components::node_identity::{Identity, file};
+use crate::{Error, Identity, NODES, file};
 
-const NODES: Resource = Resource::new("v1", "nodes");
 /// A Node's annotation during a rotation: the hashes of the CAs that it trusts.
-pub(crate) const TRUSTED: &str = "knarr.io/trusted-cas";
+pub const TRUSTED: &str = "knarr.io/trusted-cas";
 /// Likewise, the hash of the CA that signed its certificates.
-pub(crate) const ISSUER: &str = "knarr.io/issuing-ca";
+pub const ISSUER: &str = "knarr.io/issuing-ca";
 /// The longest interval between two checks.
-pub(super) const INTERVAL: Duration = Duration::from_secs(30);
-/// The hashes of the CAs that the node's cluster has had.
+pub(crate) const INTERVAL: Duration = Duration::from_secs(30);
+const INTERVAL_WHILE_BEHIND: Duration = Duration::from_secs(1);
+/// The file with the hashes of the CAs that the node's cluster has had.
 const FORMER: &str = "former-cas";
 
 /// The hash of each CA in a bundle, as join tokens have it.
-pub(crate) fn hashes(bundle: &str) -> Vec<String> {
+pub fn hashes(bundle: &str) -> Vec<String> {
     split_certificates(bundle).iter().filter_map(|ca| knarr_pki::ca_hash(ca).ok()).collect()
 }
 
 /// Whether a token's hash names the cluster that a node has joined, now or before a rotation.
-pub(crate) fn is_own_cluster(hash: &str, bundle: &str, state: &Path) -> bool {
+pub fn is_own_cluster(hash: &str, bundle: &str, state: &Path) -> bool {
     let former = fs::read_to_string(file(state, FORMER)).unwrap_or_default();
     let current = hashes(bundle);
     current.iter().map(String::as_str).chain(former.lines()).any(|it| it.eq_ignore_ascii_case(hash))
@@ -44,7 +40,7 @@ pub(crate) fn is_own_cluster(hash: &str, bundle: &str, state: &Path) -> bool {
 
 /// The certificates of a published bundle, if each is trusted already or part of a rotation. A
 /// node's CAs also authenticate the clients of its kubelet, so the ConfigMap alone is no proof.
-fn verified(bundle: &str, trusted: &str, former: &str) -> Result<String, Fatal> {
+fn verified(bundle: &str, trusted: &str, former: &str) -> Result<String, Error> {
     let (known, mut accepted) = (hashes(trusted), String::new());
     for block in pem::blocks(bundle).iter().filter(|block| block.label == pem::CERTIFICATE) {
         let ca = pem::encode(block.label, &block.der);
@@ -52,7 +48,7 @@ fn verified(bundle: &str, trusted: &str, former: &str) -> Result<String, Fatal> 
         let is_retired = former.lines().any(|line| line == hash);
         let is_previous = !is_retired && rotation::precedes(&ca, trusted);
         if !(known.contains(&hash) || is_previous || rotation::succeeds(&ca, trusted)) {
-            return Err(Fatal(format!("the CA {hash} is retired, or not from a rotation")));
+            return Err(Error::Untrusted(format!("the CA {hash} is retired, or not from a rotation")));
         }
         accepted += &ca;
     }
@@ -60,48 +56,29 @@ fn verified(bundle: &str, trusted: &str, former: &str) -> Result<String, Fatal> 
 }
 
 impl Identity {
-    /// Returns once it has requested a restart. `disabled` are the add-ons that were off at the
-    /// start; `None` for a node in a server's process, which restarts with that.
-    pub(super) async fn follow_cluster(
-        &self,
-        client: &Client,
-        disabled: Option<Vec<AddOn>>,
-        interval: Duration,
-    ) {
-        let mut reported = None;
-        loop {
-            if let Some(disabled) = &disabled
-                && let Some(cluster) = ClusterInfo::try_fetch(client).await
-            {
-                let adopted = self.adopt(client, &cluster.ca_bundle).await;
-                let failed = |error: &_| warn!(%error, "failed to adopt the cluster's CA bundle");
-                if adopted.inspect_err(failed).unwrap_or(false) || cluster.disabled != *disabled {
-                    info!("the cluster's CA bundle or add-ons have changed; restarting");
-                    return process::restart();
-                }
+    /// During a CA rotation, annotates the Node with the CAs that it trusts and its issuer, unless
+    /// that is the issuer last `reported`. Returns the longest pause before the next call.
+    pub async fn report_rotation(&self, client: &Client, reported: &mut Option<String>) -> Duration {
+        let issuer = self.issuer();
+        if self.is_rotating() && issuer != *reported {
+            let annotations = json!({TRUSTED: hashes(&self.ca).join(","), ISSUER: issuer});
+            let patch = json!({"metadata": {"annotations": annotations}});
+            let key = ObjectKey::new("", &self.name);
+            match client.patch(NODES, &key, "", PatchType::Merge, &patch).await {
+                Ok(_) => *reported = issuer,
+                Err(error) => debug!(%error, "failed to report the trusted CAs; will retry"),
             }
-            let issuer = self.issuer();
-            if self.is_rotating() && issuer != reported {
-                let annotations = json!({TRUSTED: hashes(&self.ca).join(","), ISSUER: issuer});
-                let patch = json!({"metadata": {"annotations": annotations}});
-                let key = ObjectKey::new("", &self.name);
-                match client.patch(NODES, &key, "", PatchType::Merge, &patch).await {
-                    Ok(_) => reported = issuer,
-                    Err(error) => debug!(%error, "failed to report the trusted CAs; will retry"),
-                }
-            }
-            let is_behind = self.is_rotating() && reported.as_ref() != hashes(&self.ca).first();
-            let longest = if is_behind { Duration::from_secs(1) } else { INTERVAL };
-            tokio::time::sleep(interval.min(longest)).await;
         }
+        let is_behind = self.is_rotating() && reported.as_ref() != hashes(&self.ca).first();
+        if is_behind { INTERVAL_WHILE_BEHIND } else { INTERVAL }
     }
 
-    pub(super) fn is_rotating(&self) -> bool {
+    pub(crate) fn is_rotating(&self) -> bool {
         split_certificates(&self.ca).len() > 1
     }
 
     /// Whether the stored certificates are from a CA that no longer signs.
-    pub(super) fn has_retired_issuer(&self) -> bool {
+    pub(crate) fn has_retired_issuer(&self) -> bool {
         self.is_rotating() && self.issuer().as_ref() != hashes(&self.ca).first()
     }
 
@@ -116,7 +93,7 @@ impl Identity {
 
     /// Stores another bundle for the next start, and returns whether it did. An outdated one, as
     /// after a restore, would cut the node off, so it has to verify the API server first.
-    async fn adopt(&self, client: &Client, bundle: &str) -> Result<bool, Fatal> {
+    pub async fn adopt_ca_bundle(&self, client: &Client, bundle: &str) -> Result<bool, Error> {
         if bundle.is_empty() {
             return Ok(false);
         }
@@ -127,7 +104,7 @@ impl Identity {
             return Ok(false);
         }
         let own = self.stored_client().filter(|own| is_signed_by(&own.certificate, &ca));
-        let own = own.ok_or_else(|| Fatal("it lacks the CA of this node's certificate".into()))?;
+        let own = own.ok_or_else(|| Error::Untrusted("it lacks the CA of this node's certificate".into()))?;
         let config = Kubeconfig { ca, ..self.kubeconfig(Some(&own)) };
         let probe = client.with_credentials(&config)?;
         probe.send(Method::Get, "/version", "application/json", Default::default()).await?;

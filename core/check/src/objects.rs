@@ -1,39 +1,49 @@
-//! The manifests of the network check. Their containers run [`super::probe`].
+//! The manifests of the network check. Their containers run `knarr check probe`.
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::{String, ToString};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-/// Ports of the two containers of a server.
-pub(crate) const WEB: u16 = 8080;
-pub(crate) const PEER: u16 = 8081;
+/// The port of a server's first container.
+pub const WEB: u16 = 8080;
+/// The port of its second container.
+pub const PEER: u16 = 8081;
 /// Port of the host-network servers. It is below the node ports and the ephemeral ports, where any
 /// outgoing connection of the node could hold it.
-pub(crate) const HOST: u16 = 28080;
+pub const HOST: u16 = 28080;
+/// The port of the Service.
+pub const SERVICE_PORT: u16 = 80;
 
 /// The network namespace of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Place {
+pub enum ClientNetwork {
+    /// The Pod's own.
     Pod,
+    /// The host's.
     Node,
 }
 
 /// An endpoint that clients connect to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Target {
+pub struct Target {
     /// The key under which the response is logged.
-    pub(super) key: String,
+    pub key: String,
     /// An IP address or a DNS name.
-    pub(super) host: String,
-    pub(super) port: u16,
+    pub host: String,
+    /// The TCP port.
+    pub port: u16,
     /// The request to send.
-    pub(super) page: Page,
+    pub page: Page,
     /// `host` is a cluster DNS name, which the host network cannot resolve.
-    pub(super) by_name: bool,
+    pub by_name: bool,
 }
 
 /// A request to a server Pod. Variant names are the wire format, also across releases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Page {
+pub enum Page {
     /// The client's address.
     Who,
     /// The server's own addresses.
@@ -61,10 +71,10 @@ fn pod(name: String, labels: Value, node: &str, containers: Value) -> Value {
 }
 
 /// The name of [`trial`].
-pub(crate) const TRIAL: &str = "trial";
+pub const TRIAL: &str = "trial";
 
 /// A Pod that succeeds if knarr is the image's entrypoint.
-pub(crate) fn trial(node: &str, image: &str) -> Value {
+pub fn trial(node: &str, image: &str) -> Value {
     let containers = json!([container("ask", image, [])]);
     let mut pod = pod(TRIAL.to_owned(), json!({}), node, containers);
     pod["spec"]["restartPolicy"] = "Never".into();
@@ -72,13 +82,13 @@ pub(crate) fn trial(node: &str, image: &str) -> Value {
 }
 
 /// A Pod with two server containers.
-pub(crate) fn server(number: usize, node: &str, image: &str) -> Value {
+pub fn server(number: usize, node: &str, image: &str) -> Value {
     let containers = json!([serving("web", image, WEB), serving("peer", image, PEER)]);
     pod(format!("server-{number}"), json!({"app": "web"}), node, containers)
 }
 
 /// A server Pod in the host network.
-pub(crate) fn host_server(number: usize, node: &str, image: &str) -> Value {
+pub fn host_server(number: usize, node: &str, image: &str) -> Value {
     let containers = json!([serving("web", image, HOST)]);
     let mut pod = pod(format!("host-{number}"), json!({}), node, containers);
     pod["spec"]["hostNetwork"] = true.into();
@@ -86,26 +96,26 @@ pub(crate) fn host_server(number: usize, node: &str, image: &str) -> Value {
 }
 
 /// The Service of all servers.
-pub(crate) fn service() -> Value {
+pub fn service() -> Value {
     json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"},
         "spec": {"type": "NodePort", "ipFamilyPolicy": "PreferDualStack",
             "selector": {"app": "web"},
-            "ports": [{"name": "http", "port": 80, "targetPort": WEB}]}})
+            "ports": [{"name": "http", "port": SERVICE_PORT, "targetPort": WEB}]}})
 }
 
 /// A Pod that connects to all targets and exits.
-pub(crate) fn client(
+pub fn client(
     number: usize,
     (node, image): (&str, &str),
-    place: Place,
+    place: ClientNetwork,
     targets: &[Target],
 ) -> Value {
-    let targets = targets.iter().filter(|target| place == Place::Pod || !target.by_name);
+    let targets = targets.iter().filter(|target| place == ClientNetwork::Pod || !target.by_name);
     let targets = targets.map(|target| json!(target).to_string());
     let containers = json!([container("ask", image, targets)]);
     let (name, host) = match place {
-        Place::Pod => (format!("client-{number}"), false),
-        Place::Node => (format!("hostclient-{number}"), true),
+        ClientNetwork::Pod => (format!("client-{number}"), false),
+        ClientNetwork::Node => (format!("hostclient-{number}"), true),
     };
     let mut pod = pod(name, json!({}), node, containers);
     pod["spec"]["restartPolicy"] = "Never".into();

@@ -4,28 +4,33 @@ use std::net::SocketAddr;
 
 use knarr_api_core::json::{items, text};
 use knarr_api_core::{Method, Reason, encoded};
-use knarr_client::{Client, ClientError};
 use serde_json::Value;
+
+use crate::{Client, ClientError, JSON};
 
 /// A resource that the API server serves.
 #[derive(Clone, Debug)]
-pub(crate) struct Served {
-    pub(crate) group: String,
-    pub(crate) kind: String,
-    pub(crate) plural: String,
-    pub(crate) verbs: Vec<String>,
+pub struct Served {
+    /// Empty for the core group.
+    pub group: String,
+    /// Such as `Pod`.
+    pub kind: String,
+    /// Such as `pods`.
+    pub plural: String,
+    /// The verbs that it supports.
+    pub verbs: Vec<String>,
     base: String,
     is_namespaced: bool,
 }
 
 impl Served {
     /// The path of the objects in all namespaces.
-    pub(crate) fn collection(&self) -> String {
+    pub fn collection(&self) -> String {
         format!("{}/{}", self.base, self.plural)
     }
 
     /// The path of an object. A cluster-scoped resource ignores the namespace.
-    pub(crate) fn object(&self, namespace: &str, name: &str) -> String {
+    pub fn object(&self, namespace: &str, name: &str) -> String {
         let (Self { base, plural, .. }, name) = (self, encoded(name));
         match self.is_namespaced {
             true => format!("{base}/namespaces/{}/{plural}/{name}", encoded(namespace)),
@@ -35,24 +40,23 @@ impl Served {
 }
 
 /// Sends a request with a JSON body, or none for null, and parses the response.
-pub(crate) async fn send(
+pub async fn send(
     client: &Client,
     method: Method,
     target: &str,
     content_type: &str,
     body: &Value,
 ) -> Result<Value, ClientError> {
-    let body = if body.is_null() { String::new() } else { body.to_string() };
-    let response = client.send(method, target, content_type, body.into()).await?;
-    serde_json::from_slice(&response).map_err(|error| ClientError::Unknown(error.to_string()))
+    client.json(method, target, content_type, Some(body).filter(|it| !it.is_null())).await
 }
 
-pub(crate) async fn get(client: &Client, target: &str) -> Result<Value, ClientError> {
-    send(client, Method::Get, target, "application/json", &Value::Null).await
+/// Sends a GET, and parses the response.
+pub async fn get(client: &Client, target: &str) -> Result<Value, ClientError> {
+    send(client, Method::Get, target, JSON, &Value::Null).await
 }
 
 /// The resources of an API version; none if it is not served.
-pub(crate) async fn resources(client: &Client, version: &str) -> Result<Vec<Served>, ClientError> {
+pub async fn resources(client: &Client, version: &str) -> Result<Vec<Served>, ClientError> {
     let (group, base) = match version.split_once('/') {
         Some((group, own)) => (group, format!("/apis/{}/{}", encoded(group), encoded(own))),
         None => ("", format!("/api/{}", encoded(version))),
@@ -73,7 +77,7 @@ pub(crate) async fn resources(client: &Client, version: &str) -> Result<Vec<Serv
 }
 
 /// The URLs of the running API servers. `own` is the one that the client uses.
-pub(crate) async fn servers(client: &Client, own: &str) -> Result<Vec<String>, ClientError> {
+pub async fn servers(client: &Client, own: &str) -> Result<Vec<String>, ClientError> {
     let path = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes";
     let slice = match get(client, path).await {
         // Servers on the loopback have no endpoints.

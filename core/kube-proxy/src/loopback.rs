@@ -1,0 +1,135 @@
+//! Decides which ports of Services are served on 127.0.0.1, and their targets.
+
+use alloc::borrow::ToOwned;
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+use core::net::{IpAddr, SocketAddr};
+
+use knarr_api_core::ObjectKey;
+use knarr_api_core::json::text;
+use knarr_network_api_core::reserved_ports::{self, ReservedPorts};
+use knarr_reconcile_core::Change;
+use serde_json::Value;
+
+/// The backend address for each local port.
+pub type Targets = BTreeMap<u16, SocketAddr>;
+
+/// The local ports of each Service.
+#[derive(Default)]
+pub struct Services {
+    /// Whether all Services have been listed.
+    pub synced: bool,
+    /// Each with its creation timestamp.
+    known: BTreeMap<ObjectKey, (String, Targets)>,
+    reserved: ReservedPorts,
+}
+
+impl Services {
+    /// Applies a watch event.
+    pub fn apply(&mut self, change: Change) {
+        let read = |object: &[u8]| serde_json::from_slice(object).unwrap_or_default();
+        match change {
+            Change::Restarted(_) => *self = Self::default(),
+            Change::Synced(_) => self.synced = true,
+            Change::Put(object, _) => {
+                let service: Value = read(&object);
+                if key(&service) == reserved_ports::key() {
+                    self.reserved = ReservedPorts::of_service(&service);
+                }
+                let created = text(&service, "/metadata/creationTimestamp").to_owned();
+                self.known.insert(key(&service), (created, targets(&service)));
+            }
+            Change::Deleted(object, _) => drop(self.known.remove(&key(&read(&object)))),
+        }
+    }
+
+    /// If two Services use the same port, the first by name wins.
+    pub fn targets(&self) -> Targets {
+        let all = self.known.values().rev().flat_map(|(_, targets)| targets);
+        all.map(|(port, target)| (*port, *target)).collect()
+    }
+
+    /// Whether the cluster needs a port, or the gateway has the oldest claim to it. A listener on
+    /// 127.0.0.1 would keep the gateway from binding the port on any address.
+    pub fn is_reserved(&self, port: u16) -> bool {
+        let gateway = ObjectKey::new("kube-system", "gateway");
+        let has_port = |(_, targets): &(String, Targets)| targets.contains_key(&port);
+        let is_oldest = || {
+            let claims = self.known.iter().filter(|(_, service)| has_port(service));
+            claims
+                .map(|(key, (created, _))| (created, key))
+                .min()
+                .is_some_and(|(_, key)| *key == gateway)
+        };
+        self.reserved.contains("TCP", port)
+            || self.known.get(&gateway).is_some_and(has_port) && is_oldest()
+    }
+}
+
+fn key(service: &Value) -> ObjectKey {
+    ObjectKey::new(text(service, "/metadata/namespace"), text(service, "/metadata/name"))
+}
+
+/// The node ports of a Service, plus its own ports if it is of type LoadBalancer.
+fn targets(service: &Value) -> Targets {
+    let spec = &service["spec"];
+    let ip = spec["clusterIP"].as_str().and_then(|ip| ip.parse::<IpAddr>().ok());
+    let is_open = matches!(spec["type"].as_str(), Some("NodePort" | "LoadBalancer"));
+    let Some(ip) = ip.filter(|_| is_open) else { return Targets::new() };
+    let is_balanced = spec["type"] == "LoadBalancer";
+    let ports = spec["ports"].as_array().into_iter().flatten();
+    let number = |port: &Value| port.as_u64().and_then(|port| u16::try_from(port).ok());
+    let open = ports.filter(|port| matches!(port["protocol"].as_str(), None | Some("TCP")));
+    open.flat_map(|port| {
+        let own = number(&port["port"]);
+        let at = [number(&port["nodePort"]), own.filter(|_| is_balanced)];
+        at.into_iter().flatten().filter_map(move |at| Some((at, SocketAddr::new(ip, own?))))
+    })
+    .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::format;
+    use alloc::string::ToString;
+    use alloc::vec::Vec;
+
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn gateway_keeps_its_ports_unless_another_service_is_older() {
+        let mut services = Services::default();
+        for (namespace, name, second, ports) in [
+            ("default", "older", 1, [80, 81]),
+            ("kube-system", "gateway", 2, [80, 443]),
+            ("default", "newer", 3, [443, 444]),
+        ] {
+            let created = format!("2026-01-01T00:00:0{second}Z");
+            let service = json!({
+                "metadata": {"namespace": namespace, "name": name, "creationTimestamp": created},
+                "spec": {"type": "LoadBalancer", "clusterIP": "10.43.0.9",
+                    "ports": ports.map(|port| json!({"port": port}))}});
+            services.apply(Change::Put(service.to_string().into(), 1));
+        }
+        let reserved = [80, 81, 443, 444].map(|port| services.is_reserved(port));
+        assert_eq!(reserved, [false, false, true, false]);
+    }
+
+    #[test]
+    fn only_node_port_and_load_balancer_ports_are_proxied() {
+        let service = |kind: &str| {
+            let ports = json!([{"port": 80, "nodePort": 30080},
+                {"port": 53, "nodePort": 30053, "protocol": "UDP"}]);
+            json!({"metadata": {"name": kind}, "spec": {"type": kind, "clusterIP": "10.43.0.9",
+                "ports": ports}})
+        };
+        let ports = |kind: &str| targets(&service(kind)).into_keys().collect::<Vec<_>>();
+        assert!(ports("ClusterIP").is_empty());
+        assert_eq!(ports("NodePort"), [30080]);
+        assert_eq!(ports("LoadBalancer"), [80, 30080]);
+        let to: SocketAddr = "10.43.0.9:80".parse().expect("an address");
+        assert!(targets(&service("LoadBalancer")).values().all(|target| *target == to));
+    }
+}

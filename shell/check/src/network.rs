@@ -1,0 +1,265 @@
+//! `knarr check network`: verifies the Kubernetes network model with Pods on every node.
+//!
+//! Server Pods report each client's source address, client Pods connect to every target and log the
+//! responses, and [`Findings::verdicts`] evaluates the logs. Everything runs in a temporary namespace, which
+//! is deleted however the check ends.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use knarr_api_core::json::{items, text};
+use knarr_api_core::{Method, ObjectKey, Reason, Resource};
+use knarr_check_core::objects::{self, ClientNetwork};
+pub use knarr_check_core::verdict::Findings;
+use knarr_check_core::verdict::{ClientLog, NodeInfo, TestPod, ready};
+use knarr_client::{Client, ClientError, EventType, StreamItem};
+use knarr_oci_core::cri::EMBEDDED_RUNTIME;
+use serde_json::{Value, json};
+
+const NAMESPACES: Resource = Resource::new("v1", "namespaces");
+const NODES: Resource = Resource::new("v1", "nodes");
+const PODS: Resource = Resource::new("v1", "pods");
+const SERVICES: Resource = Resource::new("v1", "services");
+const ACCOUNTS: Resource = Resource::new("v1", "serviceaccounts");
+/// Timeout for deleting the test namespace.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
+const CLEANUP_POLL: Duration = Duration::from_millis(200);
+
+/// Why the check has no result.
+#[derive(Debug)]
+pub enum CheckError {
+    /// An API request failed.
+    Api(ClientError),
+    /// A Pod failed or the time ran out; the message has the Pods' states.
+    Cluster(String),
+}
+
+impl std::error::Error for CheckError {}
+
+impl fmt::Display for CheckError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Api(error) => error.fmt(f),
+            Self::Cluster(why) => f.write_str(why),
+        }
+    }
+}
+
+impl From<ClientError> for CheckError {
+    fn from(error: ClientError) -> Self {
+        Self::Api(error)
+    }
+}
+
+fn progress(text: &str) {
+    eprintln!("{text}");
+}
+
+/// One run of the check. It reports its progress on standard error.
+pub struct Check {
+    client: Client,
+    namespace: String,
+    timeout: Duration,
+}
+
+impl Check {
+    /// `timeout` limits each wait for Pods.
+    pub fn new(client: Client, timeout: Duration) -> Self {
+        Self { client, namespace: format!("knarr-check-{:x}", std::process::id()), timeout }
+    }
+
+    /// Runs the Pods with `image` if its entrypoint is knarr, and otherwise with `own_image`, which
+    /// each node builds from its binary. The caller must then call [`Check::clean_up`].
+    pub async fn run(&self, image: Option<String>, own_image: &str) -> Result<Findings, CheckError> {
+        let list = self.client.list(NODES, "", "").await?;
+        let nodes: Vec<NodeInfo> = items(&list, "/items").map(NodeInfo::read).collect();
+        let mut findings = Findings { nodes, ..Findings::default() };
+        self.create_namespace().await?;
+        let image = match image {
+            Some(image) if self.runs_knarr(&image, &findings).await? => image,
+            _ => {
+ warn_of_external_runtimes(&list, own_image);
+ own_image.to_owned()
+}
+        };
+        progress(&format!(
+            "{} nodes, image {image}, namespace {}",
+            findings.nodes.len(),
+            self.namespace
+        ));
+        self.start_servers(&image, &mut findings).await?;
+        self.run_clients(&image, &mut findings).await?;
+        Ok(findings)
+    }
+
+    /// Creates the namespace and waits for its default ServiceAccount.
+    async fn create_namespace(&self) -> Result<(), CheckError> {
+        let object = json!({"apiVersion": "v1", "kind": "Namespace",
+            "metadata": {"name": self.namespace}});
+        self.client.create(NAMESPACES, "", &object).await?;
+        let exists = |all: &BTreeMap<String, Value>| Ok(all.contains_key("default"));
+        self.wait_for(ACCOUNTS, "the default ServiceAccount", exists).await.map(drop)
+    }
+
+    /// Whether knarr is an image's entrypoint. Scripts for the first release pass a busybox.
+    async fn runs_knarr(&self, image: &str, findings: &Findings) -> Result<bool, CheckError> {
+        let Some(node) = findings.ready_nodes().next() else { return Ok(true) };
+        self.create(PODS, &objects::trial(&node.name, image)).await?;
+        let phase = |pods: &BTreeMap<String, Value>| {
+            pods.values().next().map(|pod| pod["status"]["phase"].clone()).unwrap_or_default()
+        };
+        let has_ended = |pods: &_| Ok(phase(pods) == "Succeeded" || phase(pods) == "Failed");
+        let runs = phase(&self.wait_for(PODS, "--image to run", has_ended).await?) == "Succeeded";
+        let path = format!("/api/v1/namespaces/{}/pods/{}", self.namespace, objects::TRIAL);
+        // It has no grace period, so it is gone at once.
+        self.client.send(Method::Delete, &path, "application/json", Default::default()).await?;
+        if !runs {
+            progress(&format!("the entrypoint of {image} is not knarr: using the default image"));
+        }
+        Ok(runs)
+    }
+
+    /// Starts the server Pods, which report each client's source address.
+    async fn start_servers(&self, image: &str, findings: &mut Findings) -> Result<(), CheckError> {
+        progress("starting server Pods on every node …");
+        let nodes: Vec<&NodeInfo> = findings.ready_nodes().collect();
+        for (number, node) in nodes.iter().enumerate() {
+            self.create(PODS, &objects::server(number, &node.name, image)).await?;
+            self.create(PODS, &objects::host_server(number, &node.name, image)).await?;
+        }
+        let service = self.create(SERVICES, &objects::service()).await?;
+        let wanted = 2 * nodes.len();
+        let pods = self.wait_for(PODS, "the Pods to be ready", |pods| all_pods_satisfy(pods, wanted, ready));
+        for pod in pods.await?.values() {
+            match pod.pointer("/spec/hostNetwork") {
+                Some(Value::Bool(true)) => {}
+                _ => findings.servers.push(TestPod::read(pod)),
+            }
+        }
+        let ips = service.pointer("/spec/clusterIPs").and_then(Value::as_array);
+        let ips = ips.into_iter().flatten().filter_map(Value::as_str);
+        findings.services = ips.map(str::to_owned).collect();
+        let port = service.pointer("/spec/ports/0/nodePort").and_then(Value::as_u64);
+        findings.node_port = port.and_then(|port| port.try_into().ok()).unwrap_or_default();
+        Ok(())
+    }
+
+    /// Runs the client Pods, which connect to every target.
+    async fn run_clients(&self, image: &str, findings: &mut Findings) -> Result<(), CheckError> {
+        progress("testing connections from Pods and from the host network of every node …");
+        let targets = findings.targets();
+        let nodes: Vec<String> = findings.ready_nodes().map(|node| node.name.clone()).collect();
+        for (number, node) in nodes.iter().enumerate() {
+            for place in [ClientNetwork::Pod, ClientNetwork::Node] {
+                let pod = objects::client(number, (node, image), place, &targets);
+                self.create(PODS, &pod).await?;
+            }
+        }
+        let wanted = 2 * nodes.len();
+        let pods = self.wait_for(PODS, "the client Pods to finish", |pods| {
+            let clients = pods.iter().filter(|(name, _)| name.contains("client"));
+            let clients = clients.map(|(name, pod)| (name.clone(), pod.clone())).collect();
+            all_pods_satisfy(&clients, wanted, |pod| text(pod, "/status/phase") == "Succeeded")
+        });
+        for (name, pod) in pods.await?.iter().filter(|(name, _)| name.contains("client")) {
+            let path = PODS.object_path(&ObjectKey::new(&self.namespace, name), "log");
+            let log = self.client.send(Method::Get, &path, "", Default::default()).await?;
+            let seen = ClientLog::read(&String::from_utf8_lossy(&log));
+            findings.clients.push((TestPod::read(pod), seen));
+        }
+        Ok(())
+    }
+
+    async fn create(&self, resource: Resource, object: &Value) -> Result<Value, CheckError> {
+        Ok(self.client.create(resource, &self.namespace, object).await?)
+    }
+
+    /// Watches the namespace's objects until `wanted` accepts them.
+    async fn wait_for(
+        &self,
+        resource: Resource,
+        what: &str,
+        wanted: impl Fn(&BTreeMap<String, Value>) -> Result<bool, CheckError>,
+    ) -> Result<BTreeMap<String, Value>, CheckError> {
+        let mut all = BTreeMap::new();
+        let follow = async {
+            loop {
+                all.clear();
+                let mut watch = self.client.watch(resource, &self.namespace, "").await?;
+                while let Ok(item) = watch.next().await {
+                    let StreamItem::Event { event, object, .. } = item else { continue };
+                    let object: Value = serde_json::from_slice(&object).unwrap_or_default();
+                    let name = text(&object, "/metadata/name").to_owned();
+                    match event {
+                        EventType::Deleted => drop(all.remove(&name)),
+                        _ => drop(all.insert(name, object)),
+                    }
+                    if wanted(&all)? {
+                        return Ok::<(), CheckError>(());
+                    }
+                }
+            }
+        };
+        match tokio::time::timeout(self.timeout, follow).await {
+            Ok(result) => result?,
+            Err(_) => return Err(CheckError::Cluster(format!("timed out waiting for {what}: {}", states(&all)))),
+        }
+        Ok(all)
+    }
+
+    /// Removes the namespace and waits until all of it is gone.
+    pub async fn clean_up(&self) -> Result<(), CheckError> {
+        progress("deleting the test namespace …");
+        let key = ObjectKey::new("", &self.namespace);
+        let gone = async {
+            loop {
+                match self.client.delete(NAMESPACES, &key, &json!({})).await {
+                    Err(error) if error.is(Reason::NotFound) => return Ok(()),
+                    Err(error) if !error.is(Reason::Conflict) => return Err(error.into()),
+                    _ => tokio::time::sleep(CLEANUP_POLL).await,
+                }
+            }
+        };
+        let late =
+            || CheckError::Cluster(format!("timed out waiting for namespace {} to be deleted", self.namespace));
+        tokio::time::timeout(CLEANUP_TIMEOUT, gone).await.unwrap_or_else(|_| Err(late()))
+    }
+}
+
+/// Whether `wanted` Pods exist and satisfy `condition`. A failed Pod is an error, as it never will.
+fn all_pods_satisfy(
+    pods: &BTreeMap<String, Value>,
+    wanted: usize,
+    condition: impl Fn(&Value) -> bool,
+) -> Result<bool, CheckError> {
+    if let Some(pod) = pods.values().find(|pod| text(pod, "/status/phase") == "Failed") {
+        let name = text(pod, "/metadata/name");
+        return Err(CheckError::Cluster(format!("Pod {name} failed: {}", text(pod, "/status/message"))));
+    }
+    Ok(pods.len() == wanted && pods.values().all(condition))
+}
+
+/// A one-line summary of the Pods' states.
+fn states(all: &BTreeMap<String, Value>) -> String {
+    let state = |(name, pod): (&String, &Value)| {
+        let waiting = pod.pointer("/status/containerStatuses/0/state/waiting/reason");
+        let phase = text(pod, "/status/phase");
+        format!("{name} {}", waiting.and_then(Value::as_str).unwrap_or(phase))
+    };
+    all.iter().map(state).collect::<Vec<_>>().join(", ")
+}
+
+/// Warns of nodes with an external runtime, which cannot build `image` from their binary.
+fn warn_of_external_runtimes(nodes: &Value, image: &str) {
+    for node in items(nodes, "/items") {
+        let runtime = text(node, "/status/nodeInfo/containerRuntimeVersion");
+        if ready(node) && !runtime.starts_with(EMBEDDED_RUNTIME) {
+            progress(&format!(
+                "node {} runs {runtime}: import the image exists first, from the archive written \
+                 by `knarr images pull {image} && knarr images export {image} FILE`",
+                text(node, "/metadata/name")
+            ));
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! Binds a Node's name to the key of one machine.
+
+use knarr_api_core::{ObjectKey, Reason, Status, node_key};
+use knarr_client::{Client, ClientError, PatchType};
+use serde_json::json;
+
+use crate::NODES;
+
+/// Whether a request failed because the Node is bound to another machine.
+pub fn is_name_taken(error: &ClientError, node: &str) -> bool {
+    matches!(error, ClientError::Refused(it) if it.message.ends_with(&node_key::name_taken(node)))
+}
+
+/// Records the machine's key on an existing Node, unless that is bound to another machine.
+pub async fn claim_name(client: &Client, name: &str, key: &str) -> Result<(), ClientError> {
+    let object = ObjectKey::new("", name);
+    loop {
+        let node = client.get(NODES, &object).await?;
+        if node_key::is_bound_to_other(&node, key) {
+            let status = Status::new(Reason::Forbidden, node_key::name_taken(name));
+            return Err(ClientError::Refused(status));
+        }
+        if node_key::recorded(&node) == Some(key) {
+            return Ok(());
+        }
+        let patch = json!({"metadata": {"annotations": {node_key::ANNOTATION: key},
+            "resourceVersion": node["metadata"]["resourceVersion"]}});
+        match client.patch(NODES, &object, "", PatchType::Merge, &patch).await {
+            Err(error) if error.is(Reason::Conflict) => {}
+            result => return result.map(drop),
+        }
+    }
+}
