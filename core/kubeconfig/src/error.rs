@@ -4,7 +4,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
 
-/// A configuration error. The texts are upstream's, and never quote a secret.
+/// A configuration error, which no retry resolves. The texts are upstream's, and never quote a
+/// secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
     /// No file, flag or Pod environment names a server.
@@ -30,6 +31,36 @@ impl fmt::Display for Error {
             Self::Invalid(problems) => write!(f, "invalid configuration: {}", aggregate(problems)),
             Self::Other(text) => f.write_str(text),
         }
+    }
+}
+
+/// Why a request has no credentials. Only [`CredentialError::Failed`] is worth a retry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CredentialError {
+    /// The plugin cannot run as configured: it is missing, not allowed, or needs a terminal.
+    Config(String),
+    /// The plugin ran and failed, as when its identity provider is unreachable.
+    Failed(String),
+    /// The plugin's output, the token or the certificate is malformed.
+    Invalid(String),
+}
+
+impl CredentialError {
+    /// Prefixes the message with the operation that failed.
+    #[must_use]
+    pub fn context(mut self, operation: &str) -> Self {
+        let (Self::Config(why) | Self::Failed(why) | Self::Invalid(why)) = &mut self;
+        *why = alloc::format!("{operation}: {why}");
+        self
+    }
+}
+
+impl core::error::Error for CredentialError {}
+
+impl fmt::Display for CredentialError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self::Config(why) | Self::Failed(why) | Self::Invalid(why)) = self;
+        f.write_str(why)
     }
 }
 

@@ -9,6 +9,7 @@ use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use crate::codec::Node;
+use crate::error::CredentialError;
 use crate::host::{Host, find_program};
 use crate::model::{Cluster, Exec};
 use crate::path;
@@ -76,10 +77,10 @@ impl Plugin {
     }
 
     /// The path of the program, if the policy allows it. The caller must run exactly this path.
-    pub fn program(&self, host: &dyn Host) -> Result<String, String> {
+    pub fn program(&self, host: &dyn Host) -> Result<String, CredentialError> {
         let command = &self.exec.command;
         let found = find_program(host, command);
-        self.policy.check(host, command, found.as_deref())?;
+        self.policy.check(host, command, found.as_deref()).map_err(CredentialError::Config)?;
         // Running a path that is not executable reports the reason.
         let program = found.or_else(|| command.contains('/').then(|| command.clone()));
         program.ok_or_else(|| {
@@ -87,12 +88,13 @@ impl Plugin {
                 "" => String::new(),
                 hint => format!("\n\n{}", without_escapes(hint)),
             };
-            format!("exec: executable {command} not found{NOT_INSTALLED}{hint}")
+            let why = format!("exec: executable {command} not found{NOT_INSTALLED}{hint}");
+CredentialError::Config(why)
         })
     }
 
     /// Whether the plugin gets standard input.
-    pub fn is_interactive(&self, stdin: Stdin) -> Result<bool, String> {
+    pub fn is_interactive(&self, stdin: Stdin) -> Result<bool, CredentialError> {
         let why = match (self.exec.interactive_mode.as_str(), stdin, &self.stdin_in_use) {
             ("Never", ..) => return Ok(false),
             (_, Stdin::Terminal, None) => return Ok(true),
@@ -100,11 +102,11 @@ impl Plugin {
             ("Always", _, Some(why)) => format!("standard input is unavailable: {why}"),
             _ => return Ok(false),
         };
-        Err(format!("exec plugin cannot support interactive mode: {why}"))
+        Err(CredentialError::Config(format!("exec plugin cannot support interactive mode: {why}")))
     }
 
     /// The value of [`EXEC_INFO`].
-    pub fn request(&self, stdin: Stdin) -> Result<String, String> {
+    pub fn request(&self, stdin: Stdin) -> Result<String, CredentialError> {
         let mut spec = json!({"interactive": self.is_interactive(stdin)?});
         if let Some(cluster) = &self.cluster {
             spec["cluster"] = cluster.clone();
@@ -114,13 +116,17 @@ impl Plugin {
     }
 
     /// The error for an exit code other than 0; `None` stands for a signal.
-    pub fn failure(&self, code: Option<i32>) -> String {
+    pub fn failure(&self, code: Option<i32>) -> CredentialError {
         let (command, code) = (&self.exec.command, code.unwrap_or(-1));
-        format!("exec: executable {command} failed with exit code {code}")
+        CredentialError::Failed(format!("exec: executable {command} failed with exit code {code}"))
     }
 
     /// Parses the plugin's standard output.
-    pub fn response(&self, stdout: &[u8]) -> Result<Credential, String> {
+    pub fn response(&self, stdout: &[u8]) -> Result<Credential, CredentialError> {
+        self.decode(stdout).map_err(CredentialError::Invalid)
+    }
+
+    fn decode(&self, stdout: &[u8]) -> Result<Credential, String> {
         let decoding = |why: String| format!("decoding stdout: {why}");
         let tree = knarr_yaml_core::to_json(stdout).map_err(|error| decoding(error.to_string()))?;
         if !tree.is_object() && !tree.is_null() {

@@ -8,6 +8,7 @@ use knarr_yaml_core::{decode_text, to_json};
 use serde_json::Value;
 
 use crate::codec::Node;
+use crate::error::Error;
 use crate::host::{FileError, Host};
 use crate::policy::PluginPolicy;
 
@@ -59,15 +60,16 @@ pub enum Location {
 
 impl Location {
     /// `--kuberc` unless it is empty, then `KUBERC`, then the default.
-    pub fn find(host: &dyn Host, flag: &str) -> Result<Self, String> {
+    pub fn find(host: &dyn Host, flag: &str) -> Result<Self, Error> {
         if host.variable("KUBECTL_KUBERC").is_some_and(|it| it.eq_ignore_ascii_case("false")) {
             return Ok(Self::Off);
         }
         match (host.variable("KUBERC").as_deref(), flag) {
             (Some("off"), "") => Ok(Self::Off),
-            (Some("off"), _) => Err("disabling kuberc via KUBERC=off and passing kuberc flag are \
-                                     mutually exclusive"
-                .to_string()),
+            (Some("off"), _) => Err(Error::Other(
+                "disabling kuberc via KUBERC=off and passing kuberc flag are mutually exclusive"
+                    .to_string(),
+            )),
             (None, "") => Ok(Self::Default(host.kube_file("kuberc"))),
             (Some(file), "") | (_, file) => Ok(Self::Explicit(file.to_string())),
         }
@@ -79,7 +81,7 @@ impl Kuberc {
     ///
     /// A default file that cannot be decoded is only a warning, as upstream. Unlike upstream, it
     /// then denies all credential plugins if it mentions them or cannot be read.
-    pub fn load(host: &dyn Host, flag: &str) -> Result<Self, String> {
+    pub fn load(host: &dyn Host, flag: &str) -> Result<Self, Error> {
         let location = Location::find(host, flag).map_err(|why| format!("kuberc error {why}"))?;
         let (Location::Explicit(file) | Location::Default(file)) = &location else {
             return Ok(Self::default());
@@ -95,7 +97,7 @@ impl Kuberc {
         let text = text.map_err(|error| error.reading(file));
         match text.and_then(|text| first_document(file, &text)) {
             Ok(document) => document.validate(),
-            Err(why) if is_explicit => Err(format!("kuberc error kuberc: {why}")),
+            Err(why) if is_explicit => Err(format!("kuberc error kuberc: {why}").into()),
             Err(why) => Ok(Self {
                 policy: if has_policy { PluginPolicy::DenyAll } else { PluginPolicy::AllowAll },
                 warnings: alloc::vec![format!("kuberc: no preferences loaded from {file}: {why}")],
@@ -114,15 +116,15 @@ struct Document {
 }
 
 impl Document {
-    fn validate(mut self) -> Result<Kuberc, String> {
+    fn validate(mut self) -> Result<Kuberc, Error> {
         let Kuberc { aliases, defaults, .. } = &self.kuberc;
         for (index, alias) in aliases.iter().enumerate() {
             if alias.name.is_empty() || !alias.name.bytes().all(|c| c.is_ascii_alphabetic()) {
-                return Err("invalid alias name, can only include alphabetical characters".into());
+                return Err("invalid alias name, can only include alphabetical characters".to_string().into());
             }
             check_options(&alias.target)?;
             if aliases[..index].iter().any(|earlier| earlier.name == alias.name) {
-                return Err(format!("duplicate alias name {}", alias.name));
+                return Err(format!("duplicate alias name {}", alias.name).into());
             }
         }
         defaults.iter().try_for_each(check_options)?;

@@ -32,7 +32,7 @@ pub use client_config::{
     AuthOptions, ClientConfig, Impersonation, TransportOptions, in_cluster, resolve,
 };
 pub use codec::{Record, Slot, decode_base64};
-pub use error::Error;
+pub use error::{CredentialError, Error};
 pub use exec::{Credential, EXEC_INFO, Plugin, Stdin};
 pub use host::{FileError, FileKind, Host, MemoryHost};
 pub use lenient::load_leniently;

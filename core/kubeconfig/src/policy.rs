@@ -4,6 +4,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use crate::error::Error;
 use crate::host::{FileError, Host, find_program};
 use crate::path;
 
@@ -21,25 +22,23 @@ pub enum PluginPolicy {
 
 impl PluginPolicy {
     /// Validates `credentialPluginPolicy` and `credentialPluginAllowlist`.
-    pub fn new(policy: &str, allowlist: Option<&[String]>) -> Result<Self, String> {
+    pub fn new(policy: &str, allowlist: Option<&[String]>) -> Result<Self, Error> {
         let problem = "credential plugin policy set to \"Allowlist\", but allowlist is";
-        match (policy, allowlist) {
-            ("" | "AllowAll", None) => Ok(Self::AllowAll),
-            ("DenyAll", None) => Ok(Self::DenyAll),
-            ("" | "AllowAll" | "DenyAll", Some(_)) => Err(format!(
+        Err(Error::Other(match (policy, allowlist) {
+            ("" | "AllowAll", None) => return Ok(Self::AllowAll),
+            ("DenyAll", None) => return Ok(Self::DenyAll),
+            ("" | "AllowAll" | "DenyAll", Some(_)) => format!(
                 "misconfigured credential plugin allowlist: plugin policy is {policy:?} but \
                  allowlist is non-nil"
-            )),
-            ("Allowlist", None) => Err(format!("{problem} unspecified")),
-            ("Allowlist", Some([])) => {
-                Err(format!("{problem} empty; use \"DenyAll\" policy instead"))
-            }
+            ),
+            ("Allowlist", None) => format!("{problem} unspecified"),
+            ("Allowlist", Some([])) => format!("{problem} empty; use \"DenyAll\" policy instead"),
             ("Allowlist", Some(commands)) => {
                 commands.iter().enumerate().try_for_each(check_entry)?;
-                Ok(Self::Allowlist(commands.to_vec()))
+                return Ok(Self::Allowlist(commands.to_vec()));
             }
-            _ => Err(format!("unknown plugin policy: {policy:?}")),
-        }
+            _ => format!("unknown plugin policy: {policy:?}"),
+        }))
     }
 
     /// Checks a command, which resolves to the program `found`. Symlinks are not followed.

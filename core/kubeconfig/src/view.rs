@@ -6,6 +6,7 @@ use alloc::vec::Vec;
 
 use serde_json::Value;
 
+use crate::error::Error;
 use crate::host::Host;
 use crate::loader::base_dir;
 use crate::model::Config;
@@ -13,18 +14,18 @@ use crate::path;
 
 impl Config {
     /// Removes all entries that the current context does not use.
-    pub fn minify(&mut self) -> Result<(), String> {
+    pub fn minify(&mut self) -> Result<(), Error> {
         let current = &self.current_context;
         if current.is_empty() {
-            return Err("current-context must exist in order to minify".to_string());
+            return Err("current-context must exist in order to minify".to_string().into());
         }
         let context = self.contexts.get(current).cloned();
         let context = context.ok_or_else(|| format!("cannot locate context {current}"))?;
         if !context.cluster.is_empty() && !self.clusters.contains_key(&context.cluster) {
-            return Err(format!("cannot locate cluster {}", context.cluster));
+            return Err(format!("cannot locate cluster {}", context.cluster).into());
         }
         if !context.user.is_empty() && !self.users.contains_key(&context.user) {
-            return Err(format!("cannot locate user {}", context.user));
+            return Err(format!("cannot locate user {}", context.user).into());
         }
         self.contexts.retain(|name, _| name == current);
         self.clusters.retain(|name, _| !name.is_empty() && *name == context.cluster);
@@ -33,7 +34,7 @@ impl Config {
     }
 
     /// Embeds the certificates and keys that entries name by path.
-    pub fn flatten(&mut self, host: &dyn Host) -> Result<(), String> {
+    pub fn flatten(&mut self, host: &dyn Host) -> Result<(), Error> {
         for user in self.users.values_mut() {
             let dir = base_dir(host, &user.origin);
             embed(host, &dir, &mut user.client_certificate, &mut user.client_certificate_data)?;

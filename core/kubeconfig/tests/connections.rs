@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use knarr_kubeconfig_core::kuberc::Kuberc;
-use knarr_kubeconfig_core::{Error, Host, MemoryHost, Overrides, Plugin, Sources, Stdin, resolve};
+use knarr_kubeconfig_core::{CredentialError, Error, Host, MemoryHost, Overrides, Plugin, Sources, Stdin, resolve};
 
 #[test]
 fn connection_settings_match_upstream() {
@@ -92,7 +92,7 @@ fn connect(host: &MemoryHost, flags: &str) -> Result<String, String> {
 }
 
 /// Each plugin of the script echoes one quoted word.
-fn run(host: &MemoryHost, plugin: &Plugin) -> Result<Option<String>, String> {
+fn run(host: &MemoryHost, plugin: &Plugin) -> Result<Option<String>, CredentialError> {
     plugin.request(Stdin::Other)?;
     let program = host.read(&plugin.program(host)?).unwrap();
     let stdout = program.split(|byte| *byte == b'\'').nth(1).unwrap();

@@ -20,12 +20,12 @@ use knarr_pki::PkiError;
 use knarr_sync::lock;
 use tokio::sync::watch;
 
-use crate::http_options;
+use crate::{ClientError, Method, http_options};
 
-/// When a silent server counts as gone.
+/// The timeouts that detect an unreachable server.
 pub(crate) struct Timeouts {
     pub(crate) connect: Duration,
-    /// A connection that is quiet for so long is pinged.
+    /// The time without a frame after which the server is pinged.
     pub(crate) read_idle: Duration,
     pub(crate) ping: Duration,
 }
@@ -36,6 +36,26 @@ pub(crate) enum SendError {
     NotSent(String),
     /// The server may have received it.
     Interrupted(String),
+    /// The client gave up: the request is invalid, has no credentials, or ran out of time.
+    Aborted(String),
+}
+
+impl SendError {
+    /// Whether the request may be repeated on another server.
+    pub(crate) fn allows_failover(&self, method: Method) -> bool {
+        match self {
+            Self::NotSent(_) => true,
+            Self::Interrupted(_) => method == Method::Get,
+            Self::Aborted(_) => false,
+        }
+    }
+}
+
+impl From<SendError> for ClientError {
+    fn from(error: SendError) -> Self {
+        let (SendError::NotSent(why) | SendError::Interrupted(why) | SendError::Aborted(why)) = error;
+        Self::Unknown(why)
+    }
 }
 
 #[derive(Clone)]
@@ -75,7 +95,7 @@ impl Connection {
     ) -> Result<Response<Incoming>, SendError> {
         let mut may_redial = true;
         loop {
-            let mut sender = match self.sender(url).await.map_err(SendError::NotSent)? {
+            let mut sender = match self.sender(url).await? {
                 Sender::Http2(sender) => sender,
                 Sender::Http1(pool) => {
                     return pool.request(request).await.map_err(|error| match error.is_connect() {
@@ -97,11 +117,11 @@ impl Connection {
         }
     }
 
-    async fn sender(&self, url: &str) -> Result<Sender, String> {
+    async fn sender(&self, url: &str) -> Result<Sender, SendError> {
         let mut dial = self.current_dial(url);
         let outcome = dial.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
         let outcome = outcome.unwrap_or_else(|| Err("the runtime is shutting down".to_owned()));
-        outcome.map_err(|error| format!("failed to connect: {error}"))
+        outcome.map_err(|error| SendError::NotSent(format!("failed to connect: {error}")))
     }
 
     /// The dial that is in progress or whose connection is open; otherwise a new one.

@@ -25,20 +25,20 @@ const PLUGIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// For the only server: upstream's `HTTP2_READ_IDLE_TIMEOUT_SECONDS` and
 /// `HTTP2_PING_TIMEOUT_SECONDS`.
-const ONLY: Timeouts = Timeouts {
+const SINGLE_SERVER: Timeouts = Timeouts {
     connect: Duration::from_secs(10),
     read_idle: Duration::from_secs(30),
     ping: Duration::from_secs(15),
 };
 /// For one of several servers: short enough to fail over well before node and controller leases
 /// expire.
-const SEVERAL: Timeouts = Timeouts {
+const MULTIPLE_SERVERS: Timeouts = Timeouts {
     connect: Duration::from_secs(2),
     read_idle: Duration::from_secs(2),
     ping: Duration::from_secs(3),
 };
 /// The response timeout: the server's request timeout plus a margin for the network.
-const ANSWER: Duration = Duration::from_secs(65);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(65);
 
 #[derive(Clone, Copy)]
 struct Headers<'a> {
@@ -77,9 +77,9 @@ impl Connections {
         options: &TransportOptions,
     ) -> Result<Self, PkiError> {
         Ok(Self {
-            only: Connection::new(tls, options, &ONLY)?,
-            several: Connection::new(tls, options, &SEVERAL)?,
-            timeout: options.timeout.unwrap_or(ANSWER),
+            only: Connection::new(tls, options, &SINGLE_SERVER)?,
+            several: Connection::new(tls, options, &MULTIPLE_SERVERS)?,
+            timeout: options.timeout.unwrap_or(RESPONSE_TIMEOUT),
         })
     }
 }
@@ -102,16 +102,16 @@ impl Remote {
         headers: Headers<'_>,
         body: Bytes,
     ) -> Result<(http::Response<Incoming>, Current), ClientError> {
-        let mut asked = 1;
+        let mut attempts = 1;
         loop {
             let (server, began) = (self.servers.current(), std::time::Instant::now());
-            let answer = self.ask(&server, method, target, headers, body.clone()).await;
+            let answer = self.send_to(&server, method, target, headers, body.clone()).await;
             let code = answer.as_ref().ok().map(|answer| answer.status().as_u16());
             crate::metrics::record(&server.url, method, code, began);
             let is_unavailable =
                 |it: &http::Response<_>| it.status() == StatusCode::SERVICE_UNAVAILABLE;
             // A 503 to a read may come from an aggregated API, and then a failover does not help.
-            let is_in_doubt = server.among > 1 && answer.as_ref().is_ok_and(is_unavailable);
+            let is_in_doubt = server.server_count > 1 && answer.as_ref().is_ok_and(is_unavailable);
             if answer.is_err()
                 || is_in_doubt && (method != Method::Get || !self.is_ready(&server).await)
             {
@@ -119,28 +119,27 @@ impl Remote {
             }
             match answer {
                 Ok(answer) => return Ok((answer, server)),
-                // The request was not sent, or is safe to repeat.
-                Err((_, true)) if asked < server.among => asked += 1,
-                Err((error, _)) => return Err(error),
+                Err(error) if error.allows_failover(method) && attempts < server.server_count => attempts += 1,
+                Err(error) => return Err(error.into()),
             }
         }
     }
 
     async fn is_ready(&self, server: &Current) -> bool {
-        let answer = self.ask(server, Method::Get, "/readyz", Headers::DEFAULT, Bytes::new()).await;
+        let answer = self.send_to(server, Method::Get, "/readyz", Headers::DEFAULT, Bytes::new()).await;
         answer.is_ok_and(|answer| answer.status().is_success())
     }
 
-    /// Sends a request to one server. An error includes whether it may be retried on another.
-    async fn ask(
+    /// Sends a request to one server.
+    async fn send_to(
         &self,
         server: &Current,
         method: Method,
         target: &str,
         Headers { accept, content_type, agent }: Headers<'_>,
         body: Bytes,
-    ) -> Result<http::Response<Incoming>, (ClientError, bool)> {
-        let unknown = |why: &dyn std::fmt::Display| (ClientError::Unknown(why.to_string()), false);
+    ) -> Result<http::Response<Incoming>, SendError> {
+        let aborted = |why: &dyn std::fmt::Display| SendError::Aborted(why.to_string());
         let session = lock(&self.session).clone();
         let mut request = http::Request::builder()
             .method(http_method(method))
@@ -149,22 +148,19 @@ impl Remote {
             .header(USER_AGENT, agent)
             .header(CONTENT_TYPE, content_type)
             .body(Full::new(body))
-            .map_err(|error| unknown(&error))?;
+            .map_err(|error| aborted(&error))?;
         let authorized =
             tokio::time::timeout(PLUGIN_TIMEOUT, session.authorize(request.headers_mut()));
         let authorized =
-            authorized.await.map_err(|_| unknown(&"the credential plugin timed out"))?;
-        let (connections, credentials) = authorized.map_err(|why| unknown(&why))?;
-        let connection = if server.among > 1 { &connections.several } else { &connections.only };
+            authorized.await.map_err(|_| aborted(&"the credential plugin timed out"))?;
+        let (connections, credentials) = authorized.map_err(|why| aborted(&why))?;
+        let connection = if server.server_count > 1 { &connections.several } else { &connections.only };
         let sent = tokio::time::timeout(connections.timeout, connection.send(&server.url, request));
-        let answer = sent.await.map_err(|_| unknown(&"request timed out"))?;
+        let answer = sent.await.map_err(|_| aborted(&"request timed out"))?;
         if answer.as_ref().is_ok_and(|answer| answer.status() == StatusCode::UNAUTHORIZED) {
             credentials.reject();
         }
-        answer.map_err(|error| match error {
-            SendError::NotSent(why) => (ClientError::Unknown(why), true),
-            SendError::Interrupted(why) => (ClientError::Unknown(why), method == Method::Get),
-        })
+        answer
     }
 
     /// Sends a request with its `Content-Type` and `User-Agent`; the code and the whole body of the
@@ -180,7 +176,7 @@ impl Remote {
         let (response, _) = self.request(method, target, headers, body).await?;
         let code = response.status().as_u16();
         let unknown = |why: String| ClientError::Unknown(why);
-        let body = tokio::time::timeout(ANSWER, response.into_body().collect()).await;
+        let body = tokio::time::timeout(RESPONSE_TIMEOUT, response.into_body().collect()).await;
         let body = body.map_err(|_| unknown("incomplete response".to_owned()))?;
         Ok((code, body.map_err(|error| unknown(error.to_string()))?.to_bytes()))
     }

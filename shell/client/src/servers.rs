@@ -12,7 +12,7 @@ pub(crate) struct Current {
     servers: Servers,
     pub(crate) url: String,
     /// The number of servers when it was chosen.
-    pub(crate) among: usize,
+    pub(crate) server_count: usize,
 }
 
 fn parse(urls: &str) -> Vec<String> {
@@ -37,7 +37,7 @@ impl Servers {
 
     pub(crate) fn current(&self) -> Current {
         let known = self.0.borrow();
-        Current { servers: self.clone(), url: known[0].clone(), among: known.len() }
+        Current { servers: self.clone(), url: known[0].clone(), server_count: known.len() }
     }
 }
 
@@ -54,7 +54,7 @@ impl Current {
     /// Completes when a list of one server gains others.
     pub(crate) async fn gets_alternatives(&self) {
         let mut known = self.servers.0.subscribe();
-        known.wait_for(|known| self.among == 1 && known.len() > 1).await.ok();
+        known.wait_for(|known| self.server_count == 1 && known.len() > 1).await.ok();
     }
 }
 

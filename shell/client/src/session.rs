@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderName, HeaderValue};
-use knarr_kubeconfig::{Authenticator, Credentials, Kubeconfig};
+use knarr_kubeconfig::{Authenticator, CredentialError, Credentials, Kubeconfig};
 use knarr_pki::{PkiError, Signed};
 use knarr_sync::lock;
 
@@ -60,10 +60,10 @@ impl<T> Session<T> {
     pub async fn authorize(
         &self,
         headers: &mut HeaderMap,
-    ) -> Result<(Arc<T>, Arc<Credentials>), String> {
+    ) -> Result<(Arc<T>, Arc<Credentials>), CredentialError> {
         let credentials = self.authenticator.current().await?;
         if let Some(text) = &credentials.authorization {
-            let invalid = |_| "the token is not a valid header value".to_owned();
+            let invalid = |_| CredentialError::Invalid("the token is not a valid header value".to_owned());
             headers.insert(AUTHORIZATION, HeaderValue::from_str(text).map_err(invalid)?);
         }
         for (name, value) in &self.impersonation {
@@ -72,14 +72,14 @@ impl<T> Session<T> {
         Ok((self.connections(credentials.client.as_ref())?, credentials))
     }
 
-    fn connections(&self, client: Option<&Signed>) -> Result<Arc<T>, String> {
+    fn connections(&self, client: Option<&Signed>) -> Result<Arc<T>, CredentialError> {
         let mut current = lock(&self.current);
         if let Some((config, connect)) = &self.reconnect
             && current.1.as_ref() != client
         {
             let config = Kubeconfig { client: client.cloned(), ..Kubeconfig::clone(config) };
             let failed =
-                |error: PkiError| format!("failed parsing client key/certificate: {error}");
+                |error: PkiError| CredentialError::Invalid(format!("failed parsing client key/certificate: {error}"));
             *current = (Arc::new(connect(&config).map_err(failed)?), config.client);
         }
         Ok(current.0.clone())

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_clock::now;
-use knarr_kubeconfig_core::{EXEC_INFO, Plugin, Stdin};
+use knarr_kubeconfig_core::{CredentialError, EXEC_INFO, Plugin, Stdin};
 use knarr_pki::Signed;
 use tokio::sync::Mutex;
 
@@ -73,7 +73,7 @@ impl Authenticator {
     ///
     /// # Errors
     /// The plugin is not allowed, is missing, fails or prints something invalid.
-    pub async fn current(&self) -> Result<Arc<Credentials>, String> {
+    pub async fn current(&self) -> Result<Arc<Credentials>, CredentialError> {
         let Some(source) = self.source.clone() else { return Ok(self.fixed.clone()) };
         let mut cached = self.cached.clone().lock_owned().await;
         if let Some(valid) = cached.as_ref().filter(|it| it.is_valid()) {
@@ -81,7 +81,7 @@ impl Authenticator {
         }
         let previous = cached.as_ref().unwrap_or(&self.fixed).clone();
         // The task owns the lock, so a cancelled request does not start a second plugin.
-        let renew = move || -> Result<Arc<Credentials>, String> {
+        let renew = move || -> Result<Arc<Credentials>, CredentialError> {
             let renewed = Arc::new(match &*source {
                 Source::TokenFile(file) => read_token(file, &previous),
                 Source::Plugin(plugin) => run(plugin)?,
@@ -90,8 +90,8 @@ impl Authenticator {
             Ok(renewed)
         };
         let renewed =
-            tokio::task::spawn_blocking(renew).await.map_err(|error| error.to_string())?;
-        renewed.map_err(|why| format!("getting credentials: {why}"))
+            tokio::task::spawn_blocking(renew).await.map_err(|error| CredentialError::Failed(error.to_string()))?;
+        renewed.map_err(|error| error.context("getting credentials"))
     }
 }
 
@@ -112,7 +112,7 @@ fn read_token(file: &str, previous: &Credentials) -> Credentials {
     Credentials { authorization, expires: Some(now() + TOKEN_FILE_PERIOD), ..Default::default() }
 }
 
-fn run(plugin: &Plugin) -> Result<Credentials, String> {
+fn run(plugin: &Plugin) -> Result<Credentials, CredentialError> {
     let stdin = if std::io::stdin().is_terminal() { Stdin::Terminal } else { Stdin::Other };
     let request = plugin.request(stdin)?;
     let program = plugin.program(&System)?;
@@ -123,7 +123,7 @@ fn run(plugin: &Plugin) -> Result<Credentials, String> {
         .stdin(if plugin.is_interactive(stdin)? { Stdio::inherit() } else { Stdio::null() })
         .stderr(Stdio::inherit())
         .output()
-        .map_err(|error| format!("exec: fork/exec {program}: {}", file_error(error)))?;
+        .map_err(|error| CredentialError::Config(format!("exec: fork/exec {program}: {}", file_error(error))))?;
     if !output.status.success() {
         return Err(plugin.failure(output.status.code()));
     }

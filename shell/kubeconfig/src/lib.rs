@@ -9,7 +9,7 @@ mod system;
 mod write;
 
 pub use authenticator::{Authenticator, Credentials};
-pub use knarr_kubeconfig_core::{Error, Host, Sources, TransportOptions};
+pub use knarr_kubeconfig_core::{CredentialError, Error, Host, Sources, TransportOptions};
 pub use kubeconfig::Kubeconfig;
 pub use system::System;
 pub use write::{Lock, Mode, modify, replace};

@@ -49,7 +49,8 @@ async fn denied_exec_plugin_does_not_run() {
     let mut config = with_plugin(dir.path());
     config.auth.plugin.as_mut().unwrap().policy = PluginPolicy::DenyAll;
     let error = Authenticator::new(&config).current().await.unwrap_err();
-    assert!(error.ends_with("not allowed: policy set to \"DenyAll\""), "{error}");
+    assert!(matches!(error, knarr_kubeconfig::CredentialError::Config(_)));
+    assert!(error.to_string().ends_with("not allowed: policy set to \"DenyAll\""), "{error}");
     assert!(!dir.path().join("plugin.log").exists());
 }
 

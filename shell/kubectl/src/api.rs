@@ -260,7 +260,8 @@ impl Api {
         }
         // A client of `kubectl proxy` that sends a token acts as that token's user.
         let own = request.headers().get(header::AUTHORIZATION).cloned();
-        let (pool, credentials) = self.session.authorize(request.headers_mut()).await?;
+        let authorized = self.session.authorize(request.headers_mut()).await;
+        let (pool, credentials) = authorized.map_err(|error| error.to_string())?;
         if let Some(own) = &own {
             request.headers_mut().insert(header::AUTHORIZATION, own.clone());
         }

@@ -92,7 +92,7 @@ fn run_or_help(invocation: Invocation<'_>) -> Result<Action<'_>> {
     }
 }
 
-fn preferences_error(why: String) -> Error {
+fn preferences_error(why: impl core::fmt::Display) -> Error {
     Error::Verbatim(format!("error occurred while applying preferences {why}"))
 }
 
