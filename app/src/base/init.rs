@@ -12,7 +12,7 @@ use nix::unistd::Pid;
 /// Set for the child and all that it starts.
 const VARIABLE: &str = "_KNARR_INIT";
 
-/// Whether this process runs under [`run`], so that its end is the end of all containers.
+/// Whether this process runs under [`run`], so that all containers end with it.
 pub(crate) fn is_child() -> bool {
     std::env::var_os(VARIABLE).is_some()
 }

@@ -59,15 +59,15 @@ impl KubeconfigOwner {
         Self { file, user: None }
     }
 
-    /// Runs `act` with the owner's filesystem uid and gid, so that symlinks in their directories
+    /// Runs `action` with the owner's filesystem uid and gid, so that symlinks in their directories
     /// cannot redirect root, and new files belong to them.
-    fn act<T: Send>(&self, act: impl FnOnce() -> T + Send) -> T {
-        let Some((uid, gid)) = self.user else { return act() };
+    fn with_fs_ids<T: Send>(&self, action: impl FnOnce() -> T + Send) -> T {
+        let Some((uid, gid)) = self.user else { return action() };
         // The filesystem uid and gid are per thread, so they end with it.
         let as_user = move || {
             setfsgid(Gid::from_raw(gid));
             setfsuid(Uid::from_raw(uid));
-            act()
+            action()
         };
         let ended = std::thread::scope(|scope| scope.spawn(as_user).join());
         ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -138,7 +138,7 @@ pub(crate) fn install(owner: &KubeconfigOwner, data_dir: &Path) -> Result<PathBu
     let own = knarr_paths::kubeconfig(data_dir);
     if owner.file != own {
         let text = fs::read_to_string(&own)?;
-        owner.act(|| merge(&owner.file, &text))?;
+        owner.with_fs_ids(|| merge(&owner.file, &text))?;
         let mut owners = installed(data_dir);
         owners.retain(|other| other != owner);
         owners.push(owner.clone());
@@ -200,7 +200,7 @@ pub(crate) fn last_installed(data_dir: &Path) -> PathBuf {
 pub(crate) fn uninstall(data_dir: &Path) {
     let Ok(own) = fs::read_to_string(knarr_paths::kubeconfig(data_dir)) else { return };
     for owner in installed(data_dir) {
-        if let Err(why) = owner.act(|| remove(&owner.file, &own)) {
+        if let Err(why) = owner.with_fs_ids(|| remove(&owner.file, &own)) {
             tracing::warn!("{why}");
         }
     }

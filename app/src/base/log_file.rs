@@ -32,7 +32,7 @@ fn redirect(path: &Path) -> io::Result<()> {
 }
 
 /// The path of a rotated file; 1 is the newest.
-fn old(path: &Path, number: u8) -> PathBuf {
+fn rotated_path(path: &Path, number: u8) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(format!(".{number}"));
     name.into()
@@ -40,7 +40,7 @@ fn old(path: &Path, number: u8) -> PathBuf {
 
 /// The log file and its rotated files, whether or not they exist.
 pub(crate) fn files(path: &Path) -> impl Iterator<Item = PathBuf> {
-    [path.to_owned()].into_iter().chain((1..=MAX_BACKUPS).map(|number| old(path, number)))
+    [path.to_owned()].into_iter().chain((1..=MAX_BACKUPS).map(|number| rotated_path(path, number)))
 }
 
 /// Rotates the file whenever it reaches [`MAX_SIZE`]. Never returns.

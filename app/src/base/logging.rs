@@ -75,7 +75,7 @@ fn subscriber(writer: BoxMakeWriter, level: LevelFilter) -> Subscriber {
     tracing_subscriber::fmt()
         .with_max_level(level)
         .with_ansi(std::io::stderr().is_terminal() && !no_color())
-        // They would go to standard error, too, and a failure there is a panic.
+        // Internal errors would also go to standard error, where a failed write panics.
         .log_internal_errors(false)
         .with_writer(writer)
 }

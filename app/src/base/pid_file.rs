@@ -51,7 +51,7 @@ pub(crate) fn terminate(pid: Pid) -> io::Result<()> {
 }
 
 /// The pid files that this process has locked.
-fn held() -> MutexGuard<'static, Vec<File>> {
+fn locked_files() -> MutexGuard<'static, Vec<File>> {
     static HELD: Mutex<Vec<File>> = Mutex::new(Vec::new());
     knarr_sync::lock(&HELD)
 }
@@ -88,7 +88,7 @@ pub(crate) fn lock(dir: &Path) -> Result<(), Fatal> {
 
 fn lock_and(dir: &Path, then: impl FnOnce(&File) -> io::Result<()>) -> Result<(), Fatal> {
     refuse_second(dir)?;
-    let (path, mut held) = (dir.join(NAME), held());
+    let (path, mut held) = (dir.join(NAME), locked_files());
     if is_among(&held, &path) {
         return Ok(());
     }
@@ -115,7 +115,7 @@ pub(crate) fn write_pid_of(dir: &Path, pid: u32) -> Result<(), Fatal> {
 
 /// The other knarr process that uses a directory, if it is visible in this PID namespace.
 pub(crate) fn running(dir: &Path) -> Option<Pid> {
-    let (path, held) = (dir.join(NAME), held());
+    let (path, held) = (dir.join(NAME), locked_files());
     if is_among(&held, &path) {
         return None;
     }

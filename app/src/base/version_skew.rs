@@ -41,7 +41,7 @@ pub(crate) fn check(data: &Path, services: &[Cidr]) -> Result<(), Fatal> {
         Fatal(format!("{}: {error}; delete it to skip the version check", file.display()))
     })?;
     let before = last["version"].as_str().unwrap_or_default();
-    follows(before, KUBERNETES).map_err(|why| {
+    check_upgrade(before, KUBERNETES).map_err(|why| {
         Fatal(format!("the state in {} was written by Kubernetes {before}: {why}", data.display()))
     })?;
     let range = last["services"].as_str().unwrap_or_default();
@@ -71,7 +71,7 @@ pub(crate) fn record_start(data: &Path, services: &[Cidr], files: &[PathBuf]) ->
 }
 
 /// A control plane goes up by one minor version at a time, and never down.
-fn follows(before: &str, now: &str) -> Result<(), String> {
+fn check_upgrade(before: &str, now: &str) -> Result<(), String> {
     let (Some(old), Some(new)) = (minor(before), minor(now)) else { return Ok(()) };
     if new < old {
         return Err(format!(
@@ -96,11 +96,11 @@ pub(crate) async fn check_node(server: &str, ca: &str) -> Result<(), Fatal> {
     let answer = asked.send(Method::Get, "/version", "application/json", Bytes::new()).await;
     let version: Value = serde_json::from_slice(&answer.unwrap_or_default()).unwrap_or_default();
     let version = version["gitVersion"].as_str().unwrap_or_default();
-    serves(version, KUBERNETES)
+    check_skew(version, KUBERNETES)
         .map_err(|why| Fatal(format!("the API server {} runs {version}: {why}", config.server)))
 }
 
-fn serves(server: &str, node: &str) -> Result<(), String> {
+fn check_skew(server: &str, node: &str) -> Result<(), String> {
     let (Some(theirs), Some(own)) = (minor(server), minor(node)) else { return Ok(()) };
     if own > theirs {
         return Err(format!(
@@ -129,12 +129,12 @@ mod tests {
             ("v1.34.1", "v1.36.2", false),
             ("v1.37.0", "v1.36.2", false),
         ] {
-            assert_eq!(follows(before, now).is_ok(), allowed, "{before} to {now}");
+            assert_eq!(check_upgrade(before, now).is_ok(), allowed, "{before} to {now}");
         }
         for (server, allowed) in
             [("v1.36.0", true), ("v1.39.4", true), ("v1.40.0", false), ("v1.35.0+k3s1", false)]
         {
-            assert_eq!(serves(server, "v1.36.2").is_ok(), allowed, "{server}");
+            assert_eq!(check_skew(server, "v1.36.2").is_ok(), allowed, "{server}");
         }
     }
 

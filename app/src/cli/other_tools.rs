@@ -5,7 +5,7 @@ use clap::error::{ContextKind, ErrorKind};
 use crate::config::k3s;
 
 /// Commands of other tools, and what to run instead.
-const POINTERS: [(&[&str], &str); 9] = [
+const ALTERNATIVES: [(&[&str], &str); 9] = [
     (&["logs"], "see `journalctl -u knarr`, /var/log/knarr.log after --detach, or `kubectl logs`"),
     (&["restart"], "run `systemctl restart knarr`, or `knarr down` and `knarr up`"),
     (&["get"], "`knarr status` lists clusters and nodes, and `knarr kubectl get` objects"),
@@ -34,7 +34,7 @@ pub(super) fn advice(error: &clap::Error, args: &[String]) -> Option<String> {
     match error.kind() {
         ErrorKind::InvalidSubcommand => {
             let word = error.get(ContextKind::InvalidSubcommand)?.to_string();
-            let row = POINTERS.iter().find(|(words, _)| words.contains(&&*word));
+            let row = ALTERNATIVES.iter().find(|(words, _)| words.contains(&&*word));
             let (_, pointer) = row.filter(|_| args.get(1) == Some(&word))?;
             Some(format!("there is no `knarr {word}`: {pointer}"))
         }

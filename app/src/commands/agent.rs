@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use knarr_informer::KnownServers;
-use knarr_node_identity::{Identity, NO_TOKEN, hashes, is_own_cluster, stored_ca};
 use clap::Args;
 use knarr_api_core::ip::Cidr;
+use knarr_informer::KnownServers;
 use knarr_membership::token::{JoinToken, TokenSource};
+use knarr_node_identity::{Identity, NO_TOKEN, hashes, is_own_cluster, stored_ca};
 use tracing::warn;
 
 use crate::base::address::RestartWhen;
@@ -95,7 +95,14 @@ async fn join(
     let bootstrap = NodeBootstrap {
         settings: flags.node.settings(),
         cluster_cidrs: flags.cluster_cidr,
-        identity: Identity { name, state, server: flags.server, ca, read_token: token_reader(token), signer: None },
+        identity: Identity {
+            name,
+            state,
+            server: flags.server,
+            ca,
+            read_token: token_reader(token),
+            signer: None,
+        },
         follows_cluster: true,
         check_interval: flags.certificate_check_interval,
         stop_pods,
@@ -116,9 +123,8 @@ async fn cluster_ca(servers: &str, token: &TokenSource, state: &Path) -> Result<
         }
         (text, _) => text?.map(|text| JoinToken::parse(&text)).transpose()?,
     };
-    let is_own = |ca: &String| {
-        token.as_ref().is_none_or(|it| is_own_cluster(&it.ca_hash, ca, state))
-    };
+    let is_own =
+        |ca: &String| token.as_ref().is_none_or(|it| is_own_cluster(&it.ca_hash, ca, state));
     let stored = stored.filter(is_own);
     let hashes = match (&stored, token) {
         (Some(bundle), _) => hashes(bundle),

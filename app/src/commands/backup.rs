@@ -62,9 +62,9 @@ pub(crate) struct BackupFlags {
 }
 
 /// Adapts a snapshot's chunks to [`Read`].
-struct Pieces(EtcdSnapshot, Bytes);
+struct SnapshotReader(EtcdSnapshot, Bytes);
 
-impl Read for Pieces {
+impl Read for SnapshotReader {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         if self.1.is_empty() {
             self.1 = self.0.next().unwrap_or_default();
@@ -208,7 +208,7 @@ fn add_control_plane(writer: &mut Writer<'_>, flags: &BackupFlags, past: &Past) 
         true => past.etcd_snapshot_with_history(),
         false => past.etcd_snapshot(),
     };
-    writer.add(STATE, snapshot.size(), Pieces(snapshot, Bytes::new()))?;
+    writer.add(STATE, snapshot.size(), SnapshotReader(snapshot, Bytes::new()))?;
     KEPT.iter().try_for_each(|name| add_all(writer, &data.join(name), name))?;
     for path in CONFIGURATION {
         add_all(writer, Path::new(path), path.trim_start_matches('/'))?;

@@ -78,7 +78,7 @@ fn install(flags: &InstallFlags) -> Result<(), Fatal> {
         };
         match fs::symlink_metadata(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => link(&path)?,
-            // One of ours, perhaps to a binary that was somewhere else.
+            // A link to knarr, perhaps at an earlier path.
             Ok(meta) if flags.replace || meta.is_symlink() && leads_to_knarr(&path) => {
                 let next = flags.dir.join(format!(".{}.next", plugin.name));
                 fs::remove_file(&next).ok();

@@ -6,11 +6,11 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use knarr_client::discovery::{self, Served};
 use clap::{Args, Subcommand};
 use knarr_api_core::json::{items, text};
 use knarr_api_core::{Method, Reason, encoded};
 use knarr_apiserver::encryption_config_hash;
+use knarr_client::discovery::{self, Served};
 use knarr_client::{Client, PatchType};
 use knarr_encryption_core::{Configuration, rotation};
 use knarr_kubeconfig::Kubeconfig;
@@ -24,7 +24,7 @@ use crate::commands::token::{Cluster, ClusterFlags};
 use crate::components::storage::random_bytes;
 use crate::config::storage::own_encryption_file;
 
-/// A server looks at its file every five seconds.
+/// A server reloads its file every five seconds.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(250);
 const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
@@ -239,7 +239,7 @@ impl Keys {
         let versions = items(&groups, "/groups").flat_map(|group| items(group, "/versions"));
         let versions = ["v1"].into_iter().chain(versions.map(|it| text(it, "/groupVersion")));
         let (services, mut done) = (discovery::get(client, API_SERVICES).await?, Vec::new());
-        // Any failure ends the command: `prune` would delete the key of what was passed over.
+        // Any failure ends the command: `prune` would delete the key of a skipped object.
         for version in versions.filter(|version| !is_aggregated(&services, version)) {
             for resource in discovery::resources(client, version).await? {
                 let name = (resource.group.clone(), resource.plural.clone());

@@ -108,7 +108,7 @@ async fn open_store(
         senders_commit: true,
         ..StoreConfig::default()
     };
-    let config = flags.retention.over(config).map_err(Fatal)?;
+    let config = flags.retention.apply_to(config).map_err(Fatal)?;
     let unusable = |error| Fatal(format!("failed to open --data-dir {}: {error}", data.display()));
     let superseded = member.take_superseded(data)?;
     let disk = RealDisk::open(knarr_paths::store(data)).map_err(unusable)?;

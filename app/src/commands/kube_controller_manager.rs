@@ -53,12 +53,12 @@ pub(crate) async fn run(
     let subject = Subject { lease: LEASE, gauges: gauges.clone(), client: client.clone(), access };
     let health = health::bind(component.health.address(CONTROLLER_MANAGER_PORT), subject).await?;
     tokio::select! {
-        result = manage(flags, (client, kubeconfig), shutdown, gauges) => result,
+        result = run_controllers(flags, (client, kubeconfig), shutdown, gauges) => result,
         () = health => Ok(()),
     }
 }
 
-async fn manage(
+async fn run_controllers(
     flags: ControllerManagerFlags,
     (client, kubeconfig): (Client, Kubeconfig),
     mut shutdown: ShutdownSignal,

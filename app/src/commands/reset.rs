@@ -39,7 +39,7 @@ const SERVER_ENTRIES: [&str; 7] = [
     crate::components::recovery::INCOMPLETE,
     TOMBSTONE,
 ];
-/// All that a data directory can hold before it has one of those.
+/// The files that a data directory can have before any of those exists.
 const EARLY_ENTRIES: [&str; 4] = ["pid", "format", "pki", "lost+found"];
 
 /// Also true for the temporary file, `NAME.PID.tmp`, of a first write that is unfinished.
@@ -154,7 +154,7 @@ fn lock_all(place: &InstanceFlags) -> Result<Vec<RealDisk>, Fatal> {
     let servers = knarr_paths::servers(&place.data_dir).into_iter().chain([place.data_dir.clone()]);
     let stores = servers.flat_map(|data| [knarr_paths::store(&data), data]);
     let locked = stores.filter(|dir| dir.join("LOCK").exists()).map(RealDisk::open);
-    // Any other failure, such as a full disk, comes from a store that nobody holds.
+    // Any other failure, such as a full disk, comes from a store that is not locked.
     let locked = locked.filter(|disk| matches!(disk, Ok(_) | Err(OpenError::Locked { .. })));
     let stores: Result<_, _> = locked.collect();
     stores.map_err(|error| Fatal(format!("nothing was removed: {error}")))

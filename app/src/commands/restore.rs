@@ -302,7 +302,7 @@ fn revert(flags: &RestoreFlags, backup: Option<&Backup<'_>>, then: Selection) ->
     if !flags.confirm.confirm(&effect, Unattended::Proceed)? {
         return Ok(());
     }
-    // Before their Pods come back.
+    // Volumes first, so that they exist when their Pods are restored.
     backup.map(Backup::restore_volumes).transpose()?;
     let done = request(data, &state)
         .map_err(|why| Fatal(format!("{why}. The rollback may be incomplete: {again}")))?;

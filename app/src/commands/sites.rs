@@ -63,12 +63,12 @@ pub(crate) async fn run(flags: SitesFlags) -> Result<(), Fatal> {
         None => {}
     }
     let tree = match &flags.kubeconfig {
-        Some(file) => ask_api(&Kubeconfig::read(file)?).await?,
+        Some(file) => fetch_from_api(&Kubeconfig::read(file)?).await?,
         None => match ask(&flags.data_dir, Request::Sites, "").await {
             Err(error) if flags.data_dir == Path::new(DATA_DIR) => {
                 let config = kubeconfig::in_use("")?.ok_or(error)?;
                 eprintln!("No member is running on this machine; querying {}", config.server);
-                ask_api(&config).await?
+                fetch_from_api(&config).await?
             }
             answer => answer?,
         },
@@ -77,7 +77,7 @@ pub(crate) async fn run(flags: SitesFlags) -> Result<(), Fatal> {
     flags.output.print(&tree, &knarr_diagnosis_core::sites::text(&tree))
 }
 
-async fn ask_api(config: &Kubeconfig) -> Result<Value, Fatal> {
+async fn fetch_from_api(config: &Kubeconfig) -> Result<Value, Fatal> {
     let client = Client::connect(config)?;
     let page = client.send(Method::Get, "/sites", "application/json", Bytes::new()).await?;
     Ok(serde_json::from_slice(&page)?)

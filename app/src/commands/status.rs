@@ -36,7 +36,7 @@ pub(crate) struct StatusFlags {
 enum State {
     Running(i32),
     Stopped,
-    /// Only root can tell.
+    /// Unknown without root.
     Hidden,
     /// There is no such directory.
     Absent,

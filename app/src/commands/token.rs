@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use knarr_client::discovery;
 use clap::{Args, Subcommand, ValueEnum};
 use jiff::Timestamp;
 use knarr_api_core::Reason;
 use knarr_client::Client;
+use knarr_client::discovery;
 use knarr_clock::now;
 use knarr_kubeconfig::Kubeconfig;
 use knarr_membership::default_tokens;

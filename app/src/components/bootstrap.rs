@@ -37,7 +37,7 @@ pub(crate) struct NodeSettings {
 
 /// Creates the bootstrap objects now, and again after each in-place restore, which may have removed
 /// them. `settings` is `None` in an existing cluster.
-pub(crate) async fn keep_objects(
+pub(crate) async fn maintain_objects(
     server: &Arc<Server>,
     settings: Option<NodeSettings>,
     mut restored: watch::Receiver<()>,

@@ -28,7 +28,7 @@ const INTERNAL_NAMES: [&str; 5] = [
     "localhost",
 ];
 
-/// How often a server looks for the next step of a CA rotation.
+/// How often a server checks for the next step of a CA rotation.
 const ROTATION_POLL: Duration = Duration::from_secs(1);
 
 /// Restarts the process once the CA rotation in a `pki` directory has left the `loaded` phase.

@@ -21,7 +21,7 @@ const ROLES: Resource = Resource::new("rbac.authorization.k8s.io/v1", "roles");
 const BINDINGS: Resource = Resource::new("rbac.authorization.k8s.io/v1", "rolebindings");
 const NAMESPACE: &str = "kube-system";
 const NAME: &str = "knarr-node-config";
-/// Nodes report the port that they have; this one is reserved for those that have yet to join.
+/// Reserved for nodes that have yet to join. The others report their own port.
 const DEFAULT_KUBELET_PORT: u16 = 10_250;
 /// The default cluster domain.
 pub(crate) const DOMAIN: &str = "cluster.local";

@@ -56,7 +56,7 @@ impl ContainerRuntime {
         match self {
             Self::Embedded(config, paths, peers) => {
                 // Forget any external runtime that this node used before.
-                fs::remove_file(noted(&paths)).ok();
+                fs::remove_file(endpoint_file(&paths)).ok();
                 let runtime =
                     Arc::new(knarr_runtime::Runtime::open(config, peers, reserved).await?);
                 let cri = Cri { runtime: runtime.clone(), images: runtime };
@@ -64,7 +64,7 @@ impl ContainerRuntime {
                 Ok((cri, cgroupfs()?))
             }
             Self::Remote(endpoints, paths) => {
-                note(&paths, &endpoints)?;
+                record_endpoints(&paths, &endpoints)?;
                 // That runtime would take the built-in network's file for its own network.
                 knarr_cni::unpublish(&cni_config(&paths).state_dir)?;
                 let runtime = Arc::new(connect(endpoints, &paths, cgroups).await?);
@@ -121,17 +121,17 @@ async fn connect(
 }
 
 /// The file that records the external runtime's endpoint, for `down` and `reset`.
-fn noted(paths: &NodePaths) -> PathBuf {
+fn endpoint_file(paths: &NodePaths) -> PathBuf {
     paths.state.join("container-runtime-endpoint")
 }
 
-fn note(paths: &NodePaths, endpoints: &Endpoints) -> Result<(), Fatal> {
-    Ok(knarr_pki::write_public(&noted(paths), endpoints.runtime.as_bytes())?)
+fn record_endpoints(paths: &NodePaths, endpoints: &Endpoints) -> Result<(), Fatal> {
+    Ok(knarr_pki::write_public(&endpoint_file(paths), endpoints.runtime.as_bytes())?)
 }
 
 /// Removes a stopped node's Pods from its external runtime, if it had one.
 pub(crate) async fn remove_pods(paths: &NodePaths) -> Result<(), Fatal> {
-    let Ok(runtime) = fs::read_to_string(noted(paths)) else { return Ok(()) };
+    let Ok(runtime) = fs::read_to_string(endpoint_file(paths)) else { return Ok(()) };
     let root = format!("/knarr-{}", paths.instance);
     let cgroups = PodCgroups { root: root.clone(), assumes_systemd: false };
     let remote = connect(Endpoints { runtime, images: None }, paths, cgroups).await?;

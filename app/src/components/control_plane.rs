@@ -34,8 +34,8 @@ use crate::components::cluster_info::{ClusterInfo, DOMAIN, server_ports};
 use crate::components::credentials::CredentialSources;
 use crate::components::virtual_ip::VirtualIpHolder;
 use crate::components::{
-    backup_schedule, connection, controller_manager, etcd, gateway, health,
-    missed_rotation, recovery, scheduler, storage,
+    backup_schedule, connection, controller_manager, etcd, gateway, health, missed_rotation,
+    recovery, scheduler, storage,
 };
 use crate::config::control_plane::{ControlPlaneConfig, ControllersConfig, HostTasks};
 use crate::config::gateway::GatewaySettings;
@@ -144,7 +144,7 @@ impl ControlPlane {
             reserved: server_ports(config, port, &joined.known_urls().concat()),
             discovery: (endpoint.clone(), authority.bundle()),
         });
-        bootstrap::keep_objects(&server, settings, restored.clone()).await?;
+        bootstrap::maintain_objects(&server, settings, restored.clone()).await?;
         storage::record_etcd(&config.backend, data)?;
         let pool = config.load_balancer_ranges.clone();
         tokio::spawn(bootstrap::ensure_pool(Arc::downgrade(&server), pool).await?);
@@ -155,7 +155,7 @@ impl ControlPlane {
             kubeconfig::reinstall_if_changed(data, || certificates.write_kubeconfigs())?;
         }
         let interval = config.certificate_check_interval;
-        tokio::spawn(sources.keep_current(server.clone(), renewed, interval));
+        tokio::spawn(sources.rotate_certificates(server.clone(), renewed, interval));
         tokio::spawn(config.apiserver.follow(Arc::downgrade(&server)));
         version_skew::record_start(data, &ranges.services, &config.apiserver.files())?;
         info!(url, "API server ready");
@@ -190,7 +190,8 @@ impl ControlPlane {
         }
         let Some(dir) = tasks.manifests else { return };
         // An administrator's `kubectl apply`, so unlike a controller it is not limited by RBAC.
-        let client = self.server.clone().client(User::new(knarr_manifests::USER, &["system:masters"]));
+        let client =
+            self.server.clone().client(User::new(knarr_manifests::USER, &["system:masters"]));
         let (restored, mut shutdown) = (self.restored.clone(), shutdown.clone());
         self.tasks.spawn(async move {
             tokio::select! {

@@ -36,8 +36,8 @@ impl CredentialSources {
         self.files.load(self.own.as_ref().map(Certificates::for_api_server).transpose()?)
     }
 
-    /// Checks the expiry of the cluster's own certificates `every` so often. Never returns.
-    pub(crate) async fn keep_current(
+    /// Checks the expiry of the cluster's own certificates at the interval `every`. Never returns.
+    pub(crate) async fn rotate_certificates(
         self,
         server: Arc<Server>,
         tls: watch::Sender<Arc<ServerConfig>>,

@@ -103,7 +103,7 @@ async fn listen_on(url: &ListenUrl, tls: Option<&Arc<TlsKeeper>>) -> Result<Vec<
                 match TcpListener::bind(address).await {
                     Ok(listener) => listeners.push(Listener::Tcp(listener, tls.clone())),
                     // A name may have addresses of a family that is switched off here.
-                    Err(error) if unknown_here(&error) => {
+                    Err(error) if is_unavailable_address(&error) => {
                         info!(%address, %error, "skipping an unavailable listen address");
                     }
                     Err(error) => return Err(failed(error)),
@@ -117,7 +117,7 @@ async fn listen_on(url: &ListenUrl, tls: Option<&Arc<TlsKeeper>>) -> Result<Vec<
     }
 }
 
-fn unknown_here(error: &std::io::Error) -> bool {
+fn is_unavailable_address(error: &std::io::Error) -> bool {
     error.kind() == std::io::ErrorKind::AddrNotAvailable
 }
 

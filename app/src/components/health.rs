@@ -32,7 +32,7 @@ use crate::config::monitoring::{InUse, ListenAddress, MetricsAccess};
 
 /// Connections served at the same time; more wait.
 const MAX_CONNECTIONS: usize = 64;
-const HANDSHAKE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const REBIND: Duration = Duration::from_secs(1);
 /// The first byte of a TLS connection.
 const TLS_HANDSHAKE: u8 = 22;
@@ -128,7 +128,7 @@ async fn serve(listener: Option<Listener>, server: Arc<Server>) {
 
 async fn connection(stream: TcpStream, server: Arc<Server>) -> Option<()> {
     let mut first = [0];
-    timeout(HANDSHAKE, stream.peek(&mut first)).await.ok()?.ok()?;
+    timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first)).await.ok()?.ok()?;
     if server.subject.access.allows_plain_http && first != [TLS_HANDSHAKE] {
         let handle = |request: Request<LingeringBody>| {
             let page = response(server.page(request.uri().path()));
@@ -136,7 +136,7 @@ async fn connection(stream: TcpStream, server: Arc<Server>) -> Option<()> {
         };
         return serve_connection(stream, handle, std::future::pending()).await.ok();
     }
-    let stream = timeout(HANDSHAKE, server.tls.accept(stream)).await.ok()?.ok()?;
+    let stream = timeout(HANDSHAKE_TIMEOUT, server.tls.accept(stream)).await.ok()?.ok()?;
     let peer = knarr_pki::peer_identity(stream.get_ref().1.peer_certificates());
     let handle = |request| server.clone().authorized_page(peer.clone(), request);
     serve_connection(stream, handle, std::future::pending()).await.ok()

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use knarr_node_identity::Identity;
 use knarr_api_core::ip::{Cidr, Family};
 use knarr_apiserver_core::bootstrap::AddOn;
 use knarr_client::Client;
@@ -23,6 +22,7 @@ use knarr_lb_speaker::{AnnounceConfig, PodRouters};
 use knarr_net::{HostNetwork, Network, Table};
 use knarr_network_api_core::reserved_ports::ReservedPorts;
 use knarr_network_policy::PoliciesConfig;
+use knarr_node_identity::Identity;
 use knarr_paths::NodePaths;
 use knarr_routes::{Encryption, RoutesConfig};
 use tokio::net::TcpListener;
@@ -41,9 +41,9 @@ use crate::components::node_identity::follow_cluster;
 use crate::components::node_shutdown::StopPods;
 use crate::components::{dns, health, preflight, service_route};
 use crate::config::container_runtime::RuntimeConfig;
-use crate::config::publish::Published;
 use crate::config::monitoring::ComponentAddresses;
 use crate::config::node::{KubeletSettings, NodeSettings};
+use crate::config::publish::Published;
 use crate::config::{kubelet_config, ranges};
 
 /// Capacity of the channel of sandbox events from the kubelet to network policies.

@@ -1,10 +1,10 @@
 //! Starts the kubelet alone, on an external runtime and with the permissions of a node.
 
-use knarr_node_identity::Credentials;
 use knarr_informer::Informers;
 use knarr_kubelet::NodeConfig;
 use knarr_kubelet_core::dns_config::ClusterDns;
 use knarr_network_api_core::reserved_ports::ReservedPorts;
+use knarr_node_identity::Credentials;
 
 use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;

@@ -30,11 +30,11 @@ impl VirtualIpHolder {
         let refused = |error| Fatal(format!("--virtual-ip: {error}"));
         let address = VirtualIp::open(address).await.map_err(refused)?;
         let mut this = Self { address, own: store.identity().member, group: store.group() };
-        this.look().await;
+        this.sync_address().await;
         Ok(this)
     }
 
-    async fn look(&mut self) {
+    async fn sync_address(&mut self) {
         let leads = |group: &mut watch::Receiver<GroupStatus>| {
             group.borrow_and_update().leader == Some(self.own)
         };
@@ -47,7 +47,7 @@ impl VirtualIpHolder {
     /// Follows leadership changes until shutdown, then releases the address.
     pub(crate) async fn run(mut self, mut shutdown: ShutdownSignal) {
         while !*shutdown.borrow() {
-            self.look().await;
+            self.sync_address().await;
             tokio::select! {
                 () = self.address.defend() => {}
                 () = changed(&mut self.group) => {}

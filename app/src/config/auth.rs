@@ -193,12 +193,12 @@ impl AuthFlags {
     pub(crate) async fn follow(self, own: Vec<String>, server: Weak<Server>) {
         let files = [&self.authentication_config, &self.authorization_config];
         let files: Vec<PathBuf> = files.into_iter().flatten().cloned().collect();
-        let look = || files.iter().map(|file| read_file(file).ok()).collect::<Vec<_>>();
-        let (mut known, mut refused) = (look(), String::new());
+        let read_all = || files.iter().map(|file| read_file(file).ok()).collect::<Vec<_>>();
+        let (mut known, mut refused) = (read_all(), String::new());
         while !files.is_empty() {
             tokio::time::sleep(RELOAD_INTERVAL).await;
             let Some(server) = server.upgrade() else { return };
-            let found = look();
+            let found = read_all();
             if found == known {
                 continue;
             }

@@ -110,14 +110,14 @@ pub(crate) fn translate<'a>(root: &'a Command, keys: &Settings) -> Translated<'a
 }
 
 /// A value's text; `true` or `false` for any spelling of a switch.
-fn normal(value: &Scalar) -> String {
+fn normalized(value: &Scalar) -> String {
     let switch = parse_bool(value.former.as_ref().unwrap_or(&value.text));
     switch.map_or_else(|_| value.text.clone(), |it| it.to_string())
 }
 
 struct Translator<'a> {
     root: &'a Command,
-    /// Of the current key.
+    /// The origin of the current key.
     origin: String,
     done: Translated<'a>,
 }
@@ -142,7 +142,7 @@ impl<'a> Translator<'a> {
     }
 
     fn key(&mut self, key: &str, value: &Scalar) {
-        let text = normal(value);
+        let text = normalized(value);
         let row = rows().find(|(own, only, _)| *own == key && only.is_none_or(|it| it == text));
         let rule = row.map_or("refused expected true or false", |(.., rule)| rule);
         let is_off = (text == "false" || text.is_empty()) && row.is_none_or(|it| it.1.is_none());
@@ -161,7 +161,7 @@ impl<'a> Translator<'a> {
         }
     }
 
-    /// One value of `kubelet-arg` and its like: `NAME[=VALUE]`.
+    /// One value of `kubelet-arg` or a similar key: `NAME[=VALUE]`.
     fn component_flag(&mut self, key: &str, component: &str, word: &str) {
         let word = word.trim_start_matches('-');
         let (name, value) = word.split_once('=').unwrap_or((word, "true"));
@@ -198,7 +198,7 @@ impl<'a> Translator<'a> {
     fn snapshots(&mut self, keys: &Settings) {
         let last = |key: &str| keys.get(key)?.values.last();
         let text = |key: &str| last(key).map(|value| value.text.clone());
-        let is_on = |key: &str| last(key).is_some_and(|value| normal(value) == "true");
+        let is_on = |key: &str| last(key).is_some_and(|value| normalized(value) == "true");
         let mut own = rows().filter(|row| row.2 == "snapshots").filter_map(|row| keys.get(row.0));
         let setting = own.next().or(keys.get("cluster-init").filter(|_| is_on("cluster-init")));
         let Some(setting) = setting.filter(|_| !is_on("etcd-disable-snapshots")) else { return };

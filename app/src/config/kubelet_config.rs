@@ -451,13 +451,13 @@ mod tests {
         assert_eq!(own["authentication"], authentication);
         assert_eq!(own["memorySwap"], json!({"swapBehavior": "NoSwap"}));
         assert_eq!(own["authorization"], json!({"mode": "Webhook"}));
-        // Whoever writes that to a file gets the same node.
+        // Read back as a file, the output configures the same node.
         let Converted { flags, errors, .. } = converted(&own.to_string());
         assert_eq!(errors, []);
         assert!(flags.iter().any(|(flag, _, values)| *flag == "max-pods" && *values == ["50"]));
     }
 
-    /// A row that names a flag which is gone would be found by whoever has such a file.
+    /// Otherwise only a user with such a file would notice a row for a removed flag.
     #[test]
     fn every_kubelet_configuration_field_maps_to_an_existing_flag() {
         use clap::CommandFactory as _;

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
-use knarr_node_identity::CredentialSettings;
 use knarr_kubelet::StandaloneConfig;
+use knarr_node_identity::CredentialSettings;
 use knarr_paths::NodePaths;
 
 use crate::base::address::host_name;

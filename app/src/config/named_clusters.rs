@@ -19,7 +19,7 @@ use crate::base::parse::yaml_file;
 const BASE: &str = "/var/lib";
 const PREFIX: &str = "knarr-";
 /// The file with the allocated ports and ranges. Its keys are a stored format.
-const CHOSEN: &str = "chosen.yaml";
+const ALLOCATIONS_FILE: &str = "chosen.yaml";
 /// Lower ports are left to the unnamed cluster and to upstream's components.
 const SERVER_PORTS: RangeInclusive<u16> = 6444..=6999;
 const NODE_PORTS: RangeInclusive<u16> = 10261..=10999;
@@ -41,7 +41,7 @@ pub(crate) fn all() -> Vec<String> {
     let entries = fs::read_dir(BASE).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
     let own = names.filter_map(|name| Some(name.strip_prefix(PREFIX)?.to_owned()));
-    let mut names: Vec<_> = own.filter(|name| dir(name).join(CHOSEN).exists()).collect();
+    let mut names: Vec<_> = own.filter(|name| dir(name).join(ALLOCATIONS_FILE).exists()).collect();
     names.sort();
     names
 }
@@ -63,20 +63,20 @@ pub(crate) fn settings(
     let mut settings: BTreeMap<String, String> =
         place.map(|(flag, path)| (flag.to_owned(), path.display().to_string())).collect();
     if command == "up" && rustix::process::geteuid().is_root() {
-        settings.extend(choose(name, fixed)?);
+        settings.extend(allocate(name, fixed)?);
     } else if command == "host" {
-        settings.extend(chosen(&dir(name)).unwrap_or_default());
+        settings.extend(read_allocations(&dir(name)).unwrap_or_default());
     }
     Ok(settings)
 }
 
-type Chosen = BTreeMap<String, String>;
+type Allocations = BTreeMap<String, String>;
 
 /// A cluster's allocated values; empty without the file.
-fn chosen(dir: &Path) -> Result<Chosen, Fatal> {
-    let file = dir.join(CHOSEN);
+fn read_allocations(dir: &Path) -> Result<Allocations, Fatal> {
+    let file = dir.join(ALLOCATIONS_FILE);
     if !file.exists() {
-        return Ok(Chosen::new());
+        return Ok(Allocations::new());
     }
     yaml_file(&file).and_then(|document| document.decode()).map_err(|why| {
         let remedy = "restore it, or delete it and set the cluster's ports and ranges with flags";
@@ -86,19 +86,19 @@ fn chosen(dir: &Path) -> Result<Chosen, Fatal> {
 
 /// Allocates the values that are neither fixed nor allocated yet. A lock keeps two clusters from
 /// choosing the same.
-fn choose(name: &str, fixed: &BTreeSet<&str>) -> Result<Chosen, Fatal> {
+fn allocate(name: &str, fixed: &BTreeSet<&str>) -> Result<Allocations, Fatal> {
     let dir = dir(name);
-    // Keys will be in it.
+    // Private, because it will hold keys.
     let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir);
     made.map_err(|error| Fatal(format!("failed to create {}: {error}", dir.display())))?;
     let lock = File::open(BASE)?;
     rustix::fs::flock(&lock, rustix::fs::FlockOperation::LockExclusive)?;
-    let before = chosen(&dir)?;
+    let before = read_allocations(&dir)?;
     let mut own = before.clone();
     let others = all().into_iter().filter(|other| other != name);
     let taken: Vec<String> = others
-        .filter_map(|other| chosen(&self::dir(&other)).ok())
-        .flat_map(Chosen::into_values)
+        .filter_map(|other| read_allocations(&self::dir(&other)).ok())
+        .flat_map(Allocations::into_values)
         .collect();
     let routes = routes(&fs::read_to_string("/proc/net/route").unwrap_or_default());
     let port = |ports: RangeInclusive<u16>| free_port(ports, &taken);
@@ -125,7 +125,7 @@ fn choose(name: &str, fixed: &BTreeSet<&str>) -> Result<Chosen, Fatal> {
         }
     }
     let text = knarr_yaml_core::to_string(&serde_json::to_value(&own)?);
-    knarr_pki::write_public(&dir.join(CHOSEN), text.as_bytes())?;
+    knarr_pki::write_public(&dir.join(ALLOCATIONS_FILE), text.as_bytes())?;
     own.retain(|flag, _| !fixed.contains(&**flag));
     Ok(own)
 }
@@ -180,10 +180,10 @@ mod tests {
     #[test]
     fn corrupt_allocation_file_is_reported() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(chosen(dir.path()).unwrap(), Chosen::new());
-        fs::write(dir.path().join(CHOSEN), "secure-port: 6444\n").unwrap();
-        assert_eq!(chosen(dir.path()).unwrap()["secure-port"], "6444");
-        fs::write(dir.path().join(CHOSEN), "secure-port: [").unwrap();
-        assert!(chosen(dir.path()).unwrap_err().0.contains("chosen.yaml: line "));
+        assert_eq!(read_allocations(dir.path()).unwrap(), Allocations::new());
+        fs::write(dir.path().join(ALLOCATIONS_FILE), "secure-port: 6444\n").unwrap();
+        assert_eq!(read_allocations(dir.path()).unwrap()["secure-port"], "6444");
+        fs::write(dir.path().join(ALLOCATIONS_FILE), "secure-port: [").unwrap();
+        assert!(read_allocations(dir.path()).unwrap_err().0.contains("chosen.yaml: line "));
     }
 }

@@ -36,7 +36,7 @@ pub(crate) fn expand_config(root: fn() -> Command, line: &mut CommandLine) -> Re
 
 /// As upstream, flags override the file.
 fn expand_kubelet(line: &mut CommandLine) -> Result<(), Fatal> {
-    let file = take(&mut line.args, "--config");
+    let file = remove_flag(&mut line.args, "--config");
     line.args.push(NO_CONFIG.to_owned());
     let Some(file) = file else { return Ok(()) };
     let Document { root, .. } = yaml_file(&file).map_err(|why| Fatal(format!("{file}: {why}")))?;
@@ -61,7 +61,7 @@ fn expand_kubelet(line: &mut CommandLine) -> Result<(), Fatal> {
 /// As upstream, the file overrides flags, except for `--hostname-override`.
 fn expand_proxy(line: &mut CommandLine) -> Result<(), Fatal> {
     let mut args = line.args.clone();
-    let Some(file) = take(&mut args, "--config") else { return Ok(()) };
+    let Some(file) = remove_flag(&mut args, "--config") else { return Ok(()) };
     // Other files, and their errors, are those of knarr's own configuration.
     let document = read_file(&file).ok().and_then(|bytes| Document::strict(&bytes).ok());
     let kind = Some(kube_proxy_config::KIND);
@@ -70,14 +70,14 @@ fn expand_proxy(line: &mut CommandLine) -> Result<(), Fatal> {
     let (mut flags, errors) = kube_proxy_config::convert(&root);
     refuse(&file, &errors)?;
     flags.entry("proxy-mode").or_insert_with(|| "iptables".to_owned());
-    if let Some(name) = take(&mut args, "--hostname-override") {
+    if let Some(name) = remove_flag(&mut args, "--hostname-override") {
         flags.insert("hostname-override", name);
     }
     for flag in kube_proxy_config::flags() {
         if flag == "v" && args.iter().any(|word| word.starts_with("-v") || word.starts_with("--v"))
         {
             flags.remove(flag);
-        } else if take(&mut args, &format!("--{flag}")).is_some() {
+        } else if remove_flag(&mut args, &format!("--{flag}")).is_some() {
             line.notes.push(format!("--{flag} has no effect: {file} overrides it"));
         }
     }
@@ -97,7 +97,7 @@ fn position(args: &[String], flag: &str) -> Option<usize> {
 }
 
 /// Removes a flag and returns its value.
-fn take(args: &mut Vec<String>, flag: &str) -> Option<String> {
+fn remove_flag(args: &mut Vec<String>, flag: &str) -> Option<String> {
     let at = position(args, flag)?;
     match args.remove(at).split_once('=') {
         Some((_, value)) => Some(value.to_owned()),

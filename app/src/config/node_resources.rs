@@ -392,7 +392,7 @@ mod tests {
     fn config(args: &str) -> Result<EvictionConfig, String> {
         let line = Line::try_parse_from(["node"].into_iter().chain(args.split_whitespace()));
         let flags = line.map_err(|error| error.to_string())?.flags;
-        // What other nodes are told comes to the same.
+        // The flags for child nodes give the same configuration.
         let mut command = Command::new("node");
         flags.add_to(&mut command);
         let args = command.get_args().map(|arg| arg.to_str().expect("text"));

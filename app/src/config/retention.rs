@@ -43,7 +43,7 @@ fn bytes(text: &str) -> Result<u64, String> {
 
 impl RetentionFlags {
     /// Applies the flags to `config`.
-    pub(crate) fn over(&self, config: StoreConfig) -> StoreConfig {
+    pub(crate) fn apply_to(&self, config: StoreConfig) -> StoreConfig {
         let renewals = Some(Renewals { prefix: LEASES, age: self.lease_history_retention });
         let archive =
             ArchiveConfig { bytes: self.history_size, age: self.history_retention, renewals };
@@ -81,7 +81,7 @@ pub(crate) enum CompactionMode {
 
 impl EtcdRetentionFlags {
     /// Applies the flags to `config`.
-    pub(crate) fn over(&self, mut config: StoreConfig) -> Result<StoreConfig, String> {
+    pub(crate) fn apply_to(&self, mut config: StoreConfig) -> Result<StoreConfig, String> {
         let text = self.auto_compaction_retention.as_str();
         config.auto_compaction = match (self.auto_compaction_mode, text.parse::<u64>()) {
             (_, Ok(0)) => AutoCompaction::Off,

@@ -21,7 +21,7 @@ use crate::config::scalar::Scalar;
 /// The default of `--config`.
 pub(crate) const FILE: &str = "/etc/knarr/config.yaml";
 /// The subcommand that has its own variables and file.
-const APART: &str = "etcd";
+const SELF_CONFIGURED: &str = "etcd";
 /// Commands that fail if the configuration exists but is unreadable: it may hold security settings.
 const SERVING: [&str; 4] = ["up", "server", "kube-apiserver", "agent"];
 /// The other commands that run until they are stopped.
@@ -94,7 +94,8 @@ impl Completed {
         let (command, at) = command(&root, &args);
         let top = args.iter().skip(1).find_map(|arg| root.find_subcommand(arg));
         let top = top.map(Command::get_name).unwrap_or_default();
-        if at == 0 || command.get_name() == APART || top == "help" || asks_for_help(&args) {
+        if at == 0 || command.get_name() == SELF_CONFIGURED || top == "help" || asks_for_help(&args)
+        {
             return Ok(Self { args, ..Self::default() });
         }
         let mut notes = Vec::new();
@@ -142,7 +143,9 @@ impl Completed {
         let mut line = args[..at].to_vec();
         for (name, setting) in &added {
             let flag = flag(command, name).expect("others were left out");
-            line.extend(setting.values.iter().filter_map(|it| word(flag, name, it.for_flag(flag))));
+            line.extend(
+                setting.values.iter().filter_map(|it| format_flag(flag, name, it.for_flag(flag))),
+            );
         }
         line.extend_from_slice(&args[at..]);
         Ok(Self { args: line, added, notes })
@@ -239,7 +242,7 @@ fn flag<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
 
 /// The flags of all commands that read the configuration.
 fn all_flags(command: &Command) -> Vec<&Arg> {
-    let inner = command.get_subcommands().filter(|inner| inner.get_name() != APART);
+    let inner = command.get_subcommands().filter(|inner| inner.get_name() != SELF_CONFIGURED);
     command.get_arguments().chain(inner.flat_map(all_flags)).collect()
 }
 
@@ -270,7 +273,7 @@ impl GivenFlags {
 }
 
 /// Formats a flag as one argument; `None` for a switch that is off.
-fn word(flag: &Arg, name: &str, value: &str) -> Option<String> {
+fn format_flag(flag: &Arg, name: &str, value: &str) -> Option<String> {
     match (flag.get_action(), value) {
         (ArgAction::SetTrue, "true" | "1") => Some(format!("--{name}")),
         (ArgAction::SetTrue, "false" | "0" | "") => None,

@@ -84,7 +84,7 @@ impl StorageFlags {
 
     pub(crate) fn config(&self, retention: &RetentionFlags) -> Backend {
         if self.etcd_servers.is_empty() {
-            let store = retention.over(StoreConfig::default());
+            let store = retention.apply_to(StoreConfig::default());
             return Backend::Embedded { store, membership: self.membership() };
         }
         let client = self.etcd_certfile.clone().zip(self.etcd_keyfile.clone());

@@ -103,7 +103,7 @@ fn tables(command: &str) -> Option<&'static [&'static str]> {
     COMPONENTS.iter().find(|(name, _)| *name == command).map(|(_, tables)| *tables)
 }
 
-/// Judges a flag that a component does not implement, as [`remove`] does. Returns the warning, if
+/// Checks a flag that a component does not implement, as [`remove`] does. Returns the warning, if
 /// any; `None` if no table has the flag.
 pub(crate) fn check(
     component: &str,

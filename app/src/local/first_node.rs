@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use knarr_node_identity::Identity;
 use knarr_api_core::node_key;
 use knarr_client::Backoff;
 use knarr_kubelet::CredentialProviderConfig;
+use knarr_node_identity::Identity;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tracing::error;

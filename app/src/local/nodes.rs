@@ -7,12 +7,12 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use knarr_node_identity::Identity;
 use knarr_api_core::ip::{Cidr, Family};
 use knarr_kubelet_core::cpu_manager::CpuManagerPolicy;
 use knarr_kubelet_core::memory_manager::MemoryManagerPolicy;
 use knarr_membership::token::TokenSource;
 use knarr_net::{Namespace, Network, Seat};
+use knarr_node_identity::Identity;
 use knarr_paths::NodePaths;
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -99,7 +99,7 @@ impl NodeNetwork {
     }
 
     /// Opens or creates a network namespace in `dir`, attached to the bridge with address `number`.
-    pub(crate) async fn space(&self, number: u16, dir: &Path) -> Result<Namespace, Fatal> {
+    pub(crate) async fn open_namespace(&self, number: u16, dir: &Path) -> Result<Namespace, Fatal> {
         let space = Namespace::open_or_make(&dir.join("netns"))?;
         let link = format!("kn{}n{number}", self.paths.instance);
         Network::open()?.plug(&self.bridge, &link, &space, &self.seats(number)).await?;
@@ -119,7 +119,7 @@ impl NodeNetwork {
         pid_file::terminate_running(&own.state)?;
         let (from, to) = (self.paths.clone(), own.clone());
         tokio::task::spawn_blocking(move || imported_images::copy(&from, &to)).await?;
-        let space = self.space(number, &root).await?;
+        let space = self.open_namespace(number, &root).await?;
         let addresses = self.addresses(number);
         let child = space.spawn(child_config.command(number, &name, &root, &addresses)?)?;
         // From now on `knarr down` finds it, however early.

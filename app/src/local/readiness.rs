@@ -5,7 +5,7 @@ use std::sync::Arc;
 use knarr_api_core::Resource;
 use knarr_apiserver::Server;
 use knarr_apiserver_core::User;
-use knarr_client::{START_TIMEOUT, Client, StreamItem, is_transient, retry};
+use knarr_client::{Client, START_TIMEOUT, StreamItem, is_transient, retry};
 use serde_json::Value;
 use tokio::sync::watch;
 
@@ -56,12 +56,12 @@ impl Readiness {
         sd_notify::status(&format!("node {name} is not ready: it has not registered yet"));
         // A node renews its Lease after it has written its status.
         let is_renewed = |_: &Value, revision| (revision > self.revision).then_some(());
-        self.until(LEASES, NODE_LEASES, name, is_renewed).await?;
-        self.until(NODES, "", name, |node, _| verdict(name, node)).await
+        self.watch_until(LEASES, NODE_LEASES, name, is_renewed).await?;
+        self.watch_until(NODES, "", name, |node, _| readiness(name, node)).await
     }
 
     /// Watches an object until `decide` returns something for it and its revision.
-    async fn until<T>(
+    async fn watch_until<T>(
         &self,
         resource: Resource,
         namespace: &str,
@@ -84,7 +84,7 @@ impl Readiness {
 }
 
 /// `Some(true)` if Ready, `Some(false)` if it needs a CNI provider, `None` to keep waiting.
-fn verdict(name: &str, node: &Value) -> Option<bool> {
+fn readiness(name: &str, node: &Value) -> Option<bool> {
     if is_ready(node) {
         return Some(true);
     }

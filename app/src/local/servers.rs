@@ -113,7 +113,7 @@ impl Servers {
         network: &NodeNetwork,
     ) -> Result<(), Fatal> {
         fs::create_dir_all(data)?;
-        let space = network.space(SERVER_OFFSET + number, data).await?;
+        let space = network.open_namespace(SERVER_OFFSET + number, data).await?;
         let mut child = space.spawn(command(number)?)?;
         let (send, ready) = oneshot::channel();
         let output = child.stdout.take().map(BufReader::new);

@@ -92,7 +92,11 @@ pub fn clock(now: Duration, state_written: Option<Duration>) -> Finding {
 
 /// Fails with the first route, with its link, that overlaps `ranges`. The links of this instance
 /// and of CNI providers are exempt.
-pub fn route_overlaps(routes: &[(Cidr, String)], ranges: &[Cidr], instance: &str) -> Result<(), String> {
+pub fn route_overlaps(
+    routes: &[(Cidr, String)],
+    ranges: &[Cidr],
+    instance: &str,
+) -> Result<(), String> {
     let own = format!("kn{instance}");
     let is_foreign = |link: &str| !CNI_LINKS.iter().chain([&&*own]).any(|it| link.starts_with(it));
     let mut foreign = routes.iter().filter(|(_, link)| is_foreign(link));
@@ -124,7 +128,9 @@ mod tests {
             route_overlaps(&[(range(route), link.into())], &[range("10.42.0.0/16")], "ab")
         };
         assert!(check("10.0.0.0/8", "eth0").is_err() && check("10.42.1.0/24", "kncd0").is_err());
-        for (route, link) in [("10.9.0.0/16", "eth0"), ("10.42.1.0/24", "knab0"), ("10.42.1.0/24", "cni0")] {
+        for (route, link) in
+            [("10.9.0.0/16", "eth0"), ("10.42.1.0/24", "knab0"), ("10.42.1.0/24", "cni0")]
+        {
             assert_eq!(check(route, link), Ok(()));
         }
     }

@@ -104,9 +104,9 @@ fn address(text: &str) -> Option<IpAddr> {
 
 impl ClientLog {
     /// Reads lines `own ADDRESS`, `got TARGET ANSWER` and `failed TARGET ERROR`.
-    pub fn read(log: &str) -> Self {
+    pub fn read(text: &str) -> Self {
         let mut log = Self::default();
-        for line in log.lines() {
+        for line in text.lines() {
             let mut words = line.splitn(3, ' ');
             let (verb, word) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
             let rest = words.next().unwrap_or_default().trim().to_owned();
@@ -293,7 +293,11 @@ impl Findings {
         for (client, log) in self.pod_clients() {
             for (server, key) in self.pod_targets() {
                 let is_source = |ip| client.addresses.contains(&ip);
-                why.extend(check_source_address(log.answer(&key), is_source, &path(client, server)));
+                why.extend(check_source_address(
+                    log.answer(&key),
+                    is_source,
+                    &path(client, server),
+                ));
             }
         }
         why
@@ -304,7 +308,11 @@ impl Findings {
         for (client, log) in self.host_clients() {
             for (server, key) in self.pod_targets() {
                 let is_source = |ip| log.own.contains(&ip);
-                why.extend(check_source_address(log.answer(&key), is_source, &path(client, server)));
+                why.extend(check_source_address(
+                    log.answer(&key),
+                    is_source,
+                    &path(client, server),
+                ));
             }
         }
         for (client, log) in self.pod_clients() {
@@ -312,7 +320,11 @@ impl Findings {
                 for ip in &node.addresses {
                     let is_source = |ip| client.addresses.contains(&ip);
                     let path = format!("{} on {} to node {}", client.name, client.node, node.name);
-                    why.extend(check_source_address(log.answer(&format!("node/{ip}")), is_source, &path));
+                    why.extend(check_source_address(
+                        log.answer(&format!("node/{ip}")),
+                        is_source,
+                        &path,
+                    ));
                 }
             }
         }
@@ -330,7 +342,11 @@ impl Findings {
             }
             for (server, key) in self.pod_targets() {
                 let is_source = |ip| log.own.contains(&ip);
-                why.extend(check_source_address(log.answer(&key), is_source, &path(client, server)));
+                why.extend(check_source_address(
+                    log.answer(&key),
+                    is_source,
+                    &path(client, server),
+                ));
             }
         }
         why
@@ -465,7 +481,8 @@ mod tests {
 
     #[test]
     fn failed_probe_reports_its_last_error() {
-        let log = ClientLog::read("failed a timed out\nfailed a refused\nfailed b refused\ngot b ok\n");
+        let log =
+            ClientLog::read("failed a timed out\nfailed a refused\nfailed b refused\ngot b ok\n");
         assert_eq!(log.answer("a"), Err("no response: refused".to_owned()));
         assert_eq!(log.answer("b"), Ok("ok"));
     }

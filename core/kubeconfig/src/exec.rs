@@ -89,7 +89,7 @@ impl Plugin {
                 hint => format!("\n\n{}", without_escapes(hint)),
             };
             let why = format!("exec: executable {command} not found{NOT_INSTALLED}{hint}");
-CredentialError::Config(why)
+            CredentialError::Config(why)
         })
     }
 

@@ -120,7 +120,9 @@ impl Document {
         let Kuberc { aliases, defaults, .. } = &self.kuberc;
         for (index, alias) in aliases.iter().enumerate() {
             if alias.name.is_empty() || !alias.name.bytes().all(|c| c.is_ascii_alphabetic()) {
-                return Err("invalid alias name, can only include alphabetical characters".to_string().into());
+                return Err("invalid alias name, can only include alphabetical characters"
+                    .to_string()
+                    .into());
             }
             check_options(&alias.target)?;
             if aliases[..index].iter().any(|earlier| earlier.name == alias.name) {

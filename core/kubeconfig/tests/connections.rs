@@ -3,7 +3,9 @@
 use std::path::Path;
 
 use knarr_kubeconfig_core::kuberc::Kuberc;
-use knarr_kubeconfig_core::{CredentialError, Error, Host, MemoryHost, Overrides, Plugin, Sources, Stdin, resolve};
+use knarr_kubeconfig_core::{
+    CredentialError, Error, Host, MemoryHost, Overrides, Plugin, Sources, Stdin, resolve,
+};
 
 #[test]
 fn connection_settings_match_upstream() {

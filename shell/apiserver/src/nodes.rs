@@ -415,7 +415,8 @@ mod tests {
     /// An API server's connection to a node, and the node's end.
     async fn connection(
         node: &str,
-    ) -> (Filtered<TlsStream<DuplexStream>, Records>, tokio_rustls::server::TlsStream<DuplexStream>) {
+    ) -> (Filtered<TlsStream<DuplexStream>, Records>, tokio_rustls::server::TlsStream<DuplexStream>)
+    {
         let dir = tempfile::tempdir().expect("a directory");
         let authority = Authority::load_or_create(dir.path()).expect("a CA");
         let name = node_server_name(node);

@@ -80,9 +80,9 @@ pub struct Volume {
 }
 
 /// A reader that hashes what passes through it.
-struct Summed<'a, R>(R, &'a mut Sha256);
+struct HashingReader<'a, R>(R, &'a mut Sha256);
 
-impl<R: Read> Read for Summed<'_, R> {
+impl<R: Read> Read for HashingReader<'_, R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let count = self.0.read(buf)?;
         self.1.update(&buf[..count]);
@@ -116,7 +116,7 @@ impl<'a> Writer<'a> {
         header.set_size(size);
         header.set_mode(0o600);
         header.set_mtime(self.at);
-        self.tar.append_data(&mut header, name, Summed(from, &mut sum))?;
+        self.tar.append_data(&mut header, name, HashingReader(from, &mut sum))?;
         self.sums.insert(name.to_owned(), hex(sum));
         Ok(())
     }
@@ -129,7 +129,7 @@ impl<'a> Writer<'a> {
         from: impl Read,
     ) -> io::Result<()> {
         self.volumes_sum.update(path.as_os_str().as_encoded_bytes());
-        self.tar.append_data(&mut header, path, Summed(from, &mut self.volumes_sum))
+        self.tar.append_data(&mut header, path, HashingReader(from, &mut self.volumes_sum))
     }
 
     /// Adds a symbolic or hard link below `volumes/`.
@@ -184,7 +184,7 @@ pub(crate) fn visit(
     mut visit: impl FnMut(&mut ReadEntry<'_, '_>) -> io::Result<()>,
 ) -> io::Result<String> {
     let mut sum = Sha256::new();
-    let mut unzipped = GzDecoder::new(Summed(file, &mut sum));
+    let mut unzipped = GzDecoder::new(HashingReader(file, &mut sum));
     let mut tar: Archive<&mut dyn Read> = Archive::new(&mut unzipped);
     tar.set_preserve_permissions(true);
     tar.set_preserve_ownerships(true);
@@ -201,13 +201,13 @@ pub fn read(file: impl Read) -> io::Result<Content> {
     let (mut entries, mut volumes_sum, mut foreign) = (BTreeMap::new(), None, None);
     let sum = visit(file, |entry| {
         let path = entry.path()?.into_owned();
-        if !belongs(&path) {
+        if !is_allowed_path(&path) {
             // Reported after the version, which explains it better.
             foreign.get_or_insert(path);
         } else if path.starts_with(VOLUMES) {
             let sum = volumes_sum.get_or_insert_with(Sha256::new);
             sum.update(path.as_os_str().as_encoded_bytes());
-            io::copy(&mut Summed(entry, sum), &mut io::sink())?;
+            io::copy(&mut HashingReader(entry, sum), &mut io::sink())?;
         } else {
             let mut bytes = Vec::new();
             entry.read_to_end(&mut bytes)?;
@@ -251,7 +251,7 @@ fn parse(manifest: &[u8]) -> io::Result<Manifest> {
 }
 
 /// Whether a path is allowed in a backup. The file's author must not be able to write elsewhere.
-fn belongs(name: &Path) -> bool {
+fn is_allowed_path(name: &Path) -> bool {
     let configuration = CONFIGURATION.map(|path| path.trim_start_matches('/'));
     let others = [STATE, HISTORY, FILES, VOLUMES, MANIFEST];
     name.components().all(|part| matches!(part, Component::Normal(_)))
@@ -310,10 +310,10 @@ mod tests {
             "token",
             "etc/knarr/config.yaml.d/a.yaml",
         ] {
-            assert!(belongs(Path::new(name)), "{name}");
+            assert!(is_allowed_path(Path::new(name)), "{name}");
         }
         for name in ["etc/cron.d/a", "pki/../../a", "/etc/knarr/config.yaml", "store/1", "tokens"] {
-            assert!(!belongs(Path::new(name)), "{name}");
+            assert!(!is_allowed_path(Path::new(name)), "{name}");
         }
     }
 }

@@ -58,12 +58,13 @@ pub fn select(past: &Past, at: &str) -> Result<Selection, Error> {
     // The revision of a store before its first write.
     if revision <= Revision(1) {
         let start = past.time_of(Revision(2)).ok().flatten();
-        let start = start.map_or(String::new(), |ms| format!(", {}", wall(Some(ms))));
+        let start = start.map_or(String::new(), |ms| format!(", {}", format_time(Some(ms))));
         let why = format!("--at {at} is before the first start{start}: nothing existed then");
         return Err(Error::History(why));
     }
     let (items, time) = (past.items(revision)?, past.time_of(revision)?);
-    let written = time.map_or(String::new(), |ms| format!(", written at {}", wall(Some(ms))));
+    let written =
+        time.map_or(String::new(), |ms| format!(", written at {}", format_time(Some(ms))));
     let mut description = format!("--at {at} selects revision {}{written}.\n", revision.0);
     let is_in_gap = revision < past.newest()
         && wanted.zip(time).is_some_and(|(wanted, time)| wanted > time.saturating_add(GAP_MS));
@@ -128,7 +129,7 @@ fn ranges(keys: &[String]) -> Vec<KeyRange> {
 pub type Matched = Vec<bool>;
 
 /// Notes the ranges that contain `key`, and returns whether any does.
-fn note(matched: &mut Matched, ranges: &[KeyRange], key: &[u8]) -> bool {
+fn mark_matches(matched: &mut Matched, ranges: &[KeyRange], key: &[u8]) -> bool {
     let containing = ranges.iter().zip(matched).filter(|(range, _)| range.contains(key));
     containing.fold(false, |_, (_, matched)| {
         *matched = true;
@@ -156,10 +157,18 @@ pub fn log(data: &Path, keys: &[String], at: &str, out: &mut impl Write) -> Resu
             }
             batch => batch?,
         };
-        for event in batch.events.iter().filter(|event| note(&mut matched, &ranges, &event.key)) {
+        for event in
+            batch.events.iter().filter(|event| mark_matches(&mut matched, &ranges, &event.key))
+        {
             let time = past.time_of(event.revision)?;
             let key = String::from_utf8_lossy(&event.key);
-            writeln!(out, "{:<10} {:<20} {:<6} {key}", event.revision.0, wall(time), verb(event))?;
+            writeln!(
+                out,
+                "{:<10} {:<20} {:<6} {key}",
+                event.revision.0,
+                format_time(time),
+                verb(event)
+            )?;
         }
         cursor = batch.next;
     }
@@ -185,7 +194,7 @@ fn verb(event: &Event) -> &'static str {
 }
 
 /// Formats a time with a resolution of seconds.
-fn wall(ms: Option<u64>) -> String {
+fn format_time(ms: Option<u64>) -> String {
     let seconds = ms.and_then(|ms| i64::try_from(ms / 1000).ok());
     let time = seconds.and_then(|seconds| Timestamp::from_second(seconds).ok());
     time.map_or("-".to_owned(), |time| time.to_string())
@@ -229,7 +238,7 @@ pub fn show(
     let ranges = ranges(keys);
     let (found, mut matched) = (state(&past, &ranges, at)?, vec![false; ranges.len()]);
     for kv in found.values().filter(|kv| kv.mod_revision <= at) {
-        note(&mut matched, &ranges, &kv.key);
+        mark_matches(&mut matched, &ranges, &kv.key);
         let text = match (object(kv), form) {
             (Some(tree), Encoding::Json) => tree.to_string() + "\n",
             (Some(tree), Encoding::Yaml) => format!("---\n{}", yaml(&tree)),
@@ -278,11 +287,11 @@ pub fn diff(
                 changes(&old, new, managed, out)?;
             }
         }
-        note(&mut matched, &ranges, key);
+        mark_matches(&mut matched, &ranges, key);
     }
     for key in before.keys() {
         writeln!(out, "- {}", lossy(key))?;
-        note(&mut matched, &ranges, key);
+        mark_matches(&mut matched, &ranges, key);
     }
     Ok(matched)
 }

@@ -130,7 +130,7 @@ async fn revert(
     let (is_preview, keys) = (request.starts_with(PREVIEW), encryption.clone());
     let read = move || {
         let state = request.strip_prefix(PREVIEW).unwrap_or(&request);
-        rebuilt(read_etcd_snapshot(state, HashCheck::Required)?, keys.as_deref())
+        decrypted_state(read_etcd_snapshot(state, HashCheck::Required)?, keys.as_deref())
     };
     let then = Arc::new(spawn_blocking(read).await??);
     store.fresh().await?;
@@ -144,7 +144,7 @@ async fn revert(
     if is_preview {
         return Ok(());
     }
-    let gone = rollback.go(txns).await;
+    let gone = rollback.write_with_retries(txns).await;
     if rollback.has_written {
         effect.undo = Some(before.0);
         if let Some(target) = target {
@@ -179,7 +179,7 @@ struct Rollback<'a> {
 
 impl Rollback<'_> {
     /// Writes a plan. After a transient error it plans again: what was written stays.
-    async fn go(&mut self, txns: Vec<Txn>) -> Result<(), StoreError> {
+    async fn write_with_retries(&mut self, txns: Vec<Txn>) -> Result<(), StoreError> {
         let mut result = self.apply(txns).await;
         for _ in 1..ATTEMPTS {
             let Some(error) = result.as_ref().err().filter(|it| is_transient(it)) else { break };
@@ -198,7 +198,8 @@ impl Rollback<'_> {
         let (items, then, keys) = (self.store.items(), self.then.clone(), self.encryption.clone());
         let bytes = MAX_TXN_BYTES.min(self.store.command_bytes());
         let compare = move || {
-            let now = rebuilt(items, keys.as_deref()).expect("a state is made of its own items");
+            let now =
+                decrypted_state(items, keys.as_deref()).expect("a state is made of its own items");
             let revert = now.revert(&then, &Objects, bytes);
             let effect = Effect::of(&revert, &now, &then);
             (now.revision(), revert.txns, effect)
@@ -238,7 +239,7 @@ fn is_transient(error: &StoreError) -> bool {
 }
 
 /// Builds a state whose values are decrypted, as far as `keys` can.
-fn rebuilt(
+fn decrypted_state(
     items: impl IntoIterator<Item = Item>,
     keys: Option<&Server>,
 ) -> Result<Keyspace, Error> {

@@ -89,7 +89,7 @@ impl Object {
 
     /// Sends a HEAD request.
     pub fn exists(&self) -> io::Result<bool> {
-        let asked = self.runtime.block_on(self.ask(Method::HEAD, &[], Bytes::new()));
+        let asked = self.runtime.block_on(self.send_with_retries(Method::HEAD, &[], Bytes::new()));
         match asked {
             Ok(_) => Ok(true),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -130,17 +130,19 @@ impl Object {
 
     /// Starts a download.
     pub fn read(self) -> io::Result<Download> {
-        let answer = self.runtime.block_on(self.ask(Method::GET, &[], Bytes::new()))?;
+        let answer =
+            self.runtime.block_on(self.send_with_retries(Method::GET, &[], Bytes::new()))?;
         Ok(Download { body: answer.into_body(), piece: Bytes::new(), object: self })
     }
 
     /// Sends a request and buffers the response body.
     fn fetch_text(&self, method: Method, query: Query<'_>, body: Bytes) -> io::Result<String> {
-        self.runtime.block_on(async { text(self.ask(method, query, body).await?).await })
+        self.runtime
+            .block_on(async { text(self.send_with_retries(method, query, body).await?).await })
     }
 
     /// Sends a request, with retries and exponential backoff.
-    async fn ask(
+    async fn send_with_retries(
         &self,
         method: Method,
         query: Query<'_>,
@@ -312,7 +314,8 @@ impl Upload {
         let query = [("partNumber", &*number), ("uploadId", &self.id)];
         let part = Bytes::from(std::mem::take(&mut self.part));
         let object = &self.object;
-        let answer = object.runtime.block_on(object.ask(Method::PUT, &query, part))?;
+        let answer =
+            object.runtime.block_on(object.send_with_retries(Method::PUT, &query, part))?;
         let tag = answer.headers().get("etag").and_then(|tag| tag.to_str().ok());
         self.tags.push(tag.ok_or_else(|| io::Error::other("a part has no ETag"))?.to_owned());
         Ok(())

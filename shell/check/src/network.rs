@@ -71,7 +71,11 @@ impl Check {
 
     /// Runs the Pods with `image` if its entrypoint is knarr, and otherwise with `own_image`, which
     /// each node builds from its binary. The caller must then call [`Check::clean_up`].
-    pub async fn run(&self, image: Option<String>, own_image: &str) -> Result<Findings, CheckError> {
+    pub async fn run(
+        &self,
+        image: Option<String>,
+        own_image: &str,
+    ) -> Result<Findings, CheckError> {
         let list = self.client.list(NODES, "", "").await?;
         let nodes: Vec<NodeInfo> = items(&list, "/items").map(NodeInfo::read).collect();
         let mut findings = Findings { nodes, ..Findings::default() };
@@ -79,9 +83,9 @@ impl Check {
         let image = match image {
             Some(image) if self.runs_knarr(&image, &findings).await? => image,
             _ => {
- warn_of_external_runtimes(&list, own_image);
- own_image.to_owned()
-}
+                warn_of_external_runtimes(&list, own_image);
+                own_image.to_owned()
+            }
         };
         progress(&format!(
             "{} nodes, image {image}, namespace {}",
@@ -130,7 +134,8 @@ impl Check {
         }
         let service = self.create(SERVICES, &objects::service()).await?;
         let wanted = 2 * nodes.len();
-        let pods = self.wait_for(PODS, "the Pods to be ready", |pods| all_pods_satisfy(pods, wanted, ready));
+        let pods = self
+            .wait_for(PODS, "the Pods to be ready", |pods| all_pods_satisfy(pods, wanted, ready));
         for pod in pods.await?.values() {
             match pod.pointer("/spec/hostNetwork") {
                 Some(Value::Bool(true)) => {}
@@ -203,7 +208,12 @@ impl Check {
         };
         match tokio::time::timeout(self.timeout, follow).await {
             Ok(result) => result?,
-            Err(_) => return Err(CheckError::Cluster(format!("timed out waiting for {what}: {}", states(&all)))),
+            Err(_) => {
+                return Err(CheckError::Cluster(format!(
+                    "timed out waiting for {what}: {}",
+                    states(&all)
+                )));
+            }
         }
         Ok(all)
     }
@@ -221,8 +231,12 @@ impl Check {
                 }
             }
         };
-        let late =
-            || CheckError::Cluster(format!("timed out waiting for namespace {} to be deleted", self.namespace));
+        let late = || {
+            CheckError::Cluster(format!(
+                "timed out waiting for namespace {} to be deleted",
+                self.namespace
+            ))
+        };
         tokio::time::timeout(CLEANUP_TIMEOUT, gone).await.unwrap_or_else(|_| Err(late()))
     }
 }
@@ -235,7 +249,10 @@ fn all_pods_satisfy(
 ) -> Result<bool, CheckError> {
     if let Some(pod) = pods.values().find(|pod| text(pod, "/status/phase") == "Failed") {
         let name = text(pod, "/metadata/name");
-        return Err(CheckError::Cluster(format!("Pod {name} failed: {}", text(pod, "/status/message"))));
+        return Err(CheckError::Cluster(format!(
+            "Pod {name} failed: {}",
+            text(pod, "/status/message")
+        )));
     }
     Ok(pods.len() == wanted && pods.values().all(condition))
 }

@@ -53,7 +53,8 @@ impl SendError {
 
 impl From<SendError> for ClientError {
     fn from(error: SendError) -> Self {
-        let (SendError::NotSent(why) | SendError::Interrupted(why) | SendError::Aborted(why)) = error;
+        let (SendError::NotSent(why) | SendError::Interrupted(why) | SendError::Aborted(why)) =
+            error;
         Self::Unknown(why)
     }
 }
@@ -156,11 +157,7 @@ fn is_usable(dial: &Dial) -> bool {
     }
 }
 
-async fn dial(
-    connector: Connector,
-    url: String,
-    timeouts: &Timeouts,
-) -> Result<Sender, BoxError> {
+async fn dial(connector: Connector, url: String, timeouts: &Timeouts) -> Result<Sender, BoxError> {
     let uri: Uri = url.parse()?;
     let stream = connector.clone().connect(uri).await?;
     if !stream.connected().is_negotiated_h2() {

@@ -44,7 +44,7 @@ use servers::Servers;
 #[derive(Clone)]
 pub struct Client {
     transport: Transport,
-    /// Names the program to the server: who owns the fields that it writes.
+    /// `User-Agent`, from which the server derives the field manager.
     agent: &'static str,
 }
 
@@ -206,7 +206,11 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError`].
-    pub async fn get_with_retry(&self, resource: Resource, object: &ObjectKey) -> Result<Value, ClientError> {
+    pub async fn get_with_retry(
+        &self,
+        resource: Resource,
+        object: &ObjectKey,
+    ) -> Result<Value, ClientError> {
         retry(START_TIMEOUT, || self.get(resource, object), is_transient).await
     }
 

@@ -119,14 +119,17 @@ impl Remote {
             }
             match answer {
                 Ok(answer) => return Ok((answer, server)),
-                Err(error) if error.allows_failover(method) && attempts < server.server_count => attempts += 1,
+                Err(error) if error.allows_failover(method) && attempts < server.server_count => {
+                    attempts += 1
+                }
                 Err(error) => return Err(error.into()),
             }
         }
     }
 
     async fn is_ready(&self, server: &Current) -> bool {
-        let answer = self.send_to(server, Method::Get, "/readyz", Headers::DEFAULT, Bytes::new()).await;
+        let answer =
+            self.send_to(server, Method::Get, "/readyz", Headers::DEFAULT, Bytes::new()).await;
         answer.is_ok_and(|answer| answer.status().is_success())
     }
 
@@ -154,7 +157,8 @@ impl Remote {
         let authorized =
             authorized.await.map_err(|_| aborted(&"the credential plugin timed out"))?;
         let (connections, credentials) = authorized.map_err(|why| aborted(&why))?;
-        let connection = if server.server_count > 1 { &connections.several } else { &connections.only };
+        let connection =
+            if server.server_count > 1 { &connections.several } else { &connections.only };
         let sent = tokio::time::timeout(connections.timeout, connection.send(&server.url, request));
         let answer = sent.await.map_err(|_| aborted(&"request timed out"))?;
         if answer.as_ref().is_ok_and(|answer| answer.status() == StatusCode::UNAUTHORIZED) {
@@ -163,8 +167,8 @@ impl Remote {
         answer
     }
 
-    /// Sends a request with its `Content-Type` and `User-Agent`; the code and the whole body of the
-    /// answer.
+    /// Sends a request with its `Content-Type` and `User-Agent`. Returns the status code and the
+    /// whole body.
     pub(crate) async fn send(
         &self,
         method: Method,
@@ -208,7 +212,7 @@ impl Remote {
     }
 }
 
-/// The method as the `http` crate has it.
+/// Converts a method to the type of the `http` crate.
 #[must_use]
 pub fn http_method(method: Method) -> http::Method {
     match method {

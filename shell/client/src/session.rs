@@ -63,7 +63,8 @@ impl<T> Session<T> {
     ) -> Result<(Arc<T>, Arc<Credentials>), CredentialError> {
         let credentials = self.authenticator.current().await?;
         if let Some(text) = &credentials.authorization {
-            let invalid = |_| CredentialError::Invalid("the token is not a valid header value".to_owned());
+            let invalid =
+                |_| CredentialError::Invalid("the token is not a valid header value".to_owned());
             headers.insert(AUTHORIZATION, HeaderValue::from_str(text).map_err(invalid)?);
         }
         for (name, value) in &self.impersonation {
@@ -78,8 +79,9 @@ impl<T> Session<T> {
             && current.1.as_ref() != client
         {
             let config = Kubeconfig { client: client.cloned(), ..Kubeconfig::clone(config) };
-            let failed =
-                |error: PkiError| CredentialError::Invalid(format!("failed parsing client key/certificate: {error}"));
+            let failed = |error: PkiError| {
+                CredentialError::Invalid(format!("failed parsing client key/certificate: {error}"))
+            };
             *current = (Arc::new(connect(&config).map_err(failed)?), config.client);
         }
         Ok(current.0.clone())

@@ -16,12 +16,12 @@ use tokio::time::{Duration, Instant, timeout_at};
 
 use crate::servers::Current;
 
-/// A line longer than this is not an object that a server sends.
+/// The size limit of a line, larger than any object.
 const MAX_LINE: usize = 32 << 20;
 /// A proxied watch is reopened after this time, since nothing else notices a dead backend.
 const PROXIED_WATCH: Duration = Duration::from_secs(120);
 
-/// How API servers begin the line of an event, up to its object.
+/// The prefix of an event's line, up to its object.
 const EVENT_HEADS: [(&str, EventType); 3] = [
     (r#"{"type":"MODIFIED","object":"#, EventType::Modified),
     (r#"{"type":"ADDED","object":"#, EventType::Added),
@@ -137,7 +137,7 @@ impl WatchStream {
             Source::Remote(body, lines, server) => tokio::select! {
                 biased;
                 item = next_item(body, lines, Some(server)) => item,
-                // Its connection would take too long to find out that the server is gone.
+                // A single server's connection has timeouts that are too long for failover.
                 () = server.gets_alternatives() => Err(WatchError::Closed),
             },
         }

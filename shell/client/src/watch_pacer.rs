@@ -36,14 +36,14 @@ impl WatchPacer {
         attempt: impl Future<Output = Result<T, ClientError>> + Unpin,
     ) -> Result<T, ClientError> {
         let is_paced = lock(&self.last_failure).is_some_and(|at| at.elapsed() < PACED_FOR);
-        let result = if is_paced { self.in_turn(attempt).await } else { attempt.await };
+        let result = if is_paced { self.attempt_paced(attempt).await } else { attempt.await };
         if is_throttled(&result) || matches!(result, Err(ClientError::Unknown(_))) {
             *lock(&self.last_failure) = Some(Instant::now());
         }
         result
     }
 
-    async fn in_turn<T>(
+    async fn attempt_paced<T>(
         &self,
         mut attempt: impl Future<Output = Result<T, ClientError>> + Unpin,
     ) -> Result<T, ClientError> {

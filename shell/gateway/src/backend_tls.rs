@@ -90,11 +90,7 @@ impl Verifier {
         if wanted.authorities.is_empty() && !wanted.skips_verification {
             roots = roots.with_system();
         }
-        Self {
-            roots,
-            names: wanted.names.clone(),
-            accepts_any: wanted.skips_verification,
-        }
+        Self { roots, names: wanted.names.clone(), accepts_any: wanted.skips_verification }
     }
 
     fn has_name(

@@ -41,7 +41,7 @@ impl From<LingeringBody> for TimedBody {
 
 impl TimedBody {
     /// Sets a deadline, unless an earlier one is set.
-    pub(crate) fn end_by(&mut self, deadline: Instant) {
+    pub(crate) fn set_deadline(&mut self, deadline: Instant) {
         self.deadline = Some(self.deadline.map_or(deadline, |other| other.min(deadline)));
     }
 
@@ -93,7 +93,7 @@ pub(crate) enum RequestBody {
 
 impl RequestBody {
     /// A copy for a retry, if the body is buffered or empty.
-    pub(crate) fn again(&self) -> Option<Self> {
+    pub(crate) fn try_clone(&self) -> Option<Self> {
         match self {
             Self::Whole(bytes) => Some(Self::Whole(bytes.clone())),
             other => other.is_end_stream().then(|| Self::Whole(Bytes::new())),
@@ -101,9 +101,9 @@ impl RequestBody {
     }
 
     /// Creates `count` copies for mirrors, which are fed as the original is read.
-    pub(crate) fn copies(&mut self, count: usize) -> Vec<Self> {
-        if let Some(known) = self.again() {
-            return (0..count).filter_map(|_| known.again()).collect();
+    pub(crate) fn mirror_bodies(&mut self, count: usize) -> Vec<Self> {
+        if let Some(known) = self.try_clone() {
+            return (0..count).filter_map(|_| known.try_clone()).collect();
         }
         let (senders, copies) = (0..count).map(|_| mpsc::channel(MAX_PARTS)).unzip();
         if let Self::Stream(body) = std::mem::replace(self, Self::Whole(Bytes::new())) {

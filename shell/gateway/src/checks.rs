@@ -16,7 +16,7 @@ pub(crate) fn reject(code: StatusCode, text: &'static str) -> Rejection {
     Box::new(answer(code, text))
 }
 
-/// What the checks leave for the response.
+/// The results of the checks that apply to the response.
 #[derive(Default)]
 pub(crate) struct Admission {
     /// Held until the response ends.

@@ -15,11 +15,11 @@ use tracing::warn;
 use crate::definitions::created;
 
 /// The retry timeout for an unavailable API server.
-const PATIENCE: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Makes the gateway serve these classes besides its own.
 pub async fn serve_classes(client: &Client, names: &[String]) {
-    if let Err(error) = retry(PATIENCE, || sync(client, names), is_transient).await {
+    if let Err(error) = retry(RETRY_TIMEOUT, || sync(client, names), is_transient).await {
         warn!(%error, "failed to update the IngressClasses for --ingress-classes");
     }
 }

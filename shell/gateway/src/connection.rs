@@ -41,7 +41,7 @@ const MAX_HEADERS: usize = 64 << 10;
 const MAX_STREAMS: u32 = 250;
 
 /// An accepted connection.
-pub(crate) struct Arrival {
+pub(crate) struct AcceptedConnection {
     pub(crate) port: LocalPort,
     pub(crate) client: SocketAddr,
     /// Whether it starts with a PROXY protocol header.
@@ -74,7 +74,7 @@ impl Open {
     }
 }
 
-impl Arrival {
+impl AcceptedConnection {
     /// Serves a connection to its end.
     pub(crate) async fn serve(mut self, stream: StdStream, tls: Option<Arc<Tls>>) {
         let Ok(stream) = TcpStream::from_std(stream) else { return };
@@ -90,7 +90,7 @@ impl Arrival {
         match (self.port.1.1, tls) {
             (Protocol::Tls, Some(tls)) => {
                 match tokio::time::timeout(HANDSHAKE, self.begin_tls(opening, &tls)).await {
-                    Ok(Some(begun)) => self.go_on(begun).await,
+                    Ok(Some(begun)) => self.serve_tls(begun).await,
                     Ok(None) => debug!(%client, "TLS handshake failed"),
                     Err(_) => debug!(%client, "TLS handshake timed out"),
                 }
@@ -100,14 +100,14 @@ impl Arrival {
         }
     }
 
-    async fn begin_tls(&self, mut opening: Opening, tls: &Tls) -> Option<Begun> {
+    async fn begin_tls(&self, mut opening: Opening, tls: &Tls) -> Option<TlsRoute> {
         let name = opening.server_name().await?;
         let router = self.current.load_full();
         if !router.has_host(self.port, &name) {
             return None;
         }
         if router.stream(self.port, &name).is_some_and(|(_, is_passthrough)| is_passthrough) {
-            return Some(Begun::Closed(name, opening.replay()));
+            return Some(TlsRoute::Closed(name, opening.replay()));
         }
         let clients = router.clients(self.port, &name).cloned();
         let config = tls.with(router.certificate(self.port, &name), clients.as_ref());
@@ -118,13 +118,13 @@ impl Arrival {
             .ok()?;
         let stream = TlsAcceptor::from(config).accept(opening.replay()).await.ok()?;
         let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default().into();
-        Some(Begun::Open(Handshake { name, clients, certificates }, Box::new(stream)))
+        Some(TlsRoute::Open(Handshake { name, clients, certificates }, Box::new(stream)))
     }
 
-    async fn go_on(self, begun: Begun) {
+    async fn serve_tls(self, begun: TlsRoute) {
         match begun {
-            Begun::Closed(name, stream) => self.join(&name, stream).await,
-            Begun::Open(handshake, stream) => {
+            TlsRoute::Closed(name, stream) => self.join(&name, stream).await,
+            TlsRoute::Open(handshake, stream) => {
                 let is_stream = self.current.load().stream(self.port, &handshake.name).is_some();
                 match is_stream {
                     true => self.join(&handshake.name, *stream).await,
@@ -148,7 +148,7 @@ impl Arrival {
         let router = self.current.load();
         let (rule, _) = router.stream(self.port, name)?;
         rule.access.check(self.client.ip()).ok()?;
-        let (share, turn) = self.pool.draw();
+        let (share, turn) = self.pool.next_sample();
         let backend = router.backend(&rule.backends[rule.backend(share)?].name)?;
         let mut endpoints: Vec<_> =
             backend.endpoints.iter().map(|at| Target::new(backend, *at)).collect();
@@ -214,7 +214,7 @@ impl Arrival {
 }
 
 /// A connection to a TLS port, after its SNI was read.
-enum Begun {
+enum TlsRoute {
     /// TLS passthrough.
     Closed(String, Replayed),
     Open(Handshake, Box<tokio_rustls::server::TlsStream<Replayed>>),

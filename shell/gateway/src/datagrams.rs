@@ -24,7 +24,7 @@ use crate::pool::Pool;
 const IDLE: Duration = Duration::from_secs(60);
 const MAX_DATAGRAM: usize = 64 << 10;
 
-/// What the flows of a port share.
+/// The state shared by the flows of a port.
 struct Listener {
     socket: UdpSocket,
     answer: Mutex<Vec<u8>>,
@@ -79,7 +79,10 @@ pub(crate) async fn serve(
         {
             let (endpoint, used) = (target.address, Notify::new());
             let flow = Arc::new(Flow { client, endpoint, socket, used, _permit: permit });
-            flows.insert(client, (flow.clone(), tasks.spawn(answer(flow, listener.clone()))));
+            flows.insert(
+                client,
+                (flow.clone(), tasks.spawn(forward_replies(flow, listener.clone()))),
+            );
         }
         if let Some((flow, _)) = flows.get(&client) {
             // `try_send` fails until the reactor has seen a new socket.
@@ -97,14 +100,14 @@ fn permit(budget: &Arc<Semaphore>, taken: usize) -> Option<OwnedSemaphorePermit>
 fn endpoint(current: &Current, port: LocalPort, pool: &Pool) -> Option<Target> {
     let router = current.load();
     let (rule, _) = router.stream(port, "")?;
-    let (share, turn) = pool.draw();
+    let (share, turn) = pool.next_sample();
     let backend = router.backend(&rule.backends[rule.backend(share)?].name)?;
     let at = (u64::from(turn) * backend.endpoints.len() as u64) >> 32;
     backend.endpoints.get(at as usize).map(|address| Target::new(backend, *address))
 }
 
 /// Forwards an endpoint's replies until the flow is idle or refused. Returns its client.
-async fn answer(flow: Arc<Flow>, listener: Arc<Listener>) -> SocketAddr {
+async fn forward_replies(flow: Arc<Flow>, listener: Arc<Listener>) -> SocketAddr {
     let pass = || {
         let mut answer = lock(&listener.answer);
         let (length, _) = recv(&flow.socket, &mut answer[..], RecvFlags::empty())?;

@@ -15,8 +15,8 @@ const GROUP: &str = "gateway.networking.k8s.io";
 /// The pointer to a CRD's bundle version.
 const BUNDLE: &str = "/metadata/annotations/gateway.networking.k8s.io~1bundle-version";
 /// The number of polls until a new CRD must be served.
-const TRIES: usize = 50;
-const PAUSE: Duration = Duration::from_millis(100);
+const MAX_POLLS: usize = 50;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Installs the Gateway API CRDs unless they already exist, and a GatewayClass for this gateway.
 pub async fn install(client: Client) {
@@ -32,9 +32,9 @@ async fn try_install(client: &Client) -> Result<(), ClientError> {
     let class = json!({"apiVersion": Kind::GatewayClass.resource().api_version,
         "kind": "GatewayClass", "metadata": {"name": "knarr"},
         "spec": {"controllerName": GATEWAY_CONTROLLER}});
-    for _ in 0..TRIES {
+    for _ in 0..MAX_POLLS {
         match client.create(Kind::GatewayClass.resource(), "", &class).await {
-            Err(error) if error.is(Reason::NotFound) => tokio::time::sleep(PAUSE).await,
+            Err(error) if error.is(Reason::NotFound) => tokio::time::sleep(POLL_INTERVAL).await,
             other => return created(other),
         }
     }

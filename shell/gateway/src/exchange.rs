@@ -31,7 +31,7 @@ pub(crate) const TIMED_OUT: Refusal =
     (StatusCode::GATEWAY_TIMEOUT, "timed out waiting for the endpoint\n");
 
 /// The endpoint that answered, and its answer.
-type Answered = Result<(SocketAddr, Response<Answer>), Refusal>;
+type Outcome = Result<(SocketAddr, Response<Answer>), Refusal>;
 
 /// The forwarding of one request to a backend.
 pub(crate) struct Exchange<'a> {
@@ -46,13 +46,13 @@ pub(crate) struct Exchange<'a> {
 
 impl Exchange<'_> {
     /// Sends a request within the rule's timeout.
-    pub(crate) async fn carry_out(&self, request: Request<RequestBody>) -> Answered {
-        within(self.rule.timeout, pin!(self.with_retries(request))).await
+    pub(crate) async fn forward(&self, request: Request<RequestBody>) -> Outcome {
+        with_timeout(self.rule.timeout, pin!(self.with_retries(request))).await
     }
 
     /// Sends a request as often as the rule allows.
-    async fn with_retries(&self, mut request: Request<RequestBody>) -> Answered {
-        let Some(retry) = &self.rule.retry else { return self.within_time(request).await };
+    async fn with_retries(&self, mut request: Request<RequestBody>) -> Outcome {
+        let Some(retry) = &self.rule.retry else { return self.forward_attempts(request).await };
         let length = request.body().size_hint().upper();
         if length.is_some_and(|length| length <= MAX_KEPT) {
             let (head, body) = request.into_parts();
@@ -61,8 +61,8 @@ impl Exchange<'_> {
             request = Request::from_parts(head, RequestBody::Whole(body.to_bytes()));
         }
         for _ in 0..retry.attempts {
-            let Some(again) = again(&request) else { break };
-            let result = self.within_time(request).await;
+            let Some(again) = try_clone(&request) else { break };
+            let result = self.forward_attempts(request).await;
             let is_wanted = |code: StatusCode| !retry.codes.contains(&code.as_u16());
             match &result {
                 Ok((_, response)) if is_wanted(response.status()) => return result,
@@ -70,23 +70,23 @@ impl Exchange<'_> {
             }
             request = again;
         }
-        self.within_time(request).await
+        self.forward_attempts(request).await
     }
 
-    async fn within_time(&self, request: Request<RequestBody>) -> Answered {
-        within(self.rule.backend_timeout, pin!(self.send(request))).await
+    async fn forward_attempts(&self, request: Request<RequestBody>) -> Outcome {
+        with_timeout(self.rule.backend_timeout, pin!(self.send(request))).await
     }
 
     /// Whether the client's session is already bound to this endpoint.
-    pub(crate) fn stayed(&self, endpoint: SocketAddr) -> bool {
+    pub(crate) fn is_session_endpoint(&self, endpoint: SocketAddr) -> bool {
         self.stays.as_ref().is_some_and(|told| sessions::is(endpoint, told))
     }
 
     /// Sends a request to an endpoint, and tries the next if it does not accept it.
-    async fn send(&self, mut request: Request<RequestBody>) -> Answered {
+    async fn send(&self, mut request: Request<RequestBody>) -> Outcome {
         let all = &self.backend.endpoints;
         let drawn = ((u64::from(self.turn) * all.len() as u64) >> 32) as usize;
-        let kept = all.iter().position(|endpoint| self.stayed(*endpoint));
+        let kept = all.iter().position(|endpoint| self.is_session_endpoint(*endpoint));
         let first = kept.unwrap_or(drawn);
         let is_http2 = self.rule.is_grpc || self.backend.is_http2;
         for at in 0..all.len().min(MAX_ENDPOINTS) {
@@ -135,8 +135,8 @@ impl Exchange<'_> {
             };
             // An endpoint may close an idle connection just as it is reused.
             let may_repeat = was_idle && request.method().is_idempotent();
-            let copy = may_repeat.then(|| again(&request)).flatten();
-            match sender.send(addressed(request, &endpoint)).await {
+            let copy = may_repeat.then(|| try_clone(&request)).flatten();
+            match sender.send(adapt_to_endpoint(request, &endpoint)).await {
                 Ok(response) => {
                     let lease = |body| Answer::new(body, self.pool.clone(), endpoint, sender);
                     return Ok(response.map(lease));
@@ -155,18 +155,18 @@ impl Exchange<'_> {
 }
 
 /// Waits for a response. The timeout also covers its body.
-async fn within(timeout: Option<Duration>, answer: impl Future<Output = Answered>) -> Answered {
+async fn with_timeout(timeout: Option<Duration>, answer: impl Future<Output = Outcome>) -> Outcome {
     let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
     let Some(deadline) = deadline else { return answer.await };
     let (endpoint, mut response) =
         tokio::time::timeout_at(deadline, answer).await.unwrap_or(Err(TIMED_OUT))?;
-    response.body_mut().timed.end_by(deadline);
+    response.body_mut().timed.set_deadline(deadline);
     Ok((endpoint, response))
 }
 
 /// A copy of a request, if its body is buffered.
-fn again(request: &Request<RequestBody>) -> Option<Request<RequestBody>> {
-    let mut copy = Request::new(request.body().again()?);
+fn try_clone(request: &Request<RequestBody>) -> Option<Request<RequestBody>> {
+    let mut copy = Request::new(request.body().try_clone()?);
     copy.method_mut().clone_from(request.method());
     copy.uri_mut().clone_from(request.uri());
     copy.headers_mut().clone_from(request.headers());
@@ -174,7 +174,10 @@ fn again(request: &Request<RequestBody>) -> Option<Request<RequestBody>> {
 }
 
 /// Adapts a request to the endpoint's protocol: HTTP/2 has the host in the URI.
-fn addressed(mut request: Request<RequestBody>, endpoint: &Endpoint) -> Request<RequestBody> {
+fn adapt_to_endpoint(
+    mut request: Request<RequestBody>,
+    endpoint: &Endpoint,
+) -> Request<RequestBody> {
     if !endpoint.is_http2 {
         *request.version_mut() = Version::HTTP_11;
         return request;

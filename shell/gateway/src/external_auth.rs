@@ -43,7 +43,7 @@ impl Proxy {
         let request = request.map_err(failed)?;
         let target = self.auth_target(auth, verdict, &request).map_err(failed)?;
         target.decision.checks.iter().try_for_each(|check| admission.limit(check, self))?;
-        let response = tokio::time::timeout(TIMEOUT, self.ask(&target, request)).await;
+        let response = tokio::time::timeout(TIMEOUT, self.send_subrequest(&target, request)).await;
         let response = response.unwrap_or(Err((StatusCode::GATEWAY_TIMEOUT, "timed out")));
         let response = response.map_err(failed)?;
         let values =
@@ -69,7 +69,7 @@ impl Proxy {
         Err(rejection)
     }
 
-    async fn ask(
+    async fn send_subrequest(
         &self,
         target: &Verdict,
         request: Request<RequestBody>,
@@ -108,7 +108,7 @@ impl Proxy {
             Arc::new(Rule { backends: vec![auth.backend.clone()], transport, ..Rule::default() });
         let decision = Decision { rule, prefix: 0, checks: Vec::new(), backend: None };
         let backend = find_backend(&router, Some(&auth.backend));
-        Ok(Verdict { host, decision, turn: self.pool.draw().1, chosen: Some(0), backend })
+        Ok(Verdict { host, decision, turn: self.pool.next_sample().1, chosen: Some(0), backend })
     }
 }
 

@@ -6,13 +6,13 @@ use std::sync::{Arc, Mutex};
 use knarr_gateway_core::ClientTls;
 use knarr_pki::{Roots, any_client_verifier, certified_key};
 use knarr_sync::lock;
+use rustls::ServerConfig;
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
-use rustls::ServerConfig;
 
 /// A certificate with its key.
 #[derive(Clone, Debug)]
@@ -49,9 +49,9 @@ pub fn has_certificate(text: &str) -> bool {
 
 /// The certificate that was chosen for a connection.
 #[derive(Debug)]
-struct Chosen(Arc<CertifiedKey>);
+struct FixedCertificate(Arc<CertifiedKey>);
 
-impl ResolvesServerCert for Chosen {
+impl ResolvesServerCert for FixedCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(self.0.clone())
     }
@@ -98,7 +98,7 @@ impl Tls {
             Some(clients) => self.validating(clients)?,
             None => self.settings.clone(),
         };
-        settings.cert_resolver = Arc::new(Chosen(pair.unwrap_or(&self.own).0.clone()));
+        settings.cert_resolver = Arc::new(FixedCertificate(pair.unwrap_or(&self.own).0.clone()));
         Ok(Arc::new(settings))
     }
 
@@ -119,7 +119,7 @@ fn settings(own: &KeyPair, verifier: Arc<dyn ClientCertVerifier>) -> Result<Serv
     let settings = ServerConfig::builder_with_provider(default_provider().into())
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?;
-    let chosen = Arc::new(Chosen(own.0.clone()));
+    let chosen = Arc::new(FixedCertificate(own.0.clone()));
     let mut settings = settings.with_client_cert_verifier(verifier).with_cert_resolver(chosen);
     settings.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(settings)

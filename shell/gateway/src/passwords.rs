@@ -46,14 +46,14 @@ pub(crate) async fn verify(auth: &BasicAuth, header: Option<&HeaderValue>) -> Re
     if is_known() {
         return Ok(true);
     }
-    let turn = queue(&auth.namespace)?.acquire_owned().await.map_err(|_| Busy)?;
+    let permit = queue(&auth.namespace)?.acquire_owned().await.map_err(|_| Busy)?;
     if is_known() {
         return Ok(true);
     }
     let hasher = HASHER.acquire().await.map_err(|_| Busy)?;
-    // The permits move along, because a client that disconnects does not stop the hashing.
+    // The permits move into the task, because a client that disconnects does not stop the hashing.
     let hashed = tokio::task::spawn_blocking(move || {
-        let _permits = (turn, hasher);
+        let _permits = (permit, hasher);
         let is_correct = is_password(&hash, &password);
         let mut verified = lock(&VERIFIED);
         if verified.len() >= MAX_VERIFIED {

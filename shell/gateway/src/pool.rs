@@ -84,17 +84,17 @@ struct Idle {
 pub(crate) struct Pool {
     idle: Mutex<HashMap<Endpoint, Vec<Idle>>>,
     trusts: Trusts,
-    turns: AtomicU32,
+    samples: AtomicU32,
     pub(crate) verifiers: Verifiers,
     pub(crate) resolver: Resolver,
 }
 
 impl Pool {
     /// The next pair of a low-discrepancy sequence.
-    pub(crate) fn draw(&self) -> (u32, u32) {
-        let turn = self.turns.fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn next_sample(&self) -> (u32, u32) {
+        let index = self.samples.fetch_add(1, Ordering::Relaxed);
         // Martin Roberts's R2 sequence, scaled to 2^32.
-        (turn.wrapping_mul(0xc13f_a9a9), turn.wrapping_mul(0x91e1_0da5))
+        (index.wrapping_mul(0xc13f_a9a9), index.wrapping_mul(0x91e1_0da5))
     }
 
     fn idle(&self) -> MutexGuard<'_, HashMap<Endpoint, Vec<Idle>>> {
@@ -138,16 +138,20 @@ impl Pool {
     ) -> std::io::Result<Sender> {
         let stream = endpoint.target.tcp(timeout).await?;
         match &endpoint.trust {
-            None => self.begin(endpoint, stream).await,
+            None => self.handshake(endpoint, stream).await,
             Some(trust) => {
                 let begun = self.trusts.connect(trust, endpoint.is_http2, stream);
                 let stream = tokio::time::timeout(timeout, begun).await??;
-                self.begin(endpoint, Filtered(stream, UncleanClose)).await
+                self.handshake(endpoint, Filtered(stream, UncleanClose)).await
             }
         }
     }
 
-    async fn begin<S>(self: &Arc<Self>, endpoint: Endpoint, stream: S) -> std::io::Result<Sender>
+    async fn handshake<S>(
+        self: &Arc<Self>,
+        endpoint: Endpoint,
+        stream: S,
+    ) -> std::io::Result<Sender>
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {

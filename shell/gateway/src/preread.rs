@@ -14,7 +14,7 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 /// The maximum number of bytes read before routing: the largest TLS ClientHello.
 const MAX_OPENING: usize = 16 << 10;
 /// The read size, usually enough for the first packet.
-const ROOM: usize = 2 << 10;
+const READ_SIZE: usize = 2 << 10;
 
 /// A connection from its first byte on.
 pub(crate) type Replayed = Join<Chain<Cursor<BytesMut>, OwnedReadHalf>, OwnedWriteHalf>;
@@ -39,7 +39,7 @@ impl Opening {
     /// Reads more bytes; `None` at the end of the stream or at the size limit.
     async fn read_more(&mut self) -> Option<()> {
         let room = MAX_OPENING - self.read.len();
-        self.read.reserve(room.min(ROOM));
+        self.read.reserve(room.min(READ_SIZE));
         let count = self.stream.read_buf(&mut (&mut self.read).limit(room)).await.ok()?;
         (count > 0).then_some(())
     }

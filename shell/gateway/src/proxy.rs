@@ -45,7 +45,7 @@ pub(crate) type ResponseBody = Either<Answer, Full<Bytes>>;
 /// The status and message of a request that is not forwarded.
 pub(crate) type Refusal = (StatusCode, &'static str);
 
-/// What a connection's requests have in common.
+/// The state shared by a connection's requests.
 pub(crate) struct Proxy {
     pub(crate) current: Current,
     pub(crate) port: LocalPort,
@@ -158,7 +158,7 @@ impl Proxy {
     ) -> Response<ResponseBody> {
         let observation = Observation::begin(&request, self.current.load().has_access_log);
         let is_head = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
-        let verdict = normalise(request.uri_mut()).and_then(|()| self.judge(&request));
+        let verdict = normalise(request.uri_mut()).and_then(|()| self.route_request(&request));
         let mut response = match &verdict {
             Ok(verdict) => self.respond(verdict, request).await,
             Err((code, why)) => answer(*code, why),
@@ -177,11 +177,11 @@ impl Proxy {
         verdict: &Verdict,
         request: Request<LingeringBody>,
     ) -> Response<ResponseBody> {
-        if let Some(response) = self.own_answer(verdict, &request) {
+        if let Some(response) = self.filter_response(verdict, &request) {
             return response;
         }
         let origin = request.headers().get(ORIGIN).cloned();
-        let passed = self.pass(verdict, request).await;
+        let passed = self.check_and_forward(verdict, request).await;
         let mut response = passed.unwrap_or_else(|(code, why)| answer(code, why));
         for filters in verdict.filters() {
             edit(response.headers_mut(), &filters.response);
@@ -192,7 +192,7 @@ impl Proxy {
         response
     }
 
-    fn judge(&self, request: &Request<LingeringBody>) -> Result<Verdict, Refusal> {
+    fn route_request(&self, request: &Request<LingeringBody>) -> Result<Verdict, Refusal> {
         let host = host(request).filter(|_| request.method() != Method::CONNECT);
         let host = host.ok_or((StatusCode::BAD_REQUEST, "missing or ambiguous host\n"))?;
         let router = self.current.load();
@@ -213,7 +213,7 @@ impl Proxy {
     ) -> Result<Verdict, Refusal> {
         let text = host.to_str().unwrap_or_default();
         let lower = normalised(text);
-        let header = |name: &str| joined(request.headers(), name);
+        let header = |name: &str| joined_values(request.headers(), name);
         let head = RequestHead {
             client: self.client,
             host: lower.as_deref().unwrap_or(text),
@@ -223,7 +223,7 @@ impl Proxy {
             header: &header,
         };
         let decision = router.route(port, &head).map_err(refusal)?;
-        let (share, turn) = self.pool.draw();
+        let (share, turn) = self.pool.next_sample();
         let rule = &decision.rule;
         let redirects = rule.filters.as_ref().is_some_and(|filters| filters.redirect.is_some());
         let token =
@@ -280,7 +280,7 @@ impl Proxy {
     }
 
     /// The response of a filter that needs no endpoint: a redirect or a CORS preflight.
-    fn own_answer(
+    fn filter_response(
         &self,
         verdict: &Verdict,
         request: &Request<LingeringBody>,
@@ -306,7 +306,7 @@ impl Proxy {
     }
 
     /// Checks a client's request and forwards it.
-    async fn pass(
+    async fn check_and_forward(
         &self,
         verdict: &Verdict,
         mut request: Request<LingeringBody>,
@@ -366,8 +366,8 @@ impl Proxy {
         let exchange = Exchange { pool: &self.pool, backend, rule, turn: verdict.turn, stays };
         let mut request = Request::from_parts(head, body);
         self.mirror(verdict, &mut request);
-        let (endpoint, mut response) = exchange.carry_out(request).await?;
-        if let Some(session) = session.filter(|_| !exchange.stayed(endpoint)) {
+        let (endpoint, mut response) = exchange.forward(request).await?;
+        if let Some(session) = session.filter(|_| !exchange.is_session_endpoint(endpoint)) {
             sessions::write_token(session, endpoint, response.headers_mut());
         }
         Ok(response)
@@ -444,13 +444,13 @@ impl Proxy {
     fn mirror(&self, verdict: &Verdict, request: &mut Request<RequestBody>) {
         let router = self.current.load();
         let wanted = verdict.filters().flat_map(|filters| &filters.mirrors);
-        let wanted = wanted.filter(|mirror| u64::from(self.pool.draw().0) < mirror.share);
+        let wanted = wanted.filter(|mirror| u64::from(self.pool.next_sample().0) < mirror.share);
         let backends = wanted.filter_map(|mirror| router.backend(&mirror.backend).cloned());
         let backends: Vec<Arc<Backend>> = backends.collect();
         if backends.is_empty() {
             return;
         }
-        let bodies = request.body_mut().copies(backends.len());
+        let bodies = request.body_mut().mirror_bodies(backends.len());
         for (backend, body) in backends.into_iter().zip(bodies) {
             let mut copy = Request::new(body);
             copy.method_mut().clone_from(request.method());
@@ -461,14 +461,14 @@ impl Proxy {
                 let rule = Rule::default();
                 let (pool, backend) = (&pool, &backend);
                 let exchange = Exchange { pool, backend, rule: &rule, turn, stays: None };
-                exchange.carry_out(copy).await.ok();
+                exchange.forward(copy).await.ok();
             });
         }
     }
 }
 
 /// All values of a header, with commas between them.
-fn joined<'a>(headers: &'a HeaderMap, name: &str) -> Option<Cow<'a, str>> {
+fn joined_values<'a>(headers: &'a HeaderMap, name: &str) -> Option<Cow<'a, str>> {
     let mut values = headers.get_all(name).iter();
     let first = String::from_utf8_lossy(values.next()?.as_bytes());
     Some(values.fold(first, |all, one| {
@@ -499,7 +499,7 @@ fn normalise(uri: &mut Uri) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Path and query alone.
+/// The URI reduced to its path and query.
 fn origin_form(uri: &Uri) -> Uri {
     match uri.authority() {
         None => uri.clone(),
@@ -507,7 +507,7 @@ fn origin_form(uri: &Uri) -> Uri {
     }
 }
 
-/// The same with another path.
+/// The URI with another path.
 fn with_path(uri: &Uri, path: &str) -> Option<Uri> {
     let text = match uri.query() {
         Some(query) => format!("{path}?{query}"),

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::connection::{Arrival, Open};
+use crate::connection::{AcceptedConnection, Open};
 use crate::keys::Tls;
 use crate::workers::Workers;
 use crate::{Current, datagrams};
@@ -129,7 +129,7 @@ impl Sockets {
                 self.workers.insert(Arc::new(workers)).clone()
             }
         };
-        let place = Place {
+        let place = ListeningPort {
             port: port.1,
             tls,
             current: self.current.clone(),
@@ -172,7 +172,7 @@ async fn bind<T>(
 }
 
 /// A listening port.
-struct Place {
+struct ListeningPort {
     port: Port,
     tls: Option<Arc<Tls>>,
     current: Current,
@@ -182,7 +182,7 @@ struct Place {
     permits: Arc<Semaphore>,
 }
 
-impl Place {
+impl ListeningPort {
     async fn accept(self, listener: TcpListener, workers: Arc<Workers>) {
         loop {
             let Ok(permit) = self.permits.clone().acquire_owned().await else { return };
@@ -208,7 +208,7 @@ impl Place {
                 _permit: Arc::new(permit),
             };
             workers.spawn(|pool| {
-                let arrival = Arrival {
+                let arrival = AcceptedConnection {
                     port: (local, self.port),
                     client,
                     is_balanced: self.balancers.iter().any(|range| range.contains(client.ip())),

@@ -21,12 +21,12 @@ const RETRY: Duration = Duration::from_secs(1);
 /// The pending writes by path. One runs at a time per path, so that a retry cannot overwrite a
 /// newer status.
 #[derive(Debug)]
-struct Waiting<T> {
+struct PendingWrites<T> {
     waiting: BTreeMap<String, T>,
     written: BTreeSet<String>,
 }
 
-impl<T> Waiting<T> {
+impl<T> PendingWrites<T> {
     fn next(&mut self) -> Option<(String, T)> {
         let path = self.waiting.keys().find(|path| !self.written.contains(*path))?.clone();
         self.written.insert(path.clone());
@@ -47,14 +47,14 @@ pub(crate) struct Statuses {
     client: Client,
     recorder: Recorder,
     _recording: RecorderTask,
-    waiting: Waiting<StatusUpdate>,
+    waiting: PendingWrites<StatusUpdate>,
     requests: JoinSet<Option<StatusUpdate>>,
     paths: HashMap<Id, String>,
 }
 
 impl Statuses {
     pub(crate) fn new(client: Client) -> Self {
-        let waiting = Waiting { waiting: BTreeMap::new(), written: BTreeSet::new() };
+        let waiting = PendingWrites { waiting: BTreeMap::new(), written: BTreeSet::new() };
         let (recorder, _recording) = Recorder::start();
         Self {
             client,
@@ -135,7 +135,7 @@ mod tests {
         let of = |all: &[(&str, u8)]| -> BTreeMap<String, u8> {
             all.iter().map(|(path, status)| ((*path).to_owned(), *status)).collect()
         };
-        let mut statuses = Waiting { waiting: of(&[("a", 1)]), written: BTreeSet::new() };
+        let mut statuses = PendingWrites { waiting: of(&[("a", 1)]), written: BTreeSet::new() };
         let (path, first) = statuses.next().unwrap();
         statuses.waiting.extend(of(&[("a", 2), ("b", 1)]));
         assert_eq!(statuses.next(), Some(("b".to_owned(), 1)));

@@ -162,7 +162,8 @@ mod tests {
     /// Gets `response` from a TLS server for the name `test`, which then closes its socket without
     /// `close_notify`.
     async fn get(response: &'static str, name: Option<&'static str>) -> Result<Bytes, BoxError> {
-        let identity = Identity { name: "t".into(), dns: vec!["test".into()], ..Default::default() };
+        let identity =
+            Identity { name: "t".into(), dns: vec!["test".into()], ..Default::default() };
         let signed = knarr_pki::self_signed(&identity).unwrap();
         let server = knarr_pki::server_config(&signed, Clients::Anyone).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -22,11 +22,11 @@ const REFUSED_HOLDS: Duration = Duration::from_secs(30);
 const MAX_ANSWERS: usize = 1024;
 
 /// The status and expiry of each review, by the hash of its spec.
-type Answers = HashMap<[u8; 32], (Value, Instant)>;
+type ReviewCache = HashMap<[u8; 32], (Value, Instant)>;
 
 /// Sends TokenReviews and SubjectAccessReviews, and caches the results.
 #[derive(Default)]
-pub struct Authorizer(Mutex<Answers>);
+pub struct Authorizer(Mutex<ReviewCache>);
 
 /// Why a request is refused.
 #[derive(Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub enum Refusal {
 }
 
 impl Authorizer {
-    fn answers(&self) -> MutexGuard<'_, Answers> {
+    fn cache(&self) -> MutexGuard<'_, ReviewCache> {
         lock(&self.0)
     }
 
@@ -81,13 +81,13 @@ impl Authorizer {
             true => ALLOWED_HOLDS,
             false => REFUSED_HOLDS,
         };
-        Ok(self.ask(client, ACCESS_REVIEWS, &spec, holds).await?["allowed"] == true)
+        Ok(self.review(client, ACCESS_REVIEWS, &spec, holds).await?["allowed"] == true)
     }
 
     /// The UserInfo of a token.
     async fn user(&self, client: &Client, token: &str) -> Result<Value, Refusal> {
         let spec = json!({"token": token});
-        let answer = self.ask(client, TOKEN_REVIEWS, &spec, |_| TOKEN_HOLDS).await?;
+        let answer = self.review(client, TOKEN_REVIEWS, &spec, |_| TOKEN_HOLDS).await?;
         match answer["authenticated"] == true {
             true => Ok(answer["user"].clone()),
             false => Err(Refusal::Unauthorized),
@@ -95,7 +95,7 @@ impl Authorizer {
     }
 
     /// The status that the API server gives a review.
-    async fn ask(
+    async fn review(
         &self,
         client: &Client,
         review: Resource,
@@ -104,21 +104,21 @@ impl Authorizer {
     ) -> Result<Value, Refusal> {
         // Only the hash of a token is cached.
         let asked: [u8; 32] = Sha256::digest(format!("{}{spec}", review.plural)).into();
-        let known = self.answers().get(&asked).cloned();
+        let known = self.cache().get(&asked).cloned();
         if let Some((answer, _)) = known.filter(|(_, until)| *until > Instant::now()) {
             return Ok(answer);
         }
         let made = client.create(review, "", &json!({"spec": spec})).await;
         let answer = made.map_err(|error: ClientError| Refusal::Unknown(error.to_string()))?;
         let (answer, now) = (answer["status"].clone(), Instant::now());
-        let mut answers = self.answers();
-        if answers.len() >= MAX_ANSWERS {
-            answers.retain(|_, (_, until)| *until > now);
+        let mut cache = self.cache();
+        if cache.len() >= MAX_ANSWERS {
+            cache.retain(|_, (_, until)| *until > now);
         }
         // Evict an entry, so that invalid tokens cannot keep valid ones out of the cache.
-        let other = answers.keys().next().copied().filter(|_| answers.len() >= MAX_ANSWERS);
-        other.map(|other| answers.remove(&other));
-        answers.insert(asked, (answer.clone(), now + holds(&answer)));
+        let other = cache.keys().next().copied().filter(|_| cache.len() >= MAX_ANSWERS);
+        other.map(|other| cache.remove(&other));
+        cache.insert(asked, (answer.clone(), now + holds(&answer)));
         Ok(answer)
     }
 }

@@ -24,11 +24,11 @@ pub use delegated_auth::{Authorizer, Refusal};
 pub use lingering::{LingeringBody, Unread};
 
 /// Time for the first request, and for the headers of each; upstream's value.
-const HEADERS: Duration = Duration::from_secs(32);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(32);
 /// Time without a request before a connection is closed; upstream's value.
-const IDLE: Duration = Duration::from_secs(90);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Time for a client to acknowledge the close of an idle connection.
-const CLOSE: Duration = Duration::from_secs(10);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A response extension: the connection accepts no further requests (GOAWAY in HTTP/2), and closes
 /// once the open ones are answered.
@@ -76,23 +76,23 @@ where
         }
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADERS);
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
     builder.http2().timer(TokioTimer::new()).max_concurrent_streams(1000);
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     tokio::pin!(connection);
     tokio::select! {
         result = connection.as_mut() => result,
-        () = quiet.rest(HEADERS, IDLE) => {
+        () = quiet.until_idle(HEADER_TIMEOUT, IDLE_TIMEOUT) => {
             connection.as_mut().graceful_shutdown();
-            tokio::time::timeout(CLOSE, connection).await.unwrap_or(Ok(()))
+            tokio::time::timeout(CLOSE_TIMEOUT, connection).await.unwrap_or(Ok(()))
         }
         () = closed.notified() => {
             connection.as_mut().graceful_shutdown();
             tokio::select! {
                 result = connection => result,
                 // GOAWAY takes effect only once the client acknowledges it.
-                () = quiet.opened_after(CLOSE) => Ok(()),
-                () = quiet.rest(CLOSE, CLOSE) => Ok(()),
+                () = quiet.opened_after(CLOSE_TIMEOUT) => Ok(()),
+                () = quiet.until_idle(CLOSE_TIMEOUT, CLOSE_TIMEOUT) => Ok(()),
             }
         }
         () = drain => {
@@ -116,12 +116,12 @@ fn without_body(response: Response<impl Body>) -> Response<Empty<Bytes>> {
 struct Requests(Arc<watch::Sender<usize>>);
 
 /// Counts one request while it lives.
-struct Open(Requests);
+struct RequestGuard(Requests);
 
 impl Requests {
-    fn open(&self) -> Open {
+    fn open(&self) -> RequestGuard {
         self.0.send_modify(|open| *open += 1);
-        Open(self.clone())
+        RequestGuard(self.clone())
     }
 
     /// Returns when a request arrives later than `grace` from now.
@@ -139,7 +139,7 @@ impl Requests {
     }
 
     /// Returns if no request arrives within `first`, or after `idle` without an open one.
-    async fn rest(&self, first: Duration, idle: Duration) {
+    async fn until_idle(&self, first: Duration, idle: Duration) {
         let mut open = self.0.subscribe();
         let mut patience = first;
         loop {
@@ -153,7 +153,7 @@ impl Requests {
     }
 }
 
-impl Drop for Open {
+impl Drop for RequestGuard {
     fn drop(&mut self) {
         self.0.0.send_modify(|open| *open -= 1);
     }
@@ -228,19 +228,19 @@ mod tests {
     async fn connection_is_idle_only_without_open_requests() {
         let (soon, never) = (Duration::from_millis(5), Duration::from_secs(3600));
         let requests = Requests::default();
-        requests.rest(soon, never).await;
+        requests.until_idle(soon, never).await;
         let open = requests.open();
-        let rest = tokio::time::timeout(soon * 10, requests.rest(soon, soon)).await;
+        let rest = tokio::time::timeout(soon * 10, requests.until_idle(soon, soon)).await;
         assert!(rest.is_err(), "what takes long is no idleness");
         drop(open);
-        requests.rest(soon, never).await;
+        requests.until_idle(soon, never).await;
     }
 
     #[tokio::test]
     async fn request_that_ends_within_one_poll_counts_as_activity() {
         let (soon, never) = (Duration::from_millis(5), Duration::from_secs(3600));
         let requests = Requests::default();
-        let rest = tokio::time::timeout(soon * 10, requests.rest(soon, never));
+        let rest = tokio::time::timeout(soon * 10, requests.until_idle(soon, never));
         let (rest, ()) = tokio::join!(biased; rest, async { drop(requests.open()) });
         assert!(rest.is_err(), "the connection was closed as unused");
     }

@@ -18,14 +18,14 @@ use crate::{Error, Limits};
 const MAX_NESTING: u32 = 4;
 
 /// An image found in an archive, its parts checked against each other.
-pub(crate) struct Found {
+pub(crate) struct ArchivedImage {
     /// Names the archive gives it.
     pub(crate) names: Vec<String>,
     /// Digest of its manifest, when it has one.
     pub(crate) manifest_digest: Option<String>,
     /// The configuration's bytes.
     pub(crate) config_bytes: Vec<u8>,
-    /// The same, read.
+    /// The parsed configuration.
     pub(crate) config: ImageConfig,
     /// `sha256:…` of the configuration.
     pub(crate) id: String,
@@ -37,7 +37,7 @@ fn broken(error: impl std::fmt::Display) -> Error {
     Error::Archive(error.to_string())
 }
 
-/// Takes the files of an archive in, plain or compressed.
+/// Stores the files of an archive, plain or compressed.
 pub(crate) fn read_files(stream: impl Read, dir: &Path, limits: Limits) -> Result<Blobs, Error> {
     let mut blobs = Blobs::new(dir);
     let (mut left, mut names) = (limits.bytes, limits.names);
@@ -80,7 +80,7 @@ fn plain_name(name: &OsStr) -> io::Result<String> {
     plain_join(Path::new(""), Path::new(name))
 }
 
-/// `path` seen from `dir`, without `.` and `..`; never above the archive's top.
+/// `path` relative to `dir`, without `.` and `..`; never above the archive's top.
 fn plain_join(dir: &Path, path: &Path) -> io::Result<String> {
     let mut plain = dir.to_path_buf();
     for part in path.components() {
@@ -95,7 +95,7 @@ fn plain_join(dir: &Path, path: &Path) -> io::Result<String> {
 }
 
 /// The images of an archive for a platform.
-pub(crate) fn images(blobs: &Blobs, platform: &Platform) -> Result<Vec<Found>, Error> {
+pub(crate) fn images(blobs: &Blobs, platform: &Platform) -> Result<Vec<ArchivedImage>, Error> {
     if let Some(index) = blobs.get("index.json") {
         let index: Index = parse(index)?;
         return index.manifests.iter().map(|d| oci_image(blobs, d, platform, 0)).collect();
@@ -116,7 +116,7 @@ fn oci_image(
     descriptor: &Descriptor,
     platform: &Platform,
     depth: u32,
-) -> Result<Found, Error> {
+) -> Result<ArchivedImage, Error> {
     let blob = blobs.by_digest(&descriptor.digest).map_err(broken)?;
     let names = descriptor.image_name().map(String::from);
     if descriptor.is_index() {
@@ -140,7 +140,7 @@ fn docker_image(
     blobs: &Blobs,
     image: &DockerArchiveImage,
     platform: &Platform,
-) -> Result<Found, Error> {
+) -> Result<ArchivedImage, Error> {
     let file = |name: &String| {
         let missing = || broken(format!("{name} is missing"));
         plain_name(OsStr::new(name)).ok().and_then(|name| blobs.get(&name)).ok_or_else(missing)
@@ -155,11 +155,11 @@ fn found(
     config: &Blob,
     layers: Vec<Blob>,
     platform: &Platform,
-) -> Result<Found, Error> {
+) -> Result<ArchivedImage, Error> {
     let config_bytes = config.read().map_err(broken)?;
     let read: ImageConfig = go_json::from_slice(&config_bytes).map_err(broken)?;
     read.check_platform(platform)?;
     read.check_layers(layers.len())?;
     let id = config.digest.clone();
-    Ok(Found { names, manifest_digest, config_bytes, config: read, id, layers })
+    Ok(ArchivedImage { names, manifest_digest, config_bytes, config: read, id, layers })
 }

@@ -10,7 +10,7 @@ use knarr_oci_core::cri::Image;
 use serde_json::{Value, json};
 
 use crate::blobs::{Hashing, digest_of};
-use crate::store::{Arrival, Store, chains};
+use crate::store::{StagedImage, Store, chains};
 use crate::{Error, io_error};
 
 /// The built-in image's name. No registry can have that domain (RFC 2606).
@@ -24,7 +24,7 @@ const BLOCK: u64 = 512;
 
 impl Store {
     /// Builds the image of this executable, unless it exists.
-    pub(crate) fn make_own(&self, name: String) -> Result<Image, Error> {
+    pub(crate) fn build_own_image(&self, name: String) -> Result<Image, Error> {
         if let Some(image) = self.status(&name)? {
             return Ok(image);
         }
@@ -38,7 +38,7 @@ impl Store {
             "config": program.config(), "rootfs": {"type": "layers", "diff_ids": diff_ids}});
         let config_bytes = &config.to_string().into_bytes();
         let (id, names) = (&digest_of(config_bytes), &[name]);
-        let arrival = Arrival { id, names, manifest_digest: None, config_bytes, layers };
+        let arrival = StagedImage { id, names, manifest_digest: None, config_bytes, layers };
         self.adopt(&arrival, &dir.path)?
             .ok_or_else(|| Error::Archive("the image's layer is missing".into()))
     }

@@ -27,14 +27,14 @@ const MAX_CHUNKS: usize = 32;
 const MAX_FOREIGN_URLS: usize = 4;
 
 /// A connection's idle timeout and minimum average rate, in bytes per second.
-struct Patience {
+struct TransferLimits {
     silence: Duration,
     rate: u64,
 }
 
-const REGISTRY: Patience = Patience { silence: Duration::from_secs(60), rate: 0 };
+const REGISTRY: TransferLimits = TransferLimits { silence: Duration::from_secs(60), rate: 0 };
 /// Stricter for a peer, since the registry is the fallback.
-const PEER: Patience = Patience { silence: Duration::from_secs(3), rate: 5 << 20 };
+const PEER: TransferLimits = TransferLimits { silence: Duration::from_secs(3), rate: 5 << 20 };
 
 /// A partly downloaded blob.
 struct Partial {
@@ -116,14 +116,14 @@ impl Writer {
 
     /// Waits for the current write, and starts the next.
     async fn flush(&mut self) -> Result<(), RegistryError> {
-        let partial = joined(&mut self.writing).await?;
+        let partial = join_writer(&mut self.writing).await?;
         self.writing = write(partial, std::mem::take(&mut self.chunks));
         Ok(())
     }
 
     async fn end(mut self) -> Result<Partial, RegistryError> {
         self.flush().await?;
-        joined(&mut self.writing).await
+        join_writer(&mut self.writing).await
     }
 }
 
@@ -134,7 +134,7 @@ fn write(mut partial: Partial, chunks: Vec<Bytes>) -> JoinHandle<io::Result<Part
     })
 }
 
-async fn joined<T>(thread: &mut JoinHandle<io::Result<T>>) -> Result<T, RegistryError> {
+async fn join_writer<T>(thread: &mut JoinHandle<io::Result<T>>) -> Result<T, RegistryError> {
     thread.await.map_err(|error| disk(&error))?.map_err(|error| disk(&error))
 }
 
@@ -148,12 +148,12 @@ pub(crate) async fn begin(
     progress: &(dyn Fn(u64) + Send + Sync),
 ) -> Result<Option<String>, RegistryError> {
     let mut opened = spawn_blocking(move || Partial::open(&path, &private));
-    let (partial, _) = joined(&mut opened).await?;
+    let (partial, _) = join_writer(&mut opened).await?;
     if partial.length > 0 {
         return Ok(None);
     }
     let Some((peer, body)) = peers.fetch(image, &blob.digest).await else { return Ok(None) };
-    let (partial, outcome) = fill(partial, blob, body, &PEER, progress).await?;
+    let (partial, outcome) = append_body(partial, blob, body, &PEER, progress).await?;
     if outcome.is_err() {
         peers.blame(&peer);
     }
@@ -172,7 +172,7 @@ pub(crate) async fn download(
     progress: &(dyn Fn(u64) + Send + Sync),
 ) -> Result<PathBuf, RegistryError> {
     let mut opened = spawn_blocking(move || Partial::open(&path, &private));
-    let (mut partial, path) = joined(&mut opened).await?;
+    let (mut partial, path) = join_writer(&mut opened).await?;
     let is_http = |url: &&String| url.starts_with("https://") || url.starts_with("http://");
     let urls = blob.urls.iter().filter(is_http).take(MAX_FOREIGN_URLS);
     let foreign = urls.map(|url| Repository::foreign(url)).collect::<Result<Vec<_>, _>>()?;
@@ -181,10 +181,10 @@ pub(crate) async fn download(
         let (mut failures, mut last) = (0, RegistryError::NotFound(blob.digest.clone()));
         while partial.length < blob.size && failures < ATTEMPTS {
             let before = partial.length;
-            let (next, outcome) = advance(repository, blob, partial, progress).await?;
+            let (next, outcome) = download_range(repository, blob, partial, progress).await?;
             partial = next;
             let Err(error) = outcome else { continue };
-            let passing = error.is_passing();
+            let passing = error.is_transient();
             // A connection that made progress resets the failure count.
             failures = if partial.length > before { 1 } else { failures + 1 };
             last = error;
@@ -218,7 +218,7 @@ fn finished(partial: Partial, blob: &Descriptor, path: PathBuf) -> Result<PathBu
 }
 
 /// Makes one request, and appends its body to the file.
-async fn advance(
+async fn download_range(
     repository: &Repository,
     blob: &Descriptor,
     mut partial: Partial,
@@ -231,15 +231,15 @@ async fn advance(
     if !continues {
         partial.clear().map_err(|error| disk(&error))?;
     }
-    fill(partial, blob, response.into_body(), &REGISTRY, progress).await
+    append_body(partial, blob, response.into_body(), &REGISTRY, progress).await
 }
 
 /// Appends a response body to the file.
-async fn fill(
+async fn append_body(
     partial: Partial,
     blob: &Descriptor,
     mut body: impl Body<Data = Bytes, Error = hyper::Error> + Unpin,
-    patience: &Patience,
+    patience: &TransferLimits,
     progress: &(dyn Fn(u64) + Send + Sync),
 ) -> Result<(Partial, Result<(), RegistryError>), RegistryError> {
     let (began, before, mut length) = (Instant::now(), partial.length, partial.length);

@@ -4,7 +4,7 @@ use tracing::warn;
 
 use crate::registry::{RegistryError, Repository};
 
-/// What each host answered, in order.
+/// Each host's error, in order.
 #[derive(Default)]
 pub(crate) struct Failures(Vec<(String, RegistryError)>);
 

@@ -30,7 +30,7 @@ use crate::tls::read_limited;
 /// Longest file that is read.
 const MAX_FILE: u64 = 1 << 20;
 
-/// One place to fetch from.
+/// A registry or a mirror.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Host {
     /// `https://host[:port]/v2`, without a slash at the end.
@@ -50,7 +50,7 @@ pub(crate) struct Host {
     pub(crate) ca: Vec<PathBuf>,
     /// PEM files of a client certificate and its key.
     pub(crate) client: Option<(PathBuf, PathBuf)>,
-    /// Whether any certificate will do.
+    /// Whether certificate verification is skipped.
     pub(crate) skip_verify: bool,
     /// Sent with every request.
     pub(crate) headers: Vec<(String, String)>,
@@ -70,7 +70,7 @@ pub enum Scheme {
     Plain,
 }
 
-/// The places of a registry, in the order in which they are asked; the registry itself is last.
+/// The hosts of a registry, in the order in which they are tried; the registry itself is last.
 ///
 /// # Errors
 /// The registry's file cannot be read.
@@ -81,11 +81,13 @@ pub(crate) fn hosts(
 ) -> Result<Vec<Host>, RegistryError> {
     let found = dir.map(|dir| find(dir, registry)).transpose()?.flatten();
     let (folder, bytes) = match found {
-        Some(Found::File(folder, bytes)) => (folder, bytes),
-        Some(Found::Certificates(host)) => return Ok(vec![usual_host(host, registry, scheme)]),
+        Some(HostDirectory::File(folder, bytes)) => (folder, bytes),
+        Some(HostDirectory::Certificates(host)) => {
+            return Ok(vec![default_host(host, registry, scheme)]);
+        }
         None => {
             let host = Host { resolve: true, ..Host::default() };
-            return Ok(vec![usual_host(host, registry, scheme)]);
+            return Ok(vec![default_host(host, registry, scheme)]);
         }
     };
     let path = folder.join("hosts.toml");
@@ -96,9 +98,9 @@ pub(crate) fn hosts(
     }
     let mut hosts = Vec::new();
     for (url, settings) in file.mirrors {
-        if settings.can("pull") {
+        if settings.has_capability("pull") {
             let base = base(&url, scheme, settings.override_path);
-            let usual = usual(registry, scheme);
+            let usual = default_url(registry, scheme);
             let is_downgrade = usual.starts_with("https:") && !base.starts_with("https:");
             let own = authority(&base) == authority(&usual) && !is_downgrade;
             hosts.push(Host { own, ..host(base, settings, &folder) });
@@ -109,7 +111,7 @@ pub(crate) fn hosts(
             let base = base(url, scheme, file.own.override_path);
             Host { own: true, ..host(base, file.own, &folder) }
         }
-        None => usual_host(host(String::new(), file.own, &folder), registry, scheme),
+        None => default_host(host(String::new(), file.own, &folder), registry, scheme),
     };
     if !hosts.iter().any(|host| host.base == server.base) {
         hosts.push(server);
@@ -118,14 +120,14 @@ pub(crate) fn hosts(
 }
 
 /// The registry at the address that its name implies, with the settings of `host`.
-fn usual_host(host: Host, registry: &str, scheme: Scheme) -> Host {
-    let base = usual(registry, scheme);
+fn default_host(host: Host, registry: &str, scheme: Scheme) -> Host {
+    let base = default_url(registry, scheme);
     let tls_first = scheme == Scheme::Usual && may_be_tls(&base);
     let trusts_loopback = tls_first && host.ca.is_empty();
     Host { base, own: true, tls_first, trusts_loopback, ..host }
 }
 
-/// Whether a plain HTTP URL leaves it open that its port speaks TLS.
+/// Whether the port of a plain HTTP URL may speak TLS nevertheless.
 fn may_be_tls(base: &str) -> bool {
     base.starts_with("http:") && authority(base).is_some_and(|own| !own.ends_with(":80"))
 }
@@ -143,7 +145,7 @@ fn host(base: String, settings: Settings, folder: &Path) -> Host {
         own: false,
         forward_credentials: settings.forward_credentials,
         trusts_loopback: false,
-        resolve: settings.can("resolve"),
+        resolve: settings.has_capability("resolve"),
         ca: settings.ca.into_iter().map(|path| folder.join(path)).collect(),
         client: settings.client.map(|(cert, key)| (folder.join(cert), folder.join(key))),
         skip_verify: settings.skip_verify,
@@ -154,7 +156,7 @@ fn host(base: String, settings: Settings, folder: &Path) -> Host {
 }
 
 /// The configuration in a registry's folder.
-enum Found {
+enum HostDirectory {
     /// The folder, and its `hosts.toml`.
     File(PathBuf, Vec<u8>),
     Certificates(Host),
@@ -166,14 +168,14 @@ pub(crate) fn has_folder(dir: &Path, registry: &str) -> bool {
     with_port.into_iter().chain([registry.to_owned()]).any(|name| dir.join(name).is_dir())
 }
 
-fn find(dir: &Path, registry: &str) -> Result<Option<Found>, RegistryError> {
+fn find(dir: &Path, registry: &str) -> Result<Option<HostDirectory>, RegistryError> {
     let with_port = registry.rsplit_once(':').map(|(host, port)| format!("{host}_{port}_"));
     let names = [Some(registry.to_owned()), with_port, Some("_default".to_owned())];
     for folder in names.into_iter().flatten().map(|name| dir.join(name)) {
         let file = folder.join("hosts.toml");
         match read_limited(&file, MAX_FILE) {
             Ok(bytes) if bytes.is_empty() && certificate_files(&folder).is_some() => {}
-            Ok(bytes) => return Ok(Some(Found::File(folder, bytes))),
+            Ok(bytes) => return Ok(Some(HostDirectory::File(folder, bytes))),
             Err(error)
                 if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {}
             Err(error) => {
@@ -181,7 +183,7 @@ fn find(dir: &Path, registry: &str) -> Result<Option<Found>, RegistryError> {
             }
         }
         if let Some(host) = certificate_files(&folder) {
-            return Ok(Some(Found::Certificates(host)));
+            return Ok(Some(HostDirectory::Certificates(host)));
         }
     }
     Ok(None)
@@ -219,7 +221,7 @@ fn base(url: &str, scheme: Scheme, whole_path: bool) -> String {
     if whole_path || url.ends_with("/v2") { url } else { format!("{url}/v2") }
 }
 
-fn usual(registry: &str, scheme: Scheme) -> String {
+fn default_url(registry: &str, scheme: Scheme) -> String {
     let host = if registry == "docker.io" { "registry-1.docker.io" } else { registry };
     format!("{}://{host}/v2", scheme_of(host, scheme))
 }

@@ -18,8 +18,8 @@ use crate::unpack::{open_in, root_of, set_times};
 /// The file beside an unpacked layer that lists them, each ended by a zero byte.
 const LIST: &str = "implied";
 
-/// Notes the folders that a layer does not describe, parents first.
-pub(crate) fn note(layer: &Path, folders: &[PathBuf]) -> io::Result<()> {
+/// Records the directories that have no entry in a layer, parents first.
+pub(crate) fn record(layer: &Path, folders: &[PathBuf]) -> io::Result<()> {
     if folders.is_empty() {
         return Ok(());
     }
@@ -28,7 +28,7 @@ pub(crate) fn note(layer: &Path, folders: &[PathBuf]) -> io::Result<()> {
     fs::write(layer.join(LIST), list)
 }
 
-/// Makes such folders of a layer as the layers `below` have them, the lowest first.
+/// Copies the metadata of those directories from the layers `below`, lowest first.
 pub(crate) fn inherit(layer: &Path, below: &[PathBuf]) -> io::Result<()> {
     let list = match fs::read(layer.join(LIST)) {
         Ok(list) => list,
@@ -41,11 +41,11 @@ pub(crate) fn inherit(layer: &Path, below: &[PathBuf]) -> io::Result<()> {
     for name in list.split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
         let path = Path::new(OsStr::from_bytes(name));
         let flags = OFlags::PATH | OFlags::NOFOLLOW;
-        let look = |layer| match open_in(layer, path, flags) {
+        let open_in_layer = |layer| match open_in(layer, path, flags) {
             Err(Errno::NOENT | Errno::NOTDIR) => None,
             found => Some(found),
         };
-        let Some(found) = below.iter().find_map(look) else { continue };
+        let Some(found) = below.iter().find_map(open_in_layer) else { continue };
         let found = rustix::fs::fstat(found?)?;
         if FileType::from_raw_mode(found.st_mode) != FileType::Directory {
             continue;

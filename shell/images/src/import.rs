@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use knarr_oci_core::cri::Image;
 
-use crate::archive::{self, Found};
+use crate::archive::{self, ArchivedImage};
 use crate::blobs::decompressed;
 use crate::pull::{MAX_ROUNDS, Stop, Stoppable, blocking};
-use crate::store::{Arrival, Store, chains, parse};
+use crate::store::{StagedImage, Store, chains, parse};
 use crate::{Error, io_error};
 
 impl Store {
@@ -56,7 +56,7 @@ impl Store {
         found.iter().try_for_each(|image| self.unpack_layers(image, &dir.path, stop))?;
         let mut images: Vec<Image> = Vec::new();
         for (found, names) in found.iter().zip(&names) {
-            let image = self.place(found, names, &dir.path, stop)?;
+            let image = self.store_image(found, names, &dir.path, stop)?;
             images.retain(|other| other.id != image.id);
             images.push(image);
         }
@@ -64,14 +64,14 @@ impl Store {
     }
 
     /// Stores an image whose layers were unpacked below `dir`.
-    fn place(
+    fn store_image(
         &self,
-        found: &Found,
+        found: &ArchivedImage,
         names: &[String],
         dir: &Path,
         stop: &Stop,
     ) -> Result<Image, Error> {
-        let arrival = Arrival {
+        let arrival = StagedImage {
             id: &found.id,
             names,
             manifest_digest: found.manifest_digest.as_deref(),
@@ -89,7 +89,7 @@ impl Store {
     }
 
     /// Unpacks the layers that the store does not have, below `dir`.
-    fn unpack_layers(&self, image: &Found, dir: &Path, stop: &Stop) -> Result<(), Error> {
+    fn unpack_layers(&self, image: &ArchivedImage, dir: &Path, stop: &Stop) -> Result<(), Error> {
         let diff_ids = &image.config.rootfs.diff_ids;
         for ((blob, diff_id), chain) in image.layers.iter().zip(diff_ids).zip(chains(diff_ids)) {
             let place = dir.join(&chain);
@@ -106,7 +106,7 @@ impl Store {
 }
 
 /// An image's fully qualified names.
-fn names_of(image: &Found, given: Option<&str>) -> Result<Vec<String>, Error> {
+fn names_of(image: &ArchivedImage, given: Option<&str>) -> Result<Vec<String>, Error> {
     let names: Vec<&str> = match image.names.is_empty() {
         true => given.into_iter().collect(),
         false => image.names.iter().map(String::as_str).collect(),

@@ -14,17 +14,17 @@ impl Unpacked {
         let mut places: Vec<PathBuf> = self.rootfs.lower.iter().map(PathBuf::from).collect();
         for component in Path::new(path).components() {
             let Component::Normal(name) = component else { continue };
-            match shown(places.iter().map(|place| place.join(name))) {
-                Found::Nothing => return false,
-                Found::Link => return true,
-                Found::Places(found) => places = found,
+            match merge_layers(places.iter().map(|place| place.join(name))) {
+                MergedEntry::Nothing => return false,
+                MergedEntry::Link => return true,
+                MergedEntry::Places(found) => places = found,
             }
         }
         true
     }
 }
 
-enum Found {
+enum MergedEntry {
     Nothing,
     Link,
     /// A file, or the directories that overlayfs merges, uppermost first.
@@ -32,7 +32,7 @@ enum Found {
 }
 
 /// Resolves one path across the layers, as overlayfs does.
-fn shown(candidates: impl Iterator<Item = PathBuf>) -> Found {
+fn merge_layers(candidates: impl Iterator<Item = PathBuf>) -> MergedEntry {
     let mut places = Vec::new();
     for place in candidates {
         let Ok(found) = fs::symlink_metadata(&place) else { continue };
@@ -41,7 +41,7 @@ fn shown(candidates: impl Iterator<Item = PathBuf>) -> Found {
             break;
         }
         if found.is_symlink() {
-            return Found::Link;
+            return MergedEntry::Link;
         }
         let hides_others = !is_folder || is_opaque(&place);
         places.push(place);
@@ -49,7 +49,7 @@ fn shown(candidates: impl Iterator<Item = PathBuf>) -> Found {
             break;
         }
     }
-    if places.is_empty() { Found::Nothing } else { Found::Places(places) }
+    if places.is_empty() { MergedEntry::Nothing } else { MergedEntry::Places(places) }
 }
 
 fn is_whiteout(found: &Metadata) -> bool {

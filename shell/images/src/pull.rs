@@ -32,7 +32,9 @@ use crate::failures::Failures;
 use crate::hosts::{Scheme, has_folder, hosts, hosts_of_registries};
 use crate::keyed_lock::Keyed;
 use crate::registry::{Document, RegistryError, Repository};
-use crate::store::{Arrival, PullDir, Store, chains, folder_names, is_older, parse, retain_blob};
+use crate::store::{
+    PullDir, StagedImage, Store, chains, folder_names, is_older, parse, retain_blob,
+};
 use crate::{Error, io_error};
 
 /// Layers of one image that are fetched at a time; containerd's default.
@@ -211,7 +213,7 @@ impl Puller {
         let reference = parse(name)?;
         if reference.to_string() == crate::OWN_IMAGE {
             let (store, _alone) = (self.0.store.clone(), self.0.locks.lock(crate::OWN_IMAGE).await);
-            return blocking(move || store.make_own(reference.to_string())).await;
+            return blocking(move || store.build_own_image(reference.to_string())).await;
         }
         let failed = |step: &'static str| {
             let image = reference.to_string();
@@ -222,7 +224,10 @@ impl Puller {
         let digest = match resolved.map_err(failed("resolve"))? {
             Some(digest) => digest,
             None => {
-                manifest(&repositories, asked(&reference)).await.map_err(failed("resolve"))?.digest
+                manifest(&repositories, digest_or_tag(&reference))
+                    .await
+                    .map_err(failed("resolve"))?
+                    .digest
             }
         };
         let names = names(&reference, &digest);
@@ -235,7 +240,7 @@ impl Puller {
             parallel: Semaphore::new(PARALLEL_LAYERS),
         });
         for _ in 0..MAX_ROUNDS {
-            if let Some(image) = self.known(&names).await? {
+            if let Some(image) = self.tag_if_stored(&names).await? {
                 return Ok(image);
             }
             let plan = pull.plan(&digest).await.map_err(failed("copy"))?;
@@ -284,7 +289,7 @@ impl Puller {
     }
 
     /// The stored image for a digest, if any, after tagging it with all `names`.
-    async fn known(&self, names: &[String]) -> Result<Option<Image>, Error> {
+    async fn tag_if_stored(&self, names: &[String]) -> Result<Option<Image>, Error> {
         let (inner, names) = (self.0.clone(), names.to_vec());
         blocking(move || inner.store.tag(&names)).await
     }
@@ -297,7 +302,7 @@ impl Puller {
     ) -> Result<Option<Image>, Error> {
         let (inner, names, digest) = (self.0.clone(), names.to_vec(), digest.to_owned());
         blocking(move || {
-            let arrival = Arrival {
+            let arrival = StagedImage {
                 id: &plan.id,
                 names: &names,
                 manifest_digest: Some(&digest),
@@ -326,7 +331,7 @@ fn names(reference: &Reference, digest: &str) -> Vec<String> {
     names
 }
 
-fn asked(reference: &Reference) -> &str {
+fn digest_or_tag(reference: &Reference) -> &str {
     reference.digest.as_deref().or(reference.tag.as_deref()).unwrap_or("latest")
 }
 
@@ -338,14 +343,14 @@ async fn resolve(
 ) -> Result<Option<String>, RegistryError> {
     let mut failures = Failures::default();
     for repository in repositories.iter().filter(|repository| repository.resolves()) {
-        match repository.resolve(asked(reference)).await {
+        match repository.resolve(digest_or_tag(reference)).await {
             Ok(digest) => {
                 failures.log();
                 return Ok(reference.digest.clone().or(digest));
             }
             // Some registries do not support HEAD. The GET that follows must then prove access,
             // also for a digest whose image is in the store.
-            Err(error @ RegistryError::Status(400..500, _)) if !error.is_passing() => {
+            Err(error @ RegistryError::Status(400..500, _)) if !error.is_transient() => {
                 return Ok(None);
             }
             Err(error) => failures.add(repository, error),

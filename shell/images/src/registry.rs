@@ -28,7 +28,7 @@ use knarr_sync::lock;
 use tokio::sync::OnceCell;
 
 use crate::hosts::Host;
-use crate::transport::{Answer, Transport, body, origin, shown};
+use crate::transport::{Answer, Transport, body, origin, without_query};
 
 /// Attempts per request.
 pub(crate) const ATTEMPTS: u32 = 5;
@@ -36,6 +36,8 @@ pub(crate) const ATTEMPTS: u32 = 5;
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 /// The longest `Retry-After` that is honoured.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
+/// The characters of a registry's error message that are shown.
+const MAX_MESSAGE: usize = 300;
 /// Longest manifest, as the specification recommends.
 const MAX_MANIFEST: usize = 4 << 20;
 const MAX_TOKEN: usize = 1 << 20;
@@ -88,7 +90,7 @@ impl std::error::Error for RegistryError {}
 
 impl RegistryError {
     /// Whether a retry may succeed.
-    pub(crate) fn is_passing(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         match self {
             RegistryError::Unreachable(_) => true,
             RegistryError::Status(code, _) => matches!(code, 408 | 429 | 500..),
@@ -145,7 +147,7 @@ impl From<RegistryError> for Failure {
 impl Failure {
     async fn of(method: &Method, path: &str, answer: Answer) -> Self {
         let retry_after = retry_after(&answer);
-        Failure { error: complaint(method, path, answer).await, retry_after }
+        Failure { error: response_error(method, path, answer).await, retry_after }
     }
 }
 
@@ -160,7 +162,7 @@ impl Repository {
     /// A repository; a mirror gets the credentials only if its configuration says so.
     ///
     /// # Errors
-    /// The host's settings are of no use.
+    /// The host's settings are invalid.
     pub(crate) fn new(
         host: Host,
         registry: &str,
@@ -187,7 +189,7 @@ impl Repository {
 
     /// The source of one foreign layer. It gets no credentials and none of a registry's settings.
     pub(crate) fn foreign(url: &str) -> Result<Repository, RegistryError> {
-        let host = Host { base: shown(url).to_owned(), ..Host::default() };
+        let host = Host { base: without_query(url).to_owned(), ..Host::default() };
         Ok(Repository { foreign_url: Some(url.to_owned()), ..Self::new(host, "", "", None)? })
     }
 
@@ -233,7 +235,7 @@ impl Repository {
     /// Fetches a manifest or index. One requested by digest is verified.
     pub(crate) async fn manifest(&self, reference: &str) -> Result<Document, RegistryError> {
         let path = format!("manifests/{reference}");
-        let (headers, bytes) = self.whole(&path, &accept(), MAX_MANIFEST).await?;
+        let (headers, bytes) = self.fetch_document(&path, &accept(), MAX_MANIFEST).await?;
         let media_type = headers.get(http::header::CONTENT_TYPE);
         let media_type = media_type.and_then(|value| value.to_str().ok()).unwrap_or_default();
         let media_type = media_type.split(';').next().unwrap_or_default().trim().to_owned();
@@ -252,7 +254,7 @@ impl Repository {
         limit: usize,
     ) -> Result<Bytes, RegistryError> {
         let path = format!("blobs/{digest}");
-        let (_, bytes) = self.whole(&path, &HeaderMap::new(), limit).await?;
+        let (_, bytes) = self.fetch_document(&path, &HeaderMap::new(), limit).await?;
         match crate::blobs::digest_of(&bytes) {
             found if found == digest => Ok(bytes),
             found => Err(RegistryError::Broken(format!(
@@ -281,7 +283,7 @@ impl Repository {
     }
 
     /// Fetches a whole document, and retries if the connection breaks.
-    async fn whole(
+    async fn fetch_document(
         &self,
         path: &str,
         headers: &HeaderMap,
@@ -292,7 +294,7 @@ impl Repository {
             let answer = self.request(&Method::GET, path, headers).await?;
             let headers = answer.response.headers().clone();
             match body(answer.response, limit, path).await {
-                Err(error) if error.is_passing() && attempt + 1 < ATTEMPTS => {
+                Err(error) if error.is_transient() && attempt + 1 < ATTEMPTS => {
                     tokio::time::sleep(pause(attempt)).await;
                     attempt += 1;
                 }
@@ -318,7 +320,7 @@ impl Repository {
                 Err(failure) => failure,
             };
             attempt += 1;
-            if !error.is_passing() || attempt == ATTEMPTS {
+            if !error.is_transient() || attempt == ATTEMPTS {
                 return Err(error);
             }
             tokio::time::sleep(retry_after.unwrap_or(pause(attempt - 1))).await;
@@ -333,14 +335,18 @@ impl Repository {
         headers: &HeaderMap,
     ) -> Result<Answer, Failure> {
         let known = lock(&self.authorization).clone();
-        let mut answer = self.transport.send(method, url, &authorizing(headers, known)).await?;
+        let mut answer =
+            self.transport.send(method, url, &with_authorization(headers, known)).await?;
         let is_own = |answer: &Answer| origin(&answer.url) == origin(url);
         if is_challenge(&answer)
             && is_own(&answer)
-            && let Some(proof) = self.proof(&answer, Challenger::Host).await?
+            && let Some(authorization) = self.answer_challenge(&answer, Challenger::Host).await?
         {
-            *lock(&self.authorization) = Some(proof.clone());
-            answer = self.transport.send(method, url, &authorizing(headers, Some(proof))).await?;
+            *lock(&self.authorization) = Some(authorization.clone());
+            answer = self
+                .transport
+                .send(method, url, &with_authorization(headers, Some(authorization)))
+                .await?;
         }
         match is_challenge(&answer) && !is_own(&answer) {
             true => self.authorized_anonymously(method, answer, headers).await,
@@ -358,21 +364,24 @@ impl Repository {
         let (url, target) = (answer.url.clone(), origin(&answer.url));
         let known = lock(&self.redirect_token).clone().filter(|(of, _)| *of == target);
         if let Some((_, token)) = known {
-            let headers = authorizing(headers, Some(token));
-            answer = self.transport.send_elsewhere(method, &url, &headers).await?;
+            let headers = with_authorization(headers, Some(token));
+            answer = self.transport.send_without_host_headers(method, &url, &headers).await?;
         }
         if !is_challenge(&answer) || origin(&answer.url) != target {
             return Ok(answer);
         }
-        let Some(token) = self.proof(&answer, Challenger::RedirectTarget).await? else {
+        let Some(token) = self.answer_challenge(&answer, Challenger::RedirectTarget).await? else {
             return Ok(answer);
         };
         *lock(&self.redirect_token) = Some((target, token.clone()));
-        Ok(self.transport.send_elsewhere(method, &url, &authorizing(headers, Some(token))).await?)
+        Ok(self
+            .transport
+            .send_without_host_headers(method, &url, &with_authorization(headers, Some(token)))
+            .await?)
     }
 
     /// The `Authorization` value that answers a 401.
-    async fn proof(
+    async fn answer_challenge(
         &self,
         answer: &Answer,
         challenger: Challenger,
@@ -388,7 +397,10 @@ impl Repository {
                 Challenge::Basic => {}
                 Challenge::Bearer { realm, service, scope } => {
                     if answer.url.starts_with("https:") && !realm.starts_with("https:") {
-                        let text = format!("the token service does not use TLS: {}", shown(&realm));
+                        let text = format!(
+                            "the token service does not use TLS: {}",
+                            without_query(&realm)
+                        );
                         return Err(RegistryError::Broken(text).into());
                     }
                     let url = self.token_url(&realm, &service, &scope);
@@ -414,17 +426,17 @@ impl Repository {
         basic: Option<HeaderValue>,
         challenger: Challenger,
     ) -> Result<HeaderValue, Failure> {
-        let (method, headers) = (&Method::GET, &authorizing(&HeaderMap::new(), basic));
+        let (method, headers) = (&Method::GET, &with_authorization(&HeaderMap::new(), basic));
         let answer = match challenger {
             Challenger::Host => self.transport.send(method, url, headers).await?,
             Challenger::RedirectTarget => {
-                self.transport.send_elsewhere(method, url, headers).await?
+                self.transport.send_without_host_headers(method, url, headers).await?
             }
         };
         if !answer.response.status().is_success() {
             let Failure { error, retry_after } = Failure::of(method, "token", answer).await;
             let error = match error {
-                passing if passing.is_passing() => passing,
+                error if error.is_transient() => error,
                 RegistryError::NotFound(why) | RegistryError::Status(400..500, why) => {
                     RegistryError::Denied(format!("failed to fetch a token: {why}"))
                 }
@@ -433,10 +445,10 @@ impl Repository {
             return Err(Failure { error, retry_after });
         }
         let bytes = body(answer.response, MAX_TOKEN, "the token").await?;
-        let told: TokenAnswer = go_json::from_slice(&bytes).map_err(|error| {
+        let response: TokenAnswer = go_json::from_slice(&bytes).map_err(|error| {
             RegistryError::Broken(format!("invalid token service response: {error}"))
         })?;
-        let token = told
+        let token = response
             .token()
             .ok_or_else(|| RegistryError::Broken("the response has no token".into()))?;
         Ok(header(format!("Bearer {token}"))?)
@@ -452,10 +464,10 @@ fn header(text: String) -> Result<HeaderValue, RegistryError> {
         .map_err(|_| RegistryError::Broken("the token is not a valid header value".into()))
 }
 
-fn authorizing(headers: &HeaderMap, proof: Option<HeaderValue>) -> HeaderMap {
+fn with_authorization(headers: &HeaderMap, authorization: Option<HeaderValue>) -> HeaderMap {
     let mut headers = headers.clone();
-    if let Some(proof) = proof {
-        headers.insert(AUTHORIZATION, proof);
+    if let Some(authorization) = authorization {
+        headers.insert(AUTHORIZATION, authorization);
     }
     headers
 }
@@ -472,14 +484,15 @@ fn retry_after(answer: &Answer) -> Option<Duration> {
 }
 
 /// Converts an error response, with the registry's message.
-async fn complaint(method: &Method, path: &str, answer: Answer) -> RegistryError {
+async fn response_error(method: &Method, path: &str, answer: Answer) -> RegistryError {
     let Answer { response, url } = answer;
     let status = response.status();
     let text = body(response, MAX_COMPLAINT, "an error").await.unwrap_or_default();
-    let told: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();
-    let told = told.pointer("/errors/0/message").and_then(serde_json::Value::as_str);
-    let told = told.map(|text| format!(": {}", text.chars().take(300).collect::<String>()));
-    let why = format!("{method} {}{}", shown(&url), told.unwrap_or_default());
+    let tree: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();
+    let message = tree.pointer("/errors/0/message").and_then(serde_json::Value::as_str);
+    let message =
+        message.map(|text| format!(": {}", text.chars().take(MAX_MESSAGE).collect::<String>()));
+    let why = format!("{method} {}{}", without_query(&url), message.unwrap_or_default());
     match status {
         StatusCode::NOT_FOUND => RegistryError::NotFound(path.to_owned()),
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {

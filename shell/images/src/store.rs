@@ -59,7 +59,7 @@ fn hex(digest: &str) -> &str {
 }
 
 /// An image whose new layers are unpacked in a staging directory.
-pub(crate) struct Arrival<'a> {
+pub(crate) struct StagedImage<'a> {
     /// `sha256:…` of the configuration.
     pub(crate) id: &'a str,
     /// Fully qualified references.
@@ -84,9 +84,9 @@ impl Drop for PullDir {
 }
 
 /// A directory in `tmp`, removed on drop.
-struct Work(PathBuf);
+struct WorkDir(PathBuf);
 
-impl Drop for Work {
+impl Drop for WorkDir {
     fn drop(&mut self) {
         // The next change removes any leftovers.
         let _ = remove_dir_all(&self.0);
@@ -124,11 +124,11 @@ impl Store {
         if !self.ids()?.contains(&id) {
             return Ok(None);
         }
-        self.name_all(tags, &id, &mut names)?;
+        self.set_tags(tags, &id, &mut names)?;
         self.image(&id, &names).map(Some)
     }
 
-    fn name_all(&self, tags: &[String], id: &str, names: &mut Names) -> Result<(), Error> {
+    fn set_tags(&self, tags: &[String], id: &str, names: &mut Names) -> Result<(), Error> {
         if tags.iter().all(|tag| names.get(tag).is_some_and(|owner| owner == id)) {
             return Ok(());
         }
@@ -138,7 +138,11 @@ impl Store {
 
     /// Stores an image whose new layers are below `from`. `None` if an existing layer was removed
     /// meanwhile.
-    pub(crate) fn adopt(&self, arrival: &Arrival<'_>, from: &Path) -> Result<Option<Image>, Error> {
+    pub(crate) fn adopt(
+        &self,
+        arrival: &StagedImage<'_>,
+        from: &Path,
+    ) -> Result<Option<Image>, Error> {
         let size_of = |chain: &String| {
             layer_size(&self.layer(chain)).or_else(|| layer_size(&from.join(chain)))
         };
@@ -157,13 +161,13 @@ impl Store {
         let record = Record { manifest_digest, layers, size };
         let made = self.write_image(&work.0.join("record"), &record, arrival.config_bytes)?;
         for chain in &arrival.layers {
-            move_in(&from.join(chain), &self.layer(chain))?;
+            rename_unless_exists(&from.join(chain), &self.layer(chain))?;
             // Another process stored this layer first.
             let _ = remove_dir_all(from.join(chain));
         }
         self.sync_folder("layers")?;
         let id = hex(arrival.id);
-        move_in(&made, &self.root.join("images").join(id))?;
+        rename_unless_exists(&made, &self.root.join("images").join(id))?;
         self.sync_folder("images")?;
         let mut names = self.names()?;
         names.extend(arrival.names.iter().map(|name| (name.clone(), id.to_owned())));
@@ -197,7 +201,7 @@ impl Store {
         let all = self.root.join("pulls");
         for left in folder_names(&all)? {
             let path = all.join(left);
-            if take(&path).is_ok() {
+            if try_lock_path(&path).is_ok() {
                 remove_dir_all(path).map_err(failed())?;
             }
         }
@@ -206,7 +210,7 @@ impl Store {
         let name = (0_u32..).map(|n| n.to_string()).find(|name| !taken.contains(name));
         let path = all.join(name.expect("there is always a free number"));
         fs::create_dir(&path).map_err(failed())?;
-        let _lock = take(&path).map_err(failed())?;
+        let _lock = try_lock_path(&path).map_err(failed())?;
         Ok(PullDir { path, _lock })
     }
 
@@ -253,7 +257,7 @@ impl Store {
         let dir = self.root.join("partial");
         for name in folder_names(&dir)? {
             let path = dir.join(name);
-            if is_older(&path, age) && take(&path).is_ok() {
+            if is_older(&path, age) && try_lock_path(&path).is_ok() {
                 fs::remove_file(path).map_err(io_error("remove a partial blob"))?;
             }
         }
@@ -320,7 +324,7 @@ impl Store {
     }
 
     /// Removes the layers that no image or container uses.
-    fn collect(&self, in_use: &BTreeSet<String>, work: &Work) -> Result<(), Error> {
+    fn collect(&self, in_use: &BTreeSet<String>, work: &WorkDir) -> Result<(), Error> {
         let mut kept = BTreeSet::new();
         for id in self.ids()? {
             kept.extend(self.record(&id)?.layers);
@@ -337,7 +341,7 @@ impl Store {
 
     /// Atomically moves a directory out of the store, into the work directory that is deleted
     /// later.
-    fn discard(&self, folder: &Path, work: &Work) -> Result<(), Error> {
+    fn discard(&self, folder: &Path, work: &WorkDir) -> Result<(), Error> {
         let name = folder.file_name().unwrap_or_default();
         fs::rename(folder, work.0.join(name)).map_err(io_error("remove from the image store"))
     }
@@ -372,7 +376,7 @@ impl Store {
         let refused = |error: io::Error| Error::Archive(format!("layer {diff_id}: {error}"));
         let mut stream = Hashing::new(stream);
         let unpacked = unpack::unpack(&mut stream, &fs_dir, self.limits).map_err(refused)?;
-        implicit_dirs::note(dir, &unpacked.implied).map_err(refused)?;
+        implicit_dirs::record(dir, &unpacked.implied).map_err(refused)?;
         // The padding after the last entry belongs to the digest too.
         let padding = self.limits.bytes;
         let rest = io::copy(&mut stream.by_ref().take(padding), &mut io::sink());
@@ -432,13 +436,13 @@ impl Store {
     }
 
     /// Creates a work directory, after removing those of interrupted changes. Needs the lock.
-    fn work(&self) -> Result<Work, Error> {
+    fn work(&self) -> Result<WorkDir, Error> {
         let dir = self.root.join("tmp");
         let failed = || io_error("create a staging directory");
         for left in folder_names(&dir)? {
             remove_dir_all(dir.join(left)).map_err(failed())?;
         }
-        let work = Work(dir.join("work"));
+        let work = WorkDir(dir.join("work"));
         fs::create_dir(&work.0).map_err(failed())?;
         Ok(work)
     }
@@ -449,12 +453,12 @@ impl Store {
         }
         // Only a repair may replace a file that cannot be parsed: it keeps that file.
         match self.name_file(NAME_FILES[0])? {
-            repair::Found::Damaged => Err(damaged(&self.root.join(NAME_FILES[0]))),
+            repair::StateFile::Damaged => Err(damaged(&self.root.join(NAME_FILES[0]))),
             _ => Ok(Names::new()),
         }
     }
 
-    fn write_names(&self, work: &Work, names: &Names) -> Result<(), Error> {
+    fn write_names(&self, work: &WorkDir, names: &Names) -> Result<(), Error> {
         for name in NAME_FILES {
             let (next, path) = (work.0.join(name), self.root.join(name));
             let write = || -> io::Result<()> {
@@ -572,7 +576,7 @@ pub(crate) fn is_older(path: &Path, age: Duration) -> bool {
 }
 
 /// Locks a file or directory, or fails if it is locked.
-fn take(path: &Path) -> io::Result<File> {
+fn try_lock_path(path: &Path) -> io::Result<File> {
     let file = File::open(path)?;
     flock(&file, FlockOperation::NonBlockingLockExclusive)?;
     Ok(file)
@@ -584,7 +588,7 @@ pub(crate) fn parse(text: &str) -> Result<Reference, Error> {
 
 /// Renames a directory, unless the target exists. Names are content-addressed, so it would be
 /// equal.
-fn move_in(from: &Path, to: &Path) -> Result<(), Error> {
+fn rename_unless_exists(from: &Path, to: &Path) -> Result<(), Error> {
     if !from.exists() || to.exists() {
         return Ok(());
     }

@@ -58,10 +58,10 @@ fn bad(why: impl Into<String>) -> io::Error {
 /// The approximate memory overhead of a stored name.
 const MAP_ENTRY: u64 = 64;
 
-/// Takes the room of a name from what is left for them.
+/// Subtracts a name's size from the memory budget for names.
 ///
 /// # Errors
-/// There is none.
+/// The budget is exhausted.
 pub(crate) fn charge_name(left: &mut u64, length: usize) -> io::Result<()> {
     let rest = left.checked_sub(MAP_ENTRY + length as u64);
     *left = rest.ok_or_else(|| bad("entry names are too long"))?;

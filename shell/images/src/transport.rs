@@ -43,7 +43,8 @@ struct Route {
 
 impl Route {
     fn new(host: &Host, verification: Verification, proxy: Proxy) -> Result<Self, RegistryError> {
-        let options = Options { connect_timeout: Some(CONNECT_TIMEOUT), proxy, ..Options::default() };
+        let options =
+            Options { connect_timeout: Some(CONNECT_TIMEOUT), proxy, ..Options::default() };
         let connector = Connector::new(client_config(host, verification)?, options);
         Ok(Self { client: connector.clone().into_pool(), connector })
     }
@@ -56,10 +57,10 @@ pub(crate) struct Answer {
 }
 
 impl Transport {
-    /// Prepares for a host.
+    /// A transport for a host.
     ///
     /// # Errors
-    /// Its certificates or headers are of no use.
+    /// Its certificates or headers are invalid.
     pub(crate) fn new(host: &Host) -> Result<Transport, RegistryError> {
         let proxy = Proxy::from_environment();
         let route = |verification| Route::new(host, verification, proxy.clone());
@@ -100,11 +101,11 @@ impl Transport {
     ) -> Result<Answer, RegistryError> {
         let mut all = self.headers.clone();
         all.extend(headers.clone());
-        self.send_elsewhere(method, url, &all).await
+        self.send_without_host_headers(method, url, &all).await
     }
 
     /// As [`Transport::send`], without the configured headers: they may hold secrets.
-    pub(crate) async fn send_elsewhere(
+    pub(crate) async fn send_without_host_headers(
         &self,
         method: &Method,
         url: &str,
@@ -112,7 +113,7 @@ impl Transport {
     ) -> Result<Answer, RegistryError> {
         let (mut url, mut headers) = (url.to_owned(), headers.clone());
         for _ in 0..MAX_REDIRECTS {
-            let response = self.once(method, &url, &headers).await?;
+            let response = self.send_once(method, &url, &headers).await?;
             let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
             let Some(location) = location.filter(|_| response.status().is_redirection()) else {
                 return Ok(Answer { response, url });
@@ -123,30 +124,31 @@ impl Transport {
                 self.headers.keys().for_each(|name| drop(headers.remove(name)));
             }
             if url.starts_with("https:") && !next.starts_with("https:") {
-                let (from, to) = (shown(&url), shown(&next));
+                let (from, to) = (without_query(&url), without_query(&next));
                 return Err(RegistryError::Broken(format!("{from} redirects to plain HTTP: {to}")));
             }
             url = next;
         }
-        let url = shown(&url);
+        let url = without_query(&url);
         Err(RegistryError::Broken(format!("{url}: more than {MAX_REDIRECTS} redirects")))
     }
 
-    async fn once(
+    async fn send_once(
         &self,
         method: &Method,
         url: &str,
         headers: &HeaderMap,
     ) -> Result<Response<Incoming>, RegistryError> {
-        let failed =
-            |why: String| RegistryError::Unreachable(format!("{method} {}: {why}", shown(url)));
+        let failed = |why: String| {
+            RegistryError::Unreachable(format!("{method} {}: {why}", without_query(url)))
+        };
         let mut request = Request::builder().method(method).uri(url).body(Full::default());
         let request = request.as_mut().map_err(|error| RegistryError::Broken(error.to_string()))?;
         *request.headers_mut() = headers.clone();
         let agent = HeaderValue::from_static(concat!("knarr/", env!("CARGO_PKG_VERSION")));
         request.headers_mut().entry(USER_AGENT).or_insert(agent);
-        if let Some(proof) = self.proxy.authorization(request.uri()) {
-            request.headers_mut().insert(PROXY_AUTHORIZATION, proof);
+        if let Some(credentials) = self.proxy.authorization(request.uri()) {
+            request.headers_mut().insert(PROXY_AUTHORIZATION, credentials);
         }
         let answer = self.route(request.uri()).client.request(std::mem::take(request));
         match tokio::time::timeout(ANSWER_TIMEOUT, answer).await {
@@ -170,13 +172,15 @@ pub(crate) async fn body(
         Ok(Err(error)) if error.is::<http_body_util::LengthLimitError>() => {
             Err(RegistryError::Broken(format!("{what} is longer than {limit} bytes")))
         }
-        Ok(Err(error)) => Err(RegistryError::Unreachable(format!("{what}: {}", with_causes(&*error)))),
+        Ok(Err(error)) => {
+            Err(RegistryError::Unreachable(format!("{what}: {}", with_causes(&*error))))
+        }
         Err(_) => Err(RegistryError::Unreachable(format!("{what}: timed out"))),
     }
 }
 
 /// A URL for messages, without its query, which may hold a signature.
-pub(crate) fn shown(url: &str) -> &str {
+pub(crate) fn without_query(url: &str) -> &str {
     url.split(['?', '#']).next().unwrap_or_default()
 }
 
@@ -189,7 +193,7 @@ pub(crate) fn origin(url: &str) -> Option<(String, String)> {
 /// Resolves a redirect's location against a URL.
 fn join(url: &str, location: &str) -> Result<String, RegistryError> {
     let bad = || {
-        let (from, to) = (shown(url), shown(location));
+        let (from, to) = (without_query(url), without_query(location));
         RegistryError::Broken(format!("{from} leads nowhere: {to:?}"))
     };
     let next = knarr_gostd_core::url::resolve(url, location);

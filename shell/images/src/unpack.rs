@@ -128,7 +128,7 @@ impl Layer {
     fn make_missing(&mut self, parent: &OwnedFd, path: &Path) -> io::Result<OwnedFd> {
         let name = path.file_name().unwrap_or_default();
         match rustix::fs::mkdirat(parent, name, Mode::from_raw_mode(0o755)) {
-            Ok(()) => self.record_folder(self.place(parent)?.join(name), None)?,
+            Ok(()) => self.record_folder(self.real_path(parent)?.join(name), None)?,
             Err(Errno::EXIST) => {
                 let target = rustix::fs::readlinkat(parent, name, Vec::new())?;
                 let above = path.parent().unwrap_or(Path::new(""));
@@ -149,7 +149,7 @@ impl Layer {
     }
 
     /// An open directory's real path within the layer.
-    fn place(&self, dir: &OwnedFd) -> Result<PathBuf, Errno> {
+    fn real_path(&self, dir: &OwnedFd) -> Result<PathBuf, Errno> {
         let path = |fd: &OwnedFd| {
             let path =
                 rustix::fs::readlink(format!("/proc/self/fd/{}", fd.as_raw_fd()), Vec::new());
@@ -194,11 +194,11 @@ impl Layer {
     ) -> io::Result<()> {
         match &entry.kind {
             Kind::Dir => {
-                self.record_folder(self.place(parent)?.join(name), Some(entry.mtime))?;
+                self.record_folder(self.real_path(parent)?.join(name), Some(entry.mtime))?;
                 return add_dir(parent, name, entry);
             }
             Kind::Device => return Ok(()),
-            _ => make_room(parent, name)?,
+            _ => remove_existing(parent, name)?,
         }
         let keep_link = AtFlags::SYMLINK_NOFOLLOW;
         match &entry.kind {
@@ -276,7 +276,7 @@ fn kind_at(parent: &OwnedFd, name: &OsStr) -> io::Result<Option<FileType>> {
 }
 
 /// Removes what an earlier entry of the same layer put at a name.
-fn make_room(parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
+fn remove_existing(parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
     match kind_at(parent, name)? {
         None => Ok(()),
         Some(FileType::Directory) => remove_dir_all_at(parent, Path::new(name)),
@@ -287,7 +287,7 @@ fn make_room(parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
 fn add_dir(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> io::Result<()> {
     let found = kind_at(parent, name)?;
     if found != Some(FileType::Directory) {
-        make_room(parent, name)?;
+        remove_existing(parent, name)?;
         rustix::fs::mkdirat(parent, name, Mode::from_raw_mode(0o755))?;
     }
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;

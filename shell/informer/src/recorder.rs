@@ -31,7 +31,7 @@ const RETRY: Duration = Duration::from_secs(10);
 /// How long shutdown waits for queued Events.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-struct Told {
+struct QueuedEvent {
     client: Client,
     source: EventSource,
     event: Event,
@@ -44,7 +44,7 @@ enum Form {
     Progress,
 }
 
-impl Told {
+impl QueuedEvent {
     fn correlate(&self, correlator: &mut EventCorrelator) -> Option<Recording> {
         let Self { source, event, form, .. } = self;
         let mut recording = match form {
@@ -61,7 +61,7 @@ impl Told {
 /// Records Events; clones share the queue.
 #[derive(Clone)]
 pub struct Recorder {
-    queue: mpsc::Sender<Told>,
+    queue: mpsc::Sender<QueuedEvent>,
     dropped: Arc<AtomicU64>,
 }
 
@@ -79,7 +79,7 @@ impl Recorder {
 
     /// Queues an Event to be written with this client. Never blocks.
     pub fn record(&self, client: &Client, source: EventSource, event: Event) {
-        self.enqueue(Told { client: client.clone(), source, event, form: Form::Plain });
+        self.enqueue(QueuedEvent { client: client.clone(), source, event, form: Form::Plain });
     }
 
     /// As [`Recorder::record`], with annotations on the Event.
@@ -91,15 +91,15 @@ impl Recorder {
         annotations: BTreeMap<String, String>,
     ) {
         let form = Form::Annotated(annotations);
-        self.enqueue(Told { client: client.clone(), source, event, form });
+        self.enqueue(QueuedEvent { client: client.clone(), source, event, form });
     }
 
     /// As [`Recorder::record`], for a [progress report](EventCorrelator::correlate_progress).
     pub fn record_progress(&self, client: &Client, source: EventSource, event: Event) {
-        self.enqueue(Told { client: client.clone(), source, event, form: Form::Progress });
+        self.enqueue(QueuedEvent { client: client.clone(), source, event, form: Form::Progress });
     }
 
-    fn enqueue(&self, told: Told) {
+    fn enqueue(&self, told: QueuedEvent) {
         if let Err(error) = self.queue.try_send(told) {
             let total = self.dropped.fetch_add(1, Ordering::Relaxed) + 1;
             if total % WARN_EVERY == 1 {
@@ -122,7 +122,7 @@ impl RecorderTask {
 /// Events being written, each with the update that arrived since.
 type InProgress = BTreeMap<ObjectKey, Option<(Client, Recording)>>;
 
-async fn write_all(mut events: mpsc::Receiver<Told>) {
+async fn write_all(mut events: mpsc::Receiver<QueuedEvent>) {
     let mut correlator = EventCorrelator::default();
     let mut requests: JoinSet<ObjectKey> = JoinSet::new();
     let mut in_progress = InProgress::new();
@@ -138,20 +138,20 @@ async fn write_all(mut events: mpsc::Receiver<Told>) {
                 let client = told.client;
                 match in_progress.get_mut(&recording.object) {
                     Some(next) => *next = Some((client, recording)),
-                    None => begin(&mut in_progress, &mut requests, client, recording),
+                    None => start_write(&mut in_progress, &mut requests, client, recording),
                 }
             }
             Some(done) = requests.join_next() => {
                 let object = done.expect("a request does not panic");
                 if let Some(Some((client, recording))) = in_progress.remove(&object) {
-                    begin(&mut in_progress, &mut requests, client, recording);
+                    start_write(&mut in_progress, &mut requests, client, recording);
                 }
             }
         }
     }
 }
 
-fn begin(
+fn start_write(
     in_progress: &mut InProgress,
     requests: &mut JoinSet<ObjectKey>,
     client: Client,

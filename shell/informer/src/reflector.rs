@@ -97,7 +97,7 @@ pub async fn reflect(client: Client, scope: Scope, restart: Arc<Restart>, send: 
                     return;
                 }
                 let opened = Instant::now();
-                match follow(stream, resource, &mut cursor, &restart, &send).await {
+                match forward_events(stream, resource, &mut cursor, &restart, &send).await {
                     Some(least) if opened.elapsed() < least => reopening.sleep().await,
                     Some(_) => reopening = first.clone(),
                     None => return,
@@ -119,7 +119,7 @@ pub async fn reflect(client: Client, scope: Scope, restart: Arc<Restart>, send: 
 
 /// Passes a watch on until it ends. Returns how long it must have lasted to be reopened without a
 /// pause, or `None` if the receiver is gone.
-async fn follow(
+async fn forward_events(
     mut stream: WatchStream,
     resource: Resource,
     cursor: &mut Cursor,

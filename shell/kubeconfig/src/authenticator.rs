@@ -89,8 +89,9 @@ impl Authenticator {
             *cached = Some(renewed.clone());
             Ok(renewed)
         };
-        let renewed =
-            tokio::task::spawn_blocking(renew).await.map_err(|error| CredentialError::Failed(error.to_string()))?;
+        let renewed = tokio::task::spawn_blocking(renew)
+            .await
+            .map_err(|error| CredentialError::Failed(error.to_string()))?;
         renewed.map_err(|error| error.context("getting credentials"))
     }
 }
@@ -123,7 +124,9 @@ fn run(plugin: &Plugin) -> Result<Credentials, CredentialError> {
         .stdin(if plugin.is_interactive(stdin)? { Stdio::inherit() } else { Stdio::null() })
         .stderr(Stdio::inherit())
         .output()
-        .map_err(|error| CredentialError::Config(format!("exec: fork/exec {program}: {}", file_error(error))))?;
+        .map_err(|error| {
+            CredentialError::Config(format!("exec: fork/exec {program}: {}", file_error(error)))
+        })?;
     if !output.status.success() {
         return Err(plugin.failure(output.status.code()));
     }

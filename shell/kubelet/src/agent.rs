@@ -8,7 +8,6 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
-use knarr_node_identity::is_name_taken;
 use knarr_client::{Backoff, Client, ClientError};
 use knarr_cri::{CgroupManager, CriError, ImageService, RuntimeService};
 use knarr_informer::{Informers, Scope};
@@ -28,6 +27,7 @@ use knarr_kubelet_core::swap::SwapBehavior;
 use knarr_kubelet_core::sysctls::Allowlist as SysctlAllowlist;
 use knarr_kubelet_core::topology_manager::TopologyManagerConfig;
 use knarr_network_policy::SandboxEvent;
+use knarr_node_identity::is_name_taken;
 use knarr_oci_core::cri::{ContainerState, RuntimeFeatures, SecurityProfile, VersionResponse};
 use knarr_scheduler_core::NodeAdmission;
 use knarr_sync::lock;

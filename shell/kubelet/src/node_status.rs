@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use knarr_node_identity::{claim_name, is_name_taken};
 use knarr_api_core::{ObjectKey, Reason, node_key};
 use knarr_client::{ClientError, PatchType, is_transient};
 use knarr_cri::CriError;
@@ -16,6 +15,7 @@ use knarr_kubelet_core::eviction::node_conditions;
 use knarr_kubelet_core::image_gc::reported;
 use knarr_kubelet_core::node_resources::{PIDS, ResourceList};
 use knarr_kubelet_core::{PodEvent, field_path};
+use knarr_node_identity::{claim_name, is_name_taken};
 use knarr_oci_core::cri::{
     NETWORK_READY, NetworkConfig, RUNTIME_READY, RuntimeConfig, RuntimeHandler,
     RuntimeHandlerFeatures, StatusResponse,

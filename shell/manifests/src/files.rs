@@ -95,7 +95,8 @@ mod tests {
     #[test]
     fn hidden_files_are_skipped_and_world_writable_ones_refused() {
         let dir = tempfile::tempdir().unwrap();
-        for (name, mode) in [("a.yml", 0o644), ("b.json", 0o646), (".c.yaml", 0o644), ("d", 0o644)] {
+        for (name, mode) in [("a.yml", 0o644), ("b.json", 0o646), (".c.yaml", 0o644), ("d", 0o644)]
+        {
             let file = fs::File::create(dir.path().join(name)).unwrap();
             file.set_permissions(fs::Permissions::from_mode(mode)).unwrap();
         }

@@ -11,10 +11,10 @@ use knarr_api_core::json::items;
 use knarr_api_core::{Method, ObjectKey, Reason, Resource, encoded};
 use knarr_client::discovery::{self, Served};
 use knarr_client::{Client, ClientError};
-use knarr_paths::read_file;
 use knarr_manifests_core::{
     FIELD_MANAGER, LABEL, NAMESPACE, Reference, State, Status, annotated, is_prunable, parse,
 };
+use knarr_paths::read_file;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -38,7 +38,12 @@ const MAX_ERROR: usize = 1000;
 
 /// Follows a directory. `host_name` identifies this server in the status of its files, and
 /// `restored` signals an in-place restore. Never returns.
-pub async fn run(dir: PathBuf, client: Client, host_name: fn() -> String, mut restored: watch::Receiver<()>) {
+pub async fn run(
+    dir: PathBuf,
+    client: Client,
+    host_name: fn() -> String,
+    mut restored: watch::Receiver<()>,
+) {
     let (mut previous, mut handled) = (files::list(&dir), None);
     let mut applier = Applier::new(dir, client, host_name);
     let (mut retry, mut pause, mut changed) = (None::<Instant>, POLL, Instant::now());
@@ -353,7 +358,10 @@ mod tests {
             server.0.lock().unwrap().values().filter(|it| it["kind"] == "Secret").count()
         };
         let secret = |name| format!("apiVersion: v1\nkind: Secret\nmetadata: {{name: {name}}}\n");
-        assert_eq!(secrets_after("a.yaml", &[secret("x"), secret("y")].join("---\n"), true).await, 2);
+        assert_eq!(
+            secrets_after("a.yaml", &[secret("x"), secret("y")].join("---\n"), true).await,
+            2
+        );
         assert_eq!(secrets_after("a.yaml", &secret("x"), false).await, 2);
         assert_eq!(secrets_after("b.yaml", "[", true).await, 2);
         assert_eq!(secrets_after("b.yaml.skip", "", true).await, 1);

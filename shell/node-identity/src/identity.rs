@@ -307,7 +307,8 @@ mod tests {
     #[tokio::test]
     async fn stored_certificates_are_used_only_for_their_node_and_cluster() {
         let [state, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        let [own, foreign] = [&state, &other].map(|it| Authority::load_or_create(it.path()).unwrap());
+        let [own, foreign] =
+            [&state, &other].map(|it| Authority::load_or_create(it.path()).unwrap());
         let node = identity("a", state.path(), &own);
         let issued = issue(&own.signer(), "a", node.load_or_create_key().unwrap()).unwrap();
         node.store(&issued).unwrap();

@@ -37,7 +37,10 @@ pub struct Certificates {
 }
 
 /// Gets a client certificate for a new key.
-pub(crate) async fn client_certificate(client: &Client, name: &str) -> Result<Signed, RequestError> {
+pub(crate) async fn client_certificate(
+    client: &Client,
+    name: &str,
+) -> Result<Signed, RequestError> {
     let key = knarr_pki::new_key().map_err(RequestError::Pki)?;
     request(client, &node_identity(name), key, CLIENT, MANUAL_APPROVAL).await
 }
@@ -68,7 +71,11 @@ fn serving_identity(name: &str) -> Identity {
 }
 
 /// Signs the certificates that [`both_certificates`] would get, without the API.
-pub(crate) fn issue(signer: &Signer, name: &str, node_key: String) -> Result<Certificates, PkiError> {
+pub(crate) fn issue(
+    signer: &Signer,
+    name: &str,
+    node_key: String,
+) -> Result<Certificates, PkiError> {
     let sign = |identity: Identity, key: String, usage| {
         let request = knarr_pki::request_for_key(&identity, &key)?;
         Ok::<_, PkiError>(Signed { certificate: signer.sign(&request, usage, ISSUED_LIFE)?, key })
@@ -88,8 +95,7 @@ pub(crate) async fn both_certificates(
 ) -> Result<Certificates, RequestError> {
     let identity = node_identity(name);
     let first = Client::connect(config).map_err(RequestError::Pki)?.named("kubelet");
-    let client =
-        request(&first, &identity, client_key, CLIENT, AUTOMATIC_APPROVAL).await?;
+    let client = request(&first, &identity, client_key, CLIENT, AUTOMATIC_APPROVAL).await?;
     info!(node = name, "obtained the node's client certificate");
     let config = config.with_client(client.clone());
     let own = first.with_credentials(&config).map_err(RequestError::Pki)?;

@@ -96,7 +96,8 @@ impl Credentials {
                 warn!(%error, "failed to {operation}; the previous one stays in use; will retry");
             }
         };
-        let (renew_client, renew_serving) = (|| self.renew_client(), || self.renew_serving(&addresses));
+        let (renew_client, renew_serving) =
+            (|| self.renew_client(), || self.renew_serving(&addresses));
         let reload_serving = || ready(self.reload_serving());
         tokio::join!(
             repeat(CHECK_INTERVAL, renew_client, report("renew the client certificate")),
@@ -184,7 +185,8 @@ async fn client_config(settings: &CredentialSettings, name: &str) -> Result<Kube
         tokio::time::sleep(RETRY).await;
     };
     store(cert_dir, CLIENT, &signed)?;
-    let mut tree: Value = serde_json::from_str(&bootstrap.render("default")).map_err(|it| Error::File(it.to_string()))?;
+    let mut tree: Value = serde_json::from_str(&bootstrap.render("default"))
+        .map_err(|it| Error::File(it.to_string()))?;
     let pair = current(cert_dir, CLIENT);
     tree["users"][0]["user"] = json!({"client-certificate": pair, "client-key": pair});
     knarr_pki::write_private(kubeconfig, format!("{tree:#}\n").as_bytes())?;

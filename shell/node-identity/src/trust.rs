@@ -48,7 +48,9 @@ fn verified(bundle: &str, trusted: &str, former: &str) -> Result<String, Error> 
         let is_retired = former.lines().any(|line| line == hash);
         let is_previous = !is_retired && rotation::precedes(&ca, trusted);
         if !(known.contains(&hash) || is_previous || rotation::succeeds(&ca, trusted)) {
-            return Err(Error::Untrusted(format!("the CA {hash} is retired, or not from a rotation")));
+            return Err(Error::Untrusted(format!(
+                "the CA {hash} is retired, or not from a rotation"
+            )));
         }
         accepted += &ca;
     }
@@ -58,7 +60,11 @@ fn verified(bundle: &str, trusted: &str, former: &str) -> Result<String, Error> 
 impl Identity {
     /// During a CA rotation, annotates the Node with the CAs that it trusts and its issuer, unless
     /// that is the issuer last `reported`. Returns the longest pause before the next call.
-    pub async fn report_rotation(&self, client: &Client, reported: &mut Option<String>) -> Duration {
+    pub async fn report_rotation(
+        &self,
+        client: &Client,
+        reported: &mut Option<String>,
+    ) -> Duration {
         let issuer = self.issuer();
         if self.is_rotating() && issuer != *reported {
             let annotations = json!({TRUSTED: hashes(&self.ca).join(","), ISSUER: issuer});
@@ -104,7 +110,8 @@ impl Identity {
             return Ok(false);
         }
         let own = self.stored_client().filter(|own| is_signed_by(&own.certificate, &ca));
-        let own = own.ok_or_else(|| Error::Untrusted("it lacks the CA of this node's certificate".into()))?;
+        let own = own
+            .ok_or_else(|| Error::Untrusted("it lacks the CA of this node's certificate".into()))?;
         let config = Kubeconfig { ca, ..self.kubeconfig(Some(&own)) };
         let probe = client.with_credentials(&config)?;
         probe.send(Method::Get, "/version", "application/json", Default::default()).await?;

@@ -53,7 +53,7 @@ pub(crate) struct Introduced {
 }
 
 /// The maximum size of a member's URLs or another text, in bytes.
-const LONGEST: u32 = 16 << 10;
+const MAX_FIELD: u32 = 16 << 10;
 
 /// The first message of a connection, which names the caller and the callee.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,12 +69,12 @@ impl Greeting {
         &self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     ) -> io::Result<()> {
-        self.say(stream).await?;
+        self.write_to(stream).await?;
         stream.flush().await?;
-        welcomed(stream).await
+        read_reply(stream).await
     }
 
-    async fn say(&self, stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+    async fn write_to(&self, stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         let mut bytes = PROTOCOL.to_vec();
         for number in [self.from.cluster, self.from.member, self.to] {
             bytes.extend_from_slice(&number.to_le_bytes());
@@ -82,32 +82,32 @@ impl Greeting {
         let Versions { oldest, newest } = self.caller.versions;
         bytes.extend_from_slice([oldest.to_le_bytes(), newest.to_le_bytes()].as_flattened());
         stream.write_all(&bytes).await?;
-        say_text(&self.caller.urls.join("\n"), stream).await
+        write_text(&self.caller.urls.join("\n"), stream).await
     }
 
     /// Asks for the id of the member with the caller's URLs. The response also has the callee's id,
     /// and the other members with their URLs.
-    pub(crate) async fn ask(
+    pub(crate) async fn request_identity(
         caller: Caller,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     ) -> io::Result<Introduced> {
         let from = LocalMember { cluster: 0, member: 0 };
-        Self { from, to: 0, caller }.say(stream).await?;
+        Self { from, to: 0, caller }.write_to(stream).await?;
         stream.flush().await?;
-        Introduced::hear(stream).await
+        Introduced::read_from(stream).await
     }
 
     /// Whether the caller asks for its identity.
-    pub(crate) fn asks(&self) -> bool {
+    pub(crate) fn is_identity_request(&self) -> bool {
         self.from == LocalMember { cluster: 0, member: 0 } && self.to == 0
     }
 
     /// Whether the caller requests to join.
-    pub(crate) fn joins(&self) -> bool {
+    pub(crate) fn is_join_request(&self) -> bool {
         self.from.member != 0 && self.to == 0
     }
 
-    pub(crate) async fn hear(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
+    pub(crate) async fn read_from(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
         let mut protocol = [0; 8];
         stream.read_exact(&mut protocol).await?;
         if protocol != *PROTOCOL {
@@ -119,37 +119,38 @@ impl Greeting {
         let (cluster, member) = (stream.read_u64_le().await?, stream.read_u64_le().await?);
         let to = stream.read_u64_le().await?;
         let (oldest, newest) = (stream.read_u32_le().await?, stream.read_u32_le().await?);
-        let urls = text(stream).await?.lines().map(str::to_owned).collect();
+        let urls = read_text(stream).await?.lines().map(str::to_owned).collect();
         let caller = Caller { versions: Versions { oldest, newest }, urls };
         Ok(Self { from: LocalMember { cluster, member }, to, caller })
     }
 }
 
 impl Introduced {
-    async fn hear(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<Self> {
-        welcomed(stream).await?;
+    async fn read_from(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<Self> {
+        read_reply(stream).await?;
         let (cluster, member) = (stream.read_u64_le().await?, stream.read_u64_le().await?);
         let has_begun = stream.read_u8().await? != 0;
         let (answers, mut others) = (stream.read_u64_le().await?, Vec::new());
         for _ in 0..stream.read_u32_le().await? {
-            others.push((stream.read_u64_le().await?, text(stream).await?));
+            others.push((stream.read_u64_le().await?, read_text(stream).await?));
         }
         Ok(Self { own: LocalMember { cluster, member }, has_begun, answers, others })
     }
 }
 
 impl Admitted {
-    pub(crate) async fn say(self, stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+    pub(crate) async fn write_to(self, stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         stream.write_u64_le(self.promoted_after).await?;
         let epochs = Membership { epochs: self.epochs, ..Membership::default() };
-        say_bytes(&epochs.encode(), stream).await?;
+        write_bytes(&epochs.encode(), stream).await?;
         stream.write_u8(self.is_led.into()).await
     }
 
-    async fn hear(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
+    async fn read_from(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
         let promoted_after = stream.read_u64_le().await?;
-        let told = Membership::decode(&bytes(stream).await?);
-        let epochs = told.map_err(|_| io::Error::other("invalid epochs in the handshake"))?.epochs;
+        let membership = Membership::decode(&read_bytes(stream).await?);
+        let epochs =
+            membership.map_err(|_| io::Error::other("invalid epochs in the handshake"))?.epochs;
         let is_led = stream.read_u8().await? != 0;
         Ok(Self { promoted_after, epochs, is_led })
     }
@@ -157,22 +158,22 @@ impl Admitted {
 
 impl Newcomer {
     /// Sends the join request, and reads the list of members.
-    pub(crate) async fn say(
+    pub(crate) async fn write_to(
         &self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     ) -> io::Result<(Introduced, Admitted)> {
-        Greeting { from: self.own, to: 0, caller: self.caller.clone() }.say(stream).await?;
+        Greeting { from: self.own, to: 0, caller: self.caller.clone() }.write_to(stream).await?;
         stream.write_u8(self.member.role as u8).await?;
         stream.write_u8(self.member.priority).await?;
         for text in [&self.name, &self.site] {
-            say_text(text, stream).await?;
+            write_text(text, stream).await?;
         }
         stream.flush().await?;
-        Ok((Introduced::hear(stream).await?, Admitted::hear(stream).await?))
+        Ok((Introduced::read_from(stream).await?, Admitted::read_from(stream).await?))
     }
 
     /// Reads the rest of a join request after its greeting.
-    pub(crate) async fn hear(
+    pub(crate) async fn read_from(
         Greeting { from: own, caller, .. }: Greeting,
         stream: &mut (impl AsyncRead + Unpin),
     ) -> io::Result<Self> {
@@ -183,39 +184,42 @@ impl Newcomer {
             _ => return Err(io::Error::other("invalid role for a joining member")),
         };
         let member = Member { role, priority: stream.read_u8().await? };
-        let (name, site) = (text(stream).await?, text(stream).await?);
+        let (name, site) = (read_text(stream).await?, read_text(stream).await?);
         Ok(Self { own, caller, member, name, site })
     }
 }
 
-async fn welcomed(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
+async fn read_reply(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
     match stream.read_u8().await? {
         0 => Ok(()),
         1 => Err(io::Error::other("the peer belongs to another cluster, or has another member ID")),
         2 => Err(io::Error::other("this member is not in the peer's member list")),
-        3 => Err(io::Error::other(text(stream).await?)),
+        3 => Err(io::Error::other(read_text(stream).await?)),
         4 => Err(io::Error::other(Refusal::Superseded)),
         _ => Err(io::Error::other("the peer uses another protocol version")),
     }
 }
 
-pub(crate) async fn say_text(text: &str, stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
-    say_bytes(text.as_bytes(), stream).await
+pub(crate) async fn write_text(
+    text: &str,
+    stream: &mut (impl AsyncWrite + Unpin),
+) -> io::Result<()> {
+    write_bytes(text.as_bytes(), stream).await
 }
 
-async fn say_bytes(bytes: &[u8], stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+async fn write_bytes(bytes: &[u8], stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
     stream.write_u32_le(u32::try_from(bytes.len()).map_err(io::Error::other)?).await?;
     stream.write_all(bytes).await
 }
 
 /// Reads a text, such as a member's URLs on separate lines.
-async fn text(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<String> {
-    String::from_utf8(bytes(stream).await?).map_err(io::Error::other)
+async fn read_text(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<String> {
+    String::from_utf8(read_bytes(stream).await?).map_err(io::Error::other)
 }
 
-async fn bytes(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+async fn read_bytes(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let len = stream.read_u32_le().await?;
-    if len > LONGEST {
+    if len > MAX_FIELD {
         return Err(io::Error::other(format!("a field of {len} bytes is too long")));
     }
     let mut bytes = vec![0; len as usize];
@@ -224,7 +228,7 @@ async fn bytes(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
 }
 
 impl Reply {
-    pub(crate) async fn say(self, stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+    pub(crate) async fn write_to(self, stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         stream.write_u8(self as u8).await?;
         stream.flush().await
     }

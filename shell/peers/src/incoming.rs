@@ -16,16 +16,19 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use crate::greeting::{Greeting, Reply, say_text};
+use crate::greeting::{Greeting, Reply, write_text};
 use crate::outgoing::lines;
-use crate::{Address, Caller, LocalMember, MemberId, Newcomer, Outsider, Peers, Refusal, TakenIn};
+use crate::{
+    AcceptedCaller, Address, Caller, LocalMember, MemberId, Newcomer, Outsider, Peers, Refusal,
+};
 
 /// The timeout for a caller's greeting.
-const GREETING: Duration = Duration::from_secs(5);
+const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause after a failed accept.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// The maximum frame size, which must fit a command.
-const LARGEST: u32 = 256 << 20;
+const MAX_FRAME: u32 = 256 << 20;
+const MAX_PREALLOCATION: usize = 1 << 20;
 
 /// The receiver of frames from other members.
 pub trait Inbox: Clone + Send + Sync + 'static {
@@ -75,25 +78,25 @@ async fn connection(
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;
     if !is_secure {
-        return greeted(peers, inbox, stream).await;
+        return serve_handshake(peers, inbox, stream).await;
     }
     let config = peers.tls.server().ok_or_else(|| io::Error::other("no certificates"))?;
-    let accepted = timeout(GREETING, TlsAcceptor::from(config).accept(stream)).await;
-    greeted(peers, inbox, accepted.map_err(|_| io::ErrorKind::TimedOut)??).await
+    let accepted = timeout(GREETING_TIMEOUT, TlsAcceptor::from(config).accept(stream)).await;
+    serve_handshake(peers, inbox, accepted.map_err(|_| io::ErrorKind::TimedOut)??).await
 }
 
-async fn greeted(
+async fn serve_handshake(
     peers: &Peers,
     inbox: &impl Inbox,
     stream: impl AsyncRead + AsyncWrite + Unpin,
 ) -> io::Result<()> {
     let mut stream = BufReader::new(stream);
-    let greeting = timeout(GREETING, Greeting::hear(&mut stream)).await;
+    let greeting = timeout(GREETING_TIMEOUT, Greeting::read_from(&mut stream)).await;
     let greeting = greeting.map_err(|_| io::ErrorKind::TimedOut)??;
     let fit = peers.fit(greeting.caller.versions);
-    if greeting.joins() {
+    if greeting.is_join_request() {
         // Read the whole request first: closing with unread data could lose the reply.
-        let newcomer = timeout(GREETING, Newcomer::hear(greeting, &mut stream)).await;
+        let newcomer = timeout(GREETING_TIMEOUT, Newcomer::read_from(greeting, &mut stream)).await;
         let newcomer = newcomer.map_err(|_| io::ErrorKind::TimedOut)??;
         return match fit {
             Ok(()) => admit(peers, newcomer, &mut stream).await,
@@ -103,22 +106,23 @@ async fn greeted(
     if let Err(error) = fit {
         return refuse(&mut stream, error).await;
     }
-    if greeting.asks() {
-        let introduced = timeout(GREETING, introduce(peers, &greeting.caller, &mut stream)).await;
+    if greeting.is_identity_request() {
+        let introduced =
+            timeout(GREETING_TIMEOUT, introduce(peers, &greeting.caller, &mut stream)).await;
         return introduced.map_err(|_| io::ErrorKind::TimedOut)?;
     }
     let Greeting { from, to, caller } = greeting;
     let is_meant = (LocalMember { member: to, ..from }) == peers.own;
     let refused = match is_meant {
         false => Reply::WrongNumber,
-        true => match peers.take_in(from.member, &caller) {
-            Some(TakenIn { from, number, ended }) => {
+        true => match peers.accept_caller(from.member, &caller) {
+            Some(AcceptedCaller { from, number, ended }) => {
                 return tokio::select! {
                     biased;
                     _ = ended => Err(io::Error::other("the peer was removed or has reconnected")),
-                    heard = welcome(inbox, from, stream) => {
-                        peers.let_go(from, number);
-                        heard
+                    result = welcome(inbox, from, stream) => {
+                        peers.release_caller(from, number);
+                        result
                     }
                 };
             }
@@ -130,7 +134,7 @@ async fn greeted(
     if is_foreign || !peers.lock().links.contains_key(&from.member) {
         peers.note_outsider(Outsider { urls: caller.urls, is_foreign });
     }
-    refused.say(&mut stream).await?;
+    refused.write_to(&mut stream).await?;
     let LocalMember { cluster, member } = from;
     Err(io::Error::other(format!(
         "refused member {member:x} of cluster {cluster:x} connecting to {to:x}: {refused:?}"
@@ -141,8 +145,8 @@ async fn refuse(
     stream: &mut (impl AsyncWrite + Unpin),
     error: impl std::error::Error + Send + Sync + 'static,
 ) -> io::Result<()> {
-    Reply::Refused.say(stream).await?;
-    say_text(&error.to_string(), stream).await?;
+    Reply::Refused.write_to(stream).await?;
+    write_text(&error.to_string(), stream).await?;
     stream.flush().await?;
     Err(io::Error::other(error))
 }
@@ -152,8 +156,8 @@ async fn welcome(
     from: MemberId,
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
 ) -> io::Result<()> {
-    Reply::Welcome.say(&mut stream).await?;
-    listen(inbox, from, stream).await
+    Reply::Welcome.write_to(&mut stream).await?;
+    receive_frames(inbox, from, stream).await
 }
 
 /// Admits a joining member, or sends the reason for refusing it.
@@ -165,14 +169,14 @@ async fn admit(
     let member = newcomer.own.member;
     match peers.admit(newcomer).await {
         Ok(admitted) => {
-            Reply::Welcome.say(stream).await?;
+            Reply::Welcome.write_to(stream).await?;
             send_addresses(peers, member, stream).await?;
-            admitted.say(stream).await?;
+            admitted.write_to(stream).await?;
         }
-        Err(Refusal::Superseded) => Reply::Superseded.say(stream).await?,
+        Err(Refusal::Superseded) => Reply::Superseded.write_to(stream).await?,
         Err(Refusal::Because(why)) => {
-            Reply::Refused.say(stream).await?;
-            say_text(&why, stream).await?;
+            Reply::Refused.write_to(stream).await?;
+            write_text(&why, stream).await?;
         }
     }
     stream.flush().await
@@ -187,9 +191,9 @@ async fn introduce(
     let urls: Option<Vec<Address>> = caller.urls.iter().map(|url| url.parse().ok()).collect();
     let (urls, all) = (urls.map(|urls| lines(&urls)), peers.all());
     let Some((member, _)) = all.iter().find(|(_, known)| Some(known) == urls.as_ref()) else {
-        return Reply::Stranger.say(stream).await;
+        return Reply::Stranger.write_to(stream).await;
     };
-    Reply::Welcome.say(stream).await?;
+    Reply::Welcome.write_to(stream).await?;
     send_addresses(peers, *member, stream).await
 }
 
@@ -207,23 +211,23 @@ async fn send_addresses(
     stream.write_u32_le(all.len() as u32).await?;
     for (id, urls) in &all {
         stream.write_u64_le(*id).await?;
-        say_text(urls, stream).await?;
+        write_text(urls, stream).await?;
     }
     stream.flush().await
 }
 
-async fn listen(
+async fn receive_frames(
     inbox: &impl Inbox,
     from: MemberId,
     mut stream: impl AsyncRead + Unpin,
 ) -> io::Result<()> {
     loop {
         let len = stream.read_u32_le().await?;
-        if len > LARGEST {
+        if len > MAX_FRAME {
             return Err(io::Error::other(format!("a frame of {len} bytes is too large")));
         }
         // Grow the buffer as bytes arrive, because the length is untrusted.
-        let mut frame = Vec::with_capacity((len as usize).min(1 << 20));
+        let mut frame = Vec::with_capacity((len as usize).min(MAX_PREALLOCATION));
         (&mut stream).take(len.into()).read_to_end(&mut frame).await?;
         if frame.len() < len as usize {
             return Err(io::ErrorKind::UnexpectedEof.into());

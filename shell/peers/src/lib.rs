@@ -125,13 +125,13 @@ impl fmt::Display for Refusal {
 impl std::error::Error for Refusal {}
 
 /// The maximum number of concurrent join requests.
-const JOINING: usize = 16;
+const MAX_JOIN_REQUESTS: usize = 16;
 
 /// How long a removed member is still served, because committing its removal may need its vote.
-const GRACE: Duration = Duration::from_secs(10);
+const REMOVAL_GRACE: Duration = Duration::from_secs(10);
 
 /// The number of outsiders that are remembered, and for how long after their last call.
-const OUTSIDERS: usize = 16;
+const MAX_OUTSIDERS: usize = 16;
 const OUTSIDER_SILENCE: Duration = Duration::from_secs(10);
 
 /// A caller that claims to be a member but is not. It may belong to a second cluster: the one that
@@ -150,7 +150,7 @@ pub struct Peers {
     own: LocalMember,
     caller: Caller,
     tls: Arc<dyn Tls>,
-    known: Mutex<Known>,
+    known: Mutex<PeerTable>,
     hints: Hints,
     /// The supported versions of the connected members.
     versions: watch::Sender<BTreeMap<MemberId, Versions>>,
@@ -161,20 +161,20 @@ pub struct Peers {
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct PeerTable {
     links: BTreeMap<MemberId, Link>,
     /// The removed members, with the time of their removal.
     gone: BTreeMap<MemberId, Instant>,
     /// The members that have taken part in the group.
     begun: BTreeSet<MemberId>,
     /// This member's view of the leader, if it has one.
-    leader: Option<Heard>,
+    leader: Option<LeaderView>,
     /// The version that the group has agreed on.
     agreed: Option<u32>,
     /// The newest connection of each caller.
     calls: BTreeMap<MemberId, Call>,
     /// The number of callers accepted so far.
-    taken_in: u64,
+    accepted: u64,
     /// Unknown callers that may be the leader. They are served while their connections last.
     guests: BTreeSet<MemberId>,
     /// The URLs of the last unknown caller.
@@ -186,7 +186,7 @@ struct Known {
 
 /// The leader that a member knows of, if any.
 #[derive(Clone, Copy, Debug)]
-struct Heard(Option<MemberId>);
+struct LeaderView(Option<MemberId>);
 
 /// A caller's connection. Dropping this closes it.
 #[derive(Debug)]
@@ -199,7 +199,7 @@ struct Call {
 
 /// An accepted caller.
 #[derive(Debug)]
-struct TakenIn {
+struct AcceptedCaller {
     from: MemberId,
     number: u64,
     /// Completes when the connection must close.
@@ -241,7 +241,7 @@ impl Peers {
         let outsiders = &mut self.lock().outsiders;
         outsiders.retain(|_, at| at.elapsed() < OUTSIDER_SILENCE);
         let is_new = !outsiders.contains_key(&outsider);
-        if is_new && outsiders.len() >= OUTSIDERS {
+        if is_new && outsiders.len() >= MAX_OUTSIDERS {
             return;
         }
         if is_new && outsider.is_foreign {
@@ -262,17 +262,18 @@ impl Peers {
 
     /// Subscribes to join requests, each of which must be answered.
     pub fn joining(&self) -> mpsc::Receiver<Joining> {
-        let (send, joining) = mpsc::channel(JOINING);
+        let (send, joining) = mpsc::channel(MAX_JOIN_REQUESTS);
         *lock(&self.joining) = Some(send);
         joining
     }
 
     async fn admit(&self, newcomer: Newcomer) -> Result<Admitted, Refusal> {
         let known = lock(&self.joining).clone();
-        let nobody = || Refusal::Because("this member does not accept join requests".to_owned());
+        let unavailable =
+            || Refusal::Because("this member does not accept join requests".to_owned());
         let (answer, answered) = oneshot::channel();
-        known.ok_or_else(nobody)?.send((newcomer, answer)).await.map_err(|_| nobody())?;
-        answered.await.map_err(|_| nobody())?
+        known.ok_or_else(unavailable)?.send((newcomer, answer)).await.map_err(|_| unavailable())?;
+        answered.await.map_err(|_| unavailable())?
     }
 
     /// Waits until an unknown caller connects.
@@ -292,14 +293,14 @@ impl Peers {
         // The role does not matter: the group knows it if this is already a member.
         let member = Member { role: Role::Learner, priority: 0 };
         let newcomer = Newcomer { own, caller, member, name, site };
-        let told = join(other, &newcomer, &*self.tls).await;
-        told.is_err_and(|error| is_superseded(&error))
+        let reply = join(other, &newcomer, &*self.tls).await;
+        reply.is_err_and(|error| is_superseded(&error))
     }
 
     /// Sets the current leader. Without one, any caller with the cluster's certificates is
     /// accepted, because this member's log may end before the current members joined.
     pub fn follow(&self, leader: Option<MemberId>) {
-        self.lock().leader = Some(Heard(leader));
+        self.lock().leader = Some(LeaderView(leader));
     }
 
     /// Sets whether non-members are accepted even while there is a leader.
@@ -322,7 +323,7 @@ impl Peers {
         begun: impl IntoIterator<Item = MemberId>,
     ) {
         let mut known = self.lock();
-        let Known { links, gone, guests, .. } = &mut *known;
+        let PeerTable { links, gone, guests, .. } = &mut *known;
         links.retain(|id, link| {
             members.get(id).is_none_or(|addresses| addresses == link.addresses())
         });
@@ -334,8 +335,8 @@ impl Peers {
         if !gone.is_empty() {
             let peers = Arc::downgrade(self);
             tokio::spawn(async move {
-                sleep(GRACE).await;
-                peers.upgrade().inspect(|peers| peers.lock().forget());
+                sleep(REMOVAL_GRACE).await;
+                peers.upgrade().inspect(|peers| peers.lock().drop_removed());
             });
         }
         for (id, addresses) in members {
@@ -357,7 +358,7 @@ impl Peers {
 
     /// Accepts a caller. `None` if it is unknown and cannot be a member that this one has yet to
     /// learn of.
-    fn take_in(&self, from: MemberId, caller: &Caller) -> Option<TakenIn> {
+    fn accept_caller(&self, from: MemberId, caller: &Caller) -> Option<AcceptedCaller> {
         let mut known = self.lock();
         let announced: Option<Vec<Address>> =
             caller.urls.iter().map(|url| url.parse().ok()).collect();
@@ -372,15 +373,15 @@ impl Peers {
         self.hints.lock().announce(from, announced.unwrap_or_default());
         known.outsiders.retain(|outsider, _| outsider.urls != caller.urls);
         let (end, ended) = oneshot::channel();
-        known.taken_in += 1;
-        let number = known.taken_in;
+        known.accepted += 1;
+        let number = known.accepted;
         known.calls.insert(from, Call { number, end });
         self.versions.send_modify(|versions| _ = versions.insert(from, caller.versions));
-        Some(TakenIn { from, number, ended })
+        Some(AcceptedCaller { from, number, ended })
     }
 
     /// Handles the end of a connection, unless the caller has already reconnected.
-    fn let_go(&self, from: MemberId, number: u64) {
+    fn release_caller(&self, from: MemberId, number: u64) {
         let mut known = self.lock();
         if known.calls.get(&from).is_some_and(|call| call.number != number) {
             return;
@@ -410,23 +411,23 @@ impl Peers {
         versions.fit(self.lock().agreed)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Known> {
+    fn lock(&self) -> MutexGuard<'_, PeerTable> {
         lock(&self.known)
     }
 }
 
-impl Known {
+impl PeerTable {
     /// Whether an unknown caller may be the leader, because no other leader is known.
     fn may_lead(&self, stranger: MemberId) -> bool {
-        self.leader.is_some_and(|Heard(leader)| leader.is_none_or(|leader| leader == stranger))
+        self.leader.is_some_and(|LeaderView(leader)| leader.is_none_or(|leader| leader == stranger))
     }
 
     /// Drops the removed members after the grace period. One that still calls must greet again: it
     /// may have rejoined later than this member knows.
-    fn forget(&mut self) {
+    fn drop_removed(&mut self) {
         let Self { links, calls, .. } = self;
         self.gone.retain(|id, since| {
-            let stays = since.elapsed() < GRACE;
+            let stays = since.elapsed() < REMOVAL_GRACE;
             if !stays {
                 links.remove(id);
                 calls.remove(id);
@@ -446,18 +447,18 @@ impl Network for Peers {
 pub fn member_id(token: &str, urls: &[String]) -> MemberId {
     let mut urls: Vec<&str> = urls.iter().map(String::as_str).collect();
     urls.sort_unstable();
-    first_number(&[&[token], &urls[..]].concat().join("\n"))
+    hash_to_id(&[&[token], &urls[..]].concat().join("\n"))
 }
 
 /// The cluster ID, derived from the IDs of the initial members.
 pub fn cluster_id<'a>(members: impl IntoIterator<Item = &'a MemberId>) -> u64 {
     let members: BTreeSet<&MemberId> = members.into_iter().collect();
     let members: Vec<String> = members.into_iter().map(MemberId::to_string).collect();
-    first_number(&members.join("\n"))
+    hash_to_id(&members.join("\n"))
 }
 
 /// The first 8 bytes of a text's sha256.
-fn first_number(text: &str) -> u64 {
+fn hash_to_id(text: &str) -> u64 {
     let sum = Sha256::digest(text);
     u64::from_le_bytes(*sum.first_chunk().expect("32 bytes"))
 }
@@ -521,12 +522,12 @@ mod tests {
             Peers::new(LocalMember { cluster: 7, member: 1 }, caller.clone(), Arc::new(Open));
         let address = "http://127.0.0.1:1".parse().expect("an address");
         peers.set(BTreeMap::from([(2, vec![address])]), []);
-        let old = peers.take_in(2, &caller).expect("it is a member");
-        let mut new = peers.take_in(2, &caller).expect("it is a member");
-        peers.let_go(2, old.number);
+        let old = peers.accept_caller(2, &caller).expect("it is a member");
+        let mut new = peers.accept_caller(2, &caller).expect("it is a member");
+        peers.release_caller(2, old.number);
         assert_eq!(new.ended.try_recv(), Err(oneshot::error::TryRecvError::Empty));
         assert!(peers.versions().borrow().contains_key(&2));
-        peers.let_go(2, new.number);
+        peers.release_caller(2, new.number);
         assert!(!peers.versions().borrow().contains_key(&2));
     }
 }

@@ -23,16 +23,16 @@ use crate::greeting::{Greeting, Introduced};
 use crate::{Address, Admitted, Caller, LocalMember, MemberId, Newcomer, Refusal, Tls};
 
 /// The capacity of the queue of outgoing frames.
-const WAITING: usize = 4096;
+const QUEUE_CAPACITY: usize = 4096;
 /// The timeout for connecting and greeting.
-const CONNECTING: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for a join request, which the group must commit.
-const ADMITTING: Duration = Duration::from_secs(15);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// The pause between connection attempts.
-const PAUSE: Duration = Duration::from_millis(100);
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 /// The connection is reopened when sent data stays unacknowledged for this long. The kernel alone
 /// would retry for about 15 minutes.
-const SILENCE: Duration = Duration::from_secs(3);
+const USER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The outgoing connection to one member.
 #[derive(Debug)]
@@ -67,7 +67,7 @@ impl Link {
         hints: Hints,
         tls: Arc<dyn Tls>,
     ) -> Self {
-        let (frames, waiting) = mpsc::channel(WAITING);
+        let (frames, waiting) = mpsc::channel(QUEUE_CAPACITY);
         let is_connected = Arc::<AtomicBool>::default();
         let dialer = Dialer { greeting, addresses: addresses.clone(), hints, tls };
         let task = tokio::spawn(dialer.run(waiting, is_connected.clone()));
@@ -91,10 +91,10 @@ impl Drop for Link {
 
 impl Dialer {
     async fn run(self, mut frames: mpsc::Receiver<Bytes>, is_connected: Arc<AtomicBool>) {
-        let mut told = BTreeMap::new();
+        let mut logged = BTreeMap::new();
         loop {
             let candidates = self.hints.lock().candidates(self.greeting.to, &self.addresses);
-            told.retain(|at, _| *at < candidates.len());
+            logged.retain(|at, _| *at < candidates.len());
             for (at, address) in candidates.iter().enumerate() {
                 let error = match self.call(address, &mut frames, &is_connected).await {
                     Ok(()) => return,
@@ -103,14 +103,14 @@ impl Dialer {
                 let was_connected = is_connected.swap(false, Ordering::AcqRel);
                 // Discard the frames that were queued for the broken connection.
                 while frames.try_recv().is_ok() {}
-                if was_connected || told.get(&at) != Some(&error) {
+                if was_connected || logged.get(&at) != Some(&error) {
                     let member = self.greeting.to;
                     let member = format!("{member:x}");
                     tracing::warn!(member, %address, error, "failed to connect to a member");
-                    told.insert(at, error);
+                    logged.insert(at, error);
                 }
             }
-            sleep(PAUSE).await;
+            sleep(RECONNECT_DELAY).await;
         }
     }
 
@@ -120,7 +120,7 @@ impl Dialer {
         frames: &mut mpsc::Receiver<Bytes>,
         is_connected: &AtomicBool,
     ) -> io::Result<()> {
-        let connected = timeout(CONNECTING, self.connect(address)).await;
+        let connected = timeout(CONNECT_TIMEOUT, self.connect(address)).await;
         let mut stream = BufWriter::new(connected.map_err(|_| io::ErrorKind::TimedOut)??);
         is_connected.store(true, Ordering::Release);
         let member = format!("{:x}", self.greeting.to);
@@ -155,7 +155,7 @@ impl Dialer {
 async fn dial(address: &Address, tls: &dyn Tls) -> io::Result<Box<dyn Stream>> {
     let stream = TcpStream::connect((&address.host[..], address.port)).await?;
     stream.set_nodelay(true)?;
-    SockRef::from(&stream).set_tcp_user_timeout(Some(SILENCE))?;
+    SockRef::from(&stream).set_tcp_user_timeout(Some(USER_TIMEOUT))?;
     if !address.is_secure {
         return Ok(Box::new(stream));
     }
@@ -188,10 +188,10 @@ pub async fn introduce(
 ) -> io::Result<Introduction> {
     let asked = async {
         let mut stream = dial(address, tls).await?;
-        Greeting::ask(caller.clone(), &mut stream).await
+        Greeting::request_identity(caller.clone(), &mut stream).await
     };
-    let told = timeout(CONNECTING, asked).await.map_err(|_| io::ErrorKind::TimedOut)??;
-    Ok(introduction(address, told))
+    let reply = timeout(CONNECT_TIMEOUT, asked).await.map_err(|_| io::ErrorKind::TimedOut)??;
+    Ok(introduction(address, reply))
 }
 
 /// Asks a member to add the newcomer to the cluster; the reply lists the other members.
@@ -203,11 +203,11 @@ pub async fn join(
     newcomer: &Newcomer,
     tls: &dyn Tls,
 ) -> io::Result<Introduction> {
-    let stream = timeout(CONNECTING, dial(address, tls)).await;
+    let stream = timeout(CONNECT_TIMEOUT, dial(address, tls)).await;
     let mut stream = stream.map_err(|_| io::ErrorKind::TimedOut)??;
-    let told = timeout(ADMITTING, newcomer.say(&mut stream)).await;
-    let (told, admitted) = told.map_err(|_| io::ErrorKind::TimedOut)??;
-    Ok(Introduction { admitted, ..introduction(address, told) })
+    let reply = timeout(JOIN_TIMEOUT, newcomer.write_to(&mut stream)).await;
+    let (reply, admitted) = reply.map_err(|_| io::ErrorKind::TimedOut)??;
+    Ok(Introduction { admitted, ..introduction(address, reply) })
 }
 
 /// Whether [`join`] failed because the cluster has continued without the caller
@@ -219,17 +219,17 @@ pub fn is_superseded(error: &io::Error) -> bool {
 
 /// Whether the address accepts connections.
 pub async fn is_there(address: &Address) -> bool {
-    let connected = timeout(CONNECTING, TcpStream::connect((&address.host[..], address.port)));
+    let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect((&address.host[..], address.port)));
     connected.await.is_ok_and(|connected| connected.is_ok())
 }
 
-fn introduction(address: &Address, told: Introduced) -> Introduction {
+fn introduction(address: &Address, reply: Introduced) -> Introduction {
     let urls = |urls: String| urls.lines().map(str::to_owned).collect();
-    let others = told.others.into_iter().map(|(id, lines)| (id, urls(lines)));
+    let others = reply.others.into_iter().map(|(id, lines)| (id, urls(lines)));
     let mut others: BTreeMap<MemberId, Vec<String>> = others.collect();
-    others.insert(told.answers, vec![address.to_string()]);
-    others.remove(&told.own.member);
-    let (own, has_begun) = (told.own, told.has_begun);
+    others.insert(reply.answers, vec![address.to_string()]);
+    others.remove(&reply.own.member);
+    let (own, has_begun) = (reply.own, reply.has_begun);
     Introduction { own, has_begun, others, admitted: Admitted::default() }
 }
 

@@ -30,10 +30,10 @@ const CLOCK_SKEW: Duration = Duration::from_secs(300);
 /// may believe that it is 1970.
 const EARLIEST_CA_START: Duration = Duration::from_secs(1_767_225_600);
 
-/// What the CA is called, and what it is called where it signs for nodes' servers.
+/// The CA's common name, and its name as the issuer of kubelet serving certificates.
 pub(crate) const NAME: &str = "kubernetes";
 pub(crate) const NODES: &str = "kubernetes-kubelet-serving";
-/// And where it vouches for headers that say who asks.
+/// Its name as the front proxy CA.
 pub(crate) const FRONT_PROXY: &str = "front-proxy-ca";
 
 /// A key or certificate error.
@@ -208,7 +208,7 @@ impl Authority {
     ) -> Result<Signed, PkiError> {
         let (crt, key) = (dir.join(format!("{name}.crt")), dir.join(format!("{name}.key")));
         if let (Ok(certificate), Ok(key)) = (read(&crt), read(&key))
-            && still_good(&certificate, &key, identity)
+            && is_reusable(&certificate, &key, identity)
             && crate::is_signed_by(&certificate, &self.certificate)
         {
             return Ok(Signed { certificate, key });
@@ -334,7 +334,7 @@ pub(crate) fn set_life(params: &mut CertificateParams, life: Duration) {
 
 /// Whether a certificate is for `identity`, is fresh, and is that of a key: a crash may have come
 /// between the two files.
-fn still_good(certificate: &str, key: &str, identity: &Identity) -> bool {
+fn is_reusable(certificate: &str, key: &str, identity: &Identity) -> bool {
     let Ok((_, pem)) = x509_parser::pem::parse_x509_pem(certificate.as_bytes()) else {
         return false;
     };

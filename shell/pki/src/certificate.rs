@@ -105,7 +105,7 @@ impl Certificate {
         }
     }
 
-    /// Whether its key may sign certificates. Before version 3 nothing can say that it may not.
+    /// Whether its key may sign certificates. Before X.509 v3, no extension can forbid that.
     pub(crate) fn may_sign_certificates(&self) -> bool {
         self.extensions.is_ca.unwrap_or(!self.is_v3) && !self.extensions.lacks_cert_sign
     }

@@ -25,7 +25,7 @@ pub(crate) struct Path {
 }
 
 impl Path {
-    /// Whether WebPKI must accept the chain too: for every leaf that it can judge, and for every
+    /// Whether WebPKI must accept the chain too: for every leaf that it can parse, and for every
     /// leaf below a CA with name constraints.
     pub(crate) fn needs_webpki(&self) -> bool {
         let is_ordinary = self.leaf.is_v3 && self.leaf.extensions.is_ca != Some(true);

@@ -27,8 +27,9 @@ pub use sec1::to_sec1;
 pub use signer::Signer;
 pub use sni::NamedCertificate;
 pub use tls::{
-    Clients, Trust, certified_key, client_config, client_config_with_policy, key_of, only_certificates, peer_identity,
-    server_config, server_config_with_sni, split_certificates, user_uid,
+    Clients, Trust, certified_key, client_config, client_config_with_policy, key_of,
+    only_certificates, peer_identity, server_config, server_config_with_sni, split_certificates,
+    user_uid,
 };
 pub use validity::{Validity, ends_at, is_fresh};
 pub use verifier::{Roots, ServerPolicy, any_client_verifier};
@@ -77,7 +78,7 @@ fn write_with_mode(path: &Path, text: &[u8], mode: u32) -> Result<(), PkiError> 
     name.push(format!(".{}.tmp", std::process::id()));
     let temporary = path.with_file_name(name);
     replace(path, &temporary, text, mode).map_err(|error| {
-        // Each start on a full disk would leave another.
+        // Otherwise each start on a full disk would leave a temporary file.
         let _ = std::fs::remove_file(&temporary);
         PkiError::Io(path.to_owned(), error)
     })

@@ -13,7 +13,9 @@ use rustls::{ClientConfig, ServerConfig};
 use crate::authority::{PkiError, Signed, named_for_nodes};
 use crate::certificate::Certificate;
 use crate::sni::{NamedCertificate, Resolver};
-use crate::verifier::{ClientAuth, ClientVerifier, Roots, ServerPolicy, ServerVerifier, TrustedServers};
+use crate::verifier::{
+    ClientAuth, ClientVerifier, Roots, ServerPolicy, ServerVerifier, TrustedServers,
+};
 
 pub(crate) fn material(error: impl std::fmt::Display) -> PkiError {
     PkiError::Material(error.to_string())

@@ -236,7 +236,11 @@ pub(crate) enum ClientAuth {
 pub(crate) enum ClientVerifier {
     /// See [`any_client_verifier`].
     Any,
-    Roots { roots: Roots, webpki: Arc<dyn ClientCertVerifier>, auth: ClientAuth },
+    Roots {
+        roots: Roots,
+        webpki: Arc<dyn ClientCertVerifier>,
+        auth: ClientAuth,
+    },
 }
 
 /// A verifier that requests a client certificate, and accepts none or any whose key the client has.

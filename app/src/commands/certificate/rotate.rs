@@ -4,13 +4,13 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use knarr_client::discovery;
-use knarr_node_identity::{ISSUER, TRUSTED, hashes};
 use clap::{Args, ValueEnum};
 use knarr_api_core::json::{items, text};
 use knarr_client::Client;
+use knarr_client::discovery;
 use knarr_kubeconfig::Kubeconfig;
 use knarr_membership::server_token::ca_state;
+use knarr_node_identity::{ISSUER, TRUSTED, hashes};
 use knarr_pki::rotation::{self, Phase};
 
 use crate::base::fatal::Fatal;
@@ -132,8 +132,11 @@ async fn wait_for_others(flags: &RotateFlags, cluster: &Cluster, new: &str) -> R
     let deadline = Instant::now() + flags.catch_up_timeout;
     let mut is_announced = false;
     loop {
-        let behind =
-            if flags.force { Vec::new() } else { behind(flags.step, cluster, new).await? };
+        let behind = if flags.force {
+            Vec::new()
+        } else {
+            lagging_members(flags.step, cluster, new).await?
+        };
         let behind = behind.join(", ");
         if behind.is_empty() {
             return Ok(());
@@ -150,7 +153,7 @@ async fn wait_for_others(flags: &RotateFlags, cluster: &Cluster, new: &str) -> R
 }
 
 /// The servers and nodes that do not trust the new CA yet or, for the last step, do not use it.
-async fn behind(step: Step, cluster: &Cluster, new: &str) -> Result<Vec<String>, Fatal> {
+async fn lagging_members(step: Step, cluster: &Cluster, new: &str) -> Result<Vec<String>, Fatal> {
     let (probe, annotation) = match step {
         Step::Finish => (Kubeconfig { ca: new.to_owned(), ..cluster.config.clone() }, ISSUER),
         _ => (

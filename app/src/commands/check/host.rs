@@ -1,8 +1,10 @@
 //! `knarr check host`: runs the preflight checks and prints every finding.
 
-use knarr_check::host::{Finding, Severity, bridge_netfilter, firewall, mount_propagation, node, overlaps, port};
 use clap::Args;
 use knarr_api_core::ip::Cidr;
+use knarr_check::host::{
+    Finding, Severity, bridge_netfilter, firewall, mount_propagation, node, overlaps, port,
+};
 use knarr_paths::NodePaths;
 use serde_json::json;
 

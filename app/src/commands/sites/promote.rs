@@ -57,7 +57,7 @@ pub(crate) async fn run(data: &Path, flags: &PromoteFlags) -> Result<(), Fatal> 
         println!("Dry run: nothing was changed.");
         return Ok(());
     }
-    if !flags.confirm.yes && !is_sure(&flags.site)? {
+    if !flags.confirm.yes && !confirm_promotion(&flags.site)? {
         return Err(Fatal("cancelled: nothing was changed".to_owned()));
     }
     let done = ask(data, Request::Promote, "").await?;
@@ -69,7 +69,7 @@ pub(crate) async fn run(data: &Path, flags: &PromoteFlags) -> Result<(), Fatal> 
     Ok(())
 }
 
-fn is_sure(site: &str) -> Result<bool, Fatal> {
+fn confirm_promotion(site: &str) -> Result<bool, Fatal> {
     if !io::stdin().is_terminal() {
         return Err(Fatal(
             "standard input is not a terminal: confirm with --yes and --others-are-off".to_owned(),

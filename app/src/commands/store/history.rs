@@ -141,7 +141,7 @@ fn report_unmatched(
             None => format!("no changes in that time range: {key}"),
         });
     }
-    // That a known kind has no changes is an answer, not a failure.
+    // A known kind without changes is not an error.
     let is_answered = !is_show && keys.iter().all(|it| it.unknown_kind.is_none());
     if is_answered || matched.contains(&true) {
         problems.iter().for_each(|problem| eprintln!("{problem}"));

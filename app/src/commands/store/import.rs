@@ -23,7 +23,7 @@ use crate::components::recovery;
 /// Minimum interval between progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a member may take to accept a connection.
-const CONNECT: std::time::Duration = std::time::Duration::from_secs(10);
+const CONNECT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// Flags of `knarr store import`.
 #[derive(Clone, Debug, Args)]
@@ -179,7 +179,7 @@ fn connect(flags: &ImportFlags, endpoint: &str) -> Result<Channel, Fatal> {
     let tls = Tls { authority: flags.cacert.clone(), client };
     let target =
         if endpoint.contains("://") { endpoint.to_owned() } else { format!("http://{endpoint}") };
-    tls.channel(&target, CONNECT, |endpoint| endpoint).map_err(Fatal)
+    tls.channel(&target, CONNECT_TIMEOUT, |endpoint| endpoint).map_err(Fatal)
 }
 
 /// A gRPC status with its chain of causes, which hold the details of a connection failure.

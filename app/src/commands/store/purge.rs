@@ -52,7 +52,7 @@ pub(crate) fn run(flags: &PurgeFlags) -> Result<(), Fatal> {
         effect
             .push(format!("Deletes the history of {dir}, revisions {} to {}.", oldest.0, newest.0));
         effect.extend(unencrypted(past.state(&KeyRange::prefix(""), newest)?.kvs.into_iter()));
-        effect.extend(set_aside(&data));
+        effect.extend(warnings_about_copies(&data));
         if matches!(kind, Owner::Member(_)) {
             effect.push("This is one member of a group; each has to be purged.".to_owned());
         }
@@ -108,7 +108,7 @@ fn unencrypted(state: impl Iterator<Item = KeyValue>) -> Option<String> {
 }
 
 /// Warnings about copies of earlier states, which a purge leaves alone.
-fn set_aside(data: &Path) -> impl Iterator<Item = String> {
+fn warnings_about_copies(data: &Path) -> impl Iterator<Item = String> {
     let entries = fs::read_dir(data).into_iter().flatten().flatten();
     let copies = entries.filter(|it| it.file_name().to_string_lossy().starts_with("superseded-"));
     copies

@@ -46,12 +46,12 @@ const OWN_WAY: &str = "knarr's Raft implementation has no such setting";
 const FILES: &str = "the store does not use etcd's file format";
 const CHECKED: &str =
     "checksums are verified at each start, and state hashes every --corrupt-check-time";
-const PACE: &str = "compaction is incremental and does not block writes";
-const NOWHERE: &str = "discovery is not supported; list the members in --initial-cluster";
+const INCREMENTAL_COMPACTION: &str = "compaction is incremental and does not block writes";
+const NO_DISCOVERY: &str = "discovery is not supported; list the members in --initial-cluster";
 const NO_V2: &str = "the v2 API is not served";
 const NO_PROXY: &str = "the v2 proxy is not supported";
 const NO_TRACES: &str = "tracing is not supported";
-const SLOW: &str = "slow requests are not logged";
+const NO_SLOW_LOG: &str = "slow requests are not logged";
 const GROUPS: &[FlagGroup] = &[
     ignored(
         Kind::Number,
@@ -141,16 +141,20 @@ const GROUPS: &[FlagGroup] = &[
         &["compact-hash-check-time", "experimental-compact-hash-check-time"],
     ),
     ignored(Kind::Text, "there are no feature gates", &["feature-gates"]),
-    ignored(Kind::Number, PACE, &["compaction-batch-limit", "experimental-compaction-batch-limit"]),
+    ignored(
+        Kind::Number,
+        INCREMENTAL_COMPACTION,
+        &["compaction-batch-limit", "experimental-compaction-batch-limit"],
+    ),
     ignored(
         Kind::Duration,
-        PACE,
+        INCREMENTAL_COMPACTION,
         &["compaction-sleep-interval", "experimental-compaction-sleep-interval"],
     ),
     only(
         Kind::Text,
         &[""],
-        NOWHERE,
+        NO_DISCOVERY,
         &[
             "discovery",
             "discovery-srv",
@@ -159,10 +163,10 @@ const GROUPS: &[FlagGroup] = &[
             "discovery-endpoints",
         ],
     ),
-    ignored(Kind::Word(&["exit", "proxy"]), NOWHERE, &["discovery-fallback"]),
+    ignored(Kind::Word(&["exit", "proxy"]), NO_DISCOVERY, &["discovery-fallback"]),
     ignored(
         Kind::Text,
-        NOWHERE,
+        NO_DISCOVERY,
         &[
             "discovery-proxy",
             "discovery-cert",
@@ -174,7 +178,7 @@ const GROUPS: &[FlagGroup] = &[
     ),
     ignored(
         Kind::Duration,
-        NOWHERE,
+        NO_DISCOVERY,
         &[
             "discovery-dial-timeout",
             "discovery-request-timeout",
@@ -184,7 +188,7 @@ const GROUPS: &[FlagGroup] = &[
     ),
     ignored(
         Kind::Bool,
-        NOWHERE,
+        NO_DISCOVERY,
         &["discovery-insecure-transport", "discovery-insecure-skip-tls-verify"],
     ),
     ignored(Kind::Bool, NO_V2, &["enable-v2"]),
@@ -246,7 +250,7 @@ const GROUPS: &[FlagGroup] = &[
     ignored(Kind::Bool, "pprof is not supported", &["enable-pprof"]),
     ignored(
         Kind::Duration,
-        SLOW,
+        NO_SLOW_LOG,
         &[
             "warning-apply-duration",
             "experimental-warning-apply-duration",

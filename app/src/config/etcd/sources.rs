@@ -23,7 +23,7 @@ const DURATIONS: &[&str] = &[
 ];
 
 /// Values by flag name.
-type Given = BTreeMap<String, String>;
+type FlagValues = BTreeMap<String, String>;
 
 /// A normalized command line.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -49,9 +49,9 @@ impl CommandLine {
             args.insert(1, ETCD.to_owned());
         }
         let Some(at) = subcommand(root, &args) else { return Ok(Self { args, notes: Vec::new() }) };
-        let (known, mut notes) = (Known::new(), Vec::new());
+        let (known, mut notes) = (KnownFlags::new(), Vec::new());
         let (mut given, rest) = known.flags(args.split_off(at + 1).into_iter());
-        let env: Given = env.filter_map(|(name, value)| variable(&name, value)).collect();
+        let env: FlagValues = env.filter_map(|(name, value)| variable(&name, value)).collect();
         let file = given.remove("config-file").or_else(|| env.get("config-file").cloned());
         match file.filter(|file| !file.is_empty()) {
             Some(file) => {
@@ -81,9 +81,9 @@ fn variable(name: &str, value: String) -> Option<(String, String)> {
 }
 
 /// Maps each flag name and alias to the canonical name, and whether it takes a value.
-struct Known(BTreeMap<String, (String, bool)>);
+struct KnownFlags(BTreeMap<String, (String, bool)>);
 
-impl Known {
+impl KnownFlags {
     fn new() -> Self {
         let command = EtcdFlags::augment_args(clap::Command::new(ETCD));
         let switch = Arg::new("log-format").long("log-format");
@@ -100,8 +100,8 @@ impl Known {
     }
 
     /// Returns the last value of each etcd flag, and the remaining arguments.
-    fn flags(&self, mut words: impl Iterator<Item = String>) -> (Given, Vec<String>) {
-        let (mut given, mut rest) = (Given::new(), Vec::new());
+    fn flags(&self, mut words: impl Iterator<Item = String>) -> (FlagValues, Vec<String>) {
+        let (mut given, mut rest) = (FlagValues::new(), Vec::new());
         while let Some(word) = words.next() {
             let flag = word.strip_prefix("--").or_else(|| word.strip_prefix('-'));
             let (name, value) = match flag.map(|flag| flag.split_once('=').unwrap_or((flag, ""))) {
@@ -123,14 +123,14 @@ impl Known {
 
     fn variables(
         &self,
-        env: Given,
-        given: &mut Given,
+        env: FlagValues,
+        given: &mut FlagValues,
         notes: &mut Vec<String>,
     ) -> Result<(), Fatal> {
         let flags = given.clone();
         for (flag, value) in env {
             let variable = || format!("ETCD_{}", flag.to_uppercase().replace('-', "_"));
-            // Images have the version they were made of in ETCD_VERSION.
+            // Container images of etcd set ETCD_VERSION, which is not a flag.
             match self.0.get(&flag).filter(|(name, _)| name != "version") {
                 None => notes.push(format!("ignoring unknown environment variable {}", variable())),
                 Some((name, _)) if flags.contains_key(name) => {
@@ -145,15 +145,15 @@ impl Known {
         Ok(())
     }
 
-    fn file(&self, path: &str, notes: &mut Vec<String>) -> Result<Given, Fatal> {
+    fn file(&self, path: &str, notes: &mut Vec<String>) -> Result<FlagValues, Fatal> {
         let bad = |why: String| Fatal(format!("--config-file {path}: {why}"));
         let root = yaml_file(path).map_err(bad)?.root;
         if root.entries().is_none() && !root.is_null() {
             return Err(bad(format!("{}: expected a mapping", root.position())));
         }
         let command = EtcdFlags::augment_args(clap::Command::new(ETCD));
-        let mut given = Given::new();
-        for (name, value) in root.entries().into_iter().flatten().flat_map(flat) {
+        let mut given = FlagValues::new();
+        for (name, value) in root.entries().into_iter().flatten().flat_map(flatten_entry) {
             let at = value.position();
             let Some((name, _)) = self.0.get(&name) else {
                 let error = Error::unknown_key(at, &name, self.0.keys().map(String::as_str));
@@ -162,14 +162,14 @@ impl Known {
             };
             let flag = command.get_arguments().find(|flag| flag.get_long() == Some(name));
             let why = || bad(format!("{at}: {name}: expected a value or a list of values"));
-            given.insert(name.clone(), written(name, flag, value).ok_or_else(why)?);
+            given.insert(name.clone(), flag_value(name, flag, value).ok_or_else(why)?);
         }
         Ok(given)
     }
 }
 
 /// Flattens an entry of the file to flag names: three sections map to prefixes.
-fn flat<'a>((key, value): (&Node, &'a Node)) -> Vec<(String, &'a Node)> {
+fn flatten_entry<'a>((key, value): (&Node, &'a Node)) -> Vec<(String, &'a Node)> {
     let key = key.text().unwrap_or_default();
     let (section, prefix, allowed) = match (key, value.entries()) {
         ("client-transport-security", Some(section)) => (section, "", "client-cert-"),
@@ -185,7 +185,7 @@ fn flat<'a>((key, value): (&Node, &'a Node)) -> Vec<(String, &'a Node)> {
 }
 
 /// Converts a YAML value to flag syntax. A numeric duration is in nanoseconds.
-fn written(name: &str, flag: Option<&Arg>, value: &Node) -> Option<String> {
+fn flag_value(name: &str, flag: Option<&Arg>, value: &Node) -> Option<String> {
     let json = value.to_json().unwrap_or_default();
     if json.is_number() && (is_duration(name) || DURATIONS.contains(&name)) {
         return Some(format!("{json}ns"));

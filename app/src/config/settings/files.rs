@@ -35,7 +35,7 @@ pub(super) struct Files {
     pub(super) settings: Settings,
     /// A line for each file or key that cannot be used.
     pub(super) errors: Vec<String>,
-    /// Whether an error may have cost one of the [`SELECTING`] flags.
+    /// Whether an error may have dropped one of the [`SELECTING`] flags.
     pub(super) is_cluster_uncertain: bool,
     /// Warnings about files and fields that have no effect.
     pub(super) unused: Vec<String>,

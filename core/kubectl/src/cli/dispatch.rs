@@ -104,7 +104,7 @@ fn kuberc_flag(args: &[String]) -> Result<&str> {
         None => return Ok(""),
     };
     let value = value.filter(|value| !value.is_empty());
-    value.ok_or_else(|| preferences_error("kuberc file is not found".into()))
+    value.ok_or_else(|| preferences_error("kuberc file is not found"))
 }
 
 fn words(text: &str) -> Vec<String> {

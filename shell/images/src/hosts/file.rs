@@ -38,7 +38,7 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    pub(super) fn can(&self, capability: &str) -> bool {
+    pub(super) fn has_capability(&self, capability: &str) -> bool {
         self.capabilities.is_empty() || self.capabilities.iter().any(|own| own == capability)
     }
 }
@@ -50,7 +50,7 @@ pub(super) struct File {
     pub(super) own: Settings,
     /// By URL, in the file's order.
     pub(super) mirrors: Vec<(String, Settings)>,
-    /// What has no effect.
+    /// Warnings about keys that have no effect.
     pub(super) warnings: Vec<Error>,
 }
 
@@ -199,7 +199,11 @@ mod tests {
         for (list, expected) in [("'Pull'", [true, false]), ("", [true; 2]), ("'push'", [false; 2])]
         {
             let file = parse(format!("capabilities = [{list}]").as_bytes()).unwrap();
-            assert_eq!(["pull", "resolve"].map(|it| file.own.can(it)), expected, "{list}");
+            assert_eq!(
+                ["pull", "resolve"].map(|it| file.own.has_capability(it)),
+                expected,
+                "{list}"
+            );
             assert_eq!(file.warnings, []);
         }
     }

@@ -16,7 +16,7 @@ use knarr_yaml_core::Document;
 use regex::Regex;
 use serde::Deserialize;
 
-use super::{Host, MAX_FILE, Scheme, authority, base, may_be_tls, usual, usual_host};
+use super::{Host, MAX_FILE, Scheme, authority, base, default_host, default_url, may_be_tls};
 use crate::registry::RegistryError;
 use crate::tls::read_limited;
 
@@ -204,7 +204,7 @@ impl Registries {
     }
 
     fn hosts(&self, image: &Reference, scheme: Scheme) -> Option<Vec<Host>> {
-        let own = usual(&image.registry, scheme);
+        let own = default_url(&image.registry, scheme);
         let mirror = first(&self.mirrors, &[image.registry.as_str()]);
         let mirror = mirror.filter(|it| it.endpoint.as_ref().is_some_and(|all| !all.is_empty()));
         // As in k3s, an entry in either section exempts a registry from `*` in both.
@@ -227,7 +227,7 @@ impl Registries {
         });
         let mut hosts: Vec<Host> = hosts.collect();
         if !hosts.iter().any(|host| host.own) {
-            hosts.push(usual_host(config.unwrap_or(&plain).host(), &image.registry, scheme));
+            hosts.push(default_host(config.unwrap_or(&plain).host(), &image.registry, scheme));
         }
         Some(hosts)
     }

@@ -17,7 +17,7 @@ use super::{NAME_FILES, Names, Record, Store, folder_names, sync_dir};
 use crate::{Error, io_error};
 
 /// A state file as found.
-pub(super) enum Found<T> {
+pub(super) enum StateFile<T> {
     Intact(T),
     Missing,
     Damaged,
@@ -27,10 +27,10 @@ pub(super) enum Found<T> {
 pub(super) fn inspect<T>(
     path: &Path,
     parse: impl FnOnce(&[u8]) -> Option<T>,
-) -> Result<Found<T>, Error> {
+) -> Result<StateFile<T>, Error> {
     match fs::read(path) {
-        Ok(bytes) => Ok(parse(&bytes).map_or(Found::Damaged, Found::Intact)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Found::Missing),
+        Ok(bytes) => Ok(parse(&bytes).map_or(StateFile::Damaged, StateFile::Intact)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(StateFile::Missing),
         Err(error) => Err(Error::Io(format!("cannot read {}", path.display()), error)),
     }
 }
@@ -82,21 +82,21 @@ impl Store {
     /// The names of the first copy that can be parsed.
     pub(super) fn intact_names(&self) -> Result<Option<Names>, Error> {
         for file in NAME_FILES {
-            if let Found::Intact(names) = self.name_file(file)? {
+            if let StateFile::Intact(names) = self.name_file(file)? {
                 return Ok(Some(names));
             }
         }
         Ok(None)
     }
 
-    pub(super) fn name_file(&self, file: &str) -> Result<Found<Names>, Error> {
+    pub(super) fn name_file(&self, file: &str) -> Result<StateFile<Names>, Error> {
         inspect(&self.root.join(file), |bytes| serde_json::from_slice(bytes).ok())
     }
 
     fn damage(&self) -> Result<Damage, Error> {
         let mut damage = Damage::default();
         for file in NAME_FILES {
-            if matches!(self.name_file(file)?, Found::Damaged) {
+            if matches!(self.name_file(file)?, StateFile::Damaged) {
                 damage.name_files.push(file);
             }
         }
@@ -104,8 +104,8 @@ impl Store {
         for chain in folder_names(&self.root.join("layers"))? {
             let size = |bytes: &[u8]| str::from_utf8(bytes).ok()?.trim().parse::<u64>().ok();
             match inspect(&self.layer(&chain).join("size"), size)? {
-                Found::Intact(_) => intact_layers.push(chain),
-                Found::Missing | Found::Damaged => damage.layers.push(chain),
+                StateFile::Intact(_) => intact_layers.push(chain),
+                StateFile::Missing | StateFile::Damaged => damage.layers.push(chain),
             }
         }
         for id in self.ids()? {
@@ -121,7 +121,8 @@ impl Store {
         let dir = self.root.join("images").join(id);
         let record = inspect(&dir.join("record.json"), |json| serde_json::from_slice(json).ok())?;
         let config = inspect(&dir.join("config.json"), |json| go_json::from_slice(json).ok())?;
-        let (Found::<Record>::Intact(record), Found::<ImageConfig>::Intact(_)) = (record, config)
+        let (StateFile::<Record>::Intact(record), StateFile::<ImageConfig>::Intact(_)) =
+            (record, config)
         else {
             return Ok(false);
         };
