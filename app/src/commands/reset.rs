@@ -39,7 +39,7 @@ const SERVER_ENTRIES: [&str; 7] = [
     crate::components::recovery::INCOMPLETE,
     TOMBSTONE,
 ];
-/// All that a data directory can hold before it has one of those.
+/// The files that a data directory can have before any of those exists.
 const EARLY_ENTRIES: [&str; 4] = ["pid", "format", "pki", "lost+found"];
 
 /// Also true for the temporary file, `NAME.PID.tmp`, of a first write that is unfinished.
@@ -66,7 +66,7 @@ pub(crate) async fn run(flags: ResetFlags) -> Result<(), Fatal> {
     let _stores = lock_all(place)?;
     kubeconfig::uninstall(&place.data_dir);
     // Otherwise the kubelet's directories belong to another distribution.
-    let has_node = crate::components::preflight::has_run(&node);
+    let has_node = knarr_check::host::has_run(&node);
     remove_kernel_state(place, &node).await?;
     if has_node {
         remove_pod_dirs(&node, &place.root_dir)?;
@@ -154,7 +154,7 @@ fn lock_all(place: &InstanceFlags) -> Result<Vec<RealDisk>, Fatal> {
     let servers = knarr_paths::servers(&place.data_dir).into_iter().chain([place.data_dir.clone()]);
     let stores = servers.flat_map(|data| [knarr_paths::store(&data), data]);
     let locked = stores.filter(|dir| dir.join("LOCK").exists()).map(RealDisk::open);
-    // Any other failure, such as a full disk, comes from a store that nobody holds.
+    // Any other failure, such as a full disk, comes from a store that is not locked.
     let locked = locked.filter(|disk| matches!(disk, Ok(_) | Err(OpenError::Locked { .. })));
     let stores: Result<_, _> = locked.collect();
     stores.map_err(|error| Fatal(format!("nothing was removed: {error}")))

@@ -7,6 +7,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use jiff::Timestamp;
 use knarr_api_core::Reason;
 use knarr_client::Client;
+use knarr_client::discovery;
 use knarr_clock::now;
 use knarr_kubeconfig::Kubeconfig;
 use knarr_membership::default_tokens;
@@ -23,7 +24,6 @@ use crate::base::address;
 use crate::base::fatal::Fatal;
 use crate::base::output::Format;
 use crate::base::parse::duration_or_zero;
-use crate::components::discovery;
 
 /// Flags of `knarr token`.
 #[derive(Clone, Debug, Args)]

@@ -13,7 +13,6 @@ use tracing::warn;
 
 use crate::base::address;
 use crate::base::fatal::Fatal;
-use crate::components::connection;
 use crate::config::control_plane::ControlPlaneConfig;
 
 const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");
@@ -22,7 +21,7 @@ const ROLES: Resource = Resource::new("rbac.authorization.k8s.io/v1", "roles");
 const BINDINGS: Resource = Resource::new("rbac.authorization.k8s.io/v1", "rolebindings");
 const NAMESPACE: &str = "kube-system";
 const NAME: &str = "knarr-node-config";
-/// Nodes report the port that they have; this one is reserved for those that have yet to join.
+/// Reserved for nodes that have yet to join. The others report their own port.
 const DEFAULT_KUBELET_PORT: u16 = 10_250;
 /// The default cluster domain.
 pub(crate) const DOMAIN: &str = "cluster.local";
@@ -103,7 +102,7 @@ impl ClusterInfo {
 
     /// Reads the ConfigMap. Without one, as in an upstream cluster, the ranges are empty.
     pub(crate) async fn fetch(client: &Client) -> Result<Self, Fatal> {
-        match connection::get(client, CONFIG_MAPS, &ObjectKey::new(NAMESPACE, NAME)).await {
+        match client.get_with_retry(CONFIG_MAPS, &ObjectKey::new(NAMESPACE, NAME)).await {
             Ok(map) => Ok(Self::read(&map)),
             Err(error) if error.is(Reason::NotFound) || error.is(Reason::Forbidden) => {
                 warn!("the cluster has no ConfigMap {NAMESPACE}/{NAME}: use --cluster-cidr");
@@ -171,7 +170,7 @@ pub(crate) async fn reserve(client: &Client, ports: &ReservedPorts) -> Result<()
 
 /// The reserved ports for a node whose kubelet listens on `kubelet`.
 pub(crate) async fn node_ports(client: &Client, kubelet: u16) -> Result<ReservedPorts, Fatal> {
-    let service = match connection::get(client, SERVICES, &reserved_ports::key()).await {
+    let service = match client.get_with_retry(SERVICES, &reserved_ports::key()).await {
         // Upstream's server has no such Service.
         Err(error) if error.is(Reason::NotFound) => Value::Null,
         result => result?,

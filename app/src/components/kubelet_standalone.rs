@@ -4,13 +4,13 @@ use knarr_informer::Informers;
 use knarr_kubelet::NodeConfig;
 use knarr_kubelet_core::dns_config::ClusterDns;
 use knarr_network_api_core::reserved_ports::ReservedPorts;
+use knarr_node_identity::Credentials;
 
 use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;
 use crate::base::sd_notify;
 use crate::components::container_runtime::{ContainerRuntime, PodCgroups};
 use crate::components::kubelet::{NodeFacts, addresses, claim_dirs, node_config};
-use crate::components::kubelet_credentials::Credentials;
 use crate::config::kubelet_standalone::StandaloneSettings;
 use crate::config::ranges;
 

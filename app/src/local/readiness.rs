@@ -5,14 +5,13 @@ use std::sync::Arc;
 use knarr_api_core::Resource;
 use knarr_apiserver::Server;
 use knarr_apiserver_core::User;
-use knarr_client::{Client, StreamItem, is_transient, retry};
+use knarr_client::{Client, START_TIMEOUT, StreamItem, is_transient, retry};
 use serde_json::Value;
 use tokio::sync::watch;
 
 use crate::base::fatal::Fatal;
 use crate::base::output::print_line;
 use crate::base::sd_notify;
-use crate::components::connection::START_TIMEOUT;
 
 pub(crate) const NODES: Resource = Resource::new("v1", "nodes");
 const LEASES: Resource = Resource::new("coordination.k8s.io/v1", "leases");
@@ -57,12 +56,12 @@ impl Readiness {
         sd_notify::status(&format!("node {name} is not ready: it has not registered yet"));
         // A node renews its Lease after it has written its status.
         let is_renewed = |_: &Value, revision| (revision > self.revision).then_some(());
-        self.until(LEASES, NODE_LEASES, name, is_renewed).await?;
-        self.until(NODES, "", name, |node, _| verdict(name, node)).await
+        self.watch_until(LEASES, NODE_LEASES, name, is_renewed).await?;
+        self.watch_until(NODES, "", name, |node, _| readiness(name, node)).await
     }
 
     /// Watches an object until `decide` returns something for it and its revision.
-    async fn until<T>(
+    async fn watch_until<T>(
         &self,
         resource: Resource,
         namespace: &str,
@@ -85,7 +84,7 @@ impl Readiness {
 }
 
 /// `Some(true)` if Ready, `Some(false)` if it needs a CNI provider, `None` to keep waiting.
-fn verdict(name: &str, node: &Value) -> Option<bool> {
+fn readiness(name: &str, node: &Value) -> Option<bool> {
     if is_ready(node) {
         return Some(true);
     }

@@ -12,13 +12,9 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::{Method, Request, Response, StatusCode, Uri};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
 use knarr_clock::now;
 use knarr_gostd_core::percent;
-use knarr_images::Connector;
+use knarr_http_client::{Connector, Options, Pool, Proxy};
 use knarr_pki::Trust;
 use sha2::{Digest as _, Sha256};
 use tokio::runtime::{Builder, Runtime};
@@ -53,7 +49,7 @@ pub struct Object {
     bucket_path: String,
     key: String,
     credentials: Credentials,
-    client: Client<HttpsConnector<Connector>, Full<Bytes>>,
+    client: Pool,
     runtime: Runtime,
 }
 
@@ -93,7 +89,7 @@ impl Object {
 
     /// Sends a HEAD request.
     pub fn exists(&self) -> io::Result<bool> {
-        let asked = self.runtime.block_on(self.ask(Method::HEAD, &[], Bytes::new()));
+        let asked = self.runtime.block_on(self.send_with_retries(Method::HEAD, &[], Bytes::new()));
         match asked {
             Ok(_) => Ok(true),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -134,17 +130,19 @@ impl Object {
 
     /// Starts a download.
     pub fn read(self) -> io::Result<Download> {
-        let answer = self.runtime.block_on(self.ask(Method::GET, &[], Bytes::new()))?;
+        let answer =
+            self.runtime.block_on(self.send_with_retries(Method::GET, &[], Bytes::new()))?;
         Ok(Download { body: answer.into_body(), piece: Bytes::new(), object: self })
     }
 
     /// Sends a request and buffers the response body.
     fn fetch_text(&self, method: Method, query: Query<'_>, body: Bytes) -> io::Result<String> {
-        self.runtime.block_on(async { text(self.ask(method, query, body).await?).await })
+        self.runtime
+            .block_on(async { text(self.send_with_retries(method, query, body).await?).await })
     }
 
     /// Sends a request, with retries and exponential backoff.
-    async fn ask(
+    async fn send_with_retries(
         &self,
         method: Method,
         query: Query<'_>,
@@ -228,14 +226,11 @@ fn locate(endpoint: Option<&str>, region: &str, bucket: &str) -> (String, String
     }
 }
 
-fn client() -> Result<Client<HttpsConnector<Connector>, Full<Bytes>>, Error> {
+fn client() -> Result<Pool, Error> {
     let tls = knarr_pki::client_config(Trust::System, None);
     let tls = tls.map_err(|error| Error::S3(format!("failed to configure TLS: {error}")))?;
-    let mut tcp = HttpConnector::new();
-    tcp.enforce_http(false);
-    let tls = HttpsConnectorBuilder::new().with_tls_config((*tls).clone()).https_or_http();
-    let connector = tls.enable_http1().wrap_connector(Connector::new(tcp));
-    Ok(Client::builder(TokioExecutor::new()).build(connector))
+    let options = Options { proxy: Proxy::from_environment(), ..Options::default() };
+    Ok(Connector::new(tls, options).into_pool())
 }
 
 /// The signed parts of a request.
@@ -319,7 +314,8 @@ impl Upload {
         let query = [("partNumber", &*number), ("uploadId", &self.id)];
         let part = Bytes::from(std::mem::take(&mut self.part));
         let object = &self.object;
-        let answer = object.runtime.block_on(object.ask(Method::PUT, &query, part))?;
+        let answer =
+            object.runtime.block_on(object.send_with_retries(Method::PUT, &query, part))?;
         let tag = answer.headers().get("etag").and_then(|tag| tag.to_str().ok());
         self.tags.push(tag.ok_or_else(|| io::Error::other("a part has no ETag"))?.to_owned());
         Ok(())

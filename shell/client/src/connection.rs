@@ -4,7 +4,6 @@
 //! once per request or, after a failure, lets the waiting requests dial one after another, which
 //! delays failover by a connect timeout each.
 
-use std::error::Error;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -13,22 +12,20 @@ use http::{Request, Response, Uri};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
-use hyper_rustls::HttpsConnector;
-use hyper_util::client::legacy::Client as Pool;
 use hyper_util::client::legacy::connect::Connection as _;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use knarr_http_client::{BoxError, Connector, Options, Pool, with_causes};
 use knarr_kubeconfig::TransportOptions;
 use knarr_pki::PkiError;
 use knarr_sync::lock;
 use tokio::sync::watch;
-use tower_service::Service;
 
-use crate::dialer::{Dialer, with_causes};
+use crate::{ClientError, Method, http_options};
 
-/// When a silent server counts as gone.
+/// The timeouts that detect an unreachable server.
 pub(crate) struct Timeouts {
     pub(crate) connect: Duration,
-    /// A connection that is quiet for so long is pinged.
+    /// The time without a frame after which the server is pinged.
     pub(crate) read_idle: Duration,
     pub(crate) ping: Duration,
 }
@@ -39,13 +36,34 @@ pub(crate) enum SendError {
     NotSent(String),
     /// The server may have received it.
     Interrupted(String),
+    /// The client gave up: the request is invalid, has no credentials, or ran out of time.
+    Aborted(String),
+}
+
+impl SendError {
+    /// Whether the request may be repeated on another server.
+    pub(crate) fn allows_failover(&self, method: Method) -> bool {
+        match self {
+            Self::NotSent(_) => true,
+            Self::Interrupted(_) => method == Method::Get,
+            Self::Aborted(_) => false,
+        }
+    }
+}
+
+impl From<SendError> for ClientError {
+    fn from(error: SendError) -> Self {
+        let (SendError::NotSent(why) | SendError::Interrupted(why) | SendError::Aborted(why)) =
+            error;
+        Self::Unknown(why)
+    }
 }
 
 #[derive(Clone)]
 enum Sender {
     Http2(SendRequest<Full<Bytes>>),
     /// For a proxy that does not negotiate HTTP/2: a connection per concurrent request.
-    Http1(Box<Pool<HttpsConnector<Dialer>, Full<Bytes>>>),
+    Http1(Box<Pool>),
 }
 
 /// The outcome of a dial; `None` while it is in progress.
@@ -53,7 +71,7 @@ type Dial = watch::Receiver<Option<Result<Sender, String>>>;
 
 /// The connection to the server that was used last. It is dialled on demand.
 pub(crate) struct Connection {
-    connector: HttpsConnector<Dialer>,
+    connector: Connector,
     timeouts: &'static Timeouts,
     current: Mutex<Option<(String, Dial)>>,
 }
@@ -64,9 +82,9 @@ impl Connection {
         options: &TransportOptions,
         timeouts: &'static Timeouts,
     ) -> Result<Self, PkiError> {
-        let mut tls = tls.clone();
-        tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        let connector = Dialer::connector(tls, options, Some(timeouts.connect))?;
+        let (connect_timeout, alpn) = (Some(timeouts.connect), &["h2", "http/1.1"]);
+        let options = Options { connect_timeout, alpn, ..http_options(options)? };
+        let connector = Connector::new(tls.clone().into(), options);
         Ok(Self { connector, timeouts, current: Mutex::new(None) })
     }
 
@@ -78,7 +96,7 @@ impl Connection {
     ) -> Result<Response<Incoming>, SendError> {
         let mut may_redial = true;
         loop {
-            let mut sender = match self.sender(url).await.map_err(SendError::NotSent)? {
+            let mut sender = match self.sender(url).await? {
                 Sender::Http2(sender) => sender,
                 Sender::Http1(pool) => {
                     return pool.request(request).await.map_err(|error| match error.is_connect() {
@@ -100,11 +118,11 @@ impl Connection {
         }
     }
 
-    async fn sender(&self, url: &str) -> Result<Sender, String> {
+    async fn sender(&self, url: &str) -> Result<Sender, SendError> {
         let mut dial = self.current_dial(url);
         let outcome = dial.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
         let outcome = outcome.unwrap_or_else(|| Err("the runtime is shutting down".to_owned()));
-        outcome.map_err(|error| format!("failed to connect: {error}"))
+        outcome.map_err(|error| SendError::NotSent(format!("failed to connect: {error}")))
     }
 
     /// The dial that is in progress or whose connection is open; otherwise a new one.
@@ -139,16 +157,11 @@ fn is_usable(dial: &Dial) -> bool {
     }
 }
 
-async fn dial(
-    mut connector: HttpsConnector<Dialer>,
-    url: String,
-    timeouts: &Timeouts,
-) -> Result<Sender, Box<dyn Error + Send + Sync>> {
+async fn dial(connector: Connector, url: String, timeouts: &Timeouts) -> Result<Sender, BoxError> {
     let uri: Uri = url.parse()?;
-    std::future::poll_fn(|cx| connector.poll_ready(cx)).await?;
-    let stream = connector.call(uri).await?;
+    let stream = connector.clone().connect(uri).await?;
     if !stream.connected().is_negotiated_h2() {
-        return Ok(Sender::Http1(Box::new(Pool::builder(TokioExecutor::new()).build(connector))));
+        return Ok(Sender::Http1(Box::new(connector.into_pool())));
     }
     let mut builder = Builder::new(TokioExecutor::new());
     builder

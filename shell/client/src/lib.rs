@@ -7,9 +7,10 @@
 
 mod backoff;
 mod connection;
-mod dialer;
+pub mod discovery;
 mod initial_list;
 mod metrics;
+mod options;
 mod remote;
 mod retry;
 mod servers;
@@ -29,10 +30,10 @@ use knarr_pki::PkiError;
 use serde_json::Value;
 
 pub use backoff::Backoff;
-pub use dialer::Dialer;
 pub use knarr_api_core::{ClientError, EventType, Method, PatchType};
+pub use options::http_options;
 pub use remote::http_method;
-pub use retry::{is_transient, retry};
+pub use retry::{START_TIMEOUT, is_transient, retry};
 pub use session::Session;
 pub use stream::{EventSource, StreamItem, WatchError, WatchStream, proxied_events};
 
@@ -43,7 +44,7 @@ use servers::Servers;
 #[derive(Clone)]
 pub struct Client {
     transport: Transport,
-    /// Names the program to the server: who owns the fields that it writes.
+    /// `User-Agent`, from which the server derives the field manager.
     agent: &'static str,
 }
 
@@ -199,6 +200,18 @@ impl Client {
     /// [`ClientError`].
     pub async fn get(&self, resource: Resource, object: &ObjectKey) -> Result<Value, ClientError> {
         self.json(Method::Get, &resource.object_path(object, ""), JSON, None).await
+    }
+
+    /// As [`Client::get`], but retries transient errors for up to [`START_TIMEOUT`].
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn get_with_retry(
+        &self,
+        resource: Resource,
+        object: &ObjectKey,
+    ) -> Result<Value, ClientError> {
+        retry(START_TIMEOUT, || self.get(resource, object), is_transient).await
     }
 
     /// Reads a collection; `query` is the encoded query, empty for all of it.

@@ -15,6 +15,7 @@ use knarr_kubelet_core::eviction::node_conditions;
 use knarr_kubelet_core::image_gc::reported;
 use knarr_kubelet_core::node_resources::{PIDS, ResourceList};
 use knarr_kubelet_core::{PodEvent, field_path};
+use knarr_node_identity::{claim_name, is_name_taken};
 use knarr_oci_core::cri::{
     NETWORK_READY, NetworkConfig, RUNTIME_READY, RuntimeConfig, RuntimeHandler,
     RuntimeHandlerFeatures, StatusResponse,
@@ -28,7 +29,6 @@ use tokio::sync::mpsc;
 use tracing::warn;
 
 use crate::agent::Node;
-use crate::join::{claim_name, is_name_taken};
 use crate::logs::watch_folder;
 use crate::{LEASES, NODES, csi, local_volumes, now, stamp};
 

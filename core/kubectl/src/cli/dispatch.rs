@@ -92,7 +92,7 @@ fn run_or_help(invocation: Invocation<'_>) -> Result<Action<'_>> {
     }
 }
 
-fn preferences_error(why: String) -> Error {
+fn preferences_error(why: impl core::fmt::Display) -> Error {
     Error::Verbatim(format!("error occurred while applying preferences {why}"))
 }
 
@@ -104,7 +104,7 @@ fn kuberc_flag(args: &[String]) -> Result<&str> {
         None => return Ok(""),
     };
     let value = value.filter(|value| !value.is_empty());
-    value.ok_or_else(|| preferences_error("kuberc file is not found".into()))
+    value.ok_or_else(|| preferences_error("kuberc file is not found"))
 }
 
 fn words(text: &str) -> Vec<String> {
