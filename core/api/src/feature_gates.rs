@@ -1,6 +1,6 @@
 //! Upstream's feature gates, and knarr's state of each (`data/feature_gates.txt`).
 
-use crate::features::Feature;
+use crate::features::{Feature, Features};
 
 const TABLE: &str = include_str!("../data/feature_gates.txt");
 
@@ -9,10 +9,14 @@ const TABLE: &str = include_str!("../data/feature_gates.txt");
 pub struct FeatureGate {
     /// Upstream's name.
     pub name: &'static str,
+    /// `Alpha`, `Beta`, `GA` or `Deprecated`; a dash if upstream's list does not have it.
+    pub stage: &'static str,
     /// Whether upstream enables it by default; `None` if upstream's list does not have it.
     pub default: Option<bool>,
     /// What knarr implements.
     pub state: GateState,
+    /// Whether the feature is implemented and cannot be disabled.
+    is_always_on: bool,
 }
 
 /// What knarr implements of a gate. The table's header describes each state.
@@ -42,9 +46,16 @@ impl FeatureGate {
         self.state == GateState::Missing && self.default != Some(true)
     }
 
+    /// Whether the feature is in effect in a process with these features.
+    pub fn is_enabled(self, features: Features) -> bool {
+        self.is_always_on || matches!(self.state, GateState::Switchable(it) if features.has(it))
+    }
+
     fn parse(row: &'static str) -> Option<Self> {
         let mut words = row.split(' ');
-        let (name, default, state) = (words.next()?, words.nth(1)?, words.nth(1)?);
+        let (name, stage) = (words.next()?, words.next()?);
+        let (default, state) = (words.next()?, words.nth(1)?);
+        let is_always_on = matches!(state, "present" | "always");
         let state = match state {
             "switchable" => GateState::Switchable(Feature::of_gate(name)?),
             "present" => GateState::Present,
@@ -53,7 +64,7 @@ impl FeatureGate {
             "marker" => GateState::Marker,
             _ => return None,
         };
-        Some(Self { name, default: default.parse().ok(), state })
+        Some(Self { name, stage, default: default.parse().ok(), state, is_always_on })
     }
 }
 

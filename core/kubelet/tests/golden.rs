@@ -141,6 +141,7 @@ impl World {
                 self.observed.eviction = Some(Eviction { message, grace_seconds, cause });
             }
             ["prepared"] => self.observed.prepared = true,
+            ["volumes"] => self.observed.has_volumes = true,
             ["drivers", "mount"] => self.observed.driver_mounts = DriverMounts::Pending,
             ["drivers", "mounted"] => self.observed.driver_mounts = DriverMounts::Present,
             ["agent", "restarts"] => self.restart_agent(),
@@ -354,6 +355,7 @@ impl World {
             }
             Action::RemoveSandbox { id } => self.observed.sandboxes.retain(|s| s.id != id),
             Action::Unmount => self.observed.driver_mounts = DriverMounts::None,
+            Action::RemoveVolumes => self.observed.has_volumes = false,
             Action::CleanUp => {
                 (self.observed.prepared, self.observed.driver_mounts) = (false, DriverMounts::None);
             }

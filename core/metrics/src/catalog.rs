@@ -97,6 +97,8 @@ catalog! {
     {
         Gauge kubernetes_build_info(&["git_version", "major", "minor"])
             "Always 1; the labels are the Kubernetes version.";
+        Gauge kubernetes_feature_enabled(&["name", "stage"])
+            "Whether knarr implements a feature gate, and it is enabled.";
         Histogram rest_client_request_duration_seconds(&["host", "verb"]) [CLIENT]
             "Latency of requests to the API server.";
         Counter rest_client_requests_total(&["host", "method", "code"])
@@ -304,6 +306,10 @@ catalog! {
             "Time between two such lists. Only with an external runtime.";
         Histogram kubelet_pod_start_duration_seconds [POD_START]
             "Time from when the kubelet first saw a Pod until it ran.";
+        Histogram kubelet_pod_start_sli_duration_seconds [POD_START]
+            "Time from a stateless Pod's creation until it ran, without pulls and init containers.";
+        Histogram kubelet_pod_start_total_duration_seconds [POD_START]
+            "Time from a Pod's creation until all its containers ran.";
         Histogram kubelet_pod_worker_duration_seconds(OPERATION) [DEFAULT]
             "Latency of one sync of a Pod.";
         Gauge kubelet_running_containers(&["container_state"]) "Running containers.";
@@ -330,6 +336,8 @@ catalog! {
         Gauge kubelet_volume_stats_inodes_free(CLAIM) "Free inodes of the volume's file system.";
         Gauge kubelet_volume_stats_inodes_used(CLAIM) "Inodes used by the volume.";
         Gauge kubelet_volume_stats_used_bytes(CLAIM) "Space used by the volume.";
+        Gauge kubelet_working_pods(&["config", "lifecycle", "static"])
+            "Pods that are assigned to the node, by the state of their worker.";
         Histogram storage_operation_duration_seconds(&["volume_plugin", "operation_name", "status"])
             [STORAGE] "Latency of mounting a CSI volume, or all other volumes of a Pod (`N/A`).";
         Gauge volume_manager_total_volumes(&["plugin_name", "state"])
@@ -361,6 +369,8 @@ catalog! {
          have the image `pause`. Disk I/O and pressure metrics exist only where the cgroup reports \
          them."
     {
+        Gauge cadvisor_version_info(&["kernelVersion", "osVersion"])
+            "Always 1; the labels are the versions of the kernel and the operating system.";
         Counter container_cpu_cfs_periods_total(CGROUP) "Elapsed CFS enforcement periods.";
         Counter container_cpu_cfs_throttled_periods_total(CGROUP)
             "CFS periods in which the cgroup was throttled.";
@@ -381,9 +391,12 @@ catalog! {
         Gauge container_last_seen(CGROUP)
             "Time of the measurement, in seconds since the Unix epoch.";
         Gauge container_memory_cache(CGROUP) "Page cache in bytes.";
+        Counter container_memory_failcnt(CGROUP) "Times that memory usage reached the limit.";
         Counter container_memory_failures_total(CGROUP_FAULT)
             "Page faults: all (pgfault) and major (pgmajfault).";
         Gauge container_memory_mapped_file(CGROUP) "Memory-mapped files in bytes.";
+        Gauge container_memory_max_usage_bytes(CGROUP)
+            "Peak memory usage. With cgroup v2 it needs Linux 5.19, and is 0 otherwise.";
         Gauge container_memory_rss(CGROUP) "Anonymous memory in bytes.";
         Gauge container_memory_swap(CGROUP) "Swap usage in bytes.";
         Gauge container_memory_usage_bytes(CGROUP) "All memory that counts against the limit.";
@@ -428,6 +441,8 @@ catalog! {
     mod probes "kubelet: probe metrics"
         "`/metrics/probes` on port 10250."
     {
+        Histogram prober_probe_duration_seconds(&["container", "namespace", "pod", "probe_type"])
+            [DEFAULT] "Duration of the probes that did not fail.";
         Counter prober_probe_total(PROBE) "Probes run, by type and result.";
     }
 

@@ -8,10 +8,12 @@ extern crate alloc;
 
 mod buckets;
 mod catalog;
+mod feature_gates;
 mod page;
 pub mod zpages;
 
 pub use catalog::*;
+pub use feature_gates::feature_gates_page;
 pub use page::Page;
 
 /// A Prometheus metric type.

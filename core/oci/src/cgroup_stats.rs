@@ -16,6 +16,10 @@ pub struct CgroupStats {
     pub throttling: Throttling,
     /// All memory that counts against the limit.
     pub memory_usage: u64,
+    /// The highest `memory_usage` so far.
+    pub memory_peak: u64,
+    /// The number of times that memory usage reached the limit.
+    pub memory_limit_hits: u64,
     /// The working set: usage minus inactive file pages.
     pub memory_working_set: u64,
     /// Anonymous memory (RSS).
@@ -49,7 +53,7 @@ pub struct Throttling {
     pub periods: u64,
     /// The number of throttled periods.
     pub throttled: u64,
-    /// How long they waited.
+    /// The time spent throttled.
     pub time: u64,
 }
 
@@ -58,9 +62,9 @@ pub struct Throttling {
 pub struct Io {
     /// The device: `major:minor`, or its path once that is known.
     pub device: String,
-    /// How often was read.
+    /// Read operations.
     pub reads: u64,
-    /// How often was written.
+    /// Write operations.
     pub writes: u64,
     /// Bytes read.
     pub read_bytes: u64,
@@ -125,7 +129,7 @@ fn stall(text: Option<&String>) -> Stall {
 /// Reads a v2 cgroup. `read` returns the content of one of its files, if it exists.
 #[must_use]
 pub fn v2(read: impl Fn(&str) -> Option<String>) -> CgroupStats {
-    let (cpu, memory) = (read("cpu.stat"), read("memory.stat"));
+    let (cpu, memory, events) = (read("cpu.stat"), read("memory.stat"), read("memory.events"));
     let cpu = |word: &str| 1000 * number(cpu.as_ref(), word);
     let memory = |word: &str| number(memory.as_ref(), word);
     let usage = whole(read("memory.current").as_ref()).unwrap_or(0);
@@ -145,6 +149,8 @@ pub fn v2(read: impl Fn(&str) -> Option<String>) -> CgroupStats {
         },
         memory_usage: usage,
         memory_working_set: usage.saturating_sub(memory("inactive_file")),
+        memory_peak: whole(read("memory.peak").as_ref()).unwrap_or(0),
+        memory_limit_hits: number(events.as_ref(), "max"),
         memory_rss: memory("anon"),
         memory_cache: memory("file"),
         memory_mapped_file: memory("file_mapped"),
@@ -153,7 +159,7 @@ pub fn v2(read: impl Fn(&str) -> Option<String>) -> CgroupStats {
         major_page_faults: memory("pgmajfault"),
         memory_limit: whole(read("memory.max").as_ref()),
         tasks: whole(read("pids.current").as_ref()).unwrap_or(0),
-        oom_kills: number(read("memory.events").as_ref(), "oom_kill"),
+        oom_kills: number(events.as_ref(), "oom_kill"),
         io: read("io.stat").unwrap_or_default().lines().map(io_v2).collect(),
         pressure,
     }
@@ -192,6 +198,8 @@ pub fn v1(read: impl Fn(&str, &str) -> Option<String>) -> CgroupStats {
         },
         memory_usage: usage,
         memory_working_set: usage.saturating_sub(stat("total_inactive_file")),
+        memory_peak: memory("memory.max_usage_in_bytes").unwrap_or(0),
+        memory_limit_hits: memory("memory.failcnt").unwrap_or(0),
         memory_rss: stat("total_rss"),
         memory_cache: stat("total_cache"),
         memory_mapped_file: stat("total_mapped_file"),

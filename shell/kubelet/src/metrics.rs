@@ -1,10 +1,12 @@
 //! The kubelet's own metrics.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
+use jiff::SignedDuration;
 use knarr_kubelet_core::static_pods::is_static;
-use knarr_kubelet_core::stats::{self, NodeStats};
+use knarr_kubelet_core::stats::{self, NodeStats, StartLatency};
 use knarr_metrics::{Page, component_page, count, kubelet, observe};
 use knarr_typed_core::k8s_openapi::api::core::v1::Volume;
 use knarr_typed_core::{Pod, Typed};
@@ -37,6 +39,13 @@ pub(crate) fn page(node: &Node, pods: &[LocalPod], stats: &NodeStats) -> String 
     }
     counts.iter().for_each(|own| page.sample(kubelet::kubelet_desired_pods, &[own.0], own.1));
     counts.iter().for_each(|own| page.sample(kubelet::kubelet_active_pods, &[own.0], own.2));
+    for lifecycle in ["sync", "terminating", "terminated"] {
+        for (label, wanted) in [("", false), ("true", true)] {
+            let is_counted = |pod: &Arc<Pod>| is_static(pod) == wanted && state(pod) == lifecycle;
+            let count = pods.iter().map(LocalPod::pod).filter(is_counted).count();
+            page.sample(kubelet::kubelet_working_pods, &["desired", lifecycle, label], count);
+        }
+    }
     let mut volumes = BTreeMap::<&str, [usize; 2]>::new();
     for pod in pods.iter().map(LocalPod::pod).filter(|pod| !has_ended(pod)) {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
@@ -52,6 +61,15 @@ pub(crate) fn page(node: &Node, pods: &[LocalPod], stats: &NodeStats) -> String 
         page.sample(metric, &[plugin, "actual_state_of_world"], actual);
     }
     component_page(stats::kubelet(stats) + &page.into_text(), kubelet::ALL)
+}
+
+/// The state of a Pod's worker, in upstream's terms.
+fn state(pod: &Pod) -> &'static str {
+    match (has_ended(pod), &pod.metadata.deletion_timestamp) {
+        (true, _) => "terminated",
+        (false, Some(_)) => "terminating",
+        (false, None) => "sync",
+    }
 }
 
 fn plugin(volume: &Volume) -> &'static str {
@@ -110,18 +128,36 @@ pub(crate) struct PodTimer {
     has_synced: bool,
     /// When the Pod was first seen, while it is pending.
     pending_since: Option<Instant>,
+    /// Whether it was first seen pending, and not all its containers have run yet.
+    is_starting: bool,
+    /// The time spent on image pulls, and the start of the last sync if one ran then.
+    pulling: Duration,
+    pulling_since: Option<Instant>,
 }
 
 impl PodTimer {
     /// Records a sync that decided on this status.
-    pub(crate) fn synced(&mut self, began: Instant, pod: &Pod, status: &Value) {
+    pub(crate) fn synced(&mut self, began: Instant, pod: &Pod, status: &Value, is_pulling: bool) {
         let is_first = !std::mem::replace(&mut self.has_synced, true);
         let operation = if is_first { "create" } else { "sync" };
         let seconds = began.elapsed().as_secs_f64();
         observe(kubelet::kubelet_pod_worker_duration_seconds, &[operation], seconds);
         let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
         if is_first && phase.is_none_or(|phase| phase == "Pending") {
-            self.pending_since = Some(began);
+            (self.pending_since, self.is_starting) = (Some(began), true);
+        }
+        self.pulling += self.pulling_since.map_or(Duration::ZERO, |since| began - since);
+        self.pulling_since = is_pulling.then_some(began);
+        if self.is_starting {
+            let pulling = self.pulling.try_into().unwrap_or_default();
+            if let Some(StartLatency { total, sli }) = StartLatency::of(pod, status, pulling, now())
+            {
+                self.is_starting = false;
+                let record =
+                    |metric, time: SignedDuration| observe(metric, &[], time.as_secs_f64());
+                record(kubelet::kubelet_pod_start_total_duration_seconds, total);
+                sli.inspect(|sli| record(kubelet::kubelet_pod_start_sli_duration_seconds, *sli));
+            }
         }
         if let Some(since) = self.pending_since.take_if(|_| status["phase"] == "Running") {
             let seconds = since.elapsed().as_secs_f64();

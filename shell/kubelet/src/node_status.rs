@@ -60,7 +60,11 @@ fn first_line(path: &str) -> String {
     text.lines().next().unwrap_or_default().trim().to_owned()
 }
 
-fn os_image() -> String {
+pub(crate) fn kernel_version() -> String {
+    first_line("/proc/sys/kernel/osrelease")
+}
+
+pub(crate) fn os_image() -> String {
     let text = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
     let name = text.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
     name.map_or("Linux".to_owned(), |name| name.trim_matches('"').to_owned())
@@ -140,7 +144,7 @@ fn status(node: &Node, trouble: Option<&str>) -> Value {
             "machineID": first_line("/etc/machine-id"),
             "systemUUID": first_line("/etc/machine-id"),
             "bootID": first_line("/proc/sys/kernel/random/boot_id"),
-            "kernelVersion": first_line("/proc/sys/kernel/osrelease"),
+            "kernelVersion": kernel_version(),
             "osImage": os_image(),
             "containerRuntimeVersion": runtime,
             "kubeletVersion": config.version, "kubeProxyVersion": "",

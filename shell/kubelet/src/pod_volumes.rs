@@ -176,6 +176,13 @@ impl PodVolumes {
             || self.wake(pod).is_some_and(|at| at <= now())
     }
 
+    /// Removes the volumes that remain after [`Self::unmount`].
+    pub(crate) async fn remove(&mut self, node: &Node, pod: &Pod) -> Result<(), StepError> {
+        (self.prepared, self.paths) = (None, BTreeMap::new());
+        let paths = node.paths(pod);
+        blocking(move || volume_dirs::remove(&paths)).await.or_fail(FailureReason::FailedKillPod)
+    }
+
     /// Unmounts everything, then removes the Pod's directories and logs.
     pub(crate) async fn clean_up(&mut self, node: &Node, pod: &Pod) -> Result<(), StepError> {
         self.unmount(node, pod).await.or_fail(FailureReason::FailedKillPod)?;

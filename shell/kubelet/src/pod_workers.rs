@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use jiff::Timestamp;
 use knarr_api_core::{ClientError, ObjectKey, Reason, Resource};
 use knarr_kubelet_core::allocation::{Allocation, PendingReason, PendingResize};
 use knarr_kubelet_core::eviction::{self, CRITICAL_PRIORITY, Eviction};
-use knarr_kubelet_core::static_pods::{from_api, is_static, mirrored_uid, static_pod};
+use knarr_kubelet_core::static_pods::{from_api, is_static, mirrored_uid, static_pod, with_source};
 use knarr_kubelet_core::{Rejection, node_shutdown, platform};
 use knarr_network_api_core::reserved_ports::{self, ReservedPorts};
 use knarr_oci_core::cri::{
@@ -94,6 +95,8 @@ async fn next_end(
 pub(crate) struct AdmittedPod {
     /// The Pod with its allocated resources.
     pub(crate) pod: Arc<Pod>,
+    /// When the kubelet first saw it.
+    pub(crate) seen: Timestamp,
     /// The generation of that allocation.
     pub(crate) allocated_generation: Option<i64>,
     /// A resize that is not allocated yet.
@@ -156,6 +159,12 @@ impl LocalPod {
     /// The Pod as its worker sees it.
     pub(crate) fn pod(&self) -> Arc<Pod> {
         self.admitted.borrow().pod.clone()
+    }
+
+    /// The Pod as `/pods` lists it.
+    pub(crate) fn listed(&self) -> Value {
+        let admitted = self.admitted.borrow();
+        with_source(&admitted.pod, admitted.seen)
     }
 
     pub(crate) fn is_evicted(&self) -> bool {
@@ -545,8 +554,12 @@ impl PodWorkers {
         }
         let news = Arc::new(Notify::new());
         let eviction = self.node.reboot.get().cloned();
-        let admitted =
-            watch::Sender::new(AdmittedPod { rejection, eviction, ..AdmittedPod::default() });
+        let admitted = watch::Sender::new(AdmittedPod {
+            seen: now(),
+            rejection,
+            eviction,
+            ..AdmittedPod::default()
+        });
         let worker = Worker::new(self.node.clone(), admitted.subscribe(), news.clone());
         let (latest, allocation, is_resized) = (Arc::default(), self.allocation(&pod), false);
         let mut running = Running { latest, allocation, is_resized, admitted, news };

@@ -31,7 +31,7 @@ use tracing::{debug, warn};
 use crate::agent::Node;
 use crate::authorization::NodeAttributes;
 use crate::logs::{Follow, Log, LogOptions};
-use crate::pod_workers::{PodsRequest, local_pods};
+use crate::pod_workers::{LocalPod, PodsRequest, local_pods};
 use crate::query::Query;
 use crate::stats::{Detail, look};
 use crate::streams::PodName;
@@ -208,7 +208,7 @@ impl Server {
             "metrics/probes" => typed(TEXT, answer(200, self.node.usage.probes().page())),
             "pods" => {
                 let pods = local_pods(&self.pods).await.unwrap_or_default();
-                let pods: Vec<Value> = pods.iter().map(|own| own.pod().to_tree()).collect();
+                let pods: Vec<Value> = pods.iter().map(LocalPod::listed).collect();
                 let list =
                     json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": pods});
                 typed(JSON, answer(200, list.to_string()))

@@ -206,6 +206,8 @@ fn machine_stats(node: &Node) -> NodeStats {
         ["AnonPages:", "SwapTotal:", "SwapFree:"].map(|name| bytes_of(&meminfo, name).unwrap_or(0));
     NodeStats {
         name: node.config.name.clone(),
+        kernel_version: crate::node_status::kernel_version(),
+        os_image: crate::node_status::os_image(),
         at: now(),
         started_at: boot_time(&stat),
         cpus: std::thread::available_parallelism().map_or(1, |count| count.get() as u64),

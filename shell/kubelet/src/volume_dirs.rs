@@ -18,6 +18,10 @@ use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
 
 use crate::files;
 
+const VOLUMES: &str = "volumes";
+/// The bind mounts of subPaths, which only an external runtime needs.
+const SUBPATHS: &str = "volume-subpaths";
+
 /// The absolute directories of a Pod's volumes, by name.
 ///
 /// # Errors
@@ -27,12 +31,27 @@ pub(crate) fn resolve(
     directories: Directories,
 ) -> Result<BTreeMap<String, PathBuf>, String> {
     let pod = Path::new(&paths.pod);
-    let volumes = pod.join("volumes");
+    let volumes = pod.join(VOLUMES);
     let existing = entry_names(&volumes).or_else(|error| files::absent(error).map(|()| Vec::new()));
     let existing =
         existing.map_err(|error| format!("failed to list {}: {error}", volumes.display()))?;
     let all = with_existing(directories, &existing).into_iter();
     Ok(all.map(|(name, directory)| (name, pod.join(directory))).collect())
+}
+
+/// Whether a Pod has a directory of volumes.
+pub(crate) fn exist(paths: &Paths) -> bool {
+    Path::new(&paths.pod).join(VOLUMES).exists()
+}
+
+/// Removes a Pod's volumes, and the mounts of their subPaths. Safe to repeat.
+pub(crate) fn remove(paths: &Paths) -> io::Result<()> {
+    [SUBPATHS, VOLUMES].into_iter().try_for_each(|name| {
+        let dir = Path::new(&paths.pod).join(name);
+        // The removal fails at a mount that is left, and never enters it.
+        unmount_below(&dir)?;
+        remove_dir_all(dir)
+    })
 }
 
 fn entry_names(dir: &Path) -> io::Result<Vec<String>> {
@@ -153,6 +172,17 @@ mod tests {
         assert!(bound.target.join("file").exists());
         files::remove_pod(&bound.paths).unwrap();
         assert!(bound.volume.join("file").exists() && !Path::new(&bound.paths.pod).exists());
+    }
+
+    #[test]
+    fn removing_volumes_keeps_a_local_volumes_data_and_the_pods_other_files() {
+        let bound = Bound::new();
+        let pod = Path::new(&bound.paths.pod);
+        tmpfs(&pod.join("volumes/kubernetes.io~secret/s"));
+        fs::write(pod.join("etc-hosts"), "").unwrap();
+        remove(&bound.paths).unwrap();
+        assert!(!exist(&bound.paths));
+        assert!(bound.volume.join("file").exists() && pod.join("etc-hosts").exists());
     }
 
     #[test]

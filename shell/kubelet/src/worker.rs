@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use knarr_cri::CriError;
 use knarr_kubelet_core::FailureReason::FailedKillPod;
+use knarr_kubelet_core::pulls::PullOutcome;
 use knarr_kubelet_core::{
     Action, Decision, FailureReason, Memory, Observed, OrFail, StepError, apparmor, containers,
     decide, resize,
@@ -34,7 +35,7 @@ use crate::device_allocation::DeviceAllocation;
 use crate::metrics::{PodTimer, count_container_start};
 use crate::pod_volumes::PodVolumes;
 use crate::pod_workers::{AdmittedPod, delete_pod, has_ended};
-use crate::{key, node_status, now};
+use crate::{key, node_status, now, volume_dirs};
 
 /// The retry delay after the runtime failed to answer.
 const RUNTIME_RETRY: Duration = Duration::from_secs(1);
@@ -112,7 +113,8 @@ impl Worker {
             if !is_idle && self.act(&pod, &observed, &decision).await {
                 return;
             }
-            timer.synced(began, &pod, &decision.status);
+            let is_pulling = observed.pulls.values().any(|it| it.outcome == PullOutcome::Running);
+            timer.synced(began, &pod, &decision.status, is_pulling);
             if is_idle {
                 self.wait(&pod, &decision).await;
             }
@@ -172,8 +174,8 @@ impl Worker {
                 self.failures.record(&self.node, pod, &name, result);
             }
             TaskResult::Stopped(id, result) => self.failures.record(&self.node, pod, &id, result),
-            TaskResult::Probed(ProbeTarget { name, kind, id }, outcome) => {
-                self.node.usage.probes().count(pod, &name, kind, &outcome);
+            TaskResult::Probed(ProbeTarget { name, kind, id }, outcome, took) => {
+                self.node.usage.probes().count(pod, (&name, kind), &outcome, took);
                 let event = self.memory.probes.handle_outcome(pod, (&name, kind, &id), &outcome);
                 event.iter().for_each(|event| node_status::pod_event(&self.node, pod, event));
             }
@@ -189,6 +191,7 @@ impl Worker {
             failures: self.failures.snapshot(),
             prepared: self.volumes.is_prepared(pod),
             driver_mounts: self.volumes.driver_mounts(&node.paths(pod)),
+            has_volumes: volume_dirs::exist(&node.paths(pod)),
             starting: self.tasks.starting.clone(),
             stopping: self.tasks.stopping.clone(),
             eviction: observed.eviction.or(admitted.eviction),
@@ -267,6 +270,7 @@ impl Worker {
                 Some(node.runtime.remove_pod_sandbox(id).await.or_fail(FailedKillPod))
             }
             Action::Unmount => Some(self.volumes.unmount(node, pod).await.or_fail(FailedKillPod)),
+            Action::RemoveVolumes => Some(self.volumes.remove(node, pod).await),
             Action::CleanUp => Some(self.volumes.clean_up(node, pod).await),
             Action::Forget => Some(delete_pod(node, pod).await.or_fail(FailedKillPod)),
             Action::Pull { image, name, attempt } => {

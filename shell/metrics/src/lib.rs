@@ -19,7 +19,9 @@ pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// was recorded of `metrics`, and the metrics of every component.
 #[must_use]
 pub fn component_page(own: String, metrics: &[&'static Metric]) -> String {
-    own + &recorded(metrics) + &recorded(component::ALL) + &process_page()
+    let gates = PROCESS.get().map(|process| feature_gates_page(process.features));
+    let common = recorded(component::ALL) + &gates.unwrap_or_default();
+    own + &recorded(metrics) + &common + &process_page()
 }
 
 /// Records the result of a request to a health endpoint, such as `/readyz`.

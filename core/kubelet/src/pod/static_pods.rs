@@ -12,7 +12,7 @@ use alloc::vec::Vec;
 use jiff::Timestamp;
 use knarr_api_core::quantity::Quantity;
 use knarr_oci_core::cri::PodSandbox;
-use knarr_typed_core::Pod;
+use knarr_typed_core::{Pod, Typed};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
@@ -31,6 +31,19 @@ pub struct Owner<'a> {
     pub name: &'a str,
     /// Its uid.
     pub uid: &'a str,
+}
+
+/// A Pod as `/pods` lists it: with its source, and the time when the kubelet first saw it. A static
+/// Pod has both already.
+#[must_use]
+pub fn with_source(pod: &Pod, seen: Timestamp) -> Value {
+    let mut tree = pod.to_tree();
+    if !is_static(pod) {
+        let annotations = &mut tree["metadata"]["annotations"];
+        annotations[SOURCE] = "api".into();
+        annotations[SEEN] = format!("{seen}").into();
+    }
+    tree
 }
 
 /// The uid that a file gives its Pod, and the mirror Pod, which the API server completes.

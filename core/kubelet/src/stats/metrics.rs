@@ -3,16 +3,15 @@
 //! Names and labels match upstream's. Each metric is a table entry that defines its value.
 
 use alloc::collections::BTreeMap;
-use alloc::string::{String, ToString};
+use alloc::string::String;
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
-use knarr_metrics_core::{Metric, Page, cadvisor, kubelet, probes, resource};
+use knarr_metrics_core::{Metric, Page, cadvisor, kubelet, resource};
 use knarr_oci_core::cgroup_stats::{CgroupStats, InterfaceStats, Io, Pressure};
 use knarr_typed_core::Pod;
 
 use super::{ContainerStats, FsStats, GroupStats, NodeStats, PodStats, VolumeStats};
-use crate::sync::probes::{Outcome, ProbeKind};
 
 const NANOS: f64 = 1e9;
 const MICROS: f64 = 1e6;
@@ -26,42 +25,6 @@ fn seconds(at: Timestamp) -> f64 {
 
 fn containers(node: &NodeStats) -> impl Iterator<Item = (&PodStats, &ContainerStats)> {
     node.pods.iter().flat_map(|pod| pod.containers.iter().map(move |own| (pod, own)))
-}
-
-/// Probe result counters by Pod uid, for `/metrics/probes`.
-#[derive(Clone, Debug, Default)]
-pub struct ProbeCounts(BTreeMap<String, BTreeMap<[String; 6], u64>>);
-
-impl ProbeCounts {
-    /// Counts one.
-    pub fn count(&mut self, pod: &Pod, container: &str, kind: ProbeKind, outcome: &Outcome) {
-        let word = |text: &Option<String>| text.clone().unwrap_or_default();
-        let result = match outcome {
-            Outcome::Success | Outcome::Warning(_) => "successful",
-            Outcome::Failure(_) => "failed",
-            Outcome::Error(_) => "unknown",
-        };
-        let uid = word(&pod.metadata.uid);
-        let (namespace, name) = (word(&pod.metadata.namespace), word(&pod.metadata.name));
-        let labels =
-            [container.into(), namespace, name, uid.clone(), kind.to_string(), result.into()];
-        *self.0.entry(uid).or_default().entry(labels).or_default() += 1;
-    }
-
-    /// Drops the counters of a deleted Pod.
-    pub fn forget(&mut self, uid: &str) {
-        self.0.remove(uid);
-    }
-
-    /// The page.
-    #[must_use]
-    pub fn page(&self) -> String {
-        let mut page = Page::default();
-        for (labels, count) in self.0.values().flatten() {
-            page.sample(probes::prober_probe_total, &labels.each_ref().map(String::as_str), count);
-        }
-        page.into_text()
-    }
 }
 
 const CONTAINER_RESOURCES: [Row<ContainerStats>; 3] = [
@@ -205,14 +168,16 @@ fn groups<'a>(node: &'a NodeStats, root: &'a CgroupStats) -> Vec<Labelled<'a>> {
     [(ROOT, root)].into_iter().chain(qos).chain(pods).chain(each).collect()
 }
 
-const CGROUPS: [Row<CgroupStats>; 14] = [
+const CGROUPS: [Row<CgroupStats>; 16] = [
     (cadvisor::container_cpu_cfs_periods_total, |own| own.throttling.periods as f64),
     (cadvisor::container_cpu_cfs_throttled_periods_total, |own| own.throttling.throttled as f64),
     (cadvisor::container_cpu_cfs_throttled_seconds_total, |own| own.throttling.time as f64 / NANOS),
     (cadvisor::container_cpu_system_seconds_total, |own| own.cpu_system as f64 / NANOS),
     (cadvisor::container_cpu_user_seconds_total, |own| own.cpu_user as f64 / NANOS),
     (cadvisor::container_memory_cache, |own| own.memory_cache as f64),
+    (cadvisor::container_memory_failcnt, |own| own.memory_limit_hits as f64),
     (cadvisor::container_memory_mapped_file, |own| own.memory_mapped_file as f64),
+    (cadvisor::container_memory_max_usage_bytes, |own| own.memory_peak as f64),
     (cadvisor::container_memory_rss, |own| own.memory_rss as f64),
     (cadvisor::container_memory_swap, |own| own.swap as f64),
     (cadvisor::container_memory_usage_bytes, |own| own.memory_usage as f64),
@@ -249,6 +214,7 @@ pub fn cadvisor(node: &NodeStats) -> String {
     container_times(&mut page, node);
     container_details(&mut page, node);
     file_systems(&mut page, node);
+    page.sample(cadvisor::cadvisor_version_info, &[&node.kernel_version, &node.os_image], 1);
     page.sample(cadvisor::machine_cpu_cores, &[], node.cpus);
     page.sample(cadvisor::machine_memory_bytes, &[], node.memory);
     page.into_text()

@@ -2,6 +2,8 @@
 //! (`stats/v1alpha1`) and the metrics endpoints.
 
 mod metrics;
+mod pod_start;
+mod probes;
 mod summary;
 mod terminations;
 
@@ -16,7 +18,9 @@ use knarr_oci_core::cri::LinuxContainerResources;
 use knarr_typed_core::Pod;
 use knarr_typed_core::k8s_openapi::api::core::v1::Volume;
 
-pub use metrics::{ProbeCounts, cadvisor, container_type, kubelet, rejection_reason, resource};
+pub use metrics::{cadvisor, container_type, kubelet, rejection_reason, resource};
+pub use pod_start::StartLatency;
+pub use probes::ProbeCounts;
 pub use summary::summary;
 pub use terminations::new_terminations;
 
@@ -27,7 +31,11 @@ use crate::storage::volumes::claim_name;
 pub struct NodeStats {
     /// Its name.
     pub name: String,
-    /// The moment.
+    /// The kernel's release.
+    pub kernel_version: String,
+    /// The name of the operating system.
+    pub os_image: String,
+    /// The time of the measurement.
     pub at: Timestamp,
     /// When the machine started.
     pub started_at: Timestamp,
@@ -35,7 +43,7 @@ pub struct NodeStats {
     pub cpus: u64,
     /// The total busy time of all CPUs, in nanoseconds.
     pub cpu: u64,
-    /// Thousandths of a millionth of a processor in use.
+    /// CPU usage in nanocores.
     pub cpu_rate: Option<u64>,
     /// Bytes of memory.
     pub memory: u64,

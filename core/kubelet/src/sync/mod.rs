@@ -95,6 +95,8 @@ pub struct Observed {
     pub prepared: bool,
     /// The progress of drivers on a Pod's volumes (CSI) and devices (DRA).
     pub driver_mounts: DriverMounts,
+    /// Whether its directory of volumes exists.
+    pub has_volumes: bool,
     /// The containers that are starting, including their `postStart` hook.
     pub starting: BTreeSet<String>,
     /// The ids of containers that are being stopped, with their kill deadlines.
@@ -124,6 +126,8 @@ pub enum Action {
     Prepare,
     /// Have drivers unmount their volumes.
     Unmount,
+    /// Remove a terminal Pod's remaining volumes: emptyDirs, Secrets, ConfigMaps and the like.
+    RemoveVolumes,
     /// Create a sandbox with its network.
     RunSandbox {
         /// The attempt number, counted from 0.

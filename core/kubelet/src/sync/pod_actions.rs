@@ -239,6 +239,9 @@ impl DecisionBuilder<'_> {
         } else if view.observed.driver_mounts != DriverMounts::None {
             // Other Pods may be waiting for the volumes.
             self.act(Action::Unmount);
+        } else if view.observed.has_volumes && view.final_phase().is_some() {
+            // Until the phase is stored the Pod may run again, for example after a reboot.
+            self.act(Action::RemoveVolumes);
         }
     }
 

@@ -268,7 +268,7 @@ impl Worker {
                 }
                 Action::StopSandbox { id } => self.runtime.stop_sandbox(&id),
                 Action::RemoveSandbox { id } => self.runtime.remove_sandbox(&id),
-                Action::Unmount | Action::CleanUp => {}
+                Action::Unmount | Action::RemoveVolumes | Action::CleanUp => {}
                 Action::Forget => {
                     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
                     pods::delete(&self.node, &key(pod), uid).await;

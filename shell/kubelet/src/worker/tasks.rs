@@ -1,7 +1,7 @@
 //! Runs a Pod's container starts, stops and probes in tasks, so that its worker never waits.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_kubelet_core::StepError;
@@ -30,7 +30,7 @@ pub(super) enum TaskResult {
     Started(String, Result<(), StepError>),
     /// By the container's ID.
     Stopped(String, Result<(), StepError>),
-    Probed(ProbeTarget, Outcome),
+    Probed(ProbeTarget, Outcome, Duration),
 }
 
 /// A Pod's tasks, cancelled on drop.
@@ -77,6 +77,7 @@ impl ContainerTasks {
         let check = probes::check(&pod, &target.name, target.kind, &addresses);
         let sender = self.sender.clone();
         self.tasks.spawn(async move {
+            let began = Instant::now();
             let outcome = match check {
                 Ok((check, seconds)) => {
                     let timeout = Duration::from_secs(seconds);
@@ -90,7 +91,7 @@ impl ContainerTasks {
                 }
                 Err(why) => Outcome::Error(why),
             };
-            sender.send(TaskResult::Probed(target, outcome)).await.ok();
+            sender.send(TaskResult::Probed(target, outcome, began.elapsed())).await.ok();
         });
     }
 

@@ -246,9 +246,12 @@ async fn metrics_cover_the_node_and_container_starts_and_limits() {
         pages += &world.get(path).await.1;
     }
     for (metric, part) in [
+        ("cadvisor_version_info{", "kernelVersion="),
         ("container_cpu_usage_seconds_total{", r#"id="/","#),
         ("container_fs_limit_bytes{", r#"id="/","#),
         ("container_memory_working_set_bytes{", r#"id="/knarr-test/kubepods/burstable","#),
+        ("container_memory_failcnt{", r#"container="c""#),
+        ("container_memory_max_usage_bytes{", r#"container="c""#),
         ("container_processes{", r#"container="c""#),
         ("container_spec_cpu_period{", "} 100000"),
         ("container_spec_cpu_quota{", "} 25000"),
@@ -259,12 +262,14 @@ async fn metrics_cover_the_node_and_container_starts_and_limits() {
         ("kubelet_desired_pods{", r#"static=""} 2"#),
         ("kubelet_started_containers_total{", r#"container_type="container""#),
         ("kubelet_started_pods_total", ""),
+        ("kubelet_working_pods{", r#"lifecycle="sync",static=""} 1"#),
         ("node_swap_usage_bytes ", ""),
         ("pod_swap_usage_bytes{", r#"pod="p""#),
     ] {
         let found = pages.lines().any(|line| line.starts_with(metric) && line.contains(part));
         assert!(found, "{metric} {part}:\n{pages}");
     }
+    assert!(world.get("/pods").await.1.contains(r#""kubernetes.io/config.source":"api""#));
 }
 
 #[tokio::test]

@@ -91,10 +91,10 @@ fn begin(
 ) -> http::Response<Bytes> {
     let inner = inner.clone();
     if spdy_clients::are_wanted(request.headers()) {
-        let serve = |version, client| async move {
+        let serve = |negotiated, client| async move {
             let (server, own) = pair().await;
             let protocol = Protocol { version: Version::V5, encoding: Encoding::Binary };
-            let told = spdy_clients::command(client, version, plan.streams, own);
+            let told = spdy_clients::command(client, negotiated, plan.streams, own);
             tokio::join!(serve(inner, plan, protocol, server), told);
         };
         return spdy_clients::upgrade(request, &spdy_clients::COMMANDS, serve);

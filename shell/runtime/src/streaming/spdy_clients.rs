@@ -31,13 +31,22 @@ const ACCEPTED: HeaderName = HeaderName::from_static("x-accepted-stream-protocol
 const PATIENCE: Duration = Duration::from_secs(30);
 const CHUNK: usize = 32 << 10;
 
+/// An exec protocol.
+#[derive(Clone, Copy)]
+pub(super) struct ExecProtocol {
+    /// The format of the final status.
+    version: Version,
+    /// Whether a client with a terminal opens a resize stream.
+    can_resize: bool,
+}
+
 /// The exec protocols; a client that names none gets the last.
-pub(super) const COMMANDS: [(&str, Version); 5] = [
-    ("v4.channel.k8s.io", Version::V4),
-    ("v3.channel.k8s.io", Version::V1),
-    ("v2.channel.k8s.io", Version::V1),
-    ("channel.k8s.io", Version::V1),
-    ("", Version::V1),
+pub(super) const COMMANDS: [(&str, ExecProtocol); 5] = [
+    ("v4.channel.k8s.io", ExecProtocol { version: Version::V4, can_resize: true }),
+    ("v3.channel.k8s.io", ExecProtocol { version: Version::V1, can_resize: true }),
+    ("v2.channel.k8s.io", ExecProtocol { version: Version::V1, can_resize: false }),
+    ("channel.k8s.io", ExecProtocol { version: Version::V1, can_resize: false }),
+    ("", ExecProtocol { version: Version::V1, can_resize: false }),
 ];
 
 /// Whether a request asks for SPDY.
@@ -118,7 +127,7 @@ pub(super) async fn tunnel(client: Client, server: Socket) {
 /// Relays a command's streams.
 pub(super) async fn command(
     client: Client,
-    version: Version,
+    ExecProtocol { version, can_resize }: ExecProtocol,
     options: StreamOptions,
     server: Socket,
 ) {
@@ -134,7 +143,7 @@ pub(super) async fn command(
         streams: BTreeMap::new(),
     };
     // Nothing can be sent on a stream before the client has opened it.
-    let wanted = wanted(options);
+    let wanted = wanted(options, can_resize);
     let opened = listener.listen(|streams| wanted.iter().all(|one| streams.contains_key(one)));
     let Ok(Some(())) = tokio::time::timeout(PATIENCE, opened).await else { return };
     let streams = listener.streams.clone();
@@ -165,10 +174,12 @@ pub(super) async fn command(
     }
 }
 
-/// The streams that a client opens for a command.
-fn wanted(options: StreamOptions) -> BTreeSet<u8> {
-    let StreamOptions { stdin, stdout, stderr, .. } = options;
-    let all = [(STDIN, stdin), (STDOUT, stdout), (STDERR, stderr), (ERROR, true)];
+/// The streams that a client opens for a command. It waits for the reply to each, so the connection
+/// must not be shut down before the last one.
+fn wanted(options: StreamOptions, can_resize: bool) -> BTreeSet<u8> {
+    let StreamOptions { stdin, stdout, stderr, tty } = options;
+    let resize = tty && can_resize;
+    let all = [(STDIN, stdin), (STDOUT, stdout), (STDERR, stderr), (ERROR, true), (RESIZE, resize)];
     all.into_iter().filter(|(_, is_wanted)| *is_wanted).map(|(channel, _)| channel).collect()
 }
 
@@ -250,5 +261,20 @@ impl Listener<'_> {
 
     async fn pass_on(&mut self, channel: u8, bytes: &[u8]) -> Option<()> {
         self.to_server.send(Message::Binary(framed(channel, bytes))).await.ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn resize_stream_is_awaited_with_a_terminal_from_version_3_on() {
+        let awaits_resize = |tty| {
+            let options = StreamOptions { stdin: true, stdout: true, stderr: false, tty };
+            COMMANDS.map(|(_, protocol)| wanted(options, protocol.can_resize).contains(&RESIZE))
+        };
+        assert_eq!(awaits_resize(true), [true, true, false, false, false]);
+        assert_eq!(awaits_resize(false), [false; 5]);
     }
 }
