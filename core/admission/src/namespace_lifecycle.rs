@@ -13,12 +13,13 @@ use serde_json::{Value, json};
 const IMMORTAL: [&str; 3] = ["default", "kube-system", "kube-public"];
 
 /// The key of a namespace, to guard creations inside it.
-pub(crate) fn namespace_key(ctx: &Context, namespace: &str) -> Option<KeyRange> {
+pub fn namespace_key(ctx: &Context, namespace: &str) -> Option<KeyRange> {
     let key = core(ctx, "namespaces")?.key(&ObjectKey::new("", namespace));
     Some(KeyRange::single(key.into_bytes()))
 }
 
-pub(crate) fn namespace_missing(namespace: &str) -> Status {
+/// The error for a write into a namespace that does not exist.
+pub fn namespace_missing(namespace: &str) -> Status {
     Status::not_found(GroupResource { group: "", resource: "namespaces" }, namespace)
 }
 

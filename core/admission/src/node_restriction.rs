@@ -13,11 +13,12 @@ use knarr_apiserver_context_core::authz::{self, node_of};
 use knarr_apiserver_context_core::lookup::find;
 use knarr_apiserver_context_core::object::{remove, strings, text};
 use knarr_apiserver_context_core::references::{self, items};
+use knarr_apiserver_context_core::signers::certificate_request;
 use knarr_apiserver_context_core::{Attributes, Context, Operation, rbac};
 use knarr_pod_api_core::storage::volume_claim;
 use serde_json::Value;
 
-use crate::service_account::is_mirror;
+use crate::service_account::{MIRROR, is_mirror};
 
 const LEASES: &str = "kube-node-lease";
 /// Labels of Kubernetes' own that a kubelet may set on its node.
@@ -103,7 +104,7 @@ fn bootstrap(ctx: &Context, attributes: &Attributes<'_>, object: &Value) -> Resu
         return Ok(());
     }
     // Validation refuses a request that cannot be parsed.
-    let request = super::certificate_request(text(object, "/spec/request")).unwrap_or_default();
+    let request = certificate_request(text(object, "/spec/request")).unwrap_or_default();
     let Some(name) = request.common_name.strip_prefix("system:node:") else { return Ok(()) };
     let key = node_key::encode(&request.public_key);
     match find(ctx, "nodes", "", name) {
@@ -471,7 +472,7 @@ impl Check<'_> {
         if self.attributes.operation != Operation::Create || !nodes.contains(&signer) {
             return Ok(());
         }
-        let request = super::certificate_request(text(self.object, "/spec/request"));
+        let request = certificate_request(text(self.object, "/spec/request"));
         let request = request.ok_or("unable to parse csr: no certificate request in PEM")?;
         let wanted = format!("system:node:{}", self.node);
         require!(request.common_name == wanted, "can only create a node CSR with CN={wanted}");

@@ -43,6 +43,7 @@ pub struct Attributes<'a> {
     pub name: &'a str,
     /// The object before an update or a delete.
     pub old: Option<&'a Value>,
+    /// The requesting user, after impersonation.
     pub user: &'a User,
     /// The request's options, such as CreateOptions; `Null` for CONNECT.
     pub options: &'a Value,

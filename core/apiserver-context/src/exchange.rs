@@ -16,7 +16,6 @@ use crate::authz_webhook::{Question, Verdict};
 use crate::context::Context;
 use crate::credential::{Claims, Credential};
 use crate::history::{Moment, PastRange, PastRefusal};
-use crate::metadata::seconds;
 use crate::proxy::ProxyTarget;
 use crate::request::Request;
 use crate::usage::ResourceMetrics;

@@ -9,7 +9,7 @@ extern crate alloc;
 
 pub mod add_on;
 pub mod api_services;
-mod attributes;
+pub mod attributes;
 pub mod authz;
 pub mod authz_webhook;
 pub mod config;

@@ -10,6 +10,8 @@ use knarr_api_core::{Cause, names};
 use serde_json::Value;
 
 const MAX_ANNOTATIONS: usize = 256 * 1024;
+const MAX_NAME_LEN: usize = 63;
+const SUFFIX_LEN: usize = 5;
 const SUFFIX_LETTERS: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 
 /// RFC 3339 in whole seconds, as metav1.Time goes over the wire.
@@ -26,9 +28,9 @@ pub fn uid(seed: u128) -> String {
 
 /// Appends five random characters to `prefix`, truncated so that the name fits a DNS label.
 pub fn generated_name(prefix: &str, seed: u128) -> String {
-    let mut name = prefix[..prefix.floor_char_boundary(58)].to_owned();
+    let mut name = prefix[..prefix.floor_char_boundary(MAX_NAME_LEN - SUFFIX_LEN)].to_owned();
     let mut rest = seed;
-    for _ in 0..5 {
+    for _ in 0..SUFFIX_LEN {
         name.push(SUFFIX_LETTERS[(rest % SUFFIX_LETTERS.len() as u128) as usize] as char);
         rest /= SUFFIX_LETTERS.len() as u128;
     }

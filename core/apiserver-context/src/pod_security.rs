@@ -41,7 +41,7 @@ impl Level {
 
 /// The Kubernetes minor version whose rules apply; `None` is `latest`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Version(pub(crate) Option<u32>);
+pub struct Version(pub Option<u32>);
 
 impl Version {
     /// Reads `latest` or `v1.x`.

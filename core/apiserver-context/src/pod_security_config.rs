@@ -8,9 +8,8 @@ use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, names};
 use serde::{Deserialize, Deserializer};
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::object::text;
 use crate::pod_security::{Level, LevelVersion, Policy, Version};
 
 const KIND: &str = "PodSecurityConfiguration";

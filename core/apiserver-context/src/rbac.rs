@@ -5,6 +5,7 @@ use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::fmt;
 
 use knarr_api_core::{FieldSelector, GroupResource, LabelSelector, ObjectKey, Status};
 use serde_json::{Value, json};
@@ -388,6 +389,28 @@ impl Rbac {
         scopes
             .flat_map(in_scope)
             .filter(move |(_, binding)| binding.subjects.iter().any(|subject| subject.is(user)))
+    }
+}
+
+/// Formats a list as `["a" "b"]`.
+pub fn quoted(words: &[String]) -> String {
+    let words: Vec<String> = words.iter().map(|word| format!("{word:?}")).collect();
+    format!("[{}]", words.join(" "))
+}
+
+impl fmt::Display for Rule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let parts = [
+            ("APIGroups", &self.groups),
+            ("Resources", &self.resources),
+            ("NonResourceURLs", &self.paths),
+            ("ResourceNames", &self.names),
+            ("Verbs", &self.verbs),
+        ];
+        let parts = parts.into_iter().filter(|(_, words)| !words.is_empty());
+        let parts: Vec<String> =
+            parts.map(|(name, words)| format!("{name}:{}", quoted(words))).collect();
+        write!(f, "{{{}}}", parts.join(", "))
     }
 }
 

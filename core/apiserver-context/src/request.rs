@@ -15,7 +15,6 @@ use knarr_mvcc_core::Revision;
 use serde_json::Value;
 
 use crate::credential::Credential;
-use crate::object::text;
 
 pub use knarr_api_core::User;
 
@@ -27,7 +26,6 @@ pub struct Request {
     /// Path, still percent-encoded, without the query.
     pub path: String,
     /// Query, still percent-encoded, without the `?`.
-    /// The query parameters.
     pub query: String,
     /// `Accept`.
     pub accept: String,
@@ -162,6 +160,7 @@ pub struct RequestInfo {
     pub rest: String,
     /// The whole path, decoded.
     pub path: String,
+    /// The query parameters.
     pub query: Query,
 }
 

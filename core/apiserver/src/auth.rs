@@ -9,13 +9,12 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::{GroupResource, ObjectKey, Reason, Status};
-use knarr_apiserver_context_core::authz::{self, check};
+use knarr_apiserver_context_core::authz::{self};
 use knarr_apiserver_context_core::config::Access;
 use knarr_apiserver_context_core::credential::{Claims, Credential};
 use knarr_apiserver_context_core::object::text;
 use knarr_apiserver_context_core::rbac::Attributes;
 use knarr_apiserver_context_core::request::{Request, RequestInfo};
-use knarr_apiserver_context_core::views::Views;
 use knarr_apiserver_context_core::{Context, Exchange, User};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
@@ -25,6 +24,9 @@ use crate::audit;
 
 /// A token stays valid this long after its bound object's deletion timestamp.
 const LEEWAY: SignedDuration = SignedDuration::from_secs(60);
+/// The lengths of the two parts of a bootstrap token.
+const TOKEN_ID_LEN: usize = 6;
+const TOKEN_SECRET_LEN: usize = 16;
 
 /// Authenticates a request, with external authenticators if needed.
 pub(crate) async fn identify(exchange: &Exchange, request: &Request) -> Result<User, Status> {
@@ -127,7 +129,8 @@ fn bootstrap_token(ctx: &Context, token: &str) -> Result<User, Status> {
     let plain = |word: &str, length: usize| {
         word.len() == length && word.bytes().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit())
     };
-    if !ctx.config.access.has_bootstrap_tokens || !plain(id, 6) || !plain(secret, 16) {
+    let is_well_formed = plain(id, TOKEN_ID_LEN) && plain(secret, TOKEN_SECRET_LEN);
+    if !ctx.config.access.has_bootstrap_tokens || !is_well_formed {
         return Err(unauthorized());
     }
     let secrets = GroupResource { group: "", resource: "secrets" };
@@ -169,6 +172,7 @@ pub(crate) fn authorize(ctx: &Context, user: &User, info: &RequestInfo) -> Resul
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Views;
     use alloc::string::ToString;
     use alloc::sync::Arc;
     use knarr_apiserver_context_core::config::Config;

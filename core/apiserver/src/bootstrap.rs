@@ -28,6 +28,10 @@ const NETWORKS: &str = include_str!("../data/network-attachments.json");
 /// v0.2.0, with our own descriptions (see NOTICE).
 const CLUSTER_NETWORK_POLICIES: &str = include_str!("../data/cluster-network-policies.json");
 
+/// The position of the cluster DNS address in a Service CIDR.
+const DNS_OFFSET: u128 = 10;
+const DEFAULT_SECURE_PORT: u16 = 6443;
+
 /// The roles of controllers that upstream does not have, after `system:controller:`.
 const ADD_ON_ROLES: [&str; 10] = [
     "cluster-network-policy-controller",
@@ -107,7 +111,7 @@ fn ingress_class() -> Value {
 
 /// The cluster DNS address in each family: the tenth address of the Service CIDR.
 pub fn dns_addresses(config: &Config) -> Vec<IpAddr> {
-    config.service_cidrs.iter().filter_map(|range| range.nth(10)).collect()
+    config.service_cidrs.iter().filter_map(|range| range.nth(DNS_OFFSET)).collect()
 }
 
 /// The cluster's own Services and the range they are from. The first address is the API server's.
@@ -120,7 +124,7 @@ fn services(config: &Config) -> Vec<Value> {
     let dns: Vec<String> = dns_addresses(config).iter().map(ToString::to_string).collect();
     let policy = if dns.len() > 1 { "RequireDualStack" } else { "SingleStack" };
     let secure = config.advertise.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-    let secure: u16 = secure.unwrap_or(6443);
+    let secure: u16 = secure.unwrap_or(DEFAULT_SECURE_PORT);
     let labels = json!({"component": "apiserver", "provider": "kubernetes"});
     let dns_labels = json!({"k8s-app": "kube-dns", "kubernetes.io/name": "CoreDNS",
         "kubernetes.io/cluster-service": "true",

@@ -10,11 +10,12 @@ use core::fmt;
 
 use bytes::Bytes;
 use knarr_api_core::{FieldSelector, Kind, LabelSelector, ObjectKey, Status, json};
-use knarr_apiserver_context_core::object::{field, tree};
+use knarr_apiserver_context_core::object::tree;
 use knarr_apiserver_context_core::request::RequestInfo;
 use knarr_apiserver_context_core::views::Views;
 use knarr_mvcc_core::{KeyRange, Revision};
 use memchr::memmem::Finder;
+use serde::Deserializer as _;
 use serde::de::{DeserializeSeed, IgnoredAny, MapAccess, Visitor};
 use serde_json::{Map, Value};
 

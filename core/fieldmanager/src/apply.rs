@@ -71,7 +71,7 @@ impl FieldManager<'_> {
         let old = live.unwrap_or(&nothing);
         let mut entries = self.entries(live, None);
         if entries.is_empty() && live.is_some() {
-            self.note(&self.empty(), old, &mut entries, BEFORE_FIRST_APPLY);
+            self.transfer_changes(&self.empty(), old, &mut entries, BEFORE_FIRST_APPLY);
         }
         self.reconcile(&mut entries);
         let applied = match self.merge(old, config, entries.clone(), manager, mode) {

@@ -108,7 +108,7 @@ impl Level {
         self.at = now;
     }
 
-    /// Admits a request, and returns whether it runs at once. If not, [`Level::dispatch`] dispatches it
+    /// Admits a request, and returns whether it runs at once. If not, [`Level::dispatch`] starts it
     /// later.
     pub(crate) fn enter(
         &mut self,

@@ -92,7 +92,7 @@ impl Seats {
         level.nominal + lent.saturating_sub(borrowed).min(most)
     }
 
-    /// Enqueues a request. It runs once it is [called](Seats::call).
+    /// Enqueues a request. It runs once it is [dispatched](Seats::dispatch).
     ///
     /// # Errors
     /// Why it is not taken in.

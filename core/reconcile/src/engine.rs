@@ -281,7 +281,7 @@ impl Engine {
                 let at = later(now, set_back(state, first));
                 queue.retry(&key, at, &self.view);
             } else {
-                queue.rest(&key, plan.retry_after.map(|wait| later(now, wait)));
+                queue.make_idle(&key, plan.retry_after.map(|wait| later(now, wait)));
             }
             if plan.has_requests() || !plan.events.is_empty() {
                 return Some(WorkItem { controller: at, key, plan });

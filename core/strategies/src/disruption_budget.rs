@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 use knarr_api_core::Cause;
 use serde_json::Value;
 
-use crate::formats::count_or_percent;
+use crate::formats::{count_or_percent, percent};
 use crate::part::Part;
 
 pub(crate) fn validate(tree: &Value, out: &mut Vec<Cause>) {

@@ -6,11 +6,10 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use core::fmt;
 
 use knarr_api_core::{GroupResource, ObjectKey, Status};
 use knarr_apiserver_context_core::object::{remove, text};
-use knarr_apiserver_context_core::rbac::{self, GROUP, Rule};
+use knarr_apiserver_context_core::rbac::{self, GROUP, Rule, quoted};
 use knarr_apiserver_context_core::{Attributes, Context, Operation, User, authz};
 use serde_json::Value;
 
@@ -132,26 +131,4 @@ fn missing(ctx: &Context, user: &User, namespace: &str, rules: &[Rule]) -> Optio
             lines.join("\n")
         )
     })
-}
-
-/// `["a" "b"]`
-fn quoted(words: &[String]) -> String {
-    let words: Vec<String> = words.iter().map(|word| format!("{word:?}")).collect();
-    format!("[{}]", words.join(" "))
-}
-
-impl fmt::Display for Rule {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let parts = [
-            ("APIGroups", &self.groups),
-            ("Resources", &self.resources),
-            ("NonResourceURLs", &self.paths),
-            ("ResourceNames", &self.names),
-            ("Verbs", &self.verbs),
-        ];
-        let parts = parts.into_iter().filter(|(_, words)| !words.is_empty());
-        let parts: Vec<String> =
-            parts.map(|(name, words)| format!("{name}:{}", quoted(words))).collect();
-        write!(f, "{{{}}}", parts.join(", "))
-    }
 }

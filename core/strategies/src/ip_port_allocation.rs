@@ -14,7 +14,7 @@ use knarr_mvcc_core::{Compare, CompareOp, CompareTarget, KeyRange, LeaseId, Op, 
 
 /// An allocated key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Taken {
+pub struct Taken {
     pub(crate) key: String,
     pub(crate) value: Bytes,
 }
@@ -46,11 +46,11 @@ impl Charge {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Claims {
     /// Allocated in an earlier transaction.
-    pub(crate) before: Vec<Taken>,
+    pub before: Vec<Taken>,
     /// Allocated in the object's transaction.
-    pub(crate) take: Vec<Taken>,
+    pub take: Vec<Taken>,
     /// Released in the object's transaction, if still at this revision.
-    pub(crate) free: Vec<(String, Revision)>,
+    pub free: Vec<(String, Revision)>,
     /// Quota charges: the last is in the object's transaction, the others before it. If the write
     /// then fails, the quota controller corrects them.
     pub charges: Vec<Charge>,

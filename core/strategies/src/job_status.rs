@@ -86,12 +86,12 @@ impl Update<'_> {
     fn ends(&self, status: &Part<'_>, out: &mut Vec<Cause>) {
         let conditions = status.get("conditions");
         let is = |kind: &str| is_true(self.new, kind);
-        let turns = |kinds: [&str; 2]| kinds.into_iter().any(|kind| self.condition_changed(kind));
-        if condition_changed(["Complete", "Failed"]) && is("Complete") && is("Failed") {
+        let any_changed =
+            |kinds: [&str; 2]| kinds.into_iter().any(|kind| self.condition_changed(kind));
+        if any_changed(["Complete", "Failed"]) && is("Complete") && is("Failed") {
             wrong(&conditions, "cannot set Complete=True and Failed=true conditions", out);
         }
-        if condition_changed(["Complete", "FailureTarget"]) && is("Complete") && is("FailureTarget")
-        {
+        if any_changed(["Complete", "FailureTarget"]) && is("Complete") && is("FailureTarget") {
             wrong(&conditions, "cannot set Complete=True and FailureTarget=true conditions", out);
         }
     }

@@ -623,7 +623,7 @@ impl Strategy {
     /// Validates everything but the metadata.
     fn validate(&self, attributes: &Attributes<'_>, tree: &Value) -> Causes {
         let mut causes = Vec::new();
-        let judged = |tree| convert::for_validation(attributes.kind, tree);
+        let for_validation = |tree| convert::for_validation(attributes.kind, tree);
         let tree = for_validation(tree);
         let same =
             |live| tree.get("spec").is_some() && for_validation(live)["spec"] == tree["spec"];

@@ -12,7 +12,7 @@ use knarr_x509_core::x509::{Certificate, PublicKey, Signed};
 use serde_json::Value;
 
 use crate::part::Part;
-use crate::pod_certificate_request::bytes;
+use crate::pod_certificate_request::{MIN_SECONDS, bytes};
 use crate::status;
 
 const OUTCOMES: [&str; 3] = ["Issued", "Denied", "Failed"];

@@ -11,7 +11,7 @@ use knarr_apiserver_context_core::metadata::validate_labels_and_annotations;
 use knarr_apiserver_context_core::object::set;
 use serde_json::{Value, json};
 
-use crate::formats::count_or_percent;
+use crate::formats::{count_or_percent, percent};
 use crate::part::Part;
 use crate::persistent_volume::claim_spec;
 use crate::{pod, pod_spec};

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use knarr_apiserver_context_core::object::{strings, text};
 use serde_json::Value;
 
-use crate::{field, human, items, joined, number, pairs, since};
+use crate::{field, human, items, joined, names, number, pairs, since};
 
 /// The cell of a column whose function does not exist; a test checks for it.
 pub(crate) const UNKNOWN_FUNCTION: &str = "<no such function>";

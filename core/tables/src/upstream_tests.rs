@@ -2,6 +2,8 @@
 
 use knarr_api_core::Catalog;
 
+use super::*;
+
 fn table_of(kind: &Kind, objects: Vec<Value>) -> Value {
     table(kind, objects, TableOptions::new("meta.k8s.io/v1"), json!({}), Timestamp::UNIX_EPOCH)
 }

@@ -51,7 +51,6 @@ pub use authentication::AuthenticationConfig;
 pub use credentials::Credentials;
 pub use encryption::{EncryptionConfig, encryption_config_hash};
 pub use http::serve;
-pub use metrics::Metrics;
 pub use server::{Page, Server, ServerConfig, StartError};
 pub use signature::verify_signature;
 pub use token_keys::TokenKeys;

@@ -26,8 +26,7 @@ use rustls::ClientConfig;
 use tokio::sync::watch;
 use tracing::warn;
 
-use crate::audit::AuditCounts;
-use crate::audit::{Audit, AuditConfig};
+use crate::audit::{Audit, AuditConfig, AuditCounts};
 use crate::authentication::{Authentication, AuthenticationConfig};
 use crate::authorization::Authorization;
 use crate::credentials::{Credentials, PeerTls};

@@ -269,7 +269,7 @@ impl Services {
                 gzip::compress_page(gateway::page(page), Body::new).await
             }
             Some(page) if !self.pages_only || path != "/version" => gateway::page(page),
-            _ if self.pages_only || !self.server.config.gateway => gateway::nothing(),
+            _ if self.pages_only || !self.server.config.gateway => gateway::not_found(),
             // Boxed, because its size would otherwise add to every call's future.
             _ => Box::pin(gateway::answer(self, request)).await,
         }

@@ -191,7 +191,7 @@ impl EtcdServer {
         &self,
         caller: &Caller,
         command: Command,
-        judge: impl Fn(&Auth) -> Result<(), Status>,
+        authorize: impl Fn(&Auth) -> Result<(), Status>,
     ) -> Result<Answer, Status> {
         loop {
             let auth = self.auth();

@@ -515,14 +515,14 @@ fn restricted_volumes(pod: PodLike<'_>) -> Option<Violation> {
 fn run_as_non_root(pod: PodLike<'_>) -> Option<Violation> {
     let reason = "runAsNonRoot != true";
     let asked = |holder: &Value| holder["securityContext"]["runAsNonRoot"].as_bool();
-    let refusing = pod.which(|container| record_invocation(container) == Some(false));
-    if let Some(who) = setters(record_invocation(pod.spec) == Some(false), &refusing) {
+    let refusing = pod.which(|container| asked(container) == Some(false));
+    if let Some(who) = setters(asked(pod.spec) == Some(false), &refusing) {
         return violation(reason, format!("{who} must not set securityContext.runAsNonRoot=false"));
     }
-    if record_invocation(pod.spec) == Some(true) {
+    if asked(pod.spec) == Some(true) {
         return None;
     }
-    let who = setters(false, &pod.which(|container| record_invocation(container).is_none()))?;
+    let who = setters(false, &pod.which(|container| asked(container).is_none()))?;
     violation(reason, format!("pod or {who} must set securityContext.runAsNonRoot=true"))
 }
 

@@ -8,7 +8,7 @@ use core::time::Duration;
 
 use knarr_api_core::{Kind, Status};
 use knarr_apiserver_context_core::dynamic_admission::matching::FailurePolicy;
-use knarr_apiserver_context_core::dynamic_admission::webhooks::Webhook;
+use knarr_apiserver_context_core::dynamic_admission::webhooks::{Webhook, is_exempt};
 use knarr_apiserver_context_core::webhook::{WebhookRequest, post};
 use knarr_apiserver_context_core::{Attributes, Context, Exchange, metadata};
 use serde_json::Value;

@@ -26,7 +26,7 @@ use crate::exchange::Exchange;
 pub const BUDGET: u64 = 10_000_000;
 
 /// A policy's validations or mutations.
-pub(crate) trait Rules: Sized {
+pub trait Rules: Sized {
     /// Parses and compiles them from a `spec`.
     fn read(spec: &Value, environment: PolicyEnvironment) -> Option<Self>;
 }

@@ -70,7 +70,7 @@ fn default_timeout() -> u64 {
 }
 
 /// Whether a resource is exempt from webhooks. Otherwise a webhook could block its own removal.
-pub(crate) fn is_exempt(kind: &Kind) -> bool {
+pub fn is_exempt(kind: &Kind) -> bool {
     const EXEMPT: [&str; 6] = [
         "ValidatingWebhookConfiguration",
         "MutatingWebhookConfiguration",

@@ -440,7 +440,9 @@ impl Cluster {
             Ask::Commit(txn) => self.commit(txn),
             Ask::Seat(..) => Answer::Seat(Ok(())),
             Ask::Pause | Ask::Yield | Ask::QuotaTurn(_) => Answer::Paused,
-            Ask::Authorize(asked) => Answer::Authorized(asked.iter().map(judged).collect()),
+            Ask::Authorize(asked) => {
+                Answer::Authorized(asked.iter().map(webhook_verdict).collect())
+            }
             Ask::Past { range, at, limit, .. } => Answer::Past(self.look_back(&range, at, limit)),
             Ask::ResourceMetrics(_) => Answer::ResourceMetrics(self.metrics().into()),
             Ask::Webhooks(requests) => {

@@ -66,27 +66,15 @@ pub(super) const ROWS: &[Row] = &[
             "kubernetes.authorization.ResourceCheck.(string) kubernetes.authorization.Decision",
         ],
     ),
-    (
-        "errored",
-        ONE,
-        Run::Plain(|args| decision_field(args, |said| said.error.is_some().into())),
-        BOOL,
-    ),
-    ("allowed", ONE, Run::Plain(|args| decision_field(args, |said| said.allowed.into())), BOOL),
+    ("errored", ONE, Run::Plain(|args| decision_field(args, |it| it.error.is_some().into())), BOOL),
+    ("allowed", ONE, Run::Plain(|args| decision_field(args, |it| it.allowed.into())), BOOL),
     (
         "error",
         ONE,
-        Run::Plain(|args| {
-            decision_field(args, |said| said.error.clone().unwrap_or_default().into())
-        }),
+        Run::Plain(|args| decision_field(args, |it| it.error.clone().unwrap_or_default().into())),
         TEXT,
     ),
-    (
-        "reason",
-        ONE,
-        Run::Plain(|args| decision_field(args, |said| said.reason.as_str().into())),
-        TEXT,
-    ),
+    ("reason", ONE, Run::Plain(|args| decision_field(args, |it| it.reason.as_str().into())), TEXT),
 ];
 const BOOL: &[&str] = &["kubernetes.authorization.Decision.() bool"];
 const TEXT: &[&str] = &["kubernetes.authorization.Decision.() string"];

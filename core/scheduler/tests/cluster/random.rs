@@ -43,7 +43,7 @@ impl Generator {
     /// A Pod of one of a few templates, so that signatures repeat.
     pub fn pod(&mut self, number: u64) -> Value {
         let name = format!("p{number}");
-        let mut template = Self(self.0.below(24));
+        let mut template = Self::new(self.0.below(24));
         let mut requests = json!({});
         for (resource, amounts) in [
             ("cpu", ["0", "100m", "500m", "1"]),

@@ -305,7 +305,7 @@ impl Member {
         done: &mut Done,
     ) -> Result<(), StoreError> {
         if let Some(why) = stopped(&ready) {
-            return Err(engine.fail_waiters(why));
+            return Err(engine.fail_permanently(why));
         }
         ready.messages.into_iter().for_each(|message| self.send(now, engine, message));
         self.disk.add(ready.number, ready.hard_state, ready.pieces, ready.entries);
@@ -384,7 +384,8 @@ impl Member {
     ) -> Result<(), StoreError> {
         let Position { term, index } = snapshot.position;
         let loaded = load(engine.disk(), index, engine.config());
-        let mut state = loaded.map_err(|error| engine.fail_waiters(error.to_string()))?.keyspace;
+        let mut state =
+            loaded.map_err(|error| engine.fail_permanently(error.to_string()))?.keyspace;
         state.renew_all(now);
         engine.replace(state)?;
         self.applied = (term, index);
@@ -426,7 +427,7 @@ impl Member {
                     && !payload.is_empty()
                 {
                     let (command, waiting) = self.command(now, payload).ok_or_else(|| {
-                        engine.fail_waiters(format!(
+                        engine.fail_permanently(format!(
                             "entry {position} is of a newer version: start a newer knarr"
                         ))
                     })?;

@@ -281,7 +281,7 @@ impl Simulation {
     fn vote(&mut self, id: u64) {
         let Node { process, votes, clock, disk, .. } = self.node(id);
         let Some(Process::Witness(store, frames)) = process else { return };
-        let Ok(answers) = store.hear(clock.now(), std::mem::take(frames)) else {
+        let Ok(answers) = store.handle_input(clock.now(), std::mem::take(frames)) else {
             assert!(!disk.healthy(), "witness {id} has stopped");
             return self.crash(id);
         };
