@@ -23,6 +23,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
+use crate::base::address::host_name;
 use crate::base::fatal::Fatal;
 use crate::base::kubeconfig::{self, KubeconfigOwner};
 use crate::base::output::print_line;
@@ -195,7 +196,7 @@ impl ControlPlane {
         let (restored, mut shutdown) = (self.restored.clone(), shutdown.clone());
         self.tasks.spawn(async move {
             tokio::select! {
-                () = knarr_manifests::run(dir, client, crate::base::address::host_name, restored) => {}
+                () = knarr_manifests::run(dir, client, host_name, restored) => {}
                 _ = shutdown.wait_for(|shutdown| *shutdown) => {}
             }
         });

@@ -1,8 +1,8 @@
 //! `knarr check network`: verifies the Kubernetes network model with Pods on every node.
 //!
 //! Server Pods report each client's source address, client Pods connect to every target and log the
-//! responses, and [`Findings::verdicts`] evaluates the logs. Everything runs in a temporary namespace, which
-//! is deleted however the check ends.
+//! responses, and [`Findings::verdicts`] evaluates the logs. Everything runs in a temporary
+//! namespace, which [`Check::clean_up`] deletes.
 
 use std::collections::BTreeMap;
 use std::fmt;

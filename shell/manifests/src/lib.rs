@@ -331,7 +331,8 @@ mod tests {
                 }
                 Method::Delete => objects.remove(path).unwrap(),
                 _ if path == "/api/v1" => {
-                    json!({"resources": [{"kind": "Secret", "name": "secrets", "namespaced": true}]})
+                    let secrets = json!({"kind": "Secret", "name": "secrets", "namespaced": true});
+                    json!({"resources": [secrets]})
                 }
                 _ if path.ends_with("/configmaps") => {
                     let maps = objects.values().filter(|it| it["kind"] == "ConfigMap");
@@ -359,10 +360,10 @@ mod tests {
         };
         let secret = |name| format!("apiVersion: v1\nkind: Secret\nmetadata: {{name: {name}}}\n");
         assert_eq!(
-            secrets_after("a.yaml", &[secret("x"), secret("y")].join("---\n"), true).await,
+            secrets_after("a.yaml", &[secret("a"), secret("b")].join("---\n"), true).await,
             2
         );
-        assert_eq!(secrets_after("a.yaml", &secret("x"), false).await, 2);
+        assert_eq!(secrets_after("a.yaml", &secret("a"), false).await, 2);
         assert_eq!(secrets_after("b.yaml", "[", true).await, 2);
         assert_eq!(secrets_after("b.yaml.skip", "", true).await, 1);
     }
