@@ -325,6 +325,8 @@ mod tests {
                 Method::Patch => {
                     let mut object: Value = serde_json::from_slice(&request.body).unwrap();
                     object["metadata"]["uid"] = "1".into();
+                    object["metadata"]["managedFields"] =
+                        json!([{"manager": FIELD_MANAGER, "operation": "Apply"}]);
                     object["metadata"]["namespace"] = path.split('/').nth(4).into();
                     objects.insert(path.to_owned(), object.clone());
                     object
