@@ -325,13 +325,16 @@ mod tests {
                 Method::Patch => {
                     let mut object: Value = serde_json::from_slice(&request.body).unwrap();
                     object["metadata"]["uid"] = "1".into();
+                    object["metadata"]["managedFields"] =
+                        json!([{"manager": FIELD_MANAGER, "operation": "Apply"}]);
                     object["metadata"]["namespace"] = path.split('/').nth(4).into();
                     objects.insert(path.to_owned(), object.clone());
                     object
                 }
                 Method::Delete => objects.remove(path).unwrap(),
                 _ if path == "/api/v1" => {
-                    json!({"resources": [{"kind": "Secret", "name": "secrets", "namespaced": true}]})
+                    let secrets = json!({"kind": "Secret", "name": "secrets", "namespaced": true});
+                    json!({"resources": [secrets]})
                 }
                 _ if path.ends_with("/configmaps") => {
                     let maps = objects.values().filter(|it| it["kind"] == "ConfigMap");
@@ -359,10 +362,10 @@ mod tests {
         };
         let secret = |name| format!("apiVersion: v1\nkind: Secret\nmetadata: {{name: {name}}}\n");
         assert_eq!(
-            secrets_after("a.yaml", &[secret("x"), secret("y")].join("---\n"), true).await,
+            secrets_after("a.yaml", &[secret("a"), secret("b")].join("---\n"), true).await,
             2
         );
-        assert_eq!(secrets_after("a.yaml", &secret("x"), false).await, 2);
+        assert_eq!(secrets_after("a.yaml", &secret("a"), false).await, 2);
         assert_eq!(secrets_after("b.yaml", "[", true).await, 2);
         assert_eq!(secrets_after("b.yaml.skip", "", true).await, 1);
     }
