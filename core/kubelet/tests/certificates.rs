@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 
 fn files(source: &Value, sources: &Sources) -> Result<Vec<File>, String> {
     let volume = json!({"name": "v", "projected": {"sources": [{}, source]}});
-    let pod = json!({"spec": {"containers": [{"name": "c"}], "volumes": [volume],
+    let container = json!({"name": "c", "volumeMounts": [{"name": "v", "mountPath": "/v"}]});
+    let pod = json!({"spec": {"containers": [container], "volumes": [volume],
         "securityContext": {"runAsUser": 7}}});
     let pod = serde_json::from_value(pod).unwrap();
     match contents(&pod, sources, &DownwardContext::default())?.remove(0).1 {

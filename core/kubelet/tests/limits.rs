@@ -7,6 +7,8 @@ use knarr_kubelet_core::volumes::contents;
 use knarr_typed_core::Pod;
 use serde_json::{Value, json};
 
+use crate::volume_use::with_mounts;
+
 const KIB: usize = 1024;
 
 /// A ConfigMap `big` with 100 KiB under the key `k`.
@@ -16,7 +18,7 @@ fn sources() -> Sources {
 }
 
 fn pod(spec: &Value) -> Pod {
-    serde_json::from_value(json!({"spec": spec})).unwrap()
+    serde_json::from_value(json!({"spec": with_mounts(spec.clone())})).unwrap()
 }
 
 /// The error for the first of `copies` equal containers.

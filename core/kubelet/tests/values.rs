@@ -14,7 +14,10 @@ use knarr_oci_core::cri;
 use knarr_typed_core::{Container, Pod};
 use serde_json::{Value, json};
 
+use crate::volume_use::with_mounts;
+
 fn pod(spec: Value, quality: &str) -> Pod {
+    let spec = with_mounts(spec);
     let metadata = json!({"name": "p", "namespace": "d", "uid": "u",
         "labels": {"app": "a\"b", "tier": "x"}});
     let pod = json!({"metadata": metadata, "spec": spec, "status": {"qosClass": quality}});

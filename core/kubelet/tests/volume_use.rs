@@ -12,6 +12,19 @@ fn pod(spec: Value) -> Pod {
     serde_json::from_value(json!({"metadata": {"name": "p"}, "spec": spec})).unwrap()
 }
 
+/// Mounts all volumes in the first container, unless it has mounts.
+pub fn with_mounts(mut spec: Value) -> Value {
+    let volumes = spec["volumes"].as_array().into_iter().flatten().map(|volume| &volume["name"]);
+    let mounts: Vec<_> = volumes.map(|name| json!({"name": name, "mountPath": name})).collect();
+    if !mounts.is_empty() && spec["containers"][0]["volumeMounts"].is_null() {
+        if spec["containers"][0].is_null() {
+            spec["containers"] = json!([{"name": "c"}]);
+        }
+        spec["containers"][0]["volumeMounts"] = mounts.into();
+    }
+    spec
+}
+
 fn mounting(volume: &str) -> Value {
     json!([{"name": volume, "volumeMounts": [{"name": volume, "mountPath": "/v"}]}])
 }

@@ -305,6 +305,11 @@ impl World {
     }
 }
 
+fn mounts(volumes: &Value) -> Value {
+    let names = volumes.as_array().unwrap().iter().map(|volume| volume["name"].as_str().unwrap());
+    names.map(|name| json!({"name": name, "mountPath": format!("/{name}")})).collect()
+}
+
 /// Runs a Pod's lifecycle with the agent dying at one point. Returns the number of points.
 async fn live_through(death: Option<usize>) -> usize {
     let mut world = World::new().await;
@@ -315,7 +320,7 @@ async fn live_through(death: Option<usize>) -> usize {
             {"path": "name", "fieldRef": {"fieldPath": "metadata.name"}}]}}]);
     let pod = json!({"metadata": {"name": "p"}, "spec": {"nodeName": "node", "volumes": volumes,
         "automountServiceAccountToken": false, "terminationGracePeriodSeconds": 1,
-        "containers": [{"name": "c", "image": "registry/i:1"}]}});
+        "containers": [{"name": "c", "image": "registry/i:1", "volumeMounts": mounts(&volumes)}]}});
     world.client.create(PODS, "default", &pod).await.unwrap();
     world.outlive(|pod| pod.is_some_and(|pod| pod["status"]["phase"] == "Running")).await;
     std::fs::write(folder.join("note"), "kept").unwrap();
@@ -496,7 +501,7 @@ async fn volumes_in_use_is_corrected_after_a_stale_status_write() {
     let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
     let pod = json!({"metadata": {"name": "p"}, "spec": {"nodeName": "node", "volumes": volumes,
         "automountServiceAccountToken": false, "terminationGracePeriodSeconds": 1,
-        "containers": [{"name": "c", "image": "registry/i:1"}]}});
+        "containers": [{"name": "c", "image": "registry/i:1", "volumeMounts": mounts(&volumes)}]}});
     world.client.create(PODS, "default", &pod).await.unwrap();
     let in_use = async |wanted: &[&str]| {
         let is_told = |status: &Value| {

@@ -7,6 +7,7 @@ pub(crate) mod resources;
 pub mod static_pods;
 
 use alloc::borrow::{Cow, ToOwned};
+use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 

@@ -301,7 +301,7 @@ async fn pod_fails_if_its_attachment_exceeds_a_mutable_volume_limit() {
         (ObjectKey::new("", name), json!({"status": {"attachError": {"errorCode": 8}}}));
     world.client.patch(attachments, &key, "status", PatchType::Merge, &full).await.unwrap();
     let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
-    world.create_spec(json!({"volumes": volumes}), json!({})).await;
+    world.create_spec(json!({"volumes": volumes}), json!({"volumeMounts": mounts(&volumes)})).await;
     let pod = world.wait_for_phase("p", "Failed").await;
     assert_eq!(pod["status"]["reason"], "VolumeAttachmentLimitExceeded");
     world.node_says(|status| status["volumesInUse"][0].is_null().then_some(())).await;
