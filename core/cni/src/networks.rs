@@ -70,7 +70,7 @@ pub fn attachments(annotation: &str, namespace: &str) -> Result<Vec<NetworkAttac
         if one.interface.is_empty() {
             one.interface = format!("net{}", at + 1);
         }
-        look(one, namespace)?;
+        validate(one, namespace)?;
         if !taken.insert(one.interface.clone()) {
             return refuse(format!("duplicate interface name {}", one.interface));
         }
@@ -78,8 +78,8 @@ pub fn attachments(annotation: &str, namespace: &str) -> Result<Vec<NetworkAttac
     Ok(all)
 }
 
-/// Looks whether a Pod of a namespace can have this.
-fn look(one: &NetworkAttachment, of: &str) -> Result<(), Refused> {
+/// Checks that a Pod in a namespace may use this attachment.
+fn validate(one: &NetworkAttachment, of: &str) -> Result<(), Refused> {
     let NetworkAttachment { name, namespace, interface, .. } = one;
     // They become parts of a path.
     if [name, namespace].iter().any(|name| knarr_api_core::names::dns1123_subdomain(name).is_err())

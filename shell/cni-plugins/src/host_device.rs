@@ -102,10 +102,10 @@ fn add(call: &Call) -> Result<Success, Failure> {
 }
 
 fn del(call: &Call) -> Result<(), Failure> {
-    ipam::release_with_link(call, || give_back(call))
+    ipam::release_with_link(call, || return_to_host(call))
 }
 
-fn give_back(call: &Call) -> Result<(), Failure> {
+fn return_to_host(call: &Call) -> Result<(), Failure> {
     if let Some(mut space) = Netns::open_existing(&call.netns)?
         && let Some(dev) = space.find(&call.interface)?
         && !dev.alias.is_empty()

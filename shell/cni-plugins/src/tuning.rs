@@ -52,7 +52,8 @@ fn add(call: &Call) -> Result<Success, Failure> {
     }
     let dev = space.link(&call.interface)?;
     let path = backup(call, &tuning);
-    let before = serde_json::to_vec(&was(&dev, &tuning.wanted)).expect("keys are strings");
+    let before =
+        serde_json::to_vec(&current_settings(&dev, &tuning.wanted)).expect("keys are strings");
     let write = || {
         fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
         fs::write(&path, before)
@@ -67,7 +68,7 @@ fn add(call: &Call) -> Result<Success, Failure> {
 }
 
 /// The link's current values of the settings that are to be changed.
-fn was(dev: &Link, wanted: &Wanted) -> Wanted {
+fn current_settings(dev: &Link, wanted: &Wanted) -> Wanted {
     Wanted {
         mac: wanted.mac.as_ref().map(|_| dev.mac_text()),
         promisc: wanted.promisc.map(|_| dev.flags & link::PROMISC != 0),
@@ -122,7 +123,7 @@ fn check(call: &Call) -> Result<(), Failure> {
         }
     }
     let dev = space.link(&call.interface)?;
-    let now = was(&dev, &tuning.wanted);
+    let now = current_settings(&dev, &tuning.wanted);
     let mac = tuning.wanted.mac.as_ref().map(|mac| mac.to_lowercase());
     match now == (Wanted { mac, ..tuning.wanted.clone() }) {
         true => Ok(()),

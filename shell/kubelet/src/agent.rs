@@ -46,7 +46,7 @@ use crate::health::Health;
 use crate::image_archives::{self, Archives};
 use crate::instrumented_runtime::instrumented;
 use crate::join::is_name_taken;
-use crate::pod_workers::{Look, PodWorkers, PodsRequest, follow_events};
+use crate::pod_workers::{PodWorkers, PodsRequest, Resync, follow_events};
 use crate::pull_records::PullRecords;
 use crate::secret_configmap_manager::ObjectCache;
 use crate::serve::Server;
@@ -445,14 +445,14 @@ pub async fn run(
         answer = start(&node, &mut tasks) => answer?,
         _ = drain.wait_for(|drain| *drain) => return Ok(()),
     }
-    let (look, looks) = mpsc::channel(MAX_ITEMS);
+    let (look, resyncs) = mpsc::channel(MAX_ITEMS);
     serve_containers(&mut tasks, &node, &look);
     let items = watch_pods(&mut tasks, &node);
     let (send, requests) = mpsc::channel(1);
     Server::new(node.clone(), send.clone()).spawn(&mut tasks, listeners, &drain);
     serve_pods(&mut tasks, &node, &send, stop_pods);
     tokio::select! {
-        () = PodWorkers::new(node).run(items, looks, requests) => {}
+        () = PodWorkers::new(node).run(items, resyncs, requests) => {}
         _ = drain.wait_for(|drain| *drain) => {}
     }
     Ok(())
@@ -547,7 +547,7 @@ fn serve_pods(
 }
 
 /// Starts the tasks that need only the node.
-fn serve_containers(tasks: &mut JoinSet<()>, node: &Arc<Node>, look: &mpsc::Sender<Look>) {
+fn serve_containers(tasks: &mut JoinSet<()>, node: &Arc<Node>, look: &mpsc::Sender<Resync>) {
     let folder = node.config.static_pod_path.clone();
     folder.map(|folder| tasks.spawn(static_pods::run(node.clone(), folder)));
     tasks.spawn(node.once_registered(node_status::heartbeat(node.clone())));

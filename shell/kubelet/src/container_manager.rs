@@ -48,7 +48,7 @@ impl<M> Checkpointed<M> {
         lock(&self.manager)
     }
 
-    async fn write_down<C>(&self, checkpoint: impl FnOnce(&M) -> C) -> io::Result<()>
+    async fn write_checkpoint<C>(&self, checkpoint: impl FnOnce(&M) -> C) -> io::Result<()>
     where
         C: Serialize + Send + 'static,
     {
@@ -112,10 +112,10 @@ pub(crate) struct ContainerManager {
 }
 
 impl ContainerManager {
-    /// With what an agent before this one, or a kubelet, has written down.
+    /// Restores the managers from the checkpoints of an earlier agent or upstream's kubelet.
     ///
     /// # Errors
-    /// The machine or a file does not go with the configuration; for people.
+    /// The machine or a checkpoint contradicts the configuration.
     pub(crate) fn open(config: &NodeConfig, capacity: &ResourceList) -> Result<Self, String> {
         let nodes = machine::numa_nodes(Path::new("/sys/devices/system/node"));
         let nodes = nodes.map_err(|error| format!("failed to read the NUMA topology: {error}"))?;
@@ -159,7 +159,7 @@ fn open_memory(
 }
 
 impl Node {
-    /// Gives a Pod what its containers are to have for themselves.
+    /// Allocates a Pod's exclusive CPUs, memory and devices.
     ///
     /// # Errors
     /// It does not fit; upstream's reason and words.
@@ -176,7 +176,7 @@ impl Node {
             }
         }
         let changed = self.owned(pod.metadata.uid.as_deref().unwrap_or_default());
-        self.write_down(changed).await.map_err(|error| unexpected(&error))
+        self.write_checkpoint(changed).await.map_err(|error| unexpected(&error))
     }
 
     fn owned(&self, uid: &str) -> Changed {
@@ -203,22 +203,22 @@ impl Node {
             memory: self.containers.memory.manager().retain(is_gone),
         };
         self.containers.freed.notify_one();
-        if let Err(error) = self.write_down(freed).await {
+        if let Err(error) = self.write_checkpoint(freed).await {
             warn!(%error, "failed to checkpoint freed resources");
         }
     }
 
-    async fn write_down(&self, changed: Changed) -> io::Result<()> {
+    async fn write_checkpoint(&self, changed: Changed) -> io::Result<()> {
         let own = &self.containers;
         if changed.devices {
-            self.devices.write_down().await?;
+            self.devices.write_checkpoint().await?;
         }
         if changed.cpus {
             own.cpus_changed.notify_one();
-            own.cpus.write_down(CpuManager::checkpoint).await?;
+            own.cpus.write_checkpoint(CpuManager::checkpoint).await?;
         }
         if changed.memory {
-            own.memory.write_down(MemoryManager::checkpoint).await?;
+            own.memory.write_checkpoint(MemoryManager::checkpoint).await?;
         }
         Ok(())
     }

@@ -20,7 +20,7 @@ use tokio::sync::{Mutex as AsyncMutex, mpsc, watch};
 use tracing::warn;
 
 use crate::agent::{Node, NodeConfig, blocking};
-use crate::pod_workers::Look;
+use crate::pod_workers::Resync;
 use crate::{files, machine, now};
 
 /// The length of the queue of plugin updates.
@@ -87,7 +87,7 @@ impl Devices {
         lock(&self.manager)
     }
 
-    pub(crate) async fn write_down(&self) -> io::Result<()> {
+    pub(crate) async fn write_checkpoint(&self) -> io::Result<()> {
         let _writing = self.writing.lock().await;
         let bytes = serde_json::to_vec(&self.manager().checkpoint())?;
         let file = self.file.clone();
@@ -105,7 +105,7 @@ impl Devices {
             }
         }
         match is_changed {
-            true => self.write_down().await.map_err(PluginError::node),
+            true => self.write_checkpoint().await.map_err(PluginError::node),
             false => Ok(()),
         }
     }
@@ -156,7 +156,7 @@ impl Devices {
 }
 
 /// Serves plugin registration, and follows the plugins' devices.
-pub(crate) async fn serve(node: Arc<Node>, looks: mpsc::Sender<Look>) {
+pub(crate) async fn serve(node: Arc<Node>, resyncs: mpsc::Sender<Resync>) {
     let (send, mut updates) = mpsc::channel(MAX_UPDATES);
     let folder = node.config.pods_dir.join("device-plugins");
     let registration = async {
@@ -174,7 +174,7 @@ pub(crate) async fn serve(node: Arc<Node>, looks: mpsc::Sender<Look>) {
                     let affected = node.devices.manager().update(&resource, devices);
                     for uid in affected {
                         // The receiver is gone at shutdown.
-                        looks.send(Look::Pod(uid)).await.ok();
+                        resyncs.send(Resync::Pod(uid)).await.ok();
                     }
                 }
                 Ok(Some(DeviceUpdate::Gone(resource))) => {

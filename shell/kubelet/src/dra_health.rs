@@ -14,13 +14,13 @@ use tonic::Code;
 use tracing::debug;
 
 use crate::agent::Node;
-use crate::pod_workers::Look;
+use crate::pod_workers::Resync;
 
 /// The delay before reopening a driver's health stream.
 const RETRY: Duration = Duration::from_secs(5);
 
 /// Follows the health streams of all drivers.
-pub(crate) async fn follow(node: Arc<Node>, looks: mpsc::Sender<Look>) {
+pub(crate) async fn follow(node: Arc<Node>, resyncs: mpsc::Sender<Resync>) {
     let mut drivers = node.dra.drivers.subscribe();
     let mut followed: BTreeMap<String, JoinSet<()>> = BTreeMap::new();
     loop {
@@ -29,7 +29,7 @@ pub(crate) async fn follow(node: Arc<Node>, looks: mpsc::Sender<Look>) {
         for (name, driver) in here {
             let task = || {
                 let mut task = JoinSet::new();
-                task.spawn(follow_one(node.clone(), looks.clone(), name.clone(), driver));
+                task.spawn(follow_one(node.clone(), resyncs.clone(), name.clone(), driver));
                 task
             };
             followed.entry(name.clone()).or_insert_with(task);
@@ -54,7 +54,7 @@ fn health(own: WireHealth) -> ((String, String), DeviceHealth) {
 
 async fn follow_one(
     node: Arc<Node>,
-    looks: mpsc::Sender<Look>,
+    resyncs: mpsc::Sender<Resync>,
     name: String,
     mut driver: DraDriver,
 ) {
@@ -64,7 +64,7 @@ async fn follow_one(
                 while let Ok(Some(told)) = stream.message().await {
                     let devices = told.devices.into_iter().map(health);
                     let changed = node.dra.health().update(&name, devices, node.dra.now());
-                    look(&node, &looks, &name, &changed).await;
+                    wake_users(&node, &resyncs, &name, &changed).await;
                 }
             }
             // The driver does not report health.
@@ -72,20 +72,20 @@ async fn follow_one(
             Err(error) => debug!(driver = name, %error, "failed to watch device health"),
         }
         let changed = node.dra.health().clear(&name);
-        look(&node, &looks, &name, &changed).await;
+        wake_users(&node, &resyncs, &name, &changed).await;
         tokio::time::sleep(RETRY).await;
     }
 }
 
 /// Wakes the workers of the Pods that use any of these devices.
-async fn look(
+async fn wake_users(
     node: &Node,
-    looks: &mpsc::Sender<Look>,
+    resyncs: &mpsc::Sender<Resync>,
     driver: &str,
     changed: &BTreeSet<(String, String)>,
 ) {
     for uid in node.dra.users(driver, changed) {
         // The receiver is gone at shutdown.
-        looks.send(Look::Pod(uid)).await.ok();
+        resyncs.send(Resync::Pod(uid)).await.ok();
     }
 }

@@ -37,8 +37,8 @@ fn failed(name: &str) -> impl Fn(String) -> String {
     move |why| format!("MountVolume.SetUp failed for volume {name:?} : {why}")
 }
 
-/// Makes a Pod's folders and volumes, for a group if one is named; the host path of each volume by
-/// name. Safe to repeat.
+/// Creates a Pod's directories and volumes, owned by `group` if given, and returns their host
+/// paths by name. Idempotent.
 ///
 /// # Errors
 /// One message for each volume that failed.
@@ -62,7 +62,7 @@ pub(crate) fn prepare_pod(
     if errors.is_empty() { Ok(made) } else { Err(errors) }
 }
 
-/// Writes anew what changed of a Pod's volumes; the names of those volumes.
+/// Rewrites the volumes whose content changed, and returns their names.
 ///
 /// # Errors
 /// The text says which volume and why.
@@ -97,7 +97,8 @@ fn volume(own: Option<&Path>, content: &Content, group: Option<u32>) -> Result<P
         Content::Local { path, limit, is_unused, change } => {
             let path = PathBuf::from(path);
             let made = local(&path, *limit, *is_unused);
-            let given = made.and_then(|()| group.map_or(Ok(()), |own| give(&path, own, *change)));
+            let given =
+                made.and_then(|()| group.map_or(Ok(()), |own| apply_fs_group(&path, own, *change)));
             let bind = |target| volume_dirs::bind_local(&path, target);
             let bound = given.and_then(|()| target.filter(|_| path.is_dir()).map_or(Ok(()), bind));
             return bound.map(|()| path).map_err(|error| error.to_string());
@@ -109,7 +110,7 @@ fn volume(own: Option<&Path>, content: &Content, group: Option<u32>) -> Result<P
             let own = own?;
             let memory =
                 if let Medium::Memory(size) = medium { in_memory(own, *size) } else { Ok(()) };
-            memory.and_then(|()| written(own, files, folders, group))
+            memory.and_then(|()| write_files(own, files, folders, group))
         }
     };
     made.map_err(|error| error.to_string())?;
@@ -210,7 +211,12 @@ fn is_mount(path: &Path) -> io::Result<bool> {
     Ok(fs::metadata(path)?.dev() != fs::metadata(above)?.dev())
 }
 
-fn written(own: &Path, files: &[File], folders: &[String], group: Option<u32>) -> io::Result<()> {
+fn write_files(
+    own: &Path,
+    files: &[File],
+    folders: &[String],
+    group: Option<u32>,
+) -> io::Result<()> {
     if !own.try_exists()? {
         // The mode of an emptyDir, as upstream. Containers mount it read-only.
         empty(own, None, None)?;
@@ -222,15 +228,15 @@ fn written(own: &Path, files: &[File], folders: &[String], group: Option<u32>) -
 }
 
 /// Applies the Pod's `fsGroup` to a persistent volume.
-pub(crate) fn give(path: &Path, group: u32, change: GroupChange) -> io::Result<()> {
-    match change == GroupChange::OnRootMismatch && is_given(path, group)? {
+pub(crate) fn apply_fs_group(path: &Path, group: u32, change: GroupChange) -> io::Result<()> {
+    match change == GroupChange::OnRootMismatch && has_fs_group(path, group)? {
         true => Ok(()),
         false => give_all(path, group, 0o660),
     }
 }
 
 /// Whether a directory already has the group and mode that [`give_all`] sets.
-fn is_given(path: &Path, group: u32) -> io::Result<bool> {
+fn has_fs_group(path: &Path, group: u32) -> io::Result<bool> {
     let found = fs::metadata(path)?;
     Ok(found.gid() == group && found.mode() & 0o2770 == 0o2770)
 }
@@ -260,10 +266,10 @@ fn host_path(path: &Path, kind: &str) -> Result<(), String> {
     }
 }
 
-/// Makes the parts of volumes that a container mounts, as far as they are missing.
+/// Creates the missing subPath directories of a container's mounts.
 ///
 /// # Errors
-/// Such a part cannot be had; the text tells nothing of the node.
+/// One cannot be created or opened. The message reveals nothing about the node.
 pub(crate) fn prepare_sub_paths(container: &Container, mounts: &[Mount]) -> Result<(), String> {
     let of_volumes = mounts.iter().filter(|mount| mount.image.is_none());
     for mount in of_volumes.filter(|mount| !mount.sub_path.is_empty()) {
@@ -432,11 +438,11 @@ mod tests {
     fn fs_group_ownership_check_requires_write_permission() {
         let dir = tempfile::tempdir().expect("a folder");
         let own = fs::metadata(dir.path()).expect("there").gid();
-        assert!(!is_given(dir.path(), own).expect("there"));
+        assert!(!has_fs_group(dir.path(), own).expect("there"));
         give_all(dir.path(), own, 0o440).expect("given");
-        assert!(!is_given(dir.path(), own).expect("there"), "it cannot be written to");
+        assert!(!has_fs_group(dir.path(), own).expect("there"), "it cannot be written to");
         give_all(dir.path(), own, 0o660).expect("given");
-        assert!(is_given(dir.path(), own).expect("there"));
+        assert!(has_fs_group(dir.path(), own).expect("there"));
     }
 
     #[test]
@@ -546,7 +552,7 @@ mod tests {
         for (group, mode) in [(None, 0o777), (Some(123), 0o2777)] {
             let dir = tempfile::tempdir().unwrap();
             let own = dir.path().join("volume");
-            written(&own, &files, &[], group).unwrap();
+            write_files(&own, &files, &[], group).unwrap();
             assert_eq!(fs::metadata(&own).unwrap().mode() & 0o7777, mode);
             let groups =
                 ["a", "..data"].map(|link| own.join(link).symlink_metadata().unwrap().gid());

@@ -16,7 +16,7 @@ use crate::{node_status, now};
 pub(crate) async fn collect(node: Arc<Node>) {
     let mut failed_before = false;
     loop {
-        let outcome = round(&node).await;
+        let outcome = collect_garbage(&node).await;
         if let Err(error) = &outcome {
             warn!(error, "image garbage collection failed");
             // Record an Event only for a repeated failure.
@@ -46,7 +46,7 @@ async fn remove(node: &Node, ids: &[String], reason: &str) -> Result<(), String>
     Ok(())
 }
 
-async fn round(node: &Node) -> Result<(), String> {
+async fn collect_garbage(node: &Node) -> Result<(), String> {
     let mut history = node.image_history.lock().await;
     let mut images = images(node).await.map_err(|error| error.to_string())?;
     history.note(&images, now());

@@ -25,13 +25,13 @@ const PERIOD: Duration = Duration::from_secs(10);
 pub(crate) async fn run(node: Arc<Node>) {
     loop {
         tokio::time::sleep(PERIOD).await;
-        if let Err(error) = round(&node).await {
+        if let Err(error) = rotate_all(&node).await {
             warn!(%error, "failed to rotate container logs");
         }
     }
 }
 
-async fn round(node: &Node) -> Result<(), CriError> {
+async fn rotate_all(node: &Node) -> Result<(), CriError> {
     let policy = node.config.log_rotation;
     for container in node.runtime.list_containers(&ContainerFilter::default()).await? {
         if container.state != ContainerState::Running || policy.max_size < 0 {
@@ -49,7 +49,9 @@ async fn round(node: &Node) -> Result<(), CriError> {
 
 async fn rotate(node: &Node, policy: Policy, id: &str, log: &str) -> io::Result<()> {
     let path = log.to_owned();
-    let Some(rotated) = blocking(move || set_aside(policy, &path)).await? else { return Ok(()) };
+    let Some(rotated) = blocking(move || rename_if_full(policy, &path)).await? else {
+        return Ok(());
+    };
     node.runtime.reopen_container_log(id).await.or_else(|error| {
         // The container still writes to it: rename it back, and retry next time.
         fs::rename(&rotated, log)?;
@@ -58,7 +60,7 @@ async fn rotate(node: &Node, policy: Policy, id: &str, log: &str) -> io::Result<
 }
 
 /// Renames a log that is too large and deletes old rotations. Returns its new name.
-fn set_aside(policy: Policy, log: &str) -> io::Result<Option<String>> {
+fn rename_if_full(policy: Policy, log: &str) -> io::Result<Option<String>> {
     let size = fs::metadata(log).map_or(0, |log| log.len());
     if i64::try_from(size).unwrap_or(i64::MAX) < policy.max_size {
         return Ok(None);
@@ -116,9 +118,9 @@ mod tests {
             fs::write(dir.path().join(name), "ten bytes\n").expect("a file");
         }
         let log = log.to_str().expect("UTF-8");
-        let set_aside = |max_size| set_aside(Policy { max_size, max_files: 3 }, log);
-        assert_eq!(set_aside(11).expect("it is small"), None);
-        let rotated = set_aside(10).expect("it is renamed").expect("it has grown");
+        let rename_if_full = |max_size| rename_if_full(Policy { max_size, max_files: 3 }, log);
+        assert_eq!(rename_if_full(11).expect("it is small"), None);
+        let rotated = rename_if_full(10).expect("it is renamed").expect("it has grown");
         let mut left = former(log, dir.path()).expect("a list");
         left.sort();
         let rotated = Path::new(&rotated).file_name().and_then(|name| name.to_str());

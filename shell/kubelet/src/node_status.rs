@@ -84,7 +84,7 @@ fn conditions(node: &Node, trouble: Option<&str>) -> Value {
 }
 
 /// Why the node is not ready, in upstream's wording.
-fn trouble(node: &Node, runtime: &Result<StatusResponse, CriError>) -> Option<String> {
+fn not_ready_reason(node: &Node, runtime: &Result<StatusResponse, CriError>) -> Option<String> {
     let conditions = match runtime {
         Ok(StatusResponse { conditions, .. }) => conditions,
         Err(error) => return Some(format!("container runtime is down: {error}")),
@@ -229,7 +229,7 @@ async fn update_node_status(node: &Arc<Node>) -> Result<Value, ClientError> {
     if let Ok(runtime) = &runtime {
         *knarr_sync::lock(&node.runtime_features) = runtime.features;
     }
-    let mut status = status(node, trouble(node, &runtime).as_deref());
+    let mut status = status(node, not_ready_reason(node, &runtime).as_deref());
     for (name, value) in runtime.iter().flat_map(features) {
         status[name] = value;
     }
@@ -361,7 +361,7 @@ async fn report_status(node: &Arc<Node>, is_cached_not_ready: &AtomicBool) {
         // After a late renewal the watch may be stale too.
         let must_recheck =
             is_cached_not_ready.load(Ordering::Relaxed) || previous.elapsed() > LATE_RENEWAL;
-        let trouble = trouble(node, &node.runtime.status().await);
+        let trouble = not_ready_reason(node, &node.runtime.status().await);
         if trouble != told
             || beat % REPORT_EVERY == 0
             || must_recheck && fetch_is_not_ready(node).await
@@ -375,7 +375,7 @@ async fn report_status(node: &Arc<Node>, is_cached_not_ready: &AtomicBool) {
         loop {
             tokio::select! {
                 () = &mut next => break,
-                () = news(&mut images) => try_update_node_status(node).await,
+                () = next_inotify_event(&mut images) => try_update_node_status(node).await,
                 Ok(()) = pressure.changed() => try_update_node_status(node).await,
                 Ok(()) = shuts_down.changed() => try_update_node_status(node).await,
                 Ok(()) = devices.changed() => try_update_node_status(node).await,
@@ -391,7 +391,7 @@ async fn watch_images(node: &Node) -> io::Result<pipe::Receiver> {
 }
 
 /// Waits for an inotify event.
-async fn news(folder: &mut io::Result<pipe::Receiver>) {
+async fn next_inotify_event(folder: &mut io::Result<pipe::Receiver>) {
     let mut events = [0; 4096];
     let read = match folder {
         Ok(receiver) => receiver.read(&mut events).await.is_ok(),

@@ -28,11 +28,13 @@ impl PodStatus {
             ..PodSandboxFilter::default()
         };
         for sandbox in runtime.list_pod_sandbox(&filter).await? {
-            status.sandboxes.extend(there(runtime.pod_sandbox_status(&sandbox.id).await)?);
+            status.sandboxes.extend(unless_removed(runtime.pod_sandbox_status(&sandbox.id).await)?);
         }
         let filter = ContainerFilter { label_selector, ..ContainerFilter::default() };
         for container in runtime.list_containers(&filter).await? {
-            status.containers.extend(there(runtime.container_status(&container.id).await)?);
+            status
+                .containers
+                .extend(unless_removed(runtime.container_status(&container.id).await)?);
             status.sandbox_of.insert(container.id, container.pod_sandbox_id);
         }
         Ok(status)
@@ -53,7 +55,7 @@ pub(crate) fn addresses(sandbox: &PodSandboxStatus) -> Vec<String> {
 }
 
 /// `None` for an object that was removed since it was listed.
-fn there<T>(status: Result<T, CriError>) -> Result<Option<T>, CriError> {
+fn unless_removed<T>(status: Result<T, CriError>) -> Result<Option<T>, CriError> {
     match status {
         Err(error) if error.code == Code::NotFound => Ok(None),
         other => other.map(Some),

@@ -47,7 +47,7 @@ const ORPHAN_GRACE: i64 = 2;
 const FREED_WITHIN: Duration = Duration::from_secs(10);
 
 /// Which Pod workers must resync with the runtime.
-pub(crate) enum Look {
+pub(crate) enum Resync {
     /// The Pod of this uid.
     Pod(String),
     /// All Pods.
@@ -56,11 +56,11 @@ pub(crate) enum Look {
 
 /// Follows the runtime's events. Some may be missed while disconnected, so all Pods resync on each
 /// connection.
-pub(crate) async fn follow_events(node: Arc<Node>, send: mpsc::Sender<Look>) {
+pub(crate) async fn follow_events(node: Arc<Node>, send: mpsc::Sender<Resync>) {
     loop {
         match node.runtime.get_container_events().await {
             Ok(mut events) => {
-                let mut look = Look::All;
+                let mut look = Resync::All;
                 loop {
                     node.exits.send_modify(|count| *count += 1);
                     if send.send(look).await.is_err() {
@@ -68,7 +68,7 @@ pub(crate) async fn follow_events(node: Arc<Node>, send: mpsc::Sender<Look>) {
                     }
                     let Some(event) = next_end(&mut events).await else { break };
                     let sandbox = event.pod_sandbox_status;
-                    look = Look::Pod(sandbox.map_or_else(String::new, |own| own.metadata.uid));
+                    look = Resync::Pod(sandbox.map_or_else(String::new, |own| own.metadata.uid));
                 }
             }
             Err(error) => warn!(%error, "failed to reach the container runtime"),
@@ -213,7 +213,7 @@ impl PodWorkers {
     pub(crate) async fn run(
         mut self,
         mut pods: mpsc::Receiver<(Resource, Change)>,
-        mut looks: mpsc::Receiver<Look>,
+        mut resyncs: mpsc::Receiver<Resync>,
         mut requests: mpsc::Receiver<PodsRequest>,
     ) {
         let mut static_pods = self.node.static_pods.subscribe();
@@ -233,10 +233,10 @@ impl PodWorkers {
                     }
                     None => return,
                 },
-                Some(look) = looks.recv() => {
+                Some(look) = resyncs.recv() => {
                     let is_meant = |uid: &String| match &look {
-                        Look::Pod(own) => own == uid,
-                        Look::All => true,
+                        Resync::Pod(own) => own == uid,
+                        Resync::All => true,
                     };
                     let meant = self.running.iter().filter(|(uid, _)| is_meant(uid));
                     meant.for_each(|(_, worker)| worker.news.notify_one());
@@ -425,7 +425,7 @@ impl PodWorkers {
         if refused.is_some() {
             return refused;
         }
-        if let Err(AdmissionFailure { reason, message }) = self.take(bytes).await {
+        if let Err(AdmissionFailure { reason, message }) = self.reserve_resources(bytes).await {
             return Some(Rejection { reason: reason.into(), message });
         }
         let allocated = self.allocate(pod).await;
@@ -472,7 +472,7 @@ impl PodWorkers {
     }
 
     /// Adds a Pod's requests to the node's accounting, preempting others if needed.
-    async fn take(&self, bytes: &[u8]) -> Result<(), AdmissionFailure> {
+    async fn reserve_resources(&self, bytes: &[u8]) -> Result<(), AdmissionFailure> {
         match self.node.client.get(NODES, &own_key(&self.node)).await {
             Ok(live) => self.node.admission().handle_node(live.to_string().as_bytes()),
             Err(error) => warn!(%error, "failed to get the Node; admitting against the cached one"),
@@ -503,7 +503,7 @@ impl PodWorkers {
         let mut waiting: Vec<_> = waiting
             .map(|(uid, own)| {
                 let pending = own.admitted.borrow().pending_resize.clone();
-                (own.allocation.turn(&own.latest, pending.as_ref()), uid.clone(), pending)
+                (own.allocation.resize_order(&own.latest, pending.as_ref()), uid.clone(), pending)
             })
             .collect();
         waiting.sort_by(|(one, ..), (other, ..)| one.cmp(other));
@@ -534,7 +534,7 @@ impl PodWorkers {
         if let Some(message) = of_swap.or(of_cpus).or_else(of_memory) {
             return Some((PendingReason::Infeasible, message));
         }
-        let refused = self.take(&accounted(wanted)).await.err()?;
+        let refused = self.reserve_resources(&accounted(wanted)).await.err()?;
         Some((PendingReason::Deferred, refused.message))
     }
 

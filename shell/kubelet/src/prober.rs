@@ -30,7 +30,7 @@ pub(crate) async fn probe(node: &Arc<Node>, id: &str, check: &Check, within: Dur
     let late = format!("{}s", within.as_secs());
     match check {
         Check::Exec(command) => exec(node, id, command, within).await,
-        Check::Http(get) => match timeout(within, page(get)).await {
+        Check::Http(get) => match timeout(within, http_probe(get)).await {
             Ok(outcome) => outcome,
             Err(_) => Outcome::Failure(format!(
                 "Get {:?}: context deadline exceeded (Client.Timeout exceeded while awaiting \
@@ -60,7 +60,7 @@ pub(crate) async fn probe(node: &Arc<Node>, id: &str, check: &Check, within: Dur
     }
 }
 
-/// Runs a lifecycle hook to its end; a page's status does not count.
+/// Runs a lifecycle hook to its end; an HTTP status is ignored.
 pub(crate) async fn hook(node: &Arc<Node>, id: &str, check: &Check) -> Result<(), String> {
     match check {
         Check::Http(get) => follow_redirects(get).await.map(drop),
@@ -71,7 +71,7 @@ pub(crate) async fn hook(node: &Arc<Node>, id: &str, check: &Check) -> Result<()
     }
 }
 
-/// Runs a command; no time is for ever.
+/// Runs a command. A zero timeout means no limit.
 async fn exec(node: &Arc<Node>, id: &str, command: &[String], within: Duration) -> Outcome {
     match node.runtime.exec_sync(id, command, within).await {
         Ok(answer) => {
@@ -119,7 +119,7 @@ async fn connect(host: &str, port: u16) -> Result<TcpStream, String> {
 }
 
 /// Runs an HTTP probe.
-async fn page(get: &HttpGet) -> Outcome {
+async fn http_probe(get: &HttpGet) -> Outcome {
     let answer = match follow_redirects(get).await {
         Ok(answer) => answer,
         Err(why) => return Outcome::Failure(why),
@@ -159,7 +159,7 @@ async fn text(answer: Response<Incoming>) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// The page that an answer leads to, if it is on the same host.
+/// The target of a redirect, if it is on the same host.
 fn redirected(get: &HttpGet, answer: &Response<Incoming>) -> Option<HttpGet> {
     const FOLLOWED: [StatusCode; 5] = [
         StatusCode::MOVED_PERMANENTLY,
@@ -191,8 +191,8 @@ async fn send(get: &HttpGet) -> Result<Response<Incoming>, String> {
     let request = request(get)?;
     let socket = connect(&get.host, get.port).await?;
     match get.scheme {
-        Scheme::Http => one(socket, request).await,
-        Scheme::Https => one(probe_tls::connect(&get.host, socket).await?, request).await,
+        Scheme::Http => send_on(socket, request).await,
+        Scheme::Https => send_on(probe_tls::connect(&get.host, socket).await?, request).await,
     }
 }
 
@@ -210,7 +210,7 @@ fn request(get: &HttpGet) -> Result<Request<Empty<Bytes>>, String> {
 }
 
 /// One request on a connection of its own.
-async fn one(
+async fn send_on(
     socket: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     request: Request<Empty<Bytes>>,
 ) -> Result<Response<Incoming>, String> {
@@ -279,7 +279,7 @@ async fn ask_health(at: &str, socket: TcpStream, service: &str) -> Result<u64, R
         .header("content-type", "application/grpc")
         .header("te", "trailers")
         .header("user-agent", knarr_kubelet_core::handlers::PROBE_USER_AGENT)
-        .body(Full::new(question(service)).map_err(|never: Infallible| match never {}))
+        .body(Full::new(health_request(service)).map_err(|never: Infallible| match never {}))
         .map_err(broken)?;
     let answer = sender.send_request(request).await.map_err(broken)?;
     let status = answer.status();
@@ -295,7 +295,7 @@ async fn ask_health(at: &str, socket: TcpStream, service: &str) -> Result<u64, R
 }
 
 /// A `HealthCheckRequest` in its frame: the service is field 1.
-fn question(service: &str) -> Bytes {
+fn health_request(service: &str) -> Bytes {
     let mut message = Vec::new();
     if !service.is_empty() {
         message.push(0x0a);
@@ -336,9 +336,9 @@ mod tests {
 
     #[test]
     fn grpc_health_request_and_response_are_framed() {
-        assert_eq!(&question("")[..], [0; 5]);
-        assert_eq!(&question("ab")[..], [0, 0, 0, 0, 4, 0x0a, 2, b'a', b'b']);
-        assert_eq!(question(&"x".repeat(200))[..8], [0, 0, 0, 0, 203, 0x0a, 0xc8, 1]);
+        assert_eq!(&health_request("")[..], [0; 5]);
+        assert_eq!(&health_request("ab")[..], [0, 0, 0, 0, 4, 0x0a, 2, b'a', b'b']);
+        assert_eq!(health_request(&"x".repeat(200))[..8], [0, 0, 0, 0, 203, 0x0a, 0xc8, 1]);
         assert_eq!(answered(&[0, 0, 0, 0, 2, 8, 1]), 1);
         assert_eq!(answered(&[0, 0, 0, 0, 3, 8, 0x81, 1]), 129);
         assert_eq!([answered(&[]), answered(&[0; 5])], [0, 0], "nothing is UNKNOWN");
@@ -379,24 +379,24 @@ mod tests {
     #[tokio::test]
     async fn http_probe_sends_its_headers_and_checks_the_status() {
         let (port, serving) = server(&["204 No Content"]).await;
-        assert_eq!(page(&get(port)).await, Outcome::Success);
+        assert_eq!(http_probe(&get(port)).await, Outcome::Success);
         let asked = serving.await.expect("served");
         assert_eq!(asked, "GET /a?b HTTP/1.1\r\nHost: me.example\r\nX-A: 1\r\nX-A: 2\r\n\r\n|");
         let (port, _) = server(&["500 No"]).await;
         let why = "HTTP probe failed with statuscode: 500".to_owned();
-        assert_eq!(page(&get(port)).await, Outcome::Failure(why));
+        assert_eq!(http_probe(&get(port)).await, Outcome::Failure(why));
     }
 
     #[tokio::test]
     async fn http_probe_follows_only_same_host_redirects() {
         let (port, serving) = server(&["302 Found\r\nlocation: /next", "200 OK"]).await;
-        assert_eq!(page(&get(port)).await, Outcome::Success);
+        assert_eq!(http_probe(&get(port)).await, Outcome::Success);
         let asked = serving.await.expect("served");
         assert!(asked.contains("|GET /next HTTP/1.1"));
         assert!(asked.contains(&format!("Referer: http://127.0.0.1:{port}/a?b\r\n")), "{asked}");
         let (port, _) = server(&["301 Moved\r\nlocation: http://elsewhere.example/"]).await;
         let why = "Probe terminated redirects, Response body: hi".to_owned();
-        assert_eq!(page(&get(port)).await, Outcome::Warning(why));
+        assert_eq!(http_probe(&get(port)).await, Outcome::Warning(why));
     }
 
     #[tokio::test]
@@ -407,7 +407,7 @@ mod tests {
         let refused = format!("dial tcp 127.0.0.1:{port}: connect: connection refused");
         assert_eq!(connect("127.0.0.1", port).await.err(), Some(refused.clone()));
         let why = format!("Get \"http://127.0.0.1:{port}/a?b\": {refused}");
-        assert_eq!(page(&get(port)).await, Outcome::Failure(why));
+        assert_eq!(http_probe(&get(port)).await, Outcome::Failure(why));
     }
 
     /// A gRPC server that knows one service.

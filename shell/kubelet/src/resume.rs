@@ -8,13 +8,13 @@ use tokio::sync::mpsc;
 use tracing::info;
 
 use crate::now;
-use crate::pod_workers::Look;
+use crate::pod_workers::Resync;
 
 /// How often the clocks are compared, and the smallest difference that counts.
 const PERIOD: Duration = Duration::from_secs(5);
 
 /// Syncs all Pods after each jump of the wall clock.
-pub(crate) async fn follow(look: mpsc::Sender<Look>) {
+pub(crate) async fn follow(look: mpsc::Sender<Resync>) {
     let mut last = (now(), Instant::now());
     loop {
         tokio::time::sleep(PERIOD).await;
@@ -23,7 +23,7 @@ pub(crate) async fn follow(look: mpsc::Sender<Look>) {
             last.0.duration_since(wall).as_secs_f64() - (last.1 - monotonic).as_secs_f64();
         if seconds.abs() > PERIOD.as_secs_f64() {
             info!(seconds = seconds.round(), "the wall clock jumped; syncing all Pods");
-            if look.send(Look::All).await.is_err() {
+            if look.send(Resync::All).await.is_err() {
                 return;
             }
         }

@@ -33,7 +33,7 @@ use crate::authorization::NodeAttributes;
 use crate::logs::{Follow, Log, LogOptions};
 use crate::pod_workers::{PodsRequest, local_pods};
 use crate::query::Query;
-use crate::stats::{Detail, look};
+use crate::stats::{Detail, sample};
 use crate::streams::PodName;
 use crate::{PODS, csi, image_peers, metrics, now, streams, system_logs};
 
@@ -238,7 +238,7 @@ impl Server {
     }
 
     async fn stats(&self, detail: Detail, page: impl Fn(&NodeStats) -> String) -> Answer {
-        match look(&self.node, &self.pods, detail).await {
+        match sample(&self.node, &self.pods, detail).await {
             Ok(stats) => answer(200, page(&stats)),
             Err(error) => answer(500, error.to_string()),
         }

@@ -34,7 +34,7 @@ pub(crate) async fn follow(node: Arc<Node>) {
         while let Some((resource, change)) = items.recv().await {
             match resource {
                 SLICES => node.endpoints.send_modify(|endpoints| track(endpoints, &change)),
-                _ => node.services.send_modify(|services| take(services, &change)),
+                _ => node.services.send_modify(|services| apply_change(services, &change)),
             }
         }
     };
@@ -65,7 +65,7 @@ fn track(endpoints: &mut PodEndpoints, change: &Change) {
     }
 }
 
-fn take(services: &mut Services, change: &Change) {
+fn apply_change(services: &mut Services, change: &Change) {
     let read = |bytes: &[u8]| {
         let object = serde_json::from_slice::<Value>(bytes);
         object.inspect_err(|error| warn!(%error, "failed to decode a Service")).ok()

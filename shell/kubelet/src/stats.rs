@@ -119,7 +119,7 @@ struct Target {
 ///
 /// # Errors
 /// The container runtime does not answer.
-pub(crate) async fn look(
+pub(crate) async fn sample(
     node: &Arc<Node>,
     pods: &mpsc::Sender<PodsRequest>,
     detail: Detail,

@@ -236,7 +236,7 @@ mod tests {
     const FULL: Disk = Disk { capacity: 1000, available: 100 };
 
     /// a was used last at 10 s, b at 20 s, c never, d now; pause is pinned; young came at 990 s.
-    fn world() -> (History, Vec<Present>) {
+    fn fixture() -> (History, Vec<Present>) {
         let mut history = History::default();
         for (second, used) in [(0, ""), (10, "a"), (20, "b")] {
             let all = ["a", "b", "c", "d", "pause"];
@@ -251,7 +251,7 @@ mod tests {
 
     #[test]
     fn image_gc_starts_only_at_the_high_threshold() {
-        let (history, images) = world();
+        let (history, images) = fixture();
         let disk = Disk { capacity: 1000, available: 160 };
         assert_eq!(history.decide(&images, disk, Policy::default(), at(1000)), Removal::default());
         let disk = Disk { capacity: 1000, available: 150 };
@@ -261,7 +261,7 @@ mod tests {
 
     #[test]
     fn image_gc_is_lru_and_skips_used_pinned_and_young_images() {
-        let (history, images) = world();
+        let (history, images) = fixture();
         let removal = history.decide(&images, FULL, Policy::default(), at(1000));
         assert_eq!(removal.images, ["c", "a", "b"]);
         assert_eq!(removal.shortage, None);
@@ -277,7 +277,7 @@ mod tests {
 
     #[test]
     fn images_expire_when_they_are_unused_for_longer_than_the_maximum_age() {
-        let (history, images) = world();
+        let (history, images) = fixture();
         let expired = |seconds, now| {
             let policy = Policy::default().with_max_age(Duration::from_secs(seconds));
             history.expired(&images, policy.unwrap(), at(now))
@@ -308,7 +308,7 @@ mod tests {
 
     #[test]
     fn zero_capacity_disk_is_reported_and_removes_no_images() {
-        let (history, images) = world();
+        let (history, images) = fixture();
         let none = Disk { capacity: 0, available: 0 };
         let removal = history.decide(&images, none, Policy::default(), at(1000));
         assert!(removal.images.is_empty() && removal.shortage.is_some());

@@ -103,7 +103,7 @@ impl Allocation {
     /// The sort key of pending resizes: those that need no additional resources first, then by
     /// priority, QoS class and waiting time.
     #[must_use]
-    pub fn turn(&self, pod: &Pod, pending: Option<&PendingResize>) -> impl Ord + use<> {
+    pub fn resize_order(&self, pod: &Pod, pending: Option<&PendingResize>) -> impl Ord + use<> {
         let requests = |pod: &Pod| pod_total(&pod.to_tree()["spec"], Requirement::Requests);
         let (has, wants) = (requests(&self.applied(pod)), requests(pod));
         let grows = ["cpu", "memory"].iter().any(|name| wants.get(*name) > has.get(*name));

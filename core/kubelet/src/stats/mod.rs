@@ -35,7 +35,7 @@ pub struct NodeStats {
     pub cpus: u64,
     /// The total busy time of all CPUs, in nanoseconds.
     pub cpu: u64,
-    /// Thousandths of a millionth of a processor in use.
+    /// The CPU usage, in nanocores.
     pub cpu_rate: Option<u64>,
     /// Bytes of memory.
     pub memory: u64,
@@ -55,7 +55,7 @@ pub struct NodeStats {
     pub interfaces: Vec<InterfaceStats>,
     /// The file system with Pods' folders.
     pub fs: FsStats,
-    /// That with images.
+    /// The file system with images.
     pub image_fs: FsStats,
     /// The maximum and the current number of processes.
     pub processes: (u64, u64),
@@ -139,7 +139,7 @@ pub struct GroupStats {
     pub path: String,
     /// The cgroup's usage counters.
     pub usage: CgroupStats,
-    /// Thousandths of a millionth of a processor in use.
+    /// The CPU usage, in nanocores.
     pub cpu_rate: Option<u64>,
 }
 

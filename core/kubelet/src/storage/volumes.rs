@@ -228,7 +228,7 @@ fn is_claimed_read_only(volume: &Volume) -> bool {
     claim.is_some_and(|claim| claim.read_only == Some(true))
 }
 
-/// Refuses to mount block devices, and to pass folders on as devices; upstream's words.
+/// Checks that block volumes are used only as devices, and file systems only as mounts.
 ///
 /// # Errors
 /// A volume is used in the wrong mode; the message is upstream's.

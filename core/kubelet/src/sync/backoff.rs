@@ -74,8 +74,8 @@ impl Backoffs {
     }
 
     /// Records a container's waiting message; true if it differs from the last one.
-    pub(crate) fn first_telling(&mut self, name: &str, telling: &str) -> bool {
-        self.waits.insert(name.to_owned(), telling.to_owned()).as_deref() != Some(telling)
+    pub(crate) fn is_new_message(&mut self, name: &str, event_key: &str) -> bool {
+        self.waits.insert(name.to_owned(), event_key.to_owned()).as_deref() != Some(event_key)
     }
 
     /// When an ended container may restart, and its delay in seconds.
@@ -113,8 +113,8 @@ fn decided(window: Option<Window>, ended: &ContainerStatus, ending: Ending<'_>) 
         Ending::Killed(None) => return Record { attempt, wait: 0, next: window },
     };
     let held = window.and_then(|window| window.at(last_end));
-    let held_back = held.is_some_and(|window| end - last_end < window.seconds * NANOS);
-    if !held_back {
+    let in_backoff = held.is_some_and(|window| end - last_end < window.seconds * NANOS);
+    if !in_backoff {
         return Record { attempt, wait: 0, next: Window::longer(held, end) };
     }
     // Once the run has ended, for any reason, its own exit time counts.

@@ -153,7 +153,7 @@ impl PodEndpoints {
 }
 
 /// Until when to delay SIGTERM for a Pod that is terminating since `since`; `None` for no delay.
-pub(crate) fn hold(
+pub(crate) fn delay_until(
     pod: &Pod,
     endpoint: EndpointState,
     grace: u64,
@@ -223,7 +223,8 @@ mod tests {
                 .expect("a Pod")
         };
         let plain = pod(json!([{"name": "c"}]));
-        let holds = |pod: &Pod, endpoint, grace, now| hold(pod, endpoint, grace, at(0), at(now));
+        let holds =
+            |pod: &Pod, endpoint, grace, now| delay_until(pod, endpoint, grace, at(0), at(now));
         assert_eq!(holds(&plain, EndpointState::NeverServed, 30, 0), None);
         assert_eq!(holds(&plain, EndpointState::Served, 30, 0), Some(at(5000)));
         assert_eq!(holds(&plain, EndpointState::Served, 1, 0), Some(at(500)), "half of its time");

@@ -46,7 +46,7 @@ pub fn decide(
         let since = *leaving.get_or_insert(now);
         builder.terminate(&view, since);
     } else if view.over() || view.is_stopped_for_reboot() {
-        builder.wind_up(&view);
+        builder.stop_terminal_pod(&view);
     } else {
         builder.run(&view);
         builder.decision.events.extend(resize::events(&view, resize_progress));
@@ -91,11 +91,13 @@ impl DecisionBuilder<'_> {
     /// Terminates the Pod: containers first, then sidecars, then its other resources.
     fn terminate(&mut self, view: &PodView<'_>, since: Timestamp) {
         let state = view.observed.endpoint_state;
-        let held = draining::hold(view.pod, state, view.grace(), since, view.now);
+        let held = draining::delay_until(view.pod, state, view.grace(), since, view.now);
         if let Some(until) = held.filter(|_| view.runs_something()) {
             return self.wake_at(until);
         }
-        if self.kill_running(view) || !view.observed.starting.is_empty() || self.end_held_back(view)
+        if self.kill_running(view)
+            || !view.observed.starting.is_empty()
+            || self.termination_in_backoff(view)
         {
             return;
         }
@@ -147,7 +149,7 @@ impl DecisionBuilder<'_> {
         let by = view.now.saturating_add(seconds).unwrap_or(Timestamp::MAX);
         let under_way = view.observed.stopping.get(&run.id);
         if under_way.is_some_and(|end| *end <= by)
-            || under_way.is_none() && self.held_back(view, &run.id)
+            || under_way.is_none() && self.in_backoff(view, &run.id)
         {
             return;
         }
@@ -160,7 +162,12 @@ impl DecisionBuilder<'_> {
     }
 
     /// Ends a run that failed its startup or liveness probe.
-    fn kill_unwell(&mut self, view: &PodView<'_>, container: &Container, run: &ContainerStatus) {
+    fn kill_if_probe_failed(
+        &mut self,
+        view: &PodView<'_>,
+        container: &Container,
+        run: &ContainerStatus,
+    ) {
         let Some(failed) = view.probes.failed(container, run).filter(|_| view.lives(run)) else {
             return;
         };
@@ -188,13 +195,13 @@ impl DecisionBuilder<'_> {
     }
 
     /// Kills a running container if it failed a probe or its spec changed, and applies a resize.
-    fn tend(&mut self, view: &PodView<'_>, container: &Container, run: &ContainerStatus) {
+    fn sync_running(&mut self, view: &PodView<'_>, container: &Container, run: &ContainerStatus) {
         if container_hash::has_changed(container, run) && !is_init(view.spec, container) {
             let word = if is_sidecar(container) { "Init container" } else { "Container" };
             let text = format!("{word} {} definition changed, will be restarted", container.name);
             return self.replace(view, run, Replacement::Definition, text);
         }
-        self.kill_unwell(view, container, run);
+        self.kill_if_probe_failed(view, container, run);
         self.resize(view, container, run);
     }
 
@@ -206,7 +213,7 @@ impl DecisionBuilder<'_> {
                 self.replace(view, run, Replacement::Resize, text);
             }
             Some(Resize::Update(resources))
-                if !self.held_back(view, &resize::failure_name(&run.id)) =>
+                if !self.in_backoff(view, &resize::failure_name(&run.id)) =>
             {
                 self.act(Action::UpdateContainerResources { id: run.id.clone(), resources });
             }
@@ -215,18 +222,20 @@ impl DecisionBuilder<'_> {
     }
 
     /// Stops a terminal Pod. Its logs stay until it is deleted.
-    fn wind_up(&mut self, view: &PodView<'_>) {
+    fn stop_terminal_pod(&mut self, view: &PodView<'_>) {
         if let Some(PodFailure { reason, is_warning, message }) = view.failure()
             && view.final_phase().is_none()
-            && !view.is_told_of_eviction()
-            && self.backoffs.first_telling("", message)
+            && !view.evictor_records_event()
+            && self.backoffs.is_new_message("", message)
         {
             self.event(PodEvent {
                 warning: is_warning,
                 ..PodEvent::normal(reason.to_owned(), message)
             });
         }
-        if self.kill_running(view) || !view.observed.starting.is_empty() || self.end_held_back(view)
+        if self.kill_running(view)
+            || !view.observed.starting.is_empty()
+            || self.termination_in_backoff(view)
         {
             return;
         }
@@ -255,18 +264,18 @@ impl DecisionBuilder<'_> {
     }
 
     /// Whether a failed termination step is in back-off.
-    fn end_held_back(&mut self, view: &PodView<'_>) -> bool {
+    fn termination_in_backoff(&mut self, view: &PodView<'_>) -> bool {
         let failure = view.observed.failures.get("");
         failure.is_some_and(|failure| failure.reason == FailureReason::FailedKillPod)
-            && self.held_back(view, "")
+            && self.in_backoff(view, "")
     }
 
     fn run(&mut self, view: &PodView<'_>) {
         view.deadline().into_iter().for_each(|deadline| self.wake_at(deadline));
-        let Some(sandbox) = view.sandbox() else { return self.make_sandbox(view) };
+        let Some(sandbox) = view.sandbox() else { return self.create_sandbox(view) };
         if !view.observed.prepared {
             // After an agent restart, volumes are checked, not recreated.
-            if view.observed.driver_mounts == DriverMounts::Pending || self.held_back(view, "") {
+            if view.observed.driver_mounts == DriverMounts::Pending || self.in_backoff(view, "") {
                 return;
             }
             self.act(Action::Prepare);
@@ -275,7 +284,7 @@ impl DecisionBuilder<'_> {
             return self.reset(view);
         }
         if let Some(resources) = resize::needed_by_pod(view, sandbox)
-            && !self.held_back(view, &resize::failure_name(&sandbox.id))
+            && !self.in_backoff(view, &resize::failure_name(&sandbox.id))
         {
             self.act(Action::UpdatePodSandboxResources { id: sandbox.id.clone(), resources });
         }
@@ -317,13 +326,13 @@ impl DecisionBuilder<'_> {
         runs.into_iter().for_each(|(_, id)| self.act(Action::ResetContainer { id }));
     }
 
-    fn make_sandbox(&mut self, view: &PodView<'_>) {
+    fn create_sandbox(&mut self, view: &PodView<'_>) {
         // A lost sandbox's containers are lost with it.
         let attempt = view.observed.sandboxes.iter().map(|s| s.metadata.attempt + 1).max();
         for sandbox in &view.observed.sandboxes {
             self.act(Action::StopSandbox { id: sandbox.id.clone() });
         }
-        if view.observed.driver_mounts == DriverMounts::Pending || self.held_back(view, "") {
+        if view.observed.driver_mounts == DriverMounts::Pending || self.in_backoff(view, "") {
             return;
         }
         self.act(Action::Prepare);
@@ -331,7 +340,7 @@ impl DecisionBuilder<'_> {
     }
 
     /// Whether a failed step is in back-off.
-    fn held_back(&mut self, view: &PodView<'_>, name: &str) -> bool {
+    fn in_backoff(&mut self, view: &PodView<'_>, name: &str) -> bool {
         let Some(failure) = view.observed.failures.get(name) else { return false };
         let at = retry_at(failure.at, failure.times, view.now);
         if at <= view.now {
@@ -377,7 +386,7 @@ impl DecisionBuilder<'_> {
         let mut attempt = view.next_attempt(name);
         match own {
             Some(run) if run.state == ContainerState::Running => {
-                return self.tend(view, container, run);
+                return self.sync_running(view, container, run);
             }
             // Wait for a start in progress, including its hook.
             _ if !view.observed.starting.is_empty() => return,
@@ -434,14 +443,14 @@ impl DecisionBuilder<'_> {
 
     /// Whether the next run of a container may begin now.
     fn may_start(&mut self, view: &PodView<'_>, container: &Container, attempt: u32) -> bool {
-        if self.held_back(view, &container.name) {
+        if self.in_backoff(view, &container.name) {
             let failure = &view.observed.failures[&container.name];
             self.waiting.set(&container.name, failure.reason.as_str(), failure.message.clone());
             return false;
         }
         let mut ready = true;
         for image in pulls::images(view.spec, container, attempt) {
-            let wait = match pulls::judge(view, &image) {
+            let wait = match pulls::next_step(view, &image) {
                 Verdict::Ready => continue,
                 Verdict::Unknown => None,
                 Verdict::Pull(wait) => {
@@ -467,7 +476,7 @@ impl DecisionBuilder<'_> {
 
     fn wait(&mut self, container: &Container, wait: Wait) {
         wait.again.into_iter().for_each(|again| self.wake_at(again));
-        if self.backoffs.first_telling(&container.name, &wait.telling) {
+        if self.backoffs.is_new_message(&container.name, &wait.event_key) {
             wait.events.into_iter().for_each(|event| self.event(event.about(&container.name)));
         }
         self.waiting.set(&container.name, wait.reason, wait.message);

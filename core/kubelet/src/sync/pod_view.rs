@@ -231,7 +231,7 @@ impl<'a> PodView<'a> {
     }
 
     /// Whether the evicting component records the Event itself.
-    pub(crate) fn is_told_of_eviction(&self) -> bool {
+    pub(crate) fn evictor_records_event(&self) -> bool {
         self.observed.eviction.as_ref().is_some_and(|own| own.cause != Cause::StorageLimit)
     }
 

@@ -14,9 +14,9 @@ use crate::sync::backoff::{delay_end, pull_again_at};
 use crate::sync::pod_view::PodView;
 
 /// How long a failed pull shows as `ErrImagePull`, before `ImagePullBackOff`.
-const TOLD_AS_ERROR: SignedDuration = SignedDuration::from_secs(2);
+const ERROR_REPORT_PERIOD: SignedDuration = SignedDuration::from_secs(2);
 /// The poll interval for a missing image that may not be pulled; it may be imported.
-const LOOK_AGAIN: SignedDuration = SignedDuration::from_secs(2);
+const RECHECK_INTERVAL: SignedDuration = SignedDuration::from_secs(2);
 
 /// The delay before a pull's first progress Event; it doubles each time.
 const FIRST_PROGRESS: SignedDuration = SignedDuration::from_secs(10);
@@ -80,7 +80,7 @@ pub(crate) struct Wait {
     /// The Events to record when this wait begins.
     pub(crate) events: Vec<PodEvent>,
     /// Distinguishes this wait from the previous one.
-    pub(crate) telling: String,
+    pub(crate) event_key: String,
 }
 
 /// An image that a container needs to start.
@@ -115,7 +115,7 @@ pub(crate) fn images<'a>(
 }
 
 /// Decides the next step for an image that a container needs.
-pub(crate) fn judge(view: &PodView<'_>, needed: &NeededImage<'_>) -> Verdict {
+pub(crate) fn next_step(view: &PodView<'_>, needed: &NeededImage<'_>) -> Verdict {
     let image = needed.reference;
     let Some(state) = view.observed.images.get(image) else { return Verdict::Unknown };
     let pull = view.observed.pulls.get(image);
@@ -138,28 +138,28 @@ pub(crate) fn judge(view: &PodView<'_>, needed: &NeededImage<'_>) -> Verdict {
         _ => match pull.map(|pull| (pull, &pull.outcome)) {
             Some((pull, PullOutcome::Running)) if pull.failures == 0 => Verdict::Unknown,
             Some((pull, PullOutcome::Running)) => Verdict::Wait(backed_off(image, pull, None)),
-            Some((pull, PullOutcome::Failed(at))) => held_back(view, image, pull, *at),
+            Some((pull, PullOutcome::Failed(at))) => after_failed_pull(view, image, pull, *at),
             _ => Verdict::Pull(None),
         },
     }
 }
 
 fn wait(view: &PodView<'_>, reason: &'static str, message: String, event: PodEvent) -> Wait {
-    let again = view.now.saturating_add(LOOK_AGAIN).ok();
+    let again = view.now.saturating_add(RECHECK_INTERVAL).ok();
     let events = [event, PodEvent::warning("Failed", format!("Error: {reason}"))].into();
-    Wait { reason, telling: message.clone(), message, again, events }
+    Wait { reason, event_key: message.clone(), message, again, events }
 }
 
 /// After a failed pull: `ErrImagePull`, then `ImagePullBackOff`, then another pull.
-fn held_back(view: &PodView<'_>, image: &str, pull: &Pull, at: Timestamp) -> Verdict {
-    let told_until = delay_end(at, TOLD_AS_ERROR, view.now);
+fn after_failed_pull(view: &PodView<'_>, image: &str, pull: &Pull, at: Timestamp) -> Verdict {
+    let told_until = delay_end(at, ERROR_REPORT_PERIOD, view.now);
     if view.now < told_until {
         return Verdict::Wait(Wait {
             reason: "ErrImagePull",
             message: pull.error.clone(),
             again: Some(told_until),
             events: Vec::new(),
-            telling: String::new(),
+            event_key: String::new(),
         });
     }
     match pull_again_at(at, pull.failures, view.now) {
@@ -173,8 +173,8 @@ fn backed_off(image: &str, pull: &Pull, again: Option<Timestamp>) -> Wait {
     let message = format!("{text}: ErrImagePull: {}", pull.error);
     let failed = PodEvent::warning("Failed", "Error: ImagePullBackOff".to_owned());
     let events = [PodEvent::normal("BackOff", text), failed].into();
-    let telling = format!("{image} {}", pull.failures);
-    Wait { reason: "ImagePullBackOff", message, again, events, telling }
+    let event_key = format!("{image} {}", pull.failures);
+    Wait { reason: "ImagePullBackOff", message, again, events, event_key }
 }
 
 /// The Event for the start of a pull.

@@ -60,15 +60,15 @@ pub(crate) fn needed(pod: &Pod, container: &Container, run: &ContainerStatus) ->
 }
 
 /// A sandbox's resources, without the limits of PIDs and swap, which are the node's settings.
-fn held_by(sandbox: &PodSandboxStatus) -> LinuxContainerResources {
+fn sandbox_resources(sandbox: &PodSandboxStatus) -> LinuxContainerResources {
     let held = sandbox.resources.clone().unwrap_or_default();
     let memory_swap_limit_in_bytes = held.memory_limit_in_bytes;
     LinuxContainerResources { pids_limit: 0, memory_swap_limit_in_bytes, ..held }
 }
 
 /// Whether a Pod-level resize is not applied yet.
-pub(crate) fn pod_lacks(view: &PodView<'_>) -> bool {
-    let held = view.sandbox().map(held_by);
+pub(crate) fn pod_needs_resize(view: &PodView<'_>) -> bool {
+    let held = view.sandbox().map(sandbox_resources);
     resources::has_pod_level(view.spec)
         && held.is_some_and(|held| held != resources::of_group(view.pod))
 }
@@ -79,14 +79,14 @@ pub(crate) fn needed_by_pod(
     view: &PodView<'_>,
     sandbox: &PodSandboxStatus,
 ) -> Option<LinuxContainerResources> {
-    let held = held_by(sandbox);
+    let held = sandbox_resources(sandbox);
     if !resources::has_pod_level(view.spec) {
         // A sandbox from an agent that set no shares stays without.
         let share = resources::share_of(view.pod);
         return (held.cpu_shares != 0 && held.cpu_shares != share.cpu_shares).then_some(share);
     }
     let mut wanted = resources::of_group(view.pod);
-    if containers_lack(view) {
+    if containers_need_resize(view) {
         let most = |held: i64, wanted: i64| if held == 0 { 0 } else { held.max(wanted) };
         wanted.cpu_quota = most(held.cpu_quota, wanted.cpu_quota);
         wanted.cpu_period = if wanted.cpu_quota == 0 { 0 } else { wanted.cpu_period };
@@ -98,7 +98,7 @@ pub(crate) fn needed_by_pod(
 }
 
 /// Whether a container's resize is not applied yet.
-fn containers_lack(view: &PodView<'_>) -> bool {
+fn containers_need_resize(view: &PodView<'_>) -> bool {
     let mut all = view.inits().iter().chain(&view.spec.containers);
     all.any(|container| {
         view.newest(&container.name).is_some_and(|run| {
@@ -199,7 +199,7 @@ fn resizing(view: &PodView<'_>) -> Resizing {
     let mut ids = runs.map(|run| &run.id).chain(sandbox.map(|sandbox| &sandbox.id));
     let error = ids.find_map(|id| view.observed.failures.get(&failure_name(id)));
     Resizing {
-        is_under_way: containers_lack(view) || pod_lacks(view),
+        is_under_way: containers_need_resize(view) || pod_needs_resize(view),
         error: error.map(|failure| failure.message.clone()),
     }
 }

@@ -63,7 +63,7 @@ pub(crate) fn of_pod(view: &PodView<'_>, phase: &str, status: &mut Value) {
     if !requests.is_empty() {
         status["allocatedResources"] = merge_patch(&requests, |_| true);
     }
-    if resize::pod_lacks(view) {
+    if resize::pod_needs_resize(view) {
         // Keep the last reported values.
         return;
     }

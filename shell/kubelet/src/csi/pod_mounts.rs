@@ -271,7 +271,7 @@ impl VolumeMounter {
     /// Applies the Pod's `fsGroup` to the mounted volume.
     async fn apply_fs_group(&self, path: PathBuf, group: u32) -> Result<(), PluginError> {
         let change = group_change(&self.pod);
-        let given = blocking(move || files::give(&path, group, change));
+        let given = blocking(move || files::apply_fs_group(&path, group, change));
         let handle = &self.volume.handle;
         let failed = |error: std::io::Error| {
             PluginError::node(format!("applyFSGroup failed for vol {handle}: {error}"))

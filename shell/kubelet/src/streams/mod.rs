@@ -50,7 +50,7 @@ pub(crate) async fn remote_command(
         let attach = AttachRequest { container_id, stdin, tty, stdout, stderr };
         node.runtime.attach(&attach).await
     };
-    pass_on(url, request).await
+    proxy_stream(url, request).await
 }
 
 /// Serves `port-forward` to a Pod.
@@ -71,12 +71,15 @@ pub(crate) async fn port_forward(
         return answer(500, format!("pod not found ({full_name:?})"));
     };
     let forward = PortForwardRequest { pod_sandbox_id: sandbox.id, port };
-    pass_on(node.runtime.port_forward(&forward).await, request).await
+    proxy_stream(node.runtime.port_forward(&forward).await, request).await
 }
 
-async fn pass_on(url: Result<String, CriError>, request: http::Request<LingeringBody>) -> Answer {
+async fn proxy_stream(
+    url: Result<String, CriError>,
+    request: http::Request<LingeringBody>,
+) -> Answer {
     let passed = match url {
-        Ok(url) => proxy::pass_on(&url, request).await.map_err(|error| error.to_string()),
+        Ok(url) => proxy::proxy_stream(&url, request).await.map_err(|error| error.to_string()),
         Err(error) => Err(error.to_string()),
     };
     passed.unwrap_or_else(|why| answer(500, why))

@@ -13,13 +13,13 @@ use tracing::debug;
 
 use crate::serve::Answer;
 
-type Why = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Proxies a request to a URL, and splices the connections after an upgrade.
-pub(super) async fn pass_on(
+pub(super) async fn proxy_stream(
     url: &str,
     mut request: http::Request<LingeringBody>,
-) -> Result<Answer, Why> {
+) -> Result<Answer, BoxError> {
     let url: Uri = url.parse()?;
     let authority = url.authority().ok_or("a URL without a host")?.as_str();
     let client = hyper::upgrade::on(&mut request);

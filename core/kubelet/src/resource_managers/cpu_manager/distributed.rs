@@ -108,7 +108,7 @@ impl CpuTopology {
             let splits = combinations(&nodes, size).filter_map(|own| request.split(&free, own));
             splits.min_by_key(|split| split.imbalance)
         })?;
-        self.carry_out(request, &split, available, options)
+        self.apply_split(request, &split, available, options)
     }
 
     /// The range of node counts to try.
@@ -119,7 +119,7 @@ impl CpuTopology {
         needed.div_ceil(of_node)..=needed.min(free_nodes)
     }
 
-    fn carry_out(
+    fn apply_split(
         &self,
         request: Request,
         split: &Split,

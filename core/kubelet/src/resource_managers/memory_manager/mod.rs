@@ -26,7 +26,7 @@ use crate::resource_managers::topology_manager::{
 
 pub use checkpoint::MemoryCheckpoint;
 pub use state::Block;
-use state::{MachineState, give_back, is_same, take, unused};
+use state::{MachineState, is_same, release_block, take, unused};
 
 const MEMORY: &str = "memory";
 const HUGE_PAGES: &str = "hugepages-";
@@ -220,7 +220,7 @@ impl MemoryManager {
     pub fn retain(&mut self, is_here: impl Fn(&str) -> bool) -> bool {
         let gone = self.assignments.extract_if(.., |uid, _| !is_here(uid));
         let gone: Vec<Block> = gone.flat_map(|(_, own)| own.into_values().flatten()).collect();
-        gone.iter().for_each(|block| give_back(&mut self.machine, block));
+        gone.iter().for_each(|block| release_block(&mut self.machine, block));
         !gone.is_empty()
     }
 

@@ -108,7 +108,7 @@ pub(super) fn take(
 }
 
 /// Releases a block.
-pub(super) fn give_back(machine: &mut MachineState, block: &Block) {
+pub(super) fn release_block(machine: &mut MachineState, block: &Block) {
     let mut size = block.size;
     for id in &block.numa_affinity {
         let Some(node) = machine.get_mut(id) else { continue };
