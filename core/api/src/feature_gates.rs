@@ -98,8 +98,8 @@ mod tests {
     fn switchable_gates_have_upstream_defaults() {
         for (name, feature) in Feature::GATES {
             let default = Some(Features::default().has(feature));
-            let wanted = FeatureGate { name, default, state: GateState::Switchable(feature) };
-            assert_eq!(FeatureGate::all().find(|gate| gate.name == name), Some(wanted));
+            let gate = FeatureGate::all().find(|gate| gate.name == name).unwrap();
+            assert_eq!((gate.default, gate.state), (default, GateState::Switchable(feature)));
         }
     }
 }
