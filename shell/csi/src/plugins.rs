@@ -193,8 +193,8 @@ struct Registration {
 impl Registration {
     async fn run(self) {
         let mut wait = FIRST_RETRY;
-        while let Err(why) = self.register().await {
-            warn!(socket = %self.socket.display(), why = why.message, "failed to register a plugin");
+        while let Err(PluginError { message: why, .. }) = self.register().await {
+            warn!(socket = %self.socket.display(), why, "failed to register a plugin");
             tokio::time::sleep(wait).await;
             wait = (wait * 2).min(LAST_RETRY);
         }

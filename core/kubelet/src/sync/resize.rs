@@ -1,8 +1,8 @@
 //! In-place Pod resize (KEP-1287): applies new resources to running containers.
 //!
-//! The input Pod carries its allocated resources ([`crate::pod::allocation`]). Limits and CPU weight are
-//! updated in the cgroup; if a resource's `resizePolicy` is `RestartContainer`, the container is
-//! recreated.
+//! The input Pod carries its allocated resources ([`crate::pod::allocation`]). Limits and CPU
+//! weight are updated in the cgroup; if a resource's `resizePolicy` is `RestartContainer`, the
+//! container is recreated.
 
 use alloc::format;
 use alloc::string::String;
@@ -148,8 +148,8 @@ fn restarting_resources(container: &Container) -> impl Iterator<Item = &str> {
     policies.map(|policy| policy.resource_name.as_str())
 }
 
-/// The name under which [`crate::sync::Observed::failures`] has the failure to change the limits of a run
-/// or a sandbox.
+/// The name under which [`crate::sync::Observed::failures`] has the failure to change the limits of
+/// a run or a sandbox.
 #[must_use]
 pub fn failure_name(id: &str) -> String {
     format!("{id} resources")
