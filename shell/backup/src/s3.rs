@@ -110,6 +110,7 @@ impl Object {
             let mut query = vec![("list-type", "2"), ("max-keys", "200"), ("prefix", &*self.key)];
             query.extend(token.as_deref().map(|token| ("continuation-token", token)));
             let page = self.fetch_text(Method::GET, &query, Bytes::new())?;
+            check_complete(&page)?;
             let keys = page.split("<Contents>").skip(1).filter_map(|it| element(it, "Key"));
             let keys = keys.map(unescape);
             suffixes.extend(keys.filter_map(|key| Some(key.strip_prefix(&self.key)?.to_owned())));
@@ -338,7 +339,7 @@ impl Upload {
         // S3 may send status 200 before it knows the outcome, and report an error in the body.
         match element(&response, "Code") {
             Some(_) => Err(refused(StatusCode::OK, &response)),
-            None => Ok(()),
+            None => check_complete(&response),
         }
     }
 
@@ -415,6 +416,17 @@ fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
     rest.split_once("</").map(|(text, _)| text)
 }
 
+/// Fails unless the root element is closed. HTTP cannot tell that a response without a length or
+/// chunks was cut off.
+fn check_complete(xml: &str) -> io::Result<()> {
+    let root = xml.split('<').skip(1).find(|tag| !tag.starts_with(['?', '!']));
+    let is_closed = root.is_some_and(|tag| {
+        let name = tag.split(|sign: char| sign == '>' || sign.is_whitespace()).next();
+        tag.trim_end().ends_with("/>") || name.is_some_and(|it| xml.contains(&format!("</{it}>")))
+    });
+    is_closed.then_some(()).ok_or_else(|| io::Error::other("the server's response was cut off"))
+}
+
 /// Replaces XML's predefined entities.
 fn unescape(text: &str) -> String {
     let entities =
@@ -441,6 +453,16 @@ fn hex(bytes: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn response_is_complete_only_with_the_end_of_its_root_element() {
+        let whole = "<?xml version=\"1.0\"?>\n <Result xmlns=\"x\"><ETag>a</ETag></Result>";
+        check_complete(whole).unwrap();
+        check_complete("<Result/>\n").unwrap();
+        for length in 0..whole.len() {
+            check_complete(&whole[..length]).unwrap_err();
+        }
+    }
 
     /// "Signature Calculations for the Authorization Header", Amazon S3 API Reference.
     #[test]

@@ -273,7 +273,7 @@ fn warn_of_external_runtimes(nodes: &Value, image: &str) {
         let runtime = text(node, "/status/nodeInfo/containerRuntimeVersion");
         if ready(node) && !runtime.starts_with(EMBEDDED_RUNTIME) {
             progress(&format!(
-                "node {} runs {runtime}: import the image exists first, from the archive written \
+                "node {} runs {runtime}: import the image there first, from the archive written \
                  by `knarr images pull {image} && knarr images export {image} FILE`",
                 text(node, "/metadata/name")
             ));
