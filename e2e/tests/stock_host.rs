@@ -127,7 +127,7 @@ impl Drop for Host<'_> {
         if std::thread::panicking() {
             let get = "get nodes,pods,events -A -o wide --request-timeout=20s";
             eprintln!("{}", self.machine.try_kubectl(get));
-            let logs = "journalctl -b -n 150 -u 'knarr*'; docker logs --tail 150 knarr";
+            let logs = "journalctl -b -n 150 -u 'knarr*' -u kubelet; docker logs --tail 150 knarr";
             eprintln!("{}", self.guest.try_run(logs).1);
         }
     }

@@ -229,10 +229,11 @@ impl Set<'_> {
         if Pod::of(pod.row).phase == Phase::Pending && claims.has_requests() {
             return (claims, false);
         }
-        if pod.row.meta.deleting() || !pod.is_ready() || !self.is_available(pod) {
-            return (self.wait_for(pod), false);
-        }
         let mut writes = self.retain_claims(ordinal, Some(pod.row));
+        if pod.row.meta.deleting() || !pod.is_ready() || !self.is_available(pod) {
+            // A policy that changed to Retain must also reach the claims of a Pod that is not ready.
+            return (together(Plan::writes(writes), self.wait_for(pod)), false);
+        }
         if pod.row.meta.labels.get(POD_NAME) != Some(&pod.row.key.name) {
             let labels = json!({POD_NAME: pod.row.key.name, POD_INDEX: ordinal.to_string()});
             writes.push(Write::patch(PODS, pod.row, "", json!({"metadata": {"labels": labels}})));
@@ -270,7 +271,8 @@ impl Set<'_> {
         self.mount_claims(&mut pod, ordinal);
         let write = Write::create(PODS, &self.row.key.namespace, pod);
         let event = self.success_event("SuccessfulCreate", "Create", &name);
-        let mut plan = self.missing_claims(ordinal).then_reported(write, event);
+        let owners = Plan::writes(self.retain_claims(ordinal, None));
+        let mut plan = together(self.missing_claims(ordinal), owners).then_reported(write, event);
         plan.on_refusal = Some(self.refused("FailedCreate", "Create", &name));
         plan
     }

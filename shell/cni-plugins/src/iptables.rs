@@ -60,7 +60,7 @@ fn number(family: Family) -> u8 {
 }
 
 /// A rule read from the kernel.
-struct KernelRoute {
+struct KernelRule {
     chain: String,
     handle: [u8; 8],
     /// The names and attributes of its expressions, without counters.
@@ -137,7 +137,7 @@ impl Iptables {
         for family in Family::ALL {
             self.transact((family, Table::Nat), |known, batch| {
                 for name in names {
-                    let leads = |known: &&KernelRoute| known.jump().as_deref() == Some(name);
+                    let leads = |known: &&KernelRule| known.jump().as_deref() == Some(name);
                     if known.iter().any(|known| known.chain == *name || leads(&known)) {
                         let entries = known.iter().filter(leads);
                         entries.for_each(|known| batch.delete(&known.chain, Some(known.handle)));
@@ -158,7 +158,7 @@ impl Iptables {
         let mut found = Vec::new();
         for family in Family::ALL {
             let known = self.rules(family, Table::Nat).map_err(during("list rules"))?;
-            let comments = known.iter().filter_map(KernelRoute::comment);
+            let comments = known.iter().filter_map(KernelRule::comment);
             let between = comments.filter_map(|comment| {
                 Some(comment.strip_prefix(before)?.strip_suffix(behind)?.to_owned())
             });
@@ -173,7 +173,7 @@ impl Iptables {
     fn transact(
         &mut self,
         (family, table): (Family, Table),
-        fill: impl Fn(&[KernelRoute], &mut Batch),
+        fill: impl Fn(&[KernelRule], &mut Batch),
     ) -> Result<(), Failure> {
         for _ in 0..ATTEMPTS {
             let generation = self.generation().map_err(during("read the ruleset generation"))?;
@@ -211,7 +211,7 @@ impl Iptables {
         Ok(found)
     }
 
-    fn rules(&mut self, family: Family, table: Table) -> Result<Vec<KernelRoute>, NetfilterError> {
+    fn rules(&mut self, family: Family, table: Table) -> Result<Vec<KernelRule>, NetfilterError> {
         let (mut ask, mut found) = (Messages::default(), Vec::new());
         ask.begin(SUBSYSTEM << 8 | GET_RULE, F_DUMP, number(family), 0);
         ask.text(1, base(table).0);
@@ -238,7 +238,7 @@ fn groups(chains: &[Chain]) -> Vec<(Family, Table, Vec<Chain>)> {
     groups
 }
 
-fn read_rule(bytes: &[u8]) -> Option<KernelRoute> {
+fn read_rule(bytes: &[u8]) -> Option<KernelRule> {
     let get = |kind| attributes(bytes).find(|(k, _)| *k == kind).map(|(_, value)| value);
     let expressions = attributes(get(4)?).filter_map(|(_, one)| {
         let get = |kind| attributes(one).find(|(k, _)| *k == kind).map(|(_, value)| value);
@@ -246,14 +246,14 @@ fn read_rule(bytes: &[u8]) -> Option<KernelRoute> {
         (name != "counter").then(|| (name, get(2).unwrap_or_default().to_vec()))
     });
     let expressions = expressions.collect();
-    Some(KernelRoute { chain: read_text(get(2)?), handle: get(3)?.try_into().ok()?, expressions })
+    Some(KernelRule { chain: read_text(get(2)?), handle: get(3)?.try_into().ok()?, expressions })
 }
 
 fn attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
     attributes(bytes).find(|(k, _)| *k == kind).map(|(_, value)| value)
 }
 
-impl KernelRoute {
+impl KernelRule {
     /// The chain that it jumps to.
     fn jump(&self) -> Option<String> {
         let (_, verdict) = self.expressions.iter().find(|(name, _)| name == "immediate")?;

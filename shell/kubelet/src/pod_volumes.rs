@@ -142,6 +142,7 @@ impl PodVolumes {
     /// # Errors
     /// Some may remain; the call can be repeated.
     pub(crate) async fn unmount(&mut self, node: &Node, pod: &Pod) -> Result<(), PluginError> {
+        self.prepared = None;
         if let Some(mounts) = self.driver_mounts.take() {
             mounts.end().await;
         }

@@ -10,6 +10,7 @@ use knarr_oci_core::cri::{ContainerState, ContainerStatus, PodSandboxState};
 use knarr_typed_core::{Container, Pod};
 
 use crate::container::container_hash;
+use crate::pod::static_pods::is_static;
 use crate::pod::{PodEvent, ephemeral_containers, is_sidecar};
 use crate::sync::backoff::{Backoffs, Ending, retry_at};
 use crate::sync::pod_view::{PodFailure, PodView, is_init, triggers};
@@ -248,8 +249,9 @@ impl DecisionBuilder<'_> {
         } else if view.observed.driver_mounts != DriverMounts::None {
             // Other Pods may be waiting for the volumes.
             self.act(Action::Unmount);
-        } else if view.observed.has_volumes && view.final_phase().is_some() {
-            // Until the phase is stored the Pod may run again, for example after a reboot.
+        } else if view.observed.has_volumes && view.final_phase().is_some() && !is_static(view.pod) {
+            // A Pod may run again until its phase is stored, for example after a reboot. A static
+            // Pod may even then, since its phase is only that of its mirror Pod.
             self.act(Action::RemoveVolumes);
         }
     }

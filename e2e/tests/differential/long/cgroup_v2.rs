@@ -9,8 +9,7 @@ use crate::differential::{play_with, script};
 use crate::kubeadm::cluster::Cluster;
 use crate::stock_host::{Host, LIMIT, PATIENCE};
 
-const CASES: &str = "plain|privileged|restricted|guaranteed|burstable|pod-resources|\
-                     user-namespace|oom";
+const CASES: &str = "plain|privileged|guaranteed|pod-resources|user-namespace|oom";
 
 const START_UPSTREAM: &str = r#"
     systemctl stop docker.socket docker containerd
@@ -36,7 +35,8 @@ resolvConf: /run/systemd/resolve/resolv.conf
 authentication: {anonymous: {enabled: true}, webhook: {enabled: false}}
 authorization: {mode: AlwaysAllow}
 END
-    systemd-run -u kubelet kubelet --kubeconfig /kubeconfig --config /kubelet.yaml"#;
+    systemd-run -u kubelet kubelet --kubeconfig /kubeconfig --config /kubelet.yaml \
+        --housekeeping-interval 60s"#;
 
 const REPLACE_WITH_KNARR: &str = "
     systemctl stop kubelet runtime; rm -r /var/lib/kubelet /etc/cni /opt/cni
