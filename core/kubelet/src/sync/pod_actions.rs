@@ -249,7 +249,8 @@ impl DecisionBuilder<'_> {
         } else if view.observed.driver_mounts != DriverMounts::None {
             // Other Pods may be waiting for the volumes.
             self.act(Action::Unmount);
-        } else if view.observed.has_volumes && view.final_phase().is_some() && !is_static(view.pod) {
+        } else if view.observed.has_volumes && view.final_phase().is_some() && !is_static(view.pod)
+        {
             // A Pod may run again until its phase is stored, for example after a reboot. A static
             // Pod may even then, since its phase is only that of its mirror Pod.
             self.act(Action::RemoveVolumes);
