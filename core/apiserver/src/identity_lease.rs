@@ -7,6 +7,7 @@ use alloc::vec::Vec;
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::names;
+use knarr_apiserver_context_core::metadata::uid;
 use knarr_apiserver_context_core::object::text;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
@@ -28,7 +29,7 @@ pub fn lease(host: &str, process: u128, now: Timestamp) -> Value {
     }
     json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
         "metadata": {"namespace": "kube-system", "name": name, "labels": labels},
-        "spec": {"holderIdentity": format!("{name}_{}", knarr_apiserver_context_core::metadata::uid(process)),
+        "spec": {"holderIdentity": format!("{name}_{}", uid(process)),
             "leaseDurationSeconds": DURATION_SECONDS,
             "renewTime": now.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string()}})
 }

@@ -78,7 +78,9 @@ impl Announcer {
         };
         tokio::select! {
             Some(frame) = self.frames.1.recv() => Event::Frame(frame),
-            (from, heartbeat) = receive_heartbeat(self.heartbeats.as_ref()) => Event::Heartbeat(from, heartbeat),
+            (from, heartbeat) = receive_heartbeat(self.heartbeats.as_ref()) => {
+                Event::Heartbeat(from, heartbeat)
+            }
             () = tick => Event::Tick,
         }
     }

@@ -19,7 +19,8 @@ impl Generator {
             "spec": {},
             "status": {"allocatable": {
                 "cpu": self.0.pick(&["1", "2500m", "4"]), "memory": self.0.pick(&["2Gi", "8Gi"]),
-                "pods": self.0.pick(&["3", "6", "20"]), "example.com/gpu": self.0.pick(&["0", "2"])}}});
+                "pods": self.0.pick(&["3", "6", "20"]),
+                "example.com/gpu": self.0.pick(&["0", "2"])}}});
         if self.0.one_in(4) {
             let effect = self.0.pick(&["NoSchedule", "PreferNoSchedule", "PreferNoSchedule"]);
             node["spec"]["taints"] = json!([{"key": "k", "value": "v", "effect": effect}]);
