@@ -11,7 +11,7 @@ use serde_json::Value;
 const ALWAYS: &str = "Always";
 const LISTS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
 
-/// Whether it writes a Pod that names images; an update that names no other ones is let be.
+/// Whether the request creates a Pod, or updates one with an image that it did not have before.
 fn sets_images(attributes: &Attributes<'_>, pod: &Value) -> bool {
     let image = |container: &Value| container["image"].clone();
     let is_old = |container: &Value| {
@@ -46,7 +46,7 @@ pub(crate) fn admit(
     Ok(())
 }
 
-/// A webhook may have changed it since.
+/// Checks the pull policy again: a mutating webhook may have changed it after `admit`.
 pub(crate) fn validate(
     _: &Context,
     attributes: &Attributes<'_>,

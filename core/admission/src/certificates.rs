@@ -78,7 +78,7 @@ fn only_changes_gc_fields(new: &Value, old: &Value) -> bool {
     rest(new) == rest(old)
 }
 
-/// Asks whether the user may `approve` or `sign` a request.
+/// Checks that the user has the `approve` or `sign` verb on the request's signer.
 fn signer_allows(
     ctx: &Context,
     attributes: &Attributes<'_>,

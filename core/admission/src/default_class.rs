@@ -49,7 +49,7 @@ pub(crate) fn ingress(
     Ok(())
 }
 
-/// The name of the class that one of these annotations marks.
+/// The name of the newest class that has one of the default-class annotations in `marks`.
 fn default(ctx: &Context, classes: GroupResource<'_>, marks: &[&str]) -> Option<String> {
     let kind = ctx.catalog().preferred(classes)?;
     let all = ctx.snapshot.prefix(&kind.prefix());

@@ -76,7 +76,7 @@ fn machines(ctx: &Context) -> BTreeSet<IpAddr> {
     all
 }
 
-/// The ranges that the objects of a resource name.
+/// The address ranges listed at `pointer` in all objects of a resource.
 fn ranges(ctx: &Context, group: &str, resource: &str, pointer: &str) -> Vec<AddressRange> {
     let mut all = Vec::new();
     for object in list(ctx, group, resource) {

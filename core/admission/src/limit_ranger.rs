@@ -17,7 +17,7 @@ use knarr_apiserver_context_core::{Attributes, Context, Operation};
 use serde_json::Value;
 
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
-/// The most that a Pod's containers multiplied by the entries of all limits may be.
+/// The limit on a Pod's container count times the number of LimitRange entries.
 const MAX_CHECKS: usize = 20_000;
 
 /// The limits of the namespace's LimitRanges that apply to a request. Existing Pods are checked

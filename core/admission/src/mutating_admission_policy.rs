@@ -18,7 +18,6 @@ use crate::reinvocation::{Reinvocation, Round};
 use crate::variables::policy_variables;
 use crate::versions::{in_version, read, restore_if_invalid, type_of};
 
-/// Why a mutation failed.
 enum Failure {
     /// The failure policy decides.
     Policy(String, Reason),
@@ -31,7 +30,6 @@ impl From<String> for Failure {
     }
 }
 
-/// Applies a mutation to the object.
 fn mutate(
     mutation: &Mutation,
     (ctx, attributes, uses): (&Context, &Attributes<'_>, &Uses),
@@ -97,7 +95,7 @@ fn operations(patches: &knarr_cel_core::Value) -> Result<Value, String> {
     patches.items.iter().map(operation).collect::<Result<Vec<_>, String>>().map(Value::Array)
 }
 
-/// A policy, its binding, and namespace and name of the parameter.
+/// The policy name, the binding name, and the parameter's namespace and name.
 type Key = [String; 4];
 
 /// The state of the mutating policies during one request.

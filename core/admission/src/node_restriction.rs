@@ -21,7 +21,7 @@ use serde_json::Value;
 use crate::service_account::{MIRROR, is_mirror};
 
 const LEASES: &str = "kube-node-lease";
-/// Labels of Kubernetes' own that a kubelet may set on its node.
+/// The labels in Kubernetes' reserved domains that a kubelet may set on its Node.
 const KUBELET_LABELS: [&str; 11] = [
     "kubernetes.io/hostname",
     "topology.kubernetes.io/zone",
@@ -37,7 +37,7 @@ const KUBELET_LABELS: [&str; 11] = [
 ];
 const KUBELET_NAMESPACES: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
 
-/// A refusal's reason, or another answer.
+/// Why a write is rejected: the reason for a Forbidden status, or a complete Status.
 enum Refusal {
     Forbidden(String),
     Other(Status),
@@ -63,7 +63,7 @@ impl From<Status> for Refusal {
 
 type Verdict = Result<(), Refusal>;
 
-/// Refuses with a reason unless something holds.
+/// Returns Forbidden with the formatted reason unless the condition holds.
 macro_rules! require {
     ($holds:expr, $($why:tt)+) => {
         if !$holds {
@@ -72,7 +72,7 @@ macro_rules! require {
     };
 }
 
-/// A node's write.
+/// A write request from a kubelet, to be checked against its node name.
 struct Check<'a> {
     ctx: &'a Context,
     attributes: &'a Attributes<'a>,
@@ -184,8 +184,8 @@ impl Check<'_> {
         self.named_object("service account", account, field("serviceAccountUID")).map(drop)
     }
 
-    /// An object that a PodCertificateRequest names. As upstream, a mismatch is a 500: clients
-    /// retry it, since the object may just have been created.
+    /// Looks up an object that a PodCertificateRequest refers to. As upstream, a mismatch is a 500:
+    /// clients retry it, since the object may just have been created.
     fn named_object(
         &self,
         what: &str,
@@ -202,7 +202,7 @@ impl Check<'_> {
         })
     }
 
-    /// Nodes make and end Pods; only controllers and people change them.
+    /// A kubelet may create mirror Pods and delete its own Pods, but never update a Pod.
     fn pod(&self) -> Verdict {
         let node = self.node;
         match self.attributes.operation {
@@ -242,7 +242,7 @@ impl Check<'_> {
         }
     }
 
-    /// A mirror Pod goes with the node that made it.
+    /// Requires a mirror Pod's only owner to be its Node, so that it is deleted with the Node.
     fn owner(&self, owners: &[&Value]) -> Verdict {
         let node = self.node;
         let [owner] = owners else {
@@ -298,7 +298,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// A node reports how far a volume has grown, and nothing else of a claim.
+    /// A kubelet may update only the volume expansion fields of a claim's status.
     fn claim_status(&self) -> Verdict {
         let rest = |claim: &Value| {
             let mut claim = claim.clone();
@@ -406,7 +406,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Whether a volume of the Pod wants tokens for this audience, itself or by its CSI driver.
+    /// Whether a volume of the Pod, or its CSI driver, requests tokens for this audience.
     fn names_audience(&self, pod: &Value, audience: &str) -> bool {
         let wants = |source: &Value| {
             let token = &source["serviceAccountToken"];
@@ -464,7 +464,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Certificates of nodes are asked for by the node itself.
+    /// A node may create a kubelet CSR only with its own name as the common name.
     fn certificate_request(&self) -> Verdict {
         let signer = text(self.object, "/spec/signerName");
         let nodes =
@@ -480,7 +480,7 @@ impl Check<'_> {
     }
 }
 
-/// A value, unless it is as good as absent.
+/// Treats null and empty collections as absent.
 fn filled(value: Option<&Value>) -> Option<&Value> {
     value.filter(|value| match value {
         Value::Null => false,
@@ -490,7 +490,7 @@ fn filled(value: Option<&Value>) -> Option<&Value> {
     })
 }
 
-/// The labels that differ and that no node may set, change or take away on itself, as a list.
+/// The reserved labels that were added, changed or removed, separated by commas.
 fn forbidden_labels(new: &Value, old: &Value) -> String {
     let keys = |labels: &Value| -> BTreeSet<String> {
         labels.as_object().into_iter().flatten().map(|(key, _)| key.clone()).collect()
@@ -507,6 +507,6 @@ pub fn is_label_for_others(label: &str) -> bool {
         namespace.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
     };
     let kubelets = KUBELET_LABELS.contains(&label) || KUBELET_NAMESPACES.into_iter().any(below);
-    // `node-restriction.kubernetes.io` is among them.
+    // This also reserves `node-restriction.kubernetes.io`.
     (below("kubernetes.io") || below("k8s.io")) && !kubelets
 }

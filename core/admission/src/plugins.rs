@@ -32,7 +32,7 @@ use ByDefault::{Off, On};
 /// Name, default state, mutating function and validating function.
 type Plugin = (&'static str, ByDefault, Option<Admit>, Option<Validate>);
 
-/// Every plugin that can be switched, in upstream's order.
+/// The plugins that can be enabled or disabled, in upstream's order.
 const PLUGINS: &[Plugin] = &[
     ("NamespaceLifecycle", On, Some(namespace_lifecycle::admit), None),
     (
@@ -65,7 +65,7 @@ const PLUGINS: &[Plugin] = &[
     ("PodResizeValidator", On, None, Some(pod_resize::validate)),
 ];
 
-/// Plugins that run after those, and cannot be disabled.
+/// The plugins that run after [`PLUGINS`] and cannot be disabled.
 const ALWAYS: [&str; 5] = [
     "MutatingAdmissionPolicy",
     "MutatingAdmissionWebhook",

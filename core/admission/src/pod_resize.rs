@@ -42,7 +42,7 @@ pub(crate) fn validate(
         let why = "pod resize is only supported on linux nodes";
         return refused(&format!("{why}, node {name:?} is {os:?}"), "UnsupportedPlatform");
     }
-    match beyond(pod, &node) {
+    match exceeded_resources(pod, &node) {
         lacking if lacking.is_empty() => Ok(()),
         lacking => {
             let lacking = lacking.join("; ");
@@ -53,7 +53,7 @@ pub(crate) fn validate(
 }
 
 /// The resources that a Pod requests beyond its node's allocatable.
-fn beyond(pod: &Value, node: &Value) -> Vec<String> {
+fn exceeded_resources(pod: &Value, node: &Value) -> Vec<String> {
     let mut requests = pod_total(&pod["spec"], Requirement::Requests);
     add(&mut requests, &resource_list(&pod["spec"]["overhead"]));
     let allocatable = resource_list(&node["status"]["allocatable"]);

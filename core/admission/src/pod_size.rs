@@ -27,7 +27,7 @@ pub(crate) fn validate(attributes: &Attributes<'_>, pod: &Value) -> Result<(), S
     })
 }
 
-/// The kubelet watches or requests each of these.
+/// Counts a Pod's Secrets, ConfigMaps and other projections. Each costs a watch or a request.
 fn references_of(pod: &Value) -> usize {
     let named = [references::secrets(pod), references::config_maps(pod)];
     let objects: usize = named.iter().map(|names| BTreeSet::from_iter(names).len()).sum();
@@ -35,7 +35,7 @@ fn references_of(pod: &Value) -> usize {
     objects + references::projections(pod).filter(is_other).count()
 }
 
-/// The scheduler matches each of these against other Pods.
+/// Counts a Pod's affinity and spread terms. The scheduler matches each against other Pods.
 fn scheduling_terms(spec: &Value) -> usize {
     let affinities = ["podAffinity", "podAntiAffinity"].map(|field| &spec["affinity"][field]);
     let lists = affinities.into_iter().filter_map(Value::as_object).flat_map(|it| it.values());

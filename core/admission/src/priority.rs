@@ -16,7 +16,7 @@ fn classes(ctx: &Context) -> Option<&Kind> {
     ctx.catalog().preferred(resource).map(|kind| &**kind)
 }
 
-/// The class of Pods that name none; the lowest, should a race have made several.
+/// The `globalDefault` PriorityClass. If a race created several, the lowest priority wins.
 fn default_class(ctx: &Context, kind: &Kind) -> Option<Value> {
     let all = ctx.snapshot.prefix(&kind.prefix());
     let defaults = all.iter().filter(|kv| field(&kv.value, &["globalDefault"]) == true);
@@ -43,7 +43,7 @@ pub(crate) fn admit(
     }
 }
 
-/// The number and the policy of a new Pod's class.
+/// Resolves a new Pod's PriorityClass to its priority and preemption policy.
 fn resolve(ctx: &Context, attributes: &Attributes<'_>, pod: &mut Value) -> Result<(), Status> {
     let Some(kind) = classes(ctx) else { return Ok(()) };
     let name = text(pod, "/spec/priorityClassName").to_owned();
@@ -83,7 +83,7 @@ fn resolve(ctx: &Context, attributes: &Attributes<'_>, pod: &mut Value) -> Resul
     Ok(())
 }
 
-/// There is one default class.
+/// Rejects a second `globalDefault` PriorityClass.
 pub(crate) fn validate(
     ctx: &Context,
     attributes: &Attributes<'_>,

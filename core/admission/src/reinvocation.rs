@@ -15,9 +15,9 @@ pub(crate) enum Round {
 
 /// Tracks which webhooks or policies of one plugin need reinvocation during a request.
 pub(crate) struct Reinvocation<K> {
-    /// Those invoked so far that ask for reinvocation if the object changes.
+    /// The webhooks or policies called so far that have `reinvocationPolicy: IfNeeded`.
     invoked: BTreeSet<K>,
-    /// Those to reinvoke.
+    /// The ones to call again, because the object changed after their call.
     wanted: BTreeSet<K>,
     /// The object as the plugin left it.
     last: Value,

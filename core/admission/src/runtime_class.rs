@@ -105,7 +105,7 @@ fn schedule(
     Ok(())
 }
 
-/// Removes tolerations that others include.
+/// Removes tolerations that a broader toleration makes redundant.
 fn merged(all: &[Value]) -> Vec<Value> {
     let mut merged: Vec<Value> = Vec::new();
     for (at, one) in all.iter().enumerate() {
@@ -118,7 +118,7 @@ fn merged(all: &[Value]) -> Vec<Value> {
     merged
 }
 
-/// Whether `wide` tolerates all that `one` does.
+/// Whether `wide` tolerates every taint that `one` tolerates.
 fn includes(wide: &Value, one: &Value) -> bool {
     let word = |toleration: &Value, field: &str| {
         toleration.get(field).and_then(Value::as_str).unwrap_or_default().to_owned()

@@ -14,7 +14,7 @@ use knarr_apiserver_context_core::{Attributes, Context, Exchange, Operation};
 use serde_json::{Value, json};
 
 const DEFAULT: &str = "default";
-/// The number of polls for a new namespace's default account, with a pause after each.
+/// How often to poll for a new namespace's default ServiceAccount.
 const PAUSES: usize = 30;
 const TOKEN_MOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const TOKEN_VOLUME: &str = "kube-api-access-";
@@ -81,7 +81,6 @@ pub(crate) async fn await_default(exchange: &Exchange, attributes: &Attributes<'
     }
 }
 
-/// The account that a Pod runs as.
 fn account(ctx: &Context, attributes: &Attributes<'_>, pod: &Value) -> Result<Value, Status> {
     let (namespace, name) = (attributes.namespace, text(pod, "/spec/serviceAccountName"));
     find(ctx, "serviceaccounts", namespace, name).ok_or_else(|| {
@@ -127,7 +126,7 @@ fn mirror_fault(pod: &Value) -> Option<&'static str> {
     token.then_some("a mirror pod may not use ServiceAccountToken volume projections")
 }
 
-/// The first Secret that a Pod names and its account does not.
+/// The first Secret that a Pod references but its ServiceAccount does not list.
 fn foreign_secret(pod: &Value, account: &Value, lists: &[&str]) -> Option<String> {
     let names = |list| items(account, list).map(|secret| text(secret, "/name")).collect::<Vec<_>>();
     let (known, pulls) = (names("secrets"), names("imagePullSecrets"));

@@ -71,7 +71,7 @@ fn coredns_custom(ctx: &Context, attributes: &Attributes<'_>) -> Vec<String> {
 
 fn host_ports(ctx: &Context, spec: &Value) -> Vec<String> {
     let mut ports = items(spec, "containers").flat_map(|container| items(container, "ports"));
-    // Most Pods have none, and are spared the lookup.
+    // Most Pods have no host port, so skip the lookup of reserved ports.
     if ports.all(|port| port["hostPort"].is_null()) {
         return Vec::new();
     }

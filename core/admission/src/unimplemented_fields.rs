@@ -15,7 +15,6 @@ const TABLES: [&str; 2] =
 /// Rows about `containers` also apply to init and ephemeral containers.
 const CONTAINERS: &str = "spec.containers[]";
 
-/// One line of the table.
 struct Row {
     /// `RESOURCE[.GROUP][/SUBRESOURCE]`
     target: &'static str,
@@ -58,7 +57,7 @@ pub(crate) fn warn(attributes: &Attributes<'_>, object: &Value) {
             (true, false) => Vec::from([field.to_owned(), in_list("initContainers")]),
             (false, _) => Vec::from([field.to_owned()]),
         };
-        let found = fields.iter().flat_map(|field| places(own, field, at.to_owned()));
+        let found = fields.iter().flat_map(|field| matching_paths(own, field, at.to_owned()));
         found.for_each(|at| match at.as_str() {
             "" => attributes.warn(text.to_owned()),
             at => attributes.warn(format!("{at}: {text}")),
@@ -66,8 +65,8 @@ pub(crate) fn warn(attributes: &Attributes<'_>, object: &Value) {
     }
 }
 
-/// The paths at which an object has a field, with the row's value if it names one.
-fn places(object: &Value, field: &str, at: String) -> Vec<String> {
+/// The paths in an object that match `FIELD[=VALUE]`, with `[]` expanded to list indexes.
+fn matching_paths(object: &Value, field: &str, at: String) -> Vec<String> {
     let (path, wanted) = field.split_once('=').unwrap_or((field, ""));
     let Some((name, rest)) = path.split_once('.').or((!path.is_empty()).then_some((path, "")))
     else {
@@ -80,8 +79,10 @@ fn places(object: &Value, field: &str, at: String) -> Vec<String> {
     let rest = if wanted.is_empty() { rest.to_owned() } else { format!("{rest}={wanted}") };
     let at = if at.is_empty() { at } else { at + "." };
     let Some(list) = name.strip_suffix("[]") else {
-        return places(&object[name], &rest, at + name);
+        return matching_paths(&object[name], &rest, at + name);
     };
     let entries = object[list].as_array().into_iter().flatten().enumerate();
-    entries.flat_map(|(i, entry)| places(entry, &rest, format!("{at}{list}[{i}]"))).collect()
+    entries
+        .flat_map(|(i, entry)| matching_paths(entry, &rest, format!("{at}{list}[{i}]")))
+        .collect()
 }

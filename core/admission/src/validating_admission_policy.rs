@@ -23,7 +23,6 @@ const MAX_MESSAGE_LEN: usize = 5 * 1024;
 const MAX_ANNOTATION_LEN: usize = 10 * 1024;
 const AUDITED: &str = "validation.policy.admission.k8s.io/validation_failure";
 
-/// A failed validation.
 struct Refusal {
     reason: Reason,
     message: String,
@@ -42,7 +41,6 @@ struct ValidationFailure<'a> {
     validation_actions: &'a [String],
 }
 
-/// The result of evaluating a policy.
 #[derive(Default)]
 struct Evaluation {
     refusals: Vec<Refusal>,

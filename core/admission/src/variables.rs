@@ -25,7 +25,6 @@ pub(crate) fn policy_variables<'a>(
     Ok(variables)
 }
 
-/// The object's Namespace.
 fn namespace(ctx: &Context, attributes: &Attributes<'_>) -> Result<Option<Value>, Status> {
     let name = attributes.namespace;
     if name.is_empty() || attributes.resource == NAMESPACES {

@@ -35,8 +35,10 @@ impl<'a> Versions<'a> {
         Self { exchange, attributes, object, known: BTreeMap::new() }
     }
 
+    /// The object and the old object in the version of a kind.
+    ///
     /// # Errors
-    /// When a conversion webhook does not do it.
+    /// The conversion webhook fails.
     pub(crate) async fn get(&mut self, kind: &Arc<Kind>) -> Result<Trees, Status> {
         let version = kind.api_version();
         if let Some(trees) = self.known.get(&version) {
@@ -51,11 +53,11 @@ impl<'a> Versions<'a> {
     }
 }
 
-/// Objects in another version of their kind, which they name. What goes through a subresource is
-/// the same in all of them.
+/// Converts objects to another API version and sets their `apiVersion`. The body of a subresource
+/// other than `status` is the same in all versions.
 ///
 /// # Errors
-/// When a conversion webhook does not do it.
+/// The conversion webhook fails.
 pub(crate) async fn in_version<const N: usize>(
     exchange: &Exchange,
     attributes: &Attributes<'_>,
@@ -81,10 +83,10 @@ pub(crate) async fn in_version<const N: usize>(
     Ok(trees)
 }
 
-/// The type of what is sent, in the version of a kind.
+/// The schema type of the request body in the version of `kind`.
 ///
 /// # Errors
-/// When it has none.
+/// The schema has no such type.
 pub(crate) fn type_of(
     ctx: &Context,
     attributes: &Attributes<'_>,
@@ -96,10 +98,10 @@ pub(crate) fn type_of(
     id.ok_or_else(|| format!("{name} has no type"))
 }
 
-/// Reads a patched object, with defaults for what the patch left out.
+/// Decodes a patched object and applies defaults.
 ///
 /// # Errors
-/// When it does not fit its type.
+/// The object does not match its type.
 pub(crate) fn read(ctx: &Context, id: TypeId, patched: &Value) -> Result<Decoded, String> {
     let decoded = ctx.schema().decode_value(id, patched);
     let mut decoded = decoded.map_err(|error| format!("{error}"))?;

@@ -81,7 +81,7 @@ pub struct Kind {
     pub short_names: Vec<String>,
     /// Categories, such as `all`.
     pub categories: Vec<String>,
-    /// Parts with endpoints of their own.
+    /// Subresources, such as `status`.
     pub subresources: Vec<Subresource>,
     /// Name of the type in the schema, such as `io.k8s.api.core.v1.Pod`.
     pub type_name: String,

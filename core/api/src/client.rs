@@ -95,7 +95,7 @@ impl ClientError {
         let message = message.unwrap_or_else(|| String::from_utf8_lossy(body).into_owned());
         let details = tree.get("details").cloned();
         match reason {
-            // The server does not know either what became of it.
+            // After a timeout, the write may or may not have been applied.
             Reason::ServerTimeout | Reason::Timeout => Self::Unknown(message),
             _ => {
                 Self::Refused(Status { own_reason, code, details, ..Status::new(reason, message) })

@@ -17,9 +17,9 @@ pub struct DefinitionVersion {
     pub scale: Option<ScalePaths>,
     /// The warning returned to clients of a deprecated version.
     pub deprecation_warning: Option<String>,
-    /// The definition is being deleted: nothing new is created.
+    /// The CRD is being deleted, so no new objects can be created.
     pub is_terminating: bool,
-    /// Another version is made by a webhook.
+    /// Whether versions are converted by a conversion webhook.
     pub has_webhook: bool,
 }
 

@@ -13,7 +13,7 @@ use crate::SelectorError;
 /// The characters of a value that are escaped with a backslash.
 const ESCAPED: [char; 3] = ['\\', ',', '='];
 
-/// The selector paths of built-in kinds that stand for other fields. The first that is set counts.
+/// Field selector paths that are aliases for other fields. The first field that is set is used.
 const ALIASES: [(&str, &[&str]); 2] = [
     ("source", &["source.component", "reportingComponent"]),
     ("status.successful", &["status.succeeded"]),
@@ -50,7 +50,7 @@ fn split(term: &str) -> Option<(&str, bool, &str)> {
     })
 }
 
-/// Upstream rejects other escapes and a bare `=`. They stay literal, for compatibility.
+/// Unescapes a value. Unknown escapes and a bare `=` stay literal; upstream rejects them.
 fn unescape(value: &str) -> String {
     let mut chars = value.chars().peekable();
     let next = || match chars.next()? {

@@ -53,7 +53,7 @@ pub fn raw<'a>(json: &'a [u8], path: &[&str]) -> Option<&'a [u8]> {
     Some(&start[..value_length(start)?])
 }
 
-/// The input from the start of a member's value on.
+/// The rest of the input, starting at the value of the named member.
 fn member<'a>(object: &'a [u8], name: &str) -> Option<&'a [u8]> {
     let mut rest = object.trim_ascii_start().strip_prefix(b"{")?;
     loop {
@@ -67,7 +67,7 @@ fn member<'a>(object: &'a [u8], name: &str) -> Option<&'a [u8]> {
     }
 }
 
-/// The offset of the closing quote, given what follows the opening one.
+/// The offset of a string's closing quote. The input starts after the opening quote.
 fn string_length(content: &[u8]) -> Option<usize> {
     let mut at = 0;
     loop {

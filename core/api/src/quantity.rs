@@ -21,7 +21,7 @@ pub struct Quantity {
     /// Power of ten, at least -9.
     exponent: i32,
     format: Format,
-    /// The text it was read from, where that is how it is written back.
+    /// The original text, if formatting must reproduce it.
     text: Option<String>,
 }
 
@@ -38,7 +38,7 @@ enum Format {
 pub enum QuantityError {
     /// Not a number with a suffix.
     Format,
-    /// The number cannot be held.
+    /// The number is out of range.
     Numeric,
     /// No such suffix.
     Suffix,
@@ -151,8 +151,8 @@ impl FromStr for Quantity {
     }
 }
 
-/// Whether upstream remembers the text it read: only if it can tell cheaply that the text is (or
-/// may pass for) canonical.
+/// Whether upstream caches the parsed text for output. It does only if a cheap test suggests that
+/// the text is canonical.
 fn keeps_text(parts: &Parts<'_>, suffix: &Suffix, mantissa: i128) -> bool {
     let length = parts.whole.len().max(1) + parts.fraction.len();
     let places = parts.fraction.len() as i32;
@@ -194,7 +194,7 @@ impl Quantity {
         Quantity { mantissa: milli.into(), exponent: -3, ..Quantity::default() }
     }
 
-    /// Whether it is nothing.
+    /// Whether it is zero.
     pub fn is_zero(&self) -> bool {
         self.mantissa == 0
     }
@@ -237,7 +237,7 @@ impl Quantity {
         }
     }
 
-    /// Binary quantities end at 2⁶³-1, and fractions of one are written decimally.
+    /// Caps a binary quantity at 2⁶³-1, and switches to the decimal format for values below 1.
     fn tame_binary(&mut self) {
         let limit = i128::from(i64::MAX);
         if self.scaled(0) > limit {
@@ -275,7 +275,6 @@ impl Quantity {
     }
 }
 
-/// Canonical text.
 impl fmt::Display for Quantity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(text) = &self.text {
@@ -305,7 +304,7 @@ fn scale_up(value: i128, places: u32) -> i128 {
     10_i128.checked_pow(places).map_or(i128::MAX * value.signum(), |p| value.saturating_mul(p))
 }
 
-/// Divided by a power of ten, away from zero; and whether that was exact.
+/// Divides by 10^`places`, rounding away from zero. Also returns whether that was exact.
 fn scale_down(value: i128, places: u32) -> (i128, bool) {
     let Some(power) = 10_i128.checked_pow(places) else {
         return (value.signum(), value == 0);
@@ -328,7 +327,7 @@ impl PartialOrd for Quantity {
     }
 }
 
-/// By value; the way of writing does not matter.
+/// Compares by value, ignoring the format.
 impl Ord for Quantity {
     fn cmp(&self, other: &Quantity) -> Ordering {
         let exponent = self.exponent.min(other.exponent);

@@ -39,7 +39,7 @@ fn quantity(amount: &Value) -> Option<Quantity> {
     amount.as_str()?.parse().ok()
 }
 
-/// Adds each amount to the one of the same name.
+/// Adds one resource list to another.
 pub fn add(to: &mut ResourceList, more: &ResourceList) {
     for (name, amount) in more {
         let sum = to.get(name).map_or_else(|| amount.clone(), |sum| sum + amount);
@@ -47,7 +47,7 @@ pub fn add(to: &mut ResourceList, more: &ResourceList) {
     }
 }
 
-/// Raises each amount to the one of the same name.
+/// Takes the maximum of two resource lists, per resource.
 pub fn raise(this: &mut ResourceList, other: &ResourceList) {
     for (name, amount) in other {
         if this.get(name).is_none_or(|own| own < amount) {

@@ -187,13 +187,13 @@ impl Status {
         Self::new(Reason::AlreadyExists, message).about(resource, name)
     }
 
-    /// The object is not as the request expects it.
+    /// A Conflict status: the object has changed, or a precondition failed.
     pub fn conflict(resource: GroupResource<'_>, name: &str, why: &str) -> Self {
         let message = format!("Operation cannot be fulfilled on {resource} {name:?}: {why}");
         Self::new(Reason::Conflict, message).about(resource, name)
     }
 
-    /// The user may not do that.
+    /// A Forbidden status.
     pub fn forbidden(resource: GroupResource<'_>, name: &str, why: &str) -> Self {
         let message = match (resource.resource, name) {
             ("", _) => format!("forbidden: {why}"),
@@ -203,19 +203,19 @@ impl Status {
         Self::new(Reason::Forbidden, message).about(resource, name)
     }
 
-    /// The object is wrong, and where.
+    /// An Invalid status with the object's field errors.
     pub fn invalid(kind: &Kind, name: &str, causes: &[Cause]) -> Self {
         Self::invalid_as(&kind.group_kind().to_string(), &kind.group, &kind.kind, name, causes)
     }
 
-    /// The options of a request (`ListOptions.meta.k8s.io`) are wrong, and where.
+    /// An Invalid status for the options of a request (`ListOptions.meta.k8s.io`).
     pub fn invalid_options(kind: &str, causes: &[Cause]) -> Self {
         let (name, group) = kind.split_once('.').unwrap_or((kind, ""));
         Self::invalid_as(kind, group, name, "", causes)
     }
 
     fn invalid_as(what: &str, group: &str, kind: &str, name: &str, causes: &[Cause]) -> Self {
-        // Each text once, as upstream's aggregates of errors.
+        // Deduplicate messages, as upstream's aggregate errors do.
         let mut shown: Vec<String> = Vec::new();
         for text in causes.iter().map(ToString::to_string) {
             if !shown.contains(&text) {
@@ -237,7 +237,7 @@ impl Status {
         status
     }
 
-    /// The request makes no sense.
+    /// A BadRequest status.
     pub fn bad_request(message: impl Into<String>) -> Self {
         Self::new(Reason::BadRequest, message)
     }

@@ -7,7 +7,7 @@ use serde_json::Value;
 /// The set of bootstrap objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// With those of knarr's nodes, DNS, storage, gateway and load balancer.
+    /// Also includes the objects for knarr's nodes, DNS, storage, gateway and load balancer.
     All,
     /// Only those that upstream's kube-apiserver creates.
     Upstream,

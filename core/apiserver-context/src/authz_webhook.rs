@@ -88,7 +88,7 @@ fn selector(requirements: Value) -> Value {
     }
 }
 
-/// The `spec` of a SubjectAccessReview; what is empty is left out.
+/// Builds the `spec` of a SubjectAccessReview, omitting empty fields.
 fn spec(user: &User, wanted: &Attributes) -> Value {
     let mut spec = json!({"user": user.name, "uid": user.uid, "groups": user.groups,
         "extra": user.extra});

@@ -15,7 +15,7 @@ use crate::metadata;
 use crate::object::{remove, set, text};
 use crate::webhook::{WebhookClientConfig, post};
 
-/// Upstream waits for as long as the request may take.
+/// The timeout of a conversion call. Upstream uses the API request's own timeout.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const GROUP: &str = "apiextensions.k8s.io";
 
@@ -27,10 +27,10 @@ struct WebhookConversion {
     conversion_review_versions: Vec<String>,
 }
 
-/// Converts objects of a kind, all in one ConversionReview.
+/// Converts objects of a kind in one ConversionReview.
 ///
 /// # Errors
-/// When the webhook does not do it.
+/// The webhook call fails, or its response is invalid.
 pub(crate) async fn convert(
     exchange: &Exchange,
     kind: &Kind,
@@ -70,10 +70,10 @@ pub(crate) async fn convert(
     checked.collect::<Result<_, String>>().map_err(|why| failed(format!("returned {why}")))
 }
 
-/// The objects of an answer to a review.
+/// Extracts the converted objects from a ConversionReview response.
 fn converted(mut answer: Value, review: &Value) -> Result<Vec<Value>, String> {
     let (api_version, kind) = (text(&answer, "/apiVersion"), text(&answer, "/kind"));
-    // The older version never looked.
+    // Upstream does not apply these checks to v1beta1 responses.
     let is_strict = review["apiVersion"] == "apiextensions.k8s.io/v1";
     if is_strict && (kind != "ConversionReview" || review["apiVersion"] != api_version) {
         return Err(format!(
@@ -102,7 +102,7 @@ fn converted(mut answer: Value, review: &Value) -> Result<Vec<Value>, String> {
     }
 }
 
-/// A converted object is the same one; of its metadata, only labels and annotations may change.
+/// Checks that a conversion changed no metadata other than labels and annotations.
 fn check(
     original: &Value,
     mut converted: Value,

@@ -26,7 +26,7 @@ enum Conversion {
     Autoscaler,
 }
 
-/// Fields of events.k8s.io/v1 and what they are called in core/v1.
+/// The field names of events.k8s.io/v1, each with its name in core/v1.
 const EVENT_FIELDS: [(&str, &str); 7] = [
     ("regarding", "involvedObject"),
     ("note", "message"),
@@ -113,12 +113,12 @@ fn rename<'a>(tree: &mut Value, fields: impl Iterator<Item = (&'a str, &'a str)>
     }
 }
 
-/// A stored object in the form that this kind is served in; the same bytes for nearly every one.
+/// Converts a stored object to the kind's served version. Usually the bytes are unchanged.
 pub fn served(schema: &Schema, kind: &Kind, kv: &KeyValue) -> Bytes {
     if kind.custom { custom::shown(schema, kind, kv) } else { served_builtin(kind, &kv.value) }
 }
 
-/// The same for built-in kinds, from the bytes alone.
+/// Like [`served`] for built-in kinds, without needing the kind.
 pub fn served_builtin(kind: &Kind, value: &Bytes) -> Bytes {
     let upgraded = if kind.custom { None } else { storage_version::upgraded(value) };
     let value = upgraded.as_ref().unwrap_or(value);

@@ -26,7 +26,7 @@ pub fn versions(crd: &Value) -> impl Iterator<Item = &Value> {
 pub(crate) struct Declared {
     pub(crate) kind: Arc<Kind>,
     pub(crate) schema: Arc<CustomType>,
-    /// Others may still be stored.
+    /// A version that is not served may still be a storage version.
     pub(crate) is_served: bool,
 }
 
@@ -128,7 +128,7 @@ fn columns(version: &Value) -> Vec<PrinterColumn> {
     if columns.is_empty() { [age()].into() } else { columns }
 }
 
-/// The column of versions that say nothing of columns.
+/// The default printer column, for versions without `additionalPrinterColumns`.
 fn age() -> PrinterColumn {
     PrinterColumn {
         name: "Age".to_owned(),

@@ -34,7 +34,6 @@ enum Found {
     InOtherVersion(Value),
 }
 
-/// Whether missing fields get their default values.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Defaults {
     Add,
@@ -192,14 +191,14 @@ fn empty_key_value() -> KeyValue {
 /// Stored objects as a watcher of the kind sees them.
 ///
 /// # Errors
-/// When the kind is no longer served, or a webhook does not convert them.
+/// The kind is no longer served, or its conversion webhook fails.
 pub async fn watched(
     exchange: Exchange,
     kind: Arc<Kind>,
     found: Vec<KeyValue>,
 ) -> Result<Vec<KeyValue>, Status> {
     let ctx = exchange.context();
-    // Its definition may have changed since the watch began.
+    // The CRD may have changed since the watch began.
     let Kind { group, version, plural, .. } = &*kind;
     let kind = ctx.catalog().resource(group, version, plural).ok_or_else(Status::no_such_path)?;
     served(&exchange, &ctx, kind, found).await

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::rbac::Rule;
 
-/// `"false"` keeps an object as its administrator has it.
+/// The annotation that disables auto-reconciliation of an RBAC object when set to `"false"`.
 pub const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 const RBAC: &str = include_str!("../data/rbac.txt");
 /// The RBAC objects that feature gates add.
@@ -118,8 +118,8 @@ fn subject(word: &str) -> Value {
     }
 }
 
-/// Fills the rules of aggregated roles from the roles they select, innermost first, so that they
-/// work before the aggregation controller has looked at them.
+/// Fills in the rules of aggregated ClusterRoles, innermost first, so that they work before the
+/// aggregation controller first runs.
 fn fill_aggregated(objects: &mut [Value]) {
     let selected = |role: &Value| -> Option<String> {
         let labels = role.pointer("/aggregationRule/clusterRoleSelectors/0/matchLabels")?;

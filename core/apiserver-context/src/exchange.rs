@@ -115,7 +115,7 @@ pub enum Answer {
 /// The state that a request and the shell share.
 #[derive(Default)]
 struct Slots {
-    /// Read once, however often the request begins again.
+    /// The request body, cached so that a restarted request does not read it again.
     body: Option<Result<Content, Status>>,
     ctx: Option<Context>,
     asked: Option<Ask>,

@@ -61,7 +61,7 @@ fn duration(mut text: &str) -> Option<SignedDuration> {
     sum.map(SignedDuration::from_millis)
 }
 
-/// A range as it was.
+/// The key-values of a range at a past revision.
 #[derive(Clone, Debug)]
 pub struct PastRange {
     /// The revision that was read.

@@ -26,7 +26,6 @@ const LEASES: &str = "kube-node-lease";
 type Refusal = String;
 type Verdict = Result<(), Refusal>;
 
-/// A kind of object that a Pod can reference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Target {
     Secret,
@@ -52,7 +51,7 @@ fn shard_of(node: &str) -> u8 {
     node.bytes().fold(0, |hash, byte| (hash * 31 + u32::from(byte)) % SHARDS) as u8
 }
 
-/// All that [`references`] reads of a Pod.
+/// The parts of a Pod that [`references`] reads.
 const REFERRING_PARTS: [&[&str]; 5] = [
     &["metadata", "annotations"],
     &["metadata", "name"],
@@ -80,7 +79,7 @@ fn references(pod: &Value) -> References {
     let volumes = items(&pod["spec"], "volumes");
     let claims = volumes.filter_map(|volume| volume_claim(pod, volume));
     found.extend(claims.map(|claim| (Target::VolumeClaim, claim)));
-    // Claims by their own name, those made for the Pod, and the one for extended resources.
+    // ResourceClaims: named in the spec, generated from templates, or for extended resources.
     let given =
         items(&pod["spec"], "resourceClaims").chain(items(&pod["status"], "resourceClaimStatuses"));
     let names = given.map(|claim| text(claim, "/resourceClaimName"));
@@ -188,8 +187,10 @@ impl Question<'_> {
         let verb = wanted.verb.as_str();
         match (wanted.group.as_str(), resource) {
             _ if wanted.path.is_some() => self.by_rules(),
-            // Other verbs on it follow the rule for all Secrets.
-            ("", "secrets") if verb == "get" && self.is_of_routers() => self.get(sub, || true),
+            // Any node may `get` the BGP passwords. Other verbs follow the rule for all Secrets.
+            ("", "secrets") if verb == "get" && self.is_bgp_password_secret() => {
+                self.get(sub, || true)
+            }
             ("", "secrets") => self.read(Target::Secret, sub),
             ("", "configmaps") => self.read(Target::ConfigMap, sub),
             ("", "persistentvolumeclaims") if sub == "status" => {
@@ -261,8 +262,7 @@ impl Question<'_> {
         self.related(self.refers(target) || target == Target::Secret && self.volume_secret())
     }
 
-    /// Whether it is the Secret with the BGP passwords.
-    fn is_of_routers(&self) -> bool {
+    fn is_bgp_password_secret(&self) -> bool {
         self.wanted.namespace == "kube-system" && self.wanted.name == PASSWORDS
     }
 
@@ -329,7 +329,8 @@ impl Question<'_> {
         allow_if(verbs.contains(&self.wanted.verb.as_str()), why)
     }
 
-    /// A create has no name yet; NodeRestriction checks it.
+    /// Allows access to the object named after the node. A create has no name yet, so
+    /// NodeRestriction checks it.
     fn own_name(&self, why: &str) -> Verdict {
         allow_if(self.wanted.verb == "create" || self.wanted.name == self.node, why)
     }

@@ -82,7 +82,7 @@ impl Storage for Keyspace {
         after: Revision,
         upto: Revision,
     ) -> Result<Vec<Event>, Compacted> {
-        // A batch ends after a number of changes, whatever its budget.
+        // Even an unlimited budget returns a bounded batch, so loop until done.
         let (mut events, mut cursor) = (Vec::new(), after);
         loop {
             let batch = self.events(range, cursor, upto, usize::MAX)?;

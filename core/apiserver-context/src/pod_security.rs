@@ -140,7 +140,7 @@ struct Labels<'a> {
 }
 
 impl Labels<'_> {
-    /// `None` if the label is absent, `Some(None)` if it is invalid.
+    /// Reads a label: `None` if it is absent, `Some(None)` if it is invalid.
     fn read<T>(
         &mut self,
         mode: &str,

@@ -47,7 +47,7 @@ fn name_of(info: &RequestInfo, fields: &FieldSelector) -> String {
     }
 }
 
-/// `pods`, `pods/log`
+/// Joins a resource and its subresource: `pods`, `pods/log`.
 fn resource_path(resource: &str, subresource: &str) -> String {
     let slash = if subresource.is_empty() { "" } else { "/" };
     format!("{resource}{slash}{subresource}")
@@ -100,7 +100,7 @@ impl Attributes {
         Status::forbidden(GroupResource { group, resource }, &self.name, &text)
     }
 
-    /// Upstream's sentence for a refusal.
+    /// Upstream's message for a denied request.
     fn refusal(&self, user: &User) -> String {
         let Self { verb, group, resource, namespace, path, .. } = self;
         let user = &user.name;
@@ -248,7 +248,7 @@ struct Binding {
 }
 
 impl Binding {
-    /// The namespace of the role, for a binding in `scope`.
+    /// The namespace in which to look up the role: the binding's, or none for a ClusterRole.
     fn home<'a>(&self, scope: &'a str) -> &'a str {
         if self.cluster_role { "" } else { scope }
     }
@@ -315,7 +315,6 @@ impl Rbac {
         }
     }
 
-    /// Whether `user` may do that.
     pub(crate) fn allows(&self, user: &User, wanted: &Attributes) -> bool {
         self.rules_for(user, &wanted.namespace).any(|rule| rule.allows(wanted))
     }
@@ -375,7 +374,7 @@ impl Rbac {
         })
     }
 
-    /// The bindings that name `user` and hold in `namespace`, each with its own key.
+    /// The bindings that name `user` and apply in `namespace`, with their keys.
     fn bindings_of<'a>(
         &'a self,
         user: &'a User,

@@ -87,7 +87,7 @@ pub fn secrets(pod: &Value) -> Vec<&str> {
     named(pulls.chain(containers).chain(volumes).chain(projected))
 }
 
-/// The Secret that a volume's source names, under whichever field.
+/// The Secret that a volume source references. The field's name differs by volume type.
 fn volume_secret(source: &Value) -> &str {
     let fields = ["/secretName", "/secretRef/name", "/nodePublishSecretRef/name"];
     fields.into_iter().map(|field| text(source, field)).find(|name| !name.is_empty()).unwrap_or("")

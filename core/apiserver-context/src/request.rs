@@ -224,7 +224,7 @@ impl RequestInfo {
         self.subresource = word(1);
         self.rest = rest.get(2..).unwrap_or_default().join("/");
         if self.resource == "namespaces" && !self.object.name.is_empty() {
-            // The authorizer sees a namespace as being inside itself.
+            // A Namespace is cluster-scoped. Only authorization treats it as inside itself.
             self.object.namespace.clear();
         }
         let watched = watched || self.query.flag("watch");

@@ -198,7 +198,7 @@ impl<'a> Read<'a> {
         Ok(Self { api_version: served.to_owned(), ..self })
     }
 
-    /// A custom resource, if the key is one of its group and not one of a built-in kind.
+    /// Reads a custom resource, if the storage key belongs to its group and not to a built-in kind.
     fn custom(self, catalog: &Catalog, key: &str) -> Result<Stored, Unreadable> {
         let group = self.api_version.split_once('/').map_or("", |(group, _)| group);
         let is_builtin = |kind: &Kind| kind.group == group && key.starts_with(&kind.prefix());

@@ -127,7 +127,7 @@ pub struct Definition {
     stored: Bytes,
     /// The revision of this version of it.
     pub revision: Revision,
-    /// The revision at which its versions last changed.
+    /// The revision at which `spec.versions` last changed.
     since: Revision,
     declared: Vec<Declared>,
 }
@@ -141,7 +141,7 @@ pub struct Views {
     builtin_schema: Arc<Schema>,
     /// By name.
     pub definitions: Arc<BTreeMap<String, Arc<Definition>>>,
-    /// Whether the catalog lags behind the definitions.
+    /// Whether the catalog must be rebuilt because a CRD changed.
     undeclared: bool,
     /// Whether a webhook or policy could not be decrypted.
     lacks_policies: bool,

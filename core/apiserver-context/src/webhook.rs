@@ -83,7 +83,7 @@ impl WebhookClientConfig {
         self.request_to(url, ctx, timeout, body)
     }
 
-    /// Its address without a query.
+    /// The webhook's URL, without a query.
     pub(crate) fn url(&self) -> String {
         self.service.as_ref().map_or_else(|| self.url.clone(), ServiceReference::url)
     }

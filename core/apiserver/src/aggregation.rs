@@ -74,7 +74,7 @@ fn identity(user: &User) -> Vec<(String, String)> {
 /// Why an APIService is available, or is not.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Availability {
-    /// Whether requests are passed on.
+    /// Whether requests are proxied to it.
     pub is_available: bool,
     /// The condition's reason.
     pub reason: &'static str,

@@ -76,7 +76,7 @@ pub(crate) fn answered(ctx: &Context, response: &Response) {
     let says_status =
         |chunk: &Bytes| str::from_utf8(chunk).is_ok_and(|text| text.contains(r#""kind":"Status""#));
     ctx.audit.note(Level::Metadata, |record| {
-        // Stored objects come in several chunks, a Status in one.
+        // Only a single-chunk body can be a Status: stored objects come in several chunks.
         let status = matches!(&chunks[..], [chunk] if says_status(chunk)).then(body).flatten();
         if let Some(status) = status.filter(|status| status["kind"] == "Status") {
             let status = serde_json::from_value(status);

@@ -160,7 +160,6 @@ fn secret_data(secret: &Value, key: &str) -> Option<String> {
     String::from_utf8(STANDARD.decode(text).ok()?).ok()
 }
 
-/// Asks the authorizers about a request.
 pub(crate) fn authorize(ctx: &Context, user: &User, info: &RequestInfo) -> Result<(), Status> {
     let wanted = Attributes::of(info);
     let decision = authz::decide(ctx, user, &wanted);

@@ -232,7 +232,7 @@ pub(crate) fn bound(
     Ok(pod)
 }
 
-/// An eviction is a delete that a disruption budget may refuse (`eviction`).
+/// Serves an Eviction: a delete that a PodDisruptionBudget may refuse.
 async fn evict(
     exchange: &Exchange,
     kind: &Arc<Kind>,

@@ -22,7 +22,7 @@ pub use knarr_apiserver_context_core::add_on::{AddOn, Scope};
 
 /// The CRDs of IPPools and BGPPeers, as an array. `knarr_network_api_core` reads the objects.
 const ANNOUNCEMENTS: &str = include_str!("../data/announcements.json");
-/// The definition of NetworkAttachmentDefinitions, as Multus has it: networks that Pods ask for.
+/// The NetworkAttachmentDefinition CRD, compatible with Multus.
 const NETWORKS: &str = include_str!("../data/network-attachments.json");
 /// The definition of ClusterNetworkPolicies: the standard channel of the network policy API,
 /// v0.2.0, with our own descriptions (see NOTICE).
@@ -32,7 +32,7 @@ const CLUSTER_NETWORK_POLICIES: &str = include_str!("../data/cluster-network-pol
 const DNS_OFFSET: u128 = 10;
 const DEFAULT_SECURE_PORT: u16 = 6443;
 
-/// The roles of controllers that upstream does not have, after `system:controller:`.
+/// The roles of knarr's own controllers, without the prefix `system:controller:`.
 const ADD_ON_ROLES: [&str; 10] = [
     "cluster-network-policy-controller",
     "csi-attacher-controller",
@@ -91,8 +91,7 @@ fn is_add_on(object: &Value) -> bool {
     }
 }
 
-/// The default class, by the name that people know from k3s: folders on the node of a claim's first
-/// Pod.
+/// The default StorageClass, with k3s's name. It provisions local-path volumes.
 fn storage_class() -> Value {
     let is_default = json!({"storageclass.kubernetes.io/is-default-class": "true"});
     json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass",
@@ -101,7 +100,7 @@ fn storage_class() -> Value {
         "volumeBindingMode": "WaitForFirstConsumer", "allowVolumeExpansion": true})
 }
 
-/// The default class: the gateway in the server's process.
+/// The default IngressClass, served by the built-in gateway.
 fn ingress_class() -> Value {
     let is_default = json!({"ingressclass.kubernetes.io/is-default-class": "true"});
     json!({"apiVersion": "networking.k8s.io/v1", "kind": "IngressClass",
@@ -114,8 +113,8 @@ pub fn dns_addresses(config: &Config) -> Vec<IpAddr> {
     config.service_cidrs.iter().filter_map(|range| range.nth(DNS_OFFSET)).collect()
 }
 
-/// The cluster's own Services and the range they are from. The first address is the API server's.
-/// Those of DNS are answered on every node itself, so its Service is none of kube-proxy's business.
+/// The default ServiceCIDR, and the Services of the API server (first address) and of cluster DNS.
+/// Each node answers DNS itself, so kube-proxy skips that Service.
 fn services(config: &Config) -> Vec<Value> {
     let Some(first) = config.service_cidrs.first().and_then(|range| range.nth(1)) else {
         return Vec::new();
@@ -154,7 +153,7 @@ fn port(name: &str, protocol: &str, number: u16) -> Value {
 pub fn api_server_endpoints(config: &Config, servers: &BTreeSet<IpAddr>) -> Vec<Value> {
     let Ok(own) = config.advertise.parse::<SocketAddr>() else { return Vec::new() };
     let family = Family::of(own.ip());
-    // A server on loopback is for this machine alone: no Pod reaches it.
+    // Pods cannot reach an API server that advertises a loopback address.
     let reached =
         |ip: &&IpAddr| Family::of(**ip) == family && Class::of(**ip).no_endpoint().is_none();
     let addresses: Vec<String> = servers.iter().filter(reached).map(IpAddr::to_string).collect();

@@ -21,7 +21,7 @@ use crate::{
     resource_metrics, write,
 };
 
-/// How often a request is restarted at most, each time with more authorization webhook results.
+/// The limit on restarts of a request to fetch more authorization webhook results.
 const MAX_ROUNDS: usize = 32;
 
 /// Serves a request. The body is not read until the request is authorized.
@@ -68,7 +68,7 @@ async fn authenticated(
     Ok((info, user?))
 }
 
-/// The user that a request impersonates, or else its own.
+/// The impersonated user, or the authenticated one if the request does not impersonate.
 async fn impersonated(
     exchange: &Exchange,
     request: &Request,
@@ -96,7 +96,6 @@ async fn authorized(
     dispatch(exchange, request, info, user).await
 }
 
-/// Routes a request to its handler.
 async fn dispatch(
     exchange: &Exchange,
     request: &Request,
@@ -149,7 +148,7 @@ async fn dispatch(
     Ok(response)
 }
 
-/// Refuses a `timeout` parameter that is no duration. Long-running requests do not have one.
+/// Rejects a `timeout` parameter that is not a duration. Long-running requests are exempt.
 fn check_timeout(info: &RequestInfo) -> Result<(), Status> {
     let text = info.query.get("timeout");
     let is_long_running = info.verb == "watch" || flow::is_session(info);

@@ -11,7 +11,7 @@ use serde_json::Value;
 /// The most bytes of a body that an error quotes.
 const MAX_EXCERPT: usize = 30;
 
-/// The body is JSON, but no valid object of this kind.
+/// The error for a body that is valid JSON but not a valid object of this kind.
 pub(crate) fn invalid_object(api_version: &str, kind: &str, why: &dyn Display) -> Status {
     let version = api_version.rsplit('/').next().unwrap_or_default();
     Status::bad_request(format!(
@@ -38,12 +38,12 @@ pub(crate) fn of_body(api_version: &str, kind: &str, body: &[u8], error: &Decode
     unrecognized(kind, &cause)
 }
 
-/// For the result of a JSON patch, a merge patch or an apply.
+/// The error for an invalid result of a JSON patch, a merge patch or an apply.
 pub(crate) fn of_patched(result: &Value, why: &str) -> Status {
     invalid_patch(result.to_string(), why)
 }
 
-/// For the result of a strategic merge patch.
+/// The error for an invalid result of a strategic merge patch.
 pub(crate) fn of_strategic(patch: &Value, why: &str) -> Status {
     invalid_patch(go_fmt(patch), conversion_error(why).as_deref().unwrap_or(why))
 }
@@ -52,8 +52,8 @@ fn invalid_patch(quoted: String, why: &str) -> Status {
     Status::invalid_options("", &[Cause::invalid("patch", &Value::from(quoted), why)])
 }
 
-/// Upstream converts the result of a strategic merge patch without JSON, and so has other words
-/// for a type mismatch.
+/// Upstream's message for a type mismatch after a strategic merge patch. It differs because
+/// upstream converts that result without a JSON decoder.
 fn conversion_error(mismatch: &str) -> Option<String> {
     let found = match mismatch.strip_prefix("json: cannot unmarshal ")?.split(' ').next()? {
         "array" => "slice",

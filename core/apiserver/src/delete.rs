@@ -43,7 +43,7 @@ impl DeleteOptions {
         self.propagation.is_some()
     }
 
-    /// As admission sees them.
+    /// The DeleteOptions object that is passed to admission.
     pub(crate) fn to_json(&self) -> Value {
         let mut options = json!({});
         if let Some(seconds) = self.grace {
@@ -73,7 +73,7 @@ impl DeleteOptions {
         let queried = |key: &str| Some(info.query.get(key)).filter(|value| !value.is_empty());
         let grace = info.query.int("gracePeriodSeconds")?.or(tree["gracePeriodSeconds"].as_i64());
         let policy = queried("propagationPolicy").or(tree["propagationPolicy"].as_str());
-        // As upstream, a body replaces these parameters.
+        // As upstream, query parameters are ignored if the request has a body.
         let in_query = |key: &str| body.is_empty() && info.query.has(key);
         let orphan = match in_query("orphanDependents") {
             true => Some(info.query.flag("orphanDependents")),
@@ -113,7 +113,7 @@ impl DeleteOptions {
         Ok(options)
     }
 
-    /// An unreadable object is deleted alone, at once and without conditions.
+    /// Rejects `ignoreStoreReadErrorWithClusterBreakingPotential` together with other options.
     fn check_ignore_read_error(&self, info: &RequestInfo, has_orphan: bool) -> Result<(), Status> {
         if !self.ignores_read_error {
             return Ok(());
@@ -147,13 +147,12 @@ fn refused(cause: Cause) -> Status {
 
 /// The effect of a delete on an object.
 pub(crate) enum Deletion {
-    /// It is removed now.
+    /// The object is removed immediately.
     Gone,
-    /// It stays, marked, until its finalizers or its node are done.
+    /// The object gets a `deletionTimestamp`, and waits for its finalizers or its kubelet.
     Marked(Value),
 }
 
-/// Checks the UID and resourceVersion preconditions.
 pub(crate) fn check_preconditions(
     kind: &Kind,
     live: &Value,

@@ -84,7 +84,7 @@ pub(crate) fn serve(
     }
 }
 
-/// A page that the shell makes.
+/// A response whose body the shell generates.
 fn own_page(info: &RequestInfo) -> Response {
     let mut response = Response::text(200, "");
     response.body = crate::response::Body::Own(info.path.clone());
@@ -123,7 +123,7 @@ fn group_versions(ctx: &Context) -> Vec<(&str, Vec<&str>)> {
     groups
 }
 
-/// Every named group, without kind and apiVersion.
+/// The APIGroups of all named groups, without `kind` and `apiVersion`.
 fn groups(ctx: &Context) -> Vec<Value> {
     let named = group_versions(ctx).into_iter().filter(|(group, _)| !group.is_empty());
     named
@@ -189,7 +189,7 @@ fn resource_list(catalog: &Catalog, group: &str, version: &str) -> Result<Respon
     Ok(Response::chunks(200, [text.into()].into()))
 }
 
-/// Changes with the storage version, which tells migrators to rewrite the objects.
+/// The `storageVersionHash`. A change tells storage migrators to rewrite the objects.
 fn storage_version_hash(kind: &Kind) -> String {
     let stored = match kind.custom {
         true => kind.definition.storage_version.clone(),
@@ -199,7 +199,7 @@ fn storage_version_hash(kind: &Kind) -> String {
     STANDARD.encode(&Sha256::digest(format!("{group}/{version}/{}", kind.kind))[..8])
 }
 
-/// The verbs that a kind is found with: of one that goes, objects are no longer written.
+/// The verbs listed in discovery. A terminating CRD omits create, update and patch.
 fn verbs(kind: &Kind) -> Vec<&str> {
     let goes = kind.definition.is_terminating;
     let is_shown = |verb: &&str| !goes || !["create", "patch", "update"].contains(verb);
@@ -240,7 +240,7 @@ fn split(api_version: &str) -> (String, String) {
     (group.to_owned(), version.to_owned())
 }
 
-/// APIGroupDiscoveryList: everything in one answer.
+/// The aggregated discovery document (APIGroupDiscoveryList).
 fn aggregated_groups(ctx: &Context, core: bool) -> Value {
     let views = &*ctx.views;
     let groups = group_versions(ctx).into_iter().filter(|(group, _)| group.is_empty() == core);
@@ -319,12 +319,12 @@ fn openapi_index(ctx: &Context) -> Value {
     json!({"paths": paths})
 }
 
-/// FNV-1a: tells documents apart, protects nothing.
+/// An FNV-1a hash for cache keys. It is not collision resistant.
 fn fingerprint(text: &[u8], salt: &[u8]) -> u64 {
     fnv64a(text.iter().chain(salt))
 }
 
-/// The shell keeps documents once they are made; here is decided whether there is one.
+/// Checks that the group version exists. The shell builds and caches its OpenAPI document.
 fn openapi(
     catalog: &Catalog,
     info: &RequestInfo,

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 const BUDGETS: GroupResource<'_> =
     GroupResource { group: "policy", resource: "poddisruptionbudgets" };
 const VIOLATES: &str = "Cannot evict pod as it would violate the pod's disruption budget.";
-/// The most evictions allowed that the disruption controller has not seen yet.
+/// The limit on evictions that the disruption controller has not observed yet.
 const MAX_DISRUPTED: usize = 2000;
 
 fn number(budget: &Value, field: &str) -> i64 {

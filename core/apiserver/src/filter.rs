@@ -245,7 +245,7 @@ mod tests {
             json!({"metadata": metadata, "spec": {"field": value}})
         });
         let objects = objects.chain([json!({"metadata": {}})]).map(|it| it.to_string());
-        // As Go encodes it.
+        // The escapes that Go's JSON encoder writes.
         let objects = objects.chain([r#"{"spec":{"field":"a\u0026"}}"#.into()]);
         let objects: Vec<String> = objects.collect();
         let labels = ["k/v=a", "k/v=", "k/v!=a", "k/v", "!k/v", "k/v in (a,1)", "k/v>0"];

@@ -55,7 +55,7 @@ fn cost(ctx: &Context, info: &RequestInfo) -> Cost {
     let begins = matches!(info.query.get("resourceVersion"), "" | "0");
     match info.verb {
         "list" => Cost::Seats(list_seats(ctx, info)),
-        // A watch with initial events costs as much as a list.
+        // A watch that sends initial events costs as many seats as a list.
         "watch" if begins || info.query.flag("sendInitialEvents") => {
             Cost::Seats(list_seats(ctx, info))
         }

@@ -5,7 +5,7 @@ use knarr_apiserver_context_core::Context;
 use knarr_schema_core::TypeId;
 use serde_json::Value;
 
-/// Adds them to an object that has the other defaults.
+/// Applies the gated defaults. The other defaults must be applied first.
 pub(crate) fn apply(ctx: &Context, id: TypeId, tree: &mut Value) {
     if ctx.config.features.has(Feature::MaxUnavailableStatefulSet)
         && ctx.schema().kind_type("apps", "v1", "StatefulSet") == Some(id)

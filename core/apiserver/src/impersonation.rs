@@ -67,7 +67,7 @@ fn wanted(headers: &[(String, String)]) -> Result<Option<User>, Status> {
     Err(Status::bad_request(text))
 }
 
-/// Formats a user as Go does, for upstream's error message.
+/// Formats a user as Go prints the struct, for upstream's error message.
 fn in_go(user: &User) -> String {
     let list = |words: &[String]| {
         let words: Vec<String> = words.iter().map(|word| format!("{word:?}")).collect();
@@ -128,7 +128,7 @@ impl Mode {
         }
     }
 
-    /// Whether this mode applies to the wanted user.
+    /// Whether this mode applies to the user to impersonate.
     fn fits(self, wanted: &User, requestor: &User) -> bool {
         let User { name, uid, groups, extra } = wanted;
         let only_name = uid.is_empty() && groups.is_empty() && extra.is_empty();
@@ -150,7 +150,7 @@ impl Mode {
     }
 }
 
-/// One mode, checked for one requestor.
+/// The authorization checks of one impersonation mode for one requestor.
 struct Check<'a> {
     ctx: &'a Context,
     requestor: &'a User,

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use crate::aggregation::API_SERVICES;
 
 const PATH: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
-/// `onstart` for a built-in group version, `true` for that of a CRD.
+/// The auto-management label: `onstart` for a built-in group version, `true` for a CRD's.
 const AUTOMANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
 const CUSTOM_PRIORITIES: (u16, u16) = (1000, 100);
 /// Upstream's group and version priorities.

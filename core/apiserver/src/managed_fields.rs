@@ -206,7 +206,7 @@ impl ManagedFields<'_> {
         act(&fieldmanager::Scale { versions, api_version: &self.kind.api_version() })
     }
 
-    /// The object as the subresource shows it.
+    /// The subresource's view of the object, such as its Scale.
     pub(crate) fn shown<'v>(&self, object: &'v Value) -> Cow<'v, Value> {
         if !self.subresource.projects() {
             return Cow::Borrowed(object);
@@ -267,7 +267,6 @@ impl ManagedFields<'_> {
     }
 }
 
-/// Takes `metadata.managedFields` out of an object.
 pub(crate) fn take(object: &mut Value) -> Option<Value> {
     remove(object, &MANAGED_FIELDS)
 }
@@ -289,7 +288,6 @@ fn refused(refusal: Refusal) -> Status {
     }
 }
 
-/// The versions in which a kind is served.
 struct Served<'a> {
     ctx: &'a Context,
     kind: &'a Arc<Kind>,
@@ -298,7 +296,7 @@ struct Served<'a> {
 }
 
 impl Served<'_> {
-    /// The same objects in another version.
+    /// The same resource in another API version.
     fn kind_in(&self, api_version: &str) -> Option<&Arc<Kind>> {
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
         if self.kind.group == group && self.kind.version == version {

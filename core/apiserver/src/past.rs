@@ -103,7 +103,7 @@ pub(crate) async fn list(
     lookup.run(Moment::Revision(at)).await
 }
 
-/// Why a request reads the past.
+/// Why a request reads a past revision.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
     /// It names a point in time, which may be compacted.
@@ -112,7 +112,6 @@ enum Purpose {
     List,
 }
 
-/// A read from the past.
 struct Lookup<'a> {
     exchange: &'a Exchange,
     request: &'a Request,
@@ -122,8 +121,8 @@ struct Lookup<'a> {
     purpose: Purpose,
 }
 
-/// How much more is read when too few objects match a page's selector. Each read scans the
-/// archive again, so the third one takes the whole rest of the range.
+/// The factor by which a scan grows when too few objects match a page's selector. Each read scans
+/// the archive again, so the third one takes the whole rest of the range.
 const SCAN_GROWTH: usize = 8;
 
 impl Lookup<'_> {
@@ -180,7 +179,7 @@ impl Lookup<'_> {
         found.time.filter(|_| self.purpose == Purpose::TimeTravel)
     }
 
-    /// A request state that holds only the key-values found.
+    /// A context whose snapshot holds only the key-values read from the past.
     async fn context(&self, found: PastRange) -> Result<(Context, Arc<Kind>), Status> {
         let ctx = self.exchange.context();
         let now = self.time(&found).unwrap_or(ctx.now);

@@ -9,7 +9,6 @@ use knarr_api_core::{Kind, Reason, Status};
 use knarr_schema_core::{PatchError, Schema, TypeId};
 use serde_json::{Map, Value};
 
-/// A parsed patch.
 #[derive(Clone, Debug)]
 pub(crate) enum Patch {
     Json(Value),
@@ -44,7 +43,7 @@ pub(crate) fn check_type(kind: &Kind, content_type: &str) -> Result<(), Status> 
     Err(Status::new(Reason::UnsupportedMediaType, format!("{text}: {}", known.join(", "))))
 }
 
-/// Reads a configuration to be applied.
+/// Parses a server-side apply configuration.
 pub(crate) fn configuration(body: &[u8]) -> Result<Value, Status> {
     let bad = |why: &dyn fmt::Display| Status::bad_request(format!("error decoding YAML: {why}"));
     let tree: Value = serde_json::from_slice(body).map_err(|error| bad(&error))?;
@@ -67,7 +66,7 @@ impl Patch {
         Ok(make(tree))
     }
 
-    /// Applies the patch to `shown`.
+    /// Applies the patch to `shown`, the subresource's view of the object.
     pub(crate) fn apply(
         &self,
         schema: &Schema,

@@ -33,7 +33,7 @@ pub(crate) fn is_requested(info: &RequestInfo) -> bool {
     info.query.has(PARAMETER)
 }
 
-/// Refuses a projection that cannot be served. The query of a proxied request is not ours.
+/// Rejects an unsupported projection. Proxied requests are exempt: their query is the backend's.
 pub(crate) fn check(request: &Request, info: &RequestInfo) -> Result<(), Status> {
     if !is_requested(info) || info.kind.is_none() || info.subresource == "proxy" {
         return Ok(());

@@ -82,7 +82,6 @@ impl Rendering {
     }
 }
 
-/// Answers a read.
 pub(crate) async fn serve(
     exchange: &Exchange,
     ctx: &Context,
@@ -177,7 +176,6 @@ struct Page {
     count: Option<usize>,
 }
 
-/// A page of a list.
 pub(crate) struct ListPage {
     pub(crate) response: Response,
     /// Whether the snapshot has more matching objects.
@@ -308,8 +306,8 @@ fn limit_of(query: &Query) -> Result<usize, Status> {
     Ok(query.int("limit")?.and_then(|limit| limit.try_into().ok()).unwrap_or(0))
 }
 
-/// The keys that a list reads, and how many of them it needs at least: `usize::MAX` if it has to
-/// count them all.
+/// The key range that a list reads, and the minimum number of keys to read from it: `usize::MAX` if
+/// all must be counted.
 pub(crate) fn scan_bounds(info: &RequestInfo, kind: &Kind) -> Result<(KeyRange, usize), Status> {
     let filter = Filter::parse(info, kind)?;
     let (limit, range) = (limit_of(&info.query)?, filter.range(kind, &info.object.namespace));
@@ -325,7 +323,7 @@ fn bad_token() -> Status {
     Status::bad_request("continue key is not valid")
 }
 
-/// The revision of the first page, when this is a later one.
+/// The revision in the continue token, if the request has one.
 pub(crate) fn continued(info: &RequestInfo) -> Result<Option<Revision>, Status> {
     Ok(ContinueToken::of(&info.query)?.and_then(|token| token.at))
 }
@@ -426,7 +424,7 @@ pub(crate) async fn list(
         if filter.is_empty() {
             let count = || ctx.snapshot.count(&page.range, page.at, 0);
             let all = page.count.map_or_else(count, Ok).map_err(|error| gone(&error, info))?;
-            // The count in a token is the client's input.
+            // The count may come from the client's continue token, so it cannot be trusted.
             remaining = Some(all.saturating_sub(objects.len()).max(1));
             metadata["remainingItemCount"] = remaining.into();
         }
@@ -482,7 +480,8 @@ fn list_response(
     Response::chunks(200, chunks)
 }
 
-/// Items of a list of a built-in kind do not repeat kind and apiVersion; those of a custom kind do.
+/// The number of leading bytes to skip in each list item: `{`, and for built-in kinds also `kind`
+/// and `apiVersion`, which their items omit.
 fn item_skip(kind: &Kind) -> usize {
     if kind.custom {
         return 1;

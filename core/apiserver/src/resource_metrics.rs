@@ -118,7 +118,7 @@ fn objects(
     Ok(objects)
 }
 
-/// A ResourceList.
+/// Formats usage as a ResourceList.
 fn shown(usage: &Usage) -> Value {
     let Usage { cpu_nanocores, memory_bytes } = usage;
     json!({"cpu": format!("{cpu_nanocores}n"), "memory": format!("{}Ki", memory_bytes / 1024)})

@@ -13,7 +13,6 @@ use serde_json::Value;
 use crate::request_labels::RequestLabels;
 use crate::watch::WatchSpec;
 
-/// JSON, the media type of nearly every answer.
 pub(crate) const JSON: &str = "application/json";
 
 /// The body of an answer.

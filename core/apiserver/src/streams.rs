@@ -29,7 +29,7 @@ pub(crate) fn proxied(target: ProxyTarget) -> Response {
     response
 }
 
-/// A container's log.
+/// Serves a Pod's `log` subresource.
 pub(crate) fn log(
     ctx: &Context,
     kind: &Kind,
@@ -156,7 +156,7 @@ pub(crate) fn proxy(
 ) -> Result<Response, Status> {
     let query =
         if request.query.is_empty() { String::new() } else { format!("?{}", request.query) };
-    // Relative links of a page need the slash.
+    // Redirect to add the trailing slash, so that a page's relative links work.
     if request.path.ends_with("/proxy") && info.verb == "get" {
         return Ok(Response::moved_permanently(format!("{}/{query}", request.path)));
     }
@@ -185,7 +185,7 @@ pub(crate) fn proxy(
     Ok(proxied(ProxyTarget { host, target, transport, mode }))
 }
 
-/// Whether a path is a proxy's, whose body is passed on unread.
+/// Whether a path is a `proxy` subresource, whose body is forwarded unread.
 pub(crate) fn is_proxy(path: &str) -> bool {
     matches!(
         path.split('/').collect::<Vec<_>>()[..],
@@ -202,7 +202,7 @@ fn proxy_suffix(path: &str) -> &str {
         .unwrap_or("")
 }
 
-/// `NAME`, `NAME:PORT` or `SCHEME:NAME:PORT`.
+/// A proxy target: `NAME`, `NAME:PORT` or `SCHEME:NAME:PORT`.
 struct Wanted<'a> {
     scheme: &'a str,
     name: &'a str,

@@ -66,7 +66,7 @@ impl Subresource {
         }
     }
 
-    /// Whether its kind differs from the object's.
+    /// Whether the subresource has a different kind than its object, as Scale does.
     pub(crate) fn projects(self) -> bool {
         self == Self::Scale
     }
@@ -109,7 +109,7 @@ impl Subresource {
         scale
     }
 
-    /// Fails to read the scale of a custom object that has no replicas.
+    /// Rejects a read of the Scale if the custom object has no replicas field.
     pub(crate) fn check_read(self, kind: &Kind, object: &Value) -> Result<(), Status> {
         match &kind.definition.scale {
             Some(paths) if self == Self::Scale => {
@@ -169,7 +169,7 @@ impl Subresource {
             Self::Scale => {
                 let paths = kind.definition.scale.as_ref().map(|paths| &paths.spec_replicas);
                 let path = paths.map(|path| path.iter().map(|name| &**name).collect::<Vec<_>>());
-                // A Scale's zero is left out when it is encoded.
+                // A Scale omits zero replicas when it is encoded.
                 let replicas = sent["spec"]["replicas"].as_i64().unwrap_or(0);
                 let mut object = live.clone();
                 set(&mut object, &path.unwrap_or(["spec", "replicas"].into()), replicas.into());
@@ -187,7 +187,7 @@ impl Subresource {
     }
 }
 
-/// If the containers differ, they are copied as sent, so that validation refuses them.
+/// Applies a resize. Changed container lists are copied as sent, for validation to reject.
 fn resized(live: &Value, sent: &Value) -> Value {
     const LISTS: [&str; 2] = ["containers", "initContainers"];
     let of =

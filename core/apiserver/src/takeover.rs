@@ -15,7 +15,7 @@ use knarr_strategies_core::Strategy;
 /// knarr's key prefix.
 const REGISTRY: &str = "/registry/";
 
-/// The taking over of a state.
+/// An import of a kube-apiserver's data.
 pub struct Takeover {
     catalog: Catalog,
     schema: Schema,
@@ -42,14 +42,14 @@ pub struct Report {
 /// How many objects of a kind there were.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// Made canonical.
+    /// The objects that were converted to knarr's storage format.
     pub converted: usize,
-    /// Canonical already.
+    /// The objects that were already in that format.
     pub passed: usize,
 }
 
 impl Takeover {
-    /// Begins; `prefix` is upstream's `--etcd-prefix`.
+    /// Starts an import; `prefix` is upstream's `--etcd-prefix`.
     pub fn new(schema: Schema, prefix: &str) -> Self {
         Self {
             catalog: Catalog::storable(),

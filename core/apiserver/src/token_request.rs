@@ -39,7 +39,6 @@ fn named(object: &Value) -> Option<(String, String)> {
     Some((text(object, "/metadata/name").to_owned(), uid(object)))
 }
 
-/// Serves a TokenRequest.
 pub(crate) async fn serve(
     exchange: &Exchange,
     info: &RequestInfo,

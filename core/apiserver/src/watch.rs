@@ -32,7 +32,7 @@ pub enum WatchStart {
     Initial,
 }
 
-/// One thing a watcher sees.
+/// A watch event, before encoding.
 #[derive(Clone, Debug)]
 pub struct Seen {
     /// The event type.

@@ -43,7 +43,7 @@ use crate::{audit, bindings, eviction, past};
 mod codec;
 mod unsafe_delete;
 
-/// Attempts to generate a name that is free.
+/// The number of attempts to find a free name for `generateName`.
 const NAME_ATTEMPTS: u32 = 8;
 /// A write fails after this many conflicts in a row.
 const MAX_ATTEMPTS: u32 = 100;
@@ -62,7 +62,7 @@ pub(crate) enum Operation {
     Bind(Value),
 }
 
-/// One object's write, between decision and commit.
+/// The planned write of one object, ready to commit.
 struct Decided {
     /// The value to store; `None` deletes the key.
     stored: Option<Bytes>,
@@ -74,7 +74,6 @@ struct Decided {
     claims: Claims,
 }
 
-/// Serves a request that writes.
 pub(crate) async fn serve(
     exchange: &Exchange,
     request: &Request,
@@ -96,7 +95,6 @@ pub(crate) async fn serve(
     }
 }
 
-/// A write of one object.
 pub(crate) struct Write {
     kind: Arc<Kind>,
     subresource: Subresource,
@@ -130,7 +128,6 @@ enum Answer {
 }
 
 impl Write {
-    /// Reads the request.
     fn new(
         ctx: &Context,
         request: &Request,
@@ -285,7 +282,8 @@ impl Write {
         // Skip quotas that an earlier attempt has charged.
         claims.charges.retain(|charge| !self.charged.contains(&charge.name));
         let names: Vec<String> = claims.charges.iter().map(|charge| charge.name.clone()).collect();
-        // A transaction changes one object of a resource at most.
+        // A transaction writes at most one object per resource, so a ResourceQuota cannot share its
+        // transaction with a quota charge.
         let joined = usize::from(self.kind.plural != "resourcequotas");
         while let Some(txn) = claims.next(joined) {
             if !exchange.commit(txn).await.succeeded {
@@ -514,7 +512,7 @@ impl Write {
         Ok(Decided { shown, stored, code: 201, key, claims })
     }
 
-    /// An update or apply that creates the object also needs the `create` permission.
+    /// Checks the `create` permission for an update or apply that creates the object.
     fn authorize_create(&self, ctx: &Context) -> Result<(), Status> {
         if matches!(self.operation, Operation::Create(_)) {
             return Ok(());

@@ -140,8 +140,10 @@ impl Player {
         let mut tree = yaml(&sent.body);
         for change in changes.split("; ") {
             match change.split_once(" = ") {
-                Some((path, value)) => *place(&mut tree, path) = yaml(value),
-                None => take(&mut tree, change.strip_suffix(" -").expect("path = json, or path -")),
+                Some((path, value)) => *value_at(&mut tree, path) = yaml(value),
+                None => {
+                    remove_at(&mut tree, change.strip_suffix(" -").expect("path = json, or path -"))
+                }
             }
         }
         sent.target += "?dryRun=All";
@@ -151,7 +153,7 @@ impl Player {
     }
 }
 
-/// Texts of objects without `"managedFields":[…]`.
+/// Removes `"managedFields":[…]` from JSON text.
 fn without_managers(text: &str) -> String {
     let mut parts = text.split("\"managedFields\":");
     let mut out = parts.next().unwrap_or_default().to_owned();
@@ -224,7 +226,7 @@ fn steps(path: &str) -> Vec<String> {
     steps
 }
 
-fn place<'a>(tree: &'a mut Value, path: &str) -> &'a mut Value {
+fn value_at<'a>(tree: &'a mut Value, path: &str) -> &'a mut Value {
     steps(path).into_iter().fold(tree, |at, step| match step.parse::<usize>() {
         Ok(index) if at.is_array() || at.is_null() => {
             if at.is_null() {
@@ -238,7 +240,7 @@ fn place<'a>(tree: &'a mut Value, path: &str) -> &'a mut Value {
     })
 }
 
-fn take(tree: &mut Value, path: &str) {
+fn remove_at(tree: &mut Value, path: &str) {
     let mut steps = steps(path);
     let last = steps.pop().unwrap();
     let parent = steps.into_iter().fold(tree, |at, step| match step.parse::<usize>() {
@@ -407,7 +409,7 @@ fn as_built_in(answers: &str) -> String {
     out
 }
 
-/// The suite of ConfigMaps passes unchanged on a kind declared at run time.
+/// The ConfigMap script passes unchanged on a custom resource.
 #[test]
 fn custom_resource_behaves_like_a_built_in_kind() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");

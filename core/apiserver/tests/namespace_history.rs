@@ -1,4 +1,4 @@
-//! A namespace's name is used again, by another tenant.
+//! Access to a namespace's history after another tenant reuses its name.
 
 use knarr_apiserver_core::{Body, Method};
 use serde_json::json;

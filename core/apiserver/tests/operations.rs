@@ -1,12 +1,12 @@
-//! The operations that the OpenAPI documents list, beside those that upstream's v1.36 lists for the
-//! same groups: generated clients have their functions and answers from there.
+//! Compares the operations in the OpenAPI documents with upstream v1.36's. Generated clients take
+//! their function names and response types from them.
 
 use std::collections::BTreeSet;
 
 use knarr_apiserver_core::{Views, openapi_document};
 use knarr_schema_core::{Schema, openapi_v2};
 
-/// `operationId method path type-of-the-answer`
+/// One operation per line: `operationId method path response-type`.
 const UPSTREAM: &str = include_str!("operations.txt");
 const GROUPS: [&str; 4] =
     ["/api/v1/", "/apis/apps/v1/", "/apis/autoscaling/v2/", "/apis/policy/v1/"];

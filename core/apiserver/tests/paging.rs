@@ -15,7 +15,7 @@ fn create(cluster: &mut Cluster, name: &str, label: usize) {
     cluster.create(&json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata}));
 }
 
-/// The pages that follow one.
+/// Follows the continue tokens from `first`, and returns the remaining pages.
 fn rest(cluster: &mut Cluster, query: &str, first: &Value) -> Vec<Value> {
     let mut pages: Vec<Value> = Vec::new();
     while let Some(token) = pages.last().unwrap_or(first)["metadata"]["continue"].as_str() {

@@ -60,7 +60,7 @@ fn check(cluster: &mut Cluster, (method, target): &(Method, String), query: &str
     let response = cluster.respond(&sent);
     assert_ne!(response.code, 500, "{method:?} {}", sent.target);
     if let Body::Watch(spec) = &response.body {
-        // The server adds it to the time of day.
+        // The server adds the timeout to the current time, which must not overflow.
         assert!(spec.timeout.unwrap_or(0) <= u64::from(u32::MAX), "{}", sent.target);
     }
     if *method == Method::Delete && response.code < 300 || query.is_empty() {

@@ -18,7 +18,7 @@ fn merge(cluster: &mut Cluster, path: &str, body: &Value) -> u16 {
     patch(cluster, path, "merge-patch+json", body)
 }
 
-/// Stores an object past validation, as an earlier release did.
+/// Stores an object without validation, as an earlier release might have.
 fn store(cluster: &mut Cluster, key: &str, object: &Value) {
     let text = |name: &str| object[name].as_str().unwrap();
     cluster.put(key, knarr_schema_core::encode(text("kind"), text("apiVersion"), object).into());
@@ -32,7 +32,7 @@ fn volume(name: &str, partition: i64) -> Value {
     json!({"name": name, "awsElasticBlockStore": {"volumeID": "v", "partition": partition}})
 }
 
-/// Its finalizers, its volume and its status are invalid.
+/// A cluster with a stored Deployment whose finalizers, volume and status are invalid.
 fn with_invalid_deployment() -> Cluster {
     let mut cluster = Cluster::new();
     let labels = json!({"a": "b"});
@@ -77,7 +77,8 @@ fn invalid_stored_object_can_be_deleted() {
     assert_eq!(cluster.respond(&Sent::new(Method::Get, DEPLOYMENT)).code, 404);
 }
 
-/// The error about these two shows the whole list, so it changes with every removal.
+/// `orphan` and `foregroundDeletion` conflict. The error quotes the whole list, so its text changes
+/// with every removal.
 #[test]
 fn finalizer_can_be_removed_from_an_invalid_finalizer_list() {
     let mut cluster = Cluster::new();

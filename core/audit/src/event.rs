@@ -20,7 +20,7 @@ pub enum Stage {
     RequestReceived,
     /// The response headers of a long-running request were sent.
     ResponseStarted,
-    /// It is over.
+    /// The response is complete.
     ResponseComplete,
     /// It ended in a panic.
     Panic,

@@ -158,12 +158,12 @@ impl Rule {
                 && (self.resources.is_empty() || self.resources.iter().any(|of| of.has(wanted)));
         }
         let urls = &self.non_resource_urls;
-        urls.is_empty() || wanted.path.is_some_and(|path| urls.iter().any(|url| leads(url, path)))
+        urls.is_empty()
+            || wanted.path.is_some_and(|path| urls.iter().any(|url| matches_url_pattern(url, path)))
     }
 }
 
-/// Whether a pattern such as `/healthz*` matches a path.
-fn leads(url: &str, path: &str) -> bool {
+fn matches_url_pattern(url: &str, path: &str) -> bool {
     url == path || url.strip_suffix('*').is_some_and(|head| path.starts_with(head))
 }
 

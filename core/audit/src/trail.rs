@@ -14,7 +14,7 @@ use spin::Mutex;
 use crate::event::{AuthenticationMetadata, Event, ObjectReference, ResponseStatus, Stage};
 use crate::policy::{Level, Policy, Verdict};
 
-/// Larger objects are left out: no more of them is held than of a request.
+/// The size limit of a logged object, the same as that of a request body.
 pub const MAX_OBJECT: usize = 3 << 20;
 const TRUNCATED: &str = "audit.k8s.io/truncated";
 const MAX_USER_AGENT: usize = 1024;
@@ -49,7 +49,7 @@ pub struct Record {
 }
 
 impl Trail {
-    /// Begins a record; nothing is noted before [`Trail::identify`].
+    /// Starts a record. Nothing is recorded before [`Trail::identify`].
     pub fn new(policy: Arc<Policy>, origin: Origin) -> Self {
         let Origin { id, uri, mut user_agent, source_ips, received } = origin;
         if user_agent.len() > MAX_USER_AGENT {
@@ -97,7 +97,7 @@ impl Trail {
         }
     }
 
-    /// Adds an annotation; the first of a key stands.
+    /// Adds an annotation, unless its key is already set.
     pub fn annotate(&self, key: &str, value: impl FnOnce() -> String) {
         self.note(Level::Metadata, |record| {
             record.event.annotations.entry(key.to_owned()).or_insert_with(value);

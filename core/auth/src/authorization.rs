@@ -57,7 +57,7 @@ pub enum Authorizer {
 /// A server that answers SubjectAccessReviews.
 #[derive(Clone, Debug)]
 pub struct Webhook {
-    /// Its name here.
+    /// The webhook's name in the configuration.
     pub name: String,
     /// The webhook's kubeconfig.
     pub config: String,

@@ -40,7 +40,7 @@ impl Anonymous {
         Self { enabled, conditions: Vec::new() }
     }
 
-    /// Whether such a request is taken at a path.
+    /// Whether anonymous requests are allowed at a path.
     pub fn takes(&self, path: &str) -> bool {
         let Self { enabled, conditions } = self;
         *enabled && (conditions.is_empty() || conditions.iter().any(|only| only.path == path))

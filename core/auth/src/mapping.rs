@@ -180,8 +180,10 @@ impl ExtraMapping {
 }
 
 impl Authenticator {
+    /// Compiles the claim mappings and validation rules.
+    ///
     /// # Errors
-    /// What is wrong with the mappings or rules.
+    /// A mapping or rule is invalid.
     pub(crate) fn new(
         issuer: Issuer,
         mappings: ClaimMappings,

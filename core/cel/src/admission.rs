@@ -63,7 +63,7 @@ pub fn admission_environment() -> &'static Environment {
     })
 }
 
-/// The same without the authorizer.
+/// The environment without the `authorizer` variable.
 fn objects() -> Environment {
     let declare = |environment: Environment, (name, fields): &(&str, &str)| {
         let fields = fields.split("; ").filter_map(|field| field.split_once(": "));
@@ -82,7 +82,7 @@ fn objects() -> Environment {
 /// The environments of one admission policy's expressions.
 #[derive(Clone, Debug)]
 pub struct PolicyEnvironment {
-    /// For all but messages.
+    /// The environment of all expressions except messages.
     pub rules: Environment,
     /// The environment of message expressions, which has no authorizer.
     pub messages: Environment,

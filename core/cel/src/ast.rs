@@ -9,7 +9,7 @@ use crate::value::Value;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Expr {
-    /// The index of its offset and of its type.
+    /// The expression's index in the tables of source offsets and types.
     pub(crate) id: usize,
     /// The depth of this expression's tree.
     pub(crate) depth: usize,

@@ -32,7 +32,7 @@ pub struct Attributes {
 pub struct Decision {
     /// Whether the request may be sent.
     pub allowed: bool,
-    /// Why.
+    /// The reason for the decision.
     pub reason: String,
     /// Why it could not be decided.
     pub error: Option<String>,

@@ -49,8 +49,10 @@ impl Builder {
         self.offsets[expr.id]
     }
 
+    /// Checks the limits on the syntax tree.
+    ///
     /// # Errors
-    /// When what was made is too large to go on.
+    /// It is too deep or has too many nodes.
     pub(crate) fn check(&self) -> Result<(), Issue> {
         match (self.depth > MAX_DEPTH, self.offsets.len() > MAX_EXPRESSIONS) {
             (true, _) => Err(Issue::whole("max recursion depth exceeded")),
@@ -108,7 +110,7 @@ impl Builder {
         self.node(Node::Comprehension(Box::new(comprehension)))
     }
 
-    /// Evaluates to `result`, in which `name` stands for `value`.
+    /// Builds an expression that evaluates `result` with `name` bound to `value`.
     pub(crate) fn bind(&mut self, name: &Arc<str>, value: Expr, result: Expr) -> Expr {
         let comprehension = Comprehension {
             range: self.list([]),

@@ -15,10 +15,10 @@ use crate::types::{Generic, Type, joined};
 use crate::unify::Substitution;
 use crate::value::Value;
 
-/// Resolves the names in an expression, and gives the type of each of its parts by their ids.
+/// Resolves the names in an expression, and returns the type of each node by id.
 ///
 /// # Errors
-/// Whatever does not fit.
+/// All type errors.
 pub(crate) fn check(
     environment: &Environment,
     offsets: &[usize],

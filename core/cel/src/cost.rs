@@ -49,12 +49,11 @@ pub(crate) enum Cost {
 pub(crate) const LIST: u64 = 10;
 pub(crate) const MAP: u64 = 30;
 pub(crate) const OBJECT: u64 = 40;
-/// The cost of compiling a pattern.
 pub(crate) const PATTERN: u64 = 50;
 /// The longest pattern of a named format, in characters.
 pub(crate) const MAX_FORMAT_PATTERN: u64 = 128;
 
-/// `size` times `times` tenths, rounded up.
+/// `size * times / 10`, rounded up.
 pub(crate) fn tenths(size: u64, times: u64) -> u64 {
     size.saturating_mul(times).div_ceil(10)
 }

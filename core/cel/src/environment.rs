@@ -30,10 +30,10 @@ pub struct Environment {
     macros: Macros,
 }
 
-/// The type of a whole object in patches; `Object.spec` is that of its field `spec`, and so on.
+/// The root type in mutations. `Object.spec` is the type of its field `spec`, and so on.
 const OBJECT: &str = "Object";
 const JSON_PATCH: &str = "JSONPatch";
-/// Functions for patches.
+/// The name prefix of the JSON patch functions.
 const JSON_PATCH_LIBRARY: &str = "jsonpatch.";
 
 impl Environment {
@@ -93,7 +93,7 @@ impl Environment {
         if issues.is_empty() { Ok(ast) } else { Err(Issues::new(source, issues)) }
     }
 
-    /// Without a look at literals: lists may hold anything.
+    /// Parses and type-checks, but does not validate literals, so lists may mix types.
     pub(crate) fn check(&self, source: &str) -> Result<Ast, Issues> {
         let wrong = |issues: Vec<Issue>| Issues::new(source, issues);
         let (mut expr, offsets) =
@@ -130,13 +130,13 @@ impl Ast {
     /// Compiles it to a program, folding constants.
     ///
     /// # Errors
-    /// When that fails.
+    /// Constant folding fails, or a literal pattern is invalid.
     pub fn program(mut self) -> Result<Program, Error> {
         fold(&mut self.expr)?;
         self.plain()
     }
 
-    /// As it is written.
+    /// Compiles to a program without constant folding.
     pub(crate) fn plain(self) -> Result<Program, Error> {
         let mut compiled = BTreeMap::new();
         patterns(&self.expr, &mut compiled)?;
@@ -152,7 +152,7 @@ fn uses(expr: &Expr, variable: &str) -> bool {
 const CONVERSIONS: [&str; 10] =
     ["bool", "bytes", "double", "duration", "dyn", "int", "string", "timestamp", "type", "uint"];
 
-/// Computes lists, maps and conversions of literals.
+/// Constant folding: precomputes list and map literals, and conversions of literals.
 fn fold(expr: &mut Expr) -> Result<(), Error> {
     expr.children_mut().into_iter().try_for_each(fold)?;
     let value = match &expr.node {
@@ -177,7 +177,7 @@ fn fold(expr: &mut Expr) -> Result<(), Error> {
     Ok(())
 }
 
-/// Compiles the patterns that are written in an expression.
+/// Precompiles the regular expressions that appear as literals.
 fn patterns(expr: &Expr, into: &mut BTreeMap<Arc<str>, Regex>) -> Result<(), Error> {
     if let Node::Call(call) = &expr.node
         && let Some(Run::Pattern(_)) = call.function.map(|function| function.run)

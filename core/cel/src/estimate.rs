@@ -14,9 +14,9 @@ use crate::value::Value;
 /// A range between a minimum and a maximum.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Estimate {
-    /// Not less.
+    /// The minimum.
     pub min: u64,
-    /// Not more.
+    /// The maximum.
     pub max: u64,
 }
 

@@ -327,8 +327,10 @@ impl<'a> Evaluator<'a> {
     }
 }
 
+/// Compiles a pattern.
+///
 /// # Errors
-/// When it is no regular expression.
+/// It is not a valid regular expression.
 pub(crate) fn compile(pattern: &str) -> Result<Regex, Error> {
     go_regex(pattern).map_err(Error::from)
 }

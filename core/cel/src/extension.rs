@@ -58,7 +58,7 @@ pub enum Scope {
 pub struct Format {
     pub(crate) name: &'static str,
     pub(crate) validate: fn(&str) -> Result<(), String>,
-    /// How long its pattern is, for the cost.
+    /// The length of the format's pattern, for the cost model.
     pub(crate) max_pattern: u64,
 }
 

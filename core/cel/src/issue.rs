@@ -4,7 +4,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
 
-/// A mistake in an expression.
+/// A compilation error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Issue {
     /// The byte offset; `None` for the whole expression.
@@ -22,7 +22,6 @@ impl Issue {
         Self { offset: None, message: message.into() }
     }
 
-    /// A mistake of syntax.
     pub(crate) fn syntax(offset: usize, message: &str) -> Self {
         Self::new(offset, alloc::format!("Syntax error: {message}"))
     }
@@ -41,7 +40,7 @@ impl Issues {
         Self { source: source.into(), issues }
     }
 
-    /// Each mistake by itself.
+    /// The individual errors.
     pub fn iter(&self) -> impl Iterator<Item = &Issue> {
         self.issues.iter()
     }
@@ -61,7 +60,7 @@ impl fmt::Display for Issues {
     }
 }
 
-/// The message with the line that it is about, and a mark below the place.
+/// Writes the message, the source line, and a marker under the error's position.
 fn write(f: &mut fmt::Formatter<'_>, source: &str, issue: &Issue) -> fmt::Result {
     let Some(offset) = issue.offset else {
         return write!(f, "ERROR: <input>:-1:0: {}", issue.message);

@@ -11,10 +11,10 @@ use serde_json::Value as Json;
 use crate::value::{Key, Map, Object, Value, whole};
 
 impl Value {
-    /// As JSON.
+    /// Converts the value to JSON.
     ///
     /// # Errors
-    /// When it holds something that JSON has no form for.
+    /// It contains a value that JSON cannot represent.
     pub fn to_json(&self) -> Result<Json, String> {
         Ok(match self {
             Self::Null | Self::Optional(None) => Json::Null,
@@ -55,7 +55,7 @@ impl Object {
     /// The type checker accepts any type for a field.
     ///
     /// # Errors
-    /// Those that are not, a line each.
+    /// One line for each object with the wrong type.
     pub fn check_types(&self) -> Result<(), String> {
         let mut wrong = Vec::new();
         self.check_fields(&self.name, &mut wrong);

@@ -16,10 +16,10 @@ const OLD_ACCUMULATOR: &str = "__result__";
 
 type Expanded = Result<Expr, Issue>;
 
-/// The call, or what it stands for.
+/// Expands a call if it is a macro.
 ///
 /// # Errors
-/// When a macro is not called as it must be.
+/// The macro's arguments are invalid.
 pub(crate) fn expand(
     build: &mut Builder,
     offset: usize,
@@ -82,7 +82,7 @@ struct Variables {
 }
 
 impl Variables {
-    /// Takes `count` of them from the arguments.
+    /// Removes `count` variable names from the start of the arguments.
     fn take(
         build: &Builder,
         args: &mut Vec<Expr>,

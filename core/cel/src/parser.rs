@@ -58,10 +58,10 @@ const OPERATORS: [(&str, usize, &str); 14] = [
 
 type Parsed<T = Expr> = Result<T, Issue>;
 
-/// Reads an expression, and gives the offset of each of its parts by their ids.
+/// Parses an expression, and returns the source offset of each node by id.
 ///
 /// # Errors
-/// The first mistake.
+/// The first syntax error.
 pub(crate) fn parse(source: &str, macros: Macros) -> Parsed<(Expr, Vec<usize>)> {
     let length = source.chars().count();
     if length > MAX_LENGTH {
@@ -96,7 +96,6 @@ impl<'a> Parser<'a> {
         self.tokens[self.at]
     }
 
-    /// The token after the next one.
     fn second(&self) -> Token<'a> {
         self.tokens[(self.at + 1).min(self.tokens.len() - 1)]
     }

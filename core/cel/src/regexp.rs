@@ -35,8 +35,10 @@ pub fn go_regex(pattern: &str) -> Result<Regex, String> {
     })
 }
 
+/// Translates a pattern from Go's syntax.
+///
 /// # Errors
-/// The pattern from where a class begins that does not end.
+/// A character class is not closed. Holds the pattern from its `[` on.
 fn translate(pattern: &str) -> Result<String, &str> {
     let (mut out, mut rest) = (String::new(), pattern);
     while let Some(c) = rest.chars().next() {
@@ -91,7 +93,7 @@ fn class<'p>(mut rest: &'p str, out: &mut String) -> Option<&'p str> {
     Some(&rest[1..])
 }
 
-/// Translates `\d`, `\pL`, `\p{Greek}` or `[:alpha:]`, if that comes next, and gives what follows.
+/// Translates a leading `\d`, `\pL`, `\p{Greek}` or `[:alpha:]`, and returns the rest.
 fn named_class<'p>(rest: &'p str, out: &mut String) -> Option<&'p str> {
     if let Some((perl, class)) = PERL.iter().find(|(perl, _)| rest.starts_with(perl)) {
         out.push_str(class);
@@ -116,7 +118,7 @@ fn member<'p>(rest: &'p str, out: &mut String) -> Option<&'p str> {
     Some(character(rest, out))
 }
 
-/// Copies a character with its escape. `\<` is no boundary.
+/// Copies one character, with its escape if any. Go does not read `\<` as a word boundary.
 fn character<'p>(rest: &'p str, out: &mut String) -> &'p str {
     let escaped = rest.strip_prefix('\\');
     let length = |text: &str| text.chars().next().map_or(0, char::len_utf8);

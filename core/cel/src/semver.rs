@@ -12,7 +12,7 @@ pub struct Semver {
     pre_release: Vec<Identifier>,
 }
 
-/// Numbers come before words.
+/// A pre-release identifier. Numeric ones sort before alphanumeric ones.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Identifier {
     Number(u64),
@@ -20,7 +20,7 @@ enum Identifier {
 }
 
 impl Semver {
-    /// Reads one.
+    /// Parses a version.
     ///
     /// # Errors
     /// If the input is invalid; the error describes the problem.
@@ -45,7 +45,7 @@ impl Semver {
         Ok(Self { numbers, pre_release })
     }
 
-    /// Reads also `v1`, `1.2` and `01.02.03`.
+    /// Like [`Self::parse`], but also accepts `v1`, `1.2` and `01.02.03`.
     pub(crate) fn parse_tolerant(text: &str) -> Result<Self, String> {
         let text = text.strip_prefix('v').unwrap_or(text);
         let mut parts: Vec<String> = text.splitn(3, '.').map(without_zeros).collect();

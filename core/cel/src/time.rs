@@ -11,12 +11,12 @@ use crate::error::Error;
 
 pub(crate) const SECOND: i64 = 1_000_000_000;
 
-/// Seconds, as `string(duration)` writes them.
+/// Formats a duration in seconds, as `string(duration)` does.
 pub(crate) fn duration_text(nanos: i64) -> String {
     format!("{}s", nanos as f64 / SECOND as f64)
 }
 
-/// A moment of RFC 3339, from year 1 to 9999.
+/// Parses an RFC 3339 timestamp, from year 1 to 9999.
 pub fn parse_timestamp(text: &str) -> Option<DateTime> {
     const FORM: &[u8] = b"0000-00-00T00:00:00";
     let (head, tail) = text.split_at_checked(FORM.len())?;

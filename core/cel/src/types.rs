@@ -7,7 +7,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::fmt;
 
-/// A larger type is `dyn`: types can double with each step of an expression.
+/// Types with more parts become `dyn`: their size can double with each step of an expression.
 const MAX_PARTS: usize = 1000;
 
 /// The type of an expression, of a variable, or of a field.
@@ -113,7 +113,7 @@ impl Type {
         *self == Self::Dyn
     }
 
-    /// The type inside, if it is an optional one.
+    /// The inner type of an optional.
     pub(crate) fn as_optional(&self) -> Option<&Self> {
         match self {
             Self::Generic(Generic::Optional, parts) => parts.first(),
@@ -121,7 +121,7 @@ impl Type {
         }
     }
 
-    /// The types that a list, a map or an optional type is made of.
+    /// The type arguments of a list, a map or an optional.
     pub(crate) fn arguments(&self) -> &[Self] {
         match self {
             Self::Generic(_, parts) => parts,
@@ -129,7 +129,7 @@ impl Type {
         }
     }
 
-    /// Its name at run time, as conversions name it.
+    /// The type's runtime name, as used in conversion errors.
     pub(crate) fn name(&self) -> &str {
         match self {
             Self::Error => "error",
@@ -148,7 +148,7 @@ impl Type {
         }
     }
 
-    /// The type that an expression may name as a value.
+    /// The type that an identifier such as `int` denotes as a value.
     pub(crate) fn named(name: &str) -> Option<Self> {
         const NAMED: [Type; 9] = [
             Type::Null,
@@ -189,7 +189,7 @@ impl Type {
         Self::read(text).0
     }
 
-    /// Reads a type, and gives what follows it.
+    /// Parses a type, and returns the rest of the text.
     pub(crate) fn read(text: &str) -> (Self, &str) {
         let end = text.find(['(', ')', ',']).unwrap_or(text.len());
         let (name, mut rest) = text.split_at(end);
@@ -218,7 +218,7 @@ impl Type {
     }
 }
 
-/// As error texts have it.
+/// Formats the type for error messages.
 impl fmt::Display for Type {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

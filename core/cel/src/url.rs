@@ -12,7 +12,7 @@ pub struct Url {
     pub(crate) scheme: String,
     /// With the port.
     pub(crate) host: String,
-    /// As it was written, or escaped where it was not.
+    /// The path as written, with any missing percent-escapes added.
     pub(crate) path: String,
     query: String,
 }
@@ -36,7 +36,7 @@ impl Url {
         self.host[after..].rsplit_once(':').map_or("", |(_, port)| port)
     }
 
-    /// The parameters in the order in which they are.
+    /// The query parameters, in order.
     pub(crate) fn query(&self) -> Vec<(String, String)> {
         let pairs = self.query.split('&').filter(|pair| !pair.is_empty() && !pair.contains(';'));
         let unescaped = |text: &str| unescape(&text.replace('+', " ")).ok();

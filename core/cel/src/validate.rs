@@ -11,7 +11,7 @@ use crate::regexp::go_regex;
 use crate::types::Type;
 use crate::value::Value;
 
-/// Everything that is wrong with the literals in an expression.
+/// Returns all errors in an expression's literals.
 pub(crate) fn validate(expr: &Expr, types: &[Type], offsets: &[usize]) -> Vec<Issue> {
     let mut validator = Validator { types, offsets, issues: Vec::new() };
     validator.visit(expr, false);
@@ -29,7 +29,7 @@ impl Validator<'_> {
         self.issues.push(Issue::new(self.offsets[expr.id], message));
     }
 
-    /// Within the arguments of `format`, lists may hold anything.
+    /// Validates a subtree. Lists in the arguments of `format` may mix types.
     fn visit(&mut self, expr: &Expr, is_within_format: bool) {
         let mut is_format = is_within_format;
         match &expr.node {
@@ -49,7 +49,7 @@ impl Validator<'_> {
         expr.children().into_iter().for_each(|child| self.visit(child, is_format));
     }
 
-    /// All must be of the type of the first one.
+    /// Reports the first element whose type differs from the first element's.
     fn same<'e>(&mut self, exprs: impl Iterator<Item = (&'e Expr, bool)>) {
         let types = self.types;
         let mut typed = exprs.map(|(expr, is_optional)| {

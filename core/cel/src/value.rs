@@ -266,10 +266,10 @@ impl Value {
         }
     }
 
-    /// Which of two values comes first.
+    /// Orders two values.
     ///
     /// # Errors
-    /// When they have no order.
+    /// The values are not comparable.
     pub(crate) fn compare(&self, other: &Self) -> Result<Ordering, Error> {
         Ok(match (self, other) {
             (Self::Bool(a), Self::Bool(b)) => a.cmp(b),
@@ -301,7 +301,7 @@ fn numbers(one: &Value, other: &Value) -> Option<Option<Ordering>> {
     })
 }
 
-/// Integers are compared as doubles, as long as the double is within their range.
+/// Compares a double with an integer by converting the integer to a double.
 fn doubles(double: f64, int: i128) -> Option<Ordering> {
     double.partial_cmp(&(int as f64))
 }

@@ -9,11 +9,11 @@ use core::time::Duration;
 use knarr_api_core::ip::Cidr;
 use serde::Serialize;
 
-/// `mount_setattr` came with this version.
+/// The kernel version that added `mount_setattr`.
 const OLDEST_KERNEL: (u32, u32) = (5, 12);
 /// 2026-01-01: no release is older, so a clock before it was never set.
 const EARLIEST_TIME: Duration = Duration::from_secs(1_767_225_600);
-/// How far state may be ahead of the clock.
+/// How far stored timestamps may be ahead of the clock.
 const CLOCK_SKEW: Duration = Duration::from_secs(300);
 /// Name prefixes of the interfaces on which CNI providers route the Pod range.
 const CNI_LINKS: [&str; 9] =

@@ -38,7 +38,7 @@ pub struct TestPod {
 /// A client's parsed log.
 #[derive(Clone, Debug, Default)]
 pub struct ClientLog {
-    /// The addresses it sees for itself.
+    /// The addresses that the client reports as its own.
     own: BTreeSet<IpAddr>,
     /// Answers by target.
     got: BTreeMap<String, String>,

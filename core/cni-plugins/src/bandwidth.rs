@@ -29,9 +29,9 @@ pub struct Limit {
 /// Limits of a container.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Limits {
-    /// Towards it.
+    /// The limit on traffic to the container.
     pub ingress: Option<Limit>,
-    /// From it.
+    /// The limit on traffic from the container.
     pub egress: Option<Limit>,
 }
 
@@ -83,10 +83,10 @@ fn limit(rate: u64, burst: u64) -> Result<Option<Limit>, Failure> {
 }
 
 impl Limits {
-    /// Reads a call; the configuration's own numbers count more than the caller's.
+    /// Parses a call. The network configuration takes precedence over `runtimeConfig`.
     ///
     /// # Errors
-    /// A rate without a burst, or the other way round.
+    /// A rate has no burst, or a burst no rate.
     pub fn read(call: &Call) -> Result<Self, Failure> {
         let config: Config = call.decode()?;
         let own = Some(config.own).filter(|own| *own != Rates::default());

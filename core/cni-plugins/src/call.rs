@@ -24,7 +24,7 @@ pub struct Failure {
     pub code: u32,
     /// The error message.
     pub msg: String,
-    /// More of it.
+    /// Additional details.
     #[serde(skip_serializing_if = "String::is_empty", default)]
     pub details: String,
 }
@@ -125,7 +125,7 @@ pub struct Call {
     pub container: String,
     /// `CNI_NETNS`, a path; empty where the namespace is gone.
     pub netns: String,
-    /// `CNI_IFNAME`: the link inside.
+    /// `CNI_IFNAME`: the interface name in the container.
     pub interface: String,
     /// `CNI_ARGS`.
     pub args: String,
@@ -251,10 +251,10 @@ impl Call {
         Ok(())
     }
 
-    /// The configuration as a plugin understands it.
+    /// Deserializes the configuration into a plugin's own type.
     ///
     /// # Errors
-    /// It is not so.
+    /// The configuration does not match the type.
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, Failure> {
         parse(Value::Object(self.config.clone())).map_err(|why| {
             let why = format!("failed to load netconf: {why}");
@@ -330,7 +330,7 @@ impl Call {
 /// Deserializes a JSON value.
 ///
 /// # Errors
-/// Why it is not that.
+/// The value does not match the type.
 pub fn parse<T: DeserializeOwned>(tree: Value) -> Result<T, String> {
     serde_json::from_value(tree).map_err(|error| error.to_string())
 }

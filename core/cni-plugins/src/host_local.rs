@@ -159,7 +159,7 @@ impl Addresses {
     /// Reads the configuration of a call.
     ///
     /// # Errors
-    /// It has no ranges, or such as cannot be.
+    /// It has no range, or an invalid one.
     pub fn read(call: &Call) -> Result<Self, Failure> {
         let config: Config = call.decode()?;
         let ipam = config.ipam.ok_or("IPAM config missing 'ipam' key")?;
@@ -228,7 +228,7 @@ impl Addresses {
         rest.into_iter().flatten().chain(others).chain(begun.into_iter().flatten())
     }
 
-    /// How errors call a set.
+    /// Formats a range set for error messages.
     pub fn describe(&self, set: usize) -> String {
         let texts = self.sets[set].iter().map(|range| format!("{}-{}", range.first, range.last));
         texts.collect::<Vec<_>>().join(",").to_string()

@@ -32,7 +32,7 @@ pub struct LinkConfig {
     /// DNS settings that override the IPAM plugin's.
     #[serde(deserialize_with = "nullable")]
     pub dns: Dns,
-    /// The longest packet; the kernel's own choice when 0.
+    /// The MTU; 0 uses the kernel's default.
     pub mtu: u32,
     /// Masquerades traffic that leaves the container's network.
     pub ip_masq: bool,
@@ -100,7 +100,7 @@ pub struct BridgeConfig {
     pub is_default_gateway: bool,
     /// Other addresses on the bridge are removed.
     pub force_address: bool,
-    /// A packet may leave by the port that it came in by.
+    /// Enables hairpin mode: a packet may leave by the bridge port that it arrived on.
     pub hairpin_mode: bool,
     /// Puts the bridge in promiscuous mode.
     pub promisc_mode: bool,
@@ -225,7 +225,7 @@ pub struct UpperConfig {
     pub master: String,
     /// The `macvlan` or `ipvlan` mode.
     pub mode: String,
-    /// The link below is the container's.
+    /// The parent link is in the container's network namespace.
     pub link_in_container: bool,
     /// The broadcast queue length of `macvlan`.
     #[serde(rename = "bcqueuelen")]

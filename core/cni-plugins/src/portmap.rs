@@ -62,7 +62,7 @@ pub struct PortMap {
     pub chains: Vec<Chain>,
     /// The container's IPv4 address, if connections from the host itself must reach it.
     pub local: Option<IpAddr>,
-    /// Ports of the host whose UDP flows went elsewhere.
+    /// The UDP host ports, whose stale conntrack entries must be deleted.
     pub udp: Vec<u16>,
 }
 
@@ -72,10 +72,10 @@ pub fn port_map_chains(network: &str, container: &str) -> [String; 2] {
     ["DN-", "SN-"].map(|kind| chain_name(kind, network, container))
 }
 
-/// Reads a call of `portmap`; nothing to do without mappings.
+/// Parses a `portmap` call. Without port mappings there is nothing to do.
 ///
 /// # Errors
-/// A mapping that cannot be, or configuration that only `iptables` or `nft` itself understands.
+/// A mapping is invalid, or the configuration needs the `iptables` or `nft` program.
 pub fn port_map(call: &Call, previous: &Success) -> Result<Option<PortMap>, Failure> {
     let config: Config = call.decode()?;
     let mappings = &config.runtime_config.port_mappings;

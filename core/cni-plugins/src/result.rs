@@ -45,7 +45,7 @@ pub struct Interface {
     /// Its hardware address.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub mac: String,
-    /// The longest packet.
+    /// The MTU.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
     /// The network namespace it is in; empty for the host's.
@@ -80,7 +80,7 @@ pub struct Route {
     /// The gateway; defaults to that of the address.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub gw: Option<IpAddr>,
-    /// The longest packet.
+    /// The route's MTU.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub mtu: Option<u32>,
     /// The TCP maximum segment size to advertise.
@@ -92,7 +92,7 @@ pub struct Route {
     /// The routing table.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub table: Option<u32>,
-    /// How far it reaches.
+    /// The route's scope.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub scope: Option<u8>,
 }
@@ -132,7 +132,7 @@ impl Dns {
 }
 
 impl Success {
-    /// As a version has it.
+    /// Encodes the result for a CNI version.
     pub fn encode(&self, version: &str) -> Value {
         let mut all = serde_json::to_value(self).expect("keys are strings");
         all["cniVersion"] = version.into();

@@ -19,7 +19,7 @@ pub struct Wanted {
     /// Promiscuous mode.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub promisc: Option<bool>,
-    /// The longest packet.
+    /// The MTU.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
     /// All-multicast mode.
@@ -31,8 +31,7 @@ pub struct Wanted {
 }
 
 impl Wanted {
-    /// These settings, overridden by `over`.
-    fn but(self, over: Self) -> Self {
+    fn overridden_by(self, over: Self) -> Self {
         let over = over.plain();
         Self {
             mac: over.mac.or(self.mac),
@@ -100,7 +99,12 @@ impl Tuning {
         let argument = Wanted { mac: call.arguments(&["MAC"])?.remove("MAC"), ..Wanted::default() };
         let runtime = Wanted { mac: config.runtime_config.mac, ..Wanted::default() };
         let (own, args) = (config.own, config.args.cni);
-        let mut wanted = own.wanted.plain().but(argument).but(runtime).but(args.wanted);
+        let mut wanted = own
+            .wanted
+            .plain()
+            .overridden_by(argument)
+            .overridden_by(runtime)
+            .overridden_by(args.wanted);
         // `promisc: false` means unchanged.
         wanted.promisc = wanted.promisc.filter(|on| *on);
         let sysctl = own.sysctl.into_iter().chain(args.sysctl).collect();
@@ -111,7 +115,7 @@ impl Tuning {
 /// The file of a network sysctl; `IFNAME` is replaced by the interface name.
 ///
 /// # Errors
-/// A name that leads anywhere else.
+/// The name is not that of a network sysctl.
 pub fn sysctl_path(key: &str, interface: &str) -> Result<String, Failure> {
     let path = key.replace('.', "/").replacen("IFNAME", interface, 1);
     let plain = path.split('/').all(|part| !matches!(part, "" | "." | ".."));

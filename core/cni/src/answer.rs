@@ -28,7 +28,7 @@ pub(crate) fn in_version(version: &str, mut result: Value) -> Value {
     for ip in result["ips"].as_array_mut().into_iter().flatten() {
         let v6 = ip["address"].as_str().is_some_and(|address| address.contains(':'));
         let Value::Object(ip) = ip else { continue };
-        // The one thing in which the forms differ.
+        // Only versions before 1.0 have a `version` field in each address.
         if version.starts_with("0.") {
             ip.insert("version".into(), json!(if v6 { "6" } else { "4" }));
         } else {

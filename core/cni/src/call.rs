@@ -34,12 +34,12 @@ impl Verb {
         }
     }
 
-    /// The environment of a call that is about no Pod, all of it but `PATH`.
+    /// The environment variables, except `PATH`, of a call that concerns no Pod.
     pub fn environment(self, bin_dirs: &[String]) -> Vec<(&'static str, String)> {
         Vec::from([("CNI_COMMAND", self.command().into()), ("CNI_PATH", bin_dirs.join(":"))])
     }
 
-    /// How errors call it.
+    /// The command's name in error messages.
     pub fn word(self) -> &'static str {
         match self {
             Self::Add => "add",
@@ -67,7 +67,7 @@ pub struct Wanted {
     pub uid: String,
     /// Forwarding of host ports to a Pod (`hostPort`).
     pub port_mappings: Vec<PortMapping>,
-    /// How much may flow.
+    /// The bandwidth limits.
     pub bandwidth: Option<Bandwidth>,
     /// The requested IP addresses.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -108,13 +108,13 @@ pub struct PortMapping {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Bandwidth {
-    /// Towards the Pod.
+    /// The ingress rate.
     pub ingress_rate: u64,
-    /// Towards the Pod, at once.
+    /// The ingress burst.
     pub ingress_burst: u64,
-    /// From the Pod.
+    /// The egress rate.
     pub egress_rate: u64,
-    /// From the Pod, at once.
+    /// The egress burst.
     pub egress_burst: u64,
 }
 
@@ -134,7 +134,7 @@ pub struct Attachment {
 }
 
 impl Wanted {
-    /// The environment of a plugin, all of it but `PATH`. `bin_dirs` is where plugins find others.
+    /// A plugin's environment variables, except `PATH`. `bin_dirs` is the plugin search path.
     pub fn environment(&self, verb: Verb, bin_dirs: &[String]) -> Vec<(&'static str, String)> {
         let args = format!(
             "IgnoreUnknown=1;K8S_POD_NAMESPACE={};K8S_POD_NAME={};K8S_POD_INFRA_CONTAINER_ID={};\

@@ -12,7 +12,7 @@ use serde_json::{Map, Value};
 /// The supported CNI versions, oldest first.
 const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 
-/// Why a configuration is of no use.
+/// Why a network configuration is unusable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refused(String);
 
@@ -86,7 +86,7 @@ impl Plugin {
         [&*self.kind].into_iter().chain(ipam)
     }
 
-    /// How errors call it.
+    /// Describes the plugin for error messages.
     pub fn description(&self) -> String {
         match text(&self.config, "name") {
             Some(name) if !name.is_empty() => format!("type={:?} name={name:?}", self.kind),

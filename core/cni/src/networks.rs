@@ -22,14 +22,14 @@ use crate::list::{List, Refused};
 pub const NETWORKS: &str = "k8s.v1.cni.cncf.io/networks";
 /// The annotation that reports a Pod's attached networks.
 pub const NETWORK_STATUS: &str = "k8s.v1.cni.cncf.io/network-status";
-/// More links than any Pod has, and few enough for a node.
+/// The limit on a Pod's additional networks.
 const MAX_NETWORKS: usize = 32;
-/// Bytes of the annotation, and thereby of the addresses in it.
+/// The size limit of the annotation in bytes, which also bounds the requested addresses.
 const MAX_ANNOTATION: usize = 16 << 10;
-/// Bytes of a network's configuration: a node keeps it for each Pod.
+/// The size limit of a network's configuration in bytes. A node keeps a copy for each Pod.
 const MAX_CONFIG: usize = 64 << 10;
-/// The first link of a Pod, which its own network makes.
-const FIRST: &str = "eth0";
+/// The Pod's interface on its primary network.
+const PRIMARY_INTERFACE: &str = "eth0";
 /// Every Pod may use the networks of this namespace, as with Multus' `namespaceIsolation`.
 const SHARED: &str = "default";
 
@@ -37,7 +37,7 @@ fn refuse<T>(why: String) -> Result<T, Refused> {
     Err(Refused::from(format!("the annotation {NETWORKS}: {why}")))
 }
 
-/// `[NAMESPACE/]NAME[@INTERFACE]`
+/// Parses the short form `[NAMESPACE/]NAME[@INTERFACE]`.
 fn short(text: &str) -> NetworkAttachment {
     let (name, interface) = text.split_once('@').unwrap_or((text, ""));
     let (namespace, name) = name.split_once('/').unwrap_or(("", name));
@@ -62,7 +62,7 @@ pub fn attachments(annotation: &str, namespace: &str) -> Result<Vec<NetworkAttac
     if all.len() > MAX_NETWORKS {
         return refuse(format!("more than {MAX_NETWORKS} networks"));
     }
-    let mut taken = BTreeSet::from([FIRST.to_owned(), "lo".to_owned()]);
+    let mut taken = BTreeSet::from([PRIMARY_INTERFACE.to_owned(), "lo".to_owned()]);
     for (at, one) in all.iter_mut().enumerate() {
         if one.namespace.is_empty() {
             one.namespace = namespace.to_owned();
@@ -81,7 +81,7 @@ pub fn attachments(annotation: &str, namespace: &str) -> Result<Vec<NetworkAttac
 /// Checks that a Pod in a namespace may use this attachment.
 fn validate(one: &NetworkAttachment, of: &str) -> Result<(), Refused> {
     let NetworkAttachment { name, namespace, interface, .. } = one;
-    // They become parts of a path.
+    // The name and namespace become segments of an API path.
     if [name, namespace].iter().any(|name| knarr_api_core::names::dns1123_subdomain(name).is_err())
     {
         return refuse(format!("{namespace}/{name} is not a valid name"));
@@ -129,7 +129,7 @@ impl List {
         Ok(list)
     }
 
-    /// Whether Multus is this network, and sees to further ones itself.
+    /// Whether this network is Multus, which attaches additional networks itself.
     pub fn is_multus(&self) -> bool {
         self.plugins.iter().any(|plugin| ["multus", "multus-shim"].contains(&&*plugin.kind))
     }
@@ -165,7 +165,7 @@ pub fn status(name: &str, interface: &str, result: &Value) -> Value {
     for (key, value) in parts.into_iter().filter(|(_, value)| said(value)) {
         all[key] = value;
     }
-    if interface == FIRST {
+    if interface == PRIMARY_INTERFACE {
         all["default"] = true.into();
     }
     all

@@ -1,11 +1,11 @@
-//! Golden scripts: configurations, sandboxes and answers in, what is said to plugins out.
+//! Golden scripts: configurations, sandboxes and plugin results in, plugin input out.
 //!
-//! A block is a line `VERB ARGUMENT` and lines up to an empty line; what comes of it are the lines
-//! that open with `=> `. `KNARR_BLESS=1` rewrites them. `decode FILE` reads a configuration
-//! and keeps it; `sandbox` makes what is wanted, `result` keeps a plugin's answer, `tell add|del`
-//! shows what each plugin hears, `networks NAMESPACE` reads a Pod's annotation, `further NAME` the
-//! configuration of such a network, `status LINK` says what the Pod is told of a result,
-//! `addresses`, `failure` and `first` show theirs.
+//! A block is a line `VERB ARGUMENT` and its body, up to an empty line. Results follow in lines
+//! that begin with `=> `; `KNARR_BLESS=1` rewrites them. `decode FILE` loads a configuration,
+//! `sandbox` sets the sandbox, and `result` stores a plugin's result. `tell add|del` prints each
+//! plugin's input. `networks NAMESPACE` parses a Pod's annotation, and `further NAME` an additional
+//! network's configuration. `status LINK` prints the network status annotation. `addresses`,
+//! `failure` and `first` print what their functions return.
 
 use std::fs;
 
@@ -18,13 +18,13 @@ use knarr_test_runner::{golden, test_path};
 use serde_json::Value;
 
 #[derive(Default)]
-struct World {
+struct Fixture {
     list: Option<List>,
     wanted: Wanted,
     result: Option<Value>,
 }
 
-impl World {
+impl Fixture {
     fn run(&mut self, verb: &str, argument: &str, body: &str) -> Vec<String> {
         match verb {
             "decode" | "further" => match list(verb, argument, body) {
@@ -63,7 +63,7 @@ impl World {
                 let result: Value = serde_json::from_str(body).unwrap();
                 vec![status("net", argument, &result).to_string()]
             }
-            "tell" => self.tell(if argument == "add" { Verb::Add } else { Verb::Del }),
+            "tell" => self.plugin_inputs(if argument == "add" { Verb::Add } else { Verb::Del }),
             "failure" => {
                 let (out, err) = body.split_once("---").unwrap();
                 vec![failure(out.trim().as_bytes(), err.trim().as_bytes(), "exit status 1")]
@@ -76,7 +76,7 @@ impl World {
         }
     }
 
-    fn tell(&self, verb: Verb) -> Vec<String> {
+    fn plugin_inputs(&self, verb: Verb) -> Vec<String> {
         let list = self.list.clone().unwrap();
         let doing = Attachment {
             list,
@@ -139,7 +139,7 @@ fn multus_configuration_is_detected() {
 fn cni_calls_match_the_golden_script() {
     let path = test_path!("golden.txt");
     let script = fs::read_to_string(&path).unwrap();
-    let mut world = World::default();
+    let mut world = Fixture::default();
     let mut blocks = Vec::new();
     for block in script.trim_end().split("\n\n") {
         let given: Vec<&str> = block.lines().filter(|line| !line.starts_with("=> ")).collect();

@@ -69,7 +69,7 @@ fn service(set: usize) -> Value {
             "ports": [{"port": 80, "protocol": "TCP", "targetPort": 80}]}})
 }
 
-/// A Pod that runs; its container was started again so often.
+/// A running Pod with the given restart count.
 fn pod(number: usize, restarts: usize) -> Value {
     let set = number / SET_SIZE;
     let (namespace, owner) = set_name(set);
@@ -148,7 +148,7 @@ impl Cluster {
         self.engine.handle(resource, &Change::Put(bytes, self.revision));
     }
 
-    /// Carries out plans until there are none; objects are stored as they come.
+    /// Executes plans until none is left. Objects are stored without validation.
     fn settle(&mut self) {
         while let Some(job) = self.engine.poll(self.now, self.revision) {
             self.runs += 1;
@@ -182,7 +182,7 @@ fn main() {
         cluster.engine.handle(resource, &Change::Synced(0));
     }
     (0..200).for_each(|number| cluster.put(NODES, bytes(&node(number))));
-    // The store has these bytes already, and so is not what is measured.
+    // Built before the measurement, because a real server's store already holds these bytes.
     let pods: Vec<Bytes> = (0..count).map(|number| bytes(&pod(number, 0))).collect();
     let changed: Vec<Bytes> = (0..count).map(|number| bytes(&pod(number, 1))).collect();
     for set in 0..count / SET_SIZE {

@@ -62,7 +62,7 @@ fn node_key(name: &str) -> Key {
     Key::new(NODES, ObjectKey::new("", name))
 }
 
-/// The Node's key, and those of its Pods' volumes if controller-managed attach was switched.
+/// The Node's key. If controller-managed attach was toggled, also the keys of its Pods' volumes.
 fn of_node(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let name = delta.latest().key.name.as_str();
     let mut keys = Vec::from([node_key(name)]);
@@ -124,7 +124,7 @@ fn of_attachment(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     keys
 }
 
-/// All nodes, and the volumes of a driver.
+/// The keys to reconcile when a CSIDriver changes: all nodes, and the driver's volumes.
 fn of_driver(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let nodes = view.all(NODES).map(|node| Key::new(NODES, node.key.clone()));
     let driver = delta.latest().key.name.as_str();
@@ -160,7 +160,6 @@ fn volume_name(csi: &CsiSource) -> String {
     unique_name(&csi.driver, &csi.volume_handle)
 }
 
-/// Creates the VolumeAttachment.
 fn attach(name: &str, node: &str, volume: &CachedObject, csi: &CsiSource) -> Write {
     let object = json!({"apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttachment",
         "metadata": {"name": name}, "spec": {"attacher": csi.driver, "nodeName": node,
@@ -254,8 +253,8 @@ impl<'a> Attachment<'a> {
         (!self.row.meta.deleting()).then(|| Write::delete(ATTACHMENTS, self.row))
     }
 
-    /// Records on the attachment when the wait for the unmount began, if that changed.
-    fn note(&self, since: Option<Timestamp>) -> Option<Write> {
+    /// Annotates the attachment with the start of the wait for the unmount, if that changed.
+    fn annotate_unmount_wait(&self, since: Option<Timestamp>) -> Option<Write> {
         let note = json!({"metadata": {"annotations": {UNMOUNT_AWAITED: since.map(timestamp)}}});
         let is_new = since != self.facts.unmount_awaited && !self.row.meta.deleting();
         is_new.then(|| Write::patch(ATTACHMENTS, self.row, "", note))
@@ -295,7 +294,7 @@ impl<'a> NodeVolumes<'a> {
                 Judgement::AwaitUnmount(since) if !self.node.ready => Some(since),
                 Judgement::AwaitUnmount(_) | Judgement::Keep => None,
             };
-            writes.extend(own.note(awaited));
+            writes.extend(own.annotate_unmount_wait(awaited));
             wait = wait.into_iter().chain(awaited.map(|since| self.time_left(since))).min();
             if own.facts.is_attached && !own.row.meta.deleting() {
                 attached.insert(own.volume.clone());

@@ -23,7 +23,8 @@ use crate::fields::CONFIG_MAPS;
 use crate::service_account_tokens::SECRETS;
 
 const SIGNATURE: &str = "jws-kubeconfig-";
-/// `knarr token delete` removes such a token together with the keys that it unlocks.
+/// The group of server join tokens. `knarr token delete` removes such a token together with the
+/// keys that it unlocks.
 const SERVER_GROUP: &str = "system:bootstrappers:knarr:servers";
 
 /// Signs `cluster-info` with each token that is for signing.

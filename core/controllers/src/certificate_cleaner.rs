@@ -27,7 +27,7 @@ pub fn controller() -> Controller {
 
 fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(CSRS, &key.object) else { return Plan::none() };
-    let Some(end) = end(&row.tree()) else { return Plan::none() };
+    let Some(end) = deletion_time(&row.tree()) else { return Plan::none() };
     match Duration::try_from(end.duration_since(ctx.now)) {
         Ok(left) if !left.is_zero() => Plan::none().again_after(left),
         _ => Plan::writes([Write::delete(CSRS, row)].into()),
@@ -35,7 +35,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
 }
 
 /// When a CertificateSigningRequest is due for deletion.
-fn end(request: &Value) -> Option<Timestamp> {
+fn deletion_time(request: &Value) -> Option<Timestamp> {
     let issued = !text(request, "/status/certificate").is_empty();
     let after = |condition: &Value| {
         let life = match text(condition, "/type") {

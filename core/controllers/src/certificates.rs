@@ -68,8 +68,8 @@ fn has(tree: &Value, condition: &str) -> bool {
     items(tree, "/status/conditions").any(|c| c["type"] == condition && c["status"] != "False")
 }
 
-/// A request that is not denied, failed, issued or terminating: its cache entry, its object and its
-/// PEM text.
+/// Looks up a CSR that is not denied, failed, issued or terminating. Returns its cache entry, the
+/// parsed object and its PEM request.
 fn pending<'a>(view: &'a InformerCache, key: &Key) -> Option<(&'a CachedObject, Value, String)> {
     let row = view.get(CSRS, &key.object).filter(|row| !row.meta.deleting())?;
     let tree = row.tree();

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::fields::{CLUSTER_ROLES, items};
 
-/// Finds the roles that may have an aggregation rule, by the empty value.
+/// Finds the roles whose JSON mentions `aggregationRule`, all under the empty index value.
 const AGGREGATED: Index = Index {
     name: "aggregated",
     values: |role| {

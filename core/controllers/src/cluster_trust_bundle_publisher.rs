@@ -14,7 +14,7 @@ use crate::fields::NAMESPACES;
 
 const BUNDLES: Resource = Resource::new(Feature::API_VERSION, "clustertrustbundles");
 const SIGNER: &str = "kubernetes.io/kube-apiserver-serving";
-/// Validation allows this prefix in the names of the signer's bundles, and in no others.
+/// The name prefix that validation requires of this signer's bundles, and forbids for others.
 const PREFIX: &str = "kubernetes.io:kube-apiserver-serving:";
 
 /// The controller's definition.
@@ -25,7 +25,7 @@ pub fn controller() -> Controller {
                kube-apiserver-serving-clustertrustbundle-publisher",
         watches: Vec::from([
             Watch::new(BUNDLES, Wake::Everything(BUNDLES)),
-            // Namespaces always exist, so they start the controller while there is no bundle.
+            // Namespaces always exist, so this watch triggers the first reconcile without a bundle.
             Watch::new(NAMESPACES, Wake::Everything(BUNDLES)),
         ]),
         reconcile,

@@ -8,12 +8,10 @@ use serde_json::{Value, json};
 
 use crate::fields::stamp;
 
-/// The condition of a type.
 pub(crate) fn find<'a>(conditions: &'a [Value], kind: &str) -> Option<&'a Value> {
     conditions.iter().find(|condition| condition["type"] == kind)
 }
 
-/// Removes the condition of a type.
 pub(crate) fn remove(conditions: &mut Vec<Value>, kind: &str) {
     conditions.retain(|condition| condition["type"] != kind);
 }

@@ -34,8 +34,8 @@ pub fn controller() -> Controller {
     }
 }
 
-/// The keys of a new or terminating CRD, and of the CRDs in its group that wait for a name that it
-/// may have released. A waiting CRD's own status update does not queue it.
+/// The CRDs to reconcile after a change: the CRD itself if it is new or terminating, and others in
+/// its group with a name conflict. A conflicting CRD's status update does not queue it.
 fn concerned(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let key = |row: &CachedObject| Key::new(DEFINITIONS, row.key.clone());
     let latest = delta.latest();

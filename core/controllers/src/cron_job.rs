@@ -60,7 +60,7 @@ struct Child<'a> {
 }
 
 impl Child<'_> {
-    /// `Complete` or `Failed`, once it has ended.
+    /// The Job's terminal condition, `Complete` or `Failed`, if it has one.
     fn end(&self) -> Option<&str> {
         let mut conditions = items(&self.tree, "/status/conditions");
         let ended = conditions.find(|one| {
@@ -282,7 +282,7 @@ impl Cron<'_> {
         }
         let mut plan = Plan::none();
         if policy == "Replace" && !running.is_empty() {
-            // Clears `active`, so that the replaced Jobs are not reported as missing.
+            // Clear `status.active`, so that the replaced Jobs are not reported as missing.
             let status = Write::status(CRON_JOBS, self.row, &json!({"active": null}));
             let writes = running.into_iter().map(|child| self.delete(child, &mut plan)).collect();
             plan = plan.then(status.into_iter().collect()).then(writes);

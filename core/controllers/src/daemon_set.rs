@@ -80,15 +80,15 @@ fn keys_of_node(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
 /// Whether a node should run the daemon Pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fit {
-    /// It should run one.
+    /// The node should run a daemon Pod.
     Runs,
     /// An existing Pod may stay, but none is created.
     MayStay,
-    /// It should run none.
+    /// The node should run no daemon Pod.
     No,
 }
 
-/// A template's node constraints.
+/// The node constraints of a Pod template.
 struct Placement {
     node_name: String,
     affinity: RequiredNodeAffinity,
@@ -262,7 +262,6 @@ impl<'a> Set<'a> {
         Duration::try_from(waits.filter(SignedDuration::is_positive).min()?).ok()
     }
 
-    /// A Pod for a node.
     fn pod(&self, node: &str, at: u64) -> Value {
         let mut template = self.tree["spec"]["template"].clone();
         let labels = &mut template["metadata"]["labels"];
@@ -286,7 +285,7 @@ impl<'a> Set<'a> {
         if surplus.is_empty() { plan } else { self.owner.delete_pods(plan, surplus) }
     }
 
-    /// Creates missing Pods and deletes surplus ones.
+    /// Creates missing Pods and deletes excess ones.
     fn manage(&self) -> Plan {
         let (mut plan, mut missing, mut surplus) = (Plan::none(), Vec::new(), Vec::new());
         for node in self.view.all(NODES) {

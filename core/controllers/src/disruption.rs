@@ -49,8 +49,8 @@ pub fn controller() -> Controller {
     }
 }
 
-/// The keys of the budgets that select a Pod that was added or deleted, or whose health or labels
-/// changed; and the Pod's own key if several select it.
+/// The keys of the budgets that select a Pod, when it is added or deleted or its health or labels
+/// change. If several budgets select it, also the Pod's own key.
 fn keys_of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let counted = |pod| {
         let row: &CachedObject = pod;
@@ -121,7 +121,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
 
 /// Why the expected Pod count is unknown.
 enum Unknown {
-    /// The Pods' controllers must be read first.
+    /// The scale of the Pods' controllers must be fetched first.
     Asks(Vec<Ask>),
     Failed(String),
 }
@@ -293,7 +293,7 @@ impl Budget<'_> {
             old.cloned().partition(|one| one["type"] == "DisruptionAllowed");
         let since = ours.first().filter(|one| one["status"] == status);
         let since = since.map(|one| text(one, "/lastTransitionTime").to_string());
-        // A failed sync leaves the status's own observedGeneration as it is.
+        // A failed sync does not advance `status.observedGeneration`.
         let generation = match reason {
             "SyncFailed" => int(&self.tree, "/status/observedGeneration"),
             _ => int(&self.tree, "/metadata/generation"),

@@ -112,7 +112,7 @@ fn readiness(endpoints: &Value) -> impl Iterator<Item = Readiness<'_>> {
     })
 }
 
-/// The ready and not ready addresses, by IP, of the Pods that resolve the ports alike.
+/// The ready and not-ready addresses, by IP, of Pods with the same resolved target ports.
 #[derive(Default)]
 struct Group {
     ports: Vec<Value>,
@@ -146,7 +146,7 @@ fn groups(view: &InformerCache, row: &CachedObject, service: &Value) -> Vec<Grou
 /// Ports that have the same addresses.
 struct Subset<'a> {
     ports: Vec<&'a Value>,
-    /// The ready addresses, and the others.
+    /// The ready addresses, and the not-ready ones.
     addresses: [Vec<&'a Value>; 2],
 }
 
@@ -178,7 +178,7 @@ fn repack(groups: &[Group]) -> Vec<Subset<'_>> {
 }
 
 impl Subset<'_> {
-    /// `None` without addresses, which is invalid.
+    /// Builds the subset; `None` if it has no addresses, which would be invalid.
     fn object(&self) -> Option<Value> {
         let [ready, others] = &self.addresses;
         let lists = [("addresses", ready), ("notReadyAddresses", others), ("ports", &self.ports)];

@@ -95,7 +95,7 @@ pub(crate) fn scaled_up(bound: &Value, total: i64) -> i64 {
     }
 }
 
-/// Spells a number with the letters of generated names, as upstream's SafeEncodeString does.
+/// Encodes a number in the alphabet of generated names, as upstream's `SafeEncodeString` does.
 pub(crate) fn safe_encode(number: u32) -> String {
     let digits = number.to_string();
     digits.bytes().map(|digit| char::from(LETTERS[usize::from(digit) % 27])).collect()

@@ -20,7 +20,7 @@ use crate::fields::{NAMESPACES, items, text, time};
 
 const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
-/// How many of an object's owners are searched for in all namespaces, for an Event.
+/// The limit on owners per object that are searched for in other namespaces, for an Event.
 const MAX_OWNERS_SEARCHED: usize = 4;
 /// Finds terminating objects that wait for their dependents, by UID.
 const WAITING: Index = Index {
@@ -104,8 +104,8 @@ fn invalid_namespace(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) ->
             let found = view.get(kind.resource, &ObjectKey::new(namespace, &*owner.name));
             found.is_some_and(|found| found.meta.uid == owner.uid)
         };
-        // A namespaced object is collected as soon as it gets such a reference, so the search is
-        // skipped for the older dependents of a deleted owner.
+        // Skip the search for old namespaced objects. With a cross-namespace owner they would have
+        // been collected already, so their owner was simply deleted.
         view.watches(kind.resource)
             && !is_in(namespace)
             && (namespace.is_empty() || is_recently_written(row, ctx))
@@ -141,7 +141,7 @@ fn kind_of<'a>(owner: &Owner, ctx: &Ctx<'a>) -> Option<&'a KindRow> {
 }
 
 /// The resource and key of an owner; `None` for an unknown kind.
-fn place(owner: &Owner, namespace: &str, ctx: &Ctx<'_>) -> Option<(Resource, ObjectKey)> {
+fn locate_owner(owner: &Owner, namespace: &str, ctx: &Ctx<'_>) -> Option<(Resource, ObjectKey)> {
     let kind = kind_of(owner, ctx)?;
     // A cluster-scoped object cannot have a namespaced owner, as the namespace is unknown.
     let namespace = match kind.namespaced {
@@ -155,16 +155,16 @@ fn place(owner: &Owner, namespace: &str, ctx: &Ctx<'_>) -> Option<(Resource, Obj
 /// The state of an owner.
 #[derive(Clone, Copy, PartialEq)]
 enum State {
-    /// It exists, or cannot be checked.
+    /// The owner exists, or cannot be checked.
     Solid,
-    /// It is in foreground deletion.
+    /// The owner is in foreground deletion.
     Waiting,
-    /// The cache has no object with its UID.
+    /// The cache has no object with the owner's UID.
     Gone,
 }
 
 fn state(view: &InformerCache, row: &CachedObject, owner: &Owner, ctx: &Ctx<'_>) -> State {
-    let Some((resource, key)) = place(owner, &row.key.namespace, ctx) else {
+    let Some((resource, key)) = locate_owner(owner, &row.key.namespace, ctx) else {
         return State::Solid;
     };
     if !view.watches(resource) {
@@ -179,8 +179,8 @@ fn state(view: &InformerCache, row: &CachedObject, owner: &Owner, ctx: &Ctx<'_>)
     }
 }
 
-/// Deletes an object that has no solid owner. If it has one, removes its references to the other
-/// owners.
+/// Deletes an object whose owners are all gone or in foreground deletion. If a live owner remains,
+/// only removes the references to the others.
 fn follow_owners(
     view: &InformerCache,
     resource: Resource,
@@ -195,7 +195,7 @@ fn follow_owners(
     }
     let gone = owners.iter().zip(&states).filter(|(_, state)| **state == State::Gone);
     let gone: Vec<&Owner> = gone.map(|(owner, _)| owner).collect();
-    let places = gone.iter().filter_map(|owner| place(owner, &row.key.namespace, ctx));
+    let places = gone.iter().filter_map(|owner| locate_owner(owner, &row.key.namespace, ctx));
     let asks: Vec<Ask> = places.map(|(resource, object)| Ask::get(resource, object)).collect();
     let Some(answers) = ctx.answers_to(&asks) else { return Plan::ask(asks) };
     let is_there = |(owner, live): (&&Owner, &&Value)| live["metadata"]["uid"] == *owner.uid;
@@ -234,7 +234,6 @@ fn delete(resource: Resource, row: &CachedObject, policy: &str) -> Write {
     Write::Delete { resource, object: (*row.key).clone(), options }
 }
 
-/// Keeps only some of the owner references.
 fn retain_owners(
     resource: Resource,
     row: &CachedObject,

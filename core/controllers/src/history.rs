@@ -65,8 +65,8 @@ impl<'v> History<'v> {
         self.0.iter().find(|revision| revision.name() == name)
     }
 
-    /// The revision of the owner's current template, or the plan that creates it, or renumbers it
-    /// after a rollback.
+    /// The ControllerRevision of the owner's current template. If it is missing or must be
+    /// renumbered after a rollback, returns the plan that does so.
     pub(crate) fn update(
         &self,
         owner: &Owner<'_>,
@@ -115,8 +115,7 @@ impl<'v> History<'v> {
         Plan::writes([write].into())
     }
 
-    /// Deletes the oldest revisions that are not live, until the history limit holds for those
-    /// that count towards it.
+    /// Deletes the oldest revisions that are not in use, down to `revisionHistoryLimit`.
     pub(crate) fn truncate(
         &self,
         tree: &Value,

@@ -31,8 +31,7 @@ use replicas::{Calculator, Pod, Proposal};
 const AUTOSCALERS: Resource = Resource::new("autoscaling/v2", "horizontalpodautoscalers");
 /// The sync period, in seconds.
 const PERIOD: i64 = 15;
-/// The condition that distinguishes a target that the autoscaler scaled to zero from one that a
-/// user paused in that way.
+/// The condition that shows that the autoscaler, not a user, scaled the target to zero.
 const SCALED_TO_ZERO: &str = "ScaledToZero";
 const BELOW_MINIMUM: &str = "Current number of replicas below Spec.MinReplicas";
 
@@ -138,7 +137,7 @@ impl<'a> Look<'a> {
                 _ if current == 0 => BELOW_MINIMUM.to_string(),
                 _ => "All metrics below target".to_string(),
             };
-            // From zero, the scaling policies may allow less than the minimum.
+            // When scaling from zero, the scaling policies may allow fewer than `minReplicas`.
             let wanted = self.normalize(Bounds { least, most }, current, proposal.replicas);
             (wanted.max(least), reason)
         };
@@ -166,7 +165,7 @@ impl<'a> Look<'a> {
         self.ctx.config.features.has(Feature::HpaScaleToZero)
     }
 
-    /// Whether a metric has a value without Pods.
+    /// Whether there is an Object or External metric, which has a value even without Pods.
     fn has_object_or_external_metric(&self) -> bool {
         items(&self.tree, "/spec/metrics")
             .any(|metric| ["Object", "External"].contains(&text(metric, "/type")))

@@ -30,7 +30,7 @@ pub fn controller() -> Controller {
     }
 }
 
-/// The Ingress, unless only its status changed.
+/// The key of a changed Ingress, unless only its status changed.
 fn changed(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let input = |tree: Value| (Review::of(&tree), class(&tree).to_string());
     match delta.differs(|row| (&row.meta.uid, input(row.tree()))) {

@@ -40,7 +40,7 @@ const MAX_UNCOUNTED: usize = 500;
 const BACKOFF: SignedDuration = SignedDuration::from_secs(10);
 const MAX_BACKOFF: SignedDuration = SignedDuration::from_secs(600);
 
-/// Finds Pods that are still to be counted by the namespace and name of their Job.
+/// Finds the Pods that are not counted yet, by their Job's namespace and name.
 const BY_JOB: Index = Index {
     name: "job",
     values: |row| {
@@ -70,7 +70,7 @@ fn keys(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     keys
 }
 
-/// Whether a Pod's deletion waits for the finalizer, though no Job will adopt or count it.
+/// Whether a terminating Pod still has the tracking finalizer, but no Job that would remove it.
 fn is_deleted_orphan(pod: &CachedObject) -> bool {
     pod.meta.deleting() && pod.meta.controller().is_none() && pod.meta.has_finalizer(FINALIZER)
 }
@@ -432,8 +432,8 @@ impl<'a> Job<'a> {
                 plan = plan.with_event(self.owner.event(EventKind::Normal, reason, message.into()));
             }
             let manage = self.manage();
-            // The status is written first. After a rejected write, the retry joins that plan, so
-            // that status updates cannot postpone it.
+            // Write the status first. After a rejected write, retry in the same plan, so that
+            // status updates cannot postpone the retry.
             let waits = plan.has_requests() && self.ctx.refused.is_none();
             return if waits { plan } else { joined(plan, manage) };
         };
@@ -473,7 +473,7 @@ impl<'a> Job<'a> {
                 change["completionTime"] = stamp(self.ctx).into();
                 (EventKind::Normal, "Completed", "Job completed")
             }
-            false => (EventKind::Warning, known(&end.reason), end.message.as_str()),
+            false => (EventKind::Warning, static_reason(&end.reason), end.message.as_str()),
         };
         let plan = Plan::writes(Write::status(JOBS, self.row, &change).into_iter().collect());
         plan.with_event(self.owner.event(event, reason, message.into()))
@@ -485,7 +485,7 @@ impl<'a> Job<'a> {
             "reason": reason, "message": message})
     }
 
-    /// Whether it was suspended or resumed since the status was written.
+    /// Whether the Job was suspended or resumed since the last status update.
     fn has_turned(&self) -> bool {
         let suspended = |one: &Value| one["type"] == "Suspended" && one["status"] == "True";
         items(self.tree, "/status/conditions").any(suspended) != self.suspended
@@ -576,7 +576,7 @@ impl<'a> Job<'a> {
         }
     }
 
-    /// The surplus Pods: all but the most advanced of each index, then the least advanced.
+    /// The excess Pods to delete: duplicates of an index first, then the least advanced Pods.
     fn surplus<'p>(&self, active: &[&'p JobPod<'a>], wanted: i64) -> Vec<&'p JobPod<'a>> {
         let mut left: Vec<&JobPod<'_>> = active.to_vec();
         let progress = |pod: &JobPod<'_>| {
@@ -717,7 +717,7 @@ impl Tally {
 }
 
 /// Maps a reason to the static string that an Event needs.
-fn known(reason: &str) -> &'static str {
+fn static_reason(reason: &str) -> &'static str {
     const REASONS: [&str; 5] = [
         "BackoffLimitExceeded",
         "DeadlineExceeded",
@@ -743,7 +743,6 @@ fn add_index_variable(template: &mut Value) {
     }
 }
 
-/// Appends the second plan to the first.
 fn joined(mut first: Plan, second: Plan) -> Plan {
     first.stages.extend(second.stages);
     first.events.extend(second.events);

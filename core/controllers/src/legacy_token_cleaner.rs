@@ -81,7 +81,7 @@ fn tracked_since(view: &InformerCache) -> Option<Date> {
     date(text(&tracking.tree(), "/data/since"))
 }
 
-/// Whether its ServiceAccount lists it. Tokens that users created are not listed, and are kept.
+/// Whether the ServiceAccount lists the Secret. User-created tokens are not listed, and are kept.
 fn is_listed(view: &InformerCache, row: &CachedObject, secret: &Value) -> bool {
     let of = |name: &str| {
         let annotation = &secret["metadata"]["annotations"][name];
@@ -96,7 +96,7 @@ fn is_listed(view: &InformerCache, row: &CachedObject, secret: &Value) -> bool {
     })
 }
 
-/// Whether its name occurs anywhere in a Pod's spec.
+/// Whether the Secret's name occurs anywhere in a Pod's spec.
 fn is_mentioned(view: &InformerCache, row: &CachedObject) -> bool {
     let mut pods = view.in_namespace(PODS, &row.key.namespace);
     pods.any(|pod| has_text(&pod.tree()["spec"], &row.key.name))

@@ -31,7 +31,7 @@ use crate::fields::{
 };
 use crate::persistent_volume::is_still_released;
 
-/// A PersistentVolume's annotation once it is in its node's [`RELEASED`] list.
+/// Marks a PersistentVolume that was added to its node's [`RELEASED`] list.
 const DELETING: &str = "local-path.knarr.io/deleting";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 
@@ -76,7 +76,7 @@ fn keys_of_pod(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     keys.collect()
 }
 
-/// Whether a Pod with claims has had a container, which needs all its volumes mounted.
+/// Whether a Pod with claims has started a container, which implies that its volumes were mounted.
 fn has_started(pod: &CachedObject) -> bool {
     let facts = Pod::of(pod);
     let has_container = || {

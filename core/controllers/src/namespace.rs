@@ -46,8 +46,8 @@ pub fn controller(resources: &[Resource]) -> Controller {
     }
 }
 
-/// Queues a terminating namespace when an object is added to it, when one stays with other
-/// finalizers, and when the last object of a resource is deleted, but not for each deletion.
+/// Queues a terminating namespace when an object is added, when an object is held by finalizers,
+/// and when the last object of a resource is deleted. Other deletions do not queue it.
 fn of_leaving(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let key = namespace_of(delta.latest());
     let leaving = view.get(NAMESPACES, &key.object).is_some_and(|ns| ns.meta.deleting());
@@ -60,7 +60,7 @@ fn of_leaving(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     if leaving && matters() { Vec::from([key]) } else { Vec::new() }
 }
 
-/// An aggregated API that recovers or is removed may be all that a namespace waits for.
+/// Queues terminating namespaces, which a recovered or removed aggregated API may unblock.
 fn of_api_service(view: &InformerCache, _: &Delta<'_>) -> Vec<Key> {
     let leaving = view.all(NAMESPACES).filter(|row| row.meta.deleting());
     leaving.map(|row| Key { resource: NAMESPACES, object: row.key.clone() }).collect()
@@ -171,7 +171,7 @@ fn conditions(
     all
 }
 
-/// A condition's type, then reason and message if it is false, and if it is true.
+/// A condition type, with its reason and message when false and when true.
 type Condition = (&'static str, [&'static str; 2], [&'static str; 2]);
 
 const CONDITIONS: [Condition; 5] = [

@@ -19,7 +19,7 @@ const BATCH: usize = 100;
 /// A namespace's remaining content in aggregated APIs.
 #[derive(Default)]
 pub(crate) struct Content {
-    /// The requests that it is derived from. A further round has to repeat them.
+    /// The API requests behind this result. The next round must repeat them.
     pub(crate) asks: Vec<Ask>,
     /// Whether a deletion has just succeeded.
     pub(crate) has_deleted: bool,
@@ -36,7 +36,7 @@ impl Content {
         self.undiscovered.is_empty() && self.failures.is_empty() && self.objects.is_empty()
     }
 
-    /// The answer to a request, which is null until it has been made.
+    /// Records a request and returns its response, which is null until it has been sent.
     fn ask<'a>(&mut self, ctx: &Ctx<'a>, ask: Ask) -> &'a Value {
         let answer = ctx.answer(&ask);
         self.asks.push(ask);
@@ -61,7 +61,7 @@ impl Content {
                 self.failures.extend(failed);
             }
         }
-        // One batch for each run of the key.
+        // Delete one batch per reconcile.
         let live = items(list, "/items").filter(|it| it["metadata"]["deletionTimestamp"].is_null());
         let names = live.take(if is_done { 0 } else { BATCH }).map(|it| text(it, "/metadata/name"));
         self.asks.extend(names.map(|name| Ask::Delete(format!("{path}/{}", encoded(name)))));

@@ -159,7 +159,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
 }
 
-/// A peer's share of [`MAX_ENDPOINTS`].
+/// How much a peer counts towards [`MAX_ENDPOINTS`].
 pub(crate) fn size(groups: &[Group]) -> usize {
     let ports = |group: &Group| group.ports.as_array().map_or(0, Vec::len);
     let size = |group: &Group| {

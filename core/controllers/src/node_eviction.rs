@@ -17,8 +17,8 @@ use knarr_reconcile_core::{CachedObject, Ctx, Index, InformerCache};
 use crate::facts::Node;
 use crate::fields::{NODES, timestamp};
 
-/// Finds nodes by zone and health: ready or not ready, and among the latter, waiting for eviction
-/// or evicted at a time. Ready nodes are also indexed across all zones.
+/// Finds nodes by zone and health. Not-ready nodes are further split into those awaiting eviction
+/// and those evicted, by time. Ready nodes are also indexed across all zones.
 pub(crate) const BY_HEALTH: Index = Index {
     name: "health",
     values: |row| {
@@ -42,7 +42,7 @@ const EVICTED: &str = "evicted";
 const INTERVAL: SignedDuration = SignedDuration::from_secs(10);
 /// The interval in a large unhealthy zone.
 const SLOW_INTERVAL: SignedDuration = SignedDuration::from_secs(100);
-/// A zone with more nodes is large.
+/// Zones with more nodes than this are large.
 const LARGE_ZONE: usize = 50;
 /// A zone is unhealthy if more than `FEW` and at least `UNHEALTHY_PERCENT` of its nodes, but not
 /// all, are not ready.
@@ -52,7 +52,7 @@ const UNHEALTHY_PERCENT: usize = 55;
 /// Whether a NotReady node may get its NoExecute taint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Eviction {
-    /// It may, or already has it.
+    /// The node may be tainted now, or already is.
     Now,
     /// Check again after this delay.
     Wait(Duration),
@@ -77,7 +77,7 @@ pub(crate) fn eviction(view: &InformerCache, node: &CachedObject, ctx: &Ctx<'_>)
         true if all > LARGE_ZONE => SLOW_INTERVAL,
         true => return Eviction::Wait(INTERVAL.unsigned_abs()),
     };
-    // Only the first by name, so that two concurrent reconciles respect the interval too.
+    // Only the first waiting node by name proceeds, so that concurrent reconciles keep the rate.
     let first = view.by_index(NODES, &BY_HEALTH, &format!("{zone} {WAITING}")).next();
     if first.is_some_and(|first| first.key < node.key) {
         return Eviction::Wait(INTERVAL.unsigned_abs());
@@ -87,7 +87,7 @@ pub(crate) fn eviction(view: &InformerCache, node: &CachedObject, ctx: &Ctx<'_>)
     let last = last.and_then(|last| Node::of(last).eviction()?.added);
     let turn = last.map_or(ctx.now, |last| later(last, interval));
     match Duration::try_from(turn.duration_since(ctx.now)) {
-        // The zone may lose its last Ready node meanwhile, and then has the faster rate again.
+        // Recheck at the normal interval: if the zone loses its last Ready node, that rate applies.
         Ok(wait) if !wait.is_zero() => Eviction::Wait(wait.min(INTERVAL.unsigned_abs())),
         _ => Eviction::Now,
     }

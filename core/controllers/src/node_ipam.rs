@@ -19,8 +19,7 @@ use serde_json::json;
 use crate::facts::Node;
 use crate::fields::NODES;
 
-/// The difference in prefix length between two levels of the index, and between its largest and
-/// smallest range.
+/// The number of prefix bits per level of the index.
 const STEP: u8 = 4;
 const DEPTH: u8 = 16;
 
@@ -87,7 +86,7 @@ fn prefixes(family: Family) -> impl Iterator<Item = u8> {
     (last - DEPTH..=last).step_by(STEP.into())
 }
 
-/// The indexed ranges that contain a node's Pod CIDR, and those that it covers.
+/// The index values for a node's Pod CIDR: the ranges that contain it and those that it covers.
 fn around(range: Cidr) -> Vec<String> {
     let family = range.family();
     let own = prefixes(family).find(|prefix| *prefix >= range.prefix());

@@ -156,7 +156,7 @@ fn time_until_unreachable(
     if left.is_positive() {
         return left;
     }
-    // While the cache is stalled this does not shrink, so a short delay would repeat forever.
+    // The time left does not shrink while the cache is stalled, so wait at least a second.
     let left = left.saturating_add(cache_lag(view, ctx));
     if left.is_positive() { left.max(SignedDuration::from_secs(1)) } else { left }
 }
@@ -224,7 +224,7 @@ fn declare_unknown(
     Some(plan.with_event(Event::about(row, "v1", "Node", kind, "NodeNotReady", message)))
 }
 
-/// Marks the Pods of an unreachable node not ready, which removes them from Services.
+/// Marks the Pods of an unreachable node not ready, which removes them from Service endpoints.
 fn unready_pods(view: &InformerCache, node: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     let mut plan = Plan::none();
     let mut writes = Vec::new();

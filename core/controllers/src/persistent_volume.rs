@@ -153,7 +153,7 @@ impl<'a> Binding<'a> {
         Event::about(self.row, "v1", "PersistentVolumeClaim", kind, reason, message)
     }
 
-    /// A bound claim's volume is not in the cache. Confirms that with a live read.
+    /// Confirms with a live read that a bound claim's volume, which is not in the cache, is gone.
     fn missing(&self, volume: ObjectKey) -> Plan {
         let ask = Ask::get(VOLUMES, volume);
         match self.ctx.answer(&ask) {
@@ -381,8 +381,8 @@ fn reconcile_volume(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> 
     }
 }
 
-/// Whether a volume in phase Released still is. Its phase lags behind an edit of `claimRef` that
-/// offers it to another claim, and its data must not be deleted meanwhile.
+/// Whether a Released volume is really still released. The phase lags behind a `claimRef` edit that
+/// offers the volume to another claim, and its data must not be deleted meanwhile.
 pub(crate) fn is_still_released(view: &InformerCache, row: &CachedObject) -> bool {
     let Some(wanted) = facts(row).claim.as_ref().filter(|claim| !claim.uid.is_empty()) else {
         return false;

@@ -45,7 +45,7 @@ fn is_terminated(pod: &CachedObject) -> bool {
     Pod::of(pod).finished() && !pod.meta.deleting()
 }
 
-/// All terminated Pods share the key without a name.
+/// The key of a Pod whose node is gone. All terminated Pods share one key with an empty name.
 fn of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let stranded = delta.new.filter(|pod| is_stranded(view, pod));
     let stranded = stranded.map(|pod| Key::new(PODS, pod.key.clone()));
@@ -54,8 +54,8 @@ fn of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     stranded.into_iter().chain(counts.then(|| Key::new(PODS, ObjectKey::default()))).collect()
 }
 
-/// Deletes evicted Pods first, then the oldest. It waits for some more Pods than the threshold, so
-/// that they are not sorted for each one.
+/// Deletes terminated Pods beyond the threshold: evicted ones first, then the oldest. It waits for
+/// an excess of 1%, to avoid sorting all Pods for each deletion.
 fn collect_terminated(view: &InformerCache, threshold: usize) -> Plan {
     let excess = view.count(PODS, &TERMINATED, "").saturating_sub(threshold);
     if excess <= threshold / 100 {
@@ -100,6 +100,6 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
     let options = json!({"gracePeriodSeconds": 0, "preconditions": {"uid": row.meta.uid}});
     let delete = Write::Delete { resource: PODS, object: (*row.key).clone(), options };
-    // In one plan, because the node may return before the next reconcile.
+    // Mark and delete in one plan, because the node may return before the next reconcile.
     Plan::writes([mark].into()).then([delete].into())
 }

@@ -35,7 +35,7 @@ impl Owner<'_> {
         self.prefixed_pod(template, &format!("{}-", self.row.key.name), ctx, at)
     }
 
-    /// The same with another prefix.
+    /// Like [`Self::random_pod`], with a given name prefix.
     pub(crate) fn prefixed_pod(
         &self,
         template: &Value,
@@ -68,7 +68,6 @@ impl Owner<'_> {
         plan
     }
 
-    /// Deletes Pods, all at once.
     pub(crate) fn delete_pods<'p>(
         &self,
         mut plan: Plan,

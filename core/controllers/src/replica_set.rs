@@ -156,7 +156,7 @@ impl Set<'_> {
         self.owner.delete_pods(plan, first.into_iter().map(|pod| pod.row))
     }
 
-    /// The nodes of all active Pods of the sets that have the same controller.
+    /// The nodes of all active Pods of the ReplicaSets that share this one's controller.
     fn siblings(&self) -> Vec<&str> {
         let Some(controller) = self.row.meta.controller() else {
             return self.active().map(|pod| &*pod.facts.node).collect();
@@ -183,7 +183,7 @@ impl Set<'_> {
             "observedGeneration": count(int(&self.tree, "/metadata/generation").unwrap_or(0)),
             "conditions": self.conditions(),
         });
-        // ReplicationControllers do not count them (as upstream).
+        // As upstream, only ReplicaSets report terminating replicas.
         if self.form.kind == "ReplicaSet" {
             status["terminatingReplicas"] = terminating.into();
         }

@@ -179,7 +179,7 @@ fn new_claim(pod: &CachedObject, entry: &str, template: &Value) -> Write {
     Write::create(CLAIMS, namespace, object)
 }
 
-/// `POD-ENTRY-`; if that is too long, both names are shortened by the same share.
+/// The claim's `generateName`, `POD-ENTRY-`. If it is too long, both parts shrink proportionally.
 fn base_name(pod: &str, entry: &str) -> String {
     let whole = format!("{pod}-{entry}-");
     if whole.len() <= MAX_BASE_NAME {

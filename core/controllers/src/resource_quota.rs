@@ -26,7 +26,7 @@ use serde_json::Value;
 use crate::facts::{Phase, Pod};
 use crate::fields::{PODS, RESOURCE_QUOTAS, drop_missing};
 
-/// The resource of the keys whose recount may only raise the usage.
+/// The pseudo-resource of work queue keys whose recount may only raise the usage.
 const RAISE_ONLY: Resource = Resource::new("v1", "resourcequotas/status");
 
 /// Upstream's `--resource-quota-sync-period`, in seconds. Each quota waits between half and all of
@@ -52,7 +52,7 @@ fn group_resource(resource: Resource) -> GroupResource<'static> {
     GroupResource { group: resource.group(), resource: resource.plural }
 }
 
-/// The quotas that lack a usage, which a CustomResourceDefinition may provide.
+/// The quotas that lack the usage of some resource, which a new CRD may make countable.
 fn with_unknown_usage(view: &InformerCache, _: &Delta<'_>) -> Vec<Key> {
     let lacking = view.all(RESOURCE_QUOTAS).filter(|quota| {
         let status = quota.field(&["status"]);
@@ -61,7 +61,8 @@ fn with_unknown_usage(view: &InformerCache, _: &Delta<'_>) -> Vec<Key> {
     lacking.map(|quota| Key::new(RAISE_ONLY, quota.key.clone())).collect()
 }
 
-/// With several quotas a charge precedes its object's write, which may fail: it has to be undone.
+/// The key of a changed quota. A charge queues a recount only if the namespace has several quotas:
+/// then it is committed before the object's write, and must be undone if that fails.
 fn own_key(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let key = &delta.latest().key;
     let is_alone = view.in_namespace(RESOURCE_QUOTAS, &key.namespace).count() == 1;
@@ -98,8 +99,8 @@ fn quotas_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
             delta.old.is_some() && (is_storage || resource.plural == "services")
         }
     };
-    // A count may have missed what is created, though it was charged: when a recount was written
-    // after that, or was not charged in the same transaction, as with several quotas.
+    // A recount may have missed a new object in two cases: it was written after the object, or
+    // several quotas were charged in separate transactions.
     let (created, recounted) =
         (delta.new.filter(|_| delta.old.is_none()), view.last_written(RESOURCE_QUOTAS));
     let is_missed = created.is_some_and(|new| quotas.len() > 1 || recounted > new.revision);
@@ -108,7 +109,7 @@ fn quotas_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     stale.map(|quota| Key::new(resource, quota.key.clone())).collect()
 }
 
-/// Everything of a Pod that decides what quotas count: a resize or a deadline changes it too.
+/// The Pod fields that determine quota usage, including those for resizes and deadlines.
 fn pod_usage(pod: &CachedObject) -> impl PartialEq + use<> {
     let has_ended = matches!(Pod::of(pod).phase, Phase::Succeeded | Phase::Failed);
     let mut tree = pod.tree();
@@ -116,8 +117,8 @@ fn pod_usage(pod: &CachedObject) -> impl PartialEq + use<> {
     (has_ended, pod.meta.deleting(), usage, tree["spec"]["activeDeadlineSeconds"].take())
 }
 
-/// The objects to count, and how often. Parsing is most of the cost of a recount, so Pods with
-/// equal counted fields are parsed once.
+/// The objects to count, each with its multiplicity. Parsing dominates the cost of a recount, so
+/// Pods with equal counted fields are parsed once.
 fn counted_objects<'a>(
     resource: GroupResource<'_>,
     objects: impl Iterator<Item = &'a CachedObject>,
@@ -137,7 +138,7 @@ fn counted_objects<'a>(
     counted
 }
 
-/// Whether a Pod uses what its spec requests until it terminates. Generation 1 means no resize.
+/// Whether a Pod's usage follows from its spec alone: it was never resized and is not terminating.
 fn has_initial_resources(pod: &CachedObject) -> bool {
     Pod::of(pod).generation == 1 && !pod.meta.deleting()
 }
@@ -157,7 +158,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let tree = row.tree();
     let mut status = recount(&tree, &groups, objects, ctx.now);
     if let Some(used) = status["used"].as_object_mut() {
-        // An unknown resource gets no usage, but keeps one that it has.
+        // Do not add a usage for an unknown resource, but keep an existing one.
         used.retain(|name, _| {
             !name.starts_with("count/")
                 || tree["status"]["used"].get(name).is_some()

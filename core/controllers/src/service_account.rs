@@ -30,7 +30,7 @@ pub(crate) fn namespace_of(row: &CachedObject) -> Key {
     Key::new(NAMESPACES, ObjectKey::new("", row.key.namespace.as_str()))
 }
 
-/// The key of a changed object's namespace, if the object has this name.
+/// The key of a changed object's namespace, but only if the object has this name.
 pub(crate) fn named(delta: &Delta<'_>, name: &str) -> Vec<Key> {
     let row = delta.latest();
     if row.key.name == name { Vec::from([namespace_of(row)]) } else { Vec::new() }

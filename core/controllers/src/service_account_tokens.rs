@@ -22,7 +22,7 @@ const TYPE: &str = "kubernetes.io/service-account-token";
 const ACCOUNT: &str = "kubernetes.io/service-account.name";
 const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
 
-/// Tokens by their accounts.
+/// Finds token Secrets by their ServiceAccount.
 const BY_ACCOUNT: Index = Index {
     name: "service account",
     values: |row| {

@@ -42,7 +42,7 @@ pub fn range_controller() -> Controller {
         user: "system:serviceaccount:kube-system:service-cidrs-controller",
         watches: Vec::from([
             Watch::new(RANGES, every),
-            Watch::new(ADDRESSES, Wake::With(going)).with_indexes(&[BY_NUMBER]),
+            Watch::new(ADDRESSES, Wake::With(terminating_cidrs)).with_indexes(&[BY_NUMBER]),
         ]),
         reconcile: reconcile_range,
     }
@@ -62,7 +62,7 @@ fn key_of_range(range: &CachedObject) -> Key {
 }
 
 /// The keys of the terminating ServiceCIDRs that contain this address.
-fn going(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+fn terminating_cidrs(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let Ok(address) = delta.latest().key.name.parse::<IpAddr>() else { return Vec::new() };
     let waiting = view.all(RANGES).filter(|row| row.meta.deleting());
     let waiting = waiting.filter(|row| cidrs(&row.tree()).iter().any(|c| c.contains(address)));

@@ -84,7 +84,7 @@ fn key(row: &CachedObject) -> Key {
     Key::new(SERVICES, row.key.clone())
 }
 
-/// The key whose reconcile assigns addresses from pools.
+/// The single work queue key that assigns pool addresses to all Services.
 fn assignment() -> Key {
     Key::new(IP_POOLS, ObjectKey::default())
 }
@@ -93,8 +93,8 @@ fn all_pools(view: &InformerCache) -> Vec<Key> {
     view.all(IP_POOLS).map(|row| Key::new(IP_POOLS, row.key.clone())).collect()
 }
 
-/// The keys of a Service and of those that compete for its ports or addresses, and [`assignment`]
-/// if an address may have been freed or requested.
+/// The keys of a Service and of the Services that compete for its ports or addresses. Adds
+/// [`assignment`] if an address may have been freed or requested.
 fn rivals(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let ports: BTreeSet<&str> = delta.rows().flat_map(|row| ports_at_nodes(view, row)).collect();
     let rivals = ports.iter().flat_map(|port| view.by_index(SERVICES, &BY_HOST_PORT, port));
@@ -158,7 +158,7 @@ fn service_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     service.map(|row| Key::new(SERVICES, row.key.clone())).into_iter().collect()
 }
 
-/// The keys of all Services on the nodes' addresses, when those change.
+/// The keys of all Services that use the nodes' addresses, when a node's addresses change.
 fn balanced(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let seen = |row| (&Node::of(row).entry_addresses, Node::of(row).kubelet_port, is_entry(row));
     if delta.old.map(seen) == delta.new.map(seen) {
@@ -276,7 +276,7 @@ fn refusal(view: &InformerCache, row: &CachedObject) -> Option<String> {
     })
 }
 
-/// Which of its requested ports a Service holds on the nodes.
+/// How many of its requested ports a Service already holds on the nodes.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Hold {
     /// All of them: it has addresses, which the API server clears when a port is added.

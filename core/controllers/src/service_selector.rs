@@ -14,10 +14,10 @@ use serde_json::{Value, json};
 use crate::facts::{BY_LABEL, Pod, Service, selected, selecting};
 use crate::fields::{PODS, SERVICES, items, text, time};
 
-/// The most that a Service's ports multiplied by its Pods may be.
+/// The limit on a Service's port count times its Pod count.
 const MAX_PORT_BACKENDS: usize = 1 << 18;
 
-/// How many Pods of a Service become endpoints.
+/// The limit on the Pods of a Service that become endpoints.
 pub(crate) fn max_backends(service: &Value) -> usize {
     MAX_PORT_BACKENDS / items(service, "/spec/ports").count().max(1)
 }

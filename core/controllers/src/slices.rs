@@ -41,7 +41,7 @@ pub(crate) struct Owned<'a> {
     pub(crate) annotations: Value,
     /// The cache with the endpoints' Pods, if the slices get a trigger time.
     pub(crate) pods: Option<&'a InformerCache>,
-    /// For the names of new slices.
+    /// The seed for the names of new slices.
     pub(crate) seed: u64,
 }
 

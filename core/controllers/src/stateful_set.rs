@@ -46,7 +46,7 @@ pub fn controller() -> Controller {
     }
 }
 
-/// The set's name and the ordinal in a Pod's name.
+/// Splits a Pod's name into the StatefulSet's name and the ordinal.
 fn parts(pod: &CachedObject) -> Option<(&str, i64)> {
     let (set, ordinal) = pod.key.name.rsplit_once('-')?;
     let digits = !ordinal.is_empty() && ordinal.bytes().all(|byte| byte.is_ascii_digit());
@@ -231,7 +231,7 @@ impl Set<'_> {
         }
         let mut writes = self.retain_claims(ordinal, Some(pod.row));
         if pod.row.meta.deleting() || !pod.is_ready() || !self.is_available(pod) {
-            // A policy that changed to Retain must also reach the claims of a Pod that is not ready.
+            // Update the claims of an unready Pod too: the policy may have changed to Retain.
             return (together(Plan::writes(writes), self.wait_for(pod)), false);
         }
         if pod.row.meta.labels.get(POD_NAME) != Some(&pod.row.key.name) {

@@ -33,7 +33,7 @@ pub(crate) const BY_TOPOLOGY_MODE: Index = Index {
     values: |row| Service::of(row).wants_hints.then(|| AUTO.to_string()).into_iter().collect(),
 };
 
-/// Finds nodes by zone and CPU, so that equal ones are counted and not visited.
+/// Finds nodes by zone and CPU, so that identical nodes can be counted without visiting each.
 pub(crate) const BY_CAPACITY: Index =
     Index { name: "capacity", values: |row| capacity(row).map(index_value).into_iter().collect() };
 
@@ -60,7 +60,7 @@ pub(crate) fn concerned(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
 /// `None` unless there are several zones and every node reports its zone and CPU.
 fn cpu_by_zone(view: &InformerCache) -> Option<BTreeMap<&str, i128>> {
     let (mut zones, mut from) = (BTreeMap::new(), String::new());
-    // No label has a character beyond `~`.
+    // `~` sorts after every character of a label value.
     while let Some(row) = view.by_index_range(NODES, &BY_CAPACITY, &*from..="~").next() {
         let (zone, cpu) = capacity(row).filter(|(zone, cpu)| !zone.is_empty() && *cpu > 0)?;
         let value = index_value((zone, cpu));
@@ -71,10 +71,10 @@ fn cpu_by_zone(view: &InformerCache) -> Option<BTreeMap<&str, i128>> {
     (zones.len() > 1).then_some(zones)
 }
 
-/// Each zone's endpoints beyond its share, in fixed-point units.
+/// How many endpoints each zone has beyond its share, in fixed-point units.
 struct Surplus<'a> {
     zones: BTreeMap<&'a str, i128>,
-    /// One endpoint, in those units.
+    /// The value of one endpoint in fixed-point units.
     one: i128,
 }
 
@@ -96,8 +96,8 @@ impl<'a> Surplus<'a> {
         Ok(Self { zones, one })
     }
 
-    /// Moves an endpoint from the zone with the most to that with the least, if one of them is off
-    /// by a whole endpoint and the other by half of one.
+    /// Picks the zones to move an endpoint between: from the largest excess to the largest deficit.
+    /// One must be off by at least a whole endpoint, and the other by half of one.
     fn next_move(&mut self) -> Option<(&'a str, &'a str)> {
         let (&from, &spare) = self.zones.iter().max_by_key(|(_, surplus)| **surplus)?;
         let (&to, &least) = self.zones.iter().min_by_key(|(_, surplus)| **surplus)?;

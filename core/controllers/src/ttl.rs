@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn node_ttl_changes_with_hysteresis() {
-        // As upstream's controller counts up and down.
+        // Node counts and the TTLs that upstream's controller gives in this sequence.
         let told = [(100, "0"), (101, "15"), (95, "15"), (89, "0"), (95, "0"), (501, "30")];
         let more = [(1000, "30"), (2001, "300"), (1800, "300"), (1799, "60"), (10, "0")];
         let mut current = None;

@@ -1,5 +1,4 @@
-//! No volume that only one node may have is attached to two, however many plans are on their way
-//! at once.
+//! A single-attach volume is never attached to two nodes, however many plans run concurrently.
 
 use knarr_api_core::Resource;
 use knarr_reconcile_core::{Config, Controller, WorkItem};
@@ -39,7 +38,7 @@ fn world() -> Sim {
     sim
 }
 
-/// A Pod that uses the disk; those of every other node by another name.
+/// A Pod that uses the disk. Odd and even nodes reach it through different claims.
 fn pod(node: usize) -> Value {
     let claim = ["one", "same"][node % 2];
     json!({"apiVersion": "v1", "kind": "Pod",
@@ -48,7 +47,7 @@ fn pod(node: usize) -> Value {
             "volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": claim}}]}})
 }
 
-/// Carries out everything that is ready now, but looks for that before any of it is done.
+/// Plans all ready keys before executing any plan, to simulate concurrent workers.
 fn work(sim: &mut Sim) {
     let jobs: Vec<WorkItem> = std::iter::from_fn(|| sim.engine.poll(sim.now, 0)).collect();
     for job in jobs {
@@ -57,7 +56,7 @@ fn work(sim: &mut Sim) {
     }
 }
 
-/// Plays the driver's own controller.
+/// Simulates the driver's external-attacher.
 fn attach(sim: &mut Sim) {
     for mut attachment in sim.all("volumeattachments") {
         attachment["status"] = json!({"attached": true});
@@ -67,7 +66,7 @@ fn attach(sim: &mut Sim) {
 
 #[derive(Clone, Debug)]
 enum Act {
-    /// A Pod of this node comes, or goes if it is there.
+    /// Creates this node's Pod, or deletes it if it exists.
     Toggle(usize),
     Work,
     Attach,

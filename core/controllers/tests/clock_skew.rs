@@ -13,8 +13,8 @@ fn wait_and_check_ready(sim: &mut Sim) -> bool {
     conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }
 
-/// Whether a node is Ready 40 and 80 seconds after its last heartbeat, which is at second 40. Its
-/// clock shows `hour` where the control plane's shows 2026-01-01T00.
+/// Whether a node is Ready 40 and 80 seconds after its last heartbeat at second 40. The node's
+/// clock shows `hour` when the control plane's shows 2026-01-01T00.
 fn ready_after_last_heartbeat(hour: &str) -> [bool; 2] {
     let controllers = knarr_controllers_core::all(&Config::default()).into_iter();
     let lifecycle = controllers.filter(|it| it.name == "node-lifecycle-controller");

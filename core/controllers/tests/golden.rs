@@ -1,4 +1,4 @@
-//! Golden scripts: what each controller does about what.
+//! Golden scripts: cluster state in, each controller's writes out.
 
 use knarr_reconcile_core::Controller;
 

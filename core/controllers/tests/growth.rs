@@ -9,7 +9,7 @@ use crate::sim::Sim;
 
 const NODES: Resource = Resource::new("v1", "nodes");
 const PODS: Resource = Resource::new("v1", "pods");
-/// So many more objects may be visited in the large cluster: steps down to a free range.
+/// The extra visits allowed in the large cluster, for node IPAM's search for a free range.
 const SLACK: u64 = 64;
 
 fn labels(name: &str) -> Value {
@@ -54,7 +54,7 @@ fn range(name: &str, cidr: &str) -> Value {
         "metadata": {"name": name}, "spec": {"cidrs": [cidr]}})
 }
 
-/// Binds the Pods that wait for it, and has them run.
+/// Binds the pending Pods and marks them running.
 fn bind(sim: &mut Sim, node: &str) {
     for mut pod in sim.all("pods").into_iter().filter(|pod| pod["spec"]["nodeName"].is_null()) {
         pod["spec"]["nodeName"] = node.into();
@@ -65,7 +65,7 @@ fn bind(sim: &mut Sim, node: &str) {
     sim.settle();
 }
 
-/// So many nodes, namespaces, and applications with a Service and a Pod.
+/// A cluster with this many nodes, namespaces and applications (a Service and a Pod each).
 fn cluster(size: usize) -> Sim {
     let config = Config { kinds: sim::kinds(), ..Config::default() };
     let mut sim = Sim::new(knarr_controllers_core::all(&config));

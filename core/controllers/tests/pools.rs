@@ -1,5 +1,5 @@
-//! No address of a pool is given twice, however many plans are on their way at once, and none is
-//! taken away because a controller has just begun.
+//! No pool address is assigned twice, however many plans run concurrently, and none is revoked when
+//! the controller starts.
 
 use std::collections::BTreeSet;
 
@@ -48,7 +48,7 @@ fn given(sim: &Sim) -> Vec<String> {
     ips.map(|ip| ip.as_str().unwrap().to_owned()).collect()
 }
 
-/// Everything that is ready now, before any of it is carried out.
+/// Plans all ready keys without executing any plan.
 fn jobs(sim: &mut Sim) -> Vec<WorkItem> {
     std::iter::from_fn(|| sim.engine.poll(sim.now, 0)).collect()
 }
@@ -58,7 +58,7 @@ enum Act {
     Create(usize),
     Ask(usize, usize),
     Delete(usize),
-    /// Carries out what is ready, the last first or the first first.
+    /// Executes the ready plans, in reverse order if true.
     Work(bool),
 }
 
@@ -141,7 +141,7 @@ fn restarted_controller_waits_for_ip_pools_to_sync() {
     sim.settle();
     assert_eq!(given(&sim).len(), 1);
 
-    // The next one learns of the pools last.
+    // A restarted controller whose watch of pools syncs last.
     let mut engine = Engine::new(controller(), Config::default());
     let bytes = |tree: &Value| serde_json::to_vec(tree).unwrap().into();
     for resource in engine.resources() {

@@ -27,7 +27,7 @@ fn cluster() -> Sim {
     Sim::new(rows)
 }
 
-/// Pods that count: (all that are not on their way out, those that serve).
+/// The numbers of non-terminating Pods, and of those that are Running.
 fn pods(sim: &Sim) -> (i64, i64) {
     let alive: Vec<Value> = sim.all("pods");
     let alive = alive.iter().filter(|pod| pod["metadata"].get("deletionTimestamp").is_none());
@@ -35,8 +35,8 @@ fn pods(sim: &Sim) -> (i64, i64) {
     (alive.count() as i64, serving as i64)
 }
 
-/// Rolls from one image to the next while one Pod at a time gets ready; gives the fewest that ever
-/// served and the most that ever were.
+/// Rolls out a new image while Pods become ready one at a time. Returns the minimum available count
+/// and the maximum total count.
 fn roll(sim: &mut Sim, next: Value) -> (i64, i64) {
     let (mut fewest, mut most) = (i64::MAX, 0);
     sim.put(next);
@@ -89,7 +89,7 @@ fn rolling_update_respects_max_surge_and_max_unavailable() {
     }
 }
 
-/// A template that changes back and forth before anything is done ends with what was asked last.
+/// A rollout converges on the latest template, even if that changes repeatedly in between.
 #[test]
 fn rollover_converges_on_the_latest_template() {
     let mut sim = cluster();

@@ -202,7 +202,7 @@ fn job_that_a_cron_job_did_not_create_is_reported() {
     let mut sim = cluster([controllers::cron_job::controller()], &objects);
     let expected =
         "Warning UnexpectedJob: Saw a job that the controller did not create or forgot: manual";
-    // Each sync reports it, as upstream's.
+    // As upstream, each sync records the Event.
     let mut events = events(&mut sim);
     events.dedup();
     assert_eq!(events, [expected]);

@@ -33,10 +33,10 @@ impl AccessMode {
         }
     }
 
-    /// What a driver's controller is told of a volume with several modes.
+    /// The single CSI access mode that is sent to the controller for a volume's access modes.
     ///
     /// # Errors
-    /// They do not go together; upstream's words.
+    /// The modes are incompatible, with upstream's message.
     fn of_all(modes: &[&str], single_node_multi_writer: bool) -> Result<Self, String> {
         let has = |mode: &str| modes.contains(&mode);
         let refused = |what: &str| Err(format!("{what} on the same PersistentVolume"));
@@ -72,7 +72,7 @@ pub(crate) fn volume_capability(
 /// [`volume_capability`] of a PersistentVolume's `spec`.
 ///
 /// # Errors
-/// Its access modes do not go together.
+/// The volume's access modes are incompatible.
 pub(crate) fn capability_of(spec: &Value, single_node_multi_writer: bool) -> Result<Value, String> {
     let modes = spec["accessModes"].as_array().into_iter().flatten().filter_map(Value::as_str);
     let mode = AccessMode::of_all(&modes.collect::<Vec<_>>(), single_node_multi_writer)?;

@@ -18,7 +18,7 @@ const ABORTED: i64 = 10;
 const OUT_OF_RANGE: i64 = 11;
 const UNAVAILABLE: i64 = 14;
 
-/// The names of gRPC's codes by their numbers, as Go writes them.
+/// The names of gRPC's status codes by number, in Go's spelling.
 const CODES: [&str; 17] = [
     "OK",
     "Canceled",
@@ -69,7 +69,7 @@ impl CallError {
     /// Extracts the response of a call, or its error.
     ///
     /// # Errors
-    /// The driver refused, or has not heard of it: then it counts as unavailable.
+    /// The driver returned an error. A call that did not reach it counts as `UNAVAILABLE`.
     pub fn check(answer: &Value) -> Result<&Value, Self> {
         if answer["answer"].is_object() {
             return Ok(&answer["answer"]);
@@ -123,7 +123,7 @@ mod tests {
         assert!(away.may_be_in_progress() && !away.is_infeasible());
     }
 
-    /// `isFinalError` and `IsInfeasibleError` of the sidecars.
+    /// The expected values follow the sidecars' `isFinalError` and `IsInfeasibleError`.
     #[test]
     fn grpc_codes_are_classified_as_in_progress_or_infeasible() {
         let which = |is: fn(&CallError) -> bool| -> alloc::vec::Vec<i64> {

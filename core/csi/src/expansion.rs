@@ -48,7 +48,7 @@ impl Expansion {
         let is_awaited = bytes(&status["capacity"]["storage"]) < bytes(whole);
         let is_pending = match state {
             "NodeResizePending" | "NodeResizeInProgress" => true,
-            // A resizer that does not report its progress.
+            // Older resizers set neither a resize status nor `allocatedResources`.
             "" => allocated.is_null(),
             _ => false,
         };
@@ -97,7 +97,6 @@ fn change(claim: &Value, status: Value) -> Value {
     json!({"metadata": {"resourceVersion": version}, "status": status})
 }
 
-/// A claim's conditions, without those of these types.
 pub(crate) fn other(claim: &Value, types: &[&str]) -> Vec<Value> {
     let all = claim["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
     let is_other = |own: &&Value| types.iter().all(|kind| own["type"] != *kind);

@@ -61,7 +61,7 @@ use alloc::string::String;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
-/// Reads `null` like a field that is not there.
+/// Treats `null` as absent.
 fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
     from: D,
 ) -> Result<T, D::Error> {

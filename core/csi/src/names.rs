@@ -8,7 +8,7 @@ use sha2::{Digest, Sha256};
 
 use crate::Segments;
 
-/// The name of upstream's volume plugin for CSI, as folders carry it.
+/// The name of upstream's CSI volume plugin, escaped for directory names.
 const FOLDER: &str = "kubernetes.io~csi";
 const DEVICES: &str = "plugins/kubernetes.io/csi/volumeDevices";
 
@@ -35,7 +35,7 @@ pub fn unique_name(driver: &str, handle: &str) -> String {
     format!("kubernetes.io/csi/{driver}^{handle}")
 }
 
-/// The handle of a volume that is written into a Pod.
+/// The volume handle of an inline ephemeral volume.
 pub(crate) fn ephemeral_handle(pod_uid: &str, volume: &str) -> String {
     format!("csi-{}", sha256(&[pod_uid, volume]))
 }
@@ -74,7 +74,7 @@ pub fn pod_device_link(spec_name: &str) -> String {
 mod tests {
     use super::*;
 
-    /// The sums are those of `sha256sum`.
+    /// The expected hashes were computed with `sha256sum`.
     #[test]
     fn attachment_names_and_volume_paths_match_upstream() {
         let sum = "a5a2e67339ab5660a390dc86be397e784322823ff01f40cf2c01a72c3cab1374";

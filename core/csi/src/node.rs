@@ -63,7 +63,7 @@ pub fn with_driver(csi_node: &Value, driver: &str, info: &NodeInfo) -> Option<Va
     Some(changed)
 }
 
-/// A server may leave out an empty list.
+/// Compares two CSINode driver entries. A missing `topologyKeys` equals an empty list.
 fn is_same(one: &Value, other: &Value) -> bool {
     let keys = |driver: &Value| driver["topologyKeys"].as_array().cloned().unwrap_or_default();
     ["name", "nodeID", "allocatable"].iter().all(|field| one[field] == other[field])

@@ -39,7 +39,7 @@ const PURPOSES: [Purpose; 8] = [
     CONTROLLER_MODIFY,
     DEFAULT,
 ];
-/// These have older parameters, too, such as `csiNodeStageSecretName`.
+/// The purposes that also have deprecated parameter names, such as `csiNodeStageSecretName`.
 const WITH_OLD_NAMES: [&str; 4] = ["Provisioner", "ControllerPublish", "NodeStage", "NodePublish"];
 
 impl Purpose {
@@ -48,7 +48,7 @@ impl Purpose {
     }
 }
 
-/// The parameters of a class, for a volume and the claim that it is made for.
+/// A StorageClass's parameters, with the volume and claim that their templates refer to.
 pub(crate) struct Parameters<'a> {
     pub(crate) all: &'a BTreeMap<String, String>,
     pub(crate) volume: &'a str,
@@ -59,7 +59,7 @@ impl Parameters<'_> {
     /// The Secret for a purpose, if the class names one.
     ///
     /// # Errors
-    /// Upstream's words.
+    /// The Secret reference is invalid, with upstream's message.
     pub(crate) fn secret(&self, purpose: Purpose) -> Result<Option<ObjectKey>, String> {
         let failed = |what: &str, why| {
             format!("failed to get {what}name and namespace template from params: {why}")

@@ -127,7 +127,7 @@ impl<'a> Provision<'a> {
     /// The Secret for CreateVolume.
     ///
     /// # Errors
-    /// The class names it wrongly.
+    /// The class's Secret reference is invalid.
     pub fn secret(&self) -> Result<Option<ObjectKey>, String> {
         self.parameters().secret(PROVISIONER)
     }
@@ -135,7 +135,7 @@ impl<'a> Provision<'a> {
     /// The CreateVolume request. It may hold secrets: never log it.
     ///
     /// # Errors
-    /// There can be no such volume.
+    /// The claim or its class is invalid.
     pub fn request(&self, inputs: ProvisionInputs<'_>) -> Result<Value, String> {
         self.capabilities.require("CREATE_DELETE_VOLUME", "dynamic provisioning")?;
         if !self.claim["spec"]["selector"].is_null() {
@@ -196,7 +196,7 @@ impl<'a> Provision<'a> {
     /// Checks that the created volume satisfies the request.
     ///
     /// # Errors
-    /// It is not.
+    /// The volume is too small, or lacks the requested content source.
     pub fn check(&self, request: &Value, made: &Value) -> Result<(), String> {
         let (size, capacity) = (self.size(), capacity(made));
         if capacity != 0 && capacity < size {
@@ -213,7 +213,7 @@ impl<'a> Provision<'a> {
     /// The PersistentVolume for the created volume.
     ///
     /// # Errors
-    /// The class names a Secret wrongly.
+    /// A Secret reference of the class is invalid.
     pub fn persistent_volume(&self, made: &Value) -> Result<Value, String> {
         // A driver may not know how large its volumes are.
         let capacity = if capacity(made) == 0 { self.size() } else { capacity(made) };
@@ -286,7 +286,7 @@ fn capacity(made: &Value) -> i64 {
     made["capacity_bytes"].as_i64().unwrap_or_default()
 }
 
-/// The Secret with which a PersistentVolume is deleted: that which it names, or else its class.
+/// The Secret for DeleteVolume: the one that the PersistentVolume names, or else its class's.
 pub fn deletion_secret(volume: &Value, class: Option<&Value>) -> Option<ObjectKey> {
     let metadata = &volume["metadata"];
     if metadata["annotations"][format!("{DELETION_SECRET}-name")].is_string() {

@@ -40,7 +40,7 @@ pub(crate) fn secret_ref(secret: &Value) -> Option<ObjectKey> {
 /// The ControllerPublishVolume request. It may hold secrets: never log it.
 ///
 /// # Errors
-/// Its access modes do not go together.
+/// The volume's access modes are incompatible.
 pub fn publish_request(
     volume: &Value,
     node_id: &str,

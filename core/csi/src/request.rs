@@ -10,7 +10,6 @@ use serde_json::json;
 
 use crate::{AccessMode, CsiDriver, LifecycleMode, PodInfo, Volume};
 
-/// Names and values.
 type Texts = BTreeMap<String, String>;
 
 /// A driver's node capabilities (`NodeServiceCapability`).
@@ -79,7 +78,7 @@ impl MountContext<'_> {
     pub fn stage_request(self) -> MountRequest {
         let Self { volume, capabilities, .. } = self;
         let group = self.fs_group.filter(|_| capabilities.volume_mount_group);
-        // Upstream tells a driver the first mode only.
+        // As upstream, only the first access mode is passed to the driver.
         let mode = volume.access_modes.first().map_or("ReadWriteOnce", String::as_str);
         MountRequest {
             volume_id: volume.handle.clone(),

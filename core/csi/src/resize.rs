@@ -97,7 +97,7 @@ impl Resize<'_> {
     /// The ControllerExpandVolume request. It may hold secrets: never log it.
     ///
     /// # Errors
-    /// The volume's access modes do not go together.
+    /// The volume's access modes are incompatible.
     pub fn request(
         &self,
         size: &str,

@@ -47,7 +47,7 @@ impl Places {
     /// `accessibility_requirements` of a CreateVolume request.
     ///
     /// # Errors
-    /// There is no such place; upstream's words.
+    /// No topology satisfies the constraints, with upstream's message.
     pub(crate) fn requirement(&self, claim: &str, allowed: &[Value]) -> Result<Value, String> {
         let allowed: Vec<Segments> = allowed.iter().flat_map(flatten).collect();
         let mut requisite = match (&self.selected, self.strictness) {
@@ -86,12 +86,12 @@ impl Places {
     }
 }
 
-/// Whether all of a term holds at a place.
+/// Whether a topology has all labels of a term.
 fn holds(term: &Segments, place: &Segments) -> bool {
     term.iter().all(|(key, value)| place.get(key) == Some(value))
 }
 
-/// The places that one of `allowedTopologies` means: each key has one of its values there.
+/// Expands an `allowedTopologies` term into every combination of its keys' values.
 fn flatten(term: &Value) -> Vec<Segments> {
     let mut places = Vec::from([Segments::new()]);
     for expression in term["matchLabelExpressions"].as_array().into_iter().flatten() {
@@ -108,8 +108,8 @@ fn flatten(term: &Value) -> Vec<Segments> {
     places
 }
 
-/// Spreads the claims of a StatefulSet evenly, and all of one of its Pods to the same place: their
-/// names are `CLAIM-SET-NUMBER`.
+/// Hashes a claim name, `CLAIM-SET-ORDINAL`, to a topology index. A StatefulSet's Pods spread
+/// evenly, and the claims of one Pod get the same topology.
 fn spread(claim: &str) -> u32 {
     let numbered = claim.rsplit_once('-');
     let numbered = numbered.and_then(|(name, at)| Some((name, at.parse::<u32>().ok()?)));
@@ -120,7 +120,7 @@ fn spread(claim: &str) -> u32 {
     fnv32(name.as_bytes()).wrapping_add(at)
 }
 
-/// `nodeAffinity` of a volume that the driver says is at these places.
+/// The `nodeAffinity` for the accessible topologies that the driver reported.
 pub(crate) fn node_affinity(accessible: &Value) -> Option<Value> {
     let places = accessible.as_array()?.iter().filter_map(|place| place["segments"].as_object());
     let terms = places.filter(|segments| !segments.is_empty()).map(|segments| {
@@ -158,7 +158,7 @@ mod tests {
         let all = [at("2", "b"), at("1", "a"), at("2", "b"), at("1", "b")].into();
         let places = Places { selected: Some(at("1", "b")), all, ..Places::default() };
         let wanted = places.requirement("data", &[]).expect("there are places");
-        // By rack, then by zone: keys are in order.
+        // Sorted by rack, then by zone, because the keys are sorted.
         assert_eq!(shown(&wanted["requisite"]), ["1a", "1b", "2b"]);
         assert_eq!(shown(&wanted["preferred"]), ["1b", "2b", "1a"]);
         let strict = Places { strictness: Strictness::Strict, ..places.clone() };

@@ -16,7 +16,7 @@ use crate::problem::Problem;
 use crate::sample::{self, MAX_READ};
 use crate::widgets::{State, counted, notice, reasons};
 
-/// How many different symptoms of a kind are explained: each costs requests.
+/// The limit on distinct symptoms that are diagnosed per kind. Each costs API requests.
 const MAX_EXPLAINED: usize = 25;
 const MAX_LINKS: usize = 4;
 const PODS: Resource = Resource::new("v1", "pods");
@@ -24,8 +24,8 @@ const PODS: Resource = Resource::new("v1", "pods");
 /// Whether an object is worth a diagnosis.
 type Suspect = fn(&Value) -> bool;
 
-/// The kinds that are checked besides Pods. Those without a test have no status that shows a
-/// problem, so each object needs a diagnosis, and with it the Pods of its namespace.
+/// The kinds that are checked besides Pods, each with a quick health test. Without a test, every
+/// object needs a full diagnosis, which also reads the Pods of its namespace.
 const KINDS: [(Resource, &str, Option<Suspect>); 8] = [
     (Resource::new("v1", "nodes"), "Node", Some(has_bad_condition)),
     (Resource::new("apps/v1", "deployments"), "Deployment", Some(lacks_replicas)),
@@ -84,7 +84,7 @@ fn controller(pod: &Value) -> Option<&Value> {
 fn is_suspect_pod(pod: &Value, cluster: &Snapshot) -> bool {
     let is_built_in = |owner: &Value| matches!(text(owner, "/apiVersion"), "apps/v1" | "batch/v1");
     match text(pod, "/status/phase") {
-        // A built-in controller has replaced it, or is diagnosed itself.
+        // A built-in controller replaces its failed Pods, or gets its own diagnosis.
         "Failed" => !controller(pod).is_some_and(is_built_in),
         _ => !is_ready(pod) || has_restarted(pod, cluster),
     }
@@ -101,7 +101,7 @@ fn template(pod: &Value) -> String {
     spec.split("kube-api-access-").map(|it| it.get(5..).unwrap_or(it)).collect()
 }
 
-/// Pods with the same result have the same diagnosis, so only one of them is explained.
+/// A key for a Pod's symptom. Pods with equal keys share a diagnosis, so only one is explained.
 fn symptom(pod: &Value) -> String {
     let lists = ["/status/initContainerStatuses", "/status/containerStatuses"];
     let states = lists.into_iter().flat_map(|list| items(pod, list)).map(|it| {
@@ -128,7 +128,7 @@ struct Affected<'a> {
 /// A row of the overview.
 struct Cause<'a> {
     namespace: &'a str,
-    /// Of the first affected object.
+    /// The finding for the first affected object.
     finding: Finding,
     affected: Vec<Affected<'a>>,
 }
@@ -136,7 +136,7 @@ struct Cause<'a> {
 /// The result of the scan.
 #[derive(Default)]
 struct Scan<'a> {
-    /// By namespace and the words of the cause.
+    /// Keyed by namespace and by the text of the cause.
     causes: BTreeMap<(&'a str, String), Cause<'a>>,
     unchecked: BTreeSet<String>,
     /// The namespaces that were read because of their warnings.
@@ -302,7 +302,7 @@ impl Cause<'_> {
     }
 
     fn render(&self, at: &Location) -> Markup {
-        // Workloads and Services say more than yet another Pod.
+        // Link to workloads and Services first: they are more informative than further Pods.
         let (pods, others): (Vec<_>, Vec<_>) =
             self.affected.iter().partition(|it| it.kind == "Pod");
         let room = MAX_LINKS - usize::from(!pods.is_empty());

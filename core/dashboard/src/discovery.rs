@@ -59,7 +59,7 @@ fn of_group(name: &str, cluster: &Snapshot) -> Result<Vec<Kind>, Problem> {
 }
 
 impl Kind {
-    /// Finds `deployments.apps`.
+    /// Looks up a kind by its qualified plural, such as `deployments.apps`.
     pub(crate) fn of_resource(resource: &str, cluster: &Snapshot) -> Result<Self, Problem> {
         let (plural, group) = resource.split_once('.').unwrap_or((resource, ""));
         let found = of_group(group, cluster)?.into_iter().find(|it| it.plural == plural);
@@ -121,7 +121,7 @@ pub(crate) fn kinds(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem
     })
 }
 
-/// Suggestions for the namespace control. Any name can be typed, so a refusal is not shown.
+/// Suggestions for the namespace control. Any name can be typed, so a failed list is not an error.
 pub(crate) fn namespaces(_: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
     let list = read(cluster, "/api/v1/namespaces?limit=500").ok();
     let all = list.into_iter().flat_map(|list| items(list, "/items"));

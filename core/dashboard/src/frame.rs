@@ -118,7 +118,7 @@ fn navigation(at: &Location, server: &str) -> Markup {
 }
 
 fn namespace_control(at: &Location) -> Markup {
-    // An object is in one namespace, so another one leads to its list.
+    // On an object's page, switching the namespace leads to the list of its kind.
     let target = at.object().map(|it| at.to(View::List(it.resource.clone())));
     html! {
         form action=(target.as_ref().unwrap_or(at).with("page", "")) {
@@ -134,7 +134,7 @@ fn time_control(at: &Location, time: &Time, now: Timestamp) -> Markup {
     let shown = if let Time::Past(Some(time)) = time { *time } else { now };
     let steps = STEPS.iter().filter_map(|(title, seconds)| {
         let time = shown.checked_add(SignedDuration::from_secs(*seconds)).ok()?;
-        // The present moves on while the page is open.
+        // Steps from the present are relative, because time passes while the page is open.
         let moment = if shown == now { format!("{seconds}s") } else { format!("{time:.0}") };
         (time < now).then(|| (title, at.with("at", moment)))
     });

@@ -16,7 +16,7 @@ use crate::widgets::{State, ago, diff, event, notice, reasons, timestamp};
 use crate::{Location, ObjectName, View};
 
 const MAX_EVENTS: usize = 20;
-/// Where to look for a deleted object, after the revisions of its Events.
+/// The earlier times at which to look for a deleted object, after the revisions of its Events.
 const EARLIER: [&str; 6] = ["-10s", "-1m", "-10m", "-1h", "-6h", "-23h"];
 
 /// The object at a location.
@@ -41,7 +41,7 @@ impl<'a> Found<'a> {
         }
     }
 
-    /// For the parts beside the diagnosis, which says why there is no object.
+    /// Like [`Self::at`], but any failure shows as "Not available": the diagnosis explains why.
     pub(crate) fn or_unavailable(at: &Location, cluster: &'a Snapshot) -> Result<Self, Problem> {
         let nothing = |_| Problem::Explained(html! { p.muted { "Not available." } });
         Self::at(at, cluster).map_err(nothing)
@@ -76,7 +76,7 @@ fn absent(at: &Location, kind: &Kind, path: &str, cluster: &Snapshot) -> Markup 
             _ => None,
         }
     });
-    // A version from before the deletion began shows the problem instead of the termination.
+    // Prefer a version from before the deletion began, which shows the original problem.
     let last = found.max_by_key(|(_, it)| {
         let version = text(it, "/metadata/resourceVersion").parse::<u64>().ok();
         (it["metadata"]["deletionTimestamp"].is_null(), version)

@@ -20,7 +20,7 @@ use crate::{Location, View, sample};
 const MAX_NODES: usize = 5;
 const MAX_WARNINGS: usize = 6;
 const MAX_PODS: usize = 1000;
-/// The resource, its title, its unit, and the size of that.
+/// Each resource's name, title, display unit, and that unit's size.
 const RESOURCES: [(&str, &str, &str, f64); 2] =
     [("cpu", "CPU", "cores", 1.0), ("memory", "Memory", "GiB", (1u64 << 30) as f64)];
 

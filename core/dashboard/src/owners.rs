@@ -31,7 +31,7 @@ const DEPENDENTS: [(&str, &[&str]); 8] = [
     ("jobs.batch", &["pods"]),
     ("services", &["endpointslices.discovery.k8s.io"]),
 ];
-/// Where the dependents of a namespaced custom resource are looked for.
+/// The resources that are searched for dependents of a namespaced custom resource.
 const OF_CUSTOM: [&str; 7] = [
     "deployments.apps",
     "statefulsets.apps",
@@ -76,7 +76,7 @@ impl<'a> Tree<'a> {
     fn owner(&self, owner: &Value, namespace: &str) -> Result<(Kind, &'a Value), &'static str> {
         let [version, kind, name] = ["/apiVersion", "/kind", "/name"].map(|it| text(owner, it));
         let kind = Kind::named(version, kind, self.cluster).ok_or("Unknown kind")?;
-        // A selector, because the name in a reference is not validated as a path segment.
+        // Use a field selector: the name in an owner reference is not validated as a path segment.
         let selector = encoded(&format!("metadata.name={}", FieldSelector::escape(name)));
         let path = format!("{}?fieldSelector={selector}", kind.collection(namespace));
         let list = read(self.cluster, &path).map_err(|problem| match problem {

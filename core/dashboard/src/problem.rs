@@ -15,10 +15,10 @@ pub(crate) enum Problem {
     NotRead,
     /// RBAC denies it; holds the server's message.
     Forbidden(String),
-    /// Holds a sentence.
+    /// The object does not exist; holds the message.
     Missing(String),
     Failed(String),
-    /// Holds the finished state.
+    /// Holds the rendered explanation.
     Explained(Markup),
 }
 
@@ -30,7 +30,6 @@ impl Problem {
         }
     }
 
-    /// The problem in words.
     pub(crate) fn message(&self) -> &str {
         match self {
             Self::Forbidden(message) | Self::Missing(message) | Self::Failed(message) => message,

@@ -39,8 +39,8 @@ pub(crate) fn warnings<'a>(namespace: &str, cluster: &'a Snapshot) -> Result<Sam
     Ok(events)
 }
 
-/// The first page of a list. If that is of all namespaces and incomplete, also the first page in
-/// each of the namespaces with the latest warnings. `query` is empty or begins with `&`.
+/// Reads the first page of a list. If a cluster-wide list is incomplete, also reads a page from
+/// each namespace with recent warnings. `query` is empty or begins with `&`.
 pub(crate) fn of<'a>(
     resource: Resource,
     namespace: &str,

@@ -23,7 +23,7 @@ const CONDITIONS: Table = Table {
     row: "  {type}\t{status}\t{reason}\t{message}",
 };
 
-/// The type of a metric, the member with its source, and the template that names it.
+/// Each metric type, the field that holds its source, and the template for its name.
 const SOURCES: [(&str, &str, &str); 5] = [
     ("External", "external", "{metric.name:quoted}"),
     ("Pods", "pods", "{metric.name:quoted} on pods"),

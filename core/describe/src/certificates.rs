@@ -21,7 +21,7 @@ const OCTET_STRING: u8 = 0x04;
 const STRINGS: [u8; 6] = [0x0c, 0x12, 0x13, 0x14, 0x16, BMP_STRING];
 const BMP_STRING: u8 = 0x1e;
 const IP_ADDRESS: u8 = 0x87;
-/// 2.5.4, under which the attributes of a name are.
+/// The OID prefix 2.5.4 of distinguished name attributes.
 const ATTRIBUTE_TYPES: [u8; 2] = [0x55, 0x04];
 const EXTENSION_REQUEST: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x0e];
 const SUBJECT_ALT_NAME: &[u8] = &[0x55, 0x1d, 0x11];
@@ -43,7 +43,7 @@ const ALTERNATIVE_NAMES: [(u8, &str); 4] =
 
 /// A DER element: its tag and its content.
 type Element<'a> = (u8, &'a [u8]);
-/// Values with the number that selects their title.
+/// Name values, each with the tag or OID arc that selects its title.
 type Names = Vec<(u8, String)>;
 
 pub(crate) fn request(page: &mut Page<'_>, csr: &Value) -> Outcome {
@@ -119,8 +119,8 @@ fn unwrap_first(content: &[u8]) -> Option<Vec<Element<'_>>> {
     children(children(content)?.first()?.1)
 }
 
-/// For a list of sequences that start with an OID: each OID and its value, which follows the flag
-/// `critical` in an extension. Further members are refused, since signers do not read them.
+/// Parses a list of sequences into (OID, value) pairs, skipping an extension's `critical` flag.
+/// Extra members are rejected, since signers do not read them.
 fn pairs(content: &[u8]) -> Option<Vec<(&[u8], Element<'_>)>> {
     let mut pairs = Vec::new();
     for (_, sequence) in children(content)? {

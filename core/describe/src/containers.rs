@@ -205,7 +205,7 @@ fn variable_value(
     };
     match source.as_str() {
         "fieldRef" => {
-            // Upstream resolves only these two.
+            // Upstream resolves only the Pod's name and namespace.
             let value = match text(reference, "/fieldPath") {
                 "metadata.name" => pod.map(fields::name),
                 "metadata.namespace" => pod.map(fields::namespace),
@@ -250,7 +250,7 @@ fn mounts(page: &mut Page<'_>, container: &Value) {
         page.line(format!("{place} ({mode}{path})"));
     }
     if is_set(devices) {
-        // Upstream repeats the `<none>` of the mounts.
+        // As upstream, this prints `<none>` if there are no mounts, even though devices follow.
         page.line(format!("    Devices:{none}"));
     }
     for device in sorted(devices, |device| string(&device["devicePath"])) {

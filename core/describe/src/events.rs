@@ -13,18 +13,18 @@ use crate::page::Page;
 use crate::request::Collection;
 use crate::{Outcome, Request};
 
-/// The lookup of a kind's Events.
+/// How the Events of a kind are looked up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Search {
     /// The description has none.
     Never,
     /// By kind, name and UID. A failure shows as no Events.
     Object,
-    /// The same, but a failure is an error.
+    /// Like `Object`, but a failure is an error.
     Required,
     /// Without the kind. A mirror Pod has the Events of its static Pod.
     Pod,
-    /// Also with the name in place of the UID, as the kubelet records them.
+    /// Also searches with the node's name as the UID, which is how the kubelet records Events.
     Node,
 }
 

@@ -51,7 +51,7 @@ fn label(name: &str) -> String {
     }
     let (mut words, mut labels) = (words(name).into_iter().peekable(), Vec::new());
     while let Some(mut word) = words.next() {
-        // An acronym takes the next word: `CID` and `Rs` are `CIDRs`.
+        // An acronym absorbs the next word: `CID` and `Rs` become `CIDRs`.
         if word.len() >= 2 && word.chars().all(|c| c == '-' || c.is_uppercase()) {
             word.extend(words.next_if(|next| next.starts_with(|c: char| c.is_ascii_uppercase())));
         }
@@ -61,7 +61,7 @@ fn label(name: &str) -> String {
     labels.join(" ")
 }
 
-/// Splits where the case changes. The last capital of a run goes with the small letters after it.
+/// Splits a camel-case name into words. The last of several capitals starts the next word.
 fn words(name: &str) -> Vec<String> {
     let class = |c: char| (c.is_lowercase(), c.is_uppercase());
     let letters: Vec<char> = name.chars().collect();

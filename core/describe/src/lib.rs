@@ -132,7 +132,7 @@ const DESCRIBERS: &[(&str, &str, Describer, Search)] = &[
 ///
 /// The object must have its `apiVersion` and `kind`, which the items of a list lack.
 pub fn requests(object: &Value, events: Events) -> Vec<Request> {
-    // A dry run without answers, so that the two functions cannot disagree.
+    // Run the describer without answers to collect its requests, so that the two cannot disagree.
     let (answers, now) = (Answers::new(), Timestamp::UNIX_EPOCH.to_zoned(TimeZone::UTC));
     let mut page = Page::new(&answers, &now);
     _ = render(&mut page, object, events);

@@ -1,4 +1,4 @@
-//! One description in the making: its text, and the answers that it reads.
+//! A description being built: its text so far, and the API responses that it reads.
 //!
 //! Most lines are templates. `{spec.replicas}` is a field of the given value, `{a.b:style}` formats
 //! it with [`fields::styled`], and `{a.b|text}` is the text if the field is absent. A line that
@@ -63,7 +63,7 @@ struct Placeholder<'t> {
 }
 
 impl<'t> Placeholder<'t> {
-    /// Splits a template into the text before its first placeholder, that, and the rest.
+    /// Splits a template around its first placeholder.
     fn split(template: &'t str) -> Option<(&'t str, Self, &'t str)> {
         let (before, rest) = template.split_once('{')?;
         let (inside, after) = rest.split_once('}')?;
@@ -127,7 +127,6 @@ impl<'a> Page<'a> {
         self.writer.write(&terminal::escape(text));
     }
 
-    /// Writes a line as it is.
     pub(crate) fn line(&mut self, text: impl Display) {
         self.write(&format!("{text}\n"));
     }
@@ -178,7 +177,7 @@ impl<'a> Page<'a> {
         }
     }
 
-    /// Writes a title, and beside it an entry on each line, or `<none>`.
+    /// Writes a title with one entry per line beside it, or `<none>`.
     pub(crate) fn entries<T: Display>(
         &mut self,
         title: &str,

@@ -36,7 +36,7 @@ pub(crate) fn role(page: &mut Page<'_>, role: &Value) -> Outcome {
     page.line("PolicyRule:\n  Resources\tNon-Resource URLs\tResource Names\tVerbs");
     page.line("  ---------\t-----------------\t--------------\t-----");
     let mut rows = rows(role);
-    // Upstream sorts by the text of each rule, in which a bracket ends every field.
+    // Upstream sorts by each rule's Go string form, in which every field ends with a bracket.
     rows.sort_by_cached_key(|(target, verbs)| {
         let Target { group, resource, name, url } = target;
         format!("{verbs}]{group}]{resource}]{name}]{url}]")

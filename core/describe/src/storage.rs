@@ -34,7 +34,6 @@ const CLAIM_CONDITIONS: Table = Table {
           \t{message}",
 };
 
-/// The line with the class of a volume or a claim.
 pub(crate) fn class_line(object: &Value) -> String {
     let annotated = object["metadata"]["annotations"][BETA_CLASS].as_str();
     format!("StorageClass:\t{}", annotated.unwrap_or(text(object, "/spec/storageClassName")))
@@ -112,7 +111,7 @@ pub(crate) fn claim(page: &mut Page<'_>, claim: &Value) -> Outcome {
     Ok(())
 }
 
-/// The number of a Pod's rows: once for each volume with the claim, or once if it owns the claim.
+/// How often a Pod is listed: once per volume that uses the claim, or once if it owns the claim.
 fn uses(pod: &Value, claim: &Value) -> usize {
     let claims = items(pod, "/spec/volumes").map(|volume| &volume["persistentVolumeClaim"]);
     let mounted = claims.filter(|source| source["claimName"] == name(claim)).count();

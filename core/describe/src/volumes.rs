@@ -95,7 +95,7 @@ fn detail(page: &mut Page<'_>, source: &Value, line: &str, scope: Scope) {
     }
 }
 
-/// The reference as Go prints its struct.
+/// Formats a Secret reference as Go prints the struct.
 fn secret_reference(reference: &Value, scope: Scope) -> String {
     let (name, namespace) = (string(&reference["name"]), string(&reference["namespace"]));
     match scope {

@@ -23,7 +23,7 @@ const CONDITIONS: Table = Table {
     row: "  {type} \t{status}\t{reason}",
 };
 
-/// The list of completed indexes ends at the first comma from this offset on.
+/// The list of completed indexes is truncated at the first comma after this offset.
 const MAX_INDEXES: usize = 50;
 
 /// The line that counts the controller's Pods by phase.

@@ -16,7 +16,7 @@ pub(crate) const WEBHOOKS: [(&str, Resource); 2] = [
     ("validatingwebhookconfiguration", Resource::new(ADMISSION, "validatingwebhookconfigurations")),
 ];
 
-/// The policies and bindings of the same sort as an object.
+/// The policy and binding resources that go with an object: mutating or validating.
 fn resources(object: &Object<'_>) -> [Resource; 2] {
     match object.kind.starts_with("mutating") {
         true => ["mutatingadmissionpolicies", "mutatingadmissionpolicybindings"],

@@ -32,7 +32,7 @@ pub(crate) fn explain(autoscaler: &Object<'_>, cluster: &Snapshot) -> Option<Fin
     autoscaler.finding("cannot scale its target as needed").because(causes).if_caused()
 }
 
-/// A missing target, or one without the requests that utilization is measured against.
+/// Reports a scale target that is missing, or lacks the requests that utilization metrics need.
 fn target(autoscaler: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let [kind, name] = ["/kind", "/name"].map(|at| text(autoscaler.at("/spec/scaleTargetRef"), at));
     let namespace = autoscaler.namespace();

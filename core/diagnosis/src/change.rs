@@ -21,7 +21,7 @@ const NOISE: [(&str, &str); 3] = [
 ];
 /// Unchanged lines around each change.
 const CONTEXT: usize = 3;
-/// The time of a comparison grows with the square of this.
+/// The limit on compared lines. The diff takes quadratic time.
 const MAX_LINES: usize = 5000;
 
 /// A line of a unified diff.
@@ -68,7 +68,7 @@ pub fn to_yaml(kind: &str, object: &Value) -> String {
     knarr_yaml_core::to_string(&shown(kind, object, &Value::Null, ""))
 }
 
-/// The object as it may be shown. The mask of a value that differs in `other` ends in `suffix`.
+/// Redacts an object for display. A masked value that differs in `other` gets `suffix`.
 fn shown(kind: &str, object: &Value, other: &Value, suffix: &str) -> Value {
     let mut object = object.clone();
     if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
@@ -176,7 +176,7 @@ impl Revision {
         format!("revision {}{time}", self.number)
     }
 
-    /// For programs.
+    /// The JSON output.
     pub fn to_json(&self) -> Value {
         let changes = self.changes.iter().map(|change| {
             let Change { object, namespace, verb, manager, lines } = change;

@@ -22,8 +22,8 @@ const EXIT_CODES: [(i64, &str); 5] = [
     (143, "it was stopped with SIGTERM"),
 ];
 
-/// A part of an error in lower case, the `securityContext` field that must be set for the remedy to
-/// apply (if any), and the remedy.
+/// Each row has a lower-case error substring, the `securityContext` field that must be set for the
+/// remedy to apply (if any), and the remedy.
 const REMEDIES: [(&str, &str, &str); 8] = [
     ("runasnonroot", "", "set securityContext.runAsUser to a non-zero ID, or use a non-root image"),
     ("exec format error", "", "use an image that was built for the node's architecture"),
@@ -144,7 +144,7 @@ impl<'a> Container<'a> {
         }
     }
 
-    /// Its exit, if it has ended with an error.
+    /// The container's exit, if it failed.
     pub(crate) fn failure(&self, cluster: &Snapshot) -> Option<Finding> {
         let state = self.state("terminated").filter(|_| !self.has_completed())?;
         Some(self.exit(state, Run::Current, cluster))
@@ -157,7 +157,7 @@ impl<'a> Container<'a> {
         is_recent.then(|| self.exit(state, Run::Previous, cluster))
     }
 
-    /// Why a run ended. `state` is its `terminated` state.
+    /// Explains why a container exited. `state` is its `terminated` state.
     fn exit(&self, state: &Value, run: Run, cluster: &Snapshot) -> Finding {
         let (title, restarts) = (self.title(), self.restarts());
         let again = if restarts > 0 { format!(" (restarted {restarts} times)") } else { "".into() };
@@ -230,7 +230,7 @@ impl<'a> Container<'a> {
         REMEDIES.iter().find(applies).map(|(.., remedy)| (*remedy).into())
     }
 
-    /// The probe for which the kubelet has killed it.
+    /// The failed probe for which the kubelet killed the container.
     fn fatal_probe(&self, cluster: &Snapshot) -> Option<&'static str> {
         let events = events::about(&self.pod, cluster);
         ["liveness", "startup"].into_iter().find(|probe| {
@@ -239,7 +239,7 @@ impl<'a> Container<'a> {
         })
     }
 
-    /// A running container that is not ready.
+    /// Explains a running container that is not ready.
     fn unready(&self, cluster: &Snapshot) -> Option<Finding> {
         if !self.is_running() || self.status["ready"] == true {
             return None;

@@ -30,7 +30,7 @@ pub(crate) fn secret(secret: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
     secret.finding("is not usable").because(cause).if_caused()
 }
 
-/// The problem of a Secret as the TLS certificate for `hosts`.
+/// Why a Secret is unusable as the TLS certificate for `hosts`, if it is.
 pub(crate) fn key_pair(secret: &Object<'_>, hosts: &[&str], cluster: &Snapshot) -> Option<Finding> {
     let [chain, key] = ["/data/tls.crt", "/data/tls.key"].map(|at| decoded(secret.text(at)));
     let invalid = |why: &str| {

@@ -65,7 +65,7 @@ impl<'a> Attributes<'a> {
         Some(Self { user, verb, what, namespace: between(message, "in the namespace \"", "\"") })
     }
 
-    /// The user as `kubectl create rolebinding` takes it.
+    /// The user as a subject flag of `kubectl create rolebinding`.
     fn subject(&self) -> String {
         match self.service_account() {
             Some((namespace, name)) => quoted(&format!("--serviceaccount={namespace}:{name}")),
@@ -159,7 +159,7 @@ fn quota(message: &str, _: &Snapshot) -> Option<Finding> {
     Some(finding.remedy(format!("free {remedy} in the namespace, or raise the quota")))
 }
 
-/// A quota on a resource rejects Pods that do not say how much of it they need.
+/// Explains a quota's rejection of a Pod that sets no request or limit for a limited resource.
 fn unspecified(message: &str, _: &Snapshot) -> Option<Finding> {
     let name = between(message, "failed quota: ", ":")?;
     let (_, fields) = message.split_once("must specify ")?;

@@ -63,7 +63,7 @@ pub(crate) fn current_warnings(
 ) -> Vec<Finding> {
     let edits = object.list("/metadata/managedFields").filter(|it| it["subresource"].is_null());
     let edited = edits.map(|entry| text(entry, "/time")).max().unwrap_or_default();
-    // Without its `Z`, a time sorts before the fractions of the same second.
+    // Trim the `Z`, so that the time sorts before fractional times in the same second.
     let edited = edited.trim_end_matches('Z');
     let is_current = |it: &Value| time(it) >= edited && !except.contains(&text(it, "/reason"));
     warnings_where(object, cluster, is_current)

@@ -42,7 +42,7 @@ impl Finding {
         (!self.causes.is_empty()).then_some(self)
     }
 
-    /// For programs.
+    /// The JSON output.
     pub fn to_json(&self) -> Value {
         let causes: Vec<Value> = self.causes.iter().map(Self::to_json).collect();
         let mut tree = json!({"text": self.text, "causes": causes, "remedies": self.remedies});

@@ -10,7 +10,7 @@ use crate::object::{containers, strings};
 use crate::references::missing;
 use crate::{Finding, Object, SERVICES, Snapshot, items, network_policy, ports, text};
 
-/// Each address costs requests.
+/// The limit on checked addresses, because each costs API requests.
 const MAX_ADDRESSES: usize = 20;
 /// The schemes whose authority is a bucket or the like, not a host.
 const NOT_HOSTS: [&str; 8] = ["s3", "s3a", "gs", "az", "azblob", "file", "unix", "vault"];
@@ -97,7 +97,7 @@ fn check(address: &str, pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
 pub(crate) fn loopback_target(port: &Value, pod: &Object<'_>) -> Option<Finding> {
     let target = ports::target(port);
     let number = ports::number(pod, target)?;
-    // The kubelet's probes connect to the Pod's address, so they would show it.
+    // If this port were probed, a loopback-only listener would already fail the probe.
     if ports::probed(pod).into_iter().any(|it| ports::number(pod, it) == Some(number)) {
         return None;
     }

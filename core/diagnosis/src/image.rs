@@ -53,7 +53,7 @@ fn short(image: &str) -> &str {
     image.strip_prefix("library/").unwrap_or(image)
 }
 
-/// The repository and the tag.
+/// Splits an image name into repository and tag.
 fn split(image: &str) -> (&str, &str) {
     image.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).unwrap_or((image, "latest"))
 }

@@ -27,7 +27,7 @@ const NGINX: &str = "nginx.ingress.kubernetes.io";
 enum Controller {
     Knarr,
     Other,
-    /// None, for this reason.
+    /// No controller serves the Ingress, for this reason.
     Missing(Finding),
 }
 
@@ -69,8 +69,8 @@ pub(crate) fn explain(ingress: &Object<'_>, cluster: &Snapshot) -> Option<Findin
     }
 }
 
-/// Only the gateway knows what would answer an `auth-url`. Its Event holds until the Ingress gets
-/// an address.
+/// The gateway's Event about a rejected `auth-url`, which only the gateway can detect. The Event
+/// applies until the Ingress gets an address.
 fn refused_auth_url<'a>(ingress: &Object<'_>, cluster: &'a Snapshot) -> Option<&'a str> {
     let why = events::newest(ingress, &["NotServed"], cluster)?.strip_prefix("Not served: ")?;
     (why.starts_with("auth-url: ") && !has_address(ingress)).then_some(why)
@@ -190,7 +190,7 @@ fn taken_hosts(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let taken = hosts.into_iter().filter(|host| !host.is_empty()).filter_map(|host| {
         let record = cluster.find(CONFIG_MAPS, "kube-system", "gateway-hostnames")?;
         let mut claims = record.text("/data/claims").lines().filter_map(|it| it.split_once(' '));
-        // `*.com` claims nothing.
+        // A wildcard for a top-level domain, such as `*.com`, claims no host.
         let is_above = |name: &str| {
             name.strip_prefix('*')
                 .is_some_and(|it| it.matches('.').count() > 1 && host.ends_with(it))
@@ -239,7 +239,7 @@ fn paths(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     routes(ingress).take(MAX_ROUTES).filter_map(check).collect()
 }
 
-/// A class of another controller that leaves its Ingresses without an address.
+/// Reports an IngressClass of another controller whose Ingresses get no address.
 pub(crate) fn ingress_class(object: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let controller = (!is_served(object.tree)).then(|| object.text("/spec/controller"))?;
     let own = cluster.objects(INGRESSES, "").filter(|it| class(it.tree) == object.name());

@@ -62,7 +62,7 @@ pub(crate) fn cron_job(cron: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
     }
     let mut jobs = cluster.owned(cron, JOBS);
     jobs.sort_by_key(|job| core::cmp::Reverse(job.text("/metadata/creationTimestamp")));
-    // A run that has only just begun does not clear the failure of the one before.
+    // A Job that is still running does not clear the failure of the previous one.
     let finished = jobs.iter().position(is_finished).map_or(jobs.len(), |at| at + 1);
     let last = jobs[..finished].iter().find_map(|job| job_problem(job, cluster));
     if let Some(last) = last {
@@ -72,7 +72,7 @@ pub(crate) fn cron_job(cron: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
     let mut causes: Vec<Finding> = schedule(cron, &jobs, cluster).into_iter().collect();
     let slips = quantities::of_pod(spec);
     let mut template = dependencies::of_template(spec, cron.namespace(), cluster);
-    // An unusual quantity is no slip if the last Job completed with it.
+    // An unusual quantity is not a typo if a Job has finished with it.
     template.retain(|it| !(jobs.iter().any(is_finished) && slips.contains(it)));
     causes.extend(template);
     causes.extend(events::current_warnings(cron, &["InvalidSchedule"], cluster));

@@ -74,7 +74,7 @@ fn compare(key: &str, value: &str, labels: &Value) -> (u32, Option<String>) {
     }
 }
 
-/// `FIELD SELECTOR matches no WHAT` with the closest object, if it matches none of `objects`.
+/// The finding `FIELD SELECTOR matches no WHAT` and the closest match, if nothing is selected.
 pub(crate) fn unmatched(
     field: &str,
     selector: &Value,

@@ -93,7 +93,7 @@ const INTENT: &str = "whether it grants what its subjects need (knarr why denied
 const GENERIC: &str = "its spec and the objects that it refers to; for this kind, only conditions \
                        and recent Warning Events are read";
 
-/// A resource with its group, its explainer, and what that does not check.
+/// Each qualified resource, its explainer, and a note on what the explainer does not check.
 const EXPLAINERS: &[(&str, Explainer, &str)] = &[
     ("pods", pod::explain, ""),
     ("nodes", node::explain, ""),

@@ -16,13 +16,13 @@ const COLUMNS: usize = 200;
 const REDACTED: &str = "[redacted]";
 /// A shorter value is redacted only where it is a whole word.
 const SHORT: usize = 4;
-/// Bytes of output times values. Beyond that, all of the output is redacted.
+/// The limit on output bytes times Secret values. Beyond it, the whole output is redacted.
 const MAX_COMPARISONS: usize = 10_000_000;
 
-/// Which run of a container.
+/// Which instance of a container to read the log of.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Run {
-    /// The one that is running, or else the last one.
+    /// The running instance, or else the last one.
     Current,
     Previous,
 }
@@ -36,7 +36,7 @@ pub(crate) fn tail(container: &Container<'_>, run: Run, cluster: &Snapshot) -> O
     let path = PODS.object_path(&ObjectKey::new(pod.namespace(), pod.name()), "log");
     let (name, previous) = (encoded(container.name()), run == Run::Previous);
     let path = format!("{LOG}{path}?container={name}&previous={previous}&tailLines={LINES}");
-    // Redact before cutting lines, or the start of a value would stay.
+    // Redact before truncating lines, or the start of a secret value could remain.
     let log = redact(cluster.known(&path).ok()?.as_str()?, &values);
     let lines = log.lines().map(str::trim_end).filter(|line| !line.is_empty());
     let lines = lines.map(|line| line.chars().take(COLUMNS).collect::<String>());

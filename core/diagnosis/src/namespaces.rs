@@ -14,7 +14,7 @@ use crate::{CLAIMS, Finding, Object, PODS, SERVICES, Snapshot, jobs, quantities,
 
 const LIMIT_RANGES: Resource = Resource::new("v1", "limitranges");
 
-/// The resources checked in a namespace. An object with an owner is left to that owner.
+/// The resources that are checked in a namespace. Owned objects are diagnosed through their owner.
 const CONTENTS: [Resource; 10] = [
     Resource::new("v1", "resourcequotas"),
     DEPLOYMENTS,

@@ -64,7 +64,7 @@ fn empty_peer(peer: &Value, namespace: &str, cluster: &Snapshot) -> Option<Findi
         _ => cluster.listed(PODS, "")?,
     };
     pods.retain(|pod| namespaces.contains(&pod.namespace()));
-    // The nodes serve DNS in place of the Pods that such a peer expects.
+    // Cluster DNS has no Pods, so its Service stands in for those that such a peer expects.
     if namespaces.contains(&"kube-system") {
         pods.extend(cluster.find(SERVICES, "kube-system", "kube-dns"));
     }
@@ -80,7 +80,7 @@ pub(crate) fn blocked_dns(pod: &Object<'_>, cluster: &Snapshot) -> Option<Findin
         return None;
     }
     let dns = cluster.find(SERVICES, "kube-system", "kube-dns")?;
-    // Another DNS server is reached at its Pods' addresses: `knarr trace` follows that.
+    // Only the built-in DNS is checked here. `knarr trace` handles DNS servers that run as Pods.
     dns.at("/spec/selector").is_null().then_some(())?;
     let servers: Vec<_> =
         strings(dns.tree, "/spec/clusterIPs").filter_map(|it| it.parse().ok()).collect();
@@ -91,7 +91,7 @@ pub(crate) fn blocked_dns(pod: &Object<'_>, cluster: &Snapshot) -> Option<Findin
     (access == Access::Denied).then(|| finding.because([why]))
 }
 
-/// The policies that keep a Pod from a TCP port of a Service. Its first Pod stands for all.
+/// The policies that block a Pod from a Service's TCP port, judged by the Service's first Pod.
 pub(crate) fn blocked_client(
     client: &Object<'_>,
     service: &Object<'_>,
@@ -115,7 +115,7 @@ pub(crate) fn blocked_client(
     verdicts.filter(|(access, _)| *access == Access::Denied).map(|(_, why)| why).collect()
 }
 
-/// The ports of a Service that NetworkPolicies open to no client. Its first Pod stands for all.
+/// The Service ports that NetworkPolicies close to all clients, judged by the first Pod.
 pub(crate) fn blocked_ports(service: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let pods = traffic::selected(service, cluster).unwrap_or_default();
     let Some(pod) = pods.first().filter(|pod| !pod.is("/spec/hostNetwork")) else {

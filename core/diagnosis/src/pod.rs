@@ -42,7 +42,7 @@ pub(crate) fn explain(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     };
     let slips = quantities::of_pod(pod.at("/spec"));
     if !slips.is_empty() {
-        // The remedies for the symptom would point away from the slip.
+        // A mistyped quantity is the real cause, so the remedies for the symptom would mislead.
         finding.remedies.clear();
         finding.causes.splice(..0, slips);
     }
@@ -159,7 +159,7 @@ fn starting(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     }
 }
 
-/// A container that keeps a Pod from completing after another one has done its work.
+/// A container that blocks the Pod's completion by running on after another has finished.
 fn outlived(pod: &Object<'_>, containers: &[Container<'_>]) -> Option<Finding> {
     let regular = || containers.iter().filter(|it| !it.is_init);
     let is_batch = matches!(pod.text("/spec/restartPolicy"), "Never" | "OnFailure");

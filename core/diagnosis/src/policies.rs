@@ -27,7 +27,7 @@ pub(crate) fn typed(pod: &Object<'_>) -> Result<Pod, Unknown> {
     Pod::decode(bytes.as_bytes()).map_err(|error| Unknown::Because(error.to_string()))
 }
 
-/// A Pod's addresses; none when it has ended.
+/// A Pod's addresses; empty once it has terminated.
 pub(crate) fn addresses(pod: &Object<'_>) -> Vec<IpAddr> {
     if ["Succeeded", "Failed"].contains(&pod.text("/status/phase")) {
         return Vec::new();
@@ -42,7 +42,7 @@ pub(crate) fn pair(client: &[IpAddr], to: &[IpAddr]) -> Option<(IpAddr, IpAddr)>
     to.iter().find_map(|to| Some((own(to)?, *to)))
 }
 
-/// One end of a connection, with what its node knows for network policies.
+/// One end of a connection, with the network policy state of its node.
 struct End<'a> {
     pod: LocalPod,
     namespaces: Vec<&'a Value>,
@@ -83,7 +83,7 @@ pub(crate) fn judge(
     cluster: &Snapshot,
 ) -> Result<(Access, Finding), Unknown> {
     let (of_cluster, unread) = match cluster.all(CLUSTER_NETWORK_POLICIES, "") {
-        // A user who may not read them still gets the verdict of the others.
+        // A user who may not read ClusterNetworkPolicies still gets the verdict of NetworkPolicies.
         Err(Unknown::Because(why)) => (Vec::new(), Some(why)),
         known => (known?, None),
     };

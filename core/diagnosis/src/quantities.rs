@@ -10,17 +10,17 @@ use serde_json::Value;
 use crate::object::{containers, pairs};
 use crate::{Finding, text};
 
-/// Fewer cores than this may be meant.
+/// CPU counts below this are plausible as whole cores.
 const MANY_CORES: i64 = 50;
-/// A size in bytes below this is too small to be meant.
+/// Sizes below this many bytes probably lack a unit.
 const FEW_BYTES: i64 = 100_000;
 
 pub(crate) fn parse(value: &Value) -> Option<Quantity> {
     value.as_str()?.parse().ok()
 }
 
-/// The slips in the resources of a Pod spec. A large number of cores may be right, so call this
-/// only for a Pod that does not run.
+/// Finds quantities with a probably wrong unit in a Pod spec. A large number of cores may be
+/// intended, so call this only for a Pod that does not run.
 pub(crate) fn of_pod(spec: &Value) -> Vec<Finding> {
     let named = containers(spec).map(|it| (format!("container {}: ", text(it, "/name")), it));
     let owners = named.chain([(String::new(), spec)]);
@@ -37,7 +37,7 @@ pub(crate) fn of_pod(spec: &Value) -> Vec<Finding> {
     each.collect()
 }
 
-/// The slips in a map of sizes, such as a quota's `hard`.
+/// Finds quantities with a probably wrong unit in a map of sizes, such as a quota's `hard`.
 pub(crate) fn of_sizes(field: &str, list: &Value) -> Vec<Finding> {
     let sizes = pairs(list).filter(|(name, _)| !name.ends_with("cpu"));
     sizes

@@ -55,8 +55,8 @@ fn resource(role: &Object<'_>, rule: &Value, name: &str, catalog: &Catalog) -> O
     let groups: Vec<&str> = strings(rule, "/apiGroups").collect();
     let is_listed = |group: &str| groups.contains(&group) || groups.contains(&"*");
     if let Some(kind) = catalog.kinds().find(|it| it.plural == name && is_listed(&it.group)) {
-        // A Role may grant access to its own Namespace object, and ingress-nginx's repeats a rule
-        // of its ClusterRole.
+        // Two common harmless cases: a Role may grant access to its own Namespace, and
+        // ingress-nginx's Role repeats a rule of its ClusterRole.
         let is_usual = matches!(name, "namespaces" | "ingressclasses");
         let is_out_of_reach = role.kind == "role" && !kind.namespaced() && !is_usual;
         return is_out_of_reach.then(|| {
@@ -109,7 +109,7 @@ pub(crate) fn binding(binding: &Object<'_>, cluster: &Snapshot) -> Option<Findin
     finding.because(granted).because(accounts).because(nobody).if_caused()
 }
 
-/// The problems of the bindings that name a ServiceAccount, or nearly do.
+/// The problems of the bindings that name a ServiceAccount, or a misspelling of it.
 pub(crate) fn bindings_of(account: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let (name, namespace) = (account.name(), account.namespace());
     let local = cluster.objects(ROLE_BINDINGS, namespace);

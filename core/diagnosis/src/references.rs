@@ -16,8 +16,8 @@ use crate::{CONFIG_MAPS, Finding, SECRETS, Snapshot, text};
 const CONFUSED: [(Resource, Resource); 3] =
     [(CONFIG_MAPS, SECRETS), (SECRETS, CONFIG_MAPS), (ROLES, CLUSTER_ROLES)];
 
-/// The known name that `name` is probably a slip for: a misspelling, swapped letters, or a name
-/// with or without a suffix.
+/// The known name that was probably meant: `name` is misspelled, has swapped letters, or has a
+/// missing or extra suffix.
 pub(crate) fn near_miss<'a>(
     name: &str,
     known: impl IntoIterator<Item = &'a str>,
@@ -34,7 +34,8 @@ pub(crate) fn near_miss<'a>(
         .or_else(|| known.iter().copied().find(|it| extends(it, name) || extends(name, it)))
 }
 
-/// `did you mean "x"?`, or else the names that there are, as `what`: `its keys are`.
+/// Suggests a near miss (`did you mean "x"?`), or else lists the known names after the prefix
+/// `what`, such as `its keys are`.
 pub(crate) fn alternatives(name: &str, known: &[&str], what: &str) -> Option<Finding> {
     match near_miss(name, known.iter().copied()) {
         Some(near) => Some(Finding::new(format!("did you mean {near:?}?"))),

@@ -60,9 +60,9 @@ pub(crate) fn by_nodes(pod: &Object<'_>, finding: Finding, cluster: &Snapshot) -
     }
 }
 
-/// A scheduler that knows the cluster; `None` when something of it may not be read, or is not yet.
+/// A scheduler loaded with the cluster's state; `None` if a list is forbidden or not fetched yet.
 fn scheduler_of(cluster: &Snapshot) -> Option<Scheduler> {
-    // The Pods are the most likely to be refused, and then the other lists are of no use.
+    // Read Pods first: that list is the most likely to be forbidden, making the others useless.
     cluster.known(&PODS.path("")).ok()?;
     let lists = Kind::ALL.map(|kind| cluster.read(&kind.resource().path("")));
     lists.iter().all(|list| matches!(list, Some(Answer::Found(_)))).then_some(())?;
@@ -91,7 +91,7 @@ fn grouped(
         groups.entry(&node.objections).or_default().push(&node.node);
     }
     let mut groups: Vec<_> = groups.into_iter().collect();
-    // The one where least is to be changed comes first.
+    // Put the nodes with the fewest objections first: they need the smallest change.
     groups.sort_by_key(|(objections, nodes)| (objections.len(), core::cmp::Reverse(nodes.len())));
     let remedies: Vec<String> =
         groups[0].0.iter().map(|objection| remedy(pod, objection, groups[0].1[0])).collect();
@@ -219,7 +219,7 @@ fn sentence(pod: &Object<'_>, objection: &Objection) -> String {
     }
 }
 
-/// The smallest change that takes an objection away.
+/// The smallest change that resolves an objection.
 fn remedy(pod: &Object<'_>, objection: &Objection, node: &str) -> String {
     match objection {
         Objection::Insufficient { resource, missing } => {
@@ -245,7 +245,7 @@ fn remedy(pod: &Object<'_>, objection: &Objection, node: &str) -> String {
     }
 }
 
-/// The labels that a Pod asks for, if that is all it asks for.
+/// The Pod's `nodeSelector` as `KEY=VALUE` arguments; `None` if it also has node affinity.
 fn selector(pod: &Object<'_>) -> Option<String> {
     let selector = pod.tree.pointer("/spec/nodeSelector")?;
     pod.tree.pointer("/spec/affinity/nodeAffinity").is_none().then_some(())?;

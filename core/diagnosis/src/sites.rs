@@ -86,7 +86,7 @@ fn warnings(tree: &Value) -> String {
     alarms.chain(outsiders).collect()
 }
 
-/// Names the members that hold back a newer group version.
+/// Names the members that block an upgrade of the Raft group's version.
 fn waits_with_version(tree: &Value) -> String {
     let members: Vec<&Value> = tree["members"].as_array().into_iter().flatten().collect();
     let known = |member: &Value| member["newestVersion"].as_u64();

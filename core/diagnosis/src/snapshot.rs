@@ -31,7 +31,7 @@ pub const LOOKUP: &str = "dns:";
 /// answer is a string. Only a snapshot [`with_logs`](Snapshot::with_logs) asks for it.
 pub const LOG: &str = "log:";
 
-/// Far above the longest path of a valid name, and below the limits of HTTP servers.
+/// The path length limit: far above any valid name, and below the limits of HTTP servers.
 const MAX_PATH: usize = 8 << 10;
 
 /// Whether a path can name an object. References are tenants' text, and upstream's server decodes
@@ -42,12 +42,12 @@ fn is_plain(target: &str) -> bool {
     target.len() <= MAX_PATH && path.split('/').all(is_plain)
 }
 
-/// Why a question has no answer.
+/// Why a lookup in the snapshot has no result.
 #[derive(Debug)]
 pub(crate) enum Unknown {
-    /// Something has yet to be read.
+    /// The path has not been fetched yet.
     NotRead,
-    /// The reason.
+    /// The lookup failed with this message.
     Because(String),
 }
 
@@ -57,7 +57,7 @@ impl From<String> for Unknown {
     }
 }
 
-/// Nothing, while something has yet to be read: the caller asks again.
+/// Turns `NotRead` into a default value. The caller fetches the missing paths and calls again.
 pub(crate) fn or_nothing<T: Default>(told: Result<T, Unknown>) -> Result<T, String> {
     match told {
         Ok(told) => Ok(told),
@@ -70,7 +70,7 @@ pub(crate) fn or_nothing<T: Default>(told: Result<T, Unknown>) -> Result<T, Stri
 pub struct Snapshot {
     answers: BTreeMap<String, Answer>,
     missing: RefCell<BTreeSet<String>>,
-    /// The messages of the refusals that were looked up.
+    /// The error messages of the failed requests that were looked up.
     refusals: RefCell<BTreeSet<String>>,
     /// Built once from all Nodes and Pods, and used for every unscheduled Pod.
     pub(crate) scheduler: RefCell<Option<Scheduler>>,
@@ -160,7 +160,7 @@ impl Snapshot {
         Ok(items(self.known(&resource.path(namespace))?, "/items").collect())
     }
 
-    /// Whether it is known that there is no such object.
+    /// Whether the object is known not to exist.
     pub(crate) fn is_absent(&self, resource: Resource, key: &ObjectKey) -> bool {
         self.get(resource, key) == Some(&Answer::Absent)
     }

@@ -53,7 +53,7 @@ pub fn store_keys(
         if argument.starts_with('/') {
             return known(argument.clone());
         }
-        // The folder `services` holds Services and Endpoints.
+        // The key prefix `services/` holds both Services and Endpoints.
         let is_shared = argument == "services/";
         if is_shared || first == "services" && catalog.kinds().any(|it| is_stored(it.prefix())) {
             return known(literal);
@@ -81,7 +81,7 @@ pub fn store_keys(
 }
 
 impl Location {
-    /// The key for `NAME`, `NAMESPACE/NAME` or `NAMESPACE/`, or the prefix for nothing.
+    /// The storage key for `NAME`, `NAMESPACE/NAME` or `NAMESPACE/`; the kind's prefix if empty.
     fn key(&self, rest: &str, namespace: Option<&str>) -> String {
         let prefix = &self.prefix;
         match namespace {

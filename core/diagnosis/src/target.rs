@@ -209,8 +209,8 @@ pub(crate) fn object<'a>(
     }
 }
 
-/// The Pod that `[KIND/][NAMESPACE/]NAME` stands for. Of a workload or Service, that is a Ready Pod
-/// if there is one.
+/// Resolves `[KIND/][NAMESPACE/]NAME` to a Pod. For a workload or Service, a Ready Pod is
+/// preferred.
 pub(crate) fn pod<'a>(
     word: &str,
     namespace: &str,

@@ -47,7 +47,7 @@ pub(crate) fn claim(claim: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     }
 }
 
-/// A claim for several nodes whose volume is a directory on one node.
+/// Reports a multi-node claim whose volume is a directory on one node.
 fn not_shared(claim: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let mode = strings(claim.tree, "/spec/accessModes").find(|mode| mode.ends_with("Many"))?;
     let volume = cluster.find(VOLUMES, "", claim.text("/spec/volumeName"))?;

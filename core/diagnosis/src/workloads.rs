@@ -71,7 +71,7 @@ fn unobserved(workload: &Object<'_>) -> Option<Finding> {
 /// ReplicaSets and ReplicationControllers.
 pub(crate) fn replicas(set: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     match replicas_of(set) {
-        // A Deployment keeps its old revisions like that.
+        // A Deployment keeps its old ReplicaSets at zero replicas.
         0 if set.list("/metadata/ownerReferences").next().is_some() => None,
         0 => Some(scaled_to_zero(set)),
         wanted => counted(set, set.count("/status/readyReplicas"), wanted, Vec::new(), cluster),
@@ -106,7 +106,8 @@ pub(crate) fn stateful_set(set: &Object<'_>, cluster: &Snapshot) -> Option<Findi
         service.map(|it| Finding::new(format!("serviceName: {} is not headless", it.id())));
     let service = missing.or(service).map(|it| it.because([Finding::new(no_names)]));
     let ready = set.count("/status/readyReplicas");
-    // Charts often name a Service that they do not need. A near miss has a cause of its own.
+    // Charts often name a Service that they do not need. Report it only if Pods are not ready, or
+    // if a similar name exists.
     let service = service.filter(|it| ready < wanted || it.causes.len() > 1);
     let other = service.into_iter().chain(held_update(set, cluster)).collect();
     counted(set, ready, wanted, other, cluster)

@@ -112,7 +112,7 @@ impl Server {
         (!resources.is_empty()).then(|| json!({"resources": resources}))
     }
 
-    /// Asks until nothing is missing.
+    /// Repeats a diagnosis, fetching the missing paths, until it is complete.
     fn ask<T>(&self, question: impl Fn(&Snapshot) -> T) -> T {
         let mut known = Snapshot::new(NOW.parse().unwrap()).with_logs();
         loop {

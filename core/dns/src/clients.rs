@@ -33,7 +33,7 @@ struct Address {
     ip: IpAddr,
 }
 
-/// The Pods of a node, as far as DNS needs to know them.
+/// The addresses and namespaces of a node's Pods.
 #[derive(Clone, Debug, Default)]
 pub struct Clients {
     by_uid: BTreeMap<String, (String, Vec<IpAddr>)>,

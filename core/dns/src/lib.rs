@@ -26,11 +26,11 @@ pub mod kind {
     pub const A: u16 = 1;
     /// Name server.
     pub const NS: u16 = 2;
-    /// Another name.
+    /// An alias.
     pub const CNAME: u16 = 5;
     /// Start of authority.
     pub const SOA: u16 = 6;
-    /// Name of an address.
+    /// A reverse lookup record.
     pub const PTR: u16 = 12;
     /// Text.
     pub const TXT: u16 = 16;

@@ -34,7 +34,7 @@ impl Namespaces {
         Ok(())
     }
 
-    /// `None` while the namespaces are not listed, or may not be.
+    /// Whether a namespace exists; `None` if the list of namespaces is pending or forbidden.
     pub(crate) fn exists(&self, name: &str) -> Option<bool> {
         self.is_synced.then(|| self.names.contains(name))
     }

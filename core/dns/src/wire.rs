@@ -111,7 +111,7 @@ impl Query {
         Ok(Self { id, name, kind, udp_limit, edns, flags, question })
     }
 
-    /// A query of our own.
+    /// Creates a query to send upstream.
     pub fn new(id: u16, name: &str, kind: u16) -> Self {
         let mut question = Vec::new();
         put_name(&mut question, name);

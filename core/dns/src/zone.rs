@@ -19,8 +19,8 @@ use crate::wire::{Code, Query, Reply};
 /// The TTL of all records, in seconds.
 const TTL: u32 = 30;
 const SCHEMA: &str = "1.1.0";
-/// The pairs of endpoint and port that a lookup turns into SRV records. A reply over TCP has room
-/// for about 2,000, so the limit shows only in replies that are marked as truncated.
+/// The limit on SRV records per lookup. A reply over TCP has room for about 2,000, so it affects
+/// only replies that are truncated anyway.
 const MAX_SRV_RECORDS: usize = 10_000;
 
 /// The zone of one cluster.
@@ -30,9 +30,9 @@ pub struct Zone {
     /// The ranges whose reverse names this zone is authoritative for, even if unassigned.
     ranges: Vec<Cidr>,
     services: Services,
-    /// The Services that have an address, as their own or an endpoint's.
+    /// The reverse index: each cluster IP or endpoint address, with its Service.
     reverse: BTreeSet<(IpAddr, Arc<Key>)>,
-    /// The addresses of each Service in `reverse`.
+    /// Each Service's addresses in `reverse`, for removing them.
     listed: BTreeMap<Key, Vec<IpAddr>>,
     /// The number of Services in each namespace.
     namespaces: BTreeMap<String, usize>,
@@ -205,7 +205,7 @@ impl Zone {
         let Some(service) = self.services.get(key) else { return Found::Nothing };
         if service.kind == ServiceType::ExternalName {
             let alias = service.external_name.trim_end_matches('.').to_ascii_lowercase();
-            // As CoreDNS: an address is no target of a CNAME, and gets no address record either.
+            // As in CoreDNS, an `externalName` that is an IP address gets no record.
             let is_address = service.external_name.parse::<IpAddr>().is_ok();
             return match below {
                 [] if !is_address => Found::of([Record::Alias(alias)].into()),
@@ -355,13 +355,13 @@ fn host_of(endpoint: &Endpoint) -> String {
     }
 }
 
-/// An address written with dashes.
+/// Parses an address written with dashes, such as `10-0-0-1`.
 fn undashed(label: &str) -> Option<IpAddr> {
     let v4 = label.replace('-', ".").parse::<Ipv4Addr>().map(IpAddr::V4);
     v4.or_else(|_| label.replace('-', ":").parse::<Ipv6Addr>().map(IpAddr::V6)).ok()
 }
 
-/// The address of a reverse name.
+/// Parses a reverse lookup name into its address.
 fn reversed(name: &str) -> Option<IpAddr> {
     if let Some(octets) = name.strip_suffix(".in-addr.arpa") {
         let mut octets: Vec<&str> = octets.split('.').collect();

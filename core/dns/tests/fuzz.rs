@@ -22,7 +22,7 @@ fn queries() -> [Query; 7] {
 /// The name, type and class.
 fn question(query: &Query) -> Vec<u8> {
     let mut question = query.bytes()[12..].to_vec();
-    // Before type, class and the OPT record.
+    // The name ends before the type and class (4 bytes) and the OPT record (11).
     let name = question.len() - 4 - 11;
     question[..name].make_ascii_lowercase();
     question

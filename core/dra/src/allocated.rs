@@ -12,7 +12,6 @@ use crate::device::DeviceId;
 /// Amounts of a device's capacities.
 pub(crate) type Capacities = BTreeMap<Box<str>, Quantity>;
 
-/// Adds amounts.
 pub(crate) fn add(to: &mut Capacities, amounts: &Capacities) {
     for (name, amount) in amounts {
         let sum = to.get(name).map_or_else(|| amount.clone(), |held| held + amount);

@@ -56,16 +56,16 @@ pub struct Allocator<'a> {
 pub(crate) struct Candidate<'a> {
     pub(crate) device: &'a Device,
     pub(crate) slice: &'a ResourceSlice,
-    /// The place of its pool.
+    /// The index of its pool.
     pub(crate) pool: usize,
 }
 
-/// A request or a subrequest, and what is known of it before the search.
+/// A request or subrequest, with the data computed before the search.
 pub(crate) struct RequestData<'a> {
     pub(crate) request: &'a Request,
     pub(crate) class: &'a DeviceClass,
     pub(crate) num_devices: usize,
-    /// The devices of a request for all.
+    /// With `allocationMode: All`, the devices that must be allocated.
     pub(crate) all: Option<Vec<Candidate<'a>>>,
 }
 
@@ -195,7 +195,7 @@ impl<'a> Allocator<'a> {
         Ok(data)
     }
 
-    /// The devices that a request for all of them means.
+    /// The devices that match a request with `allocationMode: All`.
     fn all_devices(
         &self,
         (claim, data): (&ResourceClaim, &RequestData<'a>),
@@ -223,7 +223,7 @@ impl<'a> Allocator<'a> {
     }
 }
 
-/// Whether a device satisfies the selectors of a request and of its class, and the node sees it.
+/// Whether a device matches the request's and the class's selectors, and the node can access it.
 pub(crate) fn is_selectable(
     claim: &ResourceClaim,
     data: &RequestData<'_>,

@@ -29,7 +29,7 @@ pub(crate) fn fits(requests: &Requests, device: &Device, taken: &[&Capacities]) 
         })
 }
 
-/// The amount allocated for a requested one, by the device's request policy.
+/// The amount actually allocated for a requested amount, under the device's request policy.
 fn share(wanted: Option<&Quantity>, capacity: &DeviceCapacity) -> Quantity {
     let policy = capacity.request_policy.as_ref();
     let Some(wanted) = wanted else {

@@ -284,7 +284,7 @@ pub struct Condition {
     pub status: Box<str>,
     /// The machine-readable reason.
     pub reason: Box<str>,
-    /// Why.
+    /// The human-readable message.
     pub message: Box<str>,
 }
 

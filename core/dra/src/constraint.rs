@@ -12,7 +12,7 @@ pub(crate) struct Constraint<'a> {
     chosen: Vec<&'a Attribute>,
 }
 
-/// The attribute of that full name; the driver's domain may be left out.
+/// Looks up an attribute by its qualified name. A device may omit its driver's domain.
 fn lookup<'a>(device: &'a Device, name: &str) -> Option<&'a Attribute> {
     let attributes = &device.fields.attributes;
     let short = || {

@@ -53,7 +53,7 @@ impl fmt::Display for DeviceId {
     }
 }
 
-/// A node, as far as devices are bound to some.
+/// A node's name and labels, for matching the node selection of devices.
 #[derive(Clone, Copy)]
 pub struct Node<'a> {
     /// Its name.

@@ -38,7 +38,7 @@ type DeviceKey = (String, String);
 pub struct DeviceHealth {
     /// Whether it works.
     pub health: HealthStatus,
-    /// How long that holds.
+    /// How long the report is valid.
     pub timeout: Option<Duration>,
     /// The human-readable message.
     pub message: String,

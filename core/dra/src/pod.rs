@@ -58,7 +58,7 @@ pub fn extended_claim_name(pod: &Value) -> Option<(&'static str, ClaimName<'_>)>
 /// Whether a claim belongs to the Pod of this uid.
 ///
 /// # Errors
-/// Upstream's text.
+/// It does not, with upstream's message.
 pub fn is_for_pod(
     (namespace, pod, uid): (&str, &str, &str),
     (claim, controller): (&str, Option<&str>),
@@ -126,7 +126,7 @@ pub struct PreparedDevice {
 }
 
 impl PreparedDevice {
-    /// Whether it was allocated for a request; an empty one is any.
+    /// Whether the device was allocated for a request. An empty name matches any request.
     pub(crate) fn is_for(&self, request: &str) -> bool {
         let own = &self.requests;
         request.is_empty() || own.is_empty() || own.iter().any(|one| one == request)

@@ -118,8 +118,8 @@ fn has_unique_names(slices: &[&ResourceSlice]) -> bool {
     slices.iter().flat_map(|slice| &slice.devices).all(|device| names.insert(&device.id.device))
 }
 
-/// The shared counters that allocated devices leave. `None` if a set is duplicated, or a device
-/// consumes an unknown counter.
+/// The shared counters that remain after existing allocations. `None` if a set is duplicated, or a
+/// device consumes an unknown counter.
 fn counters<'a>(all: &[&'a ResourceSlice], allocated: &AllocatedState) -> Option<CounterSets<'a>> {
     let (mut names, mut left) = (BTreeSet::<&Box<str>>::new(), CounterSets::new());
     for set in all.iter().flat_map(|slice| &slice.shared_counters) {

@@ -99,7 +99,7 @@ fn config(claim: &ClaimData<'_>, chosen: &[Chosen<'_>]) -> Vec<Value> {
     let of_claim = claim.claim.devices.config.iter().flat_map(|config| {
         let names = |name: &str| config.requests.iter().any(|own| **own == *name);
         let about = picked.iter().filter(|(request, full)| names(request) || names(full)).count();
-        // Upstream repeats it for each request that it names.
+        // As upstream, repeat the configuration once for each request that it names.
         let times = if config.requests.is_empty() { 1 } else { about };
         (0..times).map(|_| configuration("FromClaim", &config.requests, config))
     });

@@ -282,10 +282,10 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
         of_device.filter_map(|chosen| chosen.consumed.as_ref()).collect()
     }
 
-    /// Chooses a device, if it can be had.
+    /// Chooses a device if it is available.
     ///
     /// # Errors
-    /// It is one of all that are asked for, and a constraint forbids it.
+    /// The request has `allocationMode: All`, and a constraint forbids this device.
     fn choose_device(&mut self, at: &Position, candidate: Candidate<'a>) -> Result<bool, String> {
         let (device, request) = (candidate.device, self.request(at).request);
         let fields = &device.fields;

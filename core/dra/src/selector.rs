@@ -121,7 +121,7 @@ impl Selector {
     /// Whether a new expression may be used.
     ///
     /// # Errors
-    /// Upstream's text.
+    /// The expression is invalid or too expensive, with upstream's message.
     pub fn check(expression: &str) -> Result<(), CheckError> {
         match Self::max_cost(expression).map_err(CheckError::Invalid)? {
             0..=MAX_COST => Ok(()),
@@ -129,10 +129,10 @@ impl Selector {
         }
     }
 
-    /// Whether a device satisfies it; adds what it takes to find out.
+    /// Evaluates the selector on a device, and adds the CEL cost to `cost`.
     ///
     /// # Errors
-    /// When the expression has no answer; upstream's text.
+    /// Compilation or evaluation fails, with upstream's message.
     pub(crate) fn matches(&self, device: &Device, cost: &mut u64) -> Result<bool, String> {
         let program = self.program.call_once(|| {
             let why = |error| format!("program instantiation failed: {error}");

@@ -41,7 +41,7 @@ impl ResourceSlices {
         self.all.insert(name.clone(), slice);
     }
 
-    /// A slice is gone.
+    /// Removes a slice.
     pub fn remove(&mut self, name: &str) {
         if let Some(slice) = self.all.remove(name) {
             remove(&mut self.by_node, &node_of(&slice).into(), name);

@@ -9,7 +9,7 @@ use knarr_dra_core::{
 use serde_json::{Value, json};
 
 const CASES: &str = include_str!("allocations.jsonl");
-/// Stands for each uid of a share.
+/// The placeholder for every share ID.
 const SHARE: &str = "aaaaaaaa-aaaa-aaaa-aaaa-aaaaaaaaaaaa";
 
 fn allocated(case: &Value) -> AllocatedState {

@@ -66,7 +66,7 @@ pub struct Key {
     pub secret: Vec<u8>,
 }
 
-/// No key is ever printed.
+/// Hides the key material.
 impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Key({:?})", self.name)
@@ -136,7 +136,7 @@ impl Configuration {
             if names().any(|name| name == (resource, group)) {
                 found.extend(&rule.providers);
             }
-            // A rule for many masks what comes after it.
+            // A wildcard rule hides all later rules.
             if names().any(|name| name == ("*", group) || name == ("*", "*")) {
                 return if found.is_empty() { rule.providers.iter().collect() } else { found };
             }
@@ -154,7 +154,7 @@ impl Configuration {
     }
 }
 
-/// Resource and group of `deployments.apps`.
+/// Splits a name such as `deployments.apps` into resource and group.
 fn split(name: &str) -> (&str, &str) {
     name.split_once('.').unwrap_or((name, ""))
 }

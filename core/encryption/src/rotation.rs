@@ -15,7 +15,8 @@ use serde_json::{Value, json};
 /// Fits every provider with keys.
 pub type Secret = [u8; 32];
 
-/// A lower number is from a name that the user chose, such as `key-2`, which may be an old key.
+/// The lowest generated serial. Lower numbers come from user-chosen names such as `key-2`, which
+/// may be old keys.
 const FIRST_SERIAL: i64 = 1_000_000_000;
 
 /// A configuration that encrypts Secrets. `serial` is the time in seconds, so that a name is not

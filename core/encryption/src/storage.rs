@@ -31,7 +31,7 @@ impl StorageKeys {
         if let Some((_, group, plural)) = own {
             return Some((group, plural));
         }
-        // Custom kinds lie below their group, which has a dot in it.
+        // Custom resources are stored under their group, which contains a dot.
         let mut parts = key.strip_prefix("/registry/")?.split('/');
         let group = parts.next().filter(|group| group.contains('.'))?;
         Some((group, parts.next()?))

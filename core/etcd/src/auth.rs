@@ -123,7 +123,7 @@ pub enum Edit {
     RoleAdd(String),
     /// Deletes a role and revokes it from all users.
     RoleDelete(String),
-    /// A role permits more.
+    /// Grants a permission to a role.
     RoleGrant(String, Option<Permission>),
     /// Revokes a role's permission, by the key and range end that were granted.
     RoleRevoke(String, Bytes, Bytes),
@@ -498,7 +498,7 @@ fn covered(ranges: &[KeyRange], wanted: &KeyRange) -> bool {
     false
 }
 
-/// The first key after a range; none after one without an end.
+/// The first key after a range; `None` if the range is unbounded.
 fn end_of(range: &KeyRange) -> Option<Vec<u8>> {
     match &range.end {
         RangeEnd::Single => Some([&range.start[..], &[0]].concat()),

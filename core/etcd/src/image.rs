@@ -50,7 +50,7 @@ const TOMBSTONE: u8 = b't';
 /// The length of a revision key without that suffix.
 const VERSION_KEY: usize = 17;
 
-/// A state as etcd keeps it. It shares the values it was made of.
+/// A keyspace in etcd's database layout. It shares its values with the source.
 #[derive(Debug)]
 pub struct Image {
     /// The compact revision in etcd's sense.
@@ -90,7 +90,7 @@ impl Image {
                     let lease = Lease { id: id.0, ttl_secs }.encode_to_vec();
                     image.put(LEASE.into(), Bytes::copy_from_slice(&id.0.to_be_bytes()), lease);
                 }
-                // knarr's own items, and those that only archives have.
+                // Items of knarr and its archives that have no equivalent in etcd.
                 Item::Settings { .. } | Item::Mark(_) | Item::Past(_) | Item::Omitted(_) => {}
                 Item::Setting { key, value } => image.setting(&key, &value),
                 Item::Base(version) => {
@@ -184,7 +184,7 @@ fn alive(entries: &[Entry]) -> bool {
 }
 
 impl Versions {
-    /// Prepends the versions at the compaction, and assigns sub-revisions.
+    /// Prepends the key versions that were live at the compaction, and assigns sub-revisions.
     fn begin_with(&mut self, base: impl Iterator<Item = KeyValue>) {
         let entry = |kv: KeyValue| Entry::new(kv.mod_revision, Bytes::new(), Some(kv));
         let mut base: Vec<Entry> = base.map(entry).collect();

@@ -1,4 +1,4 @@
-//! The database against itself, against the rules of bbolt's own check, and against damage.
+//! Tests bbolt files by round trip, against bbolt's consistency check, and with corruption.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! States of random histories, through etcd's format and back.
+//! Round trips of random histories through etcd's format.
 
 use std::collections::BTreeMap;
 

@@ -188,8 +188,8 @@ impl FieldManager<'_> {
         }
     }
 
-    /// `merged` without the unowned fields that `pruned` lacks. The objects are in the first
-    /// version, and the fields in the second.
+    /// Prunes from `merged` the fields that `pruned` lacks, except the `owned` ones. The objects
+    /// are in the API version `version`, and `owned` is in `at`.
     fn with_owned(
         &self,
         merged: &Value,

@@ -12,7 +12,7 @@ use crate::typed::{Form, Type, entries, field_element, items};
 /// Fields that differ.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Comparison {
-    /// Fields that were added, or have another value.
+    /// Fields that were added or modified.
     pub(crate) changed: Node,
     pub(crate) removed: Node,
 }
@@ -159,7 +159,7 @@ pub(crate) fn fields_of(ty: Type<'_>, value: &Value) -> Node {
     out
 }
 
-/// Makes the struct fields on the path to each member members too.
+/// Adds the struct fields on the path to each member to the set.
 pub(crate) fn name_members(ty: Option<Type<'_>>, node: &mut Node) {
     let form = ty.map(|ty| (ty, ty.form(&Value::Null)));
     for (element, below) in node.iter_mut() {

@@ -12,7 +12,7 @@ use crate::typed::Type;
 use crate::validate::validate;
 
 const ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
-/// All annotations of an object together, in bytes.
+/// The size limit of all annotations of an object, in bytes.
 const MAX_ANNOTATIONS: usize = 256 * 1024;
 
 fn annotation(object: &Value) -> Option<&str> {
@@ -20,7 +20,7 @@ fn annotation(object: &Value) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
 }
 
-/// Fields that client-side apply wrote last and that still are as it wrote them.
+/// The fields in the last applied configuration that still have the applied values.
 pub(crate) fn owned(ty: Type<'_>, live: &Value, api_version: &str) -> Option<Node> {
     let last: Value = serde_json::from_str(annotation(live)?).ok()?;
     if last["apiVersion"] != api_version || validate(ty, &last).is_some() {
@@ -33,7 +33,7 @@ pub(crate) fn owned(ty: Type<'_>, live: &Value, api_version: &str) -> Option<Nod
     Some(fields)
 }
 
-/// Brings the annotation up to date, if the object has one, so that its user may go back.
+/// Updates the last-applied annotation, if there is one, so that client-side apply still works.
 pub(crate) fn renew(object: &mut Value, config: &Value) {
     if annotation(object).is_none() {
         return;

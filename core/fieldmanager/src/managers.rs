@@ -29,8 +29,8 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    /// Whether both entries are of the same manager. An applier is one across versions; an updater
-    /// is separate in each.
+    /// Whether both entries belong to the same manager. `Apply` entries match across API versions;
+    /// `Update` entries do not.
     pub(crate) fn is(&self, other: &Self) -> bool {
         (self.applied, &self.manager, &self.subresource)
             == (other.applied, &other.manager, &other.subresource)

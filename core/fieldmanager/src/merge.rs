@@ -48,8 +48,8 @@ fn merge_entries(
     out
 }
 
-/// Shared items take the order of the applied list. Items of only one list keep their positions
-/// between them.
+/// Merges two keyed lists. Items in both follow the applied list's order; the others keep their
+/// relative positions.
 fn merge_items(form: Form<'_>, old: &[Value], new: &[Value]) -> Vec<Value> {
     let Form::List(keys, inner) = form else { return new.to_vec() };
     let (old, new) = (elements(keys, inner, old), elements(keys, inner, new));

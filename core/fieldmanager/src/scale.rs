@@ -44,14 +44,14 @@ impl Scale<'_> {
         }
         out.retain(|entry| !entry.fields.is_empty());
         let new = scale.into_iter().filter(|entry| set::has(&entry.fields, &REPLICAS));
-        // Upstream gives these no time.
+        // As upstream, entries taken from the Scale have no timestamp.
         out.extend(
             new.map(|entry| Entry { time: None, ..Self::in_version(entry, self.api_version) }),
         );
         managers::encode(out)
     }
 
-    /// Managers of versions that are served.
+    /// The entries whose API version is still served.
     fn known(&self, managed_fields: &Value) -> Vec<Entry> {
         let mut entries = managers::trusted(managed_fields.clone());
         entries.retain(|entry| self.versions.kind_type(&entry.api_version).is_some());

@@ -18,7 +18,6 @@ pub(crate) type Node = Map<String, Value>;
 /// [`put`] normalizes them.
 pub(crate) const SELF: &str = ".";
 
-/// A node's children.
 pub(crate) fn children(node: &Node) -> impl Iterator<Item = (&String, &Node)> {
     let below = node.iter().filter(|(element, _)| *element != SELF);
     below.filter_map(|(element, child)| Some((element, child.as_object()?)))

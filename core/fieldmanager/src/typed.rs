@@ -126,8 +126,8 @@ impl<'s> Type<'s> {
         Ok(key_element(found.into_iter()))
     }
 
-    /// The default of a field of this type. Upstream's OpenAPI gives a scalar that Go always writes
-    /// its zero value as the default.
+    /// A field's default value. In upstream's OpenAPI, a scalar without `omitempty` defaults to its
+    /// zero value.
     fn default_of(self, name: &str) -> Option<Value> {
         let Shape::Ref(id) = self.shape else { return None };
         let field = self.schema.get(*id).field(name)?;

@@ -1,9 +1,9 @@
-//! Golden scripts: who writes what, and who owns which fields then. `KNARR_BLESS=1` rewrites the
-//! answers.
+//! Golden scripts: writes in, field ownership out. `KNARR_BLESS=1` rewrites the results.
 //!
-//! Blocks with an empty line between them: `SERVE version` with an openAPIV3Schema, or nothing to
-//! end a version; `APPLY`, `FORCE` and `UPDATE manager version` with an object. The answer follows
-//! as lines that begin with `=> `: the object, then its managers with their fields, or the refusal.
+//! Blocks are separated by empty lines. `SERVE version` takes an openAPIV3Schema, or no body to
+//! stop serving the version. `APPLY`, `FORCE` and `UPDATE manager version` take an object. The
+//! result follows in lines that begin with `=> `: the object and its managers' fields, or the
+//! error.
 
 use std::fmt::Write as _;
 use std::fs;

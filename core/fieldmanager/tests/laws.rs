@@ -1,5 +1,5 @@
-//! Whatever was written before: applying twice changes nothing more, what is applied is there, and
-//! `managedFields` mean the same however their fields are written.
+//! Property tests: apply is idempotent, applied values are present in the result, and equivalent
+//! encodings of `managedFields` behave alike.
 
 use knarr_fieldmanager_core::Mode;
 use proptest::collection::{btree_map, btree_set, vec};

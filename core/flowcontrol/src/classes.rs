@@ -133,7 +133,6 @@ struct LimitResponse {
     queuing: Option<Queuing>,
 }
 
-/// The queues of a level.
 #[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Queuing {

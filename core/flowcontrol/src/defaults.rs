@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 const TABLE: &str = include_str!("../data/defaults.txt");
 /// The mandatory objects, whose specs are always restored.
 pub(crate) const MANDATORY: [&str; 2] = ["exempt", "catch-all"];
-/// The annotation that lets an object's spec be restored. Users who change one set it to `false`.
+/// The annotation that allows an object's spec to be reset to the default. Users set it to `false`
+/// to keep their changes.
 const AUTO_UPDATE: &str = "apf.kubernetes.io/autoupdate-spec";
 
 /// The default objects in their initial form.

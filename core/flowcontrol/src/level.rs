@@ -41,7 +41,7 @@ impl Refusal {
 #[derive(Clone, Debug, Default)]
 struct Queue {
     waiting: VecDeque<(Ticket, u32)>,
-    /// The sum of their seats.
+    /// The total seats of the waiting requests.
     waiting_seats: u32,
     /// The number of executing requests, and their seats.
     running: u32,

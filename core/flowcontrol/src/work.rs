@@ -13,7 +13,7 @@ const MAX_WRITE_SEATS: u32 = 10;
 pub struct Work {
     /// The seats while it executes.
     pub(crate) initial: u32,
-    /// The seats while its events are sent.
+    /// The final seats: held after the response, while watch events are sent.
     pub(crate) last: u32,
     /// The duration of that phase after the response, in seconds.
     pub(crate) lingers: f64,

@@ -53,17 +53,16 @@ impl Access {
     }
 }
 
-/// Covers what a restricted path may match in other controllers, which read it as a string prefix
-/// or as a case-insensitive regular expression. The gateway matches whole path elements, so
-/// `/admin(/|$)` alone would leave `/admin` to an open rule for `/`.
+/// Extends an access restriction to every path that other controllers might match, as a string
+/// prefix or a case-insensitive regular expression. The gateway matches whole path elements, so
+/// without this `/admin(/|$)` would leave `/admin` to an open rule for `/`.
 #[derive(Clone, Debug)]
 pub(crate) struct Guard {
     /// The literal text that every match begins with.
     stem: Box<str>,
     /// The length of the path. As in ingress-nginx, a rule with a longer path goes first.
     pub(crate) length: usize,
-    /// Controllers agree on what the path matches, unless an Ingress of its host asks for regular
-    /// expressions.
+    /// The guard applies only if an Ingress of the host enables regular expressions.
     pub(crate) needs_regex: bool,
 }
 

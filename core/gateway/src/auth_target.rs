@@ -17,19 +17,19 @@ use crate::table::HostTable;
 /// A rule that matches this path is a catch-all: a prefix `/`, a default backend or `/(.*)`.
 const UNRELATED_PATH: &str = "/unrelatedpath";
 
-/// Why the target of an `auth-url` may be no authentication service.
+/// Why the target of an `auth-url` may not be an authentication service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Conflict {
-    /// It is a backend of the protected rule.
+    /// The target is a backend of the protected rule.
     OwnBackend,
-    /// It is the rule for the rest of the protected host.
+    /// The target is the application's own rule for the protected host.
     Application,
-    /// It is a catch-all, which stands in for the unserved path of another namespace.
+    /// The target is a catch-all that answers in place of another namespace's unserved path.
     ForeignPath,
-    /// It needs authentication itself. The data plane fails the authentication request.
+    /// The target needs authentication itself. The data plane fails the authentication request.
     Loop,
-    /// It is a rule for that part of the host, but another namespace has a longer, unserved path.
-    /// Only a warning: otherwise any namespace could disable another's authentication service.
+    /// The target matches, but another namespace has a longer, unserved path. Only a warning:
+    /// otherwise any namespace could disable another's authentication service.
     LongerForeignPath,
 }
 
@@ -76,7 +76,7 @@ impl AuthProblem {
 }
 
 impl<C> Router<C> {
-    /// The conflict of a check for a request that arrived at a port and matched `protected`.
+    /// Finds the `auth-url` conflict for a request that arrived at a port and matched `protected`.
     pub(crate) fn auth_conflict(
         &self,
         check: &Arc<Check>,
@@ -162,7 +162,7 @@ impl<C> Router<C> {
     }
 }
 
-/// Whether the rule that gets the authentication request was written for something else.
+/// Detects that the rule matching the authentication request is meant for other traffic.
 fn rule_conflict<C>(
     table: &HostTable<C>,
     target: &Entry,

@@ -17,7 +17,7 @@ use crate::steps::Steps;
 pub struct Canary {
     /// A header name in lower case.
     pub(crate) header: Option<Box<str>>,
-    /// Its value; without one, `always` and `never` decide.
+    /// The header value that selects the canary. Without one, `always` and `never` decide.
     pub(crate) value: Option<TextMatch>,
     pub(crate) cookie: Option<Box<str>>,
     /// The weights of the primary backend and the canary, for all other requests.
@@ -42,7 +42,7 @@ impl Canary {
     }
 }
 
-/// Adds to each entry the first canary with its path. Returns the canary Ingresses that were used.
+/// Attaches to each entry the first canary with the same path. Returns the canaries that were used.
 pub(crate) fn attach<'a>(
     entries: &mut [Arc<Entry>],
     canaries: impl Iterator<Item = &'a Arc<Entry>>,
@@ -62,7 +62,8 @@ pub(crate) fn attach<'a>(
     used
 }
 
-/// The primary's settings apply to both backends, so a canary with other restrictions is not used.
+/// Merges a canary into its primary rule. The primary's settings apply to both backends, so a
+/// canary with different restrictions is ignored.
 fn combine(primary: &Rule, canary: &Rule) -> Option<Rule> {
     let is_shared =
         |check: &Arc<Check>| matches!(**check, Check::Limit(_)) || primary.checks.contains(check);

@@ -153,8 +153,8 @@ impl<'a> PasswordHash<'a> {
 pub struct ExternalAuth {
     /// The service's URL.
     pub url: AuthUrl,
-    /// The namespace whose own hosts are reached through the routing table. Another namespace could
-    /// claim the hostname of an outside service, and answer in its place.
+    /// The namespace whose hosts may be reached through the routing table. Other namespaces are
+    /// excluded: one could claim an external service's hostname and answer in its place.
     pub(crate) namespace: Box<str>,
     /// Whether the URL names a Service.
     pub is_service: bool,

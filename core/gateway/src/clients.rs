@@ -22,7 +22,7 @@ pub struct ClientTls {
 
 /// The result of resolving a listener's client certificate validation.
 #[derive(Default)]
-pub(crate) struct Found {
+pub(crate) struct ResolvedClientTls {
     pub(crate) clients: Option<Arc<ClientTls>>,
     /// The last unresolved reference, as the reason and message of `ResolvedRefs`.
     pub(crate) problem: Option<(&'static str, String)>,
@@ -59,8 +59,8 @@ pub(crate) fn find<C: Clone + PartialEq>(
     port: u16,
     cluster: &Cluster<C>,
     references: &mut BTreeSet<Id>,
-) -> Found {
-    let Some(validation) = wanted(gateway, port) else { return Found::default() };
+) -> ResolvedClientTls {
+    let Some(validation) = wanted(gateway, port) else { return ResolvedClientTls::default() };
     let (mut authorities, mut problem) = (String::new(), None);
     for reference in &validation.ca_certificate_refs {
         match authority(gateway, reference, cluster, references) {
@@ -73,7 +73,10 @@ pub(crate) fn find<C: Clone + PartialEq>(
     }
     let is_required = is_required(validation);
     let clients = ClientTls { authorities: authorities.into(), is_required };
-    Found { clients: (!clients.authorities.is_empty()).then(|| Arc::new(clients)), problem }
+    ResolvedClientTls {
+        clients: (!clients.authorities.is_empty()).then(|| Arc::new(clients)),
+        problem,
+    }
 }
 
 fn authority<'a, C: Clone + PartialEq>(

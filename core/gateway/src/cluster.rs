@@ -68,11 +68,10 @@ pub enum Kind {
     UdpRoute,
 }
 
-/// The version of the Gateway API that is watched.
 const GATEWAY_API: &str = "gateway.networking.k8s.io/v1";
 
 impl Kind {
-    /// The kind's name, for those that objects of the Gateway API name.
+    /// The kind's name in Gateway API references.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Gateway => "Gateway",
@@ -385,8 +384,8 @@ impl<C: Clone + PartialEq> Cluster<C> {
         })
     }
 
-    /// Whether a namespace selection of an object in `own` includes `namespace`. `usual` is the
-    /// default of `from`.
+    /// Whether `allowedRoutes` or `allowedListeners` of an object in `own` includes `namespace`.
+    /// `usual` is the default of `from`.
     pub(crate) fn selects(
         &self,
         selection: &NamespaceSelection,
@@ -420,8 +419,7 @@ impl<C: Clone + PartialEq> Cluster<C> {
         sets.filter_map(|id| self.listeners.get(&id))
     }
 
-    /// The listeners of a Gateway, and those of its ListenerSets that are served. Unserved ones
-    /// claim no hostname.
+    /// The listeners of a Gateway and of its served ListenerSets. Unserved sets claim no hostname.
     pub(crate) fn merged(&self, gateway: &Key) -> impl Iterator<Item = &Listener<C>> {
         let own = self.listeners.get(&(Kind::Gateway, gateway.clone()));
         let of_sets = self.of_sets(gateway).flatten().filter(|listener| listener.is_served);

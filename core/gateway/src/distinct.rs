@@ -38,8 +38,7 @@ impl<'a> Listeners<'a> {
         all.filter(|(_, conflict)| conflict.is_none()).for_each(|(spec, _)| self.insert(spec));
     }
 
-    /// The conflict of each listener of the next object, with the indexed listeners or with the
-    /// object's other listeners.
+    /// For each listener of a new object, its conflict with an indexed or a sibling listener.
     pub(crate) fn conflicts(&self, specs: &[ListenerSpec]) -> Vec<Option<&'static str>> {
         let mut own = Listeners::default();
         let distinct = specs.iter().filter(|spec| self.conflict(spec, 0).is_none());
@@ -48,8 +47,7 @@ impl<'a> Listeners<'a> {
         specs.iter().map(conflict).collect()
     }
 
-    /// A listener's conflict with the indexed ones. `itself` is the number of times that it is
-    /// indexed itself.
+    /// A listener's conflict with the indexed listeners. `itself` is how often it is in the index.
     fn conflict(&self, spec: &ListenerSpec, itself: usize) -> Option<&'static str> {
         let (port, wanted) = Self::place(spec)?;
         let there = self.0.get(&port)?;

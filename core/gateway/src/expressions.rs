@@ -31,7 +31,7 @@ use crate::steps::Steps;
 
 /// The memory limit for the regular expressions of one route, in bytes.
 const MAX_ROUTE: usize = 8 << 20;
-/// The same for all routes of a namespace.
+/// The memory limit for the regular expressions of one namespace, in bytes.
 const MAX_NAMESPACE: usize = 32 << 20;
 const MAX_INGRESS_LENGTH: usize = 1 << 10;
 const MAX_INGRESS_GROUPS: usize = 16;
@@ -49,7 +49,7 @@ pub(crate) struct Expression {
     /// Whether it may be case-insensitive. The prefix is ASCII then.
     folds: bool,
     /// An upper bound of the NFA states that are active at once.
-    places: usize,
+    max_states: usize,
     /// Its source.
     pub(crate) text: Box<str>,
 }
@@ -64,7 +64,9 @@ impl Expression {
     /// Whether a text matches; false if the step budget is exhausted.
     pub(crate) fn fits(&self, text: &str, steps: &Steps) -> bool {
         let begins = steps.take(1) && self.may_have_prefix(text);
-        begins && steps.take(self.places.saturating_mul(text.len())) && self.regex.is_match(text)
+        begins
+            && steps.take(self.max_states.saturating_mul(text.len()))
+            && self.regex.is_match(text)
     }
 
     fn may_have_prefix(&self, text: &str) -> bool {
@@ -76,7 +78,7 @@ impl Expression {
         })
     }
 
-    /// The text of each group in a text that [`Self::fits`].
+    /// The capture groups of a text that [`Self::fits`].
     pub(crate) fn groups<'a>(&self, text: &'a str) -> Vec<&'a str> {
         let mut captures = self.regex.create_captures();
         self.regex.captures(text, &mut captures);
@@ -96,8 +98,8 @@ impl Expression {
         if folds && !prefix.is_ascii() {
             prefix.clear();
         }
-        let places = if is_one_pass(&whole) { 1 } else { places(&tree) };
-        Ok(Self { regex, prefix: prefix.into(), folds, places, text: text.into() })
+        let max_states = if is_one_pass(&whole) { 1 } else { max_states(&tree) };
+        Ok(Self { regex, prefix: prefix.into(), folds, max_states, text: text.into() })
     }
 }
 
@@ -121,14 +123,14 @@ fn add_prefix(tree: &Ast, prefix: &mut String) -> bool {
 }
 
 /// An upper bound of the NFA states of an expression.
-fn places(tree: &Ast) -> usize {
-    let all = |trees: &[Ast]| trees.iter().map(places).fold(1, usize::saturating_add);
+fn max_states(tree: &Ast) -> usize {
+    let all = |trees: &[Ast]| trees.iter().map(max_states).fold(1, usize::saturating_add);
     match tree {
         Ast::Repetition(repetition) => {
-            let once = places(&repetition.ast).saturating_add(1);
+            let once = max_states(&repetition.ast).saturating_add(1);
             once.saturating_mul(times(&repetition.op.kind))
         }
-        Ast::Group(group) => places(&group.ast).saturating_add(1),
+        Ast::Group(group) => max_states(&group.ast).saturating_add(1),
         Ast::Alternation(alternation) => all(&alternation.asts),
         Ast::Concat(concat) => all(&concat.asts),
         _ => 1,
@@ -145,7 +147,7 @@ pub(crate) struct Expressions {
     weights: BTreeMap<String, Weights>,
     /// The routes whose expressions exceed a limit.
     refused: BTreeMap<String, BTreeSet<Id>>,
-    /// Namespaces where something has changed.
+    /// The namespaces whose limits must be reapplied.
     changed: BTreeSet<String>,
 }
 
@@ -194,7 +196,7 @@ impl Expressions {
         })
     }
 
-    /// An expression of a route that has no [`Expressions::refusal`].
+    /// Compiles an expression. Its route must have no [`Expressions::refusal`].
     pub(crate) fn compile(&mut self, text: &str) -> Result<Arc<Expression>, String> {
         if let Some(known) = self.compiled.get(text).and_then(Weak::upgrade) {
             return Ok(known);
@@ -205,8 +207,8 @@ impl Expressions {
     }
 }
 
-/// The routes of a namespace whose expressions are too large, or do not fit beside those of older
-/// routes.
+/// The routes of a namespace whose expressions exceed the route limit, or the budget that older
+/// routes leave.
 fn beyond_limit(weights: &Weights) -> BTreeSet<Id> {
     let mut oldest: Vec<(&str, &Id, usize)> =
         weights.iter().map(|(id, (created, weight))| (&**created, id, *weight)).collect();
@@ -227,7 +229,7 @@ pub(crate) fn of_route(route: &Route) -> BTreeSet<Cow<'_, str>> {
     route.spec.rules.iter().flat_map(|rule| &rule.matches).flat_map(texts).collect()
 }
 
-/// Checks an expression of an Ingress. Finding its groups takes memory for each group and state.
+/// Validates an Ingress's expression. Capture groups take memory per group and NFA state.
 pub(crate) fn check_for_ingress(text: &str) -> Result<(), String> {
     if text.len() > MAX_INGRESS_LENGTH || text.matches('(').count() > MAX_INGRESS_GROUPS {
         let limits = format!("{MAX_INGRESS_LENGTH} bytes or {MAX_INGRESS_GROUPS} groups");
@@ -451,7 +453,7 @@ mod tests {
             ("", "", "", "a"),
         ] {
             let expression = expression(text);
-            assert_eq!((expression.places, &*expression.prefix), (1, prefix), "{text}");
+            assert_eq!((expression.max_states, &*expression.prefix), (1, prefix), "{text}");
             let fits = |other| expression.fits(other, &Steps::default());
             assert!(fits(yes) && !fits(no), "{text}");
         }

@@ -19,7 +19,7 @@ pub struct HeaderEdit {
     pub set: Headers,
     /// Headers appended to the existing ones.
     pub add: Headers,
-    /// These are gone.
+    /// The names of headers to remove.
     pub remove: Vec<Box<str>>,
 }
 
@@ -53,7 +53,7 @@ pub struct Redirect {
     pub(crate) hostname: Option<Box<str>>,
     pub(crate) path: Option<PathEdit>,
     pub(crate) port: Option<u16>,
-    /// The whole location, in place of the parts above.
+    /// The complete redirect URL, which overrides the other fields.
     pub(crate) url: Option<Template>,
     /// The answer's status.
     pub code: u16,

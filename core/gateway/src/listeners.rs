@@ -22,12 +22,11 @@ use crate::sets::MAX_SETS;
 use crate::status::{Condition, INSECURE, OVERLAPPING};
 use crate::table::Terms;
 
-/// A supported listener protocol.
 pub(crate) struct SupportedProtocol {
     name: &'static str,
     mode: &'static str,
     pub(crate) protocol: Protocol,
-    /// Routes that can be attached.
+    /// The route kinds that can attach to it.
     kinds: &'static [Kind],
 }
 
@@ -80,7 +79,7 @@ pub(crate) struct Listener<C> {
 }
 
 impl<C> Listener<C> {
-    /// The TLS terms for its hostnames.
+    /// The TLS settings for the listener's hostnames.
     pub(crate) fn terms(&self) -> Terms<C>
     where
         C: Clone,
@@ -122,7 +121,7 @@ impl<C> Listener<C> {
     }
 }
 
-/// The owner of some listeners, and its Gateway.
+/// The Gateway or ListenerSet that declares some listeners, and their Gateway.
 #[derive(Clone, Copy)]
 struct Owner<'a> {
     kind: Kind,
@@ -130,8 +129,7 @@ struct Owner<'a> {
     gateway: &'a Gateway,
 }
 
-/// A resolved Gateway.
-pub(crate) struct Found<C> {
+pub(crate) struct ResolvedGateway<C> {
     pub(crate) listeners: Vec<Listener<C>>,
     pub(crate) conditions: Vec<Condition>,
     pub(crate) addresses: Vec<IpAddr>,
@@ -144,7 +142,7 @@ pub(crate) fn find<C: Clone + PartialEq>(
     cluster: &Cluster<C>,
     config: &Config,
     own: Option<IpAddr>,
-) -> Found<C> {
+) -> ResolvedGateway<C> {
     let mut references = BTreeSet::new();
     let specs = &gateway.spec.listeners;
     let owner = Owner { kind: Kind::Gateway, namespace: &gateway.metadata.namespace, gateway };
@@ -155,7 +153,7 @@ pub(crate) fn find<C: Clone + PartialEq>(
     let mut listeners: Vec<_> = listeners.collect();
     let (addresses, unusable) = addresses(gateway, config, own);
     let accepted = accepted(gateway, &listeners, cluster);
-    // A port that is in use stays wanted, so that binding it is retried.
+    // Listeners stay served when their port is in use, so that binding it is retried.
     let is_refused = !matches!(accepted.reason, "Accepted" | "ListenersNotValid");
     for listener in &mut listeners {
         listener.address = own;
@@ -179,11 +177,10 @@ pub(crate) fn find<C: Clone + PartialEq>(
         let insecure = Condition::good(INSECURE);
         conditions.push(Condition { reason: "ConfigurationChanged", ..insecure });
     }
-    Found { listeners, conditions, addresses, references }
+    ResolvedGateway { listeners, conditions, addresses, references }
 }
 
-/// A resolved ListenerSet.
-pub(crate) struct FoundSet<C> {
+pub(crate) struct ResolvedListenerSet<C> {
     /// Empty if the Gateway does not accept it.
     pub(crate) listeners: Vec<Listener<C>>,
     pub(crate) conditions: Vec<Condition>,
@@ -198,13 +195,17 @@ pub(crate) fn find_set<C: Clone + PartialEq>(
     cluster: &Cluster<C>,
     config: &Config,
     own: Option<IpAddr>,
-) -> FoundSet<C> {
+) -> ResolvedListenerSet<C> {
     let (namespace, key) = (&*set.metadata.namespace, gateway.metadata.key());
     let mut references: BTreeSet<Id> = [(Kind::Namespace, Key::new("", namespace))].into();
     let refused = |accepted, programmed, message: &str, references| {
         let accepted = Condition::bad("Accepted", accepted, message);
         let programmed = Condition::bad("Programmed", programmed, message);
-        FoundSet { listeners: Vec::new(), conditions: vec![accepted, programmed], references }
+        ResolvedListenerSet {
+            listeners: Vec::new(),
+            conditions: vec![accepted, programmed],
+            references,
+        }
     };
     let allowed = &gateway.spec.allowed_listeners.namespaces;
     if !cluster.selects(allowed, "None", &key.namespace, namespace) {
@@ -237,7 +238,7 @@ pub(crate) fn find_set<C: Clone + PartialEq>(
     });
     let listeners: Vec<_> = listeners.collect();
     let conditions = conditions_of_set(&listeners);
-    FoundSet { listeners, conditions, references }
+    ResolvedListenerSet { listeners, conditions, references }
 }
 
 fn conditions_of_set<C>(listeners: &[Listener<C>]) -> Vec<Condition> {
@@ -335,7 +336,7 @@ fn listener<C: Clone + PartialEq>(
     }
     let clients = match &*spec.protocol {
         "HTTPS" => clients::find(owner.gateway, spec.port, cluster, references),
-        _ => clients::Found::default(),
+        _ => clients::ResolvedClientTls::default(),
     };
     let refuses_all = clients.problem.is_some() && clients.clients.is_none();
     if let Some((reason, message)) = &clients.problem {

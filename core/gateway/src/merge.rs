@@ -7,8 +7,8 @@ use crate::canary;
 use crate::model::{Claim, Role};
 use crate::table::{HostTable, Terms};
 
-/// The table of the namespace of the first primary claim. `all` also has the claims that the
-/// hostname's owner does not admit.
+/// Builds a hostname's routing table, from the namespace of its first primary claim only. `all`
+/// also includes the claims that the hostname's owner does not admit.
 pub(crate) fn table<C: Clone>(claims: &[&Claim<C>], all: &[&Claim<C>]) -> Option<HostTable<C>> {
     let first = claims.iter().find(|claim| claim.role == Role::Primary)?;
     let own = claims.iter().copied();
@@ -42,7 +42,7 @@ pub(crate) fn table<C: Clone>(claims: &[&Claim<C>], all: &[&Claim<C>]) -> Option
     Some(table)
 }
 
-/// The Ingress that gets whole TLS connections, unless that would bypass another's restrictions.
+/// The TLS passthrough Ingress, unless passthrough would bypass another Ingress's restrictions.
 fn passthrough<'a, C>(claims: &[&'a Claim<C>]) -> Option<&'a Claim<C>> {
     let wants = |claim: &&&Claim<C>| claim.terms.is_passthrough && claim.terms.listener.is_none();
     let claim = *claims.iter().find(wants)?;

@@ -68,11 +68,11 @@ type Place = (Box<str>, LocalPort);
 /// How a claim takes part in a hostname's table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// It makes the hostname served.
+    /// The claim causes the hostname to be served.
     Primary,
     /// An Ingress without TLS at the HTTPS port: served if another Ingress has TLS for the host.
     Follower,
-    /// It adds backends to the rules of other Ingresses.
+    /// The claim adds canary backends to the rules of other Ingresses.
     Canary,
 }
 
@@ -98,13 +98,13 @@ pub(crate) struct Offer<C> {
     /// The objects that it refers to.
     pub(crate) references: BTreeSet<Id>,
     pub(crate) claims: BTreeMap<Place, Claim<C>>,
-    /// The names that it claims, served or not: a missing certificate does not free one.
+    /// The hostnames that the object claims, even unserved ones: a missing certificate frees none.
     pub(crate) names: BTreeMap<Claimant, Arc<Origin>>,
     pub(crate) backends: BTreeSet<Box<str>>,
     /// The listeners that it is attached to, with their owners.
     pub(crate) attached: BTreeSet<(Id, Box<str>)>,
     pub(crate) has_status: bool,
-    /// Whether an Ingress serves no client.
+    /// Whether the Ingress is refused, and so serves no client.
     pub(crate) is_refused: bool,
     /// Whether an Ingress has an `auth-url`.
     pub(crate) has_auth_url: bool,
@@ -159,7 +159,7 @@ pub struct Model<C> {
 }
 
 impl<C: Clone + PartialEq> Model<C> {
-    /// A model of nothing.
+    /// An empty model.
     pub fn new(
         config: Config,
         read_key_pair: ReadKeyPair<C>,
@@ -292,7 +292,7 @@ impl<C: Clone + PartialEq> Model<C> {
         self.changed.extend(self.dependents.get(id).into_iter().flatten().cloned());
     }
 
-    /// The router as things are now.
+    /// Processes pending changes and returns the current router.
     pub fn router(&mut self) -> Router<C> {
         let mut places = BTreeSet::new();
         self.changed.extend(self.expressions.settle());
@@ -334,7 +334,7 @@ impl<C: Clone + PartialEq> Model<C> {
         Some(self.router.ports.get(&port)?.get(host)?.claimant.namespace.clone())
     }
 
-    /// An `auth-url` can lead to any host of its Ingress's namespace.
+    /// Rechecks `auth-url` conflicts. An `auth-url` can target any host of its Ingress's namespace.
     fn review_auth_urls(&mut self, namespace: &str) {
         let all = self.auth_problems.range_mut(Key::new(namespace, "")..);
         for (key, known) in all.take_while(|(key, _)| key.namespace == namespace) {
@@ -429,7 +429,7 @@ impl<C: Clone + PartialEq> Model<C> {
             let Some(protocol) = listener.protocol else { continue };
             let (host, port) = (&listener.hostname, (listener.port, protocol));
             let claimant = Claimant::new(host, port, &metadata.namespace, Some(gateway.clone()));
-            // A whole port is claimed by routes only.
+            // A listener without a hostname claims nothing: only routes can claim a whole port.
             if !host.is_empty() {
                 offer.names.insert(claimant.clone(), origin.clone());
             }
@@ -693,8 +693,8 @@ impl<C: Clone + PartialEq> Model<C> {
         })
     }
 
-    /// Rebuilds a hostname's table from the claims of one namespace: the first with rules among
-    /// those that the hostname's owner admits.
+    /// Rebuilds a hostname's routing table. Of the namespaces that the hostname's owner admits, the
+    /// first one with rules supplies all of them.
     fn merge(&mut self, port: LocalPort, host: &str) {
         let place = (host.into(), port);
         let claimants = self.claimants.get(&place).into_iter().flatten();

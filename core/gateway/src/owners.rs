@@ -33,7 +33,7 @@ const MAX_RECORD: usize = 1_000_000;
 /// A hostname and its claimant.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Claimant {
-    /// A hostname; for rules without one their port, as in `:80/http`.
+    /// A hostname, or for rules without one, their port, as in `:80/http`.
     name: Box<str>,
     /// The namespace of the Ingress or the listener, never of a route.
     pub(crate) namespace: Box<str>,
@@ -56,7 +56,7 @@ impl Claimant {
         *self.name == *host && !host.starts_with(['.', ':'])
     }
 
-    /// Whether both are one namespace's claims to one hostname, or to requests without one.
+    /// Whether both claims have the same namespace and the same hostname, or both have no hostname.
     pub(crate) fn is_same_host(&self, other: &Self) -> bool {
         let are_ports = self.name.starts_with(':') && other.name.starts_with(':');
         self.namespace == other.namespace && (self.name == other.name || are_ports)
@@ -67,8 +67,8 @@ impl Claimant {
 #[derive(Debug, PartialEq)]
 pub(crate) struct Owner {
     namespace: Box<str>,
-    /// The Gateways through which it claims the name. Among the listeners of one Gateway and its
-    /// ListenerSets, the Gateway API's rules decide.
+    /// The Gateways through which the owner claims the name. Conflicts within one Gateway and its
+    /// ListenerSets follow the Gateway API's rules.
     gateways: BTreeSet<Key>,
 }
 
@@ -97,7 +97,7 @@ struct Claims {
     counts: BTreeMap<Option<Key>, usize>,
 }
 
-/// By name, then by namespace.
+/// Keyed by hostname, then by namespace.
 type ByName<T> = BTreeMap<Box<str>, BTreeMap<Box<str>, T>>;
 
 /// The used fields of the ConfigMap that records claims.
@@ -107,7 +107,7 @@ struct Record {
     text: String,
 }
 
-/// All claims, and their record.
+/// All hostname claims, and the ConfigMap that records their order.
 #[derive(Default)]
 pub(crate) struct Owners {
     claims: ByName<Claims>,
@@ -237,8 +237,8 @@ impl Owners {
         Some(ApiRequest::patch(maps, &key, "", PatchType::Merge, map))
     }
 
-    /// The record in at most `room` bytes. Left out are the last claims of the namespaces that have
-    /// the most.
+    /// Serializes the record in at most `room` bytes. If it does not fit, the namespaces with the
+    /// most claims lose their last ones.
     fn text(&self, room: usize) -> String {
         let mut lines = Vec::new();
         let mut sizes: BTreeMap<&str, usize> = BTreeMap::new();
@@ -262,7 +262,7 @@ impl Owners {
     }
 }
 
-/// The most that each may have so that all fit (max-min fairness).
+/// The largest per-namespace limit under which everything fits (max-min fairness).
 fn fair_share(mut sizes: Vec<usize>, mut room: usize) -> usize {
     sizes.sort_unstable();
     for (at, size) in sizes.iter().enumerate() {

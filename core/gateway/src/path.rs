@@ -46,8 +46,8 @@ fn remove_dot_segments(path: &str) -> Option<String> {
     Some(format!("/{}", kept.join("/")))
 }
 
-/// The other ways in which lenient servers read a normalised path: with slashes or all escapes
-/// decoded, slashes merged, and segments cut at `;`. A restriction has to hold for these too.
+/// How lenient backends may interpret a normalised path: with slashes or all escapes decoded,
+/// slashes merged, and segments cut at `;`. Access restrictions must cover these readings too.
 pub(crate) fn backend_readings(path: &str) -> Vec<String> {
     if !path.contains(['%', '\\', ';']) && !path.contains("//") {
         return Vec::new();
@@ -63,7 +63,8 @@ fn merge_segments(decoded: &str) -> String {
     format!("/{}{end}", segments.join("/"))
 }
 
-/// Some servers take an encoded slash or a backslash for a slash, or cut a segment at `;`.
+/// Whether a backend could find `..` in a path. Some treat an encoded slash or a backslash as a
+/// slash, or cut a segment at `;`.
 fn hides_dot_segment(path: &str) -> bool {
     let path =
         path.to_ascii_lowercase().replace("%2f", "/").replace("%5c", "/").replace("%3b", ";");

@@ -36,7 +36,7 @@ pub fn proxy_header(bytes: &[u8]) -> ProxyHeader {
     }
 }
 
-/// `PROXY TCP4 192.0.2.1 192.0.2.2 4000 80`.
+/// Parses a version 1 header: `PROXY TCP4 192.0.2.1 192.0.2.2 4000 80`.
 fn first(line: &[u8]) -> Option<ProxyHeader> {
     let text = core::str::from_utf8(line).ok()?.strip_suffix("\r\n")?;
     let mut words = text.split(' ').skip(1);

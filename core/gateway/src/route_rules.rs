@@ -92,8 +92,8 @@ impl Rules {
         rules
     }
 
-    /// Adds a rule. The valid matches of an invalid rule get no backend, so that its requests fail
-    /// instead of bypassing its filters through another rule.
+    /// Adds a rule. An invalid rule keeps its valid matches but gets no backend, so that its
+    /// requests fail instead of bypassing its filters through another rule.
     fn add<C: Clone + PartialEq>(
         &mut self,
         context: &Context<'_, C>,
@@ -288,7 +288,7 @@ fn matched(
     Ok((path, conditions))
 }
 
-/// gRPC's service and method are the two elements of a path.
+/// Converts a gRPC method match to a path match on `/SERVICE/METHOD`.
 fn grpc_path(spec: &GrpcMethod, expressions: &mut Expressions) -> Result<PathMatch, Unsupported> {
     if let Some(text) = expressions::of_method(spec) {
         return regex(&text, expressions).map(PathMatch::Regex);

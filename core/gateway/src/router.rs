@@ -125,7 +125,7 @@ impl ExternalName {
 /// The routing decision for a request.
 #[derive(Clone, Debug)]
 pub struct Decision {
-    /// By which rule.
+    /// The matched rule.
     pub rule: Arc<Rule>,
     /// The length of the matched path prefix.
     pub prefix: usize,
@@ -157,9 +157,9 @@ impl<C> Router<C> {
         self.ports.keys().map(place).collect()
     }
 
-    /// The table of the most specific hostname that matches a name at a port, regardless of paths.
-    /// If the name's owner does not serve the port, no other namespace's wildcard or default does,
-    /// except that of a Gateway with a dedicated address.
+    /// The routing table of the most specific hostname that matches `host` at a port. If the host's
+    /// owner does not serve that port, there is no fallback to another namespace's wildcard or
+    /// default, except on a Gateway's dedicated address.
     pub(crate) fn host(&self, port: LocalPort, host: &str) -> Option<&HostTable<C>> {
         let own = self.ports.get(&port).filter(|_| port.0.is_some());
         let hosts = own.or_else(|| self.ports.get(&(None, port.1)))?;
@@ -188,7 +188,7 @@ impl<C> Router<C> {
         }
         let found = table.find(head, &steps, &mut checks).map_err(NoRoute::Denied)?;
         let backend = found.and_then(|(rule, _)| rule.canary.as_ref()?.choose(head, &steps));
-        // A rule whose match was cut short might have taken precedence.
+        // If the step budget ran out, an unevaluated rule might have taken precedence.
         if !steps.are_left() {
             return Err(NoRoute::TooLong);
         }
@@ -209,8 +209,8 @@ impl<C> Router<C> {
         Ok(Decision { rule: rule.clone(), prefix, checks, backend })
     }
 
-    /// Whether a rule of an HTTP table redirects. The TLS of a wildcard or a default backend does
-    /// not count for a host: the rule would not be served there.
+    /// Whether a plain HTTP request is redirected to HTTPS. TLS on a wildcard or a default backend
+    /// does not count, because the rule would not be served there.
     fn redirects_to_https(
         &self,
         address: Option<IpAddr>,
@@ -258,7 +258,7 @@ impl<C> Router<C> {
         (claimant.namespace == auth.namespace && is_meant && is_at_port).then_some((None, port))
     }
 
-    /// The HTTP rules whose restrictions also apply to an HTTPS request that `table` would answer.
+    /// The HTTP table whose restrictions also apply to an HTTPS request that `table` would answer.
     /// A host without TLS has no HTTPS rules, so its paths would otherwise fall through to an open
     /// wildcard or default backend of the same namespace.
     fn restricted_http_table(

@@ -38,7 +38,6 @@ pub struct RequestHead<'a> {
     pub header: &'a dyn Fn(&str) -> Option<Cow<'a, str>>,
 }
 
-/// A path match.
 #[derive(Clone, Debug)]
 pub(crate) enum PathMatch {
     /// An exact path.
@@ -92,7 +91,7 @@ impl TextMatch {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Conditions {
     pub(crate) method: Option<Box<str>>,
-    /// With names in lower case.
+    /// The header matches, with names in lower case.
     pub(crate) headers: Vec<(Box<str>, TextMatch)>,
     pub(crate) queries: Vec<(Box<str>, TextMatch)>,
 }
@@ -155,7 +154,7 @@ pub(crate) struct Entry {
     pub(crate) guard: Option<Guard>,
     /// Whether its Ingress has an annotation that turns on regular expressions for its host.
     pub(crate) asks_for_regex: bool,
-    /// The path as its Ingress has it, and whether it is exact. It is empty for a default backend.
+    /// The path as written in the Ingress, and whether it is exact. Empty for a default backend.
     pub(crate) ingress_path: Option<(Box<str>, bool)>,
 }
 
@@ -185,8 +184,8 @@ impl Entry {
         }
     }
 
-    /// The length of an Ingress's regular expression. As in ingress-nginx, it competes with
-    /// prefixes by that length; one of a route goes before them.
+    /// The length of an Ingress's regular expression. As in ingress-nginx, it ranks among prefixes
+    /// by length. A route's expression ranks before all prefixes.
     pub(crate) fn regex_length(&self) -> Option<usize> {
         let (path, _) = self.ingress_path.as_ref()?;
         matches!(self.path, PathMatch::Regex(_)).then(|| path.trim_end_matches('/').len())
@@ -248,9 +247,9 @@ pub struct Rule {
     pub timeout: Option<Duration>,
     /// The timeout for one backend request.
     pub backend_timeout: Option<Duration>,
-    /// Whether and when an endpoint's answer is not taken.
+    /// The retry policy.
     pub retry: Option<Retry>,
-    /// Whether a client stays with an endpoint.
+    /// The session persistence settings.
     pub session: Option<Session>,
     /// Whether it is for gRPC, which endpoints speak over HTTP/2 only.
     pub is_grpc: bool,
@@ -273,7 +272,7 @@ pub struct Filters {
     pub request: HeaderEdit,
     /// Headers of the answer.
     pub response: HeaderEdit,
-    /// Whether the client is sent elsewhere.
+    /// The redirect filter.
     pub redirect: Option<Redirect>,
     /// The rewritten host.
     pub host: Option<Box<str>>,
@@ -301,7 +300,7 @@ pub struct Mirror {
 pub struct Retry {
     /// The status codes that trigger a retry.
     pub codes: Vec<u16>,
-    /// At most so often.
+    /// The maximum number of retries.
     pub attempts: u32,
     /// The delay between attempts.
     pub backoff: Duration,

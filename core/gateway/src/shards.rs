@@ -9,7 +9,7 @@ use knarr_gostd_core::fnv::fnv32a;
 
 const PARTS: usize = 128;
 
-/// Values by texts.
+/// A map with string keys.
 #[derive(Debug)]
 pub struct Shards<V> {
     parts: Vec<Arc<BTreeMap<Box<str>, Arc<V>>>>,

@@ -18,7 +18,7 @@ use crate::steps::Steps;
 /// How a hostname is served at a port.
 #[derive(Clone, Debug)]
 pub(crate) struct Terms<C> {
-    /// The hostname of the Gateway's listener; none for an Ingress, whose wildcards stand for one
+    /// The hostname of the Gateway's listener; `None` for an Ingress, whose wildcards match one
     /// label only.
     pub(crate) listener: Option<Box<str>>,
     /// The serving certificate.
@@ -27,7 +27,7 @@ pub(crate) struct Terms<C> {
     pub(crate) clients: Option<Arc<ClientTls>>,
     /// Whether it uses TLS passthrough.
     pub(crate) is_passthrough: bool,
-    /// The rule for whole connections.
+    /// The rule for TCP, UDP and TLS passthrough connections.
     pub(crate) stream: Option<Arc<Rule>>,
     /// An Ingress's client certificate validation, which applies to the whole host.
     pub(crate) check: Option<Arc<Check>>,
@@ -46,7 +46,7 @@ impl<C> Default for Terms<C> {
 /// The maximum number of checks per request.
 const MAX_CHECKS: usize = 8;
 
-/// Denies a client that a rule does not serve, and collects the rule's checks.
+/// Enforces a rule's source restrictions, and collects its checks.
 fn restrict(
     rule: &Rule,
     head: &RequestHead<'_>,
@@ -73,13 +73,13 @@ pub(crate) struct HostTable<C> {
     /// Keyed by prefix, without a trailing slash.
     prefixes: BTreeMap<Box<str>, Vec<Arc<Entry>>>,
     regexes: Vec<Arc<Entry>>,
-    /// The length of the longest prefix: no longer part of a path is looked up.
+    /// The length of the longest prefix, which bounds the part of a path that is looked up.
     longest: usize,
     /// The entries that have a guard.
     guarded: Vec<Arc<Entry>>,
     /// Whether any rule denies some clients.
     pub(crate) is_restricted: bool,
-    /// The canary Ingresses that have a share of some rule.
+    /// The canary Ingresses that are attached to a rule.
     pub(crate) canaries: BTreeSet<Key>,
     /// The entries with an `auth-url`, each with that check.
     pub(crate) protected: Vec<(Arc<Entry>, Arc<Check>)>,
@@ -141,8 +141,9 @@ impl<C> HostTable<C> {
         table
     }
 
-    /// The rule for a request and the length of its matched prefix, valid only if steps are left.
-    /// `checks` gets those of every rule that another server could consider the request to be for.
+    /// Finds a request's rule and the length of its matched prefix. The result is invalid if
+    /// `steps` ran out. `checks` collects the checks of every rule that a backend's reading of the
+    /// path matches.
     pub(crate) fn find(
         &self,
         head: &RequestHead<'_>,

@@ -1,4 +1,4 @@
-//! Annotations where they meet other Ingresses, wildcards and unusual paths.
+//! Tests how annotations interact with other Ingresses, wildcards and unusual paths.
 
 use knarr_gateway_core::Protocol;
 use serde_json::{Value, json};

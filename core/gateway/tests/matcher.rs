@@ -1,4 +1,4 @@
-//! The router against a matcher that reads the rules one after the other, as the API words them.
+//! Compares the router with a naive matcher that follows the Gateway API's wording rule by rule.
 
 use proptest::prelude::*;
 

@@ -26,7 +26,7 @@ enum State {
     Preface(usize),
     /// The header of a frame is buffered from this offset on.
     FrameHeader(usize),
-    /// The frame at `start` belongs to a header block, and is buffered until `end`.
+    /// The frame at `start` is part of a header block, and is buffered up to `end`.
     Fragment { start: usize, end: usize },
     /// The remaining payload bytes of another frame.
     Payload(usize),

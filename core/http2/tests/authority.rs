@@ -95,7 +95,7 @@ fn grown_header_block_is_split_into_continuation_frames() {
     assert!(rewritten(&sent, 1000) == expected);
 }
 
-/// A field as it is sent, and as the server is to read it.
+/// An `:authority` field before and after rewriting.
 fn authority() -> impl Strategy<Value = (Vec<u8>, Vec<u8>)> {
     let names: [&[u8]; 5] = [
         b"\x41",
@@ -123,7 +123,7 @@ fn other_fields() -> impl Strategy<Value = Vec<u8>> {
     vec(field, 0..4).prop_map(|fields| fields.concat())
 }
 
-/// The frames of a request as they are sent, and as the server is to read them.
+/// A request's frames before and after rewriting.
 fn request() -> impl Strategy<Value = (Vec<u8>, Vec<u8>)> {
     let flags = any::<u8>().prop_map(|flags| flags & (END_STREAM | PADDED | PRIORITY));
     (other_fields(), authority(), other_fields(), flags, 1..400_usize, vec(any::<u8>(), 0..50))

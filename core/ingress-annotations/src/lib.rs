@@ -126,7 +126,7 @@ impl Review {
             (_, Some(name)) => match self.settings.set(name, value) {
                 Ok(()) => self.applied.push(key.to_string()),
                 Err(why) if restricts => self.errors.push(format!("{key} is invalid: {why}")),
-                // Its default allows every origin.
+                // The default allows every origin, so an invalid value must fail closed.
                 Err(why) if name == "cors-allow-origin" => {
                     self.settings.cors_allow_origin = Some(Vec::new());
                     self.skipped.push(format!("{key} is invalid and allows no origin: {why}"));

@@ -153,7 +153,7 @@ fn backend_protocol(text: &str) -> Parsed<BackendProtocol> {
 }
 
 impl Settings {
-    /// Combinations in which an annotation that restricts access could not take effect.
+    /// Finds combinations of annotations in which an access restriction could not take effect.
     pub(super) fn conflicts(&self) -> impl Iterator<Item = String> {
         let has_url = self.auth_url.is_some();
         let verifies = self.auth_tls_verify_client.is_some_and(|it| it != VerifyClient::Off);

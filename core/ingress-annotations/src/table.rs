@@ -37,7 +37,7 @@ const OTHER_KEYS: &str = "traefik.frontend.* io.cilium/* kubernetes.io/ingress.a
 enum Rule {
     /// The value does not matter.
     Always(Meaning),
-    /// Means this unless the value turns it off.
+    /// Has this meaning unless the value disables it.
     Switch(Meaning),
     /// Restricts access unless the value is true.
     Permission,
@@ -91,7 +91,7 @@ const NAMES: &[(Rule, &str)] = &[
          mirror-* enable-access-log enable-rewrite-log enable-opentelemetry opentelemetry-* \
          enable-opentracing router.observability.*",
     ),
-    // Parameters of an annotation that is judged itself.
+    // Parameters of another annotation, which has its own row.
     (
         Always(Meaning::Harmless),
         "canary-* satisfy permanent-redirect-code temporal-redirect-code ssl-redirect-code \

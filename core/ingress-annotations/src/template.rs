@@ -7,7 +7,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-/// Limits how much larger than the request an expansion can be.
+/// The limit on variables, which bounds how much larger than the request an expansion can be.
 const MAX_VARIABLES: usize = 12;
 
 /// A part of the request.

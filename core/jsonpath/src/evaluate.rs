@@ -39,7 +39,7 @@ struct Evaluator<'v> {
 
 impl<'v> Evaluator<'v> {
     /// Runs the actions from `at` to the `end` of the current range, and returns the position of
-    /// the last `end` that it passed. After a range without one, its body runs once more.
+    /// the last `end` passed. If a range has no `end`, its body runs one extra time.
     fn run(
         &mut self,
         mut at: usize,

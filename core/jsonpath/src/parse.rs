@@ -254,7 +254,7 @@ impl<'t> Parser<'t> {
     }
 }
 
-/// The offset of the closing parenthesis. Only the first quoted string can hide one.
+/// The offset of a filter's closing parenthesis. Only the first quoted string may contain one.
 fn filter_length(text: &str) -> Option<usize> {
     let (mut quote, mut is_closed, mut previous) = (None, false, '(');
     for (at, c) in text.char_indices() {

@@ -64,7 +64,7 @@ pub struct Report {
     pub had_traefik: bool,
 }
 
-/// Which of k3s's add-ons the cluster has. The user may run another copy, which stays.
+/// The k3s add-ons that are installed. A user's own copy of an add-on is kept.
 #[derive(Clone, Copy)]
 struct AddOns {
     traefik: bool,
@@ -235,7 +235,7 @@ fn unsupported(object: &Value, add_ons: AddOns) -> Option<String> {
     Some(format!("{kind} {namespace}/{name}: {remedy}"))
 }
 
-/// Whether only k3s would remove a finalizer. Rancher's controllers have the same prefix.
+/// Whether a finalizer is one that only k3s would remove. Rancher's have the same prefix.
 fn is_orphaned(finalizer: &str, add_ons: AddOns) -> bool {
     let own = ["node", "managed-etcd-controller", "managed-etcd-snapshots-controller"];
     finalizer.strip_prefix("wrangler.cattle.io/").is_some_and(|name| own.contains(&name))
@@ -294,7 +294,7 @@ pub fn server_flags(node: &Value) -> Option<Vec<(String, String)>> {
         // The values of `--kubelet-arg` and its like may begin with dashes.
         let value = words.next_if(|next| name.ends_with("-arg") || !next.starts_with('-'));
         let mut value = value.map_or("true", String::as_str).to_owned();
-        // k3s has split such a value at its equals sign.
+        // k3s records `--flag=value` arguments as two words, so join them again.
         if let Some(rest) = words.next_if(|it| value.starts_with("--") && !it.starts_with('-')) {
             value = format!("{value}={rest}");
         }

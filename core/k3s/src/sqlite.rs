@@ -149,8 +149,8 @@ impl<'a> Database<'a> {
         Ok(())
     }
 
-    /// The row ID and the payload of a leaf cell, with the rest from its overflow pages. `room` is
-    /// what the cells before it have left of their page.
+    /// The row ID and the payload of a leaf cell, including its overflow pages. `room` is the space
+    /// that earlier cells have left in the page.
     fn row(
         &self,
         mut cell: &'a [u8],
@@ -178,8 +178,8 @@ impl<'a> Database<'a> {
     }
 }
 
-/// The pages of the WAL's complete transactions. The log ends at the first frame that is left from
-/// before a checkpoint or has a wrong checksum.
+/// The pages of the WAL's committed transactions. The log ends at the first frame that predates a
+/// checkpoint or has a wrong checksum.
 fn committed_pages(wal: &[u8], page_size: usize) -> Result<BTreeMap<u32, &[u8]>, Error> {
     let (mut committed, mut open) = (BTreeMap::new(), Vec::new());
     let Some((header, frames)) = wal.split_at_checked(WAL_HEADER) else { return Ok(committed) };
@@ -240,7 +240,7 @@ fn take<'a>(bytes: &mut &'a [u8], count: usize) -> Result<&'a [u8], Error> {
     bytes.split_off(..count).ok_or(TRUNCATED)
 }
 
-/// Up to eight bytes of seven bits, big-endian, and a ninth of eight.
+/// Reads a big-endian varint: up to eight bytes with seven bits each, and a ninth with eight.
 fn varint(bytes: &mut &[u8]) -> Result<u64, Error> {
     let mut value = 0;
     for _ in 0..8 {

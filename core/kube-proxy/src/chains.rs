@@ -45,14 +45,14 @@ pub(crate) enum Shared {
     OutsideLocal(Pick, u32),
 }
 
-/// A choice among endpoints.
+/// The parameters of a chain that picks an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Pick {
     pub family: Family,
     pub frontend: Frontend,
     /// The endpoints that are eligible.
     pub policy: Local,
-    /// How many.
+    /// The number of endpoints.
     pub count: u32,
     /// The session affinity timeout, in seconds.
     pub affinity: Option<u32>,
@@ -102,7 +102,7 @@ impl Pick {
         }
     }
 
-    /// Frontend, protocol, port and a number.
+    /// The lookup key of an endpoint: destination address, protocol, port and `number`.
     fn numbered(&self, number: Load) -> Vec<Load> {
         vec![self.frontend(), Load::Protocol, Load::Port, number]
     }
@@ -119,9 +119,9 @@ impl Pick {
         }
     }
 
-    /// Session affinity: maps a client to an endpoint's name, and that name to the endpoint while
-    /// it is eligible. The name passes through the packet instead of directly between the lookups,
-    /// because `nft` cannot list a table whose key is a lookup result.
+    /// The session affinity rules: map a client to an endpoint's id, and that id to the endpoint
+    /// while it is eligible. The id is stored in the packet between the lookups, because `nft`
+    /// cannot list a table whose key is a lookup result.
     fn sticky(&self, choice: Vec<Load>, seconds: u32) -> Vec<Rule> {
         let set = |role| Set { role, family: self.family };
         let client = vec![
@@ -174,7 +174,7 @@ impl Shared {
         chain(self.to_string(), family, rules)
     }
 
-    /// The verdict that jumps to it.
+    /// The verdict that jumps to this chain.
     pub(crate) fn value(self) -> Value {
         Value::Verdict(Verdict::Goto(self.to_string()))
     }
@@ -203,7 +203,7 @@ pub(crate) fn refused() -> Value {
     Value::Verdict(Verdict::Goto(REJECT.to_string()))
 }
 
-/// The unspecified address of a family: it stands for the node's addresses in keys.
+/// The unspecified address of a family. In keys it is a wildcard for the node's addresses.
 pub(crate) fn any_address(family: Family) -> IpAddr {
     match family {
         Family::V4 => Ipv4Addr::UNSPECIFIED.into(),
@@ -314,7 +314,7 @@ impl Frame<'_> {
         Statement::Member(vec![self.address(side)], sense, self.set(role))
     }
 
-    /// Destination, protocol and port.
+    /// The lookup key of a Service port: destination address, protocol and port.
     fn to(&self) -> Vec<Load> {
         vec![self.address(Side::Destination), Load::Protocol, Load::Port]
     }
@@ -323,7 +323,7 @@ impl Frame<'_> {
         Statement::Dispatch(self.to(), self.set(role))
     }
 
-    /// The same for a port at any of the node's addresses.
+    /// Dispatches by protocol and port alone, for a port on any of the node's addresses.
     fn dispatch_node(&self, role: Role) -> Statement {
         let key = vec![Load::AnyAddress(self.family), Load::Protocol, Load::Port];
         Statement::Dispatch(key, self.set(role))
@@ -348,8 +348,8 @@ impl Frame<'_> {
         vec![vec![guarded, stranger, Statement::Go(Verdict::Drop)]]
     }
 
-    /// Clients outside the cluster are masqueraded on their way to a cluster IP, because the
-    /// endpoint may be on another node.
+    /// The chain for Service addresses. External clients of a cluster IP are masqueraded, because
+    /// the endpoint may be on another node.
     fn services(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
         let outside: Vec<Statement> = self.outside_cluster(Side::Source).collect();
@@ -426,6 +426,7 @@ impl Frame<'_> {
 
 /// These shared chains and their jump targets, with targets first.
 pub(crate) fn with_targets(shared: impl IntoIterator<Item = Shared>) -> BTreeSet<Shared> {
-    // `Pick` sorts first, and the kernel needs a jump's target to exist.
+    // nftables needs a chain to exist before a rule jumps to it. All jump targets are `Pick`
+    // chains, which sort first.
     shared.into_iter().flat_map(|one| one.sends_to().into_iter().chain([one])).collect()
 }

@@ -72,7 +72,7 @@ pub fn stale<'a>(
     flows.into_iter().filter(wrong).collect()
 }
 
-/// Those of `flows` that a rule redirected away from a reserved port of a node. They outlive the
+/// The conntrack `flows` that a rule redirected away from a node's reserved port. They outlive the
 /// rule for as long as their client sends, which a tunnel does forever.
 pub fn captured(
     reserved: &ReservedPorts,

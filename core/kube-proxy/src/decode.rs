@@ -215,7 +215,7 @@ impl RawSpec {
         (self.session_affinity == "ClientIP").then(|| seconds.unwrap_or(AFFINITY_SECONDS))
     }
 
-    /// Only a LoadBalancer with external traffic policy Local has one.
+    /// The health check node port; 0 except for a LoadBalancer with traffic policy Local.
     fn health_check_node_port(&self) -> u16 {
         let asks = self.kind() == ServiceType::LoadBalancer
             && policy(self.external_traffic_policy.as_deref()) == Policy::Local;

@@ -37,9 +37,9 @@ pub(crate) fn is_external(service: &Service, port: &ServicePort) -> bool {
     port.node_port != 0 || !service.ingress_ips.is_empty() || !service.external_ips.is_empty()
 }
 
-type Found<'a> = BTreeMap<Backend, &'a Endpoint>;
+type EndpointsByBackend<'a> = BTreeMap<Backend, &'a Endpoint>;
 
-fn filter(found: &Found<'_>, keep: impl Fn(&Endpoint) -> bool) -> Vec<Backend> {
+fn filter(found: &EndpointsByBackend<'_>, keep: impl Fn(&Endpoint) -> bool) -> Vec<Backend> {
     found.iter().filter(|(_, endpoint)| keep(endpoint)).map(|(at, _)| *at).collect()
 }
 
@@ -49,7 +49,7 @@ fn is_last_resort(endpoint: &Endpoint) -> bool {
 
 /// The ready endpoints, filtered by topology hints. Hints apply only if all ready endpoints have
 /// them and one names this node or zone.
-fn hinted(found: &Found<'_>, place: &NodeTopology) -> Vec<Backend> {
+fn hinted(found: &EndpointsByBackend<'_>, place: &NodeTopology) -> Vec<Backend> {
     let ready = || found.values().filter(|endpoint| endpoint.ready);
     let for_node = |e: &Endpoint| e.for_nodes.contains(&place.node);
     let for_zone = |e: &Endpoint| e.for_zones.contains(&place.zone);
@@ -66,7 +66,7 @@ fn hinted(found: &Found<'_>, place: &NodeTopology) -> Vec<Backend> {
 pub(crate) fn choose(
     service: &Service,
     port: &ServicePort,
-    found: &Found<'_>,
+    found: &EndpointsByBackend<'_>,
     place: &NodeTopology,
 ) -> Choice {
     let or_last_resort = |first: Vec<Backend>, here: &dyn Fn(&Endpoint) -> bool| {

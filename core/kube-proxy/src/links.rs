@@ -14,7 +14,7 @@ pub type Mac = [u8; 6];
 
 /// The MTU where no uplink is known.
 pub const DEFAULT_MTU: u32 = 1500;
-/// Below this the kernel disables IPv6 on a link.
+/// The MTU below which the kernel disables IPv6 on a link.
 const MIN_IPV6_MTU: u32 = 1280;
 /// The largest MTU of a veth.
 const MAX_MTU: u32 = 65535;
@@ -191,7 +191,7 @@ impl LinkSpec {
     }
 }
 
-/// `kn`, four characters of the instance and eight of the sandbox.
+/// Whether a link is a Pod's: `kn`, four characters of the instance ID and eight of the sandbox ID.
 fn is_pod_link(name: &str) -> bool {
     name.starts_with("kn") && name.len() == 14
 }

@@ -19,7 +19,7 @@ pub type Targets = BTreeMap<u16, SocketAddr>;
 pub struct Services {
     /// Whether all Services have been listed.
     pub synced: bool,
-    /// Each with its creation timestamp.
+    /// Each Service's creation timestamp and ports.
     known: BTreeMap<ObjectKey, (String, Targets)>,
     reserved: ReservedPorts,
 }

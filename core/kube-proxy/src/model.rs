@@ -334,7 +334,7 @@ impl Services {
         service.ports.len().saturating_mul(addresses).saturating_mul(targets) > MAX_SERVICE_SIZE
     }
 
-    /// A Service whose ports get rules.
+    /// Looks up a Service, if the proxy programs rules for it.
     pub(crate) fn served(&self, key: &Key) -> Option<&Service> {
         self.get(key).filter(|service| service.is_proxied() && !self.is_too_large(key))
     }

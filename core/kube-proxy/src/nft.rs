@@ -33,7 +33,7 @@ impl Field {
         if self == Self::Address(Family::V6) { 16 } else { 4 }
     }
 
-    /// Bytes that count.
+    /// Its size in bytes without padding.
     pub fn length(self) -> usize {
         match self {
             Self::Protocol => 1,
@@ -297,8 +297,8 @@ pub enum Statement {
     Note(Vec<Load>, Set),
     /// Clears the value stored by [`Statement::Note`].
     Unnote,
-    /// Stores the noted value in the map under the loaded key, with a timeout in seconds. An
-    /// existing element keeps its value and only has its timeout refreshed.
+    /// Updates a dynamic set (dynset): stores the value from [`Statement::Note`] under the loaded
+    /// key, with a timeout in seconds. An existing element only has its timeout refreshed.
     Remember(Vec<Load>, Set, u32),
     /// Deletes the loaded key from the map.
     Forget(Vec<Load>, Set),

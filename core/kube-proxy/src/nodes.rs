@@ -22,7 +22,7 @@ pub(crate) struct Node {
     /// 0 until the node reports it.
     kubelet_port: u16,
     pub(crate) addresses: BTreeSet<IpAddr>,
-    /// In the order of the Node's status.
+    /// The InternalIPs, in the order of the Node's status.
     pub(crate) internal: Vec<IpAddr>,
     pub(crate) pod_cidrs: Vec<Cidr>,
     /// The WireGuard key for traffic to its Pods.

@@ -128,8 +128,8 @@ impl NodeTable {
     }
 }
 
-/// The first on-link address of a node; otherwise the first of this node's `routers`, if that node
-/// has routers too.
+/// The next hop to a node: its first on-link address, or else this node's first router if both
+/// nodes have routers.
 fn gateway(node: &Node, family: Family, links: &[Cidr], routers: &[IpAddr]) -> Option<IpAddr> {
     let of_family = |address: &IpAddr| Family::of(*address) == family;
     let routers = if node.routers.iter().any(of_family) { routers } else { &[] };

@@ -50,9 +50,9 @@ pub struct Nodes {
 /// Table changes, to apply in this order as one transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Delta {
-    /// Elements that go.
+    /// The elements to remove.
     pub remove: Vec<Element>,
-    /// Chains that are new.
+    /// The chains to add.
     pub chains: Vec<Chain>,
     /// The elements to add.
     pub add: Vec<Element>,
@@ -81,7 +81,7 @@ pub struct Rules {
     next: u32,
 }
 
-/// The claimant of the elements that belong to no Service.
+/// The claimant ID of the static elements, which belong to no Service.
 const FRAME: u32 = 0;
 
 impl Rules {
@@ -111,7 +111,7 @@ impl Rules {
         self.replan(services, &keys, touched)
     }
 
-    /// Applies changes of nodes. Returns the Services that depend on them.
+    /// Applies new node information. Returns the Services that must be replanned.
     fn take_nodes(
         &mut self,
         nodes: Nodes,
@@ -159,7 +159,7 @@ impl Rules {
         let untold = &mut |_, _| {};
         let keys = nodes.map_or_else(BTreeSet::new, |n| self.take_nodes(n, services, untold));
         let keys = keys.iter().chain(changed.difference(&keys));
-        let needed = self.take(services, keys, untold);
+        let needed = self.replan_services(services, keys, untold);
         self.chains.extend(chains::with_targets(needed));
     }
 
@@ -178,7 +178,8 @@ impl Rules {
         changed: impl IntoIterator<Item = &'a Key>,
         mut touched: Vec<(ElementKey, Option<Value>)>,
     ) -> Delta {
-        let needed = self.take(services, changed, &mut |key, before| touched.push((key, before)));
+        let needed =
+            self.replan_services(services, changed, &mut |key, before| touched.push((key, before)));
         let mut delta = self.settle(touched);
         let new = chains::with_targets(needed).into_iter().filter(|one| self.chains.insert(*one));
         delta.chains = new.map(|shared| shared.chain(&self.config)).collect();
@@ -186,7 +187,7 @@ impl Rules {
     }
 
     /// Replans the changed Services. Returns the shared chains that they need.
-    fn take<'a>(
+    fn replan_services<'a>(
         &mut self,
         services: &Services,
         changed: impl IntoIterator<Item = &'a Key>,
@@ -215,7 +216,7 @@ impl Rules {
         needed
     }
 
-    /// Replaces one claimant's elements. `touch` receives the previous value of each affected one.
+    /// Replaces one claimant's elements. `touch` receives each affected element's previous value.
     fn claim(
         &mut self,
         id: u32,
@@ -377,7 +378,8 @@ impl PortPlan<'_> {
         }
     }
 
-    /// Whether the port is served at an address outside the cluster's ranges.
+    /// Whether the port may use an external address: the family must match, and reserved ports are
+    /// not served on node addresses.
     fn may_use(&self, address: IpAddr) -> bool {
         let is_reserved = self.reserved.contains(self.port.protocol.name(), self.port.port);
         Family::of(address) == self.family && !(is_reserved && self.nodes.all.contains(&address))
@@ -398,7 +400,7 @@ impl PortPlan<'_> {
     }
 
     /// The verdict for a traffic policy without usable endpoints; `None` if it has some.
-    fn lost(&self, policy: Policy) -> Option<Value> {
+    fn no_endpoints_verdict(&self, policy: Policy) -> Option<Value> {
         if !self.choice.anybody {
             Some(chains::refused())
         } else if self.backends(policy).is_empty() {
@@ -411,7 +413,7 @@ impl PortPlan<'_> {
     fn internal(&self, cluster_ip: IpAddr, plan: &mut ServicePlan) {
         let (policy, port) = (self.service.internal_policy, self.port.port);
         let key = self.key(cluster_ip, port);
-        if let Some(value) = self.lost(policy) {
+        if let Some(value) = self.no_endpoints_verdict(policy) {
             return plan.put(self.family, Role::NoEndpoints, key, value);
         }
         let to = plan.send(Shared::Pick(self.pick(Frontend::Address, policy)));
@@ -423,7 +425,7 @@ impl PortPlan<'_> {
     /// are still served.
     fn external(&self, at: Frontend, address: IpAddr, port: u16, plan: &mut ServicePlan) {
         let policy = self.service.external_policy;
-        if let Some(value) = self.lost(policy) {
+        if let Some(value) = self.no_endpoints_verdict(policy) {
             plan.put(self.family, Role::NoEndpoints, self.key(address, port), value);
         }
         if !self.choice.anybody {
@@ -442,7 +444,7 @@ impl PortPlan<'_> {
         }
     }
 
-    /// The numbered endpoints behind an address and port.
+    /// Plans the endpoint map elements for an address and port, numbered for random selection.
     fn numbers(&self, address: IpAddr, port: u16, policy: Policy, plan: &mut ServicePlan) {
         let (base, kept) = match policy {
             Policy::Cluster => (0, Role::Kept),
@@ -462,8 +464,8 @@ impl PortPlan<'_> {
         }
     }
 
-    /// Plans the source ranges of the load balancer's addresses. If this node is allowed, so are
-    /// those addresses, which the node uses as the source of its own packets to them.
+    /// Plans `loadBalancerSourceRanges`. If they allow this node, they also allow the load
+    /// balancer's own addresses, which the node uses as the source when it connects to them.
     fn guard(&self, plan: &mut ServicePlan) {
         let own = |cidr: &&Cidr| cidr.family() == self.family;
         let mut sources: Vec<Cidr> =

@@ -14,10 +14,10 @@ use crate::chains::any_address;
 use crate::nft::{Chain, Hook, Purpose, Sense, Side, Statement, Verdict};
 use crate::rules::Delta;
 
-/// Before connection tracking, so that a forged packet cannot change another Pod's connection.
+/// Runs before conntrack, so that a forged packet cannot change another Pod's connection.
 const PRIORITY: i32 = -300;
-/// Links to other nodes share the prefix of Pods' links, whose names continue with hexadecimal
-/// digits. Their routes may be asymmetric.
+/// The name suffixes of links to other nodes, which are exempt because their routes may be
+/// asymmetric. Pod links have the same prefix, followed by hexadecimal digits.
 const NODE_LINKS: [&str; 4] = ["br", "n", "vx", "wg"];
 
 /// The whole table of a node whose links' names begin with `links`.

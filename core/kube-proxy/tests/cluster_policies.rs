@@ -179,7 +179,7 @@ impl Fixture {
         pods.map(|pod| (pod.ports.clone(), pod.addresses.iter().copied().collect())).collect()
     }
 
-    /// `FROM TO PROTOCOL/PORT…`, an address or a Pod each.
+    /// Tests connections given as `FROM TO PROTOCOL/PORT…`. Each end is an address or a Pod.
     fn attempt(&self, rest: &str) -> String {
         let words: Vec<&str> = rest.split(' ').collect();
         let at = |word: &str| match self.pods.get(word) {
@@ -318,7 +318,7 @@ fn pods_beyond_the_peer_class_limit_are_denied() {
     assert_eq!(["p1", "p1024", "p1025"].map(passes), [true, true, false]);
 }
 
-/// The same when each combination has different ports.
+/// Like the test above, when each label combination has different ports.
 #[test]
 fn pods_beyond_the_port_limit_are_denied() {
     let world = labelled(9, |bit| 40 * bit + 1..40 * bit + 41);

@@ -1,10 +1,10 @@
-//! Golden scripts: Services and EndpointSlices in, what changes of the table out.
+//! Golden scripts: Services and EndpointSlices in, nftables changes out.
 //!
-//! A line of a script changes something (`service NAME SPEC`, `slice NAME SERVICE REST`,
-//! `delete service NAME`, `node NAME ZONE ADDRESS…`, `cidr RANGE…`); an empty line ends a step,
-//! and its answer are the lines that open with `=> `. `all` shows the whole table. Specs are YAML
-//! in one line; `ingress` in a Service's spec goes to its status, `annotations` to its
-//! metadata. `KNARR_BLESS=1` rewrites the answers.
+//! Each line makes a change: `service NAME SPEC`, `slice NAME SERVICE REST`, `delete service NAME`,
+//! `node NAME ZONE ADDRESS…` or `cidr RANGE…`. An empty line ends a step, and the result follows in
+//! lines that begin with `=> `. `all` shows the whole table. Specs are one line of YAML; `ingress`
+//! in a Service's spec moves to its status, and `annotations` to its metadata. `KNARR_BLESS=1`
+//! rewrites the results.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;

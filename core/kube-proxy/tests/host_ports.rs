@@ -1,4 +1,4 @@
-//! Which packets get to which Pod by a port of the node, and what is left when one goes.
+//! Tests the nftables table for `hostPort` as sandboxes are added and removed.
 
 use std::net::IpAddr;
 

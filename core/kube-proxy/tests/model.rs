@@ -1,4 +1,4 @@
-//! The model: what of Services and EndpointSlices it keeps, and which changes it tells.
+//! Tests how the model decodes Services and EndpointSlices, and which changes it reports.
 
 use bytes::Bytes;
 use knarr_kube_proxy_core::{Family, Key, Policy, Protocol, ServiceType, Services};

@@ -1,8 +1,8 @@
-//! Golden script: NetworkPolicies and Pods of a node in, what changes of the table out.
+//! Golden script: a node's NetworkPolicies and Pods in, nftables changes out.
 //!
-//! `policy NAME SPEC` and `delete policy NAME`; `pod NAME LABELS [ports] ADDRESS…` and `gone NAME`;
-//! `peers PEER ADDRESS…` says which Pods a peer means (`@NAME=NUMBER` among the addresses is a port
-//! that all of them have). An empty line ends a step. `KNARR_BLESS=1` rewrites the answers.
+//! The commands are `policy NAME SPEC`, `delete policy NAME`, `pod NAME LABELS [ports] ADDRESS…`
+//! and `gone NAME`. `peers PEER ADDRESS…` sets a peer's Pods; `@NAME=NUMBER` among the addresses
+//! gives them a named port. An empty line ends a step. `KNARR_BLESS=1` rewrites the results.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
@@ -128,7 +128,7 @@ fn with_rules(policies: &mut Policies, ingress: &Value) -> Delta {
     policies.plan()
 }
 
-/// Ranges that do not touch each other.
+/// Address blocks that neither overlap nor are adjacent.
 fn blocks(count: u32) -> Value {
     let address = |at: u32| Ipv4Addr::from(0x0b00_0000 + 2 * at);
     (0..count).map(|at| json!({"ipBlock": {"cidr": format!("{}/32", address(at))}})).collect()
@@ -211,8 +211,7 @@ fn connection_verdicts_follow_network_policy_semantics() {
     }
 }
 
-/// The number of programmed address blocks.
-fn told(policies: &Policies) -> usize {
+fn programmed_blocks(policies: &Policies) -> usize {
     let all = policies.everything().add;
     all.iter().filter(|(key, _)| key.set.role == Role::AllowedBlocks).count()
 }
@@ -225,7 +224,7 @@ fn largest_namespaces_are_dropped_over_the_node_range_limit() {
     }
     (8..100).for_each(|at| namespace(&mut policies, at, 60));
     policies.plan();
-    assert_eq!(told(&policies), 92 * 60);
+    assert_eq!(programmed_blocks(&policies), 92 * 60);
     let refused: Vec<_> = policies.too_large().collect();
     let largest = (0..8).map(|at| (Key::new(&format!("n{at}"), "p"), TooLarge::Node));
     assert_eq!(refused, largest.collect::<Vec<_>>());
@@ -233,7 +232,7 @@ fn largest_namespaces_are_dropped_over_the_node_range_limit() {
     // Applying all deltas must give the same table as planning from scratch.
     (1..8).for_each(|at| namespace(&mut policies, at, 10));
     let delta = policies.plan();
-    assert_eq!(told(&policies), 92 * 60 + 7 * 10 + 8000);
+    assert_eq!(programmed_blocks(&policies), 92 * 60 + 7 * 10 + 8000);
     assert!(delta.add.len() > 8000 && delta.remove.len() < 100, "{}", delta.remove.len());
     assert_eq!(policies.too_large().count(), 0);
     assert!(policies.plan().add.is_empty());
@@ -255,7 +254,7 @@ fn rules_that_are_oversized_together_allow_nothing() {
     assert_eq!(policies.too_large().collect::<Vec<_>>(), [(key, TooLarge::Together)]);
 }
 
-/// The gateway's addresses are those of the servers, which a peer must not open to egress.
+/// The gateway has the servers' addresses, so selecting it as a peer must not allow egress to them.
 #[test]
 fn gateway_is_a_peer_of_ingress_rules_only() {
     let mut policies = Policies::default();

@@ -1,7 +1,6 @@
-//! Golden script: nodes in, routes out. A line is `node NAME INTERNAL,… PODS,… KEY` or
-//! `gone NAME`; an empty line ends a step, and its answer are the lines that open with `=> `: the
-//! routes of node `a`, which is on the links of the last line `links RANGE…`. `KNARR_BLESS=1`
-//! rewrites them. A node's line may end in `behind ROUTER,…`.
+//! Golden script: nodes in, routes out. A line is `node NAME INTERNAL,… PODS,… KEY`, optionally
+//! with `behind ROUTER,…`, or `gone NAME`. `links RANGE…` sets the subnets of node `a`. An empty
+//! line ends a step, and the routes of `a` follow after `=> `. `KNARR_BLESS=1` rewrites them.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -101,7 +100,7 @@ fn wireguard_mode_neither_sends_nor_accepts_plaintext() {
 }"#;
     assert_eq!(rules.chains.last().unwrap().to_string(), wanted);
 
-    // Other nodes have no such rules, and a single node has none at all.
+    // A node without a WireGuard key has no such rules, and a single node has no rules at all.
     table.apply(&change("node a 10.0.0.1 10.42.0.0/24").unwrap()).unwrap();
     let mut plan = table.routes("a", &["10.0.0.0/24".parse().unwrap()]);
     plan.encrypt(&cluster);

@@ -125,7 +125,7 @@ pub fn resolve(
     match ClientConfig::new(host, &selection, &overrides.timeout) {
         Ok(own) if !is_default(&own.server) || !is_in_cluster(host) => Ok(own),
         Err(error) if error != Error::Empty || !is_in_cluster(host) => Err(error),
-        // Upstream leaves the Pod's credentials for localhost:8080 if --as or a timeout is set.
+        // Unlike upstream, which uses localhost:8080, stay in-cluster even with --as or a timeout.
         _ => ClientConfig::of_pod(host, selection.context, overrides),
     }
 }
@@ -205,7 +205,7 @@ impl ClientConfig {
         let why = if self.transport.insecure && !self.ca.is_empty() {
             "specifying a root certificates file with the insecure flag is not allowed"
         } else if self.ca.is_empty() && !cluster.certificate_authority.is_empty() {
-            // An empty bundle must not select the system's.
+            // An empty CA bundle must not fall back to the system's roots.
             "unable to load root certificates: no valid certificate authority data seen"
         } else {
             return Ok(());
@@ -247,7 +247,7 @@ impl ClientConfig {
         Ok(())
     }
 
-    /// Of the compiled-in providers, upstream has only `oidc` left.
+    /// Applies an `auth-provider`. Upstream supports only `oidc` now.
     fn add_provider(&mut self, provider: &AuthProvider) -> Result<(), Error> {
         if provider.name != "oidc" {
             return Err(format!("no Auth Provider found for name {:?}", provider.name).into());

@@ -226,7 +226,7 @@ fn read_named<T>(
     let mut by_name = BTreeMap::new();
     for (name, entry) in entries {
         if by_name.insert(name.clone(), entry).is_some() {
-            // Upstream appends the whole list, credentials included.
+            // Upstream's message quotes the whole list, which would leak credentials.
             let element = match named {
                 "NamedExtension" => "runtime.Object".to_string(),
                 _ => named.replace("Named", "*api."),

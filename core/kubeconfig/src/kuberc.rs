@@ -158,7 +158,7 @@ fn is_blank(text: &str) -> bool {
     text.lines().map(str::trim).all(|line| line.is_empty() || line.starts_with('#'))
 }
 
-/// The field names of a version.
+/// The field names of one kuberc version.
 struct Names {
     defaults: &'static str,
     options: &'static str,

@@ -91,7 +91,7 @@ fn require_ca(entry: &Value) -> Result<(), String> {
     Ok(())
 }
 
-/// Leaves `..` to the kernel, which follows symlinks.
+/// Joins paths without cleaning `..`, which the kernel resolves through symlinks.
 fn join_path(dir: &str, file: &str) -> String {
     if file.is_empty() || file.starts_with('/') {
         file.to_string()
@@ -100,7 +100,7 @@ fn join_path(dir: &str, file: &str) -> String {
     }
 }
 
-/// YAML reads an unquoted name such as `1` or `no` as another type.
+/// Reads a name as text. YAML parses an unquoted name such as `1` or `no` as another type.
 fn as_name(value: &Value) -> String {
     match value {
         Value::Null => String::new(),

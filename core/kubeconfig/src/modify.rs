@@ -143,7 +143,7 @@ impl Section for User {
         &self.origin
     }
 
-    /// Not the plugin's command: without its slash it would be searched in `PATH`.
+    /// Excludes the plugin's command, which without a slash would be searched in `PATH`.
     fn paths(&mut self) -> Vec<&mut String> {
         alloc::vec![&mut self.client_certificate, &mut self.client_key, &mut self.token_file]
     }

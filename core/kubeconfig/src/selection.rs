@@ -79,7 +79,7 @@ fn cluster(mut cluster: Cluster, overrides: &Overrides) -> Cluster {
         cluster.server.clone_from(&overrides.default_server);
     }
     overlay(&mut cluster, flags);
-    // A flag for verification replaces all of the file's settings for it.
+    // A TLS verification flag replaces all of the file's verification settings.
     if flags.insecure_skip_tls_verify || !flags.certificate_authority.is_empty() {
         cluster.insecure_skip_tls_verify = flags.insecure_skip_tls_verify;
         cluster.certificate_authority.clone_from(&flags.certificate_authority);
@@ -100,7 +100,7 @@ fn user(mut user: User, flags: &User) -> User {
         user.client_certificate.clear();
         user.client_certificate_data.clear();
     }
-    // Upstream lets the file win, and so ignores the flag.
+    // `--token` overrides `tokenFile`. Upstream lets the file win, and so ignores the flag.
     if !flags.token.is_empty() {
         user.token_file.clear();
     }

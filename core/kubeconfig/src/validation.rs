@@ -42,7 +42,7 @@ impl Check<'_> {
         }
     }
 
-    /// Does not read the file: it may be a pipe, which can be read only once.
+    /// Checks that a file exists without reading it: it may be a pipe, which can be read only once.
     fn exists(&mut self, what: &str, file: &str) {
         if !file.is_empty()
             && let Err(error) = self.host.kind(file)

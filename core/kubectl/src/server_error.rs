@@ -100,7 +100,7 @@ impl ServerError {
         causes
     }
 
-    /// The form that it has among other errors.
+    /// Formats the error as one line among several errors.
     pub(crate) fn line(&self) -> String {
         let message = &self.message;
         match self.reason.as_str() {
@@ -111,7 +111,7 @@ impl ServerError {
     }
 }
 
-/// The form that it has as a command's only error.
+/// Formats the error as a command's only error.
 impl fmt::Display for ServerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.reason != "Invalid" {

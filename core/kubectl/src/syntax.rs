@@ -20,7 +20,7 @@ pub(crate) struct Changes {
 }
 
 impl Changes {
-    /// `what` names the entries in the error.
+    /// Parses the changes. `what` names the entries in error messages.
     pub(crate) fn parse(args: &[String], what: &str) -> Result<Self> {
         let (mut changes, mut invalid) = (Self::default(), Vec::new());
         for arg in args {
@@ -154,7 +154,7 @@ pub(crate) fn env_name(name: &str) -> Result<()> {
     Err(format!("{name:?} is not a valid key name: {why}").into())
 }
 
-/// The values without repetitions, in their first order.
+/// Removes duplicates, keeping the first of each.
 pub(crate) fn distinct<'a>(values: impl IntoIterator<Item = &'a str>) -> Vec<&'a str> {
     let mut seen = Vec::new();
     for value in values {

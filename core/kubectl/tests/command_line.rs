@@ -1,4 +1,4 @@
-//! The table against upstream's flags, and properties of the parser.
+//! Compares the command table with upstream's flags, and tests properties of the parser.
 
 use knarr_kubeconfig_core::{MemoryHost, PluginPolicy};
 use knarr_kubectl_core::cli::{Action, FlagType, FlagValue, Invocation, Lookup, Table, dispatch};

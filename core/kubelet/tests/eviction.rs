@@ -1,7 +1,7 @@
-//! Golden scripts of a node that runs out of something: its thresholds and Pods, then what it sees
-//! as time goes by, and after `=> ` what it does. `KNARR_BLESS=1` writes the answers.
+//! Golden scripts for node-pressure eviction: thresholds and Pods, then signal samples over time,
+//! each with the node's reaction after `=> `. `KNARR_BLESS=1` rewrites the results.
 //!
-//! `then` is what a node sees after dead containers and unused images were removed.
+//! `then` gives the sample after dead containers and unused images were removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -99,8 +99,8 @@ struct Node {
 }
 
 impl Node {
-    /// `SIGNAL AVAILABLE of CAPACITY`
-    fn see(&mut self, words: &[&str]) {
+    /// Sets a signal from `SIGNAL AVAILABLE of CAPACITY`.
+    fn set_signal(&mut self, words: &[&str]) {
         let [name, available, "of", capacity] = *words else { panic!("what is {words:?}?") };
         let signal = SIGNALS.iter().find(|(known, _)| *known == name).unwrap().1;
         let seen = Observation { available: number(available), capacity: number(capacity) };
@@ -117,7 +117,7 @@ impl Node {
                     let seconds = seconds.strip_suffix('s').unwrap().parse().unwrap();
                     self.now = Timestamp::from_second(seconds).unwrap();
                 }
-                ref words => self.see(words),
+                ref words => self.set_signal(words),
             }
         }
         let shortage = self.manager.synchronize(&self.observed, self.now);
@@ -134,7 +134,9 @@ impl Node {
         let Some(shortage) = shortage else { return out };
         if shortage.is_of_images() {
             writeln!(out, "removes dead containers and unused images").unwrap();
-            after.iter().for_each(|line| self.see(&line.split(' ').collect::<Vec<_>>()[1..]));
+            after
+                .iter()
+                .for_each(|line| self.set_signal(&line.split(' ').collect::<Vec<_>>()[1..]));
             if self.manager.is_resolved(&self.observed) {
                 return out + "that is enough\n";
             }

@@ -1,10 +1,10 @@
-//! Golden scripts: a Pod's life as steps of what the node sees, and what is decided of it.
+//! Golden scripts: a Pod's observed state in, the sync decisions out.
 //!
-//! A script is a Pod in YAML, then steps with an empty line between them. A line of a step changes
-//! what is seen (`image x present`, `exit a.0 1 9s`), `do` carries out what was decided last, and
-//! the end of the step asks for a decision. Its answer are the lines that open with `=> `: the
-//! actions, the events, when to wake, and of the status what is new since the step before.
-//! `KNARR_BLESS=1` rewrites the answers. Times are seconds after midnight.
+//! A script is a Pod in YAML, followed by steps that are separated by empty lines. Each line of a
+//! step changes the observed state (`image x present`, `exit a.0 1 9s`), and `do` executes the last
+//! decision. Each step ends with a sync, whose result follows in lines that begin with `=> `: the
+//! actions, the Events, the wake-up time and the status changes. `KNARR_BLESS=1` rewrites the
+//! results. Times are seconds after midnight.
 
 use std::fmt::Write as _;
 
@@ -48,12 +48,11 @@ fn seconds(word: &str) -> i64 {
     word.strip_suffix('s').unwrap_or(word).parse().unwrap()
 }
 
-/// Seconds after midnight of a time in a status.
+/// Converts a status timestamp to seconds after midnight.
 fn since(at: &Value) -> i64 {
     at.as_str().unwrap().parse::<Timestamp>().unwrap().as_second() - time(0).as_second()
 }
 
-/// Why a Pod is evicted.
 fn cause(word: &str) -> Cause {
     match word {
         "limit" => Cause::StorageLimit,
@@ -63,7 +62,7 @@ fn cause(word: &str) -> Cause {
 }
 
 /// A node with one Pod.
-struct World {
+struct Fixture {
     pod: Value,
     now: i64,
     observed: Observed,
@@ -73,14 +72,14 @@ struct World {
     told: Vec<String>,
 }
 
-impl World {
-    fn new(pod: &str) -> World {
+impl Fixture {
+    fn new(pod: &str) -> Fixture {
         let pod: Value = serde_saphyr::from_str(pod).unwrap();
         let rejection = Allowlist::default().reject(&serde_json::from_value(pod.clone()).unwrap());
         let node_addresses = vec!["192.0.2.1".to_owned()];
         let observed = Observed { node_addresses, rejection, ..Observed::default() };
         let (memory, last, told) = (Memory::default(), Decision::default(), Vec::new());
-        World { pod, now: 0, observed, memory, heard: Vec::new(), last, told }
+        Fixture { pod, now: 0, observed, memory, heard: Vec::new(), last, told }
     }
 
     fn container(&mut self, id: &str) -> &mut ContainerStatus {
@@ -384,7 +383,7 @@ impl World {
         for line in told.iter().filter(|line| !self.told.contains(line)) {
             writeln!(out, "{line}").unwrap();
         }
-        // As a merge patch does.
+        // Apply the status as a merge patch would.
         let mut status = decision.status.clone();
         for key in ["reason", "message"] {
             if status[key].is_null() {
@@ -400,7 +399,7 @@ impl World {
     }
 }
 
-/// A status in few lines.
+/// Formats a status compactly.
 fn compact(status: &Value) -> Vec<String> {
     let mut lines = vec![format!("phase {}", status["phase"].as_str().unwrap())];
     if let Some(reason) = status["reason"].as_str() {
@@ -477,7 +476,7 @@ fn played(script: &str) -> String {
     let mut blocks = script.trim_end().split("\n\n");
     let pod = blocks.next().unwrap();
     writeln!(out, "{pod}").unwrap();
-    let mut world = World::new(pod);
+    let mut world = Fixture::new(pod);
     for block in blocks {
         out.push('\n');
         for line in block.lines().filter(|line| !line.starts_with("=> ")) {
@@ -499,7 +498,7 @@ fn pod_sync_decisions_match_golden_scripts() {
 #[test]
 fn termination_messages_are_truncated_to_the_per_pod_limit() {
     let spec = "containers: [{name: a, image: x}, {name: b, image: x}, {name: c, image: x}]";
-    let mut world = World::new(&format!("metadata: {{name: p}}\nspec: {{{spec}}}"));
+    let mut world = Fixture::new(&format!("metadata: {{name: p}}\nspec: {{{spec}}}"));
     world.make_sandbox("s0");
     for name in ["a", "b", "c", "d"] {
         world.make(&format!("{name}.0"), "s0", ContainerState::Running);
@@ -528,7 +527,7 @@ fn rejected_pod_has_an_observed_generation() {
 
 #[test]
 fn rejected_pod_has_a_start_time_and_stays_rejected_after_a_restart() {
-    let mut world = World::new("metadata: {name: p}\nspec: {containers: [{name: a, image: x}]}");
+    let mut world = Fixture::new("metadata: {name: p}\nspec: {containers: [{name: a, image: x}]}");
     world.observed.rejection = Some(Rejection { reason: "OutOfcpu".into(), message: "no".into() });
     world.answer();
     assert_eq!(world.last.status["startTime"], MIDNIGHT);
@@ -545,7 +544,7 @@ fn rejected_pod_has_a_start_time_and_stays_rejected_after_a_restart() {
 
 #[test]
 fn container_statuses_are_sorted_by_name_except_for_init_containers() {
-    let mut world = World::new(
+    let mut world = Fixture::new(
         "spec: {initContainers: [{name: j}, {name: i}], containers: [{name: b}, {name: a}], \
          ephemeralContainers: [{name: f}, {name: e}]}",
     );
@@ -557,7 +556,7 @@ fn container_statuses_are_sorted_by_name_except_for_init_containers() {
 
 #[test]
 fn container_status_has_the_image_of_the_last_container() {
-    let mut world = World::new("spec: {containers: [{name: a, image: old}]}");
+    let mut world = Fixture::new("spec: {containers: [{name: a, image: old}]}");
     world.make_sandbox("s0");
     world.make("a.0", "s0", ContainerState::Running);
     world.container("a.0").image = "old".into();
@@ -569,7 +568,7 @@ fn container_status_has_the_image_of_the_last_container() {
 
 #[test]
 fn container_status_lists_its_volume_mounts() {
-    let mut world = World::new(
+    let mut world = Fixture::new(
         "spec: {containers: [{name: a, volumeMounts: [{name: v, mountPath: /a}, \
          {name: v, mountPath: /b, readOnly: true}, \
          {name: v, mountPath: /c, readOnly: true, recursiveReadOnly: IfPossible}]}]}",
@@ -583,7 +582,7 @@ fn container_status_lists_its_volume_mounts() {
 
 #[test]
 fn container_status_has_the_user_that_the_runtime_reports() {
-    let mut world = World::new("spec: {containers: [{name: a, image: x}]}");
+    let mut world = Fixture::new("spec: {containers: [{name: a, image: x}]}");
     world.make_sandbox("s0");
     world.make("a.0", "s0", ContainerState::Running);
     let user = LinuxContainerUser { uid: 1, gid: 2, supplemental_groups: vec![2, 3] };

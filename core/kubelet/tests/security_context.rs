@@ -1,4 +1,4 @@
-//! What a container's `securityContext` does to the node's files that it sees.
+//! Tests how a container's `securityContext` affects the host files that are mounted into it.
 
 use knarr_kubelet_core::config::{RunContainerOptions, container};
 use knarr_oci_core::cri;

@@ -1,6 +1,5 @@
-//! Pods on a machine with two NUMA nodes: what the topology manager makes of the hints of CPUs,
-//! memory and devices, and what containers get. Each node has four CPUs of two cores, 4 GiB and two
-//! devices.
+//! Tests NUMA alignment of CPUs, memory and devices on a machine with two NUMA nodes. Each has two
+//! cores with two CPUs each, 4 GiB of memory and two devices.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -111,10 +110,10 @@ const REFUSED: &str = "TopologyAffinityError: Resources cannot be allocated with
 #[test]
 fn single_numa_node_policy_aligns_cpus_memory_and_devices() {
     let mut machine = Machine::new("single-numa-node", TopologyManagerScope::Container);
-    // CPU 0 is reserved, so only node 1 has four.
+    // CPU 0 is reserved, so only NUMA node 1 has four free CPUs.
     assert_eq!(machine.admit(&pod("a", &[(4, 1, 1)])), "c0 cpus 4-7 memory {1} c");
     assert_eq!(machine.admit(&pod("b", &[(2, 3, 2)])), "c0 cpus 2-3 memory {0} ab");
-    // A CPU and a device are free, but on different nodes.
+    // A CPU and a device are free, but on different NUMA nodes.
     assert_eq!(machine.admit(&pod("c", &[(1, 1, 1)])), REFUSED);
     assert_eq!(machine.admit(&pod("d", &[(0, 1, 1)])), "c0 cpus  memory {1} d");
     assert!(machine.devices.retain(|uid| uid != "b") && machine.cpus.retain(|uid| uid != "b"));
@@ -129,7 +128,7 @@ fn rejected_pod_leaves_no_allocations() {
     assert_eq!(machine.admit(&pod("a", &[(2, 1, 1), (4, 1, 1), (2, 1, 2)])), REFUSED);
     assert!(!machine.cpus.has("a") && !machine.devices.has("a") && !machine.memory.has("a"));
     assert_eq!(machine.memory.checkpoint(), before);
-    // No node has 4 GiB, as some is reserved.
+    // No NUMA node has 4 GiB free, as some is reserved.
     assert_eq!(machine.admit(&pod("a", &[(2, 4, 1)])), REFUSED);
     // A request that needs two nodes gets them.
     assert_eq!(machine.admit(&pod("a", &[(6, 6, 4)])), "c0 cpus 2-7 memory {0, 1} abcd");
@@ -174,7 +173,7 @@ fn memory_assignments_are_restored_from_the_checkpoint() {
     assert_eq!(next.checkpoint(), memory("0:memory=512Mi;1:memory=512Mi").checkpoint());
 }
 
-/// Sums of upstream's `TestStaticPolicyAllocateWithInitContainers`.
+/// The totals are those of upstream's `TestStaticPolicyAllocateWithInitContainers`.
 #[test]
 fn init_container_memory_is_reused() {
     for (inits, apps, taken) in

@@ -1,4 +1,4 @@
-//! What a Pod's environment, volumes and CRI configurations are made of.
+//! Tests a Pod's environment variables, volume contents and CRI configurations.
 
 use jiff::Timestamp;
 use knarr_kubelet_core::config::{Paths, RunContainerOptions, Seccomp, cgroup, container, sandbox};
@@ -48,7 +48,7 @@ fn only(pod: &Pod) -> Container {
     pod.spec.clone().unwrap().containers.remove(0)
 }
 
-/// The environment as `NAME=VALUE` words, or why there is none.
+/// The environment as `NAME=VALUE` words, or the error.
 fn env_of(container: Value) -> String {
     let mut container = container;
     container["name"] = json!("c");
@@ -133,7 +133,7 @@ fn resource_field_refs_are_scaled_by_the_divisor() {
     }
 }
 
-/// The files of the only volume as `PATH MODE CONTENT` lines, or what else it is.
+/// The only volume's files as `PATH MODE CONTENT` lines, or a description of its other content.
 fn volume(volume: Value) -> String {
     let mut volume = volume;
     volume["name"] = json!("v");
@@ -473,7 +473,7 @@ fn unknown_volume_or_escaping_sub_path_is_rejected() {
     }
 }
 
-/// The only mount of a container, or why there is none.
+/// A container's only mount, or the error.
 fn mounted(volume: Value, mount: Value) -> Result<cri::Mount, String> {
     let (mut volume, mut mount) = (volume, mount);
     (volume["name"], mount["name"], mount["mountPath"]) = (json!("v"), json!("v"), json!("/data"));

@@ -32,7 +32,7 @@ type CheckPod = fn(PodLike<'_>) -> Option<Violation>;
 struct Check {
     id: &'static str,
     level: Level,
-    /// The check for each first minor version, in ascending order.
+    /// The revisions of the check, each with the minor version that introduced it, oldest first.
     revisions: &'static [(u32, CheckPod)],
     /// The baseline check that this one replaces.
     overrides: &'static str,
@@ -129,7 +129,7 @@ impl<'a> PodLike<'a> {
         lists.into_iter().flat_map(move |list| self.spec[list].as_array().into_iter().flatten())
     }
 
-    /// The names of the containers that satisfy `holds`.
+    /// The names of the containers for which the predicate `holds` is true.
     fn which(self, mut holds: impl FnMut(&'a Value) -> bool) -> Vec<&'a str> {
         let which = self.containers().filter(|container| holds(container));
         which.map(|container| text(container, "/name")).collect()
@@ -171,7 +171,7 @@ fn quoted<T: AsRef<str>>(items: impl IntoIterator<Item = T>) -> String {
     items.join(", ")
 }
 
-/// The places that set a field, such as `pod and container "a"`; `None` if there are none.
+/// Describes who sets a field, such as `pod and container "a"`; `None` if nothing does.
 fn setters(pod: bool, containers: &[&str]) -> Option<String> {
     let pod = pod.then(|| "pod".to_string());
     let containers = (!containers.is_empty()).then(|| named("container", containers));
@@ -403,7 +403,7 @@ fn selinux(pod: PodLike<'_>, more: &[&str]) -> Option<Violation> {
     )
 }
 
-/// The annotations that preceded the seccomp fields.
+/// Checks the legacy seccomp annotations, which preceded `seccompProfile`.
 fn seccomp_annotations(pod: PodLike<'_>) -> Option<Violation> {
     const POD: &str = "seccomp.security.alpha.kubernetes.io/pod";
     const CONTAINER: &str = "container.seccomp.security.alpha.kubernetes.io/";

@@ -44,7 +44,7 @@ impl Failure {
 /// A prepared webhook call.
 struct Invocation {
     webhook: Arc<Webhook>,
-    /// The version of the object that it sees.
+    /// The object's kind, in the version that the webhook receives.
     kind: Arc<Kind>,
     /// The AdmissionReview.
     review: Value,

@@ -81,7 +81,6 @@ fn shown_kind(attributes: &Attributes<'_>, kind: &Kind) -> Value {
     json!({"group": group, "version": version, "kind": kind})
 }
 
-/// A webhook's response.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct AdmissionResponse {
@@ -95,16 +94,16 @@ pub(super) struct AdmissionResponse {
 }
 
 impl AdmissionResponse {
-    /// Reads the answer to the request `uid`.
+    /// Parses the webhook's response to the request `uid`.
     ///
     /// # Errors
-    /// When it is none.
+    /// The body is not a valid AdmissionReview response.
     pub(super) fn read(review: &Value, asked: &Value, mutating: bool) -> Result<Self, String> {
         let Some(response) = review.get("response").filter(|response| response.is_object()) else {
             return Err("webhook response was absent".to_owned());
         };
         let response = Self::deserialize(response).map_err(|error| format!("{error}"))?;
-        // Upstream checks neither for v1beta1.
+        // For v1beta1, upstream checks neither the review's identity nor its patch.
         if asked["apiVersion"] == V1 {
             response.check(review, asked["request"]["uid"].as_str().unwrap_or_default())?;
             response.check_patch(mutating)?;
@@ -140,10 +139,10 @@ impl AdmissionResponse {
         Err(why.to_owned())
     }
 
-    /// The JSON patch it came with, if any.
+    /// The response's JSON patch, if any.
     ///
     /// # Errors
-    /// When it is none.
+    /// The patch or its type is invalid.
     pub(super) fn json_patch(&self) -> Result<Option<Value>, String> {
         let Some(patch) = self.patch.as_ref().filter(|patch| !patch.is_empty()) else {
             return Ok(None);

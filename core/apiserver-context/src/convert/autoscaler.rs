@@ -18,8 +18,9 @@ const CONDITIONS: &str = "autoscaling.alpha.kubernetes.io/conditions";
 /// The default CPU utilization target.
 const DEFAULT_PERCENTAGE: i64 = 80;
 
-/// Each metric source's fields, and their names in annotations. `*` is `target` in the spec and
-/// `current` in the status. Marked fields are never omitted there.
+/// Each metric source's v2 fields, and their names in the v1 annotations. `*` stands for `target`
+/// in the spec and `current` in the status. A suffix such as `:current` marks a field that is
+/// always present on that side.
 const SOURCES: [(&str, &str, &str); 5] = [
     (
         "Resource",
@@ -52,7 +53,6 @@ const SOURCES: [(&str, &str, &str); 5] = [
     ),
 ];
 
-/// Spec or status.
 #[derive(Clone, Copy)]
 enum Side {
     Spec,
@@ -143,7 +143,7 @@ fn items(value: Option<Value>) -> Vec<Value> {
     }
 }
 
-/// Changes the first letter of every key, between Go's and JSON's case.
+/// Converts keys between Go's and JSON's case by changing their first letter.
 fn renamed(value: &Value, letter: fn(&char) -> char) -> Value {
     let name = |name: &str| {
         let mut letters = name.chars();

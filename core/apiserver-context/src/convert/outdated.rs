@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::workloads::{select_job_pods, template_path};
 
-/// One default of some kinds with a Pod template.
+/// A default that a later release added to some kinds with a Pod template.
 struct Row {
     is_missing: fn(&Kind, &str) -> bool,
     add: fn(&Kind, &mut Value),

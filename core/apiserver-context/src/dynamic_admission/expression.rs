@@ -50,7 +50,6 @@ pub struct Expression {
     program: Result<Program, String>,
 }
 
-/// Why an expression could not be evaluated.
 enum Failure {
     Compiling(String),
     Running(Error),

@@ -35,7 +35,7 @@ pub trait Rules: Sized {
 #[derive(Clone)]
 pub struct Policies<R> {
     policies: BTreeMap<String, Arc<Policy<R>>>,
-    /// By policy, then by name.
+    /// Keyed by policy name, then by binding name.
     bindings: BTreeMap<String, BTreeMap<String, Arc<Binding>>>,
 }
 

@@ -36,7 +36,7 @@ impl Write {
         id.ok_or_else(|| Status::internal(format!("{kind} has no type")))
     }
 
-    /// The stored object with all defaults, so that a new default is no change of its spec.
+    /// The stored object with current defaults, so that a newly added default is not a spec change.
     pub(super) fn defaulted(&self, ctx: &Context, stored: &KeyValue) -> Result<Value, Status> {
         let mut live = defaulted_tree(ctx.schema(), &self.kind, stored)?;
         gated_defaults::apply(ctx, self.object_type(ctx)?, &mut live);

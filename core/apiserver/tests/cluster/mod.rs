@@ -1,5 +1,5 @@
-//! A cluster without IO: the pipeline over a keyspace in memory, a clock that is turned by hand,
-//! randomness that is counted.
+//! A test cluster without IO: the request pipeline over an in-memory keyspace, with a manual clock
+//! and deterministic randomness.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -31,7 +31,7 @@ thread_local! {
     pub static KEYS_READ: Cell<usize> = const { Cell::new(0) };
 }
 
-/// A request in the words of a script.
+/// A request as a golden script describes it.
 #[derive(Clone)]
 pub struct Sent {
     pub method: Method,
@@ -44,7 +44,7 @@ pub struct Sent {
     pub body: String,
     /// Headers `impersonate-…`.
     pub impersonate: Vec<(String, String)>,
-    /// JSON pointers into the answer; all of it when not given.
+    /// The JSON pointers of the response fields to show; `None` shows all.
     pub show: Option<Vec<String>>,
 }
 
@@ -148,18 +148,18 @@ pub struct Cluster {
     asked: Vec<String>,
     /// Webhook responses, by URL prefix.
     pub webhooks: Vec<(String, Value)>,
-    /// How many bodies requests have asked for.
+    /// The number of request bodies that were read.
     pub bodies: usize,
     /// A separate keyspace for reads of the past.
     pub archive: Option<Keyspace>,
-    /// How many keys they have returned.
+    /// The number of keys that reads of the past have returned.
     pub past_keys: usize,
     /// The audit policy.
     pub audit: Option<Arc<knarr_audit_core::Policy>>,
 }
 
 impl Cluster {
-    /// The state itself.
+    /// The live keyspace.
     #[allow(dead_code, reason = "the golden scripts look at answers only")]
     pub fn keyspace(&self) -> MutexGuard<'_, Keyspace> {
         self.keyspace.get()
@@ -169,7 +169,7 @@ impl Cluster {
         self.keyspace.1.load(Ordering::Relaxed)
     }
 
-    /// A cluster with its bootstrap objects and the account that Pods run as.
+    /// A cluster with its bootstrap objects and a default ServiceAccount.
     pub fn new() -> Cluster {
         Self::with_features(Features::default())
     }
@@ -225,7 +225,7 @@ impl Cluster {
         self.put(key, Bytes::from_static(b"k8s:enc:aesgcm:v1:old:?"));
     }
 
-    /// Stores something that no request would.
+    /// Writes a value directly to the store, bypassing validation.
     pub fn put(&mut self, key: &str, value: Bytes) {
         self.index += 1;
         let success = vec![Op::Put { key: key.to_owned().into(), value, lease: LeaseId(0) }];
@@ -233,7 +233,7 @@ impl Cluster {
         self.keyspace.get().apply(self.index, &Command::Txn(txn)).unwrap();
     }
 
-    /// Has other admission plugins on: `+Name` and `-Name`.
+    /// Enables (`+Name`) and disables (`-Name`) admission plugins.
     pub fn admit_by(&mut self, words: &str) {
         let named = |sign| {
             words
@@ -261,7 +261,7 @@ impl Cluster {
         };
     }
 
-    /// Has these decide who may do what.
+    /// Sets the authorizer chain.
     pub fn ask(&mut self, authorizers: Vec<knarr_auth_core::Authorizer>) {
         Arc::make_mut(&mut self.config).access.authorizers = authorizers;
     }
@@ -293,7 +293,7 @@ impl Cluster {
         assert_eq!(response.code, 201, "{}", String::from_utf8_lossy(&response.bytes().unwrap()));
     }
 
-    /// Carries a request through the pipeline and words the answer.
+    /// Runs a request through the pipeline and formats the response.
     pub fn send(&mut self, sent: &Sent) -> String {
         let mut request = sent.request();
         let trail = self.trail(sent);
@@ -374,8 +374,8 @@ impl Cluster {
         }
     }
 
-    /// Two requests that decide the same on the same state, with the same randomness; then both
-    /// go on, the second first.
+    /// Races two requests: both plan their write on the same state with the same seed, and then the
+    /// second commits first.
     pub fn race(&mut self, first: &Sent, second: &Sent) -> [(u16, Value); 2] {
         let mut calls = [first, second].map(|sent| Call::new(sent.request()));
         self.seed += 1;
@@ -541,7 +541,7 @@ impl Cluster {
         String::from_utf8(out.concat()).unwrap()
     }
 
-    /// Objects of custom kinds as they are served.
+    /// Converts custom resources to their served version.
     fn served(&mut self, spec: &WatchSpec, stored: Vec<KeyValue>) -> Vec<KeyValue> {
         if !spec.kind().custom {
             return stored;
@@ -590,7 +590,7 @@ impl Cluster {
         self.keyspace.snapshot()
     }
 
-    /// Carries a request through the pipeline.
+    /// Runs a request through the pipeline.
     pub fn respond(&mut self, sent: &Sent) -> Response {
         self.call(sent.request(), &sent.body)
     }
@@ -628,13 +628,13 @@ fn convert(review: &Value, mut response: Value) -> Bytes {
     answer.to_string().into()
 }
 
-/// 128 bits that look random, the same for the same number (SplitMix64).
+/// Deterministic pseudo-random bits for a number (SplitMix64).
 pub fn scattered(number: u64) -> u128 {
     let half = |seed: u64| u128::from(mix(seed.wrapping_mul(GAMMA)));
     half(number) << 64 | half(number + 1_000_000)
 }
 
-/// Code and body; a refusal as reason, message and one line for each cause.
+/// Formats the status code and body. An error shows its reason, its message and a line per cause.
 fn worded(response: &Response, show: Option<&[String]>) -> String {
     let bytes = response.bytes().unwrap();
     let Ok(tree) = serde_json::from_slice::<Value>(&bytes) else {

@@ -15,7 +15,6 @@ type Clause = (char, Option<usize>);
 
 const MAX_PRECISION: usize = 1000;
 
-/// A piece of a format string.
 enum Piece<'a> {
     Text(&'a str),
     Clause(Clause),
@@ -87,7 +86,7 @@ fn clause(text: &str) -> Result<(Clause, &str), Error> {
 }
 
 /// The types that a clause accepts, and its error for others.
-fn taken(kind: char) -> (&'static [Type], &'static str) {
+fn accepted_types(kind: char) -> (&'static [Type], &'static str) {
     const NUMBERS: &[Type] = &[Type::Int, Type::Uint];
     match kind {
         'd' => (NUMBERS, "decimal clause can only be used on integers"),
@@ -112,7 +111,7 @@ fn taken(kind: char) -> (&'static [Type], &'static str) {
 
 fn write((kind, precision): Clause, value: &Value) -> Result<String, String> {
     let precision = precision.unwrap_or(6);
-    let refused = || format!("{}, was given {}", taken(kind).1, value.type_of().name());
+    let refused = || format!("{}, was given {}", accepted_types(kind).1, value.type_of().name());
     Ok(match (kind, value) {
         ('s', _) => text_of(value).ok_or_else(refused)?,
         ('f', _) => match double(value).ok_or_else(refused)? {
@@ -240,7 +239,7 @@ pub(crate) fn check(text: &str, args: &[&Type]) -> Result<(), (Option<usize>, St
         let Some(arg) = args.get(used) else {
             return Err((None, format!("index {used} out of range")));
         };
-        let (types, why) = taken(kind);
+        let (types, why) = accepted_types(kind);
         let is_word = "fe".contains(kind) && **arg == Type::String;
         let fits = match types {
             [] => !matches!(arg, Type::Object(_) | Type::Generic(Generic::Optional, _)),

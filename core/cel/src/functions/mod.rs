@@ -48,7 +48,7 @@ pub(crate) enum Run {
     OptionalOr(bool),
 }
 
-/// A row of a library.
+/// A function's name, cost, implementation and overloads.
 type Row = (&'static str, Cost, Run, &'static [&'static str]);
 
 #[derive(Debug)]
@@ -90,7 +90,6 @@ impl Overload {
     }
 }
 
-/// The function of that name.
 pub(crate) fn find(name: &str) -> Option<&'static Function> {
     static FUNCTIONS: Once<BTreeMap<&'static str, Function>> = Once::new();
     let all = || {

@@ -157,7 +157,7 @@ fn split(args: &[Value]) -> Outcome {
         _ => return unsupported(),
     };
     let parts: Vec<Value> = match separator.is_empty() {
-        // Between all characters, but not before the first or after the last one.
+        // An empty separator splits between characters, with no empty first or last part.
         true => {
             let (mut rest, mut parts) = (&**text, Vec::new());
             while let Some(c) = rest.chars().next().filter(|_| parts.len() < limit) {

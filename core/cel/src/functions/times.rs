@@ -39,7 +39,7 @@ fn day_of_week(at: &DateTime) -> i64 {
     at.weekday().to_sunday_zero_offset().into()
 }
 
-/// A part of a moment in a time zone, or how many `unit`s of nanoseconds a duration has.
+/// A field of a timestamp in a time zone, or a duration's length in `unit`s of nanoseconds.
 fn part(args: &[Value], of: fn(&DateTime) -> i64, unit: i64) -> Outcome {
     let moment = match args {
         [Value::Duration(nanos)] if unit > 0 => return Ok((nanos / unit).into()),

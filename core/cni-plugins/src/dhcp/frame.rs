@@ -22,7 +22,7 @@ const END: u8 = 255;
 /// Old servers drop shorter messages.
 const SHORTEST: usize = 300;
 
-/// Numbers of options.
+/// The DHCP option codes.
 pub(super) mod option {
     pub(crate) const MASK: u8 = 1;
     pub(crate) const ROUTER: u8 = 3;
@@ -37,8 +37,7 @@ pub(super) mod option {
     pub(crate) const ROUTES: u8 = 121;
 }
 
-/// A client message.
-pub(super) struct Say<'a> {
+pub(super) struct ClientMessage<'a> {
     pub(super) mac: [u8; 6],
     pub(super) transaction: u32,
     /// The client's current address (`ciaddr`).
@@ -48,7 +47,7 @@ pub(super) struct Say<'a> {
     pub(super) options: &'a [(u8, Vec<u8>)],
 }
 
-impl Say<'_> {
+impl ClientMessage<'_> {
     pub(super) fn encode(&self) -> Vec<u8> {
         let flags = if self.to_all { ANSWERS_TO_ALL } else { 0 };
         let head = [
@@ -125,7 +124,7 @@ impl Answer {
         (!parts.is_empty()).then(|| parts.concat())
     }
 
-    /// An option of four bytes.
+    /// The value of a four-byte option.
     pub(super) fn word(&self, number: u8) -> Option<[u8; 4]> {
         self.get(number)?.try_into().ok()
     }

@@ -9,7 +9,7 @@ use knarr_api_core::ip::Family;
 use serde::{Deserialize, Serialize};
 
 use super::config::DhcpConfig;
-use super::frame::{Answer, Say, option};
+use super::frame::{Answer, ClientMessage, option};
 use crate::ipnet::IpNet;
 use crate::result::{Ip, Route, Success};
 
@@ -139,21 +139,21 @@ pub enum Heard {
 
 /// The client's current request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Wants {
+enum ClientState {
     Any,
     Offered { address: Ipv4Addr, server: [u8; 4] },
     More(Lease),
     Nothing(Lease),
 }
 
-/// A conversation with servers.
+/// One DHCP exchange with the servers.
 #[derive(Clone, Debug)]
 pub struct Asking {
     config: DhcpConfig,
     mac: [u8; 6],
     client: Vec<u8>,
     transaction: u32,
-    wants: Wants,
+    wants: ClientState,
     said: u32,
 }
 
@@ -162,33 +162,33 @@ impl Asking {
     pub fn new(config: DhcpConfig, mac: [u8; 6], client: &str, transaction: u32) -> Self {
         // Type 0: the client identifier is not a hardware address.
         let client = [&[0], client.as_bytes()].concat();
-        Self { config, mac, client, transaction, wants: Wants::Any, said: 0 }
+        Self { config, mac, client, transaction, wants: ClientState::Any, said: 0 }
     }
 
     /// Renews a lease instead.
     #[must_use]
     pub fn renew(self, lease: Lease) -> Self {
-        Self { wants: Wants::More(lease), ..self }
+        Self { wants: ClientState::More(lease), ..self }
     }
 
     /// Releases a lease instead. The message is sent once and has no reply.
     #[must_use]
     pub fn release(self, lease: Lease) -> Self {
-        Self { wants: Wants::Nothing(lease), ..self }
+        Self { wants: ClientState::Nothing(lease), ..self }
     }
 
     /// The frame to send. Retransmissions allow a broadcast reply.
     pub fn say(&mut self) -> Vec<u8> {
         let mut options = vec![(option::CLIENT, self.client.clone())];
         let (kind, own) = match &self.wants {
-            Wants::Any => (DISCOVER, Ipv4Addr::UNSPECIFIED),
-            Wants::Offered { address, server } => {
+            ClientState::Any => (DISCOVER, Ipv4Addr::UNSPECIFIED),
+            ClientState::Offered { address, server } => {
                 options.push((option::ADDRESS, address.octets().to_vec()));
                 options.push((option::SERVER, server.to_vec()));
                 (REQUEST, Ipv4Addr::UNSPECIFIED)
             }
-            Wants::More(lease) => (REQUEST, lease.own()),
-            Wants::Nothing(lease) => {
+            ClientState::More(lease) => (REQUEST, lease.own()),
+            ClientState::Nothing(lease) => {
                 options.push((option::SERVER, lease.server.octets().to_vec()));
                 (RELEASE, lease.own())
             }
@@ -201,7 +201,7 @@ impl Asking {
         let to_all = self.said > 0;
         self.said += 1;
         let (mac, transaction) = (self.mac, self.transaction);
-        Say { mac, transaction, own, to_all, options: &options }.encode()
+        ClientMessage { mac, transaction, own, to_all, options: &options }.encode()
     }
 
     /// Handles a received frame.
@@ -211,22 +211,24 @@ impl Asking {
         };
         let kind = answer.get(option::MESSAGE).and_then(|kind| kind.first().copied());
         match (&self.wants, kind) {
-            (Wants::Any, Some(OFFER)) => match (answer.address, answer.word(option::SERVER)) {
-                (Some(address), Some(server)) => {
-                    self.wants = Wants::Offered { address, server };
-                    Heard::Offer
+            (ClientState::Any, Some(OFFER)) => {
+                match (answer.address, answer.word(option::SERVER)) {
+                    (Some(address), Some(server)) => {
+                        self.wants = ClientState::Offered { address, server };
+                        Heard::Offer
+                    }
+                    _ => Heard::Nothing,
                 }
-                _ => Heard::Nothing,
-            },
-            (Wants::Offered { .. }, Some(NAK)) => {
-                self.wants = Wants::Any;
+            }
+            (ClientState::Offered { .. }, Some(NAK)) => {
+                self.wants = ClientState::Any;
                 Heard::Nothing
             }
-            (Wants::More(_), Some(NAK)) => Heard::Refusal,
-            (Wants::Offered { .. }, Some(ACK)) => {
+            (ClientState::More(_), Some(NAK)) => Heard::Refusal,
+            (ClientState::Offered { .. }, Some(ACK)) => {
                 Lease::read(&answer).map_or(Heard::Nothing, Heard::Lease)
             }
-            (Wants::More(old), Some(ACK)) => match Lease::read(&answer) {
+            (ClientState::More(old), Some(ACK)) => match Lease::read(&answer) {
                 Some(lease) if lease.address == old.address => Heard::Lease(lease),
                 _ => Heard::Refusal,
             },

@@ -26,18 +26,15 @@ pub(super) fn is_exclusive(volume: &CachedObject) -> bool {
     modes.peek().is_some() && !modes.any(|mode| matches!(mode, "ReadWriteMany" | "ReadOnlyMany"))
 }
 
-/// The key of a single-attach volume.
 pub(super) fn key_of_volume(volume: &CachedObject) -> Option<Key> {
     let csi = volume.facts::<PersistentVolume>().csi.as_ref().filter(|_| is_exclusive(volume))?;
     Some(Key::new(VOLUMES, ObjectKey::new("", volume_name(csi))))
 }
 
-/// The key of a claim's volume.
 pub(super) fn key_of_claim(view: &InformerCache, claim: &ObjectKey) -> Option<Key> {
     volume_to_attach(view, claim).and_then(|(volume, _)| key_of_volume(volume))
 }
 
-/// The keys of a Pod's volumes.
 pub(super) fn keys_of_pod<'a>(
     view: &'a InformerCache,
     pod: &'a CachedObject,

@@ -53,8 +53,8 @@ pub fn controller() -> ControllerRow {
     }
 }
 
-/// The attachment's key, unless only its errors changed; for a deleted attachment, its volume's
-/// key.
+/// The keys for a changed attachment: its own, unless only its errors changed, or its volume's if
+/// it was deleted.
 fn of_attachment(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let is_new = delta.differs(|row| (VolumeAttachment::of(row).is_attached, row.meta.deleting()));
     let own = delta.latest();
@@ -155,11 +155,11 @@ impl Attachment<'_> {
     fn attach(&self, driver: &Controller<'_>) -> Result<Plan, String> {
         let callee = driver.on(&self.own.node)?;
         if !callee.capabilities.controller_can("PUBLISH_UNPUBLISH_VOLUME") {
-            return Ok(self.say(&json!({"attached": true})));
+            return Ok(self.update_status(&json!({"attached": true})));
         }
         if let Some((_, answer)) = answered(self.ctx, "ControllerPublishVolume") {
             return Ok(match answer {
-                Ok(answer) => self.say(&attached(answer)),
+                Ok(answer) => self.update_status(&attached(answer)),
                 Err(error) => self.failed("attachError", &error.to_string(), Some(&error)),
             });
         }
@@ -175,15 +175,15 @@ impl Attachment<'_> {
         }
         let secrets = read_secret(self.ctx, key.as_ref())?;
         let request = publish_request(&tree, &node_id, &callee.capabilities, &secrets)?;
-        let noted = self.note(volume, &node_id);
+        let noted = self.record_intent(volume, &node_id);
         Ok(match noted.is_empty() {
             true => Plan::ask([callee.call("ControllerPublishVolume", request)].into()),
             false => Plan::writes(noted),
         })
     }
 
-    /// Records, before the call, that the volume may be attached and to which node ID.
-    fn note(&self, volume: &CachedObject, node_id: &str) -> Vec<Write> {
+    /// Records the node ID and that the volume may be attached. This must precede the CSI call.
+    fn record_intent(&self, volume: &CachedObject, node_id: &str) -> Vec<Write> {
         let is_noted = self.row.meta.has_finalizer(&self.finalizer)
             && self.row.tree()["metadata"]["annotations"][NODE_ID] == node_id;
         let own = || {
@@ -221,14 +221,13 @@ impl Attachment<'_> {
         Ok(Plan::ask([callee.call("ControllerUnpublishVolume", request)].into()))
     }
 
-    /// Updates the attachment's status.
-    fn say(&self, status: &Value) -> Plan {
+    fn update_status(&self, status: &Value) -> Plan {
         Plan::writes(Write::status(ATTACHMENTS, self.row, status).into_iter().collect())
     }
 
     fn failed(&self, field: &str, why: &str, error: Option<&CallError>) -> Plan {
         let mut status = json!({});
         status[field] = volume_error(why, error, &stamp(self.ctx));
-        self.say(&status).back_off(FIRST_RETRY)
+        self.update_status(&status).back_off(FIRST_RETRY)
     }
 }

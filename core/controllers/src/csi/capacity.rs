@@ -113,7 +113,7 @@ fn questions(view: &InformerCache, class: &CachedObject) -> Vec<(Segments, Ask)>
         let place = json!({"segments": place});
         callee.call("GetCapacity", json!({"parameters": parameters, "accessible_topology": place}))
     };
-    let places = places(&driver).into_iter().filter_map(|(place, node)| {
+    let places = topology_segments(&driver).into_iter().filter_map(|(place, node)| {
         let callee = driver.on(&node).ok()?;
         let can = callee.capabilities.controller_can("GET_CAPACITY");
         can.then(|| (place.clone(), ask(&callee, &place)))
@@ -122,7 +122,7 @@ fn questions(view: &InformerCache, class: &CachedObject) -> Vec<(Segments, Ask)>
 }
 
 /// The topology segments of a driver's nodes, each with one node in it.
-fn places(driver: &Controller<'_>) -> Vec<(Segments, String)> {
+fn topology_segments(driver: &Controller<'_>) -> Vec<(Segments, String)> {
     let mut found: Vec<(Segments, String)> = Vec::new();
     for row in driver.view.by_index(CSI_NODES, &BY_DRIVER, driver.driver) {
         let Some(node) = driver.view.get(NODES, &row.key) else { continue };

@@ -70,7 +70,7 @@ struct Callee<'a> {
 }
 
 impl<'a> Controller<'a> {
-    /// `None` if the driver has no CSIDriver, or that leaves the calls to the driver's sidecars.
+    /// `None` if there is no CSIDriver object, or it leaves the calls to the driver's sidecars.
     fn of(view: &'a InformerCache, driver: &'a str) -> Option<Result<Self, String>> {
         let row = view.get(CSI_DRIVERS, &ObjectKey::new("", driver))?;
         let said = row.facts::<CsiDriver>().controller()?;
@@ -164,7 +164,6 @@ fn read_secret(ctx: &Ctx<'_>, key: Option<&ObjectKey>) -> Result<BTreeMap<String
     }
 }
 
-/// An object with one more finalizer.
 fn with_finalizer(row: &CachedObject, finalizer: &str) -> Value {
     let mut tree = row.tree();
     let all = row.meta.finalizers.iter().map(|own| &**own).chain([finalizer]);
@@ -172,7 +171,6 @@ fn with_finalizer(row: &CachedObject, finalizer: &str) -> Value {
     tree
 }
 
-/// An object without a finalizer.
 fn without_finalizer(row: &CachedObject, finalizer: &str) -> Value {
     let mut tree = row.tree();
     let others = row.meta.finalizers.iter().map(|own| &**own).filter(|own| *own != finalizer);

@@ -260,7 +260,7 @@ impl<'a> ClaimContext<'a> {
             },
             _ => None,
         };
-        let places = self.places(&callee);
+        let places = self.topology_requirements(&callee);
         let request = provision.request(ProvisionInputs {
             secrets: read_secret(ctx, key.as_ref())?,
             places: Some(&places),
@@ -287,8 +287,8 @@ impl<'a> ClaimContext<'a> {
         self.driver.view
     }
 
-    /// The instance to call: for node-local volumes, that on the selected node. With Immediate
-    /// binding, the next node is tried after a final error.
+    /// The driver instance to call; for node-local volumes, the one on the selected node. With
+    /// Immediate binding, the next node is tried after a final error.
     fn callee(&self, ctx: &Ctx<'_>) -> Result<Callee<'a>, String> {
         let is_begun = self.row.meta.has_finalizer(PROVISIONING);
         if self.driver.mode == ControllerMode::Central || is_begun || !self.immediate {
@@ -357,8 +357,7 @@ impl<'a> ClaimContext<'a> {
         }
     }
 
-    /// The volume's topology requirements.
-    fn places(&self, callee: &Callee<'_>) -> Places {
+    fn topology_requirements(&self, callee: &Callee<'_>) -> Places {
         let of = |csi_node: &Value, node: &CachedObject| -> Option<Segments> {
             let keys = topology_keys(csi_node, self.driver.driver);
             place(&node.meta.labels, keys.into_iter()).filter(|place| !place.is_empty())

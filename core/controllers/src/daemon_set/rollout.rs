@@ -27,7 +27,7 @@ impl<'a> Set<'a> {
         text(self.tree, "/spec/updateStrategy/type") != "OnDelete" && self.bound("maxSurge", 0) > 0
     }
 
-    /// A node's surplus Pods. `pods` must be ordered by age.
+    /// The Pods to delete because a node has too many. `pods` must be ordered by age.
     pub(super) fn too_many(&self, pods: &[&'a CachedObject]) -> Vec<&'a CachedObject> {
         if !self.surges() {
             return pods.iter().skip(1).copied().collect();

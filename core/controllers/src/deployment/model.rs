@@ -14,7 +14,7 @@ pub(super) const HASH: &str = "pod-template-hash";
 pub(super) const REVISION: &str = "deployment.kubernetes.io/revision";
 pub(super) const DESIRED: &str = "deployment.kubernetes.io/desired-replicas";
 pub(super) const MAX: &str = "deployment.kubernetes.io/max-replicas";
-/// Upstream's "no limit".
+/// The value that upstream uses for "no limit".
 const NEVER: i64 = i32::MAX as i64;
 
 pub(super) struct Deployment<'a> {
@@ -43,8 +43,8 @@ impl<'a> Deployment<'a> {
         };
         let surge = bound("maxSurge", Round::Up);
         let unavailable = match bound("maxUnavailable", Round::Down) {
-            // With both at zero the rollout would stall. Validation refuses that, but percentages
-            // can round to it.
+            // The rollout would stall if `maxSurge` and `maxUnavailable` were both zero. Validation
+            // rejects that, but percentages can round to it.
             0 if rolling && surge == 0 => 1,
             number => number,
         };
@@ -117,14 +117,14 @@ impl<'a> Set<'a> {
         self.tree["status"][field].as_i64().unwrap_or(0)
     }
 
-    /// Whether its status describes the stored spec.
+    /// Whether `status.observedGeneration` has caught up with the spec.
     pub(super) fn is_observed(&self) -> bool {
         self.status("observedGeneration") >= int(&self.tree, "/metadata/generation").unwrap_or(0)
     }
 
-    /// The Pods that are known to be available and to stay. A status from before the last resize
-    /// counts Pods that may be deleted by now, and upstream's ReplicaSet controller also counts
-    /// those that it is deleting.
+    /// The number of available Pods that will not be deleted. A status from before the last
+    /// scale-down overcounts, and upstream's ReplicaSet controller also counts Pods that it is
+    /// deleting.
     pub(super) fn available(&self) -> i64 {
         if self.is_observed() { self.status("availableReplicas").min(self.replicas) } else { 0 }
     }
@@ -149,7 +149,7 @@ impl<'a> Set<'a> {
         }
     }
 
-    /// Its revision; 0 when it has none or a bad one.
+    /// The revision annotation; 0 if it is missing or invalid.
     pub(super) fn revision(&self) -> i64 {
         self.annotation(REVISION).and_then(|text| text.parse().ok()).unwrap_or(0)
     }

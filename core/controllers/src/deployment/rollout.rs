@@ -46,7 +46,7 @@ impl<'a> Rollout<'a> {
     }
 
     fn old_pods_run(&self, view: &InformerCache) -> bool {
-        // Until a set has observed its scale-down, it may be creating Pods that no cache shows.
+        // A ReplicaSet that has not observed its scale-down may be creating uncached Pods.
         let counted = self.old.iter().any(|set| !set.is_observed() || set.status("replicas") > 0);
         let mut pods = self.old.iter().flat_map(|set| controlled_by(view, PODS, &set.row.meta.uid));
         counted || pods.any(|pod| !Pod::of(pod).finished())
@@ -109,7 +109,6 @@ impl<'a> Rollout<'a> {
         plan
     }
 
-    /// Deletes the oldest sets beyond the history limit.
     pub(super) fn cleanup(&self) -> Vec<Write> {
         let Some(limit) = self.deployment.history else { return Vec::new() };
         let mut alive: Vec<&Set<'_>> =
@@ -152,7 +151,7 @@ impl<'a> Rollout<'a> {
                 None => self.resize_new(size),
             }
         } else if self.saturated() || !(self.deployment.rolling || self.deployment.paused) {
-            // With Recreate, upstream would leave two active ReplicaSets for ever.
+            // With Recreate, upstream would leave two ReplicaSets active forever.
             for at in 0..self.old.len() {
                 if self.old[at].replicas > 0 {
                     self.resize_old(at, 0);

@@ -64,9 +64,9 @@ pub(crate) struct Pod {
     pub(crate) resource_claims: Box<[Box<str>]>,
     /// The ResourceClaimTemplates that it refers to.
     pub(crate) claim_templates: Box<[Box<str>]>,
-    /// The highest restart count of a regular container, and of a sidecar.
+    /// The highest restart count among the regular containers, and among the sidecars.
     pub(crate) restarts: [i32; 2],
-    /// The JSON that quotas count, set by the first recount.
+    /// The fields that quotas count, as JSON. Cached by the first recount.
     pub(crate) counted_fields: Once<Box<str>>,
 }
 

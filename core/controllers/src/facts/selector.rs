@@ -13,7 +13,7 @@ use knarr_reconcile_core::{CachedObject, Facts, Index, InformerCache, Key};
 /// Finds objects of a namespace by each of their labels.
 pub(crate) const BY_LABEL: Index =
     Index { name: "label", values: |row| label_words(&row.key.namespace, row) };
-/// The same for objects without a controller.
+/// Like [`BY_LABEL`], but only for objects without a controller.
 pub(crate) const ORPHANS: Index = Index {
     name: "orphan",
     values: |row| {
@@ -27,7 +27,7 @@ pub(crate) const ORPHANS: Index = Index {
 
 /// An object with a label selector for its namespace. An empty selector selects nothing.
 pub(crate) trait Selects: Facts {
-    /// Finds them by their first required label.
+    /// Finds selectors by their first required label.
     const BY_SELECTOR: Index = Index { name: "selector", values: selector_words::<Self> };
 
     fn selector(&self) -> Option<&LabelSelector>;
@@ -38,7 +38,7 @@ pub(crate) trait Selects: Facts {
     }
 }
 
-/// The objects of a resource that select this one.
+/// The objects of a resource whose selector matches this object.
 pub(crate) fn selecting<T: Selects>(
     view: &InformerCache,
     resource: Resource,
@@ -73,8 +73,8 @@ fn label_word(namespace: &str, key: &str, value: &str) -> String {
     format!("{namespace}/{key}={value}")
 }
 
-/// The index values under which selectors for a namespace may match an object, including the one
-/// for selectors without a required value.
+/// The index values to look up to find the selectors that may match an object: one per label, and
+/// one for selectors without a required value.
 pub(crate) fn label_words(namespace: &str, row: &CachedObject) -> Vec<String> {
     let words = row.meta.labels.iter().map(|(key, value)| label_word(namespace, key, value));
     words.chain([format!("{namespace}/")]).collect()

@@ -24,8 +24,8 @@ pub(crate) struct Service {
     /// Whether its type is ExternalName.
     pub(crate) external: bool,
     pub(crate) cluster_ips: Box<[Box<str>]>,
-    /// Its ports on load balancer addresses that knarr assigns, or the gateway's ports on the
-    /// nodes' addresses, as `TCP/80`.
+    /// The ports, as `TCP/80`, that it uses on knarr's load balancer addresses. For the gateway,
+    /// its ports on the nodes' addresses.
     pub(crate) balanced_ports: Box<[Box<str>]>,
     /// Its node ports, as `TCP/30080`.
     pub(crate) node_ports: Box<[Box<str>]>,
@@ -93,7 +93,7 @@ pub(crate) struct AddressWish {
     pub(crate) pool: Option<Box<str>>,
     /// Services with the same key may share an address.
     pub(crate) sharing_key: Option<Box<str>>,
-    /// Whether one of each family is needed, or one will do.
+    /// Whether an address is required in both IP families.
     pub(crate) needs_both: bool,
 }
 

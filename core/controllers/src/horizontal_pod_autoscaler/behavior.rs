@@ -12,7 +12,7 @@ use super::PERIOD;
 use super::replicas::ceil;
 use crate::fields::{items, text};
 
-/// Holds the history, so that it survives a change of leader.
+/// The annotation that stores the history, so that it survives a change of leader.
 const ANNOTATION: &str = "autoscaling.knarr.io/history";
 /// The default scale-down stabilization window, in seconds.
 const DOWNSCALE_STABILIZATION: i64 = 300;
@@ -77,7 +77,7 @@ impl History {
         }
     }
 
-    /// Records a scale event. Only `spec.behavior` needs them.
+    /// Records a scale event. They are needed only for the policies in `spec.behavior`.
     pub(super) fn scaled(&mut self, now: Timestamp, behavior: &Value, change: i64) {
         let now = now.as_second();
         let policies = ["/scaleUp/policies", "/scaleDown/policies"];
@@ -180,7 +180,7 @@ impl History {
         (wanted, ("DesiredWithinRange", "the desired count is within the acceptable range"))
     }
 
-    /// The size that the policies of one direction allow.
+    /// The furthest replica count that the scale-up or scale-down policies allow.
     fn reach(&self, now: i64, rules: &Value, current: i64, up: bool) -> i64 {
         let sizes = items(rules, "/policies").map(|policy| {
             let [value, period] =

@@ -44,7 +44,7 @@ fn amount(resource: &str, milli: i64) -> Value {
 }
 
 /// A metrics API's response, or its error message.
-fn heard<'a>(answer: &'a Value, api: &str) -> Result<&'a Value, String> {
+fn check_response<'a>(answer: &'a Value, api: &str) -> Result<&'a Value, String> {
     match text(answer, "/kind") {
         "Status" => {
             let why = text(answer, "/message");
@@ -55,7 +55,7 @@ fn heard<'a>(answer: &'a Value, api: &str) -> Result<&'a Value, String> {
 }
 
 fn listed<'a>(answer: &'a Value, api: &str) -> Result<&'a Value, String> {
-    let answer = heard(answer, api)?;
+    let answer = check_response(answer, api)?;
     match items(answer, "/items").next() {
         None => Err(format!("no metrics returned from {api} metrics API")),
         Some(_) => Ok(answer),
@@ -219,10 +219,10 @@ impl<'a> Metric<'a> {
             if !target["value"].is_null() {
                 metric = format!("{kind} metric {name}");
             }
-            // Upstream has the words in this order.
+            // The odd word order is upstream's.
             let why =
                 |why| format!("unable to get metric {name}: {kind} on {namespace} {object}/{why}");
-            let answer = heard(answer, "custom").map_err(why)?;
+            let answer = check_response(answer, "custom").map_err(why)?;
             let value = items(answer, "/items").next().unwrap_or(answer);
             milli(&value["value"]).unwrap_or(0)
         } else {
@@ -246,7 +246,7 @@ impl<'a> Metric<'a> {
     }
 }
 
-/// The Pods' usage of a resource, from a PodMetricsList. Only of `container`, unless that is empty.
+/// Each Pod's usage of a resource in a PodMetricsList; only that of `container`, if given.
 fn usage(list: &Value, resource: &str, container: &str) -> Samples {
     let mut samples = BTreeMap::new();
     for pod in items(list, "/items") {

@@ -100,11 +100,11 @@ pub(super) struct Pod<'a> {
 }
 
 /// How a Pod's sample is used.
-enum Standing {
+enum SampleState {
     Ignored,
-    /// Its current usage is not representative.
+    /// The Pod is not ready, so its usage is not representative.
     Unready,
-    /// It has no sample.
+    /// The Pod has no sample.
     Missing,
     Ready,
 }
@@ -114,14 +114,14 @@ impl<'a> Pod<'a> {
         Self { row, tree: row.tree() }
     }
 
-    fn standing(&self, sample: Option<&Sample>, of_cpu: bool, now: Timestamp) -> Standing {
+    fn standing(&self, sample: Option<&Sample>, of_cpu: bool, now: Timestamp) -> SampleState {
         match (PodFacts::of(self.row).phase, sample) {
-            (Phase::Failed, _) => Standing::Ignored,
-            _ if self.row.meta.deleting() => Standing::Ignored,
-            (Phase::Pending, _) => Standing::Unready,
-            (_, None) => Standing::Missing,
-            (_, Some(sample)) if of_cpu && self.warms_up(sample, now) => Standing::Unready,
-            _ => Standing::Ready,
+            (Phase::Failed, _) => SampleState::Ignored,
+            _ if self.row.meta.deleting() => SampleState::Ignored,
+            (Phase::Pending, _) => SampleState::Unready,
+            (_, None) => SampleState::Missing,
+            (_, Some(sample)) if of_cpu && self.warms_up(sample, now) => SampleState::Unready,
+            _ => SampleState::Ready,
         }
     }
 
@@ -138,7 +138,7 @@ impl<'a> Pod<'a> {
         }
     }
 
-    /// Its request for a resource, in milli-units. Only of `container`, unless that is empty.
+    /// The Pod's request for a resource in milli-units; only that of `container`, if given.
     fn request(&self, resource: &str, container: &str) -> Result<i64, String> {
         let milli = |owner: &Value| {
             let request = owner["resources"]["requests"][resource].as_str();
@@ -219,13 +219,13 @@ impl Calculator<'_> {
         for pod in &self.pods {
             let name = &pod.row.key.name;
             match pod.standing(samples.get(name), of_cpu, self.now) {
-                Standing::Ignored => drop(samples.remove(name)),
-                Standing::Unready => {
+                SampleState::Ignored => drop(samples.remove(name)),
+                SampleState::Unready => {
                     samples.remove(name);
                     unready.push(name);
                 }
-                Standing::Missing => missing.push(name),
-                Standing::Ready => ready += 1,
+                SampleState::Missing => missing.push(name),
+                SampleState::Ready => ready += 1,
             }
         }
         if samples.is_empty() {
@@ -288,7 +288,6 @@ impl Calculator<'_> {
     }
 }
 
-/// Rounds up.
 pub(super) fn ceil(number: f64) -> i64 {
     let whole = number as i64;
     if (whole as f64) < number { whole.saturating_add(1) } else { whole }

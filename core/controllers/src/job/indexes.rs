@@ -57,7 +57,7 @@ impl Indexes {
         self.len() + other.len() - self.and(other).len()
     }
 
-    /// The first `count` indexes below `completions` that are not in it.
+    /// The first `count` indexes below `completions` that are not in the set.
     pub(super) fn missing(&self, count: usize, completions: i64) -> Vec<i64> {
         let (mut found, mut next) = (Vec::new(), 0);
         for (first, last) in self.0.iter().copied().chain([(completions, completions)]) {

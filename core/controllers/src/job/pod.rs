@@ -58,7 +58,7 @@ impl<'a> JobPod<'a> {
         self.row.meta.labels.get(INDEX)?.parse::<u32>().ok().map(i64::from)
     }
 
-    /// The counted and the ignored failures of its index before this Pod.
+    /// The numbers of counted and of ignored failures that the Pod's index had before this Pod.
     pub(super) fn failures_before(&self) -> [i64; 2] {
         let annotations = self.row.tree()["metadata"]["annotations"].take();
         let number = |key: &str| annotations[key].as_str().and_then(|text| text.parse().ok());

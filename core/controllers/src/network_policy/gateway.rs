@@ -29,7 +29,7 @@ pub(super) const MAY_SELECT: Index = Index {
     name: "may select the gateway",
     values: |row| candidates(row).next().map(|_| String::new()).into_iter().collect(),
 };
-/// Finds nodes by their addresses, and those of the control plane by that label.
+/// Finds nodes by address, and control plane nodes by their label.
 pub(super) const HOSTS: Index = Index {
     name: "gateway host",
     values: |row| {

@@ -10,8 +10,8 @@ use jiff::Timestamp;
 use super::Pod;
 use crate::facts::Phase;
 
-/// The `surplus` Pods to delete. `nodes` lists the nodes of all related Pods; Pods on nodes with
-/// many of them are deleted first.
+/// Selects `surplus` Pods to delete. `nodes` lists the nodes of all related Pods; Pods on nodes
+/// with many of them are deleted first.
 pub(super) fn first_to_go<'a>(
     pods: Vec<&Pod<'a>>,
     nodes: &[&str],

@@ -140,8 +140,8 @@ pub(super) fn settle(view: &InformerCache, row: &CachedObject, pools: &[&CachedO
     }
 }
 
-/// Whether a Service's address still matches its request and its pools, is no node's, and may be
-/// shared with every older Service that holds it.
+/// Whether a Service may keep an address: it still matches the request and the pools, is not a
+/// node's address, and may be shared with every older holder.
 fn may_keep(
     view: &InformerCache,
     row: &CachedObject,
@@ -306,7 +306,7 @@ fn nth(ranges: &[&AddressRange], mut at: u128) -> Option<IpAddr> {
     None
 }
 
-/// Whether an IPv4 address looks like that of a network or a broadcast.
+/// Whether an IPv4 address looks like a network or broadcast address.
 fn is_buggy(address: IpAddr) -> bool {
     matches!(address, IpAddr::V4(v4) if matches!(v4.octets()[3], 0 | 255))
 }

@@ -51,7 +51,7 @@ pub(super) fn events(view: &InformerCache, row: &CachedObject) -> Vec<Event> {
     all.map(|(reason, why)| event(row, EventKind::Warning, reason, why)).collect()
 }
 
-/// The Services that expose a port of the list of reserved ports, if that list changed.
+/// The Services that expose a reserved port, when the list of reserved ports changes.
 pub(super) fn affected<'a>(view: &'a InformerCache, delta: &Delta<'_>) -> Vec<&'a CachedObject> {
     let mut rows = Vec::new();
     for list in delta.rows().filter(|row| *row.key == reserved_ports::key()) {

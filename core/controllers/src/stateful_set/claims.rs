@@ -39,7 +39,8 @@ impl Set<'_> {
         self.tree["spec"]["persistentVolumeClaimRetentionPolicy"][when] == "Delete"
     }
 
-    /// Each claim gets the selector's labels, so their product is limited.
+    /// Whether the claim count times the selector's label count is too large. Each claim gets a
+    /// copy of the labels.
     pub(super) fn too_many_claim_labels(&self) -> Option<Event> {
         const MAX: usize = 10_000;
         let why = format!("volumeClaimTemplates times selector labels must not exceed {MAX}");

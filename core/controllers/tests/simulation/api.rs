@@ -1,4 +1,4 @@
-//! The API server: the real pipeline on a keyspace in memory; and how its clients watch it.
+//! The simulated API server, the real pipeline on an in-memory keyspace, and its watch clients.
 
 use std::collections::VecDeque;
 
@@ -12,7 +12,7 @@ use super::cluster::{Cluster, Sent};
 
 pub const ADMIN: &str = "admin system:masters";
 
-/// Carries out a request for a user, who is `name group…`.
+/// Executes a request as a user, given as `name group…`.
 pub fn request(
     cluster: &mut Cluster,
     user: &str,
@@ -46,7 +46,7 @@ struct Stream {
     items: VecDeque<WatchItem>,
 }
 
-/// A client that watches a resource, watch after watch.
+/// A client that lists and watches a resource, and reconnects.
 pub struct Reflector {
     resource: Resource,
     user: String,
@@ -71,12 +71,12 @@ impl Reflector {
         self.asked
     }
 
-    /// The connection breaks.
+    /// Drops the watch connection.
     pub fn disconnect(&mut self) {
         self.stream = None;
     }
 
-    /// The next thing that the watch tells; `None` when there is nothing new.
+    /// The next watch event, if there is one.
     pub fn next(&mut self, cluster: &mut Cluster) -> Option<Change> {
         let Some(stream) = &mut self.stream else {
             let (query, begins) = self.cursor.begin(self.asked);

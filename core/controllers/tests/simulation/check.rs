@@ -12,7 +12,7 @@ use super::machine::{NODES, PODS, key_of};
 
 const MAX_PODS: usize = 10;
 
-/// The uid of what controls an object, or nothing.
+/// The UID of an object's controller; empty if it has none.
 pub fn controller(object: &Value) -> &str {
     let owners = object["metadata"]["ownerReferences"].as_array();
     let mut owners = owners.into_iter().flatten();
@@ -42,7 +42,7 @@ pub fn settled(cluster: &mut Cluster) {
     let [sets, deployments] = ["replicasets", "deployments"]
         .map(|plural| list(cluster, Resource::new("apps/v1", plural)));
     let (mut pods, nodes) = (list(cluster, PODS), list(cluster, NODES));
-    // Those whose node was gone for a while may stay, as upstream's do.
+    // As upstream, Failed Pods of a node that was temporarily gone may remain.
     pods.retain(|pod| pod["status"]["phase"] != "Failed");
     let namespaces = list(cluster, Resource::new("v1", "namespaces"));
     for object in [&sets, &deployments, &pods, &nodes, &namespaces].into_iter().flatten() {
@@ -72,7 +72,7 @@ pub fn settled(cluster: &mut Cluster) {
     check_endpoints(cluster, &pods);
 }
 
-/// Every object is owned, and each owner has as many as it wants and says.
+/// Checks that every object has its owner, and that each owner's spec and status match the count.
 fn check_owners(pods: &[Value], sets: &[Value], told: &str) {
     let mut counts: BTreeMap<&str, i64> = BTreeMap::new();
     pods.iter().for_each(|pod| *counts.entry(controller(pod)).or_default() += 1);
@@ -84,7 +84,7 @@ fn check_owners(pods: &[Value], sets: &[Value], told: &str) {
     assert!(counts.is_empty(), "nobody wants the Pods of {counts:?}");
 }
 
-/// Every Service leads to the Pods that it selects.
+/// Checks that every Service's endpoints are the Pods that it selects.
 fn check_endpoints(cluster: &mut Cluster, pods: &[Value]) {
     let slices = list(cluster, Resource::new("discovery.k8s.io/v1", "endpointslices"));
     let services = list(cluster, Resource::new("v1", "services"));

@@ -1,4 +1,4 @@
-//! A node, as far as the cluster sees it: it registers, is heard of, and runs and ends its Pods.
+//! A simulated kubelet: it registers its node, sends heartbeats, and starts and stops Pods.
 
 use std::collections::BTreeMap;
 
@@ -23,9 +23,9 @@ pub struct Machine {
     pub pulls_every_image: bool,
     user: String,
     watch: Reflector,
-    /// Its Pods as it has heard of them.
+    /// The node's Pods, as last seen by its watch.
     pods: BTreeMap<ObjectKey, Value>,
-    /// The last part of the address that each Pod has, by its uid.
+    /// The last byte of each Pod's address, by UID.
     addresses: BTreeMap<String, u8>,
     range: Option<String>,
     heartbeat: Option<Timestamp>,
@@ -55,7 +55,7 @@ impl Machine {
         request(cluster, &self.user, request_)
     }
 
-    /// Tells the cluster that it is there, once in a while; the first time as a new node.
+    /// Sends a heartbeat when one is due. The first one registers the Node.
     pub fn beat(&mut self, cluster: &mut Cluster, now: Timestamp) {
         if !self.up || self.heartbeat.is_some_and(|last| now.duration_since(last) < HEARTBEAT) {
             return;
@@ -81,7 +81,7 @@ impl Machine {
         self.heartbeat = Some(now);
     }
 
-    /// Hears of one change, or does one thing for one of its Pods.
+    /// Handles one watch event, or advances one Pod by a step.
     pub fn work(&mut self, cluster: &mut Cluster) -> bool {
         if !self.up {
             return false;

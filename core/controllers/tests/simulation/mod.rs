@@ -38,7 +38,7 @@ const DEPLOYMENTS: Resource = Resource::new("apps/v1", "deployments");
 const SERVICES: Resource = Resource::new("v1", "services");
 const NAMESPACES: Resource = Resource::new("v1", "namespaces");
 
-/// The kinds that the controllers walk: apiVersion, kind, plural, namespaced.
+/// The kinds that the controllers know: apiVersion, kind, plural, namespaced.
 const KINDS: [(&str, &str, &str, bool); 11] = [
     ("v1", "Namespace", "namespaces", false),
     ("v1", "Node", "nodes", false),
@@ -70,7 +70,7 @@ fn config() -> Config {
 #[derive(Default)]
 struct Log {
     text: String,
-    /// Whether it is shown as it happens.
+    /// Whether lines are printed as they are logged.
     shown: bool,
 }
 
@@ -90,7 +90,7 @@ struct Simulation {
     ring: ControllerManager,
     scheduling: Scheduling,
     machines: Vec<Machine>,
-    /// Whether anything goes wrong.
+    /// Whether fault injection is off.
     calm: bool,
     created: usize,
     log: Log,
@@ -203,7 +203,7 @@ impl Simulation {
         self.request(&ApiRequest::new(Method::Delete, target, Some(options)));
     }
 
-    /// Something happens.
+    /// Injects a random change or fault.
     fn disturb(&mut self) {
         let what = self.random.index(25);
         self.log.line(format_args!("disturbance {what}"));
@@ -251,7 +251,7 @@ impl Simulation {
         self.machines.iter_mut().for_each(|machine| machine.beat(&mut self.cluster, now));
     }
 
-    /// One of all who have something to do does it; whether anybody had.
+    /// Steps one random component that has work. Returns false if all are idle.
     fn step(&mut self) -> bool {
         let trouble = if self.calm { 9 } else { self.random.index(60) };
         let first = self.random.index(7);
@@ -285,12 +285,12 @@ impl Simulation {
         }
     }
 
-    /// Lets everything come to rest.
+    /// Stops fault injection and runs until the cluster converges.
     fn settle(&mut self) {
         self.calm = true;
         self.ring.stray.clear();
         self.ring.delays_replica_sets = false;
-        // Room for everybody, so that nothing waits for ever.
+        // Add nodes so that every Pod can be scheduled.
         self.machines.extend((10..15).map(Machine::new));
         for machine in &mut self.machines {
             (machine.up, machine.pulls_every_image) = (true, true);
@@ -336,7 +336,7 @@ impl Simulation {
         let strategy = simulation.rolling_update();
         simulation.create_app(("default", "web"), 6, &strategy);
         for change in 0..changes {
-            // Most changes meet a cluster at rest, and others one that is still reacting.
+            // Most changes are made to an idle cluster, the rest while it is still reacting.
             if change == 0 || !simulation.random.one_in(3) {
                 simulation.run_until_idle();
             }
@@ -373,7 +373,7 @@ fn rollouts_and_scaling_keep_minimum_availability() {
     assert!(shown || judged > 0, "no rollout scaled down available Pods");
 }
 
-/// However late the watches are, no controller does again what it has done.
+/// However late their watches are, controllers do not create a Pod twice.
 #[test]
 fn no_duplicate_pods_are_created_with_delayed_watches() {
     for seed in 0..10 {

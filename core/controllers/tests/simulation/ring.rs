@@ -1,4 +1,4 @@
-//! The controllers, and their plans on the way to the API server.
+//! The simulated controller manager and its in-flight requests.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +13,12 @@ use super::api::{Reflector, request};
 use super::cluster::Cluster;
 
 const MANAGER: &str = "system:kube-controller-manager";
-/// Plans carried out at the same time.
+/// The limit on concurrent plans.
 const MAX_JOBS: usize = 16;
 
 type Answer = Result<Value, ClientError>;
 
-/// A plan on its way: the requests of one step, and the answers so far.
+/// A plan in flight: the requests of its current stage, and their responses so far.
 struct Flight {
     user: String,
     execution: Execution,
@@ -75,7 +75,7 @@ impl ControllerManager {
         }
     }
 
-    /// The process ends, and another one begins.
+    /// Restarts the controller manager.
     pub fn restart(&mut self, config: &Config) {
         let flights = std::mem::take(&mut self.flights).into_iter();
         let open = flights.flat_map(|flight| {
@@ -92,13 +92,13 @@ impl ControllerManager {
         self.engine.deadline()
     }
 
-    /// Some watch breaks.
+    /// Disconnects a random watch.
     pub fn disconnect(&mut self, random: &mut Random) {
         let at = random.index(self.reflectors.len());
         self.reflectors.values_mut().nth(at).expect("there are many").disconnect();
     }
 
-    /// Lets one watch, any, tell one thing.
+    /// Delivers one event from a random watch.
     pub fn deliver_event(&mut self, cluster: &mut Cluster, random: &mut Random) -> bool {
         let count = self.reflectors.len();
         let first = random.index(count);
@@ -113,7 +113,7 @@ impl ControllerManager {
         false
     }
 
-    /// Lets a key run, if one is ready.
+    /// Reconciles one key, if any is ready.
     pub fn poll(&mut self, now: Timestamp, seed: u64, log: &mut Log) -> bool {
         if self.flights.len() >= MAX_JOBS {
             return false;
@@ -126,8 +126,8 @@ impl ControllerManager {
         true
     }
 
-    /// Carries out one request, any. `trouble` of ten: 0 it is lost, and may arrive later; 1 its
-    /// answer is lost.
+    /// Executes a random pending request. If `trouble` is 0, the request is lost and may arrive
+    /// later; if it is 1, the response is lost.
     pub fn answer(
         &mut self,
         cluster: &mut Cluster,

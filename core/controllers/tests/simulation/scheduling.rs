@@ -1,4 +1,4 @@
-//! The scheduler, and its requests on the way to the API server.
+//! The simulated scheduler and its in-flight requests.
 
 use jiff::Timestamp;
 use knarr_api_core::{ApiRequest, ClientError, Method, PatchType, Reason};
@@ -57,7 +57,7 @@ impl Scheduling {
         false
     }
 
-    /// Lets it decide one thing, if there is anything.
+    /// Runs one scheduling step, if there is work.
     pub fn poll(&mut self, now: Timestamp, log: &mut Log) -> bool {
         let Some(action) = self.scheduler.poll(now) else { return false };
         if !matches!(action, Action::Record(_)) {
@@ -67,7 +67,7 @@ impl Scheduling {
         true
     }
 
-    /// Carries out one request, any; `trouble` as for the controllers' ring.
+    /// Executes a random pending request. `trouble` injects faults as for the controllers.
     pub fn answer(
         &mut self,
         cluster: &mut Cluster,
@@ -138,7 +138,7 @@ impl Scheduling {
     }
 }
 
-/// An error says as well what was not done.
+/// Sends the PreBind requests in order. An error includes the requests that were not completed.
 fn pre_bind<'r>(
     cluster: &mut Cluster,
     requests: &'r [PreBindRequest],

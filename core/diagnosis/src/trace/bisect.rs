@@ -28,7 +28,7 @@ impl Outcome {
     pub fn of(trace: &Result<Trace, String>) -> Self {
         match trace {
             Ok(trace) => trace.end().map_or(Self::Works, |step| Self::Fails(step.layer)),
-            // Hints follow the semicolon, and they change with unrelated objects.
+            // Drop the hints after the semicolon, which change with unrelated objects.
             Err(why) => Self::Invalid(why.split(';').next().unwrap_or_default().into()),
         }
     }
@@ -103,7 +103,7 @@ impl Breakage {
         }
     }
 
-    /// For programs.
+    /// The JSON output.
     pub fn to_json(&self) -> Value {
         let mut tree = self.revision.to_json();
         tree["text"] = self.summary().into();
@@ -132,7 +132,7 @@ fn version(object: &Value) -> u64 {
     text(object, "/metadata/resourceVersion").parse().unwrap_or_default()
 }
 
-/// The kind and both versions of each object that both snapshots have read, and that differs.
+/// The kind and both versions of each object that differs between two snapshots.
 fn differences<'a>(old: &'a Snapshot, new: &'a Snapshot) -> Vec<(&'a str, &'a Value, &'a Value)> {
     let mut found = BTreeMap::new();
     for (path, old) in old.answers() {

@@ -26,9 +26,9 @@ use crate::{Finding, NODE_SUMMARIES, Object, PODS, items, pod, text};
 enum Kind {
     /// There is no route.
     Nowhere,
-    /// It needs no route that knarr manages.
+    /// No route that knarr manages is involved.
     Own,
-    /// The other node is a neighbour.
+    /// The other node is on the same link (host-gw).
     Gateway,
     /// Through a BGP router.
     Router,
@@ -47,9 +47,9 @@ enum Place<'a> {
 }
 
 impl Client<'_> {
-    /// Follows connections to endpoints, of which `known` is the Pod if there is only one.
+    /// Traces connections to endpoints. `known` is the destination Pod, if the user named one.
     /// Endpoints with the same outcome share their steps.
-    pub(super) fn go(
+    pub(super) fn trace_endpoints(
         &self,
         endpoints: &[(IpAddr, u16)],
         known: Option<Object<'_>>,
@@ -125,7 +125,8 @@ impl Client<'_> {
         Ok(pods.next().map_or(Place::Outside, Place::Pod))
     }
 
-    /// The steps to an address, up to where it ends, and the kind of way between the nodes.
+    /// Traces the steps to one address until the connection fails or arrives. Also returns the kind
+    /// of route between the nodes.
     fn hop(&self, place: &Place<'_>, to: IpAddr, port: u16) -> Result<(Kind, Vec<Step>), Unknown> {
         let from = pair(&self.addresses, &[to]).map_or(to, |(own, _)| own);
         let connection = Connection { from, to, protocol: self.protocol, port };
@@ -208,7 +209,7 @@ impl Client<'_> {
                 Kind::Tunnel,
                 format!("{ends}, encrypted by WireGuard, to UDP port {WIREGUARD_PORT}"),
             ),
-            // As below, or it has no address yet.
+            // The node is unreachable under WireGuard, or has no address yet.
             Some(Way::Unreachable) => {
                 (Kind::Nowhere, format!("{ends}, which is not reachable yet"))
             }

@@ -28,7 +28,7 @@ use crate::{
     Answer, CONFIG_MAPS, Finding, Object, Snapshot, items, pod, policies, ports, target, text,
 };
 
-/// The page of Nodes that is read whole. In a larger cluster, only the Nodes on the path are read.
+/// The request for all Nodes of a small cluster. In a larger one, only Nodes on the path are read.
 const FEW_NODES: &str = "/api/v1/nodes?limit=200";
 
 const FORM: &str =
@@ -151,7 +151,7 @@ impl Wanted {
     }
 }
 
-/// The one port of a Service or Pod that has this name and protocol, where they are given.
+/// The only port of a Service or Pod that matches `name` and `protocol`. Both are optional.
 fn only_port(
     object: &Object<'_>,
     ports: &[&Value],
@@ -224,7 +224,9 @@ fn follow(
         Destination::Pod(word) => {
             let to = target::pod(word, namespace, cluster)?;
             match client.pair(&addresses(&to)) {
-                Some(address) => client.go(&[(address, wanted.port)], Some(to), &mut steps)?,
+                Some(address) => {
+                    client.trace_endpoints(&[(address, wanted.port)], Some(to), &mut steps)?
+                }
                 None => steps.push(not_running(&to, cluster)),
             }
         }
@@ -244,7 +246,7 @@ fn follow(
     Ok(Trace { steps })
 }
 
-/// A Pod that has no address.
+/// The trace for a Pod that has no address.
 fn not_running(pod: &Object<'_>, cluster: &Snapshot) -> Step {
     let why = pod::explain(pod, cluster);
     Step::end("pod", why.unwrap_or_else(|| pod.finding("is not running")))
@@ -270,7 +272,7 @@ fn zone(namespaces: BTreeSet<&str>, cluster: &Snapshot) -> Result<Zone, Unknown>
     // Collected first, so that all lists are requested in one round.
     for (resource, list) in lists.collect::<Vec<_>>() {
         for object in list? {
-            // The DNS server skips what it cannot read, too.
+            // Skip undecodable objects, as the DNS server does.
             let _ = zone.apply(resource, &put(object));
         }
     }
@@ -280,7 +282,7 @@ fn zone(namespaces: BTreeSet<&str>, cluster: &Snapshot) -> Result<Zone, Unknown>
 fn node_table<'a>(nodes: impl IntoIterator<Item = &'a Value>) -> NodeTable {
     let mut table = NodeTable::default();
     for node in nodes {
-        // Nodes skip what they cannot read, too.
+        // Skip undecodable objects, as the nodes do.
         let _ = table.apply(&put(node));
     }
     table
@@ -293,7 +295,8 @@ impl Client<'_> {
         if name.is_empty() { Ok(&Value::Null) } else { self.cluster.known(&path) }
     }
 
-    /// A table that has these nodes. If it has only them, it shows no conflict with a third one.
+    /// A node table with at least these nodes. In a large cluster it has no others, so conflicts
+    /// with a third node are not detected.
     fn nodes<const N: usize>(&self, names: [&str; N]) -> Result<Cow<'_, NodeTable>, Unknown> {
         if let Some((_, table)) = &self.few_nodes {
             return Ok(Cow::Borrowed(table));
@@ -302,7 +305,7 @@ impl Client<'_> {
         Ok(Cow::Owned(node_table(nodes?)))
     }
 
-    /// The first of some addresses that the Pod can reach by one of its own.
+    /// The first address in `to` whose IP family the Pod has.
     fn pair(&self, to: &[IpAddr]) -> Option<IpAddr> {
         policies::pair(&self.addresses, to).map(|(_, to)| to)
     }
@@ -322,9 +325,9 @@ impl Client<'_> {
             return Ok(());
         };
         if let Some(backends) = self.translate(first, port, steps)? {
-            return self.go(&backends, None, steps);
+            return self.trace_endpoints(&backends, None, steps);
         }
         let same = found.iter().filter(|address| address.is_ipv4() == first.is_ipv4());
-        self.go(&same.map(|address| (*address, port)).collect::<Vec<_>>(), None, steps)
+        self.trace_endpoints(&same.map(|address| (*address, port)).collect::<Vec<_>>(), None, steps)
     }
 }

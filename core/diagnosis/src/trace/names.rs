@@ -29,7 +29,7 @@ pub(super) fn servers(zone: &Zone) -> Vec<IpAddr> {
 type Known = (String, Vec<IpAddr>);
 
 impl Client<'_> {
-    /// The addresses of a name; none when it ends there.
+    /// Resolves a name as the Pod would. Empty if the trace ends at DNS.
     pub(super) fn resolve(
         &self,
         host: &str,
@@ -101,7 +101,7 @@ impl Client<'_> {
     }
 }
 
-/// The first of some names that has addresses.
+/// The first of these names that resolves to addresses.
 fn first(
     names: Vec<String>,
     find: impl Fn(&str) -> Result<Vec<IpAddr>, Unknown>,

@@ -92,7 +92,7 @@ impl Client<'_> {
     }
 }
 
-/// Endpoints of a port that are not chosen, and why.
+/// Findings for the endpoints of a port that kube-proxy does not select, with the reason.
 fn others(
     services: &Services,
     key: &Key,

@@ -29,7 +29,7 @@ pub struct Bucket<'a> {
 #[derive(Clone, Copy, Debug)]
 enum Root<'a> {
     Page(u64),
-    /// A small bucket is a leaf inside the value that names it.
+    /// An inline bucket: a leaf stored in the parent's value.
     Inline(&'a [u8]),
 }
 
@@ -55,7 +55,6 @@ pub struct Elements<'a> {
     fault: Option<Fault>,
 }
 
-/// A branch or a leaf.
 #[derive(Clone, Copy, Debug)]
 struct Page<'a> {
     id: u64,
@@ -106,7 +105,7 @@ impl<'a> Database<'a> {
 }
 
 impl Meta {
-    /// The meta page at an offset, if it is one.
+    /// Parses the meta page at an offset; `None` if it is invalid.
     fn at(bytes: &[u8], at: usize) -> Option<Self> {
         let meta = slice(bytes, at.checked_add(HEADER)?, META + 8)?;
         let page_size = u32_at(meta, 8)? as usize;

@@ -66,14 +66,14 @@ struct Node {
 }
 
 enum Content {
-    /// These pairs of a bucket.
+    /// A leaf: a bucket's index and a range of its pairs.
     Leaf(usize, Range<usize>),
-    /// These nodes.
+    /// A branch: the range of its child nodes.
     Branch(Range<usize>),
 }
 
 impl Writer {
-    /// Finds the place of everything.
+    /// Lays out all pages.
     pub fn new(buckets: impl IntoIterator<Item = (Bytes, Box<dyn Source>)>) -> Self {
         let mut writer = Self { buckets: Vec::new(), nodes: Vec::new(), pages: FRONT, next: None };
         let mut roots: Vec<(Bytes, Bytes)> = Vec::new();
@@ -206,8 +206,8 @@ impl Iterator for Writer {
     }
 }
 
-/// Splits `count` items into runs that fill a page, with at least `least` items each, and returns
-/// them with their sizes. No items give one empty run.
+/// Splits `count` items into page-sized groups of at least `least` items, and returns them with
+/// their sizes. Zero items give one empty group.
 fn pack(count: usize, least: usize, size: impl Fn(usize) -> usize) -> Vec<(Range<usize>, usize)> {
     let mut runs = Vec::from([(0..0, HEADER)]);
     for at in 0..count {

@@ -71,7 +71,7 @@ fn numbers(bucket: Bucket<'_>) -> Result<Meta, ReadError> {
     Ok(meta)
 }
 
-/// The versions at the compaction in key order, and the changes since.
+/// The key versions that were live at the compaction, in key order, and the changes since.
 fn versions(
     bucket: Bucket<'_>,
     compacted: Revision,

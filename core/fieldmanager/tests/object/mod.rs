@@ -1,4 +1,4 @@
-//! One object of a kind whose types a test chooses, and those who write it.
+//! A test fixture: one object with a test-defined schema, and its field managers.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -12,7 +12,7 @@ const KIND: &str = "Thing";
 
 static BUILTIN: LazyLock<Schema> = LazyLock::new(Schema::builtin);
 
-/// The versions in which the object is served; it is the same in all of them.
+/// The served API versions. The object is identical in all of them.
 pub struct Served {
     schema: Schema,
     /// Their openAPIV3Schemas.
@@ -47,7 +47,7 @@ impl Object {
         Self { served, live: None, reset, subresource: String::new(), seconds: 0 }
     }
 
-    /// Serves a version with this openAPIV3Schema from now on; without one, no more.
+    /// Serves a version with this openAPIV3Schema, or stops serving it if there is none.
     pub fn serve(&mut self, version: &str, schema: Option<Value>) {
         let versions = &mut self.served.versions;
         match schema {
@@ -109,7 +109,7 @@ impl Object {
         self.live = Some(new);
     }
 
-    /// The object without what every object has.
+    /// The object without its type and metadata fields.
     pub fn content(&self) -> Value {
         let mut content = self.live.clone().unwrap_or_default();
         for key in ["apiVersion", "kind", "metadata"] {

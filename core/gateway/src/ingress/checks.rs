@@ -25,7 +25,7 @@ pub(super) fn of<C: Clone + PartialEq>(
     let (mut checks, mut errors) = (Vec::from_iter(limit(settings, route)), Vec::new());
     let mode = settings.auth_tls_verify_client.unwrap_or(VerifyClient::On);
     if let Some(secret) = settings.auth_tls_secret.as_ref().filter(|_| mode != VerifyClient::Off) {
-        // Without a CA, the check rejects all clients of the host's other Ingresses too.
+        // An unreadable CA fails closed: it also rejects the clients of the host's other Ingresses.
         let authorities = lookup.authorities(secret).unwrap_or_else(|why| {
             errors.push(format!("auth-tls-secret: {why}"));
             "".into()

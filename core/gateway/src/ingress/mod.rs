@@ -126,14 +126,14 @@ impl Ingress {
     pub(crate) fn expressions(&self, settings: &Settings) -> BTreeSet<Cow<'_, str>> {
         let paths = self.spec.rules.iter().flat_map(|rule| &rule.http.paths);
         let paths = paths.filter(|path| path.is_regex(settings));
-        // One that is never compiled must not use up the budget of the others.
+        // An expression that is never compiled must not count towards the budget.
         let is_usable = |text: &&str| check_for_ingress(text).is_ok();
         let paths = paths.map(|path| path.path.as_str()).filter(is_usable).map(rules::path_pattern);
         let header = settings.canary_by_header_pattern.as_deref().filter(is_usable);
         paths.chain(header.map(rules::header_pattern)).map(Cow::Owned).collect()
     }
 
-    /// The claims that it makes on hosts and ports.
+    /// The Ingress's claims on hostnames and ports.
     pub(crate) fn offer<C: Clone + PartialEq>(
         &self,
         config: &Config,
@@ -227,7 +227,7 @@ impl Ingress {
         self.spec.tls.iter().find(is_for)
     }
 
-    /// Each rule's host is compared with each TLS host, so their product is limited.
+    /// Whether the rule count times the TLS host count exceeds the limit. Each pair is compared.
     fn has_too_many_hosts(&self) -> bool {
         let tls_hosts: usize = self.spec.tls.iter().map(|tls| tls.hosts.len().max(1)).sum();
         self.spec.rules.len() * tls_hosts > 4096 * 4096

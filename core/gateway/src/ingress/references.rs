@@ -84,7 +84,7 @@ impl<'a, C: Clone + PartialEq> Lookup<'a, C> {
             .ok_or_else(|| format!("Secret {key} does not exist"))
     }
 
-    /// The CA bundle of a Secret. It is not used without the revocation list that belongs to it.
+    /// The CA bundle of a Secret. A Secret with a revocation list is refused: CRLs are not checked.
     pub(super) fn authorities(&mut self, secret: &Reference) -> Result<Arc<str>, String> {
         let (key, secret) = self.secret(secret)?;
         if secret.has_revocation_list {

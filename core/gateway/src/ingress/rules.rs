@@ -32,13 +32,13 @@ const CORS_HEADERS: &str = "DNT Keep-Alive User-Agent X-Requested-With If-Modifi
                             Cache-Control Content-Type Range Authorization";
 const CORS_MAX_AGE: u32 = 1_728_000;
 
-/// A path's expression matches the start of a request's path, in any case. The rest can have a
-/// line break once it is decoded.
+/// The pattern for a path: case-insensitive, and anchored only at the start. The rest of the path
+/// may contain a line break after decoding.
 pub(super) fn path_pattern(path: &str) -> String {
     format!("(?i:{path})(?s:.*)")
 }
 
-/// A header's expression matches anywhere in the value.
+/// The pattern for a header: it matches anywhere in the value.
 pub(super) fn header_pattern(pattern: &str) -> String {
     format!(".*(?:{pattern}).*")
 }
@@ -173,7 +173,8 @@ impl<'a> Rules<'a> {
     }
 }
 
-/// Only the class `nginx` redirects by default: Ingresses of other classes were served both ways.
+/// When to redirect to HTTPS. Only the class `nginx` and TLS passthrough redirect by default; other
+/// Ingresses are served over both HTTP and HTTPS.
 fn https_redirect(settings: &Settings, class: &str, checks: &[Arc<Check>]) -> HttpsRedirect {
     let needs_certificate = checks.iter().any(|check| check.requires_certificate());
     let by_default = class == "nginx" || settings.ssl_passthrough == Some(true);

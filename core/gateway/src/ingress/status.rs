@@ -18,7 +18,7 @@ pub(crate) fn outcome<C>(table: &HostTable<C>) -> (&str, &BTreeSet<Key>, bool) {
     (&table.claimant.namespace, &table.canaries, table.terms.is_passthrough)
 }
 
-/// An Ingress has addresses unless it is refused or none of its hosts is served.
+/// An Ingress's status. It has addresses unless it is refused or none of its hosts is served.
 pub(crate) fn status<C>(
     offer: &Offer<C>,
     auth: Option<AuthProblem>,

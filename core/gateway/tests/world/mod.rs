@@ -1,4 +1,4 @@
-//! A cluster of a few words, and questions about it.
+//! A test fixture that builds a cluster from script lines and queries its router.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -38,7 +38,7 @@ const KINDS: [(&str, Kind); 19] = [
 /// The generation of every object.
 const GENERATION: i64 = 7;
 
-/// The model, and the router of the moment.
+/// The model and its current router.
 pub struct Fixture {
     model: Model<String>,
     router: Router<String>,
@@ -179,7 +179,7 @@ impl Fixture {
         }
     }
 
-    /// Carries a line out; what is to be told of it.
+    /// Executes a script line and returns its output.
     pub fn line(&mut self, line: &str) -> String {
         let (verb, rest) = line.split_once(' ').unwrap_or((line, ""));
         match verb {
@@ -224,7 +224,7 @@ impl Fixture {
         }
     }
 
-    /// Writes the record of hostnames: this gateway's, or these lines as another one would.
+    /// Writes the record of hostnames: this gateway's own, or the given lines as another gateway's.
     fn record(&mut self, lines: &str) -> String {
         let map = match lines {
             "" => self.model.record().and_then(|request| request.body),
@@ -297,7 +297,7 @@ impl Fixture {
         format!("{clients}{}", if is_misdirected { "; another connection" } else { "" })
     }
 
-    /// Whether the gateway's own rules get the `auth-url` request for a client of a host.
+    /// Whether a host's `auth-url` request is routed through the gateway's own rules.
     pub fn authenticates_itself(&self, port: (u16, Protocol), host: &str) -> bool {
         let client = "203.0.113.1".parse().unwrap();
         let head =

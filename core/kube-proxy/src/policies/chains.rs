@@ -14,7 +14,7 @@ use crate::chains::digit;
 use crate::nft::{Chain, Hook, Load, Purpose, Rule, Sense, Side, Statement, Verdict};
 use crate::sets::{Role, Set};
 
-/// After DNAT, and before the Service chains reject packets.
+/// The hook priority: after DNAT, and before the Service chains reject packets.
 const PRIORITY: i32 = -5;
 /// The bit of the packet mark that the gateway sets on its sockets. kube-proxy and CNI's portmap
 /// use the three bits above it.
@@ -141,7 +141,7 @@ fn allowed(name: &str, direction: Direction, family: Family) -> [Chain; 2] {
     let [_, ports] = direction.roles().map(|role| Set { role, family });
     let [pod, other] = direction.sides().map(|side| Load::Address(family, side));
     let peers = format!("{name}-peers");
-    // Some sets are keyed by the list number only.
+    // Some sets are keyed by the list number alone, so truncate the key to the set's length.
     let key = |set: Set, all: &[Load]| all[..set.row().key.len()].to_vec();
     let at_port = |role| {
         let set = Set { role, family };

@@ -67,7 +67,7 @@ pub struct Policies {
     pods: OwnPods,
     /// The programmed plan of each namespace that needs elements.
     told: BTreeMap<String, NamespacePlan>,
-    /// The size that each of those namespaces needs.
+    /// The plan size that each of those namespaces needs.
     wanted: BTreeMap<String, Size>,
     numbers: ListNumbers,
     /// Namespaces where something has changed.
@@ -76,7 +76,6 @@ pub struct Policies {
     synced: [bool; 4],
 }
 
-/// The watched kinds.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Source {
     Policies,
@@ -298,8 +297,8 @@ impl Policies {
     }
 }
 
-/// The limit per namespace when their total exceeds the node's. Smaller namespaces are unaffected.
-/// It moves by halving, so that it seldom changes.
+/// The per-namespace size limit that applies when the total exceeds the node's. Smaller namespaces
+/// are unaffected. It moves by halving, so that it seldom changes.
 fn fair_share(wanted: &BTreeMap<String, Size>, node: Size, of: fn(&Size) -> usize) -> usize {
     let fits = |share: &usize| {
         let all = wanted.values().map(|size| of(size).min(*share));
@@ -383,7 +382,7 @@ mod tests {
             let pod = LocalPod { namespace: name.into(), addresses, ..LocalPod::default() };
             policies.set_pod(name, Some(pod));
         }
-        // Each has one more element, for its peers.
+        // Each namespace needs one extra element, for its peers.
         let added = policies.plan_within(Size { single: 101, ..MAX_NODE_SIZE }).add;
         assert_eq!(added.iter().filter(|(key, _)| key.set.role == Role::AllowedPorts).count(), 10);
         assert!(policies.too_large().eq([(Key::new("large", "p"), TooLarge::Node)]));

@@ -33,7 +33,7 @@ const MAX_STEPS: usize = 1 << 21;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Size {
     pub(super) ranges: usize,
-    /// Elements of hash tables.
+    /// The number of elements in hash sets: single ports and addresses.
     pub(super) single: usize,
 }
 
@@ -122,11 +122,11 @@ struct Source {
 /// A protocol range, a port range, and the number of the peer list that is allowed there.
 type AllowedPorts = ((u8, u8), (u16, u16), u32);
 
-/// The numbers of lists. A list keeps its number while its key is unchanged.
+/// The numbers assigned to port and peer lists. A list keeps its number while its key is unchanged.
 #[derive(Debug, Default)]
 struct Lists {
     sources: BTreeMap<Source, u32>,
-    /// Keyed by the sources of their peers.
+    /// The peer lists, keyed by family and by the numbers of their sources.
     peers: BTreeMap<(Family, Vec<u32>), u32>,
     ports: BTreeMap<(Family, Vec<AllowedPorts>), u32>,
 }
@@ -242,7 +242,7 @@ impl<'a> Planner<'a> {
         self.plan
     }
 
-    /// Plans a Pod for the addresses that it owns.
+    /// Plans the elements for a Pod's addresses.
     pub(super) fn pod(&mut self, pod: &'a LocalPod, addresses: &[IpAddr]) {
         for direction in [Direction::Ingress, Direction::Egress] {
             let selects = |(_, policy): &(&str, &NetworkPolicy)| {
@@ -502,7 +502,7 @@ fn size(rule: &Rule) -> usize {
     rule.ports.len() + peers.sum::<usize>()
 }
 
-/// Maps a protocol and a port to one number line.
+/// Packs a protocol and a port into one number, so that ranges can span both.
 pub(super) const fn line(protocol: u8, port: u16) -> u128 {
     ((protocol as u128) << 16) | port as u128
 }
@@ -515,7 +515,7 @@ fn everybody(family: Family) -> Range {
 /// All ports of all protocols.
 const ALL_PORTS: Range = (0, line(u8::MAX, u16::MAX));
 
-/// Splits a range of that line into pairs of a protocol range and a port range.
+/// Splits a range of packed numbers (see [`line`]) into protocol ranges with port ranges.
 pub(super) fn boxes((first, last): Range) -> impl Iterator<Item = ((u8, u8), (u16, u16))> {
     let at = |place: u128| {
         let [.., protocol, high, low] = place.to_be_bytes();

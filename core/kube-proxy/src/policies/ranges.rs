@@ -12,7 +12,7 @@ pub(crate) type Piece = (Range, Vec<usize>);
 /// Splits the lists into disjoint pieces, in order; `None` if that exceeds the budget of `steps`.
 /// The ranges within one list must not overlap.
 pub(crate) fn pieces(lists: &[Vec<Range>], steps: &mut usize) -> Option<Vec<Piece>> {
-    // The end of a range that reaches the maximum overflows to 0, so a flag sorts it last.
+    // The end of a range that reaches the maximum overflows to 0, so a flag makes it sort last.
     let ends = |(list, ranges): (usize, &Vec<Range>)| {
         let ends = ranges.iter().flat_map(|(first, last)| {
             let (behind, is_beyond) = last.overflowing_add(1);

@@ -168,7 +168,7 @@ fn apply_defaults(
     Ok(())
 }
 
-/// A flag's name and, if the flag exists, the value and what is wrong with it.
+/// An invalid option: the flag's name and, if the flag exists, its value and the error.
 type BadOption<'a> = (&'a str, Option<(&'a str, String)>);
 
 fn set_unless_given<'a>(
@@ -185,7 +185,7 @@ fn set_unless_given<'a>(
     Ok(())
 }
 
-/// Plugins provide unknown commands, and unknown subcommands of `create`.
+/// Finds a plugin for an unknown command, or for an unknown subcommand of `create`.
 fn find_plugin<'t>(
     table: &Table,
     host: &dyn Host,

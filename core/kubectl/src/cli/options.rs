@@ -74,7 +74,7 @@ impl Invocation<'_> {
         all.cluster.disable_compression = self.is_on("disable-compression");
         all.user.impersonate_groups = self.list("as-group").to_vec();
         for extra in self.list("as-user-extra") {
-            // Upstream skips such a value.
+            // Upstream silently skips an invalid value; here it is an error.
             let invalid = || format!("invalid --as-user-extra {extra:?}: expected KEY=VALUE");
             let (key, value) = extra.split_once('=').ok_or_else(invalid)?;
             all.user.impersonate_extra.entry(key.to_string()).or_default().push(value.to_string());

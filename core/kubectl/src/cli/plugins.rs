@@ -9,8 +9,8 @@ use knarr_kubeconfig_core::{FileKind, Host, path};
 use super::table::Table;
 use crate::syntax::distinct;
 
-/// The plugin with the longest name that the leading words spell, of at least `min_words`, and the
-/// remaining arguments. A dash in a word is an underscore in the file's name.
+/// Finds the plugin whose name matches the most leading words, at least `min_words`. Also returns
+/// the remaining arguments. A dash in a word is an underscore in the file's name.
 pub(super) fn find(
     host: &dyn Host,
     args: &[String],
@@ -42,7 +42,7 @@ pub struct PluginFile {
 }
 
 impl PluginFile {
-    /// The words that run it.
+    /// The command words that invoke the plugin.
     pub(super) fn words(&self) -> Vec<String> {
         path::base(&self.path).split('-').skip(1).map(|word| word.replace('_', "-")).collect()
     }

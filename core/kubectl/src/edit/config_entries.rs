@@ -26,7 +26,7 @@ fn assign_file(
 ) -> Result<()> {
     (*path, *data) = match flags.given(flag) {
         None => return Ok(()),
-        // Upstream stores the working directory.
+        // An empty value clears the path. Upstream would store the working directory.
         Some("") => (String::new(), core::mem::take(data)),
         Some(file) if flags.is_on("embed-certs") => {
             let failed = |why| format!("could not stat {flag} file {file}: stat {file}: {why}");

@@ -78,7 +78,7 @@ fn entry<T: Record>(
         (Change::Unset, _) if !entries.contains_key(&name) => {
             return Err(format!("current map key `{name}` is invalid").into());
         }
-        // Upstream prints the map, with its credentials.
+        // Upstream's message prints the map, which would leak credentials.
         (_, []) => return Err(format!("can't set a map to a value: {path}").into()),
         _ => field(entries.entry(name).or_default(), path, rest, change)?,
     }

@@ -17,7 +17,7 @@ use crate::{Error, Result};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Env {
-    /// `EnvVar` objects, whose names have the prefix.
+    /// The `EnvVar` objects to set, with `--prefix` applied.
     set: Vec<Value>,
     remove: Vec<String>,
 }
@@ -72,7 +72,7 @@ impl Env {
         Ok("env updated")
     }
 
-    /// Variables keep their places, and new ones are appended.
+    /// Applies the changes. Existing variables keep their order, and new ones are appended.
     fn updated(&self, flags: &Invocation<'_>, container: &Value) -> Result<Vec<Value>> {
         let (mut env, mut covered) =
             (Vec::new(), Vec::from_iter(self.remove.iter().map(|it| &**it)));

@@ -99,7 +99,7 @@ fn set_policy(flags: &Invocation<'_>, file: &mut Value) -> Result<()> {
     Error::when(!problem.is_empty(), &problem)?;
     let entries = entries.iter().flat_map(|entry| entry.split(','));
     let commands = entries.map(allowed_command).collect::<Result<Vec<_>>>()?;
-    // A file that this check refuses would stop every later command, including this one.
+    // Validate before writing: an invalid file would break every later command, even this one.
     PluginPolicy::new(policy, Some(&commands[..]).filter(|it| !it.is_empty()))?;
     let file = map_at(file, "");
     file.insert("credentialPluginPolicy".to_string(), policy.into());

@@ -147,7 +147,7 @@ impl<'a> Edit<'a> {
         changed.map_err(|error| self.about(resource, object, error))?;
         record_change_cause(self.flags, &mut new);
         if self.flags.has("resource-version") {
-            // In the patch, it is a precondition.
+            // Force the resourceVersion into the patch, where it acts as a precondition.
             let version = self.flags.text("resource-version");
             map_at(&mut old, "/metadata").remove("resourceVersion");
             map_at(&mut new, "/metadata").insert("resourceVersion".to_string(), version.into());
@@ -188,7 +188,7 @@ impl<'a> Edit<'a> {
         Ok(())
     }
 
-    /// `set` and `rollout` put the object's name before an error, each in its own form.
+    /// Prefixes an error with the object's name. `set` and `rollout` each have their own format.
     fn about(&self, resource: Option<&ApiResource>, object: &Value, error: Error) -> Error {
         let Error::Message(why) = &error else { return error };
         let ((group, kind), name) = (group_kind(object), name(object));

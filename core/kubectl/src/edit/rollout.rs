@@ -253,7 +253,7 @@ pub fn undo(workload: &Value, records: &[Value], to_revision: i64) -> Result<Und
     Ok(Undo { template, patch: Some(patch), outcome: "rolled back".to_string() })
 }
 
-/// A template without the ReplicaSet's label, and without the null that older servers wrote.
+/// A template without `pod-template-hash`, and without the null that older servers wrote.
 fn comparable(template: &Value) -> Value {
     let mut template = template.clone();
     map_at(&mut template, "/metadata").remove("creationTimestamp");

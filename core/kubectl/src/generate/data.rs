@@ -206,7 +206,7 @@ impl Generator<'_> {
         let mut hashed = fields.clone();
         (hashed["kind"], hashed["name"]) = (kind.into(), name.into());
         let digest = Sha256::digest(go_json::encode(&hashed));
-        // Hexadecimal without vowels and the digits that look like them.
+        // Upstream's hash encoding: hexadecimal, with vowels and vowel-like digits replaced.
         let digit = |nibble: u8| char::from(b"gh2k456789mbcdtf"[usize::from(nibble)]);
         let hash: String =
             digest[..5].iter().flat_map(|it| [it >> 4, it & 15]).map(digit).collect();

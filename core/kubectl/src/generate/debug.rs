@@ -227,7 +227,7 @@ impl Generator<'_> {
         copy
     }
 
-    /// Sets what the flags and the profile say about the container.
+    /// Applies the flags and the debug profile to the container.
     fn configure(&self, container: &mut Value, style: Style) -> Result<()> {
         let (flags, args) = (self.flags, self.flags.after_dash());
         if !args.is_empty() {
@@ -265,7 +265,7 @@ impl Generator<'_> {
         Ok(())
     }
 
-    /// A copy in which only images change is left as it is.
+    /// Applies the debug profile to a Pod, unless it is a copy that only changes images.
     fn apply_pod_profile(&self, pod: &mut Value, style: Style, container: &str) {
         let (flags, profile) = (self.flags, self.flags.text("profile"));
         if style == Style::Node && !matches!(profile, "baseline" | "restricted") {
@@ -330,7 +330,7 @@ const NOT_ROOT: &str = "Warning: Non-root user is configured for the entire targ
 capabilities granted by debug profile may not work. Please consider using \"--custom\" with a \
 custom profile that specifies \"securityContext.runAsUser: 0\".";
 
-/// The container of this name in a copy, or else a new one.
+/// The container of this name in a Pod copy. It is added if it is missing.
 fn container_slot<'a>(pod: &'a mut Value, style: Style, name: &str) -> &'a mut Value {
     let is_init = elements(&pod["spec"]["initContainers"]).any(|it| it["name"] == name);
     let field = match style {

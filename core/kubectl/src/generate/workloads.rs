@@ -100,7 +100,7 @@ impl Generator<'_> {
     }
 }
 
-/// The image's last path element. One that had to be changed gets a random suffix.
+/// A container name from the image's last path element, with a random suffix if it was sanitized.
 fn container_name(image: &str, seed: u64) -> String {
     let last = image.rsplit('/').next().unwrap_or(image);
     let name = last.split([':', '@']).next().unwrap_or(last);

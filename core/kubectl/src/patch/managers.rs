@@ -1,5 +1,5 @@
-//! The move from client-side to server-side `apply`: the fields that the former wrote become the
-//! latter's, so that removing them from the file removes them from the object.
+//! Migration from client-side to server-side `apply`: transfers field ownership to the new manager,
+//! so that removing a field from the file removes it from the object.
 
 use alloc::vec::Vec;
 

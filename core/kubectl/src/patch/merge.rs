@@ -25,7 +25,8 @@ pub fn merge_three_way(applied: &Value, wanted: &Value, live: &Value) -> Value {
     patch
 }
 
-/// Filters the leaves, among which empty objects count, and drops objects that lose all of theirs.
+/// Keeps the leaves that pass a filter, and drops objects left without any. An empty object counts
+/// as a leaf.
 fn keep_leaves(value: Value, keep: &dyn Fn(&Value) -> bool) -> Option<Value> {
     match value {
         Value::Object(fields) if !fields.is_empty() => {

@@ -253,7 +253,7 @@ fn join(rules: MergeRules<'_>, patch: &mut Object, changes: Object) {
             (_, change) => drop(patch.insert(key, change)),
         }
     }
-    // A server refuses elements that contradict the order directive.
+    // The server rejects a patch whose element order contradicts `$setElementOrder`.
     for (key, merge_key) in lists {
         let order =
             patch.get(&format!("$setElementOrder/{key}")).and_then(Value::as_array).cloned();

@@ -188,7 +188,7 @@ fn wrap(width: usize, text: &str) -> String {
             let (space, after) = rest.split_at(rest.find(|c| !is_space(c)).unwrap_or(rest.len()));
             let (word, after) = after.split_at(after.find(is_space).unwrap_or(after.len()));
             let (gap, length) = (space.chars().count(), word.chars().count());
-            // The break is decided while the word is read, and so on its part below the width.
+            // As upstream, at most `width - 1` characters of a word count towards the break.
             if column + gap + length.min(width - 1) <= width {
                 (column, out) = (column + gap + length, out + space + word);
             } else if length > 0 {

@@ -19,13 +19,13 @@ pub fn documents(bytes: &[u8]) -> Vec<Result<Value, String>> {
         for document in serde_json::Deserializer::from_str(&text).into_iter::<Value>() {
             documents.push(document.map_err(|error| format!("json: {error}")));
         }
-        // One JSON document before an error may be the beginning of a YAML stream.
+        // If at most one JSON document precedes an error, the input may be a YAML stream instead.
         if documents.len() > 2 || documents.iter().all(Result::is_ok) {
             return documents;
         }
         documents.clear();
     }
-    // Upstream reads lines and ends each one, so a final block scalar has its line feed.
+    // Upstream terminates every line, so a final block scalar always ends with a line feed.
     if !text.ends_with('\n') {
         text.to_mut().push('\n');
     }

@@ -192,7 +192,7 @@ impl Mapper {
         })
     }
 
-    /// A plural or singular name takes precedence over any short name.
+    /// Expands a short name such as `po`, unless it is also a plural or singular name.
     fn expand_short_name(
         &self,
         name: &str,

@@ -9,11 +9,11 @@ use knarr_typed_core::{Container, Pod};
 
 use crate::pod::Rejection;
 
-/// Before a container's name, in the annotation that people used before there was a field.
+/// The prefix of the deprecated per-container AppArmor annotation.
 const ANNOTATION: &str = "container.apparmor.security.beta.kubernetes.io/";
 
-/// The profile of a container: its own, that of its annotation, or else its Pod's (upstream's
-/// `GetProfile`). None is the runtime's choice.
+/// A container's AppArmor profile: from its field, its annotation or else the Pod (upstream's
+/// `GetProfile`). Without one, the runtime chooses.
 pub(crate) fn profile(pod: &Pod, container: &Container) -> Option<SecurityProfile> {
     let own = container.security_context.as_ref().and_then(|own| own.app_armor_profile.as_ref());
     let whole = pod.spec.as_ref()?.security_context.as_ref();

@@ -237,7 +237,7 @@ pub struct RunContainerOptions {
     pub target_id: String,
     /// The node's seccomp settings.
     pub seccomp: Seccomp,
-    /// Those of [`unified`] that the node's cgroups have.
+    /// The cgroup v2 settings from [`unified`] that the node supports.
     pub unified: BTreeMap<String, String>,
     /// The node's paths to mask besides the default ones: each CPU's `thermal_throttle`.
     pub masked_paths: Vec<String>,
@@ -246,7 +246,7 @@ pub struct RunContainerOptions {
 }
 
 impl RunContainerOptions {
-    /// The last value of each variable.
+    /// Deduplicates environment variables; the last value wins.
     pub(crate) fn variables(&self) -> Variables<'_> {
         self.envs.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
     }
@@ -425,7 +425,7 @@ fn security(
     let mut groups = pod.and_then(|pod| pod.supplemental_groups.clone()).unwrap_or_default();
     groups.extend(pod.and_then(|pod| pod.fs_group));
     let run_as_group = own.run_as_group.or(pod.and_then(|pod| pod.run_as_group));
-    // CRI requires a user with a group.
+    // CRI requires a user whenever a group is set.
     let (run_as_user, run_as_username) = match own.run_as_user.or(pod.and_then(|p| p.run_as_user)) {
         None if run_as_group.is_some() => image_user(&options.image),
         user => (user, String::new()),

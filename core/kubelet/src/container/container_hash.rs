@@ -12,7 +12,7 @@ use knarr_oci_core::cri::ContainerStatus;
 use knarr_typed_core::Container;
 use serde_json::Value;
 
-/// The annotation of a container that holds the name of the image that was asked for.
+/// The CRI annotation that records the image name from the container's spec.
 const IMAGE: &str = "io.knarr.image";
 const HASH: &str = "io.kubernetes.container.hash";
 const RESTART_COUNT: &str = "io.kubernetes.container.restartCount";

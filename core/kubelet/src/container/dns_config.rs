@@ -57,7 +57,7 @@ impl Resolver {
             match words.next().as_deref() {
                 Some("nameserver") => out.servers.extend(words.next()),
                 Some("search") => {
-                    // As the kubelet: no final dots, so the root domain is dropped.
+                    // As upstream, strip trailing dots, which also drops the root domain.
                     let domains = words.map(|word| word.trim_end_matches('.').to_owned());
                     out.search = domains.filter(|domain| !domain.is_empty()).collect();
                 }

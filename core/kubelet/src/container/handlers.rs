@@ -19,7 +19,7 @@ use crate::pod::expansion::Budget;
 /// The default `User-Agent` of HTTP and gRPC probes.
 pub const PROBE_USER_AGENT: &str = concat!("kube-probe/", kubernetes_version!(short));
 
-/// One thing to do to a container.
+/// The action of a probe or a lifecycle hook.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Check {
     /// Run a command in the container.
@@ -46,7 +46,7 @@ pub enum Check {
     Sleep(u64),
 }
 
-/// A page to get.
+/// An HTTP GET request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HttpGet {
     /// HTTP or HTTPS. The certificate is not verified.
@@ -71,7 +71,7 @@ pub enum Scheme {
     Https,
 }
 
-/// A probe or a hook; it sets `User-Agent`.
+/// Whether a check is a probe or a hook, which determines its `User-Agent`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
     Probe,
@@ -142,7 +142,7 @@ impl Target<'_> {
             let mut tokens = values.flat_map(|(_, value)| value.split(','));
             tokens.any(|own| own.trim().eq_ignore_ascii_case(token))
         };
-        // What Go's transport adds: probes disable keep-alive and compression, hooks neither.
+        // Mimic Go's transport. Probes disable keep-alive and compression; hooks do not.
         let (name, value, is_settled) = match self.purpose {
             Purpose::Probe => {
                 let upgrades = has_token("upgrade") && has(headers, "Upgrade");
@@ -251,7 +251,6 @@ pub fn hook(
     Some(of_hook(container, hook, address))
 }
 
-/// A container of a Pod by its name.
 pub(crate) fn find<'a>(pod: &'a Pod, name: &str) -> Option<&'a Container> {
     let spec = pod.spec.as_ref()?;
     let mut all = spec.init_containers.iter().flatten().chain(&spec.containers);

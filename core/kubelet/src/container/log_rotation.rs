@@ -34,13 +34,13 @@ pub struct Rotation {
 
 /// Makes room for one more rotated file. `rotated` holds the names of the existing ones.
 pub fn rotation(policy: Policy, mut rotated: Vec<String>) -> Rotation {
-    // Their names begin with the same log and a time: the oldest comes first.
+    // The names differ only in their timestamp, so the oldest sorts first.
     rotated.sort();
     let names = rotated.clone();
     let left_over =
         |name: &String| name.ends_with(TEMPORARY) || names.contains(&format!("{name}{COMPRESSED}"));
     let (mut remove, mut keep): (Vec<_>, Vec<_>) = rotated.into_iter().partition(left_over);
-    // The log that is rotated now and the one begun after it count, too.
+    // Leave room for two more files: the log being rotated and its successor.
     let surplus = keep.len().saturating_sub(policy.max_files.saturating_sub(2));
     remove.extend(keep.drain(..surplus));
     keep.retain(|name| !name.ends_with(COMPRESSED));

@@ -38,7 +38,7 @@ pub fn message_dir(paths: &Paths) -> String {
     format!("{}/containers", paths.pod)
 }
 
-/// The termination message file of one run of a container.
+/// The termination message file of one container instance.
 pub fn message_file(paths: &Paths, container: &Container, attempt: u32) -> Option<MessageFile> {
     let path = container.termination_message_path.as_ref().filter(|path| !path.is_empty())?;
     let container_path = if path.starts_with('/') { path.clone() } else { format!("/{path}") };
@@ -82,7 +82,7 @@ pub fn message_from_log(log: &str) -> String {
     message[message.ceil_char_boundary(message.len().saturating_sub(MAX_LOG_MESSAGE))..].to_owned()
 }
 
-/// The termination message behind the message of the runtime.
+/// Appends the termination message to the runtime's own message.
 pub fn combined(runtime: &str, own: &str) -> String {
     match (runtime, own) {
         ("", own) => own.to_owned(),

@@ -27,7 +27,7 @@ pub struct FileVersion {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Imported {
     version: FileVersion,
-    /// Ids.
+    /// The IDs of the archive's images.
     images: BTreeSet<String>,
 }
 
@@ -35,7 +35,7 @@ struct Imported {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct ImageArchives {
     imported: BTreeMap<String, Imported>,
-    /// Damaged ones. They are tried again at the next start: the disk may have been full.
+    /// Damaged archives. They are retried after a restart: the disk may have been full.
     #[serde(skip)]
     refused: BTreeMap<String, FileVersion>,
 }

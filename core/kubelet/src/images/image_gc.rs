@@ -80,9 +80,9 @@ pub struct Disk {
     pub available: u64,
 }
 
-/// Images that a node reports.
+/// The limit on images in the Node's status.
 const MAX_REPORTED: usize = 50;
-/// Names that it reports of each.
+/// The limit on names per image in the Node's status.
 const MAX_NAMES: usize = 5;
 
 /// `status.images` of the node: the largest, each with its digests and tags.
@@ -102,7 +102,7 @@ struct Record {
     last_used: Timestamp,
 }
 
-/// When each image was first seen and last used. Soft state: lost, images are young again.
+/// When each image was first seen and last used. Soft state: if it is lost, all ages restart.
 #[derive(Clone, Debug, Default)]
 pub struct History(BTreeMap<String, Record>);
 
@@ -174,7 +174,7 @@ impl History {
         self.oldest(images, u64::MAX, policy.min_age, now).0
     }
 
-    /// The least recently used images that make up `wanted` bytes, and the bytes they make up.
+    /// The least recently used images that free `wanted` bytes, and their total size.
     fn oldest(
         &self,
         images: &[Present],
@@ -209,7 +209,7 @@ fn shortage(used_percent: u64, capacity: u64, freed: u64) -> String {
     )
 }
 
-/// Bytes with one digit after the point, in binary units.
+/// Formats bytes in binary units, with one decimal.
 fn in_units(bytes: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let unit = (0..units.len()).rev().find(|unit| bytes >> (10 * unit) > 0).unwrap_or(0);

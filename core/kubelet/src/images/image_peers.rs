@@ -24,7 +24,7 @@ pub struct ImagePeer {
     pub name: String,
     /// The address of the peer's server.
     pub address: String,
-    /// And at which port.
+    /// The port of the peer's server.
     pub port: u16,
     /// Image names with digests.
     images: BTreeSet<String>,

@@ -45,7 +45,7 @@ pub fn stop_for_reboot(period: GracePeriod) -> Eviction {
     Eviction { cause: Cause::Reboot, ..termination(period) }
 }
 
-/// Why no Pod begins meanwhile.
+/// The rejection of new Pods during a shutdown.
 pub fn rejection() -> Rejection {
     let message = "Pod was rejected as the node is shutting down.".to_owned();
     Rejection { reason: "NodeShutdown".into(), message }

@@ -23,7 +23,7 @@ pub fn reject(pod: &Pod, runtime: &RuntimeFeatures) -> Option<Rejection> {
     } else if spec.os.as_ref().is_some_and(|os| os.name != OS) {
         ("PodOSNotSupported", "Failed to admit pod as the OS field doesn't match node OS")
     } else if groups_policy == Some("Strict") && !runtime.supplemental_groups_policy {
-        // Such a runtime would ignore the policy, and add the image's groups.
+        // A runtime without this feature would ignore the policy and add the image's groups.
         (
             "SupplementalGroupsPolicyNotSupported",
             "SupplementalGroupsPolicy=Strict is not supported in this node",

@@ -22,9 +22,9 @@ use serde::{Deserialize, Serialize};
 pub struct Allocation {
     /// The Pod generation that requested them.
     pub generation: Option<i64>,
-    /// By the containers' names.
+    /// The resources of each container, by name.
     containers: BTreeMap<String, ResourceRequirements>,
-    /// To the Pod as a whole.
+    /// The Pod-level resources.
     pod: Option<ResourceRequirements>,
 }
 
@@ -33,7 +33,7 @@ pub struct Allocation {
 pub enum PendingReason {
     /// The resize is retried when resources become free.
     Deferred,
-    /// Not on this node.
+    /// The resize can never fit on this node.
     Infeasible,
 }
 
@@ -78,7 +78,7 @@ impl Allocation {
         (&self.containers, &self.pod) != (&wanted.containers, &wanted.pod)
     }
 
-    /// Whether a container of the Pod asks for more or less of a resource.
+    /// Whether any container's request for this resource differs from its allocation.
     pub(crate) fn differs_in(&self, resource: &str, pod: &Pod) -> bool {
         let amount = |own: &ResourceRequirements| {
             own.requests.as_ref().and_then(|list| list.get(resource)?.0.parse::<Quantity>().ok())

@@ -12,9 +12,9 @@ use knarr_typed_core::Pod;
 
 /// The longest argument or variable that `execve` takes (`MAX_ARG_STRLEN`).
 const MAX_STRING: usize = 128 << 10;
-/// What `execve` takes in all with the default stack limit (`ARG_MAX`).
+/// The total size that `execve` accepts with the default stack limit (`ARG_MAX`).
 const MAX_CONTAINER: usize = 2 << 20;
-/// Shared equally by a Pod's containers.
+/// The expansion budget of a Pod in bytes, shared equally by its containers.
 const MAX_POD: usize = 8 << 20;
 
 /// Variables by name.
@@ -53,7 +53,7 @@ impl Budget {
         mut lookup: impl FnMut(&str) -> Option<&'v str>,
     ) -> Result<String, String> {
         let mut out = String::with_capacity(text.len());
-        // Searching this part again for each `$(` would take quadratic time.
+        // Find the tail without `)` once. Rescanning it for each `$(` would take quadratic time.
         let unclosed = text.rsplit(')').next().map_or(0, str::len);
         let mut rest = text;
         while let Some(at) = rest.find('$') {

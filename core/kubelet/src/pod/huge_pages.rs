@@ -9,9 +9,9 @@ use knarr_oci_core::cri::HugepageLimit;
 use knarr_typed_core::k8s_openapi::api::core::v1::ResourceRequirements;
 use knarr_typed_core::{Container, Pod};
 
-/// Before the size of a page, in the name of a resource.
+/// The prefix of huge page resource names.
 const RESOURCE: &str = "hugepages-";
-/// The medium of a volume of whatever pages its Pod asks for.
+/// The emptyDir medium for huge pages of the size that the Pod requests.
 const MEDIUM: &str = "HugePages";
 /// Units as the kernel writes them.
 const UNITS: [(i64, &str); 3] = [(1 << 30, "GB"), (1 << 20, "MB"), (1 << 10, "KB")];
@@ -20,13 +20,13 @@ fn bytes(resource: &str) -> Option<i64> {
     resource.strip_prefix(RESOURCE)?.parse::<Quantity>().ok().map(|size| size.value())
 }
 
-/// The size of pages as control groups name it: `2MB`.
+/// Formats a page size as the hugetlb cgroup names it: `2MB`.
 fn kernel_name(bytes: i64) -> String {
     let unit = UNITS.into_iter().find(|(unit, _)| bytes % unit == 0);
     unit.map_or(format!("{bytes}B"), |(unit, name)| format!("{}{name}", bytes / unit))
 }
 
-/// A container's limits of all sizes that its node has: 0 where neither it nor its Pod has one
+/// A container's hugetlb limit for each page size of the node; 0 if neither it nor its Pod sets one
 /// (upstream's `GetHugepageLimitsFromResources`).
 pub(crate) fn limits(pod: &Pod, container: &Container, resources: &[String]) -> Vec<HugepageLimit> {
     let whole = pod.spec.as_ref().and_then(|spec| spec.resources.as_ref());

@@ -14,7 +14,7 @@ use knarr_typed_core::{Container, Pod, PodSpec};
 
 use crate::pod::{is_sidecar, qos_class};
 
-/// The annotation of a container that holds the resources it was made with.
+/// The CRI annotation that records the resources that a container was created with.
 const ALLOCATED: &str = "io.knarr.allocated-resources";
 const CPU_PERIOD_MICROS: i64 = 100_000;
 const MIN_SHARES: i64 = 2;
@@ -31,7 +31,7 @@ pub(crate) fn annotations(container: &Container) -> BTreeMap<String, String> {
     text.into_iter().map(|text| (ALLOCATED.to_owned(), text)).collect()
 }
 
-/// The resources that a run was created with.
+/// The resources that a container instance was created with.
 pub(crate) fn made_with(run: &ContainerStatus) -> Option<ResourceRequirements> {
     serde_json::from_str(run.annotations.get(ALLOCATED)?).ok()
 }
@@ -107,8 +107,8 @@ struct Totals {
 }
 
 impl Totals {
-    /// Containers run together; init containers before them, each beside the sidecars that came
-    /// before it.
+    /// Sums the containers. An init container runs alone, except for the sidecars started before
+    /// it.
     fn new(spec: &PodSpec, list: impl Fn(&ResourceRequirements) -> Option<&ApiAmounts>) -> Totals {
         let of = |container: &Container| parsed(container.resources.as_ref().and_then(&list));
         let mut each: Vec<Amounts> = spec.containers.iter().map(of).collect();
@@ -177,7 +177,7 @@ pub(crate) fn cgroup_limits(
         cpu_quota: if is_limited { quota } else { 0 },
         cpu_shares: (cpu_request.saturating_mul(SHARES_PER_CPU) / 1000).max(MIN_SHARES),
         memory_limit_in_bytes: memory,
-        // The limit of memory plus swap, so no swap is allowed, as upstream.
+        // This limits memory plus swap. As upstream, it equals the memory limit, so swap is off.
         memory_swap_limit_in_bytes: memory,
         ..LinuxContainerResources::default()
     }

@@ -21,7 +21,7 @@ pub const MIRROR: &str = "kubernetes.io/config.mirror";
 const HASH: &str = "kubernetes.io/config.hash";
 const SOURCE: &str = "kubernetes.io/config.source";
 const SEEN: &str = "kubernetes.io/config.seen";
-/// Hexadecimal digits of a uid, as upstream's have.
+/// The number of hexadecimal digits in a static Pod's uid, as upstream.
 const UID_DIGITS: usize = 32;
 
 /// The node that has the files.
@@ -87,7 +87,7 @@ pub fn mirror_pod(
         fields.remove("uid");
     }
     pod["spec"]["nodeName"] = owner.name.into();
-    // Trouble of the node is no reason for it to go.
+    // Tolerate all NoExecute taints, so that node problems do not evict a static Pod.
     let toleration = json!({"operator": "Exists", "effect": "NoExecute"});
     match pod["spec"]["tolerations"].as_array_mut() {
         Some(list) => list.push(toleration),
@@ -96,7 +96,7 @@ pub fn mirror_pod(
     Ok((uid, pod))
 }
 
-/// The same for the same file of the same node.
+/// A static Pod's uid: a hash of its manifest, the node name and the file's path.
 fn uid(pod: &Value, path: &str, node: &str) -> String {
     let hash = Sha256::digest(format!("{pod}\nhost:{node}\nfile:{path}"));
     let mut digits: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -120,7 +120,7 @@ pub fn adoptable_sandbox<'a>(
     };
     let latest = sandboxes.iter().filter(is_same_pod).max_by_key(|sandbox| sandbox.created_at)?;
     let uid = latest.metadata.uid.as_str();
-    // Paths are made of the uid.
+    // The uid becomes part of file paths, so accept only a hash.
     let is_hash = uid.len() == UID_DIGITS && uid.bytes().all(|digit| digit.is_ascii_hexdigit());
     (is_hash && latest.created_at > changed_at).then_some(latest)
 }

@@ -89,7 +89,7 @@ impl DeviceRequest {
 
 #[derive(Clone, Debug, Default)]
 struct Resource {
-    /// As the plugin last reported them.
+    /// The devices by ID, as the plugin last reported them.
     devices: BTreeMap<String, PluginDevice>,
     /// When its plugin disconnected. Its devices are not allocated meanwhile.
     stopped: Option<Timestamp>,
@@ -112,7 +112,7 @@ pub struct DeviceManager {
     /// The machine's NUMA nodes.
     nodes: NumaNodes,
     resources: BTreeMap<String, Resource>,
-    /// By the Pod's uid and the container's name.
+    /// The allocations, by Pod uid and container name.
     pods: BTreeMap<String, BTreeMap<String, ByResource>>,
 }
 
@@ -219,7 +219,7 @@ impl DeviceManager {
         all.filter_map(|own| own.get(resource)).flat_map(|own| &own.devices).collect()
     }
 
-    /// How many devices of plugins a container asks for, by resource.
+    /// The number of plugin devices that a container requests, by resource.
     fn wanted<'a>(
         &'a self,
         pod: &'a Pod,
@@ -270,7 +270,7 @@ impl DeviceManager {
         Ok(self.reserve(uid, &container.name, request, preferred))
     }
 
-    /// Builds the request for `count` devices near some NUMA nodes.
+    /// Builds the request for `count` devices, preferring those on the given NUMA nodes.
     fn request(
         &self,
         pod: &Pod,
@@ -421,13 +421,13 @@ impl DeviceManager {
     }
 }
 
-/// Whether a device is near one of some NUMA nodes.
+/// Whether a device is attached to one of these NUMA nodes.
 fn is_near(device: &PluginDevice, nodes: NumaNodes) -> bool {
     let mut own = device.numa_nodes.iter().filter_map(|id| u32::try_from(*id).ok());
     own.any(|id| nodes.contains(id))
 }
 
-/// Splits devices into those on the given NUMA nodes, those on others, and those without a node.
+/// Splits devices into those on the given NUMA nodes, those on others, and those without topology.
 fn by_affinity(
     known: &BTreeMap<String, PluginDevice>,
     devices: BTreeSet<String>,

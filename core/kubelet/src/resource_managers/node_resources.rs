@@ -149,7 +149,7 @@ impl Reservations {
     /// evicted. Huge pages are subtracted from memory.
     ///
     /// # Errors
-    /// The node has less than is to be kept from them.
+    /// The reservations exceed the node's capacity.
     pub fn allocatable(
         &self,
         capacity: &ResourceList,

@@ -275,7 +275,7 @@ fn network(page: &mut Page, node: &NodeStats) {
         }
         for pod in &node.pods {
             for link in &pod.interfaces {
-                // Upstream's belong to the pause container, and queries select on `image!=""`.
+                // As upstream, use the pause container's labels: queries select `image!=""`.
                 let (id, name) = (&pod.group.path, &pod.sandbox);
                 let labels = ["", id, "pause", &link.name, name, &pod.namespace, &pod.name];
                 page.sample(metric, &labels, value(link));

@@ -156,7 +156,7 @@ pub struct GroupStats {
 pub struct FsStats {
     /// Bytes.
     pub capacity: u64,
-    /// Bytes that can be had.
+    /// The available bytes.
     pub available: u64,
     /// Inodes, and how many are free.
     pub inodes: (u64, u64),
@@ -226,7 +226,7 @@ impl FsStats {
 #[derive(Clone, Debug, Default)]
 pub struct CpuRates(BTreeMap<String, Samples>);
 
-/// The last two looks that were far enough apart.
+/// The last two samples that were far enough apart.
 #[derive(Clone, Copy, Debug)]
 struct Samples {
     last: (Timestamp, u64),
@@ -234,15 +234,15 @@ struct Samples {
 }
 
 impl CpuRates {
-    /// Nanoseconds between looks that a rate is made of.
-    const APART: i128 = 1_000_000_000;
+    /// The minimum time between the two samples of a rate, in nanoseconds.
+    const MIN_SAMPLE_INTERVAL: i128 = 1_000_000_000;
 
     /// A cgroup's CPU usage in nanoseconds per second; `None` on its first sample.
     pub fn rate(&mut self, group: &str, at: Timestamp, cpu: u64) -> Option<u64> {
         let apart = |from: Timestamp| at.as_nanosecond() - from.as_nanosecond();
         let samples =
             self.0.entry(group.to_owned()).or_insert(Samples { last: (at, cpu), before: None });
-        if apart(samples.last.0) >= Self::APART {
+        if apart(samples.last.0) >= Self::MIN_SAMPLE_INTERVAL {
             *samples = Samples { last: (at, cpu), before: Some(samples.last) };
         }
         let (from, used) = samples.before?;
@@ -291,7 +291,7 @@ mod tests {
         assert_eq!(rates.rate("/a", at(0), 100), None);
         assert_eq!(rates.rate("/a", at(10), 200), None);
         assert_eq!(rates.rate("/a", at(2000), 1_000_100), Some(500_000));
-        // Another reader right after the first sees the same.
+        // A second read right after the first gets the same rate.
         assert_eq!(rates.rate("/a", at(2001), 1_000_100), Some(499_750));
         rates.retain(|group| group != "/a");
         assert_eq!(rates.rate("/a", at(5000), 5), None);

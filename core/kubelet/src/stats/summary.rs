@@ -125,7 +125,7 @@ fn network(interfaces: &[InterfaceStats], at: &str) -> Value {
         json!({"name": own.name, "rxBytes": own.received.bytes, "rxErrors": own.received.errors,
             "txBytes": own.sent.bytes, "txErrors": own.sent.errors})
     };
-    // The first is the default one.
+    // The first interface is the default one.
     let mut stats = interfaces.first().map_or(json!({"name": ""}), link);
     stats["time"] = at.into();
     stats["interfaces"] = interfaces.iter().map(link).collect();
@@ -157,7 +157,7 @@ fn volume(pod: &PodStats, own: &VolumeStats, at: &str) -> Value {
 mod tests {
     use super::*;
 
-    /// Upstream's clients dereference these without a check.
+    /// Upstream's clients dereference these fields without a nil check.
     #[test]
     fn node_summary_has_memory_usage_working_set_and_rss() {
         let (memory, memory_available, memory_rss) = (10, 4, 5);

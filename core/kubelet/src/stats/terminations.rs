@@ -27,7 +27,7 @@ pub fn new_terminations(old: &Value, new: &Value) -> Vec<[String; 3]> {
     LISTS.into_iter().flat_map(of_list).collect()
 }
 
-/// A container that restarts at once is only ever terminated in its `lastState`.
+/// A container's terminations. One that restarts at once shows only in `lastState`.
 fn terminations(statuses: &Value) -> impl Iterator<Item = &Value> {
     let statuses = statuses.as_array().into_iter().flatten();
     let states = statuses.flat_map(|status| [&status["lastState"], &status["state"]]);

@@ -30,7 +30,7 @@ pub struct DownwardContext {
     pub allocatable: (i64, i64),
     /// The same for ephemeral storage, in bytes.
     pub allocatable_storage: i64,
-    /// Variables of Services: behind the container's own.
+    /// The Service environment variables. The container's own take precedence.
     pub services: BTreeMap<String, String>,
     /// The env files that variables refer to.
     pub env_files: EnvFiles,
@@ -53,7 +53,7 @@ pub fn environment(
     for env in container.env.iter().flatten() {
         let failed = |why| format!("failed to expand environment variable {}: {why}", env.name);
         let value = match (&env.value, &env.value_from) {
-            // An empty `value` gives way to `valueFrom`.
+            // `valueFrom` applies only if `value` is empty.
             (Some(text), source) if !text.is_empty() || source.is_none() => {
                 let lookup = |name: &str| {
                     let found = positions.get(name).map(|at| &envs[*at].1);

@@ -32,8 +32,8 @@ pub(crate) fn value(key: &FileKeySelector, files: &EnvFiles) -> Result<Option<St
     }
 }
 
-/// The value of `key` in a file of lines like `KEY='value' # comment`, empty if it has none. A
-/// value may span lines and is taken as it stands; all before it has to be well-formed.
+/// The value of `key` in a file of lines like `KEY='value' # comment`; empty if it is absent.
+/// Values are literal and may span lines. Everything before the key must be well-formed.
 fn parse(text: &str, key: &str) -> Result<String, &'static str> {
     let blank = [' ', '\t'];
     let text = text.replace("\r\n", "\n");

@@ -40,7 +40,7 @@ fn limit(container: &Container) -> Option<Quantity> {
     bound(&limits.get("ephemeral-storage")?.0)
 }
 
-/// Zero means no limit.
+/// Parses a size limit; zero means none.
 fn bound(text: &str) -> Option<Quantity> {
     text.parse::<Quantity>().ok().filter(|bound| bound.value() > 0)
 }

@@ -12,7 +12,7 @@ use serde_json::Value;
 /// The Service that every container gets variables for.
 const MASTER: (&str, &str) = ("default", "kubernetes");
 
-/// Why no container may begin yet; upstream's text.
+/// Upstream's error while the Services have not been listed yet.
 pub const UNREAD: &str = "services have not yet been read at least once, cannot construct envvars";
 
 type Key = (String, String);
@@ -79,7 +79,7 @@ impl Services {
         self.stale = self.services.keys().cloned().collect();
     }
 
-    /// All of the list is here.
+    /// The relist is complete.
     pub fn synced(&mut self) {
         for key in core::mem::take(&mut self.stale) {
             self.services.remove(&key);

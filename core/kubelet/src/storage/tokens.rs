@@ -4,11 +4,11 @@ use alloc::string::String;
 
 use jiff::{SignedDuration, Timestamp};
 
-/// No token is used for longer than this, however long it would be good.
+/// A token is refreshed at this age, however long it is valid.
 const MAX_AGE: SignedDuration = SignedDuration::from_hours(24);
-/// None is replaced before this, even if clocks disagree and it seems to be worth nothing.
+/// No token is refreshed before this age, even if clock skew makes it look expired.
 const MIN_AGE: SignedDuration = SignedDuration::from_mins(1);
-/// Nodes and Pods that began together do not ask together.
+/// The jitter that keeps Pods that started together from refreshing at the same time.
 const MAX_JITTER_SECONDS: u64 = 10;
 
 /// A token that was granted.
@@ -16,7 +16,7 @@ const MAX_JITTER_SECONDS: u64 = 10;
 pub struct Token {
     /// The token itself.
     pub text: String,
-    /// When, by the node's clock.
+    /// When it was issued, by the node's clock.
     pub granted: Timestamp,
     /// The expiry time.
     pub expires: Timestamp,
@@ -36,7 +36,7 @@ impl Token {
         ((self.expires - fifth).min(old) - jitter).max(soonest)
     }
 
-    /// Whether it is of use.
+    /// Whether the token has not expired.
     pub fn is_good(&self, now: Timestamp) -> bool {
         now <= self.expires
     }

@@ -153,11 +153,11 @@ mod tests {
         let volumes = json!([{"name": "a", "emptyDir": {}}, claim("b", "share"),
             claim("c", "disk")]);
         check(&volumes, &["a", "b"], &["volumes/a", "volumes/b"]);
-        // That release was stopped before it had made the second one.
+        // An earlier release was stopped before it created the second volume.
         let mixed = ["volumes/a", "volumes/kubernetes.io~nfs/pv-share"];
         check(&volumes, &["a"], &mixed);
         check(&volumes, &["a", "kubernetes.io~nfs"], &mixed);
-        // Its standalone kubelet had upstream's layout for inline volumes only.
+        // That release's standalone kubelet used upstream's layout for inline volumes only.
         let mixed = ["volumes/kubernetes.io~empty-dir/a", "volumes/b"];
         check(&volumes, &["kubernetes.io~empty-dir", "b"], &mixed);
     }

@@ -489,7 +489,7 @@ impl VolumeContext<'_> {
         if let Some(downward) = &source.downward_api {
             return self.downward(files, downward.items.as_deref());
         }
-        // The API server leaves a source empty when it drops a disabled one.
+        // When the API server drops a feature-gated source, it leaves an empty entry.
         let Some(need) = need else { return Ok(()) };
         let owner = only_user(self.pod);
         let known = owner.is_some() || fs_group(self.pod).is_some();
@@ -626,7 +626,7 @@ struct Files<'a> {
 }
 
 impl Files<'_> {
-    /// Adds a file; a path that leaves the volume is refused (the API refuses it, too).
+    /// Adds a file. Rejects a path that escapes the volume, as API validation does.
     fn put(
         &mut self,
         path: &str,

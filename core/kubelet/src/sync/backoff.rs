@@ -1,9 +1,9 @@
 //! Back-off for container restarts (CrashLoopBackOff): 0, 10 s, 20 s, … 5 min. Also image pull
 //! back-off (ImagePullBackOff).
 //!
-//! As in upstream's `doBackOff`, the delay counts from the container's last exit. For a run killed
-//! after a failed probe, that is the exit of the previous run, so the first two or three restarts
-//! after failed probes are immediate.
+//! As in upstream's `doBackOff`, the delay counts from the container's last exit. For a container
+//! killed after a failed probe, that is the exit of its previous instance, so the first two or
+//! three restarts after failed probes are immediate.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
@@ -14,7 +14,7 @@ use knarr_oci_core::cri::ContainerStatus;
 
 const FIRST_SECONDS: i64 = 10;
 const MAX_SECONDS: i64 = 300;
-/// The back-off resets if a container exits more than this long after its restart was allowed.
+/// The back-off resets if a container exits more than this long after it was allowed to restart.
 const FORGIVEN_AFTER_SECONDS: i64 = 600;
 const NANOS: i64 = 1_000_000_000;
 
@@ -32,7 +32,7 @@ pub struct Backoffs {
 struct Record {
     attempt: u32,
     wait: i64,
-    /// The window for the next run.
+    /// The back-off window for the container's next instance.
     next: Option<Window>,
 }
 
@@ -44,17 +44,16 @@ struct Window {
     since: i64,
 }
 
-/// Why a run ended.
+/// Why a container instance ended.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Ending<'a> {
-    /// It exited on its own.
     Exited,
-    /// Killed for a failed probe. Holds the previous run.
+    /// Killed for a failed probe. Holds the previous instance.
     Killed(Option<&'a ContainerStatus>),
 }
 
 impl Window {
-    /// The window after another start.
+    /// The longer back-off window after another restart.
     fn longer(before: Option<Window>, since: i64) -> Option<Window> {
         let seconds = before.map_or(FIRST_SECONDS, |old| (old.seconds * 2).min(MAX_SECONDS));
         Some(Window { seconds, since })
@@ -67,7 +66,7 @@ impl Window {
 }
 
 impl Backoffs {
-    /// Records the back-off after this run; true if it has not been reported yet.
+    /// Records the back-off after this container's exit; true if it has not been reported yet.
     pub(crate) fn first_wait(&mut self, name: &str, ended: &ContainerStatus) -> bool {
         let attempt = ended.metadata.attempt;
         self.told.insert(name.to_owned(), attempt) != Some(attempt)
@@ -109,7 +108,7 @@ fn decided(window: Option<Window>, ended: &ContainerStatus, ending: Ending<'_>) 
     let last_end = match ending {
         Ending::Exited => end,
         Ending::Killed(Some(before)) => before.finished_at,
-        // No earlier run has ended, so it restarts at once and the window is unchanged.
+        // The container has no earlier exit, so it restarts at once and the window is unchanged.
         Ending::Killed(None) => return Record { attempt, wait: 0, next: window },
     };
     let held = window.and_then(|window| window.at(last_end));
@@ -117,7 +116,7 @@ fn decided(window: Option<Window>, ended: &ContainerStatus, ending: Ending<'_>) 
     if !in_backoff {
         return Record { attempt, wait: 0, next: Window::longer(held, end) };
     }
-    // Once the run has ended, for any reason, its own exit time counts.
+    // Once the container has exited, for any reason, the delay counts from that exit.
     let held = window.and_then(|window| window.at(end));
     let wait = held.map_or(0, |window| window.seconds);
     Record { attempt, wait, next: Window::longer(held, end + wait * NANOS) }
@@ -132,13 +131,13 @@ fn guessed(ended: &ContainerStatus) -> Option<Window> {
     Some(Window { seconds, since })
 }
 
-/// When an image may be pulled again that could not be pulled `times` in a row: 10, 20, … 300 s.
+/// When to retry an image pull after `times` consecutive failures: 10, 20, … 300 seconds later.
 pub(crate) fn pull_again_at(failed: Timestamp, times: u32, now: Timestamp) -> Timestamp {
     let wait = (FIRST_SECONDS << times.saturating_sub(1).min(10)).min(MAX_SECONDS);
     delay_end(failed, SignedDuration::from_secs(wait), now)
 }
 
-/// How long a step that failed `times` in a row waits: 1, 2, 4, … 300 seconds.
+/// When to retry a step after `times` consecutive failures: 1, 2, 4, … 300 seconds later.
 pub(crate) fn retry_at(failed: Timestamp, times: u32, now: Timestamp) -> Timestamp {
     let wait = (1_i64 << times.saturating_sub(1).min(10)).min(MAX_SECONDS);
     delay_end(failed, SignedDuration::from_secs(wait), now)
@@ -148,7 +147,7 @@ pub(crate) fn retry_at(failed: Timestamp, times: u32, now: Timestamp) -> Timesta
 mod tests {
     use super::*;
 
-    /// Simulates a container's runs, each started as soon as the back-off allows.
+    /// Simulates a container that restarts as soon as the back-off allows.
     struct Runs {
         backoffs: Backoffs,
         last: Option<ContainerStatus>,

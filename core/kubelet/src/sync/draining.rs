@@ -14,10 +14,10 @@ use jiff::{SignedDuration, Timestamp};
 use knarr_typed_core::Pod;
 use serde::Deserialize;
 
-/// From the EndpointSlice update to the signal. Proxies do not acknowledge updates, so this is how
-/// far a proxy may lag behind this kubelet.
+/// The delay from the EndpointSlice update to the stop signal. Proxies do not acknowledge updates,
+/// so this is how far a proxy may lag behind this kubelet.
 const SETTLE: SignedDuration = SignedDuration::from_secs(2);
-/// The longest delay in all, also if the EndpointSlices are never updated.
+/// The longest total delay, even if the EndpointSlices are never updated.
 const MAX_WAIT: SignedDuration = SignedDuration::from_secs(5);
 
 #[derive(Deserialize)]

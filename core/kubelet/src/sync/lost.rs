@@ -25,8 +25,8 @@ pub(crate) fn unknown_state(message: &str) -> Value {
 }
 
 impl PodView<'_> {
-    /// The exit code of a container that the API reports as running or terminated, and that the
-    /// runtime does not have.
+    /// The exit code of a lost container: the API reports it as running or terminated, but the
+    /// runtime has no record of it.
     pub(crate) fn lost_exit_code(&self, name: &str) -> Option<i32> {
         let state = self.reported(name)?.state.as_ref()?;
         // RestartAllContainers removes the containers on purpose, and keeps the sandbox.
@@ -54,13 +54,13 @@ impl PodView<'_> {
         Some(json!({"terminated": {"exitCode": 0, "reason": "Completed", "message": message}}))
     }
 
-    /// The exit code of a container's last run, if that has ended.
+    /// The exit code of a container's latest instance, if it has exited.
     pub(crate) fn exit_code(&self, container: &Container) -> Option<i32> {
         let exited = self.newest(&container.name).filter(|run| run.state == ContainerState::Exited);
         exited.map(|run| run.exit_code).or_else(|| self.lost_exit_code(&container.name))
     }
 
-    /// The same, if the container's restart policy allows no further run.
+    /// The exit code of a container that has exited and that its restart policy does not restart.
     pub(crate) fn final_exit_code(&self, container: &Container) -> Option<i32> {
         self.exit_code(container).filter(|code| match self.newest(&container.name) {
             Some(run) => !self.restarts(container, run),

@@ -62,7 +62,8 @@ pub fn decide(
     Some(decision)
 }
 
-/// `NAME pod=POD_NAMESPACE(UID)`; `before` precedes the Pod.
+/// Formats a container for upstream's messages: `NAME pod=POD_NAMESPACE(UID)`, where `before` is
+/// the `pod=` part.
 fn pod_of(view: &PodView<'_>, name: &str, before: &str) -> String {
     let metadata = &view.pod.metadata;
     let word = |word: &Option<String>| word.clone().unwrap_or_default();
@@ -70,12 +71,11 @@ fn pod_of(view: &PodView<'_>, name: &str, before: &str) -> String {
     format!("{name} {before}{pod}_{namespace}({})", word(&metadata.uid))
 }
 
-/// Builds a decision.
 struct DecisionBuilder<'b> {
     backoffs: &'b mut Backoffs,
     decision: Decision,
     waiting: Waiting,
-    /// IDs of the runs that are killed now because their spec changed.
+    /// The IDs of the containers that this sync kills because their spec changed.
     replaced: Vec<(String, Replacement)>,
 }
 
@@ -107,7 +107,7 @@ impl DecisionBuilder<'_> {
             self.act(Action::StopSandbox { id: sandbox.id.clone() });
         }
         if status::holds_devices(view) && view.final_phase().is_none() {
-            // The terminal phase is reported after this, and needs the containers' exit codes.
+            // Release DRA devices first: the terminal phase still needs the exit codes.
             return self.act(Action::Unmount);
         }
         for container in &view.observed.containers {
@@ -162,7 +162,7 @@ impl DecisionBuilder<'_> {
         self.act(Action::Kill { id: run.id.clone(), name, grace, after });
     }
 
-    /// Ends a run that failed its startup or liveness probe.
+    /// Kills a container that failed its startup or liveness probe.
     fn kill_if_probe_failed(
         &mut self,
         view: &PodView<'_>,
@@ -183,7 +183,7 @@ impl DecisionBuilder<'_> {
         self.kill(view, run, (view.grace_after(container, failed), Vec::new()), text);
     }
 
-    /// Kills a run that is replaced at once.
+    /// Kills a container so that it is recreated immediately.
     fn replace(
         &mut self,
         view: &PodView<'_>,
@@ -206,7 +206,7 @@ impl DecisionBuilder<'_> {
         self.resize(view, container, run);
     }
 
-    /// Resizes a run to its container's resources.
+    /// Applies an in-place resize to a running container.
     fn resize(&mut self, view: &PodView<'_>, container: &Container, run: &ContainerStatus) {
         match resize::needed(view.pod, container, run) {
             Some(Resize::Restart) => {
@@ -251,14 +251,15 @@ impl DecisionBuilder<'_> {
             self.act(Action::Unmount);
         } else if view.observed.has_volumes && view.final_phase().is_some() && !is_static(view.pod)
         {
-            // A Pod may run again until its phase is stored, for example after a reboot. A static
-            // Pod may even then, since its phase is only that of its mirror Pod.
+            // Remove volumes only once the terminal phase is stored; until then the Pod may run
+            // again, for example after a reboot. A static Pod always may: the phase is only its
+            // mirror Pod's.
             self.act(Action::RemoveVolumes);
         }
     }
 
-    /// Removes an evicted Pod's containers, files and logs. The sandbox goes last, and marks this
-    /// as unfinished until then.
+    /// Removes an evicted Pod's containers, files and logs. The sandbox is removed last, so that an
+    /// interrupted cleanup is resumed.
     fn remove_content(&mut self, view: &PodView<'_>) {
         for container in &view.observed.containers {
             self.act(Action::RemoveContainer { id: container.id.clone() });
@@ -308,7 +309,8 @@ impl DecisionBuilder<'_> {
         }
     }
 
-    /// Removes all but ephemeral containers, to restart them. Those that triggered it go last.
+    /// Implements `RestartAllContainers`: removes all but ephemeral containers. The containers that
+    /// triggered it are removed last.
     fn reset(&mut self, view: &PodView<'_>) {
         let lasts = |run: &&ContainerStatus| {
             run.state == ContainerState::Running
@@ -358,7 +360,7 @@ impl DecisionBuilder<'_> {
 
     /// Runs init containers in order. Returns whether all are done.
     fn run_inits(&mut self, view: &PodView<'_>, sandbox: &str) -> bool {
-        // A regular container that ran proves that they completed, even if they were removed.
+        // If a regular container has run, the init containers completed, even if they were removed.
         let begun = view
             .spec
             .containers
@@ -422,7 +424,7 @@ impl DecisionBuilder<'_> {
                     return;
                 }
             }
-            // Only init containers run again in a new sandbox whatever their policy says.
+            // In a new sandbox, only init containers run again regardless of their restart policy.
             None if !is_init(view.spec, container) && view.final_exit_code(container).is_some() => {
                 return;
             }
@@ -431,7 +433,7 @@ impl DecisionBuilder<'_> {
         if !self.may_start(view, container, attempt) {
             return;
         }
-        // Keep the last run for its logs, and remove older ones.
+        // Keep the container's last instance for its logs, and remove older ones.
         for old in runs.iter().skip(1) {
             self.act(Action::RemoveContainer { id: old.id.clone() });
         }
@@ -447,7 +449,7 @@ impl DecisionBuilder<'_> {
         format!("back-off {wait} restarting failed container={}", pod_of(view, name, "pod="))
     }
 
-    /// Whether the next run of a container may begin now.
+    /// Whether a new instance of a container may start now.
     fn may_start(&mut self, view: &PodView<'_>, container: &Container, attempt: u32) -> bool {
         if self.in_backoff(view, &container.name) {
             let failure = &view.observed.failures[&container.name];

@@ -18,13 +18,13 @@ use crate::sync::status;
 use crate::sync::{Observed, Replacement};
 
 const DEFAULT_GRACE_SECONDS: i64 = 30;
-/// The exit code of a process that was killed.
+/// The exit code after SIGKILL.
 pub(crate) const KILLED: i32 = 137;
-/// How long the status waits for a replaced container's successor. Upstream reports nothing between
-/// the two, however long that takes, so a quick replacement must not make the Pod unready.
+/// How long the status update waits for a replaced container's successor. Upstream reports no
+/// status in between, so a quick replacement must not make the Pod unready.
 const REPLACEMENT: SignedDuration = SignedDuration::from_secs(1);
 
-/// A Pod as the decision sees it.
+/// A Pod's spec, reported status and runtime state during one sync.
 pub(crate) struct PodView<'a> {
     pub(crate) pod: &'a Pod,
     pub(crate) spec: &'a PodSpec,
@@ -32,7 +32,7 @@ pub(crate) struct PodView<'a> {
     pub(crate) observed: &'a Observed,
     pub(crate) now: Timestamp,
     pub(crate) probes: &'a Probes,
-    /// IDs of the runs that were killed because their spec changed.
+    /// The IDs of the containers that were killed because their spec changed.
     pub(crate) replaced: &'a BTreeMap<String, Replacement>,
 }
 
@@ -42,7 +42,7 @@ impl<'a> PodView<'a> {
         format!("{}://{}", self.observed.runtime_name, run.id)
     }
 
-    /// When to stop waiting for the successor of a container that ended for a changed Pod spec.
+    /// Until when to hold back the status while a container is recreated after a spec change.
     pub(crate) fn replacing_until(&self) -> Option<Timestamp> {
         let has_no_successor = |run: &&ContainerStatus| {
             let runs = self.runs(&run.metadata.name);
@@ -73,7 +73,7 @@ impl<'a> PodView<'a> {
         self.spec.restart_policy.as_deref().unwrap_or("Always")
     }
 
-    /// Containers of that name, newest first.
+    /// The instances of the named container, newest first.
     pub(crate) fn runs(&self, name: &str) -> Vec<&'a ContainerStatus> {
         let all = self.observed.containers.iter();
         let mut runs: Vec<_> = all.filter(|c| c.metadata.name == name).collect();
@@ -98,7 +98,7 @@ impl<'a> PodView<'a> {
         grace(self.pod).min(evicted.unwrap_or(u64::MAX))
     }
 
-    /// The grace period of a container that failed a probe: the probe may have its own.
+    /// The grace period after a failed probe. The probe's own setting overrides the Pod's.
     pub(crate) fn grace_after(&self, container: &Container, failed: ProbeKind) -> u64 {
         let probe = probes::of(container, failed);
         let own = probe.and_then(|probe| probe.termination_grace_period_seconds);
@@ -133,7 +133,7 @@ impl<'a> PodView<'a> {
             && (all_restart || !has_begun)
     }
 
-    /// The eviction that fails it.
+    /// The eviction that fails the Pod, if any.
     pub(crate) fn eviction(&self) -> Option<&'a Eviction> {
         self.observed.eviction.as_ref().filter(|_| !self.is_stopped_for_reboot())
     }
@@ -174,8 +174,9 @@ impl<'a> PodView<'a> {
         })
     }
 
-    /// Whether a run ended after such a container, and so does not end the Pod. A sidecar that is
-    /// stopped because the Pod is complete ends last, and restarts nothing.
+    /// Whether a container exited after the one that triggered `RestartAllContainers`, so that its
+    /// exit does not end the Pod. A sidecar stopped at Pod completion exits last, and restarts
+    /// nothing.
     pub(crate) fn ended_for_restart_of_all(&self, run: &ContainerStatus) -> bool {
         let mut all = self.inits().iter().chain(&self.spec.containers);
         all.any(|container| {
@@ -195,7 +196,7 @@ impl<'a> PodView<'a> {
         lists.into_iter().flatten().flatten().find(|status| status.name == name)
     }
 
-    /// The next attempt number. It also counts runs that were removed.
+    /// The container's next attempt number, counting removed instances too.
     pub(crate) fn next_attempt(&self, name: &str) -> u32 {
         if let Some(run) = self.newest(name) {
             return run.metadata.attempt + 1;
@@ -215,7 +216,7 @@ impl<'a> PodView<'a> {
         self.observed.rejection.as_ref().filter(|rejection| rejection.reason == failure.reason)
     }
 
-    /// Whether it was rejected before it started. Earlier releases then set no start time.
+    /// Whether the Pod was rejected before it started. Earlier releases set no start time then.
     pub(crate) fn was_rejected(&self) -> bool {
         let Some(reported) = &self.pod.status else { return false };
         let is_rejection =
@@ -260,12 +261,12 @@ impl<'a> PodView<'a> {
         }
     }
 
-    /// Whether an ended run is restarted.
+    /// Whether an exited container is restarted.
     pub(crate) fn restarts(&self, container: &Container, run: &ContainerStatus) -> bool {
         if self.replaced.contains_key(&run.id) || self.ended_for_restart_of_all(run) {
             return true;
         }
-        // A run killed for a failed probe counts as failed, even with exit code 0.
+        // A container killed for a failed probe counts as failed, even with exit code 0.
         let code = match self.probes.failed(container, run) {
             Some(_) if run.exit_code == 0 => KILLED,
             _ => run.exit_code,
@@ -273,23 +274,21 @@ impl<'a> PodView<'a> {
         restarts(container, self.policy_of(container), code)
     }
 
-    /// Whether a run is running and its `postStart` hook is done.
+    /// Whether a container is running and its `postStart` hook is done.
     pub(crate) fn lives(&self, run: &ContainerStatus) -> bool {
         run.state == ContainerState::Running && !self.observed.starting.contains(&run.metadata.name)
     }
 
-    /// Whether a run has passed its startup probe.
+    /// Whether a container has passed its startup probe.
     pub(crate) fn started(&self, container: &Container, run: &ContainerStatus) -> bool {
         self.lives(run) && self.probes.started(container, run)
     }
 
-    /// Whether a run is ready.
     pub(crate) fn ready(&self, container: &Container, run: &ContainerStatus) -> bool {
         self.started(container, run) && self.probes.ready(container, run)
     }
 }
 
-/// A Pod-level failure.
 pub(crate) struct PodFailure<'a> {
     /// The reason in the Pod's status and the Event.
     pub(crate) reason: &'a str,
@@ -297,12 +296,12 @@ pub(crate) struct PodFailure<'a> {
     pub(crate) message: &'a str,
 }
 
-/// Whether a run's exit triggers `RestartAllContainers`.
+/// Whether a container's exit triggers `RestartAllContainers`.
 pub(crate) fn triggers(container: &Container, run: &ContainerStatus) -> bool {
     run.state == ContainerState::Exited && restarts_all(container, run.exit_code)
 }
 
-/// Whether it is an init container, and no sidecar.
+/// Whether a container is an init container other than a sidecar.
 pub(crate) fn is_init(spec: &PodSpec, container: &Container) -> bool {
     let mut inits = spec.init_containers.iter().flatten();
     !is_sidecar(container) && inits.any(|init| init.name == container.name)

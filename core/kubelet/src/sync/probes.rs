@@ -1,7 +1,7 @@
 //! Liveness, readiness and startup probes: their schedule and results.
 //!
-//! Probe state belongs to one run of a container and resets on restart. A restarted kubelet resumes
-//! from the reported status, so its restart makes no container unready.
+//! Probe state belongs to one instance of a container and resets on restart. A restarted kubelet
+//! resumes from the reported status, so its restart makes no container unready.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
@@ -49,7 +49,7 @@ pub enum Outcome {
     Error(String),
 }
 
-/// A probe of a container's run.
+/// The state of one probe of a container instance.
 #[derive(Clone, Debug)]
 struct Record {
     /// The container's id.
@@ -59,7 +59,7 @@ struct Record {
     /// The last outcome, and how often in a row it occurred.
     last: Option<bool>,
     times: i32,
-    /// The run is no longer probed.
+    /// Whether probing has stopped for this instance.
     done: bool,
     /// A probe is running.
     in_flight: bool,
@@ -120,12 +120,11 @@ const ADDRESS_AGAIN: SignedDuration = SignedDuration::from_secs(1);
 const KINDS: [ProbeKind; 3] = [ProbeKind::Startup, ProbeKind::Liveness, ProbeKind::Readiness];
 
 impl Probes {
-    /// Whether a run has passed its startup probe.
+    /// Whether a container has passed its startup probe.
     pub(crate) fn started(&self, container: &Container, run: &ContainerStatus) -> bool {
         container.startup_probe.is_none() || self.healthy(container, run, ProbeKind::Startup)
     }
 
-    /// Whether a run is ready.
     pub(crate) fn ready(&self, container: &Container, run: &ContainerStatus) -> bool {
         container.readiness_probe.is_none() || self.healthy(container, run, ProbeKind::Readiness)
     }
@@ -134,7 +133,7 @@ impl Probes {
         self.record(container, run, kind).and_then(|record| record.healthy).unwrap_or(false)
     }
 
-    /// The startup or liveness probe that a run has failed.
+    /// The startup or liveness probe that a container has failed.
     pub(crate) fn failed(&self, container: &Container, run: &ContainerStatus) -> Option<ProbeKind> {
         let bad = |kind: &ProbeKind| {
             self.record(container, run, *kind).is_some_and(|record| record.healthy == Some(false))
@@ -168,17 +167,17 @@ impl Probes {
             if !lives || !probed {
                 continue;
             }
-            self.note(pod, container, run);
+            self.init_records(pod, container, run);
             match reachable {
-                true => self.ask(pod, container, run, now, &mut due),
+                true => self.collect_due(pod, container, run, now, &mut due),
                 false => due.wake = Some(after(now, ADDRESS_AGAIN)),
             }
         }
         due
     }
 
-    /// Creates the records of a new run.
-    fn note(&mut self, pod: &Pod, container: &Container, run: &ContainerStatus) {
+    /// Creates the probe records of a new container instance, seeded from its reported status.
+    fn init_records(&mut self, pod: &Pod, container: &Container, run: &ContainerStatus) {
         let reported = reported(pod, run);
         for kind in KINDS {
             let Some(probe) = of(container, kind) else { continue };
@@ -203,8 +202,8 @@ impl Probes {
         }
     }
 
-    /// Adds a run's due probes, or the time of the next.
-    fn ask(
+    /// Adds a container's due probes to `due`, or the time of the next one.
+    fn collect_due(
         &mut self,
         pod: &Pod,
         container: &Container,
@@ -263,14 +262,14 @@ impl Probes {
             Outcome::Error(_) => None,
         };
         if let Some(healthy) = healthy.filter(|_| !record.done) {
-            record.take(kind, healthy, probe);
+            record.apply_result(kind, healthy, probe);
         }
         event(kind, outcome).map(|event| event.about(name))
     }
 }
 
 impl Record {
-    fn take(&mut self, kind: ProbeKind, healthy: bool, probe: &Probe) {
+    fn apply_result(&mut self, kind: ProbeKind, healthy: bool, probe: &Probe) {
         self.times = if self.last == Some(healthy) { self.times.saturating_add(1) } else { 1 };
         self.last = Some(healthy);
         let needed = if healthy { probe.success_threshold } else { probe.failure_threshold };
@@ -297,7 +296,7 @@ fn event(kind: ProbeKind, outcome: &Outcome) -> Option<PodEvent> {
     Some(PodEvent::warning(reason, message))
 }
 
-/// A run's last reported status.
+/// The last reported status of this container instance.
 fn reported<'a>(pod: &'a Pod, run: &ContainerStatus) -> Option<&'a ReportedStatus> {
     let status = pod.status.as_ref()?;
     let lists = [&status.init_container_statuses, &status.container_statuses];

@@ -65,7 +65,7 @@ pub(crate) enum Verdict {
     Ready,
     /// Its state is unknown, or a pull is in progress.
     Unknown,
-    /// Pull it. After a failed pull, that waiting state stays meanwhile.
+    /// Pull the image. On a retry, the container keeps this waiting state meanwhile.
     Pull(Option<Wait>),
     /// The container waits.
     Wait(Wait),
@@ -88,12 +88,12 @@ pub(crate) struct NeededImage<'a> {
     /// As the Pod names it.
     pub(crate) reference: &'a str,
     policy: &'a str,
-    /// The container name and attempt that the policy `Always` pulls for. An image volume is pulled
-    /// only once.
+    /// With `imagePullPolicy: Always`, the container name and attempt that the pull is for. An
+    /// image volume is pulled only once.
     run: Option<(&'a str, u32)>,
 }
 
-/// The images that the `attempt`th run of a container needs: its own, and those that it mounts.
+/// The images that a container needs for this attempt: its own, and those of its image volumes.
 pub(crate) fn images<'a>(
     spec: &'a PodSpec,
     container: &'a Container,
@@ -203,8 +203,8 @@ pub fn present(image: &str) -> PodEvent {
     PodEvent::normal("Pulled", format!("Container image {image:?} {text}"))
 }
 
-/// The Events for those images of a container's run that the Pod has not pulled for it. As
-/// upstream, that of an image volume is about the Pod.
+/// The Events for a container's images that needed no pull. As upstream, the Event for an image
+/// volume is about the Pod.
 #[must_use]
 pub fn already_present(
     pod: &Pod,

@@ -25,9 +25,9 @@ use crate::sync::{Replacement, status};
 
 /// How to give a running container its requested resources.
 pub(crate) enum Resize {
-    /// Update its limits in place.
+    /// Update the container's limits in place.
     Update(LinuxContainerResources),
-    /// Restart it.
+    /// Restart the container.
     Restart,
 }
 
@@ -49,7 +49,7 @@ pub(crate) fn needed(pod: &Pod, container: &Container, run: &ContainerStatus) ->
         ..LinuxContainerResources::default()
     };
     if run.resources.cpu_quota == UNLIMITED {
-        // It has exclusive CPUs.
+        // A container with exclusive CPUs has no CFS quota, so keep it that way.
         wanted.cpu_quota = UNLIMITED;
     }
     if inherited_limit_needs_restart(container, &run.resources, &wanted) {
@@ -81,7 +81,7 @@ pub(crate) fn needed_by_pod(
 ) -> Option<LinuxContainerResources> {
     let held = sandbox_resources(sandbox);
     if !resources::has_pod_level(view.spec) {
-        // A sandbox from an agent that set no shares stays without.
+        // If an earlier release created the sandbox without CPU shares, do not add them.
         let share = resources::share_of(view.pod);
         return (held.cpu_shares != 0 && held.cpu_shares != share.cpu_shares).then_some(share);
     }
@@ -108,8 +108,8 @@ fn containers_need_resize(view: &PodView<'_>) -> bool {
     })
 }
 
-/// Whether a resource with the policy `RestartContainer` differs from the one that the run started
-/// with.
+/// Whether a resize requires a restart: a resource whose `resizePolicy` is `RestartContainer` has
+/// changed since the container was created.
 fn needs_restart(container: &Container, run: &ContainerStatus) -> bool {
     let Some(had) = resources::made_with(run) else { return false };
     let wants = container.resources.clone().unwrap_or_default();
@@ -122,7 +122,7 @@ fn needs_restart(container: &Container, run: &ContainerStatus) -> bool {
     })
 }
 
-/// The same for the Pod-level limit, which a container without its own inherits.
+/// Whether a change of an inherited Pod-level limit requires a restart under `resizePolicy`.
 fn inherited_limit_needs_restart(
     container: &Container,
     held: &LinuxContainerResources,
@@ -148,8 +148,7 @@ fn restarting_resources(container: &Container) -> impl Iterator<Item = &str> {
     policies.map(|policy| policy.resource_name.as_str())
 }
 
-/// The name under which [`crate::sync::Observed::failures`] has the failure to change the limits of
-/// a run or a sandbox.
+/// The key in [`crate::sync::Observed::failures`] for a failed resize of a container or sandbox.
 #[must_use]
 pub fn failure_name(id: &str) -> String {
     format!("{id} resources")
@@ -185,10 +184,9 @@ pub(crate) struct ResizeProgress {
     error: Option<String>,
 }
 
-/// The state of a Pod's resize.
 struct Resizing {
     is_under_way: bool,
-    /// Why it makes no progress.
+    /// The error that blocks the resize.
     error: Option<String>,
 }
 
@@ -249,7 +247,7 @@ pub(crate) fn events(view: &PodView<'_>, progress: &mut ResizeProgress) -> Vec<P
     news
 }
 
-/// The reasons of the event and of the condition.
+/// The reasons for a pending resize's Event and condition.
 fn pending_words(pending: &PendingResize) -> (&'static str, &'static str) {
     match pending.reason {
         PendingReason::Deferred => ("ResizeDeferred", "Deferred"),

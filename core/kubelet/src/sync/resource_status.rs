@@ -46,7 +46,8 @@ fn inherit_limits(spec: &PodSpec, own: &mut ResourceRequirements) {
     }
 }
 
-/// The current resources of a run that is being resized: those last reported.
+/// The actual resources of a container during a resize: those last reported, or else those that it
+/// was created with.
 fn current_resources(view: &PodView<'_>, run: &ContainerStatus) -> Option<ResourceRequirements> {
     let id = view.container_id(run);
     let reported = view.reported(&run.metadata.name);
@@ -57,14 +58,14 @@ fn current_resources(view: &PodView<'_>, run: &ContainerStatus) -> Option<Resour
 /// Sets the Pod-level `resources` and `allocatedResources`.
 pub(crate) fn of_pod(view: &PodView<'_>, phase: &str, status: &mut Value) {
     let PodTotals { requests, limits, limited } = PodTotals::new(view.spec);
-    // Once running, these are the Pod cgroup's, which has a limit only if all containers have one.
+    // A running Pod reports its cgroup's limits, which exist only if all containers have one.
     let in_group = |name: &String| phase != "Running" || OF_CGROUPS.contains(&name.as_str());
     status["resources"] = json!({});
     if !requests.is_empty() {
         status["allocatedResources"] = merge_patch(&requests, |_| true);
     }
     if resize::pod_needs_resize(view) {
-        // Keep the last reported values.
+        // During a Pod-level resize, keep the last reported values.
         return;
     }
     if !requests.is_empty() {

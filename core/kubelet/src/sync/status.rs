@@ -118,7 +118,7 @@ fn start_time(view: &PodView<'_>) -> String {
     time(reported.map_or(view.now, |at| at.0))
 }
 
-/// Only the statuses of init containers keep the order of the spec.
+/// Sorts container statuses by name. Only those of init containers keep the spec's order.
 fn sorted_by_name(mut statuses: Vec<Value>) -> Value {
     statuses.sort_by(|one, other| one["name"].as_str().cmp(&other["name"].as_str()));
     statuses.into()
@@ -166,7 +166,7 @@ fn addresses(observed: &Observed, status: &mut Value) {
 /// Pending, Running, Succeeded or Failed.
 fn phase(view: &PodView<'_>) -> &'static str {
     match reached(view) {
-        // Its devices may be reallocated once the phase is terminal, so release them first.
+        // Release devices first: they may be reallocated once the phase is terminal.
         "Succeeded" | "Failed" if view.final_phase().is_none() && holds_devices(view) => "Running",
         phase => phase,
     }
@@ -187,7 +187,7 @@ fn reached(view: &PodView<'_>) -> &'static str {
     if view.failure().is_some() && !something_runs(view) {
         return "Failed";
     }
-    // Running sidecars keep the phase; a terminating Pod restarts nothing.
+    // The phase is not terminal while sidecars run. A terminating Pod restarts nothing.
     let ended = view.over() && (view.init_failed() || !something_runs(view));
     if ended || view.deleting() && is_stopped(view) {
         let failed = |c: &Container| view.exit_code(c) != Some(0);
@@ -207,7 +207,7 @@ fn reached(view: &PodView<'_>) -> &'static str {
     if reported == Some("Running") {
         return "Running";
     }
-    // Containers ended for good only because the Pod is deleted count as ended, too.
+    // A terminating Pod starts no more containers, so one started container is enough.
     let begun = view.spec.containers.iter().any(started);
     let all = view.spec.containers.iter().all(started);
     if begun && (all || view.deleting()) { "Running" } else { "Pending" }
@@ -217,7 +217,7 @@ fn something_runs(view: &PodView<'_>) -> bool {
     view.observed.containers.iter().any(|c| c.state == ContainerState::Running)
 }
 
-/// A start that is under way would run its container after the terminal phase.
+/// Whether no container is running or starting, so that none outlives the terminal phase.
 fn is_stopped(view: &PodView<'_>) -> bool {
     !something_runs(view) && view.observed.starting.is_empty()
 }
@@ -305,7 +305,7 @@ fn ephemeral(mut status: Value) -> Value {
 fn container(view: &PodView<'_>, waiting: &Waiting, container: &Container) -> Value {
     let runs = view.runs(&container.name);
     let held = waiting.0.get(&container.name);
-    // An init container runs again in a new sandbox, so why it waits replaces its earlier exit.
+    // An init container runs again in a new sandbox, so report its waiting reason, not its exit.
     let runs_again = held.is_some() && is_init(view.spec, container);
     if runs.is_empty()
         && !runs_again

@@ -27,7 +27,8 @@ use crate::nft::{Bytes, Element, ElementKey, Value, Verdict};
 use crate::rules::Delta;
 use crate::sets::{Role, Set};
 
-/// Each local Pod may need a table per class, and tenants create classes by labelling Pods.
+/// The limit on peer classes. Each local Pod may need a table per class, and tenants create classes
+/// by labelling Pods.
 const MAX_CLASSES: usize = 1 << 10;
 /// The label that holds a namespace's name.
 const NAME_LABEL: &str = "kubernetes.io/metadata.name";
@@ -291,7 +292,7 @@ impl ClusterPolicies {
         elements
     }
 
-    /// The classes of networks. Unused classes are dropped.
+    /// Plans the peer classes of CIDR ranges, and drops unused classes.
     fn plan_networks(&mut self, numbers: &mut ListNumbers) -> Vec<Element> {
         let mut used: BTreeSet<u32> = self.addresses.values().copied().collect();
         let mut elements = Vec::new();

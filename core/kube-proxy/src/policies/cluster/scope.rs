@@ -19,7 +19,7 @@ use crate::policies::namespace::{ListNumbers, MAX_RANGES, line, number};
 use crate::policies::pods::{LocalPod, NamedPort, OwnPods};
 use crate::policies::ranges::{Range, pieces, union};
 
-/// A rule's peers: the ids of those published as slices, and networks.
+/// A rule's peers: the ids of those published as EndpointSlices, and the CIDRs.
 type PeerList = (BTreeSet<String>, BTreeSet<Cidr>);
 /// Ranges of protocols and ports (see [`line`]), each with its action.
 pub(super) type PortTable = Vec<(Range, Action)>;
@@ -29,13 +29,13 @@ pub(super) fn closed() -> PortTable {
     vec![((0, line(u8::MAX, u16::MAX)), Action::Deny)]
 }
 
-/// An equivalence class of addresses under all rules. The class without lists holds the addresses
-/// beyond the class limit, which are denied.
+/// An equivalence class: the addresses that are peers of the same rules. Addresses beyond the class
+/// limit go in the class with no lists, and are denied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Class {
-    /// The numbers of the peer lists that contain them.
+    /// The numbers of the peer lists that contain these addresses.
     pub(super) lists: BTreeSet<u32>,
-    /// Their named ports that rules refer to.
+    /// The peers' named ports that rules refer to.
     pub(super) ports: BTreeSet<NamedPort>,
 }
 
@@ -58,7 +58,7 @@ pub(super) struct Scope {
     /// The addresses of local Pods, grouped by the policies that select them and by their named
     /// ports that rules refer to.
     pub(super) subjects: BTreeMap<(Vec<usize>, Vec<NamedPort>), Vec<IpAddr>>,
-    /// The numbers of lists of peers.
+    /// The number assigned to each peer list.
     pub(super) lists: BTreeMap<PeerList, u32>,
     /// The peers published as slices, by id, with the lists that contain them.
     pub(super) peers: BTreeMap<String, (Peer, BTreeSet<u32>)>,
@@ -149,7 +149,7 @@ impl Scope {
         }
     }
 
-    /// The lists that contain an address through a network.
+    /// The peer lists that have a CIDR containing this address.
     pub(super) fn networks_at(&self, address: &IpAddr) -> impl Iterator<Item = u32> {
         let (family, at) = (Family::of(*address), ip::number(*address));
         let mut before = self.networks.range((family, 0)..=(family, at));
@@ -220,7 +220,7 @@ pub(super) fn port_table<'a>(
     for (ports, inside) in pieces(&lists, &mut { usize::MAX }).into_iter().flatten() {
         decided.entry(actions[inside[0]]).or_default().push(ports);
     }
-    // Passed ports get no entry, so they fall through to the next tier.
+    // Ports with the action Pass get no entry, so they fall through to the next tier.
     decided.remove(&Action::Pass);
     let decided = decided
         .into_iter()

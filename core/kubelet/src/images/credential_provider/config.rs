@@ -186,7 +186,7 @@ impl CredentialProvider {
 /// Whether a pattern could be a URL without its scheme.
 fn check_pattern(pattern: &str) -> Result<(), &'static str> {
     let (host, path) = pattern.split_at(pattern.find('/').unwrap_or(pattern.len()));
-    // An IPv6 address in brackets has colons too.
+    // Do not mistake the colons of a bracketed IPv6 address for a port.
     let port = host.rsplit_once(':').filter(|(_, port)| !port.contains(']'));
     let port = port.map_or("", |(_, port)| port);
     let is_escape = |rest: &str| percent::leading_byte(rest).is_some();

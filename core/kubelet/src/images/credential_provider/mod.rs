@@ -152,7 +152,7 @@ impl CredentialProvider {
         let echoes = |Identity { token, .. }: &Identity| {
             credentials.values().any(|own| own.password == *token)
         };
-        // Other Pods of the account would get this one's token.
+        // Caching this response would give this Pod's token to the account's other Pods.
         if !self.is_by_token() && identity.is_some_and(echoes) {
             return Err("it returns the service account's token, which needs cacheType Token");
         }

@@ -34,7 +34,7 @@ pub struct NodeCondition {
     pub message: &'static str,
 }
 
-/// Type, name, and reason and message while it holds and while it does not.
+/// A condition's type and name, with its reason and message when true and when false.
 type Row = (NodeConditionType, &'static str, [(&'static str, &'static str); 2]);
 
 const ROWS: [Row; 3] = [
@@ -78,7 +78,7 @@ pub fn node_conditions(held: &BTreeSet<NodeConditionType>) -> [NodeCondition; 3]
 /// pressure is on memory and they are not BestEffort or tolerate it.
 ///
 /// # Errors
-/// Why it does not.
+/// The reason for rejecting the Pod.
 pub fn admit(pod: &Pod, held: &BTreeSet<NodeConditionType>) -> Result<(), Rejection> {
     let is_best_effort = || {
         let class = pod.status.as_ref().and_then(|status| status.qos_class.as_deref());

@@ -41,7 +41,7 @@ pub struct Eviction {
     pub message: String,
     /// The maximum grace period, in seconds.
     pub grace_seconds: u64,
-    /// Why.
+    /// The cause of the eviction.
     pub cause: Cause,
 }
 
@@ -125,7 +125,7 @@ pub struct Manager {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Measure {
     Threshold,
-    /// With the minimum reclaim on top.
+    /// Adds `evictionMinimumReclaim` to the threshold.
     Reclaim,
 }
 
@@ -238,7 +238,7 @@ impl Shortage {
 pub struct Victim {
     /// The Pod.
     pub candidate: Candidate,
-    /// How.
+    /// The eviction's message and grace period.
     pub eviction: Eviction,
     /// The annotations of the eviction Event.
     pub annotations: BTreeMap<String, String>,

@@ -42,7 +42,7 @@ const SIGNALS: [(Signal, &str, NodeConditionType, &str); 7] = [
     (Signal::ImageFsInodesFree, "imagefs.inodesFree", DiskPressure, "inodes"),
     (Signal::PidAvailable, "pid.available", PidPressure, "pids"),
 ];
-/// Signals that upstream takes and then overrides: containers lie on one of the other two disks.
+/// Signals that upstream accepts but overrides, because containers are on nodefs or imagefs.
 const OF_CONTAINER_FS: [&str; 2] = ["containerfs.available", "containerfs.inodesFree"];
 
 impl Signal {
@@ -125,7 +125,7 @@ impl ThresholdValue {
 pub struct Threshold {
     /// The eviction signal.
     pub signal: Signal,
-    /// How much.
+    /// The amount that must stay available.
     pub value: ThresholdValue,
     /// How long the threshold may be crossed before eviction; zero for a hard threshold.
     pub grace_period: SignedDuration,
@@ -209,7 +209,7 @@ fn thresholds(statements: &BTreeMap<String, String>) -> Result<Vec<Threshold>, S
     let mut found = Vec::new();
     for (name, text) in statements {
         let signal = Signal::parse(name)?;
-        // Nothing and everything mean that nothing is asked for.
+        // `0%` and `100%` disable a threshold.
         if ["0%", "100%"].contains(&text.as_str()) {
             continue;
         }

@@ -39,10 +39,10 @@ impl CpuCheckpoint {
         this
     }
 
-    /// Shared CPUs, and those of containers.
+    /// Returns the shared pool and the containers' exclusive CPUs.
     ///
     /// # Errors
-    /// It is damaged or another policy's; upstream's words.
+    /// The checkpoint is corrupt or from another policy, with upstream's message.
     pub(super) fn read(&self, policy: &str) -> Result<(CpuSet, Assignments), String> {
         // Old checkpoints have no checksum.
         if self.checksum != 0 && self.checksum != self.sum() {
@@ -72,7 +72,7 @@ impl CpuCheckpoint {
         Ok((shared, exclusive))
     }
 
-    /// FNV-1a of how upstream's Go program would print it.
+    /// The checksum: FNV-1a of the checkpoint as upstream's Go code prints it.
     fn sum(&self) -> u64 {
         let containers = |own: &BTreeMap<String, String>| {
             own.iter().map(|(name, cpus)| format!("{name}:{cpus}")).collect::<Vec<_>>().join(" ")

@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 /// CPUs by the kernel's numbers.
 pub type CpuSet = BTreeSet<u32>;
 
-/// More than any kernel is built for.
+/// A bound on CPU numbers, above any kernel's `NR_CPUS`.
 const MAX_CPUS: u32 = 1 << 16;
 
 /// Reads a list of CPUs.

@@ -20,23 +20,23 @@ struct Request {
     group: usize,
 }
 
-/// A way to take CPUs from some nodes.
+/// A candidate distribution of a request across NUMA nodes.
 struct Split {
-    /// How uneven it leaves the nodes; 0 is even.
+    /// How unevenly it leaves free CPUs across the NUMA nodes; 0 is even.
     imbalance: usize,
     nodes: Vec<u32>,
-    /// The nodes that supply the remainder.
+    /// The NUMA nodes that supply the CPUs left over after an even division.
     rest: Vec<u32>,
 }
 
 impl Request {
-    /// The even share per node, and the remainder.
+    /// The CPUs per NUMA node in an even division, and the number left over.
     fn shares(self, nodes: usize) -> (usize, usize) {
         let share = self.count / nodes / self.group * self.group;
         (share, self.count - share * nodes)
     }
 
-    /// Splits the request across these nodes, if they have enough.
+    /// Splits the request across these NUMA nodes, if they have enough free CPUs.
     fn split(self, free: &Free, nodes: Vec<u32>) -> Option<Split> {
         let (share, missing) = self.shares(nodes.len());
         let groups: usize = nodes.iter().map(|node| free[node] / self.group).sum();
@@ -57,12 +57,12 @@ impl Request {
             let left = self.without_rest(left.clone(), &rest, missing)?;
             Some((imbalance(&left), rest))
         });
-        // The first of the most even ones.
+        // Pick the most balanced split; the first wins a tie.
         let (imbalance, rest) = splits.min_by_key(|(imbalance, _)| *imbalance)?;
         Some(Split { imbalance, nodes, rest })
     }
 
-    /// The free CPUs after the `rest` nodes supply the remainder, round-robin.
+    /// The free CPUs after the NUMA nodes in `rest` supply the leftover CPUs, round-robin.
     fn without_rest(self, mut left: Free, rest: &[u32], mut missing: usize) -> Option<Free> {
         while missing > 0 {
             let before = missing;
@@ -81,7 +81,7 @@ impl Request {
     }
 }
 
-/// Orders like the standard deviation, since all candidates have the same sum.
+/// Ranks like the standard deviation of free CPUs, since all candidates have the same sum.
 fn imbalance(left: &Free) -> usize {
     let sum: usize = left.values().sum();
     left.len() * left.values().map(|own| own * own).sum::<usize>() - sum * sum
@@ -111,7 +111,7 @@ impl CpuTopology {
         self.apply_split(request, &split, available, options)
     }
 
-    /// The range of node counts to try.
+    /// The numbers of NUMA nodes to try, as a range.
     fn sizes(&self, request: Request, free_nodes: usize) -> core::ops::RangeInclusive<usize> {
         let groups = self.cpus().len().div_ceil(request.group);
         let of_node = groups.div_ceil(self.all(|info| info.numa_node).len().max(1));

@@ -72,7 +72,7 @@ impl CpuManager {
         }
     }
 
-    /// The sets of NUMA nodes that have `count` CPUs and include the Pod's own.
+    /// The sets of NUMA nodes that can supply `count` CPUs, including the Pod's `own`.
     fn numa_hints(&self, free: &CpuSet, own: &CpuSet, count: usize) -> Vec<TopologyHint> {
         let all: NumaNodes = self.topology.all(|info| info.numa_node).into_iter().collect();
         let mut least = all.len();
@@ -94,7 +94,7 @@ impl CpuManager {
         found.into_iter().map(hint).collect()
     }
 
-    /// Whether the NUMA nodes span no more sockets than `least` nodes need.
+    /// Whether the NUMA nodes span no more sockets than `least` NUMA nodes need.
     fn is_aligned_by_socket(&self, nodes: NumaNodes, least: usize) -> bool {
         let sockets = self.topology.all(|info| info.socket).len().max(1);
         let per_socket = self.topology.all(|info| info.numa_node).len() / sockets;

@@ -31,7 +31,7 @@ pub use cpu_set::{CpuSet, cpu_list, parse_cpus};
 use options::{PolicyOption, PolicyOptions};
 pub use topology::{CpuInfo, CpuTopology};
 
-/// CPUs by the Pod's uid and the container's name.
+/// The exclusive CPUs, by Pod uid and container name.
 type Assignments = BTreeMap<String, BTreeMap<String, CpuSet>>;
 
 /// The CPU manager policy.
@@ -234,7 +234,7 @@ impl CpuManager {
         Ok(())
     }
 
-    /// Chooses CPUs: those near some NUMA nodes first.
+    /// Chooses CPUs, preferring those on the given NUMA nodes.
     fn choose(
         &self,
         free: &CpuSet,

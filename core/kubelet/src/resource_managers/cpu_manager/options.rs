@@ -60,10 +60,10 @@ impl PolicyOptions {
         self.0.contains(&option)
     }
 
-    /// Reads them.
+    /// Parses the options.
     ///
     /// # Errors
-    /// One is unknown, or two contradict each other; upstream's words.
+    /// An option is unknown or conflicts with another, with upstream's message.
     pub(super) fn read(options: &BTreeMap<String, String>) -> Result<Self, String> {
         let mut on = BTreeSet::new();
         for (name, value) in options {

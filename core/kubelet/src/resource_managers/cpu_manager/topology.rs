@@ -30,14 +30,14 @@ enum Level {
     Cpu,
 }
 
-/// A socket, NUMA node, core or CPU.
+/// A unit of the CPU topology: a socket, NUMA node, core or CPU, with its ID.
 type Part = (Level, u32);
 
 /// The CPUs of a machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CpuTopology {
     cpus: BTreeMap<u32, CpuInfo>,
-    /// The parts that each CPU is in, the largest first.
+    /// The topology units that contain each CPU, largest first.
     parts: BTreeMap<u32, [Part; 4]>,
 }
 
@@ -90,7 +90,6 @@ impl CpuTopology {
         near.map(|info| info.socket).collect()
     }
 
-    /// How many CPUs a core has.
     pub(super) fn cpus_per_core(&self) -> usize {
         self.cpus.len() / self.all(|info| info.core).len().max(1)
     }
@@ -111,10 +110,10 @@ impl CpuTopology {
         nodes
     }
 
-    /// Takes so many of the available CPUs.
+    /// Selects the requested number of the available CPUs.
     ///
     /// # Errors
-    /// There are too few; upstream's words.
+    /// Too few are available, with upstream's message.
     pub(super) fn take(
         &self,
         available: &CpuSet,
@@ -132,8 +131,8 @@ impl CpuTopology {
         Ok(even.flatten().unwrap_or_else(|| self.take_packed(available, count, options)))
     }
 
-    /// Packs CPUs: whole sockets and NUMA nodes, then whole cores, then single CPUs, each from the
-    /// fullest part (upstream's `takeByTopologyNUMAPacked`).
+    /// Packs CPUs: whole sockets and NUMA nodes, then whole cores, then single CPUs. It prefers the
+    /// units with the fewest free CPUs (upstream's `takeByTopologyNUMAPacked`).
     pub(super) fn take_packed(
         &self,
         available: &CpuSet,
@@ -158,7 +157,7 @@ impl CpuTopology {
         taken
     }
 
-    /// Takes whole parts of a level, as long as no more CPUs are taken than are wanted.
+    /// Takes whole sockets, NUMA nodes or cores, as long as they fit in the request.
     fn take_parts(&self, level: usize, available: &CpuSet, count: usize, taken: &mut CpuSet) {
         let free = available - &*taken;
         for cpu in self.fullest_first(&free) {
@@ -170,15 +169,15 @@ impl CpuTopology {
         }
     }
 
-    /// The CPUs of the part that contains `cpu`. Upstream uses the average part size, which assigns
-    /// a CPU twice on heterogeneous cores.
+    /// The CPUs of the socket, NUMA node or core that contains `cpu`. Upstream uses the average
+    /// size, which assigns a CPU twice on heterogeneous cores.
     fn part_of(&self, cpu: u32, level: usize) -> CpuSet {
         let part = self.parts.get(&cpu).map(|parts| parts[level]);
         let same = self.parts.iter().filter(|(_, parts)| Some(parts[level]) == part);
         same.map(|(cpu, _)| *cpu).collect()
     }
 
-    /// Sorts free CPUs by the free count of their parts, from the largest part down.
+    /// Sorts free CPUs by socket, NUMA node and core, those with the fewest free CPUs first.
     fn fullest_first(&self, free: &CpuSet) -> Vec<u32> {
         let free = self.parts.iter().filter(|(cpu, _)| free.contains(cpu));
         let mut counts: BTreeMap<Part, usize> = BTreeMap::new();
@@ -208,9 +207,9 @@ impl CpuTopology {
     }
 }
 
-/// CPUs that share a cache (`prefer-align-cpus-by-uncorecache`).
+/// Alignment by uncore cache (`prefer-align-cpus-by-uncorecache`).
 impl CpuTopology {
-    /// Takes whole caches, then the remainder from one cache.
+    /// Takes all CPUs of whole uncore caches, then the remaining CPUs from a single cache.
     fn take_caches(&self, available: &CpuSet, count: usize, taken: &mut CpuSet) {
         let caches = self.free_caches(&(available - &*taken));
         for cache in &caches {

@@ -30,10 +30,10 @@ impl MemoryCheckpoint {
         this
     }
 
-    /// The machine, and whose its memory is.
+    /// Returns the machine state and the containers' assignments.
     ///
     /// # Errors
-    /// It is damaged or another policy's; upstream's words.
+    /// The checkpoint is corrupt or from another policy, with upstream's message.
     pub(super) fn read(&self, policy: &str) -> Result<(&MachineState, &Assignments), String> {
         // Old checkpoints have no checksum.
         if self.checksum != 0 && self.checksum != self.sum() {
@@ -49,7 +49,7 @@ impl MemoryCheckpoint {
         }
     }
 
-    /// FNV-1a of how upstream's Go program would print it.
+    /// The checksum: FNV-1a of the checkpoint as upstream's Go code prints it.
     fn sum(&self) -> u64 {
         let nodes = self.machine_state.iter().map(|(id, node)| format!("{id}:<*>{}", shown(node)));
         let of_pod = |own: &alloc::collections::BTreeMap<String, Vec<Block>>| {

@@ -30,12 +30,12 @@ use state::{MachineState, is_same, release_block, take, unused};
 
 const MEMORY: &str = "memory";
 const HUGE_PAGES: &str = "hugepages-";
-/// Beyond this, there are too many subsets of NUMA nodes to enumerate.
+/// The limit on NUMA nodes. With more, there are too many subsets to enumerate.
 const MAX_NODES: usize = 16;
 
 /// Memory of containers by the Pod's uid and the container's name.
 type Assignments = BTreeMap<String, BTreeMap<String, Vec<Block>>>;
-/// Bytes by the kind of memory.
+/// Bytes by resource: `memory`, or a size of huge pages.
 type Sizes = BTreeMap<String, u64>;
 /// The reserved memory per NUMA node.
 pub type ReservedMemory = BTreeMap<u32, BTreeMap<String, Quantity>>;
@@ -339,7 +339,7 @@ fn known_hints(own: &[Block], wanted: &Sizes) -> Hints {
 }
 
 impl MemoryManager {
-    /// The memory that a container gets pinned.
+    /// The amounts of memory and huge pages to pin for a container.
     fn wanted(&self, pod: &Pod, container: &Container) -> Sizes {
         let is_pod_level = pod.spec.as_ref().is_some_and(resources::has_pod_level);
         let is_guaranteed = qos_class(pod) == "Guaranteed";
@@ -392,7 +392,7 @@ impl MemoryManager {
         found.into_iter().map(hint).collect()
     }
 
-    /// Whether any of the nodes already serves a different group of nodes.
+    /// Whether any of these NUMA nodes already serves allocations as part of a different group.
     fn is_in_other_group(&self, nodes: NumaNodes) -> bool {
         let mut own = nodes.iter().filter_map(|id| self.machine.get(&id));
         own.any(|node| {
@@ -404,7 +404,7 @@ impl MemoryManager {
         })
     }
 
-    /// The nodes for a container's memory: the hint's, extended if they have too little.
+    /// The NUMA nodes for a container's memory: the hint's, extended if they have too little.
     fn choose(&self, pod: &Pod, wanted: &Sizes, hint: TopologyHint) -> Result<NumaNodes, String> {
         let hints = self.hints(pod, wanted);
         let best = |hints: &mut dyn Iterator<Item = &TopologyHint>| {
@@ -444,7 +444,7 @@ impl MemoryManager {
         })
     }
 
-    /// Init containers' memory on these nodes that is not reused yet.
+    /// The init containers' memory on these NUMA nodes that has not been reused yet.
     fn reusable(&self, pod: &Pod, nodes: NumaNodes, kind: &str) -> u64 {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let inits = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());

@@ -27,9 +27,9 @@ pub struct MemoryTable {
 pub struct NumaNodeState {
     /// The number of allocations that use this node.
     pub(super) number_of_assignments: i64,
-    /// By its kind: `memory`, or a size of huge pages.
+    /// Keyed by resource: `memory`, or a size of huge pages.
     pub(super) memory_map: BTreeMap<String, MemoryTable>,
-    /// The group of nodes that this one allocates with, including itself.
+    /// The group of NUMA nodes that this one shares allocations with, including itself.
     pub(super) cells: Vec<u32>,
 }
 
@@ -55,10 +55,10 @@ impl Block {
     }
 }
 
-/// A machine that nobody has memory of.
+/// The machine state without any allocation.
 ///
 /// # Errors
-/// More is reserved than there is.
+/// A reservation exceeds the NUMA node's memory.
 pub(super) fn unused(
     nodes: &[NumaNode],
     reserved: &ReservedMemory,
@@ -83,10 +83,10 @@ pub(super) fn unused(
     nodes.iter().map(state).collect()
 }
 
-/// Takes memory from NUMA nodes, one after the other.
+/// Allocates memory from NUMA nodes, filling them in order.
 ///
 /// # Errors
-/// There is no such node, or none of this kind.
+/// A NUMA node does not exist, or lacks this kind of memory.
 pub(super) fn take(
     machine: &mut MachineState,
     nodes: &[u32],
@@ -107,7 +107,6 @@ pub(super) fn take(
     Ok(())
 }
 
-/// Releases a block.
 pub(super) fn release_block(machine: &mut MachineState, block: &Block) {
     let mut size = block.size;
     for id in &block.numa_affinity {
@@ -124,7 +123,7 @@ pub(super) fn release_block(machine: &mut MachineState, block: &Block) {
     }
 }
 
-/// Compares machine states. Only each group's totals matter, not its nodes' shares.
+/// Compares machine states by the totals of each NUMA node group, ignoring the split within it.
 pub(super) fn is_same(machine: &MachineState, expected: &MachineState) -> bool {
     let cells = |node: &NumaNodeState| node.cells.iter().copied().collect::<BTreeSet<u32>>();
     let of_group = |machine: &MachineState, node: &NumaNodeState, kind: &str| {

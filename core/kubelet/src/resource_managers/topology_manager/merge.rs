@@ -9,13 +9,13 @@ use super::{Hints, TopologyHint, TopologyManager, TopologyManagerPolicy};
 /// One resource's hints; a merge picks one per resource.
 type ResourceHints = Vec<TopologyHint>;
 
-/// A partial merge of one hint per resource. There are at most as many as there are sets of nodes,
-/// however many hints there were.
+/// A partial merge of one hint per resource. However many hints there are, the number of distinct
+/// merges is bounded by the number of NUMA node sets.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Merged {
-    /// Nodes that all allow.
+    /// The NUMA nodes that all merged hints allow.
     affinity: NumaNodes,
-    /// Whether all are preferred and the same.
+    /// Whether all merged hints are preferred and have the same affinity.
     preferred: bool,
     /// The affinity that later hints must equal to stay preferred; `None` until one has an
     /// affinity.
@@ -26,14 +26,14 @@ impl Merged {
     fn with(self, hint: TopologyHint) -> Self {
         let is_same = self.same.is_none_or(|same| hint.affinity.is_none_or(|own| own == same));
         let preferred = self.preferred && hint.preferred && is_same;
-        // What is not preferred stays so, whatever else it is merged with.
+        // A non-preferred merge never becomes preferred again, so it need not track `same`.
         let same = hint.affinity.or(self.same).filter(|_| preferred);
         let affinity = hint.affinity.map_or(self.affinity, |own| self.affinity.and(own));
         Self { affinity, preferred, same }
     }
 }
 
-/// The hints of all resources. No preference becomes a hint that allows any node.
+/// The hints of all resources. A resource without a preference gets a hint for any NUMA node.
 fn filtered(providers: &[Hints]) -> Vec<ResourceHints> {
     let any = |preferred| [TopologyHint { affinity: None, preferred }].to_vec();
     let of = |hints: &Option<ResourceHints>| match hints.as_deref() {
@@ -81,8 +81,8 @@ impl TopologyManager {
         TopologyHint { affinity: Some(affinity), preferred }
     }
 
-    /// Preferred hints come first. Otherwise the best has as many nodes as the widest resource
-    /// needs, then fewer, then more.
+    /// Ranks a merged hint. Preferred hints come first. Among the others, the best has as many NUMA
+    /// nodes as the widest resource needs, then fewer, then more.
     fn rank(&self, one: &Merged, widest: usize) -> impl Ord + use<> {
         let count = one.affinity.len();
         let off = match (one.preferred, count > widest) {
@@ -94,7 +94,7 @@ impl TopologyManager {
         (!one.preferred, off, count, self.distance(one.affinity), order)
     }
 
-    /// The total distance between a set's nodes, with `prefer-closest-numa-nodes`.
+    /// The total distance between the NUMA nodes of a set, for `prefer-closest-numa-nodes`.
     fn distance(&self, nodes: NumaNodes) -> u64 {
         if !self.prefer_closest || self.policy == TopologyManagerPolicy::SingleNumaNode {
             return 0;
@@ -107,7 +107,7 @@ impl TopologyManager {
     }
 }
 
-/// The largest number of nodes that any one resource needs.
+/// The largest number of NUMA nodes that any one resource needs.
 fn widest_needed(hints: &[ResourceHints]) -> usize {
     let narrowest =
         |own: &ResourceHints| own.iter().filter_map(|hint| hint.affinity).map(NumaNodes::len).min();
@@ -155,7 +155,7 @@ mod tests {
         TopologyManager::new(&config, &nodes).expect("a machine")
     }
 
-    /// `01+` are the nodes 0 and 1, preferred, and `any-` is anywhere, not preferred.
+    /// Parses a hint: `01+` is NUMA nodes 0 and 1, preferred; `any-` is any node, not preferred.
     fn hint(text: &str) -> TopologyHint {
         let (nodes, preferred) = text.split_at(text.len() - 1);
         let ids = nodes.chars().filter_map(|id| id.to_digit(10));

@@ -20,7 +20,7 @@ use crate::pod::{Rejection, is_sidecar};
 pub(crate) use numa::{MAX_ID, combinations};
 pub use numa::{NumaNode, NumaNodes};
 
-/// With more NUMA nodes, there may be too many sets of them to go through.
+/// The default limit on NUMA nodes. With more, there may be too many subsets to enumerate.
 const DEFAULT_MAX_NODES: usize = 8;
 
 /// NUMA nodes that a resource can be allocated from.
@@ -46,7 +46,7 @@ pub trait HintProvider {
     /// Allocates a container's resources according to the hint. Existing allocations are kept.
     ///
     /// # Errors
-    /// It cannot have them.
+    /// The resources are not available.
     fn allocate(
         &mut self,
         pod: &Pod,
@@ -64,9 +64,9 @@ pub enum TopologyManagerPolicy {
     /// No alignment: hints are not collected.
     #[default]
     None,
-    /// As close as can be.
+    /// Prefers aligned resources, but admits the Pod regardless.
     BestEffort,
-    /// At no more NUMA nodes than are needed, or the Pod is refused.
+    /// Uses the minimum number of NUMA nodes, or the Pod is rejected.
     Restricted,
     /// Everything on one NUMA node, or the Pod is rejected.
     SingleNumaNode,
@@ -128,7 +128,7 @@ impl FromStr for TopologyManagerScope {
 /// The topology manager's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TopologyManagerConfig {
-    /// How close together.
+    /// The alignment policy.
     pub policy: TopologyManagerPolicy,
     /// The scope of alignment: container or Pod.
     pub scope: TopologyManagerScope,
@@ -136,7 +136,7 @@ pub struct TopologyManagerConfig {
     pub options: BTreeMap<String, String>,
 }
 
-/// Reads a switch as upstream's `strconv.ParseBool` does.
+/// Parses a boolean as Go's `strconv.ParseBool` does.
 pub(crate) fn switch(name: &str, value: &str) -> Result<bool, String> {
     match value {
         "1" | "t" | "T" | "TRUE" | "true" | "True" => Ok(true),
@@ -150,13 +150,13 @@ pub(crate) fn switch(name: &str, value: &str) -> Result<bool, String> {
 pub struct TopologyManager {
     policy: TopologyManagerPolicy,
     scope: TopologyManagerScope,
-    /// Whether nodes that are near each other count more than those with low numbers.
+    /// `prefer-closest-numa-nodes`: whether NUMA distance ranks before node ID.
     prefer_closest: bool,
     distances: merge::Distances,
 }
 
 impl TopologyManager {
-    /// That of a machine.
+    /// Creates the manager for a machine.
     ///
     /// # Errors
     /// If the options are invalid or the policy does not suit this machine, with upstream's
@@ -250,7 +250,7 @@ impl TopologyManager {
 /// kept.
 ///
 /// # Errors
-/// There is too little.
+/// The resources are not available.
 pub fn resume(pod: &Pod, providers: &mut [&mut dyn HintProvider]) -> Result<(), Rejection> {
     for container in containers(pod) {
         for provider in &mut *providers {
@@ -287,7 +287,7 @@ pub fn unexpected(why: &dyn ToString) -> Rejection {
     }
 }
 
-/// How much of something a Pod needs at a time: what an init container had, those after it use.
+/// A Pod's peak demand for a resource. Later containers reuse what an init container had.
 pub(crate) fn pod_request(pod: &Pod, of: impl Fn(&Container) -> u64) -> u64 {
     let (mut most, mut sidecars) = (0_u64, 0_u64);
     for init in pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten()) {

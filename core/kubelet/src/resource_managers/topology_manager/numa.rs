@@ -53,7 +53,7 @@ impl NumaNodes {
         (0..=MAX_ID).filter(move |id| self.contains(*id))
     }
 
-    /// Orders sets: those with fewer nodes first, then those with lower ones.
+    /// The sort key of a set: fewer NUMA nodes first, then lower IDs.
     pub(crate) fn width(self) -> (usize, u64) {
         (self.len(), self.0)
     }
